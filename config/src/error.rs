@@ -83,14 +83,14 @@ pub enum ConfigError {
         location: Location,
     },
     /// The value is outside the key's limits.
-    #[error("{location}: `{key}` must be {must}, not {is}")]
+    #[error("{location}: `{key}` must be {expected}, not {actual}")]
     Limit {
         /// The key.
         key: &'static str,
         /// Description of the valid values.
-        must: String,
+        expected: String,
         /// Description of the given value.
-        is: String,
+        actual: String,
         /// Location of the value.
         location: Location,
     },

@@ -1,7 +1,8 @@
 //! The format version of a data directory, recorded in its file `format`.
 //!
-//! The file has two lines: the number of the format, and the release that wrote it. A release that writes something which earlier ones would misread
-//! raises [`FORMAT`]. They then refuse the directory before they change anything in it. Release 0.1.0 wrote no such file: its directories have format 1.
+//! The file has two lines: the number of the format, and the release that wrote it. A release that writes
+//! something which earlier ones would misread raises [`FORMAT`]. They then refuse the directory before they
+//! change anything in it. Release 0.1.0 wrote no such file: its directories have format 1.
 
 use std::fs::{self, File};
 use std::io::{self, Write as _};
@@ -12,7 +13,7 @@ use crate::Paths;
 /// The format that this release writes. It also reads all earlier formats.
 pub const FORMAT: u32 = 1;
 const RELEASE: &str = env!("CARGO_PKG_VERSION");
-const MOST_BYTES: u64 = 256;
+const MAX_FILE_BYTES: u64 = 256;
 
 /// The reason why this release cannot use a data directory.
 #[derive(Debug, thiserror::Error)]
@@ -37,7 +38,7 @@ pub enum FormatError {
         "{} does not begin with a format number: restore the file from a backup, or delete it if no release after {RELEASE} has run here",
         .0.display()
     )]
-    Garbled(PathBuf),
+    Corrupt(PathBuf),
     /// The file could not be read or written.
     #[error("{}: {source}", path.display())]
     Io {
@@ -50,7 +51,7 @@ pub enum FormatError {
 
 /// Returns the format number and release in the file, or `None` if the file does not exist.
 fn read(path: &Path) -> Result<Option<(u32, String)>, FormatError> {
-    let text = File::open(path).and_then(|file| io::read_to_string(io::Read::take(file, MOST_BYTES)));
+    let text = File::open(path).and_then(|file| io::read_to_string(io::Read::take(file, MAX_FILE_BYTES)));
     let text = match text {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
         Err(error) if error.kind() == io::ErrorKind::InvalidData => String::new(),
@@ -58,7 +59,7 @@ fn read(path: &Path) -> Result<Option<(u32, String)>, FormatError> {
     };
     let mut lines = text.lines();
     let number = lines.next().and_then(|line| line.parse().ok()).filter(|number| *number > 0);
-    let Some(number) = number else { return Err(FormatError::Garbled(path.to_owned())) };
+    let Some(number) = number else { return Err(FormatError::Corrupt(path.to_owned())) };
     let writer = lines.next().map_or("of a later version", str::trim).chars().filter(|c| !c.is_control());
     Ok(Some((number, writer.collect())))
 }
@@ -120,19 +121,19 @@ mod tests {
         let later = format!("{}\n9.8.7\n", FORMAT + 1);
         fs::write(paths.format(), &later).expect("written");
         for refused in [paths.check_format(), paths.mark_format()] {
-            let said = refused.expect_err("a later release wrote it").to_string();
-            assert!(said.contains("start Velo 9.8.7 or later") && said.contains(RELEASE), "{said}");
+            let message = refused.expect_err("a later release wrote it").to_string();
+            assert!(message.contains("start Velo 9.8.7 or later") && message.contains(RELEASE), "{message}");
         }
         assert_eq!(fs::read_to_string(paths.format()).expect("a mark"), later);
     }
 
     #[test]
-    fn a_damaged_mark_is_no_mark_of_an_old_release() {
+    fn a_corrupt_format_file_is_rejected() {
         let dir = tempfile::tempdir().expect("a directory");
         let paths = Paths::new(dir.path().to_owned());
         for garbled in [&b""[..], b"0\n", b"two\n", b"-1", b"\xff\xfe", b"99999999999"] {
             fs::write(paths.format(), garbled).expect("written");
-            assert!(matches!(paths.mark_format(), Err(FormatError::Garbled(_))), "{garbled:?}");
+            assert!(matches!(paths.mark_format(), Err(FormatError::Corrupt(_))), "{garbled:?}");
         }
     }
 }

@@ -315,7 +315,8 @@ impl Default for Dataplane {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct Origin {
-    /// `s3://BUCKET[/PREFIX]`, `gs://…`, `az://…`, `https://…` or `http://…` (read only), `file:///…`, or empty for none.
+    /// `s3://BUCKET[/PREFIX]`, `gs://…`, `az://…`, `https://…` or `http://…` (read only), `file:///…`, or
+    /// empty for none.
     pub url: String,
     /// S3 service for all `s3://` URLs. If empty, it comes from the environment or defaults to AWS.
     pub endpoint: String,

@@ -6,17 +6,17 @@ use crate::error::Locations;
 use crate::{Bytes, Config, ConfigError, Count, Rate};
 
 const NAME_BYTES: usize = 64;
-const LISTEN_MAX: usize = 16;
-const HOST_NAMES_MAX: usize = 64;
-const RATE_MIN: Rate = Rate(1_000_000);
-const RATE_MAX: Rate = Rate(10_000_000_000_000);
+const MAX_LISTEN: usize = 16;
+const MAX_HOST_NAMES: usize = 64;
+const MIN_RATE: Rate = Rate(1_000_000);
+const MAX_RATE: Rate = Rate(10_000_000_000_000);
 /// A path id has 8 bits for the worker index.
-const PACKET_WORKERS_MAX: u64 = 64;
+const MAX_PACKET_WORKERS: u64 = 64;
 /// `IFNAMSIZ` without the terminating NUL.
 const INTERFACE_BYTES: usize = 15;
-const EAL_MAX: usize = 64;
-const RDMA_DEVICES_MAX: usize = 16;
-const STORE_DIRS_MAX: usize = 64;
+const MAX_EAL: usize = 64;
+const MAX_RDMA_DEVICES: usize = 16;
+const MAX_STORE_DIRS: usize = 64;
 const LEVELS: [&str; 6] = ["off", "error", "warn", "info", "debug", "trace"];
 
 pub(crate) fn check(config: &Config, locations: &Locations) -> Result<(), ConfigError> {
@@ -36,8 +36,8 @@ pub(crate) fn check(config: &Config, locations: &Locations) -> Result<(), Config
         s3,
         log,
     } = config;
-    let fail = |key: &'static str, must: String, is: String| {
-        Err(ConfigError::Limit { key, must, is, location: locations.of(key) })
+    let fail = |key: &'static str, expected: String, actual: String| {
+        Err(ConfigError::Limit { key, expected, actual, location: locations.of(key) })
     };
     let within = |key: &'static str, value: u64, range: RangeInclusive<u64>| {
         if range.contains(&value) {
@@ -64,13 +64,13 @@ pub(crate) fn check(config: &Config, locations: &Locations) -> Result<(), Config
     if node.zone.is_empty() {
         return fail("node.zone", "a word".into(), "empty".into());
     }
-    if net.listen.is_empty() || net.listen.len() > LISTEN_MAX {
-        let is = format!("{} addresses", net.listen.len());
-        return fail("net.listen", format!("1 to {LISTEN_MAX} addresses"), is);
+    if net.listen.is_empty() || net.listen.len() > MAX_LISTEN {
+        let actual = format!("{} addresses", net.listen.len());
+        return fail("net.listen", format!("1 to {MAX_LISTEN} addresses"), actual);
     }
-    if net.advertise.len() > LISTEN_MAX {
-        let is = format!("{} addresses", net.advertise.len());
-        return fail("net.advertise", format!("at most {LISTEN_MAX} addresses"), is);
+    if net.advertise.len() > MAX_LISTEN {
+        let actual = format!("{} addresses", net.advertise.len());
+        return fail("net.advertise", format!("at most {MAX_LISTEN} addresses"), actual);
     }
     for (key, address) in (net.advertise.iter().map(|a| ("net.advertise", a)))
         .chain(gossip.advertise.iter().map(|a| ("gossip.advertise", a)))
@@ -81,9 +81,9 @@ pub(crate) fn check(config: &Config, locations: &Locations) -> Result<(), Config
         }
     }
     let is_host = |name: &String| !name.is_empty() && !name.contains(['/', ':', ' ', '*']);
-    if http.names.len() > HOST_NAMES_MAX || !http.names.iter().all(is_host) {
-        let must = format!("at most {HOST_NAMES_MAX} host names, without ports");
-        return fail("http.names", must, format!("{:?}", http.names));
+    if http.names.len() > MAX_HOST_NAMES || !http.names.iter().all(is_host) {
+        let expected = format!("at most {MAX_HOST_NAMES} host names, without ports");
+        return fail("http.names", expected, format!("{:?}", http.names));
     }
     for (at, named) in net.fabrics.iter().enumerate() {
         if net.fabrics[..at].contains(named) {
@@ -104,8 +104,8 @@ pub(crate) fn check(config: &Config, locations: &Locations) -> Result<(), Config
         ("net.limits.normal", limits.normal),
         ("net.limits.background", limits.background),
     ] {
-        if rate.0 != 0 && !(RATE_MIN..=RATE_MAX).contains(&rate) {
-            return fail(key, format!("0 or between {RATE_MIN} and {RATE_MAX}"), rate.to_string());
+        if rate.0 != 0 && !(MIN_RATE..=MAX_RATE).contains(&rate) {
+            return fail(key, format!("0 or between {MIN_RATE} and {MAX_RATE}"), rate.to_string());
         }
     }
     within("net.limits.upload_slots", limits.upload_slots.into(), 0..=65_536)?;
@@ -115,53 +115,53 @@ pub(crate) fn check(config: &Config, locations: &Locations) -> Result<(), Config
     let is_url = |url: &String| url.starts_with("http://") || url.starts_with("https://");
     // Errors do not quote URLs, which may contain passwords.
     if !repositories.etcd.iter().all(is_url) {
-        let must = "a list of URLs such as http://etcd-1.example:2379".into();
-        return fail("repositories.etcd", must, "a list with other values".into());
+        let expected = "a list of URLs such as http://etcd-1.example:2379".into();
+        return fail("repositories.etcd", expected, "a list with other values".into());
     }
     if repositories.etcd_user.is_empty() && !repositories.etcd_password.is_empty() {
         return fail("repositories.etcd_user", "the name of the password's user".into(), "empty".into());
     }
-    count("fabric.udp.workers", fabric.udp.workers, 1..=PACKET_WORKERS_MAX)?;
+    count("fabric.udp.workers", fabric.udp.workers, 1..=MAX_PACKET_WORKERS)?;
     within("fabric.udp.busy_poll_us", fabric.udp.busy_poll_us.into(), 0..=10_000)?;
     if fabric.xdp.interface.len() > INTERFACE_BYTES {
-        let must = format!("the name of an interface: at most {INTERFACE_BYTES} bytes");
-        return fail("fabric.xdp.interface", must, format!("{:?}", fabric.xdp.interface));
+        let expected = format!("the name of an interface: at most {INTERFACE_BYTES} bytes");
+        return fail("fabric.xdp.interface", expected, format!("{:?}", fabric.xdp.interface));
     }
     within("fabric.xdp.port", fabric.xdp.port.into(), 1..=65_535)?;
-    count("fabric.dpdk.queues", fabric.dpdk.queues, 1..=PACKET_WORKERS_MAX)?;
+    count("fabric.dpdk.queues", fabric.dpdk.queues, 1..=MAX_PACKET_WORKERS)?;
     within("fabric.dpdk.port", fabric.dpdk.port.into(), 1..=65_535)?;
-    if fabric.dpdk.eal.len() > EAL_MAX || fabric.dpdk.eal.iter().any(|word| word.contains('\0')) {
-        let must = format!("at most {EAL_MAX} words without zero bytes");
-        return fail("fabric.dpdk.eal", must, format!("a list of {}", fabric.dpdk.eal.len()));
+    if fabric.dpdk.eal.len() > MAX_EAL || fabric.dpdk.eal.iter().any(|word| word.contains('\0')) {
+        let expected = format!("at most {MAX_EAL} words without zero bytes");
+        return fail("fabric.dpdk.eal", expected, format!("a list of {}", fabric.dpdk.eal.len()));
     }
     if !fabric.dpdk.device.is_empty() && fabric.dpdk.address.is_none() {
-        let must = "this node's address on the network of `fabric.dpdk.device`".into();
-        return fail("fabric.dpdk.address", must, "empty".into());
+        let expected = "this node's address on the network of `fabric.dpdk.device`".into();
+        return fail("fabric.dpdk.address", expected, "empty".into());
     }
     if let (Some(own), Some(gateway)) = (fabric.dpdk.address, fabric.dpdk.gateway)
         && own.address.is_ipv4() != gateway.is_ipv4()
     {
-        let must = format!("of the same kind as the address {own}");
-        return fail("fabric.dpdk.gateway", must, gateway.to_string());
+        let expected = format!("of the same kind as the address {own}");
+        return fail("fabric.dpdk.gateway", expected, gateway.to_string());
     }
     let rdma = &fabric.rdma;
     let is_port = |name: &String| {
         let (device, port) = name.split_once(':').unwrap_or((name, "1"));
         !device.is_empty() && !device.contains(['/', '\0']) && port.parse::<u8>().is_ok_and(|port| port > 0)
     };
-    if rdma.devices.len() > RDMA_DEVICES_MAX || !rdma.devices.iter().all(is_port) {
-        let must = format!("at most {RDMA_DEVICES_MAX} names such as `mlx5_0` or `mlx5_0:2`");
-        return fail("fabric.rdma.devices", must, format!("{:?}", rdma.devices));
+    if rdma.devices.len() > MAX_RDMA_DEVICES || !rdma.devices.iter().all(is_port) {
+        let expected = format!("at most {MAX_RDMA_DEVICES} names such as `mlx5_0` or `mlx5_0:2`");
+        return fail("fabric.rdma.devices", expected, format!("{:?}", rdma.devices));
     }
     within("fabric.rdma.lease_ms", rdma.lease_ms, 100..=600_000)?;
     size("fabric.rdma.lent_per_peer", rdma.lent_per_peer, 1 << 20..=1 << 40)?;
     within("net.streams_per_peer", net.streams_per_peer.into(), 1..=64)?;
     within("net.stall_timeout_ms", net.stall_timeout_ms, 100..=600_000)?;
     within("net.max_sessions", net.max_sessions.into(), 1..=65_536)?;
-    if store.dirs.len() > STORE_DIRS_MAX {
+    if store.dirs.len() > MAX_STORE_DIRS {
         return fail(
             "store.dirs",
-            format!("at most {STORE_DIRS_MAX} directories"),
+            format!("at most {MAX_STORE_DIRS} directories"),
             store.dirs.len().to_string(),
         );
     }
@@ -189,8 +189,8 @@ pub(crate) fn check(config: &Config, locations: &Locations) -> Result<(), Config
     let kinds = ["file:///", "s3://", "gs://", "az://", "https://", "http://"];
     let rest = kinds.iter().find_map(|kind| origin.url.strip_prefix(kind));
     if !origin.url.is_empty() && rest.is_none_or(str::is_empty) {
-        let must = "empty, s3://BUCKET/PREFIX, gs://BUCKET/PREFIX, az://CONTAINER/PREFIX, https://HOST/PATH or file:///FOLDER".into();
-        return fail("origin.url", must, "something else".into());
+        let expected = "empty, s3://BUCKET/PREFIX, gs://BUCKET/PREFIX, az://CONTAINER/PREFIX, https://HOST/PATH or file:///FOLDER".into();
+        return fail("origin.url", expected, "something else".into());
     }
     if !cache.url.is_empty() && !cache.url.starts_with("redis://") && !cache.url.starts_with("rediss://") {
         return fail("cache.url", "empty, redis://HOST or rediss://HOST".into(), "something else".into());
@@ -223,25 +223,26 @@ pub(crate) fn check(config: &Config, locations: &Locations) -> Result<(), Config
             "reconstructions",
         ];
         if !hub.names_prefix.split(['-', '_']).all(is_word) || routes.contains(&hub.names_prefix.as_str()) {
-            let must = format!("letters and digits, joined by `-` or `_`, and none of {}", routes.join(", "));
-            return fail("hub.names_prefix", must, format!("{:?}", hub.names_prefix));
+            let expected =
+                format!("letters and digits, joined by `-` or `_`, and none of {}", routes.join(", "));
+            return fail("hub.names_prefix", expected, format!("{:?}", hub.names_prefix));
         }
         if let Some(listen) = hub.listen
             && hub.names_key.is_empty()
             && !(hub.names_without_key && listen.ip().is_loopback())
         {
-            let must = "set, or hub.names_without_key = true with a loopback address".into();
-            return fail("hub.names_key", must, format!("empty, with hub.listen = \"{listen}\""));
+            let expected = "set, or hub.names_without_key = true with a loopback address".into();
+            return fail("hub.names_key", expected, format!("empty, with hub.listen = \"{listen}\""));
         }
     }
     within("s3.revalidate_s", s3.revalidate_s, 0..=86_400)?;
     if s3.access_key.is_empty() != s3.secret_key.is_empty() {
-        let must = "set together with s3.secret_key".into();
-        return fail("s3.access_key", must, "only one of them".into());
+        let expected = "set together with s3.secret_key".into();
+        return fail("s3.access_key", expected, "only one of them".into());
     }
     if s3.write_access_key.is_empty() != s3.write_secret_key.is_empty() {
-        let must = "set together with s3.write_secret_key".into();
-        return fail("s3.write_access_key", must, "only one of them".into());
+        let expected = "set together with s3.write_secret_key".into();
+        return fail("s3.write_access_key", expected, "only one of them".into());
     }
     if !s3.write_access_key.is_empty() && s3.write_access_key == s3.access_key {
         return fail("s3.write_access_key", "different from s3.access_key".into(), "the same".into());
@@ -250,21 +251,21 @@ pub(crate) fn check(config: &Config, locations: &Locations) -> Result<(), Config
         && s3.secret_key.is_empty()
         && !(s3.any_signature && listen.ip().is_loopback())
     {
-        let must = "set, or s3.any_signature = true with a loopback address".into();
-        return fail("s3.secret_key", must, format!("empty, with s3.listen = \"{listen}\""));
+        let expected = "set, or s3.any_signature = true with a loopback address".into();
+        return fail("s3.secret_key", expected, format!("empty, with s3.listen = \"{listen}\""));
     }
     if !origin.endpoint.is_empty()
         && !origin.endpoint.starts_with("https://")
         && !origin.endpoint.starts_with("http://")
     {
-        let must = "empty or the URL of an S3 service, such as https://minio.example:9000".into();
-        return fail("origin.endpoint", must, "something else".into());
+        let expected = "empty or the URL of an S3 service, such as https://minio.example:9000".into();
+        return fail("origin.endpoint", expected, "something else".into());
     }
     for directive in log.level.split(',') {
         let level = directive.rsplit('=').next().unwrap_or_default();
         if !LEVELS.contains(&level) {
-            let must = "error, warn, info, debug or trace, or a list such as info,velod=debug".into();
-            return fail("log.level", must, format!("{:?}", log.level));
+            let expected = "error, warn, info, debug or trace, or a list such as info,velod=debug".into();
+            return fail("log.level", expected, format!("{:?}", log.level));
         }
     }
     Ok(())

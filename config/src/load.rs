@@ -11,8 +11,8 @@ use crate::error::Locations;
 use crate::{Config, ConfigError, Location, limits};
 
 /// Velo's environment variables that look like configuration keys but are not.
-const NO_KEYS: [&str; 1] = ["VELO_DPDK_PLUGIN"];
-const FILE_BYTES: u64 = 1 << 20;
+const IGNORED_VARIABLES: [&str; 1] = ["VELO_DPDK_PLUGIN"];
+const MAX_FILE_BYTES: u64 = 1 << 20;
 
 impl Config {
     /// Loads the defaults, then `file`, `env` and `overrides` (pairs of `section.key` and value). Values in
@@ -77,7 +77,7 @@ fn default_data_dir(env: &BTreeMap<String, String>) -> Option<PathBuf> {
 fn read(path: &Path) -> Result<String, ConfigError> {
     let failed = |source| ConfigError::Read { path: path.to_owned(), source };
     let size = std::fs::metadata(path).map_err(failed)?.len();
-    if size > FILE_BYTES {
+    if size > MAX_FILE_BYTES {
         return Err(failed(std::io::Error::other(format!("the configuration is too large ({size} bytes)"))));
     }
     std::fs::read_to_string(path).map_err(failed)
@@ -142,7 +142,7 @@ impl Merge {
 
     fn environment(&mut self, env: &BTreeMap<String, String>) -> Result<(), ConfigError> {
         for (name, value) in env {
-            let ours = !NO_KEYS.contains(&name.as_str());
+            let ours = !IGNORED_VARIABLES.contains(&name.as_str());
             let Some(rest) = name.strip_prefix("VELO_").filter(|_| ours) else { continue };
             let rest = rest.to_ascii_lowercase();
             let location = Location::Environment(name.clone());
@@ -175,8 +175,8 @@ impl Merge {
         let all =
             self.defaults.keys().chain(&self.sections).filter(|known| known.ends_with(&format!(".{key}")));
         // Prefer the least deeply nested match.
-        let elsewhere = all.min_by_key(|known| known.matches('.').count());
-        let beside = || {
+        let same_key = all.min_by_key(|known| known.matches('.').count());
+        let similar = || {
             let all = self.defaults.keys().chain(&self.sections);
             if !section.is_empty() && !self.sections.iter().any(|known| known == section) {
                 return nearest(name, self.defaults.keys().map(String::as_str))
@@ -189,7 +189,7 @@ impl Merge {
             });
             dotted(section, nearest(key, keys).unwrap_or_default())
         };
-        let near = elsewhere.cloned().unwrap_or_else(beside);
+        let near = same_key.cloned().unwrap_or_else(similar);
         ConfigError::UnknownKey { key: name.to_owned(), nearest: near, location }
     }
 
@@ -200,7 +200,7 @@ impl Merge {
             |message: String| ConfigError::Value { key: key.into(), message, location: location.clone() };
         let value = match default {
             Value::Boolean(_) => Value::Boolean(
-                crate::value::switch(text)
+                crate::value::parse_bool(text)
                     .ok_or_else(|| bad(format!("`{text}` is neither true nor false")))?,
             ),
             Value::Integer(_) => {
@@ -217,9 +217,9 @@ impl Merge {
 
     /// Merges one value. It is type-checked in isolation, so that an error names the right key.
     fn value(&mut self, key: &str, value: Value, location: Location) -> Result<(), ConfigError> {
-        let mut whole = Table::new();
-        insert(&mut whole, key, value.clone());
-        whole.try_into::<Config>().map_err(|error| ConfigError::Value {
+        let mut table = Table::new();
+        insert(&mut table, key, value.clone());
+        table.try_into::<Config>().map_err(|error| ConfigError::Value {
             key: key.to_owned(),
             message: error.message().to_owned(),
             location: location.clone(),

@@ -24,9 +24,9 @@ use tracing_subscriber::{Layer as _, Registry};
 
 use crate::{Log, LogFormat};
 
-/// Maximum number of lines from one call site in each [`WHILE`].
-const LINES: u32 = 20;
-const WHILE: Duration = Duration::from_secs(10);
+/// Maximum number of lines from one call site in each [`WINDOW`].
+const MAX_LINES: u32 = 20;
+const WINDOW: Duration = Duration::from_secs(10);
 
 /// Installs the global logger, unless one is installed. `service` is the name reported to a collector.
 ///
@@ -43,14 +43,16 @@ pub fn start(service: &'static str, config: &Log) -> Result<(), String> {
     let lines = tracing_subscriber::fmt::layer().log_internal_errors(false).with_writer(std::io::stderr);
     let lines = match config.format {
         LogFormat::Text if terminal::columns().is_some() => {
-            lines.with_ansi(false).event_format(Sparing::new(terminal::Terminal::new(), false)).boxed()
+            lines.with_ansi(false).event_format(RateLimited::new(terminal::Terminal::new(), false)).boxed()
         }
         LogFormat::Text => {
             let colours = std::io::stderr().is_terminal() && terminal::allows_colours();
             let format = Format::default().with_target(false).with_ansi(colours);
-            lines.with_ansi(colours).event_format(Sparing::new(format, false)).boxed()
+            lines.with_ansi(colours).event_format(RateLimited::new(format, false)).boxed()
         }
-        LogFormat::Json => lines.json().event_format(Sparing::new(Format::default().json(), true)).boxed(),
+        LogFormat::Json => {
+            lines.json().event_format(RateLimited::new(Format::default().json(), true)).boxed()
+        }
     };
     init(Registry::default().with(lines).with(filter), service, &config.collector)
 }
@@ -89,37 +91,37 @@ struct LineCount {
 
 /// Fixed-window rate limiter, keyed by call site.
 #[derive(Default)]
-struct Lately<K>(Mutex<HashMap<K, LineCount>>);
+struct RateLimiter<K>(Mutex<HashMap<K, LineCount>>);
 
-impl<K: Eq + Hash> Lately<K> {
+impl<K: Eq + Hash> RateLimiter<K> {
     /// Returns `None` to suppress a line, or else the number of lines suppressed before it.
     fn admit(&self, callsite: K, now: Instant) -> Option<u32> {
         let mut counts = self.0.lock();
         let count = counts.entry(callsite).or_insert(LineCount { since: now, lines: 0 });
-        let mut left_out = 0;
-        if now.duration_since(count.since) >= WHILE {
-            left_out = count.lines.saturating_sub(LINES);
+        let mut suppressed = 0;
+        if now.duration_since(count.since) >= WINDOW {
+            suppressed = count.lines.saturating_sub(MAX_LINES);
             *count = LineCount { since: now, lines: 0 };
         }
         count.lines += 1;
-        (count.lines <= LINES).then_some(left_out)
+        (count.lines <= MAX_LINES).then_some(suppressed)
     }
 }
 
 /// Applies the rate limit to another event formatter.
-struct Sparing<F> {
+struct RateLimited<F> {
     format: F,
     json: bool,
-    lately: Lately<Identifier>,
+    limiter: RateLimiter<Identifier>,
 }
 
-impl<F> Sparing<F> {
+impl<F> RateLimited<F> {
     fn new(format: F, json: bool) -> Self {
-        Self { format, json, lately: Lately(Mutex::default()) }
+        Self { format, json, limiter: RateLimiter(Mutex::default()) }
     }
 }
 
-impl<S, N, F> FormatEvent<S, N> for Sparing<F>
+impl<S, N, F> FormatEvent<S, N> for RateLimited<F>
 where
     S: Subscriber + for<'a> LookupSpan<'a>,
     N: for<'a> FormatFields<'a> + 'static,
@@ -135,17 +137,17 @@ where
         if *event.metadata().level() > Level::INFO {
             return self.format.format_event(context, writer, event);
         }
-        let Some(left_out) = self.lately.admit(event.metadata().callsite(), Instant::now()) else {
+        let Some(suppressed) = self.limiter.admit(event.metadata().callsite(), Instant::now()) else {
             return Ok(());
         };
-        if left_out > 0 {
-            let what = format!("lines like the next one were left out: {left_out}");
+        if suppressed > 0 {
+            let message = format!("lines like the next one were left out: {suppressed}");
             match self.json {
                 true => writeln!(
                     writer,
-                    "{{\"level\":\"INFO\",\"fields\":{{\"message\":\"{what}\",\"left_out\":{left_out}}}}}"
+                    "{{\"level\":\"INFO\",\"fields\":{{\"message\":\"{message}\",\"left_out\":{suppressed}}}}}"
                 )?,
-                false => writeln!(writer, "{what}")?,
+                false => writeln!(writer, "{message}")?,
             }
         }
         self.format.format_event(context, writer, event)
@@ -187,11 +189,11 @@ mod tests {
     }
 
     #[test]
-    fn what_repeats_itself_is_written_a_few_times() {
+    fn repeated_lines_are_rate_limited() {
         let written = Written::default();
         let to = written.clone();
         let subscriber = tracing_subscriber::fmt()
-            .event_format(Sparing::new(Format::default().with_ansi(false), false))
+            .event_format(RateLimited::new(Format::default().with_ansi(false), false))
             .with_writer(move || to.clone())
             .finish();
         tracing::subscriber::with_default(subscriber, || {
@@ -201,18 +203,18 @@ mod tests {
             tracing::warn!("something else");
         });
         let text = String::from_utf8(written.0.lock().clone()).expect("text");
-        assert_eq!(text.matches("the same again").count(), LINES as usize, "{text}");
+        assert_eq!(text.matches("the same again").count(), MAX_LINES as usize, "{text}");
         assert!(text.contains("number=0") && text.contains("something else"));
     }
 
     #[test]
-    fn what_was_left_out_is_told_with_the_next_line() {
-        let (lately, now) = (Lately::default(), Instant::now());
-        let written = (0..100).filter(|_| lately.admit("here", now).is_some()).count();
-        assert_eq!(written, LINES as usize);
-        assert_eq!(lately.admit("there", now), Some(0));
-        assert_eq!(lately.admit("here", now + WHILE), Some(100 - LINES));
-        assert_eq!(lately.admit("here", now + WHILE), Some(0));
+    fn the_next_line_reports_the_suppressed_count() {
+        let (limiter, now) = (RateLimiter::default(), Instant::now());
+        let written = (0..100).filter(|_| limiter.admit("here", now).is_some()).count();
+        assert_eq!(written, MAX_LINES as usize);
+        assert_eq!(limiter.admit("there", now), Some(0));
+        assert_eq!(limiter.admit("here", now + WINDOW), Some(100 - MAX_LINES));
+        assert_eq!(limiter.admit("here", now + WINDOW), Some(0));
     }
 
     #[cfg(not(feature = "otlp"))]
@@ -225,24 +227,24 @@ mod tests {
     /// The only test that installs a global subscriber.
     #[cfg(feature = "otlp")]
     #[test]
-    fn a_collector_is_told_what_is_said() {
+    fn a_collector_receives_the_log() {
         use std::io::Read as _;
         let collector = std::net::TcpListener::bind("127.0.0.1:0").expect("a port");
         let url = format!("http://{}/v1/logs", collector.local_addr().expect("its address"));
         start("velod", &Log { collector: url, ..Log::default() }).expect("it is one");
         tracing::info!(bytes = 7, "something to be told");
         let (mut connection, _) = collector.accept().expect("it is told");
-        let (mut told, mut part) = (Vec::new(), [0; 4096]);
-        while !told.windows(20).any(|bytes| bytes == b"something to be told") {
+        let (mut received, mut part) = (Vec::new(), [0; 4096]);
+        while !received.windows(20).any(|bytes| bytes == b"something to be told") {
             let count = connection.read(&mut part).expect("more");
-            assert!(count > 0, "it was not told: {}", String::from_utf8_lossy(&told));
-            told.extend_from_slice(&part[..count]);
+            assert!(count > 0, "it was not told: {}", String::from_utf8_lossy(&received));
+            received.extend_from_slice(&part[..count]);
         }
-        assert!(told.starts_with(b"POST /v1/logs"));
+        assert!(received.starts_with(b"POST /v1/logs"));
     }
 
     #[test]
-    fn a_level_that_is_none_is_refused() {
+    fn an_invalid_level_is_refused() {
         let log = Log { level: "velod=loud".into(), ..Log::default() };
         assert!(start("velod", &log).expect_err("no level").contains("velod=loud"));
     }

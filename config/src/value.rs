@@ -261,7 +261,7 @@ impl<'de> Deserialize<'de> for DirectIo {
                 Ok(if on { DirectIo::On } else { DirectIo::Off })
             }
             fn visit_str<E: de::Error>(self, text: &str) -> Result<DirectIo, E> {
-                match switch(text) {
+                match parse_bool(text) {
                     Some(on) => self.visit_bool(on),
                     None if text == "auto" => Ok(DirectIo::Auto),
                     None => Err(E::custom(format!("`{text}` is not \"auto\", true or false"))),
@@ -273,7 +273,7 @@ impl<'de> Deserialize<'de> for DirectIo {
 }
 
 /// Parses a boolean from a flag or an environment variable.
-pub(crate) fn switch(text: &str) -> Option<bool> {
+pub(crate) fn parse_bool(text: &str) -> Option<bool> {
     match text {
         "true" | "1" | "yes" | "on" => Some(true),
         "false" | "0" | "no" | "off" => Some(false),
@@ -306,20 +306,20 @@ pub enum LogFormat {
 }
 
 /// Parses a socket address. The error gives valid examples.
-fn address_of(text: &str) -> Result<SocketAddr, String> {
+fn parse_address(text: &str) -> Result<SocketAddr, String> {
     let message = "is not an address and port, such as `192.0.2.1:7440` or `[::]:7440`";
     text.parse().map_err(|_| format!("`{text}` {message}"))
 }
 
 /// Deserialises a socket address.
 pub(crate) fn address<'de, D: Deserializer<'de>>(d: D) -> Result<SocketAddr, D::Error> {
-    address_of(&String::deserialize(d)?).map_err(de::Error::custom)
+    parse_address(&String::deserialize(d)?).map_err(de::Error::custom)
 }
 
 /// Deserialises a list of socket addresses.
 pub(crate) fn addresses<'de, D: Deserializer<'de>>(d: D) -> Result<Vec<SocketAddr>, D::Error> {
     let texts = Vec::<String>::deserialize(d)?;
-    texts.iter().map(|text| address_of(text).map_err(de::Error::custom)).collect()
+    texts.iter().map(|text| parse_address(text).map_err(de::Error::custom)).collect()
 }
 
 /// A type that can be used with [`optional`].
@@ -330,7 +330,7 @@ pub(crate) trait OrEmpty: Sized + fmt::Display {
 
 impl OrEmpty for SocketAddr {
     fn of(text: &str) -> Result<Self, String> {
-        address_of(text)
+        parse_address(text)
     }
 }
 

@@ -14,7 +14,7 @@ fn env(pairs: &[(&str, &str)]) -> Vec<(String, String)> {
 }
 
 #[test]
-fn the_default_file_says_every_key_and_its_default() {
+fn the_default_file_lists_every_key_and_its_default() {
     assert_eq!(from(DEFAULT_FILE).unwrap(), Config::default());
     let file: toml::Table = DEFAULT_FILE.parse().unwrap();
     assert_eq!(file, toml::Table::try_from(Config::default()).unwrap());
@@ -65,7 +65,7 @@ fn later_sources_win() {
 }
 
 #[test]
-fn an_unknown_key_names_the_nearest_and_its_place() {
+fn an_unknown_key_names_the_nearest_and_its_location() {
     let cases = [
         ("[net]\nLISETN = []\n", "net.LISETN", "net.listen", 2),
         ("[net]\nstrems_per_peer = 1\n", "net.strems_per_peer", "net.streams_per_peer", 2),
@@ -199,8 +199,8 @@ fn directories_for_content_are_absolute_and_differ() {
     for (dirs, cause) in
         [(r#"["mnt/a"]"#, "absolute"), (r#"["/mnt/a", "/mnt/a/"]"#, "twice"), (&many, "at most 64")]
     {
-        let said = load(dirs).expect_err("invalid").to_string();
-        assert!(said.contains("store.dirs") && said.contains(cause), "{said}");
+        let message = load(dirs).expect_err("invalid").to_string();
+        assert!(message.contains("store.dirs") && message.contains(cause), "{message}");
     }
 }
 

@@ -22,8 +22,9 @@ pub(super) fn layer(
         format!("`log.collector = \"{collector}\"`: {error}; write http://HOST:4318/v1/logs")
     })?;
     let host = rustix::system::uname().nodename().to_string_lossy().into_owned();
-    let who = [KeyValue::new("host.name", host), KeyValue::new("service.version", env!("CARGO_PKG_VERSION"))];
-    let resource = Resource::builder().with_service_name(service).with_attributes(who).build();
+    let attributes =
+        [KeyValue::new("host.name", host), KeyValue::new("service.version", env!("CARGO_PKG_VERSION"))];
+    let resource = Resource::builder().with_service_name(service).with_attributes(attributes).build();
     let provider = SdkLoggerProvider::builder().with_batch_exporter(exporter).with_resource(resource).build();
     let layer = OpenTelemetryTracingBridge::new(&provider);
     // Dropping the provider would stop the export.

@@ -143,7 +143,8 @@ impl Client {
         self.send(self.agent.post(self.url(path)), path, body)
     }
 
-    /// Passes the name and data of each server-sent event to `on_event`, until it returns false or the stream ends.
+    /// Passes the name and data of each server-sent event to `on_event`, until it returns false or the stream
+    /// ends.
     pub fn follow<E: From<ClientError>>(
         &self,
         path: &str,

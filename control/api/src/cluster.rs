@@ -56,8 +56,10 @@ pub struct RevokeReply {
     /// Serial number of the new revocation list.
     pub serial: u64,
     /// Members that have confirmed the list.
+    #[serde(rename = "told")]
     pub told: Vec<String>,
     /// Members that have not been reached yet.
+    #[serde(rename = "silent")]
     pub silent: Vec<String>,
 }
 

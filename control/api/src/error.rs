@@ -12,8 +12,8 @@ pub struct ErrorBody {
 /// An error with its code and message.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct ErrorView {
-    /// For programs: `not_found`, `ambiguous`, `invalid`, `conflict`, `denied`, `unreachable`, `timed_out`, `limit`,
-    /// `full`, `mismatch`, `in_use`, `unavailable`, `cancelled`, `io`.
+    /// For programs: `not_found`, `ambiguous`, `invalid`, `conflict`, `denied`, `unreachable`, `timed_out`,
+    /// `limit`, `full`, `mismatch`, `in_use`, `unavailable`, `cancelled`, `io`.
     pub code: String,
     /// Human-readable cause and remedy.
     pub message: String,

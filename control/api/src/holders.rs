@@ -10,6 +10,7 @@ pub struct Holders {
     /// The members that have all or part of it.
     pub holders: Vec<Holder>,
     /// Members that did not respond in time.
+    #[serde(rename = "silent")]
     pub silent: Vec<String>,
     /// Whether the origin has the content. Absent if no origin is configured.
     #[serde(default, skip_serializing_if = "Option::is_none")]

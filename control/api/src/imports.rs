@@ -61,6 +61,7 @@ pub struct LeftOut {
     /// File name at the origin.
     pub name: String,
     /// Error message of the origin.
+    #[serde(rename = "why")]
     pub why: String,
 }
 

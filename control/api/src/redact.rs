@@ -1,26 +1,28 @@
 //! Removes secrets from URLs.
 //!
-//! A URL can carry secrets: a user name and password, the signature of a presigned request, a token. Whatever is logged, shown or reported
-//! passes through [`redact_url`] or [`redact_urls_in`]; only the request itself uses the full URL.
+//! A URL can carry secrets: a user name and password, the signature of a presigned request, a token. Whatever
+//! is logged, shown or reported passes through [`redact_url`] or [`redact_urls_in`]; only the request itself
+//! uses the full URL.
 
 /// Schemes under which `?` and `#` are ordinary characters of a name.
-const NAMES: [&str; 3] = ["s3", "file", "hf"];
+const LITERAL_SCHEMES: [&str; 3] = ["s3", "file", "hf"];
 
 /// Returns a URL without its user name, password, query and fragment. `?…` marks a removed query.
 pub fn redact_url(url: &str) -> String {
     let Some((scheme, rest)) = url.split_once("://") else { return url.to_owned() };
     let rest = without_user(scheme, rest);
-    let query = rest.find(['?', '#']).filter(|at| !NAMES.contains(&scheme) || rest[*at..].contains('='));
+    let query =
+        rest.find(['?', '#']).filter(|at| !LITERAL_SCHEMES.contains(&scheme) || rest[*at..].contains('='));
     // An empty query or fragment contains no secret.
     let query = query.filter(|at| at + 1 < rest.len());
-    let mut place = &rest[..query.unwrap_or(rest.len())];
+    let mut base = &rest[..query.unwrap_or(rest.len())];
     let mut clean = format!("{scheme}://");
     // The path of a proxy may contain another URL.
-    while let Some((before, inner)) = place.split_once("://") {
+    while let Some((before, inner)) = base.split_once("://") {
         clean.extend([before, "://"]);
-        place = without_user("", inner);
+        base = without_user("", inner);
     }
-    clean += place;
+    clean += base;
     if let Some(at) = query {
         clean.extend([&rest[at..=at], "…"]);
     }
@@ -67,7 +69,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_what_names_the_place_is_shown() {
+    fn credentials_and_queries_are_removed() {
         for (url, expected) in [
             ("https://host/a/b.bin", "https://host/a/b.bin"),
             ("https://user:secret@host:8443/a", "https://host:8443/a"),
@@ -98,7 +100,7 @@ mod tests {
     }
 
     #[test]
-    fn urls_in_a_text_are_shown_in_the_same_way() {
+    fn urls_in_text_are_redacted() {
         for (text, expected) in [
             (
                 "error sending request for url (http://u:secret@h/a?sig=secret)",

@@ -15,14 +15,14 @@ pub fn open(root: BorrowedFd<'_>, path: &[u8], flags: OFlags, mode: Mode) -> Res
     let flags = flags | OFlags::NOFOLLOW | OFlags::CLOEXEC;
     let path = if path.is_empty() { b"." } else { path };
     // Without O_CREAT and O_TMPFILE, openat2 refuses any mode.
-    let at_once = rustix::fs::openat2(
+    let result = rustix::fs::openat2(
         root,
         path,
         flags,
         if flags.contains(OFlags::CREATE) { mode } else { Mode::empty() },
         ResolveFlags::BENEATH | ResolveFlags::NO_SYMLINKS,
     );
-    match at_once {
+    match result {
         // Walk the components instead on old kernels, in sandboxes that block `openat2`, and for very long
         // paths.
         Err(Errno::NOSYS | Errno::PERM | Errno::NAMETOOLONG) => {}

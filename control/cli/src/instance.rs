@@ -8,21 +8,21 @@ use velo_config::Config;
 use crate::exit::Failure;
 
 /// Port offset between instances. The packet fabric needs up to 64 ports, one for each worker.
-const PORTS: u16 = 100;
+const PORT_STRIDE: u16 = 100;
 /// Maximum length of a node name before the instance suffix.
-const NAME_BYTES: usize = 61;
+const MAX_NAME_BYTES: usize = 61;
 
-/// Adapts the configuration to instance `number`. If `is_given` is set, the data directory is unchanged.
-pub fn select(config: &mut Config, number: u16, is_given: bool) -> anyhow::Result<()> {
+/// Adapts the configuration to instance `number`. If `has_data_dir` is set, the data directory is unchanged.
+pub fn select(config: &mut Config, number: u16, has_data_dir: bool) -> anyhow::Result<()> {
     if number == 0 {
         return Ok(());
     }
     let mut name = config.node_name();
-    while name.len() > NAME_BYTES {
+    while name.len() > MAX_NAME_BYTES {
         name.pop();
     }
     config.node.name = format!("{name}-{number}");
-    if !is_given {
+    if !has_data_dir {
         // `components` drops a trailing slash.
         let mut dir = config.node.data_dir.components().as_path().as_os_str().to_owned();
         dir.push(format!("-{number}"));
@@ -45,11 +45,11 @@ pub fn select(config: &mut Config, number: u16, is_given: bool) -> anyhow::Resul
 /// Adds the instance's offset to a port, unless it is 0 (any free port).
 fn shift(address: &mut SocketAddr, number: u16) -> anyhow::Result<()> {
     if address.port() != 0 {
-        let port = number.checked_mul(PORTS).and_then(|ports| address.port().checked_add(ports));
+        let port = number.checked_mul(PORT_STRIDE).and_then(|ports| address.port().checked_add(ports));
         let port = port.ok_or_else(|| {
-            let most = (u16::MAX - address.port()) / PORTS;
+            let max = (u16::MAX - address.port()) / PORT_STRIDE;
             Failure::usage(format!(
-                "--instance {number} is too high: the port of {address} allows instances up to {most}"
+                "--instance {number} is too high: the port of {address} allows instances up to {max}"
             ))
         })?;
         address.set_port(port);

@@ -1,7 +1,7 @@
 //! `velo`: the one executable that users run, and the daemons that it starts.
 //!
-//! This file reads the command line, runs the command and turns its result into an exit status. Every command has a file of its own in
-//! `command`. The work on files is in `get`, `put`, `mount` and `vm`.
+//! This file reads the command line, runs the command and turns its result into an exit status. Every command
+//! has a file of its own in `command`. The work on files is in `get`, `put`, `mount` and `vm`.
 #![forbid(unsafe_code)]
 
 mod beneath;
@@ -46,8 +46,8 @@ use crate::output::Output;
 
 /// Velo moves large, immutable content between machines: model weights, VM images, directories.
 ///
-/// Exit status: 0 success, 1 failure, 2 wrong usage, 3 not found, 4 node or peer not reachable, 5 damaged content, 6 warnings
-/// (`velo doctor`), 130 interrupted.
+/// Exit status: 0 success, 1 failure, 2 wrong usage, 3 not found, 4 node or peer not reachable, 5 damaged
+/// content, 6 warnings (`velo doctor`), 130 interrupted.
 #[derive(Debug, Parser)]
 #[command(name = "velo", version, max_term_width = 100)]
 struct Cli {
@@ -68,7 +68,7 @@ fn main() -> ExitCode {
     };
     let cli = match read_arguments(arguments) {
         Ok(cli) => cli,
-        Err(error) => return ExitCode::from(refuse(error)),
+        Err(error) => return ExitCode::from(print_usage_error(error)),
     };
     raise_descriptor_limit();
     let output = Output::new(cli.global.json, cli.global.quiet, cli.global.long);
@@ -104,7 +104,7 @@ fn read_arguments(arguments: Vec<OsString>) -> Result<Cli, clap::Error> {
 }
 
 /// Prints a usage error or the requested help, and returns the exit status.
-fn refuse(error: clap::Error) -> u8 {
+fn print_usage_error(error: clap::Error) -> u8 {
     let error = usage::with_suggestion(error, std::env::args_os().skip(1));
     let _ = error.print();
     if !error.use_stderr() {

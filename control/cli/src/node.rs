@@ -82,31 +82,32 @@ impl Node {
     }
 
     /// Resolves an id, id prefix or name. A full id needs no daemon.
-    pub fn resolve(&self, what: &str) -> anyhow::Result<ObjectId> {
-        if what.contains(':')
-            && let Ok(id) = what.parse()
+    pub fn resolve(&self, content: &str) -> anyhow::Result<ObjectId> {
+        if content.contains(':')
+            && let Ok(id) = content.parse()
         {
             return Ok(id);
         }
         let control = self.control()?;
         let found: Resolved = control
-            .get("/v1/resolve", &[("what", what)])
-            .map_err(|error| with_tags(&control, what, error))?;
-        found.id.parse().with_context(|| format!("velo-control answered `{}` for `{what}`", found.id))
+            .get("/v1/resolve", &[("what", content)])
+            .map_err(|error| with_tags(&control, content, error))?;
+        found.id.parse().with_context(|| format!("velo-control answered `{}` for `{content}`", found.id))
     }
 }
 
 /// Adds suggestions to a "not found" error if the name exists with tags.
-fn with_tags(control: &Control, what: &str, error: anyhow::Error) -> anyhow::Error {
-    const SHOWN: usize = 3;
+fn with_tags(control: &Control, content: &str, error: anyhow::Error) -> anyhow::Error {
+    const MAX_SUGGESTIONS: usize = 3;
     if exit::status(&error) != exit::NOT_FOUND {
         return error;
     }
     let tagged: Vec<RefView> =
-        control.get("/v1/refs", &[("prefix", &format!("{what}:"))]).unwrap_or_default();
-    let names: Vec<String> = tagged.iter().take(SHOWN).map(|view| format!("`{}`", view.name)).collect();
+        control.get("/v1/refs", &[("prefix", &format!("{content}:"))]).unwrap_or_default();
+    let names: Vec<String> =
+        tagged.iter().take(MAX_SUGGESTIONS).map(|view| format!("`{}`", view.name)).collect();
     if names.is_empty() {
         return error;
     }
-    Failure::not_found(format!("there is no name `{what}`: did you mean {}?", names.join(" or ")))
+    Failure::not_found(format!("there is no name `{content}`: did you mean {}?", names.join(" or ")))
 }

@@ -12,7 +12,7 @@ pub use velo_object::plural::{agree, count};
 use crate::exit::Said;
 use crate::table;
 
-const SHORT: usize = 12;
+const SHORT_ID_DIGITS: usize = 12;
 
 /// Whether `--long` was given. Set once at startup.
 static LONG: AtomicBool = AtomicBool::new(false);
@@ -83,26 +83,27 @@ impl Output {
     /// Prints a note to standard error, except with `-q` or `--json`.
     pub fn note(&self, text: impl Display) {
         if !self.quiet && !self.json {
-            tell(&text.to_string());
+            print_stderr(&text.to_string());
         }
     }
 
     /// Prints a warning to standard error in every mode.
     pub fn warn(&self, text: impl Display) {
-        tell(&format!("warning: {text}"));
+        print_stderr(&format!("warning: {text}"));
     }
 
     /// Prints the error of a failed command.
     pub fn failure(&self, error: &anyhow::Error, status: u8) {
         let message = format!("{error:#}{}", remedy(error));
-        tell(&format!("error: {message}"));
+        print_stderr(&format!("error: {message}"));
         if self.json {
             failed(status, &message);
         }
     }
 }
 
-/// The remedy if the cause of an error is a read-only or full file system. Other error numbers can also come from sockets.
+/// The remedy if the cause of an error is a read-only or full file system. Other error numbers can also come
+/// from sockets.
 fn remedy(error: &anyhow::Error) -> &'static str {
     use std::io::ErrorKind::{QuotaExceeded, ReadOnlyFilesystem, StorageFull};
     let cause = error.root_cause().downcast_ref::<std::io::Error>();
@@ -117,7 +118,7 @@ pub fn failed(status: u8, message: &str) {
 }
 
 /// Writes a message to standard error. On a terminal, long lines are broken between words.
-fn tell(text: &str) {
+fn print_stderr(text: &str) {
     let _ = match columns(std::io::stderr()) {
         Some(columns) => write!(std::io::stderr(), "{}", table::wrap(text, columns)),
         None => writeln!(std::io::stderr(), "{text}"),
@@ -223,7 +224,7 @@ pub fn id(id: impl Display) -> String {
         return id;
     }
     let digits = id.split_once(':').map_or(id.as_str(), |(_, digits)| digits);
-    digits.get(..SHORT).unwrap_or(digits).to_owned()
+    digits.get(..SHORT_ID_DIGITS).unwrap_or(digits).to_owned()
 }
 
 /// Serialises the iterator that a closure returns as a list, without collecting it.

@@ -9,49 +9,49 @@ use crate::interrupt::Interrupt;
 use crate::output::{self, Output};
 
 /// Interval between progress lines without a terminal.
-const LINE_EVERY: Duration = Duration::from_secs(5);
+const LINE_INTERVAL: Duration = Duration::from_secs(5);
 /// A longer message replaces the bar, so that the line fits 80 columns.
-const BESIDE_BAR: usize = 16;
+const MAX_INLINE_MESSAGE: usize = 16;
 
 /// The progress display of a command.
 #[derive(Debug)]
 pub struct Progress {
     bar: Option<ProgressBar>,
     lines: bool,
-    what: String,
+    phase: String,
     last_line: Instant,
-    begun: Instant,
+    started: Instant,
     total: u64,
     done: u64,
     /// Whether the message does not fit beside the bar.
     long_message: bool,
-    since: Instant,
+    phase_started: Instant,
     spent: Vec<(String, Duration)>,
 }
 
 impl Progress {
     /// Starts the first phase. `total` is in bytes, or 0 if unknown.
-    pub fn begin(output: &Output, what: &str, total: u64) -> Self {
-        let shown = !output.quiet && !output.json;
-        let bar = (shown && output.terminal)
+    pub fn begin(output: &Output, phase: &str, total: u64) -> Self {
+        let visible = !output.quiet && !output.json;
+        let bar = (visible && output.terminal)
             .then(|| ProgressBar::with_draw_target(Some(total), ProgressDrawTarget::stderr_with_hz(10)));
         let now = Instant::now();
         let progress = Self {
             bar,
-            lines: shown && !output.terminal,
-            what: what.to_owned(),
+            lines: visible && !output.terminal,
+            phase: phase.to_owned(),
             last_line: now,
-            begun: now,
+            started: now,
             total,
             done: 0,
             long_message: false,
-            since: now,
+            phase_started: now,
             spent: Vec::new(),
         };
         // Set the style first, because setting the prefix draws the bar.
         progress.style();
         if let Some(bar) = &progress.bar {
-            bar.set_prefix(what.to_owned());
+            bar.set_prefix(phase.to_owned());
             bar.enable_steady_tick(Duration::from_millis(200));
         }
         progress
@@ -72,23 +72,23 @@ impl Progress {
     }
 
     /// Starts a new phase.
-    pub fn phase(&mut self, what: &str) {
+    pub fn phase(&mut self, phase: &str) {
         let now = Instant::now();
-        let took = now - std::mem::replace(&mut self.since, now);
-        self.spent.push((std::mem::replace(&mut self.what, what.to_owned()), took));
+        let elapsed = now - std::mem::replace(&mut self.phase_started, now);
+        self.spent.push((std::mem::replace(&mut self.phase, phase.to_owned()), elapsed));
         if let Some(bar) = &self.bar {
             if bar.is_finished() {
                 bar.reset();
                 bar.enable_steady_tick(Duration::from_millis(200));
             }
-            bar.set_prefix(what.to_owned());
+            bar.set_prefix(phase.to_owned());
         }
     }
 
     /// Returns the duration of each phase in order, including the current one.
     pub fn spent(&self) -> impl Iterator<Item = (&str, Duration)> {
-        let now = (self.what.as_str(), self.since.elapsed());
-        self.spent.iter().map(|(what, took)| (what.as_str(), *took)).chain([now])
+        let now = (self.phase.as_str(), self.phase_started.elapsed());
+        self.spent.iter().map(|(phase, elapsed)| (phase.as_str(), *elapsed)).chain([now])
     }
 
     /// Sets the total number of bytes.
@@ -108,7 +108,7 @@ impl Progress {
     /// Sets the number of completed bytes and the message, which may be empty.
     pub fn set(&mut self, done: u64, message: &str) {
         self.done = done;
-        let long_message = message.len() > BESIDE_BAR;
+        let long_message = message.len() > MAX_INLINE_MESSAGE;
         if long_message != self.long_message {
             self.long_message = long_message;
             self.style();
@@ -119,15 +119,15 @@ impl Progress {
                 bar.set_message(message.to_owned());
             }
         }
-        if self.lines && self.last_line.elapsed() >= LINE_EVERY {
+        if self.lines && self.last_line.elapsed() >= LINE_INTERVAL {
             self.last_line = Instant::now();
-            let rate = done as f64 / self.begun.elapsed().as_secs_f64();
+            let rate = done as f64 / self.started.elapsed().as_secs_f64();
             let of =
                 if self.total > 0 { format!(" of {}", output::bytes(self.total)) } else { String::new() };
             let message = if message.is_empty() { String::new() } else { format!(", {message}") };
             eprintln!(
                 "{}: {}{of}, {}/s{message}",
-                self.what,
+                self.phase,
                 output::bytes(done),
                 output::bytes(rate as u64)
             );

@@ -12,7 +12,7 @@ use velo_git::RepositoryName;
 use crate::exit::{Failure, Said};
 
 /// Variables that describe the client's repository. The server process must not inherit them.
-const LOCAL: [&str; 15] = [
+const REPOSITORY_VARIABLES: [&str; 15] = [
     "GIT_ALTERNATE_OBJECT_DIRECTORIES",
     "GIT_COMMON_DIR",
     "GIT_CONFIG",
@@ -49,20 +49,20 @@ fn line() -> anyhow::Result<String> {
 /// Runs the protocol of gitremote-helpers(7).
 pub fn serve(path: &Path, view: &RepositoryView) -> anyhow::Result<()> {
     loop {
-        let said = line()?;
-        let answer = |text: &str| -> anyhow::Result<()> {
+        let command = line()?;
+        let reply = |text: &str| -> anyhow::Result<()> {
             let mut output = std::io::stdout().lock();
             Ok(output.write_all(text.as_bytes()).and_then(|()| output.flush())?)
         };
-        match said.split_once(' ') {
-            _ if said.is_empty() => return Ok(()),
-            None if said == "capabilities" => answer("connect\n\n")?,
+        match command.split_once(' ') {
+            _ if command.is_empty() => return Ok(()),
+            None if command == "capabilities" => reply("connect\n\n")?,
             Some(("connect", "git-upload-pack")) if path.is_dir() => {
-                answer("\n")?;
+                reply("\n")?;
                 return run("upload-pack", path);
             }
             Some(("connect", "git-receive-pack")) if path.is_dir() => {
-                answer("\n")?;
+                reply("\n")?;
                 return run("receive-pack", path);
             }
             Some(("connect", _)) if !path.is_dir() => {
@@ -74,15 +74,15 @@ pub fn serve(path: &Path, view: &RepositoryView) -> anyhow::Result<()> {
                 )));
             }
             // Git continues without unsupported services and options.
-            Some(("connect", _)) => answer("fallback\n")?,
-            _ => answer("unsupported\n")?,
+            Some(("connect", _)) => reply("fallback\n")?,
+            _ => reply("unsupported\n")?,
         }
     }
 }
 
 fn run(service: &str, path: &Path) -> anyhow::Result<()> {
     let mut command = Command::new("git");
-    LOCAL.iter().for_each(|name| _ = command.env_remove(name));
+    REPOSITORY_VARIABLES.iter().for_each(|name| _ = command.env_remove(name));
     // The repository belongs to the node's user, but any user with read access may clone it.
     command.arg("-c").arg(format!("safe.directory={}", path.display())).arg(service).arg(path);
     let status = command.status().context("cannot run git: install the package `git`")?;

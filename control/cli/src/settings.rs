@@ -1,6 +1,7 @@
 //! The settings with which velod runs.
 //!
-//! They differ from the configuration that a later command reads if `velo up` had `--set` options or variables, or if the file has changed.
+//! They differ from the configuration that a later command reads if `velo up` had `--set` options or
+//! variables, or if the file has changed.
 
 use std::fs;
 use std::io::{self, Write as _};
@@ -16,7 +17,8 @@ use crate::supervise::{self, VelodJson};
 /// The file in the run directory.
 const FILE: &str = "settings.json";
 
-/// The settings that `velo status` and `velo doctor` report. All users can read them, so they contain no secrets.
+/// The settings that `velo status` and `velo doctor` report. All users can read them, so they contain no
+/// secrets.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct Settings {
     /// The process that uses them.
@@ -45,7 +47,8 @@ impl Settings {
         (settings.pid == velod.pid && node.velod().is_ok()).then_some(settings)
     }
 
-    /// Records the configuration of this process, which is about to run velod. A directory that velod will refuse stays unchanged.
+    /// Records the configuration of this process, which is about to run velod. A directory that velod will
+    /// refuse stays unchanged.
     pub fn record(node: &Node) -> io::Result<()> {
         let paths = node.paths();
         let is_in_use = std::os::unix::net::UnixStream::connect(paths.socket()).is_ok();

@@ -19,14 +19,14 @@ use crate::node::Node;
 
 /// Size of the first transfer, which establishes connections and probes the fabrics.
 const WARM_UP_BYTES: u64 = 32 << 20;
-const MOST_BYTES: u64 = 2 << 30;
+const MAX_TEST_BYTES: u64 = 2 << 30;
 
 /// Time after which a transfer that is waiting or has received nothing fails.
-const PATIENCE: Duration = Duration::from_secs(10);
+const START_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Result of a throughput test.
 #[derive(Debug, Clone)]
-pub struct Measured {
+pub struct Throughput {
     pub bytes_per_s: f64,
     pub bytes: u64,
     pub fabric: String,
@@ -78,10 +78,10 @@ impl SpeedTest {
     }
 
     /// Makes the peer generate `count` blobs of `size_bytes` each.
-    fn contents(&self, count: u32, size_bytes: u64) -> anyhow::Result<Vec<BlobId>> {
+    fn generate_blobs(&self, count: u32, size_bytes: u64) -> anyhow::Result<Vec<BlobId>> {
         let request = SpeedTestRequest { node: self.peer.node.clone(), count, size_bytes };
-        let made: SpeedTestReply = self.control.post_long("/v1/trial", &request)?;
-        made.blobs.iter().map(|id| Ok(id.parse::<ObjectId>()?.blob)).collect()
+        let reply: SpeedTestReply = self.control.post_long("/v1/trial", &request)?;
+        reply.blobs.iter().map(|id| Ok(id.parse::<ObjectId>()?.blob)).collect()
     }
 
     /// Receives and discards a blob. Returns the elapsed time.
@@ -95,14 +95,14 @@ impl SpeedTest {
             sizes: vec![Some(size_bytes)],
             ..Pull::default()
         };
-        let began = Instant::now();
+        let started = Instant::now();
         let job = self.velod.pull(pull)?;
-        for answer in self.velod.watch(job, Duration::from_millis(20))? {
-            let Response::Progress(status) = answer? else { continue };
+        for response in self.velod.watch(job, Duration::from_millis(20))? {
+            let Response::Progress(status) = response? else { continue };
             match status.state {
-                JobState::Running if status.received_bytes > 0 || began.elapsed() < PATIENCE => {}
-                JobState::Waiting if began.elapsed() < PATIENCE => {}
-                JobState::Complete => return Ok(began.elapsed()),
+                JobState::Running if status.received_bytes > 0 || started.elapsed() < START_TIMEOUT => {}
+                JobState::Waiting if started.elapsed() < START_TIMEOUT => {}
+                JobState::Complete => return Ok(started.elapsed()),
                 JobState::Failed(error) => return Err(error.into()),
                 JobState::Running | JobState::Waiting | JobState::Cancelled => {
                     let name = &self.peer.name;
@@ -119,15 +119,15 @@ impl SpeedTest {
     }
 
     /// Measures the transfer of one blob of this size.
-    pub fn throughput(&mut self, size_bytes: u64) -> anyhow::Result<Measured> {
-        let blobs = self.contents(1, size_bytes)?;
+    pub fn throughput(&mut self, size_bytes: u64) -> anyhow::Result<Throughput> {
+        let blobs = self.generate_blobs(1, size_bytes)?;
         let blob = *blobs.first().context("the other node created no test data")?;
-        let took = self.receive(blob, size_bytes)?;
+        let elapsed = self.receive(blob, size_bytes)?;
         let peers: Vec<PeerView> = self.control.get("/v1/peers", &[])?;
         let fabric = peers.into_iter().find(|peer| peer.node == self.peer.node).and_then(|peer| peer.fabric);
         let address = self.peer.addresses.iter().find_map(|address| address.parse().ok());
-        Ok(Measured {
-            bytes_per_s: size_bytes as f64 / took.as_secs_f64(),
+        Ok(Throughput {
+            bytes_per_s: size_bytes as f64 / elapsed.as_secs_f64(),
             bytes: size_bytes,
             fabric: fabric.unwrap_or_else(|| "tcp".to_owned()),
             address: address.context("the other node has no address")?,
@@ -135,9 +135,9 @@ impl SpeedTest {
     }
 
     /// Measures a transfer that is sized to take about two seconds.
-    pub fn throughput_for_two_seconds(&mut self) -> anyhow::Result<Measured> {
+    pub fn throughput_for_two_seconds(&mut self) -> anyhow::Result<Throughput> {
         let first = self.throughput(WARM_UP_BYTES)?;
-        self.throughput(((first.bytes_per_s * 2.0) as u64).clamp(WARM_UP_BYTES / 2, MOST_BYTES))
+        self.throughput(((first.bytes_per_s * 2.0) as u64).clamp(WARM_UP_BYTES / 2, MAX_TEST_BYTES))
     }
 
     /// Fetches small blobs sequentially, and returns the sorted times from request to verification.
@@ -147,12 +147,12 @@ impl SpeedTest {
         size_bytes: u64,
         interrupt: &Interrupt,
     ) -> anyhow::Result<Vec<Duration>> {
-        let mut took = Vec::with_capacity(count as usize);
-        for blob in self.contents(count, size_bytes)? {
+        let mut elapsed = Vec::with_capacity(count as usize);
+        for blob in self.generate_blobs(count, size_bytes)? {
             interrupt.check()?;
-            took.push(self.receive(blob, size_bytes)?);
+            elapsed.push(self.receive(blob, size_bytes)?);
         }
-        took.sort();
-        Ok(took)
+        elapsed.sort();
+        Ok(elapsed)
     }
 }

@@ -16,11 +16,11 @@ use crate::interrupt::Interrupt;
 use crate::node::Node;
 
 /// Initial restart delay. It doubles with each crash that follows soon.
-const FIRST_WAIT: Duration = Duration::from_millis(250);
-const LONGEST_WAIT: Duration = Duration::from_secs(30);
+const MIN_RESTART_DELAY: Duration = Duration::from_millis(250);
+const MAX_RESTART_DELAY: Duration = Duration::from_secs(30);
 /// The backoff is reset when a daemon has run for this multiple of its restart delay. This keeps downtime
 /// small relative to uptime, while a crash loop stays cheap.
-const STEADY: u32 = 4;
+const STABLE_UPTIME_FACTOR: u32 = 4;
 /// Time between SIGTERM and SIGKILL.
 const STOP_TIMEOUT: Duration = Duration::from_secs(20);
 const TICK: Duration = Duration::from_millis(20);
@@ -50,7 +50,7 @@ struct Daemon {
     child: Option<Child>,
     started: Instant,
     start_at: Instant,
-    waits: Backoff,
+    backoff: Backoff,
     was_ready: bool,
 }
 
@@ -72,7 +72,7 @@ pub fn run(
         child: None,
         started: now,
         start_at: now,
-        waits: Backoff::new(FIRST_WAIT, LONGEST_WAIT),
+        backoff: Backoff::new(MIN_RESTART_DELAY, MAX_RESTART_DELAY),
         was_ready: false,
     };
     let mut daemons = [
@@ -90,23 +90,23 @@ fn supervise(
     daemons: &mut [Daemon; 2],
     ready: &mut impl FnMut(&Ready) -> anyhow::Result<()>,
 ) -> anyhow::Result<()> {
-    let mut told = false;
+    let mut announced = false;
     while !interrupt.is_set() {
         for daemon in daemons.iter_mut() {
-            daemon.tend(node, interrupt)?;
+            daemon.poll(node, interrupt)?;
         }
-        if !told && let (Some(velod), Some(control)) = (daemons[0].is_ready(), daemons[1].is_ready()) {
+        if !announced && let (Some(velod), Some(control)) = (daemons[0].is_ready(), daemons[1].is_ready()) {
             ready(&Ready { velod, control })?;
-            told = true;
+            announced = true;
         }
-        std::thread::sleep(if told { TICK * 5 } else { TICK });
+        std::thread::sleep(if announced { TICK * 5 } else { TICK });
     }
     Ok(())
 }
 
 impl Daemon {
     /// Checks the process, and starts it if it is not running and its restart delay has passed.
-    fn tend(&mut self, node: &Node, interrupt: &Interrupt) -> anyhow::Result<()> {
+    fn poll(&mut self, node: &Node, interrupt: &Interrupt) -> anyhow::Result<()> {
         let Some(child) = &mut self.child else {
             if Instant::now() >= self.start_at {
                 self.start(node)?;
@@ -119,15 +119,15 @@ impl Daemon {
         };
         self.child = None;
         if interrupt.is_set() {
-            return Ok(()); // Ctrl-C came to it as well
+            return Ok(()); // The daemon received Ctrl-C too.
         }
         if !self.was_ready {
-            bail!(Said(said(status)));
+            bail!(Said(failure_status(status)));
         }
-        if self.started.elapsed() >= self.waits.peek() * STEADY {
-            self.waits.reset();
+        if self.started.elapsed() >= self.backoff.peek() * STABLE_UPTIME_FACTOR {
+            self.backoff.reset();
         }
-        let wait = self.waits.pause();
+        let wait = self.backoff.pause();
         self.start_at = Instant::now() + wait;
         let wait = wait.as_secs_f64();
         node.output.warn(format!("{} stopped with {status} and will restart in {wait} s", self.name));
@@ -195,10 +195,10 @@ fn stop(daemons: &mut [Daemon; 2]) {
         daemon.signal(Signal::TERM);
         let Some(mut child) = daemon.child.take() else { continue };
         let pid = child.id();
-        let asked = Instant::now();
+        let signalled_at = Instant::now();
         loop {
             match child.try_wait() {
-                Ok(None) if asked.elapsed() < STOP_TIMEOUT => std::thread::sleep(TICK),
+                Ok(None) if signalled_at.elapsed() < STOP_TIMEOUT => std::thread::sleep(TICK),
                 Ok(None) => {
                     let _ = child.kill();
                     let _ = child.wait();
@@ -215,7 +215,7 @@ fn stop(daemons: &mut [Daemon; 2]) {
 }
 
 /// Converts a daemon's exit status into a nonzero status for this process.
-fn said(status: ExitStatus) -> u8 {
+fn failure_status(status: ExitStatus) -> u8 {
     status.code().and_then(|code| u8::try_from(code).ok()).filter(|code| *code != 0).unwrap_or(FAILED)
 }
 

@@ -1,6 +1,7 @@
 //! Tables and paragraphs that fit the width of the terminal.
 //!
-//! `textwrap` measures and wraps text. The column layout is done here, because names must be shortened in the middle to keep their tags visible.
+//! `textwrap` measures and wraps text. The column layout is done here, because names must be shortened in the
+//! middle to keep their tags visible.
 
 use std::borrow::Cow;
 
@@ -8,15 +9,15 @@ use textwrap::core::{Word, display_width as width};
 use textwrap::{Options, WordSeparator, WordSplitter};
 
 /// Width down to which a last column of text shrinks before other columns do.
-const LEAST_TEXT: usize = 24;
+const MIN_TEXT_WIDTH: usize = 24;
 /// Minimum width to which a column shrinks.
-const LEAST: usize = 8;
+const MIN_WIDTH: usize = 8;
 /// A narrower cell keeps only its beginning, which is the useful part of an id.
-const LEAST_WITH_END: usize = 16;
+const MIN_WIDTH_WITH_SUFFIX: usize = 16;
 /// Spaces between columns.
 const GAP: usize = 2;
 /// Maximum indent that aligns continuation lines with the value of a `key  value` line.
-const LONGEST_KEY: usize = 26;
+const MAX_INDENT: usize = 26;
 
 /// Formats a table. `right` lists the right-aligned columns. If the table is wider than `columns`, text in
 /// the last column is wrapped. Other long cells, and words wider than the last column, are shortened in the
@@ -32,20 +33,20 @@ pub fn lay_out(headings: &[&str], right: &[usize], rows: &[Vec<String>], columns
         && rows.iter().filter_map(|row| row.get(last)).any(|cell| cell.trim().contains(' '));
     if let Some(columns) = columns {
         let all = widths.iter().sum::<usize>() + GAP * last;
-        let mut over = all.saturating_sub(columns);
+        let mut excess = all.saturating_sub(columns);
         if is_text {
-            let less = over.min(widths[last].saturating_sub(LEAST_TEXT));
-            widths[last] -= less;
-            over -= less;
+            let reduction = excess.min(widths[last].saturating_sub(MIN_TEXT_WIDTH));
+            widths[last] -= reduction;
+            excess -= reduction;
         }
-        while over > 0 {
-            let may = (0..widths.len()).filter(|column| {
-                let least = width(headings[*column]).max(LEAST);
-                !right.contains(column) && widths[*column] > least
+        while excess > 0 {
+            let shrinkable = (0..widths.len()).filter(|column| {
+                let min = width(headings[*column]).max(MIN_WIDTH);
+                !right.contains(column) && widths[*column] > min
             });
-            let Some(widest) = may.max_by_key(|column| widths[*column]) else { break };
+            let Some(widest) = shrinkable.max_by_key(|column| widths[*column]) else { break };
             widths[widest] -= 1;
-            over -= 1;
+            excess -= 1;
         }
     }
     let mut text = String::new();
@@ -56,8 +57,8 @@ pub fn lay_out(headings: &[&str], right: &[usize], rows: &[Vec<String>], columns
         let mut row = String::new();
         for (column, cell) in cells.iter().enumerate() {
             let cell = match &first {
-                Some(first) if column == last => cut(first, widths[last]),
-                _ => cut(cell, widths[column]),
+                Some(first) if column == last => ellipsize(first, widths[last]),
+                _ => ellipsize(cell, widths[column]),
             };
             let pad = " ".repeat(widths[column].saturating_sub(width(&cell)));
             if column > 0 {
@@ -70,7 +71,7 @@ pub fn lay_out(headings: &[&str], right: &[usize], rows: &[Vec<String>], columns
         text.push('\n');
         let indent = widths[..last].iter().sum::<usize>() + GAP * last;
         for line in lines {
-            text.push_str(&format!("{:indent$}{}\n", "", cut(&line, widths[last])));
+            text.push_str(&format!("{:indent$}{}\n", "", ellipsize(&line, widths[last])));
         }
     };
     if headings.iter().any(|heading| !heading.is_empty()) {
@@ -97,7 +98,7 @@ pub fn wrap(text: &str, columns: usize) -> String {
             let rest = &line[start + gap..];
             width(&line[..start + gap]) + rest.len() - rest.trim_start().len()
         });
-        let indent = texts.filter(|text| *text <= LONGEST_KEY).max().unwrap_or(start);
+        let indent = texts.filter(|text| *text <= MAX_INDENT).max().unwrap_or(start);
         for part in wrap_line(line, columns, indent) {
             wrapped.extend([&*part, "\n"]);
         }
@@ -135,12 +136,12 @@ fn words(text: &str) -> Vec<&str> {
 }
 
 /// Replaces the middle of a long cell with `…`. Names often differ only at their end, such as in the tag.
-fn cut(cell: &str, columns: usize) -> String {
+fn ellipsize(cell: &str, columns: usize) -> String {
     if width(cell) <= columns {
         return cell.to_owned();
     }
     let kept = columns.saturating_sub(1);
-    let tail = if columns < LEAST_WITH_END { 0 } else { kept / 2 };
+    let tail = if columns < MIN_WIDTH_WITH_SUFFIX { 0 } else { kept / 2 };
     let offsets = || cell.char_indices().map(|(offset, _)| offset);
     let start = offsets().map(|end| &cell[..end]).take_while(|start| width(start) <= kept - tail).last();
     let end = offsets().rev().map(|start| &cell[start..]).take_while(|end| width(end) <= tail).last();

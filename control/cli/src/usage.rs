@@ -7,7 +7,7 @@ use clap::CommandFactory as _;
 use clap::error::{ContextKind, ContextValue, ErrorKind};
 
 /// Synonyms and the subcommands that they may mean. The first one that exists at that level is suggested.
-const GUESSES: &[(&[&str], &[&str])] = &[
+const SYNONYMS: &[(&[&str], &[&str])] = &[
     (&["delete", "remove", "del", "unlink", "erase", "drop"], &["rm", "revoke"]),
     (&["list", "dir", "show-all", "images"], &["ls", "peers"]),
     (&["add", "push", "upload", "store", "publish", "send", "share"], &["put", "add", "set"]),
@@ -46,9 +46,11 @@ pub fn with_suggestion(mut error: clap::Error, arguments: impl Iterator<Item = O
         }
     }
     let lower = word.to_lowercase();
-    let meant =
-        GUESSES.iter().filter(|(words, _)| words.contains(&lower.as_str())).flat_map(|(_, meant)| *meant);
-    if let Some(name) = meant.copied().find(|name| command.find_subcommand(name).is_some()) {
+    let candidates = SYNONYMS
+        .iter()
+        .filter(|(words, _)| words.contains(&lower.as_str()))
+        .flat_map(|(_, candidates)| *candidates);
+    if let Some(name) = candidates.copied().find(|name| command.find_subcommand(name).is_some()) {
         error.insert(ContextKind::SuggestedSubcommand, ContextValue::Strings(vec![name.to_owned()]));
     }
     error
@@ -62,10 +64,10 @@ pub fn message(error: &clap::Error) -> String {
     }
     let text = error.render().to_string();
     let paragraphs = text.split("\n\n").map(str::trim);
-    let said = paragraphs
+    let relevant = paragraphs
         .take_while(|text| !text.starts_with("Usage:") && !text.starts_with("For more information"));
     let words = |text: &str| text.split_whitespace().collect::<Vec<_>>().join(" ");
-    let text = said.map(words).collect::<Vec<_>>().join("; ");
+    let text = relevant.map(words).collect::<Vec<_>>().join("; ");
     text.strip_prefix("error: ").map_or(text.clone(), str::to_owned)
 }
 
@@ -75,7 +77,7 @@ mod tests {
 
     use super::*;
 
-    fn said(arguments: &[&str]) -> String {
+    fn error_for(arguments: &[&str]) -> String {
         let all = ["velo"].iter().chain(arguments);
         let error = crate::Cli::try_parse_from(all).expect_err("it is wrong");
         message(&with_suggestion(error, arguments.iter().map(OsString::from)))
@@ -96,16 +98,16 @@ mod tests {
             (vec!["vm", "remove", "x"], "'rm'"),
             (vec!["nodes"], "'peers'"),
         ] {
-            let said = said(&arguments);
-            assert!(said.contains(command), "{arguments:?}: {said}");
+            let text = error_for(&arguments);
+            assert!(text.contains(command), "{arguments:?}: {text}");
         }
     }
 
     #[test]
     fn every_guess_leads_to_a_command() {
         let commands = crate::Cli::command();
-        for (words, meant) in GUESSES {
-            let exists = meant.iter().any(|name| commands.find_subcommand(name).is_some());
+        for (words, candidates) in SYNONYMS {
+            let exists = candidates.iter().any(|name| commands.find_subcommand(name).is_some());
             assert!(exists, "{words:?}");
             assert!(
                 words.iter().all(|word| commands.find_subcommand(word).is_none()),
@@ -116,8 +118,8 @@ mod tests {
 
     #[test]
     fn an_error_is_one_sentence() {
-        let said = said(&["get"]);
-        assert!(!said.contains('\n') && !said.starts_with("error") && !said.contains("Usage"), "{said}");
-        assert!(said.contains("required"), "{said}");
+        let text = error_for(&["get"]);
+        assert!(!text.contains('\n') && !text.starts_with("error") && !text.contains("Usage"), "{text}");
+        assert!(text.contains("required"), "{text}");
     }
 }

@@ -12,12 +12,12 @@ fn velo(data_dir: &Path, arguments: &[&str]) -> Output {
     command.arg("--data-dir").arg(data_dir.join("data")).args(arguments).output().expect("velo starts")
 }
 
-fn check(arguments: &[&str], status: i32, said: &str) {
+fn check(arguments: &[&str], status: i32, expected: &str) {
     let dir = tempfile::tempdir().expect("a directory");
     let output = velo(dir.path(), arguments);
     let err = String::from_utf8_lossy(&output.stderr);
     assert_eq!(output.status.code(), Some(status), "velo {arguments:?}: {err}");
-    assert!(err.contains(said), "velo {arguments:?} does not say `{said}`: {err}");
+    assert!(err.contains(expected), "velo {arguments:?} does not say `{expected}`: {err}");
 }
 
 #[test]
@@ -43,24 +43,24 @@ fn errors_have_their_status_and_say_what_to_do() {
 }
 
 #[test]
-fn an_error_is_an_object_where_json_was_asked_for() {
+fn errors_honour_the_json_flag() {
     let dir = tempfile::tempdir().expect("a directory");
     let output = velo(dir.path(), &["--json", "ls"]);
     assert_eq!(output.status.code(), Some(4));
-    let answer: serde_json::Value = serde_json::from_slice(&output.stdout).expect("JSON");
-    assert_eq!((&answer["ok"], &answer["status"]), (&false.into(), &4.into()));
-    assert!(answer["error"].as_str().is_some_and(|text| text.contains("velo up")));
+    let result: serde_json::Value = serde_json::from_slice(&output.stdout).expect("JSON");
+    assert_eq!((&result["ok"], &result["status"]), (&false.into(), &4.into()));
+    assert!(result["error"].as_str().is_some_and(|text| text.contains("velo up")));
 }
 
 #[test]
-fn a_wrong_command_line_is_an_object_where_json_was_asked_for() {
+fn usage_errors_honour_the_json_flag() {
     let dir = tempfile::tempdir().expect("a directory");
     for arguments in [&["--json", "delete", "x"][..], &["get", "--json"], &["up", "--nonsense", "--json"]] {
         let output = velo(dir.path(), arguments);
         assert_eq!(output.status.code(), Some(2), "{arguments:?}");
-        let answer: serde_json::Value = serde_json::from_slice(&output.stdout).expect("JSON");
-        assert_eq!((&answer["ok"], &answer["status"]), (&false.into(), &2.into()), "{answer}");
-        assert!(answer["error"].as_str().is_some_and(|text| !text.contains('\n')), "{answer}");
+        let result: serde_json::Value = serde_json::from_slice(&output.stdout).expect("JSON");
+        assert_eq!((&result["ok"], &result["status"]), (&false.into(), &2.into()), "{result}");
+        assert!(result["error"].as_str().is_some_and(|text| !text.contains('\n')), "{result}");
     }
     let output = velo(dir.path(), &["delete", "--", "--json"]);
     assert!(output.stdout.is_empty(), "it is an argument there");
@@ -69,9 +69,9 @@ fn a_wrong_command_line_is_an_object_where_json_was_asked_for() {
 #[test]
 fn doctor_names_rate_limits() {
     let dir = tempfile::tempdir().expect("a directory");
-    let said = |arguments: &[&str]| String::from_utf8(velo(dir.path(), arguments).stdout).expect("UTF-8");
-    assert!(!said(&["doctor"]).contains("net.limits"));
-    let limited = said(&["--set", "net.limits.upload=20Mbit/s", "doctor"]);
+    let stdout = |arguments: &[&str]| String::from_utf8(velo(dir.path(), arguments).stdout).expect("UTF-8");
+    assert!(!stdout(&["doctor"]).contains("net.limits"));
+    let limited = stdout(&["--set", "net.limits.upload=20Mbit/s", "doctor"]);
     assert!(limited.contains("`net.limits.upload` is 20Mbit/s"), "{limited}");
 }
 
@@ -99,12 +99,12 @@ fn empty_variables_count_as_unset_and_empty_arguments_do_not() {
 }
 
 #[test]
-fn a_cluster_begins_once_and_its_authority_comes_back_from_a_backup() {
+fn init_runs_once_and_a_backup_restores_the_authority() {
     let dir = tempfile::tempdir().expect("a directory");
     let at = |name: &str| dir.path().join(name).to_str().expect("UTF-8").to_owned();
-    let made = velo(dir.path(), &["--json", "cluster", "init"]);
-    let made: serde_json::Value = serde_json::from_slice(&made.stdout).expect("JSON");
-    assert_eq!(made["ok"], true);
+    let created = velo(dir.path(), &["--json", "cluster", "init"]);
+    let created: serde_json::Value = serde_json::from_slice(&created.stdout).expect("JSON");
+    assert_eq!(created["ok"], true);
     assert_eq!(velo(dir.path(), &["cluster", "init"]).status.code(), Some(1), "it overwrites nothing");
 
     std::fs::write(at("phrase"), "correct horse\n").expect("a file");
@@ -118,9 +118,9 @@ fn a_cluster_begins_once_and_its_authority_comes_back_from_a_backup() {
         velo(other.path(), &["--json", "cluster", "import", &at("backup"), "--passphrase-file", &at(phrase)])
     };
     assert_eq!(import("wrong").status.code(), Some(1));
-    let back: serde_json::Value = serde_json::from_slice(&import("phrase").stdout).expect("JSON");
-    assert_eq!(back["cluster"], made["cluster"]);
-    assert_ne!(back["node"], made["node"]);
+    let restored: serde_json::Value = serde_json::from_slice(&import("phrase").stdout).expect("JSON");
+    assert_eq!(restored["cluster"], created["cluster"]);
+    assert_ne!(restored["node"], created["node"]);
 }
 
 #[test]

@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use parking_lot::Mutex;
 use prost::Message as _;
 
-use crate::grpc::{self, Code, Refusal};
+use crate::grpc::{self, Code, Status};
 use crate::messages::{
     BoolValue, GetPluginInfoResponse, NodeGetInfoResponse, NodePublishVolumeRequest,
     NodeUnpublishVolumeRequest, PluginInfo, ProbeResponse, RegistrationStatus,
@@ -14,7 +14,7 @@ use crate::messages::{
 use crate::{NAME, Volume, Volumes};
 
 /// Prefix of the volume attributes that Kubernetes itself adds.
-const OF_KUBERNETES: &str = "csi.storage.k8s.io/";
+const KUBERNETES_PREFIX: &str = "csi.storage.k8s.io/";
 
 /// The CSI identity and node services of one host.
 pub struct Driver<V> {
@@ -34,7 +34,7 @@ impl<V: Volumes> Driver<V> {
         Self { volumes, node, endpoint, busy: Busy::default() }
     }
 
-    pub(crate) fn answer(&self, path: &str, body: &[u8]) -> Result<Vec<u8>, Refusal> {
+    pub(crate) fn handle(&self, path: &str, body: &[u8]) -> Result<Vec<u8>, Status> {
         Ok(match path {
             "/csi.v1.Identity/GetPluginInfo" => {
                 let (name, vendor_version) = (NAME.to_owned(), env!("CARGO_PKG_VERSION").to_owned());
@@ -73,50 +73,50 @@ impl<V: Volumes> Driver<V> {
             other => {
                 let reason =
                     format!("{NAME} supports only inline volumes and does not implement the call {other}");
-                return Err(Refusal::new(Code::Unimplemented, reason));
+                return Err(Status::new(Code::Unimplemented, reason));
             }
         })
     }
 
-    fn publish(&self, volume: &Volume) -> Result<(), Refusal> {
-        let _turn = Turn::take(&self.busy, &volume.target)?;
+    fn publish(&self, volume: &Volume) -> Result<(), Status> {
+        let _lock = TargetLock::acquire(&self.busy, &volume.target)?;
         self.volumes.publish(volume)
     }
 
-    fn unpublish(&self, target: &Path) -> Result<(), Refusal> {
+    fn unpublish(&self, target: &Path) -> Result<(), Status> {
         // If a mount is in progress, cancel it. kubelet retries the call.
-        let _turn = Turn::take(&self.busy, target).inspect_err(|_| self.volumes.give_up(target))?;
+        let _lock = TargetLock::acquire(&self.busy, target).inspect_err(|_| self.volumes.cancel(target))?;
         self.volumes.unpublish(target)
     }
 }
 
 /// Exclusive lock on a target path.
-struct Turn<'a> {
+struct TargetLock<'a> {
     busy: &'a Busy,
     target: &'a Path,
 }
 
-impl<'a> Turn<'a> {
-    fn take(busy: &'a Busy, target: &'a Path) -> Result<Self, Refusal> {
+impl<'a> TargetLock<'a> {
+    fn acquire(busy: &'a Busy, target: &'a Path) -> Result<Self, Status> {
         if !busy.lock().insert(target.to_owned()) {
             let reason = format!("{} is being mounted or unmounted: ask again later", target.display());
-            return Err(Refusal::new(Code::Aborted, reason));
+            return Err(Status::new(Code::Aborted, reason));
         }
         Ok(Self { busy, target })
     }
 }
 
-impl Drop for Turn<'_> {
+impl Drop for TargetLock<'_> {
     fn drop(&mut self) {
         self.busy.lock().remove(self.target);
     }
 }
 
-fn invalid(reason: impl Into<String>) -> Refusal {
-    Refusal::new(Code::InvalidArgument, reason)
+fn invalid(reason: impl Into<String>) -> Status {
+    Status::new(Code::InvalidArgument, reason)
 }
 
-fn target(volume_id: &str, path: &str) -> Result<PathBuf, Refusal> {
+fn target(volume_id: &str, path: &str) -> Result<PathBuf, Status> {
     if volume_id.is_empty() {
         return Err(invalid("the call names no volume"));
     }
@@ -127,7 +127,7 @@ fn target(volume_id: &str, path: &str) -> Result<PathBuf, Refusal> {
 }
 
 /// Validates a publish request and extracts its volume.
-fn volume(request: &NodePublishVolumeRequest) -> Result<Volume, Refusal> {
+fn volume(request: &NodePublishVolumeRequest) -> Result<Volume, Status> {
     let target = target(&request.volume_id, &request.target_path)?;
     let capability = request.volume_capability.as_ref();
     if capability.ok_or_else(|| invalid("the call does not say how the volume is used"))?.block.is_some() {
@@ -136,7 +136,7 @@ fn volume(request: &NodePublishVolumeRequest) -> Result<Volume, Refusal> {
     let own: HashMap<&str, &str> = request
         .volume_context
         .iter()
-        .filter(|(name, _)| !name.starts_with(OF_KUBERNETES))
+        .filter(|(name, _)| !name.starts_with(KUBERNETES_PREFIX))
         .map(|(name, value)| (name.as_str(), value.trim()))
         .collect();
     if let Some(unknown) = own.keys().find(|name| !["content", "lazy", "timeout"].contains(name)) {
@@ -164,7 +164,7 @@ mod tests {
     use super::*;
     use crate::messages::VolumeCapability;
 
-    fn asked(attributes: &[(&str, &str)]) -> Result<Volume, String> {
+    fn parse(attributes: &[(&str, &str)]) -> Result<Volume, String> {
         let attributes = attributes.iter().map(|(name, value)| ((*name).to_owned(), (*value).to_owned()));
         let request = NodePublishVolumeRequest {
             volume_id: "csi-1".to_owned(),
@@ -172,31 +172,34 @@ mod tests {
             volume_capability: Some(VolumeCapability { block: None }),
             volume_context: attributes.collect(),
         };
-        volume(&request).map_err(|refusal| refusal.why)
+        volume(&request).map_err(|refusal| refusal.message)
     }
 
     #[test]
     fn a_pod_names_its_content_and_mistakes_are_named() {
         let pod = ("csi.storage.k8s.io/pod.name", "vllm-0");
-        let volume = asked(&[pod, ("content", " models/a:1 "), ("lazy", "true")]).expect("good");
+        let volume = parse(&[pod, ("content", " models/a:1 "), ("lazy", "true")]).expect("good");
         assert_eq!((volume.content.as_str(), volume.lazy, volume.timeout), ("models/a:1", true, None));
-        for (attributes, said) in [
+        for (attributes, expected) in [
             (&[pod][..], "`content` is missing"),
             (&[("content", "a"), ("lazy", "yes")], "write `true` or `false`"),
             (&[("content", "a"), ("Lazy", "true")], "`Lazy` is not a volume attribute"),
         ] {
-            let reason = asked(attributes).expect_err("a mistake");
-            assert!(reason.contains(said), "{reason}");
+            let reason = parse(attributes).expect_err("a mistake");
+            assert!(reason.contains(expected), "{reason}");
         }
     }
 
     #[test]
-    fn a_target_has_one_turn_at_a_time() {
+    fn a_target_lock_is_exclusive() {
         let busy = Busy::default();
-        let turn = Turn::take(&busy, Path::new("/a")).expect("free");
-        assert_eq!(Turn::take(&busy, Path::new("/a")).err().map(|refusal| refusal.code), Some(Code::Aborted));
-        assert!(Turn::take(&busy, Path::new("/b")).is_ok());
-        drop(turn);
-        assert!(Turn::take(&busy, Path::new("/a")).is_ok());
+        let lock = TargetLock::acquire(&busy, Path::new("/a")).expect("free");
+        assert_eq!(
+            TargetLock::acquire(&busy, Path::new("/a")).err().map(|refusal| refusal.code),
+            Some(Code::Aborted)
+        );
+        assert!(TargetLock::acquire(&busy, Path::new("/b")).is_ok());
+        drop(lock);
+        assert!(TargetLock::acquire(&busy, Path::new("/a")).is_ok());
     }
 }

@@ -10,7 +10,7 @@ pub(crate) const MAX_BYTES: usize = 1 << 20;
 /// Size of the message prefix: a compression flag and the length.
 const HEAD_BYTES: usize = 5;
 /// Maximum length of an error message. An encoded character takes up to 12 bytes.
-const MOST_CHARS: usize = 1000;
+const MAX_MESSAGE_CHARS: usize = 1000;
 /// Characters that are percent-encoded in an error message.
 const ENCODED: &AsciiSet = &CONTROLS.add(b'%');
 
@@ -35,35 +35,35 @@ pub enum Code {
 
 /// The error status of a call.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Refusal {
+pub struct Status {
     /// Status code.
     pub code: Code,
     /// Message that Kubernetes shows in the pod's events.
-    pub why: String,
+    pub message: String,
 }
 
-impl Refusal {
+impl Status {
     /// Creates an error status.
     pub fn new(code: Code, reason: impl Into<String>) -> Self {
-        Self { code, why: reason.into() }
+        Self { code, message: reason.into() }
     }
 
     /// The values of `grpc-status` and `grpc-message`, which fit into one frame.
     pub(crate) fn headers(&self) -> (String, String) {
-        let reason: String = self.why.chars().take(MOST_CHARS).collect();
+        let reason: String = self.message.chars().take(MAX_MESSAGE_CHARS).collect();
         ((self.code as u32).to_string(), utf8_percent_encode(&reason, ENCODED).to_string())
     }
 }
 
-impl fmt::Display for Refusal {
+impl fmt::Display for Status {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(&self.why)
+        f.write_str(&self.message)
     }
 }
 
 /// Decodes the length-prefixed message in a request body.
-pub(crate) fn read<M: Message + Default>(body: &[u8]) -> Result<M, Refusal> {
-    let invalid = |reason| Refusal::new(Code::InvalidArgument, format!("the call cannot be read: {reason}"));
+pub(crate) fn read<M: Message + Default>(body: &[u8]) -> Result<M, Status> {
+    let invalid = |reason| Status::new(Code::InvalidArgument, format!("the call cannot be read: {reason}"));
     let (head, message) = body.split_at_checked(HEAD_BYTES).ok_or_else(|| invalid("it is too short"))?;
     if head[0] != 0 {
         return Err(invalid("it is compressed, which was not offered"));
@@ -89,7 +89,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn what_is_sent_is_read_again_and_garbage_is_refused(name: String, garbage: Vec<u8>) {
+        fn messages_round_trip_and_garbage_is_refused(name: String, garbage: Vec<u8>) {
             let message = GetPluginInfoResponse { name, vendor_version: "1".to_owned() };
             prop_assert_eq!(read(&framed(&message.encode_to_vec())), Ok(message));
             let _ = read::<GetPluginInfoResponse>(&garbage);
@@ -98,11 +98,11 @@ mod tests {
     }
 
     #[test]
-    fn a_refusal_travels_in_headers() {
-        let refusal = Refusal::new(Code::NotFound, "there is no `größe`: 100 % sure\n");
+    fn a_status_is_encoded_in_headers() {
+        let refusal = Status::new(Code::NotFound, "there is no `größe`: 100 % sure\n");
         let reason = "there is no `gr%C3%B6%C3%9Fe`: 100 %25 sure%0A";
         assert_eq!(refusal.headers(), ("5".to_owned(), reason.to_owned()));
-        let long = Refusal::new(Code::NotFound, "🦀".repeat(100_000)).headers().1;
+        let long = Status::new(Code::NotFound, "🦀".repeat(100_000)).headers().1;
         assert!(long.starts_with("%F0%9F%A6%80") && long.len() < 16_000);
     }
 }

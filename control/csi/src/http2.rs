@@ -11,16 +11,16 @@ use std::sync::Arc;
 use loona_hpack::{Decoder, Encoder};
 use parking_lot::{Condvar, Mutex};
 
-use crate::grpc::{self, Refusal};
+use crate::grpc::{self, Status};
 
 /// The client connection preface.
 const PREFACE: &[u8; 24] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
 const HEAD_BYTES: usize = 9;
 /// The default `SETTINGS_MAX_FRAME_SIZE`.
-const MOST_FRAME: usize = 16 << 10;
-const MOST_HEADERS: usize = 64 << 10;
+const MAX_FRAME_BYTES: usize = 16 << 10;
+const MAX_HEADER_BYTES: usize = 64 << 10;
 /// Maximum number of partly received requests per connection.
-const MOST_CALLS: usize = 64;
+const MAX_CALLS: usize = 64;
 /// Initial size of the connection's flow-control window.
 const WINDOW: i64 = 65_535;
 
@@ -55,7 +55,7 @@ impl Frame {
         let mut head = [0; HEAD_BYTES];
         from.read_exact(&mut head)?;
         let size = u32::from_be_bytes([0, head[0], head[1], head[2]]) as usize;
-        if size > MOST_FRAME {
+        if size > MAX_FRAME_BYTES {
             return Err(invalid("a frame is larger than agreed"));
         }
         let mut payload = vec![0; size];
@@ -89,21 +89,21 @@ fn invalid(reason: &str) -> io::Error {
 
 /// The sending side of a connection.
 struct Sender {
-    state: Mutex<Sending>,
+    state: Mutex<SendState>,
     /// Notified when the window grows or the connection ends.
-    room: Condvar,
+    window_changed: Condvar,
 }
 
-struct Sending {
+struct SendState {
     stream: UnixStream,
     headers: Encoder<'static>,
     window: i64,
     ended: bool,
 }
 
-impl Sending {
+impl SendState {
     fn frame(&mut self, kind: u8, flags: u8, stream: u32, payload: &[u8]) -> io::Result<()> {
-        let size = u32::try_from(payload.len()).map_err(|_| invalid("an answer is too long"))?;
+        let size = u32::try_from(payload.len()).map_err(|_| invalid("a response is too long"))?;
         let mut frame = Vec::with_capacity(HEAD_BYTES + payload.len());
         frame.extend_from_slice(&size.to_be_bytes()[1..]);
         frame.extend([kind, flags]);
@@ -120,14 +120,14 @@ impl Sending {
 }
 
 impl Sender {
-    fn update(&self, change: impl FnOnce(&mut Sending)) {
+    fn update(&self, change: impl FnOnce(&mut SendState)) {
         change(&mut self.state.lock());
-        self.room.notify_all();
+        self.window_changed.notify_all();
     }
 
-    fn answer(&self, stream: u32, answer: Result<Vec<u8>, Refusal>) -> io::Result<()> {
+    fn respond(&self, stream: u32, response: Result<Vec<u8>, Status>) -> io::Result<()> {
         let head = [(":status", "200"), ("content-type", "application/grpc")];
-        let message = match answer {
+        let message = match response {
             Ok(message) => grpc::framed(&message),
             Err(refusal) => {
                 let (code, reason) = refusal.headers();
@@ -138,7 +138,7 @@ impl Sender {
         let size = message.len() as i64;
         let mut sending = self.state.lock();
         while sending.window < size && !sending.ended {
-            self.room.wait(&mut sending);
+            self.window_changed.wait(&mut sending);
         }
         sending.window -= size;
         sending.headers(0, stream, &head)?;
@@ -154,22 +154,22 @@ struct Call {
     body: Vec<u8>,
 }
 
-/// Serves a connection until it ends. `answer` runs on a new thread for each call, and finishes even if the
+/// Serves a connection until it ends. `handler` runs on a new thread for each call, and finishes even if the
 /// caller has gone.
 pub(crate) fn serve(
     mut stream: UnixStream,
-    answer: impl Fn(&str, &[u8]) -> Result<Vec<u8>, Refusal> + Clone + Send + 'static,
+    handler: impl Fn(&str, &[u8]) -> Result<Vec<u8>, Status> + Clone + Send + 'static,
 ) -> io::Result<()> {
     let mut preface = [0; PREFACE.len()];
     stream.read_exact(&mut preface)?;
     if preface != *PREFACE {
-        return Err(invalid("it does not speak HTTP/2"));
+        return Err(invalid("the client sent no HTTP/2 preface"));
     }
     let sending =
-        Sending { stream: stream.try_clone()?, headers: Encoder::new(), window: WINDOW, ended: false };
-    let sender = Arc::new(Sender { state: Mutex::new(sending), room: Condvar::new() });
+        SendState { stream: stream.try_clone()?, headers: Encoder::new(), window: WINDOW, ended: false };
+    let sender = Arc::new(Sender { state: Mutex::new(sending), window_changed: Condvar::new() });
     sender.state.lock().frame(kind::SETTINGS, 0, 0, &[])?;
-    let received = receive(&mut stream, &sender, answer);
+    let received = receive(&mut stream, &sender, handler);
     sender.update(|sending| sending.ended = true);
     match received {
         Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => Ok(()),
@@ -180,7 +180,7 @@ pub(crate) fn serve(
 fn receive(
     stream: &mut UnixStream,
     sender: &Arc<Sender>,
-    answer: impl Fn(&str, &[u8]) -> Result<Vec<u8>, Refusal> + Clone + Send + 'static,
+    handler: impl Fn(&str, &[u8]) -> Result<Vec<u8>, Status> + Clone + Send + 'static,
 ) -> io::Result<()> {
     let mut decoder = Decoder::new();
     let mut calls: BTreeMap<u32, Call> = BTreeMap::new();
@@ -189,8 +189,8 @@ fn receive(
         match frame.kind {
             kind::HEADERS => {
                 let path = path(&mut decoder, &block(stream, &frame)?)?;
-                if calls.len() >= MOST_CALLS {
-                    return Err(invalid("it makes too many calls at once"));
+                if calls.len() >= MAX_CALLS {
+                    return Err(invalid("too many concurrent calls"));
                 }
                 // Trailers are ignored.
                 calls.entry(frame.stream).or_insert_with(|| Call { path, ..Call::default() });
@@ -220,10 +220,10 @@ fn receive(
         }
         let is_last = matches!(frame.kind, kind::HEADERS | kind::DATA) && frame.has(END_STREAM);
         if let Some(call) = is_last.then(|| calls.remove(&frame.stream)).flatten() {
-            let (sender, answer) = (Arc::clone(sender), answer.clone());
+            let (sender, handler) = (Arc::clone(sender), handler.clone());
             std::thread::Builder::new().name("velo-csi-call".to_owned()).spawn(move || {
-                if let Err(error) = sender.answer(frame.stream, answer(&call.path, &call.body)) {
-                    tracing::debug!(%error, call.path, "nobody waits for an answer");
+                if let Err(error) = sender.respond(frame.stream, handler(&call.path, &call.body)) {
+                    tracing::debug!(%error, call.path, "cannot send a response");
                 }
             })?;
         }
@@ -240,7 +240,7 @@ fn block(stream: &mut impl io::Read, first: &Frame) -> io::Result<Vec<u8>> {
             return Err(invalid("headers are not continued"));
         }
         block.extend_from_slice(&next.payload);
-        if block.len() > MOST_HEADERS {
+        if block.len() > MAX_HEADER_BYTES {
             return Err(invalid("headers are too long"));
         }
         is_last = next.has(END_HEADERS);
@@ -264,20 +264,20 @@ mod tests {
     use crate::Code;
 
     /// Sends `bytes` after the preface, and returns all output of the server.
-    fn converse(bytes: &[u8]) -> Vec<u8> {
+    fn exchange(bytes: &[u8]) -> Vec<u8> {
         let (mut client, server) = UnixStream::pair().expect("a connection");
         let serving = std::thread::spawn(move || {
             serve(server, |path, body| match path {
                 "/echo" => Ok(body.to_vec()),
-                other => Err(Refusal::new(Code::NotFound, other)),
+                other => Err(Status::new(Code::NotFound, other)),
             })
         });
         client.write_all(PREFACE).and_then(|()| client.write_all(bytes)).expect("sent");
         client.shutdown(std::net::Shutdown::Write).expect("the end");
-        let mut answer = Vec::new();
-        let _ = client.read_to_end(&mut answer);
+        let mut response = Vec::new();
+        let _ = client.read_to_end(&mut response);
         let _ = serving.join().expect("no panic");
-        answer
+        response
     }
 
     fn frame(kind: u8, flags: u8, payload: &[u8]) -> Vec<u8> {
@@ -302,8 +302,8 @@ mod tests {
     }
 
     /// Extracts the messages and the last header block from the server's output.
-    fn parsed(answer: &[u8]) -> (Vec<u8>, Vec<(String, String)>) {
-        let (mut rest, mut decoder) = (answer, Decoder::new());
+    fn parsed(response: &[u8]) -> (Vec<u8>, Vec<(String, String)>) {
+        let (mut rest, mut decoder) = (response, Decoder::new());
         let (mut messages, mut last) = (Vec::new(), Vec::new());
         while let Ok(frame) = Frame::read(&mut rest) {
             match frame.kind {
@@ -321,10 +321,10 @@ mod tests {
         let has = |headers: &[(String, String)], name: &str, value: &str| {
             headers.contains(&(name.to_owned(), value.to_owned()))
         };
-        let (messages, last) = parsed(&converse(&call("/echo", b"something")));
+        let (messages, last) = parsed(&exchange(&call("/echo", b"something")));
         assert_eq!(messages, grpc::framed(b"something"));
         assert!(has(&last, "grpc-status", "0"), "{last:?}");
-        let (messages, last) = parsed(&converse(&call("/other", b"")));
+        let (messages, last) = parsed(&exchange(&call("/other", b"")));
         assert!(messages.is_empty() && has(&last, "grpc-status", "5"), "{last:?}");
         assert!(has(&last, "grpc-message", "/other"), "{last:?}");
     }
@@ -332,8 +332,8 @@ mod tests {
     proptest! {
         #[test]
         fn garbage_ends_the_connection_and_nothing_else(garbage: Vec<u8>, kind in 0..12u8, flags: u8) {
-            converse(&garbage);
-            converse(&frame(kind, flags, &garbage));
+            exchange(&garbage);
+            exchange(&frame(kind, flags, &garbage));
         }
     }
 }

@@ -8,7 +8,8 @@
 //! | `messages` | the protobuf messages that the driver uses |
 //! | `driver` | handles the calls |
 //!
-//! Only ephemeral inline volumes exist: a pod names its content itself, and nothing is created or deleted. So there is no controller service.
+//! Only ephemeral inline volumes exist: a pod names its content itself, and nothing is created or deleted. So
+//! there is no controller service.
 #![forbid(unsafe_code)]
 
 mod driver;
@@ -23,7 +24,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 pub use driver::Driver;
-pub use grpc::{Code, Refusal};
+pub use grpc::{Code, Status};
 
 /// The name of the driver in the specification of a pod.
 pub const NAME: &str = "csi.velo";
@@ -49,17 +50,17 @@ pub trait Volumes: Send + Sync + 'static {
     /// Mounts a volume. Nothing happens if it is mounted there already.
     ///
     /// # Errors
-    /// [`Refusal`].
-    fn publish(&self, volume: &Volume) -> Result<(), Refusal>;
+    /// [`Status`].
+    fn publish(&self, volume: &Volume) -> Result<(), Status>;
 
     /// Cancels a [`Self::publish`] that is in progress for `target`, if any.
-    fn give_up(&self, target: &Path);
+    fn cancel(&self, target: &Path);
 
     /// Removes the mount at `target` and the directory. Nothing happens if there is none.
     ///
     /// # Errors
-    /// [`Refusal`].
-    fn unpublish(&self, target: &Path) -> Result<(), Refusal>;
+    /// [`Status`].
+    fn unpublish(&self, target: &Path) -> Result<(), Status>;
 }
 
 /// Serves `socket` on background threads until the process exits. Replaces a stale socket file.
@@ -80,14 +81,14 @@ pub fn serve<V: Volumes>(driver: Arc<Driver<V>>, socket: &Path) -> io::Result<()
             let driver = Arc::clone(&driver);
             let served = listener.accept().and_then(|(stream, _)| {
                 std::thread::Builder::new().name("velo-csi".to_owned()).spawn(move || {
-                    if let Err(error) = converse(&driver, stream) {
+                    if let Err(error) = serve_connection(&driver, stream) {
                         tracing::debug!(%error, "a connection has ended");
                     }
                 })
             });
             if let Err(error) = served {
                 tracing::warn!(%error, "cannot accept a connection");
-                std::thread::sleep(PAUSE);
+                std::thread::sleep(ACCEPT_BACKOFF);
             }
         }
     };
@@ -99,9 +100,9 @@ pub fn serve<V: Volumes>(driver: Arc<Driver<V>>, socket: &Path) -> io::Result<()
 ///
 /// # Errors
 /// Fails on an I/O error or a protocol violation.
-pub fn converse<V: Volumes>(driver: &Arc<Driver<V>>, stream: UnixStream) -> io::Result<()> {
+pub fn serve_connection<V: Volumes>(driver: &Arc<Driver<V>>, stream: UnixStream) -> io::Result<()> {
     let driver = Arc::clone(driver);
-    http2::serve(stream, move |path: &str, body: &[u8]| driver.answer(path, body))
+    http2::serve(stream, move |path: &str, body: &[u8]| driver.handle(path, body))
 }
 
-const PAUSE: Duration = Duration::from_millis(100);
+const ACCEPT_BACKOFF: Duration = Duration::from_millis(100);

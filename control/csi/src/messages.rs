@@ -1,4 +1,5 @@
-//! The messages of `csi.v1` and of kubelet's `pluginregistration`, with the fields that this driver reads or writes.
+//! The messages of `csi.v1` and of kubelet's `pluginregistration`, with the fields that this driver reads or
+//! writes.
 
 use std::collections::HashMap;
 

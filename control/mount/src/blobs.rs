@@ -12,17 +12,17 @@ use velo_socket::{Client, ClientError, ErrorCode};
 
 /// Number of unused blobs that stay open. This mainly helps packs, from which many small files are read in a
 /// row.
-const RECENT: usize = 64;
+const MAX_RECENT: usize = 64;
 
 /// A blob that the mount reads from.
 #[derive(Debug)]
 pub(crate) struct Blob {
     pub(crate) named: Named,
-    opened: Mutex<Option<Opened>>,
+    opened: Mutex<Option<OpenFile>>,
 }
 
 #[derive(Debug)]
-struct Opened {
+struct OpenFile {
     file: Arc<File>,
     offset_bytes: u64,
     /// The pieces that velod has confirmed. `None` means all.
@@ -38,7 +38,7 @@ fn is_staged(metadata: &Metadata) -> bool {
     metadata.mode() & 0o777 == 0o600 && metadata.nlink() <= 1
 }
 
-impl Opened {
+impl OpenFile {
     /// Whether velod's verification of the file is still valid. It survives eviction, but not quarantine.
     fn is_current(&self) -> bool {
         let (Some(before), Ok(now)) = (&self.metadata, self.file.metadata()) else { return false };
@@ -64,7 +64,7 @@ impl Blob {
     }
 
     /// Locks the open file. A modified file is closed first, so that velod verifies it again.
-    fn current(&self) -> MutexGuard<'_, Option<Opened>> {
+    fn current(&self) -> MutexGuard<'_, Option<OpenFile>> {
         let mut opened = self.opened.lock();
         opened.take_if(|opened| !opened.is_current());
         opened
@@ -114,12 +114,12 @@ impl Blob {
             let message = format!("{blob} has {size} bytes where the tree says {size_bytes}");
             return Err(ClientError::Velod(velo_socket::Error { code: ErrorCode::Mismatch, message }));
         }
-        self.take(Arc::new(File::from(file)), offset_bytes, complete);
+        self.set_file(Arc::new(File::from(file)), offset_bytes, complete);
         Ok(true)
     }
 
     /// Records the file that velod currently uses for the blob.
-    fn take(&self, file: Arc<File>, offset_bytes: u64, complete: bool) {
+    fn set_file(&self, file: Arc<File>, offset_bytes: u64, complete: bool) {
         let inode = |file: &File| file.metadata().map(|metadata| (metadata.dev(), metadata.ino())).ok();
         let mut opened = self.current();
         // Confirmed pieces stay valid if the inode is the same.
@@ -132,29 +132,29 @@ impl Blob {
         };
         let metadata = file.metadata().ok();
         let arriving = !complete && metadata.as_ref().is_some_and(is_staged);
-        *opened = Some(Opened { file, offset_bytes, ready, metadata, arriving });
+        *opened = Some(OpenFile { file, offset_bytes, ready, metadata, arriving });
     }
 
-    /// Records pieces that velod has confirmed. The confirmation applies only to `asked`, the file that was
-    /// open at the time of the request. Returns false if that file has been replaced.
-    pub(crate) fn arrived(
+    /// Records pieces that velod has confirmed. The confirmation applies only to `requested_file`, the file
+    /// that was open at the time of the request. Returns false if that file has been replaced.
+    pub(crate) fn record_arrival(
         &self,
         client: &mut Client,
-        asked: &Arc<File>,
+        requested_file: &Arc<File>,
         pieces: Range<u64>,
     ) -> Result<bool, ClientError> {
         // This keeps the open file only if velod still uses it.
         if !self.open(client)? {
-            self.forget();
+            self.invalidate();
         }
-        Ok(self.confirm(asked, pieces))
+        Ok(self.confirm(requested_file, pieces))
     }
 
-    fn confirm(&self, asked: &Arc<File>, pieces: Range<u64>) -> bool {
+    fn confirm(&self, requested_file: &Arc<File>, pieces: Range<u64>) -> bool {
         let mut opened = self.current();
-        let Some(Opened { file, ready, .. }) = opened.as_mut() else { return false };
+        let Some(OpenFile { file, ready, .. }) = opened.as_mut() else { return false };
         let Some(here) = ready else { return true };
-        if !Arc::ptr_eq(file, asked) {
+        if !Arc::ptr_eq(file, requested_file) {
             return false;
         }
         pieces.for_each(|index| _ = here.insert(index));
@@ -165,21 +165,21 @@ impl Blob {
     }
 
     /// Closes the file and discards its confirmations.
-    pub(crate) fn forget(&self) {
+    pub(crate) fn invalidate(&self) {
         *self.opened.lock() = None;
     }
 }
 
 /// The blobs that are in use or were used recently.
 #[derive(Debug, Default)]
-pub(crate) struct Blobs(Mutex<Known>);
+pub(crate) struct Blobs(Mutex<BlobTable>);
 
 #[derive(Debug, Default)]
-struct Known {
+struct BlobTable {
     all: HashMap<BlobId, Weak<Blob>>,
     recent: VecDeque<Arc<Blob>>,
     /// Size of `all` above which dead entries are removed.
-    most: usize,
+    prune_threshold: usize,
 }
 
 impl Blobs {
@@ -191,7 +191,7 @@ impl Blobs {
     /// Returns the shared handle of a blob.
     pub(crate) fn get(&self, named: Named) -> Arc<Blob> {
         let mut known = self.0.lock();
-        let Known { all, recent, most } = &mut *known;
+        let BlobTable { all, recent, prune_threshold: max } = &mut *known;
         if let Some(blob) = recent.iter().find(|blob| blob.named.blob == named.blob) {
             return Arc::clone(blob);
         }
@@ -201,12 +201,12 @@ impl Blobs {
             blob
         });
         recent.push_back(Arc::clone(&blob));
-        if recent.len() > RECENT {
+        if recent.len() > MAX_RECENT {
             recent.pop_front();
         }
-        if all.len() > *most {
+        if all.len() > *max {
             all.retain(|_, blob| blob.strong_count() > 0);
-            *most = (2 * all.len()).max(4 * RECENT);
+            *max = (2 * all.len()).max(4 * MAX_RECENT);
         }
         blob
     }
@@ -217,30 +217,34 @@ mod tests {
     use super::*;
 
     #[test]
-    fn blobs_that_nobody_uses_are_forgotten() {
+    fn unused_blobs_are_dropped() {
         let blobs = Blobs::default();
         let named = |number: u32| Named { blob: BlobId::of(&number.to_le_bytes()), size_bytes: 4 };
-        let kept = blobs.get(named(0));
+        let in_use = blobs.get(named(0));
         for number in 1..2000 {
             drop(blobs.get(named(number)));
         }
-        assert!(Arc::ptr_eq(&kept, &blobs.get(named(0))), "it is in use");
+        assert!(Arc::ptr_eq(&in_use, &blobs.get(named(0))), "it is in use");
         let known = blobs.0.lock();
-        assert!(known.all.len() <= 4 * RECENT + 1 && known.recent.len() == RECENT, "{}", known.all.len());
+        assert!(
+            known.all.len() <= 4 * MAX_RECENT + 1 && known.recent.len() == MAX_RECENT,
+            "{}",
+            known.all.len()
+        );
     }
 
     #[test]
-    fn an_answer_about_a_replaced_file_does_not_hold_for_the_new_one() {
+    fn a_confirmation_does_not_apply_to_a_replacement_file() {
         let dir = tempfile::tempdir().expect("a directory");
         let [old, new] =
             ["old", "new"].map(|name| Arc::new(File::create(dir.path().join(name)).expect("a file")));
         let blob = Blob::new(Named { blob: BlobId::of(b"x"), size_bytes: 3 * velo_object::PIECE_BYTES });
         assert!(!blob.confirm(&old, 0..1), "it is not open");
-        blob.take(Arc::clone(&old), 0, false);
+        blob.set_file(Arc::clone(&old), 0, false);
         assert!(blob.find(&(0..1)).is_none(), "nothing can be read before velod says so");
-        blob.take(Arc::new(old.try_clone().expect("the same file")), 0, false);
+        blob.set_file(Arc::new(old.try_clone().expect("the same file")), 0, false);
         assert!(blob.confirm(&old, 0..1) && blob.find(&(0..1)).is_some());
-        blob.take(Arc::clone(&new), 0, false);
+        blob.set_file(Arc::clone(&new), 0, false);
         assert!(!blob.confirm(&old, 0..1) && blob.find(&(0..1)).is_none());
         assert!(blob.confirm(&new, 0..1) && blob.find(&(0..1)).is_some());
     }

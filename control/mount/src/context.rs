@@ -12,7 +12,7 @@ use crate::listing::Listing;
 use crate::profile::Recorder;
 
 /// State that the reads and background tasks of a mount share.
-pub(crate) struct Work {
+pub(crate) struct Context {
     /// Path of velod's socket.
     pub(crate) socket: PathBuf,
     pub(crate) tree: ObjectId,

@@ -7,8 +7,8 @@ use std::sync::atomic::AtomicBool;
 
 use velo_object::ObjectId;
 
-use crate::background::Keeper;
-use crate::context::Work;
+use crate::background::Background;
+use crate::context::Context;
 use crate::demands::Demands;
 use crate::listing::Listing;
 use crate::profile::Recorder;
@@ -16,13 +16,13 @@ use crate::reads::Reads;
 use crate::{Control, Fetching};
 
 /// The data source of a mount or of a guest's memory.
-pub(crate) struct Supply {
+pub(crate) struct DataSource {
     pub(crate) reads: Reads,
-    work: Work,
+    context: Context,
     fetching: Fetching,
 }
 
-impl Supply {
+impl DataSource {
     /// Creates the source for the content `id`. `socket` is the path of velod's socket.
     pub(crate) fn new(
         id: ObjectId,
@@ -36,7 +36,7 @@ impl Supply {
         if !fetching.profile {
             recorder.finish();
         }
-        let work = Work {
+        let context = Context {
             socket,
             tree: id,
             listing,
@@ -45,11 +45,11 @@ impl Supply {
             control,
             full: Arc::new(AtomicBool::new(false)),
         };
-        Ok(Self { reads: Reads::new(&work, fetching.timeout), work, fetching })
+        Ok(Self { reads: Reads::new(&context, fetching.timeout), context, fetching })
     }
 
     /// Starts the tasks that fetch the content and protect it from eviction.
-    pub(crate) fn keep(self) -> io::Result<Keeper> {
-        Keeper::start(self.work, !self.fetching.lazy)
+    pub(crate) fn start_background(self) -> io::Result<Background> {
+        Background::start(self.context, !self.fetching.lazy)
     }
 }

@@ -17,68 +17,69 @@ use velo_socket::{Client, ClientError, JobId, JobState, JobStatus, Priority, Pul
 use crate::Control;
 
 /// Minimum interval between status checks of a job.
-const LOOK_EVERY: Duration = Duration::from_secs(1);
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// Capacity of the queue of jobs that need sources. A dropped job is queued again at its next status check.
-const FED: usize = 256;
+const MAX_QUEUED_JOBS: usize = 256;
 /// Number of threads that request sources from velo-control.
-const FEEDERS: usize = 2;
-const SOURCES: usize = 1024;
+const LOOKUP_THREADS: usize = 2;
+const MAX_SOURCES: usize = 1024;
 
 /// The transfers that readers wait for.
 #[derive(Debug)]
 pub(crate) struct Demands {
     jobs: Mutex<HashMap<BlobId, Demand>>,
     sources: Arc<Mutex<BTreeSet<NodeId>>>,
-    feed: SyncSender<JobId>,
+    source_requests: SyncSender<JobId>,
 }
 
 #[derive(Debug, Clone, Copy)]
 struct Demand {
     job: JobId,
-    looked: Instant,
+    checked_at: Instant,
 }
 
 impl Demands {
     /// Starts the threads that request sources from `control`. They exit when the value is dropped.
     pub(crate) fn new(control: &Arc<dyn Control>) -> std::io::Result<Self> {
-        let (feed, wanted) = mpsc::sync_channel(FED);
-        let wanted = Arc::new(Mutex::new(wanted));
+        let (source_requests, requests) = mpsc::sync_channel(MAX_QUEUED_JOBS);
+        let requests = Arc::new(Mutex::new(requests));
         let sources = Arc::new(Mutex::new(BTreeSet::new()));
-        for _ in 0..FEEDERS {
-            let (control, wanted, sources) = (Arc::clone(control), Arc::clone(&wanted), Arc::clone(&sources));
+        for _ in 0..LOOKUP_THREADS {
+            let (control, requests, sources) =
+                (Arc::clone(control), Arc::clone(&requests), Arc::clone(&sources));
             Builder::new()
                 .name("velo-mount-feed".to_owned())
-                .spawn(move || feed_all(&*control, &wanted, &sources))?;
+                .spawn(move || run_lookups(&*control, &requests, &sources))?;
         }
-        Ok(Self { jobs: Mutex::default(), sources, feed })
+        Ok(Self { jobs: Mutex::default(), sources, source_requests })
     }
 
     /// Remembers nodes that sent part of the tree, as initial sources for later jobs.
-    pub(crate) fn learn(&self, sources: impl IntoIterator<Item = NodeId>) {
+    pub(crate) fn remember_sources(&self, sources: impl IntoIterator<Item = NodeId>) {
         remember(&self.sources, sources);
     }
 
     /// Queues a request to velo-control to find sources for a job.
-    pub(crate) fn feed(&self, job: JobId) {
-        let _ = self.feed.try_send(job);
+    pub(crate) fn request_sources(&self, job: JobId) {
+        let _ = self.source_requests.try_send(job);
     }
 
     /// Starts a job for the blob unless one is active. Does not wait for the job.
     pub(crate) fn ensure(&self, client: &mut Client, named: Named) -> Result<(), ClientError> {
         let known = self.jobs.lock().get(&named.blob).copied();
         if let Some(demand) = known {
-            if demand.looked.elapsed() < LOOK_EVERY {
+            if demand.checked_at.elapsed() < POLL_INTERVAL {
                 return Ok(());
             }
             let status = client.jobs()?.into_iter().find(|status| status.job == demand.job);
             match status {
-                Some(status) if goes_on(&status) => {
+                Some(status) if is_active(&status) => {
                     // Repeat the request, because velo-control may have restarted.
                     if status.state == JobState::Waiting {
-                        self.feed(demand.job);
+                        self.request_sources(demand.job);
                     }
-                    let looked = Instant::now();
-                    self.jobs.lock().insert(named.blob, Demand { looked, ..demand });
+                    let checked_at = Instant::now();
+                    self.jobs.lock().insert(named.blob, Demand { checked_at, ..demand });
                     return Ok(());
                 }
                 Some(JobStatus { state: JobState::Failed(error), .. }) => {
@@ -98,8 +99,8 @@ impl Demands {
             ..Pull::default()
         };
         let job = client.pull(pull)?;
-        self.jobs.lock().insert(named.blob, Demand { job, looked: Instant::now() });
-        self.feed(job);
+        self.jobs.lock().insert(named.blob, Demand { job, checked_at: Instant::now() });
+        self.request_sources(job);
         Ok(())
     }
 
@@ -118,24 +119,24 @@ impl Demands {
     }
 }
 
-pub(crate) fn goes_on(status: &JobStatus) -> bool {
+pub(crate) fn is_active(status: &JobStatus) -> bool {
     matches!(status.state, JobState::Running | JobState::Waiting)
 }
 
 fn remember(known: &Mutex<BTreeSet<NodeId>>, sources: impl IntoIterator<Item = NodeId>) {
     let mut known = known.lock();
     known.extend(sources);
-    while known.len() > SOURCES {
+    while known.len() > MAX_SOURCES {
         known.pop_first();
     }
 }
 
-fn feed_all(control: &dyn Control, wanted: &Mutex<Receiver<JobId>>, sources: &Mutex<BTreeSet<NodeId>>) {
+fn run_lookups(control: &dyn Control, requests: &Mutex<Receiver<JobId>>, sources: &Mutex<BTreeSet<NodeId>>) {
     loop {
-        let Ok(job) = wanted.lock().recv() else { return };
+        let Ok(job) = requests.lock().recv() else { return };
         match control.feed(job) {
             Ok(found) => remember(sources, found),
-            Err(error) => tracing::debug!(job, %error, "a transfer is not supplied with sources"),
+            Err(error) => tracing::debug!(job, %error, "cannot request sources for a transfer"),
         }
     }
 }

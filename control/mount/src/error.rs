@@ -27,7 +27,7 @@ pub enum MountError {
     },
     /// The mount point cannot be used for another reason.
     #[error("cannot mount at {}: {reason}", path.display())]
-    Place {
+    MountPoint {
         /// Mount point.
         path: PathBuf,
         /// The system's error message.
@@ -35,7 +35,7 @@ pub enum MountError {
     },
     /// A stale mount occupies the mount point and cannot be removed.
     #[error("the process that served the mount at {path} has ended, and the mount cannot be removed: {reason}; run `umount -l {path}` as root", path = path.display())]
-    Dead {
+    Stale {
         /// Mount point.
         path: PathBuf,
         /// The system's error message.

@@ -6,7 +6,7 @@ use std::ops::Range;
 use std::time::{Duration, Instant};
 
 /// Time after a failure within which a read counts as the kernel's retry.
-const REPEATED: Duration = Duration::from_secs(1);
+const RETRY_WINDOW: Duration = Duration::from_secs(1);
 
 /// Time, inode and range of each read that timed out, oldest first.
 #[derive(Debug, Default)]
@@ -14,19 +14,19 @@ pub(crate) struct Failures(VecDeque<(Instant, u64, Range<u64>)>);
 
 impl Failures {
     /// Records a failed read.
-    pub(crate) fn note(&mut self, now: Instant, inode: u64, range: Range<u64>) {
+    pub(crate) fn record(&mut self, now: Instant, inode: u64, range: Range<u64>) {
         self.expire(now);
         self.0.push_back((now, inode, range));
     }
 
     /// Whether a read at `start` may be the retry of a failed read.
-    pub(crate) fn repeats(&mut self, now: Instant, inode: u64, start: u64) -> bool {
+    pub(crate) fn is_retry(&mut self, now: Instant, inode: u64, start: u64) -> bool {
         self.expire(now);
         self.0.iter().any(|(_, failed, range)| *failed == inode && range.contains(&start))
     }
 
     fn expire(&mut self, now: Instant) {
-        let old = self.0.partition_point(|(failed, ..)| now.duration_since(*failed) >= REPEATED);
+        let old = self.0.partition_point(|(failed, ..)| now.duration_since(*failed) >= RETRY_WINDOW);
         self.0.drain(..old);
     }
 }
@@ -38,10 +38,10 @@ mod tests {
     #[test]
     fn a_failure_concerns_one_range_for_a_moment() {
         let (mut failures, now) = (Failures::default(), Instant::now());
-        failures.note(now, 5, 100..200);
-        assert!(failures.repeats(now + REPEATED / 2, 5, 150));
-        assert!(!failures.repeats(now, 5, 200), "another part of the file");
-        assert!(!failures.repeats(now, 6, 150), "another file");
-        assert!(!failures.repeats(now + REPEATED, 5, 150), "a repetition does not prolong it");
+        failures.record(now, 5, 100..200);
+        assert!(failures.is_retry(now + RETRY_WINDOW / 2, 5, 150));
+        assert!(!failures.is_retry(now, 5, 200), "another part of the file");
+        assert!(!failures.is_retry(now, 6, 150), "another file");
+        assert!(!failures.is_retry(now + RETRY_WINDOW, 5, 150), "a repetition does not prolong it");
     }
 }

@@ -15,40 +15,40 @@ use fuser::{
 use parking_lot::Mutex;
 use velo_object::PIECE_BYTES;
 
-use crate::handover::Kernel;
+use crate::handover::KernelInit;
 use crate::listing::{Attributes, Child, Content, Kind, Listing};
-use crate::open_files::{Backing, Kept, Opens};
+use crate::open_files::{Backing, OpenFiles, SharedOpenTable};
 use crate::reads::Reads;
 
 /// Lifetime of the kernel's cached entries and attributes. A mounted tree never changes.
-const FOREVER: Duration = Duration::from_secs(365 * 24 * 3600);
+const CACHE_TTL: Duration = Duration::from_secs(365 * 24 * 3600);
 /// Limit on the kernel's read-ahead requests. It is high so that reads of missing content do not block
 /// others.
-const BACKGROUND: u16 = 512;
+const MAX_BACKGROUND: u16 = 512;
 const BLOCK: u64 = 4096;
 /// Bytes dropped from the page cache per call. Smaller files stay cached.
-const DROPPED_BYTES: u64 = 16 << 20;
+const INVALIDATE_BYTES: u64 = 16 << 20;
 
 /// A mounted tree.
-pub(crate) struct Files {
+pub(crate) struct TreeFilesystem {
     listing: Arc<Listing>,
     reads: Reads,
     owner: (u32, u32),
     /// Timestamp of entries for which the tree stores none.
     default_time: SystemTime,
-    through: Arc<Through>,
+    passthrough: Arc<Passthrough>,
     /// Whether `FUSE_NO_OPENDIR_SUPPORT` was negotiated.
     no_opendir: bool,
-    kernel: Arc<OnceLock<Kernel>>,
+    kernel: Arc<OnceLock<KernelInit>>,
 }
 
 /// State of FUSE passthrough, with which the kernel reads stored files without calling this process.
-pub(crate) struct Through {
+pub(crate) struct Passthrough {
     /// Maximum file system stacking depth. 0 disables passthrough.
     depth: u32,
-    works: AtomicBool,
-    opens: Mutex<Opens<Stored>>,
-    kept: Kept,
+    enabled: AtomicBool,
+    opens: Mutex<OpenFiles<BackingFile>>,
+    open_table: SharedOpenTable,
     /// Inherited backing ids that are no longer in use. They are closed during the next open, because `fuser`
     /// needs a `ReplyOpen` for that.
     unused: Mutex<Vec<u32>>,
@@ -57,50 +57,50 @@ pub(crate) struct Through {
 }
 
 /// A stored file that is registered with the kernel for passthrough.
-struct Stored {
+struct BackingFile {
     id: BackingId,
     number: u32,
 }
 
-impl Files {
+impl TreeFilesystem {
     /// Creates the file system. All files belong to `owner` (user id and group id).
     pub(crate) fn new(
         listing: Arc<Listing>,
         reads: Reads,
         owner: (u32, u32),
         default_time: SystemTime,
-        through: Through,
+        passthrough: Passthrough,
     ) -> Self {
-        let (through, kernel) = (Arc::new(through), Arc::default());
-        Self { listing, reads, owner, default_time, through, no_opendir: false, kernel }
+        let (passthrough, kernel) = (Arc::new(passthrough), Arc::default());
+        Self { listing, reads, owner, default_time, passthrough, no_opendir: false, kernel }
     }
 
     /// Returns the cell that receives the kernel's `FUSE_INIT` parameters.
-    pub(crate) fn kernel(&self) -> Arc<OnceLock<Kernel>> {
+    pub(crate) fn kernel(&self) -> Arc<OnceLock<KernelInit>> {
         Arc::clone(&self.kernel)
     }
 
     /// Returns the cell in which the caller must store the session's notifier.
     pub(crate) fn notifier(&self) -> Arc<OnceLock<Notifier>> {
-        Arc::clone(&self.through.notifier)
+        Arc::clone(&self.passthrough.notifier)
     }
 
     /// Drops the cached pages of a complete file after its last close. Later readers use passthrough, so the
     /// content would otherwise be in the page cache twice.
     fn drop_second_copy(&self, inode: u64) {
         let Some(Content::Own(named)) = self.listing.content(inode) else { return };
-        if named.size_bytes < DROPPED_BYTES || !self.through.works.load(Ordering::Relaxed) {
+        if named.size_bytes < INVALIDATE_BYTES || !self.passthrough.enabled.load(Ordering::Relaxed) {
             return;
         }
-        let through = Arc::clone(&self.through);
-        let looked = move |blob: &Arc<crate::blobs::Blob>| {
+        let passthrough = Arc::clone(&self.passthrough);
+        let on_probed = move |blob: &Arc<crate::blobs::Blob>| {
             if blob.is_complete() {
                 // If the thread cannot start, the kernel drops the pages under memory pressure.
                 let thread = std::thread::Builder::new().name("velo-mount-drop".to_owned());
-                let _ = thread.spawn(move || through.drop_cached(inode, named.size_bytes));
+                let _ = thread.spawn(move || passthrough.drop_cached(inode, named.size_bytes));
             }
         };
-        self.reads.look(named, Box::new(looked));
+        self.reads.probe(named, Box::new(on_probed));
     }
 
     fn attributes(&self, inode: u64) -> Option<FileAttr> {
@@ -135,8 +135,8 @@ impl Files {
     /// Calls `add(inode, next_offset, kind, name)` for the directory entries from `offset`, until it returns
     /// true for a full buffer.
     fn list(&self, inode: u64, offset: u64, mut add: impl FnMut(u64, u64, Kind, &OsStr) -> bool) {
-        for (place, name, inode) in [(1, ".", inode), (2, "..", self.listing.parent(inode))] {
-            if offset < place && add(inode, place, Kind::Directory, OsStr::new(name)) {
+        for (next_offset, name, inode) in [(1, ".", inode), (2, "..", self.listing.parent(inode))] {
+            if offset < next_offset && add(inode, next_offset, Kind::Directory, OsStr::new(name)) {
                 return;
             }
         }
@@ -148,39 +148,39 @@ impl Files {
     }
 }
 
-impl Through {
+impl Passthrough {
     /// Creates the state. A stacking `depth` of 0 disables passthrough. `opens` is a predecessor's table of
     /// open files.
     pub(crate) fn new(depth: u32, opens: Option<std::fs::File>) -> std::io::Result<Self> {
-        let (kept, opens) = match opens {
-            Some(left) => Kept::take(left)?,
-            None => (Kept::new()?, Opens::default()),
+        let (open_table, opens) = match opens {
+            Some(left) => SharedOpenTable::load(left)?,
+            None => (SharedOpenTable::new()?, OpenFiles::default()),
         };
         let opens = Mutex::new(opens);
         Ok(Self {
             depth,
-            works: AtomicBool::new(false),
+            enabled: AtomicBool::new(false),
             opens,
-            kept,
+            open_table,
             unused: Mutex::default(),
             notifier: Arc::default(),
         })
     }
 
     /// Returns the table of open files, for a successor.
-    pub(crate) fn kept(&self) -> std::io::Result<std::fs::File> {
-        self.kept.file()
+    pub(crate) fn open_table(&self) -> std::io::Result<std::fs::File> {
+        self.open_table.file()
     }
 
     /// Drops a file from the page cache. Stops early if the file is opened.
     fn drop_cached(&self, inode: u64, size_bytes: u64) {
         let Some(notifier) = self.notifier.get() else { return };
-        for at in (0..size_bytes).step_by(DROPPED_BYTES as usize) {
+        for at in (0..size_bytes).step_by(INVALIDATE_BYTES as usize) {
             // The lock prevents concurrent opens. Otherwise the kernel could wait uninterruptibly for pages
             // that are being read.
             let opens = self.opens.lock();
             if opens.is_open(inode)
-                || notifier.inval_inode(INodeNo(inode), at as i64, DROPPED_BYTES as i64).is_err()
+                || notifier.inval_inode(INodeNo(inode), at as i64, INVALIDATE_BYTES as i64).is_err()
             {
                 return;
             }
@@ -191,17 +191,17 @@ impl Through {
     }
 
     /// Replies to an open, with passthrough if `stored` is given and the kernel accepts it.
-    fn answer(&self, inode: u64, stored: Option<Arc<std::fs::File>>, reply: ReplyOpen) {
+    fn reply_open(&self, inode: u64, stored: Option<Arc<std::fs::File>>, reply: ReplyOpen) {
         // SAFETY: `number` is a backing id that is registered for this mount and has no other owner.
         #[allow(unsafe_code)]
-        let take = |number| Stored { id: unsafe { reply.wrap_backing(number) }, number };
+        let wrap = |number| BackingFile { id: unsafe { reply.wrap_backing(number) }, number };
         let register = || {
-            let stored = stored.filter(|_| self.works.load(Ordering::Relaxed))?;
+            let stored = stored.filter(|_| self.enabled.load(Ordering::Relaxed))?;
             match reply.open_backing(&*stored) {
-                Ok(backing) => Some(take(backing.into_raw())),
+                Ok(backing) => Some(wrap(backing.into_raw())),
                 Err(error) => {
-                    if self.works.swap(false, Ordering::Relaxed) {
-                        tracing::info!(%error, "files are read through this process: the kernel does not take stored files");
+                    if self.enabled.swap(false, Ordering::Relaxed) {
+                        tracing::info!(%error, "files are read through this process: the kernel rejected passthrough");
                     }
                     None
                 }
@@ -209,10 +209,11 @@ impl Through {
         };
         // Hold the lock until the reply is sent, so that concurrent opens of the file use the same mode.
         let mut opens = self.opens.lock();
-        self.unused.lock().drain(..).map(take).for_each(drop);
-        let (count, backing) = opens.open(inode, register, take);
-        if let Err(error) = self.kept.open(inode, count, backing.as_ref().map(|backing| backing.number)) {
-            tracing::warn!(%error, "a process that takes over would not know of an open file");
+        self.unused.lock().drain(..).map(wrap).for_each(drop);
+        let (count, backing) = opens.open(inode, register, wrap);
+        if let Err(error) = self.open_table.open(inode, count, backing.as_ref().map(|backing| backing.number))
+        {
+            tracing::warn!(%error, "cannot record an open file for the successor process");
         }
         match backing {
             Some(backing) => reply.opened_passthrough(FileHandle(0), FopenFlags::empty(), &backing.id),
@@ -229,7 +230,7 @@ fn file_type(kind: Kind) -> FileType {
     }
 }
 
-impl Filesystem for Files {
+impl Filesystem for TreeFilesystem {
     fn init(&mut self, _: &Request, config: &mut KernelConfig) -> std::io::Result<()> {
         let wanted = [
             InitFlags::FUSE_DO_READDIRPLUS,
@@ -240,12 +241,12 @@ impl Filesystem for Files {
         // These capabilities only affect speed, so older kernels may lack them.
         wanted.into_iter().for_each(|flag| _ = config.add_capabilities(flag));
         self.no_opendir = config.add_capabilities(InitFlags::FUSE_NO_OPENDIR_SUPPORT).is_ok();
-        let _ = config.set_max_background(BACKGROUND);
-        let works = self.through.depth > 0
+        let _ = config.set_max_background(MAX_BACKGROUND);
+        let works = self.passthrough.depth > 0
             && config.add_capabilities(InitFlags::FUSE_PASSTHROUGH).is_ok()
-            && config.set_max_stack_depth(self.through.depth).is_ok();
-        self.through.works.store(works, Ordering::Relaxed);
-        let kernel = Kernel { minor: config.kernel_abi().1, capabilities: config.capabilities().bits() };
+            && config.set_max_stack_depth(self.passthrough.depth).is_ok();
+        self.passthrough.enabled.store(works, Ordering::Relaxed);
+        let kernel = KernelInit { minor: config.kernel_abi().1, capabilities: config.capabilities().bits() };
         let _ = self.kernel.set(kernel);
         Ok(())
     }
@@ -257,7 +258,7 @@ impl Filesystem for Files {
     fn lookup(&self, _: &Request, parent: INodeNo, name: &OsStr, reply: ReplyEntry) {
         let found = self.listing.lookup(parent.0, name.as_bytes());
         match found.and_then(|inode| self.attributes(inode)) {
-            Some(attributes) => reply.entry(&FOREVER, &attributes, Generation(0)),
+            Some(attributes) => reply.entry(&CACHE_TTL, &attributes, Generation(0)),
             None => reply.error(Errno::ENOENT),
         }
     }
@@ -266,7 +267,7 @@ impl Filesystem for Files {
 
     fn getattr(&self, _: &Request, inode: INodeNo, _: Option<FileHandle>, reply: ReplyAttr) {
         match self.attributes(inode.0) {
-            Some(attributes) => reply.attr(&FOREVER, &attributes),
+            Some(attributes) => reply.attr(&CACHE_TTL, &attributes),
             None => reply.error(Errno::ENOENT),
         }
     }
@@ -276,25 +277,25 @@ impl Filesystem for Files {
     }
 
     fn readlink(&self, _: &Request, inode: INodeNo, reply: ReplyData) {
-        self.reads.read(inode.0, 0..u64::MAX, Box::new(|target| answer(target, reply)));
+        self.reads.read(inode.0, 0..u64::MAX, Box::new(|target| reply_data(target, reply)));
     }
 
     fn open(&self, _: &Request, inode: INodeNo, _: OpenFlags, _: bool, reply: ReplyOpen) {
-        let through = Arc::clone(&self.through);
+        let passthrough = Arc::clone(&self.passthrough);
         match self.listing.content(inode.0) {
             // Passthrough needs a file of its own, so packed content cannot use it.
-            Some(Content::Own(named)) if through.works.load(Ordering::Relaxed) => {
+            Some(Content::Own(named)) if passthrough.enabled.load(Ordering::Relaxed) => {
                 let reads = self.reads.clone();
-                let looked = move |blob: &Arc<crate::blobs::Blob>| {
+                let on_probed = move |blob: &Arc<crate::blobs::Blob>| {
                     let stored = blob.whole_file();
                     if stored.is_some() {
-                        reads.note_open(blob);
+                        reads.record_open(blob);
                     }
-                    through.answer(inode.0, stored, reply);
+                    passthrough.reply_open(inode.0, stored, reply);
                 };
-                self.reads.look(named, Box::new(looked));
+                self.reads.probe(named, Box::new(on_probed));
             }
-            Some(_) => through.answer(inode.0, None, reply),
+            Some(_) => passthrough.reply_open(inode.0, None, reply),
             None => reply.error(Errno::EISDIR),
         }
     }
@@ -311,7 +312,7 @@ impl Filesystem for Files {
         reply: ReplyData,
     ) {
         let range = offset..offset.saturating_add(size.into());
-        self.reads.read(inode.0, range, Box::new(|bytes| answer(bytes, reply)));
+        self.reads.read(inode.0, range, Box::new(|bytes| reply_data(bytes, reply)));
     }
 
     fn flush(&self, _: &Request, _: INodeNo, _: FileHandle, _: LockOwner, reply: ReplyEmpty) {
@@ -331,13 +332,13 @@ impl Filesystem for Files {
     ) {
         // Reply before decrementing. If this process is killed, the kernel resends unanswered requests, which
         // could count a close twice. A count that is too high is harmless.
-        let mut opens = self.through.opens.lock();
+        let mut opens = self.passthrough.opens.lock();
         reply.ok();
         let (left, backing) = opens.close(inode.0);
         // The entry was allocated by the open, so this write needs no new memory.
-        let _ = self.through.kept.close(inode.0, left);
+        let _ = self.passthrough.open_table.close(inode.0, left);
         match backing {
-            Some(Backing::Left(number)) => self.through.unused.lock().push(number),
+            Some(Backing::Inherited(number)) => self.passthrough.unused.lock().push(number),
             Some(Backing::None) => {
                 drop(opens);
                 self.drop_second_copy(inode.0);
@@ -354,8 +355,8 @@ impl Filesystem for Files {
     }
 
     fn readdir(&self, _: &Request, inode: INodeNo, _: FileHandle, offset: u64, mut reply: ReplyDirectory) {
-        self.list(inode.0, offset, |inode, place, kind, name| {
-            reply.add(INodeNo(inode), place, file_type(kind), name)
+        self.list(inode.0, offset, |inode, next_offset, kind, name| {
+            reply.add(INodeNo(inode), next_offset, file_type(kind), name)
         });
         reply.ok();
     }
@@ -368,9 +369,9 @@ impl Filesystem for Files {
         offset: u64,
         mut reply: ReplyDirectoryPlus,
     ) {
-        self.list(inode.0, offset, |inode, place, _, name| {
+        self.list(inode.0, offset, |inode, next_offset, _, name| {
             let Some(attributes) = self.attributes(inode) else { return false };
-            reply.add(INodeNo(inode), place, name, &FOREVER, &attributes, Generation(0))
+            reply.add(INodeNo(inode), next_offset, name, &CACHE_TTL, &attributes, Generation(0))
         });
         reply.ok();
     }
@@ -415,7 +416,7 @@ impl Filesystem for Files {
     }
 }
 
-fn answer(bytes: Option<&[u8]>, reply: ReplyData) {
+fn reply_data(bytes: Option<&[u8]>, reply: ReplyData) {
     match bytes {
         Some(bytes) => reply.data(bytes),
         None => reply.error(Errno::EIO),

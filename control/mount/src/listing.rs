@@ -22,7 +22,7 @@ struct Directory {
     path_bytes: u32,
     parent: u32,
     /// Number of direct subdirectories.
-    folders: u32,
+    subdirectories: u32,
     /// The widest read permission of any descendant.
     readers: Readers,
 }
@@ -91,7 +91,7 @@ pub struct Listing {
     /// Sorted by first descendant, then by depth.
     directories: Vec<Directory>,
     /// Pack and offset of each entry.
-    places: Vec<Option<Place>>,
+    pack_locations: Vec<Option<Place>>,
     packs: Vec<Named>,
     umask: u32,
 }
@@ -104,7 +104,7 @@ impl Listing {
         directories[0].readers = directories[0].readers.min(readers);
         let places = tree.places();
         let packs = tree.packs().collect();
-        Self { tree, directories, places, packs, umask }
+        Self { tree, directories, pack_locations: places, packs, umask }
     }
 
     /// Creates a directory with a single file, which is read from its own blob even if it is small.
@@ -132,7 +132,7 @@ impl Listing {
         let tree = tree.finish(if pack_bytes > 0 { std::slice::from_ref(&pack) } else { &[] })?;
         let mut listing = Self::new(tree, umask, Readers::Everybody);
         listing.packs.clear();
-        listing.places.fill(None);
+        listing.pack_locations.fill(None);
         Ok(listing)
     }
 
@@ -159,8 +159,8 @@ impl Listing {
     /// Returns the path of an inode relative to the root.
     pub fn path(&self, inode: u64) -> &[u8] {
         match self.find(inode) {
-            Some(Found::Entry(index)) => self.tree.entry(index).path,
-            Some(Found::Directory(at)) => self.directory_path(at),
+            Some(InodeIndex::Entry(index)) => self.tree.entry(index).path,
+            Some(InodeIndex::Directory(at)) => self.directory_path(at),
             None => b"",
         }
     }
@@ -168,11 +168,11 @@ impl Listing {
     /// Returns the attributes of an inode.
     pub fn attributes(&self, inode: u64) -> Option<Attributes> {
         let (kind, mode, size_bytes, mtime_ns, links) = match self.find(inode)? {
-            Found::Directory(at) => {
-                let Directory { readers, folders, .. } = self.directories[at];
+            InodeIndex::Directory(at) => {
+                let Directory { readers, subdirectories: folders, .. } = self.directories[at];
                 (Kind::Directory, 0o777 & readers.mask(), 0, 0, folders + 2)
             }
-            Found::Entry(index) => {
+            InodeIndex::Entry(index) => {
                 let entry = self.tree.entry(index);
                 let kind = kind(&entry);
                 let (mode, links) = match kind {
@@ -188,7 +188,7 @@ impl Listing {
 
     /// The inode of a name in a directory.
     pub fn lookup(&self, parent: u64, name: &[u8]) -> Option<u64> {
-        let Some(Found::Directory(at)) = self.find(parent) else { return None };
+        let Some(InodeIndex::Directory(at)) = self.find(parent) else { return None };
         let mut path = self.directory_path(at).to_vec();
         if !path.is_empty() {
             path.push(b'/');
@@ -207,8 +207,8 @@ impl Listing {
     /// Returns the parent of an inode. The root is its own parent.
     pub fn parent(&self, inode: u64) -> u64 {
         match self.find(inode) {
-            Some(Found::Directory(at)) => self.directory_inode(self.directories[at].parent as usize),
-            Some(Found::Entry(index)) => {
+            Some(InodeIndex::Directory(at)) => self.directory_inode(self.directories[at].parent as usize),
+            Some(InodeIndex::Entry(index)) => {
                 let path = self.tree.entry(index).path;
                 let end = path.iter().rposition(|byte| *byte == b'/').unwrap_or(0);
                 let first = self.tree.under(&path[..end]).start;
@@ -221,7 +221,7 @@ impl Listing {
     /// Lists a directory from offset `from`, which is 0 or a [`Child::next`].
     pub fn children(&self, inode: u64, from: u64) -> impl Iterator<Item = Child<'_>> + '_ {
         let directory = match self.find(inode) {
-            Some(Found::Directory(at)) => Some(self.directories[at]),
+            Some(InodeIndex::Directory(at)) => Some(self.directories[at]),
             _ => None,
         };
         let mut index = directory.map_or(0, |directory| u64::from(directory.first).max(from) as usize);
@@ -245,13 +245,13 @@ impl Listing {
 
     /// Returns the storage location of a file or link.
     pub fn content(&self, inode: u64) -> Option<Content> {
-        let Some(Found::Entry(index)) = self.find(inode) else { return None };
+        let Some(InodeIndex::Entry(index)) = self.find(inode) else { return None };
         let entry = self.tree.entry(index);
         if !entry.has_content() {
             return None;
         }
         let content = Named { blob: entry.blob, size_bytes: entry.size_bytes };
-        match self.places[index] {
+        match self.pack_locations[index] {
             None => Some(Content::Own(content)),
             Some(Place { pack, offset_bytes }) => {
                 let pack = *self.packs.get(pack as usize)?;
@@ -260,14 +260,14 @@ impl Listing {
         }
     }
 
-    fn find(&self, inode: u64) -> Option<Found> {
+    fn find(&self, inode: u64) -> Option<InodeIndex> {
         if inode == ROOT {
-            return Some(Found::Directory(0));
+            return Some(InodeIndex::Directory(0));
         }
         let index = usize::try_from(inode.checked_sub(ROOT + 1)?).ok()?;
         match index.checked_sub(self.tree.len()) {
-            None => Some(Found::Entry(index)),
-            Some(at) => (at + 1 < self.directories.len()).then_some(Found::Directory(at + 1)),
+            None => Some(InodeIndex::Entry(index)),
+            Some(at) => (at + 1 < self.directories.len()).then_some(InodeIndex::Directory(at + 1)),
         }
     }
 
@@ -295,7 +295,7 @@ impl Listing {
 
 /// An inode as an index into the tree's entries or into `directories`.
 #[derive(Debug, Clone, Copy)]
-enum Found {
+enum InodeIndex {
     Entry(usize),
     Directory(usize),
 }
@@ -310,15 +310,21 @@ fn kind(entry: &Entry<'_>) -> Kind {
 
 /// Finds all implicit directories in one pass.
 fn directories(tree: &Tree<Vec<u8>>) -> Vec<Directory> {
-    let top =
-        Directory { first: 0, end: 0, path_bytes: 0, parent: 0, folders: 0, readers: Readers::Everybody };
+    let top = Directory {
+        first: 0,
+        end: 0,
+        path_bytes: 0,
+        parent: 0,
+        subdirectories: 0,
+        readers: Readers::Everybody,
+    };
     let mut all = vec![top];
     // Stack of the directories that may contain the current entry, root first.
     let mut open: Vec<usize> = vec![0];
     // The widest read permission so far in each directory on the stack.
     let mut widest: Vec<Readers> = vec![Readers::Owner];
     for (index, entry) in tree.iter().enumerate() {
-        while let Some(&at) = open.last().filter(|at| !lies_in(tree, &all[**at], entry.path)) {
+        while let Some(&at) = open.last().filter(|at| !is_descendant(tree, &all[**at], entry.path)) {
             close(&mut all, &mut open, &mut widest, index);
             debug_assert_ne!(at, 0, "everything lies in the top directory");
         }
@@ -326,7 +332,7 @@ fn directories(tree: &Tree<Vec<u8>>) -> Vec<Directory> {
         from += usize::from(from > 0);
         while let Some(end) = entry.path[from..].iter().position(|byte| *byte == b'/') {
             let parent = open.last().copied().unwrap_or_default();
-            all[parent].folders += 1;
+            all[parent].subdirectories += 1;
             open.push(all.len());
             widest.push(Readers::Owner);
             let path_bytes = (from + end) as u32;
@@ -334,7 +340,7 @@ fn directories(tree: &Tree<Vec<u8>>) -> Vec<Directory> {
             from += end + 1;
         }
         if let (Some(at), Some(readers)) = (open.last(), widest.last_mut()) {
-            all[*at].folders += u32::from(!entry.has_content());
+            all[*at].subdirectories += u32::from(!entry.has_content());
             *readers = entry.readers.max(*readers);
         }
     }
@@ -357,7 +363,7 @@ fn close(all: &mut [Directory], open: &mut Vec<usize>, widest: &mut Vec<Readers>
     }
 }
 
-fn lies_in(tree: &Tree<Vec<u8>>, directory: &Directory, path: &[u8]) -> bool {
+fn is_descendant(tree: &Tree<Vec<u8>>, directory: &Directory, path: &[u8]) -> bool {
     let bytes = directory.path_bytes as usize;
     bytes == 0
         || (path.get(bytes) == Some(&b'/')

@@ -13,7 +13,7 @@ use rustix::fs::MemfdFlags;
 
 /// Open files by inode. `B` is the handle of a passthrough backing file.
 #[derive(Debug)]
-pub(crate) struct Opens<B>(HashMap<u64, Open<B>>);
+pub(crate) struct OpenFiles<B>(HashMap<u64, Open<B>>);
 
 #[derive(Debug)]
 struct Open<B> {
@@ -28,31 +28,31 @@ pub(crate) enum Backing<B> {
     None,
     Stored(Arc<B>),
     /// Passthrough with a backing id that a predecessor registered.
-    Left(u32),
+    Inherited(u32),
 }
 
-impl<B> Default for Opens<B> {
+impl<B> Default for OpenFiles<B> {
     fn default() -> Self {
         Self(HashMap::new())
     }
 }
 
-impl<B> Opens<B> {
+impl<B> OpenFiles<B> {
     /// Records an open, and returns the open count and the backing file. The first open calls `register` to
-    /// try passthrough. `take` wraps an inherited backing id.
+    /// try passthrough. `wrap` wraps an inherited backing id.
     pub(crate) fn open(
         &mut self,
         inode: u64,
         register: impl FnOnce() -> Option<B>,
-        take: impl FnOnce(u32) -> B,
+        wrap: impl FnOnce(u32) -> B,
     ) -> (u32, Option<Arc<B>>) {
         let open = self.0.entry(inode).or_insert_with(|| {
             let backing = register().map_or(Backing::None, |backing| Backing::Stored(Arc::new(backing)));
             Open { count: 0, backing }
         });
         open.count += 1;
-        if let Backing::Left(number) = open.backing {
-            open.backing = Backing::Stored(Arc::new(take(number)));
+        if let Backing::Inherited(backing_id) = open.backing {
+            open.backing = Backing::Stored(Arc::new(wrap(backing_id)));
         }
         let backing = match &open.backing {
             Backing::Stored(backing) => Some(Arc::clone(backing)),
@@ -75,27 +75,27 @@ impl<B> Opens<B> {
     }
 }
 
-/// A copy of [`Opens`] in a memfd that a successor can read. Each inode has two `u32`: its open count and its
-/// backing id.
+/// A copy of [`OpenFiles`] in a memfd that a successor can read. Each inode has two `u32`: its open count and
+/// its backing id.
 #[derive(Debug)]
-pub(crate) struct Kept(File);
+pub(crate) struct SharedOpenTable(File);
 
-impl Kept {
+impl SharedOpenTable {
     pub(crate) fn new() -> io::Result<Self> {
         Ok(Self(rustix::fs::memfd_create("velo-mount-opens", MemfdFlags::CLOEXEC)?.into()))
     }
 
     /// Loads the table of a predecessor.
-    pub(crate) fn take<B>(file: File) -> io::Result<(Self, Opens<B>)> {
-        let mut opens = Opens::default();
+    pub(crate) fn load<B>(file: File) -> io::Result<(Self, OpenFiles<B>)> {
+        let mut opens = OpenFiles::default();
         let bytes = file.metadata()?.len();
         let mut table = vec![0; bytes as usize];
         file.read_exact_at(&mut table, 0)?;
         for (inode, entry) in (0..).zip(table.chunks_exact(8)) {
-            let [count, number] =
+            let [count, backing_id] =
                 [0, 4].map(|at| u32::from_ne_bytes([0, 1, 2, 3].map(|byte| entry[at + byte])));
             if count > 0 {
-                let backing = if number == 0 { Backing::None } else { Backing::Left(number) };
+                let backing = if backing_id == 0 { Backing::None } else { Backing::Inherited(backing_id) };
                 opens.0.insert(inode, Open { count, backing });
             }
         }
@@ -107,10 +107,10 @@ impl Kept {
         self.0.try_clone()
     }
 
-    /// Records an open. `number` is the backing id, which is never 0.
-    pub(crate) fn open(&self, inode: u64, count: u32, number: Option<u32>) -> io::Result<()> {
-        let [count, number] = [count, number.unwrap_or(0)].map(u32::to_ne_bytes);
-        self.0.write_all_at(&[count, number].concat(), inode * 8)
+    /// Records an open. `backing_id` is the backing id, which is never 0.
+    pub(crate) fn open(&self, inode: u64, count: u32, backing_id: Option<u32>) -> io::Result<()> {
+        let [count, backing_id] = [count, backing_id.unwrap_or(0)].map(u32::to_ne_bytes);
+        self.0.write_all_at(&[count, backing_id].concat(), inode * 8)
     }
 
     /// Records the open count after a close.
@@ -124,15 +124,15 @@ mod tests {
     use super::*;
 
     /// Opens a file, offering `stored` as its backing file.
-    fn open(opens: &mut Opens<String>, inode: u64, stored: Option<&str>) -> Option<String> {
+    fn open(opens: &mut OpenFiles<String>, inode: u64, stored: Option<&str>) -> Option<String> {
         let (_, backing) =
-            opens.open(inode, || stored.map(str::to_owned), |number| format!("number {number}"));
+            opens.open(inode, || stored.map(str::to_owned), |backing_id| format!("number {backing_id}"));
         backing.map(|backing| (*backing).clone())
     }
 
     #[test]
-    fn all_opens_of_a_file_go_the_way_of_the_first() {
-        let (mut opens, stored) = (Opens::default(), Some("file".to_owned()));
+    fn concurrent_opens_use_the_mode_of_the_first() {
+        let (mut opens, stored) = (OpenFiles::default(), Some("file".to_owned()));
         assert_eq!(open(&mut opens, 5, None), None, "it is not complete");
         assert_eq!(open(&mut opens, 5, Some("file")), None, "the other reader goes on");
         assert_eq!(opens.close(5).0, 1);
@@ -148,20 +148,21 @@ mod tests {
     }
 
     #[test]
-    fn a_later_process_goes_on_with_what_is_open() {
-        let kept = Kept::new().expect("memory");
-        for (inode, count, number) in
+    fn a_successor_inherits_open_files() {
+        let open_table = SharedOpenTable::new().expect("memory");
+        for (inode, count, backing_id) in
             [(3, 1, None), (9, 1, Some(7)), (9, 2, Some(7)), (4, 1, Some(8)), (5, 1, Some(2))]
         {
-            kept.open(inode, count, number).expect("written");
+            open_table.open(inode, count, backing_id).expect("written");
         }
-        kept.close(4, 0).expect("written");
-        kept.close(9, 1).expect("written");
-        let (_, mut opens) = Kept::take(kept.file().expect("a copy")).expect("it can be read");
+        open_table.close(4, 0).expect("written");
+        open_table.close(9, 1).expect("written");
+        let (_, mut opens) =
+            SharedOpenTable::load(open_table.file().expect("a copy")).expect("it can be read");
         assert_eq!(open(&mut opens, 3, Some("file")), None, "its reader uses the cache");
         assert_eq!(open(&mut opens, 9, None).as_deref(), Some("number 7"));
         assert_eq!(open(&mut opens, 4, Some("file")).as_deref(), Some("file"), "it was closed");
         assert_eq!([opens.close(9), opens.close(9), opens.close(9)].map(|closed| closed.0), [1, 0, 0]);
-        assert!(matches!(opens.close(5), (0, Some(Backing::Left(2)))), "nobody has used it since");
+        assert!(matches!(opens.close(5), (0, Some(Backing::Inherited(2)))), "nobody has used it since");
     }
 }

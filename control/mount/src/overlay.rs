@@ -56,7 +56,7 @@ impl Changes {
     /// Opens and locks the directory at `path` for changes to the content `id`.
     pub(crate) fn open(path: &Path, id: ObjectId) -> Result<Self, MountError> {
         if !rustix::process::geteuid().is_root() {
-            return Err(refused(path, "only root can mount something that can be written to"));
+            return Err(refused(path, "only root can create a writable mount"));
         }
         let content = claim(path, id)?;
         let failed = |error: io::Error| refused(path, error);
@@ -68,22 +68,22 @@ impl Changes {
                 Err(error) => return Err(failed(error)),
             }
         }
-        let [files, work] = ["files", "work"].map(|folder| open(&path.join(folder)).map_err(failed));
-        Ok(Self { path: path.to_owned(), files: files?, work: work?, is_new, content })
+        let [files, context] = ["files", "work"].map(|folder| open(&path.join(folder)).map_err(failed));
+        Ok(Self { path: path.to_owned(), files: files?, work: context?, is_new, content })
     }
 
     /// Mounts the overlay on top of the content at `path`.
     pub(crate) fn mount(self, path: &Path, exec: bool) -> Result<Overlay, MountError> {
         let failed = |error: io::Error| refused(&self.path, error);
         let below = open(path).map_err(failed)?;
-        let [files, work, content] =
+        let [files, context, content] =
             [&self.files, &self.work, &below].map(|folder| format!("/proc/self/fd/{}", folder.as_raw_fd()));
         if self.is_new {
             let mode = fs::metadata(path).map_err(failed)?.permissions().mode();
             fs::set_permissions(&files, fs::Permissions::from_mode(mode | 0o200)).map_err(failed)?;
         }
         // Use descriptor paths, because commas and colons in real paths would act as separators.
-        let options = format!("lowerdir={content},upperdir={files},workdir={work}");
+        let options = format!("lowerdir={content},upperdir={files},workdir={context}");
         let mut flags = MsFlags::MS_NOSUID | MsFlags::MS_NODEV;
         flags.set(MsFlags::MS_NOEXEC, !exec);
         let source = overlay_source(std::process::id());
@@ -144,8 +144,8 @@ fn claim(changes: &Path, id: ObjectId) -> Result<File, MountError> {
         "" => file.write_all(format!("{id}\n").as_bytes()).and_then(|()| file.sync_all()).map_err(failed)?,
         before if before == id.to_string() => {}
         before => {
-            let what = format!("it has changes of {before}, and {id} is mounted: choose another directory");
-            return Err(refused(changes, what));
+            let reason = format!("it has changes of {before}, and {id} is mounted: choose another directory");
+            return Err(refused(changes, reason));
         }
     }
     Ok(file)

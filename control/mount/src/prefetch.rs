@@ -14,17 +14,17 @@ use crate::listing::Listing;
 use crate::profile::{Profile, Recorder};
 
 /// Interval between checks whether the recording should end.
-const LOOK_EVERY: Duration = Duration::from_secs(1);
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// The recording ends when no new piece has been read for this long.
-const QUIET: Duration = Duration::from_secs(30);
-const LONGEST: Duration = Duration::from_secs(600);
-const STEP: u64 = 4;
+const RECORDING_IDLE_TIMEOUT: Duration = Duration::from_secs(30);
+const MAX_RECORDING_TIME: Duration = Duration::from_secs(600);
+const PIECES_PER_STEP: u64 = 4;
 /// Maximum number of outstanding steps. Pieces that readers wait for queue behind them.
-const AHEAD: usize = 8;
+const MAX_IN_FLIGHT: usize = 8;
 /// Prefetching stops if a step takes longer than this.
-const PATIENCE: Duration = Duration::from_secs(10);
+const STEP_TIMEOUT: Duration = Duration::from_secs(10);
 /// Duration of one blocking request. Shutdown is checked between requests.
-const TURN: Duration = Duration::from_millis(500);
+const TIME_SLICE: Duration = Duration::from_millis(500);
 
 /// The prefetch task of a mount.
 pub(crate) struct Prefetch<'a> {
@@ -41,20 +41,20 @@ pub(crate) struct Prefetch<'a> {
 impl Prefetch<'_> {
     /// Prefetches, waits for the recording to end, and publishes it unless it resembles the stored profile.
     pub(crate) fn run(&self) {
-        let known = self.known();
+        let known = self.load_profile();
         if let Some(profile) = &known {
             match self.fetch(profile) {
                 Ok(pieces) => {
-                    tracing::info!(tree = %self.tree, pieces, "fetched what earlier readers wanted first")
+                    tracing::info!(tree = %self.tree, pieces, "prefetched the pieces of the access profile")
                 }
                 Err(error) => {
-                    tracing::debug!(tree = %self.tree, %error, "earlier reads were not fetched ahead")
+                    tracing::debug!(tree = %self.tree, %error, "prefetching failed")
                 }
             }
         }
-        let began = Instant::now();
-        while (self.pause)(LOOK_EVERY) && began.elapsed() < LONGEST {
-            if self.recorder.rest().is_some_and(|rest| rest >= QUIET) {
+        let started = Instant::now();
+        while (self.pause)(POLL_INTERVAL) && started.elapsed() < MAX_RECORDING_TIME {
+            if self.recorder.idle_time().is_some_and(|idle| idle >= RECORDING_IDLE_TIMEOUT) {
                 break;
             }
         }
@@ -64,30 +64,32 @@ impl Prefetch<'_> {
         }
         let stored = recorded.encode().map_err(|error| error.to_string());
         match stored.and_then(|bytes| self.control.publish_profile(self.tree, &bytes)) {
-            Ok(()) => tracing::info!(tree = %self.tree, "recorded what its readers wanted first"),
-            Err(error) => tracing::warn!(tree = %self.tree, error, "the order of reads is not kept"),
+            Ok(()) => tracing::info!(tree = %self.tree, "published the access profile"),
+            Err(error) => tracing::warn!(tree = %self.tree, error, "cannot store the access profile"),
         }
     }
 
-    fn known(&self) -> Option<Profile> {
+    fn load_profile(&self) -> Option<Profile> {
         let bytes = self.control.profile(self.tree).unwrap_or_else(|error| {
-            tracing::debug!(tree = %self.tree, error, "there is no profile to be had");
+            tracing::debug!(tree = %self.tree, error, "cannot fetch the access profile");
             None
         })?;
         Profile::decode(&bytes)
-            .inspect_err(|error| tracing::warn!(tree = %self.tree, %error, "its profile is ignored"))
+            .inspect_err(
+                |error| tracing::warn!(tree = %self.tree, %error, "ignoring an invalid access profile"),
+            )
             .ok()
     }
 
     /// Requests the pieces in profile order, and returns their number.
     fn fetch(&self, profile: &Profile) -> Result<u64, ClientError> {
         let mut client = Client::connect_as(self.socket, "velo mount")?;
-        client.set_timeout(Some(PATIENCE));
+        client.set_timeout(Some(STEP_TIMEOUT));
         let sizes: HashMap<BlobId, u64> =
             self.listing.named().map(|named| (named.blob, named.size_bytes)).collect();
-        let mut on_their_way: VecDeque<(Named, Range<u64>)> = VecDeque::new();
+        let mut in_flight: VecDeque<(Named, Range<u64>)> = VecDeque::new();
         let mut count = 0;
-        for (named, pieces) in profile.steps(&sizes, STEP) {
+        for (named, pieces) in profile.steps(&sizes, PIECES_PER_STEP) {
             if !(self.pause)(Duration::ZERO) {
                 return Ok(count);
             }
@@ -96,12 +98,12 @@ impl Prefetch<'_> {
             match client.demand(named.blob, range.clone(), Duration::ZERO) {
                 Err(error) if error.code() == Some(ErrorCode::TimedOut) => {
                     self.demands.ensure(&mut client, named)?;
-                    on_their_way.push_back((named, range));
+                    in_flight.push_back((named, range));
                 }
-                here => here?,
+                result => result?,
             }
-            if on_their_way.len() >= AHEAD
-                && let Some((named, range)) = on_their_way.pop_front()
+            if in_flight.len() >= MAX_IN_FLIGHT
+                && let Some((named, range)) = in_flight.pop_front()
             {
                 self.await_step(&mut client, named.blob, &range)?;
             }
@@ -110,12 +112,12 @@ impl Prefetch<'_> {
     }
 
     fn await_step(&self, client: &mut Client, blob: BlobId, range: &Range<u64>) -> Result<(), ClientError> {
-        let until = Instant::now() + PATIENCE;
+        let deadline = Instant::now() + STEP_TIMEOUT;
         loop {
-            match client.demand(blob, range.clone(), TURN) {
+            match client.demand(blob, range.clone(), TIME_SLICE) {
                 Err(error)
                     if error.code() == Some(ErrorCode::TimedOut)
-                        && Instant::now() < until
+                        && Instant::now() < deadline
                         && (self.pause)(Duration::ZERO) => {}
                 ended => return ended,
             }

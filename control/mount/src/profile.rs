@@ -16,7 +16,7 @@ use velo_object::{BlobId, Named, PieceSet, Pieces};
 
 const VERSION: u32 = 1;
 /// Maximum number of recorded runs, which limits a profile to 4 MiB.
-const MOST_READS: usize = 32_768;
+const MAX_RUNS: usize = 32_768;
 
 /// Pieces of one blob that were read one after another.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -31,7 +31,7 @@ pub(crate) struct Profile(Vec<Run>);
 
 /// The JSON form of a profile.
 #[derive(Debug, Serialize, Deserialize)]
-struct Stored {
+struct ProfileJson {
     version: u32,
     blobs: Vec<String>,
     reads: Vec<(u32, u64, u64)>,
@@ -51,7 +51,7 @@ pub(crate) enum ProfileError {
 impl Profile {
     /// Parses the output of [`Self::encode`].
     pub(crate) fn decode(bytes: &[u8]) -> Result<Self, ProfileError> {
-        let stored: Stored = serde_json::from_slice(bytes)?;
+        let stored: ProfileJson = serde_json::from_slice(bytes)?;
         if stored.version != VERSION {
             return Err(ProfileError::Version(stored.version));
         }
@@ -66,30 +66,30 @@ impl Profile {
     }
 
     pub(crate) fn encode(&self) -> Result<Vec<u8>, ProfileError> {
-        let (mut places, mut blobs) = (HashMap::new(), Vec::new());
+        let (mut indices, mut blobs) = (HashMap::new(), Vec::new());
         let reads = self.0.iter().map(|run| {
-            let place = *places.entry(run.blob).or_insert_with(|| {
+            let index = *indices.entry(run.blob).or_insert_with(|| {
                 blobs.push(run.blob.to_hex());
                 blobs.len() as u32 - 1
             });
-            (place, run.pieces.start, run.pieces.end - run.pieces.start)
+            (index, run.pieces.start, run.pieces.end - run.pieces.start)
         });
         let reads = reads.collect();
-        Ok(serde_json::to_vec(&Stored { version: VERSION, blobs, reads })?)
+        Ok(serde_json::to_vec(&ProfileJson { version: VERSION, blobs, reads })?)
     }
 
-    /// Splits the runs into steps of up to `most` pieces. Skips pieces outside the blobs in `sizes`.
+    /// Splits the runs into steps of up to `max` pieces. Skips pieces outside the blobs in `sizes`.
     pub(crate) fn steps<'a>(
         &'a self,
         sizes: &'a HashMap<BlobId, u64>,
-        most: u64,
+        max: u64,
     ) -> impl Iterator<Item = (Named, Range<u64>)> + 'a {
         self.0.iter().filter_map(|run| Some((run, *sizes.get(&run.blob)?))).flat_map(
             move |(run, size_bytes)| {
                 let end = run.pieces.end.min(Pieces::new(size_bytes).count());
-                let starts = (run.pieces.start..end).step_by(most as usize);
+                let starts = (run.pieces.start..end).step_by(max as usize);
                 let named = Named { blob: run.blob, size_bytes };
-                starts.map(move |start| (named, start..(start + most).min(end)))
+                starts.map(move |start| (named, start..(start + max).min(end)))
             },
         )
     }
@@ -107,22 +107,22 @@ impl Profile {
 
     fn pieces(&self) -> impl Iterator<Item = (BlobId, u64)> + '_ {
         // A damaged profile may name more pieces than any blob has.
-        self.0.iter().flat_map(|run| run.pieces.clone().map(|index| (run.blob, index))).take(MOST_PIECES)
+        self.0.iter().flat_map(|run| run.pieces.clone().map(|index| (run.blob, index))).take(MAX_PIECES)
     }
 }
 
 /// Maximum number of pieces to compare (1 TiB).
-const MOST_PIECES: usize = 1 << 20;
+const MAX_PIECES: usize = 1 << 20;
 
 /// Records the first read of each piece.
 #[derive(Debug, Default)]
 pub(crate) struct Recorder {
     is_done: AtomicBool,
-    recorded: Mutex<Recorded>,
+    recorded: Mutex<Recording>,
 }
 
 #[derive(Debug, Default)]
-struct Recorded {
+struct Recording {
     seen: HashMap<BlobId, PieceSet>,
     runs: Vec<Run>,
     /// Time at which the latest piece was recorded.
@@ -132,14 +132,14 @@ struct Recorded {
 }
 
 impl Recorder {
-    pub(crate) fn is_open(&self) -> bool {
+    pub(crate) fn is_recording(&self) -> bool {
         !self.is_done.load(Ordering::Relaxed)
     }
 
     /// Records a read of these pieces.
-    pub(crate) fn note(&self, named: &Named, pieces: Range<u64>) {
+    pub(crate) fn record(&self, named: &Named, pieces: Range<u64>) {
         let mut recorded = self.recorded.lock();
-        let Recorded { seen, runs, last, .. } = &mut *recorded;
+        let Recording { seen, runs, last, .. } = &mut *recorded;
         let set =
             seen.entry(named.blob).or_insert_with(|| PieceSet::new(Pieces::new(named.size_bytes).count()));
         for index in pieces {
@@ -147,7 +147,7 @@ impl Recorder {
                 continue;
             }
             *last = Some(Instant::now());
-            let is_full = runs.len() == MOST_READS;
+            let is_full = runs.len() == MAX_RUNS;
             match runs.last_mut().filter(|run| run.blob == named.blob && run.pieces.end == index) {
                 Some(run) => run.pieces.end = index + 1,
                 None if is_full => return self.is_done.store(true, Ordering::Relaxed),
@@ -157,19 +157,19 @@ impl Recorder {
     }
 
     /// Records that a reader had to wait. Otherwise a profile would not have helped.
-    pub(crate) fn note_waiting(&self) {
+    pub(crate) fn record_wait(&self) {
         self.recorded.lock().has_waited = true;
     }
 
     /// Returns the time since the latest piece was recorded, if any.
-    pub(crate) fn rest(&self) -> Option<Duration> {
+    pub(crate) fn idle_time(&self) -> Option<Duration> {
         self.recorded.lock().last.map(|last| last.elapsed())
     }
 
     /// Ends the recording. Returns `None` if no reader had to wait.
     pub(crate) fn finish(&self) -> Option<Profile> {
         self.is_done.store(true, Ordering::Relaxed);
-        let Recorded { runs, has_waited, .. } = std::mem::take(&mut *self.recorded.lock());
+        let Recording { runs, has_waited, .. } = std::mem::take(&mut *self.recorded.lock());
         has_waited.then_some(Profile(runs)).filter(|profile| !profile.0.is_empty())
     }
 }
@@ -186,8 +186,8 @@ mod tests {
 
     fn recorded(reads: &[(Named, Range<u64>)]) -> Profile {
         let recorder = Recorder::default();
-        recorder.note_waiting();
-        reads.iter().for_each(|(named, pieces)| recorder.note(named, pieces.clone()));
+        recorder.record_wait();
+        reads.iter().for_each(|(named, pieces)| recorder.record(named, pieces.clone()));
         recorder.finish().expect("something was read")
     }
 
@@ -204,10 +204,10 @@ mod tests {
     #[test]
     fn nothing_is_kept_where_nobody_waited() {
         let recorder = Recorder::default();
-        recorder.note(&named(1, 2), 0..1);
-        assert!(recorder.rest().is_some() && recorder.is_open());
+        recorder.record(&named(1, 2), 0..1);
+        assert!(recorder.idle_time().is_some() && recorder.is_recording());
         assert_eq!(recorder.finish(), None);
-        assert!(!recorder.is_open());
+        assert!(!recorder.is_recording());
     }
 
     #[test]

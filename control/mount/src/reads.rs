@@ -21,69 +21,69 @@ use velo_object::{BlobId, Named, Pieces};
 use velo_socket::{Client, ClientError, ErrorCode};
 
 use crate::blobs::{Blob, Blobs};
-use crate::context::Work;
+use crate::context::Context;
 use crate::demands::Demands;
 use crate::failures::Failures;
 use crate::listing::{Content, Listing};
 use crate::profile::Recorder;
 
 /// Size limit of the pool. Each thread uses one of the 512 connections that velod accepts.
-const THREADS: usize = 24;
+const MAX_THREADS: usize = 24;
 /// An idle thread exits after this time.
-const IDLE: Duration = Duration::from_secs(10);
+const IDLE_TIMEOUT: Duration = Duration::from_secs(10);
 /// Time slice of a waiting read: normally, and when all threads are busy.
-const TURNS: [Duration; 2] = [Duration::from_millis(500), Duration::from_millis(20)];
-const REST: Duration = Duration::from_millis(100);
+const TIME_SLICES: [Duration; 2] = [Duration::from_millis(500), Duration::from_millis(20)];
+const RECONNECT_DELAY: Duration = Duration::from_millis(100);
 /// Number of leading pieces that the profile records for a file opened with passthrough.
 const OPENED_PIECES: u64 = 8;
 /// Time that velod may take in addition to the requested wait. After that the request is retried or the read
 /// fails.
-const ANSWER: Duration = Duration::from_secs(2);
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Receives the data of a read, or `None` after a failure.
-pub(crate) type Answer = Box<dyn FnOnce(Option<&[u8]>) + Send>;
+pub(crate) type ReadCallback = Box<dyn FnOnce(Option<&[u8]>) + Send>;
 /// Receives a blob after the attempt to open it.
-pub(crate) type Looked = Box<dyn FnOnce(&Arc<Blob>) + Send>;
+pub(crate) type ProbeCallback = Box<dyn FnOnce(&Arc<Blob>) + Send>;
 
 /// Work for the thread pool.
 enum Task {
-    Read(Waiting, Answer),
+    Read(PendingRead, ReadCallback),
     /// Opens a blob to check whether it is complete, without waiting for content.
-    Look {
+    Probe {
         blob: Arc<Blob>,
-        looked: Looked,
+        callback: ProbeCallback,
         deadline: Instant,
     },
 }
 
 /// A read that waits for its content.
-struct Waiting {
+struct PendingRead {
     inode: u64,
     range: Range<u64>,
     deadline: Instant,
     /// Whether this is the kernel's retry of a read that timed out.
-    repeats: bool,
+    is_retry: bool,
     /// The latest error other than a timeout.
-    obstacle: Option<String>,
+    last_error: Option<String>,
 }
 
 /// Failure of one read attempt.
 #[derive(Debug)]
-enum Trouble {
+enum ReadError {
     /// The content has not arrived yet.
-    Late,
+    TimedOut,
     /// A retry may succeed.
-    Wait(String),
+    Transient(String),
     /// A retry cannot succeed.
-    Final(String),
+    Permanent(String),
 }
 
-impl From<ClientError> for Trouble {
+impl From<ClientError> for ReadError {
     fn from(error: ClientError) -> Self {
         match error.code() {
-            Some(ErrorCode::Mismatch) => Self::Final(error.to_string()),
-            Some(ErrorCode::TimedOut) => Self::Late,
-            _ => Self::Wait(error.to_string()),
+            Some(ErrorCode::Mismatch) => Self::Permanent(error.to_string()),
+            Some(ErrorCode::TimedOut) => Self::TimedOut,
+            _ => Self::Transient(error.to_string()),
         }
     }
 }
@@ -103,7 +103,7 @@ struct Shared {
     checked: Vec<AtomicU64>,
     failures: Mutex<Failures>,
     queue: Mutex<Queue>,
-    more: Condvar,
+    task_ready: Condvar,
     stopping: AtomicBool,
     /// Set when the store has run out of space.
     full: Arc<AtomicBool>,
@@ -115,7 +115,7 @@ struct Queue {
     threads: usize,
     idle: usize,
     /// Earliest time for the next connection attempt.
-    rests_until: Option<Instant>,
+    reconnect_at: Option<Instant>,
 }
 
 thread_local! {
@@ -125,8 +125,8 @@ thread_local! {
 
 impl Reads {
     /// Creates the pool. A read waits up to `timeout` for its content.
-    pub(crate) fn new(work: &Work, timeout: Duration) -> Self {
-        let Work { socket, listing, demands, recorder, full, .. } = work;
+    pub(crate) fn new(context: &Context, timeout: Duration) -> Self {
+        let Context { socket, listing, demands, recorder, full, .. } = context;
         let words = listing.len() / 64 + 1;
         Self(Arc::new(Shared {
             checked: (0..words).map(|_| AtomicU64::new(0)).collect(),
@@ -138,57 +138,60 @@ impl Reads {
             timeout,
             failures: Mutex::default(),
             queue: Mutex::default(),
-            more: Condvar::new(),
+            task_ready: Condvar::new(),
             stopping: AtomicBool::new(false),
             full: Arc::clone(full),
         }))
     }
 
     /// Reads a range of a file or link, clamped to its size, and records it in the profile.
-    pub(crate) fn read(&self, inode: u64, range: Range<u64>, answer: Answer) {
+    pub(crate) fn read(&self, inode: u64, range: Range<u64>, callback: ReadCallback) {
         let shared = &self.0;
-        if shared.recorder.is_open()
-            && let Some((named, needed)) = shared.needed(inode, &range).filter(|(_, range)| !range.is_empty())
+        if shared.recorder.is_recording()
+            && let Some((named, needed)) = shared.locate(inode, &range).filter(|(_, range)| !range.is_empty())
         {
-            shared.recorder.note(&named, Pieces::new(named.size_bytes).covering(needed));
+            shared.recorder.record(&named, Pieces::new(named.size_bytes).covering(needed));
         }
-        self.read_unnoted(inode, range, answer);
+        self.read_unrecorded(inode, range, callback);
     }
 
     /// Reads a range without recording it in the profile.
-    pub(crate) fn read_unnoted(&self, inode: u64, range: Range<u64>, answer: Answer) {
+    pub(crate) fn read_unrecorded(&self, inode: u64, range: Range<u64>, callback: ReadCallback) {
         let shared = &self.0;
-        let mut answer = Some(answer);
-        match shared.read_here(inode, &range, &mut answer) {
+        let mut callback = Some(callback);
+        match shared.try_read(inode, &range, &mut callback) {
             Ok(true) => {}
-            Err(Trouble::Final(reason)) => shared.fail(inode, &range, &reason, answer),
-            Ok(false) | Err(Trouble::Wait(_) | Trouble::Late) => {
-                let Some(answer) = answer else { return };
-                shared.recorder.note_waiting();
+            Err(ReadError::Permanent(reason)) => shared.fail(inode, &range, &reason, callback),
+            Ok(false) | Err(ReadError::Transient(_) | ReadError::TimedOut) => {
+                let Some(callback) = callback else { return };
+                shared.recorder.record_wait();
                 // The kernel's retry gets one attempt, because it may need less data than the failed read.
                 let now = Instant::now();
-                let repeats = shared.failures.lock().repeats(now, inode, range.start);
-                let deadline = if repeats { now } else { now + shared.timeout };
-                self.submit(Task::Read(Waiting { inode, range, deadline, repeats, obstacle: None }, answer));
+                let is_retry = shared.failures.lock().is_retry(now, inode, range.start);
+                let deadline = if is_retry { now } else { now + shared.timeout };
+                self.submit(Task::Read(
+                    PendingRead { inode, range, deadline, is_retry, last_error: None },
+                    callback,
+                ));
             }
         }
     }
 
-    /// Checks whether a blob is complete. `looked` is always called, without waiting for content.
-    pub(crate) fn look(&self, named: Named, looked: Looked) {
+    /// Checks whether a blob is complete. `callback` is always called, without waiting for content.
+    pub(crate) fn probe(&self, named: Named, callback: ProbeCallback) {
         let blob = self.0.blobs.get(named);
         if blob.is_complete() {
-            return looked(&blob);
+            return callback(&blob);
         }
-        self.submit(Task::Look { blob, looked, deadline: Instant::now() + ANSWER });
+        self.submit(Task::Probe { blob, callback, deadline: Instant::now() + RESPONSE_TIMEOUT });
     }
 
     /// Records the start of a file in the profile, because passthrough hides the actual reads.
-    pub(crate) fn note_open(&self, blob: &Blob) {
-        if self.0.recorder.is_open() {
+    pub(crate) fn record_open(&self, blob: &Blob) {
+        if self.0.recorder.is_recording() {
             self.0
                 .recorder
-                .note(&blob.named, 0..OPENED_PIECES.min(Pieces::new(blob.named.size_bytes).count()));
+                .record(&blob.named, 0..OPENED_PIECES.min(Pieces::new(blob.named.size_bytes).count()));
         }
     }
 
@@ -196,45 +199,45 @@ impl Reads {
     pub(crate) fn stop(&self) {
         self.0.stopping.store(true, Ordering::Release);
         let waiting = std::mem::take(&mut self.0.queue.lock().tasks);
-        self.0.more.notify_all();
-        waiting.into_iter().for_each(Task::give_up);
+        self.0.task_ready.notify_all();
+        waiting.into_iter().for_each(Task::abort);
     }
 
     fn submit(&self, task: Task) {
         let shared = &self.0;
         if shared.stopping.load(Ordering::Acquire) {
-            return task.give_up();
+            return task.abort();
         }
         let mut queue = shared.queue.lock();
         match task {
             // Probes go first: they are quick, and an `open` may be waiting for them.
-            Task::Look { .. } => queue.tasks.push_front(task),
+            Task::Probe { .. } => queue.tasks.push_front(task),
             Task::Read(..) => queue.tasks.push_back(task),
         }
-        if queue.tasks.len() > queue.idle && queue.threads < THREADS {
+        if queue.tasks.len() > queue.idle && queue.threads < MAX_THREADS {
             queue.threads += 1;
             let own = Arc::clone(shared);
             let spawned = Builder::new().name("velo-mount-read".to_owned()).spawn(move || own.work());
             if let Err(error) = spawned {
                 queue.threads -= 1;
-                tracing::warn!(%error, "no further thread for reads");
+                tracing::warn!(%error, "cannot start another read thread");
                 if queue.threads == 0 {
                     let waiting = std::mem::take(&mut queue.tasks);
                     drop(queue);
-                    return waiting.into_iter().for_each(Task::give_up);
+                    return waiting.into_iter().for_each(Task::abort);
                 }
             }
         }
         drop(queue);
-        shared.more.notify_one();
+        shared.task_ready.notify_one();
     }
 }
 
 impl Task {
-    fn give_up(self) {
+    fn abort(self) {
         match self {
-            Self::Read(_, answer) => answer(None),
-            Self::Look { blob, looked, .. } => looked(&blob),
+            Self::Read(_, callback) => callback(None),
+            Self::Probe { blob, callback, .. } => callback(&blob),
         }
     }
 }
@@ -248,7 +251,7 @@ impl Shared {
                 return Some(task);
             }
             queue.idle += 1;
-            let waited = self.more.wait_for(&mut queue, IDLE);
+            let waited = self.task_ready.wait_for(&mut queue, IDLE_TIMEOUT);
             queue.idle -= 1;
             if queue.tasks.is_empty() && (waited.timed_out() || self.stopping.load(Ordering::Acquire)) {
                 queue.threads -= 1;
@@ -261,112 +264,118 @@ impl Shared {
         let mut client = None;
         while let Some(task) = self.next() {
             match task {
-                Task::Look { blob, looked, deadline } => {
+                Task::Probe { blob, callback, deadline } => {
                     if Instant::now() < deadline
-                        && let Err(trouble) = self.connected(&mut client, |client| blob.open(client))
+                        && let Err(error) = self.with_connection(&mut client, |client| blob.open(client))
                     {
-                        tracing::debug!(blob = %blob.named.blob, ?trouble, "a file was opened without velod");
+                        tracing::debug!(blob = %blob.named.blob, ?error, "a file was opened without velod");
                     }
-                    looked(&blob);
+                    callback(&blob);
                 }
-                Task::Read(read, answer) => self.turn(&mut client, read, answer),
+                Task::Read(read, callback) => self.run_slice(&mut client, read, callback),
             }
         }
     }
 
     /// Runs one time slice of a read, then completes, fails or requeues it.
-    fn turn(&self, client: &mut Option<Client>, mut read: Waiting, answer: Answer) {
+    fn run_slice(&self, client: &mut Option<Client>, mut read: PendingRead, callback: ReadCallback) {
         let (inode, range, deadline) = (read.inode, read.range.clone(), read.deadline);
         let busy = {
             let queue = self.queue.lock();
-            queue.threads >= THREADS && queue.idle == 0
+            queue.threads >= MAX_THREADS && queue.idle == 0
         };
-        let began = Instant::now();
-        let left = deadline.saturating_duration_since(began);
-        let timeout = TURNS[usize::from(busy)].min(left);
-        let mut answer = Some(answer);
+        let started = Instant::now();
+        let left = deadline.saturating_duration_since(started);
+        let timeout = TIME_SLICES[usize::from(busy)].min(left);
+        let mut callback = Some(callback);
         // Send no request for a read that expired in the queue, because velod may be hung.
-        let brought =
-            if began < deadline + ANSWER { self.bring(client, inode, &range, timeout) } else { Ok(()) };
-        match brought.and_then(|()| self.read_here(inode, &range, &mut answer)) {
+        let fetched = if started < deadline + RESPONSE_TIMEOUT {
+            self.fetch(client, inode, &range, timeout)
+        } else {
+            Ok(())
+        };
+        match fetched.and_then(|()| self.try_read(inode, &range, &mut callback)) {
             Ok(true) => return,
-            Ok(false) | Err(Trouble::Late) => {}
-            Err(Trouble::Wait(reason)) => read.obstacle = Some(reason),
-            Err(Trouble::Final(reason)) => return self.fail(inode, &range, &reason, answer),
+            Ok(false) | Err(ReadError::TimedOut) => {}
+            Err(ReadError::Transient(reason)) => read.last_error = Some(reason),
+            Err(ReadError::Permanent(reason)) => return self.fail(inode, &range, &reason, callback),
         }
         if Instant::now() >= deadline || self.stopping.load(Ordering::Acquire) {
-            if !read.repeats {
-                self.failures.lock().note(Instant::now(), inode, range.clone());
+            if !read.is_retry {
+                self.failures.lock().record(Instant::now(), inode, range.clone());
             }
-            let reason = read.obstacle.as_deref().unwrap_or("the content did not arrive in time");
-            return self.fail(inode, &range, reason, answer);
+            let reason = read.last_error.as_deref().unwrap_or("the content did not arrive in time");
+            return self.fail(inode, &range, reason, callback);
         }
         // Avoid a busy loop if attempts fail immediately.
-        std::thread::sleep(TURNS[1].saturating_sub(began.elapsed()));
-        self.queue.lock().tasks.extend(answer.map(|answer| Task::Read(read, answer)));
+        std::thread::sleep(TIME_SLICES[1].saturating_sub(started.elapsed()));
+        self.queue.lock().tasks.extend(callback.map(|callback| Task::Read(read, callback)));
     }
 
-    /// Runs `ask` on the thread's connection to velod, reconnecting first if necessary.
-    fn connected<T>(
+    /// Runs `request` on the thread's connection to velod, reconnecting first if necessary.
+    fn with_connection<T>(
         &self,
         client: &mut Option<Client>,
-        ask: impl FnOnce(&mut Client) -> Result<T, ClientError>,
+        request: impl FnOnce(&mut Client) -> Result<T, ClientError>,
     ) -> Result<T, ClientError> {
         let mut connected = match client.take() {
             Some(connected) => connected,
             None => {
-                let rests = self.queue.lock().rests_until;
-                if let Some(rest) = rests.map(|until| until.saturating_duration_since(Instant::now())) {
-                    std::thread::sleep(rest);
+                let reconnect_at = self.queue.lock().reconnect_at;
+                if let Some(delay) =
+                    reconnect_at.map(|deadline| deadline.saturating_duration_since(Instant::now()))
+                {
+                    std::thread::sleep(delay);
                 }
-                let connected = Client::connect_within(&self.socket, "velo mount", ANSWER);
+                let connected = Client::connect_within(&self.socket, "velo mount", RESPONSE_TIMEOUT);
                 if connected.is_err() {
-                    self.queue.lock().rests_until = Some(Instant::now() + REST);
+                    self.queue.lock().reconnect_at = Some(Instant::now() + RECONNECT_DELAY);
                 }
                 connected?
             }
         };
-        connected.set_timeout(Some(TURNS[0] + ANSWER));
-        let answer = ask(&mut connected);
+        connected.set_timeout(Some(TIME_SLICES[0] + RESPONSE_TIMEOUT));
+        let result = request(&mut connected);
         // Discard the connection after a transport error.
-        if !answer.as_ref().is_err_and(|error| error.code().is_none()) {
+        if !result.as_ref().is_err_and(|error| error.code().is_none()) {
             *client = Some(connected);
         }
-        answer
+        result
     }
 
     /// Waits up to `timeout` for the pieces that a read needs, starting a transfer if necessary.
-    fn bring(
+    fn fetch(
         &self,
         client: &mut Option<Client>,
         inode: u64,
         range: &Range<u64>,
         timeout: Duration,
-    ) -> Result<(), Trouble> {
-        let Some((named, range)) = self.needed(inode, range) else { return Ok(()) };
+    ) -> Result<(), ReadError> {
+        let Some((named, range)) = self.locate(inode, range) else { return Ok(()) };
         let blob = self.blobs.get(named);
-        let brought = self.connected(client, |client| {
+        let fetched = self.with_connection(client, |client| {
             if blob.file().is_none() {
                 blob.open(client)?;
             }
             if blob.find(&range).is_none() {
-                let asked = blob.file();
+                let requested_file = blob.file();
                 match client.demand(named.blob, range.clone(), Duration::ZERO) {
                     Err(error) if error.code() == Some(ErrorCode::TimedOut) => {
                         self.demands.ensure(client, named)?;
                         client.demand(named.blob, range.clone(), timeout)?;
                     }
-                    here => here?,
+                    result => result?,
                 }
                 // If the file was replaced or not yet open, open it and confirm the range again.
-                let arrived =
-                    asked.map_or(Ok(false), |asked| blob.arrived(client, &asked, blob.pieces(&range)))?;
+                let arrived = requested_file.map_or(Ok(false), |requested_file| {
+                    blob.record_arrival(client, &requested_file, blob.pieces(&range))
+                })?;
                 if !arrived
                     && blob.open(client)?
-                    && let Some(asked) = blob.file()
+                    && let Some(requested_file) = blob.file()
                 {
                     client.demand(named.blob, range.clone(), timeout)?;
-                    blob.arrived(client, &asked, blob.pieces(&range))?;
+                    blob.record_arrival(client, &requested_file, blob.pieces(&range))?;
                 }
             }
             if blob.is_complete() {
@@ -374,51 +383,51 @@ impl Shared {
             }
             Ok(())
         });
-        if brought.as_ref().is_err_and(|error| error.code() == Some(ErrorCode::Full)) {
+        if fetched.as_ref().is_err_and(|error| error.code() == Some(ErrorCode::Full)) {
             self.full.store(true, Ordering::Release);
             self.blobs.close_unused();
         }
-        Ok(brought?)
+        Ok(fetched?)
     }
 
     /// Maps a read to a blob and a range in it. A packed file is read completely until its hash has been
     /// verified.
-    fn needed(&self, inode: u64, range: &Range<u64>) -> Option<(Named, Range<u64>)> {
-        let cut = |named: &Named| range.start.min(named.size_bytes)..range.end.min(named.size_bytes);
+    fn locate(&self, inode: u64, range: &Range<u64>) -> Option<(Named, Range<u64>)> {
+        let clamp = |named: &Named| range.start.min(named.size_bytes)..range.end.min(named.size_bytes);
         match self.listing.content(inode)? {
-            Content::Own(named) => Some((named, cut(&named))),
+            Content::Own(named) => Some((named, clamp(&named))),
             Content::Packed { pack, offset_bytes, content } => {
-                let part = if self.is_checked(inode) { cut(&content) } else { 0..content.size_bytes };
+                let part = if self.is_checked(inode) { clamp(&content) } else { 0..content.size_bytes };
                 Some((pack, offset_bytes + part.start..offset_bytes + part.end))
             }
         }
     }
 
     /// Completes a read if its pieces are confirmed. Returns whether it did.
-    fn read_here(
+    fn try_read(
         &self,
         inode: u64,
         range: &Range<u64>,
-        answer: &mut Option<Answer>,
-    ) -> Result<bool, Trouble> {
+        callback: &mut Option<ReadCallback>,
+    ) -> Result<bool, ReadError> {
         let (size_bytes, check) = match self.listing.content(inode) {
-            None => return Err(Trouble::Final("it has no content".to_owned())),
+            None => return Err(ReadError::Permanent("it has no content".to_owned())),
             Some(Content::Own(named)) => (named.size_bytes, None),
             Some(Content::Packed { content, .. }) => {
                 (content.size_bytes, (!self.is_checked(inode)).then_some(content.blob))
             }
         };
-        let mut give = |bytes: &[u8]| {
-            if let Some(answer) = answer.take() {
-                answer(Some(bytes));
+        let mut complete = |bytes: &[u8]| {
+            if let Some(callback) = callback.take() {
+                callback(Some(bytes));
             }
             Ok(true)
         };
         let range = range.start.min(size_bytes)..range.end.min(size_bytes);
         // Another thread may check the hash meanwhile. This read still needs the whole content.
         let wanted = if check.is_some() { 0..size_bytes } else { range.clone() };
-        let Some((stored, needed)) = self.needed(inode, &wanted).filter(|_| !range.is_empty()) else {
-            return give(&[]);
+        let Some((stored, needed)) = self.locate(inode, &wanted).filter(|_| !range.is_empty()) else {
+            return complete(&[]);
         };
         let blob = self.blobs.get(stored);
         let Some(position) = blob.find(&needed) else { return Ok(false) };
@@ -429,18 +438,18 @@ impl Shared {
             }
             let bytes = &mut buffer[..len];
             if let Err(error) = position.file.read_exact_at(bytes, position.offset_bytes) {
-                blob.forget();
+                blob.invalidate();
                 return Err(unreadable(&error, &stored.blob));
             }
-            let Some(id) = check else { return give(bytes) };
+            let Some(id) = check else { return complete(bytes) };
             if BlobId::of(bytes) != id {
                 let pack = stored.blob;
-                return Err(Trouble::Final(format!(
-                    "the tree names the pack {pack}, which has something else there"
+                return Err(ReadError::Permanent(format!(
+                    "the tree names the pack {pack}, which has different content at that offset"
                 )));
             }
             self.set_checked(inode);
-            give(&bytes[range.start as usize..range.end as usize])
+            complete(&bytes[range.start as usize..range.end as usize])
         })
     }
 
@@ -456,10 +465,10 @@ impl Shared {
     }
 
     /// Fails a read and logs the missing content.
-    fn fail(&self, inode: u64, range: &Range<u64>, reason: &str, answer: Option<Answer>) {
+    fn fail(&self, inode: u64, range: &Range<u64>, reason: &str, callback: Option<ReadCallback>) {
         if !self.stopping.load(Ordering::Acquire) {
             let path = path_text(self.listing.path(inode));
-            let missing = self.needed(inode, range).map(|(named, _)| named.blob.to_string());
+            let missing = self.locate(inode, range).map(|(named, _)| named.blob.to_string());
             tracing::error!(
                 path,
                 missing = missing.unwrap_or_default(),
@@ -469,12 +478,14 @@ impl Shared {
                 "a read failed: {reason}"
             );
         }
-        if let Some(answer) = answer {
-            answer(None);
+        if let Some(callback) = callback {
+            callback(None);
         }
     }
 }
 
-fn unreadable(error: &io::Error, blob: &BlobId) -> Trouble {
-    Trouble::Wait(format!("the stored file of {blob} cannot be read: {error}; `velo verify` finds damage"))
+fn unreadable(error: &io::Error, blob: &BlobId) -> ReadError {
+    ReadError::Transient(format!(
+        "the stored file of {blob} cannot be read: {error}; `velo verify` finds damage"
+    ))
 }

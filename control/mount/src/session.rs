@@ -13,10 +13,10 @@ use fuser::{InitFlags, MountOption, Session, SessionACL, SessionUnmounter};
 use nix::errno::Errno;
 use velo_object::{ObjectId, ObjectKind, TreeError};
 
-use crate::background::Keeper;
-use crate::data_source::Supply;
-use crate::filesystem::{Files, Through};
-use crate::handover::{Kernel, Legacy};
+use crate::background::Background;
+use crate::data_source::DataSource;
+use crate::filesystem::{Passthrough, TreeFilesystem};
+use crate::handover::{KernelInit, Legacy};
 use crate::listing::Listing;
 use crate::overlay::{Changes, Overlay};
 use crate::reads::Reads;
@@ -28,7 +28,7 @@ const READ_AHEAD_KIB: u64 = 4096;
 /// Minimum and maximum number of FUSE threads.
 const THREADS: [usize; 2] = [2, 8];
 /// Time for which an unmount waits for programs to close their files.
-const LEAVE: Duration = Duration::from_secs(5);
+const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(5);
 /// File system type of overlayfs in `statfs`.
 const OVERLAYFS: u32 = 0x794C_7630;
 
@@ -40,10 +40,10 @@ pub struct Mounted {
     session: Option<JoinHandle<io::Result<()>>>,
     /// `None` if the mount was inherited from a predecessor.
     unmounter: Option<SessionUnmounter>,
-    legacy: Option<Legacy>,
+    handover: Option<Legacy>,
     reads: Reads,
     /// Must be dropped after the session.
-    keeper: Option<Keeper>,
+    background: Option<Background>,
 }
 
 /// Mounts `subject` at `path`. `socket` and `store` are the paths of velod's socket and store.
@@ -65,21 +65,23 @@ pub fn mount(
     let changes = options.changes.as_ref().map(|changes| Changes::open(changes, id)).transpose()?;
     let time = default_time(id);
     let service = Service::new(id, listing, (socket, store), control, options, (time, None))?;
-    let (kernel, notifier, kept) = (service.files.kernel(), service.files.notifier(), service.kept);
+    let (kernel, notifier, open_table) =
+        (service.files.kernel(), service.files.notifier(), service.open_table);
     let is_root = rustix::process::geteuid().is_root();
     let mut session = Session::new(service.files, path, &config(options, is_root))
         .map_err(|error| refused(path.to_owned(), &error))?;
     notifier.get_or_init(|| session.notifier());
-    let legacy = match changes {
+    let handover = match changes {
         // A writable mount cannot be handed over, because its overlay is tied to this process.
         Some(_) => None,
         None => {
-            let legacy = legacy(id, &session, (time, kept), &kernel).map_err(MountError::Serve)?;
-            legacy.map(|legacy| legacy.mounted_at(path))
+            let handover =
+                handover_state(id, &session, (time, open_table), &kernel).map_err(MountError::Serve)?;
+            handover.map(|handover| handover.mounted_at(path))
         }
     };
     let unmounter = session.unmount_callable();
-    let mut mounted = Mounted::serve(path, session, Some(unmounter), legacy, service.supply)?;
+    let mut mounted = Mounted::serve(path, session, Some(unmounter), handover, service.source)?;
     read_ahead(path);
     if let Some(changes) = changes {
         mounted.overlay = Some(changes.mount(path, options.exec)?);
@@ -94,24 +96,26 @@ pub fn mount(
 pub fn succeed(
     path: &Path,
     subject: Subject,
-    places: (&Path, &Path),
+    paths: (&Path, &Path),
     control: Arc<dyn Control>,
     options: &Options,
-    left: &Legacy,
+    inherited: &Legacy,
 ) -> Result<Mounted, MountError> {
     let (id, listing) = list(path, subject, options)?;
-    let opens = left.opens().try_clone().map_err(MountError::Serve)?;
-    let time = left.default_time();
-    let service = Service::new(id, listing, places, control, options, (time, Some(opens)))?;
-    let (kernel, notifier, kept) = (service.files.kernel(), service.files.notifier(), service.kept);
-    let session = left.adopt(service.files, config(options, rustix::process::geteuid().is_root()));
+    let opens = inherited.opens().try_clone().map_err(MountError::Serve)?;
+    let time = inherited.default_time();
+    let service = Service::new(id, listing, paths, control, options, (time, Some(opens)))?;
+    let (kernel, notifier, open_table) =
+        (service.files.kernel(), service.files.notifier(), service.open_table);
+    let session = inherited.adopt(service.files, config(options, rustix::process::geteuid().is_root()));
     let session = session.map_err(MountError::Serve)?;
     notifier.get_or_init(|| session.notifier());
-    let mut legacy = legacy(id, &session, (time, kept), &kernel).map_err(MountError::Serve)?;
-    if let Some(legacy) = &mut legacy {
-        legacy.follow(left);
+    let mut handover =
+        handover_state(id, &session, (time, open_table), &kernel).map_err(MountError::Serve)?;
+    if let Some(handover) = &mut handover {
+        handover.inherit(inherited);
     }
-    Mounted::serve(path, session, None, legacy, service.supply)
+    Mounted::serve(path, session, None, handover, service.source)
 }
 
 /// The time of entries that have none in the tree: a second between 2000 and 2017, derived from the id.
@@ -130,8 +134,10 @@ fn list(path: &Path, subject: Subject, options: &Options) -> Result<(ObjectId, L
         Subject::Tree(id, tree) => Ok((id, Listing::new(tree, umask(), options.readers))),
         Subject::File { name, content } => {
             let listing = Listing::of_file(&name, content, umask(), options.readers);
-            let unnamed =
-                |error: TreeError| MountError::Place { path: path.to_owned(), reason: error.to_string() };
+            let unnamed = |error: TreeError| MountError::MountPoint {
+                path: path.to_owned(),
+                reason: error.to_string(),
+            };
             Ok((ObjectId { kind: ObjectKind::Blob, blob: content.blob }, listing.map_err(unnamed)?))
         }
     }
@@ -139,9 +145,9 @@ fn list(path: &Path, subject: Subject, options: &Options) -> Result<(ObjectId, L
 
 /// The parts of a mount before its session starts.
 struct Service {
-    files: Files,
-    supply: Supply,
-    kept: File,
+    files: TreeFilesystem,
+    source: DataSource,
+    open_table: File,
 }
 
 impl Service {
@@ -154,28 +160,28 @@ impl Service {
         (time, opens): (SystemTime, Option<File>),
     ) -> Result<Self, MountError> {
         let listing = Arc::new(listing);
-        let supply = Supply::new(id, Arc::clone(&listing), socket.to_owned(), control, options.fetching);
-        let supply = supply.map_err(MountError::Serve)?;
+        let source = DataSource::new(id, Arc::clone(&listing), socket.to_owned(), control, options.fetching);
+        let source = source.map_err(MountError::Serve)?;
         let owner = (rustix::process::geteuid().as_raw(), rustix::process::getegid().as_raw());
         let depth = if options.passthrough { stack_depth(store) } else { 0 };
-        let through = Through::new(depth, opens).map_err(MountError::Serve)?;
-        let kept = through.kept().map_err(MountError::Serve)?;
-        let files = Files::new(listing, supply.reads.clone(), owner, time, through);
-        Ok(Self { files, supply, kept })
+        let passthrough = Passthrough::new(depth, opens).map_err(MountError::Serve)?;
+        let open_table = passthrough.open_table().map_err(MountError::Serve)?;
+        let files = TreeFilesystem::new(listing, source.reads.clone(), owner, time, passthrough);
+        Ok(Self { files, source, open_table })
     }
 }
 
 /// Returns the state for a successor, or `None` if the kernel cannot resend unanswered requests.
-fn legacy(
+fn handover_state(
     id: ObjectId,
-    session: &Session<Files>,
-    (time, kept): (SystemTime, File),
-    kernel: &OnceLock<Kernel>,
+    session: &Session<TreeFilesystem>,
+    (time, open_table): (SystemTime, File),
+    kernel: &OnceLock<KernelInit>,
 ) -> io::Result<Option<Legacy>> {
-    let repeats = |kernel: &&Kernel| kernel.capabilities & InitFlags::FUSE_HAS_RESEND.bits() != 0;
+    let repeats = |kernel: &&KernelInit| kernel.capabilities & InitFlags::FUSE_HAS_RESEND.bits() != 0;
     let Some(&kernel) = kernel.get().filter(repeats) else { return Ok(None) };
     let device = session.as_fd().try_clone_to_owned()?;
-    Ok(Some(Legacy::new(id.to_string(), device, kept, kernel, time)))
+    Ok(Some(Legacy::new(id.to_string(), device, open_table, kernel, time)))
 }
 
 fn config(options: &Options, is_root: bool) -> fuser::Config {
@@ -207,7 +213,7 @@ fn refused(path: PathBuf, error: &io::Error) -> MountError {
     let reason = reason.trim().to_owned();
     match error.raw_os_error() {
         Some(code) if ![Errno::EPERM, Errno::EACCES].map(|errno| errno as i32).contains(&code) => {
-            MountError::Place { path, reason }
+            MountError::MountPoint { path, reason }
         }
         _ => MountError::Refused { path, reason },
     }
@@ -233,19 +239,19 @@ fn read_ahead(path: &Path) {
     let (major, minor) = (rustix::fs::major(metadata.dev()), rustix::fs::minor(metadata.dev()));
     let setting = format!("/sys/class/bdi/{major}:{minor}/read_ahead_kb");
     if let Err(error) = std::fs::write(&setting, READ_AHEAD_KIB.to_string()) {
-        tracing::debug!(%error, setting, "the kernel reads ahead as it does by default");
+        tracing::debug!(%error, setting, "cannot raise the read-ahead size");
     }
 }
 
 impl Mounted {
     fn serve(
         path: &Path,
-        session: Session<Files>,
+        session: Session<TreeFilesystem>,
         unmounter: Option<SessionUnmounter>,
-        legacy: Option<Legacy>,
-        supply: Supply,
+        handover: Option<Legacy>,
+        source: DataSource,
     ) -> Result<Self, MountError> {
-        let reads = supply.reads.clone();
+        let reads = source.reads.clone();
         let thread = Builder::new().name("velo-mount".to_owned()).spawn(move || session.run());
         let thread = thread.map_err(MountError::Serve)?;
         // From here on the mount is removed again if something fails.
@@ -254,25 +260,25 @@ impl Mounted {
             overlay: None,
             session: Some(thread),
             unmounter,
-            legacy,
+            handover,
             reads,
-            keeper: None,
+            background: None,
         };
-        mounted.keeper = Some(supply.keep().map_err(MountError::Serve)?);
+        mounted.background = Some(source.start_background().map_err(MountError::Serve)?);
         Ok(mounted)
     }
 
     /// Returns the state for a successor, or `None` if the mount cannot be handed over.
     pub fn legacy(&self) -> Option<&Legacy> {
-        self.legacy.as_ref()
+        self.handover.as_ref()
     }
 
     /// Whether the mount has been removed externally.
     pub fn has_ended(&mut self) -> bool {
-        self.overlay.as_mut().is_some_and(Overlay::has_ended) || self.is_served_no_more()
+        self.overlay.as_mut().is_some_and(Overlay::has_ended) || self.session_has_ended()
     }
 
-    fn is_served_no_more(&self) -> bool {
+    fn session_has_ended(&self) -> bool {
         self.session.as_ref().is_none_or(JoinHandle::is_finished)
     }
 
@@ -289,16 +295,16 @@ impl Mounted {
         match &mut self.unmounter {
             Some(unmounter) => unmounter.unmount()?,
             None => {
-                if let Some(legacy) = &self.legacy {
-                    legacy.unmount(&self.path).map_err(io::Error::other)?;
+                if let Some(handover) = &self.handover {
+                    handover.unmount(&self.path).map_err(io::Error::other)?;
                 }
             }
         }
-        let until = Instant::now() + LEAVE;
-        while !self.is_served_no_more() && Instant::now() < until {
+        let deadline = Instant::now() + SHUTDOWN_TIMEOUT;
+        while !self.session_has_ended() && Instant::now() < deadline {
             std::thread::sleep(Duration::from_millis(10));
         }
-        let ended = self.is_served_no_more();
+        let ended = self.session_has_ended();
         if let Some(session) = self.session.take().filter(|_| ended) {
             session.join().map_err(|_| io::Error::other("a thread that served the mount has panicked"))??;
         }

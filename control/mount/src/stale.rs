@@ -16,9 +16,9 @@ use crate::MountError;
 /// File system type of Velo's mounts.
 const TYPE: &[u8] = b"fuse.velo";
 /// Linux's limit on consecutive symbolic links.
-const MOST_LINKS: usize = 40;
+const MAX_LINKS: usize = 40;
 /// Prefix of an overlay's source name. The id of the serving process follows it.
-const CHANGES: &[u8] = b"velo:";
+const OVERLAY_PREFIX: &[u8] = b"velo:";
 
 /// Removes a stale mount at `path`. Fails if Velo still serves a mount there.
 ///
@@ -27,29 +27,30 @@ const CHANGES: &[u8] = b"velo:";
 pub fn replace_dead(path: &Path) -> Result<(), MountError> {
     let table = std::fs::read("/proc/self/mountinfo").map_err(MountError::Serve)?;
     // The last component may be the stale mount, so only its parent can be canonicalised.
-    let shown = absolute(path)
-        .map_err(|error| MountError::Place { path: path.to_owned(), reason: error.to_string() })?;
-    match topmost(&table, &shown) {
-        Some(top) if top.kind == TYPE => {}
-        Some(top) => match top.process() {
+    let mount_point = absolute(path)
+        .map_err(|error| MountError::MountPoint { path: path.to_owned(), reason: error.to_string() })?;
+    match topmost(&table, &mount_point) {
+        Some(entry) if entry.kind == TYPE => {}
+        Some(entry) => match entry.process() {
             Some(process) if rustix::process::test_kill_process(process).is_err() => {
-                detach(&shown).map_err(|reason| MountError::Dead { path: shown.clone(), reason })?;
+                detach(&mount_point)
+                    .map_err(|reason| MountError::Stale { path: mount_point.clone(), reason })?;
                 // The FUSE mount below the overlay is stale too.
                 return replace_dead(path);
             }
-            Some(_) => return Err(MountError::Mounted { path: shown }),
+            Some(_) => return Err(MountError::Mounted { path: mount_point }),
             None => return Ok(()),
         },
         None => return Ok(()),
     }
     // The kernel caches `stat`, but `statfs` always reaches the serving process.
-    match rustix::fs::statfs(&shown) {
+    match rustix::fs::statfs(&mount_point) {
         // `ECONNABORTED` occurs if the call was waiting for a successor.
         Err(rustix::io::Errno::NOTCONN | rustix::io::Errno::CONNABORTED) => {}
-        _ => return Err(MountError::Mounted { path: shown }),
+        _ => return Err(MountError::Mounted { path: mount_point }),
     }
-    detach(&shown).map_err(|reason| MountError::Dead { path: shown.clone(), reason })?;
-    tracing::info!(path = %shown.display(), "the mount of a process that has ended was removed");
+    detach(&mount_point).map_err(|reason| MountError::Stale { path: mount_point.clone(), reason })?;
+    tracing::info!(path = %mount_point.display(), "removed a stale mount");
     Ok(())
 }
 
@@ -61,7 +62,7 @@ pub fn mounted(path: &Path) -> Result<Option<OsString>, MountError> {
     match replace_dead(path) {
         Err(MountError::Mounted { path }) => {
             let table = std::fs::read("/proc/self/mountinfo").map_err(MountError::Serve)?;
-            Ok(topmost(&table, &path).filter(|top| top.kind == TYPE).map(|top| unescape(top.source)))
+            Ok(topmost(&table, &path).filter(|entry| entry.kind == TYPE).map(|entry| unescape(entry.source)))
         }
         done => done.map(|()| None),
     }
@@ -78,7 +79,7 @@ pub fn unmount(path: &Path) -> Result<(), MountError> {
 fn absolute(path: &Path) -> io::Result<PathBuf> {
     let mut path = std::path::absolute(path)?;
     // Follow symbolic links in the last component.
-    for _ in 0..MOST_LINKS {
+    for _ in 0..MAX_LINKS {
         let Ok(target) = std::fs::read_link(&path) else { break };
         path = path.parent().unwrap_or(&path).join(target);
     }
@@ -89,48 +90,48 @@ fn absolute(path: &Path) -> io::Result<PathBuf> {
 }
 
 /// An entry of the mount table.
-struct Top<'a> {
+struct MountEntry<'a> {
     /// Device number, as `major:minor`.
     device: &'a [u8],
     kind: &'a [u8],
     source: &'a [u8],
 }
 
-impl Top<'_> {
+impl MountEntry<'_> {
     /// Returns the serving process if this is one of Velo's overlays.
     fn process(&self) -> Option<Pid> {
-        let number = self.source.strip_prefix(CHANGES).filter(|_| self.kind == b"overlay")?;
+        let number = self.source.strip_prefix(OVERLAY_PREFIX).filter(|_| self.kind == b"overlay")?;
         Pid::from_raw(str::from_utf8(number).ok()?.parse().ok()?)
     }
 }
 
 /// Returns the source name for the overlay of a process.
 pub(crate) fn overlay_source(process: u32) -> String {
-    format!("{}{process}", str::from_utf8(CHANGES).unwrap_or_default())
+    format!("{}{process}", str::from_utf8(OVERLAY_PREFIX).unwrap_or_default())
 }
 
 /// Whether the topmost mount at `path` is the overlay of `process`.
 pub(crate) fn is_overlay_of(table: &[u8], path: &Path, process: u32) -> bool {
     let Ok(path) = absolute(path) else { return false };
-    let served = topmost(table, &path).and_then(|top| top.process());
+    let served = topmost(table, &path).and_then(|entry| entry.process());
     served.is_some_and(|served| served.as_raw_nonzero().get().unsigned_abs() == process)
 }
 
 /// Returns the device number of the topmost mount at `path`.
 pub(crate) fn device_at(path: &Path) -> Option<String> {
     let table = std::fs::read("/proc/self/mountinfo").ok()?;
-    topmost(&table, &absolute(path).ok()?).map(|top| String::from_utf8_lossy(top.device).into_owned())
+    topmost(&table, &absolute(path).ok()?).map(|entry| String::from_utf8_lossy(entry.device).into_owned())
 }
 
 /// The topmost mount at a path.
-fn topmost<'a>(table: &'a [u8], path: &Path) -> Option<Top<'a>> {
+fn topmost<'a>(table: &'a [u8], path: &Path) -> Option<MountEntry<'a>> {
     table.split(|byte| *byte == b'\n').rev().find_map(|line| {
         let mut fields = line.split(|byte| *byte == b' ');
-        let (device, place) = (fields.nth(2)?, fields.nth(1)?);
+        let (device, mount_point) = (fields.nth(2)?, fields.nth(1)?);
         // The type and the source come after a field that is a dash.
         let mut about = fields.skip_while(|field| *field != b"-").skip(1);
-        let top = Top { device, kind: about.next()?, source: about.next()? };
-        (unescape(place).as_os_str() == path.as_os_str()).then_some(top)
+        let entry = MountEntry { device, kind: about.next()?, source: about.next()? };
+        (unescape(mount_point).as_os_str() == path.as_os_str()).then_some(entry)
     })
 }
 
@@ -155,8 +156,8 @@ pub(crate) fn detach(path: &Path) -> Result<(), String> {
             let mut helper = Command::new("fusermount3");
             helper.args(["-u", "-z", "--"]).arg(path).stdin(Stdio::null());
             let output = helper.output().map_err(|error| format!("fusermount3: {error}"))?;
-            let said = String::from_utf8_lossy(&output.stderr).trim().to_owned();
-            if output.status.success() { Ok(()) } else { Err(said) }
+            let stderr = String::from_utf8_lossy(&output.stderr).trim().to_owned();
+            if output.status.success() { Ok(()) } else { Err(stderr) }
         }
         Err(error) => Err(error.desc().to_owned()),
     }
@@ -173,9 +174,9 @@ mod tests {
             90 22 0:50 / /mnt/with\\040blank ro,nosuid shared:7 - fuse.velo models/a ro,user_id=0\n\
             91 22 0:51 / /mnt/b ro - fuse.velo models/b ro\n\
             92 22 0:52 / /mnt/b rw - tmpfs tmpfs rw\n";
-        let kind = |path: &str| topmost(table, Path::new(path)).map(|top| top.kind);
+        let kind = |path: &str| topmost(table, Path::new(path)).map(|entry| entry.kind);
         assert_eq!(kind("/mnt/with blank"), Some(TYPE));
-        assert_eq!(topmost(table, Path::new("/mnt/b")).map(|top| top.device), Some(&b"0:52"[..]));
+        assert_eq!(topmost(table, Path::new("/mnt/b")).map(|entry| entry.device), Some(&b"0:52"[..]));
         assert_eq!(kind("/mnt/b"), Some(&b"tmpfs"[..]), "something else lies over it");
         assert_eq!((kind("/"), kind("/mnt/c")), (Some(&b"ext4"[..]), None));
     }
@@ -186,19 +187,23 @@ mod tests {
         assert!(is_overlay_of(table.as_bytes(), Path::new("/mnt"), 7));
         assert!(!is_overlay_of(table.as_bytes(), Path::new("/mnt"), 8));
         let other = b"93 22 0:53 / /mnt rw - overlay overlay rw,lowerdir=/x";
-        assert!(topmost(other, Path::new("/mnt")).is_some_and(|top| top.process().is_none()));
+        assert!(topmost(other, Path::new("/mnt")).is_some_and(|entry| entry.process().is_none()));
     }
 
     #[test]
-    fn a_link_counts_as_what_it_names() {
+    fn symbolic_links_are_resolved() {
         let dir = tempfile::tempdir().expect("a directory");
-        let place = dir.path().canonicalize().expect("there").join("place");
-        std::fs::create_dir(&place).expect("a directory");
+        let mount_point = dir.path().canonicalize().expect("there").join("place");
+        std::fs::create_dir(&mount_point).expect("a directory");
         for (name, target) in [("first", "place"), ("second", "./first"), ("round", "round")] {
             std::os::unix::fs::symlink(target, dir.path().join(name)).expect("a link");
         }
         let found = ["place", "first", "second"].map(|name| absolute(&dir.path().join(name)).ok());
-        assert_eq!(found, [Some(&place), Some(&place), Some(&place)].map(|place| place.cloned()));
+        assert_eq!(
+            found,
+            [Some(&mount_point), Some(&mount_point), Some(&mount_point)]
+                .map(|mount_point| mount_point.cloned())
+        );
         assert!(absolute(&dir.path().join("round")).is_ok(), "it ends");
     }
 

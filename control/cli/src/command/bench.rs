@@ -10,7 +10,7 @@ use crate::node::Node;
 use crate::output;
 use crate::speed_test::SpeedTest;
 
-const SMALL: u32 = 200;
+const LATENCY_SAMPLES: u32 = 200;
 const SMALL_BYTES: u64 = 4096;
 
 /// Measure throughput and latency of transfers from another node
@@ -38,23 +38,23 @@ impl Bench {
             None => speed_test.throughput_for_two_seconds()?,
         };
         interrupt.check()?;
-        let took = speed_test.latencies(SMALL, SMALL_BYTES, &interrupt)?;
-        let at = |share: f64| took[((took.len() - 1) as f64 * share).round() as usize];
-        let ms = |took: Duration| took.as_secs_f64() * 1e3;
+        let elapsed = speed_test.latencies(LATENCY_SAMPLES, SMALL_BYTES, &interrupt)?;
+        let at = |share: f64| elapsed[((elapsed.len() - 1) as f64 * share).round() as usize];
+        let ms = |elapsed: Duration| elapsed.as_secs_f64() * 1e3;
         let percentiles = [("p50", at(0.5)), ("p90", at(0.9)), ("p99", at(0.99)), ("max", at(1.0))];
-        let answer = json!({
+        let result = json!({
             "ok": true,
             "peer": self.peer,
             "fabric": measured.fabric,
             "bytes": measured.bytes,
             "bytes_per_s": measured.bytes_per_s as u64,
             "small_bytes": SMALL_BYTES,
-            "latency_ms": percentiles.map(|(name, took)| (name, ms(took))).into_iter().collect::<std::collections::BTreeMap<_, _>>(),
+            "latency_ms": percentiles.map(|(name, elapsed)| (name, ms(elapsed))).into_iter().collect::<std::collections::BTreeMap<_, _>>(),
         });
-        node.output.answer(&answer, || {
-            let percentiles = percentiles.map(|(name, took)| format!("{name} {:.2} ms", ms(took))).join(", ");
+        node.output.answer(&result, || {
+            let percentiles = percentiles.map(|(name, elapsed)| format!("{name} {:.2} ms", ms(elapsed))).join(", ");
             format!(
-                "{}/s ({:.2} Gbit/s) over {}, measured with {}\nlatency of a 4 KiB file, {SMALL} transfers: {percentiles}",
+                "{}/s ({:.2} Gbit/s) over {}, measured with {}\nlatency of a 4 KiB file, {LATENCY_SAMPLES} transfers: {percentiles}",
                 output::bytes(measured.bytes_per_s as u64),
                 measured.bytes_per_s * 8.0 / 1e9,
                 measured.fabric,

@@ -17,7 +17,7 @@ use crate::exit::Failure;
 use crate::node::Node;
 use crate::output;
 
-const BACKUP_BYTES: u64 = 64 << 20;
+const MAX_BACKUP_BYTES: u64 = 64 << 20;
 
 /// Manage the cluster: create it, add nodes, revoke them, back up its authority
 #[derive(Debug, clap::Subcommand)]
@@ -93,15 +93,15 @@ impl Cluster {
             Self::Init { name } => init(node, &name),
             Self::Token { expires, uses } => token(node, expires, uses),
             Self::Join { address, token } => {
-                let said = if node.paths().node_certificate().exists() {
+                let message = if node.paths().node_certificate().exists() {
                     format!("The node in {} is already in a cluster.", node.data_dir().display())
                 } else {
                     join(node, &address, &token)?
                 };
-                node.output.answer(&json!({ "ok": true }), || said)
+                node.output.answer(&json!({ "ok": true }), || message)
             }
-            Self::Revoke { node: who } => revoke(node, who),
-            Self::Authority(Authority::Add { node: who }) => add_holder(node, who),
+            Self::Revoke { node: member } => revoke(node, member),
+            Self::Authority(Authority::Add { node: member }) => add_holder(node, member),
             Self::Authority(Authority::Ls) => holders(node),
             Self::Authority(Authority::Rm) => release_authority(node),
             Self::Export { file, passphrase_file } => export(node, &file, passphrase_file.as_deref()),
@@ -111,15 +111,15 @@ impl Cluster {
 }
 
 fn init(node: &Node, name: &str) -> anyhow::Result<()> {
-    let made = authority::init(node.data_dir(), name)?;
-    let answer = json!({ "ok": true, "cluster": made.cluster, "node": made.node.to_hex() });
-    node.output.answer(&answer, || {
+    let identity = authority::init(node.data_dir(), name)?;
+    let result = json!({ "ok": true, "cluster": identity.cluster, "node": identity.node.to_hex() });
+    node.output.answer(&result, || {
         format!(
             "Created cluster {} in {}.\nThis node has the id {}.\nNext steps: `velo up` starts the node, `velo cluster token` lets other nodes \
              join, and `velo cluster export` backs up the authority.",
-            made.cluster,
+            identity.cluster,
             node.data_dir().display(),
-            made.node,
+            identity.node,
         )
     })
 }
@@ -127,15 +127,15 @@ fn init(node: &Node, name: &str) -> anyhow::Result<()> {
 fn token(node: &Node, expires: Duration, uses: u32) -> anyhow::Result<()> {
     let request = TokenRequest { expires_s: expires.as_secs(), uses };
     let reply: TokenReply = node.control()?.post("/v1/cluster/token", &request)?;
-    let mut answer = serde_json::to_value(&reply)?;
-    answer["ok"] = json!(true);
+    let mut result = serde_json::to_value(&reply)?;
+    result["ok"] = json!(true);
     node.output.note(format!(
         "The token is valid for {} until {} UTC. On the new node, run:\n  velo up --join {} --token TOKEN",
         output::count(reply.uses.into(), "node"),
         output::date(reply.expires_ms),
         reply.addresses.first().map_or("HOST:PORT", String::as_str),
     ));
-    node.output.answer(&answer, || reply.token.clone())
+    node.output.answer(&result, || reply.token.clone())
 }
 
 /// Joins a cluster and returns the message for the user.
@@ -151,13 +151,14 @@ pub fn join(node: &Node, address: &str, token: &str) -> anyhow::Result<String> {
     Ok(format!("Joined cluster {} as node {}.", hex::encode(&token.cluster[..6]), joined.short()))
 }
 
-fn revoke(node: &Node, who: String) -> anyhow::Result<()> {
-    let reply: RevokeReply = node.control()?.post_long("/v1/cluster/revoke", &RevokeRequest { node: who })?;
-    let mut answer = serde_json::to_value(&reply)?;
-    answer["ok"] = json!(true);
-    node.output.answer(&answer, || {
-        let told = output::count(reply.told.len() as u64, "member");
-        let mut text = format!("Revoked {} ({}). {told} confirmed.", reply.name, short(&reply.node));
+fn revoke(node: &Node, member: String) -> anyhow::Result<()> {
+    let reply: RevokeReply =
+        node.control()?.post_long("/v1/cluster/revoke", &RevokeRequest { node: member })?;
+    let mut result = serde_json::to_value(&reply)?;
+    result["ok"] = json!(true);
+    node.output.answer(&result, || {
+        let confirmed = output::count(reply.told.len() as u64, "member");
+        let mut text = format!("Revoked {} ({}). {confirmed} confirmed.", reply.name, short(&reply.node));
         if !reply.silent.is_empty() {
             let silent = reply.silent.join(", ");
             text.push_str(&format!(
@@ -168,11 +169,12 @@ fn revoke(node: &Node, who: String) -> anyhow::Result<()> {
     })
 }
 
-fn add_holder(node: &Node, who: String) -> anyhow::Result<()> {
-    let reply: HolderReply = node.control()?.post("/v1/cluster/authority", &HolderRequest { node: who })?;
-    let mut answer = serde_json::to_value(&reply)?;
-    answer["ok"] = json!(true);
-    node.output.answer(&answer, || {
+fn add_holder(node: &Node, member: String) -> anyhow::Result<()> {
+    let reply: HolderReply =
+        node.control()?.post("/v1/cluster/authority", &HolderRequest { node: member })?;
+    let mut result = serde_json::to_value(&reply)?;
+    result["ok"] = json!(true);
+    node.output.answer(&result, || {
         format!(
             "{} ({}) holds the cluster's authority, too. It can add and revoke nodes.",
             reply.name,
@@ -184,11 +186,11 @@ fn add_holder(node: &Node, who: String) -> anyhow::Result<()> {
 fn holders(node: &Node) -> anyhow::Result<()> {
     let mut peers: Vec<PeerView> = node.control()?.get("/v1/peers", &[])?;
     peers.retain(|peer| peer.authority);
-    let answer: Vec<_> = peers
+    let result: Vec<_> = peers
         .iter()
         .map(|peer| json!({ "node": peer.node, "name": peer.name, "state": peer.state, "this": peer.this }))
         .collect();
-    node.output.answer(&json!({ "ok": true, "holders": answer }), || {
+    node.output.answer(&json!({ "ok": true, "holders": result }), || {
         let row = |peer: &PeerView| vec![peer.name.clone(), short(&peer.node).to_owned(), peer.state.clone()];
         output::table(&["NODE", "ID", "STATE"], &[], &peers.iter().map(row).collect::<Vec<_>>())
     })
@@ -196,9 +198,9 @@ fn holders(node: &Node) -> anyhow::Result<()> {
 
 fn release_authority(node: &Node) -> anyhow::Result<()> {
     let reply: HolderReply = node.control()?.delete("/v1/cluster/authority")?;
-    let mut answer = serde_json::to_value(&reply)?;
-    answer["ok"] = json!(true);
-    node.output.answer(&answer, || "This node no longer holds the cluster's authority.".to_owned())
+    let mut result = serde_json::to_value(&reply)?;
+    result["ok"] = json!(true);
+    node.output.answer(&result, || "This node no longer holds the cluster's authority.".to_owned())
 }
 
 fn export(node: &Node, file: &Path, passphrase_file: Option<&Path>) -> anyhow::Result<()> {
@@ -232,18 +234,18 @@ fn members(node: &Node) -> Vec<Member> {
 
 fn import(node: &Node, file: &Path, passphrase_file: Option<&Path>) -> anyhow::Result<()> {
     let context = || format!("cannot read {}", file.display());
-    if std::fs::metadata(file).with_context(context)?.len() > BACKUP_BYTES {
+    if std::fs::metadata(file).with_context(context)?.len() > MAX_BACKUP_BYTES {
         bail!("{} is too large for a backup of an authority", file.display());
     }
     let backup = std::fs::read(file).with_context(context)?;
     let passphrase = passphrase(passphrase_file, false)?;
-    let made = authority::import(node.data_dir(), &backup, &passphrase)?;
-    let answer = json!({ "ok": true, "cluster": made.cluster, "node": made.node.to_hex() });
-    node.output.answer(&answer, || {
+    let identity = authority::import(node.data_dir(), &backup, &passphrase)?;
+    let result = json!({ "ok": true, "cluster": identity.cluster, "node": identity.node.to_hex() });
+    node.output.answer(&result, || {
         format!(
             "This node ({1}) now holds the authority of cluster {0}. Start or restart it with `velo up`.\n\
              Earlier join tokens are invalid: `velo cluster token` creates new ones.",
-            made.cluster, made.node
+            identity.cluster, identity.node
         )
     })
 }
@@ -257,8 +259,8 @@ fn passphrase(file: Option<&Path>, new: bool) -> anyhow::Result<String> {
         }
         (None, Ok(text)) => text,
         (None, Err(_)) => {
-            let text = ask("passphrase: ")?;
-            if new && ask("repeat the passphrase: ")? != text {
+            let text = prompt("passphrase: ")?;
+            if new && prompt("repeat the passphrase: ")? != text {
                 return Err(Failure::usage("the two passphrases differ"));
             }
             text
@@ -271,20 +273,20 @@ fn passphrase(file: Option<&Path>, new: bool) -> anyhow::Result<String> {
 }
 
 /// Reads a line from the terminal without echo.
-fn ask(question: &str) -> anyhow::Result<String> {
+fn prompt(label: &str) -> anyhow::Result<String> {
     use rustix::termios::{LocalModes, OptionalActions, tcgetattr, tcsetattr};
     let stdin = std::io::stdin();
     if !stdin.is_terminal() {
         return Err(Failure::usage("give the passphrase with --passphrase-file or VELO_PASSPHRASE"));
     }
-    eprint!("{question}");
-    let shown = tcgetattr(&stdin)?;
-    let mut hidden = shown.clone();
+    eprint!("{label}");
+    let original = tcgetattr(&stdin)?;
+    let mut hidden = original.clone();
     hidden.local_modes -= LocalModes::ECHO;
     tcsetattr(&stdin, OptionalActions::Flush, &hidden)?;
     let mut line = String::new();
     let read = stdin.lock().read_line(&mut line);
-    tcsetattr(&stdin, OptionalActions::Flush, &shown)?;
+    tcsetattr(&stdin, OptionalActions::Flush, &original)?;
     eprintln!();
     read?;
     Ok(line.trim_end_matches(['\n', '\r']).to_owned())

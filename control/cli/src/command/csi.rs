@@ -12,7 +12,7 @@ use parking_lot::Mutex;
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::Value;
 use velo_api::redact_url;
-use velo_csi::{Code, Driver, Refusal, Volume, Volumes};
+use velo_csi::{Code, Driver, Status, Volume, Volumes};
 
 use crate::exit::{NOT_FOUND, UNREACHABLE, USAGE};
 use crate::get::elsewhere;
@@ -20,11 +20,12 @@ use crate::interrupt::Interrupt;
 use crate::node::Node;
 
 /// Interval between checks for a termination signal.
-const LOOK_EVERY: Duration = Duration::from_millis(50);
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// Mount content in pods, as a driver of Kubernetes' Container Storage Interface
 ///
-/// A pod names its content in an inline volume of the driver csi.velo. The Helm chart starts this command on each host if `csi.enabled` is set.
+/// A pod names its content in an inline volume of the driver csi.velo. The Helm chart starts this command on
+/// each host if `csi.enabled` is set.
 #[derive(Debug, clap::Args)]
 pub struct Csi {
     /// Socket on which the driver accepts calls from kubelet
@@ -52,7 +53,7 @@ impl Csi {
         }
         tracing::info!(endpoint = %endpoint.display(), "pods can mount content");
         while !interrupt.is_set() {
-            std::thread::sleep(LOOK_EVERY);
+            std::thread::sleep(POLL_INTERVAL);
         }
         // Removing the sockets deregisters the driver. Mounts have their own processes, which may keep
         // running.
@@ -73,7 +74,7 @@ struct Mounts {
 
 impl Mounts {
     /// Starts the process that serves a volume, and waits until it is mounted.
-    fn mount(&self, volume: &Volume) -> Result<(), Refusal> {
+    fn mount(&self, volume: &Volume) -> Result<(), Status> {
         let mut command = Command::new(std::env::current_exe().map_err(internal)?);
         command.args(&self.node.flags).args(["--json", "mount", "--detached"]);
         command.args(volume.lazy.then_some("--lazy"));
@@ -81,25 +82,25 @@ impl Mounts {
         command.args(["--", &volume.content]).arg(&volume.target);
         let mut child = command.stdin(Stdio::null()).stdout(Stdio::piped()).spawn().map_err(internal)?;
         self.mounting.lock().insert(volume.target.clone(), Pid::from_child(&child));
-        let mut answer = String::new();
-        let said = child.stdout.take().map(|said| BufReader::new(said).read_line(&mut answer));
+        let mut result = String::new();
+        let read = child.stdout.take().map(|read| BufReader::new(read).read_line(&mut result));
         self.mounting.lock().remove(&volume.target);
-        said.transpose().map_err(internal)?;
-        let answer: Value = serde_json::from_str(&answer).unwrap_or_default();
-        if answer["ok"] == true {
+        read.transpose().map_err(internal)?;
+        let result: Value = serde_json::from_str(&result).unwrap_or_default();
+        if result["ok"] == true {
             // Reap the child when the volume is unmounted.
             std::thread::spawn(move || child.wait());
             return Ok(());
         }
         child.wait().map_err(internal)?;
-        let reason = answer["error"].as_str().unwrap_or("the process that serves the mount has ended");
-        let code = match answer["status"].as_u64().and_then(|status| u8::try_from(status).ok()) {
+        let reason = result["error"].as_str().unwrap_or("the process that serves the mount has ended");
+        let code = match result["status"].as_u64().and_then(|status| u8::try_from(status).ok()) {
             Some(USAGE) => Code::InvalidArgument,
             Some(NOT_FOUND) => Code::NotFound,
             Some(UNREACHABLE) => Code::Unavailable,
             _ => Code::Internal,
         };
-        Err(Refusal::new(code, reason))
+        Err(Status::new(code, reason))
     }
 }
 
@@ -108,10 +109,10 @@ impl Volumes for Mounts {
         self.node.velod().is_ok()
     }
 
-    fn publish(&self, volume: &Volume) -> Result<(), Refusal> {
+    fn publish(&self, volume: &Volume) -> Result<(), Status> {
         if !self.urls && elsewhere::is_url(&volume.content) {
             let reason = "pods on this host can mount ids and names, but not URLs: give the content a name, or start `velo csi` with `--urls`";
-            return Err(Refusal::new(Code::InvalidArgument, reason));
+            return Err(Status::new(Code::InvalidArgument, reason));
         }
         if let Some(folder) = volume.target.parent() {
             std::fs::create_dir_all(folder).map_err(internal)?;
@@ -120,7 +121,7 @@ impl Volumes for Mounts {
             Some(content) if *content == *volume.content => return Ok(()),
             Some(other) => {
                 let reason = format!("{} is mounted there already", redact_url(&other.to_string_lossy()));
-                return Err(Refusal::new(Code::AlreadyExists, reason));
+                return Err(Status::new(Code::AlreadyExists, reason));
             }
             None => {}
         }
@@ -129,19 +130,20 @@ impl Volumes for Mounts {
             _ => {}
         }
         let (content, target) = (redact_url(&volume.content), volume.target.display());
-        self.mount(volume)
-            .inspect_err(|refusal| tracing::warn!(content, %target, error = refusal.why, "not mounted"))?;
+        self.mount(volume).inspect_err(
+            |refusal| tracing::warn!(content, %target, error = refusal.message, "not mounted"),
+        )?;
         tracing::info!(content, %target, "mounted");
         Ok(())
     }
 
-    fn give_up(&self, target: &Path) {
+    fn cancel(&self, target: &Path) {
         if let Some(process) = self.mounting.lock().get(target) {
             let _ = kill_process(*process, Signal::TERM);
         }
     }
 
-    fn unpublish(&self, target: &Path) -> Result<(), Refusal> {
+    fn unpublish(&self, target: &Path) -> Result<(), Status> {
         if std::fs::symlink_metadata(target).is_err_and(|error| error.kind() == io::ErrorKind::NotFound) {
             return Ok(());
         }
@@ -154,6 +156,6 @@ impl Volumes for Mounts {
     }
 }
 
-fn internal(error: impl std::fmt::Display) -> Refusal {
-    Refusal::new(Code::Internal, error.to_string())
+fn internal(error: impl std::fmt::Display) -> Status {
+    Status::new(Code::Internal, error.to_string())
 }

@@ -25,7 +25,7 @@ pub struct Parent {
 
 impl Parent {
     /// Makes the kernel send SIGTERM to this process when its parent exits.
-    pub fn follow(&self) -> anyhow::Result<()> {
+    pub fn exit_with_parent(&self) -> anyhow::Result<()> {
         let Some(parent) = self.with_parent else { return Ok(()) };
         rustix::process::set_parent_process_death_signal(Some(Signal::TERM))
             .context("cannot follow the parent process")?;
@@ -41,13 +41,14 @@ impl Daemon {
     pub fn run(self, node: &Node) -> anyhow::Result<()> {
         match self {
             Self::Data(parent) => {
-                parent.follow()?;
-                // velod must start on a full disk, too. Without the record, commands report their own configuration.
+                parent.exit_with_parent()?;
+                // velod must start on a full disk, too. Without the record, commands report their own
+                // configuration.
                 let _ = Settings::record(node);
                 velod::run(node.config.clone())
             }
             Self::Control(parent) => {
-                parent.follow()?;
+                parent.exit_with_parent()?;
                 velo_control::run(node.config.clone())
             }
         }

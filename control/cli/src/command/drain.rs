@@ -11,7 +11,7 @@ use crate::node::Node;
 use crate::output;
 
 /// Number of consecutive samples without traffic after which the node is idle. Samples are two seconds apart.
-const QUIET: u32 = 2;
+const IDLE_SAMPLES: u32 = 2;
 /// Extra time for the last event to arrive after `--timeout`.
 const GRACE: Duration = Duration::from_secs(10);
 
@@ -38,16 +38,17 @@ impl Drain {
             });
         }
         let interrupt = Interrupt::catch()?;
-        let (began, mut quiet, mut busy) =
+        let (started, mut idle_samples, mut busy) =
             (Instant::now(), 0, "the state of its transfers is not known yet".to_owned());
-        let at_most = self.timeout.checked_add(GRACE);
-        let followed = control.follow("/v1/live", at_most, |event, data| {
+        let timeout = self.timeout.checked_add(GRACE);
+        let followed = control.follow("/v1/live", timeout, |event, data| {
             if event == "now" {
                 let moment: Moment = serde_json::from_str(data)?;
                 let running =
                     moment.transfers.iter().filter(|transfer| transfer.state == "running").count() as u64;
                 let sent: u64 = moment.rates.sent.values().sum();
-                quiet = if moment.measured && running == 0 && sent == 0 { quiet + 1 } else { 0 };
+                idle_samples =
+                    if moment.measured && running == 0 && sent == 0 { idle_samples + 1 } else { 0 };
                 busy = if moment.measured {
                     let transfers = output::count(running, "transfer");
                     format!("still busy: {transfers} here, {}/s to others", output::bytes(sent))
@@ -55,11 +56,11 @@ impl Drain {
                     "velod does not answer: `velo status` gives the reason".to_owned()
                 };
             }
-            Ok(quiet < QUIET && began.elapsed() < self.timeout && !interrupt.is_set())
+            Ok(idle_samples < IDLE_SAMPLES && started.elapsed() < self.timeout && !interrupt.is_set())
         });
         followed?;
         interrupt.check()?;
-        let done = quiet >= QUIET;
+        let done = idle_samples >= IDLE_SAMPLES;
         let failed = (!done).then(|| (FAILED, busy.clone()));
         node.output.conclude(&json!({ "drained": true, "idle": done }), failed, || {
             if done { "All transfers have ended. The node can be stopped.".to_owned() } else { busy }

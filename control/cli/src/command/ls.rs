@@ -26,26 +26,26 @@ const PAGE: u32 = 1000;
 
 /// List the content of this node, or the files of a directory
 ///
-/// Without an argument, the list has everything on this node that was put, pinned or named, including old versions of names. It also
-/// has the URLs that `velo get` or `velo mount` read on this node. Only --all shows files that this node downloaded for other nodes.
-/// With a directory, the list has the files in it.
+/// Without an argument, the list has everything on this node that was put, pinned or named, including old
+/// versions of names. It also has the URLs that `velo get` or `velo mount` read on this node. Only --all
+/// shows files that this node downloaded for other nodes. With a directory, the list has the files in it.
 #[derive(Debug, clap::Args)]
 pub struct Ls {
     /// Directory to list, by id or name
     #[arg(value_name = "ID|NAME")]
-    what: Option<String>,
+    content: Option<String>,
     /// List only the files below this path
-    #[arg(requires = "what")]
+    #[arg(requires = "content")]
     path: Option<String>,
     /// List every blob in the store, including parts of directories and the cache
-    #[arg(long, conflicts_with = "what")]
+    #[arg(long, conflicts_with = "content")]
     all: bool,
 }
 
 impl Ls {
     pub fn run(self, node: &Node) -> anyhow::Result<()> {
-        match &self.what {
-            Some(what) => object(node, what, self.path.as_deref().unwrap_or("")),
+        match &self.content {
+            Some(content) => object(node, content, self.path.as_deref().unwrap_or("")),
             None if self.all => blobs(node),
             None => roots(node),
         }
@@ -54,7 +54,7 @@ impl Ls {
 
 /// JSON output. The fields are sorted alphabetically, as in earlier releases.
 #[derive(Serialize)]
-struct Answer<T> {
+struct Listing<T> {
     #[serde(skip_serializing_if = "Option::is_none")]
     id: Option<String>,
     items: T,
@@ -143,7 +143,7 @@ impl Root {
 
 /// The names and deltas that velo-control knows.
 #[derive(Default)]
-struct Known {
+struct Catalog {
     names: BTreeMap<ObjectId, Vec<String>>,
     /// The earlier versions of names, for each name the newest first.
     former: BTreeMap<ObjectId, Vec<FormerName>>,
@@ -152,37 +152,37 @@ struct Known {
     /// Deltas, and content that has only internal names.
     internal: BTreeSet<ObjectId>,
     /// Deltas by the id of their target.
-    made: BTreeMap<ObjectId, BlobId>,
+    deltas: BTreeMap<ObjectId, BlobId>,
 }
 
-impl Known {
-    fn ask(node: &Node) -> anyhow::Result<Self> {
+impl Catalog {
+    fn load(node: &Node) -> anyhow::Result<Self> {
         let control = node.control()?;
-        let mut known = Self::default();
+        let mut catalog = Self::default();
         for view in control.get::<Vec<RefView>>("/v1/refs", &[("history", "true")])? {
             let id: ObjectId = view.id.parse()?;
             if view.name.starts_with(REPOSITORIES) {
-                known.repositories.push(id.blob);
+                catalog.repositories.push(id.blob);
             }
             if is_internal(&view.name) {
-                known.internal.insert(id);
+                catalog.internal.insert(id);
                 continue;
             }
             for past in view.history.iter().filter(|past| past.id != view.id) {
                 // A version in which the name was removed has no id.
                 let Ok(id) = past.id.parse() else { continue };
                 let former = FormerName { name: view.name.clone(), version: past.version };
-                known.former.entry(id).or_default().push(former);
+                catalog.former.entry(id).or_default().push(former);
             }
-            known.names.entry(id).or_default().push(view.name);
+            catalog.names.entry(id).or_default().push(view.name);
         }
         let blob = |blob| ObjectId { kind: ObjectKind::Blob, blob };
         for link in vm::known(&control)? {
-            known.internal.insert(blob(link.delta));
-            known.made.insert(blob(link.target), link.delta);
+            catalog.internal.insert(blob(link.delta));
+            catalog.deltas.insert(blob(link.target), link.delta);
         }
-        known.internal.retain(|id| !known.names.contains_key(id));
-        Ok(known)
+        catalog.internal.retain(|id| !catalog.names.contains_key(id));
+        Ok(catalog)
     }
 
     /// Marks the pinned blobs of repositories as internal, unless users know them by a name or a URL.
@@ -208,8 +208,8 @@ impl Known {
 /// Returns the local status of each blob, in order.
 pub fn stats(velod: &mut Client, blobs: &[BlobId]) -> anyhow::Result<Vec<Option<BlobStat>>> {
     let mut stats = Vec::with_capacity(blobs.len());
-    for some in blobs.chunks(4096) {
-        stats.extend(velod.stat(some.to_vec())?);
+    for batch in blobs.chunks(4096) {
+        stats.extend(velod.stat(batch.to_vec())?);
     }
     Ok(stats)
 }
@@ -225,34 +225,34 @@ pub fn kept(velod: &mut Client) -> anyhow::Result<Vec<ObjectId>> {
 fn roots(node: &Node) -> anyhow::Result<()> {
     let mut velod = node.velod()?;
     // Local content can be listed without velo-control.
-    let mut known = Known::ask(node).unwrap_or_else(|error| {
+    let mut catalog = Catalog::load(node).unwrap_or_else(|error| {
         node.output.warn(format!("{error:#}; the list has no names"));
-        Known::default()
+        Catalog::default()
     });
     let pins: BTreeSet<ObjectId> = velod.pins()?.into_iter().chain(kept(&mut velod)?).collect();
     let mut urls = imported::all(&mut velod)?;
-    known.mark_repositories(&mut velod, &pins, &urls)?;
+    catalog.mark_repositories(&mut velod, &pins, &urls)?;
     let current: BTreeSet<ObjectId> =
-        known.names.keys().chain(&known.internal).chain(urls.keys()).chain(&pins).copied().collect();
-    let all: BTreeSet<ObjectId> = known.former.keys().chain(&current).copied().collect();
+        catalog.names.keys().chain(&catalog.internal).chain(urls.keys()).chain(&pins).copied().collect();
+    let all: BTreeSet<ObjectId> = catalog.former.keys().chain(&current).copied().collect();
     let all: Vec<ObjectId> = all.into_iter().collect();
-    let here = stats(&mut velod, &all.iter().map(|id| id.blob).collect::<Vec<_>>())?;
+    let local = stats(&mut velod, &all.iter().map(|id| id.blob).collect::<Vec<_>>())?;
     let mut items = Vec::new();
-    for (id, here) in all.into_iter().zip(here) {
-        let here = here.filter(|stat| stat.complete);
+    for (id, local) in all.into_iter().zip(local) {
+        let local = local.filter(|stat| stat.complete);
         let pinned = pins.contains(&id);
-        let delta = match known.made.get(&id).filter(|_| here.is_none()) {
+        let delta = match catalog.deltas.get(&id).filter(|_| local.is_none()) {
             Some(delta) => velod.stat_one(*delta)?.is_some_and(|stat| stat.complete),
             None => false,
         };
-        if here.is_none() && !pinned && !delta {
-            continue; // a name for what is elsewhere
+        if local.is_none() && !pinned && !delta {
+            continue; // The content is only on other nodes.
         }
         let (mut bytes, mut entries, mut complete) =
-            (here.as_ref().and_then(|stat| stat.size_bytes), 1, here.is_some());
+            (local.as_ref().and_then(|stat| stat.size_bytes), 1, local.is_some());
         // A tree that is pinned and damaged is still listed.
         let table = (id.kind == ObjectKind::Tree).then(|| get::table(&mut velod, id).ok()).flatten();
-        let mut is_in_place = here.as_ref().is_some_and(get::is_elsewhere);
+        let mut is_in_place = local.as_ref().is_some_and(get::is_elsewhere);
         if let Some(table) = &table {
             (bytes, entries) = (Some(table.total_bytes()), table.len() as u64);
             let named: Vec<BlobId> = table.packs().chain(table.blobs()).map(|named| named.blob).collect();
@@ -261,32 +261,32 @@ fn roots(node: &Node) -> anyhow::Result<()> {
             complete = parts.iter().all(|stat| stat.as_ref().is_some_and(|s| s.complete));
         }
         if !complete && !current.contains(&id) {
-            continue; // the remains of an old version
+            continue; // Only parts of an old version remain.
         }
         let outside = if is_in_place { locations::of(node, id, table.as_ref())? } else { Vec::new() };
         items.push(Root {
             id: id.to_string(),
             bytes,
             entries,
-            names: known.names.remove(&id).unwrap_or_default(),
-            former_names: known.former.remove(&id).unwrap_or_default(),
+            names: catalog.names.remove(&id).unwrap_or_default(),
+            former_names: catalog.former.remove(&id).unwrap_or_default(),
             pinned,
             complete,
             delta,
-            internal: known.internal.contains(&id),
+            internal: catalog.internal.contains(&id),
             url: urls.remove(&id),
             in_place: locations::common_path(&outside),
         });
     }
     node.output.answer(&json!({ "ok": true, "items": items }), || {
-        let mut shown: Vec<&Root> = items.iter().filter(|root| !root.internal).collect();
+        let mut visible: Vec<&Root> = items.iter().filter(|root| !root.internal).collect();
         // Old versions follow their name, the newest first. Content without a name is last.
-        shown.sort_by_cached_key(|root| {
+        visible.sort_by_cached_key(|root| {
             let title = root.title().map(|(name, version)| (name, version.map(std::cmp::Reverse)));
             (title.is_none(), title)
         });
-        let rows: Vec<Vec<String>> = shown.into_iter().map(Root::row).collect();
-        match (rows.is_empty(), known.repositories.is_empty()) {
+        let rows: Vec<Vec<String>> = visible.into_iter().map(Root::row).collect();
+        match (rows.is_empty(), catalog.repositories.is_empty()) {
             (true, true) => {
                 "This node has no named or pinned content: `velo put PATH --name NAME` adds some.\n\
                 `velo ls --all` also lists the cache, and `velo prune` frees it."
@@ -311,7 +311,7 @@ fn blobs(node: &Node) -> anyhow::Result<()> {
             stored_bytes: stat.stored_bytes,
         })
     });
-    node.output.answer(&Answer { id: None, items, ok: true }, || {
+    node.output.answer(&Listing { id: None, items, ok: true }, || {
         let mut rows = Vec::new();
         for (blob, stat) in &all {
             let state = match (stat.complete, stat.pinned) {
@@ -339,14 +339,14 @@ pub fn every_blob(velod: &mut Client) -> anyhow::Result<Vec<(BlobId, BlobStat)>>
     }
 }
 
-fn object(node: &Node, what: &str, path: &str) -> anyhow::Result<()> {
-    let id = node.resolve(what)?;
+fn object(node: &Node, content: &str, path: &str) -> anyhow::Result<()> {
+    let id = node.resolve(content)?;
     let mut velod = node.velod()?;
     if id.kind == ObjectKind::Blob {
         let size = velod.stat_one(id.blob)?.and_then(|stat| stat.size_bytes);
         let items = [json!({ "path": "", "kind": "blob", "bytes": size, "id": id.to_string() })];
         return node.output.answer(&json!({ "ok": true, "id": id.to_string(), "items": items }), || {
-            format!("{what} is a single file of {}", size.map_or("unknown size".into(), output::bytes))
+            format!("{content} is a single file of {}", size.map_or("unknown size".into(), output::bytes))
         });
     }
     if !velod.stat_one(id.blob)?.is_some_and(|stat| stat.complete) {
@@ -376,7 +376,7 @@ fn tree(node: &Node, id: ObjectId, table: &Tree<Vec<u8>>, path: &[u8]) -> anyhow
             }
         })
     });
-    node.output.answer(&Answer { id: Some(id.to_string()), items, ok: true }, || {
+    node.output.answer(&Listing { id: Some(id.to_string()), items, ok: true }, || {
         let row = |entry: velo_object::Entry<'_>| {
             vec![output::bytes(entry.size_bytes), kind_name(entry.kind).to_owned(), path_text(entry.path)]
         };

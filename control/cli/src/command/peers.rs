@@ -41,13 +41,14 @@ impl Peers {
 
 /// Describes the quarantine of a peer, if any.
 fn quarantine(peer: &PeerView) -> Option<String> {
-    let out = peer.quarantine.as_ref()?;
-    let left = output::seconds(out.left_ms as f64 / 1000.0);
-    let again = if out.times > 1 { format!(", {} times recently", out.times) } else { String::new() };
+    let quarantine = peer.quarantine.as_ref()?;
+    let left = output::seconds(quarantine.left_ms as f64 / 1000.0);
+    let again =
+        if quarantine.times > 1 { format!(", {} times recently", quarantine.times) } else { String::new() };
     Some(format!(
         "nothing is read from {} ({}) for {left}{again}: {}\n",
         peer.name,
         short(&peer.node),
-        out.reason
+        quarantine.reason
     ))
 }

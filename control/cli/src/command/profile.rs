@@ -26,20 +26,20 @@ pub struct Profile {
 impl Profile {
     pub fn run(self, node: &Node) -> anyhow::Result<()> {
         let interrupt = Interrupt::catch()?;
-        let shown = self.into.display().to_string();
+        let path = self.into.display().to_string();
         let folder = self.into.parent().filter(|parent| !parent.as_os_str().is_empty());
         let folder = folder.unwrap_or(Path::new("."));
         let file = tempfile::Builder::new().prefix(".velo-profile-").tempfile_in(folder);
         let file = file.with_context(|| format!("cannot write into {}", folder.display()))?;
         let mut velod = node.velod()?;
-        let line = velod.handle()?;
+        let connection = velod.handle()?;
         node.output.note(format!("recording velod for {} s…", self.seconds));
         std::thread::scope(|scope| {
             let sampling = scope.spawn(|| velod.profile(self.seconds, file.as_file().as_fd()));
             while !sampling.is_finished() {
                 if interrupt.is_set() {
                     // velod stops profiling when the connection closes.
-                    let _ = line.shutdown(std::net::Shutdown::Both);
+                    let _ = connection.shutdown(std::net::Shutdown::Both);
                 }
                 std::thread::sleep(Duration::from_millis(50));
             }
@@ -48,11 +48,11 @@ impl Profile {
             anyhow::Ok(done?)
         })?;
         let mode = std::os::unix::fs::PermissionsExt::from_mode(0o644);
-        file.as_file().set_permissions(mode).with_context(|| shown.clone())?;
-        file.persist(&self.into).with_context(|| format!("cannot write {shown}"))?;
-        let answer = json!({ "ok": true, "file": shown, "seconds": self.seconds });
-        node.output.answer(&answer, || {
-            format!("Wrote {shown}. Open it in a browser, and click on a frame to enlarge it.")
+        file.as_file().set_permissions(mode).with_context(|| path.clone())?;
+        file.persist(&self.into).with_context(|| format!("cannot write {path}"))?;
+        let result = json!({ "ok": true, "file": path, "seconds": self.seconds });
+        node.output.answer(&result, || {
+            format!("Wrote {path}. Open it in a browser, and click on a frame to enlarge it.")
         })
     }
 }

@@ -28,7 +28,7 @@ pub enum Refs {
         name: String,
         /// Content: an id, at least 8 digits of one, or another name
         #[arg(value_name = "ID|NAME")]
-        what: String,
+        content: String,
         /// Change the name only if this is its current version; 0 creates the name only if it does not exist
         #[arg(long, value_name = "VERSION")]
         expect: Option<u64>,
@@ -63,8 +63,8 @@ impl Refs {
                 let view: RefView = control.get(&at(&name), &[])?;
                 node.output.answer(&json!({ "ok": true, "ref": view }), || history(&view))
             }
-            Self::Set { name, what, expect } => {
-                let id = node.resolve(&what)?.to_string();
+            Self::Set { name, content, expect } => {
+                let id = node.resolve(&content)?.to_string();
                 let view: RefView = control.put(&at(&name), &RefPut { id, expect })?;
                 node.output.answer(&json!({ "ok": true, "ref": view }), || {
                     format!("{} now refers to {} (version {})", view.name, view.id, view.version)

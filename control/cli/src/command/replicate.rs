@@ -24,7 +24,7 @@ pub struct Replicate {
     action: Option<Action>,
     /// Content: an id, at least 8 digits of one, or a name
     #[arg(value_name = "ID|NAME", required = true)]
-    what: Option<String>,
+    content: Option<String>,
     /// Number of copies in the cluster
     #[arg(long, value_name = "N", required_unless_present = "zone")]
     copies: Option<u16>,
@@ -39,13 +39,13 @@ enum Action {
     Status {
         /// Show only this content
         #[arg(value_name = "ID|NAME")]
-        what: Option<String>,
+        content: Option<String>,
     },
     /// Remove a replication policy; existing copies become cached content
     Rm {
         /// Content: an id, at least 8 digits of one, or a name
         #[arg(value_name = "ID|NAME")]
-        what: String,
+        content: String,
     },
 }
 
@@ -55,53 +55,53 @@ fn zone(text: &str) -> Result<(String, u16), String> {
     Ok((zone.to_owned(), copies))
 }
 
-fn at(what: &str) -> String {
-    format!("/v1/replication/{}", path_of(what))
+fn policy_path(content: &str) -> String {
+    format!("/v1/replication/{}", path_of(content))
 }
 
 impl Replicate {
     pub fn run(self, node: &Node) -> anyhow::Result<()> {
         let control = node.control()?;
-        match (self.action, self.what) {
-            (Some(Action::Status { what }), _) => {
-                let id = what.map(|what| node.resolve(&what)).transpose()?.map(|id| id.to_string());
+        match (self.action, self.content) {
+            (Some(Action::Status { content }), _) => {
+                let id = content.map(|content| node.resolve(&content)).transpose()?.map(|id| id.to_string());
                 let query: Vec<(&str, &str)> = id.iter().map(|id| ("id", id.as_str())).collect();
                 let views: Vec<ReplicationView> = control.get("/v1/replication", &query)?;
                 let names = if node.output.json { HashMap::new() } else { names(&control)? };
                 node.output.answer(&json!({ "ok": true, "policies": views }), || list(&views, &names))
             }
-            (Some(Action::Rm { what }), _) => {
-                let (id, version) = with_policy(node, &control, &what)?;
-                let view: ReplicationView = control.delete(&at(&id))?;
-                note_older_policies(node, &control, &what);
-                let answer = json!({ "ok": true, "removed": view, "version": version });
-                node.output.answer(&answer, || {
-                    let which = match version {
-                        Some(version) => format!("version {version} of {what}"),
-                        None => what.clone(),
+            (Some(Action::Rm { content }), _) => {
+                let (id, version) = with_policy(node, &control, &content)?;
+                let view: ReplicationView = control.delete(&policy_path(&id))?;
+                note_older_policies(node, &control, &content);
+                let result = json!({ "ok": true, "removed": view, "version": version });
+                node.output.answer(&result, || {
+                    let subject = match version {
+                        Some(version) => format!("version {version} of {content}"),
+                        None => content.clone(),
                     };
-                    format!("Removed the policy of {which}.\nIts copies are cache now, except on nodes where it was put or pinned.")
+                    format!("Removed the policy of {subject}.\nIts copies are cache now, except on nodes where it was put or pinned.")
                 })
             }
-            (None, Some(what)) => {
+            (None, Some(content)) => {
                 let mut zones: BTreeMap<String, u16> = BTreeMap::new();
                 for (zone, copies) in self.zone {
                     if zones.insert(zone.clone(), copies).is_some() {
                         return Err(Failure::usage(format!("--zone {zone} is given twice")));
                     }
                 }
-                let id = node.resolve(&what)?.to_string();
+                let id = node.resolve(&content)?.to_string();
                 let put = ReplicationPut { copies: self.copies.unwrap_or_default(), zones };
-                let view: ReplicationView = control.put(&at(&id), &put)?;
+                let view: ReplicationView = control.put(&policy_path(&id), &put)?;
                 let peers: Vec<PeerView> = control.get("/v1/peers", &[])?;
                 if let Some(reason) = too_few_members(&view, &peers) {
                     node.output.warn(reason);
                 }
-                note_older_policies(node, &control, &what);
+                note_older_policies(node, &control, &content);
                 node.output.answer(&json!({ "ok": true, "policy": view }), || {
                     let copies = output::count(view.desired.into(), "copy");
                     format!(
-                        "The policy asks for {copies} of {what}.\n`velo replicate status` shows the progress."
+                        "The policy asks for {copies} of {content}.\n`velo replicate status` shows the progress."
                     )
                 })
             }
@@ -116,32 +116,33 @@ fn too_few_members(view: &ReplicationView, peers: &[PeerView]) -> Option<String>
         let up = peers.iter().filter(|peer| peer.state == "alive");
         up.filter(|peer| zone.is_none_or(|zone| peer.zone == zone)).count()
     };
-    let short = view.zones.iter().map(|(zone, copies)| (Some(zone.as_str()), *copies));
-    let (zone, copies) =
-        short.chain([(None, view.desired)]).find(|(zone, copies)| usize::from(*copies) > members(*zone))?;
-    let (there, place) = match zone {
+    let required = view.zones.iter().map(|(zone, copies)| (Some(zone.as_str()), *copies));
+    let (zone, copies) = required
+        .chain([(None, view.desired)])
+        .find(|(zone, copies)| usize::from(*copies) > members(*zone))?;
+    let (available, scope) = match zone {
         Some(zone) => (members(Some(zone)), format!("zone {zone}")),
         None => (members(None), "the cluster".to_owned()),
     };
-    let there = output::count(there as u64, "node");
+    let available = output::count(available as u64, "node");
     let copies = u64::from(copies);
     let (need, nodes) = (output::agree(copies, "needs", "need"), output::count(copies, "node"));
     let copies = output::count(copies, "copy");
     Some(format!(
-        "{copies} {need} {nodes}, but {place} has only {there}: Velo creates the others when more nodes join"
+        "{copies} {need} {nodes}, but {scope} has only {available}: Velo creates the others when more nodes join"
     ))
 }
 
-/// Resolves `what` to an id that has a policy. If the current target of a name has none, returns the newest
-/// earlier target that does, with its version.
-fn with_policy(node: &Node, control: &Control, what: &str) -> anyhow::Result<(String, Option<u64>)> {
-    let id = node.resolve(what)?.to_string();
+/// Resolves `content` to an id that has a policy. If the current target of a name has none, returns the
+/// newest earlier target that does, with its version.
+fn with_policy(node: &Node, control: &Control, content: &str) -> anyhow::Result<(String, Option<u64>)> {
+    let id = node.resolve(content)?.to_string();
     let policies: Vec<ReplicationView> = control.get("/v1/replication", &[])?;
     let has_policy = |id: &str| policies.iter().any(|policy| policy.id == id);
     if has_policy(&id) {
         return Ok((id, None));
     }
-    let history = match control.get::<RefView>(&refs::at(what), &[]) {
+    let history = match control.get::<RefView>(&refs::at(content), &[]) {
         Ok(view) => view.history,
         // The argument is an id, which has no history.
         Err(error) if matches!(exit::status(&error), exit::NOT_FOUND | exit::USAGE) => Vec::new(),
@@ -150,20 +151,20 @@ fn with_policy(node: &Node, control: &Control, what: &str) -> anyhow::Result<(St
     match history.into_iter().find(|past| has_policy(&past.id)) {
         Some(past) => Ok((past.id, Some(past.version))),
         None => Err(Failure::not_found(format!(
-            "{what} has no replication policy: `velo replicate status` lists all policies"
+            "{content} has no replication policy: `velo replicate status` lists all policies"
         ))),
     }
 }
 
 /// Reports earlier versions of a name that still have a policy, because their copies take space.
-fn note_older_policies(node: &Node, control: &Control, what: &str) {
+fn note_older_policies(node: &Node, control: &Control, content: &str) {
     // Errors are ignored: the argument may be an id, and the command has already succeeded.
-    let Ok(name) = control.get::<RefView>(&refs::at(what), &[]) else { return };
+    let Ok(name) = control.get::<RefView>(&refs::at(content), &[]) else { return };
     let Ok(policies) = control.get::<Vec<ReplicationView>>("/v1/replication", &[]) else { return };
     for policy in policies.iter().filter(|policy| policy.id != name.id) {
         if let Some(past) = name.history.iter().find(|past| past.id == policy.id) {
             node.output.note(format!(
-                "Version {} of {what} still has a policy. To remove it, run:\n  velo replicate rm {}",
+                "Version {} of {content} still has a policy. To remove it, run:\n  velo replicate rm {}",
                 past.version,
                 output::id(&past.id)
             ));

@@ -29,8 +29,8 @@ use crate::remote_helper;
 
 /// Replicate Git repositories to all nodes
 ///
-/// One node, the primary, accepts pushes. The other nodes follow within a moment, and serve clones and fetches. Each replica is an ordinary
-/// bare repository.
+/// One node, the primary, accepts pushes. The other nodes follow within a moment, and serve clones and
+/// fetches. Each replica is an ordinary bare repository.
 #[derive(Debug, clap::Subcommand)]
 pub enum Repo {
     /// Replicate a bare repository of this node; this node becomes its primary
@@ -44,8 +44,8 @@ pub enum Repo {
         /// Zone that keeps replicas; may be given several times [default: all zones]
         #[arg(long, value_name = "ZONE")]
         zone: Vec<String>,
-        /// Copies that a push needs before it succeeds: local (this node), zone (also another node in its zone) or quorum (nodes in most
-        /// zones)
+        /// Copies that a push needs before it succeeds: local (this node), zone (also another node in its
+        /// zone) or quorum (nodes in most zones)
         #[arg(long, value_name = "LEVEL", default_value = "local")]
         ack: Acknowledgement,
     },
@@ -127,7 +127,7 @@ pub enum Repo {
     },
 }
 
-fn at(name: &RepositoryName) -> String {
+fn api_path(name: &RepositoryName) -> String {
     format!("/v1/repositories/{}", path_of(name.as_str()))
 }
 
@@ -152,9 +152,9 @@ impl Repo {
             }
             Self::Ack { name, level } => {
                 let _: RepositoryDone =
-                    node.control()?.post_long(&at(&name), &RepositoryAction::Acknowledge { level })?;
+                    node.control()?.post_long(&api_path(&name), &RepositoryAction::Acknowledge { level })?;
                 node.output.answer(&json!({ "ok": true }), || {
-                    format!("A push to `{name}` succeeds when {} it.", who(level))
+                    format!("A push to `{name}` succeeds when {} it.", ack_phrase(level))
                 })
             }
             Self::Ls => {
@@ -162,13 +162,13 @@ impl Repo {
                 node.output.answer(&json!({ "ok": true, "repositories": views }), || list(&views))
             }
             Self::Status { name } => {
-                let view: RepositoryView = node.control()?.get(&at(&name), &[])?;
+                let view: RepositoryView = node.control()?.get(&api_path(&name), &[])?;
                 node.output.answer(&json!({ "ok": true, "repository": view }), || describe(&view))
             }
             Self::Remove { name } => {
                 let link = repository(node, &name);
                 let kept = fs::canonicalize(&link).ok().filter(|_| link.is_symlink());
-                let view: RepositoryView = node.control()?.delete(&at(&name))?;
+                let view: RepositoryView = node.control()?.delete(&api_path(&name))?;
                 if let Some(path) = &kept {
                     // The user may have write access to the repository that the daemon lacks.
                     let _ = remove_hook(&Git::new(path), node.data_dir(), &name);
@@ -178,12 +178,12 @@ impl Repo {
                     Some(path) => {
                         format!("`{name}` is no longer replicated. It stays at {}.", path.display())
                     }
-                    None => format!("`{name}` is no longer replicated. It stays on {}.", called(&view)),
+                    None => format!("`{name}` is no longer replicated. It stays on {}.", primary_name(&view)),
                 })
             }
             Self::Verify { name } => {
                 let done: RepositoryDone =
-                    node.control()?.post_long(&at(&name), &RepositoryAction::Verify {})?;
+                    node.control()?.post_long(&api_path(&name), &RepositoryAction::Verify {})?;
                 // The user may have write access to the repository that the daemon lacks.
                 let _ = install_hook(&Git::new(repository(node, &name)), &hook_node(node)?, &name);
                 if !done.problems.is_empty() {
@@ -198,7 +198,7 @@ impl Repo {
             }
             Self::Index { name } => {
                 let done: RepositoryDone =
-                    node.control()?.post_long(&at(&name), &RepositoryAction::Index {})?;
+                    node.control()?.post_long(&api_path(&name), &RepositoryAction::Index {})?;
                 node.output.answer(&json!({ "ok": true, "objects": done.objects }), || {
                     format!(
                         "Indexed {} of `{name}`. New ones will be indexed, too.",
@@ -209,13 +209,13 @@ impl Repo {
             Self::Cat { oid, repo, stat } => cat(node, &node.control()?, &oid, repo.as_ref(), stat),
             Self::Promote { name, force } => {
                 let _: RepositoryDone =
-                    node.control()?.post_long(&at(&name), &RepositoryAction::Promote { force })?;
+                    node.control()?.post_long(&api_path(&name), &RepositoryAction::Promote { force })?;
                 node.output
                     .answer(&json!({ "ok": true }), || format!("This node is now the primary of `{name}`."))
             }
             Self::RemoteHelper { url, .. } => {
                 let name = remote_helper::name(&url)?;
-                let view: RepositoryView = node.control()?.get(&at(&name), &[])?;
+                let view: RepositoryView = node.control()?.get(&api_path(&name), &[])?;
                 remote_helper::serve(&repository(node, &name), &view)
             }
         }
@@ -227,12 +227,13 @@ fn hook_node(node: &Node) -> anyhow::Result<HookNode> {
     let file = std::env::current_exe().context("cannot find the velo executable")?;
     // Prefer the path in `argv[0]`: it may be a link to the current version, which stays valid after an
     // upgrade.
-    let said = PathBuf::from(std::env::args_os().next().unwrap_or_default());
+    let argv0 = PathBuf::from(std::env::args_os().next().unwrap_or_default());
     let path = std::env::var_os("PATH").unwrap_or_default();
-    let folders = std::env::split_paths(&path).filter(|_| said.components().count() == 1);
-    let named = folders.map(|folder| folder.join(&said)).chain([said.clone()]);
-    let mut named = named.filter_map(|named| std::path::absolute(named).ok());
-    let same = named.find(|named| fs::canonicalize(named).is_ok_and(|named| named == file));
+    let folders = std::env::split_paths(&path).filter(|_| argv0.components().count() == 1);
+    let candidates = folders.map(|folder| folder.join(&argv0)).chain([argv0.clone()]);
+    let mut candidates = candidates.filter_map(|candidates| std::path::absolute(candidates).ok());
+    let same =
+        candidates.find(|candidates| fs::canonicalize(candidates).is_ok_and(|candidates| candidates == file));
     Ok(HookNode { program: same.unwrap_or(file), data_dir: std::path::absolute(node.data_dir())? })
 }
 
@@ -252,7 +253,7 @@ fn add(
     let parent = link.parent().unwrap_or(&link);
     fs::create_dir_all(parent).with_context(|| format!("cannot create {}", parent.display()))?;
     if link.symlink_metadata().is_ok() {
-        let known: Result<RepositoryView, _> = control.get(&at(name), &[]);
+        let known: Result<RepositoryView, _> = control.get(&api_path(name), &[]);
         if known.is_ok() || !link.is_symlink() {
             return Err(Failure::usage(format!("this node already has a repository `{name}`")));
         }
@@ -280,11 +281,11 @@ fn add(
     let git = Git::new(&path);
     // Roll back if the path is not a repository or the hooks cannot be installed.
     let undo = || _ = if mirrored { fs::remove_dir_all(&link) } else { fs::remove_file(&link) };
-    let added: anyhow::Result<RepositoryView> = control.put_long(&at(name), put);
+    let added: anyhow::Result<RepositoryView> = control.put_long(&api_path(name), put);
     let view = added.inspect_err(|_| undo())?;
     if let Err(error) = install_hook(&git, &hook_node(node)?, name) {
         // This call created the replication log, so it is safe to delete.
-        let _ = control.delete::<RepositoryView>(&at(name));
+        let _ = control.delete::<RepositoryView>(&api_path(name));
         undo();
         return Err(error.into());
     }
@@ -317,25 +318,25 @@ fn cat(
             Some(ObjectLocation::Loose(file)) => (file.to_string_lossy().into_owned(), None),
             None => (String::new(), None),
         };
-        let answer = json!({
+        let result = json!({
             "ok": true, "id": oid.to_string(), "repository": view.name, "kind": kind, "size_bytes": size_bytes,
             "file": file, "offset_bytes": offset_bytes,
         });
-        return node.output.answer(&answer, || {
-            let place = match offset_bytes {
+        return node.output.answer(&result, || {
+            let location = match offset_bytes {
                 Some(offset_bytes) => format!("in {file} at {offset_bytes}"),
                 None if file.is_empty() => {
                     format!("in a pack (`velo repo index {}` finds out which)", view.name)
                 }
                 None => format!("in {file}"),
             };
-            format!("{kind}, {size_bytes} bytes, of `{}`, {place}", view.name)
+            format!("{kind}, {size_bytes} bytes, of `{}`, {location}", view.name)
         });
     }
-    let of = only.map_or("no repository on this node has it".to_owned(), |only| {
+    let reason = only.map_or("no repository on this node has it".to_owned(), |only| {
         format!("`{only}` does not have it here")
     });
-    Err(Failure::not_found(format!("there is no object {oid}: {of}")))
+    Err(Failure::not_found(format!("there is no object {oid}: {reason}")))
 }
 
 /// Clones a remote repository with `git clone --mirror`.
@@ -365,7 +366,7 @@ fn mirror(node: &Node, url: &str, to: &Path) -> anyhow::Result<()> {
 }
 
 /// Returns the phrase that completes "A push succeeds when … it".
-fn who(level: Acknowledgement) -> &'static str {
+fn ack_phrase(level: Acknowledgement) -> &'static str {
     match level {
         Acknowledgement::Local => "the primary has",
         Acknowledgement::Zone => "another node of the primary's zone has",
@@ -373,7 +374,7 @@ fn who(level: Acknowledgement) -> &'static str {
     }
 }
 
-fn called(view: &RepositoryView) -> &str {
+fn primary_name(view: &RepositoryView) -> &str {
     if view.primary_name.is_empty() { short(&view.primary) } else { &view.primary_name }
 }
 
@@ -395,7 +396,7 @@ fn list(views: &[RepositoryView]) -> String {
     }
     let row = |view: &RepositoryView| {
         let here = view.copies.first().map_or("not here".to_owned(), state);
-        vec![view.name.clone(), called(view).to_owned(), here, view.path.clone().unwrap_or_default()]
+        vec![view.name.clone(), primary_name(view).to_owned(), here, view.path.clone().unwrap_or_default()]
     };
     let rows: Vec<Vec<String>> = views.iter().map(row).collect();
     output::table(&["name", "primary", "here", "path"], &[], &rows)
@@ -412,7 +413,7 @@ fn describe(view: &RepositoryView) -> String {
     if !view.copies.iter().any(|copy| copy.primary) {
         text.push_str(&format!(
             "The primary, {}, is down or reports no copy, so pushes may fail.\nIf it is lost, run `velo repo promote --force {}` on a replica. Pushes that only the old primary has then become conflicts.\n",
-            called(view),
+            primary_name(view),
             view.name
         ));
     }
@@ -420,7 +421,7 @@ fn describe(view: &RepositoryView) -> String {
         text.push_str(&format!("Path on this node: {path}\n"));
     }
     if let Some(level) = view.acknowledgement {
-        text.push_str(&format!("A push succeeds when {} it.\n", who(level)));
+        text.push_str(&format!("A push succeeds when {} it.\n", ack_phrase(level)));
     }
     for conflict in &view.conflicts {
         text.push_str(&format!("Two primaries accepted pushes while they could not reach each other. The losing ones are kept as {conflict}.\n"));

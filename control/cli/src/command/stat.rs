@@ -15,96 +15,96 @@ use crate::{locations, output, vm};
 pub struct Stat {
     /// Content: an id, at least 8 digits of one, or a name
     #[arg(value_name = "ID|NAME")]
-    what: String,
+    content: String,
 }
 
-struct Known {
+struct ObjectInfo {
     id: ObjectId,
-    here: Option<BlobStat>,
+    local: Option<BlobStat>,
     complete: bool,
     pinned: bool,
     tree: Option<Tree<Vec<u8>>>,
     locations: Vec<Location>,
     /// `None` if velo-control is not running.
-    elsewhere: Option<Vec<Holders>>,
-    own: Option<String>,
+    remote: Option<Vec<Holders>>,
+    node_id: Option<String>,
 }
 
 impl Stat {
     pub fn run(self, node: &Node) -> anyhow::Result<()> {
-        let known = Known::find(node, &self.what)?;
-        let origin = known.elsewhere.iter().flatten().find_map(|found| found.origin);
-        if known.here.is_none()
-            && known.elsewhere.is_some()
-            && known.holders().next().is_none()
+        let info = ObjectInfo::find(node, &self.content)?;
+        let origin = info.remote.iter().flatten().find_map(|found| found.origin);
+        if info.local.is_none()
+            && info.remote.is_some()
+            && info.holders().next().is_none()
             && origin != Some(true)
         {
-            if vm::is_only_a_delta(node, &self.what)? {
+            if vm::is_only_a_delta(node, &self.content)? {
                 return Err(Failure::not_found(format!(
                     "{} is stored only as a delta: `velo get` builds it from its base",
-                    self.what
+                    self.content
                 )));
             }
             let reason =
-                format!("no node in the cluster has {}\n{}", known.id, locations::lines(&known.locations));
+                format!("no node in the cluster has {}\n{}", info.id, locations::lines(&info.locations));
             return Err(Failure::not_found(reason.trim_end().to_owned()));
         }
-        let answer = json!({
+        let result = json!({
             "ok": true,
-            "id": known.id.to_string(),
-            "here": known.here.as_ref().map(|stat| json!({
-                "complete": known.complete,
-                "pinned": known.pinned,
+            "id": info.id.to_string(),
+            "here": info.local.as_ref().map(|stat| json!({
+                "complete": info.complete,
+                "pinned": info.pinned,
                 "size_bytes": stat.size_bytes,
                 "stored_bytes": stat.stored_bytes,
                 "pieces": stat.have.count(),
                 "pieces_total": stat.have.len(),
             })),
-            "tree": known.tree.as_ref().map(|tree| json!({
+            "tree": info.tree.as_ref().map(|tree| json!({
                 "entries": tree.len(),
                 "bytes": tree.total_bytes(),
                 "packs": tree.packs().len(),
                 "blobs": tree.blobs().count(),
             })),
-            "holders": known.holders().collect::<Vec<_>>(),
+            "holders": info.holders().collect::<Vec<_>>(),
             "origin": origin,
-            "in_place": known.locations,
+            "in_place": info.locations,
         });
-        node.output.answer(&answer, || known.text())
+        node.output.answer(&result, || info.text())
     }
 }
 
-impl Known {
-    fn find(node: &Node, what: &str) -> anyhow::Result<Self> {
-        let id = node.resolve(what)?;
+impl ObjectInfo {
+    fn find(node: &Node, content: &str) -> anyhow::Result<Self> {
+        let id = node.resolve(content)?;
         let mut velod = node.velod()?;
-        let here = velod.stat_one(id.blob)?;
-        let whole = here.as_ref().is_some_and(|stat| stat.complete);
-        let pinned = velod.pins()?.contains(&id) || here.as_ref().is_some_and(|stat| stat.pinned);
-        let (mut tree, mut complete) = (None, whole);
-        if id.kind == ObjectKind::Tree && whole {
+        let local = velod.stat_one(id.blob)?;
+        let root_complete = local.as_ref().is_some_and(|stat| stat.complete);
+        let pinned = velod.pins()?.contains(&id) || local.as_ref().is_some_and(|stat| stat.pinned);
+        let (mut tree, mut complete) = (None, root_complete);
+        if id.kind == ObjectKind::Tree && root_complete {
             let table = get::table(&mut velod, id)?;
             let blobs: Vec<BlobId> = table.packs().chain(table.blobs()).map(|named| named.blob).collect();
-            for some in blobs.chunks(4096) {
-                let stats = velod.stat(some.to_vec())?;
+            for batch in blobs.chunks(4096) {
+                let stats = velod.stat(batch.to_vec())?;
                 complete &= stats.iter().all(|stat| stat.as_ref().is_some_and(|stat| stat.complete));
             }
             tree = Some(table);
         }
         // The local state is available without velo-control.
-        let ask = |control: crate::control::Control| control.get("/v1/where", &[("id", &id.to_string())]);
-        let elsewhere = node.control().and_then(ask);
-        if let Err(error) = &elsewhere {
+        let lookup = |control: crate::control::Control| control.get("/v1/where", &[("id", &id.to_string())]);
+        let remote = node.control().and_then(lookup);
+        if let Err(error) = &remote {
             node.output.warn(format!("{error:#}; the answer covers only this node"));
         }
-        let elsewhere = elsewhere.ok();
-        let own = Some(velod.node().to_hex());
+        let remote = remote.ok();
+        let node_id = Some(velod.node().to_hex());
         let locations = locations::of(node, id, tree.as_ref())?;
-        Ok(Self { id, here, complete, pinned, tree, locations, elsewhere, own })
+        Ok(Self { id, local, complete, pinned, tree, locations, remote, node_id })
     }
 
     fn holders(&self) -> impl Iterator<Item = &Holder> {
-        self.elsewhere.iter().flatten().flat_map(|found| &found.holders)
+        self.remote.iter().flatten().flat_map(|found| &found.holders)
     }
 
     fn text(&self) -> String {
@@ -113,7 +113,7 @@ impl Known {
             let (entries, bytes) =
                 (output::count(tree.len() as u64, "file"), output::bytes(tree.total_bytes()));
             text.push_str(&format!("directory with {entries}, {bytes}\n"));
-        } else if let Some(size) = self.here.as_ref().and_then(|stat| stat.size_bytes)
+        } else if let Some(size) = self.local.as_ref().and_then(|stat| stat.size_bytes)
             && self.id.kind == ObjectKind::Blob
         {
             text.push_str(&format!("file of {}\n", output::bytes(size)));
@@ -121,7 +121,7 @@ impl Known {
         if !self.locations.is_empty() {
             text.push_str(&format!("in place on this node:\n{}", locations::lines(&self.locations)));
         }
-        let here = match &self.here {
+        let local = match &self.local {
             None => "not here".to_owned(),
             Some(stat) => {
                 let pin = if self.pinned { ", pinned" } else { "" };
@@ -135,9 +135,9 @@ impl Known {
                 format!("{state}{pin}")
             }
         };
-        let mut rows = vec![vec!["this node".to_owned(), String::new(), here]];
-        for holder in self.holders().filter(|holder| Some(holder.node.as_str()) != self.own.as_deref()) {
-            let some = match (self.id.kind, holder.blobs_complete, holder.blobs_total) {
+        let mut rows = vec![vec!["this node".to_owned(), String::new(), local]];
+        for holder in self.holders().filter(|holder| Some(holder.node.as_str()) != self.node_id.as_deref()) {
+            let extent = match (self.id.kind, holder.blobs_complete, holder.blobs_total) {
                 (ObjectKind::Tree, Some(complete), Some(total)) => {
                     format!("{complete} of {}", output::count(total, "part"))
                 }
@@ -146,8 +146,8 @@ impl Known {
             };
             let state = match (holder.complete, holder.pulling) {
                 (true, _) => "complete".to_owned(),
-                (false, true) => format!("{some}, fetching the rest"),
-                (false, false) => some,
+                (false, true) => format!("{extent}, fetching the rest"),
+                (false, false) => extent,
             };
             rows.push(vec![holder.name.clone(), holder.zone.clone(), state]);
         }

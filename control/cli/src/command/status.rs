@@ -30,7 +30,7 @@ struct Names {
 
 impl Names {
     /// Requests the names from velo-control. If that fails, ids are displayed instead.
-    fn ask(control: &Control) -> Self {
+    fn load(control: &Control) -> Self {
         let peers: Vec<PeerView> = control.get("/v1/peers", &[]).unwrap_or_default();
         let mut refs: Option<Vec<RefView>> = control.get("/v1/refs", &[]).ok();
         if let Some(refs) = &mut refs {
@@ -54,8 +54,8 @@ impl Names {
 
 impl Status {
     pub fn run(self, node: &Node) -> anyhow::Result<()> {
-        let asked = node.control().and_then(|control| Ok((control.get("/v1/status", &[])?, control)));
-        let (status, control): (StatusView, _) = asked.map_err(|error| {
+        let response = node.control().and_then(|control| Ok((control.get("/v1/status", &[])?, control)));
+        let (status, control): (StatusView, _) = response.map_err(|error| {
             // velo-control writes this file when it exits with an error.
             let reason = std::fs::read_to_string(node.paths().run_dir().join("control.error"));
             let error = match reason.as_deref().map(str::trim) {
@@ -71,11 +71,11 @@ impl Status {
         })?;
         let jobs: Vec<JobView> =
             if status.velod_connected { control.get("/v1/jobs", &[])? } else { Vec::new() };
-        let mut answer = json!({ "ok": status.velod_connected, "status": status, "jobs": jobs });
+        let mut result = json!({ "ok": status.velod_connected, "status": status, "jobs": jobs });
         if !status.velod_connected {
-            answer["error"] = json!("velod does not answer");
+            result["error"] = json!("velod does not answer");
         }
-        node.output.answer(&answer, || self.text(node, &status, &jobs, &Names::ask(&control)))
+        node.output.answer(&result, || self.text(node, &status, &jobs, &Names::load(&control)))
     }
 
     fn text(&self, node: &Node, status: &StatusView, jobs: &[JobView], names: &Names) -> String {
@@ -104,11 +104,11 @@ impl Status {
         let running = Settings::of(node);
         let added = node.config.store.dirs.iter().filter(|dir| !running.dirs.contains(dir));
         for (number, dir) in (1..).zip(running.dirs.iter().chain(added)) {
-            let figure = |name: &str| {
+            let gauge = |name: &str| {
                 let name = format!("store_dir_{name}{{disk=\"{number}\"}}");
                 status.gauges.iter().find(|(key, _)| **key == name).map(|(_, value)| *value)
             };
-            let state = match (figure("failed"), figure("used_bytes").zip(figure("free_bytes"))) {
+            let state = match (gauge("failed"), gauge("used_bytes").zip(gauge("free_bytes"))) {
                 (Some(0), Some((used, free))) => {
                     format!("{} used, {} free", output::bytes(used), output::bytes(free))
                 }
@@ -137,16 +137,16 @@ impl Status {
             line("connection", connection(session, names));
         }
         // Jobs for the same content share one transfer.
-        let mut shown = HashSet::new();
-        let going_on = jobs.iter().filter(|job| matches!(job.state.as_str(), "running" | "waiting"));
-        for job in going_on.filter(|job| shown.insert(&job.roots)) {
-            let what: Vec<String> = job.roots.iter().map(|id| names.content(id)).collect();
+        let mut listed = HashSet::new();
+        let active = jobs.iter().filter(|job| matches!(job.state.as_str(), "running" | "waiting"));
+        for job in active.filter(|job| listed.insert(&job.roots)) {
+            let contents: Vec<String> = job.roots.iter().map(|id| names.content(id)).collect();
             let (done, total) = (output::bytes(job.done_bytes), output::bytes(job.total_bytes));
             let state = match job.state.as_str() {
                 "waiting" => "waiting for a node that has the rest".to_owned(),
                 _ => format!("from {}", output::count(job.sources.len() as u64, "node")),
             };
-            line("transfer", format!("{}: {done} of {total}, {state}", what.join(" ")));
+            line("transfer", format!("{}: {done} of {total}, {state}", contents.join(" ")));
         }
         for worker in &status.workers {
             line("worker", worker.clone());

@@ -1,4 +1,5 @@
-//! `velo up`: runs this node until it is interrupted, or starts its services. Before that, the node may create a cluster or join one.
+//! `velo up`: runs this node until it is interrupted, or starts its services. Before that, the node may
+//! create a cluster or join one.
 
 use std::io::{BufRead as _, IsTerminal as _};
 
@@ -14,7 +15,7 @@ use crate::service;
 use crate::supervise::{self, Ready};
 
 /// Limits of the join token that `velo up --init` prints.
-const INVITED: TokenRequest = TokenRequest { expires_s: 3600, uses: 10 };
+const INITIAL_TOKEN: TokenRequest = TokenRequest { expires_s: 3600, uses: 10 };
 
 /// Run this node until Ctrl-C
 ///
@@ -41,14 +42,14 @@ pub struct Up {
 impl Up {
     pub fn run(self, node: &Node) -> anyhow::Result<()> {
         node.paths().check_format()?;
-        self.parent.follow()?;
+        self.parent.exit_with_parent()?;
         if self.service {
-            let invites = self.enter(node, service::create_cluster, service::join)?;
+            let invites = self.ensure_membership(node, service::create_cluster, service::join)?;
             supervise::check_identity(node)?;
             return announce(node, &service::start(node)?, invites, " --service");
         }
         service::warn_root(node);
-        let invites = self.enter(
+        let invites = self.ensure_membership(
             node,
             |node| Ok(authority::init(node.data_dir(), "").map(drop)?),
             |node, address, token| {
@@ -68,7 +69,7 @@ impl Up {
     }
 
     /// Creates or joins a cluster if necessary. Returns whether to print the join command.
-    fn enter(
+    fn ensure_membership(
         &self,
         node: &Node,
         create: impl FnOnce(&Node) -> anyhow::Result<()>,
@@ -85,7 +86,7 @@ impl Up {
             join(node, address, self.token.as_deref().unwrap_or_default())?;
             return Ok(false);
         }
-        let create_one = self.init || offer(node)?;
+        let create_one = self.init || confirm_creation(node)?;
         if create_one {
             create(node)?;
         }
@@ -94,7 +95,7 @@ impl Up {
 }
 
 /// Asks an interactive user whether to create a cluster.
-fn offer(node: &Node) -> anyhow::Result<bool> {
+fn confirm_creation(node: &Node) -> anyhow::Result<bool> {
     let stdin = std::io::stdin();
     if node.output.json || node.output.quiet || !node.output.terminal || !stdin.is_terminal() {
         return Ok(false);
@@ -110,7 +111,7 @@ fn offer(node: &Node) -> anyhow::Result<bool> {
 /// Prints the node's addresses and, if `invites` is set, a `velo up --join` command with `options`.
 fn announce(node: &Node, ready: &Ready, invites: bool, options: &str) -> anyhow::Result<()> {
     let Ready { velod, control } = ready;
-    let mut answer = json!({
+    let mut result = json!({
         "ok": true,
         "node": velod.node,
         "name": node.config.node_name(),
@@ -135,21 +136,21 @@ fn announce(node: &Node, ready: &Ready, invites: bool, options: &str) -> anyhow:
             Ok((address, token)) => {
                 text.push_str(&format!(
                     "\nTo add up to {} nodes within an hour, run on each:\n  velo up{options} --join {address} --token {token}",
-                    INVITED.uses
+                    INITIAL_TOKEN.uses
                 ));
-                answer["join"] = json!({ "address": address, "token": token });
+                result["join"] = json!({ "address": address, "token": token });
             }
             Err(error) => {
                 node.output.warn(format!("cannot create a join token: {error:#}; run `velo cluster token`"))
             }
         }
     }
-    node.output.answer(&answer, || text)
+    node.output.answer(&result, || text)
 }
 
 /// Creates a join token. Returns an address of this node and the token.
 fn invite(node: &Node) -> anyhow::Result<(String, String)> {
-    let reply: TokenReply = node.control()?.post("/v1/cluster/token", &INVITED)?;
+    let reply: TokenReply = node.control()?.post("/v1/cluster/token", &INITIAL_TOKEN)?;
     let address = reply.addresses.into_iter().next().unwrap_or_else(|| "HOST:PORT".to_owned());
     Ok((address, reply.token))
 }

@@ -15,8 +15,8 @@ const RELEASES: [Release; 2] = [Release(0, 1), Release(0, 14)];
 
 /// Check whether this node can be upgraded now, and list the steps to take first
 ///
-/// Run the new `velo` while the node still runs the old release. It changes nothing. Exit status: 0 no obstacles, 6 warnings, 1 the new release
-/// would not start.
+/// Run the new `velo` while the node still runs the old release. It changes nothing. Exit status: 0 no
+/// obstacles, 6 warnings, 1 the new release would not start.
 #[derive(Debug, clap::Args)]
 pub struct Upgrade {
     /// Check, and change nothing
@@ -118,10 +118,10 @@ fn running(control: &Control, status: &StatusView) -> anyhow::Result<Vec<Finding
     let jobs: Vec<JobView> = control.get("/v1/jobs", &[])?;
     findings.push(match jobs.iter().filter(|job| job.state == "running").count() {
         0 => Finding::good("transfers", "no transfer to this node is running"),
-        some => Finding::new(
+        count => Finding::new(
             Verdict::Hint,
             "transfers",
-            format!("{} to this node", output::count(some as u64, "running transfer")),
+            format!("{} to this node", output::count(count as u64, "running transfer")),
             "`velo drain` waits until they end; interrupted transfers continue after the upgrade",
         ),
     });
@@ -130,20 +130,21 @@ fn running(control: &Control, status: &StatusView) -> anyhow::Result<Vec<Finding
 
 /// Compares the members' releases with this one. Returns a verdict, message and remedy for each problem.
 fn members(own: Release, peers: &[PeerView]) -> Vec<(Verdict, String, String)> {
-    let there = peers.iter().filter(|peer| !peer.this && !matches!(peer.state.as_str(), "left" | "revoked"));
-    let there: Vec<(&PeerView, Release)> =
-        there.filter_map(|peer| Some((peer, Release::of(&peer.version)?))).collect();
-    let those = |which: &dyn Fn(Release) -> bool| -> Option<String> {
-        let mut names = there
+    let current =
+        peers.iter().filter(|peer| !peer.this && !matches!(peer.state.as_str(), "left" | "revoked"));
+    let current: Vec<(&PeerView, Release)> =
+        current.filter_map(|peer| Some((peer, Release::of(&peer.version)?))).collect();
+    let names_where = |predicate: &dyn Fn(Release) -> bool| -> Option<String> {
+        let mut names = current
             .iter()
-            .filter(|(_, release)| which(*release))
+            .filter(|(_, release)| predicate(*release))
             .map(|(peer, _)| peer.name.as_str())
             .peekable();
         names.peek().is_some().then(|| output::name_list(names))
     };
     let mut found = Vec::new();
     for step in RELEASES {
-        if let Some(names) = those(&|release| release.step_towards(own) == Some(step)) {
+        if let Some(names) = names_where(&|release| release.step_towards(own) == Some(step)) {
             found.push((
                 Verdict::Warning,
                 format!("not compatible with {own}: {names}"),
@@ -151,7 +152,7 @@ fn members(own: Release, peers: &[PeerView]) -> Vec<(Verdict, String, String)> {
             ));
         }
     }
-    if let Some(names) = those(&|release| release > own) {
+    if let Some(names) = names_where(&|release| release > own) {
         found.push((
             Verdict::Warning,
             format!("newer than {own}: {names}"),
@@ -163,14 +164,14 @@ fn members(own: Release, peers: &[PeerView]) -> Vec<(Verdict, String, String)> {
 
 /// Checks whether the other nodes have enough copies while this one restarts.
 fn copies(policies: &[ReplicationView]) -> Finding {
-    let lacking =
+    let unmet =
         policies.iter().filter(|policy| policy.present.is_none_or(|present| present < policy.desired));
-    match lacking.count() {
+    match unmet.count() {
         0 => Finding::good("copies", "every replication policy is met"),
-        some => Finding::new(
+        count => Finding::new(
             Verdict::Warning,
             "copies",
-            format!("replication policies not met: {some} of {}", policies.len()),
+            format!("replication policies not met: {count} of {}", policies.len()),
             "wait until `velo replicate status` shows all copies",
         ),
     }

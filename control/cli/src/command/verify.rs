@@ -26,15 +26,15 @@ pub struct Verify {}
 
 impl Verify {
     pub fn run(self, node: &Node) -> anyhow::Result<()> {
-        let begun = Instant::now();
+        let started = Instant::now();
         let interrupt = Interrupt::catch()?;
         let mut progress = Progress::begin(&node.output, "verifying", 0);
         let (blobs, bytes, damaged) = verify(node, &interrupt, &mut progress)?;
         drop(progress);
         let damaged: Vec<String> = damaged.iter().map(ToString::to_string).collect();
-        let seconds = begun.elapsed().as_secs_f64();
+        let seconds = started.elapsed().as_secs_f64();
         let incomplete = incomplete_pins(node)?;
-        let answer = json!({
+        let result = json!({
             "blobs": blobs, "bytes": bytes, "seconds": seconds, "damaged": damaged, "incomplete": incomplete,
         });
         let reason = match (damaged.len() as u64, incomplete.len() as u64) {
@@ -42,7 +42,7 @@ impl Verify {
             (0, items) => Some(format!("{} incomplete", output::count(items, "pinned item"))),
             (files, _) => Some(format!("{} damaged", output::count(files, "file"))),
         };
-        node.output.conclude(&answer, reason.map(|reason| (INTEGRITY, reason)), || {
+        node.output.conclude(&result, reason.map(|reason| (INTEGRITY, reason)), || {
             let (blobs, bytes) = (output::count(blobs, "file"), output::bytes(bytes));
             let mut text = format!("Checked {blobs}, {bytes} in {}: ", output::seconds(seconds));
             if damaged.is_empty() {
@@ -98,15 +98,15 @@ fn verify(
     progress: &mut Progress,
 ) -> anyhow::Result<(u64, u64, Vec<BlobId>)> {
     let (socket, interrupted) = (node.paths().socket(), interrupt.clone());
-    let (tell, told) = channel();
+    let (sender, receiver) = channel();
     let verifying = std::thread::spawn(move || {
         job::verify(&socket, &interrupted, |bytes, total| {
-            let _ = tell.send((bytes, total));
+            let _ = sender.send((bytes, total));
         })
     });
     loop {
         interrupt.check()?;
-        match told.recv_timeout(TICK) {
+        match receiver.recv_timeout(TICK) {
             Ok((bytes, total)) => {
                 progress.total(total);
                 progress.set(bytes, "");

@@ -13,18 +13,18 @@ use crate::output;
 pub struct Where {
     /// Content: an id, at least 8 digits of one, or a name
     #[arg(value_name = "ID|NAME")]
-    what: String,
+    content: String,
 }
 
 impl Where {
     pub fn run(self, node: &Node) -> anyhow::Result<()> {
-        let found: TiersView = node.control()?.get("/v1/tiers", &[("what", &self.what)])?;
+        let found: TiersView = node.control()?.get("/v1/tiers", &[("what", &self.content)])?;
         let somewhere = found.tiers.iter().any(|tier| ["has", "part"].contains(&tier.state.as_str()));
         let failed = (!somewhere).then(|| (NOT_FOUND, format!("no node, cache or origin has {}", found.id)));
         node.output.conclude(&found, failed, || {
             let row = |tier: &TierView| {
-                let took = format!("{:.1} ms", tier.micros as f64 / 1000.0);
-                let place = match tier.tier.as_str() {
+                let elapsed = format!("{:.1} ms", tier.micros as f64 / 1000.0);
+                let tier_name = match tier.tier.as_str() {
                     "L1" => "this host",
                     "L2" => "shared cache",
                     "L3" => "other nodes",
@@ -37,7 +37,7 @@ impl Where {
                     "down" => "no answer",
                     _ => "not configured",
                 };
-                vec![place.to_owned(), state.to_owned(), took, tier.detail.clone()]
+                vec![tier_name.to_owned(), state.to_owned(), elapsed, tier.detail.clone()]
             };
             let rows: Vec<Vec<String>> = found.tiers.iter().map(row).collect();
             format!("{}\n{}", found.id, output::table(&["place", "content", "time", "details"], &[2], &rows))

@@ -10,12 +10,12 @@ use anyhow::{Context, bail};
 
 use crate::interrupt::Interrupt;
 
-const WRITTEN_BYTES: u64 = 256 << 20;
-const WRITING: Duration = Duration::from_secs(5);
+const MAX_WRITE_BYTES: u64 = 256 << 20;
+const MAX_WRITE_TIME: Duration = Duration::from_secs(5);
 
 /// Copies `source` to all destinations concurrently with `cp`, and returns the elapsed time.
 pub fn cp(source: &Path, to: &[PathBuf], interrupt: &Interrupt) -> anyhow::Result<Duration> {
-    let begun = Instant::now();
+    let started = Instant::now();
     let mut running: Vec<Child> = Vec::with_capacity(to.len());
     let result = (|| {
         for dest in to {
@@ -32,7 +32,7 @@ pub fn cp(source: &Path, to: &[PathBuf], interrupt: &Interrupt) -> anyhow::Resul
                 bail!("cp failed");
             }
         }
-        Ok(begun.elapsed())
+        Ok(started.elapsed())
     })();
     if result.is_err() {
         for copy in &mut running {
@@ -48,24 +48,24 @@ pub fn disk_bytes_per_s(dir: &Path, interrupt: &Interrupt) -> anyhow::Result<f64
     let mut noise = vec![0; 4 << 20];
     blake3::Hasher::new().update(b"velo demo").finalize_xof().fill(&mut noise);
     let mut file: File = tempfile::tempfile_in(dir).context("cannot write a file to measure the disk")?;
-    let (begun, mut written) = (Instant::now(), 0);
-    while written < WRITTEN_BYTES && begun.elapsed() < WRITING {
+    let (started, mut written) = (Instant::now(), 0);
+    while written < MAX_WRITE_BYTES && started.elapsed() < MAX_WRITE_TIME {
         interrupt.check()?;
         file.write_all(&noise)?;
         written += noise.len() as u64;
     }
     file.sync_data()?;
-    Ok(written as f64 / begun.elapsed().as_secs_f64())
+    Ok(written as f64 / started.elapsed().as_secs_f64())
 }
 
 /// Cumulative time of all CPUs since boot, in clock ticks.
 #[derive(Debug, Clone, Copy)]
-pub struct Processors {
+pub struct CpuTimes {
     idle: u64,
     all: u64,
 }
 
-impl Processors {
+impl CpuTimes {
     /// Reads `/proc/stat`, if it is available.
     pub fn now() -> Option<Self> {
         Self::read(&std::fs::read_to_string("/proc/stat").ok()?)
@@ -93,7 +93,7 @@ mod tests {
 
     #[test]
     fn processors_are_busy_while_they_do_not_wait() {
-        let read = |stat| Processors::read(stat).unwrap();
+        let read = |stat| CpuTimes::read(stat).unwrap();
         let before = read("cpu  100 0 50 800 50 0 0 0 7 0\ncpu0 1 2 3\n");
         let after = read("cpu  160 0 80 805 55 0 0 0 9 0\n");
         assert_eq!(after.busy_since(before), Some(0.9));
@@ -101,7 +101,7 @@ mod tests {
     }
 
     #[test]
-    fn cp_copies_to_every_place() {
+    fn cp_copies_to_every_destination() {
         let dir = tempfile::tempdir().unwrap();
         let at = |name: &str| dir.path().join(name);
         std::fs::create_dir(at("source")).unwrap();

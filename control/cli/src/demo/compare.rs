@@ -11,7 +11,7 @@ use anyhow::Context;
 
 use crate::interrupt::Interrupt;
 
-const NAMED: usize = 20;
+const MAX_DIFFERENCES: usize = 20;
 
 /// Result of a comparison.
 #[derive(Debug, Default)]
@@ -23,14 +23,14 @@ pub struct Comparison {
     /// Number of entries that differ.
     pub mismatches: u64,
     /// Descriptions of the first differences.
-    pub named: Vec<String>,
+    pub differences: Vec<String>,
 }
 
 impl Comparison {
-    fn differs(&mut self, path: &Path, how: &str) {
+    fn differs(&mut self, path: &Path, difference: &str) {
         self.mismatches += 1;
-        if self.named.len() < NAMED {
-            self.named.push(format!("{}: {how}", path.display()));
+        if self.differences.len() < MAX_DIFFERENCES {
+            self.differences.push(format!("{}: {difference}", path.display()));
         }
     }
 }
@@ -38,11 +38,16 @@ impl Comparison {
 /// Compares `copy` with `source`.
 pub fn compare(source: &Path, copy: &Path, interrupt: &Interrupt) -> anyhow::Result<Comparison> {
     let mut found = Comparison::default();
-    pair(source, copy, &mut found, interrupt)?;
+    compare_entry(source, copy, &mut found, interrupt)?;
     Ok(found)
 }
 
-fn pair(source: &Path, copy: &Path, found: &mut Comparison, interrupt: &Interrupt) -> anyhow::Result<()> {
+fn compare_entry(
+    source: &Path,
+    copy: &Path,
+    found: &mut Comparison,
+    interrupt: &Interrupt,
+) -> anyhow::Result<()> {
     interrupt.check()?;
     let of_source = std::fs::symlink_metadata(source).with_context(|| source.display().to_string())?;
     let Ok(of_copy) = std::fs::symlink_metadata(copy) else {
@@ -57,7 +62,7 @@ fn pair(source: &Path, copy: &Path, found: &mut Comparison, interrupt: &Interrup
             found.differs(&copy.join(name), "the source does not have it");
         }
         for name in left.keys() {
-            pair(&source.join(name), &copy.join(name), found, interrupt)?;
+            compare_entry(&source.join(name), &copy.join(name), found, interrupt)?;
         }
     } else if of_source.is_symlink() {
         if std::fs::read_link(source)? != std::fs::read_link(copy)? {
@@ -126,6 +131,6 @@ mod tests {
         std::fs::remove_file(at("d/same")).unwrap();
         std::fs::write(at("more"), b"").unwrap();
         let compared = compare(left.path(), right.path(), &Interrupt::never()).unwrap();
-        assert_eq!(compared.mismatches, 6, "{:?}", compared.named);
+        assert_eq!(compared.mismatches, 6, "{:?}", compared.differences);
     }
 }

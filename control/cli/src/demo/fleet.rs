@@ -58,21 +58,21 @@ impl Fleet {
         for (node, ready) in fleet.nodes[1..].iter_mut().zip(waiting) {
             node.wait(&ready, interrupt)?;
         }
-        fleet.wait_until_all_know_all(interrupt)?;
+        fleet.wait_for_membership(interrupt)?;
         Ok(fleet)
     }
 
-    fn wait_until_all_know_all(&self, interrupt: &Interrupt) -> anyhow::Result<()> {
-        let begun = Instant::now();
+    fn wait_for_membership(&self, interrupt: &Interrupt) -> anyhow::Result<()> {
+        let started = Instant::now();
         for node in &self.nodes {
             loop {
-                let answer = node.json(["peers"], interrupt)?;
-                let peers = answer["peers"].as_array().map(Vec::as_slice).unwrap_or_default();
+                let result = node.json(["peers"], interrupt)?;
+                let peers = result["peers"].as_array().map(Vec::as_slice).unwrap_or_default();
                 let alive = peers.iter().filter(|peer| peer["state"] == "alive").count();
                 if alive >= self.nodes.len() {
                     break;
                 }
-                if begun.elapsed() > START_TIMEOUT {
+                if started.elapsed() > START_TIMEOUT {
                     bail!("{} sees only {alive} of {} nodes", node.name, self.nodes.len());
                 }
                 std::thread::sleep(Duration::from_millis(50));
@@ -85,7 +85,7 @@ impl Fleet {
 impl Drop for Fleet {
     fn drop(&mut self) {
         // Signal all nodes first, so that they stop in parallel.
-        self.nodes.iter().for_each(DemoNode::tell_to_stop);
+        self.nodes.iter().for_each(DemoNode::terminate);
         self.nodes.clear();
     }
 }
@@ -124,7 +124,7 @@ impl DemoNode {
         arguments: impl IntoIterator<Item = A>,
         interrupt: &Interrupt,
     ) -> anyhow::Result<Value> {
-        Ok(run_at_once(vec![(self, self.command(arguments)?)], interrupt)?.remove(0))
+        Ok(run_concurrently(vec![(self, self.command(arguments)?)], interrupt)?.remove(0))
     }
 
     /// Starts `velo up`. The channel delivers its first line of output.
@@ -153,21 +153,21 @@ impl DemoNode {
 
     /// Waits until the node is ready.
     fn wait(&mut self, ready: &Receiver<String>, interrupt: &Interrupt) -> anyhow::Result<()> {
-        let begun = Instant::now();
+        let started = Instant::now();
         let line = loop {
             interrupt.check()?;
             match ready.recv_timeout(Duration::from_millis(50)) {
                 Ok(line) => break line,
-                Err(RecvTimeoutError::Timeout) if begun.elapsed() < START_TIMEOUT => {}
+                Err(RecvTimeoutError::Timeout) if started.elapsed() < START_TIMEOUT => {}
                 Err(_) => break String::new(),
             }
         };
-        let answer: Value = serde_json::from_str(&line).unwrap_or_default();
-        if answer["ok"] != true {
+        let result: Value = serde_json::from_str(&line).unwrap_or_default();
+        if result["ok"] != true {
             bail!("{} does not start:\n{}", self.name, self.log_tail());
         }
-        self.node = answer["node"].as_str().unwrap_or_default().to_owned();
-        self.listen = answer["data"][0].as_str().context("no address in the ready line")?.to_owned();
+        self.node = result["node"].as_str().unwrap_or_default().to_owned();
+        self.listen = result["data"][0].as_str().context("no address in the ready line")?.to_owned();
         Ok(())
     }
 
@@ -190,7 +190,7 @@ impl DemoNode {
         format!("the end of the log of {}:\n{tail}", self.name)
     }
 
-    fn tell_to_stop(&self) {
+    fn terminate(&self) {
         if let Some(pid) = self.up.as_ref().and_then(|child| Pid::from_raw(child.id() as i32)) {
             let _ = kill_process(pid, Signal::TERM);
         }
@@ -198,17 +198,20 @@ impl DemoNode {
 }
 
 /// Runs commands concurrently and returns their JSON outputs in order.
-pub fn run_at_once(commands: Vec<(&DemoNode, Command)>, interrupt: &Interrupt) -> anyhow::Result<Vec<Value>> {
+pub fn run_concurrently(
+    commands: Vec<(&DemoNode, Command)>,
+    interrupt: &Interrupt,
+) -> anyhow::Result<Vec<Value>> {
     let mut running: Vec<(&DemoNode, Option<Child>)> = Vec::with_capacity(commands.len());
     let result = (|| {
         for (node, mut command) in commands {
             let child = command.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn();
             running.push((node, Some(child.context("cannot start velo")?)));
         }
-        let mut answers = vec![Value::Null; running.len()];
+        let mut outputs = vec![Value::Null; running.len()];
         while running.iter().any(|(_, child)| child.is_some()) {
             interrupt.check()?;
-            for ((node, slot), answer) in running.iter_mut().zip(&mut answers) {
+            for ((node, slot), output) in running.iter_mut().zip(&mut outputs) {
                 let Some(child) = slot else { continue };
                 let Some(status) = child.try_wait()? else { continue };
                 let (mut out, mut err) = (String::new(), String::new());
@@ -221,12 +224,12 @@ pub fn run_at_once(commands: Vec<(&DemoNode, Command)>, interrupt: &Interrupt) -
                 if !status.success() {
                     bail!("{}: {}\n{}", node.name, err.trim(), node.log_tail());
                 }
-                *answer =
+                *output =
                     serde_json::from_str(&out).with_context(|| format!("{} gave no JSON", node.name))?;
             }
             std::thread::sleep(Duration::from_millis(2));
         }
-        Ok(answers)
+        Ok(outputs)
     })();
     // Stop the remaining commands after an error or an interrupt.
     for mut child in running.into_iter().filter_map(|(_, child)| child) {
@@ -240,11 +243,11 @@ pub fn run_at_once(commands: Vec<(&DemoNode, Command)>, interrupt: &Interrupt) -
 
 impl Drop for DemoNode {
     fn drop(&mut self) {
-        self.tell_to_stop();
+        self.terminate();
         let Some(mut child) = self.up.take() else { return };
-        let begun = Instant::now();
+        let started = Instant::now();
         while let Ok(None) = child.try_wait() {
-            if begun.elapsed() > STOP_TIMEOUT {
+            if started.elapsed() > STOP_TIMEOUT {
                 let _ = child.kill();
                 let _ = child.wait();
                 break;

@@ -11,7 +11,7 @@ use std::time::Instant;
 use anyhow::{Context, bail};
 use serde_json::{Value, json};
 
-use baseline::{Processors, cp, disk_bytes_per_s};
+use baseline::{CpuTimes, cp, disk_bytes_per_s};
 use compare::{Comparison, compare};
 use fleet::Fleet;
 use source::{Size, Source, measure};
@@ -26,7 +26,8 @@ const SENT: &str = "fabric_sent_bytes_total";
 
 /// Start several nodes on this machine, copy a directory to all of them, and compare every byte
 ///
-/// The demo changes nothing outside its own temporary directory. It ends with exit status 1 if any file differs from its source.
+/// The demo changes nothing outside its own temporary directory. It ends with exit status 1 if any file
+/// differs from its source.
 #[derive(Debug, clap::Args)]
 pub struct Demo {
     /// Directory to copy [default: up to 2 GB of the Rust toolchain, else generated files]
@@ -83,12 +84,12 @@ impl Demo {
         }
         // Ctrl-C also makes the child commands fail. Report the interrupt instead of their errors.
         interrupt.check()?;
-        let (what, report) = result?;
+        let (description, report) = result?;
         let mismatches = report.mismatches();
         let (files, differ) =
             (output::count(mismatches, "file"), output::agree(mismatches, "differs", "differ"));
         let failed = (mismatches > 0).then(|| (FAILED, format!("{files} {differ} from the source")));
-        output.conclude(&report.json(), failed, || report.text(&what))
+        output.conclude(&report.json(), failed, || report.text(&description))
     }
 
     fn in_scratch(
@@ -102,7 +103,7 @@ impl Demo {
         let nodes = usize::from(self.nodes);
         check_space(scratch, size.bytes, nodes, self.keep)?;
         let (files, bytes) = (output::count(size.files, "file"), output::bytes(size.bytes));
-        output.note(format!("source: {}, {files}, {bytes}", source.what));
+        output.note(format!("source: {}, {files}, {bytes}", source.description));
         output.note(format!("starting {nodes} nodes"));
         let fleet = Fleet::start(nodes, scratch, interrupt)?;
 
@@ -114,16 +115,16 @@ impl Demo {
         output.note(format!("copying it to {} at the same time", output::count(nodes as u64 - 1, "node")));
         let sent_before: Vec<u64> =
             fleet.nodes.iter().map(|node| node.counter(SENT)).collect::<anyhow::Result<_>>()?;
-        let processors = Processors::now();
-        let begun = Instant::now();
+        let processors = CpuTimes::now();
+        let started = Instant::now();
         let mut gets = Vec::with_capacity(nodes - 1);
         for node in &fleet.nodes[1..] {
             let dest = node.destination();
             gets.push((node, node.command(["get".as_ref(), id.as_ref(), dest.as_os_str()])?));
         }
-        let answers = fleet::run_at_once(gets, interrupt)?;
-        let seconds = begun.elapsed().as_secs_f64();
-        let busy = processors.and_then(|before| Processors::now()?.busy_since(before));
+        let outputs = fleet::run_concurrently(gets, interrupt)?;
+        let seconds = started.elapsed().as_secs_f64();
+        let busy = processors.and_then(|before| CpuTimes::now()?.busy_since(before));
         let mut sent = Vec::with_capacity(nodes);
         for (node, before) in fleet.nodes.iter().zip(sent_before) {
             sent.push(node.counter(SENT)?.saturating_sub(before));
@@ -131,11 +132,11 @@ impl Demo {
 
         output.note("comparing every byte");
         let mut receivers = Vec::with_capacity(nodes - 1);
-        for ((node, answer), sent_bytes) in fleet.nodes[1..].iter().zip(&answers).zip(&sent[1..]) {
+        for ((node, result), sent_bytes) in fleet.nodes[1..].iter().zip(&outputs).zip(&sent[1..]) {
             receivers.push(Receiver {
                 name: node.name.clone(),
-                seconds: answer["seconds"].as_f64().unwrap_or_default(),
-                received_bytes: answer["received_bytes"].as_u64().unwrap_or_default(),
+                seconds: result["seconds"].as_f64().unwrap_or_default(),
+                received_bytes: result["received_bytes"].as_u64().unwrap_or_default(),
                 sent_bytes: *sent_bytes,
                 comparison: compare(&source.path, &node.destination(), interrupt)?,
             });
@@ -149,7 +150,7 @@ impl Demo {
             copies.iter().for_each(|copy| remove(copy));
         }
         // The comparison is optional, so a failure is only a warning.
-        let cp_seconds = cp(&source.path, &to, interrupt).map(|took| took.as_secs_f64());
+        let cp_seconds = cp(&source.path, &to, interrupt).map(|elapsed| elapsed.as_secs_f64());
         let cp_seconds = cp_seconds.inspect_err(|error| output.warn(format!("{error:#}"))).ok();
         to.iter().for_each(|copy| remove(copy));
         let disk_bytes_per_s = disk_bytes_per_s(scratch, interrupt)?;
@@ -164,7 +165,7 @@ impl Demo {
             cp_seconds,
             disk_bytes_per_s,
         };
-        Ok((source.what, report))
+        Ok((source.description, report))
     }
 }
 
@@ -225,7 +226,7 @@ impl Report {
                     "received_bytes": receiver.received_bytes,
                     "sent_bytes": receiver.sent_bytes,
                     "mismatches": receiver.comparison.mismatches,
-                    "differences": receiver.comparison.named,
+                    "differences": receiver.comparison.differences,
                 })
             })
             .collect();
@@ -248,7 +249,7 @@ impl Report {
         })
     }
 
-    fn text(&self, what: &str) -> String {
+    fn text(&self, description: &str) -> String {
         let rate = |seconds: f64| {
             format!("{}/s", output::bytes((self.size.bytes as f64 / seconds.max(1e-9)) as u64))
         };
@@ -273,14 +274,14 @@ impl Report {
         }
         let mut text =
             output::table(&["node", "time", "speed", "sent to others", "result"], &[1, 2, 3], &rows);
-        for difference in self.receivers.iter().flat_map(|receiver| &receiver.comparison.named) {
+        for difference in self.receivers.iter().flat_map(|receiver| &receiver.comparison.differences) {
             text.push_str(&format!("DIFFERS {difference}\n"));
         }
         let nodes = output::count(self.receivers.len() as u64, "node");
-        let (size, took) = (output::bytes(self.size.bytes), output::seconds(self.seconds));
-        text.push_str(&format!("\nVelo copied {size} ({what}) to {nodes} in {took}.\n"));
+        let (size, elapsed) = (output::bytes(self.size.bytes), output::seconds(self.seconds));
+        text.push_str(&format!("\nVelo copied {size} ({description}) to {nodes} in {elapsed}.\n"));
         text.push_str(&format!("node1 sent {:.2} times the data.\n\n", self.source_egress_ratio()));
-        text.push_str(&self.beside_others());
+        text.push_str(&self.baseline_text());
         text.push_str(
             "\nNext: `velo up --init` creates a cluster and prints the command for a second machine.\n",
         );
@@ -288,7 +289,7 @@ impl Report {
     }
 
     /// Formats the comparison with `cp` and the disk.
-    fn beside_others(&self) -> String {
+    fn baseline_text(&self) -> String {
         let total =
             |seconds: f64| format!("{}/s", output::bytes((self.all_bytes() / seconds.max(1e-9)) as u64));
         let disk = format!("{}/s", output::bytes(self.disk_bytes_per_s as u64));

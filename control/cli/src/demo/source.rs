@@ -11,17 +11,17 @@ use anyhow::Context;
 use crate::interrupt::Interrupt;
 use crate::output::Output;
 
-const TOOLCHAIN_BYTES: u64 = 2_000_000_000;
+const MAX_TOOLCHAIN_BYTES: u64 = 2_000_000_000;
 /// Sizes of the generated large files.
-const MADE_LARGE: [u64; 4] = [1 << 20, (1 << 20) + 1, 48 << 20, 200 << 20];
+const LARGE_FILE_SIZES: [u64; 4] = [1 << 20, (1 << 20) + 1, 48 << 20, 200 << 20];
 /// Number of generated small files.
-const MADE_SMALL: u64 = 2000;
+const SMALL_FILES: u64 = 2000;
 
 /// The directory to copy.
 #[derive(Debug)]
 pub struct Source {
     pub path: PathBuf,
-    pub what: String,
+    pub description: String,
 }
 
 /// Total size of a directory.
@@ -43,21 +43,21 @@ impl Source {
     ) -> anyhow::Result<Self> {
         if let Some(path) = given {
             let path = path.canonicalize().with_context(|| format!("--path {}", path.display()))?;
-            return Ok(Self { what: path.display().to_string(), path });
+            return Ok(Self { description: path.display().to_string(), path });
         }
         if let Some(path) = toolchain() {
             let size = measure(&path)?;
-            if size.bytes <= TOOLCHAIN_BYTES {
-                return Ok(Self { what: path.display().to_string(), path });
+            if size.bytes <= MAX_TOOLCHAIN_BYTES {
+                return Ok(Self { description: path.display().to_string(), path });
             }
             let part = scratch.join("source");
             output.note(format!("{} is larger than 2 GB: its first 2 GB are moved", path.display()));
-            copy_part(&path, &part, &mut { TOOLCHAIN_BYTES }, interrupt)?;
-            return Ok(Self { what: format!("2 GB of {}", path.display()), path: part });
+            copy_part(&path, &part, &mut { MAX_TOOLCHAIN_BYTES }, interrupt)?;
+            return Ok(Self { description: format!("2 GB of {}", path.display()), path: part });
         }
-        let made = scratch.join("source");
-        make(&made, interrupt).context("cannot create the sample directory")?;
-        Ok(Self { what: "generated sample files".into(), path: made })
+        let generated = scratch.join("source");
+        generate(&generated, interrupt).context("cannot create the sample directory")?;
+        Ok(Self { description: "generated sample files".into(), path: generated })
     }
 }
 
@@ -79,7 +79,7 @@ pub fn measure(path: &Path) -> anyhow::Result<Size> {
     while let Some(dir) = open.pop() {
         for entry in std::fs::read_dir(&dir).with_context(|| dir.display().to_string())? {
             let entry = entry?;
-            let metadata = entry.metadata()?; // of a link, the link itself
+            let metadata = entry.metadata()?; // Does not follow links.
             if metadata.is_dir() {
                 open.push(entry.path());
             } else if metadata.is_file() {
@@ -114,13 +114,13 @@ fn copy_part(from: &Path, to: &Path, left: &mut u64, interrupt: &Interrupt) -> a
 }
 
 /// Makes a directory with large and small files, an executable, a link and an empty directory.
-fn make(path: &Path, interrupt: &Interrupt) -> anyhow::Result<()> {
+fn generate(path: &Path, interrupt: &Interrupt) -> anyhow::Result<()> {
     std::fs::create_dir_all(path.join("empty"))?;
-    for (index, bytes) in MADE_LARGE.iter().enumerate() {
+    for (index, bytes) in LARGE_FILE_SIZES.iter().enumerate() {
         interrupt.check()?;
         fill(&path.join(format!("large-{index}")), *bytes, index as u64)?;
     }
-    for index in 0..MADE_SMALL {
+    for index in 0..SMALL_FILES {
         let dir = path.join(format!("small/{:02}", index % 40));
         std::fs::create_dir_all(&dir)?;
         fill(&dir.join(format!("file-{index}")), index * 17 % 65_536, 1000 + index)?;
@@ -138,10 +138,10 @@ fn fill(path: &Path, bytes: u64, seed: u64) -> std::io::Result<()> {
     let mut buffer = vec![0; 1 << 16];
     let mut left = bytes;
     while left > 0 {
-        let some = left.min(buffer.len() as u64) as usize;
-        stream.fill(&mut buffer[..some]);
-        file.write_all(&buffer[..some])?;
-        left -= some as u64;
+        let count = left.min(buffer.len() as u64) as usize;
+        stream.fill(&mut buffer[..count]);
+        file.write_all(&buffer[..count])?;
+        left -= count as u64;
     }
     file.flush()
 }

@@ -10,21 +10,21 @@ use super::{Finding, Verdict};
 use crate::node::Node;
 use crate::output;
 
-const DIAL: Duration = Duration::from_secs(2);
-const AT_ONCE: usize = 64;
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
+const MAX_CONCURRENT_CONNECTS: usize = 64;
 /// Clock skew that certificates and leases tolerate.
-const SKEW_MS: u64 = 5_000;
+const MAX_SKEW_MS: u64 = 5_000;
 /// A smaller path MTU indicates a tunnel or a misconfigured route.
-const MTU_USUAL: u32 = 1_500;
+const ETHERNET_MTU: u32 = 1_500;
 
-pub(super) fn look(node: &Node) -> Vec<Finding> {
+pub(super) fn check(node: &Node) -> Vec<Finding> {
     let mut findings = Vec::new();
     let status: StatusView = match node.control().and_then(|control| control.get("/v1/status", &[])) {
         Ok(status) => status,
         Err(error) => {
-            let mend =
+            let remedy =
                 "run `velo up` or `systemctl start velod velo-control`; their logs say why they do not start";
-            return vec![Finding::new(Verdict::Error, "daemons", format!("{error:#}"), mend)];
+            return vec![Finding::new(Verdict::Error, "daemons", format!("{error:#}"), remedy)];
         }
     };
     findings.push(Finding::good(
@@ -45,9 +45,9 @@ pub(super) fn look(node: &Node) -> Vec<Finding> {
             Severity::Warning => Verdict::Warning,
             Severity::Note => Verdict::Hint,
         },
-        what: "node".to_owned(),
-        found: problem.text.clone(),
-        mend: None,
+        subject: "node".to_owned(),
+        message: problem.text.clone(),
+        remedy: None,
     }));
     let fabrics = status.workers.iter().filter_map(|worker| worker.split(' ').next());
     let mut fabrics: Vec<&str> = fabrics.collect();
@@ -62,12 +62,12 @@ pub(super) fn look(node: &Node) -> Vec<Finding> {
         .filter(|peer| !peer.this && !matches!(peer.state.as_str(), "left" | "revoked"))
         .collect();
     let members: Vec<SocketAddr> = others.iter().filter_map(|peer| addresses(peer).next()).collect();
-    findings.extend(super::rdma::look(node.config.fabric.rdma.trusted, &members));
+    findings.extend(super::rdma::check(node.config.fabric.rdma.trusted, &members));
     if others.is_empty() {
         findings.push(Finding::good("members", "this node is the only one"));
         return findings;
     }
-    findings.push(reach(&others));
+    findings.push(reachability(&others));
     findings.extend(mtu(&others));
     findings.extend(clocks(node));
     findings
@@ -86,15 +86,18 @@ fn calibration(node: &Node) -> Option<Finding> {
 
 /// Probes the cache and the origin by looking up an id that they do not have.
 fn services(node: &Node) -> Vec<Finding> {
-    let asked = ObjectId { kind: ObjectKind::Blob, blob: BlobId::of(b"velo doctor") }.to_string();
-    let tiers = node.control().and_then(|control| control.get("/v1/tiers", &[("what", asked.as_str())]));
+    let probe_id = ObjectId { kind: ObjectKind::Blob, blob: BlobId::of(b"velo doctor") }.to_string();
+    let tiers = node.control().and_then(|control| control.get("/v1/tiers", &[("what", probe_id.as_str())]));
     let Ok(TiersView { tiers, .. }) = tiers else { return Vec::new() };
-    let finding = |what: &str, tier: &TierView, key: &str, mend: &str| match tier.state.as_str() {
+    let finding = |subject: &str, tier: &TierView, key: &str, remedy: &str| match tier.state.as_str() {
         "none" => None,
-        "down" => {
-            Some(Finding::new(Verdict::Warning, what, tier.detail.clone(), format!("check `{key}`: {mend}")))
-        }
-        _ => Some(Finding::good(what, format!("answers in {:.1} ms", tier.micros as f64 / 1e3))),
+        "down" => Some(Finding::new(
+            Verdict::Warning,
+            subject,
+            tier.detail.clone(),
+            format!("check `{key}`: {remedy}"),
+        )),
+        _ => Some(Finding::good(subject, format!("answers in {:.1} ms", tier.micros as f64 / 1e3))),
     };
     let cache = "Redis must run, be reachable from here, and accept the password";
     let origin = "the service must be reachable from here, and the environment of the daemon must have its credentials";
@@ -111,30 +114,33 @@ fn addresses(peer: &PeerView) -> impl Iterator<Item = SocketAddr> {
 }
 
 /// Dials every member's velod.
-fn reach(others: &[&PeerView]) -> Finding {
-    let mut silent = Vec::new();
-    for some in others.chunks(AT_ONCE) {
-        let answers = |peer: &PeerView| {
-            addresses(peer).any(|address| TcpStream::connect_timeout(&address, DIAL).is_ok())
+fn reachability(others: &[&PeerView]) -> Finding {
+    let mut unreachable = Vec::new();
+    for batch in others.chunks(MAX_CONCURRENT_CONNECTS) {
+        let accepts = |peer: &PeerView| {
+            addresses(peer).any(|address| TcpStream::connect_timeout(&address, CONNECT_TIMEOUT).is_ok())
         };
         std::thread::scope(|scope| {
-            let dials: Vec<_> = some.iter().map(|peer| (peer, scope.spawn(|| answers(peer)))).collect();
+            let dials: Vec<_> = batch.iter().map(|peer| (peer, scope.spawn(|| accepts(peer)))).collect();
             for (peer, dial) in dials {
                 if !dial.join().unwrap_or(false) {
-                    silent.push(peer.name.as_str());
+                    unreachable.push(peer.name.as_str());
                 }
             }
         });
     }
     let all = output::count(others.len() as u64, "other node");
-    if silent.is_empty() {
+    if unreachable.is_empty() {
         return Finding::good("members", format!("{all} can be reached"));
     }
-    let mend =
+    let remedy =
         "check that they run, and that firewalls allow TCP and UDP port 7440 and UDP ports 7442 to 7505";
-    let found =
-        format!("{} of {all} cannot be reached over TCP: {}", silent.len(), output::name_list(silent));
-    Finding::new(Verdict::Warning, "members", found, mend)
+    let found = format!(
+        "{} of {all} cannot be reached over TCP: {}",
+        unreachable.len(),
+        output::name_list(unreachable)
+    );
+    Finding::new(Verdict::Warning, "members", found, remedy)
 }
 
 /// Checks the kernel's path MTU to each member.
@@ -146,34 +152,36 @@ fn mtu(others: &[&PeerView]) -> Option<Finding> {
         Some((rustix::net::sockopt::ip_mtu(&socket).ok()?, peer.name.as_str()))
     });
     let known: Vec<(u32, &str)> = known.collect();
-    let (least, _) = *known.iter().min()?;
-    if least >= MTU_USUAL {
+    let (min_mtu, _) = *known.iter().min()?;
+    if min_mtu >= ETHERNET_MTU {
         return Some(Finding::good(
             "packet size",
-            format!("packets of at least {least} bytes reach every node"),
+            format!("packets of at least {min_mtu} bytes reach every node"),
         ));
     }
-    let names: Vec<&str> = known.iter().filter(|(mtu, _)| *mtu < MTU_USUAL).map(|(_, name)| *name).collect();
-    let found = format!("only packets of up to {least} bytes reach {}", output::name_list(names));
-    let mend = "look for a tunnel or a wrong MTU on the route (`tracepath ADDRESS`)";
-    Some(Finding::new(Verdict::Hint, "packet size", found, mend))
+    let names: Vec<&str> =
+        known.iter().filter(|(mtu, _)| *mtu < ETHERNET_MTU).map(|(_, name)| *name).collect();
+    let found = format!("only packets of up to {min_mtu} bytes reach {}", output::name_list(names));
+    let remedy = "look for a tunnel or a wrong MTU on the route (`tracepath ADDRESS`)";
+    Some(Finding::new(Verdict::Hint, "packet size", found, remedy))
 }
 
 /// Checks the clock skew between this node and the other members.
 fn clocks(node: &Node) -> Option<Finding> {
     let clocks: ClocksView = node.control().and_then(|control| control.get("/v1/clocks", &[])).ok()?;
-    let off: Vec<_> = clocks.clocks.iter().filter(|clock| clock.ahead_ms.unsigned_abs() > SKEW_MS).collect();
-    if let Some(worst) = off.iter().max_by_key(|clock| clock.ahead_ms.unsigned_abs()) {
-        let names: Vec<&str> = off.iter().map(|clock| clock.name.as_str()).collect();
+    let skewed: Vec<_> =
+        clocks.clocks.iter().filter(|clock| clock.ahead_ms.unsigned_abs() > MAX_SKEW_MS).collect();
+    if let Some(worst) = skewed.iter().max_by_key(|clock| clock.ahead_ms.unsigned_abs()) {
+        let names: Vec<&str> = skewed.iter().map(|clock| clock.name.as_str()).collect();
         let found = format!(
             "they differ by up to {:.1} s from this one: {}",
             worst.ahead_ms.unsigned_abs() as f64 / 1e3,
             output::name_list(names)
         );
-        let mend = "synchronise all hosts by NTP (`timedatectl set-ntp true`): certificates and names depend on the time";
-        return Some(Finding::new(Verdict::Warning, "clocks", found, mend));
+        let remedy = "synchronise all hosts by NTP (`timedatectl set-ntp true`): certificates and names depend on the time";
+        return Some(Finding::new(Verdict::Warning, "clocks", found, remedy));
     }
     let count = clocks.clocks.len() as u64;
     let (members, differ) = (output::count(count, "member"), output::agree(count, "differs", "differ"));
-    Some(Finding::good("clocks", format!("{members} {differ} by less than {} s", SKEW_MS / 1000)))
+    Some(Finding::good("clocks", format!("{members} {differ} by less than {} s", MAX_SKEW_MS / 1000)))
 }

@@ -9,7 +9,7 @@ use super::{Finding, Verdict};
 use crate::node::Node;
 use crate::output;
 
-pub(super) fn look(node: &Node) -> Vec<Finding> {
+pub(super) fn check(node: &Node) -> Vec<Finding> {
     let mut findings = Vec::new();
     for fabric in node.config.fabrics_with_device() {
         match fabric {
@@ -24,24 +24,24 @@ pub(super) fn look(node: &Node) -> Vec<Finding> {
 
 /// Reports how DPDK and the host will share the device's traffic.
 fn dpdk(settings: &velo_config::Dpdk) -> Finding {
-    const WHAT: &str = "dpdk";
+    const SUBJECT: &str = "dpdk";
     let device: Device = match settings.device.parse() {
         Ok(device) => device,
         Err(error) => {
-            return Finding::new(Verdict::Error, WHAT, format!("{error}"), "correct `fabric.dpdk.device`");
+            return Finding::new(Verdict::Error, SUBJECT, format!("{error}"), "correct `fabric.dpdk.device`");
         }
     };
     match Sharing::of(&device) {
         Ok(Sharing::Shared(interface)) => shared(settings, &interface),
         Ok(Sharing::Exclusive { .. }) => {
-            Finding::good(WHAT, format!("DPDK receives all traffic of {device}"))
+            Finding::good(SUBJECT, format!("DPDK receives all traffic of {device}"))
         }
-        Err(error) if error.is_busy() => Finding::good(WHAT, format!("{device} is in use")),
+        Err(error) if error.is_busy() => Finding::good(SUBJECT, format!("{device} is in use")),
         Err(error) => {
             // The error message ends with a remedy.
             let text = error.to_string();
-            let (found, mend) = text.split_once("; ").unwrap_or((&text, "see `ip link` and `lspci -D`"));
-            Finding::new(Verdict::Error, WHAT, found, mend)
+            let (found, remedy) = text.split_once("; ").unwrap_or((&text, "see `ip link` and `lspci -D`"));
+            Finding::new(Verdict::Error, SUBJECT, found, remedy)
         }
     }
 }
@@ -57,7 +57,7 @@ fn shared(settings: &velo_config::Dpdk, interface: &HostInterface) -> Finding {
         return Finding::good("dpdk", found);
     }
     let list = addresses.iter().map(IpAddr::to_string).collect::<Vec<_>>().join(", ");
-    let (found, mend) = if addresses.is_empty() {
+    let (found, remedy) = if addresses.is_empty() {
         // For example, the addresses belong to a VLAN on top of the interface, whose frames are tagged.
         let found =
             format!("the host uses {name} ({}), which has no address that DPDK could use", uses.join(", "));
@@ -67,29 +67,30 @@ fn shared(settings: &velo_config::Dpdk, interface: &HostInterface) -> Finding {
             format!("the host uses {name}, and `fabric.dpdk.address` is not one of its addresses ({list})");
         (found, "set it to one of them")
     };
-    let mend =
-        format!("{mend}; or write `exclusive:` before the device's name, and the host loses this interface");
-    Finding::new(Verdict::Error, "dpdk", found, mend)
+    let remedy = format!(
+        "{remedy}; or write `exclusive:` before the device's name, and the host loses this interface"
+    );
+    Finding::new(Verdict::Error, "dpdk", found, remedy)
 }
 
 fn xdp(interface: &str) -> Vec<Finding> {
     match xdp_outlook(interface) {
-        Ok(outlook) => judge_xdp(interface, &outlook),
+        Ok(outlook) => evaluate_xdp(interface, &outlook),
         Err(error) => {
-            let mend = "set `fabric.xdp.interface` to one that `ip link` shows";
-            vec![Finding::new(Verdict::Error, "xdp", error.to_string(), mend)]
+            let remedy = "set `fabric.xdp.interface` to one that `ip link` shows";
+            vec![Finding::new(Verdict::Error, "xdp", error.to_string(), remedy)]
         }
     }
 }
 
-fn judge_xdp(interface: &str, outlook: &XdpOutlook) -> Vec<Finding> {
-    const WHAT: &str = "xdp";
+fn evaluate_xdp(interface: &str, outlook: &XdpOutlook) -> Vec<Finding> {
+    const SUBJECT: &str = "xdp";
     let XdpOutlook { release, too_old, shortened_to, through_others, queues, pinned_bytes } = outlook;
     if *too_old {
         let found = format!("this kernel ({release}) is too old for AF_XDP here");
         return vec![Finding::new(
             Verdict::Error,
-            WHAT,
+            SUBJECT,
             found,
             "upgrade to Linux 5.9 or later, or use `udp`",
         )];
@@ -97,27 +98,32 @@ fn judge_xdp(interface: &str, outlook: &XdpOutlook) -> Vec<Finding> {
     let mut findings = Vec::new();
     if *through_others {
         let found = format!("{interface} receives through other interfaces: the kernel copies each frame");
-        let mend = "leave `fabric.xdp.interface` empty: `udp` is as fast there";
-        findings.push(Finding::new(Verdict::Hint, WHAT, found, mend));
+        let remedy = "leave `fabric.xdp.interface` empty: `udp` is as fast there";
+        findings.push(Finding::new(Verdict::Hint, SUBJECT, found, remedy));
     }
     if let Some(bytes) = shortened_to {
         let found =
             format!("this kernel ({release}) receives frames of at most {bytes} bytes on {interface}");
-        findings.push(Finding::new(Verdict::Hint, WHAT, found, "Linux 6.6 or later supports longer frames"));
+        findings.push(Finding::new(
+            Verdict::Hint,
+            SUBJECT,
+            found,
+            "Linux 6.6 or later supports longer frames",
+        ));
     }
     if findings.is_empty() {
         let memory = output::bytes(*pinned_bytes);
         let queues = output::count(*queues as u64, "queue");
-        findings.push(Finding::good(WHAT, format!("{interface} has {queues}; its buffers pin {memory}")));
+        findings.push(Finding::good(SUBJECT, format!("{interface} has {queues}; its buffers pin {memory}")));
     }
     findings
 }
 
 fn lost_writes(reported: bool) -> Option<Finding> {
     let found = "this kernel or file system does not report lost writes of many files at once: each file is flushed separately";
-    let mend =
+    let remedy =
         "Linux 5.8 or later, and a data directory that is not on overlayfs, store many small files faster";
-    (!reported).then(|| Finding::new(Verdict::Hint, "flushing", found, mend))
+    (!reported).then(|| Finding::new(Verdict::Hint, "flushing", found, remedy))
 }
 
 #[cfg(test)]
@@ -143,16 +149,16 @@ mod tests {
         assert_eq!(shared(&settings("192.0.2.7"), &interface).verdict, Verdict::Good);
         let finding = shared(&settings("192.0.2.8"), &interface);
         assert_eq!(finding.verdict, Verdict::Error);
-        assert!(finding.found.contains("192.0.2.7"), "{}", finding.found);
+        assert!(finding.message.contains("192.0.2.7"), "{}", finding.message);
         let uses = vec!["192.0.2.7 on ens1.5".into()];
         let below = HostInterface { addresses: Vec::new(), uses, ..interface };
         let finding = shared(&settings("192.0.2.7"), &below);
         assert_eq!(finding.verdict, Verdict::Error);
-        assert!(finding.found.contains("192.0.2.7 on ens1.5"), "{}", finding.found);
+        assert!(finding.message.contains("192.0.2.7 on ens1.5"), "{}", finding.message);
     }
 
     #[test]
-    fn what_af_xdp_cannot_do_is_said() {
+    fn af_xdp_limitations_are_reported() {
         let outlook = XdpOutlook {
             release: "6.1.0".into(),
             too_old: false,
@@ -161,8 +167,9 @@ mod tests {
             queues: 4,
             pinned_bytes: 34 << 20,
         };
-        let verdicts =
-            |outlook| judge_xdp("eth0", &outlook).iter().map(|finding| finding.verdict).collect::<Vec<_>>();
+        let verdicts = |outlook| {
+            evaluate_xdp("eth0", &outlook).iter().map(|finding| finding.verdict).collect::<Vec<_>>()
+        };
         assert_eq!(verdicts(outlook.clone()), [Verdict::Good]);
         assert_eq!(verdicts(XdpOutlook { too_old: true, ..outlook.clone() }), [Verdict::Error]);
         let bond = XdpOutlook { through_others: true, shortened_to: Some(3_520), ..outlook };

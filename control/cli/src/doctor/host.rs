@@ -16,7 +16,7 @@ use crate::settings::Settings;
 const SOCKET_BYTES: u64 = 16 << 20;
 const HUGE_PAGE_BYTES: u64 = 2 << 20;
 
-pub(super) fn look(node: &Node) -> Vec<Finding> {
+pub(super) fn check(node: &Node) -> Vec<Finding> {
     let velod = node.velod().ok().map(|velod| velod.pid());
     let mut findings =
         vec![huge_pages(node), locked_memory(node, velod), descriptors(velod), socket_buffers()];
@@ -51,20 +51,20 @@ fn number(path: &str) -> Option<u64> {
 }
 
 fn huge_pages(node: &Node) -> Finding {
-    const WHAT: &str = "huge pages";
+    const SUBJECT: &str = "huge pages";
     let wanted = node.config.dataplane.memory.0.div_ceil(HUGE_PAGE_BYTES);
     let folder = "/sys/kernel/mm/hugepages/hugepages-2048kB";
     let reserved = |pages| {
         format!("{} of 2 MiB {} reserved", output::count(pages, "page"), output::agree(pages, "is", "are"))
     };
     match number(&format!("{folder}/nr_hugepages")) {
-        None => Finding::good(WHAT, "this kernel has no huge pages of 2 MiB: buffers use ordinary pages"),
-        Some(there) if there >= wanted => Finding::good(WHAT, reserved(there)),
-        Some(there) => Finding::new(
+        None => Finding::good(SUBJECT, "this kernel has no huge pages of 2 MiB: buffers use ordinary pages"),
+        Some(pages) if pages >= wanted => Finding::good(SUBJECT, reserved(pages)),
+        Some(pages) => Finding::new(
             Verdict::Hint,
-            WHAT,
-            format!("{}; {wanted} would hold all buffers (`dataplane.memory`)", reserved(there)),
-            format!("run `sysctl -w vm.nr_hugepages={}` and restart velod", wanted + there / 2),
+            SUBJECT,
+            format!("{}; {wanted} would hold all buffers (`dataplane.memory`)", reserved(pages)),
+            format!("run `sysctl -w vm.nr_hugepages={}` and restart velod", wanted + pages / 2),
         ),
     }
 }
@@ -72,21 +72,21 @@ fn huge_pages(node: &Node) -> Finding {
 /// Returns a soft resource limit of velod, or of this process if velod's is unavailable. `Some(None)` means
 /// unlimited.
 fn limit(velod: Option<u32>, name: &str) -> Option<Option<u64>> {
-    let of = |who: String| fs::read_to_string(format!("/proc/{who}/limits")).ok();
+    let of = |process: String| fs::read_to_string(format!("/proc/{process}/limits")).ok();
     let text = velod.and_then(|pid| of(pid.to_string())).or_else(|| of("self".to_owned()))?;
     let line = text.lines().find_map(|line| line.strip_prefix(name))?;
     line.split_whitespace().next().map(|soft| soft.parse().ok())
 }
 
 fn locked_memory(node: &Node, velod: Option<u32>) -> Finding {
-    const WHAT: &str = "locked memory";
+    const SUBJECT: &str = "locked memory";
     let fabric = &node.config.fabric;
     let needed = fabric.rdma.trusted || !fabric.xdp.interface.is_empty();
     let wanted = node.config.dataplane.memory.0 * 2;
     match limit(velod, "Max locked memory") {
         Some(Some(bytes)) if needed && bytes < wanted => Finding::new(
             Verdict::Error,
-            WHAT,
+            SUBJECT,
             format!(
                 "velod may lock {}, but its RDMA or AF_XDP buffers need about {}",
                 output::bytes(bytes),
@@ -94,39 +94,39 @@ fn locked_memory(node: &Node, velod: Option<u32>) -> Finding {
             ),
             "set LimitMEMLOCK=infinity in the service, or run `ulimit -l unlimited` before `velo up`",
         ),
-        Some(Some(bytes)) => Finding::good(WHAT, format!("velod may lock {}", output::bytes(bytes))),
-        _ => Finding::good(WHAT, "no limit"),
+        Some(Some(bytes)) => Finding::good(SUBJECT, format!("velod may lock {}", output::bytes(bytes))),
+        _ => Finding::good(SUBJECT, "no limit"),
     }
 }
 
 fn descriptors(velod: Option<u32>) -> Finding {
-    const WHAT: &str = "open files";
+    const SUBJECT: &str = "open files";
     match limit(velod, "Max open files") {
         Some(Some(count)) if count < 4096 => Finding::new(
             Verdict::Warning,
-            WHAT,
+            SUBJECT,
             format!("the limit is {count}, which is too low for many connections and files"),
             "set LimitNOFILE=524288 in the service, or run `ulimit -n 65536` before `velo up`",
         ),
-        Some(Some(count)) => Finding::good(WHAT, format!("the limit is {count}")),
-        _ => Finding::good(WHAT, "no limit"),
+        Some(Some(count)) => Finding::good(SUBJECT, format!("the limit is {count}")),
+        _ => Finding::good(SUBJECT, "no limit"),
     }
 }
 
 fn socket_buffers() -> Finding {
-    const WHAT: &str = "socket buffers";
+    const SUBJECT: &str = "socket buffers";
     match number("/proc/sys/net/core/rmem_max") {
         Some(bytes) if bytes < SOCKET_BYTES => Finding::new(
             Verdict::Hint,
-            WHAT,
+            SUBJECT,
             format!(
                 "a socket can buffer only {}: packets are lost while a worker is busy",
                 output::bytes(bytes)
             ),
             format!("run `sysctl -w net.core.rmem_max={SOCKET_BYTES} net.core.wmem_max={SOCKET_BYTES}`"),
         ),
-        Some(bytes) => Finding::good(WHAT, format!("a socket can buffer {}", output::bytes(bytes))),
-        None => Finding::good(WHAT, "the limit is unknown"),
+        Some(bytes) => Finding::good(SUBJECT, format!("a socket can buffer {}", output::bytes(bytes))),
+        None => Finding::good(SUBJECT, "the limit is unknown"),
     }
 }
 
@@ -215,10 +215,10 @@ fn disk(data_dir: &Path) -> Vec<Finding> {
         Ok(stat) => {
             let (free, all) = (stat.f_bavail * stat.f_frsize, stat.f_blocks * stat.f_frsize);
             let found = format!("{} of {} are free", output::bytes(free), output::bytes(all));
-            let mend = "free disk space, or set `store.capacity` so that Velo evicts old content in time";
+            let remedy = "free disk space, or set `store.capacity` so that Velo evicts old content in time";
             findings.push(match free {
-                ..0x400_0000 => Finding::new(Verdict::Error, "disk", found, mend),
-                _ if free < all / 20 => Finding::new(Verdict::Warning, "disk", found, mend),
+                ..0x400_0000 => Finding::new(Verdict::Error, "disk", found, remedy),
+                _ if free < all / 20 => Finding::new(Verdict::Warning, "disk", found, remedy),
                 _ => Finding::good("disk", found),
             });
             // File systems that allocate inodes dynamically report 0.
@@ -281,10 +281,10 @@ fn shared_store(store: &Path) -> Option<Finding> {
 
 /// Whether a file can share the blocks of another.
 fn reflinks(folder: &Path) -> std::io::Result<bool> {
-    let made = tempfile::tempfile_in(folder)?;
-    rustix::fs::ftruncate(&made, 4096)?;
+    let original = tempfile::tempfile_in(folder)?;
+    rustix::fs::ftruncate(&original, 4096)?;
     let clone = tempfile::Builder::new().prefix(".doctor-").tempfile_in(folder)?;
-    Ok(rustix::fs::ioctl_ficlone(clone.as_file(), &made).is_ok())
+    Ok(rustix::fs::ioctl_ficlone(clone.as_file(), &original).is_ok())
 }
 
 /// Returns the link speed of the interface that routes to `address`, if the kernel knows it.

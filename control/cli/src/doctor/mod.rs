@@ -41,21 +41,23 @@ pub enum Verdict {
 #[derive(Debug, Serialize)]
 pub struct Finding {
     verdict: Verdict,
-    what: String,
-    found: String,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    mend: Option<String>,
+    #[serde(rename = "what")]
+    subject: String,
+    #[serde(rename = "found")]
+    message: String,
+    #[serde(rename = "mend", skip_serializing_if = "Option::is_none")]
+    remedy: Option<String>,
 }
 
 impl Finding {
     /// Creates the finding of a passed check.
-    pub fn good(what: &str, found: impl Into<String>) -> Self {
-        Self { verdict: Verdict::Good, what: what.to_owned(), found: found.into(), mend: None }
+    pub fn good(subject: &str, found: impl Into<String>) -> Self {
+        Self { verdict: Verdict::Good, subject: subject.to_owned(), message: found.into(), remedy: None }
     }
 
     /// Creates a finding with a remedy.
-    pub fn new(verdict: Verdict, what: &str, found: impl Into<String>, mend: impl Into<String>) -> Self {
-        Self { verdict, what: what.to_owned(), found: found.into(), mend: Some(mend.into()) }
+    pub fn new(verdict: Verdict, subject: &str, found: impl Into<String>, remedy: impl Into<String>) -> Self {
+        Self { verdict, subject: subject.to_owned(), message: found.into(), remedy: Some(remedy.into()) }
     }
 
     fn line(&self) -> String {
@@ -65,16 +67,17 @@ impl Finding {
             Verdict::Warning => "warning",
             Verdict::Error => "ERROR",
         };
-        let mend = self.mend.as_ref().map(|mend| format!("\n{:25}fix: {mend}", "")).unwrap_or_default();
-        format!("{sign:<8} {:<15} {}{mend}", self.what, self.found)
+        let remedy =
+            self.remedy.as_ref().map(|remedy| format!("\n{:25}fix: {remedy}", "")).unwrap_or_default();
+        format!("{sign:<8} {:<15} {}{remedy}", self.subject, self.message)
     }
 }
 
 impl Doctor {
     pub fn run(self, node: &Node) -> anyhow::Result<()> {
-        let mut findings = host::look(node);
-        findings.extend(devices::look(node));
-        findings.extend(cluster::look(node));
+        let mut findings = host::check(node);
+        findings.extend(devices::check(node));
+        findings.extend(cluster::check(node));
         if let Some(peer) = &self.peer {
             findings.push(measure(node, peer));
         }
@@ -92,13 +95,13 @@ pub fn report(output: &Output, findings: &[Finding]) -> anyhow::Result<()> {
         Verdict::Warning => Some((WARNED, found(Verdict::Warning, "warning"))),
         Verdict::Error => Some((FAILED, found(Verdict::Error, "error"))),
     };
-    let answer = json!({ "worst": worst, "findings": findings });
-    output.conclude(&answer, failed, || findings.iter().map(|finding| finding.line() + "\n").collect())
+    let result = json!({ "worst": worst, "findings": findings });
+    output.conclude(&result, failed, || findings.iter().map(|finding| finding.line() + "\n").collect())
 }
 
 /// The throughput from another node, compared with the rate of the network card.
 fn measure(node: &Node, peer: &str) -> Finding {
-    let what = format!("from {peer}");
+    let subject = format!("from {peer}");
     match SpeedTest::new(node, peer).and_then(|mut speed_test| speed_test.throughput_for_two_seconds()) {
         Ok(measured) => {
             let rate = measured.bytes_per_s * 8.0 / 1e9;
@@ -106,14 +109,15 @@ fn measure(node: &Node, peer: &str) -> Finding {
             match host::line_rate_gbit(measured.address) {
                 Some(line) if rate < line * 0.5 => {
                     let found = format!("{found}; the network card allows {line:.0} Gbit/s");
-                    let mend = "see the hints above, check the load of both nodes, and compare with `iperf3`";
-                    Finding::new(Verdict::Hint, &what, found, mend)
+                    let remedy =
+                        "see the hints above, check the load of both nodes, and compare with `iperf3`";
+                    Finding::new(Verdict::Hint, &subject, found, remedy)
                 }
-                _ => Finding::good(&what, found),
+                _ => Finding::good(&subject, found),
             }
         }
         Err(error) => {
-            Finding::new(Verdict::Error, &what, format!("{error:#}"), "`velo peers` lists the nodes")
+            Finding::new(Verdict::Error, &subject, format!("{error:#}"), "`velo peers` lists the nodes")
         }
     }
 }

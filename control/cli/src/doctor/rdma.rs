@@ -7,7 +7,7 @@ use velod::rdma::{Address, AddressKind, addresses, is_active, reaching};
 use super::{Finding, Verdict};
 use crate::output;
 
-const WHAT: &str = "rdma";
+const SUBJECT: &str = "rdma";
 
 /// A device's port with an address.
 struct Port {
@@ -19,20 +19,20 @@ struct Port {
 }
 
 /// Runs the checks. `members` has one address for each other node.
-pub(super) fn look(trusted: bool, members: &[SocketAddr]) -> Vec<Finding> {
+pub(super) fn check(trusted: bool, members: &[SocketAddr]) -> Vec<Finding> {
     let devices = std::fs::read_dir("/sys/class/infiniband").map_or(0, Iterator::count);
     let mut ports: Vec<Port> = Vec::new();
     for own in addresses() {
         let name = own.port.to_string();
         // The best address of each port comes first.
         if ports.iter().all(|port| port.name != name) {
-            let way =
+            let has_route =
                 |member: &&SocketAddr| reaching(std::slice::from_ref(&own), &[gid(member.ip())]).is_some();
-            let reaches = members.iter().filter(way).count();
-            ports.push(Port { active: is_active(&own.port), address: shown(&own), name, reaches });
+            let reaches = members.iter().filter(has_route).count();
+            ports.push(Port { active: is_active(&own.port), address: describe(&own), name, reaches });
         }
     }
-    judge(trusted, devices, &ports, members.len())
+    evaluate(trusted, devices, &ports, members.len())
 }
 
 fn gid(ip: IpAddr) -> [u8; 16] {
@@ -42,7 +42,7 @@ fn gid(ip: IpAddr) -> [u8; 16] {
     }
 }
 
-fn shown(own: &Address) -> String {
+fn describe(own: &Address) -> String {
     let kind = match own.kind {
         AddressKind::RoceV2 => "RoCE v2",
         AddressKind::RoceV1 => "RoCE v1",
@@ -51,39 +51,39 @@ fn shown(own: &Address) -> String {
     format!("{} ({kind}, GID index {})", own.ip, own.gid_index)
 }
 
-fn judge(trusted: bool, devices: usize, ports: &[Port], members: usize) -> Vec<Finding> {
+fn evaluate(trusted: bool, devices: usize, ports: &[Port], members: usize) -> Vec<Finding> {
     match (trusted, devices) {
         (false, 0) => return Vec::new(),
         (true, 0) => {
             let found = "`fabric.rdma.trusted` turns RDMA on, but this host has no RDMA device";
-            let mend = "load the driver of the card (`rdma link` lists devices), or remove the key";
-            return vec![Finding::new(Verdict::Warning, WHAT, found, mend)];
+            let remedy = "load the driver of the card (`rdma link` lists devices), or remove the key";
+            return vec![Finding::new(Verdict::Warning, SUBJECT, found, remedy)];
         }
         (false, _) => {
             let found = "this host has RDMA devices, but Velo does not use them";
-            let mend = "set `fabric.rdma.trusted = true` on all nodes if their RDMA network is trusted: traffic is not encrypted there";
-            return vec![Finding::new(Verdict::Hint, WHAT, found, mend)];
+            let remedy = "set `fabric.rdma.trusted = true` on all nodes if their RDMA network is trusted: traffic is not encrypted there";
+            return vec![Finding::new(Verdict::Hint, SUBJECT, found, remedy)];
         }
         (true, _) => {}
     }
     if ports.is_empty() {
         let found = "no port of the RDMA devices has an address (GID)";
-        let mend =
+        let remedy =
             "give the network interface of the device an IP address; InfiniBand also needs a subnet manager";
-        return vec![Finding::new(Verdict::Warning, WHAT, found, mend)];
+        return vec![Finding::new(Verdict::Warning, SUBJECT, found, remedy)];
     }
     let finding = |Port { name, active, address, reaches }: &Port| {
         let found = format!("{name} has {address}");
         if !active {
-            let mend = "run `ip link set INTERFACE up`; `rdma link` shows the state";
-            Finding::new(Verdict::Warning, WHAT, format!("{found}, but its link is down"), mend)
+            let remedy = "run `ip link set INTERFACE up`; `rdma link` shows the state";
+            Finding::new(Verdict::Warning, SUBJECT, format!("{found}, but its link is down"), remedy)
         } else if *reaches == 0 && members > 0 {
             let found = format!("{found}, but no route to the addresses of other nodes");
-            let mend = "this is correct for a separate RDMA network; otherwise check `ip route`";
-            Finding::new(Verdict::Hint, WHAT, found, mend)
+            let remedy = "this is correct for a separate RDMA network; otherwise check `ip route`";
+            Finding::new(Verdict::Hint, SUBJECT, found, remedy)
         } else {
             Finding::good(
-                WHAT,
+                SUBJECT,
                 format!("{found} and reaches {reaches} of {}", output::count(members as u64, "other node")),
             )
         }
@@ -96,13 +96,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_lacks_is_said_and_only_where_rdma_is_wanted_or_there() {
+    fn problems_are_reported_only_if_rdma_is_enabled_or_present() {
         let port = |active, reaches| {
             let (name, address) = ("rxe0:1".to_owned(), "10.1.0.1 (RoCE v2, GID index 1)".to_owned());
             vec![Port { name, active, address, reaches }]
         };
         let verdicts = |trusted, devices, ports: &[Port]| -> Vec<Verdict> {
-            judge(trusted, devices, ports, 2).iter().map(|finding| finding.verdict).collect()
+            evaluate(trusted, devices, ports, 2).iter().map(|finding| finding.verdict).collect()
         };
         assert_eq!(verdicts(false, 0, &[]), []);
         assert_eq!(verdicts(false, 1, &port(true, 2)), [Verdict::Hint]);

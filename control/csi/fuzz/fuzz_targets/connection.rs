@@ -9,7 +9,7 @@ use std::path::Path;
 use std::sync::{Arc, LazyLock};
 
 use libfuzzer_sys::fuzz_target;
-use velo_csi::{Driver, Refusal, Volume, Volumes};
+use velo_csi::{Driver, Status, Volume, Volumes};
 
 struct Checked;
 
@@ -18,14 +18,14 @@ impl Volumes for Checked {
         true
     }
 
-    fn publish(&self, volume: &Volume) -> Result<(), Refusal> {
+    fn publish(&self, volume: &Volume) -> Result<(), Status> {
         assert!(volume.target.is_absolute() && !volume.content.is_empty());
         Ok(())
     }
 
-    fn give_up(&self, _: &Path) {}
+    fn cancel(&self, _: &Path) {}
 
-    fn unpublish(&self, target: &Path) -> Result<(), Refusal> {
+    fn unpublish(&self, target: &Path) -> Result<(), Status> {
         assert!(target.is_absolute());
         Ok(())
     }
@@ -36,7 +36,7 @@ static DRIVER: LazyLock<Arc<Driver<Checked>>> =
 
 fuzz_target!(|bytes: &[u8]| {
     let (mut client, server) = UnixStream::pair().expect("a connection");
-    let serving = std::thread::spawn(|| velo_csi::converse(&DRIVER, server));
+    let serving = std::thread::spawn(|| velo_csi::serve_connection(&DRIVER, server));
     // The server may have closed the connection.
     let _ = client.write_all(b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n").and_then(|()| client.write_all(bytes));
     let _ = client.shutdown(Shutdown::Write);

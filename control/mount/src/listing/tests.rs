@@ -124,7 +124,7 @@ fn a_listing_shows_what_the_tree_holds() {
 }
 
 #[test]
-fn what_is_not_there_is_not_found() {
+fn missing_entries_are_not_found() {
     let listing = listing(&files(&[("a/b", Some("1")), ("ab", Some("2"))]));
     let a = listing.lookup(ROOT, b"a").expect("a directory");
     for (parent, name) in [(ROOT, &b"b"[..]), (ROOT, b""), (a, b"a"), (a, b""), (ROOT, b"abc"), (99, b"a")] {
@@ -160,7 +160,7 @@ fn a_single_file_is_read_from_its_own_blob() {
 }
 
 #[test]
-fn a_directory_is_as_open_as_the_most_open_file_in_it() {
+fn a_directory_gets_the_widest_permissions_of_its_files() {
     let mut builder = TreeBuilder::new();
     let named = |name: &str| Named { blob: BlobId::of(name.as_bytes()), size_bytes: 1 << 20 };
     for (path, readers) in [
@@ -184,7 +184,7 @@ fn a_directory_is_as_open_as_the_most_open_file_in_it() {
 }
 
 #[test]
-fn any_tree_is_shown_as_it_is() {
+fn random_trees_round_trip() {
     // A fixed-seed generator keeps the test deterministic.
     let mut state = 7u64;
     let mut random = |below: u64| {

@@ -16,8 +16,8 @@ use rustix::process::{Pid, PidfdFlags, pidfd_open};
 
 use super::MemoryError;
 
-const PATIENCE: Duration = Duration::from_secs(10);
-const MOST_BYTES: usize = 1 << 20;
+const READ_TIMEOUT: Duration = Duration::from_secs(10);
+const MAX_MESSAGE_BYTES: usize = 1 << 20;
 
 /// The memory description received from Firecracker.
 #[derive(Debug)]
@@ -46,28 +46,28 @@ impl Handshake {
 
     fn receive(stream: &UnixStream) -> Result<Self, MemoryError> {
         stream.set_nonblocking(false)?;
-        stream.set_read_timeout(Some(PATIENCE))?;
+        stream.set_read_timeout(Some(READ_TIMEOUT))?;
         let (mut regions, mut userfault) = (Vec::new(), None);
         let mut buffer = vec![0; 64 << 10];
         // The description may come in parts.
         while serde_json::from_slice::<serde_json::Value>(&regions).is_err() {
             let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(4))];
-            let mut beside = RecvAncillaryBuffer::new(&mut space);
+            let mut ancillary = RecvAncillaryBuffer::new(&mut space);
             let read =
-                recvmsg(stream, &mut [IoSliceMut::new(&mut buffer)], &mut beside, RecvFlags::CMSG_CLOEXEC);
-            let read = read.map_err(|_| MemoryError::Handshake("the connection broke or stood still"))?.bytes;
-            for message in beside.drain() {
+                recvmsg(stream, &mut [IoSliceMut::new(&mut buffer)], &mut ancillary, RecvFlags::CMSG_CLOEXEC);
+            let read = read.map_err(|_| MemoryError::Handshake("the connection failed or timed out"))?.bytes;
+            for message in ancillary.drain() {
                 if let RecvAncillaryMessage::ScmRights(descriptors) = message {
                     // Ignore further descriptors, such as that of the memory itself.
                     userfault = userfault.or(descriptors.into_iter().next());
                 }
             }
             regions.extend_from_slice(&buffer[..read]);
-            if read == 0 || regions.len() > MOST_BYTES {
-                return Err(MemoryError::Handshake("no list of regions came"));
+            if read == 0 || regions.len() > MAX_MESSAGE_BYTES {
+                return Err(MemoryError::Handshake("it sent no list of regions"));
             }
         }
-        let userfault = userfault.ok_or(MemoryError::Handshake("no userfaultfd came beside the regions"))?;
+        let userfault = userfault.ok_or(MemoryError::Handshake("it sent no userfaultfd"))?;
         let pid = getsockopt(stream, PeerCredentials).map_err(io::Error::from)?.pid();
         // A process in another PID namespace has id 0. Its exit is then detected when a copy fails.
         let process = Pid::from_raw(pid).and_then(|pid| pidfd_open(pid, PidfdFlags::empty()).ok());

@@ -27,9 +27,9 @@ use rustix::event::{PollFd, PollFlags, poll};
 use velo_object::{Named, ObjectId, ObjectKind, Readers};
 
 use self::regions::{Need, Regions, RegionsError, Window};
-use self::userfault::{Copied, Event, Userfault};
-use crate::background::Keeper;
-use crate::data_source::Supply;
+use self::userfault::{CopyOutcome, Event, Userfault};
+use crate::background::Background;
+use crate::data_source::DataSource;
 use crate::listing::{Listing, ROOT};
 use crate::reads::Reads;
 use crate::{Control, Fetching};
@@ -37,14 +37,14 @@ use crate::{Control, Fetching};
 pub use handshake::Handshake;
 
 /// Size of one background read.
-const STEP: u64 = 1 << 20;
+const STEP_BYTES: u64 = 1 << 20;
 /// Maximum number of concurrent background reads.
-const AHEAD: u64 = 4;
+const MAX_IN_FLIGHT: u64 = 4;
 /// Delay of the background fill, which leaves the CPUs and the network to the starting guest.
 const HEAD_START: Duration = Duration::from_millis(500);
-const AGAIN: Duration = Duration::from_secs(2);
+const RETRY_DELAY: Duration = Duration::from_secs(2);
 /// Interval between checks for shutdown.
-const LOOK_EVERY: Duration = Duration::from_millis(100);
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// An error while serving a guest's memory.
 #[derive(Debug, thiserror::Error)]
@@ -79,7 +79,7 @@ pub struct Memory {
     shared: Arc<Shared>,
     threads: Vec<JoinHandle<()>>,
     /// Must be dropped last.
-    _keeper: Keeper,
+    _background: Background,
 }
 
 struct Shared {
@@ -92,7 +92,7 @@ struct Shared {
     faults: AtomicU64,
     /// Number of background reads in flight.
     steps: Mutex<u64>,
-    stepped: Condvar,
+    step_done: Condvar,
     /// Only touched pages are filled.
     lazy: AtomicBool,
     /// Set when the guest has exited, its memory is complete, or serving has failed.
@@ -118,16 +118,16 @@ impl Memory {
         let listing = Listing::of_file(b"memory", content, 0, Readers::Owner).map_err(io::Error::other)?;
         let id = ObjectId { kind: ObjectKind::Blob, blob: content.blob };
         let inode = listing.lookup(ROOT, b"memory").ok_or_else(|| io::Error::other("it has no file"))?;
-        let supply = Supply::new(id, Arc::new(listing), socket.to_owned(), control, fetching)?;
+        let source = DataSource::new(id, Arc::new(listing), socket.to_owned(), control, fetching)?;
         let shared = Arc::new(Shared {
             userfault: Userfault::new(guest.userfault)?,
             process: guest.process,
             regions: Mutex::new(regions),
-            reads: supply.reads.clone(),
+            reads: source.reads.clone(),
             inode,
             faults: AtomicU64::new(0),
             steps: Mutex::new(0),
-            stepped: Condvar::new(),
+            step_done: Condvar::new(),
             lazy: AtomicBool::new(fetching.lazy),
             ended: AtomicBool::new(false),
             failure: Mutex::default(),
@@ -137,8 +137,9 @@ impl Memory {
             let own = Arc::clone(&shared);
             Builder::new().name(name.to_owned()).spawn(move || run(&own))
         };
-        let threads = vec![start("velo-faults", Shared::answer_all)?, start("velo-fill", Shared::fill_all)?];
-        Ok(Self { shared, threads, _keeper: supply.keep()? })
+        let threads =
+            vec![start("velo-faults", Shared::handle_faults)?, start("velo-fill", Shared::fill_all)?];
+        Ok(Self { shared, threads, _background: source.start_background()? })
     }
 
     /// Returns the current progress.
@@ -170,7 +171,7 @@ impl Drop for Memory {
     fn drop(&mut self) {
         self.shared.stopping.store(true, Ordering::Release);
         self.shared.reads.stop();
-        self.shared.stepped.notify_all();
+        self.shared.step_done.notify_all();
         for thread in self.threads.drain(..) {
             let _ = thread.join();
         }
@@ -178,14 +179,14 @@ impl Drop for Memory {
 }
 
 impl Shared {
-    fn goes_on(&self) -> bool {
+    fn is_active(&self) -> bool {
         !self.stopping.load(Ordering::Acquire) && !self.ended.load(Ordering::Acquire)
     }
 
     /// Stops serving the guest.
     fn end(&self) {
         self.ended.store(true, Ordering::Release);
-        self.stepped.notify_all();
+        self.step_done.notify_all();
     }
 
     /// Records a fatal error and stops serving.
@@ -195,10 +196,10 @@ impl Shared {
     }
 
     /// Main loop of the fault thread.
-    fn answer_all(self: &Arc<Self>) {
-        while self.goes_on() {
+    fn handle_faults(self: &Arc<Self>) {
+        while self.is_active() {
             match self.events() {
-                Ok(faults) => faults.into_iter().for_each(|address| self.answer(address)),
+                Ok(faults) => faults.into_iter().for_each(|address| self.handle_fault(address)),
                 Err(error) => return self.fail(error),
             }
         }
@@ -208,7 +209,7 @@ impl Shared {
     fn events(&self) -> io::Result<Vec<u64>> {
         let mut watched = vec![PollFd::new(self.userfault.file(), PollFlags::IN)];
         watched.extend(self.process.iter().map(|process| PollFd::new(process, PollFlags::IN)));
-        let timeout = rustix::time::Timespec { tv_sec: 0, tv_nsec: LOOK_EVERY.as_nanos() as i64 };
+        let timeout = rustix::time::Timespec { tv_sec: 0, tv_nsec: POLL_INTERVAL.as_nanos() as i64 };
         match poll(&mut watched, Some(&timeout)) {
             Ok(_) | Err(rustix::io::Errno::INTR) => {}
             Err(error) => return Err(error.into()),
@@ -229,7 +230,7 @@ impl Shared {
         Ok(faults)
     }
 
-    fn answer(self: &Arc<Self>, address: u64) {
+    fn handle_fault(self: &Arc<Self>, address: u64) {
         self.faults.fetch_add(1, Ordering::Relaxed);
         let need = self.regions.lock().need(address);
         match need {
@@ -241,45 +242,45 @@ impl Shared {
     }
 
     /// Fills a window as soon as its content has arrived.
-    fn read(self: &Arc<Self>, window: Window, is_step: bool) {
+    fn read(self: &Arc<Self>, window: Window, is_background: bool) {
         let own = Arc::clone(self);
         let range = window.offset..window.offset + window.size;
-        let answer = Box::new(move |bytes: Option<&[u8]>| {
+        let callback = Box::new(move |bytes: Option<&[u8]>| {
             match bytes {
                 Some(bytes) => own.fill(&window, bytes),
                 // The failure is logged. A page fault cannot fail, so retry indefinitely.
-                None if own.goes_on() => {
-                    std::thread::sleep(AGAIN);
-                    return own.read(window, is_step);
+                None if own.is_active() => {
+                    std::thread::sleep(RETRY_DELAY);
+                    return own.read(window, is_background);
                 }
                 None => {}
             }
-            if is_step {
+            if is_background {
                 *own.steps.lock() -= 1;
-                own.stepped.notify_all();
+                own.step_done.notify_all();
             }
         });
-        if is_step {
-            self.reads.read_unnoted(self.inode, range, answer);
+        if is_background {
+            self.reads.read_unrecorded(self.inode, range, callback);
         } else {
-            self.reads.read(self.inode, range, answer);
+            self.reads.read(self.inode, range, callback);
         }
     }
 
     /// Copies content to the missing pages of a window.
     fn fill(&self, window: &Window, bytes: &[u8]) {
-        while self.goes_on() {
+        while self.is_active() {
             let mut regions = self.regions.lock();
             let Some(missing) = regions.missing(window) else { return };
             let Range { start, end } = missing;
             match self.userfault.copy(window.address + start, &bytes[start as usize..end as usize]) {
-                Ok(Copied::Bytes(copied)) => regions.fill(window, start, copied),
-                Ok(Copied::Exists) => {
+                Ok(CopyOutcome::Bytes(copied)) => regions.fill(window, start, copied),
+                Ok(CopyOutcome::Exists) => {
                     let page = regions.page(window);
                     regions.fill(window, start, page);
                     self.userfault.wake(&(window.address + start..window.address + start + page));
                 }
-                Ok(Copied::Busy) => match self.userfault.events() {
+                Ok(CopyOutcome::Busy) => match self.userfault.events() {
                     Ok(events) => events.into_iter().for_each(|event| match event {
                         Event::Removed(range) => regions.remove(&range),
                         // The guest faults again, and the fault thread handles that.
@@ -287,7 +288,7 @@ impl Shared {
                     }),
                     Err(error) => return self.fail(error),
                 },
-                Ok(Copied::Gone) => return self.end(),
+                Ok(CopyOutcome::Gone) => return self.end(),
                 Err(error) => return self.fail(error),
             }
         }
@@ -298,22 +299,22 @@ impl Shared {
         let zeros = vec![0; (page.end - page.start) as usize];
         match self.userfault.copy(page.start, &zeros) {
             // If the page is still missing, the guest faults again after the pending events.
-            Ok(Copied::Busy | Copied::Exists) => self.userfault.wake(page),
-            Ok(Copied::Gone) => self.end(),
+            Ok(CopyOutcome::Busy | CopyOutcome::Exists) => self.userfault.wake(page),
+            Ok(CopyOutcome::Gone) => self.end(),
             Err(error) => self.fail(error),
-            Ok(Copied::Bytes(_)) => {}
+            Ok(CopyOutcome::Bytes(_)) => {}
         }
     }
 
     /// Fills all remaining pages, then unregisters the memory.
     fn fill_all(self: &Arc<Self>) {
-        let began = Instant::now();
-        while self.goes_on() && (self.lazy.load(Ordering::Acquire) || began.elapsed() < HEAD_START) {
-            std::thread::sleep(LOOK_EVERY);
+        let started = Instant::now();
+        while self.is_active() && (self.lazy.load(Ordering::Acquire) || started.elapsed() < HEAD_START) {
+            std::thread::sleep(POLL_INTERVAL);
         }
-        let windows: Vec<Window> = self.regions.lock().windows(STEP).collect();
+        let windows: Vec<Window> = self.regions.lock().windows(STEP_BYTES).collect();
         for window in windows {
-            if !self.wait_for_steps(AHEAD) {
+            if !self.wait_for_steps(MAX_IN_FLIGHT) {
                 return;
             }
             if self.regions.lock().missing(&window).is_some() {
@@ -330,13 +331,13 @@ impl Shared {
         self.end();
     }
 
-    /// Waits until fewer than `most` background reads are in flight. Returns false on shutdown.
-    fn wait_for_steps(&self, most: u64) -> bool {
+    /// Waits until fewer than `max` background reads are in flight. Returns false on shutdown.
+    fn wait_for_steps(&self, max: u64) -> bool {
         let mut steps = self.steps.lock();
-        while *steps >= most && self.goes_on() {
-            self.stepped.wait_for(&mut steps, LOOK_EVERY);
+        while *steps >= max && self.is_active() {
+            self.step_done.wait_for(&mut steps, POLL_INTERVAL);
         }
         drop(steps);
-        self.goes_on()
+        self.is_active()
     }
 }

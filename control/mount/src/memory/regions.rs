@@ -5,16 +5,16 @@ use std::ops::Range;
 use serde::Deserialize;
 use velo_object::PieceSet;
 
-const MOST: usize = 1024;
+const MAX_REGIONS: usize = 1024;
 /// Valid page sizes, including huge pages.
-const PAGES: Range<u64> = 4096..(1 << 30) + 1;
+const PAGE_SIZES: Range<u64> = 4096..(1 << 30) + 1;
 /// Bytes filled per fault, unless a page is larger. Neighbouring pages are often touched next.
-const AROUND: u64 = 64 << 10;
+const FAULT_AROUND_BYTES: u64 = 64 << 10;
 
 /// A region as Firecracker describes it. Releases before 1.8 use `page_size_kib`, which is in bytes despite
 /// its name.
 #[derive(Debug, Deserialize)]
-struct Described {
+struct RegionSpec {
     base_host_virt_addr: u64,
     size: u64,
     offset: u64,
@@ -73,11 +73,11 @@ pub struct RegionsError(String);
 impl Regions {
     /// Parses Firecracker's JSON and checks it against the snapshot size `content_bytes`.
     pub(crate) fn parse(json: &[u8], content_bytes: u64) -> Result<Self, RegionsError> {
-        let described: Vec<Described> =
+        let described: Vec<RegionSpec> =
             serde_json::from_slice(json).map_err(|error| RegionsError(error.to_string()))?;
-        if described.is_empty() || described.len() > MOST {
+        if described.is_empty() || described.len() > MAX_REGIONS {
             return Err(RegionsError(format!(
-                "it has {} regions, and 1 to {MOST} are possible",
+                "it has {} regions, and 1 to {MAX_REGIONS} are possible",
                 described.len()
             )));
         }
@@ -110,7 +110,7 @@ impl Regions {
         if region.done.contains(page) {
             return Some(Need::Nothing(own..own + region.page));
         }
-        let around = (AROUND / region.page).max(1);
+        let around = (FAULT_AROUND_BYTES / region.page).max(1);
         let first = page - page % around;
         Some(Need::Content(self.window(at, first, around)))
     }
@@ -181,16 +181,16 @@ impl Regions {
     }
 }
 
-impl Described {
+impl RegionSpec {
     fn check(self, content_bytes: u64) -> Result<Region, RegionsError> {
         let Self { base_host_virt_addr: address, size, offset, page_size, page_size_kib } = self;
-        let page = page_size.or(page_size_kib).unwrap_or(PAGES.start);
-        if !PAGES.contains(&page) || !page.is_power_of_two() {
+        let page = page_size.or(page_size_kib).unwrap_or(PAGE_SIZES.start);
+        if !PAGE_SIZES.contains(&page) || !page.is_power_of_two() {
             return Err(RegionsError(format!("{page} is not a valid page size")));
         }
         if size == 0 || size % page != 0 || address % page != 0 || address.checked_add(size).is_none() {
             return Err(RegionsError(format!(
-                "{size} bytes at {address:#x} are no whole pages of {page} bytes"
+                "{size} bytes at {address:#x} are not aligned to pages of {page} bytes"
             )));
         }
         if offset.checked_add(size).is_none_or(|end| end > content_bytes) {
@@ -270,7 +270,7 @@ mod tests {
     }
 
     #[test]
-    fn what_does_not_fit_is_refused_with_a_reason() {
+    fn invalid_regions_are_rejected_with_a_reason() {
         let region = |address: u64, size: u64, offset: u64, page: u64| {
             format!(
                 r#"[{{"base_host_virt_addr":{address},"size":{size},"offset":{offset},"page_size":{page}}}]"#
@@ -280,9 +280,9 @@ mod tests {
             ("[]".to_owned(), "0 regions"),
             ("{}".to_owned(), "expected a sequence"),
             (region(0, 4096, 0, 1000), "not a valid page size"),
-            (region(0, 4097, 0, 4096), "no whole pages"),
-            (region(5, 4096, 0, 4096), "no whole pages"),
-            (region(u64::MAX - 4095, 4096, 0, 4096), "no whole pages"),
+            (region(0, 4097, 0, 4096), "not aligned to pages"),
+            (region(5, 4096, 0, 4096), "not aligned to pages"),
+            (region(u64::MAX - 4095, 4096, 0, 4096), "not aligned to pages"),
             (region(0, 8192, 4096, 4096), "another guest"),
             (region(0, 4096, u64::MAX, 4096), "another guest"),
         ] {

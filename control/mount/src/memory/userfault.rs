@@ -9,8 +9,8 @@ use std::os::fd::{AsRawFd as _, OwnedFd};
 use nix::errno::Errno;
 
 /// Size of `struct uffd_msg`.
-const MESSAGE: usize = 32;
-const MESSAGES: usize = 64;
+const MESSAGE_BYTES: usize = 32;
+const MESSAGES_PER_READ: usize = 64;
 const SMALLEST_PAGE: u64 = 4096;
 /// `UFFD_EVENT_PAGEFAULT`.
 const PAGEFAULT: u8 = 0x12;
@@ -28,7 +28,7 @@ pub(crate) enum Event {
 
 /// Outcome of `UFFDIO_COPY`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Copied {
+pub(crate) enum CopyOutcome {
     /// Number of bytes copied. The caller must retry any remainder.
     Bytes(u64),
     /// The first page is already mapped.
@@ -78,26 +78,27 @@ impl Userfault {
 
     /// Reads pending events without blocking.
     pub(crate) fn events(&self) -> io::Result<Vec<Event>> {
-        let mut buffer = [0; MESSAGE * MESSAGES];
+        let mut buffer = [0; MESSAGE_BYTES * MESSAGES_PER_READ];
         match (&self.0).read(&mut buffer) {
-            Ok(read) => Ok(buffer[..read].chunks_exact(MESSAGE).filter_map(event).collect()),
+            Ok(read) => Ok(buffer[..read].chunks_exact(MESSAGE_BYTES).filter_map(event).collect()),
             Err(error) if error.kind() == io::ErrorKind::WouldBlock => Ok(Vec::new()),
             Err(error) => Err(error),
         }
     }
 
     /// Fills missing pages starting at address `to`, and wakes the threads that wait for them.
-    pub(crate) fn copy(&self, to: u64, bytes: &[u8]) -> io::Result<Copied> {
+    pub(crate) fn copy(&self, to: u64, bytes: &[u8]) -> io::Result<CopyOutcome> {
         let mut copy = Copy { to, from: bytes.as_ptr() as u64, len: bytes.len() as u64, mode: 0, copied: 0 };
         // SAFETY: The kernel reads `bytes`, which outlives the call, and writes to `copy`. Otherwise it
         // writes only to missing pages of memory that its owner has registered with this descriptor.
         match unsafe { uffdio_copy(self.0.as_raw_fd(), &raw mut copy) } {
-            Ok(_) => Ok(Copied::Bytes(copy.len)),
-            Err(Errno::EAGAIN) => {
-                Ok(u64::try_from(copy.copied).ok().filter(|n| *n > 0).map_or(Copied::Busy, Copied::Bytes))
-            }
-            Err(Errno::EEXIST) => Ok(Copied::Exists),
-            Err(Errno::ESRCH | Errno::ENOENT) => Ok(Copied::Gone),
+            Ok(_) => Ok(CopyOutcome::Bytes(copy.len)),
+            Err(Errno::EAGAIN) => Ok(u64::try_from(copy.copied)
+                .ok()
+                .filter(|n| *n > 0)
+                .map_or(CopyOutcome::Busy, CopyOutcome::Bytes)),
+            Err(Errno::EEXIST) => Ok(CopyOutcome::Exists),
+            Err(Errno::ESRCH | Errno::ENOENT) => Ok(CopyOutcome::Gone),
             Err(error) => Err(error.into()),
         }
     }

@@ -1,4 +1,5 @@
-//! Finds the blobs that the primary of a repository pins: the updates of its log, its snapshots, and the files that these name.
+//! Finds the blobs that the primary of a repository pins: the updates of its log, its snapshots, and the
+//! files that these name.
 
 use std::collections::BTreeSet;
 use std::os::unix::fs::FileExt as _;
@@ -11,15 +12,16 @@ use velo_socket::Client;
 use crate::get;
 
 /// Maximum size of an update or snapshot.
-const ENTRY_BYTES: u64 = 128 << 20;
+const MAX_ENTRY_BYTES: u64 = 128 << 20;
 /// Number of unpinned updates after which the search stops. On a former primary, the pinned updates are older
 /// than the unpinned ones of its successor.
-const UNPINNED_UPDATES: usize = 256;
+const MAX_UNPINNED_UPDATES: usize = 256;
 
-/// Removes the blobs of the log that ends with `head` from `blobs`. An entry that is missing or damaged ends the search.
+/// Removes the blobs of the log that ends with `head` from `blobs`. An entry that is missing or damaged ends
+/// the search.
 pub fn remove_from(blobs: &mut BTreeSet<BlobId>, velod: &mut Client, head: BlobId) -> anyhow::Result<()> {
     let (mut next, mut last_snapshot, mut unpinned) = (Some(head), None, 0);
-    while let Some(id) = next.filter(|_| !blobs.is_empty() && unpinned < UNPINNED_UPDATES) {
+    while let Some(id) = next.filter(|_| !blobs.is_empty() && unpinned < MAX_UNPINNED_UPDATES) {
         let Some(update) = entry::<Update>(velod, id) else { break };
         next = update.earlier.first().copied();
         if !velod.stat_one(id)?.is_some_and(|stat| stat.pinned) {
@@ -40,9 +42,10 @@ pub fn remove_from(blobs: &mut BTreeSet<BlobId>, velod: &mut Client, head: BlobI
     Ok(())
 }
 
-/// Reads an entry from the store. The signature is not checked, because the result only selects the rows of a list.
+/// Reads an entry from the store. The signature is not checked, because the result only selects the rows of a
+/// list.
 fn entry<T: Statement>(velod: &mut Client, id: BlobId) -> Option<T> {
-    let content = get::open(velod, id).ok().filter(|content| content.size_bytes <= ENTRY_BYTES)?;
+    let content = get::open(velod, id).ok().filter(|content| content.size_bytes <= MAX_ENTRY_BYTES)?;
     let mut bytes = vec![0; content.size_bytes as usize];
     content.file.read_exact_at(&mut bytes, content.offset_bytes).ok()?;
     // With the hash checked, the log cannot contain a cycle.

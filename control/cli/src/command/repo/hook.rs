@@ -11,12 +11,12 @@ use velo_api::{ChangePhase, RepositoryAction, RepositoryDone};
 use velo_config::Paths;
 use velo_git::{Watcher, Witness, changes_in_text, flush_changes, watchers};
 
-use super::at;
+use super::api_path;
 use crate::control::Control;
 use crate::output::Output;
 
 /// Global Git options whose value is a separate argument.
-const WITH_VALUE: [&[u8]; 7] =
+const OPTIONS_WITH_VALUE: [&[u8]; 7] =
     [b"-C", b"-c", b"--config-env", b"--git-dir", b"--namespace", b"--super-prefix", b"--work-tree"];
 
 /// The nodes to notify of a repository's ref transactions.
@@ -30,7 +30,7 @@ impl Nodes {
         Self { watchers, output }
     }
 
-    fn tell(
+    fn notify(
         &self,
         watcher: &Watcher,
         phase: ChangePhase,
@@ -39,23 +39,23 @@ impl Nodes {
     ) -> anyhow::Result<()> {
         let control = Control::find(&Paths::new(watcher.data_dir.clone()))?;
         let change = RepositoryAction::Change { phase, process, changes: changes_in_text(changes) };
-        control.post_long::<RepositoryDone>(&at(&watcher.name), &change).map(drop)
+        control.post_long::<RepositoryDone>(&api_path(&watcher.name), &change).map(drop)
     }
 
     /// Requests approval of a transaction from all nodes.
-    fn ask(&self, process: u32, changes: &[u8]) -> anyhow::Result<()> {
-        self.watchers.iter().try_for_each(|node| self.tell(node, ChangePhase::Prepared, process, changes))
+    fn prepare(&self, process: u32, changes: &[u8]) -> anyhow::Result<()> {
+        self.watchers.iter().try_for_each(|node| self.notify(node, ChangePhase::Prepared, process, changes))
     }
 }
 
 impl Witness for Nodes {
     fn prepared(&mut self, process: u32, changes: &[u8]) -> Result<(), String> {
-        self.ask(process, changes).map_err(|error| format!("error: {error:#}"))
+        self.prepare(process, changes).map_err(|error| format!("error: {error:#}"))
     }
 
     fn committed(&mut self, process: u32, changes: &[u8]) {
         for node in &self.watchers {
-            if let Err(error) = self.tell(node, ChangePhase::Committed, process, changes) {
+            if let Err(error) = self.notify(node, ChangePhase::Committed, process, changes) {
                 // A committed transaction can no longer be rejected.
                 let later = "Velo replicates the change when velo-control runs again";
                 self.output.warn(format!("{error:#}; {later}"));
@@ -65,8 +65,10 @@ impl Witness for Nodes {
 
     fn aborted(&mut self, process: u32, changes: &[u8]) {
         // No ref has changed, so a lost notification is harmless.
-        let _ =
-            self.watchers.iter().try_for_each(|node| self.tell(node, ChangePhase::Aborted, process, changes));
+        let _ = self
+            .watchers
+            .iter()
+            .try_for_each(|node| self.notify(node, ChangePhase::Aborted, process, changes));
     }
 }
 
@@ -80,9 +82,10 @@ pub fn report(mut nodes: Nodes, repository: &Path, phase: &str, process: u32) ->
         return Ok(());
     }
     match phase {
-        "prepared" => return nodes.ask(process, &changes),
+        "prepared" => return nodes.prepare(process, &changes),
         "committed" => {
-            // Git ignores a failure of the hook in this phase, so the message is all that can be done about it.
+            // Git ignores a failure of the hook in this phase, so the message is all that can be done about
+            // it.
             let flushed = flush_changes(repository, &changes);
             nodes.committed(process, &changes);
             flushed.context("the change is made, but a power loss can undo it")?;
@@ -130,7 +133,7 @@ fn packs_refs(command_line: &[u8]) -> bool {
         return program == b"git-pack-refs";
     }
     while let Some(word) = words.next() {
-        if WITH_VALUE.contains(&word) {
+        if OPTIONS_WITH_VALUE.contains(&word) {
             words.next();
         } else if !word.starts_with(b"-") {
             return word == b"pack-refs" || word == b"refs" && words.next() == Some(b"optimize");
@@ -159,7 +162,7 @@ mod tests {
     }
 
     #[test]
-    fn packing_refs_is_known_by_its_command_alone() {
+    fn ref_packing_is_detected_by_the_subcommand() {
         let is_packing = |line: &str| packs_refs(line.replace(' ', "\0").as_bytes());
         for packing in [
             "git pack-refs --all --prune",

@@ -87,15 +87,15 @@ impl Top {
                 Ok(Err(Some(error))) => return Err(error),
                 _ => return Err(Failure::unreachable("velo-control has stopped: `velo up` restarts it")),
             }
-            let Some((view, shown)) = &mut last else { continue };
+            let Some((view, drawn_size)) = &mut last else { continue };
             let size = size();
             match &screen {
-                Some(screen) if *shown != size => {
+                Some(screen) if *drawn_size != size => {
                     screen.show(&view.text(size.0, paint), size.1)?;
-                    *shown = size;
+                    *drawn_size = size;
                 }
                 Some(_) => {}
-                None => return node.output.conclude(&view.moment, None, || view.text(size.0, paint)),
+                None => return node.output.conclude(&view.snapshot, None, || view.text(size.0, paint)),
             }
         }
         Ok(())
@@ -110,13 +110,13 @@ fn follow(control: &Control, views: &Sender<Result<View, Option<anyhow::Error>>>
             "history" => samples = serde_json::from_str(data)?,
             "members" => members = serde_json::from_str(data)?,
             "now" => {
-                let moment: Moment = serde_json::from_str(data)?;
-                if samples.back().is_none_or(|last| last.at_ms < moment.rates.at_ms) {
-                    samples.push_back(moment.rates.clone());
+                let snapshot: Moment = serde_json::from_str(data)?;
+                if samples.back().is_none_or(|last| last.at_ms < snapshot.rates.at_ms) {
+                    samples.push_back(snapshot.rates.clone());
                 }
                 samples.drain(..samples.len().saturating_sub(SAMPLES));
                 let view =
-                    View { moment, members: members.clone(), samples: samples.iter().cloned().collect() };
+                    View { snapshot, members: members.clone(), samples: samples.iter().cloned().collect() };
                 return Ok(views.send(Ok(view)).is_ok());
             }
             _ => {}

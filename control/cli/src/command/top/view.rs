@@ -11,17 +11,17 @@ use crate::output;
 use crate::table::{lay_out, wrap};
 
 /// Maximum number of peers to display, busiest first.
-const PEERS: usize = 20;
+const MAX_PEERS: usize = 20;
 /// Time for which a finished transfer stays visible.
 const FINISHED_MS: u64 = 60_000;
 /// Number of the newest finished transfers that stay visible regardless of their age.
-const FINISHED: usize = 3;
+const MIN_FINISHED: usize = 3;
 /// Completed unnamed transfers below this size are counted but not listed.
 const SMALL_BYTES: u64 = 1_000_000;
 
 /// The data of one frame.
 pub struct View {
-    pub moment: Moment,
+    pub snapshot: Moment,
     pub members: Vec<MemberNow>,
     /// Throughput history, oldest first.
     pub samples: Vec<Sample>,
@@ -36,15 +36,15 @@ fn rate(bytes: u64) -> String {
     if bytes == 0 { "-".to_owned() } else { format!("{}/s", output::bytes(bytes)) }
 }
 
-/// Draws `values` as `columns` bars that span `full` samples. Each bar shows the maximum of its interval.
-fn sparkline(values: &[u64], columns: usize, full: usize) -> String {
+/// Draws `values` as `columns` bars that span `window` samples. Each bar shows the maximum of its interval.
+fn sparkline(values: &[u64], columns: usize, window: usize) -> String {
     const BARS: [char; 8] = ['▁', '▂', '▃', '▄', '▅', '▆', '▇', '█'];
-    let most = values.iter().max().copied().unwrap_or(0).max(1);
+    let peak = values.iter().max().copied().unwrap_or(0).max(1);
     let bar = |column: usize| {
         // Align the newest value with the last column.
-        let at = |column: usize| (values.len() + column * full / columns).saturating_sub(full);
+        let at = |column: usize| (values.len() + column * window / columns).saturating_sub(window);
         let highest = values[at(column)..at(column + 1)].iter().max().copied();
-        highest.map_or(' ', |value| BARS[(value as u128 * 7).div_ceil(most.into()) as usize])
+        highest.map_or(' ', |value| BARS[(value as u128 * 7).div_ceil(peak.into()) as usize])
     };
     (0..columns).map(bar).collect()
 }
@@ -62,8 +62,8 @@ fn speed(transfer: &Transfer) -> u64 {
     }
 }
 
-/// Whether a transfer takes the row of an earlier one with the same name. A small one does not displace a larger one: it is a step of the
-/// same command, such as a directory's list of files.
+/// Whether a transfer takes the row of an earlier one with the same name. A small one does not displace a
+/// larger one: it is a step of the same command, such as a directory's list of files.
 fn replaces(later: &Transfer, earlier: &Transfer) -> bool {
     if !has_ended(earlier) {
         return !has_ended(later) && later.total_bytes >= earlier.total_bytes;
@@ -72,7 +72,8 @@ fn replaces(later: &Transfer, earlier: &Transfer) -> bool {
     !(is_small && later.state == "complete" && earlier.state == "complete")
 }
 
-/// The names of a transfer's sources, or their number if the names do not fit on one line. The table of nodes has their rates.
+/// The names of a transfer's sources, or their number if the names do not fit on one line. The table of nodes
+/// has their rates.
 fn sources(transfer: &Transfer) -> String {
     const COLUMNS: usize = 18;
     let names = transfer.from.join(", ");
@@ -83,7 +84,7 @@ fn sources(transfer: &Transfer) -> String {
 }
 
 /// Selects one transfer per name to display. Also returns the number of small or internal transfers.
-fn chosen(transfers: &[Transfer], now_ms: u64) -> (Vec<&Transfer>, usize) {
+fn visible_transfers(transfers: &[Transfer], now_ms: u64) -> (Vec<&Transfer>, usize) {
     let mut by_name: BTreeMap<&str, &Transfer> = BTreeMap::new();
     let mut others = 0;
     let mut in_order: Vec<&Transfer> = transfers.iter().collect();
@@ -105,7 +106,7 @@ fn chosen(transfers: &[Transfer], now_ms: u64) -> (Vec<&Transfer>, usize) {
     let mut finished = 0;
     chosen.retain(|transfer| {
         finished += usize::from(has_ended(transfer));
-        finished <= FINISHED || transfer.job + transfer.elapsed_ms + FINISHED_MS >= now_ms
+        finished <= MIN_FINISHED || transfer.job + transfer.elapsed_ms + FINISHED_MS >= now_ms
     });
     (chosen, others)
 }
@@ -113,25 +114,25 @@ fn chosen(transfers: &[Transfer], now_ms: u64) -> (Vec<&Transfer>, usize) {
 impl View {
     /// Renders the frame for a terminal with `columns` columns.
     pub fn text(&self, columns: usize, paint: Paint) -> String {
-        let Self { moment, samples, .. } = self;
+        let Self { snapshot, samples, .. } = self;
         let mut text = format!(
             "{}  {} of {} up, store {}, {} free\n\n",
-            paint.text(Colour::Bold, &moment.name),
-            moment.members_up,
-            output::count(moment.members, "node"),
-            output::bytes(moment.store_used_bytes),
-            output::bytes(moment.store_free_bytes)
+            paint.text(Colour::Bold, &snapshot.name),
+            snapshot.members_up,
+            output::count(snapshot.members, "node"),
+            output::bytes(snapshot.store_used_bytes),
+            output::bytes(snapshot.store_free_bytes)
         );
         for name in ["received", "sent"] {
             let all: Vec<u64> = samples.iter().map(|sample| rates(sample, name).values().sum()).collect();
-            let now = rates(&moment.rates, name);
+            let now = rates(&snapshot.rates, name);
             let figures = format!(
                 "{:>10}  peak {:>10}",
                 rate(now.values().sum()),
                 rate(all.iter().max().copied().unwrap_or(0))
             );
-            let room = columns.saturating_sub(10 + 2 + figures.len()).clamp(8, super::SAMPLES);
-            let bars = paint.text(Colour::Active, &sparkline(&all, room, super::SAMPLES));
+            let bar_columns = columns.saturating_sub(10 + 2 + figures.len()).clamp(8, super::SAMPLES);
+            let bars = paint.text(Colour::Active, &sparkline(&all, bar_columns, super::SAMPLES));
             text += &format!("{name:<9} {bars}  {figures}\n");
             if now.len() > 1 {
                 let parts: Vec<String> =
@@ -141,7 +142,7 @@ impl View {
         }
         text += &paint.text(Colour::Dim, &format!("{:<9} the last 5 minutes", ""));
         text += "\n";
-        for problem in &moment.problems {
+        for problem in &snapshot.problems {
             let (name, colour) = match problem.severity {
                 Severity::Error => ("error", Colour::Bad),
                 Severity::Warning => ("warning", Colour::Warning),
@@ -156,8 +157,8 @@ impl View {
     }
 
     fn transfers(&self, text: &mut String, columns: usize, paint: Paint) {
-        let now_ms = self.moment.rates.at_ms;
-        let (chosen, others) = chosen(&self.moment.transfers, now_ms);
+        let now_ms = self.snapshot.rates.at_ms;
+        let (chosen, others) = visible_transfers(&self.snapshot.transfers, now_ms);
         if !chosen.is_empty() {
             let rows = chosen.iter().map(|transfer| {
                 let share = (transfer.done_bytes * 100).checked_div(transfer.total_bytes).unwrap_or(0);
@@ -178,14 +179,14 @@ impl View {
                     }
                 };
                 let (kind, _) = transfer.what.split_once(':').unwrap_or_default();
-                let what = match kind {
+                let label = match kind {
                     "blob" => format!("file {}", output::id(&transfer.what)),
                     "tree" => format!("directory {}", output::id(&transfer.what)),
                     _ => transfer.what.clone(),
                 };
                 let from = transfer.error.clone().unwrap_or_else(|| sources(transfer));
                 let size = output::bytes(transfer.total_bytes);
-                vec![what, size, paint.text(colour, &state), rate(speed(transfer)), time, from]
+                vec![label, size, paint.text(colour, &state), rate(speed(transfer)), time, from]
             });
             let rows: Vec<Vec<String>> = rows.collect();
             *text += "\n";
@@ -204,12 +205,12 @@ impl View {
     }
 
     fn peers(&self, text: &mut String, columns: usize) {
-        let mut links: Vec<_> = self.moment.links.iter().collect();
+        let mut links: Vec<_> = self.snapshot.links.iter().collect();
         links.sort_by_key(|link| std::cmp::Reverse(link.received + link.sent));
         if links.is_empty() {
             return;
         }
-        let rows = links.iter().take(PEERS).map(|link| {
+        let rows = links.iter().take(MAX_PEERS).map(|link| {
             let name = self.members.iter().find(|member| member.node == link.node);
             let name = name.map_or_else(|| short(&link.node).to_owned(), |member| member.name.clone());
             let trip = link.rtt_us.map_or("-".to_owned(), |us| format!("{:.2} ms", us as f64 / 1000.0));
@@ -230,10 +231,10 @@ mod tests {
 
     const NOW_MS: u64 = 1_000_000_000;
 
-    fn transfer(what: &str, state: &str, total_bytes: u64, ended_ago_ms: u64) -> Transfer {
+    fn transfer(label: &str, state: &str, total_bytes: u64, ended_ago_ms: u64) -> Transfer {
         Transfer {
             job: NOW_MS - ended_ago_ms - 2000,
-            what: what.to_owned(),
+            what: label.to_owned(),
             state: state.to_owned(),
             error: None,
             total_bytes,
@@ -263,10 +264,10 @@ mod tests {
             transfer("deltas/0/1", "complete", 5_000_000, 10_000),
             transfer(&id, "complete", 500, 10_000),
         ];
-        let (shown, others) = chosen(&transfers, NOW_MS);
-        assert_eq!((shown.len(), shown[0].total_bytes, others), (1, 5_000_000, 2));
+        let (drawn_size, others) = visible_transfers(&transfers, NOW_MS);
+        assert_eq!((drawn_size.len(), drawn_size[0].total_bytes, others), (1, 5_000_000, 2));
         let view = View {
-            moment: Moment { name: "node2".to_owned(), transfers: transfers.into(), ..Moment::default() },
+            snapshot: Moment { name: "node2".to_owned(), transfers: transfers.into(), ..Moment::default() },
             members: Vec::new(),
             samples: Vec::new(),
         };
@@ -276,9 +277,9 @@ mod tests {
     }
 
     #[test]
-    fn many_old_transfers_go() {
+    fn old_transfers_are_hidden() {
         let old = |at: u64| transfer(&format!("models/{at}"), "complete", 500, 61_000 + at);
         let transfers: Vec<Transfer> = (0..9).map(old).collect();
-        assert_eq!(chosen(&transfers, NOW_MS).0.len(), FINISHED);
+        assert_eq!(visible_transfers(&transfers, NOW_MS).0.len(), MIN_FINISHED);
     }
 }
