@@ -1,7 +1,9 @@
 //! The FUSE operations. Metadata comes from the [`Listing`], and data from [`Reads`] or by passthrough.
 
 use std::ffi::OsStr;
+use std::fs::File;
 use std::os::unix::ffi::OsStrExt as _;
+use std::os::unix::fs::MetadataExt as _;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
@@ -60,6 +62,19 @@ pub(crate) struct Passthrough {
 struct BackingFile {
     id: BackingId,
     number: u32,
+    /// The file and its modification time at registration. Unknown for an inherited backing id.
+    registered: Option<(Arc<File>, SystemTime)>,
+}
+
+impl BackingFile {
+    /// Whether the file was modified since its registration and is not `verified`, the file that velod now provides.
+    fn is_stale(&self, verified: Option<&File>) -> bool {
+        let Some((file, mtime)) = &self.registered else { return false };
+        let Ok(now) = file.metadata() else { return true };
+        let verified = verified.and_then(|file| file.metadata().ok());
+        now.modified().ok() != Some(*mtime)
+            && verified.is_none_or(|verified| (verified.dev(), verified.ino()) != (now.dev(), now.ino()))
+    }
 }
 
 impl TreeFilesystem {
@@ -151,7 +166,7 @@ impl TreeFilesystem {
 impl Passthrough {
     /// Creates the state. A stacking `depth` of 0 disables passthrough. `opens` is a predecessor's table of
     /// open files.
-    pub(crate) fn new(depth: u32, opens: Option<std::fs::File>) -> std::io::Result<Self> {
+    pub(crate) fn new(depth: u32, opens: Option<File>) -> std::io::Result<Self> {
         let (open_table, opens) = match opens {
             Some(left) => SharedOpenTable::load(left)?,
             None => (SharedOpenTable::new()?, OpenFiles::default()),
@@ -168,7 +183,7 @@ impl Passthrough {
     }
 
     /// Returns the table of open files, for a successor.
-    pub(crate) fn open_table(&self) -> std::io::Result<std::fs::File> {
+    pub(crate) fn open_table(&self) -> std::io::Result<File> {
         self.open_table.file()
     }
 
@@ -191,14 +206,18 @@ impl Passthrough {
     }
 
     /// Replies to an open, with passthrough if `stored` is given and the kernel accepts it.
-    fn reply_open(&self, inode: u64, stored: Option<Arc<std::fs::File>>, reply: ReplyOpen) {
+    fn reply_open(&self, inode: u64, stored: Option<Arc<File>>, reply: ReplyOpen) {
         // SAFETY: `number` is a backing id that is registered for this mount and has no other owner.
         #[allow(unsafe_code)]
-        let wrap = |number| BackingFile { id: unsafe { reply.wrap_backing(number) }, number };
+        let wrap =
+            |number| BackingFile { id: unsafe { reply.wrap_backing(number) }, number, registered: None };
         let register = || {
-            let stored = stored.filter(|_| self.enabled.load(Ordering::Relaxed))?;
+            let stored = stored.clone().filter(|_| self.enabled.load(Ordering::Relaxed))?;
+            let mtime = stored.metadata().ok()?.modified().ok()?;
             match reply.open_backing(&*stored) {
-                Ok(backing) => Some(wrap(backing.into_raw())),
+                Ok(backing) => {
+                    Some(BackingFile { registered: Some((stored, mtime)), ..wrap(backing.into_raw()) })
+                }
                 Err(error) => {
                     if self.enabled.swap(false, Ordering::Relaxed) {
                         tracing::info!(%error, "files are read through this process: the kernel rejected passthrough");
@@ -210,6 +229,14 @@ impl Passthrough {
         // Hold the lock until the reply is sent, so that concurrent opens of the file use the same mode.
         let mut opens = self.opens.lock();
         self.unused.lock().drain(..).map(wrap).for_each(drop);
+        // The kernel allows no other source for this inode until its last close.
+        if opens.backing(inode).is_some_and(|backing| backing.is_stale(stored.as_deref())) {
+            tracing::error!(
+                inode,
+                "cannot open a file whose stored copy was modified: close it in all programs first"
+            );
+            return reply.error(Errno::EIO);
+        }
         let (count, backing) = opens.open(inode, register, wrap);
         if let Err(error) = self.open_table.open(inode, count, backing.as_ref().map(|backing| backing.number))
         {

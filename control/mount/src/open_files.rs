@@ -61,6 +61,14 @@ impl<B> OpenFiles<B> {
         (open.count, backing)
     }
 
+    /// Returns the backing file that a further open of `inode` would have to use.
+    pub(crate) fn backing(&self, inode: u64) -> Option<&B> {
+        match &self.0.get(&inode)?.backing {
+            Backing::Stored(backing) => Some(backing),
+            Backing::None | Backing::Inherited(_) => None,
+        }
+    }
+
     pub(crate) fn is_open(&self, inode: u64) -> bool {
         self.0.contains_key(&inode)
     }

@@ -29,4 +29,15 @@ fn a_mount_gives_the_original_after_an_edit_through_a_link() {
         link.and_then(|link| link.write_all_at(b"mine", size - 4)).expect("root may write");
         assert!(same_file(&source.join(name), &mount_point.0.join(name)), "{name}");
     }
+
+    // A reader that keeps the file open binds later opens to the same stored file.
+    let (links, mounted) = (cluster.path("new links"), mount_point.0.join("small"));
+    node.ok(&["get", "--link", id, links.to_str().expect("UTF-8")]);
+    let original = fs::read(source.join("small")).expect("the source");
+    let reader = File::open(&mounted).expect("the file is intact");
+    let link = File::options().write(true).open(links.join("small"));
+    link.and_then(|link| link.write_all_at(b"mine", 0)).expect("root may write");
+    assert!(!fs::read(&mounted).is_ok_and(|bytes| bytes != original), "a new open returned the edit");
+    drop(reader);
+    wait_until("the file is repaired", || fs::read(&mounted).is_ok_and(|bytes| bytes == original));
 }
