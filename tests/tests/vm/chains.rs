@@ -48,6 +48,9 @@ fn a_chain_stays_exactly_as_long_as_its_pin() {
         assert_empty(b);
         b.ok(pin);
         assert_eq!(b.json(&["prune", "--all"])["blobs"], 0, "{pin:?}");
+        let listing = b.json(&["ls"]);
+        let base = listing["items"].as_array().expect("a list").iter().find(|item| item["id"] == ids[0]);
+        assert_eq!(base.expect("the base is listed")["pinned"], true, "{listing}");
         refused(b, &["rm", &ids[0]], 2, &ids[2]);
         b.ok(&["unpin", "vm"]);
     }

@@ -240,7 +240,9 @@ fn roots(node: &Node) -> anyhow::Result<()> {
     let mut items = Vec::new();
     for (id, local) in all.into_iter().zip(local) {
         let local = local.filter(|stat| stat.complete);
-        let pinned = pins.contains(&id);
+        // A blob can also be pinned indirectly, for example as the base of a pinned delta chain.
+        let pinned = pins.contains(&id)
+            || (id.kind == ObjectKind::Blob && local.as_ref().is_some_and(|stat| stat.pinned));
         let delta = match catalog.deltas.get(&id).filter(|_| local.is_none()) {
             Some(delta) => velod.stat_one(*delta)?.is_some_and(|stat| stat.complete),
             None => false,
