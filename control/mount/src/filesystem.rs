@@ -207,10 +207,12 @@ impl Passthrough {
 
     /// Replies to an open, with passthrough if `stored` is given and the kernel accepts it.
     fn reply_open(&self, inode: u64, stored: Option<Arc<File>>, reply: ReplyOpen) {
-        // SAFETY: `number` is a backing id that is registered for this mount and has no other owner.
         #[allow(unsafe_code)]
-        let wrap =
-            |number| BackingFile { id: unsafe { reply.wrap_backing(number) }, number, registered: None };
+        let wrap = |number| {
+            // SAFETY: `number` is a backing id that is registered for this mount and has no other owner.
+            let id = unsafe { reply.wrap_backing(number) };
+            BackingFile { id, number, registered: None }
+        };
         let register = || {
             let stored = stored.clone().filter(|_| self.enabled.load(Ordering::Relaxed))?;
             let mtime = stored.metadata().ok()?.modified().ok()?;
