@@ -5,6 +5,7 @@ use std::path::{Path, PathBuf};
 
 use velo_files::disk::remedy;
 use velo_object::pack::PackError;
+use velo_object::plural;
 use velo_object::{BlobId, ObjectId, OutboardError, TreeError};
 
 /// The failure of a store operation.
@@ -87,7 +88,7 @@ pub enum StoreError {
         found: BlobId,
     },
     /// A root cannot be committed because some of its blobs are missing.
-    #[error("{root} names {count} blobs that are not here, the first is {first}: put them first")]
+    #[error("{root} names {} that {} not here, the first is {first}: put them first", plural::count(*count, "blob"), plural::agree(*count, "is", "are"))]
     Missing {
         /// The root.
         root: ObjectId,
@@ -118,7 +119,7 @@ pub enum StoreError {
         index: u64,
     },
     /// The transfer still has missing pieces.
-    #[error("{missing} pieces of {blob} are still missing")]
+    #[error("{blob} is still missing {}", plural::count(*missing, "piece"))]
     Incomplete {
         /// The blob.
         blob: BlobId,

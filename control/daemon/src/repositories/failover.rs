@@ -7,6 +7,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use velo_object::NodeId;
+use velo_object::plural;
 use velo_proto::membership::Liveness;
 
 use super::error::RepositoryError;
@@ -74,7 +75,8 @@ impl Failover {
         };
         if active * 2 <= members {
             return Err(RepositoryError::Refused(format!(
-                "only {active} of {members} members are reachable, which is not a majority"
+                "only {active} of {members} members {} reachable, which is not a majority",
+                plural::agree(active as u64, "is", "are")
             )));
         }
         let copies = self.status.repository_status(&repository.name).await?.copies.into_iter();

@@ -7,6 +7,7 @@ use futures_util::{StreamExt as _, stream};
 use velo_api::Severity;
 use velo_git::RepositoryName;
 use velo_object::NodeId;
+use velo_object::plural;
 use velo_proto::questions::{Copy, RepositoryRequest, RepositoryResponse};
 
 use super::client::Client;
@@ -51,7 +52,8 @@ impl StatusReporter {
         let sequence = if state.damage.is_some() { 0 } else { state.sequence };
         let lost = || {
             let (gone, all) = state.lost_refs?;
-            Some(format!("{gone} of {all} refs have disappeared here without a push; the replicas keep them"))
+            let (all, have) = (plural::count(all as u64, "ref"), plural::agree(gone as u64, "has", "have"));
+            Some(format!("{gone} of {all} {have} disappeared here without a push; the replicas keep them"))
         };
         Some(Copy {
             sequence,
@@ -116,10 +118,12 @@ impl StatusReporter {
             }
             let state = repository.state.lock();
             if let Some((gone, all)) = state.lost_refs.filter(|_| primary) {
+                let (all, have) =
+                    (plural::count(all as u64, "ref"), plural::agree(gone as u64, "has", "have"));
                 problems.push((
                     Severity::Error,
                     format!(
-                        "{gone} of {all} refs of the repository `{name}` have disappeared from {} without a push (is `packed-refs` damaged?): the replicas keep them, and `velo repo promote {name}` on another node brings them back here; to give them up, remove the repository from Velo and add it again",
+                        "{gone} of {all} of the repository `{name}` {have} disappeared from {} without a push (is `packed-refs` damaged?): the replicas keep them, and `velo repo promote {name}` on another node brings them back here; to give them up, remove the repository from Velo and add it again",
                         path.display()
                     ),
                 ));

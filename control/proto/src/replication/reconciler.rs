@@ -11,6 +11,7 @@ use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet, VecDeque};
 use std::ops::Bound::{Excluded, Unbounded};
 use std::time::{Duration, Instant};
 
+use velo_object::plural;
 use velo_object::rendezvous::{node_key, weight};
 use velo_object::{NodeId, ObjectId};
 
@@ -373,7 +374,7 @@ impl Reconciler {
         let present = existing.iter().filter(|node| copies[node] >= Copy::Complete).count();
         let mut deficit = Vec::new();
         for (zone, count) in &placing.lacking {
-            let copies = if *count == 1 { "1 copy".to_owned() } else { format!("{count} copies") };
+            let copies = plural::count(*count as u64, "copy");
             let reason = match zone {
                 Some(zone) if !self.candidates.iter().any(|candidate| candidate.zone == *zone) => {
                     format!("no member of zone {zone} is up")
@@ -384,15 +385,16 @@ impl Reconciler {
             let may_have = |candidate: &&Candidate| zone.as_ref().is_none_or(|zone| candidate.zone == *zone);
             let up: Vec<&Candidate> = self.candidates.iter().filter(may_have).collect();
             // Each member keeps one copy at most.
-            let reason =
-                if !up.is_empty() && up.iter().all(|candidate| placing.chosen.contains(&candidate.node)) {
-                    let members =
-                        if up.len() == 1 { "1 member is" } else { &format!("{} members are", up.len()) };
-                    let of = zone.as_ref().map_or_else(String::new, |zone| format!(" in zone {zone}"));
-                    format!("only {members} up{of}, and each keeps one copy")
-                } else {
-                    reason
-                };
+            let reason = if !up.is_empty()
+                && up.iter().all(|candidate| placing.chosen.contains(&candidate.node))
+            {
+                let up = up.len() as u64;
+                let members = format!("{} {}", plural::count(up, "member"), plural::agree(up, "is", "are"));
+                let of = zone.as_ref().map_or_else(String::new, |zone| format!(" in zone {zone}"));
+                format!("only {members} up{of}, and each keeps one copy")
+            } else {
+                reason
+            };
             deficit.push(format!("{copies} missing: {reason}"));
         }
         if !failed.is_empty() && !placing.lacking.is_empty() {
