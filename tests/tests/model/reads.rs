@@ -260,11 +260,11 @@ pub fn vm_serve(sequence: &mut Sequence) -> Option<Outcome> {
     let expected = &item.files[0].1.bytes;
     let guest = Guest::new(expected.len())?;
     let socket = sequence.current_node().dir.join(format!("uffd{}", sequence.step));
-    let child = sequence.spawn(&["vm", "serve", &id, "--uffd", text(&socket)]);
+    let mut child = sequence.spawn(&["vm", "serve", &id, "--uffd", text(&socket)]);
     let (deadline, mut connection) = (Instant::now() + sequence.timeout_for(&item), None);
-    wait_until("velo vm serve listens or times out", || {
+    wait_until("velo vm serve listens, exits or times out", || {
         connection = guest.connect(&socket).ok();
-        connection.is_some() || Instant::now() > deadline
+        connection.is_some() || Instant::now() > deadline || child.try_wait().expect("a child").is_some()
     });
     // Reading a page that was never filled would block forever.
     let filled = sequence.finish(child, deadline - Instant::now()).status.success();

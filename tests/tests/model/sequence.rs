@@ -165,8 +165,13 @@ impl Sequence {
         &self.cluster.nodes[self.node]
     }
 
-    /// Returns the time to wait for an item in a step that is allowed to fail.
+    /// Returns the time to wait for an item in a step that is allowed to fail. It is short only if the
+    /// item may be lost, so that a slow machine does not reduce the coverage.
     pub fn timeout_for(&self, item: &Item) -> Duration {
+        let is_damaged = (0..2).any(|node| self.model.is_damaged(node, item.index));
+        if self.model.is_guaranteed(item.index) && !is_damaged {
+            return PATIENCE / 2;
+        }
         Duration::from_millis(if self.model.is_available(item.index) { 2000 } else { 200 })
     }
 
