@@ -1,4 +1,4 @@
-//! Follows what velod is doing for us, and stops it when the user interrupts.
+//! Follows jobs and verifications on velod, and cancels them on an interrupt.
 
 use std::path::Path;
 use std::time::{Duration, Instant};
@@ -10,24 +10,21 @@ use velo_socket::{Client, Error, JobId, JobState, JobStatus, Priority, Response,
 use crate::exit::Failure;
 use crate::interrupt::Interrupt;
 
-/// How often a job tells where it stands.
 const PROGRESS_EVERY: Duration = Duration::from_millis(100);
-/// How long a job waits for a node that has what is missing, unless the user says otherwise.
+/// Default time for which a job waits for a source.
 pub const PATIENCE: Duration = Duration::from_secs(30);
 
-/// How urgent a job is, and what ends the wait for it before its own end.
+/// The priority of a job, and the conditions that cancel it.
 #[derive(Debug, Clone, Copy)]
 pub struct Limits<'a> {
-    /// Of several jobs the most urgent is received first.
     pub priority: Priority,
-    /// Whether the user wants it to end.
     pub interrupt: &'a Interrupt,
-    /// How long it waits for a node that has what is missing.
+    /// Maximum wait for a source.
     pub patience: Duration,
 }
 
-/// Follows a job to its end; `step` sees where it stands. An interrupt cancels it, and so does a wait in which no node that
-/// can be reached had what is missing: what has arrived stays.
+/// Follows a job to its end, and passes each status to `step`. An interrupt or a timeout cancels the job;
+/// received data is kept.
 pub fn follow(
     socket: &Path,
     job: JobId,
@@ -61,7 +58,7 @@ pub fn follow(
             )));
         }
         if interrupt.is_set() {
-            // The stream of answers goes on over the first connection, so the word is said over another.
+            // The first connection is busy with the stream.
             Client::connect(socket)?.cancel(job)?;
             return Err(Failure::interrupted());
         }
@@ -69,12 +66,13 @@ pub fn follow(
     Err(Failure::unreachable("velod stopped during the transfer: run the same command again to resume"))
 }
 
-/// What has come of the sources of a job, a line for each.
+/// Formats one line for each tried source.
 fn outcomes(tried: &[Tried]) -> String {
     tried.iter().map(|Tried { node, outcome }| format!("\n  node {}: {outcome}", node.short())).collect()
 }
 
-/// Hashes all of the store again; `step` sees bytes done and bytes in all. Gives blobs, bytes and the damaged ones.
+/// Verifies the store. `step` receives the done and total bytes. Returns the blob count, the byte count and
+/// the damaged blobs.
 pub fn verify(
     socket: &Path,
     interrupt: &Interrupt,

@@ -1,4 +1,4 @@
-//! The beginning of an id, as people type it, and the whole id that it stands for.
+//! Resolves an id prefix to a full id.
 
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
@@ -14,18 +14,18 @@ use crate::directory::{EVERYBODY, Holders};
 use crate::peers::{ASK_TIMEOUT, Peers};
 use crate::velod::{Velod, VelodError};
 
-/// Why an id is not found.
+/// Failure to resolve a prefix.
 #[derive(Debug, thiserror::Error)]
 pub enum ResolveError {
-    /// No member knows an id that begins so.
+    /// No member knows an id with this prefix.
     #[error("no known id begins with {0}")]
     Unknown(String),
-    /// Several do.
+    /// Several ids match.
     #[error("{prefix} is ambiguous: {} have this prefix; give more digits", .ids.join(", "))]
     Ambiguous {
-        /// What was given.
+        /// The given prefix.
         prefix: String,
-        /// Some of the ids that begin so.
+        /// Some of the matching ids.
         ids: Vec<String>,
     },
     /// velod does not answer.
@@ -44,7 +44,6 @@ pub(crate) struct Resolver {
 }
 
 impl Resolver {
-    /// Asks these.
     pub(crate) fn new(
         cluster: Arc<Cluster>,
         names: Arc<Mutex<Refs>>,
@@ -54,7 +53,8 @@ impl Resolver {
         Self { node: cluster.node, velod: peers.velod.clone(), peers, cluster, names, directory }
     }
 
-    /// The whole id that begins so, with its kind: from this node's store and names, else from all members'.
+    /// Returns the id with this prefix and its kind, from the stores and names of this node and other
+    /// members.
     ///
     /// # Errors
     /// [`ResolveError`].
@@ -73,7 +73,7 @@ impl Resolver {
         let settled = |found: &BTreeMap<BlobId, Option<ObjectId>>| {
             prefix.whole().is_some() && found.values().all(|kind| kind.is_some())
         };
-        // Those who hold something that begins so; everybody only where that does not tell, or not of which kind it is.
+        // Query the listed holders first, and all members only if the id or its kind is still unknown.
         let named = if settled(&found) { Vec::new() } else { self.named_for(prefix).await };
         self.ask_ids(prefix, &named, &mut found).await;
         if !settled(&found) && (found.is_empty() || found.values().any(Option::is_none)) {
@@ -95,7 +95,7 @@ impl Resolver {
         }
     }
 
-    /// Asks these members for ids that begin so.
+    /// Queries `members` for matching ids.
     async fn ask_ids(
         &self,
         prefix: &IdPrefix,
@@ -113,7 +113,8 @@ impl Resolver {
         }
     }
 
-    /// The members that hold something which begins so, by the first index holder that answers.
+    /// Returns the holders of matching ids, according to the local index and the first index holder that
+    /// responds.
     async fn named_for(&self, prefix: &IdPrefix) -> Vec<NodeId> {
         let first = Key::of(&prefix.first());
         let mut named = self.directory.begin_with(first.first());
@@ -133,7 +134,7 @@ impl Resolver {
         named
     }
 
-    /// Ids of this node that begin so, with their kinds where a pin or a name tells.
+    /// Returns the matching local ids, with their kinds if a pin or a name records them.
     pub(crate) async fn known_ids(
         &self,
         prefix: &IdPrefix,

@@ -1,4 +1,4 @@
-//! All services of one node's control plane, opened in their order: each gets those below it.
+//! Constructs the services of the control daemon in dependency order.
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -29,29 +29,29 @@ use crate::transfers::origin::Origin;
 use crate::velod::Velod;
 use crate::warming::Warming;
 
-/// How often services forget what is old.
+/// Interval between expiry passes.
 const TIDY_EVERY: Duration = Duration::from_secs(3600);
-/// How often it is checked whether there are too many deleted names to wait for that.
+/// Interval at which the number of deleted names is checked. Too many trigger an early pass.
 const LOOK_EVERY: Duration = Duration::from_secs(4);
 
-/// What a control plane is told at its start.
+/// Startup settings of the control daemon.
 #[derive(Debug, Clone)]
 pub struct Setup {
-    /// Where everything of this node lies.
+    /// The node's data directory.
     pub data_dir: PathBuf,
-    /// What it tells others of itself.
+    /// The properties that the node publishes to other members.
     pub profile: Profile,
-    /// The hub of Hugging Face.
+    /// URL of the Hugging Face hub.
     pub hub: String,
-    /// The other settings for it.
+    /// Settings of the hub endpoint.
     pub hub_config: velo_config::Hub,
-    /// How long a member that is down is waited for before its copies are made elsewhere.
+    /// Time after which the copies of a member that is down are replaced.
     pub repair_after: Duration,
     /// Git repositories.
     pub repositories: velo_config::Repositories,
 }
 
-/// What answers requests: over HTTP (`http/`) and of other nodes (`answer.rs`).
+/// All services, shared by the handlers of HTTP and peer requests.
 pub struct Services {
     pub(crate) node: NodeId,
     pub(crate) velod: Velod,
@@ -72,7 +72,7 @@ pub struct Services {
 }
 
 impl Services {
-    /// Reads what the disk and the book know, and starts nothing yet.
+    /// Loads the persisted state. Background tasks are not started.
     ///
     /// # Errors
     /// [`StartError`].
@@ -160,9 +160,9 @@ impl Services {
         }))
     }
 
-    /// Lets services forget what is old, for as long as the node runs.
+    /// Expires old records for as long as the node runs.
     pub(crate) async fn tidy_loop(self: Arc<Self>) {
-        // A node knows which members are absent only after gossip has had its time.
+        // Absent members are known only after gossip has converged.
         let mut pause = UNHEARD;
         loop {
             self.names.forget_names().await;

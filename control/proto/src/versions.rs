@@ -1,4 +1,6 @@
-//! The graph of image versions: names publish the deltas, and a chain is a path through them.
+//! The graph of versions: names publish the deltas, and a chain is a path through them.
+//!
+//! Every member holds all names, so the graph needs no index and no messages of its own.
 
 use std::collections::{HashMap, HashSet};
 
@@ -10,42 +12,43 @@ use crate::refs::DELTAS;
 pub const CHAINS: &str = "store.chains";
 /// The maximum number of deltas in a chain.
 pub const MAX_STEPS: usize = 64;
-/// The most versions that are looked at for one way.
+/// Maximum number of versions that one search visits.
 const MOST_VERSIONS: usize = 1000;
 
-/// A delta that makes one version of another.
+/// An edge of the graph: a delta that produces `target` from `base`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Link {
-    /// What it makes.
+    /// The resulting version.
     pub target: BlobId,
-    /// Of what.
+    /// The version to which the delta applies.
     pub base: BlobId,
     /// The delta itself.
     pub delta: BlobId,
-    /// Which name means it.
+    /// The form of its name.
     pub name: Name,
 }
 
-/// Which name means a delta.
+/// The forms of names that publish deltas.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Name {
     /// `deltas/TARGET/BASE`.
     Own,
     /// `deltas/TARGET/BASE/other/DIGITS`, if the plain name refers to another encoding of the same change.
     Other,
-    /// `deltas/TARGET/BASE/beside`: it lies beside its target, which whoever made it keeps whole.
+    /// `deltas/TARGET/BASE/beside`: the publisher also keeps the complete target.
     Beside,
-    /// `deltas/ring/RING/PLACE`, one of a few that are used again and again: every deleted name is remembered for months, and a machine's
-    /// memory has a new version each second. What the name meant before says what the delta is for: first the target, then the base.
+    /// `deltas/ring/RING/SLOT`, a reusable name. Deleted names leave tombstones for months, and a watched
+    /// memory has a new version each second. The name is set to the target, the base and the delta in turn,
+    /// so its history identifies the link.
     Ring {
-        /// Which ring: a number of whoever writes it.
+        /// The ring's number, chosen by its writer.
         ring: u64,
-        /// Which of its names.
+        /// The index within the ring.
         place: usize,
     },
 }
 
-/// What the names of deltas beside their targets end with.
+/// Suffix of a [`Name::Beside`].
 const BESIDE: &str = "/beside";
 /// The separator before the first digits of the delta in a [`Name::Other`].
 const OTHER: &str = "/other/";
@@ -53,7 +56,7 @@ const OTHER: &str = "/other/";
 pub const RINGS: &str = "deltas/ring/";
 
 impl Link {
-    /// The name that means the delta.
+    /// Returns the name that publishes the delta.
     pub fn name(&self) -> String {
         let suffix = match self.name {
             Name::Ring { ring, place } => return format!("{}{place}", ring_prefix(ring)),
@@ -131,18 +134,18 @@ pub fn leading_to<E>(target: BlobId, list: impl Fn(&str) -> Result<Vec<Link>, E>
     Ok(links)
 }
 
-/// The versions that are kept as deltas and need this blob: as their base, or as the delta itself.
+/// Returns the delta-only versions that have `blob` as their base or their delta.
 pub fn needing(links: &[Link], blob: BlobId) -> impl Iterator<Item = BlobId> {
     let links = links.iter().filter(|link| link.name != Name::Beside);
     links.filter(move |link| link.base == blob || link.delta == blob).map(|link| link.target)
 }
 
-/// A version that is had whole, and the deltas from there.
+/// A complete version and the deltas that lead from it to a target.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Chain {
-    /// The version that it begins with; the target itself where there are no links.
+    /// The complete version. Without links it is the target.
     pub start: BlobId,
-    /// In order.
+    /// The deltas, in the order of application.
     pub links: Vec<Link>,
 }
 
@@ -182,21 +185,21 @@ impl Chain {
         self
     }
 
-    /// The deltas, and what it begins with.
+    /// Returns the deltas and the start.
     pub fn blobs(&self) -> impl Iterator<Item = BlobId> {
         self.links.iter().map(|link| link.delta).chain([self.start])
     }
 
-    /// Bytes that have to come here, by what each blob costs.
+    /// Sums the costs of the chain's blobs.
     pub fn bytes(&self, costs: &HashMap<BlobId, u64>) -> u64 {
         self.blobs().filter_map(|blob| costs.get(&blob)).sum()
     }
 }
 
-/// The way to `target` that brings the fewest bytes here; of equal ones that with the fewest deltas. `cost` says what it takes to have a
-/// blob here: nothing where it is, none where nobody has it.
+/// Returns the chain to `target` with the fewest bytes to fetch, and among those the shortest. `cost` is 0
+/// for a local blob, and `None` for an unavailable one.
 pub fn cheapest(target: BlobId, links: &[Link], cost: impl Fn(&BlobId) -> Option<u64>) -> Option<Chain> {
-    // Bytes and deltas to each version, and the last delta on the way.
+    // For each version: the bytes, the length and the last link of its best chain.
     let mut best: HashMap<BlobId, (u64, usize, Option<Link>)> = HashMap::new();
     for version in links.iter().flat_map(|link| [link.base, link.target]).chain([target]) {
         if let Some(bytes) = cost(&version) {
@@ -274,7 +277,7 @@ mod tests {
     fn a_name_of_a_ring_means_a_delta_when_all_of_it_is_written() {
         let link = Link { name: Name::Ring { ring: 0xfeed, place: 31 }, ..link(1, 2) };
         let old = [(id(7), 3), (id(8), 2), (id(9), 1)];
-        // Version 4 is the deletion of what the name meant before.
+        // Version 4 deleted the name's previous value.
         let new = [(link.delta, 7), (link.base, 6), (link.target, 5)];
         for written in 1..=3 {
             let values = [&new[3 - written..], &old].concat();

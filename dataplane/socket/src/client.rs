@@ -9,7 +9,7 @@ use velo_object::NodeId;
 
 use crate::{ClientError, Connection, JobState, PROTOCOL_VERSION, Request, Response};
 
-/// How long velod may take to say hello.
+/// Timeout of the handshake.
 const HELLO_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// A connection to velod. Requests are answered in order; open several to do several things at once.
@@ -22,7 +22,7 @@ pub struct Client {
 }
 
 impl Client {
-    /// Connects to the socket of a velod and says hello as `velo`.
+    /// Connects to velod under the client name `velo`.
     ///
     /// # Errors
     /// [`ClientError`].
@@ -38,7 +38,7 @@ impl Client {
         Self::connect_within(path, name, HELLO_TIMEOUT)
     }
 
-    /// The same, with a limit on the wait for velod's hello.
+    /// Like [`Self::connect_as`], with a timeout for the handshake.
     ///
     /// # Errors
     /// [`ClientError`].
@@ -55,7 +55,7 @@ impl Client {
         Self::greet(stream, name, limit)
     }
 
-    /// Says hello over a connected socket.
+    /// Performs the handshake over a connected socket.
     ///
     /// # Errors
     /// [`ClientError`].
@@ -78,30 +78,30 @@ impl Client {
         }
     }
 
-    /// Bounds the wait for each answer; none (as it begins) waits as long as velod lives.
+    /// Sets the timeout for each response. The default is no timeout.
     pub fn set_timeout(&mut self, timeout: Option<Duration>) {
         self.timeout = timeout;
     }
 
-    /// Another handle on the connection. Whoever shuts it down ends a wait for an answer on another thread.
+    /// Clones the socket. Shutting the clone down interrupts a wait on another thread.
     ///
     /// # Errors
-    /// Where no descriptor is left.
+    /// Fails if the process has no free descriptor.
     pub fn handle(&self) -> std::io::Result<UnixStream> {
         self.connection.stream().try_clone()
     }
 
-    /// velod's node.
+    /// Returns the node's id.
     pub fn node(&self) -> NodeId {
         self.node
     }
 
-    /// velod's process.
+    /// Returns velod's process id.
     pub fn pid(&self) -> u32 {
         self.pid
     }
 
-    /// Asks, and waits for one answer. velod's errors come as [`ClientError::Velod`].
+    /// Sends a request and waits for its response. velod's errors become [`ClientError::Velod`].
     ///
     /// # Errors
     /// [`ClientError`].
@@ -117,8 +117,8 @@ impl Client {
         }
     }
 
-    /// Asks for a stream of answers ([`Request::Watch`], [`Request::Verify`]). Read it to its end, or drop the client with it:
-    /// answers that were not read would be taken for those of the next question.
+    /// Sends a streaming request ([`Request::Watch`], [`Request::Verify`]). Read the stream to its end or
+    /// drop the client: unread responses would be mistaken for those of the next request.
     ///
     /// # Errors
     /// [`ClientError`].
@@ -128,7 +128,7 @@ impl Client {
     }
 }
 
-/// A stream of answers, which ends after the last one or an error.
+/// A stream of responses, which ends after the last one or an error.
 #[derive(Debug)]
 pub struct Responses<'a> {
     client: &'a mut Client,
@@ -156,7 +156,7 @@ impl Iterator for Responses<'_> {
     }
 }
 
-/// An answer that does not belong to the question.
+/// Returns the error for a response that does not match its request.
 pub(crate) fn unexpected(response: Response) -> ClientError {
     match response {
         Response::Error(error) => ClientError::Velod(error),

@@ -1,4 +1,4 @@
-//! What can go wrong between a program and velod.
+//! Errors of the connection and of the client.
 
 use std::io;
 use std::path::PathBuf;
@@ -6,14 +6,14 @@ use std::time::Duration;
 
 use crate::{Error, ErrorCode};
 
-/// Why a frame could not be sent or received. The connection is of no use afterwards.
+/// Failure to send or receive a frame. The connection is unusable afterwards.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum FrameError {
-    /// The other side has closed the connection (between two frames, where `midway` is false).
+    /// The other side closed the connection.
     #[error("the other side closed the connection{}", if *.midway { " in the middle of a message" } else { "" })]
     Closed {
-        /// Whether a frame had begun.
+        /// Whether a frame was partly transferred.
         midway: bool,
     },
     /// A frame is larger than [`MAX_FRAME_BYTES`](crate::MAX_FRAME_BYTES).
@@ -22,7 +22,8 @@ pub enum FrameError {
     /// The bytes of a frame are not a message of this version.
     #[error("a message cannot be read: {0}")]
     Malformed(String),
-    /// More descriptors than [`MAX_DESCRIPTORS`](crate::MAX_DESCRIPTORS), or where none may be; those that came are closed.
+    /// A frame has more than [`MAX_DESCRIPTORS`](crate::MAX_DESCRIPTORS) descriptors, or has some after its
+    /// start. They are closed.
     #[error("a message came with more descriptors than are allowed, or with descriptors in its middle")]
     Descriptors,
     /// The kernel could not hand over all descriptors: this process has too many open.
@@ -31,19 +32,19 @@ pub enum FrameError {
     /// The other side did not send or take the rest of a frame in time.
     #[error("the other side took longer than {0:?} over one message")]
     Slow(Duration),
-    /// What the system said.
+    /// A system call failed.
     #[error("local socket: {0}")]
     Io(#[from] io::Error),
 }
 
-/// Why velod could not be asked, or what it answered.
+/// Failure of a request.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum ClientError {
-    /// Nobody listens.
+    /// No process listens on the socket.
     #[error("velod is not running: {}; start it with `velo up`", if *.stale { format!("no process listens on {}", .path.display()) } else { format!("no socket at {}", .path.display()) })]
     NotRunning {
-        /// Where it was looked for.
+        /// The socket.
         path: PathBuf,
         /// Whether there is a socket that a former velod left.
         stale: bool,
@@ -59,7 +60,7 @@ pub enum ClientError {
     Connect {
         /// The socket.
         path: PathBuf,
-        /// What the system said.
+        /// The error of `connect`.
         source: io::Error,
     },
     /// velod speaks another version.
@@ -67,24 +68,24 @@ pub enum ClientError {
         "velod speaks version {velod} of the protocol and this program {own}: run the same release of velo"
     )]
     Version {
-        /// velod's.
+        /// The version of velod.
         velod: u32,
-        /// Of this program.
+        /// The version of this program.
         own: u32,
     },
     /// The connection failed.
     #[error("the connection to velod was lost: {0}")]
     Frame(#[from] FrameError),
-    /// velod's answer does not belong to the question.
+    /// The response does not match the request.
     #[error("velod sent the unexpected answer {0}: run the same release of velo")]
     Unexpected(String),
-    /// velod could not do it.
+    /// velod returned an error.
     #[error(transparent)]
     Velod(#[from] Error),
 }
 
 impl ClientError {
-    /// velod's error code, where velod has answered with one.
+    /// Returns the code if velod returned the error.
     pub fn code(&self) -> Option<ErrorCode> {
         match self {
             Self::Velod(error) => Some(error.code),
@@ -92,7 +93,7 @@ impl ClientError {
         }
     }
 
-    /// Whether velod cannot be spoken to (it is not running, or has gone away): trying later may help.
+    /// Returns whether velod is unreachable, so that a later retry may succeed.
     pub fn is_disconnected(&self) -> bool {
         matches!(self, Self::NotRunning { .. } | Self::Connect { .. } | Self::Frame(_))
     }

@@ -1,7 +1,7 @@
-//! [`Connection`]: frames with descriptors beside them over a Unix stream socket.
+//! [`Connection`]: frames with attached descriptors over a Unix stream socket.
 //!
-//! All descriptors of a frame travel with its first byte, so whoever reads the length has them all; descriptors anywhere else are a
-//! breach of the protocol. Whatever is received and not handed out is closed.
+//! All descriptors of a frame arrive with its first byte; anywhere else they violate the protocol. Received
+//! descriptors that are not returned to the caller are closed.
 
 use std::io::{self, IoSlice, IoSliceMut};
 use std::mem::MaybeUninit;
@@ -19,11 +19,11 @@ use serde::de::DeserializeOwned;
 
 use crate::{FrameError, MAX_DESCRIPTORS, MAX_FRAME_BYTES, Request, Response};
 
-/// How long the rest of a frame may take once it has begun, in either direction.
+/// Timeout for the rest of a started frame, in either direction.
 const FRAME_TIMEOUT: Duration = Duration::from_secs(30);
-/// The kernel's SCM_MAX_FD: room for all that can ever come at once, so that nothing is cut off.
+/// The kernel's SCM_MAX_FD. A buffer of this size is never truncated.
 const KERNEL_DESCRIPTORS: usize = 253;
-/// A frame is received in steps of at most this, so that a length alone makes nobody allocate.
+/// The receive buffer grows in these steps, so that a length field alone cannot cause a large allocation.
 const STEP_BYTES: usize = 256 << 10;
 
 /// One end of a connection between a program and velod.
@@ -34,7 +34,7 @@ pub struct Connection {
 }
 
 impl Connection {
-    /// Speaks over a connected socket.
+    /// Wraps a connected socket.
     pub fn new(stream: UnixStream) -> Self {
         Self { stream, frame_timeout: FRAME_TIMEOUT }
     }
@@ -57,7 +57,7 @@ impl Connection {
         Ok(Self { stream: self.stream.try_clone()?, frame_timeout: self.frame_timeout })
     }
 
-    /// velod: waits for a request. `idle` bounds the wait for its first byte; none waits for ever.
+    /// Receives a request. `idle` is the timeout for its first byte.
     ///
     /// # Errors
     /// [`FrameError`]; the connection must then be closed.
@@ -65,7 +65,7 @@ impl Connection {
         self.receive(idle)
     }
 
-    /// velod: answers.
+    /// Sends a response.
     ///
     /// # Errors
     /// [`FrameError`]; after [`FrameError::TooLarge`] nothing was sent and the connection is still good.
@@ -73,7 +73,7 @@ impl Connection {
         self.send(response, fds)
     }
 
-    /// A caller: asks.
+    /// Sends a request.
     ///
     /// # Errors
     /// [`FrameError`]; after [`FrameError::TooLarge`] nothing was sent and the connection is still good.
@@ -81,7 +81,7 @@ impl Connection {
         self.send(request, fds)
     }
 
-    /// A caller: waits for an answer; `idle` bounds the wait for its first byte.
+    /// Receives a response. `idle` is the timeout for its first byte.
     ///
     /// # Errors
     /// [`FrameError`]; the connection must then be closed.

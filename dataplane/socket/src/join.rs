@@ -1,7 +1,8 @@
-//! Joining a cluster: the token that a person carries, and what a newcomer and the authority say to each other.
+//! The join token, and the messages between a joining node and the cluster's authority.
 //!
-//! The newcomer dials any address of the authority's velod with the protocol `velo-join/1`, checks that the cluster's certificate
-//! that it is shown hashes to the token's cluster before it says a word, sends one [`JoinRequest`] and gets one [`Joined`], or a reason.
+//! The node connects to the authority's velod with the protocol `velo-join/1`. Before it sends anything, it
+//! checks the presented cluster certificate against the hash in the token. It then sends one [`JoinRequest`],
+//! and receives a [`Joined`] or an error.
 
 use std::fmt;
 use std::str::FromStr;
@@ -12,22 +13,22 @@ use crate::Member;
 
 /// Version of the messages.
 pub const JOIN_VERSION: u32 = 1;
-/// The largest request or answer, in bytes.
+/// Maximum size of a request or response.
 pub const MAX_JOIN_BYTES: usize = 64 << 10;
-/// The file in `identity/` where a newcomer keeps [`Joined::members`] (postcard), to find the cluster by.
+/// The file in `identity/` that holds [`Joined::members`] (postcard), the node's first contacts.
 pub const SEEDS_FILE: &str = "seeds";
 
 const PREFIX: &str = "velo1.";
 
-/// Leave to join: `velo1.` and the hexadecimal digits of cluster (32 bytes), secret (16), expiry (u64, little-endian) and the first 4 bytes of
-/// the BLAKE3 hash of these, which catches a token that was cut or mistyped.
+/// A join token. Its text is `velo1.` followed by, in hexadecimal: the cluster (32 bytes), the secret (16),
+/// the expiry (u64, little-endian), and the first 4 bytes of their BLAKE3 hash as a checksum.
 #[derive(Clone, PartialEq, Eq)]
 pub struct Token {
     /// The cluster: BLAKE3 of the SubjectPublicKeyInfo of its authority.
     pub cluster: [u8; 32],
-    /// What the authority knows it by.
+    /// The secret that the authority checks.
     pub secret: [u8; 16],
-    /// When it ends, in seconds since the Unix epoch.
+    /// Expiry time, in seconds since the Unix epoch.
     pub expires_s: u64,
 }
 
@@ -44,7 +45,7 @@ impl fmt::Display for Token {
     }
 }
 
-/// Why a text is no token.
+/// A malformed token.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[error(
     "the token is incomplete or mistyped: copy all of it from the output of `velo cluster token`, starting at `velo1.`"
@@ -73,7 +74,7 @@ fn checksum(body: &[u8]) -> [u8; 4] {
     hash.as_bytes()[..4].try_into().expect("4 of 32 bytes")
 }
 
-/// What a newcomer asks.
+/// The request of a joining node.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct JoinRequest {
     /// [`JOIN_VERSION`].
@@ -84,14 +85,14 @@ pub struct JoinRequest {
     pub request: Vec<u8>,
 }
 
-/// What it gets.
+/// The response to a successful [`JoinRequest`].
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct Joined {
-    /// Its certificate, in DER.
+    /// The node's certificate, in DER.
     pub certificate: Vec<u8>,
     /// The authority's certificate, in DER.
     pub authority: Vec<u8>,
-    /// Members to begin with.
+    /// The members to contact first.
     pub members: Vec<Member>,
 }
 

@@ -1,9 +1,11 @@
-//! What is said over the local socket of velod: one [`Request`], then one or more [`Response`]s.
+//! The messages of velod's local socket: one [`Request`], then one or more [`Response`]s.
 //!
 //! A frame is a little-endian u32 length (at most [`MAX_FRAME_BYTES`]) and that many bytes of `postcard`.
-//! File descriptors travel beside the frame that speaks of them, in order, by `SCM_RIGHTS`; never a path.
-//! Requests on one connection are answered in order; [`Request::Watch`] and [`Request::Verify`] stream
-//! [`Response`]s until one that says it is the last.
+//! Files are passed as descriptors attached to the frame (`SCM_RIGHTS`), never as paths. Requests on one
+//! connection are handled in order. [`Request::Watch`] and [`Request::Verify`] stream their responses.
+//!
+//! New variants go at the end, with a line in `tests/golden/messages.v4`. An earlier release responds to them
+//! with [`ErrorCode::Invalid`] and closes the connection.
 
 use std::net::SocketAddr;
 use std::ops::Range;
@@ -19,7 +21,7 @@ use crate::{Error, Location, Status};
 pub const PROTOCOL_VERSION: u32 = 4;
 /// The largest frame, in bytes.
 pub const MAX_FRAME_BYTES: usize = 8 << 20;
-/// The most descriptors beside one frame (the kernel's SCM_MAX_FD is 253).
+/// Maximum number of descriptors in one frame (the kernel's SCM_MAX_FD is 253).
 pub const MAX_DESCRIPTORS: usize = 250;
 
 /// A running or ended job.
@@ -27,17 +29,17 @@ pub type JobId = u64;
 /// A put that has begun and is not committed.
 pub type PutId = u64;
 
-/// What a caller asks.
+/// A request to velod. Each variant names its response.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub enum Request {
     /// The first message on every connection. Answered by [`Response::Hello`].
     Hello {
         /// [`PROTOCOL_VERSION`] of the caller.
         version: u32,
-        /// What the caller calls itself, for the log.
+        /// The client's name, for the log.
         client: String,
     },
-    /// What is known of these ids. Answered by [`Response::Stats`], in order.
+    /// Returns the local state of each blob, in order. [`Response::Stats`].
     Stat(Vec<BlobId>),
     /// Up to `limit` complete or partial blobs after `after`, in order of ids. [`Response::List`].
     List {
@@ -46,22 +48,23 @@ pub enum Request {
         /// At most this many.
         limit: u32,
     },
-    /// All ids that begin so (at most 16 are returned). [`Response::Ids`].
+    /// Returns up to 16 local ids with this prefix. [`Response::Ids`].
     Resolve(velo_object::IdPrefix),
 
-    /// Begins a put: what it ingests is kept from eviction until it is committed or the connection ends. [`Response::Put`].
+    /// Starts a put. Its blobs are protected from eviction until the commit or the end of the connection.
+    /// [`Response::Put`].
     PutBegin,
     /// Ingests files (one descriptor each, in tree order). Those of at most `velo_object::PACKED_FILE_BYTES` go into the
     /// put's packs, the others are stored as blobs. [`Response::Ingested`], one each.
     PutFiles {
-        /// Which put.
+        /// The put.
         put: PutId,
-        /// How many descriptors stand beside this.
+        /// Number of attached descriptors.
         count: u32,
     },
     /// Ingests small contents given inline (the smallest files, and targets of symbolic links), in tree order, into the packs. [`Response::Ingested`].
     PutSmall {
-        /// Which put.
+        /// The put.
         put: PutId,
         /// The contents, each at most `velo_object::PACKED_FILE_BYTES`.
         #[serde(with = "crate::bulk::list")]
@@ -69,13 +72,12 @@ pub enum Request {
     },
     /// Closes the packs. [`Response::Packs`]: their ids in order.
     PutPacks {
-        /// Which put.
+        /// The put.
         put: PutId,
     },
-    /// Commits: the root (a blob of this put, or a tree whose table is in the descriptor beside this) and all it names are
-    /// durable and pinned when [`Response::Done`] comes.
+    /// Commits a put. The root and all its parts are durable and pinned when [`Response::Done`] arrives.
     PutCommit {
-        /// Which put.
+        /// The put.
         put: PutId,
         /// The root; a tree's bytes come as a descriptor (memfd or file) unless the tree is here already.
         root: ObjectId,
@@ -86,60 +88,62 @@ pub enum Request {
         expected: BlobId,
     },
 
-    /// A read-only descriptor of a blob, and where in it the blob lies. For a partial blob only where `partial` is set: then only
-    /// ranges for which [`Request::Wait`] has answered may be read, and only if this request gives the same file again afterwards
-    /// ([`crate::check_current`]). [`ErrorCode::NotFound`] also while the size of a partial blob is not proven. [`Response::Opened`].
+    /// Returns a read-only descriptor and the blob's offset in it. [`Response::Opened`].
+    ///
+    /// A range of a partial blob may be read only after [`Request::Wait`] succeeded for it, and only if this
+    /// request then returns the same file ([`crate::check_current`]). A partial blob whose size is not
+    /// verified yet gives [`ErrorCode::NotFound`].
     Open {
-        /// Which blob.
+        /// The blob.
         blob: BlobId,
-        /// Whether a partial one will do.
+        /// Whether to accept a partial blob.
         partial: bool,
     },
     /// Answers [`Response::Done`] when the range is verified and readable.
     Wait {
-        /// Which blob.
+        /// The blob.
         blob: BlobId,
-        /// Bytes.
+        /// The byte range.
         range: Range<u64>,
         /// Give up with [`ErrorCode::TimedOut`] after this long.
         timeout_ms: u64,
     },
 
-    /// Starts a job. [`Response::Job`]. With descriptors beside it, each names a place for one of `sinks`, in order: that blob is
-    /// received straight into it and not kept.
+    /// Starts a job. Each of `sinks` is received into the attached descriptor at the same index instead of
+    /// the store. [`Response::Job`].
     Pull {
-        /// What to get. A tree brings all it names; an id that is here already costs nothing.
+        /// The blobs and trees to fetch. Local content is skipped.
         roots: Vec<ObjectId>,
-        /// Only the tree tables themselves, not what they name.
+        /// Fetch only the tables of trees.
         tables_only: bool,
         /// Nodes that may have them; more may be added later.
         sources: Vec<NodeId>,
-        /// How urgent it is.
+        /// Priority among this node's jobs.
         priority: Priority,
-        /// Blobs that go to the descriptors beside this message.
+        /// Blobs that go to the attached descriptors.
         sinks: Vec<BlobId>,
-        /// Where `roots` were named by a verified tree or a ref: their sizes, if known.
+        /// The trusted size of each root, if known.
         sizes: Vec<Option<u64>>,
     },
-    /// More places to get a job's content from. [`Response::Done`].
+    /// Adds sources to a job. [`Response::Done`].
     AddSources {
-        /// Which job.
+        /// The job.
         job: JobId,
         /// The nodes.
         sources: Vec<NodeId>,
-        /// Whether they have all of it, as far as is known.
+        /// Whether these nodes report a complete copy.
         complete: bool,
     },
     /// Streams [`Response::Progress`] about every `every_ms` until the job has ended.
     Watch {
-        /// Which job.
+        /// The job.
         job: JobId,
-        /// The time between two.
+        /// Interval between responses.
         every_ms: u32,
     },
-    /// Ends a job; what has arrived stays and a later one goes on from there. [`Response::Done`].
+    /// Cancels a job. A later job resumes from the received data. [`Response::Done`].
     Cancel {
-        /// Which job.
+        /// The job.
         job: JobId,
     },
     /// All running jobs, and those that ended lately. [`Response::Jobs`].
@@ -147,32 +151,32 @@ pub enum Request {
 
     /// Pins (or unpins) roots. [`Response::Done`].
     Pin {
-        /// What.
+        /// The blob or tree.
         root: ObjectId,
         /// Whether it is to be pinned.
         pinned: bool,
     },
     /// The pinned roots. [`Response::Pins`].
     Pins,
-    /// Removes a root and what only it names. [`Response::Removed`].
+    /// Removes a root and the parts that no other root needs. [`Response::Removed`].
     Remove {
-        /// What.
+        /// The blob or tree.
         root: ObjectId,
     },
-    /// Hashes everything again; what is damaged is quarantined. Streams [`Response::Verifying`].
+    /// Hashes all content, and quarantines damaged files. Streams [`Response::Verifying`].
     Verify,
     /// Counters and state. [`Response::Status`].
     Status,
 
-    /// From control: who is in the cluster and how to reach them. Replaces what was said before. [`Response::Done`].
+    /// From control: replaces the list of members. [`Response::Done`].
     Members(Vec<Member>),
     /// From control: these certificates are revoked; their sessions are closed now. [`Response::Done`].
     Revoked(Vec<NodeId>),
-    /// From control: the certificate on disk is a new one. [`Response::Done`].
+    /// From control: reloads the certificate from disk. [`Response::Done`].
     ReloadIdentity,
     /// From control: a message to the control service of another node. [`Response::Reply`].
     Call {
-        /// To whom.
+        /// The recipient.
         node: NodeId,
         /// At most 4 MiB.
         #[serde(with = "serde_bytes")]
@@ -180,19 +184,19 @@ pub enum Request {
         /// Give up after this long.
         timeout_ms: u64,
     },
-    /// From control: this connection answers calls of other nodes from now on. velod sends [`Response::Incoming`] at any time
-    /// and is answered by [`Request::Answer`]; nothing else may be asked on it.
+    /// From control: dedicates this connection to calls from other nodes. velod sends [`Response::Incoming`]
+    /// at any time, and accepts only [`Request::Answer`].
     Serve,
-    /// The answer to an [`Response::Incoming`]; not answered itself.
+    /// Completes a [`Response::Incoming`]. It has no response.
     Answer {
-        /// Which call.
+        /// The call.
         call: u64,
         /// The reply, or why there is none.
         #[serde(with = "crate::bulk::reply")]
         reply: Result<Vec<u8>, String>,
     },
 
-    /// A value of the book. [`Response::MetadataValue`].
+    /// Reads a value of the metadata database. [`Response::MetadataValue`].
     MetadataGet {
         /// The table: `refs`, `policies`, `cluster`, …
         table: String,
@@ -209,7 +213,7 @@ pub enum Request {
         /// The new value; none deletes.
         #[serde(with = "serde_bytes")]
         value: Option<Vec<u8>>,
-        /// What must stand there now; outer none: anything.
+        /// The expected current value. An outer `None` skips the check.
         expect: Option<Option<Vec<u8>>>,
     },
     /// Up to `limit` entries of a table after a key. [`Response::MetadataEntries`].
@@ -221,83 +225,84 @@ pub enum Request {
         /// At most this many.
         limit: u32,
     },
-    /// Gives up files that are cache: nothing that is pinned or in use. [`Response::Removed`].
+    /// Evicts blobs, except those that are pinned or in use. [`Response::Removed`].
     Forget {
-        /// Which.
+        /// The blobs to evict.
         blobs: Vec<BlobId>,
     },
-    /// From control: a policy needs a copy here, or needs it no more. Callers can neither unpin nor remove it. [`Response::Done`].
+    /// From control: sets or releases the pin of a replication policy, which [`Request::Pin`] and
+    /// [`Request::Remove`] cannot release. [`Response::Done`].
     Keep {
-        /// What.
+        /// The blob or tree.
         root: ObjectId,
         /// Whether it is needed.
         kept: bool,
     },
     /// The roots that policies keep here. [`Response::Pins`].
     Kept,
-    /// Ingests one blob whose id nobody knows yet from a descriptor (a pipe or a file), as cache. What ends earlier or later than
-    /// this is refused and leaves nothing. [`Response::Ingested`].
+    /// Stores a blob of unknown id from a pipe or file, as cache. A different size is an error, and nothing
+    /// is stored. [`Response::Ingested`].
     IngestSized {
-        /// The bytes that it must have.
+        /// The expected size.
         size_bytes: u64,
     },
     /// The outboard of a complete blob, as `velo_object::Outboard` encodes it, in a descriptor: [`Response::Opened`]. [`Response::Done`]
     /// for a blob of one piece, which has none.
     Outboard {
-        /// Of which blob.
+        /// The blob.
         blob: BlobId,
     },
-    /// The outboard of a blob that a job will ask for, in the descriptor beside this: then no peer is asked for it. [`Response::Done`], or
-    /// [`ErrorCode::Mismatch`] where it is that of something else.
+    /// Supplies an outboard in the attached descriptor, so that a later job need not fetch it.
+    /// [`Response::Done`], or [`ErrorCode::Mismatch`] if it belongs to another blob.
     TakeOutboard {
-        /// Of which blob.
+        /// The blob.
         blob: BlobId,
-        /// The size that the blob has, as a verified tree or the caller knows.
+        /// The trusted size of the blob.
         size_bytes: u64,
     },
-    /// Until this connection ends (or says otherwise), content of one node is read over this fabric alone, to measure it. [`Response::Done`].
+    /// Restricts reads from one node to one fabric until the connection ends, for measurements.
+    /// [`Response::Done`].
     ReadOver {
-        /// Whose content.
+        /// The source node.
         node: NodeId,
-        /// `tcp`, `udp`, `xdp`, `dpdk` or `rdma`; none: whichever is best, as always.
+        /// `tcp`, `udp`, `xdp`, `dpdk` or `rdma`. `None` restores the automatic choice.
         fabric: Option<String>,
     },
-    /// Samples what velod's threads do, and writes a flame graph (SVG) to the descriptor beside this message. [`Response::Done`].
+    /// Profiles velod, and writes a flame graph (SVG) to the attached descriptor. [`Response::Done`].
     Profile {
-        /// For how long.
+        /// The duration.
         seconds: u32,
     },
-    /// Ingests one blob from a file that nobody will change any more, as cache: where the store can, it keeps the same file under another name. What has
-    /// another size is refused. [`Response::Ingested`].
+    /// Stores an immutable file as cache, by a hard link if possible. [`Response::Ingested`].
     Adopt {
-        /// The bytes that it must have.
+        /// The expected size.
         size_bytes: u64,
     },
-    /// Keeps blobs that lie in files of the caller's, one descriptor each: this node has them there from now on. Where it would not notice that a
-    /// file changes, and where a pin needs the blob, the store gets a copy. [`Response::Ids`]: those that stay in these files. Releases before this
-    /// request close the connection.
+    /// Registers the attached files as locations of their blobs. The store makes a copy instead if it could
+    /// not detect changes to a file, or if a pin needs the blob. [`Response::Ids`] lists the blobs that are
+    /// kept in place. Since 0.14.0.
     Refer {
-        /// What the files hold.
+        /// The content of each file.
         files: Vec<Referred>,
-        /// Whether only those are asked for that are kept in these files already. Then a file is read only
-        /// if its timestamps do not prove that it is unchanged.
+        /// Only report the files that are registered already. A file is then read only if its timestamps do
+        /// not prove that it is unchanged.
         known_only: bool,
     },
-    /// As [`Request::PutFiles`], but files of more than one piece are read once and stay where they are. Others are copied, and so are those whose changes would go unnoticed.
-    /// [`Response::Ingested`], one each. Releases before this request close the connection.
+    /// Like [`Request::PutFiles`], but keeps files of more than one piece in place if their changes can be
+    /// detected. [`Response::Ingested`]. Since 0.14.0.
     PutInPlace {
-        /// Which put.
+        /// The put.
         put: PutId,
-        /// How many descriptors stand beside this.
+        /// Number of attached descriptors.
         count: u32,
     },
     /// Keeps blobs from eviction until this connection ends, also those that are not here yet. [`Response::Done`].
     Hold(Vec<BlobId>),
-    /// As [`Request::Wait`], and what is missing of the range is received before everything else.
+    /// Like [`Request::Wait`], but also fetches the range before everything else.
     Demand {
-        /// Which blob.
+        /// The blob.
         blob: BlobId,
-        /// Bytes.
+        /// The byte range.
         range: Range<u64>,
         /// Give up with [`ErrorCode::TimedOut`] after this long.
         timeout_ms: u64,
@@ -332,16 +337,16 @@ pub enum ChainPin {
     Existing,
 }
 
-/// A file in which a blob stays.
+/// Describes a file that becomes a location of a blob.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Referred {
-    /// What it holds.
+    /// The file's content.
     pub blob: BlobId,
-    /// The time of modification that the caller has given it after a job wrote it, in ns since 1970; 0: none.
+    /// The modification time that the caller set after a job wrote the file, in ns since 1970, or 0.
     pub mtime_ns: u64,
 }
 
-/// What velod answers.
+/// A response of velod.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub enum Response {
     /// To [`Request::Hello`].
@@ -353,9 +358,9 @@ pub enum Response {
         /// Its process id.
         pid: u32,
     },
-    /// Done, and nothing more to say.
+    /// Success without a value.
     Done,
-    /// It could not be done.
+    /// Failure.
     Error(Error),
     /// To [`Request::Stat`].
     Stats(Vec<Option<BlobStat>>),
@@ -369,9 +374,9 @@ pub enum Response {
     Ingested(Vec<Ingested>),
     /// To [`Request::PutPacks`].
     Packs(Vec<Ingested>),
-    /// To [`Request::Open`]; the descriptor is beside it.
+    /// To [`Request::Open`], with the descriptor attached.
     Opened {
-        /// Where in the file the blob begins.
+        /// Offset of the blob in the file.
         offset_bytes: u64,
         /// Its size.
         size_bytes: u64,
@@ -412,13 +417,13 @@ pub enum Response {
     Status(Box<Status>),
     /// To [`Request::Call`].
     Reply(#[serde(with = "serde_bytes")] Vec<u8>),
-    /// On a connection that serves: another node asks.
+    /// A call from another node, after [`Request::Serve`].
     Incoming {
         /// To be repeated in [`Request::Answer`].
         call: u64,
-        /// Who asks.
+        /// The sender.
         from: Caller,
-        /// What.
+        /// The encoded request.
         #[serde(with = "serde_bytes")]
         payload: Vec<u8>,
     },
@@ -430,12 +435,12 @@ pub enum Response {
     Locations(Vec<Location>),
 }
 
-/// Who sends a call.
+/// The sender of a call.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Caller {
     /// A member, by its certificate.
     Member(NodeId),
-    /// Somebody without a certificate, who may only ask to join.
+    /// An unauthenticated peer, which may only request to join.
     Stranger(SocketAddr),
 }
 
@@ -448,7 +453,7 @@ pub struct Ingested {
     pub size_bytes: u64,
 }
 
-/// What is known of a blob on this node.
+/// The local state of a blob.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct BlobStat {
     /// Its size, if known.
@@ -463,16 +468,16 @@ pub struct BlobStat {
     pub stored_bytes: u64,
 }
 
-/// How urgent a job is: of several the most urgent is received first.
+/// Priority of a job. Higher priorities are received first.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Priority {
-    /// Nobody waits for it.
+    /// No user waits for the content.
     Background,
-    /// Somebody will want it.
+    /// The default.
     #[default]
     Normal,
-    /// Somebody waits for it now.
+    /// A reader is blocked on the content.
     Interactive,
 }
 
@@ -493,15 +498,15 @@ impl Priority {
 /// State of a job.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum JobState {
-    /// It goes on.
+    /// The job is active.
     Running,
-    /// No source that is reachable has what is missing; it goes on when one comes.
+    /// No reachable source has the missing content. The job continues when one appears.
     Waiting,
-    /// All is here.
+    /// All content has arrived.
     Complete,
     /// It was cancelled.
     Cancelled,
-    /// It cannot go on.
+    /// The job ended with an error.
     Failed(Error),
 }
 
@@ -518,16 +523,16 @@ impl JobState {
     }
 }
 
-/// Where a job stands.
+/// Progress of a job.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct JobStatus {
-    /// Which job.
+    /// The job.
     pub job: JobId,
-    /// What it gets.
+    /// The requested blobs and trees.
     pub roots: Vec<ObjectId>,
-    /// How it goes.
+    /// The current state.
     pub state: JobState,
-    /// Bytes in all, as far as is known.
+    /// The total size, as far as it is known.
     pub total_bytes: u64,
     /// Bytes that are here and verified (also those that were here before).
     pub done_bytes: u64,
@@ -543,23 +548,23 @@ pub struct JobStatus {
     pub sources: Vec<(NodeId, u64)>,
     /// Blobs not yet complete (at most 64 are listed).
     pub missing: Vec<BlobId>,
-    /// Sources of which a read has shown that they have not what they say (at most 64 are listed).
+    /// Up to 64 sources that failed to deliver a blob that they had announced.
     pub lacking: Vec<(NodeId, BlobId)>,
-    /// Of a job that waits, or ended while it did: what has come of its sources (at most 64 are listed).
+    /// The outcomes of up to 64 sources, if the job is waiting or ended while waiting.
     pub tried: Vec<Tried>,
 }
 
-/// What has come of a source.
+/// The outcome of trying a source.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Tried {
     /// The node.
     pub node: NodeId,
-    /// For people: why nothing more comes from there.
+    /// The reason why the source delivers nothing, for display.
     pub outcome: String,
 }
 
 impl JobStatus {
-    /// A job of which nothing has come yet.
+    /// Returns the status of a job without progress.
     pub fn begun(job: JobId, roots: Vec<ObjectId>, state: JobState, missing: Vec<BlobId>) -> Self {
         Self {
             job,
@@ -584,9 +589,9 @@ impl JobStatus {
 pub struct Member {
     /// Its key.
     pub node: NodeId,
-    /// Its name, for people.
+    /// Its display name.
     pub name: String,
-    /// Where its velod can be reached, best first.
+    /// Addresses of its velod, best first.
     pub addresses: Vec<SocketAddr>,
     /// Its zone.
     pub zone: String,

@@ -1,4 +1,4 @@
-//! Tells the bytes that a job has moved from those that were on the node before.
+//! Separates the bytes that a job has transferred from those that were already local.
 
 use crate::JobStatus;
 

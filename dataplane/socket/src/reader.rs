@@ -1,4 +1,4 @@
-//! [`BlobReader`]: reads a blob through the descriptor that velod hands over, waiting for what is still arriving.
+//! [`BlobReader`]: reads a blob through velod's descriptor, and waits for pieces that are still missing.
 
 use std::fs::File;
 use std::io::{self, Read, Seek, SeekFrom};
@@ -10,16 +10,16 @@ use velo_object::{BlobId, PieceSet, Pieces};
 
 use crate::{Client, ClientError, Error, ErrorCode};
 
-/// How long a read waits for its range, unless told otherwise.
+/// Default timeout of a read.
 const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// Checks that the file of a partial blob is still the one that [`Client::wait`] answers for. It must be called after each wait.
+/// Checks that `file` is still velod's file for a partial blob. Call it after each [`Client::wait`].
 ///
-/// `now` is the file that velod hands over after the wait; none where it has none. The two are compared because velod cannot always delete a file
-/// that it gives up: its disk may have failed.
+/// `now` is the result of opening the blob again. Identities are compared because velod cannot delete an
+/// abandoned file on a failed disk.
 ///
 /// # Errors
-/// [`ErrorCode::Conflict`]: the blob must be opened again. [`ErrorCode::Io`].
+/// [`ErrorCode::Conflict`] if the blob must be opened again, or [`ErrorCode::Io`].
 pub fn check_current(file: &File, now: Option<OwnedFd>, blob: &BlobId) -> Result<(), Error> {
     let identity = |file: &File| file.metadata().map(|found| (found.dev(), found.ino()));
     match now.map_or(Ok(false), |now| Ok::<_, io::Error>(identity(file)? == identity(&now.into())?)) {
@@ -40,14 +40,14 @@ pub struct BlobReader {
     file: File,
     offset_bytes: u64,
     size_bytes: u64,
-    /// Pieces that velod said are there; none where all are.
+    /// The pieces known to be readable. `None` if the blob is complete.
     ready: Option<PieceSet>,
     position_bytes: u64,
     timeout: Duration,
 }
 
 impl BlobReader {
-    /// Opens a blob. With `partial`, one that is not complete will do.
+    /// Opens a blob. `partial` accepts an incomplete one.
     ///
     /// # Errors
     /// [`ClientError`].
@@ -77,12 +77,12 @@ impl BlobReader {
         self.size_bytes
     }
 
-    /// Where in the file the blob begins.
+    /// Returns the offset of the blob in the file.
     pub fn offset_bytes(&self) -> u64 {
         self.offset_bytes
     }
 
-    /// The file itself, for a caller that copies in the kernel; only for ranges that [`BlobReader::ready`] has answered for.
+    /// Returns the file, for copies in the kernel. Only ranges confirmed by [`BlobReader::ready`] are valid.
     pub fn file(&self) -> &File {
         &self.file
     }
@@ -118,17 +118,17 @@ impl BlobReader {
         Ok(())
     }
 
-    /// Reads at a place, as much as `buffer` holds or the blob has there; 0 at its end.
+    /// Reads at an offset. Returns 0 at the end of the blob.
     ///
     /// # Errors
-    /// What velod or the file says.
+    /// Those of the wait and of the read.
     pub fn read_at(&mut self, buffer: &mut [u8], at_bytes: u64) -> io::Result<usize> {
         let left = self.size_bytes.saturating_sub(at_bytes);
         let len = (buffer.len() as u64).min(left);
         if len == 0 {
             return Ok(0);
         }
-        // What has arrived is given at once: a read spans no more pieces than it must.
+        // Stop at the end of the piece, so that available data is returned without further waiting.
         let len = if self.ready.is_some() {
             len.min(velo_object::PIECE_BYTES - at_bytes % velo_object::PIECE_BYTES)
         } else {

@@ -1,4 +1,4 @@
-//! A method for each [`Request`], with the answer's own type.
+//! A typed client method for each [`Request`].
 
 use std::ops::Range;
 use std::os::fd::{BorrowedFd, OwnedFd};
@@ -22,19 +22,19 @@ macro_rules! expect {
     };
 }
 
-/// A key of the book and its value.
+/// A metadata key and its value.
 pub type BookEntry = (Vec<u8>, Vec<u8>);
 
-/// What [`Client::pull`] is to get.
+/// Parameters of a job.
 #[derive(Debug, Default)]
 pub struct Pull<'a> {
-    /// Blobs, and trees with all they name.
+    /// The blobs and trees to fetch.
     pub roots: Vec<ObjectId>,
     /// Only the tables of trees.
     pub tables_only: bool,
     /// Nodes that may have them.
     pub sources: Vec<NodeId>,
-    /// How urgent it is.
+    /// Priority among this node's jobs.
     pub priority: Priority,
     /// Blobs that go to files of the caller, which must be open for reading and writing, and are not kept by velod.
     pub sinks: Vec<(BlobId, BorrowedFd<'a>)>,
@@ -46,15 +46,15 @@ fn milliseconds(timeout: Duration) -> u64 {
     u64::try_from(timeout.as_millis()).unwrap_or(u64::MAX)
 }
 
-/// Each of these fails with [`ClientError`]; what velod has to say is in [`ClientError::Velod`].
+/// All methods fail with [`ClientError`]. Errors returned by velod are [`ClientError::Velod`].
 #[allow(clippy::missing_errors_doc, reason = "said once, above")]
 impl Client {
-    /// What is known of these ids, in order.
+    /// Returns the local state of each blob, in order.
     pub fn stat(&mut self, blobs: Vec<BlobId>) -> Result<Vec<Option<BlobStat>>, ClientError> {
         expect!(self.call(&Request::Stat(blobs), &[]), Response::Stats(stats) => stats)
     }
 
-    /// What is known of one id.
+    /// Returns the local state of one blob.
     pub fn stat_one(&mut self, blob: BlobId) -> Result<Option<BlobStat>, ClientError> {
         Ok(self.stat(vec![blob])?.into_iter().next().flatten())
     }
@@ -68,7 +68,7 @@ impl Client {
         expect!(self.call(&Request::List { after, limit }, &[]), Response::List(list) => list)
     }
 
-    /// Ids that begin so.
+    /// Returns the local ids with this prefix.
     pub fn resolve(&mut self, prefix: IdPrefix) -> Result<Vec<BlobId>, ClientError> {
         expect!(self.call(&Request::Resolve(prefix), &[]), Response::Ids(ids) => ids)
     }
@@ -106,8 +106,7 @@ impl Client {
         Ok(all)
     }
 
-    /// Has this node keep blobs in files of the caller's, at most [`MAX_DESCRIPTORS`]; gives those that stay there. `known_only`: only says which do
-    /// already.
+    /// Registers up to [`MAX_DESCRIPTORS`] files as locations of their blobs. See [`Request::Refer`].
     pub fn refer(
         &mut self,
         files: &[(Referred, BorrowedFd<'_>)],
@@ -157,15 +156,15 @@ impl Client {
         ingested.first().copied().ok_or_else(|| ClientError::Unexpected("nothing".to_owned()))
     }
 
-    /// Ingests a file of `size_bytes` that nobody changes any more, as cache. One that is the node's own, in the store's file system, and that
-    /// cannot be written to (mode 444) gets another name; others are copied.
+    /// Stores an immutable file as cache. It is hard-linked if it belongs to velod's user, has mode 444 and
+    /// is on the store's file system, and copied otherwise.
     pub fn adopt(&mut self, size_bytes: u64, file: BorrowedFd<'_>) -> Result<Ingested, ClientError> {
         let answer = self.call(&Request::Adopt { size_bytes }, &[file]);
         let ingested = expect!(answer, Response::Ingested(ingested) => ingested)?;
         ingested.first().copied().ok_or_else(|| ClientError::Unexpected("nothing".to_owned()))
     }
 
-    /// A read-only descriptor of a blob, where in it the blob begins, its size, and whether all of it is there.
+    /// Opens a blob read-only. Returns its file, offset, size, and whether it is complete.
     pub fn open(&mut self, blob: BlobId, partial: bool) -> Result<(OwnedFd, u64, u64, bool), ClientError> {
         match self.call(&Request::Open { blob, partial }, &[])? {
             (Response::Opened { offset_bytes, size_bytes, complete }, fds) => {
@@ -201,7 +200,7 @@ impl Client {
         expect!(self.call(&request, &[]), Response::Done => ())
     }
 
-    /// Waits likewise, and has what is missing of the range received before everything else.
+    /// Like [`Self::wait`], but also fetches the range before everything else.
     pub fn demand(&mut self, blob: BlobId, range: Range<u64>, timeout: Duration) -> Result<(), ClientError> {
         let request = Request::Demand { blob, range, timeout_ms: milliseconds(timeout) };
         expect!(self.call(&request, &[]), Response::Done => ())
@@ -226,7 +225,7 @@ impl Client {
         expect!(self.call(&request, &fds), Response::Job(job) => job)
     }
 
-    /// More places to get a job's content from.
+    /// Adds sources to a job.
     pub fn add_sources(&mut self, job: JobId, sources: Vec<NodeId>) -> Result<(), ClientError> {
         let request = Request::AddSources { job, sources, complete: false };
         expect!(self.call(&request, &[]), Response::Done => ())
@@ -238,7 +237,7 @@ impl Client {
         self.stream(&Request::Watch { job, every_ms })
     }
 
-    /// Ends a job.
+    /// Cancels a job.
     pub fn cancel(&mut self, job: JobId) -> Result<(), ClientError> {
         expect!(self.call(&Request::Cancel { job }, &[]), Response::Done => ())
     }
@@ -258,13 +257,13 @@ impl Client {
         expect!(self.call(&Request::Pins, &[]), Response::Pins(pins) => pins)
     }
 
-    /// Removes a root: how many blobs and bytes went, and how many blobs other roots keep.
+    /// Removes a root. Returns the removed blobs, their bytes, and the blobs that other roots keep.
     pub fn remove(&mut self, root: ObjectId) -> Result<(u64, u64, u64), ClientError> {
         let answer = self.call(&Request::Remove { root }, &[]);
         expect!(answer, Response::Removed { blobs, bytes, kept } => (blobs, bytes, kept))
     }
 
-    /// Gives up files that are cache: how many went, how many bytes they had, and how many stay.
+    /// Evicts cached blobs. Returns the removed blobs, their bytes, and the blobs that remain.
     pub fn forget(&mut self, blobs: Vec<BlobId>) -> Result<(u64, u64, u64), ClientError> {
         let answer = self.call(&Request::Forget { blobs }, &[]);
         expect!(answer, Response::Removed { blobs, bytes, kept } => (blobs, bytes, kept))
@@ -280,33 +279,33 @@ impl Client {
         expect!(self.call(&Request::Status, &[]), Response::Status(status) => *status)
     }
 
-    /// Has content of a node read over one fabric alone until this connection ends; none: over whichever is best again.
+    /// Restricts reads from a node to one fabric. See [`Request::ReadOver`].
     pub fn read_over(&mut self, node: NodeId, fabric: Option<&str>) -> Result<(), ClientError> {
         let request = Request::ReadOver { node, fabric: fabric.map(str::to_owned) };
         expect!(self.call(&request, &[]), Response::Done => ())
     }
 
-    /// Writes a flame graph of velod into a file, which takes so many seconds.
+    /// Profiles velod for `seconds`, and writes a flame graph.
     pub fn profile(&mut self, seconds: u32, into: BorrowedFd<'_>) -> Result<(), ClientError> {
         expect!(self.call(&Request::Profile { seconds }, &[into]), Response::Done => ())
     }
 
-    /// Says who is in the cluster.
+    /// Replaces the list of members.
     pub fn members(&mut self, members: Vec<Member>) -> Result<(), ClientError> {
         expect!(self.call(&Request::Members(members), &[]), Response::Done => ())
     }
 
-    /// Says which certificates are revoked.
+    /// Replaces the list of revoked nodes.
     pub fn revoked(&mut self, nodes: Vec<NodeId>) -> Result<(), ClientError> {
         expect!(self.call(&Request::Revoked(nodes), &[]), Response::Done => ())
     }
 
-    /// Has velod read its identity again.
+    /// Makes velod read its certificate again.
     pub fn reload_identity(&mut self) -> Result<(), ClientError> {
         expect!(self.call(&Request::ReloadIdentity, &[]), Response::Done => ())
     }
 
-    /// Asks the control service of another node (or of this one).
+    /// Calls the control service of a node, which may be this one.
     pub fn call_node(
         &mut self,
         node: NodeId,
@@ -317,13 +316,13 @@ impl Client {
         expect!(self.call(&request, &[]), Response::Reply(reply) => reply)
     }
 
-    /// A value of the book.
+    /// Reads a value of the metadata database.
     pub fn metadata_get(&mut self, table: &str, key: &[u8]) -> Result<Option<Vec<u8>>, ClientError> {
         let request = Request::MetadataGet { table: table.to_owned(), key: key.to_vec() };
         expect!(self.call(&request, &[]), Response::MetadataValue(value) => value)
     }
 
-    /// Writes (or deletes) a value of the book durably; with `expect`, only where that stands there now.
+    /// Writes or deletes a metadata value durably. With `expect` it is a compare-and-set.
     pub fn metadata_put(
         &mut self,
         table: &str,
@@ -352,10 +351,10 @@ impl Client {
     }
 }
 
-/// Puts a table of bytes where a descriptor is asked for.
+/// Returns a memory file with these bytes, for requests that take a descriptor.
 ///
 /// # Errors
-/// Where no memory file can be made.
+/// Those of `memfd_create` and `write`.
 pub fn memory_file(name: &str, bytes: &[u8]) -> std::io::Result<std::fs::File> {
     use std::io::Write;
     let fd = rustix::fs::memfd_create(name, rustix::fs::MemfdFlags::CLOEXEC)?;

@@ -1,4 +1,4 @@
-//! A connection on which velod asks and velo-control answers ([`Request::Serve`](crate::Request::Serve)).
+//! The connection on which velod forwards calls from other nodes ([`Request::Serve`](crate::Request::Serve)).
 
 use std::sync::{Arc, Mutex, PoisonError};
 
@@ -10,9 +10,9 @@ use crate::{Caller, Client, ClientError, Connection, Request, Response};
 pub struct Call {
     /// To be repeated in the answer.
     pub call: u64,
-    /// Who asks.
+    /// The sender.
     pub from: Caller,
-    /// What.
+    /// The encoded request.
     pub payload: Vec<u8>,
 }
 
@@ -25,7 +25,7 @@ pub struct Calls(Connection);
 pub struct Answers(Arc<Mutex<Connection>>);
 
 impl Client {
-    /// From now on this connection answers the calls of other nodes. Another that did so before is ended.
+    /// Dedicates this connection to calls from other nodes. velod closes the previous such connection.
     ///
     /// # Errors
     /// [`ClientError`].
@@ -51,10 +51,10 @@ impl Calls {
         }
     }
 
-    /// Ends the connection, so that a [`Calls::next_call`] on another thread returns; [`Answers`] fail from then on.
+    /// Returns a function that closes the connection, which interrupts [`Calls::next_call`].
     ///
     /// # Errors
-    /// Where there is nothing to end any more.
+    /// Fails if the socket cannot be cloned.
     pub fn closer(&self) -> std::io::Result<impl FnOnce() + Send + 'static> {
         let stream = self.0.stream().try_clone()?;
         Ok(move || {
@@ -64,7 +64,7 @@ impl Calls {
 }
 
 impl Answers {
-    /// Answers a call: with bytes, or with the reason why there are none.
+    /// Completes a call with a response or an error message.
     ///
     /// # Errors
     /// [`ClientError::Frame`].

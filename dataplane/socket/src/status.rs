@@ -1,4 +1,4 @@
-//! What velod tells of itself.
+//! The status that velod reports.
 
 use std::net::SocketAddr;
 
@@ -13,11 +13,11 @@ pub struct Status {
     pub counters: Vec<(String, u64)>,
     /// Values that go up and down, named likewise.
     pub gauges: Vec<(String, u64)>,
-    /// Sessions: node, address, since when (ms), fabric in use, bytes received, bytes sent.
+    /// The open sessions.
     pub sessions: Vec<SessionStatus>,
     /// One line for each worker: core (if pinned), NUMA node, poll mode.
     pub workers: Vec<String>,
-    /// What the operator should know, in words (a fall back, a full disk, pinning that is off).
+    /// Notices for the operator, such as a fabric fallback or a full disk.
     pub notes: Vec<String>,
     /// Nodes from which nothing is read for a while.
     pub quarantined: Vec<Quarantined>,
@@ -26,13 +26,13 @@ pub struct Status {
 /// A node from which nothing is read for a while.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Quarantined {
-    /// Which.
+    /// The node.
     pub node: NodeId,
-    /// Why, for people.
+    /// The reason, for display.
     pub reason: String,
-    /// For how long from now.
+    /// The remaining time.
     pub left_ms: u64,
-    /// How often it has been lately, this time included: each time is longer.
+    /// Number of recent quarantines, including this one. Each lasts longer than the last.
     pub times: u32,
 }
 
@@ -43,13 +43,13 @@ pub struct SessionStatus {
     pub node: NodeId,
     /// Its address.
     pub address: SocketAddr,
-    /// How long it has been up.
+    /// Age of the session.
     pub up_ms: u64,
-    /// What carries what is read from it: `tcp`, `udp`, `xdp` or `dpdk`.
+    /// The fabric that carries reads from this peer.
     pub fabric: String,
-    /// The round trip on a path to it in microseconds, where packets carry it.
+    /// Round-trip time, on a packet fabric.
     pub rtt_us: Option<u64>,
-    /// How many of a million segments were lost there.
+    /// Lost segments per million, on a packet fabric.
     pub loss_ppm: Option<u64>,
     /// Content bytes received from it.
     pub received_bytes: u64,

@@ -8,8 +8,8 @@ use rustix::net::{getpeername, getsockname, sockopt};
 /// Congestion control that every Linux has, and that sends as fast as the receiver reads.
 const WITHOUT_PACING: &str = "reno";
 
-/// Has the system send at once what is written. Where both ends are on this machine, it also turns off pacing: many systems use BBR, which sends packets
-/// at intervals, and takes a third of the throughput of such a connection. A connection works without these options, so errors are ignored.
+/// Sets `TCP_NODELAY`, and disables pacing if both ends are on this machine, where BBR costs a third of the
+/// throughput. Errors are ignored, because the options are only optimisations.
 pub fn set_tcp_options(stream: impl AsFd) {
     let _ = sockopt::set_tcp_nodelay(&stream, true);
     if is_within_machine(&stream) {

@@ -1,4 +1,4 @@
-//! The client against a server of a few lines: errors that name what to do, streams, readers, calls.
+//! Tests of the client against a mock server: errors, streams, readers and calls.
 
 use std::fs::File;
 use std::io::{Read, Seek, SeekFrom, Write};
@@ -17,7 +17,7 @@ fn hello() -> Response {
     Response::Hello { version: PROTOCOL_VERSION, node: NodeId::from_bytes([7; 32]), pid: 42 }
 }
 
-/// A client, and a server that answers each request with what `answer` gives.
+/// Connects a client to a server that passes each request to a closure.
 fn served(mut answer: impl FnMut(Request, &mut Connection) + Send + 'static) -> (Client, JoinHandle<()>) {
     let (here, there) = UnixStream::pair().expect("a pair");
     let server = std::thread::spawn(move || {
@@ -76,7 +76,7 @@ fn errors_and_wrong_answers_are_told_apart() {
     let full = client.pins().expect_err("an error");
     assert_eq!((full.code(), full.to_string().as_str()), (Some(ErrorCode::Full), "no room"));
     assert!(matches!(client.jobs(), Err(ClientError::Unexpected(what)) if what == "Done"));
-    // After an error the connection goes on.
+    // The connection stays usable after an error.
     assert_eq!(client.pins().expect_err("an error").code(), Some(ErrorCode::Full));
 }
 
@@ -110,7 +110,7 @@ fn a_watch_ends_with_its_job() {
         .collect();
     assert_eq!(states.len(), 4);
     assert_eq!(states.last(), Some(&JobState::Complete));
-    // The next question gets its own answers.
+    // The next request gets its own responses.
     assert_eq!(client.watch(4, Duration::from_millis(10)).expect("a stream").count(), 4);
 }
 
@@ -157,7 +157,7 @@ fn a_reader_waits_for_each_piece_once() {
 
 #[test]
 fn a_reader_does_not_read_what_gave_way_to_another_transfer() {
-    // It keeps its name, as on a disk that has failed.
+    // The abandoned file is not deleted, as on a failed disk.
     let named = tempfile::NamedTempFile::new().expect("a file");
     named.as_file().set_len(3 * PIECE_BYTES).expect("sparse");
     let mut file = named.reopen().expect("a descriptor");

@@ -1,4 +1,4 @@
-//! Frames and descriptors over socket pairs: what is whole arrives, what is not is an error that leaves nothing open.
+//! Tests of framing: valid frames arrive with their descriptors, and invalid ones leak none.
 
 use std::fs::File;
 use std::io::{IoSlice, Read, Write};
@@ -20,7 +20,7 @@ fn pair() -> (Connection, Connection) {
     (Connection::new(a), Connection::new(b))
 }
 
-/// The reading end of a pipe says end of file only when every copy of this writing end is closed.
+/// Returns a pipe. Its reader sees end of file only after all copies of the writer are closed.
 fn pipe() -> (File, OwnedFd) {
     let (reader, writer) = rustix::pipe::pipe_with(rustix::pipe::PipeFlags::CLOEXEC).expect("a pipe");
     (File::from(reader), writer)
@@ -177,7 +177,7 @@ fn whoever_stops_in_the_middle_is_not_waited_for() {
     assert!(matches!(b.receive_request(Some(Duration::from_millis(50))), Err(FrameError::Slow(_))));
     (&a).write_all(&[200, 0, 0, 0, 1]).expect("sent");
     assert!(matches!(b.receive_request(None), Err(FrameError::Slow(_))));
-    // Nor is one that does not read.
+    // Sending to a peer that does not read times out too.
     let large = Response::Error(Error { code: ErrorCode::Io, message: "x".repeat(4 << 20) });
     assert!(matches!(b.send_response(&large, &[]), Err(FrameError::Slow(_))));
 }

@@ -1,4 +1,4 @@
-//! Version 4 of every message, byte by byte: `golden/messages.v4` never changes. What is added to the messages comes after what there is.
+//! Golden bytes of every message. Lines of `golden/messages.v4` never change; new messages add lines.
 //!
 //! `VELO_GOLDEN=write cargo test -p velo-socket --test golden` writes the file if it is missing.
 
@@ -170,7 +170,8 @@ fn responses() -> Vec<Response> {
     ]
 }
 
-/// One line for each message: its number, and its bytes in hexadecimal. Each reads back as what it was, and no part of it reads as a whole.
+/// Returns one line of hexadecimal for each message. Checks that it round-trips, and that no prefix of it
+/// decodes.
 fn lines<T: Serialize + DeserializeOwned + Debug>(what: &str, messages: &[T]) -> String {
     let mut lines = String::new();
     for (number, message) in messages.iter().enumerate() {
@@ -204,7 +205,7 @@ fn every_message_has_the_bytes_of_version_4() {
     assert_eq!(made, golden, "a message was added: add its line to the file");
 }
 
-/// What comes first has been the same since version 1, so that both sides can say that they speak different ones.
+/// The handshake never changes, so that both sides can report a version mismatch.
 #[test]
 fn a_hello_of_version_1_is_understood() {
     let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/golden/messages.v1");

@@ -1,4 +1,4 @@
-//! `velo get`: brings content here and writes what differs to DEST.
+//! `velo get`: fetches content, and writes the files that differ to DEST.
 
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
@@ -122,7 +122,6 @@ fn priority() -> impl TypedValueParser<Value = Priority> {
 }
 
 impl Get {
-    /// Runs it.
     pub fn run(mut self, node: &Node) -> anyhow::Result<()> {
         if self.hf_cache {
             return self.into_hub_cache(node);
@@ -146,7 +145,7 @@ impl Get {
         if elsewhere::is_url(&self.what) {
             let before = committed(node)?;
             let imported = elsewhere::import(node, &self.what, &request.filter, &interrupt, &mut progress)?;
-            // An import passes through the store. What the store had before stays there.
+            // An import passes through the store. Move it out only if it was not stored before.
             if keep == Keep::Received && committed(node)? != before {
                 keep = Keep::Moved;
             }
@@ -198,7 +197,7 @@ impl Get {
                 ));
             }
             let said = text(&dest, &done);
-            // DEST may be where answers go.
+            // DEST may be standard output.
             if get::special::is_special(&dest) {
                 node.output.note(said);
                 return String::new();
@@ -227,7 +226,7 @@ impl Get {
         }
     }
 
-    /// Places a repository of Hugging Face where its Python library keeps what it has downloaded.
+    /// Writes a Hugging Face repository into the cache of its Python library.
     fn into_hub_cache(self, node: &Node) -> anyhow::Result<()> {
         if !self.what.starts_with("hf://") {
             return Err(Failure::usage(format!(
@@ -257,7 +256,7 @@ impl Get {
     }
 }
 
-/// How many files have come into the store since velod started.
+/// Returns the number of files that velod has committed since its start.
 fn committed(node: &Node) -> anyhow::Result<Option<u64>> {
     let counters = node.velod()?.status()?.counters;
     Ok(counters.into_iter().find(|(name, _)| name == "store_committed_total").map(|(_, count)| count))
@@ -304,7 +303,7 @@ fn text(dest: &Path, done: &get::Summary) -> String {
     text
 }
 
-/// Says what was got and what was not, and where the time went if that was asked.
+/// Prints the result, the time breakdown if requested, and the unreadable files.
 fn answer(
     node: &Node,
     explain: Option<Explain>,

@@ -20,13 +20,13 @@ use crate::node::Node;
 use crate::progress::Progress;
 use crate::{imported, output, readers};
 
-/// How often it is looked whether the mount is to end.
+/// Interval between checks for the end of the mount.
 const LOOK_EVERY: Duration = Duration::from_millis(50);
-/// When the process that would take over is started: the first reads of a program have the processor for themselves.
+/// Delay of the standby process, so that its start does not slow down the first reads.
 const FIRST_READS: Duration = Duration::from_millis(500);
-/// How long a process that takes over waits before it asks again for what it needs.
+/// Interval between retries during a takeover.
 const ASK_EVERY: Duration = Duration::from_millis(250);
-/// How long velod may take to answer it.
+/// Timeout of requests to velod during a takeover.
 const ANSWER: Duration = Duration::from_secs(30);
 
 /// Mount content by id, name or URL, and use it before it has arrived
@@ -62,7 +62,7 @@ pub struct Mount {
     /// Do not record the order of reads, and do not prefetch in the order of earlier mounts
     #[arg(long)]
     no_profile: bool,
-    /// Tells the process that started this one how it goes
+    /// Report the result to the parent process
     #[arg(long, hide = true, conflicts_with = "background")]
     detached: bool,
     /// Takes over if the process at the other end of the standard input is killed
@@ -70,13 +70,11 @@ pub struct Mount {
     successor: bool,
 }
 
-/// What is mounted.
+/// The command's result.
 #[derive(Debug, Serialize)]
 struct Summary {
     ok: bool,
-    /// The id.
     id: String,
-    /// Where.
     dir: PathBuf,
     /// Entries of the tree.
     entries: u64,
@@ -84,12 +82,11 @@ struct Summary {
     bytes: u64,
     /// The process that serves it.
     pid: u32,
-    /// Until it was ready.
+    /// Time until the mount was ready.
     seconds: f64,
 }
 
 impl Mount {
-    /// Runs it.
     pub fn run(self, node: &Node) -> anyhow::Result<()> {
         if self.background {
             return background::start(node, &self.dir, &self.arguments()?);
@@ -112,7 +109,7 @@ impl Mount {
         self.serve(node, mounted, &interrupt)
     }
 
-    /// The arguments for another process that serves the mount, but the directory.
+    /// Returns the arguments for another serving process, without the directory.
     fn arguments(&self) -> anyhow::Result<Vec<OsString>> {
         let mut all: Vec<OsString> = vec![format!("--timeout={}ms", self.timeout.as_millis()).into()];
         if let Some(changes) = &self.writable {
@@ -145,7 +142,7 @@ impl Mount {
                 velod.set_timeout(Some(ANSWER));
                 let subject = self.subject(node, &mut velod, id, &interrupt, &mut progress)?;
                 let mut options = self.options(&mut velod, id)?;
-                // What programs read from now on is not what they read first.
+                // A profile must start with the first reads of a mount.
                 options.fetching.profile = false;
                 Ok((subject, options))
             });
@@ -211,7 +208,7 @@ impl Mount {
         Ok((mounted, summary))
     }
 
-    /// The content: the table of a directory, or the size of a file. They are fetched if need be.
+    /// Returns the table of a directory or the size of a file, and fetches them if necessary.
     fn subject(
         &self,
         node: &Node,
@@ -256,7 +253,7 @@ impl Mount {
         })
     }
 
-    /// Serves until the user or somebody else ends it.
+    /// Serves the mount until an interrupt or an unmount.
     fn serve(&self, node: &Node, mut mounted: Mounted, interrupt: &Interrupt) -> anyhow::Result<()> {
         let (mut start_at, mut pause, mut successor) = (Instant::now() + FIRST_READS, FIRST_READS, None);
         while !mounted.has_ended() && !interrupt.is_set() {
@@ -272,7 +269,7 @@ impl Mount {
             std::thread::sleep(LOOK_EVERY);
         }
         let has_ended = mounted.unmount();
-        // Not before: a second signal ends this process at once.
+        // The standby must outlast the unmount, because a second signal ends this process at once.
         drop(successor);
         if !has_ended? {
             let dir = self.dir.display();

@@ -27,11 +27,10 @@ pub struct Unpin {
 }
 
 impl Pin {
-    /// Runs it.
     pub fn run(self, node: &Node) -> anyhow::Result<()> {
         let id = node.resolve(&self.what)?;
         let mut velod = node.velod()?;
-        // A job for what is here already ends at once.
+        // A job for local content ends at once.
         if node.control().is_ok() {
             let mut progress = Progress::begin(&node.output, "getting", 0);
             let (priority, interrupt) = (Priority::Normal, &Interrupt::catch()?);
@@ -50,7 +49,6 @@ impl Pin {
 }
 
 impl Unpin {
-    /// Runs it.
     pub fn run(self, node: &Node) -> anyhow::Result<()> {
         let id = node.resolve(&self.what)?;
         node.velod()?.pin(id, false)?;

@@ -33,7 +33,7 @@ pub struct Prune {
     dry_run: bool,
 }
 
-/// The answer.
+/// The command's result.
 #[derive(Debug, Default, Serialize)]
 struct Pruned {
     ok: bool,
@@ -42,13 +42,12 @@ struct Pruned {
     blobs: u64,
     /// Bytes that they take on the disk.
     bytes: u64,
-    /// Versions that names meant before, and that were unpinned.
+    /// Earlier versions of names that were unpinned.
     old_versions: Vec<String>,
-    /// What stays in the store.
     left: Left,
 }
 
-/// Bytes that stay, by the reason.
+/// The remaining bytes, by reason.
 #[derive(Debug, Default, Serialize)]
 struct Left {
     /// Pinned by a user or a policy, or in use.
@@ -57,14 +56,13 @@ struct Left {
     policy_bytes: u64,
     /// Cache with a name.
     named_bytes: u64,
-    /// Versions that names meant before, as far as they are pinned.
+    /// Pinned earlier versions of names.
     old_versions_bytes: u64,
 }
 
 impl Prune {
-    /// Runs it.
     pub fn run(self, node: &Node) -> anyhow::Result<()> {
-        // Without the names of the cluster nobody can say what has none.
+        // The control service is required, because it knows which content has a name.
         let (mut velod, control) = (node.velod()?, node.control()?);
         let refs: Vec<RefView> = control.get("/v1/refs", &[("history", "true")])?;
         let named = refs.iter().filter(|view| !view.name.starts_with(DELTAS));
@@ -91,11 +89,11 @@ impl Prune {
         let mut names = files(&mut velod, named.iter())?;
         names.extend(vm::ancestors(&links, named.iter().map(|id| id.blob).collect()));
         names.extend(links.iter().map(|link| link.delta).filter(|delta| !only_old.contains(delta)));
-        // What arrives for a job that goes on is needed.
+        // Partial blobs may belong to an active job.
         let busy = velod.jobs()?.iter().any(|job| matches!(job.state.name(), "running" | "waiting"));
         let mut gone = Vec::new();
         for (blob, stat) in every_blob(&mut velod)? {
-            // What lies in a file outside of the store takes no space there.
+            // In-place content takes no space in the store.
             if get::is_elsewhere(&stat) {
                 continue;
             }
@@ -163,7 +161,7 @@ fn files<'a>(
     Ok(files)
 }
 
-/// Removes files that are cache, and what has arrived of others. Gives how many went and their bytes.
+/// Removes cached and partial blobs. Returns their number and bytes.
 fn remove(velod: &mut Client, gone: &[(BlobId, BlobStat)]) -> anyhow::Result<(u64, u64)> {
     let (complete, partial): (Vec<_>, Vec<_>) = gone.iter().partition(|(_, stat)| stat.complete);
     let (mut blobs, mut bytes) = (0, 0);

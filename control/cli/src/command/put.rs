@@ -54,12 +54,11 @@ pub struct Put {
 }
 
 impl Put {
-    /// Runs it.
     pub fn run(self, node: &Node) -> anyhow::Result<()> {
         let begun = Instant::now();
         let interrupt = Interrupt::catch()?;
         let mut velod = node.velod()?;
-        // Whoever is needed afterwards is looked for before the work begins.
+        // Fail early if a later step needs the control service.
         let control = if self.name.is_some() || self.origin || self.base.is_some() {
             Some(node.control()?)
         } else {
@@ -170,7 +169,7 @@ impl Put {
     }
 }
 
-/// Has control copy it to the origin, which ends when this program does.
+/// Requests the upload to the origin. It is cancelled when this process exits.
 fn to_origin(control: Control, put: OriginPut, interrupt: &Interrupt) -> anyhow::Result<OriginPutReply> {
     let answer = std::thread::spawn(move || control.post_long("/v1/origin/put", &put));
     while !answer.is_finished() {

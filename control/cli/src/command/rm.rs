@@ -1,4 +1,4 @@
-//! `velo rm`: removes content from this node, and says what and where.
+//! `velo rm`: removes content from this node, and reports the remaining copies and names.
 
 use serde::Serialize;
 use serde_json::json;
@@ -38,7 +38,6 @@ struct Removed {
 }
 
 impl Rm {
-    /// Runs it.
     pub fn run(self, node: &Node) -> anyhow::Result<()> {
         let mut velod = node.velod()?;
         let control = node.control().ok();
@@ -47,7 +46,7 @@ impl Rm {
         for what in &self.what {
             let id = node.resolve(what)?;
             let text = id.to_string();
-            // Asked before it goes; what cannot be learned does not hold up the removal.
+            // These queries are informational, so their failure does not prevent the removal.
             let ask = |path, query| control.as_ref().and_then(|control| control.get(path, query).ok());
             let elsewhere: Option<Vec<Holders>> = ask("/v1/where", &[("id", text.as_str())]);
             let refs: Option<Vec<RefView>> = control.as_ref().and_then(|c| c.get("/v1/refs", &[]).ok());

@@ -1,4 +1,4 @@
-//! `velo vm`: images of machines, and other large files that change in places, as versions.
+//! `velo vm`: versions of VM images and of other large files with local changes.
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -18,7 +18,7 @@ use crate::output;
 use crate::progress::Progress;
 use crate::{put, readers, vm};
 
-/// How often a name is looked at that is followed.
+/// Interval at which `--follow` resolves the name.
 const LOOK_EVERY: Duration = Duration::from_millis(100);
 
 /// Store and move versions of VM images as deltas
@@ -129,7 +129,6 @@ pub enum Vm {
 }
 
 impl Vm {
-    /// Runs it.
     pub fn run(self, node: &Node) -> anyhow::Result<()> {
         let interrupt = Interrupt::catch()?;
         let mut progress = Progress::begin(&node.output, "finding", 0);
@@ -141,7 +140,7 @@ impl Vm {
         match self {
             Self::Put { image, base: Some(base), name, diff, format, manner } => {
                 let control = named(node, name.as_deref())?;
-                // The raw image may be a temporary file of its own.
+                // Take the readers from the original, because the raw image may be a temporary file.
                 let (path, may_read) = (image.clone(), readers::of(&image));
                 let image = format.raw(&image, &interrupt, &mut progress)?;
                 let limits = limits(None);
@@ -169,7 +168,7 @@ impl Vm {
             }
             Self::Put { image, base: None, name, format, .. } => {
                 let control = named(node, name.as_deref())?;
-                // The raw image may be a temporary file of its own.
+                // Take the readers from the original, because the raw image may be a temporary file.
                 let (path, may_read) = (image.clone(), readers::of(&image));
                 let image = format.raw(&image, &interrupt, &mut progress)?;
                 let mut velod = node.velod()?;
@@ -213,7 +212,7 @@ impl Vm {
                         get.run(&what, &dest, from.as_deref())
                     };
                     match got {
-                        // A version may go while it is fetched, where newer ones follow.
+                        // A watched version can expire during its fetch.
                         Err(error) if follow && is_gone(&error) && has_moved_on() => continue,
                         got => {
                             let got = got?;
@@ -277,12 +276,12 @@ impl Vm {
     }
 }
 
-/// Whether content is nowhere to be had, as of an old version.
+/// Returns whether the error means that content is unavailable.
 fn is_gone(error: &anyhow::Error) -> bool {
     matches!(exit::status(error), exit::NOT_FOUND | exit::UNREACHABLE)
 }
 
-/// velo-control, where a name is to be set: looked for before the work begins.
+/// Validates the name, if any, and locates the control service before the work starts.
 fn named(node: &Node, name: Option<&str>) -> anyhow::Result<Option<Control>> {
     let Some(name) = name else { return Ok(None) };
     name.parse::<RefName>().map_err(|error| Failure::usage(error.to_string()))?;

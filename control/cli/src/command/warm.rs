@@ -1,4 +1,4 @@
-//! `velo warm`: brings content to nodes before it is needed there.
+//! `velo warm`: fetches content to nodes before it is needed there.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
@@ -14,9 +14,8 @@ use crate::interrupt::Interrupt;
 use crate::node::Node;
 use crate::output;
 
-/// The time between two questions.
 const ASK_EVERY: Duration = Duration::from_millis(250);
-/// The time between two lines for each node where there is no terminal.
+/// Interval between progress lines without a terminal.
 const LINE_EVERY: Duration = Duration::from_secs(5);
 
 /// Bring content to nodes before it is needed there, for example before a rollout
@@ -53,7 +52,6 @@ struct Summary<'a> {
 }
 
 impl Warm {
-    /// Runs it.
     pub fn run(self, node: &Node) -> anyhow::Result<()> {
         let begun = Instant::now();
         let interrupt = Interrupt::catch()?;
@@ -85,7 +83,8 @@ impl Warm {
     }
 }
 
-/// Why not all nodes have it, with the exit status. Where all say the same, that is the status of their reason.
+/// Returns the exit status and message if any node failed. If all failed with one error code, that code
+/// determines the status.
 fn failure(view: &WarmView) -> Option<(u8, String)> {
     let errors: Vec<_> = view.nodes.iter().filter_map(|node| node.error.as_ref()).collect();
     let first = errors.first()?;
@@ -110,7 +109,7 @@ fn text(view: &WarmView, seconds: f64) -> String {
     format!("{table}\n{complete} of {all} have {} after {}", view.what, output::seconds(seconds))
 }
 
-/// A line for each node: bars on a terminal, text now and then elsewhere.
+/// Progress for each node: bars on a terminal, periodic lines otherwise.
 struct Bars {
     terminal: Option<MultiProgress>,
     lines: bool,

@@ -1,4 +1,4 @@
-//! Where the contents of a tree are read from: its packs, its blobs, or files that velod received straight into.
+//! Locates the contents of a tree: in its packs, in its blobs, or in files that velod has received into.
 
 use std::collections::HashMap;
 use std::fs::File;
@@ -58,18 +58,17 @@ fn read_table(content: &Content, id: ObjectId) -> anyhow::Result<Tree<Vec<u8>>> 
     Tree::parse(read_small(content, id.blob)?).with_context(|| format!("{id} cannot be used"))
 }
 
-/// What was brought into the store to be written from there. It is cache: a `velo get --no-keep` that ends meanwhile gives up what both of
-/// them needed, and so does the store when it needs room. Then it is brought again.
+/// Opens fetched blobs, and fetches them again if they are gone. Eviction or a concurrent
+/// `velo get --no-keep` can remove them at any time.
 #[derive(Debug)]
 pub struct Brought<'a> {
     node: &'a Node,
     limits: Limits<'a>,
-    /// What was brought again.
+    /// Blobs that were fetched again.
     again: Vec<BlobId>,
 }
 
 impl<'a> Brought<'a> {
-    /// To this node.
     pub fn to(node: &'a Node, limits: Limits<'a>) -> Self {
         Self { node, limits, again: Vec::new() }
     }
@@ -83,7 +82,7 @@ impl<'a> Brought<'a> {
                 None if was_listed => return Err(Damaged::error(blob)),
                 None => {}
             }
-            // The user sees how the whole goes on, not this part.
+            // This fetch must not disturb the overall progress bar.
             let mut unseen = Progress::begin(&Output { quiet: true, ..self.node.output }, "getting", 0);
             let what = ObjectId { kind: ObjectKind::Blob, blob };
             fetch(self.node, &[what], false, self.limits, &mut unseen)?;
@@ -97,7 +96,7 @@ impl<'a> Brought<'a> {
         read_table(&self.open(velod, id.blob)?, id)
     }
 
-    /// What was brought again.
+    /// Returns the blobs that were fetched again.
     pub fn again(self) -> Vec<BlobId> {
         self.again
     }
@@ -109,14 +108,14 @@ pub struct Contents<'a, 'b> {
     velod: &'a mut Client,
     brought: &'a mut Brought<'b>,
     packs: Vec<(BlobId, Option<Content>)>,
-    /// Where each small content lies: which pack, and where in it.
+    /// The pack index and offset of each small file.
     small: HashMap<BlobId, (usize, u64)>,
     /// Files that velod received into.
     received: HashMap<BlobId, Content>,
 }
 
 impl<'a, 'b> Contents<'a, 'b> {
-    /// Of this tree, whose packs are in the store; nothing is opened yet.
+    /// Indexes the tree. Packs are opened on first use.
     pub fn of(
         velod: &'a mut Client,
         brought: &'a mut Brought<'b>,

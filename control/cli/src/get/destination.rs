@@ -1,6 +1,7 @@
-//! The directory that is written to: parents are made and entered without ever following a link.
+//! The destination directory. Its subdirectories are created and opened without following links.
 //!
-//! A tree says who may read each file, and nothing of the directories above. A new directory is as open as the most open file in it.
+//! Trees record permissions for files, but not for their parents. A new directory is as accessible as the
+//! most accessible file in it.
 
 use std::collections::HashMap;
 use std::ffi::OsStr;
@@ -25,18 +26,17 @@ use crate::exit::Failure;
 pub struct Destination {
     path: PathBuf,
     root: Arc<OwnedFd>,
-    /// The directory that was asked for last: a tree's order makes it likely to be the next one's parent.
+    /// The most recently opened directory, which in tree order is likely the next entry's parent.
     last: (Vec<u8>, Arc<OwnedFd>),
-    /// Directories that not everybody may enter.
     closed: Closed,
 }
 
-/// The directories of a tree that not everybody may enter, because nothing in them may be read by everybody.
+/// The directories that contain no world-readable file, with their permitted readers.
 #[derive(Debug, Default)]
 pub struct Closed(HashMap<Vec<u8>, Readers>);
 
 impl Closed {
-    /// Those of a tree; the root has the empty path.
+    /// Computes the restrictions of a selection. The root has the empty path.
     pub fn of(tree: &Selection<'_>) -> Self {
         if tree.iter().all(|entry| entry.readers == Readers::Everybody) {
             return Self::default();
@@ -50,7 +50,7 @@ impl Closed {
             while !path.is_empty() {
                 path = beneath::split(path).0;
                 match widest.get_mut(path) {
-                    // Then all above it are as open, too.
+                    // All ancestors are at least as accessible.
                     Some(readers) if *readers >= entry.readers => break,
                     Some(readers) => *readers = entry.readers,
                     None => _ = widest.insert(path.to_owned(), entry.readers),
@@ -69,12 +69,12 @@ impl Closed {
 const DIRECTORY: OFlags = OFlags::RDONLY.union(OFlags::DIRECTORY).union(OFlags::CLOEXEC);
 
 impl Destination {
-    /// Opens `path`, and makes it (and its parents) where it is not there.
+    /// Opens `path`, and creates it and its parents if necessary.
     pub fn open(path: &Path) -> anyhow::Result<Self> {
         Self::open_for(path, Readers::Everybody, Closed::default())
     }
 
-    /// The same for a tree. Where the directory is new, `readers` may enter it at most.
+    /// Like [`Self::open`], but restricts a new directory to `readers`.
     pub fn open_for(path: &Path, readers: Readers, closed: Closed) -> anyhow::Result<Self> {
         let context = || format!("cannot use {} as a destination", path.display());
         if std::fs::metadata(path).is_ok_and(|metadata| !metadata.is_dir()) {
@@ -92,17 +92,15 @@ impl Destination {
         Ok(Self { path: path.to_owned(), last: (Vec::new(), Arc::clone(&root)), root, closed })
     }
 
-    /// The directory itself.
     pub fn fd(&self) -> BorrowedFd<'_> {
         self.root.as_fd()
     }
 
-    /// The path by which it was opened.
     pub fn path(&self) -> &Path {
         &self.path
     }
 
-    /// How `path` in it is shown to the user.
+    /// Formats a relative path for messages.
     pub fn show(&self, path: &[u8]) -> String {
         if path.is_empty() {
             return self.path.display().to_string();
@@ -110,14 +108,14 @@ impl Destination {
         self.path.join(path_text(path)).display().to_string()
     }
 
-    /// Bytes that may still be written.
+    /// Returns the free space of the file system.
     pub fn free_bytes(&self) -> anyhow::Result<u64> {
         let stat = rustix::fs::fstatvfs(&self.root)
             .with_context(|| format!("cannot ask for the free space of {}", self.path.display()))?;
         Ok(stat.f_bavail.saturating_mul(stat.f_frsize))
     }
 
-    /// Whether all `others` lie on the same file system, and that is one where files can share their extents.
+    /// Returns whether all `others` are on this file system, and it supports reflinks.
     pub fn shares_extents_with(&self, others: &[PathBuf]) -> bool {
         const SHARING: [u32; 3] = [0x9123_683E, 0x5846_5342, 0xCA45_1A4E]; // btrfs, XFS, bcachefs
         let Ok(here) = rustix::fs::fstat(&self.root) else { return false };
@@ -127,8 +125,8 @@ impl Destination {
         others.iter().all(is_here) && kind.is_ok_and(|kind| SHARING.contains(&kind))
     }
 
-    /// Opens the directory `path` below; makes what is missing. A file or link that stands where the tree has a
-    /// directory is replaced: the link itself goes, what it points to is not touched.
+    /// Opens or creates a subdirectory. A file or link at that path is replaced; a link's target is not
+    /// touched.
     pub fn directory(&mut self, path: &[u8]) -> anyhow::Result<Arc<OwnedFd>> {
         if self.last.0 == path {
             return Ok(Arc::clone(&self.last.1));
@@ -187,7 +185,7 @@ impl Destination {
     }
 }
 
-/// Moves `temporary` to its final `name` in the same directory, over whatever file or link stands there.
+/// Renames `temporary` to `name` within a directory. Replaces a file, a link or an empty directory.
 ///
 /// # Errors
 /// An existing directory gives way only if it is empty.

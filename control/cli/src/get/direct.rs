@@ -1,4 +1,4 @@
-//! velod receives large blobs straight into temporary files of the destination. The node keeps them there, or not at all (`--no-keep`).
+//! Sinks: temporary files in the destination into which velod receives large blobs.
 
 use std::ffi::{OsStr, OsString};
 use std::fs::File;
@@ -28,12 +28,12 @@ use crate::progress::Progress;
 #[derive(Debug)]
 pub struct Sink {
     blob: BlobId,
-    /// As a verified tree states it; none where only other nodes say how large it is, which velod need not believe.
+    /// The size from a verified tree, if any.
     size_bytes: Option<u64>,
     file: Arc<File>,
     dir: Arc<OwnedFd>,
     temporary: OsString,
-    /// Says that this run lives.
+    /// Marks the temporary file as in use.
     _lock: OwnedFd,
     name: OsString,
     permissions: Permissions,
@@ -41,7 +41,7 @@ pub struct Sink {
 }
 
 impl Sink {
-    /// Opens the temporary file for a file that these may read. What an interrupted run left in it stays, velod knows what it is worth.
+    /// Opens the temporary file. Data from an interrupted run is kept, and velod verifies it.
     pub fn open(
         readers: Readers,
         dir: Arc<OwnedFd>,
@@ -59,17 +59,16 @@ impl Sink {
         Ok(Self { blob, size_bytes, file, dir, temporary, _lock: lock, name, permissions, mtime_ns })
     }
 
-    /// The file, until it has its final name.
     pub fn file(&self) -> &File {
         &self.file
     }
 
-    /// The file, once it has its final name.
+    /// Describes the file for registration as a location. It must have its final name.
     pub fn whole(&self) -> Whole<'_> {
         Whole { blob: self.blob, file: &self.file, mtime_ns: self.mtime_ns }
     }
 
-    /// Gives the received file its final name, and its content.
+    /// Gives the file its final name, and returns its content.
     pub fn finish(&self) -> anyhow::Result<Content> {
         let content = self.seal()?;
         rename_over(self.dir.as_fd(), &self.temporary, &self.name)

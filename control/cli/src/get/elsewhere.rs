@@ -1,4 +1,4 @@
-//! Content elsewhere: control has it read by one node of the cluster, and tells the id that it found.
+//! Imports a URL through the control service, which has the cluster read it once.
 
 use std::time::Duration;
 
@@ -14,23 +14,21 @@ use crate::node::Node;
 use crate::output;
 use crate::progress::Progress;
 
-/// The time between two questions.
 const ASK_EVERY: Duration = Duration::from_millis(100);
-/// Files that are named one by one when they could not be read.
+/// Maximum number of unreadable files that are listed.
 const SHOWN: usize = 20;
 
-/// Whether this is no id and no name, but a place elsewhere.
+/// Distinguishes a URL from an id or a name.
 pub fn is_url(what: &str) -> bool {
     what.contains("://")
 }
 
-/// What an import has brought.
+/// The result of an import.
 pub struct Imported {
-    /// Which import of the node it was.
+    /// The import's number on this node.
     pub import: u64,
-    /// Its id.
+    /// The id of the content.
     pub id: ObjectId,
-    /// What could not be read.
     pub left_out: Vec<LeftOut>,
 }
 
@@ -39,11 +37,11 @@ pub fn hub_of_environment(control: &Control, url: &str) -> (Option<String>, Opti
     let of_the_hub = url.starts_with("hf://");
     let variable =
         |name: &str| std::env::var(name).ok().filter(|value: &String| of_the_hub && !value.is_empty());
-    // This node may answer like the hub itself: then it knows which one is behind it.
+    // If the endpoint is this node itself, the node uses its configured upstream.
     (variable("HF_ENDPOINT").filter(|hub| !control.is_hub(hub)), super::hub_cache::token(variable))
 }
 
-/// Brings what a URL names into the store of this node.
+/// Imports a URL into this node's store.
 pub fn import(
     node: &Node,
     url: &str,
@@ -66,7 +64,7 @@ pub fn import(
             String::new()
         };
         progress.set(view.done_bytes, view.waiting.as_deref().unwrap_or(&files));
-        // A terminal shows it beside the bar; elsewhere the next line may come later than the end of the pause.
+        // Without a progress bar, the next progress line may come only after the wait has ended.
         if let Some(waiting) = view.waiting.as_ref().filter(|_| !waited && !node.output.terminal) {
             node.output.note(waiting);
             waited = true;
@@ -90,7 +88,7 @@ pub fn import(
     }
 }
 
-/// Says what could not be read, and ends with the status of a failure where there is something: the rest is there.
+/// Lists the files that could not be read, and fails if there are any.
 pub fn report(node: &Node, left_out: &[LeftOut]) -> anyhow::Result<()> {
     if left_out.is_empty() {
         return Ok(());

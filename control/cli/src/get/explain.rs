@@ -1,7 +1,7 @@
-//! `velo get --explain`: where the time went.
+//! `velo get --explain`: a breakdown of the elapsed time.
 //!
-//! This program knows how long each of its phases took, velod what its transfers waited for. Both are wall time, and together they are
-//! all of it. What verifiers do while bytes are on their way costs none of it, and is said beside.
+//! The command times its phases, and velod attributes the time of transfers to their bottlenecks. Together
+//! these add up to the wall time. The work of verifiers overlaps with it and is reported separately.
 
 use std::time::Duration;
 
@@ -15,7 +15,7 @@ use crate::progress::Progress;
 /// Phases in which velod's transfers run.
 const WITH_TRANSFERS: [&str; 2] = ["finding", "getting"];
 
-/// What transfers wait for, as velod counts it, and what that is called here.
+/// The labels of velod's wait counters, and their display names.
 const WAITS: [(&str, &str); 4] = [
     ("peers", "waiting for peers"),
     ("wire", "wire"),
@@ -23,15 +23,15 @@ const WAITS: [(&str, &str); 4] = [
     ("disk", "store: opening, flushing"),
 ];
 
-/// Where the time of a `velo get` went.
+/// The breakdown of one command's time.
 #[derive(Debug, Serialize)]
 pub struct Explanation {
-    /// In all: the sum of the parts.
+    /// The sum of the parts.
     seconds: f64,
     parts: Vec<Part>,
-    /// What the verifiers did meanwhile, the time of all their threads together.
+    /// The total time of all verifier threads.
     verifiers: Verifiers,
-    /// Whether velod had other transfers at the time; then the parts of this one are guessed from those of all.
+    /// Whether other transfers ran concurrently, which makes the breakdown an estimate.
     others: bool,
 }
 
@@ -48,16 +48,14 @@ struct Verifiers {
     write_seconds: f64,
 }
 
-/// What velod had counted when it began.
+/// velod's counters at the start of the command.
 pub struct Explain(Status);
 
 impl Explain {
-    /// Before anything is asked of velod.
     pub fn begin(velod: &mut Client) -> anyhow::Result<Self> {
         Ok(Self(velod.status()?))
     }
 
-    /// After everything.
     pub fn end(
         self,
         velod: &mut Client,
@@ -85,7 +83,7 @@ fn explain<'a>(
         Some(part) => part.seconds += seconds,
         None => parts.push(Part { what: what.to_owned(), seconds }),
     };
-    // velod tells milliseconds, and its clock stops a moment after ours began.
+    // velod's job times are in milliseconds and may exceed a phase, so they are capped below.
     let mut transfers = traffic.jobs_ms as f64 / 1000.0;
     let waits = WAITS.map(|(name, what)| {
         (what, grown(&format!("transfer_microseconds_total{{waiting_for=\"{name}\"}}")) as f64)
@@ -115,7 +113,7 @@ fn explain<'a>(
 }
 
 impl Explanation {
-    /// As a table, and what overlaps below it.
+    /// Formats the breakdown as a table, followed by hints.
     pub fn text(&self) -> String {
         let row = |what: &str, seconds: f64| {
             let share = 100.0 * seconds / self.seconds.max(f64::MIN_POSITIVE);

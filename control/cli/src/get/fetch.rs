@@ -1,4 +1,4 @@
-//! Brings content into the store of this node: control finds who has it, velod fetches it, and we watch.
+//! The client of the control daemon's fetch service: requests content, and follows the job on velod.
 
 use std::time::{Duration, Instant};
 
@@ -12,30 +12,28 @@ use crate::node::Node;
 use crate::output;
 use crate::progress::Progress;
 
-/// How often control hears that somebody still wants a job.
+/// Interval between keep-alive requests for a job.
 const ASK_EVERY: Duration = Duration::from_secs(300);
 
-/// What a transfer cost, for the answer.
+/// Network statistics of a command.
 #[derive(Debug, Clone, Default, serde::Serialize)]
 pub struct Traffic {
-    /// Bytes that came over the network.
     pub received_bytes: u64,
-    /// From how many nodes.
+    /// Number of nodes that sent data.
     pub sources: u64,
-    /// Pieces that came and did not verify.
+    /// Pieces that failed verification.
     pub bad_pieces: u64,
-    /// Verified pieces that came twice.
+    /// Pieces that were received twice.
     pub duplicate_pieces: u64,
-    /// Transfers of velod, one after the other.
+    /// Number of velod jobs.
     #[serde(skip)]
     pub jobs: u64,
-    /// How long they took.
+    /// Their total duration.
     #[serde(skip)]
     pub jobs_ms: u64,
 }
 
 impl Traffic {
-    /// Adds what a job did.
     pub fn add(&mut self, status: &JobStatus) {
         self.received_bytes += status.received_bytes;
         let sources = status.sources.iter().filter(|(_, bytes)| *bytes > 0).count() as u64;
@@ -46,7 +44,6 @@ impl Traffic {
         self.jobs_ms += status.elapsed_ms;
     }
 
-    /// Adds what other jobs did.
     pub fn join(&mut self, some: &Self) {
         self.received_bytes += some.received_bytes;
         self.sources = self.sources.max(some.sources);
@@ -61,7 +58,7 @@ impl Traffic {
 #[derive(Debug)]
 pub struct Outcome {
     pub traffic: Traffic,
-    /// The error, if the job waited in vain for the rest.
+    /// The error, if the job timed out waiting for a source.
     pub stall: Option<anyhow::Error>,
     missing: Vec<BlobId>,
 }
@@ -83,7 +80,7 @@ impl Outcome {
     }
 }
 
-/// Whether all these blobs are complete here.
+/// Returns whether all blobs are complete on this node.
 pub fn all_here(velod: &mut Client, blobs: impl IntoIterator<Item = BlobId>) -> anyhow::Result<bool> {
     let blobs: Vec<BlobId> = blobs.into_iter().collect();
     for some in blobs.chunks(4096) {
@@ -95,12 +92,12 @@ pub fn all_here(velod: &mut Client, blobs: impl IntoIterator<Item = BlobId>) -> 
     Ok(true)
 }
 
-/// Whether all that a tree names is complete here.
+/// Returns whether all parts of a tree are complete on this node.
 pub fn tree_is_here(velod: &mut Client, tree: &Tree<Vec<u8>>) -> anyhow::Result<bool> {
     all_here(velod, tree.packs().chain(tree.blobs()).map(|named| named.blob))
 }
 
-/// Pulls these through control and waits for them.
+/// Fetches content into the store, and waits for it.
 pub fn fetch(
     node: &Node,
     what: &[ObjectId],
@@ -133,7 +130,7 @@ pub fn watch(node: &Node, job: u64, limits: Limits<'_>, progress: &mut Progress)
         waiting = (status.state == JobState::Waiting).then(|| status.clone());
         moved.update(status);
         show(progress, status, &moved);
-        // Control cancels a job that waits and about which nobody asks.
+        // The control service cancels a waiting job that no client queries.
         if asked.elapsed() >= ASK_EVERY {
             asked = Instant::now();
             let _ = node

@@ -97,7 +97,7 @@ impl Get<'_> {
             })
         };
         sweep(keep.is_direct())?;
-        // A single file has no permissions of its own: it can be run if the one that it replaces could.
+        // A blob has no mode, so it is executable if the replaced file was.
         let mut kind = EntryKind::File;
         if let Some(metadata) = dest.symlink_metadata().ok().filter(std::fs::Metadata::is_file) {
             let mut file = std::fs::File::open(dest).with_context(|| dest.display().to_string())?;
@@ -152,7 +152,7 @@ impl Get<'_> {
                 if keep.is_in_place() {
                     self.keep(velod, &[sinks[0].whole()]);
                 } else {
-                    // The origin gives it by way of the store.
+                    // Content from the origin passes through the store.
                     forget(velod, vec![id.blob]);
                 }
                 let transfer_seconds = begun.elapsed().as_secs_f64();

@@ -1,4 +1,4 @@
-//! Directories that ignore the case of names (vfat, some network shares, ext4 where it is asked for): there two names of a tree may be one.
+//! Detects name collisions in case-insensitive directories (vfat, some network shares, ext4 with casefold).
 
 use std::collections::HashMap;
 use std::ffi::{OsStr, OsString};
@@ -54,11 +54,11 @@ fn probe_name() -> OsString {
     own_name(&BlobId::of(PROBE.as_bytes()), OsStr::new(PROBE))
 }
 
-/// Makes a file and looks for it under its name in capitals. None: another run has removed it meanwhile.
+/// Creates a file and looks it up in upper case. Returns `None` if another run removed it meanwhile.
 fn probe(dir: BorrowedFd<'_>) -> Option<bool> {
     let name = probe_name();
     let flags = OFlags::WRONLY | OFlags::CREATE | OFlags::EXCL | OFlags::NOFOLLOW | OFlags::CLOEXEC;
-    // Where nothing can be made, the first entry says why.
+    // Writing the first entry will report this error.
     if rustix::fs::openat(dir, &name, flags, Mode::from_raw_mode(0o600)).is_err() {
         return Some(false);
     }
@@ -79,7 +79,7 @@ fn same_when_folded(tree: &Selection<'_>) -> Option<(String, String)> {
     for entry in tree.iter() {
         let mut parent = beneath::split(entry.path).0;
         while !parent.is_empty() {
-            // No entry of a tree lies under another one: this is one only when case is ignored.
+            // Entries never contain each other, so a match is a collision.
             if let Some(other) = folded.get(&fold(parent)) {
                 return Some((path_text(tree.entry(*other).path), path_text(entry.path)));
             }

@@ -40,23 +40,20 @@ use crate::node::Node;
 use crate::output;
 use crate::progress::Progress;
 
-/// Files that velod writes at once.
+/// Maximum number of sinks in one job.
 const MOVED_AT_ONCE: usize = 64;
 
-/// What was placed.
+/// The command's result.
 #[derive(Debug, Clone, Serialize)]
 pub struct Summary {
-    /// Always true: a failure has another answer.
     pub ok: bool,
     /// The id of the content.
     pub id: String,
     /// The directory of the snapshot, which clients return.
     pub path: String,
-    /// The commit.
     pub commit: String,
     /// Files of the snapshot.
     pub entries: u64,
-    /// Bytes of all of them.
     pub bytes: u64,
     /// Files written to the cache.
     pub written_entries: u64,
@@ -64,12 +61,10 @@ pub struct Summary {
     pub linked_entries: u64,
     /// Files that the cache had already.
     pub unchanged_entries: u64,
-    /// In all.
     pub seconds: f64,
 }
 
 impl Summary {
-    /// For people.
     pub fn text(&self) -> String {
         let files = output::count(self.entries, "file");
         let (bytes, seconds) = (output::bytes(self.bytes), output::seconds(self.seconds));
@@ -81,7 +76,7 @@ impl Summary {
     }
 }
 
-/// Where the clients keep their files, by their environment.
+/// Returns the cache directory that the clients derive from their environment.
 pub fn folder(variable: impl Fn(&str) -> Option<String>) -> anyhow::Result<PathBuf> {
     let cache = path_in("HF_HUB_CACHE", &variable).or_else(|| path_in("HUGGINGFACE_HUB_CACHE", &variable));
     cache.or_else(|| Some(client_home(&variable)?.join("hub"))).ok_or_else(|| {
@@ -117,7 +112,7 @@ fn path_in(name: &str, variable: &impl Fn(&str) -> Option<String>) -> Option<Pat
     Some(PathBuf::from(expanded(&text, home.as_deref(), variable)))
 }
 
-/// A path with `~` and `$NAME` or `${NAME}` replaced, as the clients do it. What is unknown stays.
+/// Expands `~`, `$NAME` and `${NAME}` as the clients do. Unset variables are left unchanged.
 fn expanded(text: &str, home: Option<&str>, variable: &impl Fn(&str) -> Option<String>) -> String {
     let text = match (text.strip_prefix('~'), home) {
         (Some(rest), Some(home)) if rest.is_empty() || rest.starts_with('/') => format!("{home}{rest}"),
@@ -139,7 +134,7 @@ fn expanded(text: &str, home: Option<&str>, variable: &impl Fn(&str) -> Option<S
     path
 }
 
-/// Whether this can be the name of a file or folder in the cache. The hub chooses it.
+/// Returns whether text from the hub is safe as a file name.
 fn is_name(text: &str) -> bool {
     let plain = |c: char| c.is_ascii_alphanumeric() || "-_.".contains(c);
     !text.is_empty() && text.len() <= 200 && !text.starts_with('.') && text.chars().all(plain)
@@ -176,7 +171,7 @@ struct Repository<'a> {
     blobs: Destination,
     snapshot: Destination,
     summary: Summary,
-    /// Contents that move here from the store, and their files.
+    /// The blobs to move out of the store, with their file names.
     moved: Vec<(BlobId, String)>,
 }
 
@@ -226,7 +221,7 @@ pub fn place(
             snapshot.files.iter().map(|file| (file.path.as_bytes(), file)).collect();
         for entry in tree.iter().filter(|entry| entry.kind != EntryKind::Directory) {
             limits.interrupt.check()?;
-            // Both were made of one listing.
+            // The tree and the snapshot come from the same listing.
             let Some(file) = names.get(entry.path) else { continue };
             if !repository.has(&mut velod, file, entry.blob, progress)? {
                 let content = contents.find(&entry)?;
@@ -234,10 +229,10 @@ pub fn place(
             }
         }
     }
-    // What is open is in use, and would stay in the store.
+    // Open blobs could not be removed from the store.
     drop((velod, brought));
     repository.write_moved(progress)?;
-    // Last: a client that finds it takes the snapshot for whole.
+    // This comes last, because clients then assume that the snapshot is complete.
     if snapshot.revision != snapshot.commit {
         write_reference(&root, &snapshot.revision, &snapshot.commit)?;
     }
@@ -245,7 +240,8 @@ pub fn place(
 }
 
 impl Repository<'_> {
-    /// Whether the file in the cache is the copy of the node already. To open that would make another one.
+    /// Links the file and returns true if it is already the node's in-place copy. Opening the blob would copy
+    /// it into the store.
     fn has(
         &mut self,
         velod: &mut Client,
@@ -266,7 +262,7 @@ impl Repository<'_> {
         Ok(true)
     }
 
-    /// Has velod write the files that are to be the copies of the node. What the store has of them goes.
+    /// Moves the listed blobs from the store into the cache, where the node keeps them in place.
     fn write_moved(&mut self, progress: &mut Progress) -> anyhow::Result<()> {
         let (dir, mut velod) = (self.blobs.directory(b"")?, self.node.velod()?);
         for some in std::mem::take(&mut self.moved).chunks(MOVED_AT_ONCE) {
@@ -301,7 +297,7 @@ impl Repository<'_> {
         self.link(&file.repository_path, &file.tag)
     }
 
-    /// Places a content; none where it stands there already.
+    /// Writes or links a blob. Returns `None` if the cache already has it.
     fn content(
         &mut self,
         velod: &mut Client,
@@ -316,7 +312,7 @@ impl Repository<'_> {
         }
         let dir = self.blobs.directory(b"")?;
         let stat = velod.stat_one(blob)?;
-        // What lies outside of the store belongs to somebody who may change it.
+        // A file outside the store must not be linked, because its owner may change it.
         let is_stored = stat.is_some_and(|stat| stat.complete && !is_elsewhere(&stat));
         let mut placement = Placement {
             dir: Arc::clone(&dir),
@@ -351,7 +347,7 @@ impl Repository<'_> {
         placement.run(self.limits.interrupt, &mut count).map(Some)
     }
 
-    /// Whether the cache has this very file, or the same few bytes.
+    /// Returns whether the cache has the same inode, or a small file with equal bytes.
     fn stands(&self, tag: &str, content: &Content) -> anyhow::Result<bool> {
         let Some((file, stat)) = regular(self.blobs.fd(), tag.as_bytes()) else {
             // Clients since 2.0 may link to a file that several repositories share.
@@ -391,7 +387,7 @@ impl Repository<'_> {
     }
 }
 
-/// Says which commit a branch or tag is.
+/// Records the commit of a branch or tag.
 fn write_reference(root: &Path, revision: &str, commit: &str) -> anyhow::Result<()> {
     let mut references = Destination::open(&root.join("refs"))?;
     let shown = references.show(revision.as_bytes());

@@ -1,4 +1,5 @@
-//! Files at the destination that are this node's copy: where the file system cannot share extents, nothing is on the disk twice.
+//! Registers files in the destination as this node's copies, so that content is on disk once even without
+//! reflinks.
 
 use std::collections::HashSet;
 use std::fs::File;
@@ -14,29 +15,28 @@ use super::selection::Selection;
 use super::{Get, Keep};
 use crate::node::Node;
 
-/// A whole file under its final name.
+/// A complete file under its final name.
 #[derive(Debug)]
 pub struct Whole<'a> {
-    /// What it holds.
     pub blob: BlobId,
-    /// It.
     pub file: &'a File,
-    /// The time that it was given, or 0.
+    /// The modification time that was set, or 0.
     pub mtime_ns: u64,
 }
 
-/// Whether files in this directory can be the node's copies. Where extents can be shared, that is better: then the copy in the store lasts.
+/// Returns whether files in this directory should be kept in place. A reflink is preferred, because the
+/// store's copy survives changes.
 pub fn is_possible(node: &Node, destination: &Destination) -> bool {
     !destination.shares_extents_with(&node.config.content_dirs())
         && velo_files::stamp::can_tell(destination.fd())
 }
 
-/// Whether the node has all of a blob, but in a file outside of its store.
+/// Returns whether the node has a blob only in a file outside its store.
 pub fn is_elsewhere(stat: &BlobStat) -> bool {
     stat.complete && stat.stored_bytes == 0 && stat.size_bytes != Some(0)
 }
 
-/// Has the node keep these files. What the store has of them as cache goes.
+/// Registers the files as locations, and evicts the store's cached copies.
 pub fn keep(node: &Node, velod: &mut Client, files: &[Whole<'_>]) -> anyhow::Result<()> {
     let context = "the files are complete, but this node cannot pass them on to others";
     for some in files.chunks(MAX_DESCRIPTORS) {
@@ -68,7 +68,7 @@ impl Get<'_> {
         }
     }
 
-    /// If a copy in the store was asked for, has the store copy those of these blobs that it only refers to.
+    /// With [`Keep::InStore`], copies in-place blobs into the store.
     pub(super) fn keep_copies(
         &self,
         velod: &mut Client,

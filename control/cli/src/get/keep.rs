@@ -1,20 +1,20 @@
-//! Where a node keeps the content that `velo get` writes.
+//! Chooses where the node keeps the content that `velo get` writes.
 
 use velo_object::{Entry, PIECE_BYTES};
 use velo_socket::BlobStat;
 
 use super::in_place::is_elsewhere;
 
-/// Where the node has large files afterwards.
+/// The location of the node's copy of each large file.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Keep {
-    /// Nowhere.
+    /// The node keeps no copy.
     Nothing,
     /// In its store. The destination has another copy, or shares extents with the store.
     InStore,
-    /// Missing files only at the destination. What the store has stays there.
+    /// Newly received files are kept in place. Stored copies remain.
     Received,
-    /// Only at the destination. What the store has as cache moves there.
+    /// All files are kept in place, and cached copies leave the store.
     Moved,
 }
 
@@ -34,12 +34,12 @@ impl Keep {
         entry.has_content() && !entry.is_packed() && (self == Self::Nothing || entry.size_bytes > PIECE_BYTES)
     }
 
-    /// Whether velod is to write a large blob into its file, given what the node has of it.
+    /// Returns whether a large blob with this local state goes to a sink.
     pub fn writes_directly(self, stat: Option<&BlobStat>) -> bool {
         self.is_direct()
             && stat.is_none_or(|stat| match stat.complete {
                 true => is_elsewhere(stat) || (self == Self::Moved && !stat.pinned),
-                // What another transfer has brought into the store is used.
+                // Resume a partial blob in the store.
                 false => self == Self::Nothing || stat.stored_bytes == 0,
             })
     }

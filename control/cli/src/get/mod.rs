@@ -1,4 +1,9 @@
-//! Gets a tree or a blob: resolves it, has it brought here, and writes what differs into the destination.
+//! Writes a tree or a blob to a destination. The control daemon's fetch service delivers the content.
+//!
+//! If the destination can share extents with the store, files are cloned from there. Otherwise the command
+//! opens the large files and passes their descriptors to velod, which receives into them. An update is
+//! planned before anything is written (`tree.rs`), copies from the store are hashed (`copy.rs`), and all new
+//! files are renamed at the end (`staging.rs`).
 
 mod content;
 mod copy;
@@ -53,17 +58,17 @@ pub use keep::Keep;
 pub use plan::threads;
 pub use temporary::is_temporary;
 
-/// Left free whatever is written.
+/// Free space that must remain in the destination.
 const SPARE_BYTES: u64 = 1 << 20;
 
-/// How it is written.
+/// Options for writing files.
 #[derive(Debug, Clone, Copy)]
 pub struct Options {
     /// Read-only hard links to the store instead of copies.
     pub link: bool,
-    /// Where the node is to have large files, if the destination allows it.
+    /// The preferred location of the node's copies.
     pub keep: Keep,
-    /// Begin even if it does not look as if it fits.
+    /// Skip the check for free space.
     pub force: bool,
 }
 
@@ -91,31 +96,24 @@ impl Request {
     }
 }
 
-/// What was got.
+/// The command's result.
 #[derive(Debug, Clone, Default, Serialize)]
 pub struct Summary {
-    /// Always true: a failure has another answer.
     pub ok: bool,
-    /// The id.
     pub id: String,
     /// Entries of the tree; 1 for a blob.
     pub entries: u64,
     /// Bytes of all contents.
     pub bytes: u64,
-    /// Entries written.
     pub written_entries: u64,
-    /// Bytes of them.
     pub written_bytes: u64,
     /// Entries that are hard links to the store.
     pub linked_entries: u64,
-    /// Entries that stood there already.
     pub unchanged_entries: u64,
-    /// What came over the network.
     #[serde(flatten)]
     pub traffic: Traffic,
-    /// Until the content was here.
+    /// Time until all content had arrived.
     pub transfer_seconds: f64,
-    /// In all.
     pub seconds: f64,
     /// The paths that differ, in a dry run.
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -143,13 +141,9 @@ impl Summary {
 
 /// One `velo get`.
 pub struct Get<'a> {
-    /// The node that gets it.
     pub node: &'a Node,
-    /// How it is written.
     pub options: Options,
-    /// What ends it early.
     pub limits: Limits<'a>,
-    /// How far it is.
     pub progress: &'a mut Progress,
 }
 
@@ -178,7 +172,7 @@ impl Get<'_> {
         Ok(Summary { seconds: begun.elapsed().as_secs_f64(), ..summary })
     }
 
-    /// Where the node will have the large files of this destination.
+    /// Returns the effective [`Keep`] for a destination.
     fn keep_at(&self, destination: &Destination) -> Keep {
         match self.options.keep {
             keep if keep.is_in_place() && !in_place::is_possible(self.node, destination) => Keep::InStore,
@@ -197,7 +191,7 @@ impl Get<'_> {
     }
 }
 
-/// Those that are not complete here.
+/// Returns the blobs that are not complete on this node.
 pub fn absent(velod: &mut Client, blobs: impl IntoIterator<Item = BlobId>) -> anyhow::Result<Vec<BlobId>> {
     let mut absent: Vec<BlobId> = blobs.into_iter().collect();
     let mut complete = Vec::with_capacity(absent.len());
@@ -210,7 +204,7 @@ pub fn absent(velod: &mut Client, blobs: impl IntoIterator<Item = BlobId>) -> an
     Ok(absent)
 }
 
-/// Gives up what an import has brought into the store of a tree or a blob that was written with `--no-keep`.
+/// Evicts imported content after `--no-keep`.
 pub fn forget_import(velod: &mut Client, id: ObjectId) {
     let mut blobs = vec![id.blob];
     if id.kind == ObjectKind::Tree
@@ -221,8 +215,8 @@ pub fn forget_import(velod: &mut Client, id: ObjectId) {
     forget(velod, blobs);
 }
 
-/// Gives up what `--no-keep` brought into the store for a while; what is pinned or in use by then stays. What fails here is only
-/// cache, and goes when room is needed.
+/// Evicts blobs that are neither pinned nor in use. Errors are ignored, because cached blobs are evicted
+/// eventually.
 fn forget(velod: &mut Client, blobs: Vec<BlobId>) {
     for some in blobs.chunks(4096) {
         let _ = velod.forget(some.to_vec());
@@ -236,7 +230,7 @@ pub fn list_paths(paths: impl ExactSizeIterator<Item = String>) -> String {
     if count > limit { format!("{text} and {} more, which --long lists", count - limit) } else { text }
 }
 
-/// Whether `needed` bytes fit a place that has so many free.
+/// Fails unless `needed` bytes are free.
 pub fn fits(needed: u64, free: u64, place: &str) -> anyhow::Result<()> {
     if needed > free {
         let (needed, free) = (output::bytes(needed), output::bytes(free));

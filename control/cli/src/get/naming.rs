@@ -1,4 +1,4 @@
-//! Where a single file goes: to DEST, or under its own name into DEST if that is a folder, as `cp` and `aws s3 cp` have it.
+//! Chooses the path of a single file: DEST, or its own name within DEST if that is a directory, as with `cp`.
 
 use std::ffi::OsStr;
 use std::os::unix::ffi::OsStrExt;
@@ -9,7 +9,7 @@ use velo_object::ObjectId;
 use super::elsewhere::is_url;
 use crate::exit::Failure;
 
-/// The fewest digits that stand for an id.
+/// Minimum length of an id prefix.
 const ID_DIGITS: usize = 8;
 
 /// Whether DEST means a folder: it is one, or it ends with a slash.
@@ -36,11 +36,11 @@ pub fn in_folder(dest: &Path, what: &str, id: ObjectId) -> anyhow::Result<PathBu
     Ok(dest.join(name))
 }
 
-/// The name that a file has where it comes from: the last part of its URL, or of its name in the cluster without the tag. An id has none.
+/// Derives a file name from the last component of a URL, or of a name without its tag. An id has none.
 pub fn own_name(what: &str) -> Option<&str> {
     let name = if is_url(what) {
         let (scheme, path) = what.split_once("://")?;
-        // Elsewhere these may stand in a name.
+        // In other schemes, `?` and `#` are ordinary characters.
         let path = if scheme.starts_with("http") { path.split(['?', '#']).next()? } else { path };
         path.split_once('/')?.1.rsplit('/').next()?
     } else {

@@ -1,5 +1,5 @@
-//! Permissions of what is written: as the tree says, less the umask. What replaces a file keeps its owner and its permissions. Nothing
-//! becomes more readable than its source.
+//! Permissions of written files. A new file gets the tree's mode, less the umask. A replacement keeps the old
+//! file's owner and mode. No file becomes more readable than its source.
 
 use std::ffi::OsStr;
 use std::os::fd::BorrowedFd;
@@ -8,7 +8,7 @@ use rustix::fs::{AtFlags, FileType, Gid, Mode, Stat, Uid};
 use rustix::io::Errno;
 use velo_object::{EntryKind, Readers};
 
-/// What a new file may be, and the file that it replaces.
+/// The limits for a new file's mode, and the metadata of the file that it replaces.
 #[derive(Debug, Clone, Copy)]
 pub struct Permissions {
     kind: EntryKind,
@@ -17,25 +17,25 @@ pub struct Permissions {
 }
 
 impl Permissions {
-    /// Of a file that is to be `name` in `dir`.
+    /// Determines the permissions for `name` in `dir`.
     pub fn of(dir: BorrowedFd<'_>, name: &OsStr, kind: EntryKind, readers: Readers) -> Self {
         let stands = rustix::fs::statat(dir, name, AtFlags::SYMLINK_NOFOLLOW).ok();
         let replaced = stands.filter(|stat| FileType::from_raw_mode(stat.st_mode) == FileType::RegularFile);
         Self { kind, readers, replaced }
     }
 
-    /// Who may read it in the end.
+    /// Returns the readers of the finished file.
     pub fn readers(&self) -> Readers {
         self.replaced.map_or(self.readers, |stat| self.readers.min(Readers::of(stat.st_mode, 4)))
     }
 
-    /// To create the file with. Until it has the permissions of the one that it replaces, it is its owner's alone.
+    /// Returns the creation mode. A replacement is private until it gets the old file's permissions.
     pub fn at_first(&self) -> Mode {
         let readers = if self.replaced.is_some() { Readers::Owner } else { self.readers };
         Mode::from_raw_mode(self.kind.mode() & readers.mask())
     }
 
-    /// Gives a whole file, which was created so, its permissions and its owner. It takes its name right afterwards.
+    /// Sets the final mode and owner, just before the rename.
     ///
     /// # Errors
     /// What the system says.
@@ -43,16 +43,16 @@ impl Permissions {
         let Some(replaced) = &self.replaced else { return Ok(()) };
         let own = rustix::fs::fstat(file)?;
         let mut mode = with_kind(replaced.st_mode & 0o777, self.kind) & self.readers.mask();
-        // Where everybody may make files, the owner of one gets no right to what replaces it.
+        // In a world-writable directory, creating a file must not grant ownership of its replacement.
         let stranger = own.st_uid != replaced.st_uid && rustix::fs::fstat(dir)?.st_mode & 0o002 != 0;
         if stranger || !take_owner(file, &own, replaced) {
-            // The group is another one: it may do what everybody may.
+            // The group differs, so it gets no more rights than others.
             mode &= 0o707 | (mode & 0o007) << 3;
         }
         rustix::fs::fchmod(file, Mode::from_raw_mode(mode))
     }
 
-    /// The same for a file that another run may have created, for another kind of entry.
+    /// Like [`Self::apply`], for a resumed file that may have been created with another mode.
     ///
     /// # Errors
     /// What the system says.
@@ -66,24 +66,24 @@ impl Permissions {
     }
 }
 
-/// Whoever may read an executable may run it; nobody may run another file.
+/// Makes an executable runnable by all its readers, and clears the execute bits of other files.
 fn with_kind(mode: u32, kind: EntryKind) -> u32 {
     if kind == EntryKind::Executable { mode | (mode & 0o444) >> 2 } else { mode & !0o111 }
 }
 
-/// Gives a file the owner and the group of another one. False where its group is another one afterwards.
+/// Copies the owner and group of `other`. Returns whether the group matches afterwards.
 fn take_owner(file: BorrowedFd<'_>, own: &Stat, other: &Stat) -> bool {
     if (own.st_uid, own.st_gid) == (other.st_uid, other.st_gid) {
         return true;
     }
     let (owner, group) = (Uid::from_raw(other.st_uid), Gid::from_raw(other.st_gid));
-    // An ordinary user may at most give it another of his groups.
+    // An unprivileged user can only change the group.
     rustix::fs::fchown(file, Some(owner), Some(group)).is_ok()
         || own.st_gid == other.st_gid
         || rustix::fs::fchown(file, None, Some(group)).is_ok()
 }
 
-/// Takes the right to read a file from all but `readers`.
+/// Restricts a file's mode to `readers`.
 ///
 /// # Errors
 /// What the system says.

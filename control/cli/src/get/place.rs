@@ -1,4 +1,4 @@
-//! Places one entry: its content goes under a temporary name beside the final one, which it then takes at once.
+//! Writes one entry under a temporary name, and renames it atomically.
 
 use std::ffi::{OsStr, OsString};
 use std::fs::File;
@@ -19,14 +19,11 @@ use super::temporary::{anew, lock_file, own_name};
 use crate::exit::Failure;
 use crate::interrupt::Interrupt;
 
-/// A content that can be read.
+/// A blob as a range of an open file.
 #[derive(Debug, Clone)]
 pub struct Content {
-    /// The file that it lies in.
     pub file: Arc<File>,
-    /// Where in it.
     pub offset_bytes: u64,
-    /// Its size.
     pub size_bytes: u64,
 }
 
@@ -40,27 +37,20 @@ impl Content {
 /// One entry to place.
 #[derive(Debug)]
 pub struct Placement {
-    /// The directory that it goes to.
     pub dir: Arc<OwnedFd>,
-    /// Its name there.
     pub name: OsString,
-    /// How it is shown to the user.
+    /// The path for messages.
     pub shown: String,
-    /// What it is.
     pub kind: EntryKind,
-    /// The id of its content.
     pub blob: BlobId,
-    /// The time to give it, or 0.
+    /// The modification time to set, or 0.
     pub mtime_ns: u64,
-    /// Who may read it.
     pub readers: Readers,
-    /// Its content.
     pub content: Content,
-    /// It may be a hard link to the stored file.
+    /// Whether a hard link to the stored file is allowed.
     pub link: bool,
 }
 
-/// How an entry was placed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Placed {
     /// As a file or link of its own.
@@ -69,12 +59,12 @@ pub enum Placed {
     Linked,
 }
 
-/// A copy of at least so many bytes is locked while it is written: then nobody takes it for a leftover and it is not written twice.
+/// Copies of this size or more are locked, so that other runs do not sweep them.
 const LOCKED_BYTES: u64 = 1 << 20;
-/// How often something is made again whose temporary name has gone.
+/// Maximum attempts if the temporary file keeps being swept.
 const ATTEMPTS: usize = 10;
 
-/// Gives a file its time of modification, where the tree has one.
+/// Sets the modification time unless it is 0.
 pub fn set_mtime(fd: BorrowedFd<'_>, mtime_ns: u64) -> Result<(), Errno> {
     if mtime_ns == 0 { Ok(()) } else { rustix::fs::futimens(fd, &times(mtime_ns)) }
 }
@@ -86,14 +76,14 @@ fn times(mtime_ns: u64) -> Timestamps {
 }
 
 impl Placement {
-    /// Places it. `step` sees bytes as they come.
+    /// Writes and renames the entry. `step` receives the progress in bytes.
     pub fn run(&self, interrupt: &Interrupt, mut step: impl FnMut(u64)) -> anyhow::Result<Placed> {
         let temporary = own_name(&self.blob, &self.name);
         let (mut told, mut attempts) = (0, ATTEMPTS);
         loop {
             attempts -= 1;
             let mut done = 0;
-            // What was counted once is not counted again.
+            // A retry must not count bytes twice.
             let mut count = |bytes| {
                 done += bytes;
                 step(done.max(told) - told);
@@ -102,7 +92,7 @@ impl Placement {
             let written = self.write(&temporary, interrupt, &mut count);
             match written.and_then(|placed| Ok(self.rename(&temporary, placed)?.then_some(placed))) {
                 Ok(Some(placed)) => return Ok(placed),
-                // Another run took it for what a killed one had left.
+                // Another run swept the temporary file.
                 Ok(None) if attempts > 0 => {}
                 Ok(None) => bail!("cannot write {}: its temporary file keeps being removed", self.shown),
                 Err(error) => {
@@ -148,7 +138,7 @@ impl Placement {
         Ok(Placed::Written)
     }
 
-    /// Gives it its final name. False: the temporary one has gone.
+    /// Returns false if the temporary file no longer exists.
     fn rename(&self, temporary: &OsStr, placed: Placed) -> anyhow::Result<bool> {
         match rename_over(self.dir.as_fd(), temporary, &self.name) {
             Ok(()) => {
@@ -179,8 +169,8 @@ impl Placement {
         Ok(())
     }
 
-    /// Whether the content is the whole of its file, and the file is as the entry must be: a link shares its mode and
-    /// time.
+    /// Returns whether a hard link is possible: the blob fills its file, and the entry needs no mode or time
+    /// of its own.
     fn whole_file(&self) -> anyhow::Result<bool> {
         let Content { file, offset_bytes, size_bytes } = &self.content;
         let plain = self.kind == EntryKind::File && self.mtime_ns == 0;

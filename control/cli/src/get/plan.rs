@@ -1,4 +1,4 @@
-//! What of a tree is in the destination already: compared by size, permission and content, on all cores.
+//! Compares a destination with a tree by size, mode and content, on all cores.
 
 use std::collections::HashSet;
 use std::fs::File;
@@ -23,10 +23,10 @@ use crate::beneath;
 use crate::interrupt::Interrupt;
 use crate::progress::Progress;
 
-/// All cores compare one file of more bytes than this, and one core each a smaller one.
+/// Larger files are hashed by all cores together, smaller ones by one core each.
 const LARGE_BYTES: u64 = 8 << 20;
 
-/// Told of bytes done; says whether to go on.
+/// Progress callback. It receives a byte count, and returns false to cancel.
 type Step<'a> = &'a (dyn Fn(u64) -> bool + Sync);
 
 /// Whether a directory has no entries.
@@ -71,7 +71,7 @@ impl<'a> Comparison<'a> {
         })
     }
 
-    /// Whether a single file holds this content, which these may read.
+    /// Returns whether `file` holds `blob`, and if so restricts it to `readers`.
     pub fn is_there(
         &mut self,
         file: &File,
@@ -124,7 +124,7 @@ fn has_reliable_times(file: &File) -> bool {
     rustix::fs::fstatfs(file).is_ok_and(|system| system.f_type as u32 != TMPFS)
 }
 
-/// Those that differ, and large files of which only the content is left to compare.
+/// Returns the differing entries, and the large files whose content is still to be compared.
 fn compare_small(
     tree: &Selection<'_>,
     root: BorrowedFd<'_>,
@@ -175,12 +175,12 @@ fn compare_small(
     found.into_inner().unwrap_or_else(PoisonError::into_inner)
 }
 
-/// Threads for what keeps disks and cores busy.
+/// Returns the number of threads for hashing and copying.
 pub fn threads() -> usize {
     std::thread::available_parallelism().map_or(2, |n| n.get().clamp(2, 16))
 }
 
-/// What can be said of an entry without reading a file.
+/// The result of comparing an entry's metadata.
 enum Look {
     Same,
     Differs,
@@ -213,12 +213,12 @@ fn look(entry: &Entry<'_>, root: BorrowedFd<'_>) -> Look {
     if same { Look::Same } else { Look::Differs }
 }
 
-/// Takes the right to read a file that stays from all who may not read its source. False where that cannot be done.
+/// Restricts an unchanged file to the readers of its source. Returns whether that succeeded.
 fn narrowed(file: &File, readers: Readers) -> bool {
     rustix::fs::fstat(file).is_ok_and(|stat| narrow(file.as_fd(), stat.st_mode, readers).is_ok())
 }
 
-/// Whether a single file holds this content, which these may read.
+/// Returns whether `file` holds `blob`, and if so restricts it to `readers`.
 pub fn is_there(
     velod: &mut Client,
     file: &File,

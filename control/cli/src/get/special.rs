@@ -1,4 +1,5 @@
-//! Where DEST is no plain file: a link leads to the file that is written, and devices and pipes take the content as a stream.
+//! Destinations other than regular files: symbolic links are followed, and devices and pipes receive a
+//! stream.
 
 use std::fs::{File, OpenOptions};
 use std::io::{ErrorKind, Seek as _, SeekFrom, Write as _};
@@ -16,7 +17,7 @@ use crate::exit::Failure;
 use crate::interrupt::Interrupt;
 use crate::output;
 
-/// Between two looks at whether somebody reads from a pipe.
+/// Interval between attempts to open a pipe without a reader.
 const LOOK_AGAIN: Duration = Duration::from_millis(50);
 
 /// Whether DEST means standard output.
@@ -29,7 +30,7 @@ pub fn is_special(dest: &Path) -> bool {
     is_stdout(dest) || dest.metadata().is_ok_and(|found| !found.is_file() && !found.is_dir())
 }
 
-/// The file that a link leads to. A link that leads nowhere is itself replaced.
+/// Resolves a link to a file. A dangling link is returned unchanged, and will be replaced.
 pub fn behind_links(dest: &Path) -> PathBuf {
     let is_link = dest.symlink_metadata().is_ok_and(|found| found.is_symlink());
     if is_link && dest.is_file() { dest.canonicalize().ok() } else { None }.unwrap_or_else(|| dest.to_owned())
@@ -62,7 +63,7 @@ pub fn write_into(
     if is_disk { to.sync_all().with_context(context) } else { Ok(()) }
 }
 
-/// Waits until somebody reads from a pipe.
+/// Opens the destination. For a pipe, waits for a reader.
 fn open(dest: &Path, interrupt: &Interrupt) -> anyhow::Result<File> {
     if is_stdout(dest) {
         return Ok(std::io::stdout().as_fd().try_clone_to_owned()?.into());

@@ -1,14 +1,14 @@
-//! Temporary files: content stands beside its final name until it is whole.
+//! Temporary files, which hold content next to its final name until it is complete.
 //!
-//! | name | whose it is |
+//! | name | owner |
 //! |---|---|
-//! | `.velo-CONTENT-NAME-RUN.part` | that of one run: a copy out of the store, which is made anew if the run is killed |
-//! | `.velo-CONTENT-NAME.part` | that of the run which has locked it: what a killed run has received there is used by the next one |
+//! | `.velo-CONTENT-NAME-RUN.part` | one run; a copy from the store, which is not resumed |
+//! | `.velo-CONTENT-NAME.part` | the run that has locked it; the next run resumes it |
 //!
-//! CONTENT begins the id of the content, NAME the hash of the final name. [`sweep`] removes what killed runs left. It cannot tell a small
-//! copy that is under way from a leftover, because locking thousands of small files costs more than to write one of them again: so whoever
-//! finds that its copy has gone makes it again. An update, whose copies wait for each other, protects all of them
-//! with one [`RunLock`].
+//! CONTENT is a prefix of the blob's id, and NAME a prefix of the hash of the final name. [`sweep`] removes
+//! the leftovers of killed runs. Small copies are not locked, because locking thousands of files costs more
+//! than rewriting one, so a run repeats a copy that was swept. An update protects all its staged copies with
+//! one [`RunLock`].
 
 use std::collections::HashMap;
 use std::ffi::{OsStr, OsString};
@@ -40,7 +40,7 @@ fn own_run() -> &'static str {
     static RUN: OnceLock<String> = OnceLock::new();
     RUN.get_or_init(|| {
         let mut random = [0; 8];
-        // Without random numbers the process and the time tell runs apart as well.
+        // Fall back to the process id and the time.
         if getrandom::fill(&mut random).is_err() {
             let now = std::time::UNIX_EPOCH.elapsed().map_or(0, |now| now.as_nanos() as u64);
             random = (now ^ u64::from(std::process::id()) << 40).to_le_bytes();
@@ -67,7 +67,7 @@ fn digits_of(name: &OsStr) -> String {
     BlobId::of(name.as_bytes()).to_hex()[..NAME_DIGITS].to_owned()
 }
 
-/// Makes something under a name that only this run uses. What stands there is from an attempt that failed.
+/// Creates a file under a name of this run, and replaces the leftover of a failed attempt.
 pub fn anew<T>(
     dir: BorrowedFd<'_>,
     temporary: &OsStr,
@@ -131,25 +131,24 @@ impl Drop for RunLock {
     }
 }
 
-/// A file to receive into, and the lock that says that this run lives. Whoever gets the file may keep it open for longer.
+/// A file to receive into. Its lock has a separate descriptor, because velod may keep the file open after
+/// this run ends.
 #[derive(Debug)]
 pub struct Receiving {
-    /// The file.
     pub file: File,
-    /// Its name.
     pub name: OsString,
     /// To be kept open for as long as the file is used.
     pub lock: OwnedFd,
 }
 
-/// Opens the temporary file for a content that is received: with what a killed run left there, unless another run is using it.
+/// Opens the resumable temporary file of a blob, or a private one if another run uses it.
 ///
 /// # Errors
 /// What the system says.
 pub fn receive(dir: BorrowedFd<'_>, blob: &BlobId, name: &OsStr, mode: Mode) -> Result<Receiving, Errno> {
     let flags = OFlags::RDWR | OFlags::CREATE | OFlags::NOFOLLOW | OFlags::NONBLOCK | OFlags::CLOEXEC;
     let shared = shared_name(blob, name);
-    // A file of somebody else, or a link, is left where it is.
+    // Another user's file or a link is left alone.
     if let Ok(lock) = rustix::fs::openat(dir, &shared, flags, mode)
         && is_free(dir, &shared, lock.as_fd()).unwrap_or(false)
         && let Ok(file) = rustix::fs::openat(dir, &shared, flags - OFlags::CREATE, Mode::empty())
@@ -180,12 +179,12 @@ pub fn remove_if_empty(dir: BorrowedFd<'_>, name: &OsStr, file: BorrowedFd<'_>) 
     }
 }
 
-/// Says that a file is in use by a run that lives. Where the file system has no locks, nothing is said.
+/// Marks a file as in use, if the file system supports locks.
 pub fn lock_file(file: BorrowedFd<'_>) {
     let _ = rustix::fs::flock(file, FlockOperation::NonBlockingLockExclusive);
 }
 
-/// Locks a file that stands under `name` in `dir`. True where it is a plain file of this user that no living run uses.
+/// Locks a file. Returns whether it is a regular file of this user that no other run uses.
 fn is_free(dir: BorrowedFd<'_>, name: &OsStr, file: BorrowedFd<'_>) -> Result<bool, Errno> {
     let stat = rustix::fs::fstat(file)?;
     let plain = FileType::from_raw_mode(stat.st_mode) == FileType::RegularFile && stat.st_nlink == 1;
@@ -213,7 +212,7 @@ pub struct Leftover<'a> {
     pub content: &'a str,
     run: Option<&'a str>,
     name: &'a str,
-    /// Whether the next run can go on with it.
+    /// Whether the next run can resume it.
     pub shared: bool,
 }
 
@@ -237,7 +236,7 @@ impl<'a> Leftover<'a> {
     }
 }
 
-/// Removes those temporary files in a directory that `is_waste` says are of no use, if no living run uses them.
+/// Removes the unused temporary files that the predicate selects. Fails only if the directory cannot be read.
 ///
 /// # Errors
 /// Where the directory cannot be read. What cannot be removed stays.
@@ -260,7 +259,7 @@ fn remove_unused(dir: BorrowedFd<'_>, name: &OsStr) -> Result<(), Errno> {
     let flags = OFlags::RDWR | OFlags::NOFOLLOW | OFlags::NONBLOCK | OFlags::CLOEXEC;
     let stat = rustix::fs::statat(dir, name, AtFlags::SYMLINK_NOFOLLOW)?;
     let is_copy = FileType::from_raw_mode(stat.st_mode) == FileType::RegularFile && stat.st_nlink == 1;
-    // Links are made and renamed at once: one that is found was left.
+    // Links are never locked.
     if is_copy {
         // A staged file already has the permissions and the owner of the file that it was to replace.
         let open = |flags| rustix::fs::openat(dir, name, flags, Mode::empty());
@@ -302,7 +301,7 @@ mod tests {
         let second = receive(dir.as_fd(), &blob, name, mode).expect("a file");
         assert_eq!(first.name, shared_name(&blob, name));
         assert_ne!(first.name, second.name);
-        // Nothing that lives is swept away, whatever else holds the file open.
+        // Files of live runs are not swept.
         sweep(dir.as_fd(), |_| true).expect("swept");
         assert_eq!(names(path.path()).len(), 2);
 

@@ -22,7 +22,7 @@ use super::{Destination, Get, Keep, Request, Sink, Summary, Traffic, absent, for
 const MAX_SINKS: usize = 200;
 /// The limit of `POST /v1/pull` for ids.
 const MAX_ROOTS: usize = 1024;
-/// The wait of further jobs after one has waited in vain for the full time.
+/// Timeout of further jobs after one has timed out.
 const SHORT_WAIT: Duration = Duration::from_secs(3);
 
 /// The moment at which files get their final names.
@@ -62,7 +62,7 @@ pub struct Update<'a, 'g> {
     received: HashMap<BlobId, Content>,
     /// The entries that no node could supply.
     unavailable: Vec<usize>,
-    /// The error of the first job that waited in vain.
+    /// The error of the first job that timed out.
     stall: Option<anyhow::Error>,
     traffic: Traffic,
 }
@@ -162,7 +162,7 @@ impl<'a, 'g> Update<'a, 'g> {
         Ok(copied)
     }
 
-    /// Has velod write these entries. `with_tree`: the same job fetches the rest of the tree.
+    /// Receives these entries into sinks. With `with_tree`, the same job fetches the rest of the tree.
     fn receive(
         &mut self,
         indexes: &[usize],
@@ -289,7 +289,7 @@ impl<'a, 'g> Update<'a, 'g> {
         }
     }
 
-    /// Removes the entries whose content did not arrive, if a job has waited in vain.
+    /// After a timeout, removes the entries whose content is missing.
     fn set_aside_unavailable(&mut self, indexes: &mut Vec<usize>) -> anyhow::Result<()> {
         if self.stall.is_none() {
             return Ok(());

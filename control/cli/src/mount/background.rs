@@ -1,4 +1,4 @@
-//! A mount that outlives its command: another process serves it, and tells this one when it is ready.
+//! Background mounts: a child process serves the mount, and reports when it is ready.
 
 use std::ffi::OsString;
 use std::fs::{File, OpenOptions};
@@ -17,7 +17,7 @@ pub fn start(node: &Node, dir: &Path, arguments: &[OsString]) -> anyhow::Result<
     let dir = std::path::absolute(dir)?;
     let (log, log_path) = match log(node, &dir) {
         Ok(log) => log,
-        // Who may use the node need not be allowed to write to its directory.
+        // A user of the node may lack write access to its directory.
         Err((path, error)) => {
             let path = path.display();
             node.output.warn(format!("the mount has no log, because {path} cannot be written: {error}"));

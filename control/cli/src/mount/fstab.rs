@@ -17,7 +17,7 @@ const FLAGS: [(&str, &str); 4] = [
 /// Options whose value becomes that of a flag: of `velo`, and of `velo mount`.
 const GLOBAL: [&str; 3] = ["config", "data-dir", "instance"];
 const VALUES: [&str; 2] = ["timeout", "writable"];
-/// Options that hold for every mount of Velo's, or are meant for others who read /etc/fstab.
+/// Options that apply to every Velo mount, or are meant for other readers of /etc/fstab.
 const IGNORED: [&str; 20] = [
     "ro",
     "rw",
@@ -41,7 +41,8 @@ const IGNORED: [&str; 20] = [
     "allow_other",
 ];
 
-/// The command line that these arguments mean: they themselves, unless `mount` runs this program. None: there is nothing to do.
+/// Translates the arguments of `mount.velo`, and returns others unchanged. Returns `None` for a fake mount
+/// (`-f`).
 pub fn translate(arguments: Vec<OsString>) -> Result<Option<Vec<OsString>>, String> {
     let own = arguments.first().map(Path::new).and_then(Path::file_name);
     if own != Some(OsStr::new(NAME)) {

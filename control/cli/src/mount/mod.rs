@@ -1,4 +1,4 @@
-//! What `velo mount` needs of the node: sources for its content, profiles, a log, processes in the background, and a name for `mount`(8).
+//! Support for `velo mount`: fetching, read profiles, logging, background processes and `mount.velo`.
 
 pub mod background;
 pub mod fstab;
@@ -17,10 +17,10 @@ use crate::interrupt::Interrupt;
 use crate::job::PATIENCE;
 use crate::node::Node;
 
-/// How often it is looked whether the size of a file is known.
+/// Interval between checks whether a file's size is known.
 const LOOK_EVERY: Duration = Duration::from_millis(10);
 
-/// Asks the control service of this node, wherever it listens by then.
+/// A mount's client of the control service. It looks up the address for each request, to survive restarts.
 #[derive(Debug)]
 pub struct Supplier(Node);
 
@@ -56,7 +56,7 @@ impl Control for Supplier {
     }
 }
 
-/// A single file with its size, which a transfer proves before the rest comes.
+/// Returns a blob with its verified size, and fetches it until that is known.
 pub fn size_of(
     node: &Node,
     velod: &mut Client,
@@ -83,13 +83,13 @@ pub fn size_of(
         std::thread::sleep(LOOK_EVERY);
     };
     if let Some(job) = job {
-        // The mount has its own; what has arrived stays. One that has ended is none that could be cancelled.
+        // The mount starts its own job, which resumes this one.
         let _ = velod.cancel(job);
     }
     found
 }
 
-/// Begins to log as the node's configuration says, without what the protocol's library tells of each step.
+/// Starts logging, without the per-request messages of the FUSE library.
 pub fn begin_to_log(node: &Node) -> anyhow::Result<()> {
     let mut log = node.config.log.clone();
     log.level.push_str(",fuser=error");

@@ -1,4 +1,4 @@
-//! Profiles of mounted trees: each is a blob, to which all members have the name `profiles/TREE`.
+//! Read profiles of mounted trees. Each is a blob with the name `profiles/TREE`.
 
 use std::io::Seek as _;
 use std::os::fd::AsFd as _;
@@ -10,18 +10,18 @@ use velo_proto::refs::PROFILES;
 use crate::control::path_of;
 use crate::node::Node;
 
-/// What is known of a tree; none where nobody has published it.
+/// Returns the profile of a tree, if one is published.
 pub fn read(node: &Node, tree: ObjectId) -> anyhow::Result<Option<Vec<u8>>> {
     let control = node.control()?;
     let name = name(tree);
     let refs: Vec<RefView> = control.get("/v1/refs", &[("prefix", name.as_str())])?;
     let Some(view) = refs.into_iter().find(|view| view.name == name) else { return Ok(None) };
     let id: ObjectId = view.id.parse()?;
-    // The control service has it fetched.
+    // The control service fetches the blob if necessary.
     control.bytes(&format!("/v1/blobs/{}", id.blob.to_hex())).map(Some)
 }
 
-/// Keeps a profile on this node, as content that makes room for other when the store is full, and tells all members.
+/// Stores a profile as cache, and publishes its name.
 pub fn publish(node: &Node, tree: ObjectId, profile: &[u8]) -> anyhow::Result<()> {
     let blob = BlobId::of(profile);
     let mut file = velo_socket::memory_file("velo-profile", profile)?;

@@ -1,4 +1,4 @@
-//! A process that waits beside the one that serves a mount, and takes over if that one is killed.
+//! A standby process that takes over a mount if the serving process is killed.
 
 use std::ffi::OsString;
 use std::io::Write as _;
@@ -17,17 +17,18 @@ use velo_mount::{ENDED, Legacy};
 use super::background;
 use crate::node::Node;
 
-/// Takes over when this process is killed, and ends with this value.
+/// Handle of the standby process, which exits on drop.
 #[derive(Debug)]
 pub struct Successor {
     to: UnixStream,
-    /// What tells it of signals to this process.
+    /// Handlers that notify the standby of signals to this process.
     signals: Vec<SigId>,
     process: Child,
 }
 
 impl Successor {
-    /// Starts it with the arguments of `velo mount` but the directory. `has_log`: what this process writes to its standard error is a log.
+    /// Starts the standby. `arguments` are those of `velo mount` without the directory. With `has_log`, it
+    /// shares this process's standard error.
     pub fn start(
         node: &Node,
         dir: &Path,
@@ -44,10 +45,10 @@ impl Successor {
         // The executable of this process, also after an upgrade.
         let mut command = Command::new("/proc/self/exe");
         command.arg0("velo").args(&node.flags).args(["--quiet", "mount", "--successor"]).args(arguments);
-        // The mount is served by now. Later nobody may look there.
+        // Resolve the path now: once this process is dead, a lookup in the mount would hang.
         command.arg(dir.canonicalize()?).current_dir("/");
         command.stdin(Stdio::from(OwnedFd::from(from))).stdout(Stdio::null()).stderr(log);
-        // Before the other process runs: this one may be killed, or ended by two signals, at any moment. The connection keeps what was sent.
+        // Send the state first, because this process may be killed at any moment. The socket buffers it.
         legacy.send(&to)?;
         let mut signals = Vec::new();
         for signal in [SIGHUP, SIGINT, SIGTERM] {
@@ -57,7 +58,7 @@ impl Successor {
         Ok(Self { to, signals, process })
     }
 
-    /// Whether it is there no more, although the mount is.
+    /// Returns whether the standby has exited.
     pub fn has_ended(&mut self) -> bool {
         self.process.try_wait().is_ok_and(|status| status.is_some())
     }
@@ -65,7 +66,7 @@ impl Successor {
 
 impl Drop for Successor {
     fn drop(&mut self) {
-        // Then the end of the connection means nothing. It may have ended before.
+        // Tell the standby not to take over. It may have exited already.
         let _ = self.to.write_all(&[ENDED]);
         let _ = self.process.wait();
         for signal in self.signals.drain(..) {
@@ -74,10 +75,10 @@ impl Drop for Successor {
     }
 }
 
-/// Waits beside the process that has started this one. None where the mount has ended or is to end.
+/// Waits until the parent is killed, and returns its state. Returns `None` if the mount ends normally.
 pub fn wait(dir: &Path) -> anyhow::Result<Option<Legacy>> {
     background::leave_terminal()?;
-    // It was started by another name.
+    // The process was started as `exe`.
     rustix::thread::set_name(c"velo")?;
     let from = UnixStream::from(std::io::stdin().as_fd().try_clone_to_owned()?);
     Legacy::wait(from, dir).context("`--successor` is for `velo mount` only")

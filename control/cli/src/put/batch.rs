@@ -1,4 +1,4 @@
-//! Divides what was found into messages for velod, and reads the smallest files beside that.
+//! Divides the entries of a directory into requests to velod, and reads the smallest files.
 
 use std::fs::File;
 use std::os::fd::AsFd as _;
@@ -10,11 +10,11 @@ use velo_object::{BlobId, PACKED_FILE_BYTES};
 use super::is_unchanged;
 use super::walk::{Found, Kind, Root};
 
-/// The most files in one message with descriptors.
+/// Maximum number of descriptors in a batch.
 const FILES: usize = velo_socket::MAX_DESCRIPTORS;
-/// Such a message ends with the file that reaches this many bytes, so that progress is seen.
+/// A batch of descriptors ends after this many bytes, so that progress is visible.
 const BYTES: u64 = 256 << 20;
-/// The most contents in one message, and their most bytes. For contents below 4 KiB on average, passing a descriptor costs more than passing the bytes.
+/// Limits of an inline batch. Below 4 KiB on average, passing a descriptor costs more than passing the bytes.
 const CONTENTS: usize = 1024;
 const CONTENT_BYTES: u64 = 1 << 20;
 
@@ -27,7 +27,7 @@ pub enum Batch<'a> {
     Descriptors(&'a [Found]),
 }
 
-/// All entries, in their order.
+/// Divides the entries into batches, in order.
 pub fn divide(mut rest: &[Found]) -> Vec<Batch<'_>> {
     let mut batches = Vec::new();
     while !rest.is_empty() {
@@ -42,7 +42,7 @@ pub fn divide(mut rest: &[Found]) -> Vec<Batch<'_>> {
     batches
 }
 
-/// How many of the first `most` entries fit. `fits` gets each with the bytes of those before it.
+/// Returns the length of the longest prefix that fits. `fits` receives each entry and the bytes before it.
 fn longest(found: &[Found], most: usize, fits: impl Fn(&Found, u64) -> bool) -> usize {
     let mut bytes = 0;
     let fits = |found: &&Found| {

@@ -30,18 +30,17 @@ use batch::Batch;
 use walk::{Found, Kind, Root, points_outside};
 pub use walk::{Stamp, mtime_ns};
 
-/// velod is asked how far it is with a message of at least so many bytes, and how often.
+/// For batches of at least this size, velod is polled for progress.
 const WATCHED_BYTES: u64 = 64 << 20;
 const LOOK_EVERY: Duration = Duration::from_millis(200);
-/// How soon an interrupt is noticed.
+/// Interval between checks for an interrupt.
 const TICK: Duration = Duration::from_millis(50);
-/// The most files in one question.
+/// Maximum number of ids in one stat request.
 const STATED: usize = 4096;
 
-/// What was put.
+/// The result of a put.
 #[derive(Debug, Clone)]
 pub struct Summary {
-    /// Its id.
     pub id: ObjectId,
     /// Regular files.
     pub files: u64,
@@ -49,15 +48,15 @@ pub struct Summary {
     pub links: u64,
     /// Bytes of all contents.
     pub bytes: u64,
-    /// Links that point out of the directory. What they point to was not put.
+    /// Links whose targets are outside the directory and were not stored.
     pub links_outside: u64,
-    /// The first of them, for people.
+    /// The first such link, for display.
     pub first_outside: Option<String>,
     /// Bytes that were not copied.
     pub in_place_bytes: u64,
-    /// Large files that were to stay where they are and were copied.
+    /// Large files that were copied despite `--in-place`.
     pub copied: u64,
-    /// Who may read the file, or enter the directory. The id does not say it.
+    /// The readers of the file or top directory, which are not part of the id.
     pub readers: Readers,
     /// Whether it has Python bytecode that is invalid without the modification times, which were dropped.
     pub needs_mtimes: bool,
@@ -81,7 +80,7 @@ impl Summary {
 }
 
 impl Summary {
-    /// Asks which of these files are not copied.
+    /// Counts the files that were kept in place, and those that were copied.
     fn count_in_place(&mut self, velod: &mut Client, files: &[Ingested]) -> anyhow::Result<()> {
         for some in files.chunks(STATED) {
             let stats = velod.stat(some.iter().map(|file| file.blob).collect())?;
@@ -97,20 +96,20 @@ impl Summary {
     }
 }
 
-/// What of a directory is put.
+/// Options of a put.
 #[derive(Debug, Clone, Default)]
 pub struct Options {
     /// The files to put.
     pub filter: PathFilter,
     /// Modification times are part of the tree.
     pub mtimes: bool,
-    /// What links point to is put in their place.
+    /// Store the targets of links instead of the links.
     pub follow_links: bool,
     /// Large files are not copied: they stay where they are.
     pub in_place: bool,
 }
 
-/// Puts what is at `path`.
+/// Stores and pins the file or directory at `path`.
 pub fn put(
     velod: &mut Client,
     path: &Path,
@@ -122,7 +121,7 @@ pub fn put(
     let handle = velod.handle().context("too many files are open")?;
     let (ended, end) = std::sync::mpsc::channel::<()>();
     let result = std::thread::scope(|scope| {
-        // velod answers when it has read the whole of a batch. The end of the connection ends the put at once: what is not committed goes.
+        // velod responds only after a whole batch. Closing the connection aborts the put at once.
         scope.spawn(move || {
             while end.recv_timeout(TICK) == Err(RecvTimeoutError::Timeout) {
                 if interrupt.is_set() {
@@ -236,7 +235,7 @@ struct Descriptors<'a> {
 }
 
 impl Descriptors<'_> {
-    /// Hands them to velod, and shows how far it is beyond `before` bytes.
+    /// Ingests the files, and shows the progress starting at `before` bytes.
     fn ingest(
         &self,
         velod: &mut Client,
@@ -246,7 +245,7 @@ impl Descriptors<'_> {
         if self.bytes < WATCHED_BYTES {
             return self.hand_over(velod);
         }
-        // The socket of velod; where it has no name, the bar moves when all is done.
+        // Progress needs a second connection. Without one, the bar moves only at the end.
         let address = velod.handle().and_then(|handle| handle.peer_addr()).ok();
         let path = address.as_ref().and_then(|address| address.as_pathname());
         let mut watcher = path.and_then(|path| Client::connect(path).ok());
@@ -277,7 +276,7 @@ impl Descriptors<'_> {
     }
 }
 
-/// How much velod has read for puts since it runs.
+/// Returns the bytes that velod has ingested since its start.
 fn read_bytes(velod: &mut Client) -> Option<u64> {
     let counters = velod.status().ok()?.counters;
     counters.iter().find(|(name, _)| name == "store_ingested_bytes_total").map(|(_, bytes)| *bytes)
@@ -292,7 +291,7 @@ fn put_in_place(velod: &mut Client, batch: &Descriptors<'_>) -> anyhow::Result<V
     })
 }
 
-/// Puts a file of this program's own, which nobody else writes to.
+/// Stores and pins a private temporary file.
 pub fn put_open(velod: &mut Client, file: &File) -> anyhow::Result<Ingested> {
     let put = velod.put_begin()?;
     let done = one(velod.put_files(put, &[file.as_fd()])?)?;
@@ -372,7 +371,7 @@ impl Directory<'_> {
         Ok(self.velod.put_small(self.put, contents)?)
     }
 
-    /// Has velod read files. `before`: the bytes that were put so far.
+    /// Passes files to velod. `before` is the number of bytes put so far.
     fn files(&mut self, found: &[Found], before: u64) -> anyhow::Result<Vec<Ingested>> {
         let opened = with_content(found).map(|found| self.root.open_file(found));
         let opened: Vec<(OwnedFd, Stamp)> = opened.collect::<anyhow::Result<_>>()?;
@@ -433,7 +432,7 @@ fn with_content(found: &[Found]) -> impl Iterator<Item = &Found> {
     found.iter().filter(|found| found.kind != Kind::Directory)
 }
 
-/// velod answered for each content.
+/// Checks that velod returned one result for each file.
 fn all(done: &[Ingested], asked: usize) -> anyhow::Result<()> {
     if done.len() != asked {
         bail!("velod stored {} of {asked} blobs: run the same release of velo and velod", done.len());

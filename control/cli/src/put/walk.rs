@@ -17,10 +17,8 @@ use crate::exit::Failure;
 use crate::get::{is_temporary, threads};
 use crate::interrupt::Interrupt;
 
-/// What stands at a path.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Kind {
-    /// A regular file; whether it may be run.
     File {
         /// Whether its owner may run it.
         executable: bool,
@@ -31,18 +29,17 @@ pub enum Kind {
     Directory,
 }
 
-/// Something that was found.
+/// An entry found by the walk.
 #[derive(Debug, Clone)]
 pub struct Found {
     /// Its path from the root of the walk.
     pub path: Vec<u8>,
-    /// What it is.
     pub kind: Kind,
     /// Its size, for a file.
     pub size_bytes: u64,
-    /// When it was last modified, in ns since 1970.
+    /// Modification time, in ns since 1970.
     pub mtime_ns: u64,
-    /// Who may read it, by its own permissions and those of the directories above it up to the root.
+    /// The readers allowed by the entry's mode and those of its ancestors.
     pub readers: Readers,
 }
 
@@ -51,7 +48,7 @@ pub struct Found {
 pub struct Root {
     path: PathBuf,
     fd: OwnedFd,
-    /// What links point to stands in their place.
+    /// Whether to follow symbolic links.
     follow: bool,
     filter: PathFilter,
 }
@@ -60,11 +57,11 @@ pub struct Root {
 struct Open {
     path: Vec<u8>,
     readers: Readers,
-    /// Where links are followed: this directory and those above it, by device and number.
+    /// Device and inode of the ancestors, to detect loops when links are followed.
     above: Vec<(u64, u64)>,
 }
 
-/// The state of a file by which a change while it is read is noticed.
+/// File metadata that reveals a change during a read.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Stamp {
     size: i64,
@@ -78,7 +75,6 @@ impl Stamp {
         (self.size, self.mtime) == (other.size, other.mtime)
     }
 
-    /// Of an open file.
     pub fn of(stat: &Stat) -> Self {
         Self {
             size: stat.st_size,
@@ -99,7 +95,7 @@ fn is_executable(stat: &Stat) -> bool {
     stat.st_mode & 0o100 != 0
 }
 
-/// Whether a link that stands at `path` in a tree points out of it: to an absolute path, or above the root.
+/// Returns whether a link at `path` has an absolute target, or one above the root.
 pub fn points_outside(path: &[u8], target: &[u8]) -> bool {
     let mut depth = path.iter().filter(|byte| **byte == b'/').count();
     for part in target.split(|byte| *byte == b'/') {
@@ -114,7 +110,7 @@ pub fn points_outside(path: &[u8], target: &[u8]) -> bool {
 }
 
 impl Root {
-    /// Opens the directory `path`; the path itself may be a link. `follow`: what links in it point to stands in their place.
+    /// Opens a directory. `path` itself may be a link; `follow` applies to the links inside.
     pub fn open(path: &Path, follow: bool) -> anyhow::Result<Self> {
         let flags = OFlags::RDONLY | OFlags::DIRECTORY | OFlags::CLOEXEC;
         let fd = rustix::fs::open(path, flags, Mode::empty())
@@ -127,12 +123,13 @@ impl Root {
         Self { filter, ..self }
     }
 
-    /// How `path` below this root is shown to the user.
+    /// Formats a relative path for messages.
     pub fn show(&self, path: &[u8]) -> String {
         format!("{}/{}", self.path.display(), path_text(path))
     }
 
-    /// All that lies below, in the order of a tree.
+    /// Returns all entries in tree order. Fails for devices, sockets, FIFOs, overlong names, and followed
+    /// links that dangle or loop.
     ///
     /// # Errors
     /// What cannot stand in a tree is refused by name: devices, sockets, FIFOs, names that are too long; and links that are to be followed
@@ -157,7 +154,7 @@ impl Root {
             let path = self.path.display();
             return Err(Failure::not_found(format!("no file in {path} matches --include and --exclude")));
         }
-        // It merges the sorted runs.
+        // The stable sort merges the sorted runs efficiently.
         found.sort_by(|a: &Found, b| path_order(&a.path, &b.path));
         Ok(found)
     }
@@ -189,7 +186,7 @@ impl Root {
             check_path(&child).with_context(|| self.show(&child))?;
             let stat = self.look(dir.as_fd(), name, &child)?;
             let is_directory = FileType::from_raw_mode(stat.st_mode).is_dir();
-            // Whoever cannot list or enter a directory does not read what is in it.
+            // Reading a directory's files requires the rights to list and to enter it.
             let readers = (*readers).min(Readers::of(stat.st_mode, if is_directory { 5 } else { 4 }));
             if is_directory && !self.filter.excludes(&child, true) {
                 below.push(Open { path: child.clone(), readers, above: above.clone() });
@@ -207,7 +204,7 @@ impl Root {
         Ok((found, below))
     }
 
-    /// The state of an entry, or of what it points to where links are followed.
+    /// Returns the metadata of an entry, or of its target if links are followed.
     fn look(&self, dir: BorrowedFd<'_>, name: &CStr, path: &[u8]) -> anyhow::Result<Stat> {
         let context = || format!("cannot read the metadata of {}", self.show(path));
         let stat = rustix::fs::statat(dir, name, AtFlags::SYMLINK_NOFOLLOW).with_context(context)?;
@@ -265,7 +262,7 @@ impl Root {
         beneath::read_link(self.fd.as_fd(), &found.path).with_context(context)
     }
 
-    /// The error for a file that is not what it was.
+    /// Returns the error for a file that changed during the put.
     pub fn changed(&self, found: &Found) -> anyhow::Error {
         let path = self.show(&found.path);
         anyhow::anyhow!("{path} changed while it was read: put it again when no program is writing to it")

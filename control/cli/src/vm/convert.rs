@@ -1,4 +1,4 @@
-//! Images of other formats, by QEMU's own `qemu-img` and `qemu-nbd`; and what a dirty bitmap of QEMU says changed.
+//! Converts other image formats with `qemu-img`, and reads the ranges of a dirty bitmap through `qemu-nbd`.
 
 use std::fs::File;
 use std::ops::Range;
@@ -16,14 +16,14 @@ use crate::exit::Failure;
 use crate::interrupt::Interrupt;
 use crate::progress::Progress;
 
-/// How long `qemu-nbd` may take to open an image.
+/// Timeout for `qemu-nbd` to open an image.
 const PATIENCE: Duration = Duration::from_secs(20);
-/// Places all over a disk that are compared with the base although nothing is said to have changed there.
+/// Number of unmarked ranges that are compared with the base as a plausibility check.
 const SAMPLES: u64 = 1024;
 const SAMPLE_BYTES: u64 = 4096;
 
-/// What the user says about an image's format. A raw image is never looked at to guess it: its guest could make it look like another one
-/// that names files of this host.
+/// The image format, as given by the user. It is never probed: a guest could disguise a raw image as a format
+/// that refers to host files.
 #[derive(Debug, Clone, clap::Args)]
 pub struct Format {
     /// Format of the image, as `qemu-img` names it (qcow2, vmdk, …). Velo stores the raw image inside. Needs qemu-img
@@ -39,7 +39,7 @@ pub struct Format {
     bitmap: Option<String>,
 }
 
-/// A raw image: the one that was given, or one that was made of it and goes with the value.
+/// A raw image: the user's file, or a temporary conversion that is deleted on drop.
 #[derive(Debug)]
 pub struct Raw {
     path: PathBuf,
@@ -47,14 +47,14 @@ pub struct Raw {
     _scratch: Option<tempfile::TempDir>,
 }
 
-/// What is known of an image of which only the changed parts are there.
+/// Describes a sparse file that contains only the changed ranges of an image.
 #[derive(Debug)]
 pub struct Over {
-    /// Those parts, rising.
+    /// The changed ranges, in ascending order.
     dirty: Vec<Range<u64>>,
     /// Ranges that read as zeros, marked or not. They are holes in the file.
     zeros: Vec<Range<u64>>,
-    /// Some of what did not change, which the base must have, too: these parts are also there.
+    /// Samples of unchanged ranges, which are also in the file and must equal the base.
     pub unchanged: Vec<Range<u64>>,
 }
 
@@ -73,24 +73,22 @@ impl Over {
 }
 
 impl Raw {
-    /// A file as it is.
     pub fn of(path: &Path) -> Self {
         Self { path: path.to_owned(), over: None, _scratch: None }
     }
 
-    /// The file.
     pub fn path(&self) -> &Path {
         &self.path
     }
 
-    /// Where the file has only what changed since the base.
+    /// Returns the ranges if the file contains only changes.
     pub fn over(&self) -> Option<&Over> {
         self.over.as_ref()
     }
 }
 
 impl Format {
-    /// The raw image that `image` holds. A converted one lies in the directory for temporary files (TMPDIR) for a while.
+    /// Returns `image` in raw format. A conversion is written to TMPDIR.
     pub fn raw(&self, image: &Path, interrupt: &Interrupt, progress: &mut Progress) -> anyhow::Result<Raw> {
         let uri = image.to_str().and_then(Uri::parse);
         if let Some(bitmap) = &self.bitmap {
@@ -116,7 +114,7 @@ impl Format {
             // A comma in a value is written twice.
             convert.arg("-l").arg(format!("snapshot.name={}", snapshot.replace(',', ",,")));
         }
-        // A path never begins with a dash or a protocol.
+        // An absolute path cannot be mistaken for an option or a protocol.
         let image = if uri.is_some() { image.to_owned() } else { std::path::absolute(image)? };
         let said = scratch.path().join("said");
         convert.arg(&image).arg(&path).stdin(Stdio::null()).stdout(Stdio::null());
@@ -160,7 +158,7 @@ impl Format {
         Ok(())
     }
 
-    /// What changed in a file, which `qemu-nbd` serves meanwhile.
+    /// Reads the changed ranges of a file through a temporary `qemu-nbd`.
     fn served(
         &self,
         image: &Path,
@@ -190,7 +188,7 @@ impl Format {
             std::thread::sleep(Duration::from_millis(5));
         }
         let uri = format!("nbd+unix:///?socket={}", socket.display());
-        // It may find out late that there is no such bitmap, and says so before it ends.
+        // qemu-nbd may report a missing bitmap only now, on its standard error.
         let uri = Uri::parse(&uri).context("a path in UTF-8")?;
         changed(&uri, bitmap, interrupt, progress).map_err(|error| match server.end() {
             said if said.is_empty() || interrupt.is_set() => error,
@@ -206,11 +204,11 @@ impl Format {
     }
 }
 
-/// A program of QEMU's that ends with the value.
+/// A child process that is killed on drop.
 struct Program(Child);
 
 impl Program {
-    /// Ends it, and gives what it complained of.
+    /// Kills the process and returns its standard error.
     fn end(&mut self) -> String {
         let _ = self.0.kill();
         let said = self.0.stderr.take().and_then(|errors| std::io::read_to_string(errors).ok());
@@ -225,7 +223,7 @@ impl Drop for Program {
     }
 }
 
-/// A sparse file with what a bitmap marks.
+/// Copies the ranges that a bitmap marks into a sparse file.
 fn changed(uri: &Uri, bitmap: &str, interrupt: &Interrupt, progress: &mut Progress) -> anyhow::Result<Raw> {
     let mut export = Export::open(uri, bitmap)?;
     let (dirty, zeros) = (export.dirty()?, export.zeros()?);
@@ -251,21 +249,21 @@ fn changed(uri: &Uri, bitmap: &str, interrupt: &Interrupt, progress: &mut Progre
     for range in &unchanged {
         export.copy(range, &file, |_| interrupt.check())?;
     }
-    // A guest that writes meanwhile would leave half of this moment and half of another.
+    // Concurrent writes by the guest would make the copy inconsistent.
     if export.dirty()? != dirty {
         bail!("the disk changed while it was read: pause the guest, or export a backup of the disk");
     }
     Ok(Raw { path, over: Some(Over { dirty, zeros, unchanged }), _scratch: Some(scratch) })
 }
 
-/// Places all over the disk.
+/// Returns evenly spaced sample ranges.
 fn spread(size_bytes: u64) -> impl Iterator<Item = Range<u64>> {
     let places = size_bytes / SAMPLE_BYTES;
     let step = places.div_ceil(SAMPLES).max(1) as usize;
     (0..places).step_by(step).map(|place| place * SAMPLE_BYTES..(place + 1) * SAMPLE_BYTES)
 }
 
-/// The parts of some places that are not dirty, rising and apart. `dirty` rises.
+/// Subtracts the sorted ranges `dirty`. The result is sorted and disjoint.
 fn outside(dirty: &[Range<u64>], mut places: Vec<Range<u64>>) -> Vec<Range<u64>> {
     places.sort_by_key(|place| place.start);
     let (mut clean, mut done) = (Vec::new(), 0);

@@ -1,4 +1,9 @@
-//! Gets a version of an image by the cheapest way: a chain of deltas, the pieces that differ, or all of it.
+//! Writes a version of an image as the fetch service plans it: from a delta chain, by the pieces that differ,
+//! or completely.
+//!
+//! A chain is read through in one pass, so each piece is written once and memory use does not depend on the
+//! image size. DEST is a clone of the base where reflinks exist. After an interruption, correct pieces are
+//! not written again.
 
 use std::fs::File;
 use std::os::fd::AsFd;
@@ -22,28 +27,22 @@ use crate::progress::Progress;
 use crate::put::Stamp;
 use crate::readers;
 
-/// What was got.
+/// The command's result.
 #[derive(Debug, Clone, Serialize)]
 pub struct Got {
-    /// Always true: a failure has another answer.
     pub ok: bool,
-    /// The version.
     pub id: String,
-    /// Its size.
     pub bytes: u64,
-    /// `deltas`, `pieces` (those that differ) or `whole`; `copied` from the caller's file; `unchanged` where it stood there.
+    /// `deltas`, `pieces` (those that differ), `whole`, `copied` (from the user's file) or `unchanged`.
     pub way: &'static str,
-    /// Over how many deltas.
+    /// Length of the chain.
     pub deltas: usize,
-    /// What came over the network.
     #[serde(flatten)]
     pub traffic: Traffic,
-    /// In all.
     pub seconds: f64,
 }
 
 impl Got {
-    /// In words.
     pub fn text(&self, dest: &Path) -> String {
         let how = match self.way {
             "deltas" => format!("over {}", output::count(self.deltas as u64, "delta")),
@@ -60,13 +59,10 @@ impl Got {
 
 /// One `velo vm get`.
 pub struct Get<'a> {
-    /// The node that gets it.
     pub node: &'a Node,
-    /// Begin even if it does not look as if it fits.
+    /// Skip the check for free space.
     pub force: bool,
-    /// What ends it early.
     pub limits: Limits<'a>,
-    /// How far it is.
     pub progress: &'a mut Progress,
 }
 
@@ -93,7 +89,7 @@ impl Get<'_> {
         if let (Some(from), Some((version, _))) = (from, &own) {
             refuse_stranger(from, version.named().blob, target, &found)?;
         }
-        // What stands at DEST is often the version before: worth a look where something large would have to come.
+        // DEST often holds the previous version, so hash it unless nothing has to be fetched.
         if own.is_none() && found.way.bytes(&found.costs) > 0 && dest.is_file() {
             let there = self.own(dest)?;
             if there.0.named().blob == target {
@@ -109,7 +105,7 @@ impl Get<'_> {
             found = self.find(&mut velod, target, Some(&there))?;
             own = Some(there);
         }
-        // A file of the caller's that holds the very version is copied like any other base.
+        // A user's file that already holds the target is copied like any other base.
         let is_own = own.as_ref().is_some_and(|(version, _)| version.named().blob == target);
         if found.way.links.is_empty() && !is_own {
             return self.whole(&mut velod, target, dest, &found, own, begun);
@@ -155,7 +151,7 @@ impl Get<'_> {
         chain::find(self.node, velod, target, own.map(|(version, _)| version.named().blob))
     }
 
-    /// A file of the caller's, as the version that it holds.
+    /// Hashes a user's file to identify its version.
     fn own(&mut self, path: &Path) -> anyhow::Result<(Version, Stamped)> {
         let context = || format!("cannot read {}", path.display());
         let file = File::open(path).with_context(context)?;
@@ -171,7 +167,7 @@ impl Get<'_> {
         Ok((version, stamped))
     }
 
-    /// All of it comes, or is here; of what another node has, only the pieces that differ from a version at hand.
+    /// Gets the image without deltas. If another version is local, only the differing pieces are fetched.
     fn whole(
         mut self,
         velod: &mut Client,
@@ -189,7 +185,7 @@ impl Get<'_> {
             None => None,
         };
         if let Some(base) = base.filter(|_| size > 0) {
-            // velod looks at what the file has, and brings what is missing.
+            // velod keeps the pieces of the sink that match, and fetches the rest.
             let (_, sink) = self.sink(velod, dest, target, size)?;
             self.write(&base, &sink)?;
             self.progress.phase("getting");
@@ -217,7 +213,7 @@ impl Get<'_> {
         get::Get { node: self.node, options, limits: self.limits, progress: self.progress }
     }
 
-    /// The file beside `dest` that becomes it when it is whole.
+    /// Opens the temporary file that will replace `dest`.
     fn sink(
         &mut self,
         velod: &mut Client,
@@ -287,7 +283,7 @@ impl Stamped {
     }
 }
 
-/// Where deltas are known, a file that none of them begins with is a mistake, and is said before anything is written.
+/// Rejects a `--from` file that is the base of none of the target's deltas.
 fn refuse_stranger(from: &Path, own: BlobId, target: BlobId, found: &Found) -> anyhow::Result<()> {
     if found.links.is_empty() || own == target || found.links.iter().any(|link| link.base == own) {
         return Ok(());

@@ -1,22 +1,21 @@
-//! Places of a disk that change whenever a file system on it is written to: partition tables, superblocks and journals. Two states of a disk that agree
-//! there are almost certainly the same state.
+//! Locates the ranges of a disk that change with every write to its file systems: partition tables,
+//! superblocks and journals. Two states that agree there are almost certainly equal.
 //!
 //! Offsets are those of the UEFI specification (GPT), of the kernel's `fs/ext4/ext4.h` and of `fs/xfs/libxfs/xfs_format.h`.
 
 use std::ops::Range;
 
-/// The beginning of each partition that is compared: superblocks, and the headers of LVM and LUKS, lie there.
+/// Bytes compared at the start of each partition, which hold superblocks and the headers of LVM and LUKS.
 const HEAD_BYTES: u64 = 1 << 20;
-/// The most of a journal that is compared.
+/// Maximum bytes compared of a journal.
 const JOURNAL_BYTES: u64 = 128 << 20;
-/// The most partitions that are looked at.
 const PARTITIONS: usize = 128;
 const SECTOR_BYTES: u64 = 512;
 
-/// Reads from a byte of the disk on.
+/// Reads the disk at an offset.
 pub type Read<'a> = dyn FnMut(u64, &mut [u8]) -> anyhow::Result<()> + 'a;
 
-/// Those places of a disk, rising; they may overlap.
+/// Returns the ranges in ascending order. They may overlap.
 pub fn ranges(size_bytes: u64, read: &mut Read<'_>) -> anyhow::Result<Vec<Range<u64>>> {
     let mut ranges = Vec::new();
     for start in partitions(size_bytes, read)? {
@@ -54,7 +53,7 @@ fn be32(bytes: &[u8], at: usize) -> u64 {
     le32(bytes, at).swap_bytes() >> 32
 }
 
-/// Where partitions begin, and 0: a disk without partitions is one.
+/// Returns the offsets of all partitions, and 0 for an unpartitioned disk.
 fn partitions(size_bytes: u64, read: &mut Read<'_>) -> anyhow::Result<Vec<u64>> {
     let mut starts = vec![0];
     let mut head = vec![0; 64 << 10];
@@ -77,7 +76,7 @@ fn partitions(size_bytes: u64, read: &mut Read<'_>) -> anyhow::Result<Vec<u64>> 
     Ok(starts)
 }
 
-/// The journal of ext3 or ext4, whose superblock repeats what the journal's inode says.
+/// Locates the journal of ext3 or ext4 from the copy of its inode in the superblock.
 fn ext4(head: &[u8]) -> Option<Range<u64>> {
     let superblock = &head[1024..];
     if le16(superblock, 56) != 0xef53 || superblock[0xfd] != 1 {
@@ -87,7 +86,7 @@ fn ext4(head: &[u8]) -> Option<Range<u64>> {
     let inode = &superblock[0x10c..];
     let size_bytes = le32(inode, 64);
     let first = match le16(inode, 0) {
-        // A tree of extents, of which the first leaf stands in the inode.
+        // An extent tree whose first leaf is in the inode.
         0xf30a if le16(inode, 2) > 0 && le16(inode, 6) == 0 => le32(inode, 20) | le16(inode, 18) << 32,
         0xf30a => return None,
         _ => le32(inode, 0),
@@ -96,7 +95,7 @@ fn ext4(head: &[u8]) -> Option<Range<u64>> {
     (size_bytes > 0).then_some(start..start.checked_add(size_bytes)?)
 }
 
-/// The log of XFS, where it is on the same disk.
+/// Locates an internal XFS log.
 fn xfs(head: &[u8]) -> Option<Range<u64>> {
     if &head[..4] != b"XFSB" {
         return None;
@@ -151,7 +150,7 @@ mod tests {
         Some((disk, size_bytes))
     }
 
-    /// Whether one of the places begins with these bytes.
+    /// Returns whether any range starts with `magic`.
     fn has(disk: &File, size_bytes: u64, magic: &[u8]) -> bool {
         let mut read = |at: u64, to: &mut [u8]| Ok(disk.read_exact_at(to, at)?);
         let ranges = ranges(size_bytes, &mut read).expect("it can be read");

@@ -26,7 +26,7 @@ pub fn parse(view: &RefView) -> Option<Link> {
     Link::parse(&view.name, &values.collect::<Option<Vec<_>>>()?)
 }
 
-/// The deltas whose names begin so.
+/// Returns the deltas whose names have this prefix.
 fn beginning_with(control: &Control, prefix: &str) -> anyhow::Result<Vec<Link>> {
     let query = [("prefix", prefix), ("history", "true")];
     let named: Vec<RefView> = control.get("/v1/refs", &query)?;
@@ -38,18 +38,18 @@ pub fn known(control: &Control) -> anyhow::Result<Vec<Link>> {
     beginning_with(control, DELTAS)
 }
 
-/// What the names of a ring mean and meant.
+/// Returns the names of a ring with their history.
 pub fn in_ring(control: &Control, ring: u64) -> anyhow::Result<Vec<RefView>> {
     let prefix = ring_prefix(ring);
     control.get("/v1/refs", &[("prefix", prefix.as_str()), ("history", "true")])
 }
 
-/// Lets all members forget what a name means.
+/// Deletes a name in the cluster.
 pub fn unpublish(control: &Control, name: &str) -> anyhow::Result<()> {
     control.delete::<RefView>(&format!("/v1/refs/{}", path_of(name))).map(drop)
 }
 
-/// The deltas that make `target`, by names of their own.
+/// Returns the deltas that produce `target`, except those in rings.
 pub fn making(control: &Control, target: BlobId) -> anyhow::Result<Vec<Link>> {
     beginning_with(control, &target_prefix(target))
 }

@@ -1,8 +1,8 @@
-//! How a delta is made, as the user says it.
+//! Command-line options for encoding deltas.
 
 use velo_object::{Compression, Delta};
 
-/// How a delta is made.
+/// Options for encoding a delta.
 #[derive(Debug, Clone, Copy, clap::Args)]
 pub struct Manner {
     /// Page size for finding differences, in bytes: a power of two from 512 to 2097152
@@ -20,7 +20,6 @@ enum Compress {
 }
 
 impl Manner {
-    /// What compresses the delta.
     pub fn compression(&self) -> Compression {
         match self.compress {
             Compress::Lz4 => Compression::Lz4,

@@ -1,7 +1,8 @@
-//! Versions of large images: put as deltas against what is there already, and got by the cheapest way.
+//! The `velo vm` commands, which store versions of large images as deltas.
 //!
-//! A delta is a blob like any other. That it makes a version of another is a name, `deltas/TARGET/BASE`, which means the delta and
-//! which all members know, as they know all names. So every node finds the way from what it has to what it wants without asking around.
+//! A delta is an ordinary blob, published under a name such as `deltas/TARGET/BASE` (see
+//! [`velo_proto::versions`]). These modules create and remove deltas. The control daemon's fetch service
+//! chooses which ones to fetch.
 
 mod chain;
 mod convert;
@@ -74,7 +75,7 @@ fn blob(blob: BlobId) -> ObjectId {
     ObjectId { kind: ObjectKind::Blob, blob }
 }
 
-/// Does `work` on another thread and shows how far it is. What it calls with the bytes done says whether it is to go on.
+/// Runs `work` with a progress bar, and gives integrity errors their exit status.
 fn shown<T: Send>(
     progress: &mut Progress,
     interrupt: &Interrupt,

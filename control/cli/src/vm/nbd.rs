@@ -1,6 +1,6 @@
-//! What an NBD server (QEMU, `qemu-nbd`) says changed since a dirty bitmap began, and those bytes.
+//! An NBD client that reads a dirty bitmap and the marked data from QEMU or `qemu-nbd`.
 //!
-//! The part of the protocol that this takes: the fixed newstyle handshake, structured replies, two metadata contexts.
+//! It implements the fixed newstyle handshake, structured replies and two metadata contexts:
 //! <https://github.com/NetworkBlockDevice/nbd/blob/master/doc/proto.md>
 
 use std::fs::File;
@@ -13,15 +13,15 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, bail, ensure};
 use velo_files::extents::write_sparse;
 
-/// No server takes longer for one answer than this.
+/// Timeout of each read and write.
 const TIMEOUT: Duration = Duration::from_secs(60);
-/// How long a server may take from making its socket until it listens.
+/// Maximum time between the creation of a server's socket and its `listen`.
 const BEGINS: Duration = Duration::from_secs(5);
-/// What is asked for at once.
+/// Size of a read request.
 const READ_BYTES: u64 = 1 << 20;
-/// What is asked about at once.
+/// Range of a block status request.
 const STATUS_BYTES: u64 = 1 << 30;
-/// The longest answer: bytes read, or a list of extents.
+/// Maximum size of a reply.
 const MOST_BYTES: u32 = 16 << 20;
 
 /// The metadata context that reports ranges of zeros.
@@ -33,7 +33,7 @@ const OPTION_REPLY: u64 = 0x0003_e889_0455_65a9;
 const REQUEST: u32 = 0x2560_9513;
 const REPLY: u32 = 0x668e_33ef;
 
-/// What is said of options and requests, by the names of the protocol.
+/// Protocol constants, named as in the specification.
 mod number {
     pub const OPT_GO: u32 = 7;
     pub const OPT_STRUCTURED_REPLY: u32 = 8;
@@ -51,7 +51,7 @@ mod number {
     pub const STATE_ZERO: u32 = 2;
 }
 
-/// Where an export is, as a URI says it: `nbd+unix:///EXPORT?socket=PATH` or `nbd://HOST[:PORT]/EXPORT`.
+/// The address of an export: `nbd+unix:///EXPORT?socket=PATH` or `nbd://HOST[:PORT]/EXPORT`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Uri {
     server: Server,
@@ -65,7 +65,6 @@ enum Server {
 }
 
 impl Uri {
-    /// None where the text is no such URI.
     pub fn parse(text: &str) -> Option<Self> {
         if let Some(rest) = text.strip_prefix("nbd+unix://") {
             let (export, socket) = rest.split_once("?socket=")?;
@@ -79,7 +78,7 @@ impl Uri {
     }
 }
 
-/// Connects to a socket. A server that has just begun has made it, and may not listen yet.
+/// Connects, and retries while a new server does not listen yet.
 fn connect(path: &str) -> std::io::Result<UnixStream> {
     let begun = Instant::now();
     loop {
@@ -131,7 +130,7 @@ impl Export {
         self.size_bytes
     }
 
-    /// What is dirty, rising.
+    /// Returns the dirty ranges in ascending order.
     pub fn dirty(&mut self) -> anyhow::Result<Vec<Range<u64>>> {
         self.flagged(self.bitmap, number::STATE_DIRTY)
     }
@@ -188,7 +187,6 @@ impl Export {
         Ok(())
     }
 
-    /// Reads from a byte on.
     pub fn read(&mut self, at: u64, to: &mut [u8]) -> anyhow::Result<()> {
         let mut missing = to.len();
         self.request(number::CMD_READ, at, to.len() as u32, |kind, payload| {
@@ -244,7 +242,7 @@ impl Export {
         Ok(())
     }
 
-    /// Says one option, and hears all replies to it.
+    /// Sends an option, and passes each reply to the callback.
     fn option(
         &mut self,
         option: u32,
@@ -266,7 +264,7 @@ impl Export {
         }
     }
 
-    /// Sends one request, and hears all parts of the answer.
+    /// Sends a request, and passes each chunk of the reply to the callback.
     fn request(
         &mut self,
         kind: u16,
@@ -326,7 +324,7 @@ fn text(text: &str) -> Vec<u8> {
     [&(text.len() as u32).to_be_bytes()[..], text.as_bytes()].concat()
 }
 
-/// The first 4 of some bytes, of which there are as many.
+/// Decodes the first 4 bytes as a big-endian number.
 fn word(bytes: &[u8]) -> u32 {
     u32::from_be_bytes(bytes[..4].try_into().expect("4 bytes"))
 }

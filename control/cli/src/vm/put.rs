@@ -1,4 +1,8 @@
-//! Puts a new version of an image as a delta against one that is known.
+//! Stores a new version of an image as a delta.
+//!
+//! The image is compared with its base page by page in one pass. Its id follows from the base's outboard, so
+//! only changed pieces are hashed. A moved page is found only if its old position was read earlier, and not
+//! within extents that the image shares with the base.
 
 use std::fs::File;
 use std::ops::Range;
@@ -21,36 +25,28 @@ use crate::node::Node;
 use crate::progress::Progress;
 use crate::put::Stamp;
 
-/// What was put.
+/// The command's result.
 #[derive(Debug, Clone, Serialize)]
 pub struct Done {
-    /// Always true: a failure has another answer.
     pub ok: bool,
     /// The image's id.
     pub id: String,
-    /// Its size.
     pub bytes: u64,
     /// The version that the delta is against.
     pub base: String,
-    /// The delta's id; none where the image is the base.
+    /// The delta's id, unless the image equals a version of the base's chain.
     pub delta: Option<String>,
-    /// Its size.
     pub delta_bytes: u64,
-    /// In all.
     pub seconds: f64,
 }
 
 /// One `velo vm put` with a base.
 pub struct Put<'a> {
-    /// The node that it is put on.
     pub node: &'a Node,
-    /// How the delta is made.
     pub manner: Manner,
-    /// Whether the image's holes are as the base is.
+    /// Treat holes as unchanged from the base.
     pub diff: bool,
-    /// What ends it early.
     pub limits: Limits<'a>,
-    /// How far it is.
     pub progress: &'a mut Progress,
 }
 
@@ -83,13 +79,14 @@ impl Put<'_> {
         let over = self.diff || image.over().is_some();
         if base.steps() == MAX_STEPS {
             if over {
-                // What it leaves out is as this version has it, not as the one that the chain begins with.
+                // A partial image is relative to this base, so it cannot be encoded against the chain's
+                // start.
                 return Err(Failure::usage(format!(
                     "{} has a chain of {MAX_STEPS} deltas, the longest possible: run `velo vm squash` first",
                     base.named().blob
                 )));
             }
-            // The chain is as long as one may be: this delta begins where it does.
+            // The chain has its maximum length, so encode against its start.
             base = chain::stored(&mut velod, found.way.start)?;
             found.way.links.clear();
         }
@@ -144,12 +141,12 @@ impl Put<'_> {
     }
 }
 
-/// Refuses a file whose holes say nothing about what changed: it would make a version that never was.
+/// Rejects a file whose holes do not mark exactly the unchanged pages. It would produce a wrong image.
 fn check_holes(file: &File, path: &Path) -> anyhow::Result<()> {
-    /// Blocks that a file system counts although they hold none of the file's bytes, or counts late.
+    /// Tolerance for imprecise or delayed block counts.
     const SLACK_BYTES: u64 = 1 << 20;
     let context = || format!("cannot read {}", path.display());
-    // Some file systems know only then what they have allocated.
+    // Some file systems report allocations only after a flush.
     file.sync_all().with_context(context)?;
     let metadata = file.metadata().with_context(context)?;
     let refused = |reason: &str| {
@@ -158,7 +155,7 @@ fn check_holes(file: &File, path: &Path) -> anyhow::Result<()> {
             "{path}: {reason}. Take the snapshot on ext4, XFS, btrfs or tmpfs, or put the whole image without --diff"
         )))
     };
-    // A folder that cannot be written to says nothing.
+    // A read-only directory cannot be probed.
     match probe(path).unwrap_or(Holes::Exact) {
         Holes::Exact => {}
         Holes::MadeOfZeros => {
@@ -188,18 +185,18 @@ fn check_holes(file: &File, path: &Path) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// What the holes of a file say on its file system.
+/// The meaning of holes on a file system.
 #[derive(Debug, PartialEq, Eq)]
 enum Holes {
-    /// Which pages nobody has written to.
+    /// Holes are exactly the unwritten pages.
     Exact,
-    /// Nothing: pages of zeros become holes. ZFS does that, also behind NFS and overlayfs.
+    /// Written zeros become holes, as on ZFS, also behind NFS and overlayfs.
     MadeOfZeros,
-    /// Too little: a page that is written turns those around it into data. Large blocks and huge pages do that.
+    /// A write also allocates neighbouring pages, as with large blocks and huge pages.
     Coarse,
 }
 
-/// Tries it out beside this file.
+/// Tests the file system with a temporary file next to `path`.
 fn probe(path: &Path) -> std::io::Result<Holes> {
     const PROBE_BYTES: u64 = 4 << 20;
     const PAGE: usize = 4096;
@@ -216,7 +213,7 @@ fn probe(path: &Path) -> std::io::Result<Holes> {
     })
 }
 
-/// Refuses a bitmap that did not begin with the base: it would make a version that never was. `unchanged` are parts of the file that are not marked.
+/// Rejects a bitmap that was not started at `base`, by comparing the unmarked ranges `unchanged`.
 fn check_base(base: &Version, file: &File, unchanged: &[Range<u64>]) -> anyhow::Result<()> {
     let (mut own, mut there) = (vec![0; PIECE_BYTES as usize], vec![0; PIECE_BYTES as usize]);
     for range in unchanged {

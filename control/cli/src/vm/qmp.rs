@@ -1,4 +1,4 @@
-//! As much of QEMU's machine protocol as it takes to pause a guest.
+//! A minimal QMP client that pauses and resumes a guest.
 //!
 //! <https://www.qemu.org/docs/master/interop/qmp-spec.html>
 
@@ -10,13 +10,13 @@ use std::time::Duration;
 use anyhow::{Context, bail};
 use serde_json::{Value, json};
 
-/// A guest that pauses has to finish what its disks are doing.
+/// Generous, because pausing waits for the guest's disk I/O.
 const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// A connection to a QEMU.
 pub struct Qmp {
     lines: BufReader<UnixStream>,
-    /// Commands that were sent: each has its number, so that a late answer is not taken for that to the next one.
+    /// The id of the last command. Ids keep a late response from being matched to the next command.
     sent: u64,
 }
 
@@ -38,13 +38,13 @@ impl Qmp {
         Ok(qmp)
     }
 
-    /// Pauses the guest and does some work. The guest stays paused if that succeeds. If not, it goes on as before, also if QEMU pauses it only after it was
-    /// given up.
+    /// Pauses the guest and runs `work`. The guest stays paused on success. On failure it is resumed, even if
+    /// the pause took effect after its timeout.
     pub fn while_paused<T>(&mut self, work: impl FnOnce() -> anyhow::Result<T>) -> anyhow::Result<T> {
         let was_running = self.call("query-status")?["running"] != false;
         let done = self.call("stop").and_then(|_| work());
         let Err(error) = done else { return done };
-        // QEMU does one command after the other, so this one follows a `stop` that takes long.
+        // QEMU runs commands in order, so `cont` follows even a slow `stop`.
         if !was_running {
             return Err(error);
         }
@@ -56,13 +56,13 @@ impl Qmp {
         }
     }
 
-    /// Has QEMU do something, and waits until it is done.
+    /// Runs a command and returns its result.
     fn call(&mut self, command: &str) -> anyhow::Result<Value> {
         self.sent += 1;
         writeln!(self.lines.get_mut(), "{}", json!({ "execute": command, "id": self.sent }))?;
         loop {
             let mut answer = self.next()?;
-            // What has no number or another one is an event, or the answer to a command that was given up.
+            // Skip events, and responses to commands that timed out.
             if answer["id"] != self.sent {
                 continue;
             }
@@ -89,7 +89,8 @@ mod tests {
 
     use super::*;
 
-    /// A QEMU whose guest runs or not. It answers a `stop` only when it has heard of the next command. Gives the commands that it was sent.
+    /// Starts a mock QEMU that reports its commands. If `slow`, it responds to `stop` only after the next
+    /// command.
     fn qemu(path: &Path, running: bool, slow: bool) -> mpsc::Receiver<String> {
         let listener = UnixListener::bind(path).expect("a socket");
         let (tell, told) = mpsc::channel();
@@ -120,7 +121,7 @@ mod tests {
         told
     }
 
-    /// The commands that a QEMU gets for work that ends like this, and what comes of it.
+    /// Returns the commands sent, and the result, for a given result of the work.
     fn commands(running: bool, slow: bool, work: anyhow::Result<()>) -> (Vec<String>, anyhow::Result<()>) {
         let dir = tempfile::tempdir().expect("a folder");
         let path = dir.path().join("qmp");

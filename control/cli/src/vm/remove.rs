@@ -15,14 +15,12 @@ use crate::control::Control;
 use crate::exit::{self, Failure};
 use crate::node::Node;
 
-/// What was removed.
+/// The command's result.
 #[derive(Debug, Clone, Serialize)]
 pub struct Removed {
-    /// Always true: a failure has another answer.
     pub ok: bool,
-    /// The version.
     pub id: String,
-    /// Deltas that made it, and that nobody finds any more.
+    /// Number of unpublished deltas.
     pub deltas: u64,
     /// Bytes freed on this node.
     pub bytes: u64,
@@ -34,8 +32,8 @@ pub struct Removed {
     pub kept: bool,
 }
 
-/// Forgets the deltas that make a version, and removes those that are here, and the names that would mean nothing then. Versions made of it
-/// hold it back. If `what` is one of several names of the version, only that name is removed.
+/// Unpublishes and removes the deltas of a version, and its names if no copy remains. Fails if other versions
+/// depend on it. If the argument is one of several names of the version, only that name is removed.
 pub fn remove(node: &Node, what: &str) -> anyhow::Result<Removed> {
     let target = image(node, what)?;
     let (mut velod, control) = (node.velod()?, node.control()?);
@@ -118,7 +116,7 @@ pub fn retire<'a>(
     Ok((count, bytes))
 }
 
-/// Whether neither a member nor the origin has this content whole. Members that do not answer may have it.
+/// Returns whether no member and no origin has a complete copy. An unresponsive member may have one.
 fn is_nowhere(control: &Control, id: &str) -> anyhow::Result<bool> {
     let found: Vec<Holders> = control.get("/v1/where", &[("id", id)])?;
     Ok(found.iter().all(|found| {
@@ -128,7 +126,7 @@ fn is_nowhere(control: &Control, id: &str) -> anyhow::Result<bool> {
     }))
 }
 
-/// Whether another member has this blob whole. One that does not answer may have it.
+/// Returns whether another member may have a complete copy, including unresponsive ones.
 fn is_elsewhere(velod: &Client, control: &Control, id: BlobId) -> anyhow::Result<bool> {
     let own = velod.node().to_hex();
     let found: Vec<Holders> = control.get("/v1/where", &[("id", &blob(id).to_string())])?;
@@ -137,7 +135,7 @@ fn is_elsewhere(velod: &Client, control: &Control, id: BlobId) -> anyhow::Result
     }))
 }
 
-/// Whether what is pinned on this node makes `version` without `target`, as where each is made of the other. What is only cache may go at any time.
+/// Returns whether pinned local blobs produce `version` without `target`. Cached blobs do not count.
 fn is_made_without(
     velod: &mut Client,
     links: &[Link],
@@ -156,12 +154,12 @@ fn is_made_without(
     Ok(cheapest(version, &others, |id| here.contains(id).then_some(0)).is_some())
 }
 
-/// Lets all members forget a delta, and removes it here, if it is: gives the bytes that it had.
+/// Unpublishes a delta and removes its local copy. Returns the freed bytes.
 pub fn forget(velod: &mut Client, control: &Control, link: &Link) -> anyhow::Result<u64> {
     unpublish(control, &link.name())?;
     match velod.remove(blob(link.delta)) {
         Ok((_, bytes, _)) => Ok(bytes),
-        // It may have been only cache here, and gone.
+        // A cached delta may have been evicted.
         Err(ClientError::Velod(error)) if error.code == ErrorCode::NotFound => Ok(0),
         Err(error) => Err(error.into()),
     }

@@ -1,7 +1,7 @@
-//! A ring of names for the deltas of a machine's memory, which come and go with every second.
+//! A ring of reusable names for the short-lived deltas of `velo vm watch`.
 //!
-//! All members remember a deleted name for months. So these are used again: however long a machine is watched, there are never more of them
-//! than deltas that are kept at a time. How such a name says what its delta is for stands at [`Name::Ring`].
+//! Deleted names leave tombstones for months. Reuse bounds their number by the number of live deltas.
+//! [`Name::Ring`] describes the encoding.
 
 use std::collections::HashSet;
 
@@ -11,7 +11,7 @@ use velo_object::BlobId;
 use super::links::{Link, Name, in_ring, parse, unpublish};
 use crate::control::Control;
 
-/// The names of one ring, and which of them mean a delta.
+/// A ring and its occupied slots.
 #[derive(Debug)]
 pub struct Ring {
     number: u64,
@@ -19,7 +19,8 @@ pub struct Ring {
 }
 
 impl Ring {
-    /// The ring of what is watched as `name`, and the deltas that an earlier run on `node` left in it. What a crash left half written is deleted.
+    /// Opens the ring of the watched `name`, and returns the deltas that an earlier run on `node` left.
+    /// Deletes names that a crash left half written.
     pub fn open(control: &Control, name: &str, node: &str) -> anyhow::Result<(Self, Vec<Link>)> {
         let number = BlobId::of(name.as_bytes()).as_bytes().first_chunk().copied().map(u64::from_le_bytes);
         let mut ring = Self { number: number.expect("an id has 32 bytes"), taken: HashSet::new() };
@@ -37,27 +38,27 @@ impl Ring {
         Ok((ring, left))
     }
 
-    /// The first name that means nothing.
+    /// Returns the first unused name.
     pub fn free(&self) -> Name {
         let place = (0..).find(|place| !self.taken.contains(place)).expect("not all numbers are taken");
         Name::Ring { ring: self.number, place }
     }
 
-    /// A delta has its name now.
+    /// Marks the link's slot as occupied.
     pub fn take(&mut self, link: &Link) {
         if let Some(place) = self.place(link) {
             self.taken.insert(place);
         }
     }
 
-    /// Its name means nothing any more.
+    /// Frees the link's slot.
     pub fn give_back(&mut self, link: &Link) {
         if let Some(place) = self.place(link) {
             self.taken.remove(&place);
         }
     }
 
-    /// Where in this ring its name stands.
+    /// Returns the link's slot if it belongs to this ring.
     fn place(&self, link: &Link) -> Option<usize> {
         match link.name {
             Name::Ring { ring, place } if ring == self.number => Some(place),

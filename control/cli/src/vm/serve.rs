@@ -20,24 +20,21 @@ use crate::node::Node;
 use crate::output;
 use crate::progress::Progress;
 
-/// How often it is looked whether Firecracker has come, and whether the guest has ended.
+/// Interval between checks for Firecracker's connection and for the end of the guest.
 const LOOK_EVERY: Duration = Duration::from_millis(10);
-/// How long a page waits for its content before the log says so. The guest waits on.
+/// Time after which a missing page is logged. The guest continues to wait.
 const PATIENCE: Duration = Duration::from_secs(60);
 
 /// One `velo vm serve`.
 pub struct Serve<'a> {
-    /// The node whose store has the memory, or gets it.
     pub node: &'a Node,
-    /// What ends it early.
     pub interrupt: Interrupt,
-    /// How far it is.
     pub progress: Progress,
     /// Only touched pages are filled.
     pub lazy: bool,
 }
 
-/// What was served.
+/// The command's result.
 #[derive(Debug, Serialize)]
 struct Served {
     ok: bool,
@@ -47,13 +44,13 @@ struct Served {
     bytes: u64,
     /// Bytes that were filled.
     filled_bytes: u64,
-    /// Faults that were answered.
+    /// Number of resolved page faults.
     faults: u64,
     /// Since Firecracker connected.
     seconds: f64,
 }
 
-/// The socket, which disappears with this value.
+/// A listening socket, deleted on drop.
 struct Socket {
     listener: UnixListener,
     path: PathBuf,
@@ -77,7 +74,7 @@ impl Serve<'_> {
             match Handshake::accept(&listening.listener) {
                 Ok(Some(guest)) => break guest,
                 Ok(None) => {}
-                // Somebody else, who may only have looked whether the socket is in use. The guest is still to come.
+                // Another process may only have probed the socket. Keep waiting for the guest.
                 Err(error @ MemoryError::Handshake(_)) => self.node.output.warn(error),
                 Err(error) => return Err(error.into()),
             }
@@ -123,7 +120,7 @@ impl Serve<'_> {
 }
 
 impl Socket {
-    /// Takes the place of a socket that nobody listens at any more.
+    /// Binds the socket, and replaces a stale one.
     fn bind(path: &Path) -> anyhow::Result<Self> {
         let is_left_over = fs::symlink_metadata(path).is_ok_and(|metadata| metadata.file_type().is_socket())
             && UnixStream::connect(path).is_err();

@@ -1,4 +1,4 @@
-//! Makes one delta of a chain of them.
+//! Replaces a chain of deltas by one delta.
 
 use anyhow::Context;
 use serde::Serialize;
@@ -13,24 +13,21 @@ use crate::job::Limits;
 use crate::node::Node;
 use crate::progress::Progress;
 
-/// What was squashed.
+/// The command's result.
 #[derive(Debug, Clone, Serialize)]
 pub struct Squashed {
-    /// Always true: a failure has another answer.
     pub ok: bool,
-    /// The version.
     pub id: String,
-    /// What it is one delta from now.
+    /// The base of the new delta.
     pub base: String,
-    /// How many deltas it was from there.
+    /// Length of the old chain.
     pub deltas: usize,
     /// The size of the new delta.
     pub delta_bytes: u64,
 }
 
-/// Puts `what` as one delta against the version that its chain begins with. The delta that led to it before goes, unless
-/// another node has that delta, too, or a version is made of `what`: a node may have nothing else that leads to the version. The deltas between stay,
-/// for the versions that they make.
+/// Encodes a version as one delta against the start of its chain. The old last delta is removed, unless
+/// another node holds it or a later version may need it. Earlier deltas stay for their own versions.
 pub fn squash(
     node: &Node,
     what: &str,

@@ -1,7 +1,8 @@
-//! Files and directories by their versions, such as checkpoints of a model: what changed in places travels as a delta.
+//! Deltas for `velo put --base`, such as those between checkpoints of a model.
 //!
-//! The node that puts a version keeps its files whole, and a delta beside each large one that differs little from the file of the same
-//! path before. Who has the version before, and gets the next, makes those files of the deltas and fetches only the rest.
+//! The publishing node keeps the complete files, and a delta for each large file that is similar to the
+//! base's file at the same path. The fetch service of a node that has the base builds these files from the
+//! deltas. `velo rm` removes a delta together with its target.
 
 use std::collections::HashSet;
 use std::fs::Permissions;
@@ -26,10 +27,10 @@ use crate::node::Node;
 use crate::progress::Progress;
 use crate::put::put_open;
 
-/// What was put as deltas beside a directory.
+/// Totals of the deltas of one put.
 #[derive(Debug, Clone, Default, Serialize)]
 pub struct Paired {
-    /// Files that have one.
+    /// Number of files with a delta.
     pub files: u64,
     /// Bytes of these files.
     pub bytes: u64,
@@ -37,7 +38,7 @@ pub struct Paired {
     pub delta_bytes: u64,
 }
 
-/// The version that `base` means, of what is at `path`.
+/// Resolves `base`, which must be of the same kind as `path`.
 pub fn before(node: &Node, base: &str, path: &Path) -> anyhow::Result<ObjectId> {
     let id = node.resolve(base)?;
     match (id.kind, path.is_dir()) {
@@ -103,7 +104,7 @@ pub fn pair(
         else {
             continue;
         };
-        // One that saves next to nothing is not worth its place.
+        // Keep a delta only if it saves more than an eighth.
         if encoded.delta_bytes < size_bytes - size_bytes / 8 {
             let delta = put_open(&mut velod, &to)?.blob;
             publish(&control, &Link { target: new.named().blob, base: old, delta, name: Name::Beside })?;
@@ -129,7 +130,7 @@ fn optional<T>(node: &Node, result: anyhow::Result<T>) -> anyhow::Result<Option<
     }
 }
 
-/// The large files that both have, by their paths.
+/// Pairs the large files of two trees by path.
 fn same_paths(old: &Tree<Vec<u8>>, new: &Tree<Vec<u8>>) -> Vec<(BlobId, BlobId)> {
     let is_large = |entry: &Entry<'_>| entry.has_content() && !entry.is_packed();
     let pair = |entry: Entry<'_>| {
@@ -202,7 +203,7 @@ fn one(
     Ok(traffic)
 }
 
-/// The deltas that lie beside files on this node.
+/// Returns the deltas that accompany complete local files.
 pub fn of_whole(velod: &mut Client, known: &[Link]) -> anyhow::Result<Vec<Link>> {
     let mut links: Vec<Link> = known.iter().filter(|link| link.name == Name::Beside).copied().collect();
     let absent: HashSet<BlobId> = absent(velod, links.iter().map(|link| link.target))?.into_iter().collect();
@@ -210,11 +211,11 @@ pub fn of_whole(velod: &mut Client, known: &[Link]) -> anyhow::Result<Vec<Link>>
     Ok(links)
 }
 
-/// Removes those deltas whose files went from this node.
+/// Removes the deltas whose targets are no longer on this node.
 pub fn forget_gone(velod: &mut Client, control: &Control, links: &[Link]) -> anyhow::Result<()> {
     let gone: HashSet<BlobId> = absent(velod, links.iter().map(|link| link.target))?.into_iter().collect();
     for link in links.iter().filter(|link| gone.contains(&link.target)) {
-        // Another node may have put it: then it is for that one to say.
+        // Only the node that put a delta has pinned it, and may unpublish it.
         if velod.stat_one(link.delta)?.is_some_and(|stat| stat.pinned) {
             forget(velod, control, link)?;
         }

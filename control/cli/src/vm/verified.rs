@@ -49,7 +49,7 @@ pub fn check(
     })
 }
 
-/// Writes a version whose base is in the store, and hashes the result, including cloned extents and holes.
+/// Writes a version whose base is in the store, and verifies the result, including cloned extents.
 pub fn write(
     version: &Version,
     to: &File,

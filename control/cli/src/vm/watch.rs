@@ -1,10 +1,12 @@
-//! Follows the memory of a running machine: one version after the other, each as a delta, until the machine is to go on elsewhere.
+//! Publishes the memory of a running guest as a series of deltas, for live migration.
 //!
-//! The memory is a file that QEMU maps (`-object memory-backend-file,share=on`). A copy of the last version lies in a temporary file;
-//! a round compares the memory with it, and brings it up to date in the same pass. What a running guest writes meanwhile is in this version
-//! or in the next, page by page: only a version that was taken while it was paused is one that it can go on from.
+//! The memory is a file that QEMU maps (`-object memory-backend-file,share=on`). Each round compares it with
+//! a temporary copy of the last version, and updates that copy in the same pass. A piece is read once into a
+//! buffer, then compared, hashed and encoded, so the id is correct even while the guest writes. Only a
+//! version taken during a pause is consistent.
 //!
-//! A watch pins only its last version, with its chain. Older deltas are cache for followers until they expire.
+//! A watch pins only its last version, with its chain. Older deltas are cache for followers until they
+//! expire.
 
 use std::collections::HashSet;
 use std::fs::File;
@@ -33,35 +35,31 @@ use crate::node::Node;
 use crate::output::{self, Output};
 use crate::progress::Progress;
 
-/// Deltas after which one leads from the first version straight to the last: whoever comes new takes a short way.
+/// Interval, in versions, between deltas from the chain's start. They keep the chain short for new followers.
 const SHORT_CUT_EVERY: usize = 16;
-/// Deltas from one version to the next that are kept, for those who follow.
+/// Number of recent deltas that are kept for followers.
 const KEPT: usize = 32;
-/// A guest is paused when a round sends no more than this.
+/// The guest is paused once a delta is at most this large.
 const LITTLE_BYTES: u64 = 1 << 20;
-/// Or after so many rounds: it writes faster than rounds are made.
+/// The guest is paused after this many rounds even if the deltas stay large.
 const MOST_ROUNDS: u64 = 30;
 
-/// One version that was taken.
+/// The report of one round.
 #[derive(Debug, Clone, Serialize)]
 pub struct Round {
-    /// Always true: a failure has another answer.
     pub ok: bool,
-    /// The version.
     pub id: String,
     /// Counted from 1.
     pub round: u64,
-    /// Whether the guest was paused, so that it can go on from this version.
+    /// Whether the guest was paused, so that it can resume from this version.
     pub consistent: bool,
     /// Bytes in pages that changed since the version before.
     pub dirty_bytes: u64,
-    /// That, for each second since then.
     pub dirty_bytes_per_s: f64,
-    /// Bytes that everybody fetches who has the version before.
+    /// Size of the delta from the previous version.
     pub delta_bytes: u64,
-    /// That, for each second since the version before.
     pub wire_bytes_per_s: f64,
-    /// From the beginning of its reading until others could get it.
+    /// Time from the start of the round until publication.
     pub lag_seconds: f64,
 }
 
@@ -77,25 +75,21 @@ impl Round {
 
 /// One `velo vm watch`.
 pub struct Watch<'a> {
-    /// The node that versions are put on.
     pub node: &'a Node,
-    /// How deltas are made.
     pub manner: Manner,
     /// The time from one round to the next.
     pub every: Duration,
-    /// The name that means the last version.
+    /// The name that refers to the newest version.
     pub name: &'a str,
     /// Take a last version of a paused guest, and end.
     pub stop_and_copy: bool,
-    /// QEMU's socket, by which the guest is paused for that.
+    /// The QMP socket for pausing the guest.
     pub qmp: Option<&'a Path>,
-    /// What ends it early.
     pub limits: Limits<'a>,
-    /// How far the first version is.
     pub progress: Progress,
 }
 
-/// The last version, and what leads to it.
+/// The newest version and its deltas.
 struct Last {
     /// A copy of it.
     copy: File,
@@ -103,11 +97,11 @@ struct Last {
     outboard: Option<Outboard>,
     /// Its pinned chain.
     chain: Chain,
-    /// Where its deltas get their names.
+    /// The names for new deltas.
     ring: Ring,
     /// From the start of the chain to a later version.
     short_cut: Option<Link>,
-    /// From one version to the next, oldest first; before them what earlier runs left in the ring.
+    /// The deltas between consecutive versions, oldest first, including those of earlier runs.
     steps: Vec<Link>,
 }
 
@@ -177,7 +171,7 @@ impl Watch<'_> {
         }
     }
 
-    /// The version that the name means, where this node can have it; else all of the memory, as the first version.
+    /// Continues from the name's current version if it is available. Otherwise stores the complete memory.
     fn first(&mut self, velod: &mut Client, control: &Control, memory: &File) -> anyhow::Result<Last> {
         let size_bytes = size_of(memory)?;
         let copy = tempfile::tempfile().context("cannot create a temporary file")?;
@@ -193,7 +187,7 @@ impl Watch<'_> {
                 verified::write(&version, &copy, &mut self.progress, self.limits.interrupt)?;
                 let (named, outboard) = (version.named(), version.outboard().cloned());
                 kept::record(velod, &found.way, ChainPin::Watch)?;
-                // Those that lead here last: the others go before them.
+                // The deltas of the current chain must expire last.
                 steps.sort_by_key(|step| found.way.links.iter().position(|link| link == step));
                 return Ok(Last { copy, named, outboard, chain: found.way, ring, short_cut: None, steps });
             }
@@ -249,7 +243,7 @@ impl Watch<'_> {
         Ok(encoded)
     }
 
-    /// Keeps the way from the version that is whole to the last one short, and forgets what nobody who follows needs any more.
+    /// Shortens the chain periodically, and expires old deltas.
     fn shorten(&mut self, velod: &mut Client, control: &Control, last: &mut Last) -> anyhow::Result<()> {
         if !last.steps.len().is_multiple_of(SHORT_CUT_EVERY) {
             return Ok(());
@@ -260,7 +254,7 @@ impl Watch<'_> {
         self.pin_restore_points(control, &last.steps, last.chain.start)?;
         let before = last.short_cut.take();
         if encoded.delta_bytes >= last.named.size_bytes / 2 {
-            // Little is left of the first version: the last one takes its place.
+            // The start is damaged or has little in common with the newest version, which replaces it.
             last.chain = Chain::of_image(kept::store(velod, &last.copy, ChainPin::Watch, Chain::of_image)?);
             velod.forget(vec![start.named().blob])?;
         } else if !last.chain.links.is_empty() {

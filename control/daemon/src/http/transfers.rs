@@ -24,7 +24,7 @@ use crate::services::Services;
 use crate::transfers::Parts;
 use velo_api::*;
 
-/// Things that one pull or one question may name.
+/// Maximum number of ids in one request.
 const MAX_ROOTS: usize = 1024;
 
 pub(super) async fn whereabouts(
@@ -79,7 +79,7 @@ pub(super) async fn whereabouts(
         });
         let holders = holders.collect();
         let origin = match &services.transfers.origin {
-            // Members may have it whatever is wrong there.
+            // A failed origin must not hide the holders.
             Some(origin) => match origin.has(&id.blob).await {
                 Ok(has) => Some(has),
                 Err(error) => {
@@ -99,7 +99,7 @@ pub(super) async fn tiers(State(app): State<App>, Query(query): Query<What>) -> 
     Ok(Json(TiersView { id: id.to_string(), tiers: app.services.transfers.tiers(id).await }))
 }
 
-/// A node that is to be stopped begins nothing.
+/// Fails on a drained node, which starts no transfers.
 pub(super) fn refuse_drained(app: &App) -> Result<(), ApiError> {
     if !app.services.cluster.drained.load(Ordering::Relaxed) {
         return Ok(());
@@ -108,7 +108,7 @@ pub(super) fn refuse_drained(app: &App) -> Result<(), ApiError> {
     Err(ApiError::new(StatusCode::SERVICE_UNAVAILABLE, "unavailable", reason))
 }
 
-/// What a transfer is to get.
+/// Validates a request and resolves its ids.
 async fn roots(app: &App, request: &PullRequest) -> Result<Vec<ObjectId>, ApiError> {
     refuse_drained(app)?;
     if request.what.is_empty() || request.what.len() > MAX_ROOTS {
@@ -219,7 +219,7 @@ pub(super) struct Every {
     every_ms: Option<u32>,
 }
 
-/// The right to one more stream of events.
+/// Acquires a permit for an event stream.
 pub(super) fn stream_turn(app: &App) -> Result<OwnedSemaphorePermit, ApiError> {
     Arc::clone(&app.streams).try_acquire_owned().map_err(|_| {
         let reason = "too many event streams are open: close one";
@@ -266,7 +266,7 @@ pub(super) async fn origin_put(
     let id: ObjectId = meaning(&app, &request.id).await?.id.parse().map_err(ApiError::invalid)?;
     let moved = origin.put(&services.velod, id).await?;
     services.metrics.origin_written_bytes.inc_by(moved.bytes);
-    // The origin has it durably: what was put here is cache from now on.
+    // The origin has a durable copy, so the local one may be evicted.
     if services.velod.pins().await?.contains(&id) {
         services.velod.pin(id, false).await?;
     }

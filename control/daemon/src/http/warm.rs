@@ -1,4 +1,4 @@
-//! The handlers for content that is brought to nodes ahead of time.
+//! Handlers for `/v1/warm`, which fetches content to nodes ahead of time.
 
 use axum::Json;
 use axum::extract::rejection::PathRejection;

@@ -12,10 +12,11 @@ use crate::now_ms;
 use crate::velod::VelodError;
 
 impl Replication {
-    /// Policies that a member has sent. Whether each was news, or why it is not believed or could not be kept.
+    /// Verifies and stores received policies. Returns for each whether it was new, or the reason for its
+    /// rejection.
     pub(crate) async fn apply_policies(&self, signed: Vec<Signed>) -> Vec<Result<bool, String>> {
         let mut heard: Vec<Result<bool, String>> = vec![Ok(false); signed.len()];
-        // A member sends all policies of a part in which something differs: most are known.
+        // Anti-entropy sends every policy of a range that differs, so most are known.
         let (places, unknown): (Vec<usize>, Vec<Signed>) = {
             let policies = self.policies.lock();
             signed.into_iter().enumerate().filter(|(_, signed)| !policies.has(signed)).unzip()
@@ -43,10 +44,10 @@ impl Replication {
         heard
     }
 
-    /// Takes policies over that are news; the book has each before this node shows it. Whether each was.
+    /// Persists new policies, then makes them visible. Returns for each whether it was new.
     pub(super) async fn take_policies(&self, policies: Vec<Policy>) -> Vec<Result<bool, VelodError>> {
         let _one = self.policy_writes.lock().await;
-        // One for each id: of two the other comes again.
+        // Accept one policy for each id. Anti-entropy delivers a second one again.
         let mut ids = HashSet::new();
         let mut is_news =
             |policy: &Policy| self.policies.lock().is_news(policy, now_ms()) && ids.insert(policy.record.id);

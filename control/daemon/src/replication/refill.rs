@@ -1,4 +1,4 @@
-//! Fetches lost pinned content again. Cache is fetched when somebody asks for it.
+//! Fetches lost pinned content again. Cached content is fetched only on demand.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -11,16 +11,16 @@ use velo_object::{NodeId, ObjectId, PIECE_BYTES};
 use super::Replication;
 use crate::velod::{VelodError, gauge, store_room_bytes};
 
-/// How often the store is asked whether something is missing.
+/// Interval between checks for incomplete pins.
 const LOOK: Duration = Duration::from_secs(3);
-/// The longest pause between two attempts. It doubles up to this while the same number of items stays incomplete.
+/// Maximum backoff. It doubles up to this while the number of incomplete pins stays the same.
 const LONGEST_PAUSE: Duration = Duration::from_secs(600);
-/// The longest pause if a member or room has come. In a large cluster that happens all the time.
+/// Maximum backoff after a member joined or free space grew. In a large cluster that happens constantly.
 const HOPEFUL_PAUSE: Duration = Duration::from_secs(60);
-/// Items that are fetched at once. One that no node has takes a while to be given up.
+/// Concurrent fetches, so that unavailable content does not delay the rest.
 const AT_ONCE: usize = 8;
 
-/// What decides whether another attempt can do more than the last one.
+/// The conditions whose change makes another attempt worthwhile.
 #[derive(Debug, Clone, Default)]
 struct Situation {
     incomplete: u64,
@@ -29,7 +29,7 @@ struct Situation {
     members: BTreeSet<NodeId>,
 }
 
-/// When the next attempt is due.
+/// The retry schedule.
 #[derive(Debug)]
 struct Attempts {
     /// The situation after the last attempt, without the members that have gone since.
@@ -43,7 +43,7 @@ impl Attempts {
         Self { last: Situation::default(), tried: now, pause: LOOK }
     }
 
-    /// Whether to try now. If so, [`Attempts::ended`] is to follow.
+    /// Returns whether to try now. If so, the caller must call [`Attempts::ended`] afterwards.
     fn is_due(&mut self, now: Instant, situation: &Situation) -> bool {
         self.last.members.retain(|node| situation.members.contains(node));
         let gained_bytes = situation.room_bytes.saturating_sub(self.last.room_bytes);
@@ -76,7 +76,7 @@ impl Replication {
                 if let Err(error) = self.refill().await {
                     tracing::debug!(%error, "cannot list the pins yet");
                 }
-                // A member or room that came during the attempt may have come too late for it.
+                // A member or free space that appeared during the attempt still counts as a change.
                 let after = self.situation().await.unwrap_or_default();
                 attempts.ended(Instant::now(), Situation { incomplete: after.incomplete, ..before });
             }

@@ -25,33 +25,33 @@ use crate::transfers::origin::{self, MAX_TABLE_BYTES};
 use crate::velod::{Velod, VelodError};
 use crate::{lock, now_ms};
 
-/// How often members, policies and what is kept are looked at.
+/// Interval of the reconciliation loop.
 const LOOK: Duration = Duration::from_secs(1);
-/// How long a member may take to say how far its copies are: it reads the tables of trees.
+/// Timeout of a request for the state of copies. The member may have to read tree tables.
 const LOOK_TIMEOUT: Duration = Duration::from_secs(30);
-/// How long a fetch waits for somebody who has it, before others have their turn.
+/// Maximum wait for a holder, after which the fetch frees its slot.
 const WITHOUT_SOURCES: Duration = Duration::from_secs(30);
 
-/// Why a policy is not set.
+/// Failure to set or remove a policy.
 #[derive(Debug, thiserror::Error)]
 pub enum PolicyError {
-    /// There are too many, or there is none to be removed.
+    /// The policy table rejects the change.
     #[error("{0}")]
     Refused(String),
-    /// There is none.
+    /// The policy to remove does not exist.
     #[error("there is no policy for {0}: `velo replicate status` lists them")]
     Absent(ObjectId),
-    /// It could not be kept.
+    /// The policy could not be persisted.
     #[error(transparent)]
     Velod(#[from] VelodError),
 }
 
-/// Its key in the book.
+/// Returns the key of a policy in the metadata database.
 pub(super) fn key(id: &ObjectId) -> Vec<u8> {
     id.to_string().into_bytes()
 }
 
-/// The policies of the cluster, and the copies that this node sees to or keeps.
+/// The policies of the cluster, and the copies that this node coordinates or holds.
 pub(crate) struct Replication {
     pub(super) node: NodeId,
     pub(super) velod: Velod,
@@ -64,12 +64,13 @@ pub(crate) struct Replication {
     reconciler: Mutex<Reconciler>,
     pub(crate) keeper: Mutex<Keeper>,
     pub(super) news: Notify,
-    /// Policies are taken over one at a time: so the book never ends with an older one than this node shows.
+    /// Serialises writes, so that the persisted policy is never older than the visible one.
     pub(super) policy_writes: tokio::sync::Mutex<()>,
 }
 
 impl Replication {
-    /// With the policies that the book has kept. A member that is down is waited for this long before its copies are made elsewhere.
+    /// Creates the service with the persisted policies. Copies of a member that is down are replaced after
+    /// `repair_after`.
     pub(crate) fn new(
         cluster: Arc<Cluster>,
         directory: impl Holders + 'static,
@@ -97,7 +98,7 @@ impl Replication {
         }
     }
 
-    /// Sets a policy, or removes it: durable here and told to all when this returns.
+    /// Sets or removes a policy. On return it is durable on this node, and its broadcast has started.
     ///
     /// # Errors
     /// [`PolicyError`].
@@ -116,21 +117,21 @@ impl Replication {
         };
         let news = News::Policy(policy.signed.clone());
         self.take_policies(vec![policy]).await.pop().transpose()?;
-        // Who does not hear it now hears it by anti-entropy.
+        // Anti-entropy reaches the members that miss the broadcast.
         let this = Arc::clone(self);
         let telling = tokio::spawn(async move { this.cluster.tell_all(vec![news]).await });
         let _ = tokio::time::timeout(LOOK, telling).await;
         Ok(())
     }
 
-    /// Forgets policies that were removed long ago.
+    /// Expires the tombstones of removed policies.
     pub(crate) async fn forget_policies(&self) {
         let forgotten = self.policies.lock().forget(now_ms());
-        // What the book still has comes back with a restart and is forgotten then.
+        // After a failed deletion, the tombstone returns with the next start and expires again.
         self.velod.metadata_put_all(POLICIES, forgotten.iter().map(|id| (key(id), None)).collect()).await;
     }
 
-    /// Sees to policies for as long as the node runs.
+    /// Enforces policies for as long as the node runs.
     pub(crate) async fn replication_loop(self: Arc<Self>) {
         while let Err(error) = self.remember_kept().await {
             tracing::debug!(%error, "cannot list the copies that policies keep on this node yet");
@@ -138,7 +139,7 @@ impl Replication {
         }
         loop {
             let this = Arc::clone(&self);
-            // Where members change, many policies are weighed against many members.
+            // A membership change ranks all members for all policies, which can take long.
             let steps = tokio::task::spawn_blocking(move || {
                 let (places, gone_for) = (this.places(), this.shortest_absence());
                 let mut reconciler = lock(&this.reconciler);
@@ -158,7 +159,7 @@ impl Replication {
         }
     }
 
-    /// The members that live, this one among them.
+    /// Returns the live members, including this node.
     pub(super) fn places(&self) -> Vec<Candidate> {
         let roster = self.cluster.roster();
         let lives = roster.iter().filter(|entry| self.cluster.takes_part(entry));
@@ -171,7 +172,8 @@ impl Replication {
             .collect()
     }
 
-    /// The shortest time for which an absent member may have been gone. Only one that stopped cleanly has said when.
+    /// Returns the shortest absence of any absent member. It counts as zero unless the member stopped
+    /// cleanly.
     fn shortest_absence(&self) -> Option<Duration> {
         let (roster, now_ms) = (self.cluster.roster(), now_ms());
         let absent = roster.iter().filter(|entry| !self.cluster.takes_part(entry));
@@ -217,7 +219,7 @@ impl Replication {
                     } else if let Err(error) =
                         self.peers.ask(node, &PeerRequest::Keep { keep, release }, CALL_TIMEOUT).await
                     {
-                        // Who does not hear it is told again in the next round.
+                        // The next round repeats the order.
                         tracing::debug!(%error, node = %node.short(), "cannot request a copy");
                     }
                 }
@@ -226,13 +228,14 @@ impl Replication {
         self.news.notify_one();
     }
 
-    /// How far this node's copies are.
+    /// Returns the state of this node's copies.
     pub(crate) async fn copies(&self, ids: &[ObjectId]) -> Result<Vec<Option<Seen>>, VelodError> {
         let pinned: HashSet<ObjectId> = self.velod.kept().await?.into_iter().collect();
         let losses = self.losses().await?;
         let mut copies = Vec::with_capacity(ids.len());
         for id in ids {
-            // What was whole, and has been pinned since, still is: tables need not be read again in every round.
+            // A pinned complete copy stays complete until the store loses a blob, so its table is not read
+            // again.
             let known =
                 lock(&self.keeper).whole(id).filter(|whole| whole.losses == losses && pinned.contains(id));
             let held = match known {
@@ -267,7 +270,8 @@ impl Replication {
         Ok(copies)
     }
 
-    /// Another node says what this one is to keep. It has its way only where it has a say, as far as is known here.
+    /// Applies a coordinator's order. A copy is kept only for a known policy, and released only by that
+    /// policy's coordinator.
     pub(crate) async fn take_order(&self, from: NodeId, keep: &[ObjectId], release: &[ObjectId]) {
         let members: Members = self.places().into_iter().map(|place| place.node).collect();
         let mut released = Vec::new();
@@ -277,7 +281,7 @@ impl Replication {
             for id in keep.iter().filter(|id| policies.get(id).is_some()) {
                 keeper.keep(Instant::now(), *id);
             }
-            // Of the others, whoever sees to them says so again when all see the same members.
+            // An ignored release is repeated once both nodes agree on the membership.
             for id in release.iter().filter(|id| named(id, &members) == Some(from)) {
                 if keeper.release(id) {
                     released.push(*id);
@@ -298,7 +302,7 @@ impl Replication {
         self.news.notify_one();
     }
 
-    /// What was kept before this control plane began.
+    /// Loads the policy pins of the previous run.
     async fn remember_kept(&self) -> Result<(), VelodError> {
         let kept = self.velod.kept().await?;
         let mut keeper = lock(&self.keeper);
@@ -306,7 +310,7 @@ impl Replication {
         Ok(())
     }
 
-    /// Begins to fetch what is to be kept, and lets go of what no policy asks for any more.
+    /// Releases copies without a policy, and starts the fetches that are due.
     async fn keep_what_is_due(self: &Arc<Self>) {
         let idle: Vec<ObjectId> = {
             let policies = self.policies.lock();
@@ -335,10 +339,10 @@ impl Replication {
         }
     }
 
-    /// Pins it first: so nothing of it is evicted between its coming and its being kept.
+    /// Pins first, so that no part is evicted before the fetch ends.
     async fn fetch_kept(self: &Arc<Self>, id: ObjectId) -> Result<(), String> {
         let text = |error: VelodError| error.to_string();
-        // What is here already is pinned; the rest is for others to keep.
+        // A drained node pins a complete copy, but fetches nothing.
         if self.cluster.drained.load(Ordering::Relaxed) && !self.is_complete(id).await.map_err(text)? {
             return Err("this node is drained and fetches nothing (`velo drain --undo`)".to_owned());
         }
@@ -346,7 +350,7 @@ impl Replication {
         self.fetch(id, || lock(&self.keeper).is_kept(&id).is_some()).await
     }
 
-    /// Fetches something in the background, as long as it is `needed`.
+    /// Fetches content at background priority while `needed` returns true.
     pub(super) async fn fetch(&self, id: ObjectId, needed: impl Fn() -> bool + Sync) -> Result<(), String> {
         let text = |error: VelodError| error.to_string();
         let Some((chain, missing)) = self.chain_to_fetch(id).await.map_err(text)? else {
@@ -377,7 +381,7 @@ impl Replication {
         Ok(())
     }
 
-    /// How all policies stand (or that of one id), as the nodes that see to them know.
+    /// Collects the coordinators' reports for all policies, or for one.
     pub(crate) async fn replication_status(
         &self,
         only: Option<ObjectId>,
@@ -411,25 +415,24 @@ impl Replication {
         wanted.into_iter().map(|(id, wanted)| (id, wanted, reports.remove(&id))).collect()
     }
 
-    /// How many of the contents that this node looks after lack copies.
+    /// Counts the policies that this node coordinates and that lack copies.
     pub(crate) fn replication_deficit(&self) -> i64 {
         i64::try_from(lock(&self.reconciler).lacking()).unwrap_or(i64::MAX)
     }
 
-    /// How the policies that this node sees to stand.
+    /// Returns this node's reports as the coordinator of `ids`.
     pub(crate) fn reports(&self, ids: &[ObjectId]) -> Vec<Option<Report>> {
         let reconciler = lock(&self.reconciler);
         ids.iter().map(|id| reconciler.report(id).cloned()).collect()
     }
 }
 
-/// How much of something is here.
+/// The local share of a blob, tree or chain.
 #[derive(Debug, Clone, Copy, Default)]
 struct Extent {
-    /// Whether that is all.
     complete: bool,
     done_bytes: u64,
-    /// Bytes in all, as far as is known.
+    /// The total size, as far as it is known.
     total_bytes: u64,
 }
 
@@ -446,12 +449,11 @@ impl Extent {
 }
 
 impl Replication {
-    /// Whether all of it is here.
     pub(super) async fn is_complete(&self, id: ObjectId) -> Result<bool, VelodError> {
         Ok(self.extent(id).await?.is_some_and(|held| held.complete))
     }
 
-    /// None where nothing of it is here.
+    /// Returns `None` if no part is local.
     async fn extent(&self, id: ObjectId) -> Result<Option<Extent>, VelodError> {
         let stored = self.stored_extent(id).await?;
         if stored.is_some_and(|stored| stored.complete) {
@@ -468,7 +470,7 @@ impl Replication {
         Ok(Some(all))
     }
 
-    /// The same without regard to deltas.
+    /// Like [`Self::extent`], but ignores delta chains.
     async fn stored_extent(&self, id: ObjectId) -> Result<Option<Extent>, VelodError> {
         let stats = self.velod.stat(vec![id.blob]).await?;
         let Some(stat) = stats.into_iter().flatten().next() else { return Ok(None) };
@@ -496,7 +498,7 @@ impl Replication {
         Ok(Some(all))
     }
 
-    /// How many blobs were found damaged or were lost with a disk so far: what was whole before need not be so after.
+    /// Counts the blobs that were quarantined or lost with a disk. A change invalidates cached completeness.
     async fn losses(&self) -> Result<u64, VelodError> {
         let status = self.velod.status().await?;
         let is_loss = |name: &str| matches!(name, "store_quarantined_total" | "store_lost_total");

@@ -16,46 +16,43 @@ use velo_proto::backoff::Backoff;
 use crate::lock;
 use crate::remote::{provide_tls, redact_urls_in};
 
-/// The time between two attempts to reach a cache that failed; it doubles.
+/// First and maximum backoff between attempts to reach a failed cache.
 const TRY_AGAIN: [Duration; 2] = [Duration::from_millis(500), Duration::from_secs(30)];
 
-/// How often it is checked.
+/// Interval between health checks.
 const CHECK_EVERY: Duration = Duration::from_secs(2);
 
-/// How long nothing is written to a cache that has refused a write.
+/// Pause of all writes after the cache has refused one.
 const WRITE_AGAIN: Duration = Duration::from_secs(30);
 
-/// A key that is only asked about, to see whether the cache answers.
+/// Key used for health checks.
 const CHECKED: &str = "velo:1:";
 
-/// Why a cache cannot be used.
+/// An invalid cache URL.
 #[derive(Debug, thiserror::Error)]
 #[error("cache.url: {0}; write redis://[USER:PASSWORD@]HOST[:PORT][/DB], or rediss:// for TLS")]
 pub(crate) struct CacheError(RedisError);
 
-/// What came of a lookup.
+/// Result of a lookup.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum Looked {
-    /// The content, checked.
+    /// The verified value.
     Found(Vec<u8>),
-    /// It has not got it.
     Absent,
-    /// It had something else there, which is deleted now.
+    /// The value did not match its hash, and was deleted.
     Poisoned,
-    /// It did not answer, or was not asked because it did not answer before.
+    /// The cache did not respond, or is bypassed after an earlier failure.
     Down,
 }
 
-/// What a cache does not do now.
+/// The operations that fail.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Fault {
-    /// It serves nothing.
     All,
-    /// It takes no writes.
     Writes,
 }
 
-/// What an error means, and what the operator can do about it. `what` is the error's code, if Redis sent one.
+/// Classifies a Redis error code, and returns advice for the operator.
 fn explain(what: Option<&str>, write: bool) -> (Fault, &'static str) {
     match what.unwrap_or_default() {
         "OOM" => (
@@ -86,21 +83,21 @@ fn explain(what: Option<&str>, write: bool) -> (Fault, &'static str) {
     }
 }
 
-/// What is wrong with a cache now.
+/// Current faults of the cache.
 #[derive(Debug, Clone, Default)]
 struct State {
-    /// Why it serves nothing.
+    /// Reason for which the cache is bypassed.
     down: Option<&'static str>,
-    /// Why it takes no writes, and when that is tried again.
+    /// Reason for which writes fail, and the time of the next attempt.
     full: Option<(&'static str, Instant)>,
 }
 
-/// The cache.
+/// A Redis client that verifies values and bypasses a failed server.
 pub(crate) struct Cache {
     client: Client,
     limit_bytes: u64,
     deadline: Duration,
-    /// How long a value stays, in seconds; 0 for as long as Redis keeps it.
+    /// Time to live of a value; 0 means no expiry.
     expire_s: u64,
     connection: tokio::sync::Mutex<Option<MultiplexedConnection>>,
     state: Mutex<State>,
@@ -113,12 +110,11 @@ impl std::fmt::Debug for Cache {
     }
 }
 
-/// What may lie there.
+/// Identifies a cache entry.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Value {
-    /// A content.
     Content(BlobId),
-    /// The outboard of a content of this size.
+    /// The outboard of a blob of this size.
     Outboard(BlobId, u64),
 }
 
@@ -141,7 +137,7 @@ impl Value {
 }
 
 impl Cache {
-    /// The cache that the configuration names, if it names one. Nothing is asked of it yet.
+    /// Creates the client if a cache is configured. It connects on first use.
     pub(crate) fn open(config: &velo_config::Cache) -> Result<Option<Arc<Self>>, CacheError> {
         if config.url.is_empty() {
             return Ok(None);
@@ -157,7 +153,6 @@ impl Cache {
         })))
     }
 
-    /// Whether a content of this size belongs here.
     pub(crate) fn takes(&self, size_bytes: u64) -> bool {
         size_bytes <= self.limit_bytes
     }
@@ -174,7 +169,7 @@ impl Cache {
         Ok(kept.insert(connection).clone())
     }
 
-    /// Asks about a key, within the deadline. What serves nothing is left alone from then on until it answers again.
+    /// Runs a command within the deadline, and records a failure in the state.
     async fn ask<T: redis::FromRedisValue>(
         self: &Arc<Self>,
         key: &str,
@@ -221,7 +216,7 @@ impl Cache {
         None
     }
 
-    /// Waits until a read of the key is answered that was refused before: a `PING` is answered also where reads are not.
+    /// Retries the key that failed until a read succeeds. `PING` would succeed even while reads are refused.
     async fn recover(self: Arc<Self>, key: String) {
         let mut pauses = Backoff::new(TRY_AGAIN[0], TRY_AGAIN[1]);
         loop {
@@ -242,12 +237,11 @@ impl Cache {
         }
     }
 
-    /// Whether it has failed and not answered since.
     pub(crate) fn is_down(&self) -> bool {
         lock(&self.state).down.is_some()
     }
 
-    /// What is wrong with it now, in a sentence that says what to do.
+    /// Describes the current fault and its remedy.
     pub(crate) fn trouble(&self) -> Option<String> {
         let state = lock(&self.state);
         let (lost, reason) = match (state.down, state.full) {
@@ -260,7 +254,7 @@ impl Cache {
         Some(format!("the cache (`cache.url`) {lost}: {reason}"))
     }
 
-    /// Checks it for as long as the node runs.
+    /// Runs health checks for as long as the node runs.
     pub(crate) async fn check_loop(self: Arc<Self>) {
         loop {
             self.check().await;
@@ -268,12 +262,12 @@ impl Cache {
         }
     }
 
-    /// Finds out whether it answers, also where nobody looks for anything.
+    /// Detects failure and recovery even while there are no lookups.
     async fn check(self: &Arc<Self>) {
         let mut command = redis::cmd("STRLEN");
         command.arg(CHECKED);
         self.ask::<u64>(CHECKED, command, false).await;
-        // Whether it takes writes again shows in a write; `ask` keeps the pause.
+        // Only a write shows that writes work again. It is skipped during the pause.
         if lock(&self.state).full.is_some() {
             let mut command = redis::cmd("SET");
             command.arg(CHECKED).arg("").arg("EX").arg(60);
@@ -281,10 +275,10 @@ impl Cache {
         }
     }
 
-    /// Looks for something.
+    /// Reads and verifies an entry.
     pub(crate) async fn get(self: &Arc<Self>, wanted: Value) -> Looked {
         let key = wanted.key();
-        // One byte more than may be there shows that there is too much.
+        // Reading one byte beyond the limit detects an oversized value.
         let mut command = redis::cmd("GETRANGE");
         command.arg(&key).arg(0).arg(self.limit_bytes);
         let Some(value) = self.ask::<Vec<u8>>(&key, command, false).await else { return Looked::Down };
@@ -300,7 +294,7 @@ impl Cache {
         Looked::Poisoned
     }
 
-    /// How many bytes lie there under that name.
+    /// Returns the size of an entry: 0 if it is absent, `None` if the cache is down.
     pub(crate) async fn size(self: &Arc<Self>, of: Value) -> Option<u64> {
         let key = of.key();
         let mut command = redis::cmd("STRLEN");
@@ -308,7 +302,7 @@ impl Cache {
         self.ask(&key, command, false).await
     }
 
-    /// Stores what is right. Whether it is there now.
+    /// Stores a value that the caller has verified. Returns whether that succeeded.
     pub(crate) async fn put(self: &Arc<Self>, what: Value, content: &[u8]) -> bool {
         if content.is_empty() || !self.takes(content.len() as u64) {
             return false;
@@ -317,14 +311,14 @@ impl Cache {
         let mut command = redis::cmd("SET");
         command.arg(&key).arg(content);
         if self.expire_s != 0 {
-            // Redis evicts only what expires where its policy is one of `volatile-*`.
+            // Under a `volatile-*` policy, Redis evicts only keys with an expiry.
             command.arg("EX").arg(self.expire_s);
         }
         self.ask::<String>(&key, command, true).await.is_some()
     }
 }
 
-/// The code that Redis puts before an error.
+/// Returns the prefix of a Redis error, such as `OOM`.
 fn code(error: &RedisError) -> Option<String> {
     let refused = error.kind() == redis::ErrorKind::AuthenticationFailed;
     error.code().map(str::to_owned).or(refused.then(|| "WRONGPASS".to_owned()))
@@ -337,7 +331,7 @@ mod tests {
 
     use super::*;
 
-    /// Speaks as much of Redis' protocol as is needed to refuse commands, each by `refuse`. Ends with the test.
+    /// Starts a mock Redis that fails the commands for which `refuse` returns an error.
     async fn server(refuse: impl Fn(&str) -> Option<&'static str> + Clone + Send + 'static) -> Arc<Cache> {
         let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port");
         let url = format!("redis://{}", listener.local_addr().expect("an address"));

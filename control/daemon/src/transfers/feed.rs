@@ -1,10 +1,9 @@
-//! Supplies a job with sources until it ends: members that have what it lacks, and the origin for the rest.
+//! Finds sources for a job until it ends: members that hold its missing blobs, and the origin for the rest.
 //!
-//! If several nodes fetch the same content, one of them reads it from the origin for all. Rendezvous hashing chooses that node, and the next one
-//! takes over if it makes no progress.
+//! If several nodes fetch the same content, one of them reads it from the origin for all. Rendezvous hashing
+//! chooses that node, and the next one takes over if it makes no progress.
 //!
-//! A waiting job is cancelled if nobody has asked about it for an hour, because then its caller is gone. `velo get` asks while it waits, and so
-//! does whoever looks at the job over HTTP.
+//! A waiting job is cancelled if no client has queried it for an hour.
 
 use std::collections::{BTreeSet, HashMap, HashSet};
 use std::sync::Arc;
@@ -28,41 +27,40 @@ use crate::transfers::origin::{Fetched, Origin, OriginError};
 use crate::transfers::pull::goes_on;
 use crate::velod::VelodError;
 
-/// How long a job waits before it is read from the origin what members say that they have.
+/// Time for which a job waits for listed holders before it falls back to the origin.
 const MEMBERS_FIRST: Duration = Duration::from_secs(2);
-/// A job that has waited for longer than this asks less often.
+/// A job that has waited longer than this searches less often.
 const HASTE: Duration = Duration::from_secs(60);
-/// The longest time between two rounds of questions.
+/// Maximum interval between search rounds.
 const SELDOM: Duration = Duration::from_secs(5);
-/// The time between two rounds after the origin gave something.
+/// Interval between search rounds after a successful read from the origin.
 const SOON: Duration = Duration::from_millis(100);
-/// How long a job that waits is kept after somebody last asked about it.
+/// Time after the last query at which a waiting job is cancelled.
 pub(crate) const UNWANTED: Duration = Duration::from_secs(3600);
 
-/// Who has something of what a job gets, after one round of questions.
+/// The responses to one search for the blobs of a job.
 #[derive(Debug, Default)]
 pub(crate) struct Round {
     asked: Vec<BlobId>,
-    /// Whether somebody did not answer.
+    /// Whether any member failed to respond.
     silent: bool,
     holders: BTreeSet<NodeId>,
     pullers: BTreeSet<NodeId>,
-    /// Who has all that was asked for.
+    /// Members that hold all requested blobs completely.
     complete: BTreeSet<NodeId>,
-    /// What somebody has at least a piece of.
+    /// Blobs of which some member has at least one piece.
     held: HashSet<BlobId>,
-    /// Who else gets it and can read it from the origin, and how many bytes of it he has read.
+    /// For each blob, the members that can read it from the origin, and the bytes that each has read.
     readers: HashMap<BlobId, HashMap<NodeId, u64>>,
     first_size_bytes: Option<u64>,
 }
 
 impl Round {
-    /// A round about these.
     pub(crate) fn of(asked: &[BlobId]) -> Self {
         Self { asked: asked.to_vec(), ..Self::default() }
     }
 
-    /// Notes what a node has of what was asked for, in order; none: it did not answer.
+    /// Records a member's holdings, in the order of the request. `None` means no response.
     pub(crate) fn note(&mut self, node: NodeId, holdings: Option<&[Option<Holding>]>) {
         self.silent |= holdings.is_none();
         let holdings = holdings.unwrap_or_default();
@@ -87,27 +85,26 @@ impl Round {
         }
     }
 
-    /// The least size that a node states for the first blob that was asked for.
+    /// Returns the smallest size reported for the first blob. It is unverified.
     pub(crate) fn first_size_bytes(&self) -> Option<u64> {
         self.first_size_bytes
     }
 
-    /// Whether somebody has something.
     pub(crate) fn has_holder(&self) -> bool {
         !self.holders.is_empty()
     }
 
-    /// All who have or get something of it.
+    /// Returns the members that hold or are fetching any of the blobs.
     pub(crate) fn sources(&self) -> Vec<NodeId> {
         self.holders.union(&self.pullers).copied().collect()
     }
 
-    /// Those who have all of it.
+    /// Returns the members that hold all blobs completely.
     pub(crate) fn complete(&self) -> Vec<NodeId> {
         self.complete.iter().copied().collect()
     }
 
-    /// How many bytes each of the others has read from the origin.
+    /// Returns the bytes that each member has read from the origin.
     fn read_by_others(&self) -> HashMap<NodeId, u64> {
         let mut read = HashMap::new();
         for (node, bytes) in self.readers.values().flatten() {
@@ -117,31 +114,31 @@ impl Round {
     }
 }
 
-/// A count, and since when it stands.
+/// A byte count and the time of its last change.
 #[derive(Debug, Clone, Copy)]
 struct Standing {
     count: u64,
     since: Instant,
 }
 
-/// What is remembered of a job from one round to the next.
+/// State of a job that lasts across search rounds.
 #[derive(Debug)]
 struct Feeding {
-    /// The read from the origin that goes on; it ends with this.
+    /// The running read from the origin. Dropping it aborts the read.
     reading: JoinSet<Fetched>,
     /// The blobs of that read.
     reads: Vec<BlobId>,
     own_read: u64,
     others: HashMap<NodeId, Standing>,
-    /// What the origin has, as it said when it was looked at.
+    /// Blobs that the origin was found to have.
     seen: HashSet<BlobId>,
-    /// Whether the origin gave what it was last asked for.
+    /// Whether the last read from the origin succeeded.
     gives: bool,
-    /// What the origin did not give and the log knows.
+    /// Blobs whose origin failure has been logged.
     told: HashSet<BlobId>,
-    /// Who turned out not to have what, as far as the directory knows.
+    /// False directory entries that have been reported.
     lacking: HashSet<(NodeId, BlobId)>,
-    /// Since when it waits and nothing comes.
+    /// Start of the current wait without progress.
     waits_since: Option<Instant>,
     done_bytes: u64,
     pauses: Backoff,
@@ -178,7 +175,7 @@ impl Feeding {
         self.waits_since.map(|since| now - since)
     }
 
-    /// How long to the next round.
+    /// Returns the time until the next round.
     fn next_pause(&mut self, now: Instant) -> Duration {
         let most = match self.waited(now) {
             Some(waited) if waited < HASTE => ASK_TIMEOUT / 2,
@@ -187,7 +184,7 @@ impl Feeding {
         self.pauses.pause_within(most)
     }
 
-    /// Notes how far the others have read. Whether one of them has got on.
+    /// Records the origin reads of other members. Returns whether any made progress.
     fn note_others(&mut self, round: &Round, now: Instant) -> bool {
         let read = round.read_by_others();
         self.others.retain(|node, _| read.contains_key(node));
@@ -202,9 +199,9 @@ impl Feeding {
         moved
     }
 
-    /// What of this job this node should read from the origin now.
+    /// Returns the blobs that this node should read from the origin now.
     fn wanted(&self, own: NodeId, status: &JobStatus, round: &Round, now: Instant) -> Vec<BlobId> {
-        // Who does not answer may be busy giving it.
+        // A member that did not respond may be busy sending the content.
         if round.silent && status.state == JobState::Running && !self.gives {
             return Vec::new();
         }
@@ -222,7 +219,7 @@ impl Feeding {
 }
 
 impl Transfers {
-    /// Feeds a job until it ends, beginning with what a first round of questions found.
+    /// Finds sources for a job until it ends, starting with the result of the first round.
     pub(crate) async fn feed(self: Arc<Self>, job: JobId, first: Round) {
         let mut feeding = Feeding::new();
         let mut first = Some(first);
@@ -230,13 +227,13 @@ impl Transfers {
             let status = match self.job(job).await {
                 Ok(status) => status,
                 Err(VelodError::Refused(_)) => break,
-                // velod is starting again; its jobs are gone with it, or will be there.
+                // velod is restarting. The next response shows whether the job still exists.
                 Err(_) => {
                     tokio::time::sleep(Duration::from_secs(1)).await;
                     continue;
                 }
             };
-            // Also of a job that has ended: what it found out is worth something to others.
+            // Report false directory entries even if the job has ended.
             for (node, blob) in &status.lacking {
                 if feeding.lacking.insert((*node, *blob)) {
                     tracing::info!(job, node = %node.short(), %blob, "a member lacks content that it announced; removing the directory entry");
@@ -277,7 +274,7 @@ impl Transfers {
         self.fill_up(job).await;
     }
 
-    /// Counts what the members gave, and fills the cache with what came from further away than it.
+    /// Counts the bytes received from members, and fills the cache after a successful job.
     async fn fill_up(&self, job: JobId) {
         let Ok(status) = self.job(job).await else { return };
         self.metrics.came_from_members(status.received_bytes);
@@ -293,7 +290,7 @@ impl Transfers {
         waited >= UNWANTED && self.pulls.unasked(job) >= UNWANTED
     }
 
-    /// Lets the origin be read for what no member gives, by this node or by another one that can.
+    /// Starts origin reads for blobs that no member delivers, unless another member is elected for them.
     async fn supply(self: &Arc<Self>, job: JobId, status: &JobStatus, round: &Round, feeding: &mut Feeding) {
         let now = Instant::now();
         let mut comes = feeding.note_others(round, now);
@@ -322,7 +319,8 @@ impl Transfers {
         }
     }
 
-    /// Looks whether the origin has what no member has, so that nobody relies on this node for what it cannot read.
+    /// Probes the origin for blobs without a holder, so that this node is not elected for blobs that it
+    /// cannot read.
     async fn look(
         &self,
         job: JobId,
@@ -352,7 +350,7 @@ impl Transfers {
         }
     }
 
-    /// Something has come or is on its way: the job does not wait for nothing.
+    /// Tells velod that the job makes progress, so that it does not count as waiting.
     async fn wake(&self, job: JobId) {
         let _ = self.velod.add_sources(job, Vec::new()).await;
     }
@@ -378,7 +376,8 @@ impl Transfers {
     }
 }
 
-/// The node that reads a blob from the origin for all. The directory names the heaviest of those who get it to everybody, so that all elect the same.
+/// Elects the member that reads a blob from the origin. All fetching members agree, because the directory
+/// reports the highest-ranked one to each of them.
 fn elected(blob: &BlobId, own: NodeId, others: impl IntoIterator<Item = NodeId>) -> NodeId {
     let what = Key::of(blob).number();
     others.into_iter().chain([own]).max_by_key(|node| weight(what, node_key(node))).unwrap_or(own)

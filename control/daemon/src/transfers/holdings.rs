@@ -1,4 +1,4 @@
-//! What this node and other members have of blobs and trees.
+//! Reports how much of a blob or tree this node and other members hold.
 
 use std::collections::{BTreeSet, HashMap, HashSet};
 use std::sync::Arc;
@@ -10,11 +10,11 @@ use velo_socket::{BlobStat, JobState};
 use super::{Transfers, origin};
 use crate::velod::VelodError;
 
-/// The largest table that is read to say how much of its tree is here, in bytes.
+/// Maximum size of a table that is read to count the local parts of its tree.
 const COUNTED_TABLE_BYTES: u64 = 64 << 20;
 
 impl Transfers {
-    /// What this node has of these, for another one.
+    /// Returns this node's holdings of the blobs, in order.
     pub(crate) async fn holdings(&self, ids: &[BlobId]) -> Result<Vec<Option<Holding>>, VelodError> {
         let stats = self.velod.stat(ids.to_vec()).await?;
         let pulling: HashSet<BlobId> = self
@@ -27,7 +27,7 @@ impl Transfers {
             .collect();
         let holding = |(id, stat): (&BlobId, Option<BlobStat>)| {
             let complete = stat.as_ref().is_some_and(|stat| stat.complete);
-            // The table of a tree may be complete while what it names is still missing.
+            // The table of a tree may be complete while its files are still being fetched.
             let pulling = pulling.contains(id);
             let pieces = stat.as_ref().map_or(0, |stat| stat.have.count());
             (complete || pulling || pieces > 0).then(|| Holding {
@@ -45,7 +45,7 @@ impl Transfers {
         Ok(ids.iter().zip(stats).map(holding).collect())
     }
 
-    /// How much of these trees is here.
+    /// Counts the local parts of each tree.
     pub(crate) async fn tree_holdings(&self, trees: &[BlobId]) -> Vec<Option<TreeHolding>> {
         let mut holdings = Vec::with_capacity(trees.len());
         for tree in trees {
@@ -54,7 +54,7 @@ impl Transfers {
         holdings
     }
 
-    /// None where its table is not here, is too large to be counted, or is no table.
+    /// Returns `None` if the table is absent, too large or invalid.
     pub(super) async fn tree_holding(&self, tree: BlobId) -> Option<TreeHolding> {
         let table = origin::read(&self.velod, tree, COUNTED_TABLE_BYTES).await.ok()?;
         let parts = origin::parts(tree, table).ok()?;
@@ -66,7 +66,7 @@ impl Transfers {
         Some(TreeHolding { complete, total: parts.len() as u64 })
     }
 
-    /// How much of these trees is on which of these members, and on this one.
+    /// Counts the parts of each tree on `members` and on this node.
     pub(crate) async fn ask_trees(
         self: &Arc<Self>,
         trees: &[BlobId],

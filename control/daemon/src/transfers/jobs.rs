@@ -1,4 +1,4 @@
-//! What other services ask of transfers.
+//! The interface of the fetch service for other services.
 
 use std::collections::{BTreeSet, HashMap};
 use std::sync::Arc;
@@ -13,10 +13,10 @@ use super::Transfers;
 use super::progress::Progress;
 use crate::velod::VelodError;
 
-/// Brings content to this node, and knows how much of it is where.
+/// Fetches content to this node, and reports holdings.
 #[async_trait]
 pub(crate) trait Jobs: Send + Sync {
-    /// Begins to bring something, whose size may be known.
+    /// Starts a job that fetches `root` into the store. `size_bytes` must come from a trusted source.
     async fn bring(
         &self,
         root: ObjectId,
@@ -24,22 +24,22 @@ pub(crate) trait Jobs: Send + Sync {
         priority: Priority,
     ) -> Result<JobId, VelodError>;
 
-    /// Finds sources for a job that the caller has begun on velod.
+    /// Finds sources for a job that the caller has started on velod.
     async fn feed_job(&self, job: JobId) -> Result<(), VelodError>;
 
-    /// Follows a job, whose state velod tells so often.
+    /// Subscribes to the progress of a job.
     async fn follow(&self, job: JobId, every: Duration) -> Result<Progress, VelodError>;
 
-    /// The state of a job. A job that waits goes on for as long as somebody asks.
+    /// Returns the status of a job. Each query keeps a waiting job alive.
     async fn status(&self, job: JobId) -> Result<JobStatus, VelodError>;
 
-    /// What this node has of these.
+    /// Returns this node's holdings of the blobs, in order.
     async fn holdings(&self, ids: &[BlobId]) -> Result<Vec<Option<Holding>>, VelodError>;
 
-    /// How much of these trees this node has.
+    /// Counts the local parts of each tree.
     async fn tree_holdings(&self, trees: &[BlobId]) -> Vec<Option<TreeHolding>>;
 
-    /// How much of these trees is on which of these members, and on this one.
+    /// Counts the parts of each tree on `members` and on this node.
     async fn ask_trees(
         &self,
         trees: &[BlobId],

@@ -10,38 +10,35 @@ use velo_socket::{JobId, JobState, JobStatus};
 use super::pull::Pulls;
 use crate::velod::{Velod, VelodError};
 
-/// How often whoever waits has a say.
+/// Maximum time before the caller can check its own timeouts.
 const LOOK: Duration = Duration::from_millis(250);
 
-/// Why a job brought nothing.
+/// Reason for which a job did not complete.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum Ended {
-    /// It failed.
     #[error("{0}")]
     Failed(velo_socket::Error),
-    /// Somebody cancelled it.
     #[error("its transfer was cancelled")]
     Cancelled,
-    /// velod went away.
     #[error(transparent)]
     Velod(#[from] VelodError),
 }
 
-/// How a job goes on.
+/// A subscription to the status of a job.
 pub(crate) struct Progress {
     velod: Velod,
     pulls: Arc<Pulls>,
     job: JobId,
     statuses: mpsc::Receiver<JobStatus>,
     done_bytes: u64,
-    /// When a byte came last.
+    /// Time of the last progress.
     came: Instant,
-    /// When it last had a source.
+    /// Time at which the job last had a source.
     supplied: Instant,
 }
 
 impl Progress {
-    /// Follows a job, whose state velod tells so often.
+    /// Subscribes to a job's status at the given interval.
     ///
     /// # Errors
     /// [`VelodError`].
@@ -56,7 +53,7 @@ impl Progress {
         Ok(Self { velod, pulls, job, statuses, done_bytes: 0, came: now, supplied: now })
     }
 
-    /// Waits for a moment. False: all has come.
+    /// Waits briefly for the next status. Returns false once the job is complete.
     ///
     /// # Errors
     /// [`Ended`].
@@ -81,22 +78,20 @@ impl Progress {
         Ok(true)
     }
 
-    /// Bytes that have come.
     pub(crate) fn done_bytes(&self) -> u64 {
         self.done_bytes
     }
 
-    /// For how long nothing has come.
+    /// Returns the time since the last progress.
     pub(crate) fn idle(&self) -> Duration {
         self.came.elapsed()
     }
 
-    /// For how long it has waited for a source.
+    /// Returns the time for which the job has had no source.
     pub(crate) fn waited(&self) -> Duration {
         self.supplied.elapsed()
     }
 
-    /// Gives it up.
     pub(crate) async fn cancel(self) {
         if let Err(error) = self.velod.cancel(self.job).await {
             tracing::debug!(%error, job = self.job, "cannot cancel a job");

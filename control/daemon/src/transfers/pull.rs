@@ -1,6 +1,7 @@
-//! Starts a job with the members that have its content. `feed.rs` then supplies it with more sources.
+//! The registry of jobs for which this node finds sources.
 //!
-//! A node that searches for content also says that it is fetching it. So nodes that fetch the same content become sources for each other.
+//! A node that searches for content also reports that it is fetching it. Nodes that fetch the same content
+//! thus become sources for each other.
 
 use std::collections::{BTreeSet, HashMap, HashSet, VecDeque};
 use std::sync::{Arc, Mutex};
@@ -20,23 +21,23 @@ use crate::metrics::Tier;
 use crate::transfers::feed::Round;
 use crate::velod::VelodError;
 
-/// How long a pull waits for the first holder before the job begins without one.
+/// Maximum wait for the first holder before a job starts without one.
 const FIRST_HOLDER: Duration = Duration::from_millis(800);
-/// Jobs that are fed at once.
+/// Maximum number of registered jobs.
 const MOST_JOBS: usize = 1024;
 
-/// Jobs that are taken up at once after a start.
+/// Jobs that are resumed concurrently after a restart.
 const FED_AT_ONCE: usize = 16;
-/// How long a node that asked for something while it pulled it is remembered for jobs that begin here.
+/// Time for which another member's fetch is remembered for jobs that start later.
 const MEMORY: Duration = Duration::from_secs(10);
-/// How many of them.
+/// Maximum number of remembered fetches.
 const MOST_REMEMBERED: usize = 4096;
 
-/// The jobs that this node feeds, and who pulls what elsewhere.
+/// The active jobs of this node, and recent fetches of other members.
 #[derive(Debug, Default)]
 pub struct Pulls {
     fed: Mutex<HashMap<JobId, Fed>>,
-    /// Of two nodes that begin at one time, each may ask before the other's job is there.
+    /// If two nodes start together, each may search before the other's job exists.
     elsewhere: Mutex<VecDeque<(Instant, NodeId, BlobId)>>,
 }
 
@@ -44,16 +45,16 @@ pub struct Pulls {
 struct Fed {
     roots: HashSet<BlobId>,
     sources: BTreeSet<NodeId>,
-    /// Those of them that have all of it.
+    /// The sources that hold all of the content.
     complete: BTreeSet<NodeId>,
-    /// When somebody last asked about it.
+    /// Time of the last query by a client.
     asked: Instant,
 }
 
 impl Pulls {
-    /// A node pulls these. The jobs here that get one of them too, and do not have the node as a source yet.
+    /// Records that `node` fetches `ids`. Returns the local jobs for which it is a new source.
     fn meet(&self, node: NodeId, ids: &[BlobId]) -> Vec<JobId> {
-        // In this order, as in `begin`: a job that begins now finds the node in one place or the other.
+        // Record first: a job that starts concurrently then finds the node here, or is found below.
         {
             let now = Instant::now();
             let mut elsewhere = lock(&self.elsewhere);
@@ -69,40 +70,40 @@ impl Pulls {
         same.filter_map(|(job, fed)| fed.sources.insert(node).then_some(*job)).collect()
     }
 
-    /// Who was lately heard to pull one of these.
+    /// Returns the members that recently fetched any of `ids`.
     fn pullers(&self, ids: &[BlobId]) -> BTreeSet<NodeId> {
         let elsewhere = lock(&self.elsewhere);
         let fresh = elsewhere.iter().filter(|(at, _, blob)| at.elapsed() < MEMORY && ids.contains(blob));
         fresh.map(|(_, node, _)| *node).collect()
     }
 
-    /// The sources that a job has been given.
+    /// Returns the sources of a job.
     pub(crate) fn sources(&self, job: JobId) -> Vec<NodeId> {
         lock(&self.fed).get(&job).map(|fed| fed.sources.iter().copied().collect()).unwrap_or_default()
     }
 
-    /// Notes sources; gives those that are new.
+    /// Records sources, and returns the new ones.
     pub(crate) fn add(&self, job: JobId, sources: &[NodeId]) -> Vec<NodeId> {
         let mut fed = lock(&self.fed);
         let Some(fed) = fed.get_mut(&job) else { return Vec::new() };
         sources.iter().copied().filter(|node| fed.sources.insert(*node)).collect()
     }
 
-    /// Notes who has all that a job gets; gives those of whom that is new.
+    /// Records complete holders, and returns the new ones.
     fn add_complete(&self, job: JobId, nodes: &[NodeId]) -> Vec<NodeId> {
         let mut fed = lock(&self.fed);
         let Some(fed) = fed.get_mut(&job) else { return Vec::new() };
         nodes.iter().copied().filter(|node| fed.complete.insert(*node)).collect()
     }
 
-    /// Somebody is interested in a job.
+    /// Records a query by a client.
     pub(crate) fn touch(&self, job: JobId) {
         if let Some(fed) = lock(&self.fed).get_mut(&job) {
             fed.asked = Instant::now();
         }
     }
 
-    /// How long nobody has been interested in a job.
+    /// Returns the time since the last query.
     pub(crate) fn unasked(&self, job: JobId) -> Duration {
         lock(&self.fed).get(&job).map(|fed| fed.asked.elapsed()).unwrap_or_default()
     }
@@ -124,7 +125,7 @@ impl Pulls {
 }
 
 impl Transfers {
-    /// Another node pulls these: the jobs here that get them too take it as a source.
+    /// Adds a member that fetches `ids` as a source to the local jobs for the same content.
     pub(crate) async fn meet_puller(&self, node: NodeId, ids: &[BlobId]) {
         for job in self.pulls.meet(node, ids) {
             if let Err(error) = self.velod.add_sources(job, vec![node]).await {
@@ -181,7 +182,8 @@ impl Transfers {
             .unwrap_or_else(|error| Err(VelodError::Down(format!("cannot start the job: {error}"))))
     }
 
-    /// Asks the tiers before a job begins: small content comes from the cache, and members are asked until the first has something.
+    /// Queries the tiers before a job starts: loads small content from the cache, and waits for the first
+    /// holder.
     ///
     /// # Errors
     /// [`VelodError`].
@@ -197,7 +199,7 @@ impl Transfers {
             let found = stat.as_ref().filter(|stat| stat.complete);
             self.metrics.looked(Tier::L1, found.map(|stat| stat.size_bytes.unwrap_or(0)), begun.elapsed());
         }
-        // The packs of a tree may be missing where its table is here: `velo get` looks at that first.
+        // A tree may lack packs although its table is local.
         let whole_tree =
             parts != Parts::Tables && roots.iter().any(|(root, _)| root.kind == ObjectKind::Tree);
         if self.cache.is_some() && (whole_tree || !all_complete(&here)) {
@@ -206,7 +208,7 @@ impl Transfers {
         }
         let mut answers = self.directory.search(&ids, Purpose::Pull);
         let mut round = Round::of(&ids);
-        // What is here begins at once; what it names may have to be found meanwhile.
+        // A job with local roots starts at once. Holders of a tree's files are found while it runs.
         if !all_complete(&here) {
             let begun = Instant::now();
             let first = async {
@@ -218,7 +220,7 @@ impl Transfers {
                 }
             };
             let _ = tokio::time::timeout(FIRST_HOLDER, first).await;
-            // Its bytes are counted when they have come.
+            // The bytes are counted when the job ends.
             self.metrics.looked(Tier::L3, round.has_holder().then_some(0), begun.elapsed());
         }
         Ok((round, answers))
@@ -280,7 +282,7 @@ impl Transfers {
         stream::iter(feeding).buffer_unordered(FED_AT_ONCE).collect::<()>().await;
     }
 
-    /// Where one job stands.
+    /// Returns the status of a job, or [`ErrorCode::NotFound`].
     ///
     /// # Errors
     /// [`VelodError`], with [`ErrorCode::NotFound`] where there is no such job.
@@ -291,7 +293,7 @@ impl Transfers {
         })
     }
 
-    /// Hands the job those who were heard to pull the same.
+    /// Adds the members that recently fetched the same content as sources.
     async fn add_pullers(&self, job: JobId, ids: &[BlobId]) {
         let pullers: Vec<NodeId> =
             self.pulls.pullers(ids).into_iter().filter(|node| !self.cluster.revoked(node)).collect();
@@ -303,7 +305,7 @@ impl Transfers {
         }
     }
 
-    /// Hands the job every source as it answers.
+    /// Adds each source to the job as its response arrives.
     pub(crate) async fn finish_round(&self, job: JobId, answers: &mut Receiver<Answered>, round: &mut Round) {
         self.hand_on(job, round).await;
         while let Some((node, holdings)) = answers.recv().await {
@@ -312,7 +314,7 @@ impl Transfers {
         }
     }
 
-    /// Tells velod what it does not know yet of those who have or get what a job gets.
+    /// Sends the new sources of a round to velod.
     async fn hand_on(&self, job: JobId, round: &Round) {
         let new = self.pulls.add(job, &round.sources());
         let complete = self.pulls.add_complete(job, &round.complete());
@@ -334,7 +336,7 @@ fn all_complete(stats: &[Option<BlobStat>]) -> bool {
     stats.iter().all(|stat| stat.as_ref().is_some_and(|stat| stat.complete))
 }
 
-/// Whether a job has not ended.
+/// Returns whether a job is running or waiting.
 pub(crate) fn goes_on(status: &JobStatus) -> bool {
     matches!(status.state, JobState::Running | JobState::Waiting)
 }
@@ -353,7 +355,7 @@ mod tests {
         let services = &nodes[1].services;
         let job = services.velod.pull(vec![root], vec![None], false, vec![], Priority::Normal).await;
         let job = job.expect("a job");
-        // The caller goes where it has to wait for the first time after the job was begun.
+        // Drop the request at its first await after the job was registered.
         let mut asking = Box::pin(services.transfers.feed_job(job));
         while !lock(&services.transfers.pulls.fed).contains_key(&job) {
             std::future::poll_fn(|context| Poll::Ready(asking.as_mut().poll(context).is_ready())).await;

@@ -1,5 +1,4 @@
-//! Looks for content in the tiers: L1 this host, L2 the datacentre cache, L3 the members, L4 the origin. Content from a lower tier fills those
-//! above it.
+//! Reports the state of content in each tier, for `GET /v1/tiers`.
 //!
 //! A job asks L2 for small content before it asks the members. `feed.rs` asks the members and the origin.
 
@@ -18,24 +17,24 @@ use crate::transfers::cache::{Cache, Looked, Value};
 use crate::transfers::origin;
 use velo_api::TierView;
 
-/// Packs, and outboards of large files, of one tree that are looked for in the cache.
+/// Maximum numbers of packs and outboards of one tree that use the cache.
 const MOST_PACKS: usize = 16;
 const MOST_OUTBOARDS: usize = 64;
-/// Outboards that are looked for, or stored, at once.
+/// Concurrent reads or writes of outboards.
 const AT_ONCE: usize = 16;
-/// The largest table that is looked at for its packs, in bytes.
+/// Maximum size of a table that is parsed to find its packs.
 const TABLE_BYTES: u64 = 64 << 20;
 
-/// What a job brings into the store of a tree.
+/// The parts of a tree that a job fetches into the store.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Parts {
     Tables,
-    /// Its large files go elsewhere. Their outboards would reserve room in the store.
+    /// Tables and packs. Large files go to the caller, and their outboards would reserve space in the store.
     Small,
     All,
 }
 
-/// Whether it is the outboard of such a content that belongs there, and not the content.
+/// Returns whether the cache holds the outboard of a blob of this size instead of the blob.
 fn has_outboard(cache: &Cache, size_bytes: u64) -> bool {
     !cache.takes(size_bytes) && cache.takes(Outboard::encoded_bytes(size_bytes).max(1))
 }
@@ -46,12 +45,12 @@ fn partial(tree: &TreeHolding) -> Option<String> {
 }
 
 impl Transfers {
-    /// Fills L1 from L2 with what of these is small: blobs, tables, the packs that they name, and the outboards of their large files. Each root
-    /// with its size, if that is known.
+    /// Loads small blobs, tables, packs and the outboards of large files into the store. Each root comes with
+    /// its size, if known.
     pub(crate) async fn from_cache(self: &Arc<Self>, roots: &[(ObjectId, Option<u64>)], parts: Parts) {
         let Some(cache) = &self.cache else { return };
         for (root, _) in roots.iter().filter(|(_, size)| size.is_none_or(|size| cache.takes(size))) {
-            // Of many who ask for one id at once, one asks the cache: the others then find it here.
+            // Of concurrent requests for one id, only the first reads the cache.
             let _one = self.looking[usize::from(root.blob.as_bytes()[0]) % self.looking.len()].lock().await;
             if !self.look_in_cache(cache, root.blob).await
                 || root.kind != ObjectKind::Tree
@@ -70,7 +69,7 @@ impl Transfers {
         }
     }
 
-    /// Of a tree whose table is here, the packs that belong into the cache, and the contents whose outboards do.
+    /// Returns the cacheable packs of a local tree, and its files with cacheable outboards.
     async fn parts_for_cache(&self, cache: &Cache, tree: BlobId) -> (Vec<BlobId>, Vec<Named>) {
         let table = origin::read(&self.velod, tree, TABLE_BYTES).await;
         let Some(tree) = table.ok().and_then(|table| Tree::parse(table).ok()) else {
@@ -86,7 +85,7 @@ impl Transfers {
         here.iter().flatten().any(|stat| stat.complete)
     }
 
-    /// Asks the cache, and counts what comes of it.
+    /// Reads an entry and records the metrics.
     async fn ask_cache(&self, cache: &Arc<Cache>, wanted: Value) -> Option<Vec<u8>> {
         let begun = Instant::now();
         let looked = cache.get(wanted).await;
@@ -106,7 +105,7 @@ impl Transfers {
         None
     }
 
-    /// Whether it is here now.
+    /// Loads a blob unless it is local. Returns whether it is local afterwards.
     async fn look_in_cache(&self, cache: &Arc<Cache>, blob: BlobId) -> bool {
         if self.is_here(blob).await {
             return true;
@@ -119,7 +118,7 @@ impl Transfers {
         kept.is_ok()
     }
 
-    /// Looks for the outboard of a content that is to be received: then no member is asked for it.
+    /// Loads the outboard of a missing blob, which saves a request to a member.
     async fn outboard_from_cache(&self, cache: &Arc<Cache>, of: Named) {
         let known = self.velod.stat(vec![of.blob]).await.unwrap_or_default().iter().any(Option::is_some);
         if known || !has_outboard(cache, of.size_bytes) {
@@ -133,7 +132,7 @@ impl Transfers {
         }
     }
 
-    /// Fills L2 with what of a root is small and came from further away.
+    /// Writes the cacheable parts of a root that the cache lacks.
     pub(crate) async fn fill_cache(&self, root: ObjectId) {
         let Some(cache) = &self.cache else { return };
         let (mut small, mut large) = (vec![root.blob], Vec::new());
@@ -162,7 +161,7 @@ impl Transfers {
         stream::iter(outboards).buffer_unordered(AT_ONCE).collect::<()>().await;
     }
 
-    /// What each tier says of an id, and how long it takes to say so.
+    /// Queries each tier for `id`, and measures its latency.
     pub(crate) async fn tiers(self: &Arc<Self>, id: ObjectId) -> Vec<TierView> {
         let view = |tier: &str, begun: Instant, state: &str, detail: String| TierView {
             tier: tier.to_owned(),
@@ -227,7 +226,7 @@ impl Transfers {
                 view("L3", begun, "lacks", format!("no reachable member has it; {silent} did not answer"))
             }
         };
-        // Whoever gets it begins with the first one.
+        // A transfer would start with the first holder.
         if let Some(first) = first {
             peers.micros = u64::try_from((first - begun).as_micros()).unwrap_or(u64::MAX);
         }
@@ -246,7 +245,7 @@ impl Transfers {
 }
 
 impl Transfers {
-    /// Tells early what is wrong with the origin: a wrong bucket looks as if it had nothing.
+    /// Checks the origin at startup, because a misconfigured bucket looks empty, and aborts stale uploads.
     pub(crate) async fn try_origin(self: Arc<Self>) {
         let Some(origin) = &self.origin else { return };
         if let Some(error) = origin.trouble().await {

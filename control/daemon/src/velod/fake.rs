@@ -16,7 +16,7 @@ use velo_socket::{
 use super::{Answer, Incoming, Link, VelodError};
 use crate::lock;
 
-/// Carries the calls.
+/// Routes calls between fake nodes.
 #[derive(Default)]
 pub(crate) struct Net {
     serving: Mutex<HashMap<NodeId, mpsc::Sender<Incoming>>>,
@@ -24,7 +24,7 @@ pub(crate) struct Net {
 }
 
 impl Net {
-    /// Cuts a node off, or brings it back.
+    /// Disconnects or reconnects a node.
     pub(crate) fn cut(&self, node: NodeId, off: bool) {
         let mut cut = lock(&self.cut);
         if off {
@@ -35,7 +35,6 @@ impl Net {
     }
 }
 
-/// What such a velod holds.
 #[derive(Default)]
 pub(crate) struct State {
     pub(crate) book: BTreeMap<(String, Vec<u8>), Vec<u8>>,
@@ -44,19 +43,18 @@ pub(crate) struct State {
     pub(crate) kept: BTreeSet<ObjectId>,
     pub(crate) jobs: BTreeMap<JobId, JobStatus>,
     pub(crate) sources: BTreeMap<JobId, BTreeSet<NodeId>>,
-    /// How often somebody gave a job more sources, or none.
+    /// Number of `AddSources` requests for each job, including empty ones.
     pub(crate) wakes: BTreeMap<JobId, usize>,
     pub(crate) tables_only: BTreeSet<JobId>,
     /// The last pull's priority and sizes.
     pub(crate) pulled: (Priority, Vec<Option<u64>>),
     pub(crate) members: Vec<Member>,
     pub(crate) revoked: Vec<NodeId>,
-    /// Whether its certificate has ended: then it calls as somebody whom nobody knows.
+    /// With an expired certificate, the node calls as an unauthenticated peer.
     pub(crate) expired: bool,
     pub(crate) reloads: usize,
 }
 
-/// One velod.
 #[derive(Clone)]
 pub(crate) struct Fake {
     pub(crate) node: NodeId,
@@ -69,7 +67,7 @@ fn refused(code: ErrorCode, message: &str) -> VelodError {
 }
 
 impl State {
-    /// Puts a content there, as a put would; jobs that miss it are done with it, or miss what it names.
+    /// Stores a blob and updates the jobs that lack it. For a tree table, they then lack its parts.
     pub(crate) fn store(&mut self, content: &[u8]) -> BlobId {
         let id = BlobId::of(content);
         self.blobs.insert(id, content.to_vec());

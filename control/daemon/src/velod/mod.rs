@@ -22,36 +22,36 @@ use velo_socket::{
 
 pub use socket::Socket;
 
-/// Why velod did not do something.
+/// Failure of a request to velod.
 #[derive(Debug, Clone, thiserror::Error)]
 pub enum VelodError {
-    /// It cannot be reached (it may be starting again).
+    /// velod is unreachable, for example during a restart.
     #[error("velod does not answer: {0}")]
     Down(String),
-    /// It said no.
+    /// velod returned an error.
     #[error(transparent)]
     Refused(#[from] velo_socket::Error),
-    /// It answered something else than was asked.
+    /// The response does not match the request.
     #[error("velod sent an unexpected answer to `{0}`: run the same release of velod and velo-control")]
     Unexpected(&'static str),
 }
 
-/// An answer and the descriptors beside it.
+/// A response with its descriptors.
 pub type Answer = (Response, Vec<OwnedFd>);
 
-/// A call of another node (or of somebody who wants to join), which waits for [`Incoming::answer`].
+/// A call from a member or a joining node, which waits for [`Incoming::answer`].
 #[derive(Debug)]
 pub struct Incoming {
-    /// Who calls.
+    /// The sender.
     pub from: Caller,
-    /// What.
+    /// The encoded request.
     pub payload: Vec<u8>,
     call: u64,
     answers: mpsc::Sender<(u64, Result<Vec<u8>, String>)>,
 }
 
 impl Incoming {
-    /// Makes one; answers go into the channel with the call's number.
+    /// Creates a call whose response is sent to the channel, together with the call's number.
     pub fn new(
         from: Caller,
         payload: Vec<u8>,
@@ -61,38 +61,38 @@ impl Incoming {
         Self { from, payload, call, answers }
     }
 
-    /// Answers it.
+    /// Sends the response.
     pub async fn answer(self, reply: Result<Vec<u8>, String>) {
         let _ = self.answers.send((self.call, reply)).await;
     }
 }
 
-/// A way to velod.
+/// A transport to velod.
 pub trait Link: Send + Sync + 'static {
-    /// One question, one answer.
+    /// Sends a request that has one response.
     fn ask(&self, request: Request, descriptors: Vec<OwnedFd>) -> BoxFuture<'_, Result<Answer, VelodError>>;
-    /// The progress of a job, until it has ended.
+    /// Streams the status of a job until it ends.
     fn watch(
         &self,
         job: JobId,
         every_ms: u32,
     ) -> BoxFuture<'_, Result<mpsc::Receiver<JobStatus>, VelodError>>;
-    /// The calls of other nodes, until velod goes away.
+    /// Streams the calls of other nodes until the connection closes.
     fn serve(&self) -> BoxFuture<'_, Result<mpsc::Receiver<Incoming>, VelodError>>;
 }
 
-/// A key of the book and its new value; none: it is to be deleted.
+/// A metadata key and its new value. `None` deletes the key.
 pub type BookChange = (Vec<u8>, Option<Vec<u8>>);
 
-/// Changes of the book that are asked for at once where there are many.
+/// Concurrent writes of a batch of metadata changes.
 const BOOK_CHANGES: usize = 32;
 
-/// A value of velod's gauges.
+/// Returns a gauge of velod, or 0 if it is absent.
 pub(crate) fn gauge(status: &Status, name: &str) -> u64 {
     status.gauges.iter().find(|(own, _)| own == name).map_or(0, |(_, value)| *value)
 }
 
-/// What the store can still take: what its capacity and the disk leave.
+/// Returns the free space of the store, limited by its capacity and its disks.
 pub(crate) fn store_free_bytes(status: &Status) -> u64 {
     let disk = gauge(status, "store_disk_free_bytes");
     match gauge(status, "store_capacity_bytes") {
@@ -101,7 +101,7 @@ pub(crate) fn store_free_bytes(status: &Status) -> u64 {
     }
 }
 
-/// What the store could take for others: also what is cache now would make room.
+/// Returns the free space that the store would have after evicting all cached content.
 pub(crate) fn store_room_bytes(status: &Status) -> u64 {
     let pinned = gauge(status, "store_pinned_bytes");
     let evictable = gauge(status, "store_used_bytes").saturating_sub(pinned);
@@ -112,7 +112,7 @@ pub(crate) fn store_room_bytes(status: &Status) -> u64 {
     }
 }
 
-/// velod.
+/// A typed client of velod.
 #[derive(Clone)]
 pub struct Velod(Arc<dyn Link>);
 
@@ -127,7 +127,7 @@ macro_rules! expect {
 }
 
 impl Velod {
-    /// Over this link.
+    /// Creates a client that uses `link`.
     pub fn new(link: impl Link) -> Self {
         Self(Arc::new(link))
     }
@@ -136,14 +136,14 @@ impl Velod {
         self.0.ask(request, Vec::new())
     }
 
-    /// What it has of these blobs, in order.
+    /// Returns the local state of each blob, in order.
     pub async fn stat(&self, blobs: Vec<BlobId>) -> Result<Vec<Option<BlobStat>>, VelodError> {
         let asked = blobs.len();
         let stats = expect!(self.ask(Request::Stat(blobs)), "stat", Response::Stats(stats) => stats)?;
         if stats.len() == asked { Ok(stats) } else { Err(VelodError::Unexpected("stat")) }
     }
 
-    /// All blobs that are here, complete or in part.
+    /// Lists all complete and partial blobs.
     pub async fn list(&self) -> Result<Vec<BlobId>, VelodError> {
         const PAGE: u32 = 1000;
         let mut held: Vec<BlobId> = Vec::new();
@@ -157,12 +157,12 @@ impl Velod {
         }
     }
 
-    /// The ids that begin so.
+    /// Returns the local ids with this prefix.
     pub async fn resolve(&self, prefix: IdPrefix) -> Result<Vec<BlobId>, VelodError> {
         expect!(self.ask(Request::Resolve(prefix)), "resolve", Response::Ids(ids) => ids)
     }
 
-    /// A descriptor of a blob: the file, where in it the blob begins, its size, and whether all of it is there.
+    /// Opens a blob. Returns its file, offset, size, and whether it is complete.
     pub async fn open(&self, blob: BlobId, partial: bool) -> Result<(OwnedFd, u64, u64, bool), VelodError> {
         let (response, descriptors) = self.ask(Request::Open { blob, partial }).await?;
         match (response, descriptors.into_iter().next()) {
@@ -174,13 +174,13 @@ impl Velod {
         }
     }
 
-    /// The outboard of a complete blob, encoded; none where it has only one piece.
+    /// Returns the encoded outboard of a complete blob, or `None` if it has only one piece.
     pub async fn outboard(&self, blob: BlobId) -> Result<Option<Vec<u8>>, VelodError> {
         let (response, descriptors) = self.ask(Request::Outboard { blob }).await?;
         match (response, descriptors.into_iter().next()) {
             (Response::Done, _) => Ok(None),
             (Response::Opened { size_bytes, .. }, Some(file)) => {
-                // It lies in memory: this does not wait.
+                // Reading a memory file does not block.
                 let mut bytes = vec![0; usize::try_from(size_bytes).unwrap_or(0)];
                 let read = std::fs::File::from(file).read_exact_at(&mut bytes, 0);
                 read.map_err(|error| VelodError::Down(error.to_string()))?;
@@ -191,7 +191,7 @@ impl Velod {
         }
     }
 
-    /// Hands it the outboard of a blob that is to be received and is known to have this size.
+    /// Supplies the outboard of a blob that a job will fetch. The size must be trusted.
     pub async fn take_outboard(
         &self,
         blob: BlobId,
@@ -204,20 +204,20 @@ impl Velod {
         expect!(asked, "take outboard", Response::Done => ())
     }
 
-    /// Has what is missing of a range received before everything else, and waits until it is verified.
+    /// Prioritises a range, and waits until it is verified.
     pub async fn demand(&self, blob: BlobId, range: Range<u64>, timeout: Duration) -> Result<(), VelodError> {
         let timeout_ms = u64::try_from(timeout.as_millis()).unwrap_or(u64::MAX);
         expect!(self.ask(Request::Demand { blob, range, timeout_ms }), "demand", Response::Done => ())
     }
 
-    /// Ingests what comes out of a pipe or file.
+    /// Stores a blob with a known id from a pipe or file.
     pub async fn ingest(&self, expected: BlobId, from: OwnedFd) -> Result<Ingested, VelodError> {
         let asked = self.0.ask(Request::Ingest { expected }, vec![from]);
         let ingested = expect!(asked, "ingest", Response::Ingested(ingested) => ingested)?;
         ingested.first().copied().ok_or(VelodError::Unexpected("ingest"))
     }
 
-    /// Ingests a content that is in memory.
+    /// Stores a blob from memory.
     pub async fn ingest_bytes(&self, blob: BlobId, content: Vec<u8>) -> Result<Ingested, VelodError> {
         let file = tokio::task::spawn_blocking(move || {
             let mut file = velo_socket::memory_file("velo-content", &content)?;
@@ -228,14 +228,14 @@ impl Velod {
         self.ingest(blob, file.into()).await
     }
 
-    /// Ingests what comes out of a pipe or file and has this many bytes; its id is found on the way.
+    /// Stores a blob of known size and unknown id from a pipe or file.
     pub async fn ingest_sized(&self, size_bytes: u64, from: OwnedFd) -> Result<Ingested, VelodError> {
         let asked = self.0.ask(Request::IngestSized { size_bytes }, vec![from]);
         let ingested = expect!(asked, "ingest", Response::Ingested(ingested) => ingested)?;
         ingested.first().copied().ok_or(VelodError::Unexpected("ingest"))
     }
 
-    /// The same for a file that nobody changes any more, from its beginning: it may not even be copied.
+    /// Stores an immutable file, as a hard link if possible.
     ///
     /// # Errors
     /// [`VelodError`].
@@ -245,7 +245,7 @@ impl Velod {
         ingested.first().copied().ok_or(VelodError::Unexpected("adopt"))
     }
 
-    /// Starts a job; each root with its size, if a verified tree has told it.
+    /// Starts a job. `sizes` has the trusted size of each root, if known.
     pub async fn pull(
         &self,
         roots: Vec<ObjectId>,
@@ -258,34 +258,34 @@ impl Velod {
         expect!(self.ask(request), "pull", Response::Job(job) => job)
     }
 
-    /// Gives a job more sources.
+    /// Adds sources to a job.
     pub async fn add_sources(&self, job: JobId, sources: Vec<NodeId>) -> Result<(), VelodError> {
         let request = Request::AddSources { job, sources, complete: false };
         expect!(self.ask(request), "add sources", Response::Done => ())
     }
 
-    /// Gives a job sources that have all of it, as far as is known.
+    /// Adds sources that report a complete copy.
     pub async fn add_holders(&self, job: JobId, sources: Vec<NodeId>) -> Result<(), VelodError> {
         let request = Request::AddSources { job, sources, complete: true };
         expect!(self.ask(request), "add sources", Response::Done => ())
     }
 
-    /// Ends a job.
+    /// Cancels a job.
     pub async fn cancel(&self, job: JobId) -> Result<(), VelodError> {
         expect!(self.ask(Request::Cancel { job }), "cancel", Response::Done => ())
     }
 
-    /// All jobs.
+    /// Returns the active and recently ended jobs.
     pub async fn jobs(&self) -> Result<Vec<JobStatus>, VelodError> {
         expect!(self.ask(Request::Jobs), "jobs", Response::Jobs(jobs) => jobs)
     }
 
-    /// The progress of a job, until it has ended.
+    /// Streams the status of a job until it ends.
     pub async fn watch(&self, job: JobId, every_ms: u32) -> Result<mpsc::Receiver<JobStatus>, VelodError> {
         self.0.watch(job, every_ms).await
     }
 
-    /// Gives up blobs that are cache, as far as nobody uses them.
+    /// Evicts blobs, except those that are pinned or in use.
     pub async fn forget(&self, blobs: Vec<BlobId>) -> Result<(), VelodError> {
         expect!(self.ask(Request::Forget { blobs }), "forget", Response::Removed { .. } => ())
     }
@@ -310,7 +310,7 @@ impl Velod {
         expect!(self.ask(Request::Pins), "pins", Response::Pins(pins) => pins)
     }
 
-    /// A policy needs a copy here, or needs it no more.
+    /// Sets or releases the pin of a replication policy.
     pub async fn keep(&self, root: &ObjectId, kept: bool) -> Result<(), VelodError> {
         expect!(self.ask(Request::Keep { root: *root, kept }), "keep", Response::Done => ())
     }
@@ -325,22 +325,22 @@ impl Velod {
         expect!(self.ask(Request::Status), "status", Response::Status(status) => *status)
     }
 
-    /// Who is in the cluster.
+    /// Replaces the list of members.
     pub async fn members(&self, members: Vec<Member>) -> Result<(), VelodError> {
         expect!(self.ask(Request::Members(members)), "members", Response::Done => ())
     }
 
-    /// Who is revoked.
+    /// Replaces the list of revoked nodes.
     pub async fn revoked(&self, nodes: Vec<NodeId>) -> Result<(), VelodError> {
         expect!(self.ask(Request::Revoked(nodes)), "revoked", Response::Done => ())
     }
 
-    /// The certificate on the disk is a new one.
+    /// Makes velod read its certificate again.
     pub async fn reload_identity(&self) -> Result<(), VelodError> {
         expect!(self.ask(Request::ReloadIdentity), "reload", Response::Done => ())
     }
 
-    /// Asks the control service of another node.
+    /// Calls the control service of another node.
     pub async fn call(
         &self,
         node: NodeId,
@@ -351,18 +351,18 @@ impl Velod {
         expect!(self.ask(Request::Call { node, payload, timeout_ms }), "call", Response::Reply(reply) => reply)
     }
 
-    /// The calls of other nodes, until velod goes away.
+    /// Streams the calls of other nodes until the connection closes.
     pub async fn serve(&self) -> Result<mpsc::Receiver<Incoming>, VelodError> {
         self.0.serve().await
     }
 
-    /// A value of the book.
+    /// Reads a value of the metadata database.
     pub async fn metadata_get(&self, table: &str, key: &[u8]) -> Result<Option<Vec<u8>>, VelodError> {
         let request = Request::MetadataGet { table: table.to_owned(), key: key.to_owned() };
         expect!(self.ask(request), "book", Response::MetadataValue(value) => value)
     }
 
-    /// Writes a value of the book, or deletes it; durable when this returns.
+    /// Writes or deletes a metadata value durably.
     pub async fn metadata_put(
         &self,
         table: &str,
@@ -374,7 +374,7 @@ impl Velod {
         expect!(self.ask(request), "book", Response::Done => ())
     }
 
-    /// Writes many values of one table of the book, or deletes them. Several at once share a flush. What became of each, in order.
+    /// Applies changes concurrently, so that they share flushes. Returns the results in order.
     pub async fn metadata_put_all(
         &self,
         table: &str,
@@ -386,7 +386,7 @@ impl Velod {
         stream::iter(puts).buffered(BOOK_CHANGES).collect().await
     }
 
-    /// All entries of a table of the book.
+    /// Reads all entries of a metadata table.
     pub async fn metadata_scan(&self, table: &str) -> Result<Vec<(Vec<u8>, Vec<u8>)>, VelodError> {
         const PAGE: u32 = 1000;
         let mut entries: Vec<(Vec<u8>, Vec<u8>)> = Vec::new();

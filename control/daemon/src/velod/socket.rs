@@ -23,25 +23,25 @@ use velo_socket::{
 
 use super::{Answer, Incoming, Link, VelodError};
 
-/// Connections that are kept open between questions.
+/// Maximum number of pooled idle connections.
 const IDLE: usize = 32;
-/// Ordinary questions that wait at once.
+/// Maximum number of concurrent ordinary requests.
 const BUSY: usize = 96;
-/// Waits for a range at once. They take as long as a peer takes, and have turns of their own so that the others never stand behind them.
+/// Maximum number of concurrent range waits. They depend on peers, so they must not block ordinary requests.
 const WAITS: usize = 64;
-/// Contents that are ingested at once, likewise.
+/// Maximum number of concurrent ingests, which are slow too.
 const INGESTS: usize = 16;
-/// Descriptors that one answer may bring.
+/// Maximum number of descriptors in a response.
 const ANSWER_DESCRIPTORS: usize = 8;
 
-/// The way over the socket.
+/// The Unix socket transport.
 pub struct Socket {
     path: PathBuf,
     idle: Mutex<Vec<Connection>>,
     turns: Turns,
 }
 
-/// Who may ask now.
+/// Concurrency limits for each class of request.
 struct Turns {
     busy: Semaphore,
     waits: Semaphore,
@@ -74,7 +74,7 @@ fn down(error: impl ToString) -> VelodError {
 }
 
 impl Socket {
-    /// The socket at this path; nothing is connected yet.
+    /// Creates the transport. It connects on first use.
     pub fn new(path: &Path) -> Self {
         Self { path: path.to_owned(), idle: Mutex::new(Vec::new()), turns: Turns::new() }
     }
@@ -124,7 +124,7 @@ impl Socket {
 }
 
 impl Connection {
-    /// Whether it stands and nothing has come that was not asked for.
+    /// Returns whether the connection is open and has no unread data.
     fn quiet(&self) -> bool {
         let error = self.stream.try_read(&mut [0]).err();
         error.is_some_and(|error| error.kind() == io::ErrorKind::WouldBlock)
@@ -181,7 +181,7 @@ impl Connection {
     }
 }
 
-/// Sends one frame; its descriptors go beside its first bytes.
+/// Sends one frame, with its descriptors attached to the first bytes.
 async fn send(stream: &UnixStream, request: &Request, descriptors: &[OwnedFd]) -> io::Result<()> {
     let invalid = |reason: &str| io::Error::new(io::ErrorKind::InvalidInput, reason.to_owned());
     let body = request.to_bytes().map_err(|error| invalid(&error.to_string()))?;
@@ -303,7 +303,7 @@ mod tests {
 
     use super::*;
 
-    /// A velod on which no wait ever ends and no content is ever ingested.
+    /// Mocks a velod that never responds to waits and ingests.
     fn stuck(listener: UnixListener) {
         for stream in listener.incoming().flatten() {
             std::thread::spawn(move || {

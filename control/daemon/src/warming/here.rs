@@ -1,4 +1,4 @@
-//! The part of a node that is to have something.
+//! The target's side of a warm request: starts a job or an import, and reports its progress.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
@@ -18,17 +18,17 @@ use crate::velod::VelodError;
 
 /// The book's table of what was imported from where, which `velo ls` shows.
 const IMPORTED: &str = "imported";
-/// How long a node waits for a member that has something.
+/// Maximum wait for a holder.
 const PATIENCE: Duration = Duration::from_secs(30);
-/// What is remembered after its end.
+/// Maximum number of remembered tasks, including finished ones.
 const MOST: usize = 1024;
 
-/// Something that this node brings.
+/// A warm task on this node.
 pub(super) struct Here {
     work: Work,
-    /// Whether its end has been noted.
+    /// Whether the URL of the finished import has been recorded.
     noted: AtomicBool,
-    /// Since when nobody is known who has it.
+    /// Start of the current wait for a holder.
     waits: Mutex<Option<Instant>>,
 }
 
@@ -38,7 +38,7 @@ enum Work {
 }
 
 impl Warming {
-    /// Does what a member asks, or a user of this node. None where the number is not known.
+    /// Handles a request of the coordinator. Returns `None` for an unknown or stopped task.
     pub(crate) async fn answer(&self, question: WarmingRequest) -> Result<Option<WarmState>, VelodError> {
         let number = match question {
             WarmingRequest::Begin(content) => self.begin(content).await?,
@@ -74,7 +74,7 @@ impl Warming {
         if all.len() >= MOST {
             all.pop_first();
         }
-        // A number of the time before a restart must not mean something else now.
+        // Starting from the clock avoids reusing a number from before a restart.
         let number = all.last_key_value().map_or_else(crate::now_ms, |(last, _)| last + 1);
         all.insert(number, Arc::new(here));
         Ok(number)
@@ -130,7 +130,7 @@ impl Warming {
             (Work::Job(_, job), Some(WarmEnd::Failed { code: ErrorCode::Unreachable, .. })) => {
                 self.peers.velod.cancel(*job).await?;
             }
-            // What was there before has not been counted.
+            // Content that was already local has not been counted.
             (_, Some(WarmEnd::Complete { .. })) => state.done_bytes = state.total_bytes,
             _ => {}
         }

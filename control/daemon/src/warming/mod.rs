@@ -1,5 +1,6 @@
-//! Brings content to nodes ahead of time. Each node that is to have it gets a question, and brings it by a job or an import of its own: so all share what
-//! is read from outside, and get the rest from each other. The node that was asked by the user asks the others how far they are.
+//! Fetches content to several nodes ahead of time. The node that receives the user's request coordinates: it
+//! chooses the targets and polls them. Each target runs its own job or import, so the targets share reads
+//! from outside the cluster and exchange pieces.
 
 mod here;
 mod nodes;
@@ -17,7 +18,7 @@ use crate::transfers::Jobs;
 
 pub(crate) use nodes::{Chosen, Warm, WarmError};
 
-/// Brings what URLs name.
+/// The interface of the import service that warming uses.
 pub(crate) trait BringUrls: Send + Sync {
     /// The configured hub of Hugging Face.
     fn hub(&self) -> &str;
@@ -43,7 +44,7 @@ impl BringUrls for Arc<Imports> {
     }
 }
 
-/// What nodes are asked to have.
+/// The warming service.
 pub(crate) struct Warming {
     node: NodeId,
     peers: Peers,
@@ -51,9 +52,9 @@ pub(crate) struct Warming {
     directory: Box<dyn Holders>,
     transfers: Box<dyn Jobs>,
     imports: Box<dyn BringUrls>,
-    /// What this node brings.
+    /// Tasks that run on this node.
     here: Mutex<BTreeMap<u64, Arc<here::Here>>>,
-    /// What users of this node have asked for.
+    /// Requests that this node coordinates.
     asked: Mutex<BTreeMap<u64, Arc<Warm>>>,
 }
 

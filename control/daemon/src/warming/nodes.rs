@@ -1,4 +1,4 @@
-//! The part of the node that a user has asked: it chooses the nodes, asks them, and asks again how far they are.
+//! The coordinator's side of a warm request: chooses the target nodes, starts their tasks, and polls them.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex};
@@ -18,72 +18,65 @@ use crate::lock;
 use crate::peers::CALL_TIMEOUT;
 use crate::velod::VelodError;
 
-/// How long a node may be silent until that is the answer.
+/// A target fails after this time without a response.
 const PATIENCE: Duration = Duration::from_secs(30);
-/// What is remembered.
+/// Maximum number of remembered requests.
 const MOST: usize = 256;
-/// How a node answers that does not know a question.
+/// Part of the error with which an earlier release rejects an unknown request.
 const NOT_UNDERSTOOD: &str = "cannot be read or is too long";
 
-/// Why no nodes can be chosen.
+/// An invalid choice of nodes.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum WarmError {
-    /// There is no such zone.
     #[error(
         "no running node is in the zone {zone:?}: the zones are {zones}; write `all`, a number, or one of them"
     )]
     Zone {
-        /// What was asked for.
         zone: String,
-        /// What there is.
         zones: String,
     },
-    /// There are not so many.
     #[error("{asked} nodes were requested, but the number of nodes that are up is {there}")]
     TooFew {
-        /// What was asked for.
         asked: String,
-        /// What there is.
         there: usize,
     },
 }
 
-/// A node that is to have something.
+/// A target node.
 #[derive(Debug, Clone)]
 pub(crate) struct Chosen {
     pub(crate) node: NodeId,
     pub(crate) zone: String,
-    /// How far it is.
     pub(crate) state: WarmState,
-    /// Whether the node has been asked to bring it, and knows that.
+    /// Whether the node has acknowledged the task.
     begun: bool,
     heard: Instant,
 }
 
-/// Something that nodes are to have.
+/// A warm request that this node coordinates.
 #[derive(Debug)]
 pub(crate) struct Warm {
-    /// Its number.
     pub(crate) number: u64,
-    /// As the user writes it.
+    /// The id, name or URL that the user gave.
     pub(crate) what: String,
     /// Members that are down.
     pub(crate) down: Vec<NodeId>,
     content: WarmContent,
     nodes: Mutex<Vec<Chosen>>,
-    /// One round of questions at a time.
+    /// Serialises the polling rounds.
     asking: tokio::sync::Mutex<()>,
 }
 
 impl Warm {
-    /// The nodes, and how far they were when they were asked last.
+    /// Returns the targets with their last reported state.
     pub(crate) fn nodes(&self) -> Vec<Chosen> {
         lock(&self.nodes).clone()
     }
 }
 
 impl Warming {
-    /// Chooses nodes: `all`, a number of them, or those of a zone. Gives them with their zones, and those that are down.
+    /// Chooses `all` nodes, a number of them, or a zone. Returns the targets with their zones, and the
+    /// skipped nodes that are down.
     async fn choose(
         &self,
         content: &WarmContent,
@@ -120,7 +113,8 @@ impl Warming {
         Ok((places, down.into_iter().map(|place| place.node).collect()))
     }
 
-    /// Who has all of a content. The members are asked, because the directory hears of new content a moment later.
+    /// Finds the complete holders. Members are queried directly, because the directory learns of new content
+    /// with a delay.
     async fn copies(&self, id: ObjectId) -> BTreeMap<NodeId, Copy> {
         let mut found = self.directory.search(&[id.blob], Purpose::Show);
         let mut answers = vec![(self.node, self.transfers.holdings(&[id.blob]).await.ok())];
@@ -133,7 +127,7 @@ impl Warming {
         let mut holders: BTreeSet<NodeId> =
             answers.into_iter().filter_map(|(node, holdings)| has(holdings).then_some(node)).collect();
         if id.kind == ObjectKind::Tree {
-            // They have its table, and perhaps not all that it names.
+            // These nodes have the table, but may lack files.
             let trees = self.transfers.ask_trees(&[id.blob], &holders).await;
             holders.retain(|node| {
                 trees.get(&(*node, id.blob)).is_some_and(|parts| parts.complete == parts.total)
@@ -142,7 +136,7 @@ impl Warming {
         holders.into_iter().map(|node| (node, Copy::Complete)).collect()
     }
 
-    /// Begins to bring something to nodes.
+    /// Chooses the targets and starts their tasks.
     pub(crate) async fn warm(
         &self,
         what: String,
@@ -170,12 +164,11 @@ impl Warming {
         Ok(warm)
     }
 
-    /// What has this number.
     pub(crate) fn find(&self, number: u64) -> Option<Arc<Warm>> {
         lock(&self.asked).get(&number).cloned()
     }
 
-    /// Asks all nodes that have not ended how far they are.
+    /// Polls all unfinished targets.
     pub(crate) async fn ask_nodes(&self, warm: &Warm) {
         let _one = warm.asking.lock().await;
         let open = warm.nodes().into_iter().enumerate().filter(|(_, chosen)| chosen.state.ended.is_none());
@@ -193,7 +186,7 @@ impl Warming {
         let failed = |code, reason| Some(WarmEnd::Failed { code, why: reason });
         match self.ask_one(chosen.node, question).await {
             Ok(Some(state)) => (chosen.state, chosen.begun, chosen.heard) = (state, true, Instant::now()),
-            // It has begun anew since.
+            // The node has restarted and lost the task.
             Ok(None) => chosen.begun = false,
             Err(Failure::Final(code, reason)) => chosen.state.ended = failed(code, reason),
             Err(Failure::Silent(reason)) => {
@@ -236,12 +229,11 @@ impl Warming {
         }
     }
 
-    /// Whether this node begins nothing any more.
     pub(crate) fn is_drained(&self) -> bool {
         self.cluster.drained.load(std::sync::atomic::Ordering::Relaxed)
     }
 
-    /// Ends it on all nodes. What has come stays.
+    /// Cancels all tasks. Received data is kept.
     pub(crate) async fn stop(&self, warm: &Warm) {
         let _one = warm.asking.lock().await;
         let open = warm.nodes().into_iter().filter(|chosen| chosen.begun && chosen.state.ended.is_none());
@@ -254,10 +246,10 @@ impl Warming {
     }
 }
 
-/// Why a node gave no state.
+/// A failed request to a target.
 enum Failure {
     /// Another attempt would not help.
     Final(ErrorCode, String),
-    /// It may answer later.
+    /// The node may respond later.
     Silent(String),
 }

@@ -1,4 +1,4 @@
-//! Nodes that bring something because another one asks them.
+//! Tests of warm requests between several nodes.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -12,7 +12,7 @@ use crate::lock;
 use crate::remote::mock::{file, serve};
 use crate::tests::{Node, cluster};
 
-/// Asks until all have ended.
+/// Polls until all targets have finished.
 async fn ended(node: &Node, warm: &Arc<Warm>) -> Vec<WarmEnd> {
     for _ in 0..3000 {
         node.services.warming.ask_nodes(warm).await;
@@ -38,7 +38,7 @@ async fn every_node_gets_what_a_url_names() {
         assert_eq!(lock(&node.services.warming.here).len(), 1, "each brings it itself");
     }
 
-    // What cannot be read is said by every node that was asked.
+    // Every target reports an unreadable URL.
     let content = WarmContent::Url { url: "ftp://x/y".to_owned(), hub: None, token: None };
     let warm = warming.warm("y".to_owned(), content, "2").await.expect("two are up");
     let ended = ended(&nodes[0], &warm).await;

@@ -1,4 +1,4 @@
-//! One connection: hello, then request by request.
+//! Serves one connection: the handshake, then one request after another.
 
 use std::fs::File;
 use std::os::fd::{AsFd, OwnedFd};
@@ -20,24 +20,23 @@ use super::put::{Puts, ingested};
 use super::{Context, serve, stream};
 use crate::engine::{EngineHandle, PeerTraffic, PullRequest};
 
-/// How long a caller may take to say hello.
 const HELLO_TIMEOUT: Duration = Duration::from_secs(10);
-/// Ids that one prefix may stand for.
+/// Maximum number of ids returned for a prefix.
 const RESOLVED: usize = 16;
-/// Entries of one list or scan.
+/// Maximum number of entries in a list or scan.
 const LISTED: usize = 10_000;
-/// Jobs of one connection that are remembered before those that have ended are forgotten.
+/// Number of a connection's jobs with sinks above which expired ones are released.
 const SUNK: usize = 256;
-/// The largest outboard that is taken: that of a blob of 2 TiB.
+/// Maximum size of an accepted outboard, that of a 2 TiB blob.
 const OUTBOARD_BYTES: u64 = 64 << 20;
-/// Ids of one stat.
+/// Maximum number of ids in one stat request.
 const STATED: usize = 100_000;
 
 pub(super) fn error(code: ErrorCode, message: impl Into<String>) -> Error {
     Error { code, message: message.into() }
 }
 
-/// Answers until the caller goes away or breaks the protocol.
+/// Handles requests until the client disconnects or violates the protocol.
 pub(super) fn connection(context: &Context, mut connection: Connection, who: Credentials) {
     let client = match connection.receive_request(Some(HELLO_TIMEOUT)) {
         Ok((Request::Hello { version, client }, _)) => {
@@ -66,7 +65,7 @@ pub(super) fn connection(context: &Context, mut connection: Connection, who: Cre
             Ok(received) => received,
             Err(FrameError::Closed { .. }) => return,
             Err(failure) => {
-                // Where the next frame begins is not known any more.
+                // The frame boundary is lost.
                 tracing::debug!(%client, error = %failure, "local connection ended");
                 let refusal = error(ErrorCode::Invalid, failure.to_string());
                 let _ = connection.send_response(&Response::Error(refusal), &[]);
@@ -91,14 +90,14 @@ pub(super) fn connection(context: &Context, mut connection: Connection, who: Cre
     }
 }
 
-/// What ends with a connection.
+/// State that is released when the connection ends.
 struct Lasting<'a> {
     context: &'a Context,
-    /// Jobs that receive into the caller's files: when he goes away, nobody is left who would give them their names.
+    /// Jobs that write to the client's files. Only the client can give these their final names.
     jobs: Vec<(JobId, Vec<BlobId>)>,
-    /// What he uses stays.
+    /// Blobs that the client protects from eviction.
     hold: Hold,
-    /// Who is read from over one fabric alone.
+    /// The node whose reads are restricted to one fabric.
     measured: Option<NodeId>,
 }
 
@@ -126,7 +125,7 @@ impl Lasting<'_> {
 
 impl Drop for Lasting<'_> {
     fn drop(&mut self) {
-        // One that has ended is none that could be cancelled.
+        // Cancelling a finished job fails harmlessly.
         for (job, blobs) in &self.jobs {
             drop(self.context.engine.cancel(*job));
             self.context.store.let_go(blobs);
@@ -148,7 +147,7 @@ fn send(connection: &mut Connection, response: &Response, file: Option<&File>) -
     }
 }
 
-/// Tells jobs and peers that miss what was put.
+/// Notifies the jobs and peers that wait for the content of a put.
 fn announce_put(context: &Context, root: ObjectId) {
     if let Ok(Some(stat)) = context.store.stat(&root.blob) {
         context.engine.stored(root.blob, stat.size_bytes);
@@ -164,7 +163,7 @@ fn announce_put(context: &Context, root: ObjectId) {
 
 type Answer = Result<(Response, Option<File>), Error>;
 
-/// Answers a request that has one answer. Descriptors that no answer uses are closed here.
+/// Handles a request with a single response. Unused descriptors are closed.
 fn answer(
     context: &Context,
     connection: &Connection,
@@ -356,7 +355,7 @@ fn answer(
     Ok((response, None))
 }
 
-/// Keeps blobs in files of the caller's, and tells jobs and peers that miss them.
+/// Registers the client's files as locations, and notifies waiting jobs and peers.
 fn refer(
     context: &Context,
     files: &[Referred],

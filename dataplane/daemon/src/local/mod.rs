@@ -1,7 +1,7 @@
-//! The local socket: what other programs of this host may ask velod for.
+//! The server of the local socket, through which programs on this host use velod.
 //!
-//! A thread for each connection, bounded in number; requests on one connection are answered in order. Paths never cross the socket: what
-//! is to be read or written comes as a descriptor. What a connection has begun and not committed is dropped when it ends.
+//! Each connection has a thread, and its requests are handled in order. Clients pass descriptors, never
+//! paths. Uncommitted work is dropped when its connection ends.
 
 mod answer;
 mod peer;
@@ -30,26 +30,26 @@ use crate::engine::EngineHandle;
 use crate::session::Sessions;
 use serve::Serving;
 
-/// Connections at one time. velo-control keeps about a hundred.
+/// Maximum number of connections. velo-control keeps about a hundred.
 const CONNECTIONS: usize = 512;
-/// How often the accepting thread looks whether it should stop.
+/// Interval at which the accepting thread checks for shutdown and for expired job leases.
 const STOP_POLL: Timespec = Timespec { tv_sec: 0, tv_nsec: 200_000_000 };
-/// How long connections get to end when velod stops.
+/// Grace period for connections at shutdown.
 const STOP_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Why the local socket cannot be made.
+/// Failure to create the local socket.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum LocalError {
-    /// It cannot be created.
+    /// A system call failed.
     #[error("{}: {error}{}", path.display(), remedy(error))]
     Io {
-        /// Where.
+        /// The socket's path.
         path: PathBuf,
-        /// What the system said.
+        /// The cause.
         error: std::io::Error,
     },
-    /// Something is in its place that is not a socket.
+    /// The path exists and is not a socket.
     #[error("{} exists and is not a socket: move it away", .0.display())]
     InTheWay(PathBuf),
 }
@@ -63,7 +63,7 @@ fn remedy(error: &std::io::Error) -> &'static str {
     }
 }
 
-/// What the requests are answered from.
+/// State shared by all connections.
 pub(crate) struct Context {
     pub(crate) store: Store,
     pub(crate) sessions: Sessions,
@@ -101,7 +101,8 @@ impl fmt::Debug for LocalSocket {
 }
 
 impl LocalSocket {
-    /// Listens at `path` (mode 0660). A socket that stands there is replaced: the caller holds the lock of the data directory.
+    /// Listens at `path` (mode 0660). An existing socket is stale and is replaced, because the caller holds
+    /// the lock of the data directory.
     ///
     /// # Errors
     /// [`LocalError`].
@@ -131,7 +132,7 @@ impl LocalSocket {
         Ok(Self { path: path.to_owned(), context, open, acceptor: Some(acceptor) })
     }
 
-    /// Where it listens.
+    /// Returns the socket's path.
     pub fn path(&self) -> &Path {
         &self.path
     }
@@ -145,7 +146,7 @@ impl Drop for LocalSocket {
             let _ = acceptor.join();
         }
         self.context.serving.end(&self.context.sessions);
-        // An answer that is being written is finished; nothing more is read.
+        // Stop reading, but let responses in progress finish.
         lock(&self.open).values().for_each(|stream| drop(stream.shutdown(Shutdown::Read)));
         let deadline = Instant::now() + STOP_TIMEOUT;
         while !lock(&self.open).is_empty() && Instant::now() < deadline {
@@ -166,7 +167,7 @@ fn listen(path: &Path) -> Result<UnixListener, LocalError> {
     let made = (|| {
         let socket = socket2::Socket::new(socket2::Domain::UNIX, socket2::Type::STREAM, None)?;
         socket.bind(&socket2::SockAddr::unix(path)?)?;
-        // Nobody can connect before `listen`, so nobody passes while the mode is the umask's.
+        // No client can connect before `listen`, so the initial mode is harmless.
         std::fs::set_permissions(path, std::fs::Permissions::from_mode(0o660))?;
         socket.listen(128)?;
         socket.set_nonblocking(true)?;
@@ -219,7 +220,7 @@ fn accept(context: &Arc<Context>, open: &Arc<Open>, listener: &UnixListener, gro
     }
 }
 
-/// A place among the open connections; given back on drop.
+/// An entry in the table of open connections, removed on drop.
 struct Registered {
     open: Arc<Open>,
     id: u64,

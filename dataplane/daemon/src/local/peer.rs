@@ -1,4 +1,4 @@
-//! Who is at the other end of the local socket: velod's own user, root, or a member of the socket's group.
+//! Authorises clients of the local socket: velod's own user, root, and members of the socket's group.
 
 use std::os::unix::net::UnixStream;
 
@@ -9,15 +9,15 @@ use rustix::process::geteuid;
 /// The largest `/proc/PID/status` that is read.
 const STATUS_BYTES: usize = 64 << 10;
 
-/// What the kernel says of who connected.
+/// The client's credentials, from `SO_PEERCRED`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct Credentials {
-    /// 0 for a process of another container, whose number means nothing here.
+    /// 0 for a process in another PID namespace.
     pub(super) pid: i32,
     pub(super) uid: u32,
 }
 
-/// Checks who connected; `group` is the socket's.
+/// Authorises a client. `group` owns the socket.
 pub(super) fn check(stream: &UnixStream, group: u32) -> Result<Credentials, String> {
     let peer = getsockopt(stream, PeerCredentials).map_err(|error| format!("no credentials: {error}"))?;
     let (pid, uid, gid) = (peer.pid(), peer.uid(), peer.gid());
@@ -33,8 +33,8 @@ fn allowed(uid: u32, gid: u32, others: impl FnOnce() -> Vec<u32>, own_uid: u32, 
     uid == 0 || uid == own_uid || gid == group || others().contains(&group)
 }
 
-/// The kernel gives only the first group of a peer; the others stand in /proc. (It has already checked them against the socket's mode
-/// when the peer connected; this is a second look.)
+/// Reads the supplementary groups from /proc, because `SO_PEERCRED` has only the primary one. This repeats
+/// the kernel's check of the socket's mode.
 fn supplementary_groups(pid: i32) -> Vec<u32> {
     let text = std::fs::read(format!("/proc/{pid}/status")).unwrap_or_default();
     groups_in(&text[..text.len().min(STATUS_BYTES)])

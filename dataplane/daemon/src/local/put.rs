@@ -1,4 +1,4 @@
-//! Puts of one connection. They live in its thread, so that what is not committed is dropped with it.
+//! The puts of one connection. Uncommitted puts are dropped with it.
 
 use std::collections::HashMap;
 use std::fs::File;
@@ -12,7 +12,7 @@ use velo_store::{Put, Store};
 
 use super::answer::{error, store_error};
 
-/// Puts that one connection may have begun.
+/// Maximum number of open puts on a connection.
 const PUTS: usize = 16;
 
 #[derive(Default)]
@@ -21,7 +21,7 @@ pub(super) struct Puts {
     next: PutId,
 }
 
-/// What the store ingested, as the socket tells it.
+/// Converts the store's type to that of the protocol.
 pub(super) fn ingested(ingested: velo_store::Ingested) -> Ingested {
     Ingested { blob: ingested.blob, size_bytes: ingested.size_bytes }
 }
@@ -77,7 +77,7 @@ fn unknown(put: PutId) -> Error {
     error(ErrorCode::NotFound, format!("no put {put} has begun on this connection"))
 }
 
-/// The bytes of a table, from a regular file or a memory file, wherever its position stands.
+/// Reads a tree table from a regular or memory file, regardless of the file position.
 fn read_table(file: &File) -> Result<Vec<u8>, Error> {
     let io = |e: std::io::Error| error(ErrorCode::Io, format!("the descriptor of the tree's table: {e}"));
     let metadata = file.metadata().map_err(io)?;

@@ -14,12 +14,12 @@ use velo_socket::{Caller, Connection, Request, Response};
 use super::{Context, lock};
 use crate::session::{CallReply, Sessions};
 
-/// Calls that wait for velo-control's answer.
+/// Maximum number of calls that wait for a response.
 const CALLS: usize = 1024;
-/// Bytes of calls that wait to be written to it.
+/// Maximum number of calls that wait to be sent to velo-control.
 const QUEUED_CALLS: usize = 64;
 
-/// Who serves now.
+/// The connection that currently receives calls.
 #[derive(Debug, Default)]
 pub(crate) struct Serving {
     present: Mutex<Option<(u64, UnixStream)>>,
@@ -38,7 +38,7 @@ impl Pending {
         {
             let mut waiting = lock(&self.waiting);
             if waiting.len() >= CALLS {
-                // Those whose callers have given up are answered by nobody.
+                // Drop the calls whose senders no longer wait.
                 waiting.retain(|_, reply| !reply.is_closed());
             }
             if waiting.len() >= CALLS {
@@ -56,7 +56,7 @@ impl Pending {
 }
 
 impl Serving {
-    /// Ends whoever serves.
+    /// Closes the current connection.
     pub(super) fn end(&self, sessions: &Sessions) {
         let mut present = lock(&self.present);
         if let Some((_, stream)) = present.take() {
@@ -96,7 +96,7 @@ pub(super) fn serve(context: &Context, mut connection: Connection) {
     let (queue, calls) = sync_channel(QUEUED_CALLS);
     let pending = Arc::new(Pending { waiting: Mutex::default(), next: AtomicU64::new(1), queue });
     let number = context.serving.take(&context.sessions, stream, &pending);
-    // Whoever reads this knows that calls come here from now on; calls are written after it.
+    // The handler is installed before this acknowledgement, and calls are sent only after it.
     let begun = writer.send_response(&Response::Done, &[]);
     let write = move || {
         while let Ok(call) = calls.recv() {

@@ -1,4 +1,5 @@
-//! Requests that take their time: waiting for a range, watching a job, verifying the store, a profile. Each ends when its caller goes away.
+//! Long-running requests: range waits, job progress, verification and profiling. Each ends when its client
+//! disconnects.
 
 use std::ops::{ControlFlow, Range};
 use std::os::fd::{AsFd, OwnedFd};
@@ -13,14 +14,13 @@ use velo_store::{StoreError, Verification};
 use super::answer::{error, store_error};
 use super::{Context, profile};
 
-/// How often a caller that waits is looked after.
+/// Interval between checks for a disconnected client.
 const LOOK: Duration = Duration::from_millis(500);
-/// The longest wait.
 const WAIT_MAX: Duration = Duration::from_secs(3600);
-/// Progress of a verification is told this often.
+/// Interval between progress reports of a verification.
 const VERIFY_EVERY: Duration = Duration::from_millis(200);
 
-/// Whether nobody is there any more to be answered.
+/// Returns whether the client has disconnected or velod is stopping.
 fn gone(context: &Context, connection: &Connection) -> bool {
     let mut look = [PollFd::from_borrowed_fd(connection.stream().as_fd(), PollFlags::RDHUP)];
     let now = Timespec { tv_sec: 0, tv_nsec: 0 };
@@ -70,7 +70,7 @@ pub(super) fn profile(
     profile::write(seconds, into.into(), || gone(context, connection)).map(|()| Response::Done)
 }
 
-/// Tells of a job until it has ended.
+/// Streams the status of a job until it ends.
 pub(super) fn watch(
     context: &Context,
     connection: &mut Connection,
@@ -90,7 +90,7 @@ pub(super) fn watch(
         if ended {
             return Ok(());
         }
-        // Waits for the next time, or for the end of the job.
+        // Wait for the next interval, or for the end of the job.
         let next = Instant::now() + every;
         loop {
             let left = next.saturating_duration_since(Instant::now());
@@ -110,7 +110,7 @@ pub(super) fn watch(
     }
 }
 
-/// Hashes everything again and tells how far it is.
+/// Verifies the store or the given blobs, and streams the progress.
 pub(super) fn verify(
     context: &Context,
     connection: &mut Connection,

@@ -27,26 +27,25 @@ use crate::remote::{
 };
 use crate::velod::{Velod, VelodError};
 
-/// Blobs that are moved at once for one who asks.
+/// Concurrent blob transfers for one caller.
 const AT_ONCE: usize = 4;
-/// Blobs that are read at once for all.
+/// Concurrent reads for all callers.
 const READS: usize = 8;
-/// How long the origin is not asked again for a blob that it did not give; twice as long after every failure that follows.
+/// Initial backoff after a failed read of a blob. It doubles with each failure.
 const FIRST_REFUSAL: Duration = Duration::from_secs(5);
-/// The longest of these.
 const LONGEST_REFUSAL: Duration = Duration::from_secs(300);
-/// How many of them are remembered.
+/// Maximum number of blobs with a recorded backoff.
 const MOST_REFUSALS: usize = 4096;
-/// The largest table of a tree that is read into memory, in bytes.
+/// Maximum size of a tree table that is read into memory.
 pub(crate) const MAX_TABLE_BYTES: u64 = 1 << 30;
 
-/// Why the origin did not do it.
+/// Failure of an origin operation.
 #[derive(Debug, thiserror::Error)]
 pub enum OriginError {
-    /// It failed.
+    /// The request to the origin failed.
     #[error("the origin: {0}")]
     Remote(#[from] RemoteError),
-    /// It can only be read.
+    /// The origin is read-only.
     #[error(
         "the origin {} is read over HTTP, and nothing can be stored there: set `origin.url` to s3://… or file:///…", redact_url(.0)
     )]
@@ -54,21 +53,21 @@ pub enum OriginError {
     /// velod failed.
     #[error(transparent)]
     Velod(#[from] VelodError),
-    /// This node has not got all of it.
+    /// The blob is incomplete on this node.
     #[error("{0} is not complete on this node: get it first")]
     Incomplete(BlobId),
-    /// What was read is not what its id says.
+    /// The stored blob does not match its id.
     #[error("{0} in the store does not match its hash: run `velo verify`")]
     Mismatch(BlobId),
-    /// Not a tree.
+    /// The blob is not a valid tree table.
     #[error("{id} is not a tree: {why}")]
     Tree {
-        /// What was taken for one.
+        /// The blob.
         id: BlobId,
-        /// Why it is none.
+        /// The parse error.
         why: String,
     },
-    /// It has not got it.
+    /// The origin lacks the blob.
     #[error("the origin has no {0}")]
     Absent(BlobId),
     /// A file or a pipe failed.
@@ -76,31 +75,30 @@ pub enum OriginError {
     Io(BlobId, std::io::Error),
 }
 
-/// What was moved.
+/// Totals of a transfer from or to the origin.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Moved {
-    /// Blobs moved.
+    /// Number of transferred blobs.
     pub blobs: u64,
-    /// Their bytes.
     pub bytes: u64,
-    /// Blobs that were there already.
+    /// Number of blobs that the destination already had.
     pub present: u64,
 }
 
-/// What came of reading several blobs.
+/// Result of reading several blobs.
 #[derive(Debug, Default)]
 pub struct Fetched {
-    /// What was read.
+    /// Totals of the successful reads.
     pub moved: Moved,
-    /// What was not, and why.
+    /// The failed reads.
     pub failed: Vec<(BlobId, OriginError)>,
-    /// What it took.
+    /// Total duration.
     pub took: Duration,
-    /// All bytes that came from the origin, also those of what failed.
+    /// Bytes received, including those of failed reads.
     pub read_bytes: u64,
 }
 
-/// One read, which all share who ask for its blob meanwhile.
+/// A read that concurrent requests for one blob share.
 #[derive(Debug, Default)]
 struct SharedRead {
     size: OnceCell<u64>,
@@ -109,7 +107,7 @@ struct SharedRead {
 
 type SharedReads = Mutex<HashMap<BlobId, Arc<SharedRead>>>;
 
-/// Takes part in a flight, which is forgotten when the last one leaves it, however he leaves.
+/// Guard of one user of a [`SharedRead`]. The last guard removes the read.
 struct Participant<'a> {
     flights: &'a SharedReads,
     blob: BlobId,
@@ -126,7 +124,7 @@ impl<'a> Participant<'a> {
 impl Drop for Participant<'_> {
     fn drop(&mut self) {
         let mut flights = lock(self.flights);
-        // Given back under the lock, so that of several who leave at once the last one sees that he is.
+        // Release the reference under the lock, so that exactly one of several concurrent drops is the last.
         self.flight = Arc::default();
         if flights.get(&self.blob).is_some_and(|flight| Arc::strong_count(flight) == 1) {
             flights.remove(&self.blob);
@@ -134,34 +132,33 @@ impl Drop for Participant<'_> {
     }
 }
 
-/// The origin did not give a blob lately.
+/// Backoff of a blob whose read failed recently.
 #[derive(Debug, Clone, Copy)]
 struct Refusal {
     until: Instant,
     pauses: Backoff,
 }
 
-/// Where it is.
 #[derive(Debug)]
 enum Backend {
     Objects {
-        /// What writes there, and reads folders.
+        /// Client for writes, and for reads without `bucket`.
         store: Arc<dyn ObjectStore>,
         prefix: Path,
-        /// What reads buckets.
+        /// Client for reads from S3.
         bucket: Option<Arc<Bucket>>,
-        /// What writes large objects to buckets.
+        /// Client for multipart uploads to S3.
         in_parts: Option<Arc<AmazonS3>>,
     },
     Http,
 }
 
-/// An origin.
+/// Client of the configured origin.
 #[derive(Debug)]
 pub struct Origin {
-    /// Where it is, with all secrets.
+    /// The URL, including secrets.
     base: String,
-    /// The same for people.
+    /// The redacted URL.
     url: String,
     place: Backend,
     limit: Arc<Limit>,
@@ -181,10 +178,10 @@ fn path(prefix: &Path, blob: &BlobId) -> Path {
 }
 
 impl Origin {
-    /// The origin that the configuration names. Nothing is asked of it yet.
+    /// Creates the client without sending a request.
     ///
     /// # Errors
-    /// [`OriginError::Remote`] where its URL makes no sense.
+    /// [`OriginError::Remote`] if the URL is invalid.
     pub(crate) fn open(url: &str, places: &Places) -> Result<Self, OriginError> {
         let url = url.trim_end_matches('/').to_owned();
         let place = if url.starts_with("http://") || url.starts_with("https://") {
@@ -208,12 +205,12 @@ impl Origin {
         })
     }
 
-    /// Where it is, for people.
+    /// Returns the redacted URL.
     pub fn url(&self) -> &str {
         &self.url
     }
 
-    /// What is wrong with it, if it cannot be read at all: then it seems to have nothing of what it is asked for.
+    /// Returns the error if the origin cannot be listed. Such an origin appears to lack every blob.
     pub async fn trouble(&self) -> Option<RemoteError> {
         let Backend::Objects { store, prefix, .. } = &self.place else { return None };
         let first = async { store.list(Some(&prefix.clone().join("velo-1"))).next().await };
@@ -251,25 +248,25 @@ impl Origin {
         }
     }
 
-    /// Whether something is being read from it now.
+    /// Returns whether any read is running.
     pub fn is_reading(&self) -> bool {
         !lock(&self.flights).is_empty()
     }
 
-    /// Whether it is worth asking for a blob, for it has not refused it lately: then how many bytes of it have been read by now.
+    /// Returns the bytes of the blob read so far, or `None` during its backoff.
     pub fn offers(&self, blob: &BlobId) -> Option<u64> {
         let refused = lock(&self.refusals).get(blob).is_some_and(|refusal| Instant::now() < refusal.until);
         (!refused).then(|| self.read_bytes([blob]))
     }
 
-    /// How many bytes of these have been read by the reads that go on now.
+    /// Returns the bytes that running reads of these blobs have received.
     pub fn read_bytes<'a>(&self, blobs: impl IntoIterator<Item = &'a BlobId>) -> u64 {
         let flights = lock(&self.flights);
         let read = blobs.into_iter().filter_map(|blob| flights.get(blob));
         read.map(|flight| flight.read_bytes.load(Ordering::Relaxed)).sum()
     }
 
-    /// Looks which of these it has, without reading them. What it has not got counts as refused from now on.
+    /// Returns the blobs that the origin may have, and starts a backoff for the others.
     pub async fn look(&self, blobs: &[BlobId]) -> Vec<BlobId> {
         let looks = futures_util::stream::iter(blobs.iter().copied())
             .map(|blob| async move { (blob, self.has(&blob).await) })
@@ -280,7 +277,7 @@ impl Origin {
             match has {
                 Ok(true) => there.push(blob),
                 Ok(false) => self.refuse(blob, true),
-                // The read will tell what is wrong.
+                // The read will report the error.
                 Err(_) => there.push(blob),
             }
         }
@@ -296,7 +293,8 @@ impl Origin {
         refusals.insert(blob, Refusal { until, pauses });
     }
 
-    /// Stores what this node has, with all that a tree names; what is there already is not written again. It is durable when this returns.
+    /// Uploads a blob, or a tree with all its parts, and skips existing objects. The upload is durable on
+    /// return.
     ///
     /// # Errors
     /// [`OriginError`].
@@ -315,7 +313,7 @@ impl Origin {
         Ok(moved)
     }
 
-    /// The bytes written; none where it was there.
+    /// Returns the bytes written, or `None` if the object exists.
     async fn put_blob(&self, velod: &Velod, blob: BlobId) -> Result<Option<u64>, OriginError> {
         let (file, offset, size, complete) = velod.open(blob, false).await?;
         if !complete {
@@ -333,14 +331,14 @@ impl Origin {
         Ok(Some(size))
     }
 
-    /// Ends uploads that an earlier run of this node has left.
+    /// Aborts the multipart uploads that an earlier run left unfinished.
     pub(crate) async fn abort_left(&self, velod: &Velod) {
         if let Backend::Objects { in_parts: Some(bucket), .. } = &self.place {
             self.uploads.abort_left(velod, &self.base, bucket).await;
         }
     }
 
-    /// Reads blobs into this node's store. What it did not give lately is not asked for again.
+    /// Reads blobs into the store, except those in backoff.
     pub async fn fetch(&self, velod: &Velod, blobs: &[BlobId]) -> Fetched {
         let (begun, mut fetched) = (Instant::now(), Fetched::default());
         let offered = blobs.iter().copied().filter(|blob| self.offers(blob).is_some());
@@ -359,7 +357,7 @@ impl Origin {
                     lock(&self.refusals).remove(&blob);
                 }
                 Err(error) => {
-                    // Where velod is away, the origin is not to blame.
+                    // A failure of velod is not the origin's fault.
                     if !matches!(error, OriginError::Velod(VelodError::Down(_) | VelodError::Unexpected(_))) {
                         self.refuse(blob, matches!(error, OriginError::Absent(_)));
                     }
@@ -371,7 +369,7 @@ impl Origin {
         fetched
     }
 
-    /// One blob; all who ask for it at one time share one read. The bytes read; none where it was there, or another one's read brought it.
+    /// Reads one blob. Returns its size, or `None` if it was present or a concurrent caller read it.
     async fn fetch_blob(
         &self,
         velod: &Velod,
@@ -387,7 +385,7 @@ impl Origin {
         let mut mine = false;
         let read = flight.size.get_or_try_init(|| async {
             mine = true;
-            // One that failed may have been before, in the same flight.
+            // The counter includes earlier failed attempts of this shared read.
             let before = flight.read_bytes.load(Ordering::Relaxed);
             let read = self.read_blob(velod, blob, &flight.read_bytes).await;
             came_bytes.store(flight.read_bytes.load(Ordering::Relaxed) - before, Ordering::Relaxed);
@@ -413,7 +411,7 @@ impl Origin {
         let chunks = remote.read(size_bytes, Expected::Hash, Arc::clone(read_bytes)).await?;
         let (copy, reader) = remote::Pour::new(chunks, remote.url()).map_err(io)?;
         let (ingested, copied) = tokio::join!(velod.ingest(blob, reader), copy.run());
-        // Where the origin broke off, what velod got is not what it should be.
+        // Report the origin's error first: it also makes the ingest fail.
         copied?;
         Ok(ingested?.size_bytes)
     }
@@ -431,13 +429,13 @@ impl Moved {
     }
 }
 
-/// The blobs that a tree names.
+/// Returns the packs and large blobs of a tree.
 pub(crate) fn parts(id: BlobId, table: Vec<u8>) -> Result<Vec<BlobId>, OriginError> {
     let tree = Tree::parse(table).map_err(|error| OriginError::Tree { id, why: error.to_string() })?;
     Ok(tree.packs().chain(tree.blobs()).map(|named| named.blob).collect())
 }
 
-/// Reads a whole, complete blob of this node into memory.
+/// Reads a complete local blob into memory.
 pub(crate) async fn read(velod: &Velod, blob: BlobId, most_bytes: u64) -> Result<Vec<u8>, OriginError> {
     let (file, offset, size, complete) = velod.open(blob, false).await?;
     if !complete {

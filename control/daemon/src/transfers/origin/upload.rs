@@ -1,7 +1,8 @@
 //! Writes one blob to the origin. A large one goes to a bucket in parts.
 //!
-//! S3 takes at most 10,000 parts, so their size follows from that of the blob. It keeps the parts of an upload that nobody ends, and charges for them. So an
-//! upload that fails, or whose caller goes, is aborted at once. Those that are going on stand in the book, and the next start aborts what a crash has left.
+//! S3 allows at most 10,000 parts, so the part size depends on the blob size. S3 charges for the parts of
+//! unfinished uploads, so a failed or cancelled upload is aborted at once. Running uploads are recorded in
+//! the metadata database, and the next start aborts those that a crash left.
 
 use std::collections::HashSet;
 use std::os::fd::OwnedFd;
@@ -21,29 +22,27 @@ use crate::lock;
 use crate::remote::explained;
 use crate::velod::{Velod, VelodError};
 
-/// The book's table: id of an upload → the origin and the key to which it goes.
+/// Metadata table that maps an upload id to its origin and object key.
 const TABLE: &str = "uploads";
-/// The most parts that S3 takes.
 const MOST_PARTS: u64 = 10_000;
-/// The least bytes of a part, and what is sent in one piece.
+/// Minimum part size, and maximum size of a single-request upload.
 const PART_BYTES: u64 = 8 << 20;
-/// Bytes of one blob that are on their way to the origin at once, where its parts are no larger.
+/// Maximum bytes of one blob in flight, unless a single part is larger.
 const SENT_BYTES: u64 = 4 * PART_BYTES;
 
-/// The size of the parts of a blob.
 fn part_bytes(size_bytes: u64) -> u64 {
     size_bytes.div_ceil(MOST_PARTS).next_multiple_of(1 << 20).max(PART_BYTES)
 }
 
-/// Where something is written.
+/// Destination of an upload.
 pub(super) struct Target<'a> {
     pub(super) store: &'a Arc<dyn ObjectStore>,
-    /// The same, if it is a bucket.
+    /// The multipart client, if the origin is an S3 bucket.
     pub(super) bucket: Option<&'a Arc<AmazonS3>>,
     pub(super) path: Path,
-    /// As people write it.
+    /// URL of the object, for messages.
     pub(super) url: String,
-    /// Of which origin.
+    /// URL of the origin.
     pub(super) base: &'a str,
 }
 
@@ -58,7 +57,7 @@ struct Content {
 }
 
 impl Content {
-    /// The next bytes, at most so many; none at the end. An error there if they were not what the id says.
+    /// Returns the next chunk, or `None` at the end. Fails at the end if the hash does not match.
     async fn next(&mut self, most: u64) -> Result<Option<Bytes>, OriginError> {
         if self.at == self.size {
             let is_right = self.hasher.finalize().as_bytes() == self.blob.as_bytes();
@@ -79,11 +78,11 @@ impl Content {
     }
 }
 
-/// The uploads of this run.
+/// Ids of the uploads that this process has started.
 #[derive(Debug, Default)]
 pub(super) struct Uploads(Mutex<HashSet<String>>);
 
-/// An upload that is going on. It is aborted when this goes.
+/// A running multipart upload, aborted on drop.
 struct Upload {
     bucket: Arc<AmazonS3>,
     velod: Velod,
@@ -109,10 +108,10 @@ impl Upload {
         Ok(upload)
     }
 
-    /// It is complete: nothing is left to abort.
+    /// Marks the upload as complete.
     async fn end(mut self) -> Result<(), VelodError> {
         self.is_complete = true;
-        // Should this fail, the next start asks to abort an upload that is no more.
+        // If this fails, the next start sends a harmless abort.
         self.velod.metadata_put(TABLE, self.id.as_bytes(), None).await
     }
 }
@@ -129,7 +128,7 @@ impl Drop for Upload {
     }
 }
 
-/// Has the parts of an upload deleted. One that fails is tried again by the next start.
+/// Aborts an upload. The next start retries after a failure.
 async fn abort(bucket: &AmazonS3, velod: &Velod, path: &Path, id: &str) {
     match bucket.abort_multipart(path, &id.to_owned()).await {
         Ok(()) | Err(object_store::Error::NotFound { .. }) => {
@@ -140,7 +139,7 @@ async fn abort(bucket: &AmazonS3, velod: &Velod, path: &Path, id: &str) {
 }
 
 impl Uploads {
-    /// Aborts what an earlier run has left at this origin.
+    /// Aborts the uploads to this origin that an earlier run left unfinished.
     pub(super) async fn abort_left(&self, velod: &Velod, base: &str, bucket: &AmazonS3) {
         for (id, place) in velod.metadata_scan(TABLE).await.unwrap_or_default() {
             let (id, place) = (String::from_utf8_lossy(&id), String::from_utf8_lossy(&place));
@@ -153,7 +152,7 @@ impl Uploads {
         }
     }
 
-    /// Writes a blob that lies in this file.
+    /// Uploads a blob from a range of a file.
     pub(super) async fn write(
         &self,
         velod: &Velod,

@@ -1,5 +1,4 @@
-//! A flame graph as SVG: who called whom from the bottom to the top, as wide as the share of the samples. A click on a frame widens it to
-//! the whole width, one on the lowest shows all again.
+//! Renders a flame graph as SVG. A click on a frame zooms in, and a click on the root zooms out.
 
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
@@ -7,10 +6,10 @@ use std::fmt::Write as _;
 const WIDTH: f64 = 1200.0;
 const ROW: f64 = 17.0;
 const TOP: f64 = 30.0;
-/// Narrower ones are left out, in shares of the whole.
+/// Frames with a smaller share of the samples are omitted.
 const LEAST: f64 = 0.0002;
 
-/// The frames of samples, merged where they begin alike.
+/// A call tree with sample counts.
 #[derive(Debug, Default)]
 pub(super) struct Flames {
     samples: u64,
@@ -28,7 +27,6 @@ impl Flames {
         }
     }
 
-    /// How many there are.
     pub(super) fn samples(&self) -> u64 {
         self.samples
     }
@@ -37,7 +35,6 @@ impl Flames {
         1 + self.above.values().map(Self::depth).max().unwrap_or(0)
     }
 
-    /// The picture.
     pub(super) fn svg(&self, title: &str) -> String {
         let height = TOP + ROW * self.depth() as f64 + 10.0;
         let mut svg = format!(

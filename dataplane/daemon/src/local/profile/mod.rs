@@ -1,7 +1,7 @@
-//! What velod's threads do: samples of their stacks for a while, as a flame graph.
+//! A sampling CPU profiler for velod.
 //!
-//! A timer of the kernel interrupts whichever thread runs, 99 times for each second of processor time, with SIGPROF: who sleeps or does
-//! nothing is not there. Calls that are interrupted go on or are made again, so that workers lose microseconds and nothing else.
+//! SIGPROF interrupts the running thread 99 times per second of processor time, so idle threads do not
+//! appear. Interrupted system calls are restarted or retried.
 
 mod flame;
 
@@ -15,18 +15,17 @@ use velo_socket::{Error, ErrorCode};
 use super::answer::error;
 use flame::Flames;
 
-/// In Hertz; not a round number, so that it does not run along with what is periodic.
+/// Sampling rate in Hz. An odd rate avoids aliasing with periodic work.
 const FREQUENCY: i32 = 99;
-/// The longest.
 const SECONDS_MAX: u32 = 600;
-/// How often a caller is looked after.
+/// Interval between checks for a disconnected client.
 const LOOK: Duration = Duration::from_millis(200);
-/// Stands for what has no name.
+/// Label of samples without symbols.
 const NAMELESS: &str = "assembly (who called it is not known)";
-/// The unwinder must not be asked where it has been interrupted itself, nor the loader while it changes what the unwinder reads.
+/// Libraries in which unwinding is unsafe: the unwinder is not reentrant, and the loader changes its tables.
 const UNSAFE: [&str; 3] = ["libgcc", "ld-linux", "vdso"];
 
-/// Samples for so many seconds, or until `gone` says that nobody waits for it any more, and writes the graph.
+/// Samples for `seconds` and writes the graph. Stops early if the callback returns true.
 pub(super) fn write(seconds: u32, mut into: File, gone: impl Fn() -> bool) -> Result<(), Error> {
     if !(1..=SECONDS_MAX).contains(&seconds) {
         return Err(error(
@@ -65,7 +64,7 @@ pub(super) fn write(seconds: u32, mut into: File, gone: impl Fn() -> bool) -> Re
         } else {
             named += samples;
         }
-        // Of several threads that do the same the number says nothing.
+        // Merge numbered threads of one kind.
         let thread = frames.thread_name.trim_end_matches(|end: char| end.is_ascii_digit() || end == '-');
         flames.add(std::iter::once(thread.to_owned()).chain(functions), samples);
     }
@@ -82,13 +81,13 @@ pub(super) fn write(seconds: u32, mut into: File, gone: impl Fn() -> bool) -> Re
         .map_err(|failure| error(ErrorCode::Io, format!("writing the profile: {failure}")))
 }
 
-/// What a thread did, the outermost function first.
+/// Returns the function names of a stack, outermost first.
 fn functions(frames: &Frames) -> Vec<String> {
     let functions = frames.frames.iter().rev().flat_map(|symbols| symbols.iter().rev());
     own(functions.filter(|symbol| symbol.name.is_some()).map(|symbol| symbol.name()).collect())
 }
 
-/// Without what every thread begins with.
+/// Strips the frames of the thread's startup code.
 fn own(mut functions: Vec<String>) -> Vec<String> {
     let before = functions.iter().position(|name| name.starts_with("__rust_begin_short_backtrace"));
     functions.split_off(before.map_or(0, |before| before + 1))

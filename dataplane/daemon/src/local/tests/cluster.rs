@@ -1,4 +1,4 @@
-//! What two nodes do for local callers: pulls with readers waiting, calls, membership.
+//! Tests with two nodes: jobs with waiting readers, calls and membership.
 
 use std::io::Read;
 use std::os::fd::AsFd;
@@ -43,7 +43,7 @@ fn a_pull_with_a_reader_that_waits() {
     let content = noise(5 * PIECE_BYTES as usize + 77, 3);
     let root = put(&a, &content);
     let mut client = b.client();
-    // Nobody to ask yet: the job waits, and so does a reader.
+    // Without a source, the job and the reader wait.
     let pull = Pull { roots: vec![root], ..Pull::default() };
     let job = client.pull(pull).expect("a job");
     let waiting = {
@@ -104,7 +104,7 @@ fn a_sink_receives_and_nothing_is_kept() {
     let mut received = vec![0; content.len()];
     sink.read_exact_at(&mut received, 0).expect("read");
     assert!(received == content);
-    // Until its caller has ended or says so, others can read it from the file.
+    // Peers can read the sink until its owner disconnects or releases it.
     assert_eq!(client.forget(vec![root.blob]).expect("an answer").0, 0, "the store had a copy");
     assert_eq!(code(client.open(root.blob, false)), ErrorCode::NotFound);
 }
@@ -170,9 +170,9 @@ fn control_calls_control() {
     eventually("it serves", || caller.call_node(b.node, vec![1], SOON).is_ok());
     assert_eq!(caller.call_node(b.node, vec![4], SOON).expect("a reply"), [4, 9]);
     assert_eq!(code(caller.call_node(b.node, vec![0], SOON)), ErrorCode::Denied);
-    // Its own velod's calls come the same way.
+    // A call to the own node takes the same route.
     assert_eq!(b.client().call_node(b.node, vec![5], SOON).expect("a reply"), [5, 9]);
-    // A second one that serves takes the place of the first.
+    // A second serving connection replaces the first.
     let (mut calls, answers) = b.client().serve().expect("serving");
     serving.join().expect("the first one's connection has ended");
     let second = std::thread::spawn(move || {

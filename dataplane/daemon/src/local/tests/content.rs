@@ -1,4 +1,4 @@
-//! What one node is asked for: puts, reads, pins, the book, and requests that make no sense.
+//! Tests with one node: puts, reads, pins, metadata and invalid requests.
 
 use std::fs::File;
 use std::io::{Read, Write};

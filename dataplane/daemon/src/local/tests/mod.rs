@@ -1,4 +1,4 @@
-//! The local socket of a whole velod (but its signals and its main), asked by a real client.
+//! Tests of the local socket with an in-process velod and a real client.
 
 mod cluster;
 mod content;
@@ -93,7 +93,7 @@ pub(super) fn file(content: &[u8]) -> File {
     file
 }
 
-/// Bytes that do not repeat soon.
+/// Returns pseudo-random bytes.
 pub(super) fn noise(len: usize, seed: u32) -> Vec<u8> {
     let mut state = seed | 1;
     (0..len)
