@@ -16,6 +16,8 @@
 //! | `GET /v1/where?id=ID[&id=ID…]` | → `[`[`Holders`]`]` |
 //! | `GET /v1/tiers?what=ID\|PREFIX\|REF` | → [`TiersView`] |
 //! | `POST /v1/pull` | [`PullRequest`] → [`PullReply`] |
+//! | `POST /v1/fetch` | [`FetchRequest`] → [`PullReply`] |
+//! | `POST /v1/plan` | [`PlanRequest`] → [`PlanView`] |
 //! | `POST /v1/lookup` | [`PullRequest`] → [`LookupReply`]: finds sources for a job that the caller will start on velod |
 //! | `POST /v1/sources` | [`SourcesRequest`] → [`SourcesReply`]: keeps adding sources to a job that the caller started on velod |
 //! | `GET /v1/jobs`, `GET /v1/jobs/ID` | → `[`[`JobView`]`]`, [`JobView`] |
@@ -51,6 +53,7 @@
 pub mod client;
 mod cluster;
 mod error;
+mod fetch;
 mod filter;
 mod holders;
 mod imports;
@@ -70,6 +73,7 @@ pub use velo_socket::Priority;
 
 pub use cluster::*;
 pub use error::*;
+pub use fetch::*;
 pub use filter::*;
 pub use holders::*;
 pub use imports::*;

@@ -5,6 +5,7 @@
 #![forbid(unsafe_code)]
 
 mod beneath;
+mod chains;
 mod command;
 mod control;
 mod demo;

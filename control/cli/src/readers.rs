@@ -5,11 +5,9 @@ use std::os::unix::fs::PermissionsExt as _;
 use std::path::Path;
 
 use velo_object::{ObjectId, Readers};
-use velo_socket::Client;
+use velo_socket::{Attribute, Client};
 
 use crate::output::Output;
-
-const TABLE: &str = "readers";
 
 /// Who may read the file at a path. What is no file here, such as an export of QEMU, is taken for private.
 pub fn of(path: &Path) -> Readers {
@@ -28,24 +26,19 @@ pub fn warn(output: &Output, path: &Path, readers: Readers) {
 
 /// Remembers it. What everybody may read needs no entry.
 pub fn remember(velod: &mut Client, id: ObjectId, readers: Readers) -> anyhow::Result<()> {
-    let key = id.to_string();
     let value = match readers {
-        Readers::Owner => Some(b"owner".to_vec()),
-        Readers::Group => Some(b"group".to_vec()),
+        Readers::Owner => Some("owner"),
+        Readers::Group => Some("group"),
         Readers::Everybody => None,
     };
-    // Reading costs nothing, and writing a flush.
-    if velod.metadata_get(TABLE, key.as_bytes())? != value {
-        velod.metadata_put(TABLE, key.as_bytes(), value, None)?;
-    }
-    Ok(())
+    Ok(velod.set_attribute(Attribute::Readers, id, value)?)
 }
 
 /// Who may read it, as far as this node knows.
 pub fn recall(velod: &mut Client, id: ObjectId) -> anyhow::Result<Readers> {
-    Ok(match velod.metadata_get(TABLE, id.to_string().as_bytes())?.as_deref() {
+    Ok(match velod.attribute(Attribute::Readers, id)?.as_deref() {
         None => Readers::Everybody,
-        Some(b"group") => Readers::Group,
+        Some("group") => Readers::Group,
         Some(_) => Readers::Owner,
     })
 }

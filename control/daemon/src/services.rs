@@ -98,7 +98,13 @@ impl Services {
         let directory =
             Arc::new(DirectoryService::new(Arc::clone(&cluster)).map_err(StartError::Randomness)?);
         let resolver = Resolver::new(Arc::clone(&cluster), names.table(), Arc::clone(&directory));
-        let transfers = Transfers::new(Arc::clone(&cluster), Arc::clone(&directory), origin, cache.clone());
+        let transfers = Transfers::new(
+            Arc::clone(&cluster),
+            Arc::clone(&directory),
+            names.table(),
+            origin,
+            cache.clone(),
+        );
         let transfers = Arc::new(transfers);
         let imports = Arc::new(Imports::new(
             Arc::clone(&cluster),

@@ -3,6 +3,7 @@
 //! The background transfer may fetch a blob last, and a lazy mount has no such transfer. So each missing blob
 //! that is read gets its own interactive job. The job is started directly on velod, which works even while
 //! velo-control restarts. velo-control adds more sources asynchronously.
+//! Only a blob that can be built from deltas is requested through the control service.
 
 use std::collections::{BTreeSet, HashMap};
 use std::sync::Arc;
@@ -25,11 +26,11 @@ const LOOKUP_THREADS: usize = 2;
 const MAX_SOURCES: usize = 1024;
 
 /// The transfers that readers wait for.
-#[derive(Debug)]
 pub(crate) struct Demands {
     jobs: Mutex<HashMap<BlobId, Demand>>,
     sources: Arc<Mutex<BTreeSet<NodeId>>>,
     source_requests: SyncSender<JobId>,
+    control: Arc<dyn Control>,
 }
 
 #[derive(Debug, Clone, Copy)]
@@ -51,7 +52,7 @@ impl Demands {
                 .name("velo-mount-feed".to_owned())
                 .spawn(move || run_lookups(&*control, &requests, &sources))?;
         }
-        Ok(Self { jobs: Mutex::default(), sources, source_requests })
+        Ok(Self { jobs: Mutex::default(), sources, source_requests, control: Arc::clone(control) })
     }
 
     /// Remembers nodes that sent part of the tree, as initial sources for later jobs.
@@ -98,7 +99,7 @@ impl Demands {
             sizes: vec![Some(named.size_bytes)],
             ..Pull::default()
         };
-        let job = client.pull(pull)?;
+        let job = self.control.build(named.blob).map_or_else(|| client.pull(pull), Ok)?;
         self.jobs.lock().insert(named.blob, Demand { job, checked_at: Instant::now() });
         self.request_sources(job);
         Ok(())

@@ -81,6 +81,9 @@ pub trait Control: Send + Sync + 'static {
     /// # Errors
     /// Returns a message for the log.
     fn publish_profile(&self, tree: ObjectId, profile: &[u8]) -> Result<(), String>;
+
+    /// Starts a job through the control service if that service can build the blob from deltas.
+    fn build(&self, blob: velo_object::BlobId) -> Option<JobId>;
 }
 
 /// The content to mount.

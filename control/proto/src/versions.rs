@@ -6,7 +6,7 @@ use std::collections::{HashMap, HashSet};
 
 use velo_object::BlobId;
 
-use crate::refs::DELTAS;
+use crate::refs::{DELTAS, Refs};
 
 /// The store's table of the chains of pinned versions, by their 32-byte ids. See [`Chain::decode`].
 pub const CHAINS: &str = "store.chains";
@@ -115,6 +115,16 @@ pub fn target_prefix(target: BlobId) -> String {
     format!("{DELTAS}{}/", target.to_hex())
 }
 
+/// Returns the published deltas whose names start with `prefix`.
+pub fn published<'a>(refs: &'a Refs, prefix: &'a str) -> impl Iterator<Item = Link> + 'a {
+    refs.beginning_with(prefix).filter_map(|entry| {
+        entry.current.id()?;
+        let record = &entry.current.record;
+        let values = record.values.iter().filter_map(|value| Some((value.id?.blob, value.version)));
+        Link::parse(record.name.as_str(), &values.collect::<Vec<_>>())
+    })
+}
+
 /// All deltas on chains to `target`. `list` returns the links whose names have a prefix.
 ///
 /// # Errors
@@ -192,7 +202,7 @@ impl Chain {
 
     /// Sums the costs of the chain's blobs.
     pub fn bytes(&self, costs: &HashMap<BlobId, u64>) -> u64 {
-        self.blobs().filter_map(|blob| costs.get(&blob)).sum()
+        self.blobs().filter_map(|blob| costs.get(&blob).copied()).fold(0, u64::saturating_add)
     }
 }
 

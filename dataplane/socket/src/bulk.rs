@@ -5,6 +5,9 @@
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use serde_bytes::{ByteBuf, Bytes};
 
+/// A metadata key and its value.
+pub type BookEntry = (Vec<u8>, Vec<u8>);
+
 /// A list of byte strings.
 pub(crate) mod list {
     use super::*;
@@ -21,7 +24,6 @@ pub(crate) mod list {
 /// A list of keys and values.
 pub(crate) mod pairs {
     use super::*;
-    use crate::requests::BookEntry;
 
     pub(crate) fn serialize<S: Serializer>(pairs: &[BookEntry], to: S) -> Result<S::Ok, S::Error> {
         to.collect_seq(pairs.iter().map(|(key, value)| (Bytes::new(key), Bytes::new(value))))
@@ -55,7 +57,6 @@ mod tests {
     use proptest::prelude::*;
 
     use super::*;
-    use crate::requests::BookEntry;
 
     type Reply = Result<Vec<u8>, String>;
 

@@ -8,6 +8,7 @@ use std::time::Duration;
 use velo_object::NodeId;
 
 use crate::{ClientError, Connection, JobState, PROTOCOL_VERSION, Request, Response};
+use crate::{ErrorCode, FrameError};
 
 /// Timeout of the handshake.
 const HELLO_TIMEOUT: Duration = Duration::from_secs(10);
@@ -19,6 +20,8 @@ pub struct Client {
     timeout: Option<Duration>,
     node: NodeId,
     pid: u32,
+    /// Whether velod has rejected a request that release 0.14.0 lacks.
+    is_old_release: bool,
 }
 
 impl Client {
@@ -69,7 +72,7 @@ impl Client {
             .send_request(&Request::Hello { version: PROTOCOL_VERSION, client: name.to_owned() }, &[])?;
         match connection.receive_response(Some(limit))?.0 {
             Response::Hello { version: PROTOCOL_VERSION, node, pid } => {
-                Ok(Self { connection, timeout: None, node, pid })
+                Ok(Self { connection, timeout: None, node, pid, is_old_release: false })
             }
             Response::Hello { version, .. } => {
                 Err(ClientError::Version { velod: version, own: PROTOCOL_VERSION })
@@ -114,6 +117,30 @@ impl Client {
         match self.connection.receive_response(self.timeout)? {
             (Response::Error(error), _) => Err(ClientError::Velod(error)),
             answer => Ok(answer),
+        }
+    }
+
+    /// Like [`Self::call`], for a request that release 0.14.0 lacks. Such a velod closes the connection, so
+    /// this reconnects and returns `None`.
+    pub(crate) fn call_if_supported(
+        &mut self,
+        request: &Request,
+        fds: &[BorrowedFd<'_>],
+    ) -> Result<Option<(Response, Vec<OwnedFd>)>, ClientError> {
+        if self.is_old_release {
+            return Ok(None);
+        }
+        match self.call(request, fds) {
+            Err(ClientError::Velod(error))
+                if error.code == ErrorCode::Invalid
+                    && error.message.starts_with("a message cannot be read") =>
+            {
+                let address = self.connection.stream().peer_addr().map_err(FrameError::Io)?;
+                self.connection = Self::connect(address.as_pathname().ok_or(error)?)?.connection;
+                self.is_old_release = true;
+                Ok(None)
+            }
+            result => result.map(Some),
         }
     }
 

@@ -4,10 +4,12 @@
 //! never links the fabric or the store.
 #![forbid(unsafe_code)]
 
+mod attribute;
 pub mod bulk;
 mod client;
 mod error;
 mod frame;
+mod job;
 pub mod join;
 mod message;
 mod moved;
@@ -18,14 +20,17 @@ mod serving;
 mod status;
 mod tcp;
 
+pub use attribute::Attribute;
+pub use bulk::BookEntry;
 pub use client::{Client, Responses};
 pub use error::{ClientError, FrameError};
 pub use frame::Connection;
+pub use job::{JobId, JobState, JobStatus, Preparation, Priority, Tried};
 pub use message::*;
 pub use moved::Moved;
 pub use reader::{BlobReader, check_current};
 pub use refusal::{Error, ErrorCode};
-pub use requests::{BookEntry, Pull, memory_file};
+pub use requests::{Pull, memory_file};
 pub use serving::{Answers, Call, Calls};
 pub use status::{Location, Quarantined, SessionStatus, Status};
 pub use tcp::set_tcp_options;

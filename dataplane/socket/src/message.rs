@@ -13,9 +13,9 @@ use std::ops::Range;
 use serde::{Deserialize, Serialize};
 use velo_object::{BlobId, NodeId, ObjectId, PieceSet};
 
+use crate::{Attribute, Error, JobId, JobStatus, Location, Preparation, Priority, Status};
 #[cfg(doc)]
-use crate::ErrorCode;
-use crate::{Error, Location, Status};
+use crate::{ErrorCode, JobState};
 
 /// Version of the messages; both sides refuse another.
 pub const PROTOCOL_VERSION: u32 = 4;
@@ -24,8 +24,6 @@ pub const MAX_FRAME_BYTES: usize = 8 << 20;
 /// Maximum number of descriptors in one frame (the kernel's SCM_MAX_FD is 253).
 pub const MAX_DESCRIPTORS: usize = 250;
 
-/// A running or ended job.
-pub type JobId = u64;
 /// A put that has begun and is not committed.
 pub type PutId = u64;
 
@@ -324,6 +322,42 @@ pub enum Request {
     },
     /// Releases the [`ChainPin::Watch`] of a version, if it has one. [`Response::Done`].
     UnpinWatched(BlobId),
+    /// Like [`Request::Pull`], but the job fetches nothing before [`Request::Start`]. It also starts if no
+    /// [`Request::Preparing`] arrives for 10 seconds, so it survives the control service. [`Response::Job`].
+    PullDeferred {
+        /// The blobs and trees to fetch.
+        roots: Vec<ObjectId>,
+        /// Fetch only the tables of trees.
+        tables_only: bool,
+        /// Priority among this node's jobs.
+        priority: Priority,
+        /// Blobs that go to the attached descriptors.
+        sinks: Vec<BlobId>,
+        /// The trusted size of each root, if known.
+        sizes: Vec<Option<u64>>,
+    },
+    /// From control: reports work done for a job, which then does not count as waiting. [`Response::Done`], or
+    /// [`ErrorCode::NotFound`] if the job has ended.
+    Preparing {
+        /// The job.
+        job: JobId,
+        /// The totals so far.
+        progress: Preparation,
+    },
+    /// From control: starts a deferred job. A running job only gains the sources. [`Response::Done`].
+    Start {
+        /// The job.
+        job: JobId,
+        /// Nodes that may have the content.
+        sources: Vec<NodeId>,
+    },
+    /// Reads an attribute of a blob or tree. [`Response::MetadataValue`].
+    GetAttribute(Attribute, ObjectId),
+    /// Sets or clears an attribute durably. [`Response::Done`].
+    SetAttribute(Attribute, ObjectId, Option<String>),
+    /// Lists a page of the values of an attribute after the given id. [`Response::MetadataEntries`], with the
+    /// ids as text.
+    ListAttribute(Attribute, Option<ObjectId>),
 }
 
 /// The pin that is set together with a chain.
@@ -466,122 +500,6 @@ pub struct BlobStat {
     pub pinned: bool,
     /// Bytes it takes on disk.
     pub stored_bytes: u64,
-}
-
-/// Priority of a job. Higher priorities are received first.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default, Serialize, Deserialize)]
-#[serde(rename_all = "lowercase")]
-pub enum Priority {
-    /// No user waits for the content.
-    Background,
-    /// The default.
-    #[default]
-    Normal,
-    /// A reader is blocked on the content.
-    Interactive,
-}
-
-impl Priority {
-    /// All of them, the most urgent last.
-    pub const ALL: [Self; 3] = [Self::Background, Self::Normal, Self::Interactive];
-
-    /// `background`, `normal` or `interactive`.
-    pub fn name(self) -> &'static str {
-        match self {
-            Self::Background => "background",
-            Self::Normal => "normal",
-            Self::Interactive => "interactive",
-        }
-    }
-}
-
-/// State of a job.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub enum JobState {
-    /// The job is active.
-    Running,
-    /// No reachable source has the missing content. The job continues when one appears.
-    Waiting,
-    /// All content has arrived.
-    Complete,
-    /// It was cancelled.
-    Cancelled,
-    /// The job ended with an error.
-    Failed(Error),
-}
-
-impl JobState {
-    /// `running`, `waiting`, `complete`, `cancelled` or `failed`.
-    pub fn name(&self) -> &'static str {
-        match self {
-            Self::Running => "running",
-            Self::Waiting => "waiting",
-            Self::Complete => "complete",
-            Self::Cancelled => "cancelled",
-            Self::Failed(_) => "failed",
-        }
-    }
-}
-
-/// Progress of a job.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct JobStatus {
-    /// The job.
-    pub job: JobId,
-    /// The requested blobs and trees.
-    pub roots: Vec<ObjectId>,
-    /// The current state.
-    pub state: JobState,
-    /// The total size, as far as it is known.
-    pub total_bytes: u64,
-    /// Bytes that are here and verified (also those that were here before).
-    pub done_bytes: u64,
-    /// Bytes that this job received.
-    pub received_bytes: u64,
-    /// Pieces that came and did not verify.
-    pub bad_pieces: u64,
-    /// Verified pieces that were received though they were here already.
-    pub duplicate_pieces: u64,
-    /// Milliseconds since it began.
-    pub elapsed_ms: u64,
-    /// Bytes from each source.
-    pub sources: Vec<(NodeId, u64)>,
-    /// Blobs not yet complete (at most 64 are listed).
-    pub missing: Vec<BlobId>,
-    /// Up to 64 sources that failed to deliver a blob that they had announced.
-    pub lacking: Vec<(NodeId, BlobId)>,
-    /// The outcomes of up to 64 sources, if the job is waiting or ended while waiting.
-    pub tried: Vec<Tried>,
-}
-
-/// The outcome of trying a source.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Tried {
-    /// The node.
-    pub node: NodeId,
-    /// The reason why the source delivers nothing, for display.
-    pub outcome: String,
-}
-
-impl JobStatus {
-    /// Returns the status of a job without progress.
-    pub fn begun(job: JobId, roots: Vec<ObjectId>, state: JobState, missing: Vec<BlobId>) -> Self {
-        Self {
-            job,
-            roots,
-            state,
-            total_bytes: 0,
-            done_bytes: 0,
-            received_bytes: 0,
-            bad_pieces: 0,
-            duplicate_pieces: 0,
-            elapsed_ms: 0,
-            sources: Vec::new(),
-            missing,
-            lacking: Vec::new(),
-            tried: Vec::new(),
-        }
-    }
 }
 
 /// A member as velod needs to know it.

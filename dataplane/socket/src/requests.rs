@@ -9,8 +9,8 @@ use velo_object::{BlobId, IdPrefix, NodeId, ObjectId, Outboard};
 
 use crate::client::unexpected;
 use crate::{
-    BlobStat, Client, ClientError, Ingested, JobId, JobStatus, Location, MAX_DESCRIPTORS, Member, Priority,
-    PutId, Referred, Request, Response, Responses, Status,
+    Attribute, BlobStat, BookEntry, Client, ClientError, Ingested, JobId, JobStatus, Location,
+    MAX_DESCRIPTORS, Member, Priority, PutId, Referred, Request, Response, Responses, Status,
 };
 
 macro_rules! expect {
@@ -21,9 +21,6 @@ macro_rules! expect {
         }
     };
 }
-
-/// A metadata key and its value.
-pub type BookEntry = (Vec<u8>, Vec<u8>);
 
 /// Parameters of a job.
 #[derive(Debug, Default)]
@@ -225,6 +222,21 @@ impl Client {
         expect!(self.call(&request, &fds), Response::Job(job) => job)
     }
 
+    /// Creates a job that the control service will start. `pull.sources` is ignored. Returns `None` if velod
+    /// runs release 0.14.0 or older.
+    pub fn pull_deferred(&mut self, pull: &Pull<'_>) -> Result<Option<JobId>, ClientError> {
+        let (sinks, fds): (Vec<_>, Vec<_>) = pull.sinks.iter().copied().unzip();
+        let request = Request::PullDeferred {
+            roots: pull.roots.clone(),
+            tables_only: pull.tables_only,
+            priority: pull.priority,
+            sinks,
+            sizes: pull.sizes.clone(),
+        };
+        let Some(result) = self.call_if_supported(&request, &fds).transpose() else { return Ok(None) };
+        expect!(result, Response::Job(job) => Some(job))
+    }
+
     /// Adds sources to a job.
     pub fn add_sources(&mut self, job: JobId, sources: Vec<NodeId>) -> Result<(), ClientError> {
         let request = Request::AddSources { job, sources, complete: false };
@@ -316,6 +328,59 @@ impl Client {
         expect!(self.call(&request, &[]), Response::Reply(reply) => reply)
     }
 
+    /// Reads an attribute. Like the next two methods, it accesses the table directly on release 0.14.0.
+    pub fn attribute(&mut self, attribute: Attribute, id: ObjectId) -> Result<Option<String>, ClientError> {
+        let value = match self.call_if_supported(&Request::GetAttribute(attribute, id), &[]).transpose() {
+            Some(result) => expect!(result, Response::MetadataValue(value) => value)?,
+            None => self.metadata_get(attribute.table(), id.to_string().as_bytes())?,
+        };
+        Ok(value.map(|value| String::from_utf8_lossy(&value).into_owned()))
+    }
+
+    /// Sets or clears an attribute.
+    pub fn set_attribute(
+        &mut self,
+        attribute: Attribute,
+        id: ObjectId,
+        value: Option<&str>,
+    ) -> Result<(), ClientError> {
+        let request = Request::SetAttribute(attribute, id, value.map(Into::into));
+        match self.call_if_supported(&request, &[]).transpose() {
+            Some(result) => expect!(result, Response::Done => ()),
+            None => {
+                self.metadata_put(attribute.table(), id.to_string().as_bytes(), value.map(Into::into), None)
+            }
+        }
+    }
+
+    /// Returns all values of an attribute.
+    pub fn list_attribute(&mut self, attribute: Attribute) -> Result<Vec<(ObjectId, String)>, ClientError> {
+        let mut values: Vec<(ObjectId, String)> = Vec::new();
+        loop {
+            let (after, count) = (values.last().map(|(id, _)| *id), values.len());
+            let page =
+                match self.call_if_supported(&Request::ListAttribute(attribute, after), &[]).transpose() {
+                    Some(result) => expect!(result, Response::MetadataEntries(page) => page)?,
+                    None => self.metadata_scan(
+                        attribute.table(),
+                        after.map(|id| id.to_string().into()),
+                        Attribute::PAGE,
+                    )?,
+                };
+            values.extend(page.into_iter().filter_map(|(key, value)| {
+                Some((str::from_utf8(&key).ok()?.parse().ok()?, String::from_utf8(value).ok()?))
+            }));
+            if values.len() == count {
+                return Ok(values);
+            }
+        }
+    }
+
+    /// A reader of a blob; with `partial`, reads wait for ranges that are still arriving.
+    pub fn reader(self, blob: BlobId, partial: bool) -> Result<crate::BlobReader, ClientError> {
+        crate::BlobReader::open(self, blob, partial)
+    }
+
     /// Reads a value of the metadata database.
     pub fn metadata_get(&mut self, table: &str, key: &[u8]) -> Result<Option<Vec<u8>>, ClientError> {
         let request = Request::MetadataGet { table: table.to_owned(), key: key.to_vec() };
@@ -343,11 +408,6 @@ impl Client {
     ) -> Result<Vec<BookEntry>, ClientError> {
         let request = Request::MetadataScan { table: table.to_owned(), after, limit };
         expect!(self.call(&request, &[]), Response::MetadataEntries(entries) => entries)
-    }
-
-    /// A reader of a blob; with `partial`, reads wait for ranges that are still arriving.
-    pub fn reader(self, blob: BlobId, partial: bool) -> Result<crate::BlobReader, ClientError> {
-        crate::BlobReader::open(self, blob, partial)
     }
 }
 

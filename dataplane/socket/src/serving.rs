@@ -1,6 +1,8 @@
 //! The connection on which velod forwards calls from other nodes ([`Request::Serve`](crate::Request::Serve)).
 
-use std::sync::{Arc, Mutex, PoisonError};
+use parking_lot::Mutex;
+
+use std::sync::Arc;
 
 use crate::client::unexpected;
 use crate::{Caller, Client, ClientError, Connection, Request, Response};
@@ -69,7 +71,7 @@ impl Answers {
     /// # Errors
     /// [`ClientError::Frame`].
     pub fn answer(&self, call: u64, reply: Result<Vec<u8>, String>) -> Result<(), ClientError> {
-        let mut connection = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut connection = self.0.lock();
         Ok(connection.send_request(&Request::Answer { call, reply }, &[])?)
     }
 }

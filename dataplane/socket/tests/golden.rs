@@ -8,8 +8,8 @@ use std::path::Path;
 use serde::{Serialize, de::DeserializeOwned};
 use velo_object::{BlobId, NodeId, ObjectId, ObjectKind, PieceSet};
 use velo_socket::{
-    BlobStat, Caller, Error, ErrorCode, Ingested, JobState, JobStatus, Member, PROTOCOL_VERSION, Priority,
-    Quarantined, Referred, Request, Response, SessionStatus, Status, Tried,
+    Attribute, BlobStat, Caller, Error, ErrorCode, Ingested, JobState, JobStatus, Member, PROTOCOL_VERSION,
+    Preparation, Priority, Quarantined, Referred, Request, Response, SessionStatus, Status, Tried,
 };
 
 fn blob() -> BlobId {
@@ -93,6 +93,26 @@ fn requests() -> Vec<Request> {
         Request::VerifyBlobs(vec![blob()]),
         Request::PinChain { base: blob(), steps: vec![(blob(), blob())], pin: velo_socket::ChainPin::Watch },
         Request::UnpinWatched(blob()),
+        Request::PullDeferred {
+            roots: vec![root()],
+            tables_only: false,
+            priority: Priority::Interactive,
+            sinks: vec![blob()],
+            sizes: vec![None],
+        },
+        Request::Preparing {
+            job: 9,
+            progress: Preparation {
+                total_bytes: 4,
+                done_bytes: 3,
+                sources: [(node(), 2)].into(),
+                bad_pieces: 1,
+            },
+        },
+        Request::Start { job: 9, sources: vec![node()] },
+        Request::GetAttribute(Attribute::Readers, root()),
+        Request::SetAttribute(Attribute::SourceUrl, root(), Some("u".to_owned())),
+        Request::ListAttribute(Attribute::Built, Some(root())),
     ]
 }
 

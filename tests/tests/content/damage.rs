@@ -65,7 +65,7 @@ fn damaged_content_is_fetched_again_by_every_route() {
     cluster.nodes[0].stop();
     damage(&large);
     let dest = version(&cluster, 3, &["config"]);
-    let error = error_of(&cluster.nodes[1], &["get", "--wait", "1s", &id, text(&dest)], 4);
+    let error = error_of(&cluster.nodes[1], &["get", "--wait", "1s", &id, text(&dest)], 5);
     assert!(error.contains("weights.bin (no file was changed)"), "{error}");
     assert_eq!(fs::read_dir(&dest).expect("a directory").count(), 1, "temporary files remain");
     assert!(!same_file(&source.join("config"), &dest.join("config")));

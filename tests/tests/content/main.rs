@@ -3,6 +3,7 @@
 mod damage;
 mod http;
 mod in_place;
+mod local_copies;
 mod update;
 
 use std::ffi::OsStr;

@@ -1,6 +1,7 @@
 //! Versions of VM images on real nodes: transfers by deltas, chains and differing pieces, and invalid input.
 
 mod chains;
+mod fetch;
 mod lazy_resume;
 mod migration;
 mod safety;

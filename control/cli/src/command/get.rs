@@ -170,9 +170,19 @@ impl Get {
         if let Some(id) = known {
             self.what = id.to_string();
         }
-        if !self.dry_run && request.filter.is_empty() && vm::is_only_a_delta(node, &self.what)? {
+        if !self.dry_run
+            && request.filter.is_empty()
+            && !get::special::is_special(&dest)
+            && vm::is_only_a_delta(node, &self.what)?
+        {
             request.check_for_file()?;
-            let get = vm::Get { node, force: self.force, limits, progress: &mut progress };
+            let get = vm::Get {
+                node,
+                wait: self.wait.unwrap_or_default(),
+                force: self.force,
+                limits,
+                progress: &mut progress,
+            };
             let mut got = get.run(&self.what, &dest, None)?;
             got.seconds = begun.elapsed().as_secs_f64();
             return answer(node, explain, progress, &got.traffic, (&got, left_out.as_slice()), || {
@@ -180,7 +190,7 @@ impl Get {
             });
         }
         let options = get::Options { link: self.link, keep, force: self.force };
-        let get = get::Get { node, options, limits, progress: &mut progress };
+        let get = get::Get::new(node, options, limits, &mut progress);
         let mut done = get.run_with(&self.what, &dest, &request)?;
         if let Some(id) = imported.filter(|_| self.no_keep) {
             get::forget_import(&mut node.velod()?, id);
@@ -246,10 +256,9 @@ impl Get {
         let timeout = self.wait.unwrap_or(job::PATIENCE);
         let limits = Limits { priority: self.priority, interrupt: &interrupt, patience: timeout };
         let options = get::Options { link: true, keep: Keep::Moved, force: self.force };
-        let mut done = get::Get { node, options, limits, progress: &mut progress }
-            .repairing(&request, |get| {
-                hub_cache::place(node, imported.id, &snapshot, limits, get.progress)
-            })?;
+        let mut done = get::Get::new(node, options, limits, &mut progress).repairing(&request, |get| {
+            hub_cache::place(node, imported.id, &snapshot, limits, get.progress)
+        })?;
         done.seconds = begun.elapsed().as_secs_f64();
         let answered = (&done, imported.left_out.as_slice());
         answer(node, explain, progress, &Traffic::default(), answered, || done.text())

@@ -158,7 +158,7 @@ impl Mount {
             }
         };
         let (socket, store) = (node.paths().socket(), node.paths().store_dir());
-        let control = Arc::new(Supplier::of(node));
+        let control = Arc::new(Supplier::new(node, id));
         let mounted = velo_mount::succeed(&self.dir, subject, (&socket, &store), control, &options, &left)?;
         drop(left);
         self.serve(node, mounted, &interrupt)
@@ -194,7 +194,7 @@ impl Mount {
         drop(progress);
         crate::mount::begin_to_log(node)?;
         let (socket, store) = (node.paths().socket(), node.paths().store_dir());
-        let control = Arc::new(Supplier::of(node));
+        let control = Arc::new(Supplier::new(node, id));
         let mounted = velo_mount::mount(&self.dir, subject, (&socket, &store), control, &options)?;
         let summary = Summary {
             ok: true,

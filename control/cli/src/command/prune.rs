@@ -9,6 +9,7 @@ use velo_proto::refs::{DELTAS, is_internal};
 use velo_socket::{BlobStat, Client};
 
 use super::ls::{every_blob, kept};
+use crate::chains;
 use crate::control::Control;
 use crate::get;
 use crate::node::Node;
@@ -147,7 +148,7 @@ fn files<'a>(
 ) -> anyhow::Result<BTreeSet<BlobId>> {
     let mut files = BTreeSet::new();
     let chains: BTreeMap<_, _> =
-        vm::chains(velod)?.into_iter().map(|chain| (chain.target(), chain)).collect();
+        chains::all(velod)?.into_iter().map(|chain| (chain.target(), chain)).collect();
     for root in roots {
         files.extend(chains.get(&root.blob).into_iter().flat_map(|chain| chain.blobs()));
         files.insert(root.blob);

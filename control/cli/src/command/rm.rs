@@ -7,6 +7,7 @@ use velo_object::{ObjectId, ObjectKind};
 use velo_socket::{Client, ClientError, ErrorCode};
 
 use super::ls::kept;
+use crate::chains;
 use crate::exit::Failure;
 use crate::node::Node;
 use crate::output;
@@ -87,7 +88,7 @@ impl Rm {
 
     /// Refuses content that pinned versions are built from. With --force, unpins those that need its file.
     fn release_dependents(&self, velod: &mut Client, id: ObjectId) -> anyhow::Result<()> {
-        let mut chains = vm::chains(velod)?;
+        let mut chains = chains::all(velod)?;
         chains.retain(|chain| vm::needing(&chain.links, id.blob).next().is_some());
         if let Some(nearest) = chains.iter().min_by_key(|chain| chain.links.len()).filter(|_| !self.force) {
             return Err(Failure::usage(format!(

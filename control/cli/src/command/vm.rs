@@ -205,7 +205,13 @@ impl Vm {
                 loop {
                     let now = node.resolve(&what)?;
                     let has_moved_on = || node.resolve(&what).is_ok_and(|next| next != now);
-                    let get = vm::Get { node, force, limits: limits(wait), progress: &mut progress };
+                    let get = vm::Get {
+                        node,
+                        wait: wait.filter(|_| !follow).unwrap_or_default(),
+                        force,
+                        limits: limits(wait),
+                        progress: &mut progress,
+                    };
                     let got = if device {
                         get.onto_device(&what, &dest)
                     } else {

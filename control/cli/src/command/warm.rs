@@ -91,7 +91,7 @@ fn failure(view: &WarmView) -> Option<(u8, String)> {
     let is_same = errors.len() == view.nodes.len() && errors.iter().all(|error| error.code == first.code);
     let code = if is_same { status(&Failure::named(&first.code, "")) } else { FAILED };
     let (failed, all) = (errors.len(), output::count(view.nodes.len() as u64, "node"));
-    Some((code, format!("{failed} of {all} do not have all of it: {}", first.message)))
+    Some((code, format!("warming failed on {failed} of {all}: {}", first.message)))
 }
 
 fn text(view: &WarmView, seconds: f64) -> String {
@@ -103,10 +103,10 @@ fn text(view: &WarmView, seconds: f64) -> String {
         vec![node.name.clone(), node.zone.clone(), output::bytes(node.done_bytes), state]
     };
     let rows: Vec<Vec<String>> = view.nodes.iter().map(row).collect();
-    let table = output::table(&["node", "zone", "there", "state"], &[2], &rows);
+    let table = output::table(&["node", "zone", "fetched", "state"], &[2], &rows);
     let complete = view.nodes.iter().filter(|node| node.state == "complete").count();
     let all = output::count(view.nodes.len() as u64, "node");
-    format!("{table}\n{complete} of {all} have {} after {}", view.what, output::seconds(seconds))
+    format!("{table}\n{} is on {complete} of {all} after {}", view.what, output::seconds(seconds))
 }
 
 /// Progress for each node: bars on a terminal, periodic lines otherwise.

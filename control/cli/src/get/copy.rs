@@ -3,16 +3,17 @@
 use std::fs::File;
 use std::io::ErrorKind;
 use std::os::unix::fs::FileExt;
-use std::sync::{LazyLock, Mutex, PoisonError};
+use std::sync::LazyLock;
 
+use parking_lot::Mutex;
 use rustix::io::Errno;
 use velo_files::cores::{Buffers, in_order};
 use velo_files::extents::{data_ranges, has_no_data, write_sparse};
 use velo_object::{BlobId, OutboardBuilder, PieceHasher, Pieces, hole_chaining_value};
 
-use super::place::Content;
-use super::plan::threads;
-use super::repair::Damaged;
+use super::source::Content;
+use super::source::Damaged;
+use super::threads;
 use crate::interrupt::Interrupt;
 
 /// The unit of reading, hashing and writing. It fits the processor's second-level cache.
@@ -37,7 +38,12 @@ pub fn copy(
     }
     let is_whole_file = from.offset_bytes == 0 && from.file.metadata()?.len() == from.size_bytes;
     if is_whole_file && rustix::fs::ioctl_ficlone(to, &from.file).is_ok() {
-        return verify(&Content::of(to.try_clone()?)?, blob, interrupt, step);
+        return verify(
+            &Content { holes: from.holes.clone(), ..Content::of(to.try_clone()?)? },
+            blob,
+            interrupt,
+            step,
+        );
     }
     to.set_len(from.size_bytes)?;
     hash_and_write(from, blob, Some(to), interrupt, step)
@@ -85,7 +91,13 @@ fn hash_and_write(
     let piece = |buffer: &mut [u8], index: u64| {
         interrupt.check()?;
         if data.as_ref().is_some_and(|data| has_no_data(data, pieces, index)) {
-            return anyhow::Ok((index, hole_chaining_value(index, pieces.len(index))));
+            let value = match &from.holes {
+                Some(holes) if has_no_data(&holes.data, pieces, index) => {
+                    holes.outboard.values()[index as usize]
+                }
+                _ => hole_chaining_value(index, pieces.len(index)),
+            };
+            return anyhow::Ok((index, value));
         }
         let (range, mut hasher) = (pieces.range(index), PieceHasher::new(pieces, index));
         for offset in range.clone().step_by(PART_BYTES) {
@@ -93,7 +105,7 @@ fn hash_and_write(
             read_at(from, blob, part, offset)?;
             hasher.update(part);
             if let Some(to) = &to {
-                write_sparse(&to.lock().unwrap_or_else(PoisonError::into_inner), part, offset)?;
+                write_sparse(&to.lock(), part, offset)?;
             }
         }
         Ok((index, hasher.value()))
@@ -141,10 +153,29 @@ mod tests {
             let mut expected = vec![0; size_bytes as usize];
             file.read_exact_at(&mut expected, offset_bytes).unwrap();
             let blob = BlobId::of(&expected);
-            let to = copied(&Content { file: file.clone(), offset_bytes, size_bytes }, blob).unwrap();
+            let to = copied(&Content::new(file.clone(), offset_bytes, size_bytes), blob).unwrap();
             assert!(read_small(&to, blob).unwrap() == expected);
             verify(&to, blob, &Interrupt::never(), &mut |_| {}).unwrap();
             assert!(to.file.metadata().unwrap().blocks() * 512 < 4 << 20, "the holes were filled");
+        }
+    }
+
+    #[test]
+    fn only_verified_holes_skip_hashing() {
+        let file = tempfile::tempfile().unwrap();
+        file.write_all_at(&[7; 2 << 20], 0).unwrap();
+        let version = velo_files::Version::hashed(file.try_clone().unwrap(), 1, &|_| true).unwrap();
+        velo_files::extents::punch(&file, 1 << 20, 1 << 20).unwrap();
+        let content = Content::of(file).unwrap();
+        // The hole replaces data, so the copy succeeds only if the hole is not hashed.
+        for (data_bytes, is_trusted) in [(1 << 20, true), (2 << 20, false)] {
+            let (data, outboard) =
+                (std::iter::once(0..data_bytes).collect(), version.outboard().unwrap().clone());
+            let holes = Some(crate::get::source::VerifiedHoles { data, outboard }.into());
+            assert_eq!(
+                copied(&Content { holes, ..content.clone() }, version.named().blob).is_ok(),
+                is_trusted
+            );
         }
     }
 

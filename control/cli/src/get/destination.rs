@@ -96,10 +96,6 @@ impl Destination {
         self.root.as_fd()
     }
 
-    pub fn path(&self) -> &Path {
-        &self.path
-    }
-
     /// Formats a relative path for messages.
     pub fn show(&self, path: &[u8]) -> String {
         if path.is_empty() {
@@ -186,9 +182,6 @@ impl Destination {
 }
 
 /// Renames `temporary` to `name` within a directory. Replaces a file, a link or an empty directory.
-///
-/// # Errors
-/// An existing directory gives way only if it is empty.
 pub fn rename_over(dir: BorrowedFd<'_>, temporary: &OsStr, name: &OsStr) -> Result<(), Errno> {
     move_over(dir, temporary, dir, name)
 }

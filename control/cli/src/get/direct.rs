@@ -6,19 +6,20 @@ use std::os::fd::{AsFd, OwnedFd};
 use std::sync::Arc;
 
 use anyhow::{Context, bail};
-use velo_api::{LookupReply, PullRequest, SourcesReply, SourcesRequest};
+use velo_api::{FetchRequest, PullReply, SourcesReply, SourcesRequest};
 use velo_object::{BlobId, EntryKind, ObjectId, ObjectKind, Readers};
-use velo_socket::{Client, JobId, Priority, Pull};
+use velo_socket::{Client, JobId, Pull};
 
 use super::copy::verify;
 use super::destination::rename_over;
 use super::fetch::{self, Traffic};
 use super::in_place::Whole;
 use super::permissions::Permissions;
-use super::place::{Content, set_mtime};
-use super::repair::Damaged;
+use super::place::set_mtime;
+use super::source::Content;
+use super::source::Damaged;
 use super::temporary::{Receiving, receive as receive_into, remove_if_empty};
-use crate::exit::{self, Failure};
+use crate::exit::Failure;
 use crate::interrupt::Interrupt;
 use crate::job::Limits;
 use crate::node::Node;
@@ -101,7 +102,7 @@ impl Sink {
         }
         self.permissions.apply_to_found(self.dir.as_fd(), self.file.as_fd()).with_context(context)?;
         set_mtime(self.file.as_fd(), self.mtime_ns).with_context(context)?;
-        Ok(Content { file: Arc::clone(&self.file), offset_bytes: 0, size_bytes })
+        Ok(Content::new(Arc::clone(&self.file), 0, size_bytes))
     }
 }
 
@@ -111,10 +112,10 @@ impl Drop for Sink {
     }
 }
 
-/// A job that this command begins on velod itself, because only it can pass the files.
+/// A fetch into sinks.
 #[derive(Debug)]
 pub(super) struct Job<'a> {
-    /// What it gets, with sizes that a verified tree states.
+    /// The content, with the sizes that a verified tree states.
     pub roots: Vec<(ObjectId, Option<u64>)>,
     pub tables_only: bool,
     pub sinks: &'a [Sink],
@@ -123,58 +124,35 @@ pub(super) struct Job<'a> {
 }
 
 impl<'a> Job<'a> {
-    /// Of the blobs of these files.
+    /// Fetches exactly the blobs of the sinks.
     pub fn of(sinks: &'a [Sink]) -> Self {
         let root = |sink: &Sink| (ObjectId { kind: ObjectKind::Blob, blob: sink.blob }, sink.size_bytes);
         Self { roots: sinks.iter().map(root).collect(), tables_only: false, sinks, is_local: false }
     }
 
-    /// Has the control service ask the tiers. It refuses that on a drained node.
-    pub fn look_up(&self, node: &Node) -> anyhow::Result<LookupReply> {
-        if self.is_local {
-            return Ok(LookupReply::default());
-        }
-        let what = self.roots.iter().map(|(root, _)| root.to_string()).collect();
-        let request = PullRequest { what, tables_only: self.tables_only, priority: Priority::Normal };
-        match node.control()?.post("/v1/lookup", &request) {
-            // A daemon of an earlier release lacks the route. It finds the sources when the job has begun.
-            Err(error) if exit::status(&error) == exit::NOT_FOUND => Ok(LookupReply::default()),
-            found => found,
-        }
-    }
-
-    /// Begins it and waits for its end.
-    pub fn run(
-        &self,
-        node: &Node,
-        velod: &mut Client,
-        found: &LookupReply,
-        limits: Limits<'_>,
-        progress: &mut Progress,
-    ) -> anyhow::Result<Traffic> {
-        fetch::watch(node, self.start(node, velod, found, limits)?, limits, progress)?.complete()
-    }
-
-    /// Begins it.
-    pub fn start(
-        &self,
-        node: &Node,
-        velod: &mut Client,
-        found: &LookupReply,
-        limits: Limits<'_>,
-    ) -> anyhow::Result<JobId> {
+    /// Passes the descriptors to velod, and hands the job over to the fetch service.
+    pub fn start(&self, node: &Node, velod: &mut Client, limits: Limits<'_>) -> anyhow::Result<JobId> {
         let (roots, sizes) = self.roots.iter().copied().unzip();
-        let job = velod.pull(Pull {
-            roots,
-            tables_only: self.tables_only,
-            sources: found.sources.iter().map(|source| source.parse()).collect::<Result<_, _>>()?,
-            priority: limits.priority,
-            sinks: self.sinks.iter().map(|sink| (sink.blob, sink.file.as_fd())).collect(),
-            sizes,
-        })?;
-        // Nodes that get it later help too. Without that the job goes on with those it knows.
-        let fed = node.control()?.post::<SourcesReply>("/v1/sources?new=true", &SourcesRequest { job });
-        if let Err(error) = fed {
+        let (tables_only, priority) = (self.tables_only, limits.priority);
+        let sinks = self.sinks.iter().map(|sink| (sink.blob, sink.file.as_fd())).collect();
+        let pull = Pull { roots, tables_only, sources: Vec::new(), priority, sinks, sizes };
+        if !self.is_local
+            && let Some(job) = velod.pull_deferred(&pull)?
+        {
+            let what = pull.roots.iter().map(ToString::to_string).collect();
+            let sinks = self.sinks.iter().map(|sink| sink.blob.to_string()).collect();
+            // After an error, the job ends with this command's connection.
+            node.control()?
+                .post::<PullReply>("/v1/fetch", &FetchRequest { job, what, sinks, tables_only, priority })?;
+            return Ok(job);
+        }
+        // A local copy also works on a drained node and without the control service. It needs sources only if
+        // it turns out to be damaged. Daemons of release 0.14.0 take this path too.
+        let job = velod.pull(pull)?;
+        let adopted = node.control().and_then(|control| {
+            control.post::<SourcesReply>("/v1/sources?new=true", &SourcesRequest { job })
+        });
+        if let Err(error) = adopted {
             node.output.warn(format!("{error:#}; only the nodes that have it now are asked"));
         }
         Ok(job)
@@ -190,7 +168,7 @@ pub fn pull(
     progress: &mut Progress,
 ) -> anyhow::Result<Traffic> {
     let job = Job { is_local: are_here(velod, sinks)?, ..Job::of(sinks) };
-    job.run(node, velod, &job.look_up(node)?, limits, progress)
+    fetch::watch(node, job.start(node, velod, limits)?, limits, progress)?.complete()
 }
 
 /// Whether this node has the blobs of all these files.

@@ -1,7 +1,9 @@
 //! The client of the control daemon's fetch service: requests content, and follows the job on velod.
 
+use std::collections::HashSet;
 use std::time::{Duration, Instant};
 
+use velo_api::{PlanDetail, PlanRequest, PlanView};
 use velo_api::{PullReply, PullRequest, SourcesReply, SourcesRequest};
 use velo_object::{BlobId, ObjectId, Tree};
 use velo_socket::{Client, JobState, JobStatus, Moved};
@@ -95,6 +97,21 @@ pub fn all_here(velod: &mut Client, blobs: impl IntoIterator<Item = BlobId>) -> 
 /// Returns whether all parts of a tree are complete on this node.
 pub fn tree_is_here(velod: &mut Client, tree: &Tree<Vec<u8>>) -> anyhow::Result<bool> {
     all_here(velod, tree.packs().chain(tree.blobs()).map(|named| named.blob))
+}
+
+/// Requests the plan for `id`. It is only advice, so a failure gives an empty plan; the fetch will report it.
+pub fn plan(node: &Node, id: ObjectId, detail: PlanDetail) -> PlanView {
+    let request = PlanRequest { what: id.to_string(), detail, ..PlanRequest::default() };
+    node.control().ok().and_then(|control| control.post("/v1/plan", &request).ok()).unwrap_or_default()
+}
+
+/// Returns the blobs of `id` that the fetch service would build from deltas.
+pub fn builds(node: &Node, id: ObjectId) -> HashSet<BlobId> {
+    plan(node, id, PlanDetail::Local)
+        .builds
+        .iter()
+        .filter_map(|id| Some(id.parse::<ObjectId>().ok()?.blob))
+        .collect()
 }
 
 /// Fetches content into the store, and waits for it.

@@ -8,16 +8,18 @@ use std::path::Path;
 use std::time::Instant;
 
 use anyhow::Context;
+use velo_api::PlanDetail;
 use velo_object::{BlobId, EntryKind, Expected, ObjectId, ObjectKind, PIECE_BYTES, Verified};
 use velo_socket::{Client, ErrorCode};
 
 use super::content::Brought;
 use super::copy::read_at;
-use super::direct::Job;
-use super::place::{Content, Placed, Placement};
-use super::repair::Damaged;
+use super::in_place::{self, Register, Whole};
+use super::place::{Placed, Placement};
+use super::source::Content;
+use super::source::Damaged;
 use super::{Destination, Get, Keep, Request, SPARE_BYTES, Sink, Summary, Traffic};
-use super::{fetch, fits, forget, naming, plan, special, temporary};
+use super::{direct, fetch, fits, forget, image_lock, naming, plan, save_pinned, special, temporary};
 use crate::exit::Failure;
 use crate::readers;
 
@@ -89,7 +91,9 @@ impl Get<'_> {
         let (parent, name) = naming::split(dest)?;
         let mut destination = Destination::open(parent)?;
         let keep = self.keep_at(&destination);
-        self.keep_copies(velod, [id.blob].into_iter())?;
+        if self.options.keep == Keep::InStore {
+            in_place::copy_into_store(velod, vec![id.blob], self.limits.interrupt)?;
+        }
         let dir = destination.directory(b"")?;
         let sweep = |resumes: bool| {
             temporary::sweep(dir.as_fd(), |leftover| {
@@ -99,6 +103,8 @@ impl Get<'_> {
         sweep(keep.is_direct())?;
         // A blob has no mode, so it is executable if the replaced file was.
         let mut kind = EntryKind::File;
+        // Keeps QEMU from opening the old file until it is replaced.
+        let _locked;
         if let Some(metadata) = dest.symlink_metadata().ok().filter(std::fs::Metadata::is_file) {
             let mut file = std::fs::File::open(dest).with_context(|| dest.display().to_string())?;
             self.progress.phase("comparing");
@@ -108,29 +114,43 @@ impl Get<'_> {
                 if self.options.keep == Keep::InStore && !fetch::all_here(velod, [id.blob])? {
                     file.rewind()?;
                     velod.ingest(id.blob, file.as_fd()).context("cannot keep a copy in the store")?;
+                } else if keep.is_in_place() && Register::All.selects(velod, id.blob, metadata.len())? {
+                    in_place::register(
+                        self.node,
+                        velod,
+                        &[Whole { blob: id.blob, file: &file, mtime_ns: 0 }],
+                    );
                 }
                 let transfer_seconds = begun.elapsed().as_secs_f64();
                 return Ok(Summary { transfer_seconds, ..summary(id, metadata.len(), None) });
             }
+            image_lock::deny_qemu(&file, dest)?;
+            _locked = file;
             self.discard(&comparison.stale, request)?;
-            self.save_pinned(velod, &destination, [name.as_bytes()])?;
+            save_pinned(
+                self.node,
+                velod,
+                &destination,
+                [name.as_bytes()],
+                self.limits.interrupt,
+                self.progress,
+            )?;
             if metadata.permissions().mode() & 0o100 != 0 {
                 kind = EntryKind::Executable;
             }
         }
         let mut traffic = Traffic::default();
-        if keep != Keep::Nothing && !fetch::all_here(velod, [id.blob])? {
-            self.progress.phase("getting");
-            traffic = self.make(velod, [id.blob], parent)?;
-        }
         let stat = velod.stat_one(id.blob)?;
         if keep.writes_directly(stat.as_ref()) {
             self.progress.phase("getting");
-            let here = stat.filter(|stat| stat.complete);
-            let job = Job { roots: vec![(id, None)], is_local: here.is_some(), ..Job::of(&[]) };
-            let found = job.look_up(self.node)?;
-            let stat = velod.stat_one(id.blob)?.filter(|stat| stat.complete);
-            let size = stat.as_ref().map_or(found.size_bytes, |stat| stat.size_bytes);
+            let stat = stat.filter(|stat| stat.complete);
+            let plan = if stat.is_some() {
+                Default::default()
+            } else {
+                fetch::plan(self.node, id, PlanDetail::Size)
+            };
+            let size = stat.as_ref().map_or(plan.size_bytes, |stat| stat.size_bytes);
+            traffic.jobs += plan.builds.len() as u64;
             let received = temporary::received_bytes(dir.as_fd(), name, &id.blob);
             let fitting = match size.filter(|_| stat.is_none() && !self.options.force) {
                 Some(size) => {
@@ -139,27 +159,26 @@ impl Get<'_> {
                 }
                 None => Ok(()),
             };
-            // Only the store can tell how much of a file is holes.
-            let by_store = fitting.is_err() || size.is_some_and(|size| size <= self.small_bytes());
+            // Only the store can tell how much of a file is holes. A built file stays there as the next base.
+            let by_store = fitting.is_err()
+                || !plan.builds.is_empty()
+                || size.is_some_and(|size| size <= self.small_bytes());
             if keep == Keep::Nothing || !by_store {
                 fitting?;
                 let sinks = [Sink::open(readers, dir.clone(), name, kind, id.blob, None, 0)?];
-                traffic.join(&Job::of(&sinks).run(self.node, velod, &found, self.limits, self.progress)?);
+                traffic.join(&direct::pull(self.node, velod, &sinks, self.limits, self.progress)?);
                 if request.checksum {
                     sinks[0].verify(self.limits.interrupt)?;
                 }
                 let size = sinks[0].finish()?.size_bytes;
                 if keep.is_in_place() {
-                    self.keep(velod, &[sinks[0].whole()]);
+                    in_place::register(self.node, velod, &[sinks[0].whole()]);
                 } else {
                     // Content from the origin passes through the store.
                     forget(velod, vec![id.blob]);
                 }
                 let transfer_seconds = begun.elapsed().as_secs_f64();
                 return Ok(Summary { traffic, transfer_seconds, ..summary(id, size, Some(Placed::Written)) });
-            }
-            if stat.is_none() {
-                traffic.join(&job.run(self.node, velod, &found, self.limits, self.progress)?);
             }
         }
         if !fetch::all_here(velod, [id.blob])? {

@@ -19,6 +19,21 @@ pub const WRITING: Range<libc::off_t> = 1..2;
 
 /// Denies `permissions` to QEMU until `file` is closed. Fails if a process uses one of them already.
 pub fn deny(file: &File, path: &Path, permissions: Range<libc::off_t>) -> anyhow::Result<()> {
+    deny_if(file, path, permissions, |_| true)
+}
+
+/// Like [`deny`] for any use, but for a file that need not be an image. Whole-file locks are ignored, because
+/// other programs take them, and their files may be replaced.
+pub fn deny_qemu(file: &File, path: &Path) -> anyhow::Result<()> {
+    deny_if(file, path, ANY_USE, |conflict| conflict.l_start >= USED)
+}
+
+fn deny_if(
+    file: &File,
+    path: &Path,
+    permissions: Range<libc::off_t>,
+    is_relevant: fn(&libc::flock) -> bool,
+) -> anyhow::Result<()> {
     let lock = |kind: libc::c_int, first: libc::off_t| libc::flock {
         l_type: kind as libc::c_short,
         l_whence: libc::SEEK_SET as libc::c_short,
@@ -31,6 +46,7 @@ pub fn deny(file: &File, path: &Path, permissions: Range<libc::off_t>) -> anyhow
     let mut conflict = lock(libc::F_WRLCK, USED);
     if fcntl(file, FcntlArg::F_OFD_GETLK(&mut conflict)).is_ok()
         && libc::c_int::from(conflict.l_type) != libc::F_UNLCK
+        && is_relevant(&conflict)
     {
         bail!("{} is locked by another process, such as QEMU: stop that process first", path.display());
     }

@@ -1,18 +1,18 @@
 //! Registers files in the destination as this node's copies, so that content is on disk once even without
 //! reflinks.
 
-use std::collections::HashSet;
+use std::collections::HashMap;
 use std::fs::File;
 use std::io::Seek as _;
 use std::os::fd::AsFd as _;
 
 use anyhow::Context;
-use velo_object::{BlobId, PIECE_BYTES};
-use velo_socket::{BlobStat, Client, ClientError, ErrorCode, MAX_DESCRIPTORS, Referred};
+use velo_object::{BlobId, Entry, PIECE_BYTES};
+use velo_socket::{Client, ClientError, ErrorCode, MAX_DESCRIPTORS, Referred};
 
 use super::destination::{Destination, regular};
-use super::selection::Selection;
-use super::{Get, Keep};
+use super::keep::is_elsewhere;
+use crate::interrupt::Interrupt;
 use crate::node::Node;
 
 /// A complete file under its final name.
@@ -29,11 +29,6 @@ pub struct Whole<'a> {
 pub fn is_possible(node: &Node, destination: &Destination) -> bool {
     !destination.shares_extents_with(&node.config.content_dirs())
         && velo_files::stamp::can_tell(destination.fd())
-}
-
-/// Returns whether the node has a blob only in a file outside its store.
-pub fn is_elsewhere(stat: &BlobStat) -> bool {
-    stat.complete && stat.stored_bytes == 0 && stat.size_bytes != Some(0)
 }
 
 /// Registers the files as locations, and evicts the store's cached copies.
@@ -60,54 +55,67 @@ pub fn keep(node: &Node, velod: &mut Client, files: &[Whole<'_>]) -> anyhow::Res
     Ok(())
 }
 
-impl Get<'_> {
-    /// As [`keep`]. The user has the files in any case, so a failure is only a warning.
-    pub(super) fn keep(&self, velod: &mut Client, files: &[Whole<'_>]) {
-        if let Err(error) = keep(self.node, velod, files) {
-            self.node.output.warn(format!("{error:#}"));
-        }
+/// Like [`keep`]. The user has the files in any case, so a failure is only a warning.
+pub fn register(node: &Node, velod: &mut Client, files: &[Whole<'_>]) {
+    if let Err(error) = keep(node, velod, files) {
+        node.output.warn(format!("{error:#}"));
     }
+}
 
-    /// With [`Keep::InStore`], copies in-place blobs into the store.
-    pub(super) fn keep_copies(
-        &self,
-        velod: &mut Client,
-        blobs: impl Iterator<Item = BlobId>,
-    ) -> anyhow::Result<()> {
-        for blob in blobs.take_while(|_| self.options.keep == Keep::InStore) {
-            self.limits.interrupt.check()?;
-            if velod.stat_one(blob)?.as_ref().is_some_and(is_elsewhere) {
-                super::content::find(velod, blob)?;
-            }
-        }
-        Ok(())
-    }
+/// Selects the files that become locations. Blobs with a copy in the store need none.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Register {
+    /// Files whose blobs the node lacks.
+    Missing,
+    /// Also files whose blobs have other locations.
+    All,
+}
 
-    /// Has the node keep what it misses of a tree and the destination has already: all entries but those with `indexes`.
-    pub(super) fn keep_unchanged(
-        &self,
-        velod: &mut Client,
-        tree: &Selection<'_>,
-        indexes: &[usize],
-        destination: &Destination,
-    ) -> anyhow::Result<()> {
-        let differing: HashSet<usize> = indexes.iter().copied().collect();
-        let unchanged =
-            (0..tree.len()).filter(|index| !differing.contains(index)).map(|index| tree.entry(index));
-        let large: Vec<_> =
-            unchanged.filter(|entry| entry.has_content() && entry.size_bytes > PIECE_BYTES).collect();
-        let absent: HashSet<BlobId> =
-            super::absent(velod, large.iter().map(|entry| entry.blob))?.into_iter().collect();
-        let missing: Vec<_> = large.iter().filter(|entry| absent.contains(&entry.blob)).collect();
-        for some in missing.chunks(MAX_DESCRIPTORS) {
-            let open = |entry: &&&velo_object::Entry<'_>| {
-                regular(destination.fd(), entry.path).map(|(file, _)| (entry.blob, File::from(file)))
-            };
-            let files: Vec<(BlobId, File)> = some.iter().filter_map(|entry| open(&entry)).collect();
-            let whole: Vec<Whole<'_>> =
-                files.iter().map(|(blob, file)| Whole { blob: *blob, file, mtime_ns: 0 }).collect();
-            self.keep(velod, &whole);
-        }
-        Ok(())
+impl Register {
+    pub fn selects(self, velod: &mut Client, blob: BlobId, size_bytes: u64) -> anyhow::Result<bool> {
+        Ok(size_bytes > PIECE_BYTES
+            && velod
+                .stat_one(blob)?
+                .is_none_or(|stat| !stat.complete || (self == Self::All && is_elsewhere(&stat))))
     }
+}
+
+/// Registers existing files of the destination. velod hashes those that it does not know.
+pub fn register_entries<'a>(
+    node: &Node,
+    velod: &mut Client,
+    destination: &Destination,
+    entries: impl Iterator<Item = Entry<'a>>,
+    scope: Register,
+) -> anyhow::Result<()> {
+    /// The store's limit for one blob. Further files would be hashed in vain by every update.
+    const MAX_LOCATIONS: usize = 256;
+    let (mut selected, mut counts) = (Vec::new(), HashMap::new());
+    for entry in entries {
+        if scope.selects(velod, entry.blob, entry.size_bytes)?
+            && *counts.entry(entry.blob).and_modify(|count| *count += 1).or_insert(1) < MAX_LOCATIONS
+        {
+            selected.push(entry);
+        }
+    }
+    for batch in selected.chunks(MAX_DESCRIPTORS) {
+        let open =
+            |entry: &Entry<'_>| Some((entry.blob, File::from(regular(destination.fd(), entry.path)?.0)));
+        let files: Vec<(BlobId, File)> = batch.iter().filter_map(open).collect();
+        let files: Vec<_> =
+            files.iter().map(|(blob, file)| Whole { blob: *blob, file, mtime_ns: 0 }).collect();
+        register(node, velod, &files);
+    }
+    Ok(())
+}
+
+/// Copies those of `blobs` into the store that are only kept in place. Opening a blob does that.
+pub fn copy_into_store(velod: &mut Client, blobs: Vec<BlobId>, interrupt: &Interrupt) -> anyhow::Result<()> {
+    for blob in blobs {
+        interrupt.check()?;
+        if velod.stat_one(blob)?.as_ref().is_some_and(is_elsewhere) {
+            super::content::find(velod, blob)?;
+        }
+    }
+    Ok(())
 }

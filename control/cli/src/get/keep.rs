@@ -3,8 +3,6 @@
 use velo_object::{Entry, PIECE_BYTES};
 use velo_socket::BlobStat;
 
-use super::in_place::is_elsewhere;
-
 /// The location of the node's copy of each large file.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Keep {
@@ -43,4 +41,9 @@ impl Keep {
                 false => self == Self::Nothing || stat.stored_bytes == 0,
             })
     }
+}
+
+/// Returns whether the node has a blob only in a file outside its store.
+pub fn is_elsewhere(stat: &BlobStat) -> bool {
+    stat.complete && stat.stored_bytes == 0 && stat.size_bytes != Some(0)
 }

@@ -15,6 +15,7 @@ mod fetch;
 mod file;
 mod folding;
 pub mod hub_cache;
+pub mod image_lock;
 mod in_place;
 mod keep;
 pub mod naming;
@@ -24,6 +25,7 @@ mod place;
 mod plan;
 mod repair;
 mod selection;
+mod source;
 pub mod special;
 mod staging;
 mod survey;
@@ -46,16 +48,17 @@ use crate::job::Limits;
 use crate::node::Node;
 use crate::output;
 use crate::progress::Progress;
-use crate::vm;
 
 pub use content::{open, table};
 pub use destination::Destination;
 pub use direct::{Sink, pull as pull_into};
 pub use explain::{Explain, Explanation};
-pub use fetch::{Traffic, fetch};
-pub use in_place::is_elsewhere;
+pub use fetch::{Traffic, builds, fetch, plan as fetch_plan};
 pub use keep::Keep;
-pub use plan::threads;
+pub use keep::is_elsewhere;
+pub use pinned::save_pinned;
+pub use place::mtime_ns;
+pub use repair::quarantine;
 pub use temporary::is_temporary;
 
 /// Free space that must remain in the destination.
@@ -145,9 +148,14 @@ pub struct Get<'a> {
     pub options: Options,
     pub limits: Limits<'a>,
     pub progress: &'a mut Progress,
+    losses: repair::Losses,
 }
 
-impl Get<'_> {
+impl<'a> Get<'a> {
+    pub fn new(node: &'a Node, options: Options, limits: Limits<'a>, progress: &'a mut Progress) -> Self {
+        Self { node, options, limits, progress, losses: Default::default() }
+    }
+
     /// Gets `what` into `dest`.
     pub fn run(self, what: &str, dest: &Path) -> anyhow::Result<Summary> {
         self.run_with(what, dest, &Request::default())
@@ -158,6 +166,7 @@ impl Get<'_> {
         let begun = Instant::now();
         let mut velod = self.node.velod()?;
         let id = self.node.resolve(what)?;
+        let quarantined = repair::quarantined_files(&mut velod)?;
         let result = match id.kind {
             ObjectKind::Tree => self.tree(&mut velod, id, dest, request),
             ObjectKind::Blob => self.blob(&mut velod, id, dest, request),
@@ -167,7 +176,7 @@ impl Get<'_> {
             Some(velo_socket::Error { code: ErrorCode::Full, .. }) => {
                 error.context(format!("cannot complete {}", dest.display()))
             }
-            _ => error,
+            _ => self.losses.explain(error, &mut velod, quarantined),
         })?;
         Ok(Summary { seconds: begun.elapsed().as_secs_f64(), ..summary })
     }
@@ -178,16 +187,6 @@ impl Get<'_> {
             keep if keep.is_in_place() && !in_place::is_possible(self.node, destination) => Keep::InStore,
             keep => keep,
         }
-    }
-
-    /// Makes what it can of versions that are here.
-    fn make(
-        &mut self,
-        velod: &mut Client,
-        blobs: impl IntoIterator<Item = BlobId>,
-        dest: &Path,
-    ) -> anyhow::Result<Traffic> {
-        vm::make(self.node, velod, blobs, dest, self.limits, self.progress)
     }
 }
 
@@ -237,4 +236,9 @@ pub fn fits(needed: u64, free: u64, place: &str) -> anyhow::Result<()> {
         bail!("{place} has {free} free and {needed} are needed: make room, or begin anyway with --force");
     }
     Ok(())
+}
+
+/// Returns the number of threads for hashing and copying.
+pub fn threads() -> usize {
+    std::thread::available_parallelism().map_or(2, |n| n.get().clamp(2, 16))
 }

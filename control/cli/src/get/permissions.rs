@@ -36,9 +36,6 @@ impl Permissions {
     }
 
     /// Sets the final mode and owner, just before the rename.
-    ///
-    /// # Errors
-    /// What the system says.
     pub fn apply(&self, dir: BorrowedFd<'_>, file: BorrowedFd<'_>) -> Result<(), Errno> {
         let Some(replaced) = &self.replaced else { return Ok(()) };
         let own = rustix::fs::fstat(file)?;
@@ -53,9 +50,6 @@ impl Permissions {
     }
 
     /// Like [`Self::apply`], for a resumed file that may have been created with another mode.
-    ///
-    /// # Errors
-    /// What the system says.
     pub fn apply_to_found(&self, dir: BorrowedFd<'_>, file: BorrowedFd<'_>) -> Result<(), Errno> {
         if self.replaced.is_some() {
             return self.apply(dir, file);
@@ -84,9 +78,6 @@ fn take_owner(file: BorrowedFd<'_>, own: &Stat, other: &Stat) -> bool {
 }
 
 /// Restricts a file's mode to `readers`.
-///
-/// # Errors
-/// What the system says.
 pub fn narrow(file: BorrowedFd<'_>, mode: u32, readers: Readers) -> Result<(), Errno> {
     if Readers::of(mode, 4) <= readers {
         return Ok(());

@@ -8,94 +8,141 @@ use std::os::fd::AsFd as _;
 use anyhow::Context;
 use velo_files::Version;
 use velo_object::{BlobId, ObjectKind, PIECE_BYTES};
-use velo_socket::Client;
+use velo_socket::{Client, ErrorCode};
 
 use super::destination::regular;
-use super::{Destination, Get, is_elsewhere, table, threads};
-use crate::exit;
+use super::fetch::all_here;
+use super::{Destination, is_elsewhere, quarantine, table, threads};
+use crate::interrupt::Interrupt;
+use crate::node::Node;
+use crate::progress::Progress;
+use crate::{chains, exit};
 
-/// The pinned blobs of which the store has no copy of its own, by their sizes where known.
-type Unstored = HashMap<Option<u64>, HashSet<BlobId>>;
-
-impl Get<'_> {
-    /// Saves the pinned content among the files at `paths`. Files are identified by their hash, because velod
-    /// does not recognise one that was just renamed or given other permissions.
-    pub fn save_pinned<'p>(
-        &mut self,
-        velod: &mut Client,
-        destination: &Destination,
-        paths: impl IntoIterator<Item = &'p [u8]>,
-    ) -> anyhow::Result<()> {
-        let large = paths.into_iter().filter_map(|path| {
-            let (fd, stat) = regular(destination.fd(), path)?;
-            (stat.st_size as u64 > PIECE_BYTES).then(|| (path, File::from(fd), stat.st_size as u64))
-        });
-        let mut large = large.peekable();
-        if large.peek().is_none() {
-            return Ok(());
+/// Saves the pinned content among the files at `paths`. Files are identified by their hash, because velod
+/// does not recognise one that was just renamed or given other permissions.
+pub fn save_pinned<'p>(
+    node: &Node,
+    velod: &mut Client,
+    destination: &Destination,
+    paths: impl IntoIterator<Item = &'p [u8]>,
+    interrupt: &Interrupt,
+    progress: &mut Progress,
+) -> anyhow::Result<()> {
+    let large = paths.into_iter().filter_map(|path| {
+        let (fd, stat) = regular(destination.fd(), path)?;
+        (stat.st_size as u64 > PIECE_BYTES).then(|| (path, File::from(fd), stat.st_size as u64))
+    });
+    let mut large = large.peekable();
+    if large.peek().is_none() {
+        return Ok(());
+    }
+    let mut pinned = PinnedBlobs::load(velod)?;
+    for (path, mut file, size) in large {
+        if !pinned.may_include(node, size)? {
+            continue;
         }
-        let mut unstored = unstored(velod)?;
-        for (path, mut file, size) in large {
-            let keys = [Some(size), None];
-            if keys.iter().all(|key| unstored.get(key).is_none_or(HashSet::is_empty)) {
+        progress.phase("saving");
+        progress.total(size);
+        let (name, reader) = (destination.show(path), file.try_clone()?);
+        let hashed = progress.during(interrupt, |step| Version::hashed(reader, threads(), step))?;
+        let blob = hashed.with_context(|| format!("cannot read {name}"))?.named().blob;
+        if !pinned.take(node, blob, size)? {
+            continue;
+        }
+        // The ingest keeps an existing stored copy, so that copy must be intact.
+        if velod.stat_one(blob)?.is_some_and(|stat| stat.complete && !is_elsewhere(&stat)) {
+            quarantine(node, &[blob], interrupt)?;
+        }
+        file.rewind()?;
+        velod.ingest(blob, file.as_fd()).with_context(|| {
+            format!("{name} is pinned content, and cannot be saved in the store before it is removed")
+        })?;
+        node.output.note(format!("the previous {name} is pinned, so it was saved in the store"));
+    }
+    Ok(())
+}
+
+/// The pinned blobs of this node, by their sizes where known.
+#[derive(Default)]
+struct PinnedBlobs {
+    /// Blobs whose only good copy may be outside the store.
+    at_risk: HashMap<Option<u64>, HashSet<BlobId>>,
+    /// Blobs with a protected copy in the store, whose other locations have not been queried yet.
+    stored: HashMap<Option<u64>, HashSet<BlobId>>,
+    /// Whether the table of a pinned tree is unreadable, so that any file kept in place may belong to it.
+    has_unknown_files: bool,
+}
+
+impl PinnedBlobs {
+    fn load(velod: &mut Client) -> anyhow::Result<Self> {
+        let (mut pinned, mut blobs) = (Self::default(), Vec::new());
+        // A version with a complete chain of deltas needs no copy of its own.
+        let mut chained = HashSet::new();
+        for chain in chains::all(velod)? {
+            if all_here(velod, chain.blobs())? {
+                chained.insert(chain.target());
+            }
+            blobs.extend(chain.blobs().map(|blob| (blob, None)));
+        }
+        for root in velod.pins()?.into_iter().filter(|root| !chained.contains(&root.blob)) {
+            if root.kind == ObjectKind::Blob {
+                blobs.push((root.blob, None));
                 continue;
             }
-            self.progress.phase("saving");
-            self.progress.total(size);
-            let (shown, reader) = (destination.show(path), file.try_clone()?);
-            let hashed = self
-                .progress
-                .during(self.limits.interrupt, |step| Version::hashed(reader, threads(), step))?;
-            let blob = hashed.with_context(|| format!("cannot read {shown}"))?.named().blob;
-            if keys.iter().any(|key| unstored.get_mut(key).is_some_and(|blobs| blobs.remove(&blob))) {
-                file.rewind()?;
-                velod.ingest(blob, file.as_fd()).with_context(|| {
-                    format!(
-                        "{shown} is pinned content, and cannot be saved in the store before it is removed"
-                    )
-                })?;
-                self.node
-                    .output
-                    .note(format!("the previous {shown} is pinned, so it was saved in the store"));
+            match table(velod, root) {
+                Ok(tree) => blobs.extend(tree.blobs().map(|named| (named.blob, Some(named.size_bytes)))),
+                Err(error) if matches!(exit::status(&error), exit::NOT_FOUND | exit::INTEGRITY) => {
+                    pinned.has_unknown_files = true
+                }
+                Err(error) => return Err(error),
             }
         }
-        Ok(())
+        for batch in blobs.chunks(4096) {
+            let stats = velod.stat(batch.iter().map(|(blob, _)| *blob).collect())?;
+            for ((blob, size), stat) in batch.iter().zip(stats) {
+                let stat = stat.filter(|stat| stat.complete);
+                // A copy that the store made for a reader is not pinned, and can be evicted.
+                let is_stored = stat.as_ref().is_some_and(|stat| stat.pinned && !is_elsewhere(stat));
+                let group = if is_stored { &mut pinned.stored } else { &mut pinned.at_risk };
+                group.entry(size.or(stat.and_then(|stat| stat.size_bytes))).or_default().insert(*blob);
+            }
+        }
+        Ok(pinned)
+    }
+
+    /// Returns whether a file of this size may have to be saved.
+    fn may_include(&mut self, node: &Node, size: u64) -> anyhow::Result<bool> {
+        // A stored copy may be damaged, which leaves the file outside as the only good one.
+        let in_place = with_locations(node, self.stored.remove(&Some(size)).unwrap_or_default())?;
+        self.at_risk.entry(Some(size)).or_default().extend(in_place);
+        Ok(self.has_unknown_files
+            || [Some(size), None]
+                .iter()
+                .any(|key| self.at_risk.get(key).is_some_and(|blobs| !blobs.is_empty())))
+    }
+
+    /// Returns whether a blob must be saved, and removes it from the list.
+    fn take(&mut self, node: &Node, blob: BlobId, size: u64) -> anyhow::Result<bool> {
+        Ok([Some(size), None]
+            .iter()
+            .any(|key| self.at_risk.get_mut(key).is_some_and(|blobs| blobs.remove(&blob)))
+            || (self.has_unknown_files && !with_locations(node, [blob].into())?.is_empty()))
     }
 }
 
-fn unstored(velod: &mut Client) -> anyhow::Result<Unstored> {
-    let mut pinned = Vec::new();
-    // A version with a complete chain of deltas needs no copy of its own.
-    let mut chained = HashSet::new();
-    for chain in crate::vm::chains(velod)? {
-        let stats = velod.stat(chain.blobs().collect())?;
-        if stats.iter().all(|stat| stat.as_ref().is_some_and(|stat| stat.complete)) {
-            chained.insert(chain.target());
-        }
-        pinned.extend(chain.blobs().map(|blob| (blob, None)));
+/// Returns the blobs that have a location outside the store.
+fn with_locations(node: &Node, blobs: HashSet<BlobId>) -> anyhow::Result<Vec<BlobId>> {
+    let mut found = Vec::new();
+    if blobs.is_empty() {
+        return Ok(found);
     }
-    for root in velod.pins()?.into_iter().filter(|root| !chained.contains(&root.blob)) {
-        if root.kind == ObjectKind::Blob {
-            pinned.push((root.blob, None));
-            continue;
-        }
-        match table(velod, root) {
-            Ok(tree) => pinned.extend(tree.blobs().map(|named| (named.blob, Some(named.size_bytes)))),
-            // The files of a tree without a usable table are unknown.
-            Err(error) if matches!(exit::status(&error), exit::NOT_FOUND | exit::INTEGRITY) => {}
-            Err(error) => return Err(error),
+    let mut velod = node.velod()?;
+    for blob in blobs {
+        match velod.locations(vec![blob]) {
+            // Release 0.14.0 rejects the request and closes the connection.
+            Err(error) if error.code() == Some(ErrorCode::Invalid) => break,
+            locations => found.extend(locations?.first().map(|_| blob)),
         }
     }
-    let mut unstored = Unstored::new();
-    for batch in pinned.chunks(4096) {
-        let stats = velod.stat(batch.iter().map(|(blob, _)| *blob).collect())?;
-        for ((blob, size), stat) in batch.iter().zip(stats) {
-            let stat = stat.filter(|stat| stat.complete);
-            // A copy that the store made for a reader is not pinned, and can be evicted.
-            if stat.as_ref().is_none_or(|stat| is_elsewhere(stat) || !stat.pinned) {
-                unstored.entry(size.or(stat.and_then(|stat| stat.size_bytes))).or_default().insert(*blob);
-            }
-        }
-    }
-    Ok(unstored)
+    Ok(found)
 }

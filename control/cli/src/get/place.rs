@@ -7,7 +7,7 @@ use std::os::unix::ffi::OsStrExt;
 use std::sync::Arc;
 
 use anyhow::{Context, anyhow, bail};
-use rustix::fs::{AtFlags, OFlags, Timespec, Timestamps};
+use rustix::fs::{AtFlags, OFlags, Stat, Timespec, Timestamps};
 use rustix::io::Errno;
 use velo_files::link_open_file;
 use velo_object::{BlobId, EntryKind, Readers};
@@ -15,24 +15,10 @@ use velo_object::{BlobId, EntryKind, Readers};
 use super::copy::{copy, read_small, verify};
 use super::destination::rename_over;
 use super::permissions::Permissions;
+use super::source::Content;
 use super::temporary::{anew, lock_file, own_name};
 use crate::exit::Failure;
 use crate::interrupt::Interrupt;
-
-/// A blob as a range of an open file.
-#[derive(Debug, Clone)]
-pub struct Content {
-    pub file: Arc<File>,
-    pub offset_bytes: u64,
-    pub size_bytes: u64,
-}
-
-impl Content {
-    /// All of a file.
-    pub fn of(file: File) -> std::io::Result<Self> {
-        Ok(Self { offset_bytes: 0, size_bytes: file.metadata()?.len(), file: Arc::new(file) })
-    }
-}
 
 /// One entry to place.
 #[derive(Debug)]
@@ -172,7 +158,7 @@ impl Placement {
     /// Returns whether a hard link is possible: the blob fills its file, and the entry needs no mode or time
     /// of its own.
     fn whole_file(&self) -> anyhow::Result<bool> {
-        let Content { file, offset_bytes, size_bytes } = &self.content;
+        let Content { file, offset_bytes, size_bytes, .. } = &self.content;
         let plain = self.kind == EntryKind::File && self.mtime_ns == 0;
         Ok(plain && *offset_bytes == 0 && file.metadata()?.len() == *size_bytes)
     }
@@ -188,4 +174,10 @@ impl Placement {
             other => anyhow::Error::from(other).context("--link"),
         })
     }
+}
+
+/// The time of the last modification, in ns since 1970; 0 before that.
+pub fn mtime_ns(stat: &Stat) -> u64 {
+    let seconds = u64::try_from(stat.st_mtime).unwrap_or(0);
+    seconds.saturating_mul(1_000_000_000).saturating_add(stat.st_mtime_nsec)
 }

@@ -4,9 +4,9 @@ use std::collections::HashSet;
 use std::fs::File;
 use std::os::fd::{AsFd, BorrowedFd};
 use std::sync::atomic::{AtomicUsize, Ordering};
-use std::sync::{Mutex, PoisonError};
 
 use anyhow::Context;
+use parking_lot::Mutex;
 use rustix::fs::{Mode, OFlags};
 use velo_files::Version;
 use velo_object::{BlobId, Entry, EntryKind, Named, PIECE_BYTES, Readers};
@@ -15,10 +15,10 @@ use velo_socket::{Client, Referred};
 use super::content::find;
 use super::destination::regular;
 use super::fetch::all_here;
-use super::in_place::is_elsewhere;
+use super::keep::is_elsewhere;
 use super::permissions::narrow;
 use super::selection::Selection;
-use super::{Request, temporary};
+use super::{Request, temporary, threads};
 use crate::beneath;
 use crate::interrupt::Interrupt;
 use crate::progress::Progress;
@@ -166,18 +166,13 @@ fn compare_small(
                         break;
                     }
                 }
-                let mut found = found.lock().unwrap_or_else(PoisonError::into_inner);
+                let mut found = found.lock();
                 found.0.extend(differing);
                 found.1.extend(large);
             });
         }
     });
-    found.into_inner().unwrap_or_else(PoisonError::into_inner)
-}
-
-/// Returns the number of threads for hashing and copying.
-pub fn threads() -> usize {
-    std::thread::available_parallelism().map_or(2, |n| n.get().clamp(2, 16))
+    found.into_inner()
 }
 
 /// The result of comparing an entry's metadata.
@@ -203,7 +198,7 @@ fn look(entry: &Entry<'_>, root: BorrowedFd<'_>) -> Look {
             let executable = stat.st_mode & 0o100 != 0;
             if stat.st_size as u64 == entry.size_bytes
                 && executable == (entry.kind == EntryKind::Executable)
-                && [0, crate::put::mtime_ns(&stat)].contains(&entry.mtime_ns)
+                && [0, super::place::mtime_ns(&stat)].contains(&entry.mtime_ns)
             {
                 return Look::Content(File::from(fd));
             }

@@ -1,37 +1,16 @@
 //! Repair of content that this node lists as complete, but that is damaged or gone.
 
-use std::fmt;
-
 use velo_object::BlobId;
-use velo_socket::{ErrorCode, Response};
+use velo_socket::{Client, ErrorCode, Response};
 
-use super::{Get, Request, elsewhere};
-use crate::exit::Failure;
+use super::source::{Damaged, MAX_REPAIRS};
+use super::{Get, Request, absent, elsewhere};
+use crate::exit::{self, Failure};
 use crate::interrupt::Interrupt;
 use crate::node::Node;
 
-/// The limit for fetching one blob again. A disk that damages every copy must not cause an endless loop.
-pub const MAX_REPAIRS: usize = 5;
-
-/// The context of an error that a new copy of this blob can resolve.
-#[derive(Debug, Clone, Copy)]
-pub struct Damaged(pub BlobId);
-
-impl Damaged {
-    /// An error with this context, and the exit status for damage.
-    pub fn error(blob: BlobId) -> anyhow::Error {
-        Failure::integrity("check the disk, and run `velo verify`").context(Self(blob))
-    }
-}
-
-impl fmt::Display for Damaged {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "this node's copy of {} is damaged", self.0)
-    }
-}
-
 /// Has velod check these blobs and quarantine the damaged ones, so that they can be fetched again.
-fn quarantine(node: &Node, blobs: &[BlobId], interrupt: &Interrupt) -> anyhow::Result<()> {
+pub fn quarantine(node: &Node, blobs: &[BlobId], interrupt: &Interrupt) -> anyhow::Result<()> {
     for batch in blobs.chunks(4096) {
         for response in node.velod()?.stream(&velo_socket::Request::VerifyBlobs(batch.to_vec()))? {
             interrupt.check()?;
@@ -48,9 +27,47 @@ fn quarantine(node: &Node, blobs: &[BlobId], interrupt: &Interrupt) -> anyhow::R
     Ok(())
 }
 
+/// The local copies that a command has found to be unusable.
+#[derive(Debug, Default)]
+pub struct Losses {
+    /// The blobs that were passed to [`quarantine`].
+    discarded: Vec<BlobId>,
+    /// Those of them that could not be read from the store.
+    pub(super) unreadable: Vec<BlobId>,
+}
+
+impl Losses {
+    /// Reports a failed repair by its cause, as release 0.14.0 did: damage has the exit status 5, and a deleted
+    /// file of the store has 3. Only damaged files increase [`quarantined_files`].
+    pub(super) fn explain(
+        &self,
+        error: anyhow::Error,
+        velod: &mut Client,
+        quarantined_before: u64,
+    ) -> anyhow::Error {
+        if exit::status(&error) != exit::UNREACHABLE {
+            return error;
+        }
+        let is_damage = quarantined_files(velod).is_ok_and(|count| count > quarantined_before);
+        let suspects = if is_damage { &self.discarded } else { &self.unreadable };
+        match absent(velod, suspects.iter().copied()).unwrap_or_default().first() {
+            Some(&blob) if is_damage => Failure::integrity(format!("{}: {error:#}", Damaged(blob))),
+            Some(blob) => Failure::not_found(format!("{blob} is missing from the store: {error:#}")),
+            None => error,
+        }
+    }
+}
+
+/// Returns the number of files that velod has quarantined since its start.
+pub(super) fn quarantined_files(velod: &mut Client) -> anyhow::Result<u64> {
+    let counters = velod.status()?.counters;
+    Ok(counters.iter().find(|(name, _)| name == "store_quarantined_total").map_or(0, |(_, count)| *count))
+}
+
 impl Get<'_> {
     /// Quarantines damaged blobs. Content of a URL is imported again, because no other node may have it.
     pub(super) fn discard(&mut self, blobs: &[BlobId], request: &Request) -> anyhow::Result<()> {
+        self.losses.discarded.extend(blobs);
         quarantine(self.node, blobs, self.limits.interrupt)?;
         if let Some(url) = request.url.as_ref().filter(|_| !blobs.is_empty()) {
             elsewhere::import(self.node, url, &request.filter, self.limits.interrupt, self.progress)?;
@@ -74,6 +91,7 @@ impl Get<'_> {
                 return result;
             }
             repaired.push(blob);
+            self.losses.unreadable.push(blob);
             self.discard(&[blob], request)?;
         }
     }

@@ -47,6 +47,7 @@ pub fn write_into(
     let mut to = open(dest, interrupt).with_context(context)?;
     let is_disk = !is_stdout(dest) && to.metadata().with_context(context)?.file_type().is_block_device();
     if is_disk {
+        super::image_lock::deny_qemu(&to, dest)?;
         let room = to.seek(SeekFrom::End(0)).with_context(context)?;
         to.rewind().with_context(context)?;
         if room < size_bytes {

@@ -17,6 +17,19 @@ use super::temporary::{RunLock, own_name};
 use super::{Destination, Sink};
 use crate::beneath;
 
+/// The moment at which files get their final names.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Replacement {
+    /// As they arrive. Unavailable files do not stop the others.
+    NewDestination,
+    /// After all are complete.
+    Together,
+    /// As they arrive.
+    InBatches,
+    /// Each before the next one is begun, which needs the least space.
+    OneAtATime,
+}
+
 /// The directory in which a file is written, and the name from which its temporary name is derived.
 #[derive(Debug)]
 pub struct Slot {

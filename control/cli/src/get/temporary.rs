@@ -142,9 +142,6 @@ pub struct Receiving {
 }
 
 /// Opens the resumable temporary file of a blob, or a private one if another run uses it.
-///
-/// # Errors
-/// What the system says.
 pub fn receive(dir: BorrowedFd<'_>, blob: &BlobId, name: &OsStr, mode: Mode) -> Result<Receiving, Errno> {
     let flags = OFlags::RDWR | OFlags::CREATE | OFlags::NOFOLLOW | OFlags::NONBLOCK | OFlags::CLOEXEC;
     let shared = shared_name(blob, name);
@@ -237,9 +234,6 @@ impl<'a> Leftover<'a> {
 }
 
 /// Removes the unused temporary files that the predicate selects. Fails only if the directory cannot be read.
-///
-/// # Errors
-/// Where the directory cannot be read. What cannot be removed stays.
 pub fn sweep(dir: BorrowedFd<'_>, is_waste: impl Fn(&Leftover<'_>) -> bool) -> Result<(), Errno> {
     let mut live_runs = HashMap::new();
     for entry in Dir::read_from(dir)? {

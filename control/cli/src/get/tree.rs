@@ -12,12 +12,15 @@ use velo_socket::Client;
 
 use super::content::{Brought, Contents};
 use super::destination::Closed;
+use super::destination::regular;
 use super::selection::Selection;
+use super::staging::Replacement;
 use super::staging::Slot;
 use super::survey::{Found, Survey};
-use super::update::{Plan, Replacement, Update};
+use super::update::{Plan, Update};
 use super::{Destination, Get, Keep, Request, SPARE_BYTES, Summary, Traffic};
 use super::{absent, fetch, fits, folding, forget, is_elsewhere, naming, plan, special, temporary};
+use super::{image_lock, save_pinned};
 use crate::exit::Failure;
 use crate::{beneath, readers};
 
@@ -136,7 +139,13 @@ impl Get<'_> {
             let deleted = survey.extra.iter().filter(|_| request.delete);
             let deleted = deleted.chain(&survey.obstacles).chain(&survey.displaced).map(|found| &*found.path);
             let replaced = indexes.iter().map(|&index| selection.entry(index).path);
-            self.save_pinned(velod, &destination, replaced.chain(deleted))?;
+            let removed: Vec<&[u8]> = replaced.chain(deleted).collect();
+            for path in &removed {
+                if let Some((file, _)) = regular(destination.fd(), path) {
+                    image_lock::deny_qemu(&file.into(), Path::new(&destination.show(path)))?;
+                }
+            }
+            save_pinned(self.node, velod, &destination, removed, self.limits.interrupt, self.progress)?;
         }
         let plan = Plan { id, selection, indexes: &indexes, survey: &survey, request, keep, replacement };
         let result = Update::new(self, velod, &mut destination, plan).run(&mut summary, begun);

@@ -10,10 +10,11 @@ use velo_socket::Client;
 use super::content::{Brought, Contents};
 use super::direct::{Job, are_here};
 use super::fetch::{self, Outcome};
-use super::place::Content;
-use super::repair::{Damaged, MAX_REPAIRS};
+use super::in_place::{self, Register};
 use super::selection::Selection;
-use super::staging::{Slot, Staging};
+use super::source::Content;
+use super::source::{Damaged, MAX_REPAIRS};
+use super::staging::{Replacement, Slot, Staging};
 use super::survey::{Found, Survey};
 use super::write::Writer;
 use super::{Destination, Get, Keep, Request, Sink, Summary, Traffic, absent, forget, list_paths};
@@ -24,19 +25,6 @@ const MAX_SINKS: usize = 200;
 const MAX_ROOTS: usize = 1024;
 /// Timeout of further jobs after one has timed out.
 const SHORT_WAIT: Duration = Duration::from_secs(3);
-
-/// The moment at which files get their final names.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Replacement {
-    /// As they arrive. Unavailable files do not stop the others.
-    NewDestination,
-    /// After all are complete.
-    Together,
-    /// As they arrive.
-    InBatches,
-    /// Each before the next one is begun, which needs the least space.
-    OneAtATime,
-}
 
 /// The decisions that precede the first write.
 #[derive(Debug, Clone, Copy)]
@@ -82,20 +70,29 @@ impl<'a, 'g> Update<'a, 'g> {
 
     pub fn run(mut self, summary: &mut Summary, begun: Instant) -> anyhow::Result<()> {
         let Plan { selection, indexes, survey, request, keep, .. } = self.plan;
+        let changed: HashSet<usize> = indexes.iter().copied().collect();
         if keep.is_in_place() {
-            self.get.keep_unchanged(self.velod, selection, indexes, self.destination)?;
+            // Unchanged files that the node does not know yet need not be fetched.
+            let unchanged = (0..selection.len()).filter(|index| !changed.contains(index));
+            in_place::register_entries(
+                self.get.node,
+                self.velod,
+                self.destination,
+                unchanged.map(|index| selection.entry(index)),
+                Register::Missing,
+            )?;
         }
         let large = selection.iter().filter(|entry| entry.has_content() && !entry.is_packed());
         let large = distinct(large.map(|entry| entry.blob));
-        self.get.keep_copies(self.velod, large.iter().copied())?;
-        if keep != Keep::Nothing {
-            self.traffic = self.get.make(self.velod, large, self.destination.path())?;
+        if self.get.options.keep == Keep::InStore {
+            in_place::copy_into_store(self.velod, large, self.get.limits.interrupt)?;
         }
         if self.staging.is_none() {
             self.delete(&survey.obstacles)?;
         }
         let copied = self.transfer()?;
         summary.transfer_seconds = begun.elapsed().as_secs_f64();
+        let received = &changed - &copied.iter().copied().collect();
         self.copy(copied, summary)?;
         self.check_available()?;
 
@@ -106,11 +103,22 @@ impl<'a, 'g> Update<'a, 'g> {
             staging.commit(selection, self.destination)?;
         }
         let deleted = if request.delete { self.delete(&survey.extra) } else { Ok(()) };
-        if keep.is_in_place() && survey.is_update {
+        if keep.is_in_place() {
             let sinks = self.staging.iter().flat_map(|staging| &staging.sinks);
-            self.get.keep(self.velod, &sinks.map(|(_, sink)| sink.whole()).collect::<Vec<_>>());
-            // A replaced file may have been the node's copy of an unchanged one.
-            self.get.keep_unchanged(self.velod, selection, indexes, self.destination)?;
+            in_place::register(
+                self.get.node,
+                self.velod,
+                &sinks.map(|(_, sink)| sink.whole()).collect::<Vec<_>>(),
+            );
+            // Duplicates and unchanged files become locations too, so that any one of equal files can be deleted.
+            let others = (0..selection.len()).filter(|index| !received.contains(index));
+            in_place::register_entries(
+                self.get.node,
+                self.velod,
+                self.destination,
+                others.map(|index| selection.entry(index)),
+                Register::All,
+            )?;
         }
         summary.traffic = self.traffic;
         deleted
@@ -124,11 +132,19 @@ impl<'a, 'g> Update<'a, 'g> {
     fn transfer(&mut self) -> anyhow::Result<Vec<usize>> {
         let Plan { id, selection, indexes, keep, replacement, .. } = self.plan;
         self.get.progress.phase("getting");
+        // Built files stay in the store, as the base of the next version.
+        let builds = if keep == Keep::Nothing || fetch::tree_is_here(self.velod, selection.tree)? {
+            HashSet::new()
+        } else {
+            fetch::builds(self.get.node, id)
+        };
+        self.traffic.jobs += builds.len() as u64;
         let (mut sunk, mut direct, mut copied) = (HashSet::new(), Vec::new(), Vec::new());
         for &index in indexes {
             let entry = selection.entry(index);
             let is_direct = keep.is_large(&entry)
                 && keep.writes_directly(self.velod.stat_one(entry.blob)?.as_ref())
+                && !builds.contains(&entry.blob)
                 && sunk.insert(entry.blob);
             if is_direct { direct.push(index) } else { copied.push(index) }
         }
@@ -185,7 +201,7 @@ impl<'a, 'g> Update<'a, 'g> {
             job.roots.insert(0, (id, None));
             (job.tables_only, job.is_local) = (true, are_here(self.velod, &sinks)?);
         }
-        let job = job.start(node, self.velod, &job.look_up(node)?, limits)?;
+        let job = job.start(node, self.velod, limits)?;
         let outcome = fetch::watch(node, job, limits, self.get.progress)?;
         let mut finished = Vec::new();
         for (&index, sink) in indexes.iter().zip(sinks) {
@@ -206,7 +222,11 @@ impl<'a, 'g> Update<'a, 'g> {
         if let Some(staging) = &mut self.staging {
             staging.sinks.extend(finished);
         } else if keep.is_in_place() {
-            self.get.keep(self.velod, &finished.iter().map(|(_, sink)| sink.whole()).collect::<Vec<_>>());
+            in_place::register(
+                self.get.node,
+                self.velod,
+                &finished.iter().map(|(_, sink)| sink.whole()).collect::<Vec<_>>(),
+            );
         }
         limits.interrupt.check()
     }
@@ -244,6 +264,7 @@ impl<'a, 'g> Update<'a, 'g> {
                     .context(format!("cannot write {}", self.destination.show(first.path))));
             }
             let blobs = distinct(self.containers(&indexes).into_iter().flatten());
+            self.get.losses.unreadable.extend(&blobs);
             self.get.discard(&blobs, request)?;
             self.get.progress.phase("getting");
             self.fetch_blobs(blobs.iter().copied())?;

@@ -1,21 +1,21 @@
 //! Writes the entries that differ: this thread makes directories and opens contents, others copy.
 
 use std::os::fd::AsFd;
+use std::sync::OnceLock;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::mpsc::{Receiver, sync_channel};
-use std::sync::{Mutex, OnceLock, PoisonError};
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use velo_object::EntryKind;
 
 use super::content::Contents;
 use super::destination::Destination;
 use super::place::{Placed, Placement, set_mtime};
-use super::plan::threads;
-use super::repair::Damaged;
 use super::selection::Selection;
-use super::staging::Slot;
-use super::update::Replacement;
+use super::source::Damaged;
+use super::staging::{Replacement, Slot};
+use super::threads;
 use crate::interrupt::Interrupt;
 use crate::progress::Progress;
 
@@ -52,7 +52,7 @@ struct Shared {
 impl Shared {
     fn fail(&self, index: usize, error: anyhow::Error) {
         if error.is::<Damaged>() {
-            self.written.lock().unwrap_or_else(PoisonError::into_inner).unreadable.push(index);
+            self.written.lock().unreadable.push(index);
         } else {
             self.error.get_or_init(|| error);
         }
@@ -118,7 +118,7 @@ impl Writer<'_> {
         shared.error.into_inner().map_or(fed, Err)?;
         self.interrupt.check()?;
         progress.set(shared.done_bytes.into_inner(), "");
-        let mut written = shared.written.into_inner().unwrap_or_else(PoisonError::into_inner);
+        let mut written = shared.written.into_inner();
         written.unreadable.sort_unstable();
         staged.retain(|(index, _)| written.unreadable.binary_search(index).is_err());
         Ok(Written { staged, ..written })
@@ -126,7 +126,7 @@ impl Writer<'_> {
 
     fn work(&self, shared: &Shared) {
         loop {
-            let next = shared.queue.lock().unwrap_or_else(PoisonError::into_inner).recv();
+            let next = shared.queue.lock().recv();
             let Ok((index, placement)) = next else { return };
             if shared.error.get().is_some() || self.interrupt.is_set() {
                 continue; // empties the queue, so that the feeding thread is not held up
@@ -140,7 +140,7 @@ impl Writer<'_> {
                 Ok(Placed::Written) => {}
                 Ok(Placed::Linked) => {
                     step(placement.content.size_bytes);
-                    let mut written = shared.written.lock().unwrap_or_else(PoisonError::into_inner);
+                    let mut written = shared.written.lock();
                     written.linked += 1;
                     written.linked_bytes += placement.content.size_bytes;
                 }
@@ -153,7 +153,7 @@ impl Writer<'_> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::get::place::Content;
+    use crate::get::source::Content;
     use crate::get::temporary::{own_name, sweep};
     use std::ffi::OsString;
     use std::sync::Arc;
@@ -171,7 +171,7 @@ mod tests {
             blob: BlobId::of(bytes),
             mtime_ns: 0,
             readers: Readers::Everybody,
-            content: Content { file: Arc::new(file), offset_bytes: 0, size_bytes: bytes.len() as u64 },
+            content: Content::new(Arc::new(file), 0, bytes.len() as u64),
             link: false,
         }
     }

@@ -5,54 +5,82 @@ pub mod fstab;
 mod profiles;
 pub mod successor;
 
+use std::collections::HashSet;
+use std::sync::{OnceLock, mpsc};
 use std::time::{Duration, Instant};
 
 use velo_api::{PullReply, PullRequest, SourcesReply, SourcesRequest};
 use velo_mount::Control;
+use velo_object::{BlobId, ObjectKind};
 use velo_object::{Named, NodeId, ObjectId};
+use velo_socket::JobState;
 use velo_socket::{Client, ErrorCode, JobId, Priority};
 
 use crate::exit::Failure;
+use crate::get;
 use crate::interrupt::Interrupt;
 use crate::job::PATIENCE;
 use crate::node::Node;
 
 /// Interval between checks whether a file's size is known.
 const LOOK_EVERY: Duration = Duration::from_millis(10);
+/// Maximum delay of the first read by the request for a plan.
+const PLAN_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// A mount's client of the control service. It looks up the address for each request, to survive restarts.
 #[derive(Debug)]
-pub struct Supplier(Node);
+pub struct Supplier {
+    node: Node,
+    content: ObjectId,
+    /// The blobs that the fetch service builds from deltas, requested at the first read of a missing blob.
+    builds: OnceLock<HashSet<BlobId>>,
+}
 
 impl Supplier {
-    /// Of this node.
-    pub fn of(node: &Node) -> Self {
-        Self(node.clone())
+    pub fn new(node: &Node, content: ObjectId) -> Self {
+        Self { node: node.clone(), content, builds: OnceLock::new() }
+    }
+
+    fn start_job(&self, id: ObjectId, priority: Priority) -> Result<JobId, String> {
+        let request = PullRequest { what: vec![id.to_string()], tables_only: false, priority };
+        let reply = self.node.control().and_then(|control| control.post::<PullReply>("/v1/pull", &request));
+        reply.map(|reply| reply.job).map_err(|error| format!("{error:#}"))
+    }
+
+    fn builds(&self) -> &HashSet<BlobId> {
+        self.builds.get_or_init(|| {
+            // Reads must not hang with the control service.
+            let ((sender, receiver), node, content) = (mpsc::channel(), self.node.clone(), self.content);
+            std::thread::spawn(move || sender.send(get::builds(&node, content)));
+            receiver.recv_timeout(PLAN_TIMEOUT).unwrap_or_default()
+        })
     }
 }
 
 impl Control for Supplier {
     fn fetch(&self, tree: ObjectId) -> Result<JobId, String> {
-        let request =
-            PullRequest { what: vec![tree.to_string()], tables_only: false, priority: Priority::Normal };
-        let reply = self.0.control().and_then(|control| control.post::<PullReply>("/v1/pull", &request));
-        reply.map(|reply| reply.job).map_err(|error| format!("{error:#}"))
+        self.start_job(tree, Priority::Normal)
+    }
+
+    fn build(&self, blob: BlobId) -> Option<JobId> {
+        let id = ObjectId { kind: ObjectKind::Blob, blob };
+        self.builds().contains(&blob).then(|| self.start_job(id, Priority::Interactive).ok())?
     }
 
     fn feed(&self, job: JobId) -> Result<Vec<NodeId>, String> {
         let request = SourcesRequest { job };
         let reply =
-            self.0.control().and_then(|control| control.post::<SourcesReply>("/v1/sources", &request));
+            self.node.control().and_then(|control| control.post::<SourcesReply>("/v1/sources", &request));
         let reply = reply.map_err(|error| format!("{error:#}"))?;
         Ok(reply.sources.iter().filter_map(|node| node.parse().ok()).collect())
     }
 
     fn profile(&self, tree: ObjectId) -> Result<Option<Vec<u8>>, String> {
-        profiles::read(&self.0, tree).map_err(|error| format!("{error:#}"))
+        profiles::read(&self.node, tree).map_err(|error| format!("{error:#}"))
     }
 
     fn publish_profile(&self, tree: ObjectId, profile: &[u8]) -> Result<(), String> {
-        profiles::publish(&self.0, tree, profile).map_err(|error| format!("{error:#}"))
+        profiles::publish(&self.node, tree, profile).map_err(|error| format!("{error:#}"))
     }
 }
 
@@ -63,7 +91,7 @@ pub fn size_of(
     id: ObjectId,
     interrupt: &Interrupt,
 ) -> anyhow::Result<Named> {
-    let began = Instant::now();
+    let mut began = Instant::now();
     let mut job = None;
     let found = loop {
         match velod.open(id.blob, true) {
@@ -72,9 +100,16 @@ pub fn size_of(
             Err(error) => break Err(error.into()),
         }
         if job.is_none() {
-            job = Some(Supplier::of(node).fetch(id).map_err(Failure::unreachable)?);
+            job = Some(Supplier::new(node, id).fetch(id).map_err(Failure::unreachable)?);
         }
         if began.elapsed() >= PATIENCE {
+            // Building a large version can take longer.
+            if velod.jobs()?.iter().any(|status| {
+                Some(status.job) == job && status.state == JobState::Running && status.total_bytes > 0
+            }) {
+                began = Instant::now();
+                continue;
+            }
             break Err(Failure::unreachable(format!("no reachable node has {id}: try again")));
         }
         if let Err(interrupted) = interrupt.check() {

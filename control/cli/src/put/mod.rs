@@ -27,8 +27,8 @@ use crate::interrupt::Interrupt;
 use crate::progress::Progress;
 use crate::readers;
 use batch::Batch;
+pub use walk::Stamp;
 use walk::{Found, Kind, Root, points_outside};
-pub use walk::{Stamp, mtime_ns};
 
 /// For batches of at least this size, velod is polled for progress.
 const WATCHED_BYTES: u64 = 64 << 20;

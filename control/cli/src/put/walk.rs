@@ -14,7 +14,7 @@ use velo_object::{Readers, TreeError, path_order};
 
 use crate::beneath;
 use crate::exit::Failure;
-use crate::get::{is_temporary, threads};
+use crate::get::{is_temporary, mtime_ns, threads};
 use crate::interrupt::Interrupt;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -84,12 +84,6 @@ impl Stamp {
     }
 }
 
-/// The time of the last modification, in ns since 1970; 0 before that.
-pub fn mtime_ns(stat: &Stat) -> u64 {
-    let seconds = u64::try_from(stat.st_mtime).unwrap_or(0);
-    seconds.saturating_mul(1_000_000_000).saturating_add(stat.st_mtime_nsec)
-}
-
 /// Whether a file may be run: its owner's bit decides.
 fn is_executable(stat: &Stat) -> bool {
     stat.st_mode & 0o100 != 0
@@ -130,10 +124,6 @@ impl Root {
 
     /// Returns all entries in tree order. Fails for devices, sockets, FIFOs, overlong names, and followed
     /// links that dangle or loop.
-    ///
-    /// # Errors
-    /// What cannot stand in a tree is refused by name: devices, sockets, FIFOs, names that are too long; and links that are to be followed
-    /// and lead nowhere or in circles.
     pub fn walk(&self, interrupt: &Interrupt) -> anyhow::Result<Vec<Found>> {
         let (mut found, buffers) = (Vec::new(), Buffers::default());
         let mut level = vec![Open { path: Vec::new(), readers: Readers::Everybody, above: Vec::new() }];

@@ -1,109 +1,166 @@
-//! Brings a way's blobs here and opens them as one version.
+//! Opens a version for reading, through the chain that the fetch service chooses and delivers.
 
-use std::collections::HashMap;
+use std::time::{Duration, Instant};
 
 use anyhow::Context;
-use velo_api::Holders;
-use velo_files::Version;
-use velo_object::{BlobId, Named};
+use velo_api::{PlanDetail, PlanRequest, PlanView};
+use velo_files::{FileError, Version};
+use velo_object::{BlobId, Named, ObjectId};
 use velo_socket::Client;
 
-use super::links::{Chain, Link, cheapest, leading_to};
-use super::{blob, kept};
-use crate::exit::Failure;
-use crate::get::{Traffic, fetch, open};
+use super::blob;
+use super::links::{Chain, Link, Name};
+use crate::exit::{self, Failure};
+use crate::get::{Traffic, absent, fetch, open, quarantine};
 use crate::job::Limits;
 use crate::node::Node;
 use crate::progress::Progress;
 
-/// The most ids in one question to control.
-const IDS: usize = 40;
+/// Maximum number of attempts with repaired or different chains.
+const MAX_ATTEMPTS: usize = 4;
+/// Interval between requests for a version that is unavailable.
+const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
-/// What it takes to have a version here.
+/// A parsed [`PlanView`].
 #[derive(Debug)]
-pub struct Found {
-    /// All deltas that lead to it.
-    pub links: Vec<Link>,
-    /// The cheapest way.
-    pub way: Chain,
-    /// Bytes to bring here for each blob that somebody has; 0: it is here.
-    pub costs: HashMap<BlobId, u64>,
+pub struct Plan {
+    pub chain: Chain,
+    missing: Vec<BlobId>,
+    pub missing_bytes: u64,
+    pub bases: Vec<BlobId>,
+    pub seed: Option<BlobId>,
 }
 
-/// Looks for the cheapest way to `target`. `own`: a version that the caller has as a file.
-pub fn find(node: &Node, velod: &mut Client, target: BlobId, own: Option<BlobId>) -> anyhow::Result<Found> {
-    let control = node.control()?;
-    let mut links = leading_to(&control, target)?;
-    // A pinned version does not depend on names, which other nodes can delete.
-    links.extend(kept::recorded(velod, target)?.into_iter().flat_map(|chain| chain.links));
-    let mut ids: Vec<BlobId> =
-        links.iter().flat_map(|link| [link.delta, link.base]).chain([target]).collect();
-    ids.sort();
-    ids.dedup();
-    let mut costs = HashMap::new();
-    for (id, stat) in ids.iter().zip(velod.stat(ids.clone())?) {
-        if stat.is_some_and(|stat| stat.complete) {
-            costs.insert(*id, 0);
+/// Plans and opens versions for one command.
+pub struct Loader<'a> {
+    node: &'a Node,
+    limits: Limits<'a>,
+    /// Time to wait for an unavailable version.
+    pub wait: Duration,
+    /// Deltas that turned out to be unusable.
+    excluded: Vec<BlobId>,
+    /// The deltas that the current attempt has opened.
+    deltas: Vec<BlobId>,
+    /// The stored base that it has opened.
+    base: Option<BlobId>,
+}
+
+impl<'a> Loader<'a> {
+    /// Runs `attempt`, and repeats it if it fails on bad data. Damaged blobs are quarantined and fetched again.
+    /// If none is damaged, the deltas themselves are wrong, and the next attempt avoids them.
+    pub fn with_repair<T>(
+        node: &'a Node,
+        limits: Limits<'a>,
+        mut attempt: impl FnMut(&mut Self) -> anyhow::Result<T>,
+    ) -> anyhow::Result<T> {
+        let mut loader =
+            Self { node, limits, wait: Duration::ZERO, excluded: Vec::new(), deltas: Vec::new(), base: None };
+        let mut result = attempt(&mut loader);
+        for _ in 1..MAX_ATTEMPTS {
+            if !result.as_ref().is_err_and(is_bad_data) || !loader.discard_opened()? {
+                break;
+            }
+            match attempt(&mut loader) {
+                // Without a good copy, the damage is the cause to report.
+                Err(error) if exit::status(&error) == exit::UNREACHABLE => break,
+                next => result = next,
+            }
         }
+        result
     }
-    costs.extend(own.map(|own| (own, 0)));
-    let here = |costs: &HashMap<BlobId, u64>| cheapest(target, &links, |blob| costs.get(blob).copied());
-    // Where nothing has to come, nobody is asked.
-    if let Some(way) = here(&costs) {
-        return Ok(Found { links, way, costs });
-    }
-    ids.retain(|id| !costs.contains_key(id));
-    for some in ids.chunks(IDS) {
-        let texts: Vec<String> = some.iter().map(ToString::to_string).collect();
-        let query: Vec<(&str, &str)> = texts.iter().map(|id| ("id", id.as_str())).collect();
-        let found: Vec<Holders> = control.get("/v1/where", &query)?;
-        for (id, found) in some.iter().zip(found) {
-            let sizes = found.holders.iter().filter(|holder| holder.complete).filter_map(|h| h.size_bytes);
-            costs.extend(sizes.min().map(|bytes| (*id, bytes)));
+
+    /// Returns whether another attempt can have a different result.
+    fn discard_opened(&mut self) -> anyhow::Result<bool> {
+        let deltas = std::mem::take(&mut self.deltas);
+        let blobs: Vec<BlobId> = deltas.iter().copied().chain(self.base.take()).collect();
+        quarantine(self.node, &blobs, self.limits.interrupt)?;
+        if !absent(&mut self.node.velod()?, blobs)?.is_empty() {
+            return Ok(true);
         }
+        self.excluded.extend(&deltas);
+        Ok(!deltas.is_empty())
     }
-    match here(&costs) {
-        Some(way) => Ok(Found { links, way, costs }),
-        None => Err(Failure::unreachable(format!(
-            "no reachable node has {target}, or all deltas and versions from which it could be built"
-        ))),
+
+    /// Requests the cheapest chain to `target`. `have` is a version that the user has in a file.
+    pub fn plan(&self, target: BlobId, have: Option<BlobId>) -> anyhow::Result<Plan> {
+        let request = PlanRequest {
+            what: target.to_string(),
+            detail: PlanDetail::Chain,
+            have: have.map(|version| version.to_string()),
+            exclude: self.excluded.iter().map(ToString::to_string).collect(),
+        };
+        let started = Instant::now();
+        let (view, bases) = loop {
+            if let PlanView { chain: Some(view), bases, .. } =
+                self.node.control()?.post("/v1/plan", &request)?
+            {
+                break (view, bases);
+            }
+            if started.elapsed() >= self.wait {
+                return Err(Failure::unreachable(format!(
+                    "no reachable node has {target}, or all deltas and versions from which it could be built"
+                )));
+            }
+            self.limits.interrupt.check()?;
+            std::thread::sleep(POLL_INTERVAL);
+        };
+        let parse = |text: &String| text.parse::<ObjectId>().map(|id| id.blob);
+        let mut chain = Chain::of_image(parse(&view.start)?);
+        for (delta, target) in &view.steps {
+            chain.links.push(Link {
+                base: chain.target(),
+                delta: parse(delta)?,
+                target: parse(target)?,
+                name: Name::Own,
+            });
+        }
+        Ok(Plan {
+            chain,
+            missing: view.missing.iter().map(parse).collect::<Result<_, _>>()?,
+            missing_bytes: view.missing_bytes,
+            bases: bases.iter().map(parse).collect::<Result<_, _>>()?,
+            seed: view.seed.as_ref().map(parse).transpose()?,
+        })
+    }
+
+    /// Fetches the missing blobs of a chain, and opens its target. `start` is the user's file with its start, if any.
+    pub fn open(
+        &mut self,
+        velod: &mut Client,
+        plan: &Plan,
+        start: Option<Version>,
+        progress: &mut Progress,
+    ) -> anyhow::Result<(Version, Traffic)> {
+        let mut traffic = Traffic::default();
+        if !plan.missing.is_empty() {
+            progress.phase("getting");
+            let missing: Vec<ObjectId> = plan.missing.iter().copied().map(blob).collect();
+            traffic = fetch(self.node, &missing, false, self.limits, progress)?;
+        }
+        self.deltas = plan.chain.links.iter().map(|link| link.delta).collect();
+        self.base = start.is_none().then_some(plan.chain.start);
+        let mut version = start.map_or_else(|| stored(velod, plan.chain.start), Ok)?;
+        for link in &plan.chain.links {
+            let content = open(velod, link.delta)?;
+            let file = content.file.try_clone().context("too many files are open")?;
+            version
+                .add(file, content.offset_bytes, content.size_bytes)
+                .with_context(|| format!("{} cannot be used", link.delta))?;
+            if version.named().blob != link.target {
+                return Err(Failure::integrity(format!("{} does not produce {}", link.delta, link.target)));
+            }
+        }
+        Ok((version, traffic))
     }
 }
 
-/// Brings what is missing on a way here, and opens it. `own` is the version that it begins with, where the caller has that.
-pub fn version(
-    node: &Node,
-    velod: &mut Client,
-    found: &Found,
-    own: Option<Version>,
-    limits: Limits<'_>,
-    progress: &mut Progress,
-) -> anyhow::Result<(Version, Traffic)> {
-    let Chain { start, links } = &found.way;
-    let own = own.filter(|own| own.named().blob == *start);
-    let needed = links.iter().map(|link| link.delta).chain(own.is_none().then_some(*start));
-    let missing: Vec<_> =
-        needed.filter(|id| found.costs.get(id).is_none_or(|bytes| *bytes > 0)).map(blob).collect();
-    let mut traffic = Traffic::default();
-    if !missing.is_empty() {
-        progress.phase("getting");
-        traffic = fetch(node, &missing, false, limits, progress)?;
-    }
-    let mut version = match own {
-        Some(own) => own,
-        None => stored(velod, *start)?,
-    };
-    for link in links {
-        let content = open(velod, link.delta)?;
-        let file = content.file.try_clone().context("too many files are open")?;
-        version
-            .add(file, content.offset_bytes, content.size_bytes)
-            .with_context(|| format!("{} cannot be used", link.delta))?;
-    }
-    Ok((version, traffic))
+/// Returns whether a damaged, deleted or wrong blob may have caused the error.
+pub fn is_bad_data(error: &anyhow::Error) -> bool {
+    matches!(exit::status(error), exit::INTEGRITY | exit::NOT_FOUND)
+        || matches!(error.downcast_ref(), Some(FileError::Read { .. } | FileError::Delta(_)))
 }
 
-/// A version that the store has whole.
+/// Opens a version that is complete in the store.
 pub fn stored(velod: &mut Client, id: BlobId) -> anyhow::Result<Version> {
     let content = open(velod, id)?;
     let named = Named { blob: id, size_bytes: content.size_bytes };

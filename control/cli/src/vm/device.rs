@@ -15,8 +15,9 @@ use velo_files::{FileError, Version};
 use velo_object::{ObjectId, PIECE_BYTES, Pieces};
 use velo_socket::{Client, Request, Response};
 
-use super::{blob, lock, shown, verified};
+use super::{blob, shown, verified};
 use crate::exit::Failure;
+use crate::get::image_lock;
 use crate::get::{absent, threads};
 use crate::interrupt::Interrupt;
 use crate::progress::Progress;
@@ -60,7 +61,7 @@ impl Device {
             }
             opened => opened.with_context(|| format!("cannot open {}", path.display()))?,
         };
-        lock::deny(&file, path, if write { lock::ANY_USE } else { lock::WRITING })?;
+        image_lock::deny(&file, path, if write { image_lock::ANY_USE } else { image_lock::WRITING })?;
         let size_bytes = file.seek(SeekFrom::End(0))?;
         file.rewind()?;
         Ok(Self { file, size_bytes })

@@ -8,6 +8,7 @@
 use std::fs::File;
 use std::os::fd::AsFd;
 use std::path::Path;
+use std::time::Duration;
 use std::time::Instant;
 
 use anyhow::{Context, bail};
@@ -16,10 +17,11 @@ use velo_files::Version;
 use velo_object::{BlobId, EntryKind};
 use velo_socket::Client;
 
-use super::chain::{self, Found};
-use super::{Device, blob, image, lock, shown, verified};
+use super::chain::{self, Loader, Plan};
+use super::{Device, blob, image, shown, verified};
 use crate::exit::Failure;
 use crate::get::{self, Destination, Sink, Traffic, fits, threads};
+use crate::get::{image_lock, save_pinned};
 use crate::job::Limits;
 use crate::node::Node;
 use crate::output;
@@ -62,6 +64,8 @@ pub struct Get<'a> {
     pub node: &'a Node,
     /// Skip the check for free space.
     pub force: bool,
+    /// Time to wait for a version of which no chain is available.
+    pub wait: Duration,
     pub limits: Limits<'a>,
     pub progress: &'a mut Progress,
 }
@@ -80,17 +84,30 @@ impl Get<'_> {
         // QEMU would continue to write to the replaced file, and those writes would be lost.
         let replaced = File::open(dest).ok();
         if let Some(file) = &replaced {
-            lock::deny(file, dest, lock::ANY_USE)?;
+            image_lock::deny(file, dest, image_lock::ANY_USE)?;
         }
         let target = image(self.node, what)?;
+        Loader::with_repair(self.node, self.limits, |loader| {
+            self.write_file(loader, target, dest, from, begun)
+        })
+    }
+
+    fn write_file(
+        &mut self,
+        loader: &mut Loader<'_>,
+        target: BlobId,
+        dest: &Path,
+        from: Option<&Path>,
+        begun: Instant,
+    ) -> anyhow::Result<Got> {
         let mut velod = self.node.velod()?;
         let mut own = from.map(|from| self.own(from)).transpose()?;
-        let mut found = self.find(&mut velod, target, own.as_ref())?;
+        let mut plan = self.find(loader, target, own.as_ref())?;
         if let (Some(from), Some((version, _))) = (from, &own) {
-            refuse_stranger(from, version.named().blob, target, &found)?;
+            refuse_stranger(from, version.named().blob, target, &plan)?;
         }
         // DEST often holds the previous version, so hash it unless nothing has to be fetched.
-        if own.is_none() && found.way.bytes(&found.costs) > 0 && dest.is_file() {
+        if own.is_none() && plan.missing_bytes > 0 && dest.is_file() {
             let there = self.own(dest)?;
             if there.0.named().blob == target {
                 return Ok(self.got(
@@ -102,17 +119,16 @@ impl Get<'_> {
                     begun,
                 ));
             }
-            found = self.find(&mut velod, target, Some(&there))?;
+            plan = self.find(loader, target, Some(&there))?;
             own = Some(there);
         }
         // A user's file that already holds the target is copied like any other base.
         let is_own = own.as_ref().is_some_and(|(version, _)| version.named().blob == target);
-        if found.way.links.is_empty() && !is_own {
-            return self.whole(&mut velod, target, dest, &found, own, begun);
+        if plan.chain.links.is_empty() && !is_own {
+            return self.whole(&mut velod, target, dest, &plan, own, begun);
         }
-        let (base, stamped) = own.filter(|(version, _)| version.named().blob == found.way.start).unzip();
-        let (version, traffic) =
-            chain::version(self.node, &mut velod, &found, base, self.limits, self.progress)?;
+        let (base, stamped) = own.filter(|(version, _)| version.named().blob == plan.chain.start).unzip();
+        let (version, traffic) = loader.open(&mut velod, &plan, base, self.progress)?;
         let bytes = version.named().size_bytes;
         let (_, sink) = self.sink(&mut velod, dest, target, bytes)?;
         if let Some(stamped) = stamped {
@@ -133,22 +149,24 @@ impl Get<'_> {
         let device = Device::destination(dest)?;
         let target = image(self.node, what)?;
         let mut velod = self.node.velod()?;
-        let found = self.find(&mut velod, target, None)?;
-        let (version, traffic) =
-            chain::version(self.node, &mut velod, &found, None, self.limits, self.progress)?;
-        device.write(&version, self.progress, self.limits.interrupt)?;
-        let way = if version.steps() == 0 { "whole" } else { "deltas" };
-        Ok(self.got(target, version.named().size_bytes, way, version.steps(), traffic, begun))
+        Loader::with_repair(self.node, self.limits, |loader| {
+            let plan = self.find(loader, target, None)?;
+            let (version, traffic) = loader.open(&mut velod, &plan, None, self.progress)?;
+            device.write(&version, self.progress, self.limits.interrupt)?;
+            let way = if version.steps() == 0 { "whole" } else { "deltas" };
+            Ok(self.got(target, version.named().size_bytes, way, version.steps(), traffic, begun))
+        })
     }
 
     fn find(
         &mut self,
-        velod: &mut Client,
+        loader: &mut Loader<'_>,
         target: BlobId,
         own: Option<&(Version, Stamped)>,
-    ) -> anyhow::Result<Found> {
+    ) -> anyhow::Result<Plan> {
         self.progress.phase("finding");
-        chain::find(self.node, velod, target, own.map(|(version, _)| version.named().blob))
+        loader.wait = self.wait;
+        loader.plan(target, own.map(|(version, _)| version.named().blob))
     }
 
     /// Hashes a user's file to identify its version.
@@ -169,19 +187,19 @@ impl Get<'_> {
 
     /// Gets the image without deltas. If another version is local, only the differing pieces are fetched.
     fn whole(
-        mut self,
+        &mut self,
         velod: &mut Client,
         target: BlobId,
         dest: &Path,
-        found: &Found,
+        plan: &Plan,
         own: Option<(Version, Stamped)>,
         begun: Instant,
     ) -> anyhow::Result<Got> {
-        let size = found.costs.get(&target).copied().unwrap_or(0);
-        let at_hand = found.links.iter().map(|link| link.base).find(|base| found.costs.get(base) == Some(&0));
+        let size = plan.missing_bytes;
         let base = match own {
             Some((own, _)) => Some(own),
-            None if size > 0 => at_hand.map(|base| chain::stored(velod, base)).transpose()?,
+            // A seed only saves traffic, so an unreadable one is skipped.
+            None if size > 0 => plan.seed.and_then(|seed| chain::stored(velod, seed).ok()),
             None => None,
         };
         if let Some(base) = base.filter(|_| size > 0) {
@@ -210,7 +228,7 @@ impl Get<'_> {
     fn plain(&mut self) -> get::Get<'_> {
         // A machine will write to the file, and the next version needs this one.
         let options = get::Options { link: false, keep: get::Keep::InStore, force: self.force };
-        get::Get { node: self.node, options, limits: self.limits, progress: self.progress }
+        get::Get::new(self.node, options, self.limits, self.progress)
     }
 
     /// Opens the temporary file that will replace `dest`.
@@ -228,7 +246,14 @@ impl Get<'_> {
         if !self.force && !shared {
             fits(bytes, destination.free_bytes()?, &destination.show(b""))?;
         }
-        self.plain().save_pinned(velod, &destination, [name.as_encoded_bytes()])?;
+        save_pinned(
+            self.node,
+            velod,
+            &destination,
+            [name.as_encoded_bytes()],
+            self.limits.interrupt,
+            self.progress,
+        )?;
         let readers = readers::recall(velod, blob(target))?;
         let folder = destination.directory(b"")?;
         let sink = Sink::open(readers, folder, name, EntryKind::File, target, None, 0)?;
@@ -284,12 +309,10 @@ impl Stamped {
 }
 
 /// Rejects a `--from` file that is the base of none of the target's deltas.
-fn refuse_stranger(from: &Path, own: BlobId, target: BlobId, found: &Found) -> anyhow::Result<()> {
-    if found.links.is_empty() || own == target || found.links.iter().any(|link| link.base == own) {
+fn refuse_stranger(from: &Path, own: BlobId, target: BlobId, plan: &Plan) -> anyhow::Result<()> {
+    let Some(needed) = plan.bases.first().filter(|_| own != target && !plan.bases.contains(&own)) else {
         return Ok(());
-    }
-    let needed =
-        found.links.iter().find(|link| link.target == target).map_or(found.way.start, |link| link.base);
+    };
     Err(Failure::integrity(format!(
         "{} contains {own}, but {target} is built from {needed}: give a file with that version, or omit --from",
         from.display()

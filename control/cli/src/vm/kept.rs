@@ -7,43 +7,25 @@ use std::os::fd::AsFd as _;
 use anyhow::Context;
 use velo_files::Encoded;
 use velo_object::BlobId;
-use velo_proto::versions::CHAINS;
 use velo_socket::{ChainPin, Client, ErrorCode};
 
-use super::chain;
+use super::chain::Loader;
 use super::links::{Chain, Link, Name, making, publish};
 use crate::control::Control;
 use crate::job::Limits;
 use crate::node::Node;
 use crate::progress::Progress;
 
-/// Records in one response. Each has up to 4 KiB.
-const PAGE: u32 = 500;
-
-/// The chain of a version that is pinned on this node.
-pub fn recorded(velod: &mut Client, version: BlobId) -> anyhow::Result<Option<Chain>> {
-    Ok(velod.metadata_get(CHAINS, version.as_bytes())?.as_deref().and_then(Chain::decode))
-}
-
-/// The chains of all versions that are pinned on this node.
-pub fn chains(velod: &mut Client) -> anyhow::Result<Vec<Chain>> {
-    let (mut chains, mut after) = (Vec::new(), None);
-    loop {
-        let mut page = velod.metadata_scan(CHAINS, after, PAGE)?;
-        chains.extend(page.iter().filter_map(|(_, record)| Chain::decode(record)));
-        let Some((key, _)) = page.pop() else { return Ok(chains) };
-        after = Some(key);
-    }
-}
-
 /// Fetches the cheapest chain of a version and pins it.
 pub fn pin(node: &Node, version: BlobId, limits: Limits<'_>, progress: &mut Progress) -> anyhow::Result<()> {
     let mut velod = node.velod()?;
-    let found = chain::find(node, &mut velod, version, None)?;
-    velod.hold(found.way.blobs().collect())?;
-    chain::version(node, &mut velod, &found, None, limits, progress)?;
-    record(&mut velod, &found.way, ChainPin::Caller)?;
-    publish_chain(&node.control()?, &found.way)
+    Loader::with_repair(node, limits, |loader| {
+        let plan = loader.plan(version, None)?;
+        velod.hold(plan.chain.blobs().collect())?;
+        loader.open(&mut velod, &plan, None, progress)?;
+        record(&mut velod, &plan.chain, ChainPin::Caller)?;
+        publish_chain(&node.control()?, &plan.chain)
+    })
 }
 
 /// Pins the target of a chain that is in the store.
@@ -103,14 +85,14 @@ pub fn ancestors(links: &[Link], mut versions: Vec<BlobId>) -> HashSet<BlobId> {
     for link in links.iter().filter(|link| link.name != Name::Beside) {
         by_target.entry(link.target).or_default().push(link);
     }
-    let mut found = HashSet::new();
+    let mut plan = HashSet::new();
     while let Some(version) = versions.pop() {
         for link in by_target.remove(&version).unwrap_or_default() {
-            found.extend([link.delta, link.base]);
+            plan.extend([link.delta, link.base]);
             versions.push(link.base);
         }
     }
-    found
+    plan
 }
 
 fn pin_request(chain: &Chain, pin: ChainPin) -> velo_socket::Request {

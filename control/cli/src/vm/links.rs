@@ -53,8 +53,3 @@ pub fn unpublish(control: &Control, name: &str) -> anyhow::Result<()> {
 pub fn making(control: &Control, target: BlobId) -> anyhow::Result<Vec<Link>> {
     beginning_with(control, &target_prefix(target))
 }
-
-/// All deltas on ways to `target`, as far as this node knows.
-pub fn leading_to(control: &Control, target: BlobId) -> anyhow::Result<Vec<Link>> {
-    versions::leading_to(target, |prefix| beginning_with(control, prefix))
-}

@@ -11,7 +11,6 @@ mod get;
 mod journals;
 mod kept;
 mod links;
-mod lock;
 mod manner;
 mod nbd;
 mod put;
@@ -25,11 +24,12 @@ mod verified;
 mod watch;
 
 use anyhow::anyhow;
-use velo_api::Holders;
+use velo_api::PlanDetail;
 use velo_files::FileError;
 use velo_object::{BlobId, ObjectId, ObjectKind};
 
 use crate::exit::Failure;
+use crate::get::fetch_plan;
 use crate::interrupt::Interrupt;
 use crate::node::Node;
 use crate::progress::Progress;
@@ -37,14 +37,14 @@ use crate::progress::Progress;
 pub use convert::{Format, Raw};
 pub use device::Device;
 pub use get::Get;
-pub use kept::{ancestors, chains, pin};
+pub use kept::{ancestors, pin};
 pub use links::{known, needing};
 pub use manner::Manner;
 pub use put::Put;
 pub use remove::{remove, retire};
 pub use serve::Serve;
 pub use squash::squash;
-pub use tree::{before, forget_gone, make, of_whole, pair};
+pub use tree::{before, forget_gone, of_whole, pair};
 pub use watch::Watch;
 
 /// The id of an image: a blob.
@@ -55,20 +55,13 @@ fn image(node: &Node, what: &str) -> anyhow::Result<BlobId> {
     }
 }
 
-/// Whether nobody has this content but as a delta: then it takes the base to get it.
+/// Returns whether deltas lead to this content, and no node has a complete copy.
 pub fn is_only_a_delta(node: &Node, what: &str) -> anyhow::Result<bool> {
-    let Ok(control) = node.control() else { return Ok(false) };
     let id = node.resolve(what)?;
-    if id.kind != ObjectKind::Blob || node.velod()?.stat_one(id.blob)?.is_some_and(|stat| stat.complete) {
-        return Ok(false);
-    }
-    if !known(&control)?.iter().any(|link| link.target == id.blob)
-        && kept::recorded(&mut node.velod()?, id.blob)?.is_none()
-    {
-        return Ok(false);
-    }
-    let found: Vec<Holders> = control.get("/v1/where", &[("id", id.to_string().as_str())])?;
-    Ok(!found.iter().flat_map(|found| &found.holders).any(|holder| holder.complete))
+    Ok(id.kind == ObjectKind::Blob
+        && !node.velod()?.stat_one(id.blob)?.is_some_and(|stat| stat.complete)
+        && !fetch_plan(node, id, PlanDetail::Local).bases.is_empty()
+        && fetch_plan(node, id, PlanDetail::Size).size_bytes.is_none())
 }
 
 fn blob(blob: BlobId) -> ObjectId {

@@ -17,6 +17,7 @@ use velo_files::{Encoding, MAX_STEPS, New, Version};
 use velo_object::PIECE_BYTES;
 use velo_socket::ChainPin;
 
+use super::chain::Loader;
 use super::{Device, Manner, Raw, chain, kept, verified};
 use crate::exit::Failure;
 use crate::get::threads;
@@ -52,7 +53,11 @@ pub struct Put<'a> {
 
 impl Put<'_> {
     /// Puts an image as a delta against `base`.
-    pub fn run(self, image: &Raw, base: &str) -> anyhow::Result<Done> {
+    pub fn run(mut self, image: &Raw, base: &str) -> anyhow::Result<Done> {
+        Loader::with_repair(self.node, self.limits, |loader| self.attempt(loader, image, base))
+    }
+
+    fn attempt(&mut self, loader: &mut Loader<'_>, image: &Raw, base: &str) -> anyhow::Result<Done> {
         let begun = Instant::now();
         let path = image.path();
         let context = || format!("cannot read {}", path.display());
@@ -73,9 +78,9 @@ impl Put<'_> {
         let mut velod = self.node.velod()?;
         let base = super::image(self.node, base)?;
         self.progress.phase("finding");
-        let mut found = chain::find(self.node, &mut velod, base, None)?;
-        velod.hold(found.way.blobs().collect())?;
-        let (mut base, _) = chain::version(self.node, &mut velod, &found, None, self.limits, self.progress)?;
+        let mut plan = loader.plan(base, None)?;
+        velod.hold(plan.chain.blobs().collect())?;
+        let (mut base, _) = loader.open(&mut velod, &plan, None, self.progress)?;
         let over = self.diff || image.over().is_some();
         if base.steps() == MAX_STEPS {
             if over {
@@ -87,8 +92,8 @@ impl Put<'_> {
                 )));
             }
             // The chain has its maximum length, so encode against its start.
-            base = chain::stored(&mut velod, found.way.start)?;
-            found.way.links.clear();
+            base = chain::stored(&mut velod, plan.chain.start)?;
+            plan.chain.links.clear();
         }
 
         if self.diff {
@@ -118,17 +123,17 @@ impl Put<'_> {
         let target = encoded.delta.target().blob;
         let link = if target == base.named().blob {
             None
-        } else if let Some(index) = found.way.links.iter().position(|link| link.base == target) {
+        } else if let Some(index) = plan.chain.links.iter().position(|link| link.base == target) {
             // The image equals an earlier version of the chain.
-            found.way.links.truncate(index);
+            plan.chain.links.truncate(index);
             None
         } else {
-            Some(kept::extend(&mut velod, &mut found.way, &encoded, &to, ChainPin::Caller)?)
+            Some(kept::extend(&mut velod, &mut plan.chain, &encoded, &to, ChainPin::Caller)?)
         };
         if link.is_none() {
-            kept::record(&mut velod, &found.way, ChainPin::Caller)?;
+            kept::record(&mut velod, &plan.chain, ChainPin::Caller)?;
         }
-        kept::publish_chain(&control, &found.way)?;
+        kept::publish_chain(&control, &plan.chain)?;
         Ok(Done {
             ok: true,
             id: encoded.delta.target().blob.to_string(),

@@ -7,10 +7,12 @@ use serde::Serialize;
 use velo_api::{Holders, RefView, ReplicationView};
 use velo_object::BlobId;
 use velo_proto::refs::is_internal;
+use velo_socket::Attribute;
 use velo_socket::{ChainPin, Client, ClientError, ErrorCode};
 
 use super::links::{Chain, Link, Name, cheapest, known, needing, unpublish};
 use super::{blob, image, kept};
+use crate::chains;
 use crate::control::Control;
 use crate::exit::{self, Failure};
 use crate::node::Node;
@@ -39,7 +41,7 @@ pub fn remove(node: &Node, what: &str) -> anyhow::Result<Removed> {
     let (mut velod, control) = (node.velod()?, node.control()?);
     let links = known(&control)?;
     let last: Vec<_> = links.iter().filter(|link| link.target == target).collect();
-    let recorded = kept::recorded(&mut velod, target)?;
+    let recorded = chains::recorded(&mut velod, target)?;
     if last.is_empty() && recorded.is_none() {
         return Err(Failure::not_found(format!(
             "{target} is not stored as a delta: `velo rm` removes whole content"
@@ -67,11 +69,13 @@ pub fn remove(node: &Node, what: &str) -> anyhow::Result<Removed> {
     }
     let policies: Vec<ReplicationView> = control.get("/v1/replication", &[])?;
     let is_complete = velod.stat_one(target)?.is_some_and(|stat| stat.complete);
-    if is_complete {
+    // An image that was built for a reader is removed with its version.
+    let is_built = is_complete && velod.attribute(Attribute::Built, blob(target))?.is_some();
+    if is_complete && !is_built {
         kept::record(&mut velod, &Chain::of_image(target), ChainPin::Existing)?;
     } else if policies.iter().any(|policy| policy.id == removed.id) {
         bail!("a replication policy keeps {target}: run `velo replicate rm {what}` first");
-    } else if recorded.is_some() {
+    } else if recorded.is_some() || is_built {
         removed.bytes = velod.remove(blob(target))?.1;
     }
     let onward: Vec<_> =
@@ -100,7 +104,7 @@ pub fn retire<'a>(
     control: &Control,
     links: impl Iterator<Item = &'a Link>,
 ) -> anyhow::Result<(usize, u64)> {
-    let needed: HashSet<BlobId> = kept::chains(velod)?.iter().flat_map(Chain::blobs).collect();
+    let needed: HashSet<BlobId> = chains::all(velod)?.iter().flat_map(Chain::blobs).collect();
     let (mut count, mut bytes) = (0, 0);
     for link in links.filter(|link| link.is_permanent() && !needed.contains(&link.delta)) {
         if is_elsewhere(velod, control, link.delta)? {

@@ -12,7 +12,7 @@ use serde::Serialize;
 use velo_mount::{Fetching, Handshake, Memory, MemoryError};
 use velo_object::{ObjectId, ObjectKind};
 
-use super::{image, is_only_a_delta};
+use super::image;
 use crate::exit::Failure;
 use crate::interrupt::Interrupt;
 use crate::mount::{Supplier, begin_to_log, size_of};
@@ -60,11 +60,6 @@ impl Serve<'_> {
     /// Serves `what` to the guest that connects to `socket`.
     pub fn run(mut self, what: &str, socket: &Path) -> anyhow::Result<()> {
         let id = ObjectId { kind: ObjectKind::Blob, blob: image(self.node, what)? };
-        if is_only_a_delta(self.node, what)? {
-            return Err(Failure::usage(format!(
-                "{what} is stored as a delta only: run `velo vm get {what} FILE` on this node first, which builds the full image"
-            )));
-        }
         let content = size_of(self.node, &mut self.node.velod()?, id, &self.interrupt)?;
         let listening = Socket::bind(socket)?;
         self.progress.pause();
@@ -83,7 +78,7 @@ impl Serve<'_> {
         };
         let (begun, pid) = (Instant::now(), guest.pid);
         let fetching = Fetching { lazy: self.lazy, profile: true, timeout: PATIENCE };
-        let supplier = Arc::new(Supplier::of(self.node));
+        let supplier = Arc::new(Supplier::new(self.node, id));
         let memory = Memory::serve(guest, content, &self.node.paths().socket(), supplier, fetching)?;
         let bytes = output::bytes(memory.progress().bytes);
         self.node.output.note(format!("serving {bytes} of memory to process {pid}"));

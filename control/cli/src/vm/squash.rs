@@ -3,11 +3,14 @@
 use anyhow::Context;
 use serde::Serialize;
 use velo_files::{Encoding, New};
+use velo_object::BlobId;
 use velo_socket::ChainPin;
 
+use super::chain::Loader;
 use super::links::{Chain, known, needing};
 use super::remove::retire;
 use super::{Manner, chain, image, kept, verified};
+use crate::chains;
 use crate::get::threads;
 use crate::job::Limits;
 use crate::node::Node;
@@ -36,10 +39,21 @@ pub fn squash(
     progress: &mut Progress,
 ) -> anyhow::Result<Squashed> {
     let target = image(node, what)?;
+    Loader::with_repair(node, limits, |loader| attempt(node, loader, target, manner, limits, progress))
+}
+
+fn attempt(
+    node: &Node,
+    loader: &mut Loader<'_>,
+    target: BlobId,
+    manner: Manner,
+    limits: Limits<'_>,
+    progress: &mut Progress,
+) -> anyhow::Result<Squashed> {
     let (mut velod, control) = (node.velod()?, node.control()?);
-    let found = chain::find(node, &mut velod, target, None)?;
-    let (version, _) = chain::version(node, &mut velod, &found, None, limits, progress)?;
-    let base = chain::stored(&mut velod, found.way.start)?;
+    let plan = loader.plan(target, None)?;
+    let (version, _) = loader.open(&mut velod, &plan, None, progress)?;
+    let base = chain::stored(&mut velod, plan.chain.start)?;
     let mut squashed = Squashed {
         ok: true,
         id: target.to_string(),
@@ -64,15 +78,15 @@ pub fn squash(
         update: None,
     };
     let (encoded, to) = verified::encode(&encoding, progress, limits.interrupt)?;
-    let mut result = chain::stored(&mut velod, found.way.start)?;
+    let mut result = chain::stored(&mut velod, plan.chain.start)?;
     result.add(to.try_clone().context("too many files are open")?, 0, encoded.delta_bytes)?;
     verified::check(&result, &|_| true, progress, limits.interrupt)?;
-    let mut short = Chain::of_image(found.way.start);
+    let mut short = Chain::of_image(plan.chain.start);
     kept::extend(&mut velod, &mut short, &encoded, &to, ChainPin::Caller)?;
     kept::publish_chain(&control, &short)?;
     squashed.delta_bytes = encoded.delta_bytes;
     // Later versions on this node take the short chain, too.
-    for later in kept::chains(&mut velod)? {
+    for later in chains::all(&mut velod)? {
         if let Some(index) =
             later.links.iter().position(|link| link.target == target).filter(|index| *index > 0)
         {
@@ -82,7 +96,7 @@ pub fn squash(
     }
     let links = known(&control)?;
     if needing(&links, target).next().is_none() {
-        let last = found.way.links.last().map(|link| link.delta);
+        let last = plan.chain.links.last().map(|link| link.delta);
         retire(&mut velod, &control, links.iter().filter(|link| Some(link.delta) == last))?;
     }
     Ok(squashed)

@@ -5,23 +5,19 @@
 //! deltas. `velo rm` removes a delta together with its target.
 
 use std::collections::HashSet;
-use std::fs::Permissions;
-use std::os::fd::AsFd;
-use std::os::unix::fs::PermissionsExt as _;
 use std::path::Path;
 
-use anyhow::Context;
 use serde::Serialize;
 use velo_files::{Encoding, New};
 use velo_object::{BlobId, Entry, ObjectId, ObjectKind, Tree};
 use velo_socket::Client;
 
-use super::links::{Link, Name, known, publish};
+use super::links::{Link, Name, publish};
 use super::remove::forget;
-use super::{Manner, blob, chain, shown, verified};
+use super::{Manner, blob, chain, verified};
 use crate::control::Control;
 use crate::exit::{self, Failure};
-use crate::get::{Traffic, absent, fetch, table, threads};
+use crate::get::{absent, fetch, table, threads};
 use crate::job::Limits;
 use crate::node::Node;
 use crate::progress::Progress;
@@ -141,66 +137,6 @@ fn same_paths(old: &Tree<Vec<u8>>, new: &Tree<Vec<u8>>) -> Vec<(BlobId, BlobId)>
     pairs.sort();
     pairs.dedup();
     pairs
-}
-
-/// Makes blobs that the store lacks of versions that are here, where deltas lead there for fewer bytes. What cannot be made is left to be
-/// fetched whole. `dest` is the directory that they are for. They are made there where this user may not write beside the store.
-pub fn make(
-    node: &Node,
-    velod: &mut Client,
-    blobs: impl IntoIterator<Item = BlobId>,
-    dest: &Path,
-    limits: Limits<'_>,
-    progress: &mut Progress,
-) -> anyhow::Result<Traffic> {
-    let mut traffic = Traffic::default();
-    let missing = absent(velod, blobs)?;
-    if missing.is_empty() {
-        return Ok(traffic);
-    }
-    let targets: HashSet<BlobId> = known(&node.control()?)?.iter().map(|link| link.target).collect();
-    for target in missing.into_iter().filter(|blob| targets.contains(blob)) {
-        match one(node, velod, target, dest, limits, progress) {
-            Ok(some) => traffic.join(&some),
-            Err(error) => {
-                limits.interrupt.check()?;
-                node.output.note(format!("{target} is fetched completely, without its delta: {error:#}"));
-            }
-        }
-    }
-    Ok(traffic)
-}
-
-fn one(
-    node: &Node,
-    velod: &mut Client,
-    target: BlobId,
-    dest: &Path,
-    limits: Limits<'_>,
-    progress: &mut Progress,
-) -> anyhow::Result<Traffic> {
-    let found = chain::find(node, velod, target, None)?;
-    // A base that would have to come first is no gain.
-    if found.way.links.is_empty() || found.costs.get(&found.way.start) != Some(&0) {
-        return Ok(Traffic::default());
-    }
-    let (version, traffic) = chain::version(node, velod, &found, None, limits, progress)?;
-    // In the store's file system, where this user may write there: then the store takes it without another copy.
-    let file = tempfile::tempfile_in(node.data_dir())
-        .or_else(|_| tempfile::tempfile_in(dest))
-        .with_context(|| format!("cannot write into {}", dest.display()))?;
-    progress.phase("making");
-    let size_bytes = version.named().size_bytes;
-    progress.total(size_bytes);
-    // The store hashes all of it.
-    shown(progress, limits.interrupt, |step| version.write_unverified(&file, threads(), step))?;
-    file.set_permissions(Permissions::from_mode(0o444))
-        .context("cannot set the permissions of the new file")?;
-    let adopted = velod.adopt(size_bytes, file.as_fd())?;
-    if adopted.blob != target {
-        return Err(Failure::integrity(format!("the deltas produce {}, not {target}", adopted.blob)));
-    }
-    Ok(traffic)
 }
 
 /// Returns the deltas that accompany complete local files.

@@ -14,7 +14,8 @@ use crate::interrupt::Interrupt;
 use crate::progress::Progress;
 
 /// The remedy for a damaged base or delta.
-pub const REMEDY: &str = "run `velo verify`, then repeat this command";
+pub const REMEDY: &str =
+    "check the disk with `velo verify`, and put the base again if no node has a good copy";
 
 /// Reads a piece into the start of `buffer` and verifies it.
 pub fn piece<'a>(version: &Version, index: u64, buffer: &'a mut [u8]) -> Result<&'a [u8], FileError> {
@@ -61,9 +62,11 @@ pub fn write(
     shown(progress, interrupt, |step| version.write_unverified(to, threads(), step))?;
     progress.phase("verifying");
     progress.total(version.named().size_bytes);
-    let file = to.try_clone().context("too many files are open")?;
-    let written = shown(progress, interrupt, |step| Version::hashed(file, threads(), step))?;
-    if written.named() == version.named() { Ok(()) } else { Err(damaged(version)) }
+    if shown(progress, interrupt, |step| version.is_in(to, threads(), step))? {
+        Ok(())
+    } else {
+        Err(damaged(version))
+    }
 }
 
 /// Encodes a delta into a temporary file. A delta against damaged bytes would be invalid once the base is

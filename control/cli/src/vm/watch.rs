@@ -23,6 +23,7 @@ use velo_object::{BlobId, Named, ObjectId, Outboard, PIECE_BYTES};
 use velo_proto::refs::DELTAS;
 use velo_socket::{ChainPin, Client, Request};
 
+use super::chain::Loader;
 use super::links::{Chain, Link, known, publish, unpublish};
 use super::qmp::Qmp;
 use super::ring::Ring;
@@ -112,7 +113,9 @@ impl Watch<'_> {
         let mut qmp = self.qmp.map(Qmp::connect).transpose()?;
         let (mut velod, control) = (self.node.velod()?, self.node.control()?);
         let mut begun = Instant::now();
-        let mut last = self.first(&mut velod, &control, &memory)?;
+        let mut last = Loader::with_repair(self.node, self.limits, |loader| {
+            self.first(loader, &mut velod, &control, &memory)
+        })?;
         // From here on there is a line for each version.
         self.progress = Progress::begin(&Output { quiet: true, ..self.node.output }, "", 0);
         let (mut round, mut sent_bytes) = (0, u64::MAX);
@@ -172,24 +175,29 @@ impl Watch<'_> {
     }
 
     /// Continues from the name's current version if it is available. Otherwise stores the complete memory.
-    fn first(&mut self, velod: &mut Client, control: &Control, memory: &File) -> anyhow::Result<Last> {
+    fn first(
+        &mut self,
+        loader: &mut Loader<'_>,
+        velod: &mut Client,
+        control: &Control,
+        memory: &File,
+    ) -> anyhow::Result<Last> {
         let size_bytes = size_of(memory)?;
         let copy = tempfile::tempfile().context("cannot create a temporary file")?;
         let (ring, mut steps) = Ring::open(control, self.name, &velod.node().to_hex())?;
         let previous = super::image(self.node, self.name).ok();
         if let Some(known) = previous
-            && let Ok(found) = chain::find(self.node, velod, known, None)
-            && found.way.links.len() <= MAX_STEPS - 2 * SHORT_CUT_EVERY
+            && let Ok(plan) = loader.plan(known, None)
+            && plan.chain.links.len() <= MAX_STEPS - 2 * SHORT_CUT_EVERY
         {
-            let (version, _) =
-                chain::version(self.node, velod, &found, None, self.limits, &mut self.progress)?;
+            let (version, _) = loader.open(velod, &plan, None, &mut self.progress)?;
             if version.named().size_bytes == size_bytes {
                 verified::write(&version, &copy, &mut self.progress, self.limits.interrupt)?;
                 let (named, outboard) = (version.named(), version.outboard().cloned());
-                kept::record(velod, &found.way, ChainPin::Watch)?;
+                kept::record(velod, &plan.chain, ChainPin::Watch)?;
                 // The deltas of the current chain must expire last.
-                steps.sort_by_key(|step| found.way.links.iter().position(|link| link == step));
-                return Ok(Last { copy, named, outboard, chain: found.way, ring, short_cut: None, steps });
+                steps.sort_by_key(|step| plan.chain.links.iter().position(|link| link.delta == step.delta));
+                return Ok(Last { copy, named, outboard, chain: plan.chain, ring, short_cut: None, steps });
             }
         }
         self.progress.phase("copying");
@@ -248,16 +256,24 @@ impl Watch<'_> {
         if !last.steps.len().is_multiple_of(SHORT_CUT_EVERY) {
             return Ok(());
         }
-        let (start, now) = (chain::stored(velod, last.chain.start)?, last.version()?);
-        let encoding = self.encoding(&start, New::Version(&now), last.named.size_bytes, None);
-        let (encoded, to) = verified::encode(&encoding, &mut self.progress, self.limits.interrupt)?;
+        let (start, newest) = (last.chain.start, last.version()?);
+        let encoded = chain::stored(velod, start).and_then(|base| {
+            let encoding = self.encoding(&base, New::Version(&newest), last.named.size_bytes, None);
+            verified::encode(&encoding, &mut self.progress, self.limits.interrupt)
+        });
+        let shortcut = match encoded {
+            Err(error) if chain::is_bad_data(&error) => None,
+            result => Some(result?).filter(|(encoded, _)| encoded.delta_bytes < last.named.size_bytes / 2),
+        };
         self.pin_restore_points(control, &last.steps, last.chain.start)?;
         let before = last.short_cut.take();
-        if encoded.delta_bytes >= last.named.size_bytes / 2 {
+        if shortcut.is_none() {
             // The start is damaged or has little in common with the newest version, which replaces it.
             last.chain = Chain::of_image(kept::store(velod, &last.copy, ChainPin::Watch, Chain::of_image)?);
-            velod.forget(vec![start.named().blob])?;
-        } else if !last.chain.links.is_empty() {
+            velod.forget(vec![start])?;
+        } else if let Some((encoded, to)) = shortcut
+            && !last.chain.links.is_empty()
+        {
             last.chain.links.clear();
             last.short_cut = Some(last.append(velod, control, &encoded, &to)?);
         }

@@ -180,7 +180,7 @@ impl ContentReader {
         if let Some(opened) = self.reuse_open_file(root.blob) {
             return Ok(opened);
         }
-        let started = Instant::now();
+        let mut started = Instant::now();
         let (mut progressed_at, mut last_progress, mut delay) = (started, None, POLL_INTERVALS[0]);
         let mut pending: Option<Arc<PendingBlob>> = None;
         loop {
@@ -230,6 +230,9 @@ impl ContentReader {
             if last_progress.as_ref() != Some(&latest) {
                 last_progress = Some(latest);
                 progressed_at = Instant::now();
+            }
+            if self.transfers.is_building(id) {
+                (started, progressed_at) = (Instant::now(), Instant::now());
             }
             let timeout = if has_source { STALL_TIMEOUT } else { NO_SOURCE_TIMEOUT };
             if progressed_at.elapsed() > timeout || started.elapsed() > OPEN_TIMEOUT {

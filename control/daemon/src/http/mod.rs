@@ -89,6 +89,8 @@ pub(crate) fn router(services: Arc<Services>, token: &str, addresses: Addresses,
         .route("/v1/where", get(transfers::whereabouts))
         .route("/v1/tiers", get(transfers::tiers))
         .route("/v1/pull", post(transfers::pull))
+        .route("/v1/fetch", post(transfers::fetch))
+        .route("/v1/plan", post(transfers::plan))
         .route("/v1/lookup", post(transfers::look_up))
         .route("/v1/sources", post(transfers::sources))
         .route("/v1/jobs", get(transfers::jobs))

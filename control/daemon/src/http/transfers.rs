@@ -21,7 +21,7 @@ use super::api::{Answer, Body, Query, What, meaning};
 use super::{ApiError, App};
 use crate::directory::Purpose;
 use crate::services::Services;
-use crate::transfers::Parts;
+use crate::transfers::{Destination, Fetch, Parts, Plan};
 use velo_api::*;
 
 /// Maximum number of ids in one request.
@@ -128,10 +128,64 @@ pub(super) async fn pull(State(app): State<App>, Body(request): Body<PullRequest
     Ok(Json(PullReply { job, ids }))
 }
 
+fn parse_blob(text: impl AsRef<str>) -> Result<BlobId, ApiError> {
+    Ok(text.as_ref().parse::<ObjectId>().map_err(ApiError::invalid)?.blob)
+}
+
+pub(super) async fn fetch(State(app): State<App>, Body(request): Body<FetchRequest>) -> Answer<PullReply> {
+    let FetchRequest { job, what, sinks, tables_only, priority } = request;
+    let roots = roots(&app, &PullRequest { what, tables_only, priority }).await?;
+    let ids = roots.iter().map(ToString::to_string).collect();
+    let destination =
+        Destination::Files { job, sinks: sinks.iter().map(parse_blob).collect::<Result<_, _>>()? };
+    // This fails for an unknown job.
+    app.services.velod.add_sources(job, Vec::new()).await?;
+    let roots = roots.into_iter().map(|root| (root, None)).collect();
+    app.services.transfers.fetch(Fetch { roots, tables_only, destination, priority }).await?;
+    Ok(Json(PullReply { job, ids }))
+}
+
+pub(super) async fn plan(State(app): State<App>, Body(request): Body<PlanRequest>) -> Answer<PlanView> {
+    let id: ObjectId = meaning(&app, &request.what).await?.id.parse().map_err(ApiError::invalid)?;
+    let have = request.have.map(parse_blob).transpose()?;
+    let excluded: BTreeSet<BlobId> = request.exclude.iter().map(parse_blob).collect::<Result<_, _>>()?;
+    let transfers = &app.services.transfers;
+    let mut links = transfers.planner().links_to(id.blob).await?;
+    let mut view = PlanView {
+        builds: transfers.builds(id).await?.iter().map(ToString::to_string).collect(),
+        bases: links.iter().map(|link| link.base.to_string()).collect(),
+        ..PlanView::default()
+    };
+    links.retain(|link| !excluded.contains(&link.delta));
+    match request.detail {
+        PlanDetail::Local => {}
+        PlanDetail::Size => view.size_bytes = transfers.complete_size(id.blob).await?,
+        PlanDetail::Chain => {
+            view.chain = transfers.planner().plan(id.blob, &links, have).await?.map(chain_view)
+        }
+    }
+    Ok(Json(view))
+}
+
+fn chain_view(plan: Plan) -> ChainView {
+    ChainView {
+        start: plan.chain.start.to_string(),
+        steps: plan
+            .chain
+            .links
+            .iter()
+            .map(|link| (link.delta.to_string(), link.target.to_string()))
+            .collect(),
+        missing: plan.missing.iter().map(ToString::to_string).collect(),
+        missing_bytes: plan.missing_bytes,
+        seed: plan.seed.map(|seed| seed.to_string()),
+    }
+}
+
 pub(super) async fn look_up(State(app): State<App>, Body(request): Body<PullRequest>) -> Answer<LookupReply> {
     let roots: Vec<_> = roots(&app, &request).await?.into_iter().map(|root| (root, None)).collect();
     let parts = if request.tables_only { Parts::Tables } else { Parts::Small };
-    let (round, _) = app.services.transfers.look_up(&roots, parts).await?;
+    let round = app.services.transfers.look_up(&roots, parts).await?;
     app.services.metrics.pulls.inc();
     let sources = round.sources().iter().map(NodeId::to_hex).collect();
     Ok(Json(LookupReply { sources, size_bytes: round.first_size_bytes() }))

@@ -1,4 +1,4 @@
-//! Versions that are stored as deltas: chooses the chain for a copy, keeps the chains of pinned versions
+//! Versions that are stored as deltas: keeps the chains of pinned versions
 //! published, and converts the pins of releases that recorded no chains.
 
 use std::collections::{HashMap, HashSet};
@@ -9,12 +9,11 @@ use std::time::Duration;
 use velo_object::{BlobId, ObjectId, ObjectKind};
 use velo_proto::directory::Key;
 use velo_proto::messages::MAX_IDS;
-use velo_proto::refs::{Change, DELTAS, Held, is_internal};
-use velo_proto::versions::{CHAINS, Chain, Link, Name, cheapest, leading_to, target_prefix};
+use velo_proto::refs::{Change, DELTAS, is_internal};
+use velo_proto::versions::{CHAINS, Chain, Link, Name, cheapest, leading_to, published, target_prefix};
 use velo_socket::ChainPin;
 
 use super::Replication;
-use crate::directory::Purpose;
 use crate::now_ms;
 use crate::velod::VelodError;
 
@@ -28,18 +27,7 @@ fn root(blob: BlobId) -> ObjectId {
 impl Replication {
     /// The published deltas with this prefix, except those that only accompany a complete file.
     fn links(&self, prefix: &str) -> Vec<Link> {
-        let parse = |held: &Held| {
-            held.current.id()?;
-            let record = &held.current.record;
-            let values = record.values.iter().filter_map(|value| Some((value.id?.blob, value.version)));
-            Link::parse(record.name.as_str(), &values.collect::<Vec<_>>())
-        };
-        self.names
-            .refs()
-            .beginning_with(prefix)
-            .filter_map(parse)
-            .filter(|link| link.name != Name::Beside)
-            .collect()
+        published(&self.names.refs(), prefix).filter(|link| link.name != Name::Beside).collect()
     }
 
     fn links_to(&self, target: BlobId) -> Vec<Link> {
@@ -63,45 +51,7 @@ impl Replication {
         if id.kind != ObjectKind::Blob {
             return Ok(None);
         }
-        Ok(self.velod.metadata_get(CHAINS, id.blob.as_bytes()).await?.as_deref().and_then(Chain::decode))
-    }
-
-    /// The chain for a copy of `id`, and its parts that are not here. None if `id` itself is to be fetched.
-    pub(super) async fn chain_to_fetch(
-        &self,
-        id: ObjectId,
-    ) -> Result<Option<(Chain, Vec<ObjectId>)>, VelodError> {
-        let recorded = self.recorded_chain(id).await?;
-        let mut links = self.links_to(id.blob);
-        links.extend(recorded.iter().flat_map(|chain| &chain.links));
-        if id.kind != ObjectKind::Blob || links.is_empty() {
-            return Ok(None);
-        }
-        let ids: HashSet<BlobId> =
-            links.iter().flat_map(|link| [link.base, link.delta, link.target]).collect();
-        let ids: Vec<BlobId> = ids.into_iter().collect();
-        let mut costs: HashMap<BlobId, u64> = HashMap::new();
-        for batch in ids.chunks(MAX_IDS) {
-            let mut responses = self.directory.search(batch, Purpose::Show);
-            while let Some((_, holdings)) = responses.recv().await {
-                for (id, holding) in batch.iter().zip(holdings.unwrap_or_default()) {
-                    let size_bytes =
-                        holding.filter(|holding| holding.complete).and_then(|holding| holding.size_bytes);
-                    costs.extend(size_bytes.map(|bytes| (*id, bytes.max(1))));
-                }
-            }
-            for (id, stat) in batch.iter().zip(self.velod.stat(batch.to_vec()).await?) {
-                costs.extend(stat.filter(|stat| stat.complete).map(|_| (*id, 0)));
-            }
-        }
-        // A complete image is the better copy, because it can also be mounted and served.
-        if recorded.is_none() && costs.contains_key(&id.blob) {
-            return Ok(None);
-        }
-        Ok(cheapest(id.blob, &links, |blob| costs.get(blob).copied()).map(|chain| {
-            let missing = chain.blobs().filter(|blob| costs[blob] > 0).map(root).collect();
-            (chain, missing)
-        }))
+        self.velod.recorded_chain(id.blob).await
     }
 
     /// Gives permanent names to the links that have none. [`Self::publish_loop`] makes up for failures.

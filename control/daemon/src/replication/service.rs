@@ -20,8 +20,8 @@ use crate::directory::Holders;
 use crate::metadata::POLICIES;
 use crate::names::WriteNames;
 use crate::peers::{CALL_TIMEOUT, Peers};
-use crate::transfers::Jobs;
 use crate::transfers::origin::{self, MAX_TABLE_BYTES};
+use crate::transfers::{Jobs, Plan};
 use crate::velod::{Velod, VelodError};
 use crate::{lock, now_ms};
 
@@ -353,11 +353,12 @@ impl Replication {
     /// Fetches content at background priority while `needed` returns true.
     pub(super) async fn fetch(&self, id: ObjectId, needed: impl Fn() -> bool + Sync) -> Result<(), String> {
         let text = |error: VelodError| error.to_string();
-        let Some((chain, missing)) = self.chain_to_fetch(id).await.map_err(text)? else {
+        let Some(Plan { chain, missing, .. }) = self.transfers.chain_to_keep(id.blob).await.map_err(text)?
+        else {
             return self.fetch_root(id, &needed).await;
         };
         for part in missing {
-            self.fetch_root(part, &needed).await?;
+            self.fetch_root(ObjectId { kind: ObjectKind::Blob, blob: part }, &needed).await?;
         }
         self.velod.pin_chain(&chain, ChainPin::Existing).await.map_err(text)?;
         self.publish(chain.links).await;

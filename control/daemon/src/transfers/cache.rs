@@ -5,15 +5,15 @@
 //! than its deadline. A cache that does not serve reads is not used until it answers again, which is checked in the background. A cache that only
 //! refuses writes, because it is full or a replica, continues to serve reads, and writes are tried again after a pause.
 
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use parking_lot::Mutex;
 use redis::aio::MultiplexedConnection;
 use redis::{AsyncConnectionConfig, Client, RedisError, RedisResult};
 use velo_object::{BlobId, Outboard};
 use velo_proto::backoff::Backoff;
 
-use crate::lock;
 use crate::remote::{provide_tls, redact_urls_in};
 
 /// First and maximum backoff between attempts to reach a failed cache.
@@ -177,7 +177,7 @@ impl Cache {
         write: bool,
     ) -> Option<T> {
         {
-            let state = lock(&self.state);
+            let state = self.state.lock();
             let paused = state.full.is_some_and(|(_, until)| Instant::now() < until);
             if state.down.is_some() || (write && paused) {
                 return None;
@@ -187,7 +187,7 @@ impl Cache {
         let (code, error) = match tokio::time::timeout(self.deadline, asked).await {
             Ok(Ok(answer)) => {
                 if write {
-                    lock(&self.state).full = None;
+                    self.state.lock().full = None;
                 }
                 return Some(answer);
             }
@@ -195,7 +195,7 @@ impl Cache {
             Err(_) => (None, format!("no answer within {} ms", self.deadline.as_millis())),
         };
         let (fault, reason) = explain(code.as_deref(), write);
-        let mut state = lock(&self.state);
+        let mut state = self.state.lock();
         match fault {
             Fault::Writes => {
                 let again = state.full.replace((reason, Instant::now() + WRITE_AGAIN)).is_some();
@@ -228,22 +228,22 @@ impl Cache {
             match tokio::time::timeout(self.deadline, answer).await {
                 Ok(Ok(_)) => {
                     tracing::info!(cache = ?self, "the cache answers again");
-                    lock(&self.state).down = None;
+                    self.state.lock().down = None;
                     return;
                 }
-                Ok(Err(error)) => lock(&self.state).down = Some(explain(code(&error).as_deref(), false).1),
+                Ok(Err(error)) => self.state.lock().down = Some(explain(code(&error).as_deref(), false).1),
                 Err(_) => {}
             }
         }
     }
 
     pub(crate) fn is_down(&self) -> bool {
-        lock(&self.state).down.is_some()
+        self.state.lock().down.is_some()
     }
 
     /// Describes the current fault and its remedy.
     pub(crate) fn trouble(&self) -> Option<String> {
-        let state = lock(&self.state);
+        let state = self.state.lock();
         let (lost, reason) = match (state.down, state.full) {
             (Some(reason), _) => {
                 ("is unavailable, so small files come from the members and the origin", reason)
@@ -268,7 +268,7 @@ impl Cache {
         command.arg(CHECKED);
         self.ask::<u64>(CHECKED, command, false).await;
         // Only a write shows that writes work again. It is skipped during the pause.
-        if lock(&self.state).full.is_some() {
+        if self.state.lock().full.is_some() {
             let mut command = redis::cmd("SET");
             command.arg(CHECKED).arg("").arg("EX").arg(60);
             self.ask::<String>(CHECKED, command, true).await;

@@ -5,27 +5,30 @@
 //!
 //! A waiting job is cancelled if no client has queried it for an hour.
 
-use std::collections::{BTreeSet, HashMap, HashSet};
+use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
 use std::time::Duration;
 
+use tokio::sync::mpsc::Receiver;
 use tokio::task::JoinSet;
 use tokio::time::Instant;
 use velo_object::rendezvous::{node_key, weight};
-use velo_object::{BlobId, NodeId};
+use velo_object::{BlobId, NodeId, ObjectId, ObjectKind};
 use velo_proto::backoff::Backoff;
 use velo_proto::directory::Key;
-use velo_proto::messages::Holding;
 use velo_proto::readers::TAKE_OVER;
-use velo_socket::{JobId, JobState, JobStatus};
+use velo_socket::{BlobStat, JobId, JobState, JobStatus};
 
-use super::Transfers;
-use crate::directory::Purpose;
-use crate::metrics::Tier;
+use super::cache_tier::{CacheTier, Parts};
+use super::origin::{Fetched, Origin, OriginError};
+use super::pull::{Pulls, goes_on};
+use super::request::Fetch;
+use super::round::{FIRST_HOLDER_TIMEOUT, Round};
+use crate::cluster::Cluster;
+use crate::directory::{Answered, Holders, Purpose};
+use crate::metrics::{Metrics, Tier};
 use crate::peers::ASK_TIMEOUT;
-use crate::transfers::origin::{Fetched, Origin, OriginError};
-use crate::transfers::pull::goes_on;
-use crate::velod::VelodError;
+use crate::velod::{Velod, VelodError};
 
 /// Time for which a job waits for listed holders before it falls back to the origin.
 const MEMBERS_FIRST: Duration = Duration::from_secs(2);
@@ -37,82 +40,6 @@ const SELDOM: Duration = Duration::from_secs(5);
 const SOON: Duration = Duration::from_millis(100);
 /// Time after the last query at which a waiting job is cancelled.
 pub(crate) const UNWANTED: Duration = Duration::from_secs(3600);
-
-/// The responses to one search for the blobs of a job.
-#[derive(Debug, Default)]
-pub(crate) struct Round {
-    asked: Vec<BlobId>,
-    /// Whether any member failed to respond.
-    silent: bool,
-    holders: BTreeSet<NodeId>,
-    pullers: BTreeSet<NodeId>,
-    /// Members that hold all requested blobs completely.
-    complete: BTreeSet<NodeId>,
-    /// Blobs of which some member has at least one piece.
-    held: HashSet<BlobId>,
-    /// For each blob, the members that can read it from the origin, and the bytes that each has read.
-    readers: HashMap<BlobId, HashMap<NodeId, u64>>,
-    first_size_bytes: Option<u64>,
-}
-
-impl Round {
-    pub(crate) fn of(asked: &[BlobId]) -> Self {
-        Self { asked: asked.to_vec(), ..Self::default() }
-    }
-
-    /// Records a member's holdings, in the order of the request. `None` means no response.
-    pub(crate) fn note(&mut self, node: NodeId, holdings: Option<&[Option<Holding>]>) {
-        self.silent |= holdings.is_none();
-        let holdings = holdings.unwrap_or_default();
-        let has =
-            |holding: &Option<Holding>| holding.as_ref().is_some_and(|had| had.complete && !had.pulling);
-        if holdings.len() == self.asked.len() && holdings.iter().all(has) {
-            self.complete.insert(node);
-        }
-        let size_bytes = holdings.first().and_then(|first| first.as_ref()?.size_bytes);
-        self.first_size_bytes = self.first_size_bytes.into_iter().chain(size_bytes).min();
-        for (id, holding) in self.asked.iter().zip(holdings) {
-            let Some(holding) = holding else { continue };
-            if holding.complete || holding.pieces > 0 {
-                self.holders.insert(node);
-                self.held.insert(*id);
-            }
-            if holding.pulling {
-                self.pullers.insert(node);
-                let read = holding.origin_bytes.map(|bytes| (node, bytes));
-                self.readers.entry(*id).or_default().extend(read);
-            }
-        }
-    }
-
-    /// Returns the smallest size reported for the first blob. It is unverified.
-    pub(crate) fn first_size_bytes(&self) -> Option<u64> {
-        self.first_size_bytes
-    }
-
-    pub(crate) fn has_holder(&self) -> bool {
-        !self.holders.is_empty()
-    }
-
-    /// Returns the members that hold or are fetching any of the blobs.
-    pub(crate) fn sources(&self) -> Vec<NodeId> {
-        self.holders.union(&self.pullers).copied().collect()
-    }
-
-    /// Returns the members that hold all blobs completely.
-    pub(crate) fn complete(&self) -> Vec<NodeId> {
-        self.complete.iter().copied().collect()
-    }
-
-    /// Returns the bytes that each member has read from the origin.
-    fn read_by_others(&self) -> HashMap<NodeId, u64> {
-        let mut read = HashMap::new();
-        for (node, bytes) in self.readers.values().flatten() {
-            *read.entry(*node).or_default() += bytes;
-        }
-        read
-    }
-}
 
 /// A byte count and the time of its last change.
 #[derive(Debug, Clone, Copy)]
@@ -218,13 +145,146 @@ impl Feeding {
     }
 }
 
-impl Transfers {
+/// Runs jobs that fetch their blobs unchanged from the tiers.
+pub(super) struct SourceFinder {
+    pub(super) velod: Velod,
+    pub(super) metrics: Arc<Metrics>,
+    pub(super) cluster: Arc<Cluster>,
+    pub(super) directory: Arc<dyn Holders>,
+    pub(super) pulls: Arc<Pulls>,
+    pub(super) origin: Option<Arc<Origin>>,
+    pub(super) cache: Option<CacheTier>,
+}
+
+impl SourceFinder {
+    /// Starts a job with the first holders, and finds further sources in the background. `deferred` is a registered
+    /// job to start instead of a new one.
+    pub(super) async fn start(
+        self: &Arc<Self>,
+        fetch: &Fetch,
+        deferred: Option<JobId>,
+    ) -> Result<JobId, VelodError> {
+        let (mut round, mut responses) = self.look_up(&fetch.roots, fetch.parts()).await?;
+        let (roots, sizes): (Vec<_>, Vec<_>) = fetch.roots.iter().copied().unzip();
+        let (this, tables_only, priority) = (Arc::clone(self), fetch.tables_only, fetch.priority);
+        // A started job needs sources even if the caller drops this future, so a task does the rest.
+        let task = tokio::spawn(async move {
+            let job = match deferred {
+                Some(job) => this.velod.start(job, round.sources()).await.map(|()| job)?,
+                None => this.velod.pull(roots.clone(), sizes, tables_only, round.sources(), priority).await?,
+            };
+            if this.pulls.begin(job, &roots) || deferred.is_some() {
+                this.pulls.add(job, &round.sources());
+                this.add_pullers(job, &round.asked).await;
+                tokio::spawn(async move {
+                    this.finish_round(job, &mut responses, &mut round).await;
+                    this.feed(job, round).await;
+                });
+            }
+            Ok(job)
+        });
+        task.await.unwrap_or_else(|error| Err(VelodError::Down(format!("cannot start the job: {error}"))))
+    }
+
+    /// Finds sources for a registered job that is already running. Returns after the first round.
+    pub(super) async fn adopt(self: Arc<Self>, job: JobId, roots: Vec<ObjectId>) {
+        let ids: Vec<BlobId> = roots.iter().map(|root| root.blob).collect();
+        let (mut responses, mut round) = (self.directory.search(&ids, Purpose::Pull), Round::of(&ids));
+        self.add_pullers(job, &ids).await;
+        self.finish_round(job, &mut responses, &mut round).await;
+        tokio::spawn(self.feed(job, round));
+    }
+
+    /// Queries the tiers before a job starts: loads small content from the cache, and waits for the first
+    /// holder.
+    ///
+    /// # Errors
+    /// [`VelodError`].
+    pub(crate) async fn look_up(
+        self: &Arc<Self>,
+        roots: &[(ObjectId, Option<u64>)],
+        parts: Parts,
+    ) -> Result<(Round, Receiver<Answered>), VelodError> {
+        let ids: Vec<BlobId> = roots.iter().map(|(root, _)| root.blob).collect();
+        let begun = Instant::now();
+        let mut here = self.velod.stat(ids.clone()).await?;
+        for stat in &here {
+            let found = stat.as_ref().filter(|stat| stat.complete);
+            self.metrics.looked(Tier::L1, found.map(|stat| stat.size_bytes.unwrap_or(0)), begun.elapsed());
+        }
+        // A tree may lack packs although its table is local.
+        let whole_tree =
+            parts != Parts::Tables && roots.iter().any(|(root, _)| root.kind == ObjectKind::Tree);
+        if let Some(cache) = &self.cache
+            && (whole_tree || !all_complete(&here))
+        {
+            cache.load(roots, parts).await;
+            here = self.velod.stat(ids.clone()).await?;
+        }
+        let mut answers = self.directory.search(&ids, Purpose::Pull);
+        let mut round = Round::of(&ids);
+        // A job with local roots starts at once. Holders of a tree's files are found while it runs.
+        if !all_complete(&here) {
+            let begun = Instant::now();
+            let first = async {
+                while let Some((node, holdings)) = answers.recv().await {
+                    round.note(node, holdings.as_deref());
+                    if round.has_holder() {
+                        return;
+                    }
+                }
+            };
+            let _ = tokio::time::timeout(FIRST_HOLDER_TIMEOUT, first).await;
+            // The bytes are counted when the job ends.
+            self.metrics.looked(Tier::L3, round.has_holder().then_some(0), begun.elapsed());
+        }
+        Ok((round, answers))
+    }
+
+    /// Adds the members that recently fetched the same content as sources.
+    async fn add_pullers(&self, job: JobId, ids: &[BlobId]) {
+        let pullers: Vec<NodeId> =
+            self.pulls.pullers(ids).into_iter().filter(|node| !self.cluster.revoked(node)).collect();
+        let new = self.pulls.add(job, &pullers);
+        if !new.is_empty()
+            && let Err(error) = self.velod.add_sources(job, new).await
+        {
+            tracing::debug!(%error, job, "cannot add sources");
+        }
+    }
+
+    /// Adds each source to the job as its response arrives.
+    pub(crate) async fn finish_round(&self, job: JobId, answers: &mut Receiver<Answered>, round: &mut Round) {
+        self.hand_on(job, round).await;
+        while let Some((node, holdings)) = answers.recv().await {
+            round.note(node, holdings.as_deref());
+            self.hand_on(job, round).await;
+        }
+    }
+
+    /// Sends the new sources of a round to velod.
+    async fn hand_on(&self, job: JobId, round: &Round) {
+        let new = self.pulls.add(job, &round.sources());
+        let complete = self.pulls.add_complete(job, &round.complete());
+        let mut told = Ok(());
+        if !complete.is_empty() {
+            told = self.velod.add_holders(job, complete.clone()).await;
+        }
+        let others: Vec<NodeId> = new.into_iter().filter(|node| !complete.contains(node)).collect();
+        if !others.is_empty() {
+            told = told.and(self.velod.add_sources(job, others).await);
+        }
+        if let Err(error) = told {
+            tracing::debug!(%error, job, "cannot add sources");
+        }
+    }
+
     /// Finds sources for a job until it ends, starting with the result of the first round.
     pub(crate) async fn feed(self: Arc<Self>, job: JobId, first: Round) {
         let mut feeding = Feeding::new();
         let mut first = Some(first);
         loop {
-            let status = match self.job(job).await {
+            let status = match self.velod.job(job).await {
                 Ok(status) => status,
                 Err(VelodError::Refused(_)) => break,
                 // velod is restarting. The next response shows whether the job still exists.
@@ -261,6 +321,8 @@ impl Transfers {
                     round
                 }
             };
+            let stalled = if status.state == JobState::Waiting { status.missing.clone() } else { Vec::new() };
+            self.pulls.set_stalled(job, stalled);
             self.supply(job, &status, &round, &mut feeding).await;
             let pause = feeding.next_pause(Instant::now());
             tokio::select! {
@@ -270,17 +332,19 @@ impl Transfers {
                 }
             }
         }
-        self.pulls.end(job);
         self.fill_up(job).await;
     }
 
     /// Counts the bytes received from members, and fills the cache after a successful job.
     async fn fill_up(&self, job: JobId) {
-        let Ok(status) = self.job(job).await else { return };
-        self.metrics.came_from_members(status.received_bytes);
-        if status.state == JobState::Complete {
+        let auxiliary_bytes = self.pulls.end(job);
+        let Ok(status) = self.velod.job(job).await else { return };
+        self.metrics.came_from_members(status.received_bytes.saturating_sub(auxiliary_bytes));
+        if let Some(cache) = &self.cache
+            && status.state == JobState::Complete
+        {
             for root in status.roots {
-                self.fill_cache(root).await;
+                cache.fill(root).await;
             }
         }
     }
@@ -297,7 +361,7 @@ impl Transfers {
         if let Some(origin) = &self.origin {
             self.look(job, origin, status, round, feeding).await;
             if feeding.reading.is_empty() {
-                feeding.reads = feeding.wanted(self.node, status, round, now);
+                feeding.reads = feeding.wanted(self.cluster.node, status, round, now);
                 feeding.reads.retain(|id| origin.offers(id).is_some());
                 feeding.own_read = 0;
                 if !feeding.reads.is_empty() {
@@ -383,8 +447,16 @@ fn elected(blob: &BlobId, own: NodeId, others: impl IntoIterator<Item = NodeId>)
     others.into_iter().chain([own]).max_by_key(|node| weight(what, node_key(node))).unwrap_or(own)
 }
 
+fn all_complete(stats: &[Option<BlobStat>]) -> bool {
+    stats.iter().all(|stat| stat.as_ref().is_some_and(|stat| stat.complete))
+}
+
 #[cfg(test)]
 mod tests {
+    use std::collections::BTreeSet;
+
+    use velo_proto::messages::Holding;
+
     use super::*;
 
     fn node(number: u8) -> NodeId {

@@ -9,8 +9,8 @@ use velo_object::{BlobId, NodeId, ObjectId};
 use velo_proto::messages::{Holding, TreeHolding};
 use velo_socket::{JobId, JobStatus, Priority};
 
-use super::Transfers;
 use super::progress::Progress;
+use super::{Plan, Transfers};
 use crate::velod::VelodError;
 
 /// Fetches content to this node, and reports holdings.
@@ -23,6 +23,9 @@ pub(crate) trait Jobs: Send + Sync {
         size_bytes: Option<u64>,
         priority: Priority,
     ) -> Result<JobId, VelodError>;
+
+    /// Plans the chain of a version that is kept as deltas. Returns `None` for any other blob.
+    async fn chain_to_keep(&self, version: BlobId) -> Result<Option<Plan>, VelodError>;
 
     /// Finds sources for a job that the caller has started on velod.
     async fn feed_job(&self, job: JobId) -> Result<(), VelodError>;
@@ -49,6 +52,10 @@ pub(crate) trait Jobs: Send + Sync {
 
 #[async_trait]
 impl Jobs for Arc<Transfers> {
+    async fn chain_to_keep(&self, version: BlobId) -> Result<Option<Plan>, VelodError> {
+        self.planner().chain_to_keep(version).await
+    }
+
     async fn bring(
         &self,
         root: ObjectId,

@@ -1,18 +1,20 @@
-//! Transfers: jobs on velod, fed from the tiers in their order: L1 this host, L2 the cache, L3 the members, L4 the origin.
+//! The fetch service. [`Transfers::fetch`] takes content, a destination and a priority, and returns a job on
+//! velod. Commands, endpoints and other services all use it.
 //!
-//! | here | what |
-//! |---|---|
-//! | `pull.rs` | begins a job with the members that have its content |
-//! | `feed.rs` | feeds a job until it ends |
-//! | `progress.rs` | waits for a job |
-//! | `jobs.rs` | what other services use |
-//! | `tiers.rs` | asks and fills the tiers |
-//! | `holdings.rs` | what this node and others have |
-//! | `cache.rs` | the datacentre's cache (Redis) |
-//! | `origin/` | the origin: a folder, a web server or a bucket |
-//! | `deltas.rs` | what deltas save, for the metrics |
+//! Each blob comes from the first of these that has it:
+//!
+//! 1. this node (L1): the store, or a file that is kept in place;
+//! 2. a chain of deltas, if that transfers fewer bytes or no complete copy exists (`deltas/`);
+//! 3. the datacentre cache (L2), for small content (`cache_tier.rs`);
+//! 4. other members (L3), found through the directory (`feed.rs`);
+//! 5. the origin (L4, `origin/`).
+//!
+//! Content from a lower tier fills those above it. The service never opens a caller's path: the caller passes
+//! descriptors to velod with a deferred job, and names that job as the destination. velod reads the table of a
+//! tree and adds its files by itself, so a job completes even if this daemon stops.
 
 pub(crate) mod cache;
+mod cache_tier;
 mod deltas;
 mod feed;
 mod holdings;
@@ -20,56 +22,240 @@ mod jobs;
 pub(crate) mod origin;
 pub(crate) mod progress;
 pub(crate) mod pull;
+mod request;
+mod round;
 mod tiers;
 
 use std::sync::Arc;
 
-use velo_object::NodeId;
+use futures_util::{StreamExt as _, stream};
+use parking_lot::Mutex;
+use tokio::task::JoinHandle;
+use velo_object::{BlobId, NodeId, ObjectId};
+use velo_proto::refs::{DELTAS, Refs};
+use velo_socket::{JobId, JobStatus, Priority};
 
+pub(crate) use cache_tier::Parts;
+pub(crate) use deltas::{Plan, Planner};
 pub(crate) use jobs::Jobs;
-pub(crate) use tiers::Parts;
+pub(crate) use request::{Destination, Fetch};
 
-use self::cache::Cache;
+use self::cache::{Cache, Value};
+use self::cache_tier::CacheTier;
+use self::deltas::{DeltaJob, Deltas};
+use self::feed::SourceFinder;
 use self::origin::Origin;
 use self::pull::Pulls;
+use self::round::Round;
 use crate::cluster::Cluster;
 use crate::directory::Holders;
 use crate::metrics::Metrics;
-use crate::velod::Velod;
+use crate::velod::{Velod, VelodError};
 
-/// The transfers of this node.
+/// Jobs that are adopted concurrently after a restart.
+const CONCURRENT_ADOPTIONS: usize = 16;
+
+/// The fetch service of this node.
 pub(crate) struct Transfers {
     pub(crate) node: NodeId,
     velod: Velod,
     metrics: Arc<Metrics>,
     cluster: Arc<Cluster>,
-    directory: Box<dyn Holders>,
+    directory: Arc<dyn Holders>,
+    sources: Arc<SourceFinder>,
+    deltas: Arc<Deltas>,
     pub(crate) pulls: Arc<Pulls>,
-    pub(crate) origin: Option<Origin>,
+    pub(crate) origin: Option<Arc<Origin>>,
     pub(crate) cache: Option<Arc<Cache>>,
-    /// Who looks for something in the cache holds the one of its id.
-    looking: [tokio::sync::Mutex<()>; 16],
 }
 
 impl Transfers {
-    /// With the cache and the origin that are configured.
     pub(crate) fn new(
         cluster: Arc<Cluster>,
         directory: impl Holders + 'static,
+        names: Arc<Mutex<Refs>>,
         origin: Option<Origin>,
         cache: Option<Arc<Cache>>,
     ) -> Self {
         let peers = cluster.peers();
-        Self {
-            node: cluster.node,
-            velod: peers.velod,
-            metrics: peers.metrics,
-            cluster,
-            directory: Box::new(directory),
-            pulls: Arc::default(),
-            origin,
-            cache,
-            looking: Default::default(),
+        let (velod, metrics) = (peers.velod, peers.metrics);
+        let directory: Arc<dyn Holders> = Arc::new(directory);
+        let (pulls, origin) = (Arc::default(), origin.map(Arc::new));
+        let sources = Arc::new(SourceFinder {
+            velod: velod.clone(),
+            metrics: Arc::clone(&metrics),
+            cluster: Arc::clone(&cluster),
+            directory: Arc::clone(&directory),
+            pulls: Arc::clone(&pulls),
+            origin: origin.clone(),
+            cache: cache.clone().map(|cache| CacheTier::new(cache, velod.clone(), Arc::clone(&metrics))),
+        });
+        let planner = Planner::new(velod.clone(), names, Arc::clone(&directory));
+        let deltas =
+            Arc::new(Deltas::new(Arc::clone(&sources), planner, cluster.files.data_dir().to_owned()));
+        Self { node: cluster.node, velod, metrics, cluster, directory, sources, deltas, pulls, origin, cache }
+    }
+
+    /// Returns a job that delivers the requested content. Deltas are fetched and applied in the background.
+    pub(crate) async fn fetch(&self, fetch: Fetch) -> Result<JobId, VelodError> {
+        let candidates = self.deltas.candidates(&fetch).await?;
+        let is_plain = candidates.as_ref().is_some_and(Vec::is_empty);
+        let (roots, sizes): (Vec<_>, Vec<_>) = fetch.roots.iter().copied().unzip();
+        self.metrics.pulls.inc();
+        let job = match fetch.destination {
+            Destination::Files { job, .. } => job,
+            Destination::Store if is_plain => {
+                let job = self.sources.start(&fetch, None).await?;
+                tokio::spawn(self.delta_job(job, fetch.priority).supply_stalled());
+                return Ok(job);
+            }
+            Destination::Store => {
+                self.velod.pull_deferred(roots.clone(), sizes, fetch.tables_only, fetch.priority).await?
+            }
+        };
+        self.pulls.begin(job, &roots);
+        let (sources, delta_job) = (Arc::clone(&self.sources), self.delta_job(job, fetch.priority));
+        tokio::spawn(async move {
+            let start = async {
+                if !is_plain {
+                    delta_job.prepare(&fetch, candidates).await?;
+                }
+                sources.start(&fetch, Some(job)).await
+            };
+            match start.await {
+                Ok(_) => delta_job.supply_stalled().await,
+                Err(error) => {
+                    tracing::debug!(%error, job, "a deferred job ended before its start");
+                    sources.pulls.end(job);
+                }
+            }
+        });
+        Ok(job)
+    }
+
+    /// Shorthand for a [`Self::fetch`] into the store.
+    pub(crate) async fn pull_sized(
+        &self,
+        roots: Vec<(ObjectId, Option<u64>)>,
+        tables_only: bool,
+        priority: Priority,
+    ) -> Result<JobId, VelodError> {
+        self.fetch(Fetch { roots, tables_only, destination: Destination::Store, priority }).await
+    }
+
+    /// Like [`Self::pull_sized`], for roots of unknown size.
+    pub(crate) async fn pull(
+        &self,
+        roots: Vec<ObjectId>,
+        tables_only: bool,
+        priority: Priority,
+    ) -> Result<JobId, VelodError> {
+        self.pull_sized(roots.into_iter().map(|root| (root, None)).collect(), tables_only, priority).await
+    }
+
+    fn delta_job(&self, job: JobId, priority: Priority) -> DeltaJob {
+        DeltaJob::new(Arc::clone(&self.deltas), job, priority)
+    }
+
+    /// Returns the status of a job, or `NotFound`.
+    pub(crate) async fn job(&self, job: JobId) -> Result<JobStatus, VelodError> {
+        self.velod.job(job).await
+    }
+
+    /// Returns whether deltas are being fetched or applied for a job. Its blobs are unreadable until they are built.
+    pub(crate) fn is_building(&self, job: JobId) -> bool {
+        self.deltas.is_building(job)
+    }
+
+    pub(crate) fn planner(&self) -> &Planner {
+        &self.deltas.planner
+    }
+
+    /// Returns the blobs of `root` that a fetch into the store would try to build. A tree's table must be local.
+    pub(crate) async fn builds(&self, root: ObjectId) -> Result<Vec<BlobId>, VelodError> {
+        let fetch = Fetch {
+            roots: vec![(root, None)],
+            tables_only: false,
+            destination: Destination::Store,
+            priority: Priority::Normal,
+        };
+        Ok(self.deltas.candidates(&fetch).await?.unwrap_or_default())
+    }
+
+    /// Returns the unverified size of a complete copy in the cache or on a member.
+    pub(crate) async fn complete_size(&self, blob: BlobId) -> Result<Option<u64>, VelodError> {
+        if let Some(cache) = &self.cache
+            && let Some(size_bytes @ 1..) = cache.size(Value::Content(blob)).await
+        {
+            return Ok(Some(size_bytes));
+        }
+        self.planner().complete_size(blob).await
+    }
+
+    /// Queries the tiers for a job that the caller will start on velod.
+    pub(crate) async fn look_up(
+        &self,
+        roots: &[(ObjectId, Option<u64>)],
+        parts: Parts,
+    ) -> Result<Round, VelodError> {
+        Ok(self.sources.look_up(roots, parts).await?.0)
+    }
+
+    /// Adopts an active job that was started directly on velod. Returns its sources after the first search.
+    pub(crate) async fn feed_job(self: &Arc<Self>, job: JobId) -> Result<Vec<NodeId>, VelodError> {
+        let status = self.job(job).await?;
+        self.pulls.touch(job);
+        if status.state.is_active()
+            && let Some(search) = self.adopt(status)
+            && let Err(error) = search.await
+        {
+            tracing::warn!(%error, job, "cannot find sources for a job");
+        }
+        Ok(self.pulls.sources(job))
+    }
+
+    /// Adopts a new job without waiting for members. If it has already ended, it is still counted and fills the cache.
+    pub(crate) async fn feed_new_job(&self, job: JobId) -> Result<(), VelodError> {
+        self.adopt(self.job(job).await?);
+        Ok(())
+    }
+
+    /// Returns the task of the first search, unless the job is already registered.
+    fn adopt(&self, status: JobStatus) -> Option<JoinHandle<()>> {
+        self.pulls.begin(status.job, &status.roots).then(|| {
+            tokio::spawn(self.delta_job(status.job, Priority::Normal).supply_stalled());
+            tokio::spawn(Arc::clone(&self.sources).adopt(status.job, status.roots))
+        })
+    }
+
+    /// Adopts the jobs that outlived the previous run of this daemon.
+    pub(crate) async fn feed_all(self: Arc<Self>) {
+        let mut jobs = self.velod.jobs().await.unwrap_or_default();
+        jobs.retain(|status| status.state.is_active());
+        let adopt = |status| async {
+            if let Some(search) = self.adopt(status) {
+                let _ = search.await;
+            }
+        };
+        stream::iter(jobs).for_each_concurrent(CONCURRENT_ADOPTIONS, adopt).await;
+    }
+
+    /// Adds a member that fetches `ids` as a source to the local jobs for the same content.
+    pub(crate) async fn meet_puller(&self, node: NodeId, ids: &[BlobId]) {
+        for job in self.pulls.meet(node, ids) {
+            if let Err(error) = self.velod.add_sources(job, vec![node]).await {
+                tracing::debug!(%error, job, "cannot add a source");
+            }
+        }
+    }
+
+    /// Counts the savings of a delta in the metrics, if `name` publishes one.
+    pub(crate) async fn count_delta(&self, name: &str, delta: BlobId) {
+        if name.starts_with(DELTAS)
+            && let Ok(Some((delta_bytes, target_bytes))) = deltas::delta_sizes(&self.velod, delta).await
+        {
+            self.metrics.delta_bytes.inc_by(delta_bytes);
+            self.metrics.delta_target_bytes.inc_by(target_bytes);
         }
     }
 }

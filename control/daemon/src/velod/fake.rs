@@ -239,6 +239,10 @@ impl Fake {
                 state.reloads += 1;
                 Response::Done
             }
+            Request::SetAttribute(attribute, id, Some(value)) => {
+                state.book.insert((attribute.table().into(), id.to_string().into()), value.into());
+                Response::Done
+            }
             Request::MetadataGet { table, key } => {
                 Response::MetadataValue(state.book.get(&(table, key)).cloned())
             }

@@ -16,8 +16,10 @@ use futures_util::future::BoxFuture;
 use futures_util::{StreamExt as _, stream};
 use tokio::sync::mpsc;
 use velo_object::{BlobId, IdPrefix, NodeId, ObjectId};
+use velo_proto::versions::{CHAINS, Chain};
 use velo_socket::{
-    BlobStat, Caller, Ingested, JobId, JobStatus, Member, Priority, Request, Response, Status,
+    Attribute, BlobStat, Caller, Ingested, JobId, JobStatus, Member, Preparation, Priority, Request,
+    Response, Status,
 };
 
 pub use socket::Socket;
@@ -69,7 +71,7 @@ impl Incoming {
 
 /// A transport to velod.
 pub trait Link: Send + Sync + 'static {
-    /// Sends a request that has one response.
+    /// Sends a request and returns its last response.
     fn ask(&self, request: Request, descriptors: Vec<OwnedFd>) -> BoxFuture<'_, Result<Answer, VelodError>>;
     /// Streams the status of a job until it ends.
     fn watch(
@@ -258,6 +260,39 @@ impl Velod {
         expect!(self.ask(request), "pull", Response::Job(job) => job)
     }
 
+    /// Creates a job that waits for [`Self::start`].
+    pub async fn pull_deferred(
+        &self,
+        roots: Vec<ObjectId>,
+        sizes: Vec<Option<u64>>,
+        tables_only: bool,
+        priority: Priority,
+    ) -> Result<JobId, VelodError> {
+        let request = Request::PullDeferred { roots, tables_only, priority, sinks: Vec::new(), sizes };
+        expect!(self.ask(request), "pull", Response::Job(job) => job)
+    }
+
+    /// Reports work done for a job. Fails once the job has ended.
+    pub async fn report_preparation(&self, job: JobId, progress: Preparation) -> Result<(), VelodError> {
+        expect!(self.ask(Request::Preparing { job, progress }), "preparing", Response::Done => ())
+    }
+
+    /// Starts a deferred job.
+    pub async fn start(&self, job: JobId, sources: Vec<NodeId>) -> Result<(), VelodError> {
+        expect!(self.ask(Request::Start { job, sources }), "start", Response::Done => ())
+    }
+
+    /// Returns the status of a job, or `NotFound`.
+    pub async fn job(&self, job: JobId) -> Result<JobStatus, VelodError> {
+        self.jobs().await?.into_iter().find(|status| status.job == job).ok_or_else(|| {
+            velo_socket::Error {
+                code: velo_socket::ErrorCode::NotFound,
+                message: format!("there is no job {job}"),
+            }
+            .into()
+        })
+    }
+
     /// Adds sources to a job.
     pub async fn add_sources(&self, job: JobId, sources: Vec<NodeId>) -> Result<(), VelodError> {
         let request = Request::AddSources { job, sources, complete: false };
@@ -356,10 +391,40 @@ impl Velod {
         self.0.serve().await
     }
 
+    /// Returns whether a blob is complete on this node.
+    pub async fn has(&self, blob: BlobId) -> Result<bool, VelodError> {
+        Ok(self.stat(vec![blob]).await?.iter().flatten().any(|stat| stat.complete))
+    }
+
+    /// Hashes the files of these blobs, and quarantines the damaged ones.
+    pub async fn verify(&self, blobs: Vec<BlobId>) -> Result<(), VelodError> {
+        expect!(self.ask(Request::VerifyBlobs(blobs)), "verify", Response::Verifying { .. } => ())
+    }
+
+    /// Returns the chain of a version that is pinned on this node.
+    pub async fn recorded_chain(&self, version: BlobId) -> Result<Option<Chain>, VelodError> {
+        Ok(self.metadata_get(CHAINS, version.as_bytes()).await?.as_deref().and_then(Chain::decode))
+    }
+
+    /// Returns whether an attribute is set.
+    pub async fn has_attribute(&self, attribute: Attribute, id: ObjectId) -> Result<bool, VelodError> {
+        expect!(self.ask(Request::GetAttribute(attribute, id)), "attribute", Response::MetadataValue(value) => value.is_some())
+    }
+
+    /// Sets an attribute durably.
+    pub async fn set_attribute(
+        &self,
+        attribute: Attribute,
+        id: ObjectId,
+        value: String,
+    ) -> Result<(), VelodError> {
+        expect!(self.ask(Request::SetAttribute(attribute, id, Some(value))), "attribute", Response::Done => ())
+    }
+
     /// Reads a value of the metadata database.
     pub async fn metadata_get(&self, table: &str, key: &[u8]) -> Result<Option<Vec<u8>>, VelodError> {
         let request = Request::MetadataGet { table: table.to_owned(), key: key.to_owned() };
-        expect!(self.ask(request), "book", Response::MetadataValue(value) => value)
+        expect!(self.ask(request), "metadata", Response::MetadataValue(value) => value)
     }
 
     /// Writes or deletes a metadata value durably.
@@ -371,7 +436,7 @@ impl Velod {
     ) -> Result<(), VelodError> {
         let request =
             Request::MetadataPut { table: table.to_owned(), key: key.to_owned(), value, expect: None };
-        expect!(self.ask(request), "book", Response::Done => ())
+        expect!(self.ask(request), "metadata", Response::Done => ())
     }
 
     /// Applies changes concurrently, so that they share flushes. Returns the results in order.
@@ -393,7 +458,7 @@ impl Velod {
         loop {
             let after = entries.last().map(|(key, _)| key.clone());
             let request = Request::MetadataScan { table: table.to_owned(), after, limit: PAGE };
-            let page = expect!(self.ask(request), "book", Response::MetadataEntries(entries) => entries)?;
+            let page = expect!(self.ask(request), "metadata", Response::MetadataEntries(entries) => entries)?;
             let last = page.len() < PAGE as usize;
             entries.extend(page);
             if last {

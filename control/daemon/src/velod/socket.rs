@@ -5,10 +5,11 @@ use std::io::{self, IoSlice, IoSliceMut};
 use std::mem::MaybeUninit;
 use std::os::fd::{AsFd as _, OwnedFd};
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 
 use bytes::{Buf as _, BytesMut};
 use futures_util::future::BoxFuture;
+use parking_lot::Mutex;
 use rustix::net::{
     RecvAncillaryBuffer, RecvAncillaryMessage, RecvFlags, SendAncillaryBuffer, SendAncillaryMessage,
     SendFlags,
@@ -106,7 +107,7 @@ impl Socket {
 
     async fn connection(&self) -> Result<Connection, VelodError> {
         loop {
-            let kept = self.idle.lock().unwrap_or_else(PoisonError::into_inner).pop();
+            let kept = self.idle.lock().pop();
             match kept {
                 Some(connection) if connection.quiet() => return Ok(connection),
                 Some(_) => {}
@@ -116,7 +117,7 @@ impl Socket {
     }
 
     fn keep(&self, connection: Connection) {
-        let mut idle = self.idle.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut idle = self.idle.lock();
         if idle.len() < IDLE && connection.buffer.is_empty() {
             idle.push(connection);
         }
@@ -220,7 +221,10 @@ impl Link for Socket {
             let mut connection = self.connection().await?;
             send(&connection.stream, &request, &descriptors).await.map_err(down)?;
             drop(descriptors);
-            let answer = connection.receive().await?;
+            let mut answer = connection.receive().await?;
+            while matches!(answer.0, Response::Verifying { last: false, .. }) {
+                answer = connection.receive().await?;
+            }
             self.keep(connection);
             Ok(answer)
         })

@@ -1,23 +1,21 @@
 //! The target's side of a warm request: starts a job or an import, and reports its progress.
 
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use tokio::time::Instant;
 use velo_object::ObjectId;
 use velo_proto::warming::{WarmContent, WarmEnd, WarmState, WarmingRequest};
-use velo_socket::{ErrorCode, JobId, JobState, Priority};
+use velo_socket::{Attribute, ErrorCode, JobId, JobState, Priority};
 
 use super::Warming;
 use crate::hub::client::Upstream;
 use crate::imports::{Import, Source};
-use crate::lock;
 use crate::remote::redact_url;
 use crate::velod::VelodError;
 
-/// The book's table of what was imported from where, which `velo ls` shows.
-const IMPORTED: &str = "imported";
 /// Maximum wait for a holder.
 const PATIENCE: Duration = Duration::from_secs(30);
 /// Maximum number of remembered tasks, including finished ones.
@@ -44,7 +42,7 @@ impl Warming {
             WarmingRequest::Begin(content) => self.begin(content).await?,
             WarmingRequest::Look(number) => number,
             WarmingRequest::Stop(number) => {
-                let here = lock(&self.here).remove(&number);
+                let here = self.here.lock().remove(&number);
                 match here.as_deref().map(|here| &here.work) {
                     Some(Work::Import(import)) => self.imports.give_up(import),
                     Some(Work::Job(_, job)) => self.peers.velod.cancel(*job).await?,
@@ -53,7 +51,7 @@ impl Warming {
                 return Ok(None);
             }
         };
-        let here = lock(&self.here).get(&number).cloned();
+        let here = self.here.lock().get(&number).cloned();
         match here {
             Some(here) => self.look(number, &here).await.map(Some),
             None => Ok(None),
@@ -70,7 +68,7 @@ impl Warming {
             }
         };
         let here = Here { work, noted: AtomicBool::new(false), waits: Mutex::default() };
-        let mut all = lock(&self.here);
+        let mut all = self.here.lock();
         if all.len() >= MOST {
             all.pop_first();
         }
@@ -93,9 +91,10 @@ impl Warming {
                     Some(Err(error)) => failed(error.code(), error.to_string()),
                     Some(Ok(id)) => {
                         if !here.noted.swap(true, Ordering::Relaxed) {
-                            let (id, url) =
-                                (id.to_string().into_bytes(), redact_url(&import.url).into_bytes());
-                            self.peers.velod.metadata_put(IMPORTED, &id, Some(url)).await?;
+                            self.peers
+                                .velod
+                                .set_attribute(Attribute::SourceUrl, id, redact_url(&import.url))
+                                .await?;
                         }
                         Some(WarmEnd::Complete { id, left_out: import.left_out().len() as u64 })
                     }
@@ -104,7 +103,7 @@ impl Warming {
             Work::Job(id, job) => {
                 let status = self.transfers.status(*job).await?;
                 (state.total_bytes, state.done_bytes) = (status.total_bytes, status.done_bytes);
-                let mut waits = lock(&here.waits);
+                let mut waits = here.waits.lock();
                 if status.state != JobState::Waiting {
                     *waits = None;
                 }

@@ -6,8 +6,9 @@ mod here;
 mod nodes;
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 
+use parking_lot::Mutex;
 use velo_object::NodeId;
 
 use crate::cluster::Cluster;

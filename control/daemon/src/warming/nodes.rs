@@ -1,10 +1,11 @@
 //! The coordinator's side of a warm request: chooses the target nodes, starts their tasks, and polls them.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::join_all;
+use parking_lot::Mutex;
 use tokio::time::Instant;
 use velo_object::{BlobId, NodeId, ObjectId, ObjectKind};
 use velo_proto::messages::{Holding, PeerRequest, PeerResponse};
@@ -14,7 +15,6 @@ use velo_socket::ErrorCode;
 
 use super::Warming;
 use crate::directory::Purpose;
-use crate::lock;
 use crate::peers::CALL_TIMEOUT;
 use crate::velod::VelodError;
 
@@ -31,15 +31,9 @@ pub(crate) enum WarmError {
     #[error(
         "no running node is in the zone {zone:?}: the zones are {zones}; write `all`, a number, or one of them"
     )]
-    Zone {
-        zone: String,
-        zones: String,
-    },
+    Zone { zone: String, zones: String },
     #[error("{asked} nodes were requested, but the number of nodes that are up is {there}")]
-    TooFew {
-        asked: String,
-        there: usize,
-    },
+    TooFew { asked: String, there: usize },
 }
 
 /// A target node.
@@ -70,7 +64,7 @@ pub(crate) struct Warm {
 impl Warm {
     /// Returns the targets with their last reported state.
     pub(crate) fn nodes(&self) -> Vec<Chosen> {
-        lock(&self.nodes).clone()
+        self.nodes.lock().clone()
     }
 }
 
@@ -151,7 +145,7 @@ impl Warming {
             nodes.map(|(node, zone)| Chosen { node, zone, state: state.clone(), begun: false, heard });
         let nodes = Mutex::new(nodes.collect());
         let warm = {
-            let mut asked = lock(&self.asked);
+            let mut asked = self.asked.lock();
             let number = asked.last_key_value().map_or(1, |(last, _)| last + 1);
             if asked.len() >= MOST {
                 asked.pop_first();
@@ -165,7 +159,7 @@ impl Warming {
     }
 
     pub(crate) fn find(&self, number: u64) -> Option<Arc<Warm>> {
-        lock(&self.asked).get(&number).cloned()
+        self.asked.lock().get(&number).cloned()
     }
 
     /// Polls all unfinished targets.
@@ -174,7 +168,7 @@ impl Warming {
         let open = warm.nodes().into_iter().enumerate().filter(|(_, chosen)| chosen.state.ended.is_none());
         let asked = open.map(|(at, chosen)| async move { (at, self.ask_node(warm, chosen).await) });
         for (at, chosen) in join_all(asked).await {
-            lock(&warm.nodes)[at] = chosen;
+            warm.nodes.lock()[at] = chosen;
         }
     }
 
@@ -239,7 +233,7 @@ impl Warming {
         let open = warm.nodes().into_iter().filter(|chosen| chosen.begun && chosen.state.ended.is_none());
         let stopped = open.map(|chosen| self.ask_one(chosen.node, WarmingRequest::Stop(chosen.state.number)));
         join_all(stopped).await;
-        for chosen in lock(&warm.nodes).iter_mut().filter(|chosen| chosen.state.ended.is_none()) {
+        for chosen in warm.nodes.lock().iter_mut().filter(|chosen| chosen.state.ended.is_none()) {
             let (code, reason) = (ErrorCode::Cancelled, "it was stopped".to_owned());
             chosen.state.ended = Some(WarmEnd::Failed { code, why: reason });
         }

@@ -8,7 +8,6 @@ use velo_proto::warming::{WarmContent, WarmEnd};
 use velo_socket::ErrorCode;
 
 use super::Warm;
-use crate::lock;
 use crate::remote::mock::{file, serve};
 use crate::tests::{Node, cluster};
 
@@ -35,7 +34,7 @@ async fn every_node_gets_what_a_url_names() {
     let id = ObjectId { kind: ObjectKind::Blob, blob: BlobId::of(b"weights") };
     assert_eq!(ended(&nodes[0], &warm).await, vec![WarmEnd::Complete { id, left_out: 0 }; 3]);
     for node in &nodes {
-        assert_eq!(lock(&node.services.warming.here).len(), 1, "each brings it itself");
+        assert_eq!(node.services.warming.here.lock().len(), 1, "each brings it itself");
     }
 
     // Every target reports an unreadable URL.

@@ -133,6 +133,16 @@ impl EngineHandle {
     /// # Errors
     /// [`ErrorCode::Invalid`], `Limit` or `Cancelled`.
     pub fn pull(&self, request: PullRequest) -> Result<JobId, Error> {
+        self.pull_as(self.reserve_job_id(), request)
+    }
+
+    /// Returns an unused id for [`Self::pull_as`].
+    pub(crate) fn reserve_job_id(&self) -> JobId {
+        self.shared.number_job()
+    }
+
+    /// Starts a job under a reserved id.
+    pub(crate) fn pull_as(&self, job: JobId, request: PullRequest) -> Result<JobId, Error> {
         if request.roots.is_empty() {
             return Err(error(ErrorCode::Invalid, "a job needs at least one root: name a blob or a tree"));
         }
@@ -147,7 +157,6 @@ impl EngineHandle {
             let message = format!("{JOBS_MAX} jobs are already running: wait for one, or cancel one");
             return Err(error(ErrorCode::Limit, message));
         }
-        let job = self.shared.number_job();
         let missing = request.roots.iter().take(64).map(|root| root.blob).collect();
         let status = JobStatus::begun(job, request.roots.clone(), JobState::Running, missing);
         self.shared.board.post(status);

@@ -8,17 +8,17 @@ use std::time::{Duration, Instant};
 
 use velo_object::{BlobId, NodeId, ObjectId, ObjectKind, Outboard, PIECE_BYTES};
 use velo_socket::{
-    BlobStat, Connection, Error, ErrorCode, FrameError, JobId, Location, PROTOCOL_VERSION, Referred, Request,
-    Response, SessionStatus, Status,
+    Attribute, BlobStat, Connection, Error, ErrorCode, FrameError, JobId, Location, PROTOCOL_VERSION,
+    Referred, Request, Response,
 };
 use velo_store::{Hold, Offered, StageKind};
 
-pub(super) use crate::error::store_error;
-
 use super::peer::Credentials;
 use super::put::{Puts, ingested};
-use super::{Context, serve, stream};
-use crate::engine::{EngineHandle, PeerTraffic, PullRequest};
+use super::status::status;
+use super::{Context, attributes, error, serve, stream};
+use crate::engine::PullRequest;
+use crate::error::store_error;
 
 const HELLO_TIMEOUT: Duration = Duration::from_secs(10);
 /// Maximum number of ids returned for a prefix.
@@ -32,12 +32,8 @@ const OUTBOARD_BYTES: u64 = 64 << 20;
 /// Maximum number of ids in one stat request.
 const STATED: usize = 100_000;
 
-pub(super) fn error(code: ErrorCode, message: impl Into<String>) -> Error {
-    Error { code, message: message.into() }
-}
-
 /// Handles requests until the client disconnects or violates the protocol.
-pub(super) fn connection(context: &Context, mut connection: Connection, who: Credentials) {
+pub(super) fn serve_client(context: &Context, mut connection: Connection, who: Credentials) {
     let client = match connection.receive_request(Some(HELLO_TIMEOUT)) {
         Ok((Request::Hello { version, client }, _)) => {
             let hello = Response::Hello {
@@ -51,7 +47,7 @@ pub(super) fn connection(context: &Context, mut connection: Connection, who: Cre
             client
         }
         Ok(_) => {
-            let refusal = error(ErrorCode::Invalid, "say hello first: every connection begins with it");
+            let refusal = error(ErrorCode::Invalid, "the first request must be a hello");
             let _ = connection.send_response(&Response::Error(refusal), &[]);
             return;
         }
@@ -103,8 +99,11 @@ struct Lasting<'a> {
 
 impl Lasting<'_> {
     fn sinks(&mut self, job: JobId, blobs: Vec<BlobId>) {
+        if blobs.is_empty() {
+            return;
+        }
         if self.jobs.len() >= SUNK {
-            let running = self.context.engine.jobs();
+            let running = self.context.jobs.list();
             let ended = |(job, _): &mut (JobId, _)| !running.iter().any(|status| status.job == *job);
             self.jobs.extract_if(.., ended).for_each(|(_, blobs)| self.context.store.let_go(&blobs));
         }
@@ -127,7 +126,7 @@ impl Drop for Lasting<'_> {
     fn drop(&mut self) {
         // Cancelling a finished job fails harmlessly.
         for (job, blobs) in &self.jobs {
-            drop(self.context.engine.cancel(*job));
+            drop(self.context.jobs.cancel(*job));
             self.context.store.let_go(blobs);
         }
         if let Some(node) = self.measured {
@@ -178,7 +177,7 @@ fn answer(
         Request::PutFiles { count, .. } | Request::PutInPlace { count, .. } => {
             *count as usize..=*count as usize
         }
-        Request::Pull { sinks, .. } => sinks.len()..=sinks.len(),
+        Request::Pull { sinks, .. } | Request::PullDeferred { sinks, .. } => sinks.len()..=sinks.len(),
         Request::PutCommit { .. } => 0..=1,
         Request::Ingest { .. }
         | Request::IngestSized { .. }
@@ -193,7 +192,9 @@ fn answer(
         return Err(error(ErrorCode::Invalid, message));
     }
     let response = match request {
-        Request::Hello { .. } => return Err(error(ErrorCode::Invalid, "hello was said already")),
+        Request::Hello { .. } => {
+            return Err(error(ErrorCode::Invalid, "the handshake was already completed"));
+        }
         Request::Open { blob, partial } => return open(context, blob, partial),
         Request::Outboard { blob } => return outboard(context, blob),
         Request::Stat(blobs) => Response::Stats(stats(context, &blobs)?),
@@ -214,11 +215,13 @@ fn answer(
         Request::PutCommit { put, root } => {
             puts.commit(put, root, fds.into_iter().next())?;
             announce_put(context, root);
+            attributes::set(store, Attribute::Built, root, None).map_err(|e| store_error(&e))?;
             Response::Done
         }
         request @ (Request::Ingest { .. } | Request::IngestSized { .. } | Request::Adopt { .. }) => {
             let mut from = fds.into_iter().map(File::from);
-            let mut file = from.next().ok_or_else(|| error(ErrorCode::Invalid, "no descriptor came"))?;
+            let mut file =
+                from.next().ok_or_else(|| error(ErrorCode::Invalid, "the request needs a descriptor"))?;
             let done = match request {
                 Request::IngestSized { size_bytes } => store.ingest_sized(&mut file, size_bytes),
                 Request::Adopt { size_bytes } => store.adopt(&file, size_bytes),
@@ -251,25 +254,48 @@ fn answer(
             Response::Done
         }
         Request::Pull { roots, tables_only, sources, priority, sinks, sizes } => {
-            let sinks: Vec<_> = sinks.into_iter().zip(fds.into_iter().map(File::from)).collect();
-            let sunk: Vec<BlobId> = sinks.iter().map(|(blob, _)| *blob).collect();
-            let pull = PullRequest { roots, tables_only, sources, priority, sinks, sizes };
+            let pull =
+                PullRequest { roots, tables_only, sources, priority, sinks: with_files(&sinks, fds), sizes };
             let job = context.engine.pull(pull)?;
-            if !sunk.is_empty() {
-                lasting.sinks(job, sunk);
-            }
+            lasting.sinks(job, sinks);
             Response::Job(job)
         }
+        Request::PullDeferred { roots, tables_only, priority, sinks, sizes } => {
+            let pull = PullRequest {
+                roots,
+                tables_only,
+                sources: Vec::new(),
+                priority,
+                sinks: with_files(&sinks, fds),
+                sizes,
+            };
+            let job = context.jobs.defer(pull)?;
+            lasting.sinks(job, sinks);
+            Response::Job(job)
+        }
+        Request::Preparing { job, progress } => {
+            context.jobs.report(job, progress).map(|()| Response::Done)?
+        }
+        Request::Start { job, sources } => context.jobs.start(job, sources).map(|()| Response::Done)?,
+        Request::GetAttribute(attribute, id) => {
+            Response::MetadataValue(attributes::get(store, attribute, id).map_err(|e| store_error(&e))?)
+        }
+        Request::SetAttribute(attribute, id, value) => {
+            attributes::set(store, attribute, id, value.as_deref()).map_err(|e| store_error(&e))?;
+            Response::Done
+        }
+        Request::ListAttribute(attribute, after) => {
+            Response::MetadataEntries(attributes::list(store, attribute, after).map_err(|e| store_error(&e))?)
+        }
         Request::AddSources { job, sources, complete } => {
-            let add = if complete { EngineHandle::add_holders } else { EngineHandle::add_sources };
-            add(&context.engine, job, sources)?;
+            context.jobs.add_sources(job, sources, complete)?;
             Response::Done
         }
         Request::Cancel { job } => {
-            context.engine.cancel(job)?;
+            context.jobs.cancel(job)?;
             Response::Done
         }
-        Request::Jobs => Response::Jobs(context.engine.jobs()),
+        Request::Jobs => Response::Jobs(context.jobs.list()),
         Request::ReadOver { node, fabric } => {
             lasting.read_over(node, fabric.as_deref())?;
             Response::Done
@@ -405,7 +431,7 @@ fn outboard(context: &Context, blob: BlobId) -> Answer {
 
 fn take_outboard(context: &Context, blob: BlobId, size_bytes: u64, fds: Vec<OwnedFd>) -> Result<(), Error> {
     let file = fds.into_iter().next().map(File::from);
-    let file = file.ok_or_else(|| error(ErrorCode::Invalid, "no descriptor came"))?;
+    let file = file.ok_or_else(|| error(ErrorCode::Invalid, "the request needs a descriptor"))?;
     let bytes = Outboard::encoded_bytes(size_bytes);
     if !(1..=OUTBOARD_BYTES).contains(&bytes) {
         let message = format!("an outboard is not accepted for a blob of {size_bytes} bytes");
@@ -453,101 +479,6 @@ fn pin(context: &Context, root: ObjectId, pinned: bool) -> Result<Response, Erro
     Ok(Response::Done)
 }
 
-fn status(context: &Context) -> Status {
-    let report = context.engine.report();
-    let (mut counters, mut gauges, mut notes) = (report.counters, report.gauges, report.notes);
-    let store = context.store.counters();
-    let sessions = context.sessions.counters();
-    let local = &context.counters;
-    let more = [
-        ("store_ingested_bytes_total", store.ingested_bytes),
-        ("store_received_pieces_total", store.received_pieces),
-        ("store_duplicate_pieces_total", store.duplicate_pieces),
-        ("store_committed_total", store.committed),
-        ("store_evicted_total", store.evicted),
-        ("store_evicted_bytes_total", store.evicted_bytes),
-        ("store_quarantined_total", store.quarantined),
-        ("store_lost_total", store.lost),
-        ("store_full_total", store.full),
-        ("store_rechecked_bytes_total", store.rechecked_bytes),
-        ("store_scrub_bytes_total", store.scrub_bytes),
-        ("store_scrub_damaged_total", store.scrub_damaged),
-        ("store_scrub_passes_total", store.scrub_passes),
-        ("session_accepted_total", sessions.accepted.load(Ordering::Relaxed)),
-        ("session_crowded_total", sessions.crowded.load(Ordering::Relaxed)),
-        ("session_refused_total", sessions.refused.load(Ordering::Relaxed)),
-        ("session_begun_total", sessions.begun.load(Ordering::Relaxed)),
-        ("session_joins_limited_total", sessions.joins_limited.load(Ordering::Relaxed)),
-        ("local_connections_total", local.connections.load(Ordering::Relaxed)),
-        ("local_denied_total", local.denied.load(Ordering::Relaxed)),
-        ("local_requests_total", local.requests.load(Ordering::Relaxed)),
-    ];
-    counters.extend(more.map(|(name, value)| (name.to_owned(), value)));
-    match context.store.usage() {
-        Ok(usage) => gauges.extend(
-            [
-                ("store_capacity_bytes", usage.capacity_bytes.unwrap_or(0)),
-                ("store_used_bytes", usage.used_bytes),
-                ("store_pinned_bytes", usage.pinned_bytes),
-                ("store_staged_bytes", usage.staged_bytes),
-                ("store_disk_free_bytes", usage.disk_free_bytes),
-                ("store_blobs", usage.blobs),
-                ("store_in_place", usage.in_place),
-                ("store_packs", usage.packs),
-                ("store_packed", usage.packed),
-                ("store_partial", usage.partial),
-                ("store_unavailable", usage.unavailable),
-                ("store_scrub_completed_timestamp_seconds", usage.scrub_completed_s),
-                ("store_incomplete_pins", usage.incomplete_pins),
-            ]
-            .map(|(name, value)| (name.to_owned(), value)),
-        ),
-        Err(failure) => notes.push(failure.to_string()),
-    }
-    let disks = context.store.disks();
-    let several = disks.len() > 1;
-    for (number, disk) in (1..).zip(disks) {
-        let failed = u64::from(disk.failure.is_some());
-        for (name, value) in
-            [("used_bytes", disk.used_bytes), ("free_bytes", disk.free_bytes), ("failed", failed)]
-        {
-            gauges.push((format!("store_dir_{name}{{disk=\"{number}\"}}"), value));
-        }
-        let name = format!("disk {number} ({})", disk.dir.display());
-        notes.extend(disk.failure.map(|reason| format!("{name} is out of use: {reason}")));
-        let refusal = disk.refusal.filter(|_| several);
-        notes.extend(
-            refusal
-                .map(|reason| format!("{name} has refused a write, so other disks are preferred: {reason}")),
-        );
-    }
-    let up = context.sessions.status();
-    gauges.push(("sessions".to_owned(), up.len() as u64));
-    let traffic = |node| {
-        let found = report.peers.iter().find(|(peer, _)| *peer == node);
-        found.map(|(_, traffic)| *traffic).unwrap_or_default()
-    };
-    let sessions = up.into_iter().map(|session| {
-        let PeerTraffic { received_bytes, sent_bytes, bad_pieces, fabric, rtt_us, loss_ppm } =
-            traffic(session.node);
-        SessionStatus {
-            node: session.node,
-            address: session.address,
-            up_ms: session.up.as_millis() as u64,
-            fabric: fabric.to_string(),
-            rtt_us,
-            loss_ppm,
-            received_bytes,
-            sent_bytes,
-            bad_pieces,
-        }
-    });
-    Status {
-        counters,
-        gauges,
-        sessions: sessions.collect(),
-        workers: report.workers,
-        notes,
-        quarantined: report.quarantined,
-    }
+fn with_files(sinks: &[BlobId], fds: Vec<OwnedFd>) -> Vec<(BlobId, File)> {
+    sinks.iter().copied().zip(fds.into_iter().map(File::from)).collect()
 }

@@ -3,11 +3,14 @@
 //! Each connection has a thread, and its requests are handled in order. Clients pass descriptors, never
 //! paths. Uncommitted work is dropped when its connection ends.
 
-mod answer;
+mod attributes;
+mod connection;
+mod jobs;
 mod peer;
 mod profile;
 mod put;
 mod serve;
+mod status;
 mod stream;
 
 use std::collections::HashMap;
@@ -17,17 +20,19 @@ use std::os::fd::AsFd;
 use std::os::unix::fs::{FileTypeExt, MetadataExt, PermissionsExt};
 use std::os::unix::net::{UnixListener, UnixStream};
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::thread::{Builder, JoinHandle};
 use std::time::{Duration, Instant};
 
+use parking_lot::Mutex;
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
-use velo_socket::Connection;
+use velo_socket::{Connection, Error, ErrorCode};
 use velo_store::Store;
 
 use crate::engine::EngineHandle;
 use crate::session::Sessions;
+use jobs::Jobs;
 use serve::Serving;
 
 /// Maximum number of connections. velo-control keeps about a hundred.
@@ -68,6 +73,7 @@ pub(crate) struct Context {
     pub(crate) store: Store,
     pub(crate) sessions: Sessions,
     pub(crate) engine: EngineHandle,
+    pub(crate) jobs: Jobs,
     pub(crate) serving: Serving,
     pub(crate) stopping: AtomicBool,
     pub(crate) counters: LocalCounters,
@@ -82,8 +88,8 @@ pub(crate) struct LocalCounters {
 
 type Open = Mutex<HashMap<u64, UnixStream>>;
 
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+fn error(code: ErrorCode, message: impl Into<String>) -> Error {
+    Error { code, message: message.into() }
 }
 
 /// The socket and its threads; ends on drop.
@@ -118,6 +124,7 @@ impl LocalSocket {
         let context = Arc::new(Context {
             store,
             sessions,
+            jobs: Jobs::new(engine.clone()),
             engine,
             serving: Serving::default(),
             stopping: AtomicBool::new(false),
@@ -147,12 +154,12 @@ impl Drop for LocalSocket {
         }
         self.context.serving.end(&self.context.sessions);
         // Stop reading, but let responses in progress finish.
-        lock(&self.open).values().for_each(|stream| drop(stream.shutdown(Shutdown::Read)));
+        self.open.lock().values().for_each(|stream| drop(stream.shutdown(Shutdown::Read)));
         let deadline = Instant::now() + STOP_TIMEOUT;
-        while !lock(&self.open).is_empty() && Instant::now() < deadline {
+        while !self.open.lock().is_empty() && Instant::now() < deadline {
             std::thread::sleep(Duration::from_millis(5));
         }
-        lock(&self.open).values().for_each(|stream| drop(stream.shutdown(Shutdown::Both)));
+        self.open.lock().values().for_each(|stream| drop(stream.shutdown(Shutdown::Both)));
     }
 }
 
@@ -182,6 +189,7 @@ fn accept(context: &Arc<Context>, open: &Arc<Open>, listener: &UnixListener, gro
     while !context.stopping.load(Ordering::Acquire) {
         let mut waiting = [PollFd::from_borrowed_fd(listener.as_fd(), PollFlags::IN)];
         let _ = poll(&mut waiting, Some(&STOP_POLL));
+        context.jobs.expire(Instant::now());
         let stream = match listener.accept() {
             Ok((stream, _)) => stream,
             Err(error) if error.kind() == std::io::ErrorKind::WouldBlock => continue,
@@ -200,19 +208,19 @@ fn accept(context: &Arc<Context>, open: &Arc<Open>, listener: &UnixListener, gro
             }
         };
         let Ok(other_end) = stream.try_clone() else { continue };
-        if stream.set_nonblocking(false).is_err() || lock(open).len() >= CONNECTIONS {
+        if stream.set_nonblocking(false).is_err() || open.lock().len() >= CONNECTIONS {
             tracing::warn!(pid = credentials.pid, "{CONNECTIONS} programs use the local socket already");
             continue;
         }
         next += 1;
         let id = next;
-        lock(open).insert(id, other_end);
+        open.lock().insert(id, other_end);
         context.counters.connections.fetch_add(1, Ordering::Relaxed);
         let registered = Registered { open: open.clone(), id };
         let context = context.clone();
         let spawned = Builder::new().name("velod-client".to_owned()).spawn(move || {
             let _registered = registered;
-            answer::connection(&context, Connection::new(stream), credentials);
+            connection::serve_client(&context, Connection::new(stream), credentials);
         });
         if let Err(error) = spawned {
             tracing::warn!(%error, "cannot start a thread for a connection to the local socket");
@@ -228,7 +236,7 @@ struct Registered {
 
 impl Drop for Registered {
     fn drop(&mut self) {
-        lock(&self.open).remove(&self.id);
+        self.open.lock().remove(&self.id);
     }
 }
 

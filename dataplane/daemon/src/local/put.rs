@@ -10,7 +10,8 @@ use velo_object::tree::MAX_TABLE_BYTES;
 use velo_socket::{Error, ErrorCode, Ingested, PutId};
 use velo_store::{Put, Store};
 
-use super::answer::{error, store_error};
+use super::error;
+use crate::error::store_error;
 
 /// Maximum number of open puts on a connection.
 const PUTS: usize = 16;

@@ -3,15 +3,16 @@
 use std::collections::HashMap;
 use std::net::Shutdown;
 use std::os::unix::net::UnixStream;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::mpsc::{SyncSender, sync_channel};
-use std::sync::{Arc, Mutex};
 use std::thread::Builder;
 
+use parking_lot::Mutex;
 use tokio::sync::oneshot;
 use velo_socket::{Caller, Connection, Request, Response};
 
-use super::{Context, lock};
+use super::Context;
 use crate::session::{CallReply, Sessions};
 
 /// Maximum number of calls that wait for a response.
@@ -36,7 +37,7 @@ impl Pending {
     fn call(&self, from: Caller, payload: Vec<u8>, reply: oneshot::Sender<CallReply>) {
         let call = self.next.fetch_add(1, Ordering::Relaxed);
         {
-            let mut waiting = lock(&self.waiting);
+            let mut waiting = self.waiting.lock();
             if waiting.len() >= CALLS {
                 // Drop the calls whose senders no longer wait.
                 waiting.retain(|_, reply| !reply.is_closed());
@@ -48,7 +49,7 @@ impl Pending {
             waiting.insert(call, reply);
         }
         if self.queue.try_send(Response::Incoming { call, from, payload }).is_err()
-            && let Some(reply) = lock(&self.waiting).remove(&call)
+            && let Some(reply) = self.waiting.lock().remove(&call)
         {
             let _ = reply.send(Err("velo-control is busy there: try again".to_owned()));
         }
@@ -58,7 +59,7 @@ impl Pending {
 impl Serving {
     /// Closes the current connection.
     pub(super) fn end(&self, sessions: &Sessions) {
-        let mut present = lock(&self.present);
+        let mut present = self.present.lock();
         if let Some((_, stream)) = present.take() {
             sessions.set_call_handler(None);
             let _ = stream.shutdown(Shutdown::Both);
@@ -67,7 +68,7 @@ impl Serving {
 
     fn take(&self, sessions: &Sessions, stream: UnixStream, pending: &Arc<Pending>) -> u64 {
         let number = self.next.fetch_add(1, Ordering::Relaxed);
-        let mut present = lock(&self.present);
+        let mut present = self.present.lock();
         if let Some((_, old)) = present.replace((number, stream)) {
             let _ = old.shutdown(Shutdown::Both);
         }
@@ -79,7 +80,7 @@ impl Serving {
     }
 
     fn leave(&self, sessions: &Sessions, number: u64) {
-        let mut present = lock(&self.present);
+        let mut present = self.present.lock();
         if present.as_ref().is_some_and(|(present, _)| *present == number) {
             *present = None;
             sessions.set_call_handler(None);
@@ -111,14 +112,14 @@ pub(super) fn serve(context: &Context, mut connection: Connection) {
         read_answers(&mut connection, &pending);
     }
     context.serving.leave(&context.sessions, number);
-    lock(&pending.waiting).clear();
+    pending.waiting.lock().clear();
 }
 
 fn read_answers(connection: &mut Connection, pending: &Pending) {
     loop {
         match connection.receive_request(None) {
             Ok((Request::Answer { call, reply }, _)) => {
-                if let Some(waiting) = lock(&pending.waiting).remove(&call) {
+                if let Some(waiting) = pending.waiting.lock().remove(&call) {
                     let _ = waiting.send(reply);
                 }
             }

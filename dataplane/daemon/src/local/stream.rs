@@ -11,8 +11,9 @@ use velo_object::BlobId;
 use velo_socket::{Connection, Error, ErrorCode, FrameError, JobId, JobState, Response};
 use velo_store::{StoreError, Verification};
 
-use super::answer::{error, store_error};
+use super::error;
 use super::{Context, profile};
+use crate::error::store_error;
 
 /// Interval between checks for a disconnected client.
 const LOOK: Duration = Duration::from_millis(500);
@@ -66,7 +67,8 @@ pub(super) fn profile(
     seconds: u32,
     fds: Vec<OwnedFd>,
 ) -> Result<Response, Error> {
-    let into = fds.into_iter().next().ok_or_else(|| error(ErrorCode::Invalid, "no descriptor came"))?;
+    let into =
+        fds.into_iter().next().ok_or_else(|| error(ErrorCode::Invalid, "the request needs a descriptor"))?;
     profile::write(seconds, into.into(), || gone(context, connection)).map(|()| Response::Done)
 }
 
@@ -80,7 +82,7 @@ pub(super) fn watch(
     let every = Duration::from_millis(every_ms.clamp(10, 60_000).into());
     let mut seen = 0;
     loop {
-        let Some((version, status)) = context.engine.wait_change(job, seen, Duration::ZERO) else {
+        let Some((version, status)) = context.jobs.wait_change(job, seen, Duration::ZERO) else {
             let message = format!("there is no job {job}: it may have ended long ago");
             return connection.send_response(&Response::Error(error(ErrorCode::NotFound, message)), &[]);
         };
@@ -100,7 +102,7 @@ pub(super) fn watch(
             if gone(context, connection) {
                 return connection.send_response(&Response::Error(cancelled()), &[]);
             }
-            match context.engine.wait_change(job, seen, left.min(LOOK)) {
+            match context.jobs.wait_change(job, seen, left.min(LOOK)) {
                 Some((version, status)) if matches!(status.state, JobState::Running | JobState::Waiting) => {
                     seen = version;
                 }

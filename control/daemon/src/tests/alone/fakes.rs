@@ -89,6 +89,10 @@ impl Jobs for Deliveries {
         Ok(job)
     }
 
+    async fn chain_to_keep(&self, _: BlobId) -> Result<Option<crate::transfers::Plan>, VelodError> {
+        Ok(None)
+    }
+
     async fn feed_job(&self, job: JobId) -> Result<(), VelodError> {
         self.status(job).await.map(drop)
     }

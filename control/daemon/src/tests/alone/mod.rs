@@ -239,7 +239,8 @@ async fn an_id_prefix_is_resolved_by_a_peer() {
 #[tokio::test]
 async fn a_transfer_gets_the_member_that_has_it_as_a_source() {
     let fixture = Ground::new(has_all).await;
-    let transfers = Arc::new(Transfers::new(fixture.cluster(), fixture.holder(), None, None));
+    let names = Arc::new(Mutex::new(Refs::new(fixture.cluster.id)));
+    let transfers = Arc::new(Transfers::new(fixture.cluster(), fixture.holder(), names, None, None));
     let job = transfers.pull(vec![blob(b"x")], false, Priority::Normal).await.expect("a job");
     let sources = || lock(&fixture.velod.state).sources.get(&job).cloned();
     until("it is a source", || sources() == Some(BTreeSet::from([fixture.peer]))).await;

@@ -7,21 +7,21 @@ mod upload;
 
 use std::collections::HashMap;
 use std::os::unix::fs::FileExt as _;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use futures_util::{StreamExt as _, TryStreamExt as _};
 use object_store::aws::AmazonS3;
 use object_store::path::Path;
 use object_store::{ObjectStore, ObjectStoreExt as _};
+use parking_lot::Mutex;
 use tokio::sync::{OnceCell, Semaphore};
 use velo_object::{BlobId, ObjectId, ObjectKind, Tree};
 use velo_proto::backoff::Backoff;
 
 use self::upload::{Target, Uploads};
 use crate::bounded::Bounded;
-use crate::lock;
 use crate::remote::{
     self, Bucket, Expected, HttpFile, Limit, Places, Remote, RemoteError, STALLED, patiently, redact_url,
 };
@@ -116,14 +116,14 @@ struct Participant<'a> {
 
 impl<'a> Participant<'a> {
     fn new(flights: &'a SharedReads, blob: BlobId) -> Self {
-        let flight = Arc::clone(lock(flights).entry(blob).or_default());
+        let flight = Arc::clone(flights.lock().entry(blob).or_default());
         Self { flights, blob, flight }
     }
 }
 
 impl Drop for Participant<'_> {
     fn drop(&mut self) {
-        let mut flights = lock(self.flights);
+        let mut flights = self.flights.lock();
         // Release the reference under the lock, so that exactly one of several concurrent drops is the last.
         self.flight = Arc::default();
         if flights.get(&self.blob).is_some_and(|flight| Arc::strong_count(flight) == 1) {
@@ -250,18 +250,18 @@ impl Origin {
 
     /// Returns whether any read is running.
     pub fn is_reading(&self) -> bool {
-        !lock(&self.flights).is_empty()
+        !self.flights.lock().is_empty()
     }
 
     /// Returns the bytes of the blob read so far, or `None` during its backoff.
     pub fn offers(&self, blob: &BlobId) -> Option<u64> {
-        let refused = lock(&self.refusals).get(blob).is_some_and(|refusal| Instant::now() < refusal.until);
+        let refused = self.refusals.lock().get(blob).is_some_and(|refusal| Instant::now() < refusal.until);
         (!refused).then(|| self.read_bytes([blob]))
     }
 
     /// Returns the bytes that running reads of these blobs have received.
     pub fn read_bytes<'a>(&self, blobs: impl IntoIterator<Item = &'a BlobId>) -> u64 {
-        let flights = lock(&self.flights);
+        let flights = self.flights.lock();
         let read = blobs.into_iter().filter_map(|blob| flights.get(blob));
         read.map(|flight| flight.read_bytes.load(Ordering::Relaxed)).sum()
     }
@@ -286,7 +286,7 @@ impl Origin {
 
     fn refuse(&self, blob: BlobId, absent: bool) {
         let now = Instant::now();
-        let mut refusals = lock(&self.refusals);
+        let mut refusals = self.refusals.lock();
         let before = refusals.get(&blob).map(|refusal| refusal.pauses).filter(|_| !absent);
         let mut pauses = before.unwrap_or(Backoff::new(FIRST_REFUSAL, LONGEST_REFUSAL));
         let until = now + pauses.pause();
@@ -354,7 +354,7 @@ impl Origin {
             match read {
                 Ok(read) => {
                     fetched.moved.add(read);
-                    lock(&self.refusals).remove(&blob);
+                    self.refusals.lock().remove(&blob);
                 }
                 Err(error) => {
                     // A failure of velod is not the origin's fault.

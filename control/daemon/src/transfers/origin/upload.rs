@@ -7,7 +7,7 @@
 use std::collections::HashSet;
 use std::os::fd::OwnedFd;
 use std::os::unix::fs::FileExt as _;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 
 use bytes::Bytes;
 use futures_util::{StreamExt as _, TryStreamExt as _};
@@ -15,10 +15,10 @@ use object_store::aws::AmazonS3;
 use object_store::multipart::{MultipartStore, PartId};
 use object_store::path::Path;
 use object_store::{ObjectStore, ObjectStoreExt as _, WriteMultipart};
+use parking_lot::Mutex;
 use velo_object::BlobId;
 
 use super::OriginError;
-use crate::lock;
 use crate::remote::explained;
 use crate::velod::{Velod, VelodError};
 
@@ -100,7 +100,7 @@ impl Upload {
     ) -> Result<Self, OriginError> {
         let failed = |error: object_store::Error| OriginError::Remote(explained(&target.url, &error));
         let id = bucket.create_multipart(&target.path).await.map_err(failed)?;
-        lock(&uploads.0).insert(id.clone());
+        uploads.0.lock().insert(id.clone());
         let (bucket, velod, path) = (Arc::clone(bucket), velod.clone(), target.path.clone());
         let upload = Self { bucket, velod, path, id, is_complete: false };
         let place = format!("{}\n{}", target.base, target.path).into_bytes();
@@ -145,7 +145,7 @@ impl Uploads {
             let (id, place) = (String::from_utf8_lossy(&id), String::from_utf8_lossy(&place));
             let path = place.split_once('\n').filter(|(own, _)| *own == base).map(|(_, path)| path);
             let path = path.and_then(|path| Path::parse(path).ok());
-            if let Some(path) = path.filter(|_| !lock(&self.0).contains(&*id)) {
+            if let Some(path) = path.filter(|_| !self.0.lock().contains(&*id)) {
                 tracing::info!(%path, "aborting an unfinished upload to the origin");
                 abort(bucket, velod, &path, &id).await;
             }

@@ -12,7 +12,7 @@ use std::time::{Duration, Instant};
 use pprof::{Frames, ProfilerGuardBuilder};
 use velo_socket::{Error, ErrorCode};
 
-use super::answer::error;
+use super::error;
 use flame::Flames;
 
 /// Sampling rate in Hz. An odd rate avoids aliasing with periodic work.

@@ -1,0 +1,86 @@
+//! Collects the responses of members to a search for content.
+
+use std::collections::{BTreeSet, HashMap, HashSet};
+use std::time::Duration;
+
+use velo_object::{BlobId, NodeId};
+use velo_proto::messages::Holding;
+
+/// Maximum wait for the first holder before a job starts without one.
+pub(super) const FIRST_HOLDER_TIMEOUT: Duration = Duration::from_millis(800);
+
+/// The responses to one search for the blobs of a job.
+#[derive(Debug, Default)]
+pub(crate) struct Round {
+    pub(super) asked: Vec<BlobId>,
+    /// Whether any member failed to respond.
+    pub(super) silent: bool,
+    holders: BTreeSet<NodeId>,
+    pullers: BTreeSet<NodeId>,
+    /// Members that hold all requested blobs completely.
+    complete: BTreeSet<NodeId>,
+    /// Blobs of which some member has at least one piece.
+    pub(super) held: HashSet<BlobId>,
+    /// For each blob, the members that can read it from the origin, and the bytes that each has read.
+    pub(super) readers: HashMap<BlobId, HashMap<NodeId, u64>>,
+    first_size_bytes: Option<u64>,
+}
+
+impl Round {
+    pub(crate) fn of(asked: &[BlobId]) -> Self {
+        Self { asked: asked.to_vec(), ..Self::default() }
+    }
+
+    /// Records a member's holdings, in the order of the request. `None` means no response.
+    pub(crate) fn note(&mut self, node: NodeId, holdings: Option<&[Option<Holding>]>) {
+        self.silent |= holdings.is_none();
+        let holdings = holdings.unwrap_or_default();
+        let has =
+            |holding: &Option<Holding>| holding.as_ref().is_some_and(|had| had.complete && !had.pulling);
+        if holdings.len() == self.asked.len() && holdings.iter().all(has) {
+            self.complete.insert(node);
+        }
+        let size_bytes = holdings.first().and_then(|first| first.as_ref()?.size_bytes);
+        self.first_size_bytes = self.first_size_bytes.into_iter().chain(size_bytes).min();
+        for (id, holding) in self.asked.iter().zip(holdings) {
+            let Some(holding) = holding else { continue };
+            if holding.complete || holding.pieces > 0 {
+                self.holders.insert(node);
+                self.held.insert(*id);
+            }
+            if holding.pulling {
+                self.pullers.insert(node);
+                let read = holding.origin_bytes.map(|bytes| (node, bytes));
+                self.readers.entry(*id).or_default().extend(read);
+            }
+        }
+    }
+
+    /// Returns the smallest size reported for the first blob. It is unverified.
+    pub(crate) fn first_size_bytes(&self) -> Option<u64> {
+        self.first_size_bytes
+    }
+
+    pub(crate) fn has_holder(&self) -> bool {
+        !self.holders.is_empty()
+    }
+
+    /// Returns the members that hold or are fetching any of the blobs.
+    pub(crate) fn sources(&self) -> Vec<NodeId> {
+        self.holders.union(&self.pullers).copied().collect()
+    }
+
+    /// Returns the members that hold all blobs completely.
+    pub(crate) fn complete(&self) -> Vec<NodeId> {
+        self.complete.iter().copied().collect()
+    }
+
+    /// Returns the bytes that each member has read from the origin.
+    pub(super) fn read_by_others(&self) -> HashMap<NodeId, u64> {
+        let mut read = HashMap::new();
+        for (node, bytes) in self.readers.values().flatten() {
+            *read.entry(*node).or_default() += bytes;
+        }
+        read
+    }
+}

@@ -1,0 +1,204 @@
+//! Jobs as clients see them: those of the engine, and deferred ones.
+//!
+//! The engine fetches a missing blob from any connected peer at once. A deferred job gives the control service
+//! time to produce blobs more cheaply first. It already has its id and its sinks, and can be watched and
+//! cancelled. The deferral is a lease: without reports from the control service, the job starts by itself.
+
+use std::collections::BTreeMap;
+use std::time::{Duration, Instant};
+
+use parking_lot::{Condvar, Mutex};
+use velo_object::NodeId;
+use velo_socket::{Error, ErrorCode, JobId, JobState, JobStatus, Preparation};
+
+use super::error;
+use crate::engine::{EngineHandle, PullRequest};
+
+/// Time without a report after which a deferred job starts.
+pub(super) const LEASE: Duration = Duration::from_secs(10);
+/// Maximum number of deferred jobs.
+const MAX_DEFERRED: usize = 1024;
+/// Maximum number of sources that a deferred job collects.
+const MAX_SOURCES: usize = 1024;
+/// Number of jobs that stay listed after they ended without starting.
+const MAX_ENDED: usize = 256;
+/// Maximum length of [`JobStatus::missing`].
+const MAX_MISSING: usize = 64;
+
+/// All jobs of this node.
+pub(crate) struct Jobs {
+    engine: EngineHandle,
+    table: Mutex<Table>,
+    /// Signalled when a job leaves [`Table::deferred`].
+    released: Condvar,
+}
+
+#[derive(Default)]
+struct Table {
+    deferred: BTreeMap<JobId, Deferred>,
+    /// Jobs that ended without reaching the engine.
+    ended: BTreeMap<JobId, JobStatus>,
+    /// The preparation of the engine's jobs, and the time for which it delayed them.
+    prepared: BTreeMap<JobId, (Preparation, Duration)>,
+}
+
+struct Deferred {
+    request: PullRequest,
+    progress: Preparation,
+    created: Instant,
+    renewed: Instant,
+}
+
+impl Deferred {
+    fn status(&self, job: JobId) -> JobStatus {
+        let roots = self.request.roots.clone();
+        let missing = roots.iter().take(MAX_MISSING).map(|root| root.blob).collect();
+        let mut status = JobStatus {
+            total_bytes: self.progress.total_bytes,
+            done_bytes: self.progress.done_bytes,
+            elapsed_ms: self.created.elapsed().as_millis() as u64,
+            ..JobStatus::begun(job, roots, JobState::Running, missing)
+        };
+        self.progress.add_traffic_to(&mut status);
+        status
+    }
+
+    fn add_sources(&mut self, sources: Vec<NodeId>) {
+        self.request.sources.extend(sources);
+        self.request.sources.truncate(MAX_SOURCES);
+    }
+}
+
+impl Table {
+    fn with_preparation(&self, mut status: JobStatus) -> JobStatus {
+        if let Some((progress, delay)) = self.prepared.get(&status.job) {
+            progress.add_traffic_to(&mut status);
+            status.elapsed_ms += delay.as_millis() as u64;
+        }
+        status
+    }
+
+    fn end(&mut self, status: JobStatus, state: JobState) {
+        if self.ended.len() == MAX_ENDED {
+            self.ended.pop_first();
+        }
+        self.ended.insert(status.job, JobStatus { state, ..status });
+    }
+}
+
+impl Jobs {
+    pub(super) fn new(engine: EngineHandle) -> Self {
+        Self { engine, table: Mutex::default(), released: Condvar::new() }
+    }
+
+    /// Creates a deferred job. The engine validates the request when the job starts.
+    pub(super) fn defer(&self, request: PullRequest) -> Result<JobId, Error> {
+        let mut table = self.table.lock();
+        if table.deferred.len() >= MAX_DEFERRED {
+            let message = format!("{MAX_DEFERRED} jobs are being prepared: wait for one, or cancel one");
+            return Err(error(ErrorCode::Limit, message));
+        }
+        let (job, now) = (self.engine.reserve_job_id(), Instant::now());
+        table
+            .deferred
+            .insert(job, Deferred { request, progress: Preparation::default(), created: now, renewed: now });
+        Ok(job)
+    }
+
+    /// Records the progress of a job's preparation, and renews its lease.
+    pub(super) fn report(&self, job: JobId, progress: Preparation) -> Result<(), Error> {
+        let mut table = self.table.lock();
+        if let Some(deferred) = table.deferred.get_mut(&job) {
+            (deferred.progress, deferred.renewed) = (progress, Instant::now());
+            return Ok(());
+        }
+        // The engine counts any addition of sources as progress.
+        self.engine.add_sources(job, Vec::new())?;
+        table.prepared.entry(job).or_default().0 = progress;
+        Ok(())
+    }
+
+    /// Passes a deferred job to the engine.
+    pub(super) fn start(&self, job: JobId, sources: Vec<NodeId>) -> Result<(), Error> {
+        let mut table = self.table.lock();
+        let Some(mut deferred) = table.deferred.remove(&job) else {
+            return self.engine.add_sources(job, sources);
+        };
+        deferred.add_sources(sources);
+        let status = deferred.status(job);
+        let result = self.engine.pull_as(job, deferred.request);
+        match &result {
+            Err(error) => table.end(status, JobState::Failed(error.clone())),
+            Ok(_) if deferred.progress == Preparation::default() => {}
+            Ok(_) => _ = table.prepared.insert(job, (deferred.progress, deferred.created.elapsed())),
+        }
+        self.released.notify_all();
+        result.map(drop)
+    }
+
+    /// Starts the jobs whose lease has expired, and drops the records of jobs that the engine no longer lists.
+    pub(super) fn expire(&self, now: Instant) {
+        let expired: Vec<JobId> = {
+            let mut table = self.table.lock();
+            table.prepared.retain(|job, _| self.engine.status(*job).is_some());
+            table
+                .deferred
+                .iter()
+                .filter(|(_, deferred)| now >= deferred.renewed + LEASE)
+                .map(|(job, _)| *job)
+                .collect()
+        };
+        for job in expired {
+            tracing::warn!(job, "starting a job that velo-control no longer prepares");
+            // A failure appears in the job's status.
+            let _ = self.start(job, Vec::new());
+        }
+    }
+
+    pub(super) fn add_sources(&self, job: JobId, sources: Vec<NodeId>, complete: bool) -> Result<(), Error> {
+        if let Some(deferred) = self.table.lock().deferred.get_mut(&job) {
+            deferred.add_sources(sources);
+            return Ok(());
+        }
+        if complete { self.engine.add_holders(job, sources) } else { self.engine.add_sources(job, sources) }
+    }
+
+    pub(super) fn cancel(&self, job: JobId) -> Result<(), Error> {
+        let mut table = self.table.lock();
+        let Some(deferred) = table.deferred.remove(&job) else { return self.engine.cancel(job) };
+        table.end(deferred.status(job), JobState::Cancelled);
+        self.released.notify_all();
+        Ok(())
+    }
+
+    /// Returns the active and recently ended jobs, oldest first.
+    pub(super) fn list(&self) -> Vec<JobStatus> {
+        let table = self.table.lock();
+        let mut jobs: Vec<_> =
+            self.engine.jobs().into_iter().map(|status| table.with_preparation(status)).collect();
+        jobs.extend(table.deferred.iter().map(|(job, deferred)| deferred.status(*job)));
+        jobs.extend(table.ended.values().cloned());
+        jobs.sort_by_key(|status| status.job);
+        jobs
+    }
+
+    /// Like [`EngineHandle::wait_change`]. A job has version 0 until it reaches the engine.
+    pub(super) fn wait_change(
+        &self,
+        job: JobId,
+        version: u64,
+        mut timeout: Duration,
+    ) -> Option<(u64, JobStatus)> {
+        let mut table = self.table.lock();
+        if table.deferred.contains_key(&job) {
+            self.released.wait_for(&mut table, std::mem::take(&mut timeout));
+        }
+        let deferred = table.deferred.get(&job).map(|deferred| deferred.status(job));
+        if let Some(status) = deferred.or_else(|| table.ended.get(&job).cloned()) {
+            return Some((0, status));
+        }
+        drop(table);
+        let (version, status) = self.engine.wait_change(job, version, timeout)?;
+        Some((version, self.table.lock().with_preparation(status)))
+    }
+}

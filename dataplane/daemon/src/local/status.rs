@@ -1,0 +1,107 @@
+//! Collects the counters, gauges and sessions for a status request.
+
+use std::sync::atomic::Ordering;
+
+use velo_socket::{SessionStatus, Status};
+
+use super::Context;
+use crate::engine::PeerTraffic;
+
+pub(super) fn status(context: &Context) -> Status {
+    let report = context.engine.report();
+    let (mut counters, mut gauges, mut notes) = (report.counters, report.gauges, report.notes);
+    let store = context.store.counters();
+    let sessions = context.sessions.counters();
+    let local = &context.counters;
+    let more = [
+        ("store_ingested_bytes_total", store.ingested_bytes),
+        ("store_received_pieces_total", store.received_pieces),
+        ("store_duplicate_pieces_total", store.duplicate_pieces),
+        ("store_committed_total", store.committed),
+        ("store_evicted_total", store.evicted),
+        ("store_evicted_bytes_total", store.evicted_bytes),
+        ("store_quarantined_total", store.quarantined),
+        ("store_lost_total", store.lost),
+        ("store_full_total", store.full),
+        ("store_rechecked_bytes_total", store.rechecked_bytes),
+        ("store_scrub_bytes_total", store.scrub_bytes),
+        ("store_scrub_damaged_total", store.scrub_damaged),
+        ("store_scrub_passes_total", store.scrub_passes),
+        ("session_accepted_total", sessions.accepted.load(Ordering::Relaxed)),
+        ("session_crowded_total", sessions.crowded.load(Ordering::Relaxed)),
+        ("session_refused_total", sessions.refused.load(Ordering::Relaxed)),
+        ("session_begun_total", sessions.begun.load(Ordering::Relaxed)),
+        ("session_joins_limited_total", sessions.joins_limited.load(Ordering::Relaxed)),
+        ("local_connections_total", local.connections.load(Ordering::Relaxed)),
+        ("local_denied_total", local.denied.load(Ordering::Relaxed)),
+        ("local_requests_total", local.requests.load(Ordering::Relaxed)),
+    ];
+    counters.extend(more.map(|(name, value)| (name.to_owned(), value)));
+    match context.store.usage() {
+        Ok(usage) => gauges.extend(
+            [
+                ("store_capacity_bytes", usage.capacity_bytes.unwrap_or(0)),
+                ("store_used_bytes", usage.used_bytes),
+                ("store_pinned_bytes", usage.pinned_bytes),
+                ("store_staged_bytes", usage.staged_bytes),
+                ("store_disk_free_bytes", usage.disk_free_bytes),
+                ("store_blobs", usage.blobs),
+                ("store_in_place", usage.in_place),
+                ("store_packs", usage.packs),
+                ("store_packed", usage.packed),
+                ("store_partial", usage.partial),
+                ("store_unavailable", usage.unavailable),
+                ("store_scrub_completed_timestamp_seconds", usage.scrub_completed_s),
+                ("store_incomplete_pins", usage.incomplete_pins),
+            ]
+            .map(|(name, value)| (name.to_owned(), value)),
+        ),
+        Err(failure) => notes.push(failure.to_string()),
+    }
+    let disks = context.store.disks();
+    let several = disks.len() > 1;
+    for (number, disk) in (1..).zip(disks) {
+        let failed = u64::from(disk.failure.is_some());
+        for (name, value) in
+            [("used_bytes", disk.used_bytes), ("free_bytes", disk.free_bytes), ("failed", failed)]
+        {
+            gauges.push((format!("store_dir_{name}{{disk=\"{number}\"}}"), value));
+        }
+        let name = format!("disk {number} ({})", disk.dir.display());
+        notes.extend(disk.failure.map(|reason| format!("{name} is out of use: {reason}")));
+        let refusal = disk.refusal.filter(|_| several);
+        notes.extend(
+            refusal
+                .map(|reason| format!("{name} has refused a write, so other disks are preferred: {reason}")),
+        );
+    }
+    let up = context.sessions.status();
+    gauges.push(("sessions".to_owned(), up.len() as u64));
+    let traffic = |node| {
+        let found = report.peers.iter().find(|(peer, _)| *peer == node);
+        found.map(|(_, traffic)| *traffic).unwrap_or_default()
+    };
+    let sessions = up.into_iter().map(|session| {
+        let PeerTraffic { received_bytes, sent_bytes, bad_pieces, fabric, rtt_us, loss_ppm } =
+            traffic(session.node);
+        SessionStatus {
+            node: session.node,
+            address: session.address,
+            up_ms: session.up.as_millis() as u64,
+            fabric: fabric.to_string(),
+            rtt_us,
+            loss_ppm,
+            received_bytes,
+            sent_bytes,
+            bad_pieces,
+        }
+    });
+    Status {
+        counters,
+        gauges,
+        sessions: sessions.collect(),
+        workers: report.workers,
+        notes,
+        quarantined: report.quarantined,
+    }
+}
