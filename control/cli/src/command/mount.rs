@@ -14,7 +14,7 @@ use crate::exit::Failure;
 use crate::get::{self, elsewhere, naming};
 use crate::interrupt::Interrupt;
 use crate::job::{self, Limits};
-use crate::mount::successor::{self, Successor};
+use crate::mount::standby::{self, Successor};
 use crate::mount::{Supplier, background, size_of};
 use crate::node::Node;
 use crate::progress::Progress;
@@ -129,7 +129,7 @@ impl Mount {
     /// Serves the mount if the process that has started this one is killed.
     fn succeed(&self, node: &Node) -> anyhow::Result<()> {
         crate::mount::begin_to_log(node)?;
-        let Some(left) = successor::wait(&self.dir)? else { return Ok(()) };
+        let Some(left) = standby::wait(&self.dir)? else { return Ok(()) };
         let interrupt = Interrupt::catch()?;
         interrupt.catch_hangup()?;
         tracing::warn!(dir = %self.dir.display(), "the process that served the mount was killed, and this one takes over");

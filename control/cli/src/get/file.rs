@@ -19,7 +19,7 @@ use super::place::{Placed, Placement};
 use super::source::Content;
 use super::source::Damaged;
 use super::{Destination, Get, Keep, Request, SPARE_BYTES, Sink, Summary, Traffic};
-use super::{direct, fetch, fits, forget, image_lock, naming, plan, save_pinned, special, temporary};
+use super::{sink, fetch, fits, forget, image_lock, naming, compare, save_pinned, special, temporary};
 use crate::exit::Failure;
 use crate::readers;
 
@@ -60,7 +60,7 @@ impl Get<'_> {
     ) -> anyhow::Result<Summary> {
         if dest.is_file() {
             let file = std::fs::File::open(dest).with_context(|| dest.display().to_string())?;
-            let mut comparison = plan::Comparison::new(velod, request);
+            let mut comparison = compare::Comparison::new(velod, request);
             if comparison.is_there(
                 &file,
                 id.blob,
@@ -108,7 +108,7 @@ impl Get<'_> {
         if let Some(metadata) = dest.symlink_metadata().ok().filter(std::fs::Metadata::is_file) {
             let mut file = std::fs::File::open(dest).with_context(|| dest.display().to_string())?;
             self.progress.phase("comparing");
-            let mut comparison = plan::Comparison::new(velod, request);
+            let mut comparison = compare::Comparison::new(velod, request);
             if comparison.is_there(&file, id.blob, readers, self.limits.interrupt, self.progress)? {
                 sweep(false)?;
                 if self.options.keep == Keep::InStore && !fetch::all_here(velod, [id.blob])? {
@@ -166,7 +166,7 @@ impl Get<'_> {
             if keep == Keep::Nothing || !by_store {
                 fitting?;
                 let sinks = [Sink::open(readers, dir.clone(), name, kind, id.blob, None, 0)?];
-                traffic.join(&direct::pull(self.node, velod, &sinks, self.limits, self.progress)?);
+                traffic.join(&sink::pull(self.node, velod, &sinks, self.limits, self.progress)?);
                 if request.checksum {
                     sinks[0].verify(self.limits.interrupt)?;
                 }

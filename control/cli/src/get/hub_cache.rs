@@ -28,9 +28,9 @@ use velo_socket::Client;
 
 use super::content::{Brought, Contents};
 use super::destination::{Destination, regular, rename_over};
-use super::direct::{self, Sink};
+use super::sink::{self, Sink};
 use super::place::{Placed, Placement};
-use super::plan;
+use super::compare;
 use super::source::Content;
 use super::temporary::{anew, own_name, sweep};
 use super::{in_place, is_elsewhere};
@@ -253,7 +253,7 @@ impl Repository<'_> {
         let Some(stat) = velod.stat_one(blob)?.filter(is_elsewhere) else { return Ok(false) };
         let Some((found, _)) = regular(self.blobs.fd(), file.tag.as_bytes()) else { return Ok(false) };
         let (found, interrupt) = (File::from(found), self.limits.interrupt);
-        if !plan::is_there(velod, &found, blob, Readers::Everybody, interrupt, progress)? {
+        if !compare::is_there(velod, &found, blob, Readers::Everybody, interrupt, progress)? {
             return Ok(false);
         }
         self.summary.unchanged_entries += 1;
@@ -272,7 +272,7 @@ impl Repository<'_> {
                 Sink::open(Readers::Everybody, dir, name, EntryKind::File, *blob, None, 0)
             };
             let sinks = some.iter().map(open).collect::<anyhow::Result<Vec<Sink>>>()?;
-            direct::pull(self.node, &mut velod, &sinks, self.limits, progress)?;
+            sink::pull(self.node, &mut velod, &sinks, self.limits, progress)?;
             sinks.iter().try_for_each(|sink| sink.finish().map(drop))?;
             let whole: Vec<_> = sinks.iter().map(Sink::whole).collect();
             in_place::keep(self.node, &mut velod, &whole)?;

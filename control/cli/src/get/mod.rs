@@ -8,7 +8,7 @@
 mod content;
 mod copy;
 mod destination;
-mod direct;
+mod sink;
 pub mod elsewhere;
 mod explain;
 mod fetch;
@@ -22,7 +22,7 @@ pub mod naming;
 mod permissions;
 mod pinned;
 mod place;
-mod plan;
+mod compare;
 mod repair;
 mod selection;
 mod source;
@@ -51,7 +51,7 @@ use crate::progress::Progress;
 
 pub use content::{open, table};
 pub use destination::Destination;
-pub use direct::{Sink, pull as pull_into};
+pub use sink::{Sink, pull as pull_into};
 pub use explain::{Explain, Explanation};
 pub use fetch::{Traffic, builds, fetch, plan as fetch_plan};
 pub use keep::Keep;

@@ -19,7 +19,7 @@ use super::staging::Slot;
 use super::survey::{Found, Survey};
 use super::update::{Plan, Update};
 use super::{Destination, Get, Keep, Request, SPARE_BYTES, Summary, Traffic};
-use super::{absent, fetch, fits, folding, forget, is_elsewhere, naming, plan, special, temporary};
+use super::{absent, fetch, fits, folding, forget, is_elsewhere, naming, compare, special, temporary};
 use super::{image_lock, save_pinned};
 use crate::exit::Failure;
 use crate::{beneath, readers};
@@ -112,12 +112,12 @@ impl Get<'_> {
             Destination::open_for(dest, readers::recall(velod, id)?, Closed::of(selection))?;
         let ignores_case = !request.dry_run && folding::check(selection, &destination)?;
         let keep = self.keep_at(&destination);
-        let was_empty = plan::is_empty(destination.fd())?;
+        let was_empty = compare::is_empty(destination.fd())?;
         let (mut survey, mut stale) = (Survey::default(), Vec::new());
         if !was_empty {
             self.progress.phase("comparing");
             survey = Survey::of(self.node, selection, &destination, request, ignores_case)?;
-            let mut comparison = plan::Comparison::new(velod, request);
+            let mut comparison = compare::Comparison::new(velod, request);
             indexes =
                 comparison.differing(selection, destination.fd(), self.limits.interrupt, self.progress)?;
             stale = comparison.stale;
@@ -128,7 +128,7 @@ impl Get<'_> {
         }
         self.discard(&stale, request)?;
         if !was_empty {
-            plan::remove_leftovers(selection, destination.fd(), keep.is_direct());
+            compare::remove_leftovers(selection, destination.fd(), keep.is_direct());
         }
         let has_space = self.check_space(velod, selection, &indexes, &mut destination)?;
         let replacement = match survey.is_update {
@@ -150,7 +150,7 @@ impl Get<'_> {
         let plan = Plan { id, selection, indexes: &indexes, survey: &survey, request, keep, replacement };
         let result = Update::new(self, velod, &mut destination, plan).run(&mut summary, begun);
         if !was_empty {
-            plan::remove_leftovers(selection, destination.fd(), result.is_err());
+            compare::remove_leftovers(selection, destination.fd(), result.is_err());
         }
         result.map(|()| summary)
     }

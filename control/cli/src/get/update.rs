@@ -8,7 +8,7 @@ use velo_object::{BlobId, Entry, ObjectId, ObjectKind};
 use velo_socket::Client;
 
 use super::content::{Brought, Contents};
-use super::direct::{Job, are_here};
+use super::sink::{Job, are_here};
 use super::fetch::{self, Outcome};
 use super::in_place::{self, Register};
 use super::selection::Selection;

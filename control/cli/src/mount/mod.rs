@@ -3,7 +3,7 @@
 pub mod background;
 pub mod fstab;
 mod profiles;
-pub mod successor;
+pub mod standby;
 
 use std::collections::HashSet;
 use std::sync::{OnceLock, mpsc};

@@ -18,7 +18,7 @@ use velo_object::PIECE_BYTES;
 use velo_socket::ChainPin;
 
 use super::chain::Loader;
-use super::{Device, Manner, Raw, chain, kept, verified};
+use super::{Device, Manner, Raw, chain, pins, verified};
 use crate::exit::Failure;
 use crate::get::threads;
 use crate::job::Limits;
@@ -128,12 +128,12 @@ impl Put<'_> {
             plan.chain.links.truncate(index);
             None
         } else {
-            Some(kept::extend(&mut velod, &mut plan.chain, &encoded, &to, ChainPin::Caller)?)
+            Some(pins::extend(&mut velod, &mut plan.chain, &encoded, &to, ChainPin::Caller)?)
         };
         if link.is_none() {
-            kept::record(&mut velod, &plan.chain, ChainPin::Caller)?;
+            pins::record(&mut velod, &plan.chain, ChainPin::Caller)?;
         }
-        kept::publish_chain(&control, &plan.chain)?;
+        pins::publish_chain(&control, &plan.chain)?;
         Ok(Done {
             ok: true,
             id: encoded.delta.target().blob.to_string(),

@@ -11,7 +11,7 @@ use velo_socket::Attribute;
 use velo_socket::{ChainPin, Client, ClientError, ErrorCode};
 
 use super::links::{Chain, Link, Name, cheapest, known, needing, unpublish};
-use super::{blob, image, kept};
+use super::{blob, image, pins};
 use crate::chains;
 use crate::control::Control;
 use crate::exit::{self, Failure};
@@ -72,7 +72,7 @@ pub fn remove(node: &Node, what: &str) -> anyhow::Result<Removed> {
     // An image that was built for a reader is removed with its version.
     let is_built = is_complete && velod.attribute(Attribute::Built, blob(target))?.is_some();
     if is_complete && !is_built {
-        kept::record(&mut velod, &Chain::of_image(target), ChainPin::Existing)?;
+        pins::record(&mut velod, &Chain::of_image(target), ChainPin::Existing)?;
     } else if policies.iter().any(|policy| policy.id == removed.id) {
         bail!("a replication policy keeps {target}: run `velo replicate rm {what}` first");
     } else if recorded.is_some() || is_built {

@@ -9,7 +9,7 @@ use velo_socket::ChainPin;
 use super::chain::Loader;
 use super::links::{Chain, known, needing};
 use super::remove::retire;
-use super::{Manner, chain, image, kept, verified};
+use super::{Manner, chain, image, pins, verified};
 use crate::chains;
 use crate::get::threads;
 use crate::job::Limits;
@@ -82,8 +82,8 @@ fn attempt(
     result.add(to.try_clone().context("too many files are open")?, 0, encoded.delta_bytes)?;
     verified::check(&result, &|_| true, progress, limits.interrupt)?;
     let mut short = Chain::of_image(plan.chain.start);
-    kept::extend(&mut velod, &mut short, &encoded, &to, ChainPin::Caller)?;
-    kept::publish_chain(&control, &short)?;
+    pins::extend(&mut velod, &mut short, &encoded, &to, ChainPin::Caller)?;
+    pins::publish_chain(&control, &short)?;
     squashed.delta_bytes = encoded.delta_bytes;
     // Later versions on this node take the short chain, too.
     for later in chains::all(&mut velod)? {
@@ -91,7 +91,7 @@ fn attempt(
             later.links.iter().position(|link| link.target == target).filter(|index| *index > 0)
         {
             let chain = later.links[index + 1..].iter().copied().fold(short.clone(), Chain::then);
-            kept::record(&mut velod, &chain, ChainPin::Existing)?;
+            pins::record(&mut velod, &chain, ChainPin::Existing)?;
         }
     }
     let links = known(&control)?;

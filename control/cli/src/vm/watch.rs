@@ -27,7 +27,7 @@ use super::chain::Loader;
 use super::links::{Chain, Link, known, publish, unpublish};
 use super::qmp::Qmp;
 use super::ring::Ring;
-use super::{Manner, chain, kept, shown, verified};
+use super::{Manner, chain, pins, shown, verified};
 use crate::control::{Control, path_of};
 use crate::exit::{self, Failure};
 use crate::get::threads;
@@ -194,7 +194,7 @@ impl Watch<'_> {
             if version.named().size_bytes == size_bytes {
                 verified::write(&version, &copy, &mut self.progress, self.limits.interrupt)?;
                 let (named, outboard) = (version.named(), version.outboard().cloned());
-                kept::record(velod, &plan.chain, ChainPin::Watch)?;
+                pins::record(velod, &plan.chain, ChainPin::Watch)?;
                 // The deltas of the current chain must expire last.
                 steps.sort_by_key(|step| plan.chain.links.iter().position(|link| link.delta == step.delta));
                 return Ok(Last { copy, named, outboard, chain: plan.chain, ring, short_cut: None, steps });
@@ -212,7 +212,7 @@ impl Watch<'_> {
             }
         }
         self.progress.phase("putting");
-        let named = Named { blob: kept::store(velod, &copy, ChainPin::Watch, Chain::of_image)?, size_bytes };
+        let named = Named { blob: pins::store(velod, &copy, ChainPin::Watch, Chain::of_image)?, size_bytes };
         self.publish(control, named.blob)?;
         let outboard = velod.outboard(named.blob)?;
         if let Some(previous) = previous.filter(|previous| *previous != named.blob) {
@@ -269,7 +269,7 @@ impl Watch<'_> {
         let before = last.short_cut.take();
         if shortcut.is_none() {
             // The start is damaged or has little in common with the newest version, which replaces it.
-            last.chain = Chain::of_image(kept::store(velod, &last.copy, ChainPin::Watch, Chain::of_image)?);
+            last.chain = Chain::of_image(pins::store(velod, &last.copy, ChainPin::Watch, Chain::of_image)?);
             velod.forget(vec![start])?;
         } else if let Some((encoded, to)) = shortcut
             && !last.chain.links.is_empty()
@@ -313,7 +313,7 @@ impl Watch<'_> {
             .unzip();
         wanted.extend(bases.difference(&targets).filter(|base| **base != version));
         for id in steps.iter().map(|step| step.target).chain([version]).filter(|id| wanted.remove(id)) {
-            match kept::pin(self.node, id, self.limits, &mut self.progress) {
+            match pins::pin(self.node, id, self.limits, &mut self.progress) {
                 Err(error) if matches!(exit::status(&error), exit::NOT_FOUND | exit::UNREACHABLE) => {
                     self.node.output.warn(format!("cannot keep an expired version: {error:#}"));
                 }
@@ -370,7 +370,7 @@ impl Last {
         encoded: &Encoded,
         file: &File,
     ) -> anyhow::Result<Link> {
-        let link = kept::extend(velod, &mut self.chain, encoded, file, ChainPin::Watch)?;
+        let link = pins::extend(velod, &mut self.chain, encoded, file, ChainPin::Watch)?;
         let link = Link { name: self.ring.free(), ..link };
         publish(control, &link)?;
         self.ring.take(&link);

@@ -6,7 +6,7 @@
 //! 1. this node (L1): the store, or a file that is kept in place;
 //! 2. a chain of deltas, if that transfers fewer bytes or no complete copy exists (`deltas/`);
 //! 3. the datacentre cache (L2), for small content (`cache_tier.rs`);
-//! 4. other members (L3), found through the directory (`feed.rs`);
+//! 4. other members (L3), found through the directory (`sources.rs`);
 //! 5. the origin (L4, `origin/`).
 //!
 //! Content from a lower tier fills those above it. The service never opens a caller's path: the caller passes
@@ -16,7 +16,7 @@
 pub(crate) mod cache;
 mod cache_tier;
 mod deltas;
-mod feed;
+mod sources;
 mod holdings;
 mod jobs;
 pub(crate) mod origin;
@@ -43,7 +43,7 @@ pub(crate) use request::{Destination, Fetch};
 use self::cache::{Cache, Value};
 use self::cache_tier::CacheTier;
 use self::deltas::{DeltaJob, Deltas};
-use self::feed::SourceFinder;
+use self::sources::SourceFinder;
 use self::origin::Origin;
 use self::pull::Pulls;
 use self::round::Round;

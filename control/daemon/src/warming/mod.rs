@@ -2,8 +2,8 @@
 //! chooses the targets and polls them. Each target runs its own job or import, so the targets share reads
 //! from outside the cluster and exchange pieces.
 
-mod here;
-mod nodes;
+mod target;
+mod coordinator;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -17,7 +17,7 @@ use crate::imports::{Import, Imports, Source};
 use crate::peers::Peers;
 use crate::transfers::Jobs;
 
-pub(crate) use nodes::{Chosen, Warm, WarmError};
+pub(crate) use coordinator::{Chosen, Warm, WarmError};
 
 /// The interface of the import service that warming uses.
 pub(crate) trait BringUrls: Send + Sync {
@@ -54,7 +54,7 @@ pub(crate) struct Warming {
     transfers: Box<dyn Jobs>,
     imports: Box<dyn BringUrls>,
     /// Tasks that run on this node.
-    here: Mutex<BTreeMap<u64, Arc<here::Here>>>,
+    here: Mutex<BTreeMap<u64, Arc<target::Here>>>,
     /// Requests that this node coordinates.
     asked: Mutex<BTreeMap<u64, Arc<Warm>>>,
 }

@@ -24,7 +24,7 @@ pub(super) use build::delta_sizes;
 pub(crate) use plan::{Plan, Planner};
 
 use self::build::{BuildProgress, Builder};
-use super::feed::SourceFinder;
+use super::sources::SourceFinder;
 use super::origin::{self, MAX_TABLE_BYTES};
 use super::request::{Destination, Fetch};
 use crate::velod::{Velod, VelodError};
