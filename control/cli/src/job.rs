@@ -34,8 +34,8 @@ pub fn follow(
     let Limits { interrupt, patience: timeout, .. } = limits;
     let mut client = Client::connect(socket)?;
     let mut moved = Instant::now();
-    for answer in client.watch(job, PROGRESS_EVERY)? {
-        let Response::Progress(status) = answer? else { continue };
+    for response in client.watch(job, PROGRESS_EVERY)? {
+        let Response::Progress(status) = response? else { continue };
         step(&status);
         match status.state {
             JobState::Complete => return Ok(status),
@@ -80,8 +80,8 @@ pub fn verify(
 ) -> anyhow::Result<(u64, u64, Vec<BlobId>)> {
     let mut client = Client::connect(socket)?;
     let mut all = Vec::new();
-    for answer in client.verify()? {
-        let Response::Verifying { blobs, bytes, total_bytes, damaged, last } = answer? else { continue };
+    for response in client.verify()? {
+        let Response::Verifying { blobs, bytes, total_bytes, damaged, last } = response? else { continue };
         all.extend(damaged);
         step(bytes, total_bytes);
         if last {

@@ -59,7 +59,7 @@ impl Link {
     /// Returns the name that publishes the delta.
     pub fn name(&self) -> String {
         let suffix = match self.name {
-            Name::Ring { ring, place } => return format!("{}{place}", ring_prefix(ring)),
+            Name::Ring { ring, place: slot } => return format!("{}{slot}", ring_prefix(ring)),
             Name::Beside => BESIDE,
             Name::Other => &format!("{OTHER}{}", &self.delta.to_hex()[..16]),
             Name::Own => "",
@@ -70,13 +70,13 @@ impl Link {
     /// Parses the name of a delta. `values` are its ids with their version numbers, newest first.
     pub fn parse(name: &str, values: &[(BlobId, u64)]) -> Option<Self> {
         if let Some(name) = name.strip_prefix(RINGS) {
-            let (ring, place) = name.split_once('/')?;
+            let (ring, slot) = name.split_once('/')?;
             // A gap in the version numbers is a deletion: the name is still being written.
             let [delta, base, target] = values.first_chunk()?;
             if [base.1 + 1, target.1 + 2] != [delta.1; 2] {
                 return None;
             }
-            let name = Name::Ring { ring: u64::from_str_radix(ring, 16).ok()?, place: place.parse().ok()? };
+            let name = Name::Ring { ring: u64::from_str_radix(ring, 16).ok()?, place: slot.parse().ok()? };
             return Some(Self { target: target.0, base: base.0, delta: delta.0, name });
         }
         let path = name.strip_prefix(DELTAS)?;
@@ -233,13 +233,13 @@ pub fn cheapest(target: BlobId, links: &[Link], cost: impl Fn(&BlobId) -> Option
             break;
         }
     }
-    let (mut start, mut way) = (target, Vec::new());
+    let (mut start, mut chain) = (target, Vec::new());
     while let Some(link) = best.get(&start)?.2 {
-        way.push(link);
+        chain.push(link);
         start = link.base;
     }
-    way.reverse();
-    Some(Chain { start, links: way })
+    chain.reverse();
+    Some(Chain { start, links: chain })
 }
 
 #[cfg(test)]
@@ -272,7 +272,7 @@ mod tests {
     }
 
     #[test]
-    fn a_name_says_what_leads_where() {
+    fn a_name_encodes_base_and_target() {
         let link = link(1, 2);
         assert_eq!(Link::parse(&link.name(), &[(link.delta, 1)]), Some(link));
         assert_eq!(Link::parse("deltas/my/own", &[(link.delta, 1)]), None);
@@ -291,19 +291,19 @@ mod tests {
         let new = [(link.delta, 7), (link.base, 6), (link.target, 5)];
         for written in 1..=3 {
             let values = [&new[3 - written..], &old].concat();
-            let whole = (written == 3).then_some(link);
-            assert_eq!(Link::parse(&link.name(), &values), whole, "{written} of 3");
+            let complete = (written == 3).then_some(link);
+            assert_eq!(Link::parse(&link.name(), &values), complete, "{written} of 3");
         }
         assert_eq!(Link::parse(&link.name(), &new[..1]), None, "without its history");
     }
 
     #[test]
-    fn the_cheapest_way_is_taken() {
+    fn the_cheapest_chain_is_chosen() {
         let links = [link(0, 1), link(1, 2), link(2, 3), link(0, 3), link(3, 2)];
-        let costs = |whole: &[(u64, u64)], deltas: &[(u64, u64, u64)]| {
-            let whole = whole.iter().map(|(version, bytes)| (id(*version), *bytes));
+        let costs = |complete: &[(u64, u64)], deltas: &[(u64, u64, u64)]| {
+            let complete = complete.iter().map(|(version, bytes)| (id(*version), *bytes));
             let deltas = deltas.iter().map(|(base, target, bytes)| (link(*base, *target).delta, *bytes));
-            whole.chain(deltas).collect::<HashMap<BlobId, u64>>()
+            complete.chain(deltas).collect::<HashMap<BlobId, u64>>()
         };
         let way = |costs: &HashMap<BlobId, u64>| {
             let way = cheapest(id(3), &links, |blob| costs.get(blob).copied())?;

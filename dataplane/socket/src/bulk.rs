@@ -1,6 +1,7 @@
 //! Encodes byte strings inside other types as a whole, for `#[serde(with = "…")]`.
 //!
-//! serde treats a `Vec<u8>` as a sequence and makes several calls for each byte. postcard writes both forms alike, so the format does not depend on this.
+//! serde treats a `Vec<u8>` as a sequence and makes several calls for each byte. postcard writes both forms
+//! alike, so the format does not depend on this.
 
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use serde_bytes::{ByteBuf, Bytes};

@@ -116,7 +116,7 @@ impl Client {
         self.connection.send_request(request, fds)?;
         match self.connection.receive_response(self.timeout)? {
             (Response::Error(error), _) => Err(ClientError::Velod(error)),
-            answer => Ok(answer),
+            response => Ok(response),
         }
     }
 

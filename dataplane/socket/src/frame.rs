@@ -212,14 +212,14 @@ impl Connection {
         }
     }
 
-    fn wait(&self, what: PollFlags, deadline: Option<Instant>) -> Result<(), FrameError> {
+    fn wait(&self, events: PollFlags, deadline: Option<Instant>) -> Result<(), FrameError> {
         let left = deadline.map(|deadline| deadline.saturating_duration_since(Instant::now()));
         if left == Some(Duration::ZERO) {
             return Err(FrameError::Slow(self.frame_timeout));
         }
         let timeout = left
             .map(|left| Timespec { tv_sec: left.as_secs() as i64, tv_nsec: i64::from(left.subsec_nanos()) });
-        match poll(&mut [PollFd::from_borrowed_fd(self.stream.as_fd(), what)], timeout.as_ref()) {
+        match poll(&mut [PollFd::from_borrowed_fd(self.stream.as_fd(), events)], timeout.as_ref()) {
             Ok(_) | Err(rustix::io::Errno::INTR) => Ok(()),
             Err(error) => Err(FrameError::Io(io::Error::from(error))),
         }

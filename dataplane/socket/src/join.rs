@@ -101,7 +101,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_token_survives_paper_and_a_changed_one_does_not() {
+    fn a_token_round_trips_and_typos_are_detected() {
         let token = Token { cluster: [7; 32], secret: [9; 16], expires_s: 1_800_000_000 };
         let text = token.to_string();
         assert_eq!(text.parse::<Token>(), Ok(token.clone()));

@@ -52,15 +52,16 @@ pub enum Request {
     /// Starts a put. Its blobs are protected from eviction until the commit or the end of the connection.
     /// [`Response::Put`].
     PutBegin,
-    /// Ingests files (one descriptor each, in tree order). Those of at most `velo_object::PACKED_FILE_BYTES` go into the
-    /// put's packs, the others are stored as blobs. [`Response::Ingested`], one each.
+    /// Ingests files (one descriptor each, in tree order). Those of at most `velo_object::PACKED_FILE_BYTES`
+    /// go into the put's packs, the others are stored as blobs. [`Response::Ingested`], one each.
     PutFiles {
         /// The put.
         put: PutId,
         /// Number of attached descriptors.
         count: u32,
     },
-    /// Ingests small contents given inline (the smallest files, and targets of symbolic links), in tree order, into the packs. [`Response::Ingested`].
+    /// Ingests small contents given inline (the smallest files, and targets of symbolic links), in tree
+    /// order, into the packs. [`Response::Ingested`].
     PutSmall {
         /// The put.
         put: PutId,
@@ -80,7 +81,8 @@ pub enum Request {
         /// The root; a tree's bytes come as a descriptor (memfd or file) unless the tree is here already.
         root: ObjectId,
     },
-    /// Ingests one blob from a descriptor (a pipe or a file) that should have this id, as cache. [`Response::Ingested`].
+    /// Ingests one blob from a descriptor (a pipe or a file) that should have this id, as cache.
+    /// [`Response::Ingested`].
     Ingest {
         /// The id it must have.
         expected: BlobId,
@@ -201,8 +203,8 @@ pub enum Request {
         /// The key.
         key: Vec<u8>,
     },
-    /// Writes a value durably (or deletes it), if the present one is what the caller expects. [`Response::Done`] or
-    /// [`ErrorCode::Conflict`].
+    /// Writes a value durably (or deletes it), if the present one is what the caller expects.
+    /// [`Response::Done`] or [`ErrorCode::Conflict`].
     MetadataPut {
         /// The table.
         table: String,
@@ -244,8 +246,8 @@ pub enum Request {
         /// The expected size.
         size_bytes: u64,
     },
-    /// The outboard of a complete blob, as `velo_object::Outboard` encodes it, in a descriptor: [`Response::Opened`]. [`Response::Done`]
-    /// for a blob of one piece, which has none.
+    /// The outboard of a complete blob, as `velo_object::Outboard` encodes it, in a descriptor:
+    /// [`Response::Opened`]. [`Response::Done`] for a blob of one piece, which has none.
     Outboard {
         /// The blob.
         blob: BlobId,
@@ -294,7 +296,8 @@ pub enum Request {
         /// Number of attached descriptors.
         count: u32,
     },
-    /// Keeps blobs from eviction until this connection ends, also those that are not here yet. [`Response::Done`].
+    /// Keeps blobs from eviction until this connection ends, also those that are not here yet.
+    /// [`Response::Done`].
     Hold(Vec<BlobId>),
     /// Like [`Request::Wait`], but also fetches the range before everything else.
     Demand {
@@ -336,8 +339,8 @@ pub enum Request {
         /// The trusted size of each root, if known.
         sizes: Vec<Option<u64>>,
     },
-    /// From control: reports work done for a job, which then does not count as waiting. [`Response::Done`], or
-    /// [`ErrorCode::NotFound`] if the job has ended.
+    /// From control: reports work done for a job, which then does not count as waiting. [`Response::Done`],
+    /// or [`ErrorCode::NotFound`] if the job has ended.
     Preparing {
         /// The job.
         job: JobId,

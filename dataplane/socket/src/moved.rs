@@ -2,7 +2,8 @@
 
 use crate::JobStatus;
 
-/// Follows one job. [`JobStatus::done_bytes`] includes content that was already here, so a rate computed from it is too high for an update.
+/// Follows one job. [`JobStatus::done_bytes`] includes content that was already here, so a rate computed from
+/// it is too high for an update.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct Moved {
     total: u64,
@@ -17,8 +18,8 @@ impl Moved {
         self.count(status.total_bytes, status.done_bytes, status.received_bytes);
     }
 
-    /// Bytes that are done and that no peer sent were either present or came from a cache or an origin. They count as present if peers
-    /// are sending, or if they are done as soon as the job learns of them.
+    /// Bytes that are done and that no peer sent were either present or came from a cache or an origin. They
+    /// count as present if peers are sending, or if they are done as soon as the job learns of them.
     fn count(&mut self, total: u64, done: u64, received: u64) {
         let sent = received.saturating_sub(self.received);
         let unsent = done.saturating_sub(self.done).saturating_sub(sent);

@@ -4,12 +4,12 @@ use serde::{Deserialize, Serialize};
 
 pub use velo_object::ErrorCode;
 
-/// Why something could not be done.
+/// The error of a request.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
 #[error("{message}")]
 pub struct Error {
-    /// For programs.
+    /// The kind of error.
     pub code: ErrorCode,
-    /// For people: names the culprit and says what to do.
+    /// The cause and its remedy, for display.
     pub message: String,
 }

@@ -33,7 +33,8 @@ pub struct Pull<'a> {
     pub sources: Vec<NodeId>,
     /// Priority among this node's jobs.
     pub priority: Priority,
-    /// Blobs that go to files of the caller, which must be open for reading and writing, and are not kept by velod.
+    /// Blobs that go to files of the caller, which must be open for reading and writing, and are not kept by
+    /// velod.
     pub sinks: Vec<(BlobId, BorrowedFd<'a>)>,
     /// Sizes of `roots`, where known for certain.
     pub sizes: Vec<Option<u64>>,
@@ -110,8 +111,8 @@ impl Client {
         known_only: bool,
     ) -> Result<Vec<BlobId>, ClientError> {
         let (files, descriptors): (Vec<_>, Vec<_>) = files.iter().copied().unzip();
-        let answer = self.call(&Request::Refer { files, known_only }, &descriptors);
-        expect!(answer, Response::Ids(ids) => ids)
+        let response = self.call(&Request::Refer { files, known_only }, &descriptors);
+        expect!(response, Response::Ids(ids) => ids)
     }
 
     /// The files outside the store that hold these blobs.
@@ -142,22 +143,22 @@ impl Client {
         root: ObjectId,
         table: Option<BorrowedFd<'_>>,
     ) -> Result<(), ClientError> {
-        let answer = self.call(&Request::PutCommit { put, root }, table.as_slice());
-        expect!(answer, Response::Done => ())
+        let response = self.call(&Request::PutCommit { put, root }, table.as_slice());
+        expect!(response, Response::Done => ())
     }
 
     /// Ingests one blob from a pipe or a file, as cache.
     pub fn ingest(&mut self, expected: BlobId, from: BorrowedFd<'_>) -> Result<Ingested, ClientError> {
-        let answer = self.call(&Request::Ingest { expected }, &[from]);
-        let ingested = expect!(answer, Response::Ingested(ingested) => ingested)?;
+        let response = self.call(&Request::Ingest { expected }, &[from]);
+        let ingested = expect!(response, Response::Ingested(ingested) => ingested)?;
         ingested.first().copied().ok_or_else(|| ClientError::Unexpected("nothing".to_owned()))
     }
 
     /// Stores an immutable file as cache. It is hard-linked if it belongs to velod's user, has mode 444 and
     /// is on the store's file system, and copied otherwise.
     pub fn adopt(&mut self, size_bytes: u64, file: BorrowedFd<'_>) -> Result<Ingested, ClientError> {
-        let answer = self.call(&Request::Adopt { size_bytes }, &[file]);
-        let ingested = expect!(answer, Response::Ingested(ingested) => ingested)?;
+        let response = self.call(&Request::Adopt { size_bytes }, &[file]);
+        let ingested = expect!(response, Response::Ingested(ingested) => ingested)?;
         ingested.first().copied().ok_or_else(|| ClientError::Unexpected("nothing".to_owned()))
     }
 
@@ -271,14 +272,14 @@ impl Client {
 
     /// Removes a root. Returns the removed blobs, their bytes, and the blobs that other roots keep.
     pub fn remove(&mut self, root: ObjectId) -> Result<(u64, u64, u64), ClientError> {
-        let answer = self.call(&Request::Remove { root }, &[]);
-        expect!(answer, Response::Removed { blobs, bytes, kept } => (blobs, bytes, kept))
+        let response = self.call(&Request::Remove { root }, &[]);
+        expect!(response, Response::Removed { blobs, bytes, kept } => (blobs, bytes, kept))
     }
 
     /// Evicts cached blobs. Returns the removed blobs, their bytes, and the blobs that remain.
     pub fn forget(&mut self, blobs: Vec<BlobId>) -> Result<(u64, u64, u64), ClientError> {
-        let answer = self.call(&Request::Forget { blobs }, &[]);
-        expect!(answer, Response::Removed { blobs, bytes, kept } => (blobs, bytes, kept))
+        let response = self.call(&Request::Forget { blobs }, &[]);
+        expect!(response, Response::Removed { blobs, bytes, kept } => (blobs, bytes, kept))
     }
 
     /// A stream of [`Response::Verifying`].

@@ -36,8 +36,8 @@ impl Client {
             Response::Done => {}
             other => return Err(unexpected(other)),
         }
-        let answers = self.connection.try_clone()?;
-        Ok((Calls(self.connection), Answers(Arc::new(Mutex::new(answers)))))
+        let responses = self.connection.try_clone()?;
+        Ok((Calls(self.connection), Answers(Arc::new(Mutex::new(responses)))))
     }
 }
 

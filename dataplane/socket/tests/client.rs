@@ -18,14 +18,14 @@ fn hello() -> Response {
 }
 
 /// Connects a client to a server that passes each request to a closure.
-fn served(mut answer: impl FnMut(Request, &mut Connection) + Send + 'static) -> (Client, JoinHandle<()>) {
+fn served(mut response: impl FnMut(Request, &mut Connection) + Send + 'static) -> (Client, JoinHandle<()>) {
     let (here, there) = UnixStream::pair().expect("a pair");
     let server = std::thread::spawn(move || {
         let mut connection = Connection::new(there);
         while let Ok((request, _)) = connection.receive_request(None) {
             match request {
                 Request::Hello { .. } => connection.send_response(&hello(), &[]).expect("sent"),
-                request => answer(request, &mut connection),
+                request => response(request, &mut connection),
             }
         }
     });
@@ -37,7 +37,7 @@ fn status(job: u64, state: JobState) -> JobStatus {
 }
 
 #[test]
-fn who_is_not_there_is_named() {
+fn a_missing_or_stale_socket_is_reported() {
     let dir = tempfile::tempdir().expect("a directory");
     let path = dir.path().join("velod.sock");
     let error = Client::connect(&path).expect_err("nobody");
@@ -64,13 +64,13 @@ fn another_version_is_refused() {
 }
 
 #[test]
-fn errors_and_wrong_answers_are_told_apart() {
+fn errors_differ_from_unexpected_responses() {
     let (mut client, _server) = served(|request, connection| {
-        let answer = match request {
+        let response = match request {
             Request::Jobs => Response::Done,
             _ => Response::Error(Error { code: ErrorCode::Full, message: "no room".to_owned() }),
         };
-        connection.send_response(&answer, &[]).expect("sent");
+        connection.send_response(&response, &[]).expect("sent");
     });
     assert_eq!((client.node(), client.pid()), (NodeId::from_bytes([7; 32]), 42));
     let full = client.pins().expect_err("an error");
@@ -103,7 +103,7 @@ fn a_watch_ends_with_its_job() {
     let states: Vec<JobState> = client
         .watch(3, Duration::from_millis(10))
         .expect("a stream")
-        .map(|answer| match answer.expect("progress") {
+        .map(|response| match response.expect("progress") {
             Response::Progress(status) => status.state,
             other => panic!("{other:?}"),
         })
@@ -156,7 +156,7 @@ fn a_reader_waits_for_each_piece_once() {
 }
 
 #[test]
-fn a_reader_does_not_read_what_gave_way_to_another_transfer() {
+fn a_reader_rejects_a_replaced_partial_file() {
     // The abandoned file is not deleted, as on a failed disk.
     let named = tempfile::NamedTempFile::new().expect("a file");
     named.as_file().set_len(3 * PIECE_BYTES).expect("sparse");
@@ -200,11 +200,11 @@ fn calls_are_answered_in_any_order() {
             }
         }
     });
-    let (mut calls, answers) = client.serve().expect("serving");
+    let (mut calls, responses) = client.serve().expect("serving");
     let (first, second) = (calls.next_call().expect("one"), calls.next_call().expect("two"));
     assert_eq!((first.payload, second.payload.clone()), (vec![1], vec![2]));
-    answers.answer(second.call, Ok(second.payload)).expect("answered");
-    std::thread::spawn(move || answers.answer(first.call, Err("no".to_owned())))
+    responses.answer(second.call, Ok(second.payload)).expect("answered");
+    std::thread::spawn(move || responses.answer(first.call, Err("no".to_owned())))
         .join()
         .expect("no panic")
         .expect("answered");

@@ -113,7 +113,7 @@ fn large_frames_pass_and_larger_ones_do_not() {
 }
 
 #[test]
-fn malformed_frames_close_what_came_with_them() {
+fn descriptors_of_malformed_frames_are_closed() {
     let bodies: [&[u8]; 4] = [&[], &[250, 1, 2], &[255; 40], &[frame(&Request::Jobs)[4], 0]];
     for body in bodies {
         let (a, b) = UnixStream::pair().expect("a pair");
@@ -152,7 +152,7 @@ fn too_many_descriptors_and_those_in_the_middle_are_refused_and_closed() {
 }
 
 #[test]
-fn an_end_is_told_from_an_end_in_the_middle() {
+fn a_clean_close_differs_from_a_truncated_frame() {
     let (a, b) = UnixStream::pair().expect("a pair");
     let mut b = Connection::new(b);
     drop(a);
@@ -170,7 +170,7 @@ fn an_end_is_told_from_an_end_in_the_middle() {
 }
 
 #[test]
-fn whoever_stops_in_the_middle_is_not_waited_for() {
+fn a_stalled_frame_times_out() {
     let (a, b) = UnixStream::pair().expect("a pair");
     let mut b = Connection::new(b);
     b.set_frame_timeout(Duration::from_millis(100));

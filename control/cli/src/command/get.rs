@@ -136,7 +136,7 @@ impl Get {
         let mut request = self.request();
         let interrupt = Interrupt::catch()?;
         let mut progress = Progress::begin(&node.output, "finding", 0);
-        let begun = Instant::now();
+        let started = Instant::now();
         let explain = self.explain.then(|| Explain::begin(&mut node.velod()?)).transpose()?;
         let timeout = self.wait.unwrap_or(job::PATIENCE);
         let limits = Limits { priority: self.priority, interrupt: &interrupt, patience: timeout };
@@ -159,7 +159,7 @@ impl Get {
                 request.delete = false;
             }
         }
-        let (imported, importing) = (known, begun.elapsed().as_secs_f64());
+        let (imported, importing) = (known, started.elapsed().as_secs_f64());
         if naming::is_folder(&dest) {
             let id = known.map_or_else(|| node.resolve(&self.what), Ok)?;
             if id.kind == ObjectKind::Blob {
@@ -184,7 +184,7 @@ impl Get {
                 progress: &mut progress,
             };
             let mut got = get.run(&self.what, &dest, None)?;
-            got.seconds = begun.elapsed().as_secs_f64();
+            got.seconds = started.elapsed().as_secs_f64();
             return answer(node, explain, progress, &got.traffic, (&got, left_out.as_slice()), || {
                 got.text(&dest)
             });
@@ -195,7 +195,7 @@ impl Get {
         if let Some(id) = imported.filter(|_| self.no_keep) {
             get::forget_import(&mut node.velod()?, id);
         }
-        done.seconds = begun.elapsed().as_secs_f64();
+        done.seconds = started.elapsed().as_secs_f64();
         if imported.is_some() {
             done.transfer_seconds += importing;
         }
@@ -206,13 +206,13 @@ impl Get {
                     "{dest} also has files that are not in this version (--delete removes them): {paths}"
                 ));
             }
-            let said = text(&dest, &done);
+            let summary = text(&dest, &done);
             // DEST may be standard output.
             if get::special::is_special(&dest) {
-                node.output.note(said);
+                node.output.note(summary);
                 return String::new();
             }
-            said
+            summary
         })
     }
 
@@ -247,7 +247,7 @@ impl Get {
         let request = self.request();
         let interrupt = Interrupt::catch()?;
         let mut progress = Progress::begin(&node.output, "finding", 0);
-        let begun = Instant::now();
+        let started = Instant::now();
         let explain = self.explain.then(|| Explain::begin(&mut node.velod()?)).transpose()?;
         let imported = elsewhere::import(node, &self.what, &request.filter, &interrupt, &mut progress)?;
         imported::remember(&mut node.velod()?, imported.id, &self.what)?;
@@ -259,7 +259,7 @@ impl Get {
         let mut done = get::Get::new(node, options, limits, &mut progress).repairing(&request, |get| {
             hub_cache::place(node, imported.id, &snapshot, limits, get.progress)
         })?;
-        done.seconds = begun.elapsed().as_secs_f64();
+        done.seconds = started.elapsed().as_secs_f64();
         let answered = (&done, imported.left_out.as_slice());
         answer(node, explain, progress, &Traffic::default(), answered, || done.text())
     }
@@ -332,10 +332,10 @@ fn answer(
     }
     let explained = explain.map(|explain| explain.end(&mut node.velod()?, &progress, traffic)).transpose()?;
     drop(progress);
-    let answer = Answer { done, left_out, explained };
-    node.output.answer(&answer, || {
+    let response = Answer { done, left_out, explained };
+    node.output.answer(&response, || {
         let text = if node.output.quiet { String::new() } else { text() };
-        let explained = answer.explained.as_ref().map(get::Explanation::text);
+        let explained = response.explained.as_ref().map(get::Explanation::text);
         [Some(text), explained]
             .into_iter()
             .flatten()

@@ -165,7 +165,7 @@ impl Mount {
     }
 
     fn mount(&self, node: &Node, interrupt: &Interrupt) -> anyhow::Result<(Mounted, Summary)> {
-        let begun = Instant::now();
+        let started = Instant::now();
         velo_mount::replace_dead(&self.dir)?;
         if !std::fs::metadata(&self.dir).is_ok_and(|metadata| metadata.is_dir()) {
             return Err(Failure::usage(format!(
@@ -203,7 +203,7 @@ impl Mount {
             entries,
             bytes,
             pid: std::process::id(),
-            seconds: begun.elapsed().as_secs_f64(),
+            seconds: started.elapsed().as_secs_f64(),
         };
         Ok((mounted, summary))
     }

@@ -166,8 +166,8 @@ fn files<'a>(
 fn remove(velod: &mut Client, gone: &[(BlobId, BlobStat)]) -> anyhow::Result<(u64, u64)> {
     let (complete, partial): (Vec<_>, Vec<_>) = gone.iter().partition(|(_, stat)| stat.complete);
     let (mut blobs, mut bytes) = (0, 0);
-    for some in complete.chunks(4096) {
-        let (more, freed, _) = velod.forget(some.iter().map(|(blob, _)| *blob).collect())?;
+    for batch in complete.chunks(4096) {
+        let (more, freed, _) = velod.forget(batch.iter().map(|(blob, _)| *blob).collect())?;
         blobs += more;
         bytes += freed;
     }

@@ -55,7 +55,7 @@ pub struct Put {
 
 impl Put {
     pub fn run(self, node: &Node) -> anyhow::Result<()> {
-        let begun = Instant::now();
+        let started = Instant::now();
         let interrupt = Interrupt::catch()?;
         let mut velod = node.velod()?;
         // Fail early if a later step needs the control service.
@@ -97,7 +97,7 @@ impl Put {
                 paired => paired?,
             });
         }
-        let seconds = begun.elapsed().as_secs_f64();
+        let seconds = started.elapsed().as_secs_f64();
 
         let (mut origin, mut name) = (None, None);
         if self.origin {
@@ -110,7 +110,7 @@ impl Put {
             name = Some(control.put::<RefView>(&format!("/v1/refs/{}", path_of(given)), &put)?);
         }
         drop(progress);
-        let answer = json!({
+        let response = json!({
             "ok": true,
             "id": done.id.to_string(),
             "files": done.files,
@@ -165,16 +165,16 @@ impl Put {
             ));
         }
         readers::warn(&node.output, &self.path, done.readers);
-        node.output.answer(&answer, || done.id.to_string())
+        node.output.answer(&response, || done.id.to_string())
     }
 }
 
 /// Requests the upload to the origin. It is cancelled when this process exits.
 fn to_origin(control: Control, put: OriginPut, interrupt: &Interrupt) -> anyhow::Result<OriginPutReply> {
-    let answer = std::thread::spawn(move || control.post_long("/v1/origin/put", &put));
-    while !answer.is_finished() {
+    let response = std::thread::spawn(move || control.post_long("/v1/origin/put", &put));
+    while !response.is_finished() {
         interrupt.check()?;
         std::thread::sleep(Duration::from_millis(50));
     }
-    answer.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic))
+    response.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic))
 }

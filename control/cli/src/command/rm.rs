@@ -48,10 +48,10 @@ impl Rm {
             let id = node.resolve(what)?;
             let text = id.to_string();
             // These queries are informational, so their failure does not prevent the removal.
-            let ask = |path, query| control.as_ref().and_then(|control| control.get(path, query).ok());
-            let elsewhere: Option<Vec<Holders>> = ask("/v1/where", &[("id", text.as_str())]);
+            let request = |path, query| control.as_ref().and_then(|control| control.get(path, query).ok());
+            let locations: Option<Vec<Holders>> = request("/v1/where", &[("id", text.as_str())]);
             let refs: Option<Vec<RefView>> = control.as_ref().and_then(|c| c.get("/v1/refs", &[]).ok());
-            let holders = elsewhere.iter().flatten().flat_map(|found| &found.holders);
+            let holders = locations.iter().flatten().flat_map(|found| &found.holders);
             let others: Vec<String> = holders
                 .filter(|holder| holder.node != own && holder.complete)
                 .map(|holder| holder.name.clone())
@@ -75,7 +75,7 @@ impl Rm {
                 blobs,
                 bytes,
                 kept_blobs,
-                asked: elsewhere.is_some(),
+                asked: locations.is_some(),
                 other_holders: others,
                 names: refs.into_iter().flatten().filter(|view| view.id == text).map(|v| v.name).collect(),
                 id: text,
@@ -112,7 +112,7 @@ impl Rm {
 fn absent(id: &ObjectId, others: &[String]) -> String {
     match others {
         [] => format!("{id} is not on this node"),
-        some => format!("{id} is not on this node, but on {}", some.join(", ")),
+        names => format!("{id} is not on this node, but on {}", names.join(", ")),
     }
 }
 
@@ -132,7 +132,7 @@ impl Removed {
         match self.other_holders.as_slice() {
             [] if self.asked => text.push_str("No other node that answered has a complete copy.\n"),
             [] => text.push_str("Other copies are unknown, because velo-control does not answer.\n"),
-            some => text.push_str(&format!("Complete copies remain on {}.\n", some.join(", "))),
+            names => text.push_str(&format!("Complete copies remain on {}.\n", names.join(", "))),
         }
         text
     }

@@ -18,7 +18,7 @@ const ASK_EVERY: Duration = Duration::from_millis(250);
 /// Interval between progress lines without a terminal.
 const LINE_EVERY: Duration = Duration::from_secs(5);
 
-/// Bring content to nodes before it is needed there, for example before a rollout
+/// Fetch content to nodes before it is needed there, for example before a rollout
 ///
 ///   velo warm models/llama-3 --nodes all
 ///       Copies the content to all nodes that are up.
@@ -53,7 +53,7 @@ struct Summary<'a> {
 
 impl Warm {
     pub fn run(self, node: &Node) -> anyhow::Result<()> {
-        let begun = Instant::now();
+        let started = Instant::now();
         let interrupt = Interrupt::catch()?;
         let control = node.control()?;
         let mut view: WarmView = control.post("/v1/warm", &self.request(&control))?;
@@ -73,7 +73,7 @@ impl Warm {
         }
         bars.show(&view.nodes);
         drop(bars);
-        let seconds = begun.elapsed().as_secs_f64();
+        let seconds = started.elapsed().as_secs_f64();
         node.output.conclude(&Summary { view: &view, seconds }, failure(&view), || text(&view, seconds))
     }
 
@@ -171,7 +171,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_status_says_whether_all_nodes_have_it() {
+    fn the_exit_status_reflects_all_nodes() {
         let node = |error: Option<&str>| WarmNode {
             node: "00".to_owned(),
             name: "a".to_owned(),

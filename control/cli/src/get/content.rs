@@ -46,7 +46,8 @@ fn verified_holes(velod: &mut Client, blob: BlobId, content: &Content) -> Option
         return None;
     }
     let data = data_ranges(&content.file, content.size_bytes).ok()?;
-    // velod verifies a changed file when it is opened, so this detects any hole punched before `data` was read.
+    // velod verifies a changed file when it is opened, so this detects any hole punched before `data` was
+    // read.
     check_current(&content.file, Some(velod.open(blob, false).ok()?.0), &blob).ok()?;
     Some(VerifiedHoles { data, outboard: velod.outboard(blob).ok()?? })
 }
@@ -136,12 +137,18 @@ impl<'a, 'b> Contents<'a, 'b> {
     /// Indexes the tree. Packs are opened on first use.
     pub fn of(
         velod: &'a mut Client,
-        brought: &'a mut Brought<'b>,
+        opener: &'a mut Brought<'b>,
         tree: &Tree<Vec<u8>>,
         received: HashMap<BlobId, Content>,
     ) -> Self {
         let small = tree.packed().map(|p| (p.entry.blob, (p.pack, p.offset_bytes))).collect();
-        Self { velod, brought, packs: tree.packs().map(|pack| (pack.blob, None)).collect(), small, received }
+        Self {
+            velod,
+            brought: opener,
+            packs: tree.packs().map(|pack| (pack.blob, None)).collect(),
+            small,
+            received,
+        }
     }
 
     /// The content of an entry that is no directory. It is fetched if the store lacks it.
@@ -188,8 +195,8 @@ impl<'a, 'b> Contents<'a, 'b> {
             },
         };
         if content.size_bytes != entry.size_bytes {
-            let (blob, is, says) = (entry.blob, content.size_bytes, entry.size_bytes);
-            return Err(Failure::integrity(format!("{blob} has {is} bytes where the tree says {says}")));
+            let (blob, is, expected) = (entry.blob, content.size_bytes, entry.size_bytes);
+            return Err(Failure::integrity(format!("{blob} has {is} bytes where the tree says {expected}")));
         }
         Ok(content)
     }

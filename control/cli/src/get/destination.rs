@@ -288,7 +288,7 @@ mod tests {
     }
 
     #[test]
-    fn a_directory_gives_way_to_a_file_only_where_it_is_empty() {
+    fn a_file_replaces_only_an_empty_directory() {
         let dir = tempfile::tempdir().unwrap();
         let destination = Destination::open(dir.path()).unwrap();
         let (temporary, name) = (OsStr::new("t"), OsStr::new("n"));

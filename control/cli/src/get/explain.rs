@@ -158,7 +158,7 @@ mod tests {
     }
 
     #[test]
-    fn the_parts_are_the_whole() {
+    fn the_parts_add_up_to_the_total() {
         let wait = |name: &str| format!("transfer_microseconds_total{{waiting_for=\"{name}\"}}");
         let before = status(&[(&wait("wire"), 5_000_000), ("jobs_started_total", 7)]);
         let after =

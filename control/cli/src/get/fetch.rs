@@ -46,13 +46,13 @@ impl Traffic {
         self.jobs_ms += status.elapsed_ms;
     }
 
-    pub fn join(&mut self, some: &Self) {
-        self.received_bytes += some.received_bytes;
-        self.sources = self.sources.max(some.sources);
-        self.bad_pieces += some.bad_pieces;
-        self.duplicate_pieces += some.duplicate_pieces;
-        self.jobs += some.jobs;
-        self.jobs_ms += some.jobs_ms;
+    pub fn join(&mut self, batch: &Self) {
+        self.received_bytes += batch.received_bytes;
+        self.sources = self.sources.max(batch.sources);
+        self.bad_pieces += batch.bad_pieces;
+        self.duplicate_pieces += batch.duplicate_pieces;
+        self.jobs += batch.jobs;
+        self.jobs_ms += batch.jobs_ms;
     }
 }
 
@@ -85,8 +85,8 @@ impl Outcome {
 /// Returns whether all blobs are complete on this node.
 pub fn all_here(velod: &mut Client, blobs: impl IntoIterator<Item = BlobId>) -> anyhow::Result<bool> {
     let blobs: Vec<BlobId> = blobs.into_iter().collect();
-    for some in blobs.chunks(4096) {
-        let stats = velod.stat(some.to_vec())?;
+    for batch in blobs.chunks(4096) {
+        let stats = velod.stat(batch.to_vec())?;
         if !stats.iter().all(|stat| stat.as_ref().is_some_and(|stat| stat.complete)) {
             return Ok(false);
         }
@@ -142,14 +142,14 @@ pub fn available(
 /// Waits for a job.
 pub fn watch(node: &Node, job: u64, limits: Limits<'_>, progress: &mut Progress) -> anyhow::Result<Outcome> {
     let mut waiting = None;
-    let (mut asked, mut moved) = (Instant::now(), Moved::default());
+    let (mut last_query, mut moved) = (Instant::now(), Moved::default());
     let result = job::follow(&node.paths().socket(), job, limits, |status| {
         waiting = (status.state == JobState::Waiting).then(|| status.clone());
         moved.update(status);
         show(progress, status, &moved);
         // The control service cancels a waiting job that no client queries.
-        if asked.elapsed() >= ASK_EVERY {
-            asked = Instant::now();
+        if last_query.elapsed() >= ASK_EVERY {
+            last_query = Instant::now();
             let _ = node
                 .control()
                 .and_then(|control| control.post::<SourcesReply>("/v1/sources", &SourcesRequest { job }));

@@ -19,7 +19,7 @@ use super::place::{Placed, Placement};
 use super::source::Content;
 use super::source::Damaged;
 use super::{Destination, Get, Keep, Request, SPARE_BYTES, Sink, Summary, Traffic};
-use super::{sink, fetch, fits, forget, image_lock, naming, compare, save_pinned, special, temporary};
+use super::{compare, fetch, fits, forget, image_lock, naming, save_pinned, sink, special, temporary};
 use crate::exit::Failure;
 use crate::readers;
 
@@ -31,7 +31,7 @@ impl Get<'_> {
         dest: &Path,
         request: &Request,
     ) -> anyhow::Result<Summary> {
-        let begun = Instant::now();
+        let started = Instant::now();
         request.check_for_file()?;
         if !request.filter.path.is_empty() {
             return Err(Failure::usage("this is a single file: omit --path"));
@@ -41,13 +41,13 @@ impl Get<'_> {
             return Err(Failure::usage(format!("{dest} is a directory and {id} is a file: name the file")));
         }
         if special::is_special(dest) {
-            return self.stream_blob(velod, id, dest, request, begun);
+            return self.stream_blob(velod, id, dest, request, started);
         }
         let dest = &special::behind_links(dest);
         if request.dry_run {
             return self.preview(velod, id, dest, request);
         }
-        self.repairing(request, |get| get.file(velod, id, dest, request, begun))
+        self.repairing(request, |get| get.file(velod, id, dest, request, started))
     }
 
     /// Reports whether the file would be written. Its size counts as 0 if this node does not know it.
@@ -85,7 +85,7 @@ impl Get<'_> {
         id: ObjectId,
         dest: &Path,
         request: &Request,
-        begun: Instant,
+        started: Instant,
     ) -> anyhow::Result<Summary> {
         let readers = readers::recall(velod, id)?;
         let (parent, name) = naming::split(dest)?;
@@ -121,7 +121,7 @@ impl Get<'_> {
                         &[Whole { blob: id.blob, file: &file, mtime_ns: 0 }],
                     );
                 }
-                let transfer_seconds = begun.elapsed().as_secs_f64();
+                let transfer_seconds = started.elapsed().as_secs_f64();
                 return Ok(Summary { transfer_seconds, ..summary(id, metadata.len(), None) });
             }
             image_lock::deny_qemu(&file, dest)?;
@@ -177,7 +177,7 @@ impl Get<'_> {
                     // Content from the origin passes through the store.
                     forget(velod, vec![id.blob]);
                 }
-                let transfer_seconds = begun.elapsed().as_secs_f64();
+                let transfer_seconds = started.elapsed().as_secs_f64();
                 return Ok(Summary { traffic, transfer_seconds, ..summary(id, size, Some(Placed::Written)) });
             }
         }
@@ -186,7 +186,7 @@ impl Get<'_> {
             traffic.join(&fetch(self.node, &[id], false, self.limits, self.progress)?);
         }
         sweep(false)?;
-        let transfer_seconds = begun.elapsed().as_secs_f64();
+        let transfer_seconds = started.elapsed().as_secs_f64();
         let content = Brought::to(self.node, self.limits).open(velod, id.blob)?;
         let size = content.size_bytes;
         let stored = velod.stat_one(id.blob)?.map_or(size, |stat| stat.stored_bytes.min(size));
@@ -218,7 +218,7 @@ impl Get<'_> {
         id: ObjectId,
         dest: &Path,
         request: &Request,
-        begun: Instant,
+        started: Instant,
     ) -> anyhow::Result<Summary> {
         let was_here = fetch::all_here(velod, [id.blob])?;
         let mut traffic = Traffic::default();
@@ -226,9 +226,9 @@ impl Get<'_> {
             self.progress.phase("getting");
             traffic = fetch(self.node, &[id], false, self.limits, self.progress)?;
         }
-        let transfer_seconds = begun.elapsed().as_secs_f64();
-        let mut brought = Brought::to(self.node, self.limits);
-        let summary = self.stream(id.blob, dest, request, || brought.open(velod, id.blob))?;
+        let transfer_seconds = started.elapsed().as_secs_f64();
+        let mut opener = Brought::to(self.node, self.limits);
+        let summary = self.stream(id.blob, dest, request, || opener.open(velod, id.blob))?;
         if self.options.keep == Keep::Nothing && !was_here {
             forget(velod, vec![id.blob]);
         }
@@ -269,7 +269,8 @@ impl Get<'_> {
         Ok(summary(ObjectId { kind: ObjectKind::Blob, blob }, size, Some(Placed::Written)))
     }
 
-    /// A single file up to this size is kept in the store in any case. The cache of the datacentre is filled from there.
+    /// A single file up to this size is kept in the store in any case. The cache of the datacentre is filled
+    /// from there.
     fn small_bytes(&self) -> u64 {
         let cache = &self.node.config.cache;
         if cache.url.is_empty() { PIECE_BYTES } else { PIECE_BYTES.max(cache.limit.0) }

@@ -1,4 +1,5 @@
-//! `velo get hf://… --hf-cache`: files go where the clients of Hugging Face look for them, so that these start without a download.
+//! `velo get hf://… --hf-cache`: files go where the clients of Hugging Face look for them, so that these
+//! start without a download.
 //!
 //! | path below `KIND--ORG--NAME` | what it is |
 //! |---|---|
@@ -6,8 +7,9 @@
 //! | `snapshots/COMMIT/PATH` | a link to it |
 //! | `refs/REVISION` | the commit that a branch or tag was |
 //!
-//! A large file is on the disk once: the file in the cache shares its extents with the store, or is a hard link to it. Where neither is possible
-//! (another file system, or another user), the file in the cache becomes the copy of the node.
+//! A large file is on the disk once: the file in the cache shares its extents with the store, or is a hard
+//! link to it. Where neither is possible (another file system, or another user), the file in the cache
+//! becomes the copy of the node.
 
 use std::ffi::{OsStr, OsString};
 use std::fs::File;
@@ -26,11 +28,11 @@ use velo_object::tree::check_path;
 use velo_object::{BlobId, EntryKind, ObjectId, ObjectKind, PACKED_FILE_BYTES, PIECE_BYTES, Readers};
 use velo_socket::Client;
 
+use super::compare;
 use super::content::{Brought, Contents};
 use super::destination::{Destination, regular, rename_over};
-use super::sink::{self, Sink};
 use super::place::{Placed, Placement};
-use super::compare;
+use super::sink::{self, Sink};
 use super::source::Content;
 use super::temporary::{anew, own_name, sweep};
 use super::{in_place, is_elsewhere};
@@ -82,13 +84,13 @@ pub fn folder(variable: impl Fn(&str) -> Option<String>) -> anyhow::Result<PathB
     let cache = path_in("HF_HUB_CACHE", &variable).or_else(|| path_in("HUGGINGFACE_HUB_CACHE", &variable));
     cache.or_else(|| Some(client_home(&variable)?.join("hub"))).ok_or_else(|| {
         Failure::usage(
-            "--hf-cache: the cache of Hugging Face has no place: set HF_HUB_CACHE, HF_HOME or HOME",
+            "--hf-cache: cannot locate the cache of Hugging Face: set HF_HUB_CACHE, HF_HOME or HOME",
         )
     })
 }
 
-/// The user's token: from the environment, or else the one that `hf auth login` stored. Only commands may read
-/// that file, because the daemon lends its token to every caller without one.
+/// The user's token: from the environment, or else the one that `hf auth login` stored. Only commands may
+/// read that file, because the daemon lends its token to every caller without one.
 pub fn token(variable: impl Fn(&str) -> Option<String>) -> Option<String> {
     let cleaned = |text: String| Some(text.trim().to_owned()).filter(|token| !token.is_empty());
     let given = ["HF_TOKEN", "HUGGING_FACE_HUB_TOKEN"].into_iter().find_map(|name| cleaned(variable(name)?));
@@ -205,19 +207,19 @@ pub fn place(
     let mut repository = Repository { node, limits, blobs, snapshot: links, summary, moved: Vec::new() };
     let mut velod = node.velod()?;
     progress.phase("placing");
-    let mut brought = Brought::to(node, limits);
+    let mut opener = Brought::to(node, limits);
     if id.kind == ObjectKind::Blob {
         for file in &snapshot.files {
             if !repository.has(&mut velod, file, id.blob, progress)? {
-                let content = brought.open(&mut velod, id.blob)?;
+                let content = opener.open(&mut velod, id.blob)?;
                 repository.place(&mut velod, file, id.blob, &content, progress)?;
             }
         }
     } else {
-        let tree = brought.table(&mut velod, id)?;
+        let tree = opener.table(&mut velod, id)?;
         progress.total(tree.total_bytes());
         let mut contents_velod = node.velod()?;
-        let mut contents = Contents::of(&mut contents_velod, &mut brought, &tree, Default::default());
+        let mut contents = Contents::of(&mut contents_velod, &mut opener, &tree, Default::default());
         let names: std::collections::HashMap<&[u8], &SnapshotFile> =
             snapshot.files.iter().map(|file| (file.path.as_bytes(), file)).collect();
         for entry in tree.iter().filter(|entry| entry.kind != EntryKind::Directory) {
@@ -231,7 +233,7 @@ pub fn place(
         }
     }
     // Open blobs could not be removed from the store.
-    drop((velod, brought));
+    drop((velod, opener));
     repository.write_moved(progress)?;
     // This comes last, because clients then assume that the snapshot is complete.
     if snapshot.revision != snapshot.commit {
@@ -266,12 +268,12 @@ impl Repository<'_> {
     /// Moves the listed blobs from the store into the cache, where the node keeps them in place.
     fn write_moved(&mut self, progress: &mut Progress) -> anyhow::Result<()> {
         let (dir, mut velod) = (self.blobs.directory(b"")?, self.node.velod()?);
-        for some in std::mem::take(&mut self.moved).chunks(MOVED_AT_ONCE) {
+        for batch in std::mem::take(&mut self.moved).chunks(MOVED_AT_ONCE) {
             let open = |(blob, tag): &(BlobId, String)| {
                 let (dir, name) = (Arc::clone(&dir), OsStr::new(tag));
                 Sink::open(Readers::Everybody, dir, name, EntryKind::File, *blob, None, 0)
             };
-            let sinks = some.iter().map(open).collect::<anyhow::Result<Vec<Sink>>>()?;
+            let sinks = batch.iter().map(open).collect::<anyhow::Result<Vec<Sink>>>()?;
             sink::pull(self.node, &mut velod, &sinks, self.limits, progress)?;
             sinks.iter().try_for_each(|sink| sink.finish().map(drop))?;
             let whole: Vec<_> = sinks.iter().map(Sink::whole).collect();
@@ -379,19 +381,19 @@ impl Repository<'_> {
         if beneath::read_link(self.snapshot.fd(), path.as_bytes()).is_ok_and(|is| is == target.as_bytes()) {
             return Ok(());
         }
-        let shown = self.snapshot.show(path.as_bytes());
+        let display_name = self.snapshot.show(path.as_bytes());
         let (dir, name) = (self.snapshot.directory(parent)?, OsStr::from_bytes(name));
         let temporary = own_name(&BlobId::of(target.as_bytes()), name);
         anew(dir.as_fd(), &temporary, || rustix::fs::symlinkat(target.as_str(), &dir, &temporary))
             .and_then(|()| rename_over(dir.as_fd(), &temporary, name))
-            .with_context(|| format!("cannot write {shown}"))
+            .with_context(|| format!("cannot write {display_name}"))
     }
 }
 
 /// Records the commit of a branch or tag.
 fn write_reference(root: &Path, revision: &str, commit: &str) -> anyhow::Result<()> {
     let mut references = Destination::open(&root.join("refs"))?;
-    let shown = references.show(revision.as_bytes());
+    let display_name = references.show(revision.as_bytes());
     let (parent, name) = beneath::split(revision.as_bytes());
     let (dir, name) = (references.directory(parent)?, OsStr::from_bytes(name));
     let temporary = own_name(&BlobId::of(commit.as_bytes()), name);
@@ -409,7 +411,7 @@ fn write_reference(root: &Path, revision: &str, commit: &str) -> anyhow::Result<
             }
         }
     };
-    write().with_context(|| format!("cannot write {shown}"))
+    write().with_context(|| format!("cannot write {display_name}"))
 }
 
 #[cfg(test)]

@@ -1,5 +1,5 @@
-//! QEMU's image locking (`block/file-posix.c`). A process takes a shared lock on byte 100 + n of the image for
-//! each permission n that it uses, and on byte 200 + n for each one that it denies to others.
+//! QEMU's image locking (`block/file-posix.c`). A process takes a shared lock on byte 100 + n of the image
+//! for each permission n that it uses, and on byte 200 + n for each one that it denies to others.
 
 use std::fs::File;
 use std::ops::Range;

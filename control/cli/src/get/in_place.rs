@@ -34,8 +34,8 @@ pub fn is_possible(node: &Node, destination: &Destination) -> bool {
 /// Registers the files as locations, and evicts the store's cached copies.
 pub fn keep(node: &Node, velod: &mut Client, files: &[Whole<'_>]) -> anyhow::Result<()> {
     let context = "the files are complete, but this node cannot pass them on to others";
-    for some in files.chunks(MAX_DESCRIPTORS) {
-        let referred: Vec<_> = some
+    for batch in files.chunks(MAX_DESCRIPTORS) {
+        let referred: Vec<_> = batch
             .iter()
             .map(|one| (Referred { blob: one.blob, mtime_ns: one.mtime_ns }, one.file.as_fd()))
             .collect();
@@ -43,7 +43,7 @@ pub fn keep(node: &Node, velod: &mut Client, files: &[Whole<'_>]) -> anyhow::Res
         match node.velod()?.refer(&referred, false) {
             Err(ClientError::Velod(error)) if error.code == ErrorCode::Invalid => {
                 let mut velod = node.velod()?;
-                for Whole { blob, file, .. } in some {
+                for Whole { blob, file, .. } in batch {
                     let mut file: &File = file;
                     file.rewind().context(context)?;
                     velod.ingest(*blob, file.as_fd()).context(context)?;

@@ -5,10 +5,10 @@
 //! planned before anything is written (`tree.rs`), copies from the store are hashed (`copy.rs`), and all new
 //! files are renamed at the end (`staging.rs`).
 
+mod compare;
 mod content;
 mod copy;
 mod destination;
-mod sink;
 pub mod elsewhere;
 mod explain;
 mod fetch;
@@ -22,9 +22,9 @@ pub mod naming;
 mod permissions;
 mod pinned;
 mod place;
-mod compare;
 mod repair;
 mod selection;
+mod sink;
 mod source;
 pub mod special;
 mod staging;
@@ -51,7 +51,6 @@ use crate::progress::Progress;
 
 pub use content::{open, table};
 pub use destination::Destination;
-pub use sink::{Sink, pull as pull_into};
 pub use explain::{Explain, Explanation};
 pub use fetch::{Traffic, builds, fetch, plan as fetch_plan};
 pub use keep::Keep;
@@ -59,6 +58,7 @@ pub use keep::is_elsewhere;
 pub use pinned::save_pinned;
 pub use place::mtime_ns;
 pub use repair::quarantine;
+pub use sink::{Sink, pull as pull_into};
 pub use temporary::is_temporary;
 
 /// Free space that must remain in the destination.
@@ -163,7 +163,7 @@ impl<'a> Get<'a> {
 
     /// Gets the requested part of `what` into `dest`.
     pub fn run_with(mut self, what: &str, dest: &Path, request: &Request) -> anyhow::Result<Summary> {
-        let begun = Instant::now();
+        let started = Instant::now();
         let mut velod = self.node.velod()?;
         let id = self.node.resolve(what)?;
         let quarantined = repair::quarantined_files(&mut velod)?;
@@ -178,7 +178,7 @@ impl<'a> Get<'a> {
             }
             _ => self.losses.explain(error, &mut velod, quarantined),
         })?;
-        Ok(Summary { seconds: begun.elapsed().as_secs_f64(), ..summary })
+        Ok(Summary { seconds: started.elapsed().as_secs_f64(), ..summary })
     }
 
     /// Returns the effective [`Keep`] for a destination.
@@ -194,8 +194,8 @@ impl<'a> Get<'a> {
 pub fn absent(velod: &mut Client, blobs: impl IntoIterator<Item = BlobId>) -> anyhow::Result<Vec<BlobId>> {
     let mut absent: Vec<BlobId> = blobs.into_iter().collect();
     let mut complete = Vec::with_capacity(absent.len());
-    for some in absent.chunks(4096) {
-        let stats = velod.stat(some.to_vec())?;
+    for batch in absent.chunks(4096) {
+        let stats = velod.stat(batch.to_vec())?;
         complete.extend(stats.into_iter().map(|stat| stat.is_some_and(|stat| stat.complete)));
     }
     let mut complete = complete.into_iter();
@@ -217,8 +217,8 @@ pub fn forget_import(velod: &mut Client, id: ObjectId) {
 /// Evicts blobs that are neither pinned nor in use. Errors are ignored, because cached blobs are evicted
 /// eventually.
 fn forget(velod: &mut Client, blobs: Vec<BlobId>) {
-    for some in blobs.chunks(4096) {
-        let _ = velod.forget(some.to_vec());
+    for batch in blobs.chunks(4096) {
+        let _ = velod.forget(batch.to_vec());
     }
 }
 
@@ -233,7 +233,7 @@ pub fn list_paths(paths: impl ExactSizeIterator<Item = String>) -> String {
 pub fn fits(needed: u64, free: u64, place: &str) -> anyhow::Result<()> {
     if needed > free {
         let (needed, free) = (output::bytes(needed), output::bytes(free));
-        bail!("{place} has {free} free and {needed} are needed: make room, or begin anyway with --force");
+        bail!("{place} has {free} free and {needed} are needed: make room, or start anyway with --force");
     }
     Ok(())
 }

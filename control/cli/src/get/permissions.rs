@@ -19,8 +19,8 @@ pub struct Permissions {
 impl Permissions {
     /// Determines the permissions for `name` in `dir`.
     pub fn of(dir: BorrowedFd<'_>, name: &OsStr, kind: EntryKind, readers: Readers) -> Self {
-        let stands = rustix::fs::statat(dir, name, AtFlags::SYMLINK_NOFOLLOW).ok();
-        let replaced = stands.filter(|stat| FileType::from_raw_mode(stat.st_mode) == FileType::RegularFile);
+        let existing = rustix::fs::statat(dir, name, AtFlags::SYMLINK_NOFOLLOW).ok();
+        let replaced = existing.filter(|stat| FileType::from_raw_mode(stat.st_mode) == FileType::RegularFile);
         Self { kind, readers, replaced }
     }
 
@@ -41,8 +41,8 @@ impl Permissions {
         let own = rustix::fs::fstat(file)?;
         let mut mode = with_kind(replaced.st_mode & 0o777, self.kind) & self.readers.mask();
         // In a world-writable directory, creating a file must not grant ownership of its replacement.
-        let stranger = own.st_uid != replaced.st_uid && rustix::fs::fstat(dir)?.st_mode & 0o002 != 0;
-        if stranger || !take_owner(file, &own, replaced) {
+        let is_untrusted = own.st_uid != replaced.st_uid && rustix::fs::fstat(dir)?.st_mode & 0o002 != 0;
+        if is_untrusted || !take_owner(file, &own, replaced) {
             // The group differs, so it gets no more rights than others.
             mode &= 0o707 | (mode & 0o007) << 3;
         }
@@ -106,7 +106,7 @@ mod tests {
     }
 
     #[test]
-    fn what_replaces_a_file_is_no_more_readable_than_it_and_than_its_source() {
+    fn a_replacement_is_no_more_readable_than_the_old_file_or_its_source() {
         use EntryKind::{Executable, File};
         assert_eq!(replacing(0o600, File, Readers::Everybody), 0o600);
         assert_eq!(replacing(0o664, File, Readers::Everybody), 0o664);

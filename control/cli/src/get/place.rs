@@ -65,15 +65,15 @@ impl Placement {
     /// Writes and renames the entry. `step` receives the progress in bytes.
     pub fn run(&self, interrupt: &Interrupt, mut step: impl FnMut(u64)) -> anyhow::Result<Placed> {
         let temporary = own_name(&self.blob, &self.name);
-        let (mut told, mut attempts) = (0, ATTEMPTS);
+        let (mut reported, mut attempts) = (0, ATTEMPTS);
         loop {
             attempts -= 1;
             let mut done = 0;
             // A retry must not count bytes twice.
             let mut count = |bytes| {
                 done += bytes;
-                step(done.max(told) - told);
-                told = told.max(done);
+                step(done.max(reported) - reported);
+                reported = reported.max(done);
             };
             let written = self.write(&temporary, interrupt, &mut count);
             match written.and_then(|placed| Ok(self.rename(&temporary, placed)?.then_some(placed))) {
@@ -135,7 +135,7 @@ impl Placement {
                 Ok(true)
             }
             Err(Errno::NOENT) => Ok(false),
-            Err(Errno::NOTEMPTY) => bail!("a directory that is not empty stands there: remove it first"),
+            Err(Errno::NOTEMPTY) => bail!("a non-empty directory has this name: remove it first"),
             Err(other) => Err(other.into()),
         }
     }
@@ -167,9 +167,9 @@ impl Placement {
         let file = &*self.content.file;
         let linked = anew(self.dir.as_fd(), temporary, || link_open_file(file, &self.dir, temporary));
         linked.map_err(|error| match error {
-            Errno::XDEV => anyhow!("--link: the store is on another file system; leave --link away"),
+            Errno::XDEV => anyhow!("--link: the store is on another file system; omit --link"),
             Errno::PERM | Errno::ACCESS => {
-                anyhow!("--link: this user may not link to the store's files ({error}); leave --link away")
+                anyhow!("--link: this user may not link to the store's files ({error}); omit --link")
             }
             other => anyhow::Error::from(other).context("--link"),
         })

@@ -37,8 +37,8 @@ pub struct Losses {
 }
 
 impl Losses {
-    /// Reports a failed repair by its cause, as release 0.14.0 did: damage has the exit status 5, and a deleted
-    /// file of the store has 3. Only damaged files increase [`quarantined_files`].
+    /// Reports a failed repair by its cause, as release 0.14.0 did: damage has the exit status 5, and a
+    /// deleted file of the store has 3. Only damaged files increase [`quarantined_files`].
     pub(super) fn explain(
         &self,
         error: anyhow::Error,

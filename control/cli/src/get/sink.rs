@@ -153,7 +153,7 @@ impl<'a> Job<'a> {
             control.post::<SourcesReply>("/v1/sources?new=true", &SourcesRequest { job })
         });
         if let Err(error) = adopted {
-            node.output.warn(format!("{error:#}; only the nodes that have it now are asked"));
+            node.output.warn(format!("{error:#}; no further sources will be found"));
         }
         Ok(job)
     }

@@ -48,11 +48,14 @@ pub fn write_into(
     let is_disk = !is_stdout(dest) && to.metadata().with_context(context)?.file_type().is_block_device();
     if is_disk {
         super::image_lock::deny_qemu(&to, dest)?;
-        let room = to.seek(SeekFrom::End(0)).with_context(context)?;
+        let capacity = to.seek(SeekFrom::End(0)).with_context(context)?;
         to.rewind().with_context(context)?;
-        if room < size_bytes {
-            let (size, room) = (output::bytes(size_bytes), output::bytes(room));
-            return Err(Failure::usage(format!("{} has {room}, and the content has {size}", dest.display())));
+        if capacity < size_bytes {
+            let (size, capacity) = (output::bytes(size_bytes), output::bytes(capacity));
+            return Err(Failure::usage(format!(
+                "{} has {capacity}, and the content has {size}",
+                dest.display()
+            )));
         }
     }
     let (pieces, mut buffer) = (Pieces::new(size_bytes), Vec::new());

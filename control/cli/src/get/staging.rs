@@ -1,6 +1,7 @@
 //! The new files of an update, which keep their temporary names until all of them are complete.
 //!
-//! A file waits in the deepest of its parent directories that exists, so a failed update creates no directory.
+//! A file waits in the deepest of its parent directories that exists, so a failed update creates no
+//! directory.
 
 use std::ffi::{OsStr, OsString};
 use std::os::fd::{AsFd, OwnedFd};

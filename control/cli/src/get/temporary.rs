@@ -234,12 +234,12 @@ impl<'a> Leftover<'a> {
 }
 
 /// Removes the unused temporary files that the predicate selects. Fails only if the directory cannot be read.
-pub fn sweep(dir: BorrowedFd<'_>, is_waste: impl Fn(&Leftover<'_>) -> bool) -> Result<(), Errno> {
+pub fn sweep(dir: BorrowedFd<'_>, is_obsolete: impl Fn(&Leftover<'_>) -> bool) -> Result<(), Errno> {
     let mut live_runs = HashMap::new();
     for entry in Dir::read_from(dir)? {
         let entry = entry?;
         let Ok(name) = entry.file_name().to_str() else { continue };
-        let Some(leftover) = Leftover::parse(name).filter(&is_waste) else { continue };
+        let Some(leftover) = Leftover::parse(name).filter(&is_obsolete) else { continue };
         let is_live =
             |run: &str| *live_runs.entry(run.to_owned()).or_insert_with(|| RunLock::is_held(dir, run));
         if !leftover.run.is_some_and(is_live) {
@@ -286,7 +286,7 @@ mod tests {
     }
 
     #[test]
-    fn two_runs_receive_into_two_files_and_a_third_goes_on_after_the_first() {
+    fn concurrent_runs_use_separate_files_and_a_later_run_resumes() {
         let path = tempfile::tempdir().expect("a directory");
         let (dir, blob, name) = (open(path.path()), BlobId::of(b"x"), OsStr::new("file"));
         let mode = Mode::from_raw_mode(0o600);

@@ -19,7 +19,7 @@ use super::staging::Slot;
 use super::survey::{Found, Survey};
 use super::update::{Plan, Update};
 use super::{Destination, Get, Keep, Request, SPARE_BYTES, Summary, Traffic};
-use super::{absent, fetch, fits, folding, forget, is_elsewhere, naming, compare, special, temporary};
+use super::{absent, compare, fetch, fits, folding, forget, is_elsewhere, naming, special, temporary};
 use super::{image_lock, save_pinned};
 use crate::exit::Failure;
 use crate::{beneath, readers};
@@ -35,15 +35,15 @@ impl Get<'_> {
         dest: &Path,
         request: &Request,
     ) -> anyhow::Result<Summary> {
-        let begun = Instant::now();
+        let started = Instant::now();
         let mut traffic = Traffic::default();
         let mut fetched = absent(velod, [id.blob])?;
         if !fetched.is_empty() {
             self.progress.phase("finding");
             traffic = fetch(self.node, &[id], true, self.limits, self.progress)?;
         }
-        let mut brought = Brought::to(self.node, self.limits);
-        let tree = self.repairing(request, |_| brought.table(velod, id))?;
+        let mut opener = Brought::to(self.node, self.limits);
+        let tree = self.repairing(request, |_| opener.table(velod, id))?;
         if self.options.keep == Keep::Nothing {
             fetched.extend(absent(velod, tree.packs().chain(tree.blobs()).map(|named| named.blob))?);
         }
@@ -51,7 +51,7 @@ impl Get<'_> {
         {
             Some(entry) if special::is_special(dest) && entry.kind != EntryKind::Symlink => {
                 request.check_for_file()?;
-                let open = || Contents::of(velod, &mut brought, &tree, Default::default()).find(&entry);
+                let open = || Contents::of(velod, &mut opener, &tree, Default::default()).find(&entry);
                 Summary { id: id.to_string(), ..self.stream(entry.blob, dest, request, open)? }
             }
             _ if special::is_special(dest) => {
@@ -67,15 +67,15 @@ impl Get<'_> {
                 let dest = if entry.kind == EntryKind::Symlink { dest } else { special::behind_links(&dest) };
                 let (parent, name) = naming::split(&dest)?;
                 let selection = Selection::new(&tree, &request.filter, Some(name.as_bytes()))?;
-                self.directory(velod, id, &selection, parent, request, begun)?
+                self.directory(velod, id, &selection, parent, request, started)?
             }
             None => {
                 let selection = Selection::new(&tree, &request.filter, None)?;
-                self.directory(velod, id, &selection, dest, request, begun)?
+                self.directory(velod, id, &selection, dest, request, started)?
             }
         };
         if self.options.keep == Keep::Nothing {
-            fetched.extend(brought.again());
+            fetched.extend(opener.again());
             forget(velod, fetched);
         } else if !request.dry_run {
             // The destination is complete, whatever the result.
@@ -85,8 +85,8 @@ impl Get<'_> {
         Ok(summary)
     }
 
-    /// Makes the contents of packs that were fetched as plain blobs available by their own ids. Only a job for
-    /// the tree does that.
+    /// Makes the contents of packs that were fetched as plain blobs available by their own ids. Only a job
+    /// for the tree does that.
     fn index_packs(&mut self, velod: &mut Client, id: ObjectId, tree: &Tree<Vec<u8>>) -> anyhow::Result<()> {
         let samples = tree.packed().filter(|packed| packed.offset_bytes == 0).map(|packed| packed.entry.blob);
         if !fetch::all_here(velod, samples)? && fetch::tree_is_here(velod, tree)? {
@@ -102,7 +102,7 @@ impl Get<'_> {
         selection: &Selection<'_>,
         dest: &Path,
         request: &Request,
-        begun: Instant,
+        started: Instant,
     ) -> anyhow::Result<Summary> {
         let mut indexes: Vec<usize> = (0..selection.len()).collect();
         if request.dry_run && !dest.exists() {
@@ -148,7 +148,7 @@ impl Get<'_> {
             save_pinned(self.node, velod, &destination, removed, self.limits.interrupt, self.progress)?;
         }
         let plan = Plan { id, selection, indexes: &indexes, survey: &survey, request, keep, replacement };
-        let result = Update::new(self, velod, &mut destination, plan).run(&mut summary, begun);
+        let result = Update::new(self, velod, &mut destination, plan).run(&mut summary, started);
         if !was_empty {
             compare::remove_leftovers(selection, destination.fd(), result.is_err());
         }

@@ -8,10 +8,10 @@ use velo_object::{BlobId, Entry, ObjectId, ObjectKind};
 use velo_socket::Client;
 
 use super::content::{Brought, Contents};
-use super::sink::{Job, are_here};
 use super::fetch::{self, Outcome};
 use super::in_place::{self, Register};
 use super::selection::Selection;
+use super::sink::{Job, are_here};
 use super::source::Content;
 use super::source::{Damaged, MAX_REPAIRS};
 use super::staging::{Replacement, Slot, Staging};
@@ -68,7 +68,7 @@ impl<'a, 'g> Update<'a, 'g> {
         Self { get, velod, destination, plan, staging, received, unavailable, stall: None, traffic }
     }
 
-    pub fn run(mut self, summary: &mut Summary, begun: Instant) -> anyhow::Result<()> {
+    pub fn run(mut self, summary: &mut Summary, started: Instant) -> anyhow::Result<()> {
         let Plan { selection, indexes, survey, request, keep, .. } = self.plan;
         let changed: HashSet<usize> = indexes.iter().copied().collect();
         if keep.is_in_place() {
@@ -91,7 +91,7 @@ impl<'a, 'g> Update<'a, 'g> {
             self.delete(&survey.obstacles)?;
         }
         let copied = self.transfer()?;
-        summary.transfer_seconds = begun.elapsed().as_secs_f64();
+        summary.transfer_seconds = started.elapsed().as_secs_f64();
         let received = &changed - &copied.iter().copied().collect();
         self.copy(copied, summary)?;
         self.check_available()?;
@@ -110,7 +110,8 @@ impl<'a, 'g> Update<'a, 'g> {
                 self.velod,
                 &sinks.map(|(_, sink)| sink.whole()).collect::<Vec<_>>(),
             );
-            // Duplicates and unchanged files become locations too, so that any one of equal files can be deleted.
+            // Duplicates and unchanged files become locations too, so that any one of equal files can be
+            // deleted.
             let others = (0..selection.len()).filter(|index| !received.contains(index));
             in_place::register_entries(
                 self.get.node,
@@ -139,13 +140,13 @@ impl<'a, 'g> Update<'a, 'g> {
             fetch::builds(self.get.node, id)
         };
         self.traffic.jobs += builds.len() as u64;
-        let (mut sunk, mut direct, mut copied) = (HashSet::new(), Vec::new(), Vec::new());
+        let (mut direct_blobs, mut direct, mut copied) = (HashSet::new(), Vec::new(), Vec::new());
         for &index in indexes {
             let entry = selection.entry(index);
             let is_direct = keep.is_large(&entry)
                 && keep.writes_directly(self.velod.stat_one(entry.blob)?.as_ref())
                 && !builds.contains(&entry.blob)
-                && sunk.insert(entry.blob);
+                && direct_blobs.insert(entry.blob);
             if is_direct { direct.push(index) } else { copied.push(index) }
         }
         // Nodes that get the same tree find each other by its id. A job for the tree would copy the staged
@@ -157,7 +158,7 @@ impl<'a, 'g> Update<'a, 'g> {
             let kept: Vec<usize> =
                 if keep == Keep::Nothing { copied.clone() } else { (0..selection.len()).collect() };
             self.fetch_blobs(
-                self.containers(&kept).into_iter().flatten().filter(|blob| !sunk.contains(blob)),
+                self.containers(&kept).into_iter().flatten().filter(|blob| !direct_blobs.contains(blob)),
             )?;
         } else if direct.is_empty() && !fetch::tree_is_here(self.velod, selection.tree)? {
             self.fetch(&[id])?;
@@ -165,7 +166,7 @@ impl<'a, 'g> Update<'a, 'g> {
         let duplicates: HashSet<BlobId> = copied
             .iter()
             .map(|&index| selection.entry(index).blob)
-            .filter(|blob| sunk.contains(blob))
+            .filter(|blob| direct_blobs.contains(blob))
             .collect();
         let batch_size = if replacement == Replacement::OneAtATime { 1 } else { MAX_SINKS };
         let mut batches = direct.chunks(batch_size).peekable();
@@ -242,8 +243,8 @@ impl<'a, 'g> Update<'a, 'g> {
             }
             self.get.progress.phase("writing");
             self.get.progress.total(selection.bytes_of(&indexes));
-            let mut brought = Brought::to(self.get.node, self.get.limits);
-            let mut contents = Contents::of(self.velod, &mut brought, selection.tree, self.received.clone());
+            let mut opener = Brought::to(self.get.node, self.get.limits);
+            let mut contents = Contents::of(self.velod, &mut opener, selection.tree, self.received.clone());
             let writer = Writer {
                 selection,
                 link: self.get.options.link,

@@ -73,7 +73,7 @@ impl Writer<'_> {
         let shared = Shared { queue: Mutex::new(receive), error, done_bytes, written };
         let (is_staged, mut staged) = (self.replacement == Replacement::Together, Vec::new());
         let threads = if self.replacement == Replacement::OneAtATime { 1 } else { threads() };
-        let fed = std::thread::scope(|scope| {
+        let dispatched = std::thread::scope(|scope| {
             let spawn = |_| scope.spawn(|| self.work(&shared));
             let workers: Vec<_> = (0..threads.min(indexes.len())).map(spawn).collect();
             // The threads end when this block drops the sender.
@@ -115,7 +115,7 @@ impl Writer<'_> {
             }
             anyhow::Ok(())
         });
-        shared.error.into_inner().map_or(fed, Err)?;
+        shared.error.into_inner().map_or(dispatched, Err)?;
         self.interrupt.check()?;
         progress.set(shared.done_bytes.into_inner(), "");
         let mut written = shared.written.into_inner();
@@ -214,7 +214,7 @@ mod tests {
     }
 
     #[test]
-    fn a_failure_leaves_what_was_there() {
+    fn a_failure_keeps_the_old_file() {
         let dir = tempfile::tempdir().unwrap();
         std::fs::write(dir.path().join("name"), b"old").unwrap();
         let mut new = placement(dir.path(), "name", EntryKind::File, b"new");

@@ -30,21 +30,21 @@ pub fn start(node: &Node, dir: &Path, arguments: &[OsString]) -> anyhow::Result<
     command.current_dir("/");
     let child = command.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(log).spawn();
     let mut child = child.context("cannot start the process that serves the mount")?;
-    let mut answer = String::new();
-    if let Some(said) = child.stdout.take() {
-        BufReader::new(said).read_line(&mut answer)?;
+    let mut response = String::new();
+    if let Some(stdout) = child.stdout.take() {
+        BufReader::new(stdout).read_line(&mut response)?;
     }
-    let Ok(answer) = serde_json::from_str::<Value>(&answer) else {
+    let Ok(response) = serde_json::from_str::<Value>(&response) else {
         bail!("the process that serves the mount has ended: see {}", log_path.display());
     };
-    if answer["ok"] != true {
+    if response["ok"] != true {
         let _ = child.wait();
-        let status = answer["status"].as_u64().and_then(|status| status.try_into().ok()).unwrap_or(FAILED);
-        let reason = answer["error"].as_str().unwrap_or_default().to_owned();
+        let status = response["status"].as_u64().and_then(|status| status.try_into().ok()).unwrap_or(FAILED);
+        let reason = response["error"].as_str().unwrap_or_default().to_owned();
         node.output.failure(&anyhow::Error::msg(reason), status);
         return Err(Said(status).into());
     }
-    node.output.answer(&answer, || {
+    node.output.answer(&response, || {
         if node.output.quiet {
             return String::new();
         }

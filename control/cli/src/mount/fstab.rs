@@ -1,6 +1,7 @@
 //! `mount.velo`: the name by which `mount`(8) runs this program, for /etc/fstab and systemd.
 //!
-//! It is called as `mount.velo SOURCE DIR [-sfnv] [-N NAMESPACE] [-o OPTIONS] [-t TYPE]`. That becomes `velo mount --background …`.
+//! It is called as `mount.velo SOURCE DIR [-sfnv] [-N NAMESPACE] [-o OPTIONS] [-t TYPE]`. That becomes `velo
+//! mount --background …`.
 
 use std::ffi::{OsStr, OsString};
 use std::path::Path;
@@ -48,7 +49,7 @@ pub fn translate(arguments: Vec<OsString>) -> Result<Option<Vec<OsString>>, Stri
     if own != Some(OsStr::new(NAME)) {
         return Ok(Some(arguments));
     }
-    let mut places = Vec::new();
+    let mut operands = Vec::new();
     let (mut global, mut flags) = (vec![OsString::from("velo")], Vec::new());
     let (mut is_fake, mut ignores_unknown) = (false, false);
     let mut options = Vec::new();
@@ -56,7 +57,7 @@ pub fn translate(arguments: Vec<OsString>) -> Result<Option<Vec<OsString>>, Stri
     while let Some(argument) = rest.next() {
         let text = argument.to_string_lossy().into_owned();
         match text.strip_prefix('-').filter(|letters| !letters.is_empty()) {
-            None => places.push(argument),
+            None => operands.push(argument),
             Some("o") => options.extend(rest.next()),
             Some("N" | "t") => _ = rest.next(),
             Some(letters) => {
@@ -84,7 +85,7 @@ pub fn translate(arguments: Vec<OsString>) -> Result<Option<Vec<OsString>>, Stri
     if is_fake {
         return Ok(None);
     }
-    let [what, dir] = <[OsString; 2]>::try_from(places)
+    let [what, dir] = <[OsString; 2]>::try_from(operands)
         .map_err(|_| format!("{NAME} needs an id, a name or a URL, and a directory"))?;
     global.extend(["--quiet".into(), "mount".into(), "--background".into()]);
     global.extend(flags);
@@ -111,7 +112,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_unknown_is_refused_by_name() {
+    fn an_unknown_option_is_named_in_the_error() {
         let refused = translated("mount.velo a /b -o ro,uid=5").expect_err("an unknown option");
         assert!(refused.contains("`uid=5`"), "{refused}");
         assert!(translated("mount.velo a /b -s -o uid=5").is_ok());

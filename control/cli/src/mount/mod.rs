@@ -91,7 +91,7 @@ pub fn size_of(
     id: ObjectId,
     interrupt: &Interrupt,
 ) -> anyhow::Result<Named> {
-    let mut began = Instant::now();
+    let mut started = Instant::now();
     let mut job = None;
     let found = loop {
         match velod.open(id.blob, true) {
@@ -102,12 +102,12 @@ pub fn size_of(
         if job.is_none() {
             job = Some(Supplier::new(node, id).fetch(id).map_err(Failure::unreachable)?);
         }
-        if began.elapsed() >= PATIENCE {
+        if started.elapsed() >= PATIENCE {
             // Building a large version can take longer.
             if velod.jobs()?.iter().any(|status| {
                 Some(status.job) == job && status.state == JobState::Running && status.total_bytes > 0
             }) {
-                began = Instant::now();
+                started = Instant::now();
                 continue;
             }
             break Err(Failure::unreachable(format!("no reachable node has {id}: try again")));

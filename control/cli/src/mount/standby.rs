@@ -33,7 +33,7 @@ impl Successor {
         node: &Node,
         dir: &Path,
         arguments: &[OsString],
-        legacy: &Legacy,
+        handover: &Legacy,
         has_log: bool,
     ) -> anyhow::Result<Self> {
         let log = if has_log {
@@ -49,7 +49,7 @@ impl Successor {
         command.arg(dir.canonicalize()?).current_dir("/");
         command.stdin(Stdio::from(OwnedFd::from(from))).stdout(Stdio::null()).stderr(log);
         // Send the state first, because this process may be killed at any moment. The socket buffers it.
-        legacy.send(&to)?;
+        handover.send(&to)?;
         let mut signals = Vec::new();
         for signal in [SIGHUP, SIGINT, SIGTERM] {
             signals.push(pipe::register(signal, to.try_clone()?)?);

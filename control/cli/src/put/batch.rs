@@ -35,22 +35,22 @@ pub fn divide(mut rest: &[Found]) -> Vec<Batch<'_>> {
             found.size_bytes <= PACKED_FILE_BYTES && bytes + found.size_bytes <= CONTENT_BYTES
         });
         let files = longest(rest, FILES, |found, bytes| found.kind != Kind::Symlink && bytes < BYTES);
-        let (some, later) = rest.split_at(small.max(files));
-        batches.push(if small >= files { Batch::Contents(some) } else { Batch::Descriptors(some) });
+        let (batch, later) = rest.split_at(small.max(files));
+        batches.push(if small >= files { Batch::Contents(batch) } else { Batch::Descriptors(batch) });
         rest = later;
     }
     batches
 }
 
 /// Returns the length of the longest prefix that fits. `fits` receives each entry and the bytes before it.
-fn longest(found: &[Found], most: usize, fits: impl Fn(&Found, u64) -> bool) -> usize {
+fn longest(found: &[Found], max: usize, fits: impl Fn(&Found, u64) -> bool) -> usize {
     let mut bytes = 0;
     let fits = |found: &&Found| {
         let before = bytes;
         bytes += found.size_bytes;
         fits(found, before)
     };
-    found.iter().take(most).take_while(fits).count()
+    found.iter().take(max).take_while(fits).count()
 }
 
 /// The bytes of the files and the targets of the links.

@@ -1,5 +1,5 @@
-//! Puts a file or a directory into the store of this node: this process opens the files with its own rights, and velod
-//! hashes and keeps them.
+//! Puts a file or a directory into the store of this node: this process opens the files with its own rights,
+//! and velod hashes and keeps them.
 
 mod batch;
 mod walk;
@@ -82,9 +82,9 @@ impl Summary {
 impl Summary {
     /// Counts the files that were kept in place, and those that were copied.
     fn count_in_place(&mut self, velod: &mut Client, files: &[Ingested]) -> anyhow::Result<()> {
-        for some in files.chunks(STATED) {
-            let stats = velod.stat(some.iter().map(|file| file.blob).collect())?;
-            for (file, stat) in some.iter().zip(stats) {
+        for batch in files.chunks(STATED) {
+            let stats = velod.stat(batch.iter().map(|file| file.blob).collect())?;
+            for (file, stat) in batch.iter().zip(stats) {
                 if stat.as_ref().is_some_and(is_elsewhere) {
                     self.in_place_bytes += file.size_bytes;
                 } else {
@@ -433,9 +433,9 @@ fn with_content(found: &[Found]) -> impl Iterator<Item = &Found> {
 }
 
 /// Checks that velod returned one result for each file.
-fn all(done: &[Ingested], asked: usize) -> anyhow::Result<()> {
-    if done.len() != asked {
-        bail!("velod stored {} of {asked} blobs: run the same release of velo and velod", done.len());
+fn all(done: &[Ingested], expected: usize) -> anyhow::Result<()> {
+    if done.len() != expected {
+        bail!("velod stored {} of {expected} blobs: run the same release of velo and velod", done.len());
     }
     Ok(())
 }

@@ -293,7 +293,7 @@ mod tests {
     }
 
     #[test]
-    fn links_are_followed_where_that_is_asked_for() {
+    fn links_are_followed_on_request() {
         let dir = tempfile::tempdir().unwrap();
         let at = |name: &str| dir.path().join(name);
         std::fs::create_dir_all(at("blobs/more")).unwrap();
@@ -319,7 +319,7 @@ mod tests {
     }
 
     #[test]
-    fn links_out_of_the_tree_are_told_apart() {
+    fn links_out_of_the_tree_are_detected() {
         for (path, target, outside) in [
             ("a", "../../blobs/1", true),
             ("a/b", "../c", false),

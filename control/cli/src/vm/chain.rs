@@ -46,8 +46,8 @@ pub struct Loader<'a> {
 }
 
 impl<'a> Loader<'a> {
-    /// Runs `attempt`, and repeats it if it fails on bad data. Damaged blobs are quarantined and fetched again.
-    /// If none is damaged, the deltas themselves are wrong, and the next attempt avoids them.
+    /// Runs `attempt`, and repeats it if it fails on bad data. Damaged blobs are quarantined and fetched
+    /// again. If none is damaged, the deltas themselves are wrong, and the next attempt avoids them.
     pub fn with_repair<T>(
         node: &'a Node,
         limits: Limits<'a>,
@@ -123,7 +123,8 @@ impl<'a> Loader<'a> {
         })
     }
 
-    /// Fetches the missing blobs of a chain, and opens its target. `start` is the user's file with its start, if any.
+    /// Fetches the missing blobs of a chain, and opens its target. `start` is the user's file with its start,
+    /// if any.
     pub fn open(
         &mut self,
         velod: &mut Client,

@@ -26,7 +26,8 @@ const SAMPLE_BYTES: u64 = 4096;
 /// that refers to host files.
 #[derive(Debug, Clone, clap::Args)]
 pub struct Format {
-    /// Format of the image, as `qemu-img` names it (qcow2, vmdk, …). Velo stores the raw image inside. Needs qemu-img
+    /// Format of the image, as `qemu-img` names it (qcow2, vmdk, …). Velo stores the raw image inside. Needs
+    /// qemu-img
     #[arg(long, default_value = "raw")]
     format: String,
     /// Name of a snapshot inside the image, to store instead of its present state
@@ -116,9 +117,9 @@ impl Format {
         }
         // An absolute path cannot be mistaken for an option or a protocol.
         let image = if uri.is_some() { image.to_owned() } else { std::path::absolute(image)? };
-        let said = scratch.path().join("said");
+        let message = scratch.path().join("said");
         convert.arg(&image).arg(&path).stdin(Stdio::null()).stdout(Stdio::null());
-        convert.stderr(File::create_new(&said).context("cannot create a temporary file")?);
+        convert.stderr(File::create_new(&message).context("cannot create a temporary file")?);
         progress.phase("converting");
         let mut program = Program(convert.spawn().map_err(|error| self.missing("qemu-img", error))?);
         let status = loop {
@@ -129,8 +130,8 @@ impl Format {
             std::thread::sleep(Duration::from_millis(5));
         };
         if !status.success() {
-            let said = String::from_utf8_lossy(&std::fs::read(&said)?).trim().to_owned();
-            return Err(Failure::usage(format!("qemu-img cannot read {}: {said}", image.display())));
+            let message = String::from_utf8_lossy(&std::fs::read(&message)?).trim().to_owned();
+            return Err(Failure::usage(format!("qemu-img cannot read {}: {message}", image.display())));
         }
         Ok(Raw { path, over: None, _scratch: Some(scratch) })
     }
@@ -140,9 +141,13 @@ impl Format {
         let mut info = Command::new("qemu-img");
         info.args(["info", "--output=json", "-f", &self.format]).arg(std::path::absolute(image)?);
         let output = info.stdin(Stdio::null()).output().map_err(|error| self.missing("qemu-img", error))?;
-        let said = String::from_utf8_lossy(&output.stderr);
+        let message = String::from_utf8_lossy(&output.stderr);
         if !output.status.success() {
-            return Err(Failure::usage(format!("qemu-img cannot read {}: {}", image.display(), said.trim())));
+            return Err(Failure::usage(format!(
+                "qemu-img cannot read {}: {}",
+                image.display(),
+                message.trim()
+            )));
         }
         let info: serde_json::Value = serde_json::from_slice(&output.stdout).context("qemu-img's answer")?;
         let bitmaps = info["format-specific"]["data"]["bitmaps"].as_array();
@@ -175,14 +180,14 @@ impl Format {
         let server = command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::piped()).spawn();
         let mut server = Program(server.map_err(|error| self.missing("qemu-nbd", error))?);
         let refused =
-            |said: &str| Failure::usage(format!("qemu-nbd cannot serve {}: {said}", image.display()));
-        let begun = Instant::now();
+            |message: &str| Failure::usage(format!("qemu-nbd cannot serve {}: {message}", image.display()));
+        let started = Instant::now();
         while !socket.exists() {
             interrupt.check()?;
             if server.0.try_wait()?.is_some() {
                 return Err(refused(&server.end()));
             }
-            if begun.elapsed() > PATIENCE {
+            if started.elapsed() > PATIENCE {
                 bail!("qemu-nbd did not open {} within {} s", image.display(), PATIENCE.as_secs());
             }
             std::thread::sleep(Duration::from_millis(5));
@@ -191,8 +196,8 @@ impl Format {
         // qemu-nbd may report a missing bitmap only now, on its standard error.
         let uri = Uri::parse(&uri).context("a path in UTF-8")?;
         changed(&uri, bitmap, interrupt, progress).map_err(|error| match server.end() {
-            said if said.is_empty() || interrupt.is_set() => error,
-            said => refused(&said),
+            message if message.is_empty() || interrupt.is_set() => error,
+            message => refused(&message),
         })
     }
 
@@ -211,8 +216,8 @@ impl Program {
     /// Kills the process and returns its standard error.
     fn end(&mut self) -> String {
         let _ = self.0.kill();
-        let said = self.0.stderr.take().and_then(|errors| std::io::read_to_string(errors).ok());
-        said.unwrap_or_default().trim().to_owned()
+        let message = self.0.stderr.take().and_then(|errors| std::io::read_to_string(errors).ok());
+        message.unwrap_or_default().trim().to_owned()
     }
 }
 
@@ -258,28 +263,28 @@ fn changed(uri: &Uri, bitmap: &str, interrupt: &Interrupt, progress: &mut Progre
 
 /// Returns evenly spaced sample ranges.
 fn spread(size_bytes: u64) -> impl Iterator<Item = Range<u64>> {
-    let places = size_bytes / SAMPLE_BYTES;
-    let step = places.div_ceil(SAMPLES).max(1) as usize;
-    (0..places).step_by(step).map(|place| place * SAMPLE_BYTES..(place + 1) * SAMPLE_BYTES)
+    let samples = size_bytes / SAMPLE_BYTES;
+    let step = samples.div_ceil(SAMPLES).max(1) as usize;
+    (0..samples).step_by(step).map(|sample| sample * SAMPLE_BYTES..(sample + 1) * SAMPLE_BYTES)
 }
 
 /// Subtracts the sorted ranges `dirty`. The result is sorted and disjoint.
-fn outside(dirty: &[Range<u64>], mut places: Vec<Range<u64>>) -> Vec<Range<u64>> {
-    places.sort_by_key(|place| place.start);
+fn outside(dirty: &[Range<u64>], mut samples: Vec<Range<u64>>) -> Vec<Range<u64>> {
+    samples.sort_by_key(|sample| sample.start);
     let (mut clean, mut done) = (Vec::new(), 0);
-    for place in places {
-        let mut at = place.start.max(done);
+    for sample in samples {
+        let mut at = sample.start.max(done);
         let next = dirty.partition_point(|range| range.end <= at);
-        for range in dirty[next..].iter().take_while(|range| range.start < place.end) {
+        for range in dirty[next..].iter().take_while(|range| range.start < sample.end) {
             if at < range.start {
                 clean.push(at..range.start);
             }
             at = range.end;
         }
-        if at < place.end {
-            clean.push(at..place.end);
+        if at < sample.end {
+            clean.push(at..sample.end);
         }
-        done = done.max(place.end);
+        done = done.max(sample.end);
     }
     clean
 }
@@ -289,7 +294,7 @@ mod tests {
     use super::outside;
 
     #[test]
-    fn what_is_compared_is_not_dirty_and_comes_once() {
+    fn compared_ranges_are_clean_and_disjoint() {
         let dirty = [10..20, 30..40, 90..95];
         assert_eq!(outside(&dirty, vec![35..50, 0..15, 5..32]), [0..10, 20..30, 40..50]);
         assert_eq!(outside(&dirty, vec![12..18, 92..100, 101..102]), [95..100, 101..102]);

@@ -80,7 +80,8 @@ impl Device {
         let request = Request::IngestSized { size_bytes: self.size_bytes };
         let response = std::thread::scope(|scope| {
             let call = scope.spawn(|| velod.call(&request, &[self.file.as_fd()]));
-            // velod shares the file position. It shows the progress, and moving it to the end aborts the read.
+            // velod shares the file position. It shows the progress, and moving it to the end aborts the
+            // read.
             while !call.is_finished() {
                 if interrupt.is_set() {
                     let _ = (&self.file).seek(SeekFrom::End(0));

@@ -46,7 +46,7 @@ pub struct Got {
 
 impl Got {
     pub fn text(&self, dest: &Path) -> String {
-        let how = match self.way {
+        let method = match self.way {
             "deltas" => format!("over {}", output::count(self.deltas as u64, "delta")),
             "pieces" => "only pieces that differ".to_owned(),
             "copied" => "copied from the given file".to_owned(),
@@ -55,7 +55,7 @@ impl Got {
         };
         let received = output::bytes(self.traffic.received_bytes);
         let (size, seconds) = (output::bytes(self.bytes), output::seconds(self.seconds));
-        format!("{}: {size} in {seconds}, {how}; {received} received; {}", dest.display(), self.id)
+        format!("{}: {size} in {seconds}, {method}; {received} received; {}", dest.display(), self.id)
     }
 }
 
@@ -73,7 +73,7 @@ pub struct Get<'a> {
 impl Get<'_> {
     /// Gets `what` into the file `dest`. `from`: a file that holds an earlier version.
     pub fn run(mut self, what: &str, dest: &Path, from: Option<&Path>) -> anyhow::Result<Got> {
-        let begun = Instant::now();
+        let started = Instant::now();
         if get::special::is_special(dest) {
             return Err(Failure::usage(format!(
                 "{} is not a file: give a file, or overwrite a block device with `velo vm get --device`",
@@ -88,7 +88,7 @@ impl Get<'_> {
         }
         let target = image(self.node, what)?;
         Loader::with_repair(self.node, self.limits, |loader| {
-            self.write_file(loader, target, dest, from, begun)
+            self.write_file(loader, target, dest, from, started)
         })
     }
 
@@ -98,7 +98,7 @@ impl Get<'_> {
         target: BlobId,
         dest: &Path,
         from: Option<&Path>,
-        begun: Instant,
+        started: Instant,
     ) -> anyhow::Result<Got> {
         let mut velod = self.node.velod()?;
         let mut own = from.map(|from| self.own(from)).transpose()?;
@@ -108,24 +108,24 @@ impl Get<'_> {
         }
         // DEST often holds the previous version, so hash it unless nothing has to be fetched.
         if own.is_none() && plan.missing_bytes > 0 && dest.is_file() {
-            let there = self.own(dest)?;
-            if there.0.named().blob == target {
+            let existing = self.own(dest)?;
+            if existing.0.named().blob == target {
                 return Ok(self.got(
                     target,
-                    there.0.named().size_bytes,
+                    existing.0.named().size_bytes,
                     "unchanged",
                     0,
                     Traffic::default(),
-                    begun,
+                    started,
                 ));
             }
-            plan = self.find(loader, target, Some(&there))?;
-            own = Some(there);
+            plan = self.find(loader, target, Some(&existing))?;
+            own = Some(existing);
         }
         // A user's file that already holds the target is copied like any other base.
         let is_own = own.as_ref().is_some_and(|(version, _)| version.named().blob == target);
         if plan.chain.links.is_empty() && !is_own {
-            return self.whole(&mut velod, target, dest, &plan, own, begun);
+            return self.whole(&mut velod, target, dest, &plan, own, started);
         }
         let (base, stamped) = own.filter(|(version, _)| version.named().blob == plan.chain.start).unzip();
         let (version, traffic) = loader.open(&mut velod, &plan, base, self.progress)?;
@@ -140,12 +140,12 @@ impl Get<'_> {
         }
         sink.finish()?;
         let way = if version.steps() == 0 { "copied" } else { "deltas" };
-        Ok(self.got(target, bytes, way, version.steps(), traffic, begun))
+        Ok(self.got(target, bytes, way, version.steps(), traffic, started))
     }
 
     /// Overwrites the block device `dest` with `what`.
     pub fn onto_device(mut self, what: &str, dest: &Path) -> anyhow::Result<Got> {
-        let begun = Instant::now();
+        let started = Instant::now();
         let device = Device::destination(dest)?;
         let target = image(self.node, what)?;
         let mut velod = self.node.velod()?;
@@ -154,7 +154,7 @@ impl Get<'_> {
             let (version, traffic) = loader.open(&mut velod, &plan, None, self.progress)?;
             device.write(&version, self.progress, self.limits.interrupt)?;
             let way = if version.steps() == 0 { "whole" } else { "deltas" };
-            Ok(self.got(target, version.named().size_bytes, way, version.steps(), traffic, begun))
+            Ok(self.got(target, version.named().size_bytes, way, version.steps(), traffic, started))
         })
     }
 
@@ -193,7 +193,7 @@ impl Get<'_> {
         dest: &Path,
         plan: &Plan,
         own: Option<(Version, Stamped)>,
-        begun: Instant,
+        started: Instant,
     ) -> anyhow::Result<Got> {
         let size = plan.missing_bytes;
         let base = match own {
@@ -210,7 +210,7 @@ impl Get<'_> {
             let sinks = [sink];
             let traffic = get::pull_into(self.node, velod, &sinks, self.limits, self.progress)?;
             let size = sinks[0].finish()?.size_bytes;
-            return Ok(self.got(target, size, "pieces", 0, traffic, begun));
+            return Ok(self.got(target, size, "pieces", 0, traffic, started));
         }
         let done = self.plain().run(&target.to_string(), dest)?;
         Ok(Got {
@@ -220,7 +220,7 @@ impl Get<'_> {
             way: if done.unchanged_entries > 0 { "unchanged" } else { "whole" },
             deltas: 0,
             traffic: done.traffic,
-            seconds: begun.elapsed().as_secs_f64(),
+            seconds: started.elapsed().as_secs_f64(),
         })
     }
 
@@ -273,7 +273,7 @@ impl Get<'_> {
         way: &'static str,
         deltas: usize,
         traffic: Traffic,
-        begun: Instant,
+        started: Instant,
     ) -> Got {
         Got {
             ok: true,
@@ -282,7 +282,7 @@ impl Get<'_> {
             way,
             deltas,
             traffic,
-            seconds: begun.elapsed().as_secs_f64(),
+            seconds: started.elapsed().as_secs_f64(),
         }
     }
 }

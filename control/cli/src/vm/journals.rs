@@ -1,7 +1,8 @@
 //! Locates the ranges of a disk that change with every write to its file systems: partition tables,
 //! superblocks and journals. Two states that agree there are almost certainly equal.
 //!
-//! Offsets are those of the UEFI specification (GPT), of the kernel's `fs/ext4/ext4.h` and of `fs/xfs/libxfs/xfs_format.h`.
+//! Offsets are those of the UEFI specification (GPT), of the kernel's `fs/ext4/ext4.h` and of
+//! `fs/xfs/libxfs/xfs_format.h`.
 
 use std::ops::Range;
 
@@ -120,7 +121,8 @@ mod tests {
 
     use super::*;
 
-    /// A partition with a real file system at 1 MiB of a disk with this partition table. None where the program is missing.
+    /// A partition with a real file system at 1 MiB of a disk with this partition table. None where the
+    /// program is missing.
     fn disk(make: &[&str], gpt: bool) -> Option<(File, u64)> {
         const START: u64 = 1 << 20;
         let dir = tempfile::tempdir().expect("a folder");
@@ -156,9 +158,9 @@ mod tests {
         let ranges = ranges(size_bytes, &mut read).expect("it can be read");
         assert!(ranges.iter().all(|range| range.end <= size_bytes));
         ranges.iter().any(|range| {
-            let mut there = vec![0; magic.len()];
-            disk.read_exact_at(&mut there, range.start).expect("it can be read");
-            there == magic
+            let mut existing = vec![0; magic.len()];
+            disk.read_exact_at(&mut existing, range.start).expect("it can be read");
+            existing == magic
         })
     }
 
@@ -183,7 +185,7 @@ mod tests {
     }
 
     #[test]
-    fn whatever_a_disk_holds_the_places_lie_on_it() {
+    fn ranges_stay_within_a_disk_with_random_content() {
         let mut random = 1u64;
         for round in 0..2000 {
             let mut content = vec![0u8; 70_000];

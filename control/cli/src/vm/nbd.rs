@@ -80,10 +80,10 @@ impl Uri {
 
 /// Connects, and retries while a new server does not listen yet.
 fn connect(path: &str) -> std::io::Result<UnixStream> {
-    let begun = Instant::now();
+    let started = Instant::now();
     loop {
         match UnixStream::connect(path) {
-            Err(error) if error.kind() == ErrorKind::ConnectionRefused && begun.elapsed() < BEGINS => {
+            Err(error) if error.kind() == ErrorKind::ConnectionRefused && started.elapsed() < BEGINS => {
                 std::thread::sleep(Duration::from_millis(10));
             }
             connected => return connected,
@@ -146,7 +146,7 @@ impl Export {
         let (mut at, size_bytes) = (0, self.size_bytes);
         while at < size_bytes {
             let len = STATUS_BYTES.min(size_bytes - at);
-            let begun = at;
+            let started = at;
             self.request(number::CMD_BLOCK_STATUS, at, len as u32, |kind, payload| {
                 ensure!(kind == number::REPLY_BLOCK_STATUS && payload.len() >= 4, "no extents in its answer");
                 if Some(word(payload)) != context {
@@ -164,7 +164,7 @@ impl Export {
                 }
                 Ok(())
             })?;
-            ensure!(at > begun, "its answer has no extents after byte {at}");
+            ensure!(at > started, "its answer has no extents after byte {at}");
         }
         Ok(ranges)
     }
@@ -280,8 +280,8 @@ impl Export {
             let payload = self.payload(word(&head[16..]))?;
             // Errors have the highest bit: a number, and a text with its length.
             if kind >> 15 == 1 {
-                let said = payload.get(6..).unwrap_or_default();
-                bail!("the NBD server reported an error: {}", String::from_utf8_lossy(said));
+                let message = payload.get(6..).unwrap_or_default();
+                bail!("the NBD server reported an error: {}", String::from_utf8_lossy(message));
             }
             if kind != 0 {
                 part(kind, &payload).context("the NBD server")?;
@@ -334,7 +334,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn uris_say_where_an_export_is() {
+    fn uris_are_parsed() {
         let unix = |socket: &str| Server::Unix(socket.to_owned());
         let tcp = |host: &str| Server::Tcp(host.to_owned());
         for (text, server, export) in [
@@ -354,12 +354,12 @@ mod tests {
     }
 
     #[test]
-    fn a_server_that_answers_nonsense_is_an_error() {
-        for answer in
+    fn an_invalid_handshake_is_an_error() {
+        for response in
             [&b"NBDMAGICIHAVEOPT\0\x03nonsense that is long enough"[..], b"HTTP/1.1 400", &HANDSHAKE]
         {
             let (ours, mut theirs) = UnixStream::pair().expect("a pair");
-            theirs.write_all(answer).expect("room");
+            theirs.write_all(response).expect("room");
             theirs.shutdown(std::net::Shutdown::Write).expect("open");
             let mut export = Export { stream: Box::new(ours), size_bytes: 0, bitmap: None, allocation: None };
             assert!(export.handshake("disk", "bitmap").is_err());

@@ -55,7 +55,8 @@ pub fn store(
 ) -> anyhow::Result<BlobId> {
     let mut retries = 2;
     loop {
-        // velod copies the file, because it is writable. The copy is cache, and can be evicted before the pin.
+        // velod copies the file, because it is writable. The copy is cache, and can be evicted before the
+        // pin.
         let id = velod.adopt(file.metadata()?.len(), file.as_fd())?.blob;
         match velod.call(&pin_request(&chain_with(id), pin), &[]) {
             Err(error) if error.code() == Some(ErrorCode::NotFound) && retries > 0 => retries -= 1,

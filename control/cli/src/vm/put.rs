@@ -58,7 +58,7 @@ impl Put<'_> {
     }
 
     fn attempt(&mut self, loader: &mut Loader<'_>, image: &Raw, base: &str) -> anyhow::Result<Done> {
-        let begun = Instant::now();
+        let started = Instant::now();
         let path = image.path();
         let context = || format!("cannot read {}", path.display());
         let is_device = Device::is_at(path);
@@ -141,7 +141,7 @@ impl Put<'_> {
             base: base.named().blob.to_string(),
             delta: link.map(|link| link.delta.to_string()),
             delta_bytes: link.map_or(0, |_| encoded.delta_bytes),
-            seconds: begun.elapsed().as_secs_f64(),
+            seconds: started.elapsed().as_secs_f64(),
         })
     }
 }
@@ -220,17 +220,17 @@ fn probe(path: &Path) -> std::io::Result<Holes> {
 
 /// Rejects a bitmap that was not started at `base`, by comparing the unmarked ranges `unchanged`.
 fn check_base(base: &Version, file: &File, unchanged: &[Range<u64>]) -> anyhow::Result<()> {
-    let (mut own, mut there) = (vec![0; PIECE_BYTES as usize], vec![0; PIECE_BYTES as usize]);
+    let (mut own, mut existing) = (vec![0; PIECE_BYTES as usize], vec![0; PIECE_BYTES as usize]);
     for range in unchanged {
         let mut at = range.start;
         while at < range.end {
             let in_piece = at % PIECE_BYTES;
             let len = (PIECE_BYTES - in_piece).min(range.end - at) as usize;
-            let (own, there) = (&mut own[..len], &mut there[..len]);
+            let (own, existing) = (&mut own[..len], &mut existing[..len]);
             file.read_exact_at(own, at)?;
             // Beyond its end the base reads as zeros, like the new part of a disk that has grown.
-            base.read(at / PIECE_BYTES, in_piece as usize, there)?;
-            if own != there {
+            base.read(at / PIECE_BYTES, in_piece as usize, existing)?;
+            if own != existing {
                 return Err(Failure::usage(format!(
                     "the bitmap did not begin with {}, or the disk was shrunk since: they differ between byte {at} and {}, where nothing is marked. \
                      Put the image without --bitmap",

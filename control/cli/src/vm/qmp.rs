@@ -61,15 +61,15 @@ impl Qmp {
         self.sent += 1;
         writeln!(self.lines.get_mut(), "{}", json!({ "execute": command, "id": self.sent }))?;
         loop {
-            let mut answer = self.next()?;
+            let mut response = self.next()?;
             // Skip events, and responses to commands that timed out.
-            if answer["id"] != self.sent {
+            if response["id"] != self.sent {
                 continue;
             }
-            if let Some(error) = answer.get("error") {
+            if let Some(error) = response.get("error") {
                 bail!("QEMU refuses to {command}: {}", error["desc"].as_str().unwrap_or_default());
             }
-            return Ok(answer["return"].take());
+            return Ok(response["return"].take());
         }
     }
 
@@ -93,7 +93,7 @@ mod tests {
     /// command.
     fn qemu(path: &Path, running: bool, slow: bool) -> mpsc::Receiver<String> {
         let listener = UnixListener::bind(path).expect("a socket");
-        let (tell, told) = mpsc::channel();
+        let (tell, notified) = mpsc::channel();
         std::thread::spawn(move || {
             let (stream, _) = listener.accept().expect("a caller");
             let mut lines = BufReader::new(stream);
@@ -106,31 +106,31 @@ mod tests {
                 }
                 let asked: Value = serde_json::from_str(&line).expect("JSON");
                 let command = asked["execute"].as_str().expect("a command").to_owned();
-                let answer = json!({ "return": { "running": running }, "id": asked["id"] });
+                let response = json!({ "return": { "running": running }, "id": asked["id"] });
                 let event = json!({ "event": "STOP" });
                 if slow && command == "stop" {
-                    late = Some(answer);
+                    late = Some(response);
                 } else {
-                    for answer in late.take().into_iter().chain([event, answer]) {
-                        writeln!(lines.get_mut(), "{answer}").expect("it listens");
+                    for response in late.take().into_iter().chain([event, response]) {
+                        writeln!(lines.get_mut(), "{response}").expect("it listens");
                     }
                 }
                 let _ = tell.send(command);
             }
         });
-        told
+        notified
     }
 
     /// Returns the commands sent, and the result, for a given result of the work.
     fn commands(running: bool, slow: bool, work: anyhow::Result<()>) -> (Vec<String>, anyhow::Result<()>) {
         let dir = tempfile::tempdir().expect("a folder");
         let path = dir.path().join("qmp");
-        let told = qemu(&path, running, slow);
+        let notified = qemu(&path, running, slow);
         let timeout = if slow { Duration::from_millis(200) } else { TIMEOUT };
         let mut qmp = Qmp::connect_within(&path, timeout).expect("it answers");
         let done = qmp.while_paused(|| work);
         drop(qmp);
-        (told.iter().skip(2).collect(), done)
+        (notified.iter().skip(2).collect(), done)
     }
 
     #[test]
@@ -149,7 +149,7 @@ mod tests {
     }
 
     #[test]
-    fn a_guest_that_pauses_too_late_goes_on() {
+    fn a_guest_that_pauses_too_late_is_resumed() {
         let (sent, done) = commands(true, true, Ok(()));
         assert_eq!(sent, ["stop", "cont"]);
         assert_eq!(done.expect_err("it took too long").to_string(), "QEMU does not answer");

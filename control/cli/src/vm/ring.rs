@@ -40,28 +40,28 @@ impl Ring {
 
     /// Returns the first unused name.
     pub fn free(&self) -> Name {
-        let place = (0..).find(|place| !self.taken.contains(place)).expect("not all numbers are taken");
-        Name::Ring { ring: self.number, place }
+        let slot = (0..).find(|slot| !self.taken.contains(slot)).expect("not all numbers are taken");
+        Name::Ring { ring: self.number, place: slot }
     }
 
     /// Marks the link's slot as occupied.
     pub fn take(&mut self, link: &Link) {
-        if let Some(place) = self.place(link) {
-            self.taken.insert(place);
+        if let Some(slot) = self.place(link) {
+            self.taken.insert(slot);
         }
     }
 
     /// Frees the link's slot.
     pub fn give_back(&mut self, link: &Link) {
-        if let Some(place) = self.place(link) {
-            self.taken.remove(&place);
+        if let Some(slot) = self.place(link) {
+            self.taken.remove(&slot);
         }
     }
 
     /// Returns the link's slot if it belongs to this ring.
     fn place(&self, link: &Link) -> Option<usize> {
         match link.name {
-            Name::Ring { ring, place } if ring == self.number => Some(place),
+            Name::Ring { ring, place: slot } if ring == self.number => Some(slot),
             _ => None,
         }
     }

@@ -76,15 +76,15 @@ impl Serve<'_> {
             self.interrupt.check()?;
             std::thread::sleep(LOOK_EVERY);
         };
-        let (begun, pid) = (Instant::now(), guest.pid);
+        let (started, pid) = (Instant::now(), guest.pid);
         let fetching = Fetching { lazy: self.lazy, profile: true, timeout: PATIENCE };
         let supplier = Arc::new(Supplier::new(self.node, id));
         let memory = Memory::serve(guest, content, &self.node.paths().socket(), supplier, fetching)?;
         let bytes = output::bytes(memory.progress().bytes);
         self.node.output.note(format!("serving {bytes} of memory to process {pid}"));
-        let mut told = false;
+        let mut notified = false;
         while !memory.has_ended().context("stop the guest and resume it again, because it lacks memory")? {
-            if self.interrupt.is_set() && !std::mem::replace(&mut told, true) {
+            if self.interrupt.is_set() && !std::mem::replace(&mut notified, true) {
                 self.node.output.warn(
                     "copying the remaining memory first, because the guest would hang without it; press Ctrl-C again to exit immediately",
                 );
@@ -99,7 +99,7 @@ impl Serve<'_> {
             bytes: done.bytes,
             filled_bytes: done.filled_bytes,
             faults: done.faults,
-            seconds: begun.elapsed().as_secs_f64(),
+            seconds: started.elapsed().as_secs_f64(),
         };
         drop(memory);
         self.node.output.answer(&served, || {

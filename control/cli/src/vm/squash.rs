@@ -34,19 +34,19 @@ pub struct Squashed {
 pub fn squash(
     node: &Node,
     what: &str,
-    manner: Manner,
+    options: Manner,
     limits: Limits<'_>,
     progress: &mut Progress,
 ) -> anyhow::Result<Squashed> {
     let target = image(node, what)?;
-    Loader::with_repair(node, limits, |loader| attempt(node, loader, target, manner, limits, progress))
+    Loader::with_repair(node, limits, |loader| attempt(node, loader, target, options, limits, progress))
 }
 
 fn attempt(
     node: &Node,
     loader: &mut Loader<'_>,
     target: BlobId,
-    manner: Manner,
+    options: Manner,
     limits: Limits<'_>,
     progress: &mut Progress,
 ) -> anyhow::Result<Squashed> {
@@ -72,8 +72,8 @@ fn attempt(
         new: New::Version(&version),
         size_bytes: version.named().size_bytes,
         dirty: Some(&dirty),
-        page_bytes: manner.page_bytes,
-        compression: manner.compression(),
+        page_bytes: options.page_bytes,
+        compression: options.compression(),
         threads: threads(),
         update: None,
     };

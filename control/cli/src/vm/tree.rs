@@ -48,13 +48,14 @@ pub fn before(node: &Node, base: &str, path: &Path) -> anyhow::Result<ObjectId> 
     }
 }
 
-/// Makes deltas for `id`, which is in the store, against `base`: a file, or the large files of a directory against those of the same path.
-/// Deltas only save traffic, so a file whose base is gone or damaged gets none.
+/// Makes deltas for `id`, which is in the store, against `base`: a file, or the large files of a directory
+/// against those of the same path. Deltas only save traffic, so a file whose base is gone or damaged gets
+/// none.
 pub fn pair(
     node: &Node,
     id: ObjectId,
     base: ObjectId,
-    manner: Manner,
+    options: Manner,
     limits: Limits<'_>,
     progress: &mut Progress,
 ) -> anyhow::Result<Paired> {
@@ -91,8 +92,8 @@ pub fn pair(
             new: New::Version(&new),
             size_bytes,
             dirty: None,
-            page_bytes: manner.page_bytes,
-            compression: manner.compression(),
+            page_bytes: options.page_bytes,
+            compression: options.compression(),
             threads: threads(),
             update: None,
         };

@@ -112,7 +112,7 @@ impl Watch<'_> {
         let memory = File::open(path).with_context(|| format!("cannot read {}", path.display()))?;
         let mut qmp = self.qmp.map(Qmp::connect).transpose()?;
         let (mut velod, control) = (self.node.velod()?, self.node.control()?);
-        let mut begun = Instant::now();
+        let mut started = Instant::now();
         let mut last = Loader::with_repair(self.node, self.limits, |loader| {
             self.first(loader, &mut velod, &control, &memory)
         })?;
@@ -124,10 +124,10 @@ impl Watch<'_> {
             let little = sent_bytes <= LITTLE_BYTES || round > MOST_ROUNDS;
             let is_last = self.stop_and_copy && (qmp.is_none() || little);
             if !is_last {
-                self.rest(begun)?;
+                self.rest(started)?;
             }
             let paused = qmp.as_mut().filter(|_| is_last);
-            let since = std::mem::replace(&mut begun, Instant::now());
+            let since = std::mem::replace(&mut started, Instant::now());
             let done = match paused {
                 None => self.round(&mut velod, &control, &memory, &mut last),
                 Some(qmp) => qmp.while_paused(|| self.round(&mut velod, &control, &memory, &mut last)),
@@ -139,7 +139,7 @@ impl Watch<'_> {
                 ));
             }
             sent_bytes = encoded.delta_bytes;
-            let (lag, seconds) = (begun.elapsed().as_secs_f64(), (begun - since).as_secs_f64());
+            let (lag, seconds) = (started.elapsed().as_secs_f64(), (started - since).as_secs_f64());
             let dirty_bytes = encoded.pages * u64::from(self.manner.page_bytes);
             let report = Round {
                 ok: true,
@@ -163,10 +163,10 @@ impl Watch<'_> {
     }
 
     /// Waits for the next round.
-    fn rest(&self, begun: Instant) -> anyhow::Result<()> {
+    fn rest(&self, started: Instant) -> anyhow::Result<()> {
         loop {
             self.limits.interrupt.check()?;
-            let left = self.every.saturating_sub(begun.elapsed());
+            let left = self.every.saturating_sub(started.elapsed());
             if left.is_zero() {
                 return Ok(());
             }

@@ -16,7 +16,6 @@ use velo_socket::JobState;
 
 use super::*;
 use crate::endpoint::reader::MAX_PENDING_BLOBS;
-use crate::lock;
 use crate::ports::{git_router, hub_router, s3_router};
 use crate::tests::{Node, cluster, until};
 use velo_api::*;
@@ -201,7 +200,7 @@ async fn blobs_and_files_of_trees_with_ranges() {
     let (nodes, _net) = cluster(1, None).await;
     let content: Vec<u8> = (0..3_000_000u32).map(|n| (n / 7) as u8).collect();
     let (blob, tree) = {
-        let mut state = lock(&nodes[0].velod.state);
+        let mut state = nodes[0].velod.state.lock();
         let blob = state.store(&content);
         let (mut packs, small, mut pack) = (PackBuilder::new(), BlobId::of(b"small"), Vec::new());
         let mut write = |step: PackStep<'_>| -> Result<(), ()> {
@@ -267,7 +266,7 @@ async fn blobs_and_files_of_trees_with_ranges() {
 #[tokio::test]
 async fn pulls_and_their_events() {
     let (nodes, _net) = cluster(2, None).await;
-    let blob = lock(&nodes[1].velod.state).store(b"weights");
+    let blob = nodes[1].velod.state.lock().store(b"weights");
     let caller = Caller::new(&nodes[0]);
     let body = format!("{{\"what\":[\"{}\"]}}", &blob.to_hex()[..12]);
     let job: PullReply = caller.request("POST", "/v1/pull", &body).await.json();
@@ -299,7 +298,7 @@ async fn a_disconnected_reader_leaves_no_job() {
     let (nodes, _net) = cluster(2, None).await;
     let caller = Caller::new(&nodes[0]);
     let path = format!("/v1/blobs/{}", BlobId::of(b"nowhere").to_hex());
-    let state = || lock(&nodes[0].velod.state).jobs.values().map(|job| job.state.clone()).collect::<Vec<_>>();
+    let state = || nodes[0].velod.state.lock().jobs.values().map(|job| job.state.clone()).collect::<Vec<_>>();
     tokio::select! {
         _ = caller.get(&path) => panic!("it waits"),
         () = until("it has a job", || !state().is_empty()) => {}
@@ -325,12 +324,12 @@ async fn a_file_of_a_tree_is_pulled_alone_and_first() {
         builder.content(path, EntryKind::File, named, 0).expect("an entry");
     }
     let table = builder.finish(&[]).expect("a tree").into_bytes();
-    let tree = lock(&nodes[0].velod.state).store(&table);
+    let tree = nodes[0].velod.state.lock().store(&table);
     let caller = Caller::new(&nodes[0]);
     let path = format!("/v1/trees/{}/b", tree.to_hex());
     let deliver = async {
-        until("it is pulled", || !lock(&nodes[0].velod.state).jobs.is_empty()).await;
-        let mut state = lock(&nodes[0].velod.state);
+        until("it is pulled", || !nodes[0].velod.state.lock().jobs.is_empty()).await;
+        let mut state = nodes[0].velod.state.lock();
         let (priority, sizes) = state.pulled.clone();
         assert_eq!(priority, Priority::Interactive, "somebody waits for it");
         assert_eq!(sizes, [Some(300_000)]);
@@ -338,7 +337,7 @@ async fn a_file_of_a_tree_is_pulled_alone_and_first() {
     };
     let (response, ()) = tokio::join!(caller.get(&path), deliver);
     assert_eq!((response.status.as_u16(), response.body == contents[1]), (200, true));
-    let jobs = lock(&nodes[0].velod.state).jobs.clone();
+    let jobs = nodes[0].velod.state.lock().jobs.clone();
     let roots: Vec<BlobId> = jobs.values().flat_map(|job| &job.roots).map(|root| root.blob).collect();
     assert_eq!(roots, [BlobId::of(&contents[1])]);
 }
@@ -361,20 +360,20 @@ async fn a_thousand_readers_share_one_job() {
     let path = format!("/v1/blobs/{}", BlobId::of(b"wanted").to_hex());
     let readers: FuturesUnordered<_> = (0..1000).map(|_| caller.get(&path)).collect();
     let deliver = async {
-        until("it is pulled", || !lock(&nodes[0].velod.state).jobs.is_empty()).await;
+        until("it is pulled", || !nodes[0].velod.state.lock().jobs.is_empty()).await;
         tokio::time::sleep(Duration::from_millis(50)).await;
-        lock(&nodes[0].velod.state).store(b"wanted");
+        nodes[0].velod.state.lock().store(b"wanted");
     };
     let (responses, ()) = tokio::join!(readers.collect::<Vec<TestResponse>>(), deliver);
     assert!(responses.iter().all(|response| response.status == 200 && response.body == b"wanted"[..]));
-    assert_eq!(lock(&nodes[0].velod.state).jobs.len(), 1);
+    assert_eq!(nodes[0].velod.state.lock().jobs.len(), 1);
 }
 
 #[tokio::test]
 async fn an_origin_that_fails_hides_no_members() {
     let folder = tempfile::tempdir().expect("a folder");
     let (nodes, _net) = cluster(1, Some(folder.path())).await;
-    let blob = lock(&nodes[0].velod.state).store(b"here");
+    let blob = nodes[0].velod.state.lock().store(b"here");
     // A symlink loop makes the origin fail.
     let link = folder.path().join("velo-1");
     std::os::unix::fs::symlink(&link, &link).expect("a link to itself");
@@ -411,7 +410,7 @@ async fn the_page_needs_no_token_but_its_events_do() {
 #[tokio::test]
 async fn a_drained_node_begins_nothing_and_is_no_source() {
     let (nodes, _net) = cluster(2, None).await;
-    let blob = lock(&nodes[0].velod.state).store(b"weights");
+    let blob = nodes[0].velod.state.lock().store(b"weights");
     let (drained, other) = (Caller::new(&nodes[0]), Caller::new(&nodes[1]));
     let holders =
         async || other.get(&format!("/v1/where?id={blob}")).await.json::<Vec<Holders>>()[0].holders.len();
@@ -444,9 +443,9 @@ async fn a_member_generates_speed_test_content() {
         .json();
     let ids: Vec<ObjectId> = made.blobs.iter().map(|id| id.parse().expect("an id")).collect();
     assert!(ids.len() == 2 && ids[0] != ids[1]);
-    let stored = lock(&nodes[1].velod.state).blobs.clone();
+    let stored = nodes[1].velod.state.lock().blobs.clone();
     assert!(ids.iter().all(|id| stored.get(&id.blob).is_some_and(|content| content.len() == 3_000_000)));
-    assert!(ids.iter().all(|id| !lock(&nodes[0].velod.state).blobs.contains_key(&id.blob)));
+    assert!(ids.iter().all(|id| !nodes[0].velod.state.lock().blobs.contains_key(&id.blob)));
     for too_much in [
         "{\"node\":\"n1\",\"count\":1001,\"size_bytes\":1}",
         "{\"node\":\"n1\",\"count\":2,\"size_bytes\":4000000000}",

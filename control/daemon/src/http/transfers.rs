@@ -31,8 +31,8 @@ pub(super) async fn whereabouts(
     State(app): State<App>,
     Query(query): Query<Vec<(String, String)>>,
 ) -> Answer<Vec<Holders>> {
-    let asked = 1..=MAX_ROOTS;
-    if !asked.contains(&query.len()) || query.iter().any(|(key, _)| key != "id") {
+    let search = 1..=MAX_ROOTS;
+    if !search.contains(&query.len()) || query.iter().any(|(key, _)| key != "id") {
         return Err(ApiError::invalid("ask with `?id=ID[&id=ID…]`, 1024 at most"));
     }
     let mut ids: Vec<ObjectId> = Vec::with_capacity(query.len());
@@ -41,16 +41,16 @@ pub(super) async fn whereabouts(
     }
     let services = &app.services;
     let blobs: Vec<BlobId> = ids.iter().map(|id| id.blob).collect();
-    let mut answers = vec![(services.node, Some(services.transfers.holdings(&blobs).await?))];
-    let mut asked = services.directory.search(&blobs, Purpose::Show);
-    while let Some(answer) = asked.recv().await {
-        answers.push(answer);
+    let mut responses = vec![(services.node, Some(services.transfers.holdings(&blobs).await?))];
+    let mut search = services.directory.search(&blobs, Purpose::Show);
+    while let Some(response) = search.recv().await {
+        responses.push(response);
     }
     let silent: Vec<String> =
-        answers.iter().filter(|(_, holdings)| holdings.is_none()).map(|(node, _)| node.to_hex()).collect();
+        responses.iter().filter(|(_, holdings)| holdings.is_none()).map(|(node, _)| node.to_hex()).collect();
     let trees: Vec<BlobId> = ids.iter().filter(|id| id.kind == ObjectKind::Tree).map(|id| id.blob).collect();
     let mut have_some = BTreeSet::new();
-    for (node, holdings) in &answers {
+    for (node, holdings) in &responses {
         if holdings.iter().flatten().any(Option::is_some) {
             have_some.insert(*node);
         }
@@ -58,18 +58,18 @@ pub(super) async fn whereabouts(
     let trees = services.transfers.ask_trees(&trees, &have_some).await;
     let mut found = Vec::with_capacity(ids.len());
     for (at, id) in ids.iter().enumerate() {
-        let holders = answers.iter().filter_map(|(node, holdings)| {
+        let holders = responses.iter().filter_map(|(node, holdings)| {
             let holding = holdings.as_ref()?.get(at)?.as_ref()?;
             let zone = services.cluster.roster().get(node).map(|entry| entry.member.record.zone.clone());
             let parts = trees.get(&(*node, id.blob));
             // A tree is more than its table.
-            let whole =
+            let has_all_parts =
                 id.kind == ObjectKind::Blob || parts.is_some_and(|parts| parts.complete == parts.total);
             Some(Holder {
                 node: node.to_hex(),
                 name: services.cluster.name_of(node),
                 zone: zone.unwrap_or_default(),
-                complete: holding.complete && whole,
+                complete: holding.complete && has_all_parts,
                 pulling: holding.pulling,
                 pieces: holding.pieces,
                 size_bytes: holding.size_bytes,
@@ -287,12 +287,13 @@ pub(super) async fn events(
     Query(query): Query<Every>,
 ) -> Result<Response, ApiError> {
     let Path(job) = path?;
-    let turn = stream_turn(&app)?;
+    let permit = stream_turn(&app)?;
     let every_ms = query.every_ms.unwrap_or(250).clamp(50, 60_000);
     let statuses = app.services.velod.watch(job, every_ms).await?;
     let services = app.services.clone();
-    let stream =
-        futures_util::stream::unfold((statuses, services, turn), |(mut statuses, services, turn)| async {
+    let stream = futures_util::stream::unfold(
+        (statuses, services, permit),
+        |(mut statuses, services, permit)| async {
             let status = statuses.recv().await?;
             services.transfers.pulls.touch(status.job);
             let event = Event::default().event("progress");
@@ -300,8 +301,9 @@ pub(super) async fn events(
                 Ok(text) => event.data(text),
                 Err(error) => event.comment(error.to_string()),
             };
-            Some((Ok::<_, Infallible>(event), (statuses, services, turn)))
-        });
+            Some((Ok::<_, Infallible>(event), (statuses, services, permit)))
+        },
+    );
     Ok(Sse::new(stream).keep_alive(KeepAlive::new().interval(Duration::from_secs(15))).into_response())
 }
 

@@ -225,7 +225,6 @@ mod tests {
     use tokio::sync::Semaphore;
 
     use super::*;
-    use crate::lock;
     use velo_proto::questions::Version;
 
     /// A server of `one|two|`, in ranges of four bytes. The first is held back until there is a permit.
@@ -269,12 +268,12 @@ mod tests {
         });
         crate::tests::until("the second is there", || done_bytes.load(Ordering::Relaxed) == 4).await;
         // The import of another file with the same segment would delete it like this.
-        assert!(lock(&node.velod.state).blobs.remove(&BlobId::of(b"two|")).is_some());
+        assert!(node.velod.state.lock().blobs.remove(&BlobId::of(b"two|")).is_some());
         // Enough permits for retries.
         first.add_permits(100);
         let mapping = assembling.await.expect("no panic").expect("both are joined");
         assert_eq!(mapping.blob, BlobId::of(b"one|two|"));
-        let metadata = lock(&node.velod.state).book.clone();
+        let metadata = node.velod.state.lock().book.clone();
         let mappings = metadata.iter().filter(|((table, _), _)| table == "urls").map(|(_, value)| value);
         let mappings: Vec<_> = mappings.map(|value| String::from_utf8_lossy(value)).collect();
         assert_eq!(mappings.len(), 3, "the file and its segments");

@@ -228,7 +228,6 @@ mod tests {
     use axum::http::StatusCode;
 
     use super::*;
-    use crate::lock;
     use crate::remote::RemoteError;
     use velo_proto::questions::Version;
 
@@ -294,7 +293,7 @@ mod tests {
             .await
             .expect("it is read");
         for node in &nodes {
-            for value in lock(&node.velod.state).book.values() {
+            for value in node.velod.state.lock().book.values() {
                 let text = String::from_utf8_lossy(value);
                 assert!(!text.contains("secret"), "{text}");
             }

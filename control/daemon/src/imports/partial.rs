@@ -74,7 +74,6 @@ mod tests {
     use velo_proto::questions::Version;
 
     use super::*;
-    use crate::lock;
     use crate::remote::mock::{file, serve};
 
     const SIZE: usize = 65 << 20;
@@ -101,7 +100,7 @@ mod tests {
         let imports = &nodes[0].services.imports;
         let last = imports.part_at(&source, SIZE as u64 - 1).await.expect("the version is unchanged");
         assert_eq!(last.bytes, 64 << 20..SIZE as u64);
-        assert_eq!(lock(&nodes[0].velod.state).blobs[&last.blob].len(), 1 << 20);
+        assert_eq!(nodes[0].velod.state.lock().blobs[&last.blob].len(), 1 << 20);
         crate::tests::until("the rest is requested", || first.load(Ordering::Relaxed)).await;
         replaced.store(true, Ordering::Relaxed);
         let error = imports.part_at(&source, 0).await.expect_err("it is another file now");

@@ -11,7 +11,6 @@ use velo_proto::questions::{SourceFile, Version};
 
 use super::{Import, ImportError, Source, catch_panic};
 use crate::hub::client::Upstream;
-use crate::lock;
 use crate::remote::mock::{chunked, file, serve};
 use crate::tests::{Node, cluster};
 
@@ -30,7 +29,7 @@ async fn import(node: &Node, url: String, hub: &str) -> (Arc<Import>, Result<Obj
 }
 
 fn content(node: &Node, id: &ObjectId) -> Vec<u8> {
-    lock(&node.velod.state).blobs[&id.blob].clone()
+    node.velod.state.lock().blobs[&id.blob].clone()
 }
 
 #[tokio::test]
@@ -56,7 +55,7 @@ async fn a_constantly_changing_file_fails_and_stores_nothing() {
     let (_, result) = import(&nodes[0], url.clone(), "").await;
     let reason = result.expect_err("no version can be read").to_string();
     assert!(reason.contains(&url) && reason.contains("changed while it was read"), "{reason}");
-    assert!(lock(&nodes[0].velod.state).blobs.is_empty());
+    assert!(nodes[0].velod.state.lock().blobs.is_empty());
 }
 
 #[tokio::test]

@@ -93,8 +93,8 @@ impl Replication {
         }
     }
 
-    /// Releases up to 0.14.0 pinned each delta. Replaces those pins by pins of the versions with their chains.
-    /// Pins that cannot be converted stay until the next start.
+    /// Releases up to 0.14.0 pinned each delta. Replaces those pins by pins of the versions with their
+    /// chains. Pins that cannot be converted stay until the next start.
     pub(crate) async fn convert_delta_pins(&self) {
         if let Err(error) = self.try_convert_delta_pins().await {
             tracing::warn!(%error, "cannot record the chains of image versions; retrying at the next start");

@@ -44,22 +44,22 @@ impl Attempts {
     }
 
     /// Returns whether to try now. If so, the caller must call [`Attempts::ended`] afterwards.
-    fn is_due(&mut self, now: Instant, situation: &Situation) -> bool {
-        self.last.members.retain(|node| situation.members.contains(node));
-        let gained_bytes = situation.room_bytes.saturating_sub(self.last.room_bytes);
-        let news = situation.incomplete != self.last.incomplete;
-        let hope = situation.members.len() > self.last.members.len()
+    fn is_due(&mut self, now: Instant, conditions: &Situation) -> bool {
+        self.last.members.retain(|node| conditions.members.contains(node));
+        let gained_bytes = conditions.room_bytes.saturating_sub(self.last.room_bytes);
+        let changed = conditions.incomplete != self.last.incomplete;
+        let improved = conditions.members.len() > self.last.members.len()
             || gained_bytes > (self.last.room_bytes / 1024).max(PIECE_BYTES);
-        let pause = if hope { self.pause.min(HOPEFUL_PAUSE) } else { self.pause };
-        let due = news || now >= self.tried + pause;
+        let pause = if improved { self.pause.min(HOPEFUL_PAUSE) } else { self.pause };
+        let due = changed || now >= self.tried + pause;
         if due {
-            self.pause = if news { LOOK } else { (self.pause * 2).min(LONGEST_PAUSE) };
+            self.pause = if changed { LOOK } else { (self.pause * 2).min(LONGEST_PAUSE) };
         }
         due
     }
 
-    fn ended(&mut self, now: Instant, situation: Situation) {
-        (self.last, self.tried) = (situation, now);
+    fn ended(&mut self, now: Instant, conditions: Situation) {
+        (self.last, self.tried) = (conditions, now);
     }
 }
 
@@ -86,8 +86,8 @@ impl Replication {
     async fn situation(&self) -> Option<Situation> {
         let status = self.velod.status().await.ok()?;
         let incomplete = gauge(&status, "store_incomplete_pins");
-        let places = if incomplete == 0 { Vec::new() } else { self.places() };
-        let members = places.iter().map(|place| place.node).collect();
+        let live = if incomplete == 0 { Vec::new() } else { self.places() };
+        let members = live.iter().map(|member| member.node).collect();
         Some(Situation { incomplete, room_bytes: store_room_bytes(&status), members })
     }
 
@@ -120,18 +120,18 @@ impl Replication {
 mod tests {
     use super::*;
 
-    fn situation(room_gib: u64, members: &[u8]) -> Situation {
+    fn situation(free_gib: u64, members: &[u8]) -> Situation {
         let members = members.iter().map(|n| NodeId::from_bytes([*n; 32])).collect();
-        Situation { incomplete: 1, room_bytes: room_gib << 30, members }
+        Situation { incomplete: 1, room_bytes: free_gib << 30, members }
     }
 
     /// Attempts that have failed for an hour, and the time of the last one.
-    fn failing(situation: &Situation) -> (Attempts, Instant) {
+    fn failing(conditions: &Situation) -> (Attempts, Instant) {
         let start = Instant::now();
         let (mut attempts, mut count) = (Attempts::new(start), 0);
-        for now in (1..=1200).map(|look| start + LOOK * look) {
-            if attempts.is_due(now, situation) {
-                attempts.ended(now, situation.clone());
+        for now in (1..=1200).map(|tick| start + LOOK * tick) {
+            if attempts.is_due(now, conditions) {
+                attempts.ended(now, conditions.clone());
                 count += 1;
             }
         }
@@ -141,7 +141,7 @@ mod tests {
     }
 
     #[test]
-    fn new_room_shortens_the_pause() {
+    fn new_free_space_shortens_the_pause() {
         let (mut attempts, tried) = failing(&situation(100, &[1]));
         assert!(!attempts.is_due(tried + LOOK, &situation(101, &[1])));
         assert!(!attempts.is_due(tried + HOPEFUL_PAUSE, &situation(100, &[1])));

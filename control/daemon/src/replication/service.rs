@@ -1,10 +1,12 @@
-//! Distributes policies, carries out the decisions of the reconciler, and fetches and pins the copies that belong on this node.
+//! Distributes policies, carries out the decisions of the reconciler, and fetches and pins the copies that
+//! belong on this node.
 
 use std::collections::{BTreeMap, HashMap, HashSet};
+use std::sync::Arc;
 use std::sync::atomic::Ordering;
-use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
+use parking_lot::Mutex;
 use tokio::sync::Notify;
 use velo_object::{NodeId, ObjectId, ObjectKind, PIECE_BYTES, Tree};
 use velo_proto::directory::Key;
@@ -19,11 +21,11 @@ use crate::cluster::Cluster;
 use crate::directory::Holders;
 use crate::metadata::POLICIES;
 use crate::names::WriteNames;
+use crate::now_ms;
 use crate::peers::{CALL_TIMEOUT, Peers};
 use crate::transfers::origin::{self, MAX_TABLE_BYTES};
 use crate::transfers::{Jobs, Plan};
 use crate::velod::{Velod, VelodError};
-use crate::{lock, now_ms};
 
 /// Interval of the reconciliation loop.
 const LOOK: Duration = Duration::from_secs(1);
@@ -60,7 +62,7 @@ pub(crate) struct Replication {
     pub(super) directory: Box<dyn Holders>,
     pub(super) names: Box<dyn WriteNames>,
     transfers: Box<dyn Jobs>,
-    pub(crate) policies: Arc<parking_lot::Mutex<Policies>>,
+    pub(crate) policies: Arc<Mutex<Policies>>,
     reconciler: Mutex<Reconciler>,
     pub(crate) keeper: Mutex<Keeper>,
     pub(super) news: Notify,
@@ -79,7 +81,7 @@ impl Replication {
         policies: Policies,
         repair_after: Duration,
     ) -> Self {
-        let (peers, policies) = (cluster.peers(), Arc::new(parking_lot::Mutex::new(policies)));
+        let (peers, policies) = (cluster.peers(), Arc::new(Mutex::new(policies)));
         let kept = Arc::clone(&policies);
         cluster.keep_signers(move |signers| signers.extend(kept.lock().writers()));
         Self {
@@ -115,20 +117,20 @@ impl Replication {
             let signer = &self.cluster.identity.load().signer;
             policies.set(self.cluster.id, id, wanted, signer, now_ms()).map_err(PolicyError::Refused)?
         };
-        let news = News::Policy(policy.signed.clone());
+        let update = News::Policy(policy.signed.clone());
         self.take_policies(vec![policy]).await.pop().transpose()?;
         // Anti-entropy reaches the members that miss the broadcast.
         let this = Arc::clone(self);
-        let telling = tokio::spawn(async move { this.cluster.tell_all(vec![news]).await });
-        let _ = tokio::time::timeout(LOOK, telling).await;
+        let broadcast = tokio::spawn(async move { this.cluster.tell_all(vec![update]).await });
+        let _ = tokio::time::timeout(LOOK, broadcast).await;
         Ok(())
     }
 
     /// Expires the tombstones of removed policies.
     pub(crate) async fn forget_policies(&self) {
-        let forgotten = self.policies.lock().forget(now_ms());
+        let expired = self.policies.lock().forget(now_ms());
         // After a failed deletion, the tombstone returns with the next start and expires again.
-        self.velod.metadata_put_all(POLICIES, forgotten.iter().map(|id| (key(id), None)).collect()).await;
+        self.velod.metadata_put_all(POLICIES, expired.iter().map(|id| (key(id), None)).collect()).await;
     }
 
     /// Enforces policies for as long as the node runs.
@@ -141,10 +143,10 @@ impl Replication {
             let this = Arc::clone(&self);
             // A membership change ranks all members for all policies, which can take long.
             let steps = tokio::task::spawn_blocking(move || {
-                let (places, gone_for) = (this.places(), this.shortest_absence());
-                let mut reconciler = lock(&this.reconciler);
+                let (live, gone_for) = (this.places(), this.shortest_absence());
+                let mut reconciler = this.reconciler.lock();
                 reconciler.handle_absent(Instant::now(), gone_for);
-                reconciler.handle_members(Instant::now(), now_ms(), places, &this.policies.lock());
+                reconciler.handle_members(Instant::now(), now_ms(), live, &this.policies.lock());
                 reconciler.handle_timeout(Instant::now());
                 std::iter::from_fn(|| reconciler.poll_step()).collect::<Vec<Step>>()
             });
@@ -193,26 +195,28 @@ impl Replication {
                 };
                 let found: BTreeMap<ObjectId, Vec<NodeId>> =
                     ids.into_iter().zip(keys.iter().map(holders)).collect();
-                lock(&self.reconciler).handle_found(Instant::now(), &found);
+                self.reconciler.lock().handle_found(Instant::now(), &found);
             }
             Step::Look(node, ids) => {
                 let mut seen = Vec::with_capacity(ids.len());
-                for some in ids.chunks(MAX_POLICY_IDS) {
+                for batch in ids.chunks(MAX_POLICY_IDS) {
                     if node == self.node {
-                        seen.extend(self.copies(some).await.unwrap_or_default());
+                        seen.extend(self.copies(batch).await.unwrap_or_default());
                         continue;
                     }
-                    match self.peers.ask(node, &PeerRequest::Copies(some.to_vec()), LOOK_TIMEOUT).await {
-                        Ok(PeerResponse::Copies(copies)) if copies.len() == some.len() => seen.extend(copies),
+                    match self.peers.ask(node, &PeerRequest::Copies(batch.to_vec()), LOOK_TIMEOUT).await {
+                        Ok(PeerResponse::Copies(copies)) if copies.len() == batch.len() => {
+                            seen.extend(copies)
+                        }
                         _ => break,
                     }
                 }
                 let seen = (seen.len() == ids.len()).then_some(seen);
-                lock(&self.reconciler).handle_seen(Instant::now(), node, seen.as_deref());
+                self.reconciler.lock().handle_seen(Instant::now(), node, seen.as_deref());
             }
             Step::Order { node, keep, release } => {
-                let keeps = keep.chunks(MAX_POLICY_IDS).map(|some| (some.to_vec(), Vec::new()));
-                let releases = release.chunks(MAX_POLICY_IDS).map(|some| (Vec::new(), some.to_vec()));
+                let keeps = keep.chunks(MAX_POLICY_IDS).map(|batch| (batch.to_vec(), Vec::new()));
+                let releases = release.chunks(MAX_POLICY_IDS).map(|batch| (Vec::new(), batch.to_vec()));
                 for (keep, release) in keeps.chain(releases) {
                     if node == self.node {
                         self.take_order(self.node, &keep, &release).await;
@@ -236,34 +240,37 @@ impl Replication {
         for id in ids {
             // A pinned complete copy stays complete until the store loses a blob, so its table is not read
             // again.
-            let known =
-                lock(&self.keeper).whole(id).filter(|whole| whole.losses == losses && pinned.contains(id));
-            let held = match known {
+            let known = self
+                .keeper
+                .lock()
+                .whole(id)
+                .filter(|complete_copy| complete_copy.losses == losses && pinned.contains(id));
+            let extent = match known {
                 Some(Whole { bytes, .. }) => {
                     Some(Extent { complete: true, done_bytes: bytes, total_bytes: bytes })
                 }
                 None => self.extent(*id).await?,
             };
-            let whole = held.filter(|held| held.complete && pinned.contains(id));
-            let whole = whole.map(|held| Whole { losses, bytes: held.total_bytes });
+            let complete_copy = extent.filter(|extent| extent.complete && pinned.contains(id));
+            let complete_copy = complete_copy.map(|extent| Whole { losses, bytes: extent.total_bytes });
             let (kept, failed) = {
-                let mut keeper = lock(&self.keeper);
-                keeper.set_whole(*id, whole);
+                let mut keeper = self.keeper.lock();
+                keeper.set_whole(*id, complete_copy);
                 (keeper.is_kept(id), keeper.is_failing(id))
             };
-            let complete = held.is_some_and(|held| held.complete);
+            let complete = extent.is_some_and(|extent| extent.complete);
             if kept == Some(true) && !(complete && pinned.contains(id)) {
-                lock(&self.keeper).lost(Instant::now(), id);
+                self.keeper.lock().lost(Instant::now(), id);
             }
-            copies.push((held.is_some() || kept.is_some()).then(|| {
-                let held = held.unwrap_or_default();
+            copies.push((extent.is_some() || kept.is_some()).then(|| {
+                let extent = extent.unwrap_or_default();
                 Seen {
                     complete,
                     kept: complete && kept == Some(true) && pinned.contains(id),
                     moving: kept.is_some() && !complete && !failed,
                     failed,
-                    done_bytes: held.done_bytes,
-                    total_bytes: held.total_bytes,
+                    done_bytes: extent.done_bytes,
+                    total_bytes: extent.total_bytes,
                 }
             }));
         }
@@ -273,11 +280,11 @@ impl Replication {
     /// Applies a coordinator's order. A copy is kept only for a known policy, and released only by that
     /// policy's coordinator.
     pub(crate) async fn take_order(&self, from: NodeId, keep: &[ObjectId], release: &[ObjectId]) {
-        let members: Members = self.places().into_iter().map(|place| place.node).collect();
+        let members: Members = self.places().into_iter().map(|member| member.node).collect();
         let mut released = Vec::new();
         {
             let policies = self.policies.lock();
-            let mut keeper = lock(&self.keeper);
+            let mut keeper = self.keeper.lock();
             for id in keep.iter().filter(|id| policies.get(id).is_some()) {
                 keeper.keep(Instant::now(), *id);
             }
@@ -295,7 +302,7 @@ impl Replication {
                 }
                 Err(error) => {
                     tracing::debug!(%error, %id, "cannot release a copy; retrying later");
-                    lock(&self.keeper).restore(id);
+                    self.keeper.lock().restore(id);
                 }
             }
         }
@@ -305,7 +312,7 @@ impl Replication {
     /// Loads the policy pins of the previous run.
     async fn remember_kept(&self) -> Result<(), VelodError> {
         let kept = self.velod.kept().await?;
-        let mut keeper = lock(&self.keeper);
+        let mut keeper = self.keeper.lock();
         kept.into_iter().for_each(|id| keeper.restore(id));
         Ok(())
     }
@@ -314,23 +321,23 @@ impl Replication {
     async fn keep_what_is_due(self: &Arc<Self>) {
         let idle: Vec<ObjectId> = {
             let policies = self.policies.lock();
-            lock(&self.keeper).release_unwanted(&policies)
+            self.keeper.lock().release_unwanted(&policies)
         };
         for id in idle {
             if let Err(error) = self.velod.keep(&id, false).await {
                 tracing::debug!(%error, %id, "cannot release a copy; retrying later");
-                lock(&self.keeper).restore(id);
+                self.keeper.lock().restore(id);
             }
         }
         loop {
-            let Some(id) = lock(&self.keeper).poll_fetch(Instant::now()) else { return };
+            let Some(id) = self.keeper.lock().poll_fetch(Instant::now()) else { return };
             let this = Arc::clone(self);
             tokio::spawn(async move {
                 let fetched = this.fetch_kept(id).await;
                 if let Err(error) = &fetched {
                     tracing::warn!(%id, error, "cannot fetch a copy that a policy requires; retrying");
                 }
-                let wanted = lock(&this.keeper).handle_done(Instant::now(), &id, fetched.is_ok());
+                let wanted = this.keeper.lock().handle_done(Instant::now(), &id, fetched.is_ok());
                 if !wanted && let Err(error) = this.velod.keep(&id, false).await {
                     tracing::debug!(%error, %id, "the copy will be released after the next start");
                 }
@@ -347,7 +354,7 @@ impl Replication {
             return Err("this node is drained and fetches nothing (`velo drain --undo`)".to_owned());
         }
         self.velod.keep(&id, true).await.map_err(text)?;
-        self.fetch(id, || lock(&self.keeper).is_kept(&id).is_some()).await
+        self.fetch(id, || self.keeper.lock().is_kept(&id).is_some()).await
     }
 
     /// Fetches content at background priority while `needed` returns true.
@@ -389,10 +396,10 @@ impl Replication {
     ) -> Vec<(ObjectId, Wanted, Option<Report>)> {
         let wanted: BTreeMap<ObjectId, Wanted> = {
             let policies = self.policies.lock();
-            let asked = policies.iter().filter(|(id, ..)| only.is_none_or(|only| only == *id));
-            asked.map(|(id, wanted, _)| (id, wanted.clone())).collect()
+            let selected = policies.iter().filter(|(id, ..)| only.is_none_or(|only| only == *id));
+            selected.map(|(id, wanted, _)| (id, wanted.clone())).collect()
         };
-        let members: Members = self.places().into_iter().map(|place| place.node).collect();
+        let members: Members = self.places().into_iter().map(|member| member.node).collect();
         let mut by_node: HashMap<NodeId, Vec<ObjectId>> = HashMap::new();
         for id in wanted.keys() {
             if let Some(node) = named(id, &members) {
@@ -401,16 +408,16 @@ impl Replication {
         }
         let mut reports: HashMap<ObjectId, Report> = HashMap::new();
         for (node, ids) in by_node {
-            for some in ids.chunks(MAX_POLICY_IDS) {
+            for batch in ids.chunks(MAX_POLICY_IDS) {
                 let found = if node == self.node {
-                    self.reports(some)
+                    self.reports(batch)
                 } else {
-                    match self.peers.ask(node, &PeerRequest::Reports(some.to_vec()), CALL_TIMEOUT).await {
+                    match self.peers.ask(node, &PeerRequest::Reports(batch.to_vec()), CALL_TIMEOUT).await {
                         Ok(PeerResponse::Reports(found)) => found,
                         _ => Vec::new(),
                     }
                 };
-                reports.extend(some.iter().zip(found).filter_map(|(id, report)| Some((*id, report?))));
+                reports.extend(batch.iter().zip(found).filter_map(|(id, report)| Some((*id, report?))));
             }
         }
         wanted.into_iter().map(|(id, wanted)| (id, wanted, reports.remove(&id))).collect()
@@ -418,12 +425,12 @@ impl Replication {
 
     /// Counts the policies that this node coordinates and that lack copies.
     pub(crate) fn replication_deficit(&self) -> i64 {
-        i64::try_from(lock(&self.reconciler).lacking()).unwrap_or(i64::MAX)
+        i64::try_from(self.reconciler.lock().lacking()).unwrap_or(i64::MAX)
     }
 
     /// Returns this node's reports as the coordinator of `ids`.
     pub(crate) fn reports(&self, ids: &[ObjectId]) -> Vec<Option<Report>> {
-        let reconciler = lock(&self.reconciler);
+        let reconciler = self.reconciler.lock();
         ids.iter().map(|id| reconciler.report(id).cloned()).collect()
     }
 }
@@ -440,10 +447,10 @@ struct Extent {
 impl Extent {
     fn of(stat: &BlobStat) -> Self {
         let total_bytes = stat.size_bytes.unwrap_or_default();
-        let there = (stat.have.count() * PIECE_BYTES).min(total_bytes);
+        let local_bytes = (stat.have.count() * PIECE_BYTES).min(total_bytes);
         Self {
             complete: stat.complete,
-            done_bytes: if stat.complete { total_bytes } else { there },
+            done_bytes: if stat.complete { total_bytes } else { local_bytes },
             total_bytes,
         }
     }
@@ -451,7 +458,7 @@ impl Extent {
 
 impl Replication {
     pub(super) async fn is_complete(&self, id: ObjectId) -> Result<bool, VelodError> {
-        Ok(self.extent(id).await?.is_some_and(|held| held.complete))
+        Ok(self.extent(id).await?.is_some_and(|extent| extent.complete))
     }
 
     /// Returns `None` if no part is local.
@@ -487,9 +494,9 @@ impl Replication {
             Err(_) => None,
         };
         let Some(parts) = parts else { return Ok(Some(Extent { complete: false, ..all })) };
-        for some in parts.chunks(MAX_IDS) {
-            let stats = self.velod.stat(some.iter().map(|named| named.blob).collect()).await?;
-            for (named, stat) in some.iter().zip(stats) {
+        for batch in parts.chunks(MAX_IDS) {
+            let stats = self.velod.stat(batch.iter().map(|named| named.blob).collect()).await?;
+            for (named, stat) in batch.iter().zip(stats) {
                 let part = stat.as_ref().map(Extent::of).unwrap_or_default();
                 all.complete &= part.complete;
                 all.done_bytes += part.done_bytes;

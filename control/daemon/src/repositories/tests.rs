@@ -14,7 +14,6 @@ use super::etcd::Entry;
 use super::etcd::tests::Server as Etcd;
 use super::heads::{blob, ref_name};
 use super::{Manner, RepositoryError};
-use crate::lock;
 use crate::services::Services;
 use crate::tests::{Node, cluster, cluster_of, until};
 
@@ -38,8 +37,8 @@ fn commit(repository: &Path, message: &str) -> Oid {
 
 /// Copies all blobs between two nodes, because the fake velod transfers nothing.
 fn share(from: &Node, to: &Node) {
-    let blobs: Vec<Vec<u8>> = lock(&from.velod.state).blobs.values().cloned().collect();
-    blobs.iter().for_each(|content| _ = lock(&to.velod.state).store(content));
+    let blobs: Vec<Vec<u8>> = from.velod.state.lock().blobs.values().cloned().collect();
+    blobs.iter().for_each(|content| _ = to.velod.state.lock().store(content));
 }
 
 struct Pair {
@@ -144,7 +143,7 @@ async fn invalid_updates_are_rejected_and_change_nothing() {
     assert!(message.contains("does not name the updates before it"), "{message}");
     let message = pair.refuse(|update| update.cluster = [0; 32]).await;
     assert!(message.contains("another repository or cluster"), "{message}");
-    let garbage = lock(&pair.nodes[0].velod.state).store(b"PACK, or not");
+    let garbage = pair.nodes[0].velod.state.lock().store(b"PACK, or not");
     let message = pair
         .refuse(|update| {
             main(update, "refs/heads/next", next);
@@ -176,7 +175,7 @@ async fn a_former_primary_unpins_its_log_after_the_next_snapshot() {
     let pair = pair().await;
     let name = "x".parse().expect("a name");
     let [one, other] = [0, 1].map(|at: usize| &pair.nodes[at]);
-    let pins = |node: &Node| lock(&node.velod.state).pins.clone();
+    let pins = |node: &Node| node.velod.state.lock().pins.clone();
     assert!(!pins(one).is_empty(), "a primary keeps its log");
     other.services.repositories.promote_repository(&name, Manner::Asked).await.expect("promoted");
     let repository = one.services.repositories.registry.get_or_insert(&name);

@@ -16,9 +16,9 @@ use super::{Node, cluster, until};
 use crate::cluster::authority;
 use crate::cluster::finder::Duplicates;
 use crate::cluster::identity::Identity;
+use crate::now_ms;
 use crate::peers::PeerError;
 use crate::services::Services;
-use crate::{lock, now_ms};
 
 fn id(kind: ObjectKind, n: u32) -> ObjectId {
     ObjectId { kind, blob: BlobId::of(&n.to_le_bytes()) }
@@ -103,7 +103,7 @@ async fn expire(nodes: &mut [Node], at: usize) {
     let (_, ended) = held.0.issue(&request, Duration::ZERO).expect("a certificate");
     std::fs::write(files.node_certificate(), authority::pem(&ended)).expect("written");
     nodes[at].restart().await;
-    lock(&nodes[at].velod.state).expired = true;
+    nodes[at].velod.state.lock().expired = true;
 }
 
 #[tokio::test]
@@ -119,7 +119,7 @@ async fn an_expired_certificate_is_renewed_for_the_same_key() {
     away.services.admission.renew().await.expect("renewed");
     assert!(away.services.cluster.identity.load().expires_ms > now_ms() + 29 * 24 * 3_600_000);
     assert_eq!(Identity::load(away.dir.path()).expect("good").node, away.id());
-    lock(&away.velod.state).expired = false;
+    away.velod.state.lock().expired = false;
     away.services.sync.sync_with(authority).await.expect("it takes part again");
 
     nodes[0].services.admission.revoke(nodes[2].id()).await.expect("revoked");
@@ -233,7 +233,7 @@ async fn a_member_signs_its_record_again_after_a_week() {
 async fn a_drained_member_reports_new_copies_as_failed() {
     let (nodes, _net) = cluster(2, None).await;
     let (drained, wanted) = (&nodes[1].services, id(ObjectKind::Blob, 1));
-    let here = ObjectId { kind: ObjectKind::Blob, blob: lock(&nodes[1].velod.state).store(b"here") };
+    let here = ObjectId { kind: ObjectKind::Blob, blob: nodes[1].velod.state.lock().store(b"here") };
     for id in [wanted, here] {
         let copies = Some(Wanted::new(2, Default::default()).expect("good"));
         nodes[0].services.replication.set_policy(id, copies).await.expect("set");
@@ -243,7 +243,7 @@ async fn a_drained_member_reports_new_copies_as_failed() {
     tokio::spawn(Arc::clone(&drained.replication).replication_loop());
     drained.replication.take_order(nodes[0].id(), &[wanted, here], &[]).await;
     until("both were looked at", || {
-        let keeper = lock(&drained.replication.keeper);
+        let keeper = drained.replication.keeper.lock();
         keeper.is_failing(&wanted) && keeper.is_kept(&here) == Some(true)
     })
     .await;
@@ -312,7 +312,7 @@ async fn the_younger_duplicate_yields() {
     Arc::clone(&original.services.cluster).investigate_foreign_record().await;
     let displaced = original.services.cluster.displaced().await.to_string();
     assert!(displaced.contains(&older.gossip().to_string()), "{displaced}");
-    assert_eq!(lock(&original.velod.state).revoked, [nodes[0].id()], "its sessions end");
+    assert_eq!(original.velod.state.lock().revoked, [nodes[0].id()], "its sessions end");
     // The node does not restart while the older duplicate runs.
     nodes[1].restart().await;
     assert!(nodes[1].services.cluster.look_for_older(finder(&nodes[1])).await.is_err());

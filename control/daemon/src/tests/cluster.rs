@@ -13,7 +13,6 @@ use super::{Node, cluster, join, until};
 use crate::cluster::StartError;
 use crate::cluster::authority;
 use crate::cluster::identity::Identity;
-use crate::lock;
 use crate::names::ChangeError;
 use crate::peers::PeerError;
 use crate::services::Services;
@@ -244,7 +243,7 @@ async fn revocation_excludes_the_node_and_rotates_the_gossip_key() {
             node.services.cluster.revoked(&revoked) && node.services.cluster.roster().get(&revoked).is_none()
         );
         assert!(epoch(node) > before && epoch(node) == epoch(&nodes[0]));
-        assert_eq!(lock(&node.velod.state).revoked, [revoked]);
+        assert_eq!(node.velod.state.lock().revoked, [revoked]);
         assert!(node.services.cluster.members().iter().all(|member| member.node != revoked));
         assert!(Paths::new(node.dir.path().to_owned()).revoked().exists());
     }
@@ -371,7 +370,7 @@ async fn certificates_renew_themselves() {
         node.services.admission.renew().await.expect("renewed");
         assert_ne!(std::fs::read(files.node_certificate()).expect("a certificate"), before);
         assert_eq!(Identity::load(node.dir.path()).expect("good").node, node.id());
-        assert_eq!(lock(&node.velod.state).reloads, 1);
+        assert_eq!(node.velod.state.lock().reloads, 1);
     }
     let identity = Identity::load(nodes[1].dir.path()).expect("good");
     let lifetime = identity.expires_ms - identity.begins_ms;
@@ -388,14 +387,14 @@ async fn certificates_renew_themselves() {
     std::fs::write(&path, authority::pem(&short)).expect("written");
     nodes[1].restart().await;
     assert!(nodes[1].services.cluster.identity.load().expires_ms < before.expires_ms);
-    let reloads = lock(&nodes[1].velod.state).reloads;
+    let reloads = nodes[1].velod.state.lock().reloads;
     let renewing = tokio::spawn(nodes[1].services.admission.clone().renewal_loop());
-    until("it is renewed", || lock(&nodes[1].velod.state).reloads == reloads + 1).await;
+    until("it is renewed", || nodes[1].velod.state.lock().reloads == reloads + 1).await;
     let renewed = Identity::load(nodes[1].dir.path()).expect("good");
     assert!(renewed.expires_ms >= before.expires_ms && renewed.node == nodes[1].id());
     assert_eq!(nodes[1].services.cluster.identity.load().expires_ms, renewed.expires_ms);
     tokio::time::sleep(Duration::from_millis(100)).await;
-    assert_eq!(lock(&nodes[1].velod.state).reloads, reloads + 1, "once");
+    assert_eq!(nodes[1].velod.state.lock().reloads, reloads + 1, "once");
     renewing.abort();
 
     let other = rcgen::KeyPair::generate_for(&rcgen::PKCS_ED25519).expect("a key").serialize_pem();

@@ -6,7 +6,6 @@ use velo_object::{BlobId, EntryKind, Named, ObjectId, ObjectKind, TreeBuilder};
 use velo_socket::{ErrorCode, JobState, Priority};
 
 use super::{Node, cluster, cluster_where, until};
-use crate::lock;
 use crate::transfers::origin::OriginError;
 use crate::velod::VelodError;
 
@@ -15,14 +14,14 @@ fn blob(content: &[u8]) -> ObjectId {
 }
 
 fn sources(node: &Node, job: u64) -> Vec<velo_object::NodeId> {
-    lock(&node.velod.state).sources.get(&job).into_iter().flatten().copied().collect()
+    node.velod.state.lock().sources.get(&job).into_iter().flatten().copied().collect()
 }
 
 #[tokio::test]
 async fn holders_and_other_pullers_become_sources() {
     let (nodes, _net) = cluster(4, None).await;
     let root = blob(b"weights");
-    lock(&nodes[0].velod.state).store(b"weights");
+    nodes[0].velod.state.lock().store(b"weights");
     let first = nodes[1].services.transfers.pull(vec![root], false, Priority::Normal).await.expect("a job");
     until("the holder is found", || sources(&nodes[1], first) == [nodes[0].id()]).await;
     let second = nodes[2].services.transfers.pull(vec![root], false, Priority::Normal).await.expect("a job");
@@ -59,7 +58,7 @@ async fn false_index_entries_are_invalidated() {
     }
     let root = blob(b"weights");
     let key = velo_proto::directory::Key::of(&root.blob);
-    lock(&nodes[0].velod.state).store(b"weights");
+    nodes[0].velod.state.lock().store(b"weights");
     let indexers = nodes[5].services.directory.index().indexers(key);
     assert_eq!(indexers.len(), 2, "one zone");
     let indexing = || nodes.iter().filter(|node| indexers.contains(&node.id()));
@@ -93,14 +92,14 @@ async fn false_index_entries_are_invalidated() {
     .await;
 
     // A failed read exposes a member that also claims the content in its responses.
-    lock(&nodes[0].velod.state).jobs.clear();
+    nodes[0].velod.state.lock().jobs.clear();
     let job = nodes[5]
         .services
         .transfers
         .pull(vec![blob(b"nothing")], false, Priority::Normal)
         .await
         .expect("a job");
-    if let Some(status) = lock(&nodes[5].velod.state).jobs.get_mut(&job) {
+    if let Some(status) = nodes[5].velod.state.lock().jobs.get_mut(&job) {
         status.lacking.push((nodes[0].id(), root.blob));
     }
     until("a failed read has removed it from the index", || {
@@ -118,7 +117,7 @@ async fn a_holder_that_comes_later_is_found_and_silent_members_do_not_delay() {
     let root = blob(b"late");
     let job = nodes[1].services.transfers.pull(vec![root], false, Priority::Normal).await.expect("a job");
     assert!(sources(&nodes[1], job).is_empty());
-    lock(&nodes[0].velod.state).store(b"late");
+    nodes[0].velod.state.lock().store(b"late");
     until("it is found", || sources(&nodes[1], job) == [nodes[0].id()]).await;
     // A job that was started directly on velod gets sources too.
     let direct = nodes[1]
@@ -135,7 +134,7 @@ async fn a_holder_that_comes_later_is_found_and_silent_members_do_not_delay() {
 #[tokio::test]
 async fn prefixes_are_resolved_over_all_members() {
     let (nodes, _net) = cluster(3, None).await;
-    lock(&nodes[2].velod.state).store(b"far away");
+    nodes[2].velod.state.lock().store(b"far away");
     let tree = ObjectId { kind: ObjectKind::Tree, blob: BlobId::of(b"far away") };
     let digits = &tree.blob.to_hex()[..8];
     let resolve = |text: &str| {
@@ -143,7 +142,7 @@ async fn prefixes_are_resolved_over_all_members() {
         async move { services.resolver.resolve_prefix(&prefix).await.map_err(|error| error.to_string()) }
     };
     assert_eq!(resolve(digits).await, Ok(blob(b"far away")));
-    lock(&nodes[2].velod.state).pins.insert(tree);
+    nodes[2].velod.state.lock().pins.insert(tree);
     assert_eq!(resolve(digits).await, Ok(tree), "its kind is known where it is pinned");
     assert_eq!(resolve(&tree.blob.to_hex()).await, Ok(tree));
     assert!(resolve("0123456789").await.is_err());
@@ -152,14 +151,14 @@ async fn prefixes_are_resolved_over_all_members() {
     // Two ids with the same prefix.
     let mut twin = *tree.blob.as_bytes();
     twin[31] ^= 1;
-    lock(&nodes[1].velod.state).blobs.insert(BlobId::from_bytes(twin), vec![]);
+    nodes[1].velod.state.lock().blobs.insert(BlobId::from_bytes(twin), vec![]);
     assert!(resolve(digits).await.expect_err("ambiguous").contains("ambiguous"));
 }
 
 /// A tree of one large file, stored on a node.
 fn tree(node: &Node) -> (ObjectId, BlobId) {
     let large = vec![5u8; 200_000];
-    let mut state = lock(&node.velod.state);
+    let mut state = node.velod.state.lock();
     let file = state.store(&large);
     let mut builder = TreeBuilder::new();
     let named = Named { blob: file, size_bytes: large.len() as u64 };
@@ -181,22 +180,22 @@ async fn content_without_holders_comes_from_the_origin() {
     assert!(
         origin.has(&root.blob).await.expect("asked") && !origin.has(&BlobId::of(b"x")).await.expect("asked")
     );
-    lock(&nodes[0].velod.state).blobs.clear();
+    nodes[0].velod.state.lock().blobs.clear();
 
     let job = nodes[1].services.transfers.pull(vec![root], false, Priority::Normal).await.expect("a job");
     until("all of it is here", || {
-        let state = lock(&nodes[1].velod.state);
+        let state = nodes[1].velod.state.lock();
         state.blobs.contains_key(&root.blob) && state.blobs.contains_key(&file)
     })
     .await;
-    until("the job is done", || lock(&nodes[1].velod.state).jobs[&job].state == JobState::Complete).await;
+    until("the job is done", || nodes[1].velod.state.lock().jobs[&job].state == JobState::Complete).await;
     assert_eq!(nodes[1].services.metrics.origin_read_bytes.get(), put.bytes);
 
     // Damage in the origin is found when it is read.
     let digits = file.to_hex();
     let path = folder.path().join("velo-1").join(&digits[..2]).join(&digits);
     std::fs::write(&path, vec![6u8; 200_000]).expect("written");
-    lock(&nodes[1].velod.state).blobs.clear();
+    nodes[1].velod.state.lock().blobs.clear();
     let origin = nodes[1].services.transfers.origin.as_ref().expect("an origin");
     let velod = &nodes[1].services.velod;
     let absent = BlobId::of(b"absent");
@@ -221,12 +220,12 @@ async fn only_in_the_origin(node: &Node) -> (ObjectId, BlobId) {
     let (root, file) = tree(node);
     let origin = node.services.transfers.origin.as_ref().expect("an origin");
     origin.put(&node.services.velod, root).await.expect("stored");
-    lock(&node.velod.state).blobs.clear();
+    node.velod.state.lock().blobs.clear();
     (root, file)
 }
 
 fn complete(node: &Node, job: u64) -> bool {
-    lock(&node.velod.state).jobs[&job].state == JobState::Complete
+    node.velod.state.lock().jobs[&job].state == JobState::Complete
 }
 
 #[tokio::test]
@@ -237,10 +236,10 @@ async fn the_origin_supplies_files_although_a_member_has_the_table() {
     let origin = nodes[0].services.transfers.origin.as_ref().expect("an origin");
     origin.put(&nodes[0].services.velod, root).await.expect("stored");
     // Only the table is left, and the fake velod does not transfer it either.
-    lock(&nodes[0].velod.state).blobs.remove(&file);
+    nodes[0].velod.state.lock().blobs.remove(&file);
     let job = nodes[1].services.transfers.pull(vec![root], false, Priority::Normal).await.expect("a job");
     until("the job is done", || complete(&nodes[1], job)).await;
-    assert!(lock(&nodes[1].velod.state).blobs.contains_key(&file));
+    assert!(nodes[1].velod.state.lock().blobs.contains_key(&file));
 }
 
 #[tokio::test]
@@ -278,13 +277,13 @@ async fn a_job_that_gets_nothing_from_the_origin_waits_and_does_not_seem_to_run(
     let digits = file.to_hex();
     std::fs::remove_file(folder.path().join("velo-1").join(&digits[..2]).join(&digits)).expect("removed");
     let job = nodes[0].services.transfers.pull(vec![root], false, Priority::Normal).await.expect("a job");
-    until("the table is here", || lock(&nodes[0].velod.state).blobs.contains_key(&root.blob)).await;
+    until("the table is here", || nodes[0].velod.state.lock().blobs.contains_key(&root.blob)).await;
     tokio::time::sleep(Duration::from_millis(200)).await;
-    let wakes = || lock(&nodes[0].velod.state).wakes.get(&job).copied();
+    let wakes = || nodes[0].velod.state.lock().wakes.get(&job).copied();
     let before = wakes();
     tokio::time::sleep(Duration::from_millis(2000)).await;
     assert_eq!(wakes(), before, "nothing came, and nothing is told to the job");
-    assert_eq!(lock(&nodes[0].velod.state).jobs[&job].missing, [file]);
+    assert_eq!(nodes[0].velod.state.lock().jobs[&job].missing, [file]);
 }
 
 #[tokio::test]
@@ -293,7 +292,7 @@ async fn a_restarted_control_service_finds_sources_for_existing_jobs() {
     let root = blob(b"left behind");
     let velod = nodes[1].services.velod.clone();
     let job = velod.pull(vec![root], vec![None], false, vec![], Priority::Normal).await.expect("a job");
-    lock(&nodes[0].velod.state).store(b"left behind");
+    nodes[0].velod.state.lock().store(b"left behind");
     nodes[1].restart().await;
     until("the job gets a source", || sources(&nodes[1], job) == [nodes[0].id()]).await;
 }
@@ -302,7 +301,7 @@ async fn a_restarted_control_service_finds_sources_for_existing_jobs() {
 async fn jobs_that_nobody_wants_do_not_wait_for_ever() {
     let (nodes, _net) = cluster(1, None).await;
     let root = blob(b"nowhere");
-    let state = |job| lock(&nodes[0].velod.state).jobs[&job].state.clone();
+    let state = |job| nodes[0].velod.state.lock().jobs[&job].state.clone();
     let left = nodes[0].services.transfers.pull(vec![root], false, Priority::Normal).await.expect("a job");
     let wanted = nodes[0].services.transfers.pull(vec![root], false, Priority::Normal).await.expect("a job");
     for _ in 0..59 {
@@ -323,12 +322,12 @@ async fn uploads_with_a_hash_mismatch_are_rejected() {
     let folder = tempfile::tempdir().expect("a folder");
     let (nodes, _net) = cluster(1, Some(folder.path())).await;
     let wrong = BlobId::of(b"right");
-    lock(&nodes[0].velod.state).blobs.insert(wrong, b"wrong".to_vec());
+    nodes[0].velod.state.lock().blobs.insert(wrong, b"wrong".to_vec());
     let origin = nodes[0].services.transfers.origin.as_ref().expect("an origin");
     let root = ObjectId { kind: ObjectKind::Blob, blob: wrong };
     assert!(matches!(origin.put(&nodes[0].services.velod, root).await, Err(OriginError::Mismatch(_))));
     assert!(!origin.has(&wrong).await.expect("asked"));
-    let no_tree = ObjectId { kind: ObjectKind::Tree, blob: lock(&nodes[0].velod.state).store(b"no tree") };
+    let no_tree = ObjectId { kind: ObjectKind::Tree, blob: nodes[0].velod.state.lock().store(b"no tree") };
     assert!(matches!(origin.put(&nodes[0].services.velod, no_tree).await, Err(OriginError::Tree { .. })));
     for bad in ["", "/tmp", "s3://", "file://relative", "file:///no/such/folder/here"] {
         assert!(
@@ -345,10 +344,10 @@ async fn concurrent_origin_fetches_share_one_read() {
     let services = &nodes[0].services;
     let content = vec![9u8; 3_000_000];
     let root = blob(&content);
-    lock(&nodes[0].velod.state).store(&content);
+    nodes[0].velod.state.lock().store(&content);
     let origin = services.transfers.origin.as_ref().expect("an origin");
     origin.put(&services.velod, root).await.expect("stored");
-    lock(&nodes[0].velod.state).blobs.clear();
+    nodes[0].velod.state.lock().blobs.clear();
     let response = [root.blob];
     let fetches = (0..8).map(|_| origin.fetch(&services.velod, &response));
     let fetched = futures_util::future::join_all(fetches).await;

@@ -1,9 +1,10 @@
-//! The datacentre cache (L2): Redis, for small shared content such as the tables of trees, small packs, small blobs, and the outboards of large
-//! ones.
+//! The datacentre cache (L2): Redis, for small shared content such as the tables of trees, small packs, small
+//! blobs, and the outboards of large ones.
 //!
-//! Values are stored under the hash of their content and checked against it, so a wrong value is detected and deleted. A lookup never takes longer
-//! than its deadline. A cache that does not serve reads is not used until it answers again, which is checked in the background. A cache that only
-//! refuses writes, because it is full or a replica, continues to serve reads, and writes are tried again after a pause.
+//! Values are stored under the hash of their content and checked against it, so a wrong value is detected and
+//! deleted. A lookup never takes longer than its deadline. A cache that does not serve reads is not used
+//! until it answers again, which is checked in the background. A cache that only refuses writes, because it
+//! is full or a replica, continues to serve reads, and writes are tried again after a pause.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -53,8 +54,8 @@ enum Fault {
 }
 
 /// Classifies a Redis error code, and returns advice for the operator.
-fn explain(what: Option<&str>, write: bool) -> (Fault, &'static str) {
-    match what.unwrap_or_default() {
+fn explain(kind: Option<&str>, write: bool) -> (Fault, &'static str) {
+    match kind.unwrap_or_default() {
         "OOM" => (
             Fault::Writes,
             "it is full: set its `maxmemory-policy` to `allkeys-lru`, or to `volatile-lru` if other programs use it too",
@@ -158,15 +159,15 @@ impl Cache {
     }
 
     async fn connected(&self) -> RedisResult<MultiplexedConnection> {
-        let mut kept = self.connection.lock().await;
-        if let Some(connection) = &*kept {
+        let mut current = self.connection.lock().await;
+        if let Some(connection) = &*current {
             return Ok(connection.clone());
         }
         let config = AsyncConnectionConfig::new()
             .set_connection_timeout(Some(self.deadline))
             .set_response_timeout(Some(self.deadline));
         let connection = self.client.get_multiplexed_async_connection_with_config(&config).await?;
-        Ok(kept.insert(connection).clone())
+        Ok(current.insert(connection).clone())
     }
 
     /// Runs a command within the deadline, and records a failure in the state.
@@ -183,13 +184,13 @@ impl Cache {
                 return None;
             }
         }
-        let asked = async { command.query_async(&mut self.connected().await?).await };
-        let (code, error) = match tokio::time::timeout(self.deadline, asked).await {
-            Ok(Ok(answer)) => {
+        let query = async { command.query_async(&mut self.connected().await?).await };
+        let (code, error) = match tokio::time::timeout(self.deadline, query).await {
+            Ok(Ok(response)) => {
                 if write {
                     self.state.lock().full = None;
                 }
-                return Some(answer);
+                return Some(response);
             }
             Ok(Err(error)) => (code(&error), redact_urls_in(&error.to_string())),
             Err(_) => (None, format!("no answer within {} ms", self.deadline.as_millis())),
@@ -222,10 +223,10 @@ impl Cache {
         loop {
             tokio::time::sleep(pauses.pause()).await;
             *self.connection.lock().await = None;
-            let answer = async {
+            let response = async {
                 redis::cmd("STRLEN").arg(&key).query_async::<u64>(&mut self.connected().await?).await
             };
-            match tokio::time::timeout(self.deadline, answer).await {
+            match tokio::time::timeout(self.deadline, response).await {
                 Ok(Ok(_)) => {
                     tracing::info!(cache = ?self, "the cache answers again");
                     self.state.lock().down = None;
@@ -295,19 +296,19 @@ impl Cache {
     }
 
     /// Returns the size of an entry: 0 if it is absent, `None` if the cache is down.
-    pub(crate) async fn size(self: &Arc<Self>, of: Value) -> Option<u64> {
-        let key = of.key();
+    pub(crate) async fn size(self: &Arc<Self>, entry: Value) -> Option<u64> {
+        let key = entry.key();
         let mut command = redis::cmd("STRLEN");
         command.arg(&key);
         self.ask(&key, command, false).await
     }
 
     /// Stores a value that the caller has verified. Returns whether that succeeded.
-    pub(crate) async fn put(self: &Arc<Self>, what: Value, content: &[u8]) -> bool {
+    pub(crate) async fn put(self: &Arc<Self>, kind: Value, content: &[u8]) -> bool {
         if content.is_empty() || !self.takes(content.len() as u64) {
             return false;
         }
-        let key = what.key();
+        let key = kind.key();
         let mut command = redis::cmd("SET");
         command.arg(&key).arg(content);
         if self.expire_s != 0 {
@@ -353,13 +354,13 @@ mod tests {
                             stream.read_exact(&mut word).await.expect("a word");
                             words.push(String::from_utf8_lossy(&word[..word.len() - 2]).into_owned());
                         }
-                        let answer = match refuse(&words[0]) {
+                        let response = match refuse(&words[0]) {
                             Some(error) => format!("-{error}\r\n"),
                             None if words[0] == "STRLEN" => ":0\r\n".to_owned(),
                             None if words[0] == "GETRANGE" => "$5\r\nvalue\r\n".to_owned(),
                             None => "+OK\r\n".to_owned(),
                         };
-                        stream.write_all(answer.as_bytes()).await.expect("it listens");
+                        stream.write_all(response.as_bytes()).await.expect("it listens");
                     }
                 });
             }
@@ -373,7 +374,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_cache_that_refuses_writes_goes_on_serving_reads() {
+    async fn a_cache_that_refuses_writes_still_serves_reads() {
         for error in [
             "OOM command not allowed when used memory > 'maxmemory'.",
             "READONLY You can't write against a read only replica.",
@@ -385,13 +386,13 @@ mod tests {
             assert!(!cache.put(value(), b"value").await, "{error}");
             assert!(!cache.is_down(), "{error}");
             assert_eq!(cache.get(value()).await, Looked::Found(b"value".to_vec()), "{error}");
-            let trouble = cache.trouble().expect("the status says so");
-            assert!(trouble.contains("gets nothing new"), "{trouble}");
+            let problem = cache.trouble().expect("the status says so");
+            assert!(problem.contains("gets nothing new"), "{problem}");
         }
     }
 
     #[tokio::test]
-    async fn a_cache_that_refuses_reads_is_left_alone_and_the_status_says_why() {
+    async fn a_cache_that_refuses_reads_is_bypassed_and_reported() {
         for (error, remedy) in [
             ("LOADING Redis is loading the dataset in memory", "still loading"),
             ("MOVED 3999 127.0.0.1:6381", "Redis Cluster"),
@@ -401,8 +402,8 @@ mod tests {
             let cache = server(refuse).await;
             assert_eq!(cache.get(value()).await, Looked::Down, "{error}");
             assert!(cache.is_down());
-            let trouble = cache.trouble().expect("the status says so");
-            assert!(trouble.contains(remedy), "{trouble}");
+            let problem = cache.trouble().expect("the status says so");
+            assert!(problem.contains(remedy), "{problem}");
         }
     }
 }

@@ -53,7 +53,7 @@ impl CacheTier {
     pub(crate) async fn load(&self, roots: &[(ObjectId, Option<u64>)], parts: Parts) {
         for (root, _) in roots.iter().filter(|(_, size)| size.is_none_or(|size| self.cache.takes(size))) {
             // Of concurrent requests for one id, only the first reads the cache.
-            let _one = self.locks[usize::from(root.blob.as_bytes()[0]) % self.locks.len()].lock().await;
+            let _guard = self.locks[usize::from(root.blob.as_bytes()[0]) % self.locks.len()].lock().await;
             if !self.load_blob(root.blob).await || root.kind != ObjectKind::Tree || parts == Parts::Tables {
                 continue;
             }
@@ -79,14 +79,14 @@ impl CacheTier {
 
     /// Reads an entry and records the metrics.
     async fn read(&self, wanted: Value) -> Option<Vec<u8>> {
-        let begun = Instant::now();
-        let looked = self.cache.get(wanted).await;
-        let found = match &looked {
+        let started = Instant::now();
+        let result = self.cache.get(wanted).await;
+        let found = match &result {
             Looked::Found(content) => Some(content.len() as u64),
             Looked::Absent | Looked::Poisoned | Looked::Down => None,
         };
-        self.metrics.looked(Tier::L2, found, begun.elapsed());
-        match looked {
+        self.metrics.looked(Tier::L2, found, started.elapsed());
+        match result {
             Looked::Found(content) => return Some(content),
             Looked::Poisoned => {
                 self.metrics.cache_poisoned.inc();
@@ -103,24 +103,24 @@ impl CacheTier {
             return true;
         }
         let Some(content) = self.read(Value::Content(blob)).await else { return false };
-        let kept = self.velod.ingest_bytes(blob, content).await;
-        if let Err(error) = &kept {
+        let stored = self.velod.ingest_bytes(blob, content).await;
+        if let Err(error) = &stored {
             tracing::debug!(%error, %blob, "cannot store content from the cache");
         }
-        kept.is_ok()
+        stored.is_ok()
     }
 
     /// Loads the outboard of a missing blob, which saves a request to a member.
-    async fn load_outboard(&self, of: Named) {
-        let known = self.velod.stat(vec![of.blob]).await.unwrap_or_default().iter().any(Option::is_some);
-        if known || !has_outboard(&self.cache, of.size_bytes) {
+    async fn load_outboard(&self, named: Named) {
+        let known = self.velod.stat(vec![named.blob]).await.unwrap_or_default().iter().any(Option::is_some);
+        if known || !has_outboard(&self.cache, named.size_bytes) {
             return;
         }
-        let wanted = Value::Outboard(of.blob, of.size_bytes);
+        let wanted = Value::Outboard(named.blob, named.size_bytes);
         if let Some(outboard) = self.read(wanted).await
-            && let Err(error) = self.velod.take_outboard(of.blob, of.size_bytes, outboard).await
+            && let Err(error) = self.velod.take_outboard(named.blob, named.size_bytes, outboard).await
         {
-            tracing::debug!(%error, blob = %of.blob, "rejected an outboard from the cache");
+            tracing::debug!(%error, blob = %named.blob, "rejected an outboard from the cache");
         }
     }
 

@@ -59,8 +59,8 @@ impl Transfers {
         let table = origin::read(&self.velod, tree, COUNTED_TABLE_BYTES).await.ok()?;
         let parts = origin::parts(tree, table).ok()?;
         let mut complete = 0;
-        for some in parts.chunks(MAX_IDS) {
-            let stats = self.velod.stat(some.to_vec()).await.ok()?;
+        for batch in parts.chunks(MAX_IDS) {
+            let stats = self.velod.stat(batch.to_vec()).await.ok()?;
             complete += stats.iter().flatten().filter(|stat| stat.complete).count() as u64;
         }
         Some(TreeHolding { complete, total: parts.len() as u64 })
@@ -73,19 +73,19 @@ impl Transfers {
         members: &BTreeSet<NodeId>,
     ) -> HashMap<(NodeId, BlobId), TreeHolding> {
         let mut found = HashMap::new();
-        for some in trees.chunks(MAX_TREES) {
-            let mut note = |node: NodeId, holdings: Vec<Option<TreeHolding>>| {
-                let both = some.iter().zip(holdings);
+        for batch in trees.chunks(MAX_TREES) {
+            let mut record = |node: NodeId, holdings: Vec<Option<TreeHolding>>| {
+                let both = batch.iter().zip(holdings);
                 found.extend(both.filter_map(|(tree, holding)| Some(((node, *tree), holding?))));
             };
-            let ask = PeerRequest::Trees(some.to_vec());
+            let request = PeerRequest::Trees(batch.to_vec());
             let others: Vec<NodeId> = members.iter().copied().filter(|node| *node != self.node).collect();
-            for (node, reply) in self.cluster.ask_each(others, &ask).await {
+            for (node, reply) in self.cluster.ask_each(others, &request).await {
                 if let Ok(PeerResponse::Trees(holdings)) = reply {
-                    note(node, holdings);
+                    record(node, holdings);
                 }
             }
-            note(self.node, self.tree_holdings(some).await);
+            record(self.node, self.tree_holdings(batch).await);
         }
         found
     }

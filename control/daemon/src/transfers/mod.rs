@@ -10,13 +10,12 @@
 //! 5. the origin (L4, `origin/`).
 //!
 //! Content from a lower tier fills those above it. The service never opens a caller's path: the caller passes
-//! descriptors to velod with a deferred job, and names that job as the destination. velod reads the table of a
-//! tree and adds its files by itself, so a job completes even if this daemon stops.
+//! descriptors to velod with a deferred job, and names that job as the destination. velod reads the table of
+//! a tree and adds its files by itself, so a job completes even if this daemon stops.
 
 pub(crate) mod cache;
 mod cache_tier;
 mod deltas;
-mod sources;
 mod holdings;
 mod jobs;
 pub(crate) mod origin;
@@ -24,6 +23,7 @@ pub(crate) mod progress;
 pub(crate) mod pull;
 mod request;
 mod round;
+mod sources;
 mod tiers;
 
 use std::sync::Arc;
@@ -43,10 +43,10 @@ pub(crate) use request::{Destination, Fetch};
 use self::cache::{Cache, Value};
 use self::cache_tier::CacheTier;
 use self::deltas::{DeltaJob, Deltas};
-use self::sources::SourceFinder;
 use self::origin::Origin;
 use self::pull::Pulls;
 use self::round::Round;
+use self::sources::SourceFinder;
 use crate::cluster::Cluster;
 use crate::directory::Holders;
 use crate::metrics::Metrics;
@@ -162,7 +162,8 @@ impl Transfers {
         self.velod.job(job).await
     }
 
-    /// Returns whether deltas are being fetched or applied for a job. Its blobs are unreadable until they are built.
+    /// Returns whether deltas are being fetched or applied for a job. Its blobs are unreadable until they are
+    /// built.
     pub(crate) fn is_building(&self, job: JobId) -> bool {
         self.deltas.is_building(job)
     }
@@ -171,7 +172,8 @@ impl Transfers {
         &self.deltas.planner
     }
 
-    /// Returns the blobs of `root` that a fetch into the store would try to build. A tree's table must be local.
+    /// Returns the blobs of `root` that a fetch into the store would try to build. A tree's table must be
+    /// local.
     pub(crate) async fn builds(&self, root: ObjectId) -> Result<Vec<BlobId>, VelodError> {
         let fetch = Fetch {
             roots: vec![(root, None)],
@@ -214,7 +216,8 @@ impl Transfers {
         Ok(self.pulls.sources(job))
     }
 
-    /// Adopts a new job without waiting for members. If it has already ended, it is still counted and fills the cache.
+    /// Adopts a new job without waiting for members. If it has already ended, it is still counted and fills
+    /// the cache.
     pub(crate) async fn feed_new_job(&self, job: JobId) -> Result<(), VelodError> {
         self.adopt(self.job(job).await?);
         Ok(())

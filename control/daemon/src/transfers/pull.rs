@@ -47,65 +47,65 @@ impl Pulls {
         // Record first: a job that starts concurrently then finds the node here, or is found below.
         {
             let now = Instant::now();
-            let mut elsewhere = self.elsewhere.lock();
-            elsewhere.retain(|(at, other, blob)| {
+            let mut remote = self.elsewhere.lock();
+            remote.retain(|(at, other, blob)| {
                 now.duration_since(*at) < MEMORY && (*other != node || !ids.contains(blob))
             });
-            elsewhere.extend(ids.iter().take(64).map(|id| (now, node, *id)));
-            let excess = elsewhere.len().saturating_sub(MOST_REMEMBERED);
-            elsewhere.drain(..excess);
+            remote.extend(ids.iter().take(64).map(|id| (now, node, *id)));
+            let excess = remote.len().saturating_sub(MOST_REMEMBERED);
+            remote.drain(..excess);
         }
-        let mut fed = self.fed.lock();
-        let same = fed.iter_mut().filter(|(_, fed)| ids.iter().any(|id| fed.roots.contains(id)));
-        same.filter_map(|(job, fed)| fed.sources.insert(node).then_some(*job)).collect()
+        let mut jobs = self.fed.lock();
+        let same = jobs.iter_mut().filter(|(_, jobs)| ids.iter().any(|id| jobs.roots.contains(id)));
+        same.filter_map(|(job, jobs)| jobs.sources.insert(node).then_some(*job)).collect()
     }
 
     /// Returns the members that recently fetched any of `ids`.
     pub(super) fn pullers(&self, ids: &[BlobId]) -> BTreeSet<NodeId> {
-        let elsewhere = self.elsewhere.lock();
-        let fresh = elsewhere.iter().filter(|(at, _, blob)| at.elapsed() < MEMORY && ids.contains(blob));
+        let remote = self.elsewhere.lock();
+        let fresh = remote.iter().filter(|(at, _, blob)| at.elapsed() < MEMORY && ids.contains(blob));
         fresh.map(|(_, node, _)| *node).collect()
     }
 
     /// Returns the sources of a job.
     pub(crate) fn sources(&self, job: JobId) -> Vec<NodeId> {
-        self.fed.lock().get(&job).map(|fed| fed.sources.iter().copied().collect()).unwrap_or_default()
+        self.fed.lock().get(&job).map(|jobs| jobs.sources.iter().copied().collect()).unwrap_or_default()
     }
 
     /// Records sources, and returns the new ones.
     pub(crate) fn add(&self, job: JobId, sources: &[NodeId]) -> Vec<NodeId> {
-        let mut fed = self.fed.lock();
-        let Some(fed) = fed.get_mut(&job) else { return Vec::new() };
-        sources.iter().copied().filter(|node| fed.sources.insert(*node)).collect()
+        let mut jobs = self.fed.lock();
+        let Some(jobs) = jobs.get_mut(&job) else { return Vec::new() };
+        sources.iter().copied().filter(|node| jobs.sources.insert(*node)).collect()
     }
 
     /// Records complete holders, and returns the new ones.
     pub(super) fn add_complete(&self, job: JobId, nodes: &[NodeId]) -> Vec<NodeId> {
-        let mut fed = self.fed.lock();
-        let Some(fed) = fed.get_mut(&job) else { return Vec::new() };
-        nodes.iter().copied().filter(|node| fed.complete.insert(*node)).collect()
+        let mut jobs = self.fed.lock();
+        let Some(jobs) = jobs.get_mut(&job) else { return Vec::new() };
+        nodes.iter().copied().filter(|node| jobs.complete.insert(*node)).collect()
     }
 
     /// Records a query by a client.
     pub(crate) fn touch(&self, job: JobId) {
-        if let Some(fed) = self.fed.lock().get_mut(&job) {
-            fed.asked = Instant::now();
+        if let Some(jobs) = self.fed.lock().get_mut(&job) {
+            jobs.asked = Instant::now();
         }
     }
 
     /// Returns the time since the last query.
     pub(crate) fn unasked(&self, job: JobId) -> Duration {
-        self.fed.lock().get(&job).map(|fed| fed.asked.elapsed()).unwrap_or_default()
+        self.fed.lock().get(&job).map(|jobs| jobs.asked.elapsed()).unwrap_or_default()
     }
 
     pub(super) fn begin(&self, job: JobId, roots: &[ObjectId]) -> bool {
-        let mut fed = self.fed.lock();
-        if fed.contains_key(&job) || fed.len() >= MOST_JOBS {
+        let mut jobs = self.fed.lock();
+        if jobs.contains_key(&job) || jobs.len() >= MOST_JOBS {
             return false;
         }
         let roots = roots.iter().map(|root| root.blob).collect();
         let (sources, complete) = Default::default();
-        fed.insert(
+        jobs.insert(
             job,
             Fed { roots, sources, complete, asked: Instant::now(), stalled: Vec::new(), auxiliary_bytes: 0 },
         );
@@ -113,25 +113,25 @@ impl Pulls {
     }
 
     pub(super) fn set_stalled(&self, job: JobId, blobs: Vec<BlobId>) {
-        if let Some(fed) = self.fed.lock().get_mut(&job) {
-            fed.stalled = blobs;
+        if let Some(jobs) = self.fed.lock().get_mut(&job) {
+            jobs.stalled = blobs;
         }
     }
 
     /// Takes the blobs for which the last round found no source. Returns `None` once the job has ended.
     pub(super) fn take_stalled(&self, job: JobId) -> Option<Vec<BlobId>> {
-        self.fed.lock().get_mut(&job).map(|fed| std::mem::take(&mut fed.stalled))
+        self.fed.lock().get_mut(&job).map(|jobs| std::mem::take(&mut jobs.stalled))
     }
 
     pub(super) fn set_auxiliary_bytes(&self, job: JobId, bytes: u64) {
-        if let Some(fed) = self.fed.lock().get_mut(&job) {
-            fed.auxiliary_bytes = bytes;
+        if let Some(jobs) = self.fed.lock().get_mut(&job) {
+            jobs.auxiliary_bytes = bytes;
         }
     }
 
     /// Unregisters a job, and returns its auxiliary bytes.
     pub(super) fn end(&self, job: JobId) -> u64 {
-        self.fed.lock().remove(&job).map_or(0, |fed| fed.auxiliary_bytes)
+        self.fed.lock().remove(&job).map_or(0, |jobs| jobs.auxiliary_bytes)
     }
 }
 
@@ -151,25 +151,22 @@ mod tests {
     use crate::tests::{cluster, until};
 
     #[tokio::test]
-    async fn a_job_is_fed_though_whoever_asked_has_gone() {
+    async fn a_job_gets_sources_after_its_request_is_dropped() {
         let (nodes, _net) = cluster(2, None).await;
         let root = ObjectId { kind: ObjectKind::Blob, blob: BlobId::of(b"late") };
         let services = &nodes[1].services;
         let job = services.velod.pull(vec![root], vec![None], false, vec![], Priority::Normal).await;
         let job = job.expect("a job");
         // Drop the request at its first await after the job was registered.
-        let mut asking = Box::pin(services.transfers.feed_job(job));
+        let mut request = Box::pin(services.transfers.feed_job(job));
         while !services.transfers.pulls.fed.lock().contains_key(&job) {
-            std::future::poll_fn(|context| Poll::Ready(asking.as_mut().poll(context).is_ready())).await;
+            std::future::poll_fn(|context| Poll::Ready(request.as_mut().poll(context).is_ready())).await;
             tokio::task::yield_now().await;
         }
-        drop(asking);
-        crate::lock(&nodes[0].velod.state).store(b"late");
+        drop(request);
+        nodes[0].velod.state.lock().store(b"late");
         until("the holder is found", || {
-            crate::lock(&nodes[1].velod.state)
-                .sources
-                .get(&job)
-                .is_some_and(|found| found.contains(&nodes[0].id()))
+            nodes[1].velod.state.lock().sources.get(&job).is_some_and(|found| found.contains(&nodes[0].id()))
         })
         .await;
     }

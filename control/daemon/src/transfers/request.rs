@@ -22,8 +22,8 @@ pub(crate) struct Fetch {
 pub(crate) enum Destination {
     /// This node's store, as cache.
     Store,
-    /// The blobs `sinks` go to files that the caller has passed to velod with the deferred `job`. The rest goes
-    /// to the store.
+    /// The blobs `sinks` go to files that the caller has passed to velod with the deferred `job`. The rest
+    /// goes to the store.
     Files { job: JobId, sinks: HashSet<BlobId> },
 }
 

@@ -27,8 +27,8 @@ pub(crate) struct Round {
 }
 
 impl Round {
-    pub(crate) fn of(asked: &[BlobId]) -> Self {
-        Self { asked: asked.to_vec(), ..Self::default() }
+    pub(crate) fn of(ids: &[BlobId]) -> Self {
+        Self { asked: ids.to_vec(), ..Self::default() }
     }
 
     /// Records a member's holdings, in the order of the request. `None` means no response.

@@ -104,11 +104,11 @@ impl Feeding {
 
     /// Returns the time until the next round.
     fn next_pause(&mut self, now: Instant) -> Duration {
-        let most = match self.waited(now) {
+        let max = match self.waited(now) {
             Some(waited) if waited < HASTE => ASK_TIMEOUT / 2,
             _ => SELDOM,
         };
-        self.pauses.pause_within(most)
+        self.pauses.pause_within(max)
     }
 
     /// Records the origin reads of other members. Returns whether any made progress.
@@ -117,10 +117,10 @@ impl Feeding {
         self.others.retain(|node, _| read.contains_key(node));
         let mut moved = false;
         for (node, count) in read {
-            let standing = self.others.entry(node).or_insert(Standing { count, since: now });
-            moved |= count > standing.count;
-            if count != standing.count {
-                *standing = Standing { count, since: now };
+            let counter = self.others.entry(node).or_insert(Standing { count, since: now });
+            moved |= count > counter.count;
+            if count != counter.count {
+                *counter = Standing { count, since: now };
             }
         }
         moved
@@ -134,7 +134,7 @@ impl Feeding {
         }
         let members_failed = self.waited(now).is_some_and(|waited| waited >= MEMBERS_FIRST);
         let stuck =
-            |node: &NodeId| self.others.get(node).is_some_and(|standing| now - standing.since >= TAKE_OVER);
+            |node: &NodeId| self.others.get(node).is_some_and(|counter| now - counter.since >= TAKE_OVER);
         let wanted = status.missing.iter().filter(|id| {
             let readers = round.readers.get(id).into_iter().flatten().map(|(node, _)| *node);
             round.asked.contains(id)
@@ -157,8 +157,8 @@ pub(super) struct SourceFinder {
 }
 
 impl SourceFinder {
-    /// Starts a job with the first holders, and finds further sources in the background. `deferred` is a registered
-    /// job to start instead of a new one.
+    /// Starts a job with the first holders, and finds further sources in the background. `deferred` is a
+    /// registered job to start instead of a new one.
     pub(super) async fn start(
         self: &Arc<Self>,
         fetch: &Fetch,
@@ -206,28 +206,28 @@ impl SourceFinder {
         parts: Parts,
     ) -> Result<(Round, Receiver<Answered>), VelodError> {
         let ids: Vec<BlobId> = roots.iter().map(|(root, _)| root.blob).collect();
-        let begun = Instant::now();
-        let mut here = self.velod.stat(ids.clone()).await?;
-        for stat in &here {
+        let started = Instant::now();
+        let mut local = self.velod.stat(ids.clone()).await?;
+        for stat in &local {
             let found = stat.as_ref().filter(|stat| stat.complete);
-            self.metrics.looked(Tier::L1, found.map(|stat| stat.size_bytes.unwrap_or(0)), begun.elapsed());
+            self.metrics.looked(Tier::L1, found.map(|stat| stat.size_bytes.unwrap_or(0)), started.elapsed());
         }
         // A tree may lack packs although its table is local.
         let whole_tree =
             parts != Parts::Tables && roots.iter().any(|(root, _)| root.kind == ObjectKind::Tree);
         if let Some(cache) = &self.cache
-            && (whole_tree || !all_complete(&here))
+            && (whole_tree || !all_complete(&local))
         {
             cache.load(roots, parts).await;
-            here = self.velod.stat(ids.clone()).await?;
+            local = self.velod.stat(ids.clone()).await?;
         }
-        let mut answers = self.directory.search(&ids, Purpose::Pull);
+        let mut responses = self.directory.search(&ids, Purpose::Pull);
         let mut round = Round::of(&ids);
         // A job with local roots starts at once. Holders of a tree's files are found while it runs.
-        if !all_complete(&here) {
-            let begun = Instant::now();
+        if !all_complete(&local) {
+            let started = Instant::now();
             let first = async {
-                while let Some((node, holdings)) = answers.recv().await {
+                while let Some((node, holdings)) = responses.recv().await {
                     round.note(node, holdings.as_deref());
                     if round.has_holder() {
                         return;
@@ -236,9 +236,9 @@ impl SourceFinder {
             };
             let _ = tokio::time::timeout(FIRST_HOLDER_TIMEOUT, first).await;
             // The bytes are counted when the job ends.
-            self.metrics.looked(Tier::L3, round.has_holder().then_some(0), begun.elapsed());
+            self.metrics.looked(Tier::L3, round.has_holder().then_some(0), started.elapsed());
         }
-        Ok((round, answers))
+        Ok((round, responses))
     }
 
     /// Adds the members that recently fetched the same content as sources.
@@ -254,9 +254,14 @@ impl SourceFinder {
     }
 
     /// Adds each source to the job as its response arrives.
-    pub(crate) async fn finish_round(&self, job: JobId, answers: &mut Receiver<Answered>, round: &mut Round) {
+    pub(crate) async fn finish_round(
+        &self,
+        job: JobId,
+        responses: &mut Receiver<Answered>,
+        round: &mut Round,
+    ) {
         self.hand_on(job, round).await;
-        while let Some((node, holdings)) = answers.recv().await {
+        while let Some((node, holdings)) = responses.recv().await {
             round.note(node, holdings.as_deref());
             self.hand_on(job, round).await;
         }
@@ -266,22 +271,22 @@ impl SourceFinder {
     async fn hand_on(&self, job: JobId, round: &Round) {
         let new = self.pulls.add(job, &round.sources());
         let complete = self.pulls.add_complete(job, &round.complete());
-        let mut told = Ok(());
+        let mut result = Ok(());
         if !complete.is_empty() {
-            told = self.velod.add_holders(job, complete.clone()).await;
+            result = self.velod.add_holders(job, complete.clone()).await;
         }
         let others: Vec<NodeId> = new.into_iter().filter(|node| !complete.contains(node)).collect();
         if !others.is_empty() {
-            told = told.and(self.velod.add_sources(job, others).await);
+            result = result.and(self.velod.add_sources(job, others).await);
         }
-        if let Err(error) = told {
+        if let Err(error) = result {
             tracing::debug!(%error, job, "cannot add sources");
         }
     }
 
     /// Finds sources for a job until it ends, starting with the result of the first round.
     pub(crate) async fn feed(self: Arc<Self>, job: JobId, first: Round) {
-        let mut feeding = Feeding::new();
+        let mut state = Feeding::new();
         let mut first = Some(first);
         loop {
             let status = match self.velod.job(job).await {
@@ -295,7 +300,7 @@ impl SourceFinder {
             };
             // Report false directory entries even if the job has ended.
             for (node, blob) in &status.lacking {
-                if feeding.lacking.insert((*node, *blob)) {
+                if state.lacking.insert((*node, *blob)) {
                     tracing::info!(job, node = %node.short(), %blob, "a member lacks content that it announced; removing the directory entry");
                     self.directory.disprove(*node, &[Key::of(blob)]);
                 }
@@ -303,8 +308,8 @@ impl SourceFinder {
             if !goes_on(&status) {
                 break;
             }
-            feeding.look(&status, Instant::now());
-            if self.unwanted(job, &feeding) {
+            state.look(&status, Instant::now());
+            if self.unwanted(job, &state) {
                 tracing::info!(job, "cancelled a waiting job that no client has queried for an hour");
                 let _ = self.velod.cancel(job).await;
                 break;
@@ -316,19 +321,19 @@ impl SourceFinder {
                     let roots: HashSet<BlobId> = ids.iter().copied().collect();
                     ids.extend(status.missing.iter().filter(|id| !roots.contains(id)));
                     let mut round = Round::of(&ids);
-                    let mut answers = self.directory.search(&ids, Purpose::PullOn);
-                    self.finish_round(job, &mut answers, &mut round).await;
+                    let mut responses = self.directory.search(&ids, Purpose::PullOn);
+                    self.finish_round(job, &mut responses, &mut round).await;
                     round
                 }
             };
             let stalled = if status.state == JobState::Waiting { status.missing.clone() } else { Vec::new() };
             self.pulls.set_stalled(job, stalled);
-            self.supply(job, &status, &round, &mut feeding).await;
-            let pause = feeding.next_pause(Instant::now());
+            self.supply(job, &status, &round, &mut state).await;
+            let pause = state.next_pause(Instant::now());
             tokio::select! {
                 () = tokio::time::sleep(pause) => {}
-                Some(fetched) = feeding.reading.join_next(), if !feeding.reading.is_empty() => {
-                    self.take_in(job, fetched.unwrap_or_default(), &mut feeding).await;
+                Some(fetched) = state.reading.join_next(), if !state.reading.is_empty() => {
+                    self.take_in(job, fetched.unwrap_or_default(), &mut state).await;
                 }
             }
         }
@@ -349,24 +354,24 @@ impl SourceFinder {
         }
     }
 
-    fn unwanted(&self, job: JobId, feeding: &Feeding) -> bool {
-        let waited = feeding.waited(Instant::now()).unwrap_or_default();
+    fn unwanted(&self, job: JobId, state: &Feeding) -> bool {
+        let waited = state.waited(Instant::now()).unwrap_or_default();
         waited >= UNWANTED && self.pulls.unasked(job) >= UNWANTED
     }
 
     /// Starts origin reads for blobs that no member delivers, unless another member is elected for them.
-    async fn supply(self: &Arc<Self>, job: JobId, status: &JobStatus, round: &Round, feeding: &mut Feeding) {
+    async fn supply(self: &Arc<Self>, job: JobId, status: &JobStatus, round: &Round, state: &mut Feeding) {
         let now = Instant::now();
-        let mut comes = feeding.note_others(round, now);
+        let mut has_progress = state.note_others(round, now);
         if let Some(origin) = &self.origin {
-            self.look(job, origin, status, round, feeding).await;
-            if feeding.reading.is_empty() {
-                feeding.reads = feeding.wanted(self.cluster.node, status, round, now);
-                feeding.reads.retain(|id| origin.offers(id).is_some());
-                feeding.own_read = 0;
-                if !feeding.reads.is_empty() {
-                    let (this, reads) = (Arc::clone(self), feeding.reads.clone());
-                    feeding.reading.spawn(async move {
+            self.look(job, origin, status, round, state).await;
+            if state.reading.is_empty() {
+                state.reads = state.wanted(self.cluster.node, status, round, now);
+                state.reads.retain(|id| origin.offers(id).is_some());
+                state.own_read = 0;
+                if !state.reads.is_empty() {
+                    let (this, reads) = (Arc::clone(self), state.reads.clone());
+                    state.reading.spawn(async move {
                         match &this.origin {
                             Some(origin) => origin.fetch(&this.velod, &reads).await,
                             None => Fetched::default(),
@@ -374,11 +379,11 @@ impl SourceFinder {
                     });
                 }
             }
-            let read = origin.read_bytes(&feeding.reads);
-            comes |= read > feeding.own_read;
-            feeding.own_read = read;
+            let read = origin.read_bytes(&state.reads);
+            has_progress |= read > state.own_read;
+            state.own_read = read;
         }
-        if comes {
+        if has_progress {
             self.wake(job).await;
         }
     }
@@ -391,24 +396,24 @@ impl SourceFinder {
         origin: &Origin,
         status: &JobStatus,
         round: &Round,
-        feeding: &mut Feeding,
+        state: &mut Feeding,
     ) {
-        feeding.seen.retain(|id| status.missing.contains(id));
+        state.seen.retain(|id| status.missing.contains(id));
         let unseen = round.asked.iter().filter(|id| {
             status.missing.contains(id)
                 && !round.held.contains(id)
-                && !feeding.seen.contains(id)
+                && !state.seen.contains(id)
                 && origin.offers(id).is_some()
         });
         let unseen: Vec<BlobId> = unseen.copied().collect();
         if unseen.is_empty() {
             return;
         }
-        if let Ok(there) = tokio::time::timeout(ASK_TIMEOUT, origin.look(&unseen)).await {
-            feeding.seen.extend(there);
+        if let Ok(present) = tokio::time::timeout(ASK_TIMEOUT, origin.look(&unseen)).await {
+            state.seen.extend(present);
         }
         for id in unseen.into_iter().filter(|id| origin.offers(id).is_none()) {
-            if feeding.told.insert(id) {
+            if state.told.insert(id) {
                 tracing::warn!(job, error = %OriginError::Absent(id), "cannot read a missing part from the origin");
             }
         }
@@ -419,21 +424,21 @@ impl SourceFinder {
         let _ = self.velod.add_sources(job, Vec::new()).await;
     }
 
-    async fn take_in(&self, job: JobId, fetched: Fetched, feeding: &mut Feeding) {
+    async fn take_in(&self, job: JobId, fetched: Fetched, state: &mut Feeding) {
         let Fetched { moved, failed, read_bytes, took } = fetched;
         self.metrics.origin_read_bytes.inc_by(read_bytes);
-        feeding.gives = moved.blobs > 0;
+        state.gives = moved.blobs > 0;
         if moved.blobs > 0 || !failed.is_empty() {
             self.metrics.looked(Tier::L4, (moved.blobs > 0).then_some(moved.bytes), took);
         }
         if moved.blobs > 0 {
             self.metrics.origin_needed_bytes.inc_by(moved.bytes);
             tracing::info!(job, blobs = moved.blobs, bytes = moved.bytes, "read from the origin");
-            feeding.pauses = Backoff::new(SOON, SELDOM);
+            state.pauses = Backoff::new(SOON, SELDOM);
             self.wake(job).await;
         }
         for (blob, error) in failed {
-            if feeding.told.insert(blob) {
+            if state.told.insert(blob) {
                 tracing::warn!(job, %error, "cannot read a missing part from the origin");
             }
         }
@@ -443,8 +448,8 @@ impl SourceFinder {
 /// Elects the member that reads a blob from the origin. All fetching members agree, because the directory
 /// reports the highest-ranked one to each of them.
 fn elected(blob: &BlobId, own: NodeId, others: impl IntoIterator<Item = NodeId>) -> NodeId {
-    let what = Key::of(blob).number();
-    others.into_iter().chain([own]).max_by_key(|node| weight(what, node_key(node))).unwrap_or(own)
+    let key = Key::of(blob).number();
+    others.into_iter().chain([own]).max_by_key(|node| weight(key, node_key(node))).unwrap_or(own)
 }
 
 fn all_complete(stats: &[Option<BlobStat>]) -> bool {
@@ -487,44 +492,44 @@ mod tests {
     }
 
     #[test]
-    fn the_origin_gives_what_is_held_by_nobody_and_what_holders_do_not_give() {
+    fn the_origin_supplies_blobs_without_a_working_holder() {
         let (table, part) = (BlobId::of(b"table"), BlobId::of(b"part"));
         let mut round = Round::of(&[table, part]);
         round.note(node(2), Some(&[holding(true, None), None]));
         let status = waiting(&[table, part]);
-        let (mut feeding, now) = (Feeding::new(), Instant::now());
-        feeding.look(&status, now);
+        let (mut state, now) = (Feeding::new(), Instant::now());
+        state.look(&status, now);
         assert_eq!(
-            feeding.wanted(node(1), &status, &round, now),
+            state.wanted(node(1), &status, &round, now),
             [part],
             "its holder may still give the table"
         );
         let later = now + MEMBERS_FIRST;
-        feeding.look(&status, later);
-        assert_eq!(feeding.wanted(node(1), &status, &round, later), [table, part]);
-        assert!(feeding.wanted(node(1), &status, &Round::of(&[]), later).is_empty(), "ask members first");
+        state.look(&status, later);
+        assert_eq!(state.wanted(node(1), &status, &round, later), [table, part]);
+        assert!(state.wanted(node(1), &status, &Round::of(&[]), later).is_empty(), "ask members first");
 
-        let mut feeding = Feeding::new();
+        let mut state = Feeding::new();
         round.note(node(3), None);
         let running = JobStatus { state: JobState::Running, ..status.clone() };
-        assert!(feeding.wanted(node(1), &running, &round, now).is_empty(), "the silent one may be giving it");
-        feeding.look(&status, now);
-        assert_eq!(feeding.wanted(node(1), &status, &round, now), [part], "nobody gives it");
+        assert!(state.wanted(node(1), &running, &round, now).is_empty(), "the silent one may be giving it");
+        state.look(&status, now);
+        assert_eq!(state.wanted(node(1), &status, &round, now), [part], "nobody gives it");
     }
 
     #[test]
-    fn only_those_who_can_read_the_origin_are_elected_and_only_while_they_get_on() {
+    fn only_origin_readers_that_make_progress_are_elected() {
         let blob = BlobId::of(b"x");
         let own = node(1);
         let other = (2..50).map(node).find(|other| elected(&blob, own, [*other]) == *other);
         let other = other.expect("one of many weighs more");
         let status = waiting(&[blob]);
-        let (mut feeding, mut now) = (Feeding::new(), Instant::now());
+        let (mut state, mut now) = (Feeding::new(), Instant::now());
         let mut step = |origin_bytes, now| {
             let mut round = Round::of(&[blob]);
             round.note(other, Some(&[holding(false, origin_bytes)]));
-            let moved = feeding.note_others(&round, now);
-            (moved, feeding.wanted(own, &status, &round, now).len())
+            let moved = state.note_others(&round, now);
+            (moved, state.wanted(own, &status, &round, now).len())
         };
         assert_eq!(step(None, now), (false, 1), "the other one cannot, or failed");
         assert_eq!(step(Some(0), now), (false, 0), "the other one does it");

@@ -20,42 +20,42 @@ fn partial(tree: &TreeHolding) -> Option<String> {
 impl Transfers {
     /// Queries each tier for `id`, and measures its latency.
     pub(crate) async fn tiers(self: &Arc<Self>, id: ObjectId) -> Vec<TierView> {
-        let view = |tier: &str, begun: Instant, state: &str, detail: String| TierView {
+        let view = |tier: &str, started: Instant, state: &str, detail: String| TierView {
             tier: tier.to_owned(),
             state: state.to_owned(),
-            micros: u64::try_from(begun.elapsed().as_micros()).unwrap_or(u64::MAX),
+            micros: u64::try_from(started.elapsed().as_micros()).unwrap_or(u64::MAX),
             detail,
         };
         let mut tiers = Vec::with_capacity(4);
-        let begun = Instant::now();
-        let here = self.velod.stat(vec![id.blob]).await;
+        let started = Instant::now();
+        let local = self.velod.stat(vec![id.blob]).await;
         let is_tree = id.kind == ObjectKind::Tree;
         let tree = if is_tree { self.tree_holding(id.blob).await } else { None };
-        tiers.push(match here.as_ref().map(|stats| stats[0].as_ref()) {
+        tiers.push(match local.as_ref().map(|stats| stats[0].as_ref()) {
             Ok(Some(stat)) if stat.complete => match tree.as_ref().and_then(partial) {
-                Some(detail) => view("L1", begun, "part", detail),
-                None => view("L1", begun, "has", "this host".to_owned()),
+                Some(detail) => view("L1", started, "part", detail),
+                None => view("L1", started, "has", "this host".to_owned()),
             },
             Ok(Some(stat)) => {
-                view("L1", begun, "part", format!("{} of {} pieces", stat.have.count(), stat.have.len()))
+                view("L1", started, "part", format!("{} of {} pieces", stat.have.count(), stat.have.len()))
             }
-            Ok(None) => view("L1", begun, "lacks", "this host".to_owned()),
-            Err(error) => view("L1", begun, "down", error.to_string()),
+            Ok(None) => view("L1", started, "lacks", "this host".to_owned()),
+            Err(error) => view("L1", started, "down", error.to_string()),
         });
-        let begun = Instant::now();
+        let started = Instant::now();
         tiers.push(match &self.cache {
-            None => view("L2", begun, "none", "no cache is configured (the key cache.url)".to_owned()),
+            None => view("L2", started, "none", "no cache is configured (the key cache.url)".to_owned()),
             Some(cache) => match cache.size(Value::Content(id.blob)).await {
-                Some(0) => view("L2", begun, "lacks", "the cache".to_owned()),
-                Some(_) => view("L2", begun, "has", "the cache".to_owned()),
-                None => view("L2", begun, "down", "the cache does not answer".to_owned()),
+                Some(0) => view("L2", started, "lacks", "the cache".to_owned()),
+                Some(_) => view("L2", started, "has", "the cache".to_owned()),
+                None => view("L2", started, "down", "the cache does not answer".to_owned()),
             },
         });
-        let begun = Instant::now();
-        let (mut answers, mut holders, mut silent) =
+        let started = Instant::now();
+        let (mut responses, mut holders, mut silent) =
             (self.directory.search(&[id.blob], Purpose::Show), BTreeSet::new(), 0);
         let mut first = None;
-        while let Some((node, holdings)) = answers.recv().await {
+        while let Some((node, holdings)) = responses.recv().await {
             silent += usize::from(holdings.is_none());
             if holdings.iter().flatten().flatten().any(|holding| holding.complete) {
                 first.get_or_insert_with(Instant::now);
@@ -64,37 +64,37 @@ impl Transfers {
         }
         // The holders have the table of a tree, but maybe not its files.
         let trees = if is_tree { self.ask_trees(&[id.blob], &holders).await } else { HashMap::new() };
-        let lacks = |node: &NodeId| match trees.get(&(*node, id.blob)) {
+        let shortfall = |node: &NodeId| match trees.get(&(*node, id.blob)) {
             Some(tree) => partial(tree),
             None => is_tree.then(|| "files not counted".to_owned()),
         };
         let describe = |node: &NodeId| {
             let name = self.cluster.name_of(node);
             let name = if name.is_empty() { node.short() } else { name };
-            lacks(node).map(|detail| format!("{name} ({detail})")).unwrap_or(name)
+            shortfall(node).map(|detail| format!("{name} ({detail})")).unwrap_or(name)
         };
-        let state = if holders.iter().any(|node| lacks(node).is_none()) { "has" } else { "part" };
+        let state = if holders.iter().any(|node| shortfall(node).is_none()) { "has" } else { "part" };
         let mut peers = match (holders.is_empty(), silent) {
             (false, _) => {
-                view("L3", begun, state, holders.iter().map(describe).collect::<Vec<_>>().join(", "))
+                view("L3", started, state, holders.iter().map(describe).collect::<Vec<_>>().join(", "))
             }
-            (true, 0) => view("L3", begun, "lacks", "no other member".to_owned()),
+            (true, 0) => view("L3", started, "lacks", "no other member".to_owned()),
             (true, silent) => {
-                view("L3", begun, "lacks", format!("no reachable member has it; {silent} did not answer"))
+                view("L3", started, "lacks", format!("no reachable member has it; {silent} did not answer"))
             }
         };
         // A transfer would start with the first holder.
         if let Some(first) = first {
-            peers.micros = u64::try_from((first - begun).as_micros()).unwrap_or(u64::MAX);
+            peers.micros = u64::try_from((first - started).as_micros()).unwrap_or(u64::MAX);
         }
         tiers.push(peers);
-        let begun = Instant::now();
+        let started = Instant::now();
         tiers.push(match &self.origin {
-            None => view("L4", begun, "none", "no origin is configured (the key origin.url)".to_owned()),
+            None => view("L4", started, "none", "no origin is configured (the key origin.url)".to_owned()),
             Some(origin) => match origin.has(&id.blob).await {
-                Ok(true) => view("L4", begun, "has", origin.url().to_owned()),
-                Ok(false) => view("L4", begun, "lacks", origin.url().to_owned()),
-                Err(error) => view("L4", begun, "down", error.to_string()),
+                Ok(true) => view("L4", started, "has", origin.url().to_owned()),
+                Ok(false) => view("L4", started, "lacks", origin.url().to_owned()),
+                Err(error) => view("L4", started, "down", error.to_string()),
             },
         });
         tiers

@@ -3,9 +3,10 @@
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 use std::io::{Read as _, Write as _};
 use std::os::fd::OwnedFd;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 
 use futures_util::future::BoxFuture;
+use parking_lot::Mutex;
 use tokio::sync::mpsc;
 use velo_object::{BlobId, NodeId, ObjectId, ObjectKind, PieceSet, Pieces};
 use velo_socket::{
@@ -14,7 +15,6 @@ use velo_socket::{
 };
 
 use super::{Answer, Incoming, Link, VelodError};
-use crate::lock;
 
 /// Routes calls between fake nodes.
 #[derive(Default)]
@@ -26,7 +26,7 @@ pub(crate) struct Net {
 impl Net {
     /// Disconnects or reconnects a node.
     pub(crate) fn cut(&self, node: NodeId, off: bool) {
-        let mut cut = lock(&self.cut);
+        let mut cut = self.cut.lock();
         if off {
             cut.insert(node)
         } else {
@@ -107,16 +107,16 @@ impl Fake {
 
     async fn call(&self, node: NodeId, payload: Vec<u8>, timeout_ms: u64) -> Result<Response, VelodError> {
         let unreachable = || refused(ErrorCode::Unreachable, "not there");
-        if lock(&self.net.cut).contains(&node) || lock(&self.net.cut).contains(&self.node) {
+        if self.net.cut.lock().contains(&node) || self.net.cut.lock().contains(&self.node) {
             return Err(unreachable());
         }
-        let serving = lock(&self.net.serving).get(&node).cloned().ok_or_else(unreachable)?;
-        let (answers, mut answered) = mpsc::channel(1);
-        let stranger = Caller::Stranger(([127, 0, 0, 1], 9).into());
-        let from = if lock(&self.state).expired { stranger } else { Caller::Member(self.node) };
-        let call = Incoming::new(from, payload, 7, answers);
+        let serving = self.net.serving.lock().get(&node).cloned().ok_or_else(unreachable)?;
+        let (responses, mut replies) = mpsc::channel(1);
+        let unauthenticated = Caller::Stranger(([127, 0, 0, 1], 9).into());
+        let from = if self.state.lock().expired { unauthenticated } else { Caller::Member(self.node) };
+        let call = Incoming::new(from, payload, 7, responses);
         serving.send(call).await.map_err(|_| unreachable())?;
-        let waiting = tokio::time::timeout(std::time::Duration::from_millis(timeout_ms), answered.recv());
+        let waiting = tokio::time::timeout(std::time::Duration::from_millis(timeout_ms), replies.recv());
         match waiting.await {
             Ok(Some((7, Ok(reply)))) => Ok(Response::Reply(reply)),
             Ok(Some((_, Err(reason)))) => Err(refused(ErrorCode::Denied, &reason)),
@@ -125,7 +125,7 @@ impl Fake {
     }
 
     fn answer(&self, request: Request, descriptors: Vec<OwnedFd>) -> Result<Answer, VelodError> {
-        let mut state = lock(&self.state);
+        let mut state = self.state.lock();
         let response = match request {
             Request::Stat(blobs) => Response::Stats(blobs.iter().map(|blob| state.stat(blob)).collect()),
             Request::List { after, limit } => {
@@ -159,7 +159,7 @@ impl Fake {
                 if BlobId::of(&content) != expected {
                     return Err(refused(ErrorCode::Mismatch, "another hash"));
                 }
-                let blob = lock(&self.state).store(&content);
+                let blob = self.state.lock().store(&content);
                 Response::Ingested(vec![Ingested { blob, size_bytes: content.len() as u64 }])
             }
             Request::IngestSized { size_bytes } | Request::Adopt { size_bytes } => {
@@ -170,7 +170,7 @@ impl Fake {
                 if content.len() as u64 != size_bytes {
                     return Err(refused(ErrorCode::Conflict, "another length"));
                 }
-                let blob = lock(&self.state).store(&content);
+                let blob = self.state.lock().store(&content);
                 Response::Ingested(vec![Ingested { blob, size_bytes }])
             }
             Request::Pull { roots, sources, tables_only, priority, sizes, .. } => {
@@ -184,8 +184,8 @@ impl Fake {
                     .map(|root| root.blob)
                     .filter(|blob| !state.blobs.contains_key(blob))
                     .collect();
-                let begun = if missing.is_empty() { JobState::Complete } else { JobState::Waiting };
-                let status = JobStatus::begun(job, roots, begun, missing);
+                let initial = if missing.is_empty() { JobState::Complete } else { JobState::Waiting };
+                let status = JobStatus::begun(job, roots, initial, missing);
                 state.jobs.insert(job, status);
                 state.sources.insert(job, sources.into_iter().collect());
                 Response::Job(job)
@@ -276,8 +276,8 @@ impl Link for Fake {
                 }
                 request => {
                     let velod = self.clone();
-                    let asked = tokio::task::spawn_blocking(move || velod.answer(request, descriptors));
-                    asked.await.expect("no panic")
+                    let pending = tokio::task::spawn_blocking(move || velod.answer(request, descriptors));
+                    pending.await.expect("no panic")
                 }
             }
         })
@@ -285,7 +285,7 @@ impl Link for Fake {
 
     fn watch(&self, job: JobId, _: u32) -> BoxFuture<'_, Result<mpsc::Receiver<JobStatus>, VelodError>> {
         Box::pin(async move {
-            let status = lock(&self.state).jobs.get(&job).cloned();
+            let status = self.state.lock().jobs.get(&job).cloned();
             let status = status.ok_or_else(|| refused(ErrorCode::NotFound, "no such job"))?;
             let (statuses, receiver) = mpsc::channel(2);
             let done = JobStatus { state: JobState::Complete, ..status.clone() };
@@ -298,7 +298,7 @@ impl Link for Fake {
     fn serve(&self) -> BoxFuture<'_, Result<mpsc::Receiver<Incoming>, VelodError>> {
         Box::pin(async move {
             let (calls, receiver) = mpsc::channel(64);
-            lock(&self.net.serving).insert(self.node, calls);
+            self.net.serving.lock().insert(self.node, calls);
             Ok(receiver)
         })
     }

@@ -58,9 +58,9 @@ impl Incoming {
         from: Caller,
         payload: Vec<u8>,
         call: u64,
-        answers: mpsc::Sender<(u64, Result<Vec<u8>, String>)>,
+        responses: mpsc::Sender<(u64, Result<Vec<u8>, String>)>,
     ) -> Self {
-        Self { from, payload, call, answers }
+        Self { from, payload, call, answers: responses }
     }
 
     /// Sends the response.
@@ -140,9 +140,9 @@ impl Velod {
 
     /// Returns the local state of each blob, in order.
     pub async fn stat(&self, blobs: Vec<BlobId>) -> Result<Vec<Option<BlobStat>>, VelodError> {
-        let asked = blobs.len();
+        let count = blobs.len();
         let stats = expect!(self.ask(Request::Stat(blobs)), "stat", Response::Stats(stats) => stats)?;
-        if stats.len() == asked { Ok(stats) } else { Err(VelodError::Unexpected("stat")) }
+        if stats.len() == count { Ok(stats) } else { Err(VelodError::Unexpected("stat")) }
     }
 
     /// Lists all complete and partial blobs.
@@ -202,8 +202,8 @@ impl Velod {
     ) -> Result<(), VelodError> {
         let file = velo_socket::memory_file("velo-outboard", &outboard);
         let file = file.map_err(|error| VelodError::Down(format!("no memory for an outboard: {error}")))?;
-        let asked = self.0.ask(Request::TakeOutboard { blob, size_bytes }, vec![file.into()]);
-        expect!(asked, "take outboard", Response::Done => ())
+        let pending = self.0.ask(Request::TakeOutboard { blob, size_bytes }, vec![file.into()]);
+        expect!(pending, "take outboard", Response::Done => ())
     }
 
     /// Prioritises a range, and waits until it is verified.
@@ -214,8 +214,8 @@ impl Velod {
 
     /// Stores a blob with a known id from a pipe or file.
     pub async fn ingest(&self, expected: BlobId, from: OwnedFd) -> Result<Ingested, VelodError> {
-        let asked = self.0.ask(Request::Ingest { expected }, vec![from]);
-        let ingested = expect!(asked, "ingest", Response::Ingested(ingested) => ingested)?;
+        let pending = self.0.ask(Request::Ingest { expected }, vec![from]);
+        let ingested = expect!(pending, "ingest", Response::Ingested(ingested) => ingested)?;
         ingested.first().copied().ok_or(VelodError::Unexpected("ingest"))
     }
 
@@ -232,8 +232,8 @@ impl Velod {
 
     /// Stores a blob of known size and unknown id from a pipe or file.
     pub async fn ingest_sized(&self, size_bytes: u64, from: OwnedFd) -> Result<Ingested, VelodError> {
-        let asked = self.0.ask(Request::IngestSized { size_bytes }, vec![from]);
-        let ingested = expect!(asked, "ingest", Response::Ingested(ingested) => ingested)?;
+        let pending = self.0.ask(Request::IngestSized { size_bytes }, vec![from]);
+        let ingested = expect!(pending, "ingest", Response::Ingested(ingested) => ingested)?;
         ingested.first().copied().ok_or(VelodError::Unexpected("ingest"))
     }
 
@@ -242,8 +242,8 @@ impl Velod {
     /// # Errors
     /// [`VelodError`].
     pub async fn adopt(&self, size_bytes: u64, file: OwnedFd) -> Result<Ingested, VelodError> {
-        let asked = self.0.ask(Request::Adopt { size_bytes }, vec![file]);
-        let ingested = expect!(asked, "adopt", Response::Ingested(ingested) => ingested)?;
+        let pending = self.0.ask(Request::Adopt { size_bytes }, vec![file]);
+        let ingested = expect!(pending, "adopt", Response::Ingested(ingested) => ingested)?;
         ingested.first().copied().ok_or(VelodError::Unexpected("adopt"))
     }
 

@@ -1,4 +1,5 @@
-//! A non-blocking client for velod's local socket. Many requests can wait at once, each on its own connection.
+//! A non-blocking client for velod's local socket. Many requests can wait at once, each on its own
+//! connection.
 
 use std::collections::VecDeque;
 use std::io::{self, IoSlice, IoSliceMut};
@@ -217,16 +218,16 @@ async fn send(stream: &UnixStream, request: &Request, descriptors: &[OwnedFd]) -
 impl Link for Socket {
     fn ask(&self, request: Request, descriptors: Vec<OwnedFd>) -> BoxFuture<'_, Result<Answer, VelodError>> {
         Box::pin(async move {
-            let _turn = self.turns.of(&request).acquire().await.map_err(down)?;
+            let _permit = self.turns.of(&request).acquire().await.map_err(down)?;
             let mut connection = self.connection().await?;
             send(&connection.stream, &request, &descriptors).await.map_err(down)?;
             drop(descriptors);
-            let mut answer = connection.receive().await?;
-            while matches!(answer.0, Response::Verifying { last: false, .. }) {
-                answer = connection.receive().await?;
+            let mut response = connection.receive().await?;
+            while matches!(response.0, Response::Verifying { last: false, .. }) {
+                response = connection.receive().await?;
             }
             self.keep(connection);
-            Ok(answer)
+            Ok(response)
         })
     }
 
@@ -247,8 +248,8 @@ impl Link for Socket {
             tokio::spawn(async move {
                 let mut status = first;
                 loop {
-                    let going = matches!(status.state, JobState::Running | JobState::Waiting);
-                    if statuses.send(status).await.is_err() || !going {
+                    let is_active = matches!(status.state, JobState::Running | JobState::Waiting);
+                    if statuses.send(status).await.is_err() || !is_active {
                         return;
                     }
                     status = tokio::select! {
@@ -269,10 +270,10 @@ impl Link for Socket {
             let (mut connection, _) = self.connect().await?;
             send(&connection.stream, &Request::Serve, &[]).await.map_err(down)?;
             let (calls, receiver) = mpsc::channel(64);
-            let (answers, mut answered) = mpsc::channel::<(u64, Result<Vec<u8>, String>)>(64);
+            let (responses, mut replies) = mpsc::channel::<(u64, Result<Vec<u8>, String>)>(64);
             let stream = Arc::clone(&connection.stream);
             tokio::spawn(async move {
-                while let Some((call, reply)) = answered.recv().await {
+                while let Some((call, reply)) = replies.recv().await {
                     if let Err(error) = send(&stream, &Request::Answer { call, reply }, &[]).await {
                         tracing::debug!(%error, "an answer to a call was lost");
                         return;
@@ -288,7 +289,7 @@ impl Link for Socket {
                         }
                         continue;
                     };
-                    if calls.send(Incoming::new(from, payload, call, answers.clone())).await.is_err() {
+                    if calls.send(Incoming::new(from, payload, call, responses.clone())).await.is_err() {
                         return;
                     }
                 }
@@ -331,7 +332,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn slow_readers_and_ingests_do_not_stop_ordinary_questions() {
+    async fn slow_readers_and_ingests_do_not_block_other_requests() {
         let folder = tempfile::tempdir().expect("a folder");
         let path = folder.path().join("sock");
         let listener = UnixListener::bind(&path).expect("a socket");

@@ -76,50 +76,50 @@ impl Warming {
         content: &WarmContent,
         nodes: &str,
     ) -> Result<(Vec<(NodeId, String)>, Vec<NodeId>), WarmError> {
-        let (mut places, mut down) = (Vec::new(), Vec::new());
+        let (mut candidates, mut down) = (Vec::new(), Vec::new());
         for entry in self.cluster.roster().iter().filter(|entry| !entry.member.record.left) {
             let (node, record) = (entry.member.node(), &entry.member.record);
-            let place = Candidate { node, zone: record.zone.clone(), free_bytes: record.room_bytes };
-            if self.cluster.takes_part(entry) { places.push(place) } else { down.push(place) }
+            let candidate = Candidate { node, zone: record.zone.clone(), free_bytes: record.room_bytes };
+            if self.cluster.takes_part(entry) { candidates.push(candidate) } else { down.push(candidate) }
         }
         if let Ok(count) = nodes.parse::<u16>() {
-            if usize::from(count) > places.len() || count == 0 {
-                return Err(WarmError::TooFew { asked: nodes.to_owned(), there: places.len() });
+            if usize::from(count) > candidates.len() || count == 0 {
+                return Err(WarmError::TooFew { asked: nodes.to_owned(), there: candidates.len() });
             }
-            let (what, copies) = match content {
+            let (subject, copies) = match content {
                 WarmContent::Url { url, .. } => (BlobId::of(url.as_bytes()), BTreeMap::new()),
                 WarmContent::Id(id) => (id.blob, self.copies(*id).await),
             };
             let wanted = Wanted { copies: count, zones: BTreeMap::new() };
-            let chosen = place(&what, &wanted, &places, &copies, 0).chosen;
-            places.retain(|place| chosen.contains(&place.node));
+            let chosen = place(&subject, &wanted, &candidates, &copies, 0).chosen;
+            candidates.retain(|candidate| chosen.contains(&candidate.node));
             down.clear();
         } else if nodes != "all" {
-            let zones: BTreeSet<&str> = places.iter().map(|place| place.zone.as_str()).collect();
+            let zones: BTreeSet<&str> = candidates.iter().map(|candidate| candidate.zone.as_str()).collect();
             if !zones.contains(nodes) {
                 let zones = zones.into_iter().collect::<Vec<_>>().join(", ");
                 return Err(WarmError::Zone { zone: nodes.to_owned(), zones });
             }
-            places.retain(|place| place.zone == nodes);
-            down.retain(|place| place.zone == nodes);
+            candidates.retain(|candidate| candidate.zone == nodes);
+            down.retain(|candidate| candidate.zone == nodes);
         }
-        let places = places.into_iter().map(|place| (place.node, place.zone)).collect();
-        Ok((places, down.into_iter().map(|place| place.node).collect()))
+        let candidates = candidates.into_iter().map(|candidate| (candidate.node, candidate.zone)).collect();
+        Ok((candidates, down.into_iter().map(|candidate| candidate.node).collect()))
     }
 
     /// Finds the complete holders. Members are queried directly, because the directory learns of new content
     /// with a delay.
     async fn copies(&self, id: ObjectId) -> BTreeMap<NodeId, Copy> {
         let mut found = self.directory.search(&[id.blob], Purpose::Show);
-        let mut answers = vec![(self.node, self.transfers.holdings(&[id.blob]).await.ok())];
-        while let Some(answer) = found.recv().await {
-            answers.push(answer);
+        let mut responses = vec![(self.node, self.transfers.holdings(&[id.blob]).await.ok())];
+        while let Some(response) = found.recv().await {
+            responses.push(response);
         }
         let has = |holdings: Option<Vec<Option<Holding>>>| {
             holdings.into_iter().flatten().flatten().any(|holding| holding.complete)
         };
         let mut holders: BTreeSet<NodeId> =
-            answers.into_iter().filter_map(|(node, holdings)| has(holdings).then_some(node)).collect();
+            responses.into_iter().filter_map(|(node, holdings)| has(holdings).then_some(node)).collect();
         if id.kind == ObjectKind::Tree {
             // These nodes have the table, but may lack files.
             let trees = self.transfers.ask_trees(&[id.blob], &holders).await;
@@ -133,25 +133,31 @@ impl Warming {
     /// Chooses the targets and starts their tasks.
     pub(crate) async fn warm(
         &self,
-        what: String,
+        subject: String,
         content: WarmContent,
         nodes: &str,
     ) -> Result<Arc<Warm>, WarmError> {
         let (chosen, down) = self.choose(&content, nodes).await?;
         let state = WarmState { number: 0, done_bytes: 0, total_bytes: 0, waiting: None, ended: None };
-        let heard = Instant::now();
+        let last_response = Instant::now();
         let nodes = chosen.into_iter();
-        let nodes =
-            nodes.map(|(node, zone)| Chosen { node, zone, state: state.clone(), begun: false, heard });
+        let nodes = nodes.map(|(node, zone)| Chosen {
+            node,
+            zone,
+            state: state.clone(),
+            begun: false,
+            heard: last_response,
+        });
         let nodes = Mutex::new(nodes.collect());
         let warm = {
-            let mut asked = self.asked.lock();
-            let number = asked.last_key_value().map_or(1, |(last, _)| last + 1);
-            if asked.len() >= MOST {
-                asked.pop_first();
+            let mut requests = self.asked.lock();
+            let number = requests.last_key_value().map_or(1, |(last, _)| last + 1);
+            if requests.len() >= MOST {
+                requests.pop_first();
             }
-            let warm = Arc::new(Warm { number, what, down, content, nodes, asking: Default::default() });
-            asked.insert(number, Arc::clone(&warm));
+            let warm =
+                Arc::new(Warm { number, what: subject, down, content, nodes, asking: Default::default() });
+            requests.insert(number, Arc::clone(&warm));
             warm
         };
         self.ask_nodes(&warm).await;
@@ -164,21 +170,21 @@ impl Warming {
 
     /// Polls all unfinished targets.
     pub(crate) async fn ask_nodes(&self, warm: &Warm) {
-        let _one = warm.asking.lock().await;
+        let _guard = warm.asking.lock().await;
         let open = warm.nodes().into_iter().enumerate().filter(|(_, chosen)| chosen.state.ended.is_none());
-        let asked = open.map(|(at, chosen)| async move { (at, self.ask_node(warm, chosen).await) });
-        for (at, chosen) in join_all(asked).await {
+        let requests = open.map(|(at, chosen)| async move { (at, self.ask_node(warm, chosen).await) });
+        for (at, chosen) in join_all(requests).await {
             warm.nodes.lock()[at] = chosen;
         }
     }
 
     async fn ask_node(&self, warm: &Warm, mut chosen: Chosen) -> Chosen {
-        let question = match chosen.begun {
+        let request = match chosen.begun {
             true => WarmingRequest::Look(chosen.state.number),
             false => WarmingRequest::Begin(warm.content.clone()),
         };
         let failed = |code, reason| Some(WarmEnd::Failed { code, why: reason });
-        match self.ask_one(chosen.node, question).await {
+        match self.ask_one(chosen.node, request).await {
             Ok(Some(state)) => (chosen.state, chosen.begun, chosen.heard) = (state, true, Instant::now()),
             // The node has restarted and lost the task.
             Ok(None) => chosen.begun = false,
@@ -193,7 +199,7 @@ impl Warming {
         chosen
     }
 
-    async fn ask_one(&self, node: NodeId, question: WarmingRequest) -> Result<Option<WarmState>, Failure> {
+    async fn ask_one(&self, node: NodeId, request: WarmingRequest) -> Result<Option<WarmState>, Failure> {
         let refused = |error: VelodError| match error {
             VelodError::Refused(error) => Failure::Final(error.code, error.message),
             other => Failure::Silent(other.to_string()),
@@ -201,12 +207,12 @@ impl Warming {
         let drained =
             || Failure::Final(ErrorCode::Denied, "it is drained and starts no transfers".to_owned());
         if node == self.node {
-            if self.is_drained() && matches!(question, WarmingRequest::Begin(_)) {
+            if self.is_drained() && matches!(request, WarmingRequest::Begin(_)) {
                 return Err(drained());
             }
-            return self.answer(question).await.map_err(refused);
+            return self.answer(request).await.map_err(refused);
         }
-        match self.peers.ask(node, &PeerRequest::Warm(question), CALL_TIMEOUT).await {
+        match self.peers.ask(node, &PeerRequest::Warm(request), CALL_TIMEOUT).await {
             Ok(PeerResponse::Warm(state)) => Ok(state),
             Ok(PeerResponse::Drained) => Err(drained()),
             Ok(_) => Err(Failure::Silent("it sent an unexpected answer".to_owned())),
@@ -229,7 +235,7 @@ impl Warming {
 
     /// Cancels all tasks. Received data is kept.
     pub(crate) async fn stop(&self, warm: &Warm) {
-        let _one = warm.asking.lock().await;
+        let _guard = warm.asking.lock().await;
         let open = warm.nodes().into_iter().filter(|chosen| chosen.begun && chosen.state.ended.is_none());
         let stopped = open.map(|chosen| self.ask_one(chosen.node, WarmingRequest::Stop(chosen.state.number)));
         join_all(stopped).await;

@@ -2,8 +2,8 @@
 //! chooses the targets and polls them. Each target runs its own job or import, so the targets share reads
 //! from outside the cluster and exchange pieces.
 
-mod target;
 mod coordinator;
+mod target;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

@@ -37,13 +37,13 @@ enum Work {
 
 impl Warming {
     /// Handles a request of the coordinator. Returns `None` for an unknown or stopped task.
-    pub(crate) async fn answer(&self, question: WarmingRequest) -> Result<Option<WarmState>, VelodError> {
-        let number = match question {
+    pub(crate) async fn answer(&self, request: WarmingRequest) -> Result<Option<WarmState>, VelodError> {
+        let number = match request {
             WarmingRequest::Begin(content) => self.begin(content).await?,
             WarmingRequest::Look(number) => number,
             WarmingRequest::Stop(number) => {
-                let here = self.here.lock().remove(&number);
-                match here.as_deref().map(|here| &here.work) {
+                let task = self.here.lock().remove(&number);
+                match task.as_deref().map(|task| &task.work) {
                     Some(Work::Import(import)) => self.imports.give_up(import),
                     Some(Work::Job(_, job)) => self.peers.velod.cancel(*job).await?,
                     None => {}
@@ -51,9 +51,9 @@ impl Warming {
                 return Ok(None);
             }
         };
-        let here = self.here.lock().get(&number).cloned();
-        match here {
-            Some(here) => self.look(number, &here).await.map(Some),
+        let task = self.here.lock().get(&number).cloned();
+        match task {
+            Some(task) => self.look(number, &task).await.map(Some),
             None => Ok(None),
         }
     }
@@ -67,21 +67,21 @@ impl Warming {
                 Work::Import(self.imports.import(Source { url, hub, filter: Default::default() }))
             }
         };
-        let here = Here { work, noted: AtomicBool::new(false), waits: Mutex::default() };
+        let task = Here { work, noted: AtomicBool::new(false), waits: Mutex::default() };
         let mut all = self.here.lock();
         if all.len() >= MOST {
             all.pop_first();
         }
         // Starting from the clock avoids reusing a number from before a restart.
         let number = all.last_key_value().map_or_else(crate::now_ms, |(last, _)| last + 1);
-        all.insert(number, Arc::new(here));
+        all.insert(number, Arc::new(task));
         Ok(number)
     }
 
-    async fn look(&self, number: u64, here: &Here) -> Result<WarmState, VelodError> {
+    async fn look(&self, number: u64, task: &Here) -> Result<WarmState, VelodError> {
         let mut state = WarmState { number, done_bytes: 0, total_bytes: 0, waiting: None, ended: None };
         let failed = |code, reason: String| Some(WarmEnd::Failed { code, why: reason });
-        match &here.work {
+        match &task.work {
             Work::Import(import) => {
                 state.total_bytes = import.total_bytes.load(Ordering::Relaxed);
                 state.done_bytes = import.done_bytes();
@@ -90,7 +90,7 @@ impl Warming {
                     None => None,
                     Some(Err(error)) => failed(error.code(), error.to_string()),
                     Some(Ok(id)) => {
-                        if !here.noted.swap(true, Ordering::Relaxed) {
+                        if !task.noted.swap(true, Ordering::Relaxed) {
                             self.peers
                                 .velod
                                 .set_attribute(Attribute::SourceUrl, id, redact_url(&import.url))
@@ -103,7 +103,7 @@ impl Warming {
             Work::Job(id, job) => {
                 let status = self.transfers.status(*job).await?;
                 (state.total_bytes, state.done_bytes) = (status.total_bytes, status.done_bytes);
-                let mut waits = here.waits.lock();
+                let mut waits = task.waits.lock();
                 if status.state != JobState::Waiting {
                     *waits = None;
                 }
@@ -125,7 +125,7 @@ impl Warming {
                 };
             }
         }
-        match (&here.work, &state.ended) {
+        match (&task.work, &state.ended) {
             (Work::Job(_, job), Some(WarmEnd::Failed { code: ErrorCode::Unreachable, .. })) => {
                 self.peers.velod.cancel(*job).await?;
             }

@@ -25,9 +25,9 @@ async fn ended(node: &Node, warm: &Arc<Warm>) -> Vec<WarmEnd> {
 }
 
 #[tokio::test]
-async fn every_node_gets_what_a_url_names() {
+async fn every_node_imports_the_url() {
     let (nodes, _net) = cluster(3, None).await;
-    let url = serve(|asked| file(&asked, b"weights", &[(axum::http::header::ETAG, "\"a\"")])).await;
+    let url = serve(|requests| file(&requests, b"weights", &[(axum::http::header::ETAG, "\"a\"")])).await;
     let content = WarmContent::Url { url: format!("{url}/w"), hub: None, token: None };
     let warming = &nodes[0].services.warming;
     let warm = warming.warm("w".to_owned(), content, "all").await.expect("all are up");
@@ -49,7 +49,7 @@ async fn every_node_gets_what_a_url_names() {
 }
 
 #[tokio::test]
-async fn nodes_are_chosen_by_number_and_zone_and_a_drained_one_says_so() {
+async fn nodes_are_chosen_by_number_and_zone_and_a_drained_one_refuses() {
     let (nodes, _net) = cluster(3, None).await;
     let warming = &nodes[0].services.warming;
     let id = ObjectId { kind: ObjectKind::Blob, blob: BlobId::of(b"absent") };

@@ -33,7 +33,7 @@ const OUTBOARD_BYTES: u64 = 64 << 20;
 const STATED: usize = 100_000;
 
 /// Handles requests until the client disconnects or violates the protocol.
-pub(super) fn serve_client(context: &Context, mut connection: Connection, who: Credentials) {
+pub(super) fn serve_client(context: &Context, mut connection: Connection, credentials: Credentials) {
     let client = match connection.receive_request(Some(HELLO_TIMEOUT)) {
         Ok((Request::Hello { version, client }, _)) => {
             let hello = Response::Hello {
@@ -53,9 +53,9 @@ pub(super) fn serve_client(context: &Context, mut connection: Connection, who: C
         }
         Err(_) => return,
     };
-    tracing::debug!(%client, pid = who.pid, uid = who.uid, "local connection");
+    tracing::debug!(%client, pid = credentials.pid, uid = credentials.uid, "local connection");
     let mut puts = Puts::default();
-    let mut lasting = Lasting { context, jobs: Vec::new(), hold: context.store.hold(), measured: None };
+    let mut state = Lasting { context, jobs: Vec::new(), hold: context.store.hold(), measured: None };
     loop {
         let (request, fds) = match connection.receive_request(None) {
             Ok(received) => received,
@@ -75,7 +75,7 @@ pub(super) fn serve_client(context: &Context, mut connection: Connection, who: C
             Request::Verify => stream::verify(context, &mut connection, None),
             Request::VerifyBlobs(blobs) => stream::verify(context, &mut connection, Some(&blobs)),
             request => {
-                let answer = answer(context, &connection, &mut puts, &mut lasting, request, fds);
+                let answer = answer(context, &connection, &mut puts, &mut state, request, fds);
                 let (response, file) = answer.unwrap_or_else(|failure| (Response::Error(failure), None));
                 send(&mut connection, &response, file.as_ref())
             }
@@ -167,7 +167,7 @@ fn answer(
     context: &Context,
     connection: &Connection,
     puts: &mut Puts,
-    lasting: &mut Lasting<'_>,
+    state: &mut Lasting<'_>,
     request: Request,
     fds: Vec<OwnedFd>,
 ) -> Answer {
@@ -250,14 +250,14 @@ fn answer(
             stream::wait(context, connection, blob, range, timeout_ms)?
         }
         Request::Hold(blobs) => {
-            blobs.into_iter().for_each(|blob| lasting.hold.add(blob));
+            blobs.into_iter().for_each(|blob| state.hold.add(blob));
             Response::Done
         }
         Request::Pull { roots, tables_only, sources, priority, sinks, sizes } => {
             let pull =
                 PullRequest { roots, tables_only, sources, priority, sinks: with_files(&sinks, fds), sizes };
             let job = context.engine.pull(pull)?;
-            lasting.sinks(job, sinks);
+            state.sinks(job, sinks);
             Response::Job(job)
         }
         Request::PullDeferred { roots, tables_only, priority, sinks, sizes } => {
@@ -270,7 +270,7 @@ fn answer(
                 sizes,
             };
             let job = context.jobs.defer(pull)?;
-            lasting.sinks(job, sinks);
+            state.sinks(job, sinks);
             Response::Job(job)
         }
         Request::Preparing { job, progress } => {
@@ -297,7 +297,7 @@ fn answer(
         }
         Request::Jobs => Response::Jobs(context.jobs.list()),
         Request::ReadOver { node, fabric } => {
-            lasting.read_over(node, fabric.as_deref())?;
+            state.read_over(node, fabric.as_deref())?;
             Response::Done
         }
         Request::Pin { root, pinned } => pin(context, root, pinned)?,

@@ -1,8 +1,9 @@
 //! Jobs as clients see them: those of the engine, and deferred ones.
 //!
-//! The engine fetches a missing blob from any connected peer at once. A deferred job gives the control service
-//! time to produce blobs more cheaply first. It already has its id and its sinks, and can be watched and
-//! cancelled. The deferral is a lease: without reports from the control service, the job starts by itself.
+//! The engine fetches a missing blob from any connected peer at once. A deferred job gives the control
+//! service time to produce blobs more cheaply first. It already has its id and its sinks, and can be watched
+//! and cancelled. The deferral is a lease: without reports from the control service, the job starts by
+//! itself.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
@@ -136,7 +137,8 @@ impl Jobs {
         result.map(drop)
     }
 
-    /// Starts the jobs whose lease has expired, and drops the records of jobs that the engine no longer lists.
+    /// Starts the jobs whose lease has expired, and drops the records of jobs that the engine no longer
+    /// lists.
     pub(super) fn expire(&self, now: Instant) {
         let expired: Vec<JobId> = {
             let mut table = self.table.lock();

@@ -98,7 +98,7 @@ pub(super) fn serve(context: &Context, mut connection: Connection) {
     let pending = Arc::new(Pending { waiting: Mutex::default(), next: AtomicU64::new(1), queue });
     let number = context.serving.take(&context.sessions, stream, &pending);
     // The handler is installed before this acknowledgement, and calls are sent only after it.
-    let begun = writer.send_response(&Response::Done, &[]);
+    let started = writer.send_response(&Response::Done, &[]);
     let write = move || {
         while let Ok(call) = calls.recv() {
             if writer.send_response(&call, &[]).is_err() {
@@ -107,7 +107,7 @@ pub(super) fn serve(context: &Context, mut connection: Connection) {
             }
         }
     };
-    let spawned = begun.is_ok() && Builder::new().name("velod-calls".to_owned()).spawn(write).is_ok();
+    let spawned = started.is_ok() && Builder::new().name("velod-calls".to_owned()).spawn(write).is_ok();
     if spawned {
         read_answers(&mut connection, &pending);
     }

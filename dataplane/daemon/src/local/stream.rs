@@ -23,11 +23,11 @@ const VERIFY_EVERY: Duration = Duration::from_millis(200);
 
 /// Returns whether the client has disconnected or velod is stopping.
 fn gone(context: &Context, connection: &Connection) -> bool {
-    let mut look = [PollFd::from_borrowed_fd(connection.stream().as_fd(), PollFlags::RDHUP)];
+    let mut poll_fds = [PollFd::from_borrowed_fd(connection.stream().as_fd(), PollFlags::RDHUP)];
     let now = Timespec { tv_sec: 0, tv_nsec: 0 };
     let hung_up = PollFlags::RDHUP | PollFlags::HUP | PollFlags::ERR;
-    let polled = poll(&mut look, Some(&now)).is_ok();
-    context.stopping.load(Ordering::Acquire) || (polled && look[0].revents().intersects(hung_up))
+    let polled = poll(&mut poll_fds, Some(&now)).is_ok();
+    context.stopping.load(Ordering::Acquire) || (polled && poll_fds[0].revents().intersects(hung_up))
 }
 
 fn cancelled() -> Error {
@@ -45,8 +45,8 @@ pub(super) fn wait(
     let deadline = Instant::now() + Duration::from_millis(timeout_ms).min(WAIT_MAX);
     loop {
         let now = Instant::now();
-        let answer = context.store.wait(&blob, range.clone(), deadline.min(now + LOOK));
-        let failure = match answer {
+        let response = context.store.wait(&blob, range.clone(), deadline.min(now + LOOK));
+        let failure = match response {
             Ok(()) => return Ok(Response::Done),
             Err(failure) => failure,
         };
@@ -118,11 +118,11 @@ pub(super) fn verify(
     connection: &mut Connection,
     only: Option<&[BlobId]>,
 ) -> Result<(), FrameError> {
-    let (mut told, mut next) = (0, Instant::now());
+    let (mut reported, mut next) = (0, Instant::now());
     let mut failed = None;
     let mut report = |connection: &mut Connection, state: &Verification, last| {
-        let damaged = state.damaged[told..].iter().map(|damage| damage.blob).collect();
-        told = state.damaged.len();
+        let damaged = state.damaged[reported..].iter().map(|damage| damage.blob).collect();
+        reported = state.damaged.len();
         let response = Response::Verifying {
             blobs: state.blobs,
             bytes: state.bytes,

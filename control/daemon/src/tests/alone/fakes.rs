@@ -18,6 +18,7 @@ use crate::cluster::identity::Identity;
 use crate::directory::{Answered, Holders, Purpose};
 use crate::imports::{Import, Source};
 use crate::names::{ChangeError, WriteNames};
+use crate::now_ms;
 use crate::observe::reports::Reports;
 use crate::peers::PeerError;
 use crate::repositories::SyncPeer;
@@ -27,7 +28,6 @@ use crate::transfers::progress::Progress;
 use crate::velod::fake::Fake;
 use crate::velod::{Velod, VelodError};
 use crate::warming::BringUrls;
-use crate::{lock, now_ms};
 use velo_api::Severity;
 
 /// The holding of a complete blob.
@@ -85,7 +85,7 @@ impl Jobs for Deliveries {
         let velod = Velod::new(self.velod.clone());
         let job = velod.pull(vec![root], vec![size], false, Vec::new(), priority).await?;
         let content = self.contents.iter().find(|content| BlobId::of(content) == root.blob);
-        content.map(|content| lock(&self.velod.state).store(content));
+        content.map(|content| self.velod.state.lock().store(content));
         Ok(job)
     }
 
@@ -102,7 +102,7 @@ impl Jobs for Deliveries {
     }
 
     async fn status(&self, job: JobId) -> Result<JobStatus, VelodError> {
-        lock(&self.velod.state).jobs.get(&job).cloned().ok_or(VelodError::Unexpected("job"))
+        self.velod.state.lock().jobs.get(&job).cloned().ok_or(VelodError::Unexpected("job"))
     }
 
     async fn holdings(&self, ids: &[BlobId]) -> Result<Vec<Option<Holding>>, VelodError> {

@@ -33,6 +33,7 @@ use crate::hub::client::Upstream;
 use crate::imports::{Imports, Source};
 use crate::metrics::Metrics;
 use crate::names::Names;
+use crate::now_ms;
 use crate::observe::live::Live;
 use crate::observe::speed_test::SpeedTests;
 use crate::peers::{ASK_TIMEOUT, PeerError};
@@ -45,7 +46,6 @@ use crate::transfers::Transfers;
 use crate::velod::Velod;
 use crate::velod::fake::{Fake, Net};
 use crate::warming::Warming;
-use crate::{lock, now_ms};
 use velo_api::SpeedTestRequest;
 
 /// A cluster of this node and one scripted peer.
@@ -168,7 +168,7 @@ async fn the_cluster_stores_its_record_and_reaches_its_seeds() {
     assert_eq!(cluster.reachable(), [fixture.peer]);
     assert!(cluster.own_record().is_some());
     let kept = ("members".to_owned(), cluster.node.as_bytes().to_vec());
-    assert!(lock(&fixture.velod.state).book.contains_key(&kept));
+    assert!(fixture.velod.state.lock().book.contains_key(&kept));
     let (confirmed, silent) = cluster.tell_all(Vec::new()).await;
     assert_eq!((confirmed, silent), (vec![fixture.peer], vec![]));
 }
@@ -242,7 +242,7 @@ async fn a_transfer_gets_the_member_that_has_it_as_a_source() {
     let names = Arc::new(Mutex::new(Refs::new(fixture.cluster.id)));
     let transfers = Arc::new(Transfers::new(fixture.cluster(), fixture.holder(), names, None, None));
     let job = transfers.pull(vec![blob(b"x")], false, Priority::Normal).await.expect("a job");
-    let sources = || lock(&fixture.velod.state).sources.get(&job).cloned();
+    let sources = || fixture.velod.state.lock().sources.get(&job).cloned();
     until("it is a source", || sources() == Some(BTreeSet::from([fixture.peer]))).await;
 }
 
@@ -259,7 +259,7 @@ async fn an_import_brings_a_file_by_its_url() {
         Arc::new(imports).import(Source { url: format!("{url}/file"), hub, filter: Default::default() });
     until("it has ended", || import.ended().is_some()).await;
     assert_eq!(import.ended().expect("it has").expect("it came"), blob(b"weights"));
-    assert!(lock(&fixture.velod.state).blobs.contains_key(&BlobId::of(b"weights")));
+    assert!(fixture.velod.state.lock().blobs.contains_key(&BlobId::of(b"weights")));
 }
 
 #[tokio::test]
@@ -289,7 +289,7 @@ async fn warming_brings_content_and_asks_the_other_member() {
         let state = warming.answer(WarmingRequest::Begin(content)).await.expect("it begins");
         assert_eq!(state.expect("a state").ended, Some(WarmEnd::Complete { id, left_out: 0 }));
     }
-    assert!(lock(&fixture.velod.state).blobs.contains_key(&here.blob));
+    assert!(fixture.velod.state.lock().blobs.contains_key(&here.blob));
 
     let warm = warming.warm("file".to_owned(), content.clone(), "all").await.expect("a node is up");
     assert!(warm.nodes().iter().any(|chosen| chosen.node == fixture.cluster.node));
@@ -307,12 +307,12 @@ async fn a_policy_keeps_what_is_here() {
     let names = OwnNames { identity: fixture.cluster.identity.load_full(), refs };
     let replication = Arc::new(Replication::new(fixture.cluster(), holder, jobs, names, policies, second));
     let root = blob(b"x");
-    lock(&fixture.velod.state).store(b"x");
+    fixture.velod.state.lock().store(b"x");
     let wanted = Wanted::new(1, Default::default()).expect("good");
     replication.set_policy(root, Some(wanted)).await.expect("set");
     assert!(fixture.was_asked(|request| matches!(request, PeerRequest::Push(_))));
     tokio::spawn(Arc::clone(&replication).replication_loop());
-    until("it is kept", || lock(&fixture.velod.state).kept.contains(&root)).await;
+    until("it is kept", || fixture.velod.state.lock().kept.contains(&root)).await;
     assert_eq!(replication.replication_status(None).await.len(), 1);
 }
 
@@ -401,7 +401,7 @@ async fn speed_test_content_is_created_and_requested() {
     .await;
     let speed_tests = Arc::new(SpeedTests::new(fixture.cluster()));
     let blobs = speed_tests.make_test_content(2, 1000).await.expect("made");
-    assert!(blobs.iter().all(|blob| lock(&fixture.velod.state).blobs[blob].len() == 1000));
+    assert!(blobs.iter().all(|blob| fixture.velod.state.lock().blobs[blob].len() == 1000));
     let request = SpeedTestRequest { node: fixture.peer.to_hex(), count: 1, size_bytes: 10 };
     let reply = speed_tests.ask_for_test_content(fixture.peer, &request).await.expect("an answer");
     assert_eq!(reply.blobs, [made.to_string()]);

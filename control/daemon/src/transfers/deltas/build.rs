@@ -119,7 +119,8 @@ impl Builder {
         .await
     }
 
-    /// Creates a file next to the store, if it fits. It can share the base's extents, and be stored without a copy.
+    /// Creates a file next to the store, if it fits. It can share the base's extents, and be stored without a
+    /// copy.
     fn temporary_file(&self, size_bytes: u64) -> Option<File> {
         let space = rustix::fs::statvfs(&self.data_dir).ok()?;
         let fits = space.f_bavail.saturating_mul(space.f_frsize).saturating_sub(RESERVED_BYTES)

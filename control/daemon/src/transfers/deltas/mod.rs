@@ -1,8 +1,8 @@
 //! Produces the blobs of a job from deltas, where that transfers fewer bytes or no complete copy exists.
 //!
-//! Auxiliary jobs fetch the missing parts of each chain, and the result goes into the store, where the main job
-//! finds it. A failure never fails the main job: that job then fetches the blob itself. Cancelling the main
-//! job stops the auxiliary jobs and the builds.
+//! Auxiliary jobs fetch the missing parts of each chain, and the result goes into the store, where the main
+//! job finds it. A failure never fails the main job: that job then fetches the blob itself. Cancelling the
+//! main job stops the auxiliary jobs and the builds.
 
 mod build;
 mod plan;
@@ -24,9 +24,9 @@ pub(super) use build::delta_sizes;
 pub(crate) use plan::{Plan, Planner};
 
 use self::build::{BuildProgress, Builder};
-use super::sources::SourceFinder;
 use super::origin::{self, MAX_TABLE_BYTES};
 use super::request::{Destination, Fetch};
+use super::sources::SourceFinder;
 use crate::velod::{Velod, VelodError};
 
 /// Interval between progress reports. velod marks a job as waiting after 500 ms without one.
@@ -128,8 +128,8 @@ impl DeltaJob {
         result
     }
 
-    /// Builds the blobs for which the running job finds no source, until it ends. This covers deltas and holders
-    /// that appear late, and jobs that were started without this service.
+    /// Builds the blobs for which the running job finds no source, until it ends. This covers deltas and
+    /// holders that appear late, and jobs that were started without this service.
     pub(super) async fn supply_stalled(self) {
         while let Some(blobs) = self.deltas.sources.pulls.take_stalled(self.job) {
             if !blobs.is_empty() && self.with_reports(self.produce_all(blobs)).await.is_err() {

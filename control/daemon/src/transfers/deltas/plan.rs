@@ -1,4 +1,5 @@
-//! Chooses the cheapest chain of deltas to a version, from the published names and the holders of their blobs.
+//! Chooses the cheapest chain of deltas to a version, from the published names and the holders of their
+//! blobs.
 
 use std::collections::{HashMap, HashSet};
 use std::convert::Infallible;
@@ -79,8 +80,8 @@ impl Planner {
         Ok(links)
     }
 
-    /// Selects the missing blobs for which planning is worthwhile: those with a local ancestor, and those that may
-    /// exist only as deltas. Sends no request to other nodes.
+    /// Selects the missing blobs for which planning is worthwhile: those with a local ancestor, and those
+    /// that may exist only as deltas. Sends no request to other nodes.
     pub(super) async fn candidates(&self, blobs: Vec<BlobId>) -> Result<Vec<BlobId>, VelodError> {
         let in_rings: HashSet<BlobId> = self.published(RINGS).iter().map(|link| link.target).collect();
         let mut candidates = Vec::new();
@@ -146,8 +147,8 @@ impl Planner {
         Ok(Plan::cheapest(target, links, &costs))
     }
 
-    /// Plans the chain that a pin or a policy keeps. Returns `None` if the blob itself should be kept, which is
-    /// preferred because it can be read without a build.
+    /// Plans the chain that a pin or a policy keeps. Returns `None` if the blob itself should be kept, which
+    /// is preferred because it can be read without a build.
     pub(crate) async fn chain_to_keep(&self, target: BlobId) -> Result<Option<Plan>, VelodError> {
         let mut links = self.links_to(target).await?;
         links.retain(|link| link.name != Name::Beside);

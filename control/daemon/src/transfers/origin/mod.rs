@@ -1,7 +1,9 @@
-//! The origin (L4): an S3 bucket, a folder, or an HTTP server. Content is stored under its own hash, so everything that is read is checked.
+//! The origin (L4): an S3 bucket, a folder, or an HTTP server. Content is stored under its own hash, so
+//! everything that is read is checked.
 //!
-//! Layout, version 1: `velo-1/<first 2 hex>/<64 hex>`, each the plain bytes of one blob (files, packs and tree tables alike). The table of a tree
-//! is written after everything that it names, so a table that exists belongs to a complete tree.
+//! Layout, version 1: `velo-1/<first 2 hex>/<64 hex>`, each the plain bytes of one blob (files, packs and
+//! tree tables alike). The table of a tree is written after everything that it names, so a table that exists
+//! belongs to a complete tree.
 
 mod upload;
 
@@ -184,7 +186,7 @@ impl Origin {
     /// [`OriginError::Remote`] if the URL is invalid.
     pub(crate) fn open(url: &str, places: &Places) -> Result<Self, OriginError> {
         let url = url.trim_end_matches('/').to_owned();
-        let place = if url.starts_with("http://") || url.starts_with("https://") {
+        let backend = if url.starts_with("http://") || url.starts_with("https://") {
             Backend::Http
         } else {
             let (store, prefix) = places.open(&url)?;
@@ -196,7 +198,7 @@ impl Origin {
         Ok(Self {
             url: redact_url(&url),
             base: url,
-            place,
+            place: backend,
             limit: Arc::clone(&places.limit),
             flights: Mutex::default(),
             refusals: Mutex::default(),
@@ -223,7 +225,7 @@ impl Origin {
 
     fn remote(&self, blob: &BlobId) -> Remote {
         let url = format!("{}/{}", self.base, key(blob).join("/"));
-        let place = match &self.place {
+        let location = match &self.place {
             Backend::Objects { store, prefix, bucket, .. } => {
                 let path = path(prefix, blob);
                 match bucket.as_ref().and_then(|bucket| bucket.file(path.as_ref()).ok()) {
@@ -233,7 +235,7 @@ impl Origin {
             }
             Backend::Http => remote::Location::Http(HttpFile::new(url, None)),
         };
-        Remote { place, limit: Arc::clone(&self.limit) }
+        Remote { place: location, limit: Arc::clone(&self.limit) }
     }
 
     /// Whether it has a blob.
@@ -268,20 +270,20 @@ impl Origin {
 
     /// Returns the blobs that the origin may have, and starts a backoff for the others.
     pub async fn look(&self, blobs: &[BlobId]) -> Vec<BlobId> {
-        let looks = futures_util::stream::iter(blobs.iter().copied())
+        let probes = futures_util::stream::iter(blobs.iter().copied())
             .map(|blob| async move { (blob, self.has(&blob).await) })
             .buffer_unordered(READS);
-        tokio::pin!(looks);
-        let mut there = Vec::new();
-        while let Some((blob, has)) = looks.next().await {
+        tokio::pin!(probes);
+        let mut present = Vec::new();
+        while let Some((blob, has)) = probes.next().await {
             match has {
-                Ok(true) => there.push(blob),
+                Ok(true) => present.push(blob),
                 Ok(false) => self.refuse(blob, true),
                 // The read will report the error.
-                Err(_) => there.push(blob),
+                Err(_) => present.push(blob),
             }
         }
-        there
+        present
     }
 
     fn refuse(&self, blob: BlobId, absent: bool) {
@@ -340,7 +342,7 @@ impl Origin {
 
     /// Reads blobs into the store, except those in backoff.
     pub async fn fetch(&self, velod: &Velod, blobs: &[BlobId]) -> Fetched {
-        let (begun, mut fetched) = (Instant::now(), Fetched::default());
+        let (started, mut fetched) = (Instant::now(), Fetched::default());
         let offered = blobs.iter().copied().filter(|blob| self.offers(blob).is_some());
         let mut reads = futures_util::stream::iter(offered)
             .map(|blob| async move {
@@ -365,7 +367,7 @@ impl Origin {
                 }
             }
         }
-        fetched.took = begun.elapsed();
+        fetched.took = started.elapsed();
         fetched
     }
 
@@ -374,25 +376,25 @@ impl Origin {
         &self,
         velod: &Velod,
         blob: BlobId,
-        came_bytes: &AtomicU64,
+        received_bytes: &AtomicU64,
     ) -> Result<Option<u64>, OriginError> {
-        let here = velod.stat(vec![blob]).await?;
-        if here.first().is_some_and(|stat| stat.as_ref().is_some_and(|stat| stat.complete)) {
+        let stats = velod.stat(vec![blob]).await?;
+        if stats.first().is_some_and(|stat| stat.as_ref().is_some_and(|stat| stat.complete)) {
             return Ok(None);
         }
-        let aboard = Participant::new(&self.flights, blob);
-        let flight = &aboard.flight;
-        let mut mine = false;
+        let participant = Participant::new(&self.flights, blob);
+        let flight = &participant.flight;
+        let mut is_leader = false;
         let read = flight.size.get_or_try_init(|| async {
-            mine = true;
+            is_leader = true;
             // The counter includes earlier failed attempts of this shared read.
             let before = flight.read_bytes.load(Ordering::Relaxed);
             let read = self.read_blob(velod, blob, &flight.read_bytes).await;
-            came_bytes.store(flight.read_bytes.load(Ordering::Relaxed) - before, Ordering::Relaxed);
+            received_bytes.store(flight.read_bytes.load(Ordering::Relaxed) - before, Ordering::Relaxed);
             read
         });
         let size_bytes = *read.await?;
-        Ok(mine.then_some(size_bytes))
+        Ok(is_leader.then_some(size_bytes))
     }
 
     async fn read_blob(
@@ -402,7 +404,7 @@ impl Origin {
         read_bytes: &Arc<AtomicU64>,
     ) -> Result<u64, OriginError> {
         let io = |error| OriginError::Io(blob, error);
-        let _turn = self.reads.acquire().await.map_err(|error| io(std::io::Error::other(error)))?;
+        let _permit = self.reads.acquire().await.map_err(|error| io(std::io::Error::other(error)))?;
         let remote = self.remote(&blob);
         let size_bytes = match patiently(|| remote.size()).await {
             Err(RemoteError::Absent(_)) => return Err(OriginError::Absent(blob)),
@@ -436,12 +438,12 @@ pub(crate) fn parts(id: BlobId, table: Vec<u8>) -> Result<Vec<BlobId>, OriginErr
 }
 
 /// Reads a complete local blob into memory.
-pub(crate) async fn read(velod: &Velod, blob: BlobId, most_bytes: u64) -> Result<Vec<u8>, OriginError> {
+pub(crate) async fn read(velod: &Velod, blob: BlobId, max_bytes: u64) -> Result<Vec<u8>, OriginError> {
     let (file, offset, size, complete) = velod.open(blob, false).await?;
     if !complete {
         return Err(OriginError::Incomplete(blob));
     }
-    if size > most_bytes {
+    if size > max_bytes {
         return Err(OriginError::Tree { id: blob, why: format!("it has {size} bytes") });
     }
     let read = tokio::task::spawn_blocking(move || {

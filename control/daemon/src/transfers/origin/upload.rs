@@ -58,12 +58,12 @@ struct Content {
 
 impl Content {
     /// Returns the next chunk, or `None` at the end. Fails at the end if the hash does not match.
-    async fn next(&mut self, most: u64) -> Result<Option<Bytes>, OriginError> {
+    async fn next(&mut self, max_bytes: u64) -> Result<Option<Bytes>, OriginError> {
         if self.at == self.size {
             let is_right = self.hasher.finalize().as_bytes() == self.blob.as_bytes();
             return if is_right { Ok(None) } else { Err(OriginError::Mismatch(self.blob)) };
         }
-        let len = most.min(self.size - self.at);
+        let len = max_bytes.min(self.size - self.at);
         let (file, mut hasher, at) = (Arc::clone(&self.file), self.hasher.clone(), self.offset + self.at);
         let read = tokio::task::spawn_blocking(move || {
             let mut bytes = vec![0; usize::try_from(len).unwrap_or(0)];
@@ -103,8 +103,8 @@ impl Upload {
         uploads.0.lock().insert(id.clone());
         let (bucket, velod, path) = (Arc::clone(bucket), velod.clone(), target.path.clone());
         let upload = Self { bucket, velod, path, id, is_complete: false };
-        let place = format!("{}\n{}", target.base, target.path).into_bytes();
-        upload.velod.metadata_put(TABLE, upload.id.as_bytes(), Some(place)).await?;
+        let location = format!("{}\n{}", target.base, target.path).into_bytes();
+        upload.velod.metadata_put(TABLE, upload.id.as_bytes(), Some(location)).await?;
         Ok(upload)
     }
 
@@ -141,9 +141,9 @@ async fn abort(bucket: &AmazonS3, velod: &Velod, path: &Path, id: &str) {
 impl Uploads {
     /// Aborts the uploads to this origin that an earlier run left unfinished.
     pub(super) async fn abort_left(&self, velod: &Velod, base: &str, bucket: &AmazonS3) {
-        for (id, place) in velod.metadata_scan(TABLE).await.unwrap_or_default() {
-            let (id, place) = (String::from_utf8_lossy(&id), String::from_utf8_lossy(&place));
-            let path = place.split_once('\n').filter(|(own, _)| *own == base).map(|(_, path)| path);
+        for (id, location) in velod.metadata_scan(TABLE).await.unwrap_or_default() {
+            let (id, location) = (String::from_utf8_lossy(&id), String::from_utf8_lossy(&location));
+            let path = location.split_once('\n').filter(|(own, _)| *own == base).map(|(_, path)| path);
             let path = path.and_then(|path| Path::parse(path).ok());
             if let Some(path) = path.filter(|_| !self.0.lock().contains(&*id)) {
                 tracing::info!(%path, "aborting an unfinished upload to the origin");
@@ -174,10 +174,10 @@ impl Uploads {
             // Other clouds take as many parts as S3, or more.
             let size = part_bytes(size);
             let mut parts = WriteMultipart::new_with_chunk_size(parts, size as usize);
-            let at_once = (SENT_BYTES / size).max(1) as usize;
+            let concurrency = (SENT_BYTES / size).max(1) as usize;
             let sent = async {
                 while let Some(bytes) = content.next(size).await? {
-                    parts.wait_for_capacity(at_once).await.map_err(failed)?;
+                    parts.wait_for_capacity(concurrency).await.map_err(failed)?;
                     parts.put(bytes);
                 }
                 Ok(())
@@ -195,11 +195,11 @@ impl Uploads {
         let parts = futures_util::stream::try_unfold(content, |mut content| async move {
             Ok::<_, OriginError>(content.next(size).await?.map(|bytes| (bytes, content)))
         });
-        let (id, at_once) = (&upload.id, (SENT_BYTES / size).max(1) as usize);
+        let (id, concurrency) = (&upload.id, (SENT_BYTES / size).max(1) as usize);
         let sent = parts.enumerate().map(|(number, bytes)| async move {
             bucket.put_part(&target.path, id, number, bytes?.into()).await.map_err(failed)
         });
-        let sent: Vec<PartId> = sent.buffered(at_once).try_collect().await?;
+        let sent: Vec<PartId> = sent.buffered(concurrency).try_collect().await?;
         bucket.complete_multipart(&target.path, id, sent).await.map_err(failed)?;
         Ok(upload.end().await?)
     }

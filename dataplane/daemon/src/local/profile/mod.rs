@@ -98,7 +98,7 @@ mod tests {
     use super::own;
 
     #[test]
-    fn what_every_thread_begins_with_is_left_out() {
+    fn startup_frames_are_stripped() {
         let names = |names: &[&str]| names.iter().map(|&name| name.to_owned()).collect::<Vec<_>>();
         let all = names(&["clone3", "__rust_begin_short_backtrace<velod::run>", "serve", "copy"]);
         assert_eq!(own(all), ["serve", "copy"]);

@@ -69,7 +69,7 @@ fn a_pull_with_a_reader_that_waits() {
 }
 
 #[test]
-fn what_is_put_reaches_who_waits_for_it() {
+fn a_put_completes_the_waiting_job_of_a_peer() {
     let (a, b) = pair(&Authority::new());
     let content = noise(3 * PIECE_BYTES as usize, 8);
     let root = ObjectId { kind: ObjectKind::Blob, blob: BlobId::of(&content) };
@@ -133,9 +133,9 @@ fn waits_end_with_time_with_the_caller_and_with_velod() {
     let mut client = b.client();
     let missing = ObjectId { kind: ObjectKind::Blob, blob: BlobId::of(b"nobody has it") };
     let job = client.pull(Pull { roots: vec![missing], ..Pull::default() }).expect("a job");
-    let begun = Instant::now();
+    let started = Instant::now();
     client.wait(missing.blob, 0..1, Duration::from_millis(200)).expect_err("it never comes");
-    assert!(begun.elapsed() >= Duration::from_millis(200));
+    assert!(started.elapsed() >= Duration::from_millis(200));
     client.cancel(job).expect("cancelled");
     assert_eq!(ended(&mut client, job).state, JobState::Cancelled);
 
@@ -143,9 +143,9 @@ fn waits_end_with_time_with_the_caller_and_with_velod() {
     let mut waiter = b.client();
     let waiting = std::thread::spawn(move || waiter.wait(missing.blob, 0..1, 10 * SOON));
     std::thread::sleep(Duration::from_millis(100));
-    let begun = Instant::now();
+    let started = Instant::now();
     drop(b);
-    assert!(begun.elapsed() < Duration::from_secs(10), "velod stops though somebody waits");
+    assert!(started.elapsed() < Duration::from_secs(10), "velod stops though somebody waits");
     waiting.join().expect("no panic").expect_err("velod has gone");
 }
 
@@ -155,7 +155,7 @@ fn control_calls_control() {
     let mut caller = a.client();
     let nobody = caller.call_node(b.node, vec![1], SOON).expect_err("nobody serves");
     assert_eq!(nobody.code(), Some(ErrorCode::Denied), "{nobody}");
-    let (mut calls, answers) = b.client().serve().expect("serving");
+    let (mut calls, responses) = b.client().serve().expect("serving");
     let serving = std::thread::spawn(move || {
         while let Ok(call) = calls.next_call() {
             let reply = match call.payload[..] {
@@ -163,7 +163,7 @@ fn control_calls_control() {
                 _ => Ok([&call.payload[..], &[9]].concat()),
             };
             if let Caller::Member(_) = call.from {
-                answers.answer(call.call, reply).expect("answered");
+                responses.answer(call.call, reply).expect("answered");
             }
         }
     });
@@ -173,11 +173,11 @@ fn control_calls_control() {
     // A call to the own node takes the same route.
     assert_eq!(b.client().call_node(b.node, vec![5], SOON).expect("a reply"), [5, 9]);
     // A second serving connection replaces the first.
-    let (mut calls, answers) = b.client().serve().expect("serving");
+    let (mut calls, responses) = b.client().serve().expect("serving");
     serving.join().expect("the first one's connection has ended");
     let second = std::thread::spawn(move || {
         let call = calls.next_call().expect("a call");
-        answers.answer(call.call, Ok(vec![2])).expect("answered");
+        responses.answer(call.call, Ok(vec![2])).expect("answered");
         // Then it dies, with the next call unanswered.
         calls.next_call().expect("another call");
     });

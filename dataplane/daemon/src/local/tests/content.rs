@@ -42,7 +42,7 @@ fn read_opened(client: &mut Client, id: BlobId) -> Vec<u8> {
 }
 
 #[test]
-fn what_is_put_is_there_and_pinned_until_it_is_removed() {
+fn a_put_stays_pinned_until_it_is_removed() {
     let velod = Velod::new(&Authority::new());
     let mut client = velod.client();
     assert_eq!((client.node(), client.pid()), (velod.node, std::process::id()));
@@ -107,7 +107,7 @@ fn a_tree_is_put_as_one_unit() {
 }
 
 #[test]
-fn a_put_that_is_not_committed_goes_with_its_connection() {
+fn an_uncommitted_put_ends_with_its_connection() {
     let velod = Velod::new(&Authority::new());
     let content = noise(2 * PIECE_BYTES as usize, 9);
     let mut client = velod.client();
@@ -122,7 +122,7 @@ fn a_put_that_is_not_committed_goes_with_its_connection() {
 }
 
 #[test]
-fn ingests_only_what_it_should_be() {
+fn an_ingest_checks_the_id() {
     let velod = Velod::new(&Authority::new());
     let mut client = velod.client();
     let content = noise(300_000, 4);
@@ -139,7 +139,7 @@ fn ingests_only_what_it_should_be() {
 }
 
 #[test]
-fn the_book_compares_and_sets() {
+fn metadata_supports_compare_and_set() {
     let velod = Velod::new(&Authority::new());
     let mut client = velod.client();
     assert_eq!(client.metadata_get("refs", b"a").expect("read"), None);
@@ -157,7 +157,7 @@ fn the_book_compares_and_sets() {
 }
 
 #[test]
-fn requests_that_make_no_sense_are_told_so_and_cost_only_themselves() {
+fn invalid_requests_fail_without_affecting_others() {
     let velod = Velod::new(&Authority::new());
     let mut client = velod.client();
     let (nothing, one) = (BlobId::of(b"nothing"), file(b"1"));
@@ -174,8 +174,8 @@ fn requests_that_make_no_sense_are_told_so_and_cost_only_themselves() {
     assert_eq!(code(client.add_sources(12, vec![velod.node])), ErrorCode::NotFound);
     assert_eq!(code(client.pin(blob(nothing), false)), ErrorCode::NotFound);
     assert_eq!(code(client.pull(velo_socket::Pull::default())), ErrorCode::Invalid);
-    let answer = Request::Answer { call: 1, reply: Ok(Vec::new()) };
-    assert_eq!(code(client.call(&answer, &[])), ErrorCode::Invalid);
+    let response = Request::Answer { call: 1, reply: Ok(Vec::new()) };
+    assert_eq!(code(client.call(&response, &[])), ErrorCode::Invalid);
     let again = Request::Hello { version: 1, client: String::new() };
     assert_eq!(code(client.call(&again, &[])), ErrorCode::Invalid);
     let mut stream = client.watch(12, Duration::from_millis(10)).expect("sent");
@@ -199,13 +199,13 @@ fn requests_that_make_no_sense_are_told_so_and_cost_only_themselves() {
     garbage.read_to_end(&mut rest).expect("closed");
     let mut hasty = Connection::new(UnixStream::connect(&velod.socket).expect("a connection"));
     hasty.send_request(&Request::Jobs, &[]).expect("sent");
-    let (answer, _) = hasty.receive_response(Some(SOON)).expect("an answer");
-    assert!(matches!(answer, Response::Error(error) if error.message.contains("hello")));
+    let (response, _) = hasty.receive_response(Some(SOON)).expect("an answer");
+    assert!(matches!(response, Response::Error(error) if error.message.contains("hello")));
     client.status().expect("others go on");
 }
 
 #[test]
-fn verify_streams_and_names_what_is_damaged() {
+fn verify_streams_its_result() {
     let velod = Velod::new(&Authority::new());
     let mut client = velod.client();
     let good = put_one(&mut client, &noise(2 * PIECE_BYTES as usize, 5));
@@ -218,7 +218,7 @@ fn verify_streams_and_names_what_is_damaged() {
 }
 
 #[test]
-fn the_sockets_mode_and_what_stands_in_its_place() {
+fn the_socket_has_mode_660_and_replaces_only_a_socket() {
     let velod = Velod::new(&Authority::new());
     let mode = std::fs::metadata(&velod.socket).expect("a socket").permissions().mode();
     assert_eq!(mode & 0o777, 0o660);
