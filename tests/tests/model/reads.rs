@@ -43,8 +43,9 @@ fn run_get(sequence: &mut Sequence, item: &Item, command: &[&str]) -> Option<(Ou
             return Some((outcome, output.stdout));
         }
         let error = String::from_utf8_lossy(&output.stderr);
+        // A peer that has sent silently damaged pieces of other content is quarantined for a minute or more.
         let is_usage_error = output.status.code() == Some(2);
-        assert!(!is_usage_error && start.elapsed() < PATIENCE, "PINNED CONTENT UNOBTAINABLE: {error}");
+        assert!(!is_usage_error && start.elapsed() < 3 * PATIENCE, "PINNED CONTENT UNOBTAINABLE: {error}");
         // The documented remedy for a damaged base or delta.
         if output.status.code() == Some(5) && sequence.model.has_deltas(item.index) {
             commands::verify(sequence);
