@@ -1,4 +1,4 @@
-//! A line chart as SVG: a few curves over the same named points.
+//! Draws SVG line charts with several curves over the same labelled points.
 
 use std::fmt::Write as _;
 use std::fs;
@@ -12,17 +12,17 @@ const TOP: f64 = 40.0;
 const BOTTOM: f64 = 50.0;
 const COLOURS: [&str; 4] = ["#1b6ca8", "#c0392b", "#2e8b57", "#8e44ad"];
 
-/// What stands at the vertical axis.
+/// Scale of the vertical axis.
 #[derive(Clone, Copy)]
 pub enum Scale {
-    /// 0 to 1; larger values are cut.
+    /// Linear from 0 to 1. Larger values are clamped.
     Share,
-    /// Powers of ten, from the first to the last.
+    /// Logarithmic, between these two powers of ten.
     Decades(i32, i32),
 }
 
 impl Scale {
-    /// How far up a value is, from 0 to 1.
+    /// Returns the position of a value on the axis, from 0 to 1.
     fn height(self, value: f64) -> f64 {
         match self {
             Self::Share => value.clamp(0.0, 1.0),
@@ -46,9 +46,9 @@ impl Scale {
 
 /// A curve: its name, and a value for each point.
 pub struct Curve {
-    /// What the legend says.
+    /// Label in the legend.
     pub name: String,
-    /// One for each point.
+    /// One value per point.
     pub values: Vec<f64>,
 }
 
@@ -117,12 +117,12 @@ fn svg(
             let (cx, cy) = point.split_once(',').unwrap_or_default();
             writeln!(out, "<circle cx=\"{cx}\" cy=\"{cy}\" r=\"3\" fill=\"{colour}\"/>")?;
         }
-        let (at, down) = (WIDTH - RIGHT + 12.0, TOP + 20.0 * number as f64);
+        let (at, legend_y) = (WIDTH - RIGHT + 12.0, TOP + 20.0 * number as f64);
         writeln!(
             out,
-            "<path d=\"M{at} {down}h18\" stroke=\"{colour}\" stroke-width=\"2\"/><text x=\"{}\" y=\"{}\">{}</text>",
+            "<path d=\"M{at} {legend_y}h18\" stroke=\"{colour}\" stroke-width=\"2\"/><text x=\"{}\" y=\"{}\">{}</text>",
             at + 24.0,
-            down + 4.0,
+            legend_y + 4.0,
             curve.name
         )?;
     }

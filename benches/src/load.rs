@@ -1,4 +1,5 @@
-//! How fast Python programs have weights in memory: from this host, from another one, and each new version of them.
+//! The area `load`: measures loading weights in Python from this host and from another node, and following
+//! new versions.
 
 use std::io::{BufRead as _, BufReader, Write as _};
 use std::path::Path;
@@ -11,59 +12,59 @@ use velo_tests::namespaces::{End, Hub};
 use velo_tests::services::{add_torch, python_in};
 use velo_tests::{Cluster, Node, Settings, velo_executable, wait_until};
 
-use crate::report::{Bars, Report};
+use crate::report::{Report, Thresholds};
 use crate::timing::median;
 
-/// What the name of the weights is in `measure.py`.
+/// Name of the weights in `measure.py`.
 const NAME: &str = "weights";
 const PACKAGES: &[&str] = &["numpy", "safetensors", "huggingface_hub"];
 const CLIENT: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../control/python");
-/// Of weights that are published.
+/// Number of nodes that follow the published weights.
 const FOLLOWERS: usize = 4;
-/// What the link of each of them carries: little enough that the cores, which they all share here, are not what is measured.
+/// Rate of each node's link, low enough that the shared cores are not the bottleneck.
 const MBIT: u32 = 20;
 
-/// One way to load weights, once.
+/// Result of one run of one loader.
 #[derive(Deserialize)]
 struct Loaded {
     way: String,
-    /// Until there are arrays.
+    /// Seconds until the arrays are available.
     open_s: f64,
-    /// Until all of them have been read.
+    /// Seconds until all arrays have been read.
     read_s: f64,
     private_bytes: f64,
 }
 
-/// The end of a publication.
+/// Start and end time of publishing a version.
 #[derive(Deserialize)]
 struct Published {
     began: f64,
     ended: f64,
 }
 
-/// A version that has come to a follower.
+/// A follower's report of a received version.
 #[derive(Deserialize)]
 struct Followed {
-    /// By the clock of the machine, as above.
+    /// Completion time, on the same clock as the publisher's times.
     ended: f64,
-    /// How many have changed.
+    /// Number of changed tensors.
     tensors: usize,
     received: u64,
 }
 
-/// `measure.py` with these words, on a node.
-fn program(python: &Path, node: &Node, within: Option<&End>, words: &[&str]) -> Command {
+/// Returns a command that runs `measure.py` against a node.
+fn program(python: &Path, node: &Node, within: Option<&End>, arguments: &[&str]) -> Command {
     let mut command = Command::new(if within.is_some() { Path::new("ip") } else { python });
     if let Some(end) = within {
         command.args(["netns", "exec", end.name()]).arg(python);
     }
-    command.arg("-B").arg(format!("{CLIENT}/tests/measure.py")).args(words);
+    command.arg("-B").arg(format!("{CLIENT}/tests/measure.py")).args(arguments);
     command.env("PYTHONPATH", CLIENT).env("VELO_EXECUTABLE", velo_executable());
     command.env("TMPDIR", &node.dir).env("VELO_DATA_DIR", node.dir.join("data")).stdin(Stdio::null());
     command
 }
 
-/// Runs it to its end.
+/// Runs the program to completion and parses each output line as JSON.
 fn run<T: DeserializeOwned>(mut program: Command) -> anyhow::Result<Vec<T>> {
     let output = program.stderr(Stdio::inherit()).output()?;
     ensure!(output.status.success(), "{program:?}: {}", output.status);
@@ -71,7 +72,7 @@ fn run<T: DeserializeOwned>(mut program: Command) -> anyhow::Result<Vec<T>> {
     lines.map(|line| serde_json::from_str(line).with_context(|| line.to_owned())).collect()
 }
 
-/// A program that does something for each line that it reads, and then writes one.
+/// A child process that performs one step per input line, and then prints one line.
 struct InSteps {
     child: Child,
     to: Option<ChildStdin>,
@@ -128,38 +129,39 @@ fn load(report: &mut Report, python: &Path, quick: bool) -> anyhow::Result<()> {
     wait_until("the name is known", || second.run(&["stat", NAME]).status.success());
 
     let has_torch = !quick && add_torch(python);
-    let taken: Vec<Loaded> = run(program(python, first, None, &["warm", &folder, runs]))?;
+    let samples: Vec<Loaded> = run(program(python, first, None, &["warm", &folder, runs]))?;
     let both = ["velo", "safetensors"];
-    for (until, of) in UNTIL {
-        let [own, other] = both.map(|way| median_of(&taken, way, of));
+    for (until, metric) in UNTIL {
+        let [own, other] = both.map(|loader| median_of(&samples, loader, metric));
         let name = format!("load {size} of this host, until {until}");
         let against = format!("safetensors.safe_open for numpy, which copies, {:.1} ms", other * 1e3);
-        report.ratio(&name, (own * 1e3, "ms"), against, other / own, Bars::new(1.0, 1.0));
+        report.ratio(&name, (own * 1e3, "ms"), against, other / own, Thresholds::new(1.0, 1.0));
     }
-    let [own, other] = both.map(|way| median_of(&taken, way, |run| run.private_bytes) / bytes as f64);
+    let [own, other] = both.map(|loader| median_of(&samples, loader, |run| run.private_bytes) / bytes as f64);
     let name = format!("load {size} of this host, memory of its own / size");
     report.at_most(&name, own, "×", 0.01, 0.0);
     report.stated("the same with safetensors.safe_open", other, "×");
     if has_torch {
-        for (until, of) in UNTIL {
-            let [own, other] = ["velo, torch", "safetensors, torch"].map(|way| median_of(&taken, way, of));
+        for (until, metric) in UNTIL {
+            let [own, other] =
+                ["velo, torch", "safetensors, torch"].map(|loader| median_of(&samples, loader, metric));
             let name = format!("load {size} of this host for torch, until {until}");
             let against = format!("safetensors.safe_open for torch, which maps, {:.1} ms", other * 1e3);
-            report.ratio(&name, (own * 1e3, "ms"), against, other / own, Bars::NONE);
+            report.ratio(&name, (own * 1e3, "ms"), against, other / own, Thresholds::NONE);
         }
     }
 
-    let taken: Vec<Loaded> = run(program(python, second, None, &["cold", &folder, runs]))?;
-    for (until, of) in UNTIL {
-        let [own, other] = ["velo", "hub"].map(|way| median_of(&taken, way, of));
+    let samples: Vec<Loaded> = run(program(python, second, None, &["cold", &folder, runs]))?;
+    for (until, metric) in UNTIL {
+        let [own, other] = ["velo", "hub"].map(|loader| median_of(&samples, loader, metric));
         let name = format!("load {size} of another node, until {until}");
         let against = format!("huggingface_hub and safetensors {other:.2} s");
-        report.ratio(&name, (own, "s"), against, other / own, Bars::new(1.3, 2.0));
+        report.ratio(&name, (own, "s"), against, other / own, Thresholds::new(1.3, 2.0));
     }
-    let [own, other] = ["velo", "download"].map(|way| median_of(&taken, way, |run| run.open_s));
+    let [own, other] = ["velo", "download"].map(|loader| median_of(&samples, loader, |run| run.open_s));
     let (name, against) =
         (format!("fetch {size} of another node"), format!("huggingface_hub alone {other:.2} s"));
-    report.ratio(&name, (own, "s"), against, other / own, Bars::NONE);
+    report.ratio(&name, (own, "s"), against, other / own, Thresholds::NONE);
     Ok(())
 }
 
@@ -167,11 +169,12 @@ type Figure = fn(&Loaded) -> f64;
 const UNTIL: [(&str, Figure); 2] =
     [("there are arrays", |run| run.open_s), ("all arrays were read", |run| run.read_s)];
 
-fn median_of(taken: &[Loaded], way: &str, of: Figure) -> f64 {
-    median(taken.iter().filter(|run| run.way == way).map(of).collect())
+fn median_of(samples: &[Loaded], loader: &str, metric: Figure) -> f64 {
+    median(samples.iter().filter(|run| run.way == loader).map(metric).collect())
 }
 
-/// Each node is in a network namespace of its own. They keep their content in a tmpfs, because real ones do not share a disk.
+/// Measures how fast new versions reach followers. Each node has its own network namespace. Stores are in a
+/// tmpfs, because real nodes do not share a disk.
 fn follow(report: &mut Report, python: &Path, quick: bool) -> anyhow::Result<()> {
     let (bytes, size, runs) = if quick { (64 << 20, "64 MiB", 1) } else { (1u64 << 30, "1 GiB", 5) };
     let hub = match Hub::new(1 + FOLLOWERS as u8) {
@@ -184,8 +187,8 @@ fn follow(report: &mut Report, python: &Path, quick: bool) -> anyhow::Result<()>
     let memory = Path::new("/dev/shm");
     let within = memory.is_dir().then(|| memory.to_owned());
     let cluster = Cluster::within(&hub.ends, &Settings { within, ..Settings::default() });
-    let start = |at: usize, words: &[&str]| {
-        InSteps::start(program(python, &cluster.nodes[at], Some(&hub.ends[at]), words))
+    let start = |at: usize, arguments: &[&str]| {
+        InSteps::start(program(python, &cluster.nodes[at], Some(&hub.ends[at]), arguments))
     };
     #[derive(Deserialize)]
     struct First {
@@ -194,30 +197,30 @@ fn follow(report: &mut Report, python: &Path, quick: bool) -> anyhow::Result<()>
     let mut training = start(0, &["publish", &bytes.to_string()])?;
     let First { tensors } = training.end()?;
     let mut followers = (1..=FOLLOWERS).map(|at| start(at, &["follow"])).collect::<Result<Vec<_>, _>>()?;
-    let all_have = |followers: &mut [InSteps]| -> anyhow::Result<Vec<Followed>> {
+    let wait_for_all = |followers: &mut [InSteps]| -> anyhow::Result<Vec<Followed>> {
         let followed = followers.iter_mut().map(InSteps::end).collect::<Result<Vec<Followed>, _>>()?;
         ensure!(followed.iter().all(|version| version.tensors == tensors), "every tensor has changed");
         Ok(followed)
     };
     followers.iter_mut().try_for_each(InSteps::begin)?;
-    all_have(&mut followers)?;
+    wait_for_all(&mut followers)?;
     (0..=FOLLOWERS).try_for_each(|at| hub.limit(at, MBIT)).context("`tc … tbf`")?;
 
     let (mut received, mut publishing) = (Vec::new(), Vec::new());
-    let mut taken = [Vec::new(), Vec::new()];
+    let mut samples = [Vec::new(), Vec::new()];
     for _ in 0..runs {
-        for (count, taken) in [1, FOLLOWERS].into_iter().zip(&mut taken) {
+        for (count, samples) in [1, FOLLOWERS].into_iter().zip(&mut samples) {
             let (watched, others) = followers.split_at_mut(count);
             watched.iter_mut().try_for_each(InSteps::begin)?;
             training.begin()?;
-            let Published { began, ended } = training.end()?;
-            let followed = all_have(watched)?;
-            taken.push(followed.iter().map(|version| version.ended).fold(0.0, f64::max) - began);
-            publishing.push(ended - began);
+            let Published { began: started, ended } = training.end()?;
+            let followed = wait_for_all(watched)?;
+            samples.push(followed.iter().map(|version| version.ended).fold(0.0, f64::max) - started);
+            publishing.push(ended - started);
             received.extend(followed.iter().map(|version| version.received as f64 / bytes as f64));
-            // They are to have it, too, before the next one.
+            // The other followers must catch up before the next version.
             others.iter_mut().try_for_each(InSteps::begin)?;
-            all_have(others)?;
+            wait_for_all(others)?;
             for node in &cluster.nodes {
                 node.ok(&["prune", "--old-versions"]);
             }
@@ -225,7 +228,7 @@ fn follow(report: &mut Report, python: &Path, quick: bool) -> anyhow::Result<()>
     }
     let name = format!("a new version of {size}, 5 % of the values changed");
     report.at_most(&format!("{name}: received / size"), median(received), "×", 0.15, 0.1);
-    let [one, all] = taken.map(median);
+    let [one, all] = samples.map(median);
     let name = format!("{name}, links of {MBIT} Mbit/s");
     report.at_most(&format!("{name}: time for {FOLLOWERS} followers / for one"), all / one, "×", 1.5, 1.2);
     report.stated("the same: one follower has it", one, "s");

@@ -1,4 +1,4 @@
-//! Which machine a figure was measured on.
+//! Describes the machine on which the benchmarks run.
 
 use std::fs;
 
@@ -12,13 +12,13 @@ fn field(file: &str, key: &str) -> String {
         .unwrap_or_else(|| "unknown".to_owned())
 }
 
-/// Memory that a program could have now.
+/// Returns `MemAvailable` in bytes.
 pub fn available_bytes() -> u64 {
     let available = field("/proc/meminfo", "MemAvailable");
     available.trim_end_matches(" kB").parse::<u64>().map_or(0, |kib| kib << 10)
 }
 
-/// The processor and its widest vectors.
+/// Returns the CPU model and its widest vector extension.
 pub fn processor() -> String {
     let flags = field("/proc/cpuinfo", "flags");
     let level = if flags.contains("avx512vl") {

@@ -1,7 +1,7 @@
 //! Measures Velo: `velo-benches AREA [--quick] [--json]`.
 //!
-//! Every figure is a row, compared with something measured in the same run on the same machine. A full run writes
-//! `benches/results/AREA.md`. The exit status is 1 if a row misses its bar.
+//! Each result is a row, compared with a baseline from the same run on the same machine. A full run writes
+//! `benches/results/AREA.md`. The exit status is 1 if a row misses its threshold.
 #![deny(unsafe_code)]
 
 mod chart;
@@ -31,39 +31,40 @@ use report::Report;
 
 #[derive(Clone, Copy, ValueEnum)]
 enum Area {
-    /// Nodes on loopback moving real files, beside cp, nginx + curl, rsync, sendme and rqbit.
+    /// File transfers between nodes on loopback, compared with cp, nginx + curl, rsync, sendme and rqbit.
     Transfer,
     /// A million files, 100,000 names, a sparse image of 100 GiB, and the memory of an idle node.
     Scale,
-    /// XOR, scans and checksums, beside memcpy and the limits of memory.
+    /// XOR, scans and checksums, compared with memcpy and the memory bandwidth.
     Kernels,
-    /// The packet fabric over every port beside iperf3 and the bare loop of the port; rings and pools.
+    /// The packet fabric over every port, compared with iperf3 and the port's bare loop; rings and pools.
     Fabrics,
-    /// The RDMA fabric beside perftest, in a guest with soft-RoCE where this host has no device.
+    /// The RDMA fabric compared with perftest. Uses a guest with soft-RoCE if this host has no device.
     Rdma,
-    /// Deltas between versions of an image, beside xdelta3, zstd --patch-from, rsync and qemu-img.
+    /// Deltas between versions of an image, compared with xdelta3, zstd --patch-from, rsync and qemu-img.
     Vm,
-    /// Git repositories in several zones and their first copy, beside git push and git clone.
+    /// Git pushes across zones and initial replication, compared with git push and git clone.
     Repo,
-    /// Distribution to many nodes, membership, directory and replication in virtual time; eight real nodes beside nginx and aria2.
+    /// Simulated distribution, membership, directory and replication; eight real nodes compared with nginx
+    /// and aria2.
     Swarm,
-    /// How long each tier takes to give something, and how often an origin is read for a whole cluster.
+    /// Latency of each tier, and read amplification at the origin.
     Tiers,
-    /// An object read through the S3 endpoint of a node, beside nginx and s3s-fs.
+    /// Reads through the S3 endpoint of a node, compared with nginx and s3s-fs.
     S3,
-    /// Weights in Python programs, from this host and from others, beside safetensors and huggingface_hub; new versions of them.
+    /// Loading and updating weights in Python, compared with safetensors and huggingface_hub.
     Load,
-    /// The client of the Hugging Face hub downloads a model from a node, beside the same client and nginx.
+    /// Model downloads from a node with the Hugging Face client, compared with nginx.
     Hub,
-    /// Mounted content that another node has, beside velo get, rclone mount and the plain file.
+    /// Mounted content of another node, compared with velo get, rclone mount and the plain file.
     Mount,
 }
 
-/// Measures an area; `true`: small sizes and few repetitions.
+/// Measures an area. The flag selects a quick run.
 type Measure = fn(&mut Report, bool) -> anyhow::Result<()>;
 
 impl Area {
-    /// The name of its results, whether it needs no `velo`, and what measures it.
+    /// Returns the name of the results file, whether the area runs without `velo`, and its function.
     fn measure(self) -> (&'static str, bool, Measure) {
         match self {
             Self::Transfer => ("transfer", false, transfer::measure),
@@ -83,23 +84,24 @@ impl Area {
     }
 }
 
-/// Measures one area of Velo and compares each figure with something measured beside it.
+/// Measures one area of Velo and compares each result with a baseline from the same run.
 #[derive(Parser)]
 struct Arguments {
-    /// What to measure.
+    /// The area to measure.
     area: Area,
-    /// Small sizes and few repetitions: ends within 60 seconds, decides nothing, writes no file.
+    /// Use small sizes and few repetitions. Ends within 60 seconds, is only indicative, and writes no file.
     #[arg(long)]
     quick: bool,
-    /// One JSON object a row instead of a table.
+    /// Print one JSON object per row instead of a table.
     #[arg(long)]
     json: bool,
-    /// Only rows whose name contains this; writes no file.
+    /// Measure only rows whose name contains this text. Writes no file.
     #[arg(long)]
     only: Option<String>,
 }
 
-/// Cargo, without the variables that `cargo run` sets for this program. Build scripts that watch them would run again.
+/// Cargo, without the variables that `cargo run` sets for this program. Build scripts that watch them would
+/// run again.
 fn cargo() -> std::process::Command {
     let mut cargo = std::process::Command::new(std::env::var_os("CARGO").unwrap_or_else(|| "cargo".into()));
     for (name, _) in std::env::vars_os() {
@@ -111,9 +113,9 @@ fn cargo() -> std::process::Command {
     cargo
 }
 
-/// `cargo run -p velo-benches` builds only this program: the one that is measured must be as new.
+/// Builds `velo`, which `cargo run -p velo-benches` would leave out of date.
 fn build_velo() -> anyhow::Result<()> {
-    // A guest takes what its host has built.
+    // A guest uses the host's build.
     if ["VELO_EXECUTABLE", "VELO_RDMA_REQUIRED"].iter().any(|name| std::env::var_os(name).is_some()) {
         return Ok(());
     }
@@ -127,10 +129,10 @@ fn build_velo() -> anyhow::Result<()> {
 }
 
 fn main() -> anyhow::Result<()> {
-    // Half of a measurement between two processes: it begins this program again.
-    let words: Vec<String> = std::env::args().skip(1).collect();
-    if words.first().is_some_and(|first| first == fabrics::memif::ROLE) {
-        fabrics::memif::run(&words[1..]);
+    // The memif benchmark runs this executable as its sender and receiver.
+    let raw_arguments: Vec<String> = std::env::args().skip(1).collect();
+    if raw_arguments.first().is_some_and(|first| first == fabrics::memif::ROLE) {
+        fabrics::memif::run(&raw_arguments[1..]);
         return Ok(());
     }
     let arguments = Arguments::parse();
@@ -139,8 +141,8 @@ fn main() -> anyhow::Result<()> {
         "this is an unoptimised build: run `cargo run --release -p velo-benches -- …`"
     );
     let mut report = Report::new(arguments.json, arguments.only.clone(), arguments.quick);
-    let (area, is_alone, measure) = arguments.area.measure();
-    if !is_alone {
+    let (area, is_standalone, measure) = arguments.area.measure();
+    if !is_standalone {
         build_velo()?;
     }
     measure(&mut report, arguments.quick)?;

@@ -1,5 +1,5 @@
-//! The area `mount`: how soon programs can read mounted content that another node has, and how fast they read it, beside `velo get`, `rclone mount`
-//! and the plain file. It also measures guests whose memory is still on another node.
+//! The area `mount`: compares latency and throughput of mounted remote content with `velo get`,
+//! `rclone mount` and the plain file. Also measures guests whose memory is still on another node.
 
 mod memory;
 
@@ -19,14 +19,14 @@ use velo_object::{BlobId, ObjectId, ObjectKind};
 use velo_tests::content::random_file;
 use velo_tests::{Cluster, Node, Settings, wait_until};
 
-use crate::report::{Bars, Report};
+use crate::report::{Report, Thresholds};
 use crate::timing::median;
 use crate::tools;
 
 const NAME: &str = "model";
 const FILES: u64 = 8;
 const MIB: u64 = 1 << 20;
-/// Prints the seconds until a program has one byte of each page of a mapped file.
+/// Script that prints the seconds to read one byte of each page of a mapped file.
 const TOUCH: &str = "
 import mmap, sys, time
 with open(sys.argv[1], 'rb') as file:
@@ -36,20 +36,20 @@ with open(sys.argv[1], 'rb') as file:
     print(time.monotonic() - began)
 ";
 
-/// Something mounted, which is unmounted with this value.
+/// A mount that is unmounted on drop.
 struct Mounted {
     dir: PathBuf,
-    /// The process that serves it. It protects the content until it ends.
+    /// `/proc` entry of the serving process, which protects the content from eviction until it exits.
     process: Option<PathBuf>,
 }
 
 impl Mounted {
     fn begin(node: &Node, dir: &Path, options: &[&str]) -> anyhow::Result<Self> {
         fs::create_dir_all(dir)?;
-        let mut words = vec!["mount", "--background"];
-        words.extend_from_slice(options);
-        words.extend([NAME, dir.to_str().context("a path in UTF-8")?]);
-        let process = PathBuf::from(format!("/proc/{}", node.json(&words)["pid"]));
+        let mut arguments = vec!["mount", "--background"];
+        arguments.extend_from_slice(options);
+        arguments.extend([NAME, dir.to_str().context("a path in UTF-8")?]);
+        let process = PathBuf::from(format!("/proc/{}", node.json(&arguments)["pid"]));
         Ok(Self { dir: dir.to_owned(), process: Some(process) })
     }
 }
@@ -93,39 +93,40 @@ fn cluster(count: u64, bytes: u64) -> anyhow::Result<(Cluster, PathBuf)> {
     Ok((cluster, source))
 }
 
-/// Has the second node forget the files, but not their profile.
+/// Removes the files from the second node, but keeps their profile.
 fn forget(cluster: &Cluster) {
     let node = &cluster.nodes[1];
     let mut velod = node.socket();
     wait_until("the files have gone", || {
-        let mut all = velod.list(None, u32::MAX).expect("velod answers");
+        let mut all = velod.list(None, u32::MAX).expect("velod responds");
         all.retain(|(_, stat)| stat.stored_bytes >= MIB);
         for (blob, stat) in &all {
-            // What has arrived of an incomplete one goes as soon as no transfer needs it.
+            // An incomplete blob is removed as soon as no transfer needs it.
             let root = ObjectId { kind: ObjectKind::Blob, blob: *blob };
             let _ = if stat.complete { velod.forget(vec![*blob]) } else { velod.remove(root) };
         }
         all.is_empty()
     });
-    // Nobody is to wait for what the run before has left to write.
+    // Keep the previous run's writeback from delaying the next run.
     rustix::fs::sync();
 }
 
-/// Reads a file of `size` bytes to its end. Gives the seconds.
+/// Reads a file of `size` bytes and returns the elapsed seconds.
 fn read_file(path: &Path, size: u64) -> anyhow::Result<f64> {
-    let (began, mut buffer) = (Instant::now(), vec![0; MIB as usize]);
+    let (started, mut buffer) = (Instant::now(), vec![0; MIB as usize]);
     let mut file = File::open(path)?;
     (0..size / MIB).try_for_each(|_| file.read_exact(&mut buffer))?;
-    Ok(began.elapsed().as_secs_f64())
+    Ok(started.elapsed().as_secs_f64())
 }
 
-/// Reads one byte of a random file, and then all files. Gives the milliseconds from the first `open` to that byte.
+/// Reads one byte of a random file, and then all files. Returns the milliseconds from the first `open` to
+/// that byte.
 fn read_files(dir: &Path, source: &Path, size: u64, seed: u64) -> anyhow::Result<f64> {
     let mut random = StdRng::seed_from_u64(seed);
     let (name, at) = (format!("part-{}", random.random_range(0..FILES)), random.random_range(0..size));
-    let (began, mut byte, mut expected) = (Instant::now(), [0], [0]);
+    let (started, mut byte, mut expected) = (Instant::now(), [0], [0]);
     File::open(dir.join(&name))?.read_exact_at(&mut byte, at)?;
-    let first = began.elapsed().as_secs_f64() * 1e3;
+    let first = started.elapsed().as_secs_f64() * 1e3;
     for number in 0..FILES {
         read_file(&dir.join(format!("part-{number}")), size)?;
     }
@@ -150,27 +151,27 @@ fn read_all(report: &mut Report, quick: bool) -> anyhow::Result<()> {
     if rclone.is_none() {
         report.note("rclone, fusermount3 or nginx is not installed");
     }
-    let (mut got, mut cold, mut first, mut other) = (Vec::new(), Vec::new(), Vec::new(), Vec::new());
+    let (mut get_times, mut cold, mut first, mut other) = (Vec::new(), Vec::new(), Vec::new(), Vec::new());
     for round in 0..count {
         for mounts in [round % 2 == 1, round % 2 == 0] {
             forget(&cluster);
-            let began = Instant::now();
+            let started = Instant::now();
             if mounts {
                 let mounted = Mounted::begin(node, &dir, &["--no-profile"])?;
                 first.push(read_files(&mounted.dir, &source, size, round)?);
-                cold.push(began.elapsed().as_secs_f64());
+                cold.push(started.elapsed().as_secs_f64());
             } else {
                 node.ok(&["get", NAME, copy.to_str().context("a path in UTF-8")?]);
-                got.push(began.elapsed().as_secs_f64());
+                get_times.push(started.elapsed().as_secs_f64());
                 fs::remove_dir_all(&copy)?;
             }
         }
         if let Some((rclone, nginx)) = &rclone {
             rustix::fs::sync();
             let mounted = with_rclone(rclone, &format!("http://{}", nginx.address), &dir)?;
-            let began = Instant::now();
+            let started = Instant::now();
             let first = read_files(&mounted.dir, &source, size, round)?;
-            other.push((began.elapsed().as_secs_f64(), first));
+            other.push((started.elapsed().as_secs_f64(), first));
         }
     }
     let slowest = first.iter().copied().fold(0.0, f64::max);
@@ -182,35 +183,39 @@ fn read_all(report: &mut Report, quick: bool) -> anyhow::Result<()> {
         20.0,
     );
     report.stated("the same: median", median(first), "ms");
-    let (own, plain) = (median(cold), median(got));
-    let bars = Bars::new(1.0 / 1.1, 1.0);
+    let (own, plain) = (median(cold), median(get_times));
+    let thresholds = Thresholds::new(1.0 / 1.1, 1.0);
     let name = format!("{name} of another node, mounted: read everything");
-    report.ratio(&name, (own, "s"), format!("velo get {plain:.2} s"), plain / own, bars);
+    report.ratio(&name, (own, "s"), format!("velo get {plain:.2} s"), plain / own, thresholds);
     if !other.is_empty() {
         let (seconds, until_first): (Vec<f64>, Vec<f64>) = other.into_iter().unzip();
         let other = median(seconds);
         let against = format!("rclone mount of the same files behind nginx {other:.2} s");
-        report.ratio("the same", (own, "s"), against, other / own, Bars::new(1.0, 1.5));
+        report.ratio("the same", (own, "s"), against, other / own, Thresholds::new(1.0, 1.5));
         report.stated("the same: first byte with rclone mount, median", median(until_first), "ms");
     }
 
-    // The plain file is the one in the store: how fast a cached file is read depends on the size of its pages.
+    // The baseline is the file in the store, because the read speed of a cached file depends on the size of
+    // its pages.
     let stored = node.socket().open(BlobId::of(&fs::read(source.join("part-0"))?), false)?.0;
     let plain = fs::read_link(format!("/proc/self/fd/{}", stored.as_raw_fd()))?;
-    for (options, bars) in [(&[][..], Bars::new(0.95, 1.0)), (&["--no-passthrough"], Bars::NONE)] {
+    for (options, thresholds) in
+        [(&[][..], Thresholds::new(0.95, 1.0)), (&["--no-passthrough"], Thresholds::NONE)]
+    {
         let mounted = Mounted::begin(node, &dir, options)?;
         let name = [&["mounted, complete"], options].concat().join(", ");
-        let taken = read_warm([&mounted.dir.join("part-0"), &plain], size, 4 * count)?;
-        for (how, [own, plain]) in ["read", "mmap"].into_iter().zip(taken) {
+        let samples = read_warm([&mounted.dir.join("part-0"), &plain], size, 4 * count)?;
+        for (method, [own, plain]) in ["read", "mmap"].into_iter().zip(samples) {
             let against = format!("the plain file {:.1} ms", plain * 1e3);
-            let name = format!("{name}: {how} a file of {} MiB", size / MIB);
-            report.ratio(&name, (own * 1e3, "ms"), against, plain / own, bars);
+            let name = format!("{name}: {method} a file of {} MiB", size / MIB);
+            report.ratio(&name, (own * 1e3, "ms"), against, plain / own, thresholds);
         }
     }
     Ok(())
 }
 
-/// Median seconds by `read` and by `mmap` for each of two files, after a first round that brings them into the page cache.
+/// Returns the median seconds with `read` and with `mmap` for both files. An unmeasured first round fills the
+/// page cache.
 fn read_warm(files: [&Path; 2], size: u64, rounds: u64) -> anyhow::Result<[[f64; 2]; 2]> {
     let (mut by_read, mut by_map) = ([Vec::new(), Vec::new()], [Vec::new(), Vec::new()]);
     for round in 0..=rounds as usize {
@@ -235,35 +240,35 @@ fn with_rclone(rclone: &Path, url: &str, dir: &Path) -> anyhow::Result<Mounted> 
     Ok(Mounted { dir: dir.to_owned(), process: None })
 }
 
-/// A program that needs a twentieth of a large file, in an order of its own.
+/// Measures reading 5 % of a large file in random order, with and without a profile.
 fn scattered(report: &mut Report, quick: bool) -> anyhow::Result<()> {
     let (size, name, count) = if quick { (1 << 30, "1 GiB", 1) } else { (10 << 30, "10 GiB", 5) };
     let (cluster, source) = cluster(1, size)?;
     fs::remove_dir_all(source)?;
     let (node, dir) = (&cluster.nodes[1], cluster.path("mounted"));
-    let mut places: Vec<u64> = (0..size / MIB).collect();
-    places.shuffle(&mut StdRng::seed_from_u64(1));
-    places.truncate(places.len() / 20);
+    let mut blocks: Vec<u64> = (0..size / MIB).collect();
+    blocks.shuffle(&mut StdRng::seed_from_u64(1));
+    blocks.truncate(blocks.len() / 20);
     let run = |options: &[&str]| -> anyhow::Result<f64> {
         forget(&cluster);
-        let began = Instant::now();
+        let started = Instant::now();
         let mounted = Mounted::begin(node, &dir, options)?;
         let file = File::open(mounted.dir.join("part-0"))?;
         let mut buffer = vec![0; MIB as usize];
-        places.iter().try_for_each(|place| file.read_exact_at(&mut buffer, place * MIB))?;
-        Ok(began.elapsed().as_secs_f64())
+        blocks.iter().try_for_each(|block| file.read_exact_at(&mut buffer, block * MIB))?;
+        Ok(started.elapsed().as_secs_f64())
     };
-    // The first mount records what is read.
+    // The first mount records the profile.
     run(&[])?;
     wait_until("there is a profile", || node.ok(&["ref", "ls", "profiles/"]).contains("profiles/"));
-    let mut taken = [Vec::new(), Vec::new()];
+    let mut samples = [Vec::new(), Vec::new()];
     for _ in 0..count {
-        taken[0].push(run(&[])?);
-        taken[1].push(run(&["--no-profile"])?);
+        samples[0].push(run(&[])?);
+        samples[1].push(run(&["--no-profile"])?);
     }
-    let [with, without] = taken.map(median);
+    let [with, without] = samples.map(median);
     let name = format!("scattered reads of 5 % of {name} on another node, with a profile");
     let against = format!("without one {without:.2} s");
-    report.ratio(&name, (with, "s"), against, without / with, Bars::new(2.0, 4.0));
+    report.ratio(&name, (with, "s"), against, without / with, Thresholds::new(2.0, 4.0));
     Ok(())
 }

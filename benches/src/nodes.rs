@@ -1,4 +1,4 @@
-//! Commands on nodes that several areas measure.
+//! Node operations that several areas use.
 
 use std::path::Path;
 
@@ -7,14 +7,14 @@ use velo_object::{BlobId, NodeId, ObjectId, ObjectKind};
 use velo_socket::JobState;
 use velo_tests::{Node, local};
 
-use crate::timing::{Taken, timed};
+use crate::timing::{Timing, timed};
 
 /// A path as an argument of `velo`.
 pub fn text(path: &Path) -> anyhow::Result<&str> {
     path.to_str().context("a path in UTF-8")
 }
 
-/// The daemons of these nodes.
+/// Returns the process ids of the nodes' daemons.
 pub fn pids(nodes: &[Node]) -> Vec<i32> {
     nodes.iter().flat_map(|node| [node.velod_pid(), node.control_pid()]).collect()
 }
@@ -25,9 +25,9 @@ pub fn node_id(node: &Node) -> anyhow::Result<NodeId> {
 }
 
 /// Runs `velo put` with these further arguments.
-pub fn put(node: &Node, path: &Path, more: &[&str]) -> anyhow::Result<ObjectId> {
-    let answer = node.json(&[&["put", text(path)?], more].concat());
-    Ok(answer["id"].as_str().context("an id")?.parse()?)
+pub fn put(node: &Node, path: &Path, extra: &[&str]) -> anyhow::Result<ObjectId> {
+    let response = node.json(&[&["put", text(path)?], extra].concat());
+    Ok(response["id"].as_str().context("an id")?.parse()?)
 }
 
 /// Fetches a blob into the store.
@@ -39,8 +39,8 @@ pub fn pull(node: &Node, blob: BlobId, sources: Vec<NodeId>) -> anyhow::Result<(
     Ok(())
 }
 
-/// One run: a blob from `provider` into the receiver's store. It is removed again when the clock has stopped.
-pub fn into_the_store(receiver: &Node, id: BlobId, provider: NodeId, pids: &[i32]) -> anyhow::Result<Taken> {
+/// Times fetching a blob from `provider` into the receiver's store, and then removes it.
+pub fn into_the_store(receiver: &Node, id: BlobId, provider: NodeId, pids: &[i32]) -> anyhow::Result<Timing> {
     let taken = timed(pids, || pull(receiver, id, vec![provider]));
     receiver.ok(&["rm", &id.to_string()]);
     taken

@@ -1,4 +1,4 @@
-//! Rows: one figure each, with what it was held against.
+//! Collects results as rows, checks their thresholds, and writes them as a table or as JSON.
 
 use std::fs;
 use std::path::PathBuf;
@@ -7,47 +7,47 @@ use serde::{Deserialize, Serialize};
 
 use crate::machine;
 
-/// One figure.
+/// One result.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct Row {
-    /// What was measured.
+    /// Name of the measurement.
     pub name: String,
     /// The median.
     pub value: f64,
-    /// Its unit.
+    /// Unit of `value`.
     pub unit: String,
-    /// What was measured beside it in the same run, with its own figure.
+    /// Name and result of the baseline from the same run.
     pub against: String,
-    /// How many times better than that (more is better, whatever the unit).
+    /// Improvement factor over the baseline. Higher is better for every unit.
     pub ratio: Option<f64>,
-    /// The ratio (or, without one, the value) that it must reach; none is information only.
+    /// Minimum ratio, or maximum value if there is no ratio. `None` for an informational row.
     pub bar: Option<f64>,
-    /// Where we mean to be.
+    /// Target, which is not enforced.
     pub goal: Option<f64>,
-    /// Whether it reaches its bar.
+    /// Whether the row meets its threshold.
     pub ok: bool,
 }
 
-/// What a ratio must reach, and where we mean to be.
+/// Minimum and target of a ratio.
 #[derive(Debug, Clone, Copy)]
-pub struct Bars {
-    /// Below this the row is not ok; none is information only.
+pub struct Thresholds {
+    /// Minimum ratio. `None` for an informational row.
     pub floor: Option<f64>,
-    /// Where we mean to be.
+    /// Target, which is not enforced.
     pub goal: Option<f64>,
 }
 
-impl Bars {
-    /// For a row that is information only.
+impl Thresholds {
+    /// No thresholds, for an informational row.
     pub const NONE: Self = Self { floor: None, goal: None };
 
-    /// Both.
+    /// Sets both the minimum and the target.
     pub const fn new(floor: f64, goal: f64) -> Self {
         Self { floor: Some(floor), goal: Some(goal) }
     }
 }
 
-/// All rows of a run, printed as they come.
+/// All rows of a run. Each is printed when it is added.
 pub struct Report {
     rows: Vec<Row>,
     json: bool,
@@ -57,7 +57,7 @@ pub struct Report {
 }
 
 impl Report {
-    /// An empty report; begins the table on standard output.
+    /// Creates an empty report, and prints the table header unless `json` is set.
     pub fn new(json: bool, only: Option<String>, quick: bool) -> Self {
         if !json {
             println!("{}\n", machine::describe());
@@ -69,28 +69,28 @@ impl Report {
         Self { rows: Vec::new(), json, only, quick, notes: Vec::new() }
     }
 
-    /// Whether rows of this name are asked for.
+    /// Returns whether `--only` selects this name.
     pub fn wants(&self, name: &str) -> bool {
         self.only.as_ref().is_none_or(|only| name.contains(only.as_str()))
     }
 
-    /// Something that a reader of the table must know (a tool that is missing).
+    /// Adds a note to the table, for example about a missing tool.
     pub fn note(&mut self, text: impl Into<String>) {
         let text = text.into();
         eprintln!("note: {text}");
         self.notes.push(text);
     }
 
-    /// Adds a row that is `ratio` times better than what was measured beside it.
+    /// Adds a row that is `ratio` times better than its baseline.
     pub fn ratio(
         &mut self,
         name: &str,
         (value, unit): (f64, &'static str),
         against: String,
         ratio: f64,
-        bars: Bars,
+        thresholds: Thresholds,
     ) {
-        let Bars { floor: bar, goal } = bars;
+        let Thresholds { floor: bar, goal } = thresholds;
         let ok = bar.is_none_or(|bar| ratio >= bar);
         let (name, unit) = (name.to_owned(), unit.to_owned());
         self.push(Row { name, value, unit, against, ratio: Some(ratio), bar, goal, ok });
@@ -112,7 +112,7 @@ impl Report {
         self.push(row);
     }
 
-    /// Adds a row that is information only.
+    /// Adds an informational row.
     pub fn stated(&mut self, name: &str, value: f64, unit: &'static str) {
         let (against, ratio, bar, goal) = ("stated".to_owned(), None, None, None);
         let (name, unit) = (name.to_owned(), unit.to_owned());
@@ -129,7 +129,7 @@ impl Report {
         self.rows.push(row);
     }
 
-    /// Whether every row reaches its bar.
+    /// Returns whether every row meets its threshold.
     pub fn all_ok(&self) -> bool {
         self.rows.iter().all(|row| row.ok)
     }
@@ -167,7 +167,7 @@ impl Report {
     }
 }
 
-/// The text with a new section under this heading. Other sections stay.
+/// Replaces or appends the section with this heading, and keeps the others.
 fn with_section(text: &str, heading: &str, section: &str) -> String {
     let mut parts: Vec<String> = text.split("\n## ").map(str::to_owned).collect();
     let head = format!("{heading}\n\n");

@@ -1,6 +1,7 @@
-//! The area `s3`: ranges of an object that a node has in its store, through its S3 endpoint, beside nginx and the server of the bucket with the same file.
+//! The area `s3`: measures range reads of a stored object through a node's S3 endpoint. The baselines are
+//! nginx and the upstream S3 server with the same file.
 //!
-//! All servers are asked by the same client. It reads every byte and keeps none.
+//! The same client reads from all servers, and discards the data.
 
 use std::fs::File;
 use std::io::{Read as _, Write as _};
@@ -16,20 +17,21 @@ use velo_tests::Cluster;
 use velo_tests::content::random_file;
 use velo_tests::services::{S3_KEY, python, s3_endpoint, s3_of_files};
 
-use crate::report::{Bars, Report};
+use crate::report::{Report, Thresholds};
 use crate::rounds::{Contender, gb_per_s, rounds};
-use crate::timing::{Taken, processor_seconds};
+use crate::timing::{Timing, processor_seconds};
 use crate::tools;
 
-/// What clients such as boto3 ask for at once.
+/// Range size that clients such as boto3 request.
 const RANGE_BYTES: u64 = 8 << 20;
 const CONNECTIONS: usize = 8;
-/// So much is read from a socket at once.
+/// Size of one socket read.
 const BUFFER_BYTES: usize = 256 << 10;
 const NAME: &str = "a warm object, ranges of 8 MiB over 8 connections";
-/// The keys for the endpoint of the node.
+/// Access key and secret key of the node's endpoint.
 const READER: &str = "reader";
-/// Prints a URL for an object that anybody may read for an hour: a server, the keys for it, a bucket and a key.
+/// Script that prints a presigned URL, valid for an hour. Arguments: server URL, credential, bucket and
+/// object key.
 const SIGN: &str = r#"
 import sys, boto3
 from botocore.config import Config
@@ -39,10 +41,10 @@ client = boto3.client("s3", endpoint_url=url, region_name="us-east-1", aws_acces
 print(client.generate_presigned_url("get_object", Params={"Bucket": bucket, "Key": name}))
 "#;
 
-/// A file behind a server of HTTP.
+/// A file on an HTTP server.
 struct Served {
     address: SocketAddr,
-    /// The path and the query, as they stand in a request.
+    /// Request target: path and query.
     target: String,
     bytes: u64,
     /// The processes that serve it.
@@ -73,7 +75,7 @@ pub fn measure(report: &mut Report, quick: bool) -> anyhow::Result<()> {
     let keys = format!("access_key = \"{READER}\"\nsecret_key = \"{READER}\"\n");
     let cluster = Cluster::start_with(1, &s3_endpoint(&bucket, &keys));
     let node = &cluster.nodes[0];
-    let endpoint = node.s3().context("the node answers like S3")?;
+    let endpoint = node.s3().context("the node has no S3 endpoint")?;
 
     let signed = |address: SocketAddr, key: &str, pids: Vec<i32>| {
         let target = sign(&python, address, key)?;
@@ -88,38 +90,38 @@ pub fn measure(report: &mut Report, quick: bool) -> anyhow::Result<()> {
         pids: nginx.pids.clone(),
     };
     let all = [("the node", &through_node), ("nginx", &by_nginx), ("s3s-fs", &from_bucket)];
-    // This also brings everything into memory.
+    // Verify the content, which also warms the page cache.
     for (name, served) in all {
         served.read(Some(&File::open(&file)?)).context(name)?;
     }
     let work: Vec<Contender<'_>> = all
         .map(|(name, served)| {
-            let run: Box<dyn FnMut() -> anyhow::Result<Taken>> = Box::new(|| served.read(None));
+            let run: Box<dyn FnMut() -> anyhow::Result<Timing>> = Box::new(|| served.read(None));
             (name, run)
         })
         .into();
     let [velo, nginx, s3s] = rounds(count, 0, work)?[..] else { return Ok(()) };
-    let rate = |taken| gb_per_s(bytes, taken);
+    let rate = |timing| gb_per_s(bytes, timing);
     report.ratio(
         NAME,
         (rate(velo), "GB/s"),
         format!("nginx {:.2} GB/s", rate(nginx)),
         nginx.seconds / velo.seconds,
-        Bars::new(1.0, 1.1),
+        Thresholds::new(1.0, 1.1),
     );
     report.ratio(
         "the same: processor time of the server",
         (velo.cpu_seconds, "s"),
         format!("nginx {:.2} s", nginx.cpu_seconds),
         nginx.cpu_seconds / velo.cpu_seconds,
-        Bars::new(1.0 / 1.2, 1.0),
+        Thresholds::new(1.0 / 1.2, 1.0),
     );
     report.ratio(
         "the same, beside the server of the bucket",
         (rate(velo), "GB/s"),
         format!("s3s-fs {:.2} GB/s", rate(s3s)),
         s3s.seconds / velo.seconds,
-        Bars::new(2.0, 3.0),
+        Thresholds::new(2.0, 3.0),
     );
     Ok(())
 }
@@ -137,22 +139,23 @@ fn sign(python: &Path, address: SocketAddr, key: &str) -> anyhow::Result<String>
 }
 
 impl Served {
-    /// Reads all ranges, each once, and compares them with a file if there is one. The processor time is that of the server alone.
-    fn read(&self, same: Option<&File>) -> anyhow::Result<Taken> {
+    /// Reads each range once, and compares it with the given file, if any. The CPU time covers only the
+    /// server.
+    fn read(&self, reference: Option<&File>) -> anyhow::Result<Timing> {
         let next = AtomicU64::new(0);
-        let (before, began) = (processor_seconds(&self.pids), Instant::now());
+        let (before, started) = (processor_seconds(&self.pids), Instant::now());
         std::thread::scope(|scope| {
             let connections: Vec<_> =
-                (0..CONNECTIONS).map(|_| scope.spawn(|| self.read_some(&next, same))).collect();
+                (0..CONNECTIONS).map(|_| scope.spawn(|| self.read_some(&next, reference))).collect();
             let ended = connections.into_iter().map(|connection| connection.join().expect("no panic"));
             ended.collect::<anyhow::Result<Vec<()>>>()
         })?;
-        let seconds = began.elapsed().as_secs_f64();
-        Ok(Taken { seconds, cpu_seconds: processor_seconds(&self.pids) - before })
+        let seconds = started.elapsed().as_secs_f64();
+        Ok(Timing { seconds, cpu_seconds: processor_seconds(&self.pids) - before })
     }
 
-    /// Reads over one connection what the others have not begun.
-    fn read_some(&self, next: &AtomicU64, same: Option<&File>) -> anyhow::Result<()> {
+    /// Claims ranges from `next` and reads them over one connection.
+    fn read_some(&self, next: &AtomicU64, reference: Option<&File>) -> anyhow::Result<()> {
         let mut connection = TcpStream::connect(self.address)?;
         let (mut buffer, mut expected) = (vec![0; BUFFER_BYTES], vec![0; BUFFER_BYTES]);
         loop {
@@ -170,9 +173,9 @@ impl Served {
             connection.write_all(head.as_bytes())?;
             let (mut filled, mut at) = (read_head(&mut connection, &mut buffer, end - start)?, start);
             loop {
-                if let Some(file) = same {
+                if let Some(file) = reference {
                     file.read_exact_at(&mut expected[..filled], at)?;
-                    ensure!(buffer[..filled] == expected[..filled], "other bytes at {at}");
+                    ensure!(buffer[..filled] == expected[..filled], "wrong bytes at {at}");
                 }
                 at += filled as u64;
                 if at >= end {
@@ -185,20 +188,21 @@ impl Served {
     }
 }
 
-/// Reads the head of an answer that must have so many bytes. Those that came with it are at the front of the buffer then; how many.
+/// Reads a response header and checks that the body has `bytes` bytes. Moves the body bytes already received
+/// to the start of `buffer`, and returns their number.
 fn read_head(connection: &mut TcpStream, buffer: &mut [u8], bytes: u64) -> anyhow::Result<usize> {
     let mut filled = 0;
     let end = loop {
-        let came = connection.read(&mut buffer[filled..])?;
-        ensure!(came > 0, "no answer");
-        filled += came;
+        let received = connection.read(&mut buffer[filled..])?;
+        ensure!(received > 0, "no response");
+        filled += received;
         if let Some(end) = buffer[..filled].windows(4).position(|four| four == b"\r\n\r\n") {
             break end + 4;
         }
     };
     let head = String::from_utf8_lossy(&buffer[..end]).to_ascii_lowercase();
-    let is_whole = head.lines().any(|line| line.trim_end() == format!("content-length: {bytes}"));
-    ensure!(head.starts_with("http/1.1 206") && is_whole, "another answer was expected: {head}");
+    let has_length = head.lines().any(|line| line.trim_end() == format!("content-length: {bytes}"));
+    ensure!(head.starts_with("http/1.1 206") && has_length, "unexpected response: {head}");
     buffer.copy_within(end..filled, 0);
     Ok(filled - end)
 }

@@ -12,9 +12,9 @@ use anyhow::{Context as _, ensure};
 use velo_tests::{Cluster, Node, Settings, content};
 
 use crate::nodes::{pids, put, text};
-use crate::report::{Bars, Report};
+use crate::report::{Report, Thresholds};
 use crate::rounds::remove;
-use crate::timing::{Taken, median, median_run, processor_seconds, timed};
+use crate::timing::{Timing, median, median_run, processor_seconds, timed};
 
 const FILE_BYTES: usize = 100;
 
@@ -42,18 +42,18 @@ fn megabytes(pid: i32, field: &str) -> anyhow::Result<f64> {
     Ok(line.trim_matches([':', '\t', ' ', 'k', 'B']).parse::<f64>()? * 1024.0 / 1e6)
 }
 
-/// The files lie in a tmpfs, the store on the disk.
+/// Measures `velo put` of small files from a tmpfs into a store on disk.
 fn small_files(
     report: &mut Report,
     scratch: &Path,
-    most: usize,
+    max_files: usize,
     rounds: usize,
     quick: bool,
 ) -> anyhow::Result<()> {
     let source = scratch.join("files");
     let mut per_file = Vec::new();
     let mut last = None;
-    for count in [most / 10, most] {
+    for count in [max_files / 10, max_files] {
         content::many_files(&source, 1, count, FILE_BYTES);
         let mut runs = Vec::new();
         for _ in 0..rounds {
@@ -62,14 +62,14 @@ fn small_files(
             runs.push(timed(&pids(&cluster.nodes), || put(node, &source, &["--name", "files"]).map(drop))?);
         }
         remove(&source);
-        let Taken { seconds, cpu_seconds } = median_run(&runs);
+        let Timing { seconds, cpu_seconds } = median_run(&runs);
         let (name, rate) = (format!("velo put, {count} small files"), count as f64 / seconds);
         report.ratio(
             &name,
             (rate / 1e3, "1000/s"),
             "100,000 per second".into(),
             rate / 1e5,
-            Bars::new(1.0, 2.0),
+            Thresholds::new(1.0, 2.0),
         );
         per_file.push(cpu_seconds / count as f64);
     }
@@ -78,26 +78,26 @@ fn small_files(
 
     let cluster = last.context("at least one round")?;
     let (node, put_at) = (&cluster.nodes[0], Instant::now());
-    let listed = listing_megabytes(node)? * 1e6 / most as f64;
+    let listed = listing_megabytes(node)? * 1e6 / max_files as f64;
     report.at_most("velo ls --json of the small files: memory per entry", listed, "B", 500.0, 200.0);
     if !quick {
         std::thread::sleep(Duration::from_secs(60).saturating_sub(put_at.elapsed()));
-        let kept = megabytes(node.velod_pid(), "VmRSS")?;
-        report.at_most("memory of velod a minute after the small files", kept, "MB", 30.0, 20.0);
+        let resident = megabytes(node.velod_pid(), "VmRSS")?;
+        report.at_most("memory of velod a minute after the small files", resident, "MB", 30.0, 20.0);
     }
     Ok(())
 }
 
-/// The most memory that `velo ls --json` has used when the last bytes of its output are left.
+/// Returns the peak memory of `velo ls --json`, sampled while its output is read.
 fn listing_megabytes(node: &Node) -> anyhow::Result<f64> {
     let mut ls = node.command(&["--json", "ls", "files"]).stdout(Stdio::piped()).spawn()?;
     let mut output = ls.stdout.take().context("a pipe")?;
-    let (mut buffer, mut most) = (vec![0; 1 << 16], 0.0);
+    let (mut buffer, mut peak) = (vec![0; 1 << 16], 0.0);
     while output.read(&mut buffer)? > 0 {
-        most = megabytes(ls.id() as i32, "VmHWM").unwrap_or(most);
+        peak = megabytes(ls.id() as i32, "VmHWM").unwrap_or(peak);
     }
     ensure!(ls.wait()?.success(), "velo ls failed");
-    Ok(most)
+    Ok(peak)
 }
 
 fn many_names(report: &mut Report, count: usize, rounds: usize, quick: bool) -> anyhow::Result<()> {
@@ -105,9 +105,9 @@ fn many_names(report: &mut Report, count: usize, rounds: usize, quick: bool) -> 
     let file = cluster.path("file");
     fs::write(&file, "content")?;
     let id = put(&cluster.nodes[0], &file, &[])?.to_string();
-    let began = Instant::now();
+    let started = Instant::now();
     set_names(&cluster.nodes[0], count, &id)?;
-    report.stated(&format!("setting {count} names, 32 at a time"), began.elapsed().as_secs_f64(), "s");
+    report.stated(&format!("setting {count} names, 32 at a time"), started.elapsed().as_secs_f64(), "s");
 
     let has_all = |node: &Node| {
         while node.json(&["status"])["status"]["refs"].as_u64().context("a number of names")? < count as u64 {
@@ -157,12 +157,12 @@ fn set_names(node: &Node, count: usize, id: &str) -> anyhow::Result<()> {
             connection
                 .get_mut()
                 .write_all(format!("PUT /v1/refs/m/{name:06} {head}\r\n\r\n{body}").as_bytes())?;
-            let mut answer = String::new();
-            while !answer.ends_with("\r\n\r\n") {
-                ensure!(connection.read_line(&mut answer)? > 0, "the node closed the connection");
+            let mut response = String::new();
+            while !response.ends_with("\r\n\r\n") {
+                ensure!(connection.read_line(&mut response)? > 0, "the node closed the connection");
             }
-            ensure!(answer.starts_with("HTTP/1.1 200"), "{answer}");
-            let length = answer.lines().find_map(|line| line.strip_prefix("content-length: "));
+            ensure!(response.starts_with("HTTP/1.1 200"), "{response}");
+            let length = response.lines().find_map(|line| line.strip_prefix("content-length: "));
             connection.read_exact(&mut vec![0; length.context("a length")?.parse()?])?;
         }
         Ok(())
@@ -186,9 +186,9 @@ fn sparse_image(report: &mut Report, size_bytes: u64, rounds: usize) -> anyhow::
     let id = put(&cluster.nodes[0], &image, &[])?.to_string();
     let (receiver, dest_text) = (&cluster.nodes[1], text(&dest)?);
     let seconds = |node: &Node, arguments: &[&str]| {
-        let began = Instant::now();
+        let started = Instant::now();
         node.ok(arguments);
-        began.elapsed().as_secs_f64()
+        started.elapsed().as_secs_f64()
     };
     let (mut first, mut again, mut verify) = (Vec::new(), Vec::new(), Vec::new());
     for _ in 0..rounds {
@@ -199,14 +199,14 @@ fn sparse_image(report: &mut Report, size_bytes: u64, rounds: usize) -> anyhow::
         remove(&dest);
     }
     let (first, name) = (median(first), format!("sparse image of {} GiB", size_bytes >> 30));
-    for (what, seconds) in [("velo get again", median(again)), ("velo verify", median(verify))] {
+    for (command, seconds) in [("velo get again", median(again)), ("velo verify", median(verify))] {
         let against = format!("the first velo get {first:.2} s");
         report.ratio(
-            &format!("{name}, {what}"),
+            &format!("{name}, {command}"),
             (seconds, "s"),
             against,
             first / seconds,
-            Bars::new(0.5, 1.0),
+            Thresholds::new(0.5, 1.0),
         );
     }
     Ok(())

@@ -1,25 +1,25 @@
-//! Wall time and processor time of what runs in other processes.
+//! Measures wall time and CPU time, including that of other processes.
 
 use std::fs;
 use std::time::Instant;
 
-/// What one run took.
+/// Wall time and CPU time of one run.
 #[derive(Debug, Clone, Copy, Default)]
-pub struct Taken {
-    /// Wall seconds.
+pub struct Timing {
+    /// Wall time.
     pub seconds: f64,
-    /// Processor seconds, user and system, of all processes named and all children waited for.
+    /// User and system time of the measured processes.
     pub cpu_seconds: f64,
 }
 
-/// Runs `work` and says what it took; `pids` are processes (with all their threads) that work for it besides children.
-pub fn timed(pids: &[i32], work: impl FnOnce() -> anyhow::Result<()>) -> anyhow::Result<Taken> {
+/// Times `work`. The CPU time covers this process, its reaped children, and all threads of `pids`.
+pub fn timed(pids: &[i32], work: impl FnOnce() -> anyhow::Result<()>) -> anyhow::Result<Timing> {
     let cpu = || processor_seconds(pids) + own_cpu_seconds();
     let cpu_before = cpu();
-    let began = Instant::now();
+    let started = Instant::now();
     work()?;
-    let seconds = began.elapsed().as_secs_f64();
-    Ok(Taken { seconds, cpu_seconds: cpu() - cpu_before })
+    let seconds = started.elapsed().as_secs_f64();
+    Ok(Timing { seconds, cpu_seconds: cpu() - cpu_before })
 }
 
 /// The processor seconds, user and system, that these processes have used with all their threads.
@@ -40,24 +40,24 @@ fn process_cpu_seconds(pid: i32) -> f64 {
     (ticks(11) + ticks(12)) as f64 / rustix::param::clock_ticks_per_second() as f64
 }
 
-/// This process and its children that have been waited for.
+/// Returns the CPU seconds of this process and its reaped children.
 fn own_cpu_seconds() -> f64 {
     let fields = stat_fields("self");
     let ticks: u64 = (11..15).map(|at| fields.get(at).copied().unwrap_or(0)).sum();
     ticks as f64 / rustix::param::clock_ticks_per_second() as f64
 }
 
-/// The one in the middle.
+/// Returns the upper median, or NaN if there are no values.
 pub fn median(mut values: Vec<f64>) -> f64 {
     values.sort_by(f64::total_cmp);
     values.get(values.len() / 2).copied().unwrap_or(f64::NAN)
 }
 
-/// The run in the middle by wall time.
-pub fn median_run(runs: &[Taken]) -> Taken {
+/// Returns the median wall time and the median CPU time.
+pub fn median_run(runs: &[Timing]) -> Timing {
     let mut sorted = runs.to_vec();
     sorted.sort_by(|a, b| a.seconds.total_cmp(&b.seconds));
-    Taken {
+    Timing {
         seconds: sorted.get(runs.len() / 2).map_or(f64::NAN, |run| run.seconds),
         cpu_seconds: median(runs.iter().map(|run| run.cpu_seconds).collect()),
     }

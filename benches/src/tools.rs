@@ -1,4 +1,4 @@
-//! What others use for the same work: cp, nginx + curl, rsync, sendme, rqbit. Each is optional; what is missing is noted.
+//! Runs the baseline tools: nginx, curl, rsync, sendme, rqbit and iperf3.
 
 use std::fs;
 use std::net::{IpAddr, SocketAddr, TcpListener, TcpStream};
@@ -11,7 +11,7 @@ use anyhow::{Context as _, ensure};
 use velo_tests::Watchdog;
 use velo_tests::services::S3_KEY;
 
-/// Where a program is, also in the places that only root has on the PATH.
+/// Finds a program in `PATH` or in the `sbin` directories.
 pub fn find(name: &str) -> Option<PathBuf> {
     let path = std::env::var_os("PATH").unwrap_or_default();
     std::env::split_paths(&path)
@@ -32,13 +32,13 @@ pub fn run(command: &mut Command) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// A server that is killed when the value goes.
+/// A server that is terminated on drop.
 pub struct Server {
     child: Child,
     _watchdog: Watchdog,
-    /// Its processes.
+    /// Process ids of the server and its workers.
     pub pids: Vec<i32>,
-    /// Where it listens.
+    /// Listening address.
     pub address: SocketAddr,
 }
 
@@ -52,12 +52,12 @@ impl Server {
             .with_context(|| format!("{command:?}"))?;
         let mut server =
             Self { pids: vec![child.id() as i32], _watchdog: Watchdog::of(&child), child, address };
-        let began = Instant::now();
+        let started = Instant::now();
         while TcpStream::connect(address).is_err() {
             if let Some(status) = server.child.try_wait()? {
                 anyhow::bail!("{command:?} ended: {status}");
             }
-            ensure!(began.elapsed() < Duration::from_secs(10), "{command:?} does not listen on {address}");
+            ensure!(started.elapsed() < Duration::from_secs(10), "{command:?} does not listen on {address}");
             std::thread::sleep(Duration::from_millis(20));
         }
         let children = format!("/proc/{0}/task/{0}/children", server.child.id());
@@ -80,21 +80,21 @@ fn free_address() -> anyhow::Result<SocketAddr> {
     Ok(TcpListener::bind("127.0.0.1:0")?.local_addr()?)
 }
 
-/// nginx serving `root`, with `sendfile`, one worker for each core; with TLS 1.3 where asked for.
+/// Starts nginx on `root`, with `sendfile`, one worker per core, and optionally TLS 1.3.
 pub fn nginx(scratch: &Path, root: &Path, tls: bool) -> anyhow::Result<Server> {
     nginx_with(scratch, root, tls, "")
 }
 
-/// The same with more directives in its `http` block.
-pub fn nginx_with(scratch: &Path, root: &Path, tls: bool, more: &str) -> anyhow::Result<Server> {
+/// Like [`nginx`], with additional directives in the `http` block.
+pub fn nginx_with(scratch: &Path, root: &Path, tls: bool, extra: &str) -> anyhow::Result<Server> {
     let program = find("nginx").context("nginx is not installed")?;
     let dir = scratch.join(if tls { "nginx-tls" } else { "nginx" });
     fs::create_dir_all(&dir)?;
     let address = free_address()?;
     let listen = if tls {
-        let made = rcgen::generate_simple_self_signed(vec!["localhost".to_owned()])?;
-        fs::write(dir.join("cert.pem"), made.cert.pem())?;
-        fs::write(dir.join("key.pem"), made.signing_key.serialize_pem())?;
+        let certified = rcgen::generate_simple_self_signed(vec!["localhost".to_owned()])?;
+        fs::write(dir.join("cert.pem"), certified.cert.pem())?;
+        fs::write(dir.join("key.pem"), certified.signing_key.serialize_pem())?;
         format!(
             "listen {address} ssl; ssl_certificate {0}/cert.pem; ssl_certificate_key {0}/key.pem; ssl_protocols TLSv1.3; ssl_conf_command Ciphersuites TLS_AES_128_GCM_SHA256;",
             dir.display()
@@ -106,7 +106,7 @@ pub fn nginx_with(scratch: &Path, root: &Path, tls: bool, more: &str) -> anyhow:
     let config = format!(
         "daemon off; {user} worker_processes auto; pid {0}/pid; error_log {0}/error.log;\nevents {{ worker_connections 256; }}\n\
          http {{ access_log off; sendfile on; tcp_nopush on; client_body_temp_path {0}/b; proxy_temp_path {0}/p; \
-         fastcgi_temp_path {0}/f; uwsgi_temp_path {0}/u; scgi_temp_path {0}/s;\n{more}\nserver {{ {listen} root {1}; }} }}\n",
+         fastcgi_temp_path {0}/f; uwsgi_temp_path {0}/u; scgi_temp_path {0}/s;\n{extra}\nserver {{ {listen} root {1}; }} }}\n",
         dir.display(),
         root.display()
     );
@@ -157,7 +157,7 @@ pub fn rsync_daemon(scratch: &Path, root: &Path) -> anyhow::Result<Server> {
     Server::start(command, address)
 }
 
-/// A tool that speaks to others by itself, run alone in a network namespace that has only a loopback interface.
+/// A peer-to-peer tool. It would contact other hosts, so it runs in a network namespace with only loopback.
 #[derive(Debug, Clone, Copy)]
 pub enum Isolated {
     /// iroh-blobs: QUIC, BLAKE3.
@@ -175,16 +175,16 @@ impl Isolated {
         }
     }
 
-    /// Its name and version.
+    /// Returns the tool's name and version.
     pub fn version(self) -> String {
-        let said = Command::new(self.program()).arg("--version").output();
-        said.map_or_else(
+        let output = Command::new(self.program()).arg("--version").output();
+        output.map_or_else(
             |_| self.program().into(),
-            |said| String::from_utf8_lossy(&said.stdout).trim().into(),
+            |output| String::from_utf8_lossy(&output.stdout).trim().into(),
         )
     }
 
-    /// Seconds that the receiver takes for `file`, from its start to its end; what the sender does before is not counted.
+    /// Returns the seconds that the receiver takes for `file`. The sender's preparation is not counted.
     pub fn receive(self, scratch: &Path, file: &Path) -> anyhow::Result<f64> {
         find(self.program()).with_context(|| format!("{} is not installed", self.program()))?;
         let script = match self {
@@ -220,8 +220,8 @@ impl Isolated {
     }
 }
 
-/// Gbit/s that iperf3 moves over one TCP connection in `seconds`, writing `write_bytes` at once (none: its default), from the first
-/// place to the second: an address, and the network namespace that has it where it is not this one.
+/// Returns iperf3's rate over one TCP connection in Gbit/s. Each side is an address and an optional network
+/// namespace. `write_bytes` overrides iperf3's default write size.
 pub fn iperf3(
     [from, to]: [(IpAddr, Option<&str>); 2],
     write_bytes: Option<&str>,
@@ -259,15 +259,15 @@ pub fn iperf3(
     if let Some(bytes) = write_bytes {
         command.args(["-l", bytes]);
     }
-    let began = Instant::now();
+    let started = Instant::now();
     let rate = loop {
         let output = command.stdin(Stdio::null()).output()?;
-        let said: serde_json::Value = serde_json::from_slice(&output.stdout).unwrap_or_default();
-        if let Some(rate) = said["end"]["sum_received"]["bits_per_second"].as_f64() {
+        let json: serde_json::Value = serde_json::from_slice(&output.stdout).unwrap_or_default();
+        if let Some(rate) = json["end"]["sum_received"]["bits_per_second"].as_f64() {
             break Ok(rate / 1e9);
         }
-        // It may not listen yet.
-        if began.elapsed() > Duration::from_secs(5) {
+        // The server may not be listening yet.
+        if started.elapsed() > Duration::from_secs(5) {
             break Err(anyhow::anyhow!("iperf3: {}", String::from_utf8_lossy(&output.stdout)));
         }
         std::thread::sleep(Duration::from_millis(50));

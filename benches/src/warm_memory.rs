@@ -1,7 +1,8 @@
-//! Memory for one run that a virtual machine does not have to get back from its host.
+//! Supplies a run with memory that a virtual machine does not have to reclaim from its host.
 //!
-//! A guest reports its free memory to the host every few seconds, and the next use of such a page costs several times the work of writing it. Memory
-//! that is touched and freed before a run is therefore lost again in the middle of the run. So it is kept in use, and freed just ahead of the tool.
+//! A guest reports its free memory to the host every few seconds, and the next use of such a page costs
+//! several times the work of writing it. Memory that is touched and freed before a run is therefore lost
+//! again in the middle of the run. So it is kept in use, and freed just ahead of the tool.
 
 use std::sync::mpsc::{self, RecvTimeoutError};
 use std::time::Duration;
@@ -12,10 +13,11 @@ use velo_fabric::pool::{Pool, PoolOptions};
 const STEP_BYTES: u64 = 32 << 20;
 /// The amount that is kept free for the tool.
 const LEAD_BYTES: u64 = 128 << 20;
-/// The time between two looks at the free memory. A tool that writes 10 GB/s does not use up the lead meanwhile.
-const LOOK: Duration = Duration::from_millis(10);
+/// Interval between checks of the free memory. A tool that writes 10 GB/s does not use up the lead meanwhile.
+const POLL_INTERVAL: Duration = Duration::from_millis(10);
 
-/// Calls `run`, which fills about `writes_bytes` of memory, and supplies it with memory that was in use a moment ago.
+/// Calls `run`, which fills about `writes_bytes` of memory, and supplies it with memory that was in use a
+/// moment ago.
 pub fn with_warm_memory<T>(writes_bytes: u64, run: impl FnOnce() -> T) -> anyhow::Result<T> {
     // The tools need buffers too.
     let steps = (writes_bytes + writes_bytes / 4).div_ceil(STEP_BYTES);
@@ -36,7 +38,7 @@ pub fn with_warm_memory<T>(writes_bytes: u64, run: impl FnOnce() -> T) -> anyhow
     let (running, ended) = mpsc::channel::<()>();
     Ok(std::thread::scope(|scope| {
         scope.spawn(move || {
-            while ended.recv_timeout(LOOK) == Err(RecvTimeoutError::Timeout) {
+            while ended.recv_timeout(POLL_INTERVAL) == Err(RecvTimeoutError::Timeout) {
                 reserve.supply(free_bytes());
             }
         });
@@ -45,7 +47,7 @@ pub fn with_warm_memory<T>(writes_bytes: u64, run: impl FnOnce() -> T) -> anyhow
     }))
 }
 
-/// Steps of memory that are in use, and the free memory of the system that they maintain.
+/// Allocated blocks that are released to keep the system's free memory at a target.
 struct Reserve<T> {
     steps: Vec<T>,
     target_bytes: u64,
@@ -56,10 +58,10 @@ impl<T> Reserve<T> {
         Self { steps, target_bytes: free_bytes + LEAD_BYTES }
     }
 
-    /// Frees as many steps as the system lacks.
+    /// Releases enough blocks to reach the target.
     fn supply(&mut self, free_bytes: u64) {
-        let lacking = self.target_bytes.saturating_sub(free_bytes).div_ceil(STEP_BYTES);
-        self.steps.truncate(self.steps.len().saturating_sub(lacking as usize));
+        let deficit = self.target_bytes.saturating_sub(free_bytes).div_ceil(STEP_BYTES);
+        self.steps.truncate(self.steps.len().saturating_sub(deficit as usize));
     }
 }
 

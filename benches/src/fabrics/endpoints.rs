@@ -1,5 +1,5 @@
-//! What the protocol itself costs: two endpoints back to back in memory, on one core, with no port between them, beside the copies and
-//! checksums that it cannot do without.
+//! Measures protocol overhead: two endpoints exchange frames in memory on one core, without a port. The
+//! baseline does only the unavoidable copies and checksums.
 
 use std::time::Instant;
 
@@ -12,7 +12,7 @@ use velo_fabric::{Bytes, Completion, Read, What};
 use velo_object::{BlobId, NodeId};
 
 use super::{median, median_ratio, packets};
-use crate::report::{Bars, Report};
+use crate::report::{Report, Thresholds};
 
 const BURST: usize = 32;
 const READS: usize = 32;
@@ -45,12 +45,22 @@ impl Pair {
             };
             endpoints[index].add_path(Timestamp(0), path).expect("the first path");
         }
-        // As many as do not fit into the caches: what is sent is cold.
+        // The sources exceed the CPU caches, so the sent data is cold.
         let sources = (0..64u8).map(|fill| vec![fill; BUFFER_BYTES].into()).collect();
         let frames = vec![vec![0; datagram]; BURST];
         let pool = Pool::new(128 << 20).expect("memory");
-        let begun = Instant::now();
-        Self { endpoints, frames, pool, sources, begun, bytes: 0, packets: 0, outstanding: 0, next: 0 }
+        let started = Instant::now();
+        Self {
+            endpoints,
+            frames,
+            pool,
+            sources,
+            begun: started,
+            bytes: 0,
+            packets: 0,
+            outstanding: 0,
+            next: 0,
+        }
     }
 
     fn now(&self) -> Timestamp {
@@ -100,11 +110,12 @@ impl Pair {
 
     fn event(&mut self, index: usize, event: Event) {
         match event {
-            Event::Ask(ask) => {
-                let bytes = self.sources[(ask.offset_bytes >> 20) as usize % self.sources.len()].clone();
-                let loaded = Loaded { bytes: LoadedBytes::Shared(bytes), len: ask.len, lease: Box::new(()) };
+            Event::Ask(request) => {
+                let bytes = self.sources[(request.offset_bytes >> 20) as usize % self.sources.len()].clone();
+                let loaded =
+                    Loaded { bytes: LoadedBytes::Shared(bytes), len: request.len, lease: Box::new(()) };
                 let now = self.now();
-                self.endpoints[index].answer(now, Answer { id: ask.id, result: Ok(loaded) });
+                self.endpoints[index].answer(now, Answer { id: request.id, result: Ok(loaded) });
             }
             Event::Completion(Completion::Read { result, .. }) => {
                 self.bytes += u64::from(result.expect("nothing fails in memory"));
@@ -116,15 +127,15 @@ impl Pair {
     }
 }
 
-/// The same bytes through the same frames, with checksums, and nothing else: bytes per second.
+/// Returns the bytes per second of only copying and checksumming data into and out of frames.
 fn copies(segment: usize, seconds: f64) -> f64 {
     let sources: Vec<Vec<u8>> = (0..64u8).map(|fill| vec![fill; BUFFER_BYTES]).collect();
     let mut targets = vec![vec![0u8; BUFFER_BYTES]; 64];
     let mut frames = vec![vec![0u8; segment]; BURST];
-    let (begun, mut bytes, mut turn) = (Instant::now(), 0u64, 0);
-    while begun.elapsed().as_secs_f64() < seconds {
-        let (source, target) = (&sources[turn % 64], &mut targets[turn % 64]);
-        turn += 1;
+    let (started, mut bytes, mut iteration) = (Instant::now(), 0u64, 0);
+    while started.elapsed().as_secs_f64() < seconds {
+        let (source, target) = (&sources[iteration % 64], &mut targets[iteration % 64]);
+        iteration += 1;
         for (from, to) in source.chunks_exact(segment * BURST).zip(target.chunks_exact_mut(segment * BURST)) {
             let mut sums = [0; BURST];
             for ((frame, piece), sum) in frames.iter_mut().zip(from.chunks_exact(segment)).zip(&mut sums) {
@@ -144,25 +155,25 @@ fn copies(segment: usize, seconds: f64) -> f64 {
             }
         }
     }
-    bytes as f64 / begun.elapsed().as_secs_f64()
+    bytes as f64 / started.elapsed().as_secs_f64()
 }
 
-/// Bytes per second from one endpoint to the other.
+/// Returns the bytes per second from one endpoint to the other.
 fn rate(datagram: usize, lossless: bool, protection: Protection, seconds: f64) -> f64 {
     let mut pair = Pair::new(datagram, lossless, protection);
     while pair.bytes < 64 << 20 {
         pair.turn();
     }
-    let (bytes, begun) = (pair.bytes, Instant::now());
-    while begun.elapsed().as_secs_f64() < seconds {
+    let (bytes, started) = (pair.bytes, Instant::now());
+    while started.elapsed().as_secs_f64() < seconds {
         for _ in 0..64 {
             pair.turn();
         }
     }
-    (pair.bytes - bytes) as f64 / begun.elapsed().as_secs_f64()
+    (pair.bytes - bytes) as f64 / started.elapsed().as_secs_f64()
 }
 
-/// For each size of datagrams, over ports that lose nothing and others.
+/// Measures each datagram size, with the settings for lossless and for lossy ports.
 pub(super) fn rows(report: &mut Report, rounds: usize, quick: bool) {
     const KINDS: [(&str, bool, Protection); 3] = [
         ("lossless, trusted", true, Protection::Trusted),
@@ -187,7 +198,7 @@ pub(super) fn rows(report: &mut Report, rounds: usize, quick: bool) {
         for ((kind, ..), rates) in KINDS.into_iter().zip(rates) {
             let against = format!("its copies and checksums alone, {:.1} Gbit/s", median(bound.clone()));
             let ratio = median_ratio(&rates, &bound);
-            let none = Bars::NONE;
+            let none = Thresholds::NONE;
             report.ratio(&name(kind), (median(rates), "Gbit/s"), against, ratio, none);
         }
     }

@@ -1,4 +1,5 @@
-//! Region to region over TCP, beside the transfer engines of inference servers: Mooncake's, and NIXL over TCP and shared memory.
+//! Compares memory-to-memory transfers over TCP with the transfer engines of inference servers: Mooncake, and
+//! NIXL over TCP and shared memory.
 
 use std::path::Path;
 use std::process::{Command, Stdio};
@@ -10,15 +11,15 @@ use velo_tests::services::python_without_dependencies;
 use super::region::{self, COLD, Region, Target};
 use super::sockets::Side;
 use super::{median, median_ratio, packets, tcp};
-use crate::report::{Bars, Report};
+use crate::report::{Report, Thresholds};
 
-/// The transfers need none of their dependencies but numpy. NIXL would bring torch.
+/// Installed without dependencies: the transfers need only numpy, and NIXL would pull in torch.
 const PACKAGES: [&str; 3] = ["mooncake-transfer-engine-non-cuda==0.3.13.post1", "nixl-cu12==1.5.2", "numpy"];
-/// The argument of `engines.py`, the name in the table, and what Velo must reach.
-const ENGINES: [(&str, &str, Bars); 3] = [
-    ("mooncake", "Mooncake over TCP", Bars { floor: Some(1.2), goal: None }),
-    ("nixl-tcp", "NIXL over TCP", Bars::NONE),
-    ("nixl-shm", "NIXL over shared memory", Bars::NONE),
+/// For each engine: the argument of `engines.py`, the name in the table, and Velo's thresholds.
+const ENGINES: [(&str, &str, Thresholds); 3] = [
+    ("mooncake", "Mooncake over TCP", Thresholds { floor: Some(1.2), goal: None }),
+    ("nixl-tcp", "NIXL over TCP", Thresholds::NONE),
+    ("nixl-shm", "NIXL over shared memory", Thresholds::NONE),
 ];
 const ROW: &str = "tcp plain, region to region, beside";
 
@@ -49,15 +50,16 @@ pub(super) fn rows(report: &mut Report, rounds: usize, quick: bool) -> anyhow::R
             }
         }
     }
-    for ((_, name, bars), theirs) in ENGINES.into_iter().zip(theirs) {
+    for ((_, name, thresholds), theirs) in ENGINES.into_iter().zip(theirs) {
         let ratio = median_ratio(&ours, &theirs);
         let against = format!("{name} {:.1} Gbit/s", median(theirs));
-        report.ratio(&format!("{ROW} {name}"), (median(ours.clone()), "Gbit/s"), against, ratio, bars);
+        report.ratio(&format!("{ROW} {name}"), (median(ours.clone()), "Gbit/s"), against, ratio, thresholds);
     }
     Ok(())
 }
 
-/// The seconds that an engine takes. It runs in a network namespace of its own, because it listens on all addresses.
+/// Returns the seconds that an engine takes. It runs in its own network namespace, because it listens on all
+/// addresses.
 fn read(python: &Path, engine: &str, bytes: u64) -> anyhow::Result<f64> {
     let output = Command::new("timeout")
         .args([
@@ -77,5 +79,5 @@ fn read(python: &Path, engine: &str, bytes: u64) -> anyhow::Result<f64> {
         .output()?;
     let errors = String::from_utf8_lossy(&output.stderr);
     ensure!(output.status.success(), "{}", errors.lines().last().unwrap_or("it took too long"));
-    Ok(String::from_utf8(output.stdout)?.lines().last().context("it prints the seconds")?.parse()?)
+    Ok(String::from_utf8(output.stdout)?.lines().last().context("the engine printed no time")?.parse()?)
 }

@@ -1,4 +1,5 @@
-//! What a flood of packets from a stranger leaves of a transfer: as much as where the same flood hits a closed port, or nearly.
+//! Measures throughput under a flood of unauthenticated packets. It should be nearly as high as when the same
+//! flood hits a closed port.
 
 use std::net::UdpSocket;
 use std::sync::Arc;
@@ -11,12 +12,11 @@ use velo_tests::stranger::{Heard, Overheard, PACKETS_PER_S, Stranger};
 use super::region::{self, COLD, Region, Target};
 use super::sockets::Side;
 use super::{median, packets};
-use crate::report::{Bars, Report};
+use crate::report::{Report, Thresholds};
 
-/// Datagrams of one Ethernet packet, as strangers' are.
+/// Datagram size that fits one Ethernet frame, like the flood's packets.
 const DATAGRAM_BYTES: usize = 1_472;
 
-/// The row.
 pub(super) fn row(report: &mut Report, rounds: usize, quick: bool) -> anyhow::Result<()> {
     const NAME: &str = "udp trusted, under a flood of a stranger's packets";
     if !report.wants(NAME) {
@@ -25,8 +25,8 @@ pub(super) fn row(report: &mut Report, rounds: usize, quick: bool) -> anyhow::Re
     let bytes: u64 = if quick { 1 << 30 } else { 4 << 30 };
     let region = Arc::new(Region::new(COLD));
     let mut target = Target::new(COLD)?;
-    let heard = Heard::default();
-    let port = || packets::udp(Side::here()).map(|port| Overheard::new(port, heard.clone()));
+    let captured = Heard::default();
+    let port = || packets::udp(Side::here()).map(|port| Overheard::new(port, captured.clone()));
     let (mut server, mut reader) =
         packets::pair(port()?, port()?, &region, Protection::Trusted, DATAGRAM_BYTES)?;
     let live = reader.local();
@@ -35,23 +35,23 @@ pub(super) fn row(report: &mut Report, rounds: usize, quick: bool) -> anyhow::Re
     thread::scope(|scope| {
         scope.spawn(|| region::serve_until(&mut server, &stop));
         let mut measure = || -> anyhow::Result<()> {
-            while !heard.is_enough() {
+            while !captured.is_enough() {
                 region::read_all(&mut reader, &[packets::PATH], 64 << 20, &mut target)?;
             }
-            let mut stranger = Stranger::new(&heard);
+            let mut flooder = Stranger::new(&captured);
             let closed = UdpSocket::bind("127.0.0.1:0")?.local_addr()?;
-            let mut under = |to| -> anyhow::Result<f64> {
-                let over = AtomicBool::new(false);
+            let mut rate_under_flood = |to| -> anyhow::Result<f64> {
+                let finished = AtomicBool::new(false);
                 thread::scope(|scope| {
-                    let flooding = scope.spawn(|| stranger.flood(to, |_| !over.load(Ordering::Relaxed)));
-                    let taken = region::read_all(&mut reader, &[packets::PATH], bytes, &mut target);
-                    over.store(true, Ordering::Relaxed);
-                    sent += flooding.join().expect("he is not answered");
-                    Ok(bytes as f64 * 8e-9 / taken?)
+                    let flooding = scope.spawn(|| flooder.flood(to, |_| !finished.load(Ordering::Relaxed)));
+                    let seconds = region::read_all(&mut reader, &[packets::PATH], bytes, &mut target);
+                    finished.store(true, Ordering::Relaxed);
+                    sent += flooding.join().expect("the flood gets no response");
+                    Ok(bytes as f64 * 8e-9 / seconds?)
                 })
             };
             for _ in 0..rounds {
-                let (quiet, loud) = (under(closed)?, under(live)?);
+                let (quiet, loud) = (rate_under_flood(closed)?, rate_under_flood(live)?);
                 at_closed.push(quiet);
                 at_live.push(loud);
                 ratios.push(loud / quiet);
@@ -70,7 +70,7 @@ pub(super) fn row(report: &mut Report, rounds: usize, quick: bool) -> anyhow::Re
             median(at_closed)
         ),
         median(ratios),
-        Bars { floor: Some(0.8), goal: None },
+        Thresholds { floor: Some(0.8), goal: None },
     );
     Ok(())
 }

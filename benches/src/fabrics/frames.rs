@@ -1,5 +1,5 @@
-//! What frames cost on this machine, in the second cache and without any port: made and opened; and a datagram through the simulated
-//! network.
+//! Measures sealing and opening frames in the L2 cache, without a port, and the cost of a datagram in the
+//! simulated network.
 
 use std::hint::black_box;
 use std::net::SocketAddr;
@@ -14,10 +14,10 @@ use velo_simulation::network::{Link, Network};
 
 use crate::report::Report;
 
-/// Frames at a time: they stay in the second cache.
+/// Frames per batch, few enough to stay in the L2 cache.
 const BATCH: usize = 64;
 
-/// Each kind of protection, data of each size, and a credit.
+/// Measures data frames of each size and a credit frame, with each kind of protection.
 pub(super) fn rows(report: &mut Report) {
     let protections = [
         ("trusted", Protection::Trusted),
@@ -26,17 +26,17 @@ pub(super) fn rows(report: &mut Report) {
     ];
     for (name, protection) in protections {
         for datagram in [1_472, 8_972, 65_487] {
-            let row = |what| format!("a data frame of {datagram}, {name}, {what}");
+            let row = |operation| format!("a data frame of {datagram}, {name}, {operation}");
             if report.wants(&row("made")) || report.wants(&row("opened")) {
-                let (make, open) = data(protection, datagram);
-                report.stated(&row("made"), make, "ns");
+                let (seal, open) = data(protection, datagram);
+                report.stated(&row("made"), seal, "ns");
                 report.stated(&row("opened"), open, "ns");
             }
         }
-        let row = |what| format!("a frame with a credit, {name}, {what}");
+        let row = |operation| format!("a frame with a credit, {name}, {operation}");
         if report.wants(&row("made")) || report.wants(&row("opened")) {
-            let (make, open) = control(protection);
-            report.stated(&row("made"), make, "ns");
+            let (seal, open) = control(protection);
+            report.stated(&row("made"), seal, "ns");
             report.stated(&row("opened"), open, "ns");
         }
     }
@@ -52,21 +52,21 @@ fn pair(protection: Protection) -> (PathKeys, PathKeys) {
     (keys(Role::Dialler), keys(Role::Accepter))
 }
 
-/// Nanoseconds for making one and for opening one.
+/// Returns the nanoseconds to seal and to open one data frame.
 fn data(protection: Protection, datagram: usize) -> (f64, f64) {
     let (mut from, mut to) = pair(protection);
     let payload = vec![7u8; datagram - DATA_OVERHEAD_BYTES];
     let mut frames = vec![vec![0u8; datagram]; BATCH];
     let mut destination = vec![0u8; payload.len()];
     let fields = Data { slot: 1, segment: 2, read: 3, len: 1 << 20, credit: 5, echo: 6, held: 7 };
-    let (mut make, mut open) = (u128::MAX, u128::MAX);
-    // The best of many: what else runs on the machine is not what is asked about.
+    let (mut seal, mut open) = (u128::MAX, u128::MAX);
+    // Take the fastest batch, to exclude other load on the machine.
     for _ in 0..(1 << 23) / datagram {
         let start = Instant::now();
         for frame in &mut frames {
             assert!(from.sealer.data(black_box(frame), &fields, black_box(&payload)).is_some());
         }
-        make = make.min(start.elapsed().as_nanos());
+        seal = seal.min(start.elapsed().as_nanos());
         let start = Instant::now();
         for frame in &mut frames {
             let opened = to.opener.open(black_box(frame)).expect("just made");
@@ -75,15 +75,15 @@ fn data(protection: Protection, datagram: usize) -> (f64, f64) {
         }
         open = open.min(start.elapsed().as_nanos());
     }
-    (make as f64 / BATCH as f64, open as f64 / BATCH as f64)
+    (seal as f64 / BATCH as f64, open as f64 / BATCH as f64)
 }
 
-/// The same.
+/// Returns the nanoseconds to seal and to open one control frame.
 fn control(protection: Protection) -> (f64, f64) {
     let (mut from, mut to) = pair(protection);
     let mut frames = vec![vec![0u8; 200]; BATCH];
     let credit = Message::Credit(Credit { slot: 1, read: 2, number: 3, stamp: 4, first: 5, mask: 6 });
-    let (mut make, mut open) = (u128::MAX, u128::MAX);
+    let (mut seal, mut open) = (u128::MAX, u128::MAX);
     for _ in 0..2_000 {
         let start = Instant::now();
         let mut len = 0;
@@ -91,7 +91,7 @@ fn control(protection: Protection) -> (f64, f64) {
             len =
                 from.sealer.control(frame, |body| assert!(body.push(black_box(&credit)))).unwrap_or_default();
         }
-        make = make.min(start.elapsed().as_nanos());
+        seal = seal.min(start.elapsed().as_nanos());
         let start = Instant::now();
         for frame in &mut frames {
             let opened = to.opener.open(&mut frame[..len]).expect("just made");
@@ -100,10 +100,10 @@ fn control(protection: Protection) -> (f64, f64) {
         }
         open = open.min(start.elapsed().as_nanos());
     }
-    (make as f64 / BATCH as f64, open as f64 / BATCH as f64)
+    (seal as f64 / BATCH as f64, open as f64 / BATCH as f64)
 }
 
-/// Nanoseconds for each of thousands of datagrams under way, none written and none read.
+/// Returns the nanoseconds per datagram with thousands in flight. Payloads are neither written nor read.
 fn network() -> f64 {
     const COUNT: u64 = 1_000_000;
     let address = |host| SocketAddr::from(([10, 0, 0, host], 1));

@@ -1,5 +1,5 @@
-//! The area `fabrics`: the packet fabric over each of its ports, region to region (no hashing, no store), beside iperf3 and the port's
-//! bare loop; the simulator's curves; and what rings and pools cost.
+//! The area `fabrics`: compares the packet fabric over each port with iperf3 and the port's bare loop, from
+//! memory to memory (no hashing, no store). Also measures goodput in the simulator, rings and pools.
 
 mod endpoints;
 mod engines;
@@ -34,12 +34,13 @@ pub fn measure(report: &mut Report, quick: bool) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// The median of what each round gave beside its own `against`: the machine's speed changes from one round to the next.
+/// Returns the median of the per-round ratios. Values are paired because the machine's speed varies between
+/// rounds.
 fn median_ratio(values: &[f64], against: &[f64]) -> f64 {
     median(values.iter().zip(against).map(|(value, against)| value / against).collect())
 }
 
-/// Puts this thread, the one or the other of two, on a processor of its own, where there are two.
+/// Pins this thread to the allowed CPU with this index, modulo their number.
 fn pin(index: usize) {
     use rustix::thread::{CpuSet, sched_getaffinity, sched_setaffinity};
     let Ok(allowed) = sched_getaffinity(None) else { return };

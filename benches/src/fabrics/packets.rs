@@ -1,4 +1,4 @@
-//! Two packet fabrics over any two ports, one that serves the region and one that reads it.
+//! Connects two packet fabrics over any kind of port. One serves the region and the other reads it.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -17,18 +17,18 @@ use velo_object::NodeId;
 use super::region::Region;
 use super::sockets::Side;
 
-/// The path between the two.
+/// Id of the path between the two fabrics.
 pub(super) const PATH: PathId = 1;
 
-/// Sealed, as by default.
+/// The default protection.
 pub(super) const SEALED: Protection = Protection::Sealed(Cipher::Aes128Gcm);
 
-/// A socket at this side.
+/// Binds a UDP socket on this side.
 pub(super) fn udp(side: Side<'_>) -> Result<Udp, UdpError> {
     side.run(|| Udp::bind(SocketAddr::new(side.ip, 0), &UdpOptions::default()))
 }
 
-/// The serving side at `a` and the reading side at `b` over sockets, with datagrams of at most `datagram_bytes`.
+/// Connects a server at `a` and a reader at `b` over UDP, with datagrams of at most `datagram_bytes`.
 pub(super) fn udp_pair(
     region: &Arc<Region>,
     a: Side<'_>,
@@ -39,7 +39,7 @@ pub(super) fn udp_pair(
     pair(udp(a)?, udp(b)?, region, protection, datagram_bytes)
 }
 
-/// Both sides over these ports, with a path between them that has been proven.
+/// Connects a server and a reader over these ports, and waits until their path is proven.
 pub(super) fn pair<P: Port>(
     serving: P,
     reading: P,
@@ -57,12 +57,12 @@ pub(super) fn pair<P: Port>(
     serving.add_path(path(Role::Accepter, to_reading, protection, datagram_bytes))?;
     reading.add_path(path(Role::Dialler, to_serving, protection, datagram_bytes))?;
     let (mut done, mut proven) = (Vec::new(), 0);
-    let began = Instant::now();
+    let started = Instant::now();
     while proven < 2 {
         serving.poll(Instant::now(), &mut done);
         reading.poll(Instant::now(), &mut done);
         proven += done.drain(..).filter(|done| matches!(done, Completion::PathProven { .. })).count();
-        ensure!(began.elapsed() < Duration::from_secs(10), "the path was not proven");
+        ensure!(started.elapsed() < Duration::from_secs(10), "the path was not proven");
     }
     Ok((serving, reading))
 }

@@ -1,5 +1,5 @@
-//! The bare loop of a port: datagrams as fast as it takes them, copied from cold memory and into cold memory, and no protocol. What the
-//! packet fabric reaches over the same port is held against it.
+//! The bare loop of a port, which is the baseline for the packet fabric. It copies datagrams from cold memory
+//! to cold memory as fast as the port accepts them, without a protocol.
 
 use std::io;
 use std::net::SocketAddr;
@@ -11,52 +11,52 @@ use velo_fabric::packet::port::{Departure, Ecn, Port};
 
 use super::region::Cold;
 
-/// How long neighbours may take to find each other.
-const PATIENCE: Duration = Duration::from_secs(10);
+/// Maximum time for neighbour discovery.
+const TIMEOUT: Duration = Duration::from_secs(10);
 
-/// What came through.
+/// Throughput and loss of one run.
 #[derive(Debug, Clone, Copy)]
 pub struct Rate {
     /// Gbit/s of payload that arrived.
     pub gbit_per_s: f64,
-    /// The share of what was sent that did not.
+    /// Fraction of the sent datagrams that did not arrive.
     pub lost: f64,
 }
 
-/// Sends datagrams of `datagram_bytes` from one port to the other for so long, one thread a side.
+/// Sends datagrams of `datagram_bytes` from one port to the other for `duration`, with one thread per side.
 ///
 /// # Errors
-/// Where a port fails, or nothing arrives.
+/// Fails if a port fails or nothing arrives.
 pub fn between<P: Port>(
     sender: &mut P,
     receiver: &mut P,
     datagram_bytes: usize,
-    time: Duration,
+    duration: Duration,
 ) -> anyhow::Result<Rate> {
     let to = receiver.local();
-    let began = Instant::now();
-    let mut heard = 0;
-    while heard == 0 {
-        if began.elapsed() > PATIENCE {
-            anyhow::bail!("nothing arrived in {PATIENCE:?}");
+    let started = Instant::now();
+    let mut arrived = 0;
+    while arrived == 0 {
+        if started.elapsed() > TIMEOUT {
+            anyhow::bail!("nothing arrived in {TIMEOUT:?}");
         }
         let mut once = Some(());
         sender.tx_burst(&mut |_| once.take().map(|()| departure(to, 1)))?;
         thread::sleep(Duration::from_millis(1));
-        heard = receiver.rx_burst(&mut |_| {})?;
+        arrived = receiver.rx_burst(&mut |_| {})?;
     }
     let stop = AtomicBool::new(false);
-    // Touched before the clock starts.
+    // Fault the memory in before timing starts.
     let (mut from, mut into) = (Cold::new()?, Cold::new()?);
     thread::scope(|scope| {
         let receiving = scope.spawn(|| receive(receiver, &mut into, &stop));
-        let sent = send(sender, to, &mut from, datagram_bytes, time);
+        let sent = send(sender, to, &mut from, datagram_bytes, duration);
         thread::sleep(Duration::from_millis(20));
         stop.store(true, Ordering::Relaxed);
-        let (sent, received) = (sent?, receiving.join().expect("it does not panic")?);
+        let (sent, received) = (sent?, receiving.join().expect("the thread does not panic")?);
         let bits = (received * datagram_bytes as u64) as f64 * 8.0;
         Ok(Rate {
-            gbit_per_s: bits / time.as_secs_f64() / 1e9,
+            gbit_per_s: bits / duration.as_secs_f64() / 1e9,
             lost: 1.0 - received as f64 / sent.max(1) as f64,
         })
     })
@@ -71,11 +71,11 @@ fn send(
     to: SocketAddr,
     region: &mut Cold,
     len: usize,
-    time: Duration,
+    duration: Duration,
 ) -> io::Result<u64> {
     let mut sent = 0;
-    let began = Instant::now();
-    while began.elapsed() < time {
+    let started = Instant::now();
+    while started.elapsed() < duration {
         sent += port.tx_burst(&mut |space| {
             space[..len].copy_from_slice(region.next(len));
             Some(departure(to, len))

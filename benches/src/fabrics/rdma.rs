@@ -1,4 +1,4 @@
-//! The RDMA fabric beside perftest's `ib_read_bw`, on this host's device, or on soft-RoCE in a guest where it has none.
+//! Compares the RDMA fabric with perftest's `ib_read_bw`. A host without a device uses soft-RoCE in a guest.
 
 use std::io::{BufRead as _, BufReader};
 use std::path::{Path, PathBuf};
@@ -18,35 +18,35 @@ use velo_tests::Cluster;
 use velo_tests::content::random_file;
 
 use super::region::{COLD, Region, Target, between_threads};
-use crate::report::{Bars, Report};
+use crate::report::{Report, Thresholds};
 use crate::tools;
 
 const PATH: PathId = 1;
 const MIB: f64 = (1 << 20) as f64;
-/// How long everything in the guest may take. Its memory is what the host can spare, within these bounds.
+/// Timeout of the whole run in the guest.
 const GUEST_SECONDS: u32 = 1_800;
 const GUEST_MIN_BYTES: u64 = 5 << 30;
-/// Of the memory that is there so much is left to others, to page caches and to what else is measured.
+/// Memory left for other processes, the page cache and the other measurements.
 const SPARED_BYTES: u64 = 2 << 30;
-/// What the provider lends from.
+/// Size of the pool that the provider exposes for remote reads.
 const LENT_BYTES: u64 = 48 << 20;
-/// Registered at most, where the machine has so much.
+/// Maximum amount of memory to register.
 const REGISTERED_MAX_BYTES: u64 = 64 << 30;
 
-/// Packages without which nothing can be measured, by a file of each.
+/// Required Debian packages, each with a file that shows that it is installed.
 const NEEDED: [(&str, &str); 3] = [
     ("/usr/include/infiniband/verbs.h", "libibverbs-dev"),
     ("/usr/include/rdma/rdma_cma.h", "librdmacm-dev"),
     ("ib_read_bw", "perftest"),
 ];
 
-/// All rows; in a guest where this host has no device.
+/// Measures the whole area, in a guest if this host has no RDMA device.
 pub fn measure(report: &mut Report, quick: bool) -> anyhow::Result<()> {
-    let is_there = |file: &str| {
+    let is_installed = |file: &str| {
         if file.starts_with('/') { Path::new(file).exists() } else { tools::find(file).is_some() }
     };
     let missing: Vec<_> =
-        NEEDED.iter().filter(|(file, _)| !is_there(file)).map(|(_, package)| *package).collect();
+        NEEDED.iter().filter(|(file, _)| !is_installed(file)).map(|(_, package)| *package).collect();
     if !missing.is_empty() {
         let reason =
             format!("nothing was measured: the Debian packages {} are not installed", missing.join(", "));
@@ -61,7 +61,7 @@ pub fn measure(report: &mut Report, quick: bool) -> anyhow::Result<()> {
     }
 }
 
-/// The plugin beside this program.
+/// Builds the plugin into the directory of this executable.
 fn build_plugin() -> anyhow::Result<()> {
     if beside("libvelo_fabric_rdma.so")?.exists() && !addresses().is_empty() {
         return Ok(());
@@ -77,18 +77,18 @@ fn build_plugin() -> anyhow::Result<()> {
 }
 
 fn beside(name: &str) -> anyhow::Result<PathBuf> {
-    let own = std::env::current_exe()?;
-    Ok(own.parent().context("a program lies in a folder")?.join(name))
+    let executable = std::env::current_exe()?;
+    Ok(executable.parent().context("the executable has no parent directory")?.join(name))
 }
 
-/// Runs this program again in a guest that has soft-RoCE, and takes its rows.
+/// Runs this executable in a guest with soft-RoCE, and collects its rows.
 fn in_a_guest(report: &mut Report, quick: bool) -> anyhow::Result<()> {
     let root = PathBuf::from(env!("CARGO_MANIFEST_DIR")).join("..");
     let mut guest = Command::new(root.join("tests/guest/rdma"));
     let available = crate::machine::available_bytes().saturating_sub(SPARED_BYTES);
-    let most = REGISTERED_MAX_BYTES + 2 * SPARED_BYTES;
-    // A quick run has no time for much memory, which an emulated machine is slow to touch.
-    let bytes = if quick { GUEST_MIN_BYTES } else { available.clamp(GUEST_MIN_BYTES, most) };
+    let max_bytes = REGISTERED_MAX_BYTES + 2 * SPARED_BYTES;
+    // A quick run uses little memory, because page faults are slow in an emulated machine.
+    let bytes = if quick { GUEST_MIN_BYTES } else { available.clamp(GUEST_MIN_BYTES, max_bytes) };
     let memory = format!("{}M", bytes >> 20);
     guest.args(["--memory", &memory, "--timeout", &GUEST_SECONDS.to_string(), "--"]);
     guest.arg(std::env::current_exe()?).args(["rdma", "--json", "--only", ""]);
@@ -96,9 +96,9 @@ fn in_a_guest(report: &mut Report, quick: bool) -> anyhow::Result<()> {
         guest.arg("--quick");
     }
     let mut guest = guest.current_dir(&root).stdin(Stdio::null()).stdout(Stdio::piped()).spawn()?;
-    let printed = BufReader::new(guest.stdout.take().context("its output is ours")?);
+    let output = BufReader::new(guest.stdout.take().context("the guest's output is not piped")?);
     let mut rows = 0;
-    for line in printed.lines() {
+    for line in output.lines() {
         let line = line?;
         match serde_json::from_str(&line) {
             Ok(row) => {
@@ -113,7 +113,7 @@ fn in_a_guest(report: &mut Report, quick: bool) -> anyhow::Result<()> {
         report.note("nothing was measured: no guest can be run here");
         return Ok(());
     }
-    // 1 is a row that misses its bar, which the row says itself.
+    // Status 1 means a missed threshold, which the row already records.
     ensure!(rows > 0 && matches!(status.code(), Some(0 | 1)), "the guest ended with {status}");
     report.note(
         "This host has no RDMA device: everything was measured on soft-RoCE in an emulated machine. Only ratios mean anything.",
@@ -128,7 +128,7 @@ fn measure_here(report: &mut Report, quick: bool, address: &Address) -> anyhow::
     stored(report, quick)
 }
 
-/// Two fabrics of one device, with a proven path between them.
+/// Creates two fabrics on one device, with a proven path between them.
 fn pair(
     device: &Device,
     address: &Address,
@@ -136,9 +136,9 @@ fn pair(
 ) -> anyhow::Result<(Rdma<Completions>, Rdma<Completions>)> {
     device.register(target.pool(), Purpose::Filled)?;
     let fabric = || -> anyhow::Result<_> {
-        let lent = Pool::new(LENT_BYTES)?;
-        device.register(&lent, Purpose::Lent)?;
-        let supply = Threads::into_buffers(Arc::new(Region::new(COLD)), lent, 1)?;
+        let send_pool = Pool::new(LENT_BYTES)?;
+        device.register(&send_pool, Purpose::Lent)?;
+        let supply = Threads::into_buffers(Arc::new(Region::new(COLD)), send_pool, 1)?;
         let options = RdmaOptions { stall_timeout: Duration::from_secs(10), ..RdmaOptions::default() };
         Ok(Rdma::new(device.completions(2)?, Box::new(supply), options)?)
     };
@@ -149,16 +149,16 @@ fn pair(
     ours.connect(address.gid_index, &end(theirs.end()))?;
     theirs.connect(address.gid_index, &end(ours.end()))?;
     for (fabric, prepared, begins) in [(&mut serving, ours, false), (&mut reading, theirs, true)] {
-        let qp = fabric.verbs_mut().adopt(prepared).context("a number twice")?;
+        let qp = fabric.verbs_mut().adopt(prepared).context("duplicate queue pair number")?;
         let path = NewPath { id: PATH, peer: NodeId::from_bytes([1; 32]), qp, begins };
         fabric.add_path(Instant::now(), path)?;
     }
-    let (mut done, mut proven, began) = (Vec::new(), 0, Instant::now());
+    let (mut done, mut proven, started) = (Vec::new(), 0, Instant::now());
     while proven < 2 {
         serving.poll(Instant::now(), &mut done);
         reading.poll(Instant::now(), &mut done);
         proven += done.drain(..).filter(|done| matches!(done, Completion::PathProven { .. })).count();
-        ensure!(began.elapsed() < Duration::from_secs(10), "the path was not proven");
+        ensure!(started.elapsed() < Duration::from_secs(10), "the path was not proven");
     }
     Ok((serving, reading))
 }
@@ -174,19 +174,19 @@ fn perftest(address: &Address, mebibytes: u64) -> anyhow::Result<f64> {
         command
     };
     let mut server = command().stdout(Stdio::null()).spawn()?;
-    let began = Instant::now();
+    let started = Instant::now();
     let measured = loop {
-        // It listens some time after it has started.
+        // Retry until the server listens.
         let client = command().arg(address.ip.to_string()).output()?;
-        let printed = String::from_utf8_lossy(&client.stdout).into_owned();
-        let row = printed.lines().map(str::split_whitespace).find_map(|mut words| {
+        let output = String::from_utf8_lossy(&client.stdout).into_owned();
+        let row = output.lines().map(str::split_whitespace).find_map(|mut words| {
             (words.next() == Some("1048576")).then(|| words.nth(2).and_then(|word| word.parse::<f64>().ok()))
         });
         if let Some(rate) = row.flatten() {
             break Ok(rate);
         }
-        if began.elapsed() > Duration::from_secs(20) || server.try_wait()?.is_some() {
-            break Err(anyhow!("ib_read_bw gave no rate: {printed}"));
+        if started.elapsed() > Duration::from_secs(20) || server.try_wait()?.is_some() {
+            break Err(anyhow!("ib_read_bw gave no rate: {output}"));
         }
         std::thread::sleep(Duration::from_millis(100));
     };
@@ -211,21 +211,21 @@ fn region_to_region(
     let (mut serving, mut reading) = pair(&device, address, &target)?;
     let (mut ours, mut theirs, mut ratios) = (Vec::new(), Vec::new(), Vec::new());
     for _ in 0..rounds {
-        let beside = perftest(address, pieces)?;
+        let baseline = perftest(address, pieces)?;
         let seconds = between_threads(&mut serving, &mut reading, &[PATH], pieces << 20, &mut target)?;
         let rate = pieces as f64 / seconds;
-        ratios.push(rate / beside);
+        ratios.push(rate / baseline);
         ours.push(rate);
-        theirs.push(beside);
+        theirs.push(baseline);
     }
-    let (rate, beside) = (super::median(ours), super::median(theirs));
-    let against = format!("ib_read_bw, messages of 1 MiB, {beside:.1} MiB/s");
+    let (rate, baseline) = (super::median(ours), super::median(theirs));
+    let against = format!("ib_read_bw, messages of 1 MiB, {baseline:.1} MiB/s");
     report.ratio(
         name,
         (rate, "MiB/s"),
         against,
         super::median(ratios),
-        Bars { floor: Some(0.8), goal: Some(1.0) },
+        Thresholds { floor: Some(0.8), goal: Some(1.0) },
     );
     if let Some(port) = device.rate_bytes_per_s() {
         report.stated("what the port says of its rate", port as f64 / MIB, "MiB/s");
@@ -233,7 +233,7 @@ fn region_to_region(
     Ok(())
 }
 
-/// How long it takes to register memory: as much of it as there is room for.
+/// Measures the time to register the available memory.
 fn registration(report: &mut Report, plugin: Plugin, address: &Address) -> anyhow::Result<()> {
     let name = "registering 1 GiB for READs";
     if !report.wants(name) {
@@ -241,7 +241,7 @@ fn registration(report: &mut Report, plugin: Plugin, address: &Address) -> anyho
     }
     let available = crate::machine::available_bytes().saturating_sub(SPARED_BYTES);
     let bytes = available.clamp(64 << 20, REGISTERED_MAX_BYTES) & !((2 << 20) - 1);
-    // Where this is root's machine, such as a guest, it gives huge pages.
+    // Reserve huge pages. This works only for root, for example in the guest.
     let pages = "/proc/sys/vm/nr_hugepages";
     let before = std::fs::read_to_string(pages).unwrap_or_default();
     let _ = std::fs::write(pages, (bytes >> 21).to_string());
@@ -250,8 +250,8 @@ fn registration(report: &mut Report, plugin: Plugin, address: &Address) -> anyho
         let device = Device::open(plugin, &address.port)?;
         let registered = device.register(&pool, Purpose::Filled)?;
         let gib = registered.bytes as f64 / (1u64 << 30) as f64;
-        let how = if pool.is_huge() { "on huge pages" } else { "on small pages" };
-        let name = format!("{name}, {how}: {gib:.1} GiB in {} slices side by side", registered.regions);
+        let page_kind = if pool.is_huge() { "on huge pages" } else { "on small pages" };
+        let name = format!("{name}, {page_kind}: {gib:.1} GiB in {} slices side by side", registered.regions);
         report.stated(&name, registered.took.as_secs_f64() * 1e3 / gib, "ms");
         Ok(())
     })();
@@ -259,7 +259,7 @@ fn registration(report: &mut Report, plugin: Plugin, address: &Address) -> anyho
     measured
 }
 
-/// Two nodes: verified and stored.
+/// Measures `velo get` between two nodes, including verification and storage.
 fn stored(report: &mut Report, quick: bool) -> anyhow::Result<()> {
     let name = "two nodes, verified and stored";
     if !report.wants(name) {
@@ -272,20 +272,20 @@ fn stored(report: &mut Report, quick: bool) -> anyhow::Result<()> {
         random_file(&source, seed, bytes);
         let put = cluster.nodes[0].json(&["put", source.to_str().context("UTF-8")?]);
         let id = put["id"].as_str().context("an id")?.to_owned();
-        let began = Instant::now();
+        let started = Instant::now();
         cluster.nodes[1].ok(&["get", &id, cluster.path("dest").to_str().context("UTF-8")?]);
-        Ok(began.elapsed().as_secs_f64())
+        Ok(started.elapsed().as_secs_f64())
     };
     let by_rdma = || cluster.nodes[0].counter("fabric_sent_bytes_total{fabric=\"rdma\"}");
-    let began = Instant::now();
+    let started = Instant::now();
     for seed in 100.. {
-        // Until the path is proven streams carry what is asked.
+        // Transfers use TCP until the RDMA path is proven.
         get(seed, 4 << 20)?;
         if by_rdma() > 0 {
             break;
         }
         ensure!(
-            began.elapsed() < Duration::from_secs(60),
+            started.elapsed() < Duration::from_secs(60),
             "RDMA carries nothing: {}",
             cluster.nodes[1].log_tail()
         );

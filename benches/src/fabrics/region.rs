@@ -1,6 +1,8 @@
-//! Region to region: one side serves a region of memory, the other reads all of it into buffers, over one fabric. No hashing, no store.
-//! Regions are larger than the caches, so that what is sent and where it goes is cold, or so small that both are warm, as with tools that send one
-//! buffer again and again.
+//! Memory-to-memory transfers over one fabric: one side serves a region, and the other reads it into buffers.
+//! Nothing is hashed or stored.
+//!
+//! A cold region is larger than the CPU caches. A warm one fits into them, for comparison with tools that
+//! send the same buffer repeatedly.
 
 use std::collections::VecDeque;
 use std::ops::Range;
@@ -15,7 +17,7 @@ use velo_object::{BlobId, NodeId};
 
 use super::pin;
 
-/// How large the regions of both sides are, and how much is on its way between them.
+/// Size of the region on each side, and the number of reads in flight.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct Extent {
     pub(super) pieces: usize,
@@ -23,26 +25,27 @@ pub(super) struct Extent {
     pub(super) window: usize,
 }
 
-/// Larger than the caches.
+/// Larger than the CPU caches.
 pub(super) const COLD: Extent = Extent { pieces: 256, window: 16 };
-/// About what a TCP connection has on its way.
+/// About as much data as a TCP connection has in flight.
 pub(super) const WARM: Extent = Extent { pieces: 1, window: 3 };
 
-/// How long a side spins before it sleeps, and the longest sleep.
+/// Time that an idle side spins before it sleeps.
 const SPIN: Duration = Duration::from_micros(200);
 const SLEEP_MAX: Duration = Duration::from_millis(50);
-/// Nothing arrives for so long: the measurement has failed.
+/// Time without progress after which the measurement fails.
 const STALL: Duration = Duration::from_secs(10);
 
-/// The blob that a region stands for.
+/// Blob id under which the region is served.
 pub(super) const REGION: BlobId = BlobId::from_bytes([0x5e; 32]);
 
-/// So many pieces, in huge pages where the host has them, all of them touched. The bare loops of ports take the same.
+/// Returns the options of a prefaulted pool of `pieces` buffers, on huge pages if available. The bare loops
+/// use the same.
 pub(super) fn memory(pieces: usize) -> PoolOptions {
     PoolOptions { bytes: (pieces * BUFFER_BYTES) as u64, huge_pages: true, populate: true }
 }
 
-/// Memory that is walked over, so that what it gives is cold.
+/// Memory that is handed out cyclically, so that each slice is cold.
 pub(super) struct Cold {
     pieces: Vec<Buffer>,
     piece: usize,
@@ -59,7 +62,7 @@ impl Cold {
         Ok(Self { pieces, piece: 0, at: 0 })
     }
 
-    /// The next `len` bytes, which no piece may be shorter than.
+    /// Returns the next `len` bytes. `len` must not exceed the size of a piece.
     pub(super) fn next(&mut self, len: usize) -> &mut [u8] {
         if self.at + len > BUFFER_BYTES {
             (self.piece, self.at) = ((self.piece + 1) % self.pieces.len(), 0);
@@ -70,11 +73,11 @@ impl Cold {
     }
 }
 
-/// The side that serves: pieces of 1 MiB that differ, again and again.
+/// The served content: distinct pieces of 1 MiB that repeat cyclically.
 pub(super) struct Region(Vec<Bytes>);
 
 impl Region {
-    /// Fills it: buffers of a pool, as what velod sends comes from.
+    /// Fills the region. It uses pool buffers, as velod does when it sends.
     pub(super) fn new(extent: Extent) -> Self {
         let pool = Pool::with(memory(extent.pieces)).expect("memory");
         let piece = |number: usize| {
@@ -88,7 +91,7 @@ impl Region {
     }
 }
 
-/// What stands in a piece.
+/// Returns the expected word at an index of a piece.
 fn word_at(piece: usize, at: usize) -> u64 {
     (piece as u64 + 1).wrapping_mul(0x9e37_79b9_7f4a_7c15) ^ (at as u64).wrapping_mul(0xd6e8_feb8_6659_fd93)
 }
@@ -106,7 +109,7 @@ impl Serve for Region {
     fn sent(&self, _: NodeId, _: u64) {}
 }
 
-/// Buffers for a reader, all of them touched, and those that were filled last.
+/// A reader's prefaulted pool and its most recently filled buffers.
 pub(super) struct Target {
     extent: Extent,
     pool: Pool,
@@ -114,18 +117,17 @@ pub(super) struct Target {
 }
 
 impl Target {
-    /// As much memory as a region has, and what is in flight.
+    /// Allocates memory for one region plus the reads in flight.
     pub(super) fn new(extent: Extent) -> anyhow::Result<Self> {
         let pool = Pool::with(memory(extent.pieces + 4 * extent.window))?;
         Ok(Self { extent, pool, filled: VecDeque::with_capacity(extent.pieces + 1) })
     }
 
-    /// Where the buffers come from.
     pub(super) fn pool(&self) -> &Pool {
         &self.pool
     }
 
-    /// How often there was no buffer, of how many times that one was asked for.
+    /// Returns the number of failed buffer requests and of all buffer requests.
     pub(super) fn misses(&self) -> (u64, u64) {
         let counters = self.pool.counters();
         (counters.misses, counters.takes + counters.misses)
@@ -143,7 +145,7 @@ pub(super) fn serve_until(fabric: &mut dyn Fabric, stop: &AtomicBool) {
     }
 }
 
-/// What a worker does between turns, as velod's do: it spins a little, then sleeps until its fabric has something.
+/// Idle strategy, like that of velod's workers: spin briefly, then sleep until the fabric has work.
 #[derive(Default)]
 struct Idle(Option<Instant>);
 
@@ -160,7 +162,7 @@ impl Idle {
         if !fabric.arm(now) {
             return;
         }
-        // A port that must be polled has none.
+        // A poll-mode port has no descriptor.
         let Some(descriptor) = fabric.descriptor() else { return };
         let until = fabric.next_deadline().map_or(SLEEP_MAX, |at| at.saturating_duration_since(now));
         let until = Timespec { tv_sec: 0, tv_nsec: until.min(SLEEP_MAX).subsec_nanos().into() };
@@ -168,21 +170,21 @@ impl Idle {
     }
 }
 
-/// Reads `bytes` over the paths, and says in how many seconds. The last word of every piece is looked at; every byte of the last pieces is
-/// compared after the clock has stopped.
+/// Reads `bytes` over the paths and returns the elapsed seconds. Checks the last word of every piece on
+/// arrival, and every byte of the final pieces after timing has stopped.
 pub(super) fn read_all(
     fabric: &mut dyn Fabric,
     paths: &[PathId],
     bytes: u64,
     target: &mut Target,
 ) -> anyhow::Result<f64> {
-    let Extent { pieces: all, window } = target.extent;
+    let Extent { pieces: region_pieces, window } = target.extent;
     let pieces = bytes / BUFFER_BYTES as u64;
     let (mut next, mut done) = (0u64, 0u64);
     let (mut completions, mut idle) = (Vec::with_capacity(64), Idle::default());
-    let mut kept = VecDeque::with_capacity(all + 1);
-    let began = Instant::now();
-    let mut moved = began;
+    let mut filled_tags = VecDeque::with_capacity(region_pieces + 1);
+    let started = Instant::now();
+    let mut last_progress = started;
     while done < pieces {
         while next < pieces && next - done < (window * paths.len()) as u64 {
             let Some(buffer) = target.pool.take() else { break };
@@ -209,34 +211,36 @@ pub(super) fn read_all(
                     ensure!(result == Ok(BUFFER_BYTES as u32), "read {tag}: {result:?}");
                     let last = BUFFER_BYTES / 8 - 1;
                     ensure!(
-                        word(buffer.as_ref(), last) == word_at(tag as usize % all, last),
-                        "piece {tag} has other bytes"
+                        word(buffer.as_ref(), last) == word_at(tag as usize % region_pieces, last),
+                        "piece {tag} is corrupt"
                     );
-                    kept.push_back(tag);
+                    filled_tags.push_back(tag);
                     target.filled.push_back(buffer);
-                    if target.filled.len() > all {
-                        // The buffer that was filled longest ago is the next: none is warm.
+                    if target.filled.len() > region_pieces {
+                        // Reuse the least recently filled buffer, which is cold.
                         target.filled.pop_front();
-                        kept.pop_front();
+                        filled_tags.pop_front();
                     }
                     done += 1;
-                    moved = now;
+                    last_progress = now;
                 }
                 Completion::PathClosed { error, .. } => bail!("the path was closed: {error}"),
                 Completion::PathProven { .. } => {}
             }
         }
         ensure!(
-            now.duration_since(moved) < STALL,
+            now.duration_since(last_progress) < STALL,
             "nothing arrived for {} s, {done} of {pieces}",
             STALL.as_secs()
         );
     }
-    let seconds = began.elapsed().as_secs_f64();
-    for (tag, buffer) in kept.iter().zip(target.filled.iter().skip(target.filled.len() - kept.len())) {
-        let right =
-            (0..BUFFER_BYTES / 8).all(|at| word(buffer.as_ref(), at) == word_at(*tag as usize % all, at));
-        ensure!(right, "piece {tag} has other bytes");
+    let seconds = started.elapsed().as_secs_f64();
+    for (tag, buffer) in
+        filled_tags.iter().zip(target.filled.iter().skip(target.filled.len() - filled_tags.len()))
+    {
+        let is_correct = (0..BUFFER_BYTES / 8)
+            .all(|at| word(buffer.as_ref(), at) == word_at(*tag as usize % region_pieces, at));
+        ensure!(is_correct, "piece {tag} is corrupt");
     }
     Ok(seconds)
 }
@@ -247,7 +251,8 @@ fn word(bytes: &[u8], at: usize) -> u64 {
     u64::from_le_bytes(word)
 }
 
-/// Both sides in this process, a thread on a processor each, as velod's workers are: `bytes` from `server` to `reader`. Seconds.
+/// Transfers `bytes` from `server` to `reader` and returns the elapsed seconds. Each side runs on a pinned
+/// thread, like velod's workers.
 pub(super) fn between_threads(
     server: &mut dyn Fabric,
     reader: &mut dyn Fabric,
@@ -265,8 +270,8 @@ pub(super) fn between_threads(
             pin(1);
             read_all(reader, paths, bytes, target)
         });
-        let taken = reading.join().expect("it does not panic");
+        let seconds = reading.join().expect("the thread does not panic");
         stop.store(true, Ordering::Relaxed);
-        taken
+        seconds
     })
 }

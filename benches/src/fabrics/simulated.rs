@@ -1,5 +1,5 @@
-//! The protocol in the simulated network: goodput under loss as a curve, many senders to one receiver, flows that share a link. In virtual
-//! time: these figures depend on the seed and not on the machine.
+//! Measures the protocol in the simulated network: goodput under loss, incast, and fairness on a shared link.
+//! Time is virtual, so the results depend on the seed and not on the machine.
 
 use std::time::Duration;
 
@@ -8,9 +8,8 @@ use velo_simulation::transfer::{INCAST_RATE, LOSSES, SETTINGS, TwoFlows, beside_
 
 use super::median;
 use crate::chart::{self, Curve, Scale};
-use crate::report::{Bars, Report};
+use crate::report::{Report, Thresholds};
 
-/// All of them.
 pub(super) fn measure(report: &mut Report, quick: bool) -> anyhow::Result<()> {
     let seeds = if quick { 1 } else { 5 };
     if report.wants("simulated, goodput") {
@@ -52,7 +51,7 @@ fn curves(report: &mut Report, seeds: u64, quick: bool) -> anyhow::Result<()> {
                 (goodput * 8e-9, "Gbit/s"),
                 format!("{:.3} Gbit/s without loss", clean * 8e-9),
                 goodput / clean,
-                Bars { floor, goal: None },
+                Thresholds { floor, goal: None },
             );
         }
         drawn.push(Curve { name: setting.name.to_owned(), values: ratios });
@@ -79,7 +78,7 @@ fn senders(report: &mut Report) -> anyhow::Result<()> {
             outcome.overflowed
         ),
         goodput / INCAST_RATE as f64,
-        Bars { floor: Some(0.9), goal: None },
+        Thresholds { floor: Some(0.9), goal: None },
     );
     Ok(())
 }
@@ -100,7 +99,7 @@ fn sharing(report: &mut Report) {
             (sum * 8e-9, "Gbit/s"),
             format!("equal shares (Jain's index); longest queue {} KiB", queue >> 10),
             jain(&rates),
-            Bars { floor: Some(0.95), goal: None },
+            Thresholds { floor: Some(0.95), goal: None },
         );
     }
     let rate = 12_500_000;
@@ -110,6 +109,6 @@ fn sharing(report: &mut Report) {
         (theirs.rate * 8e-9, "Gbit/s"),
         format!("its fair half of 0.1 Gbit/s; ours has {:.3}", ours * 8e-9),
         theirs.rate / (rate as f64 / 2.0),
-        Bars { floor: Some(0.5), goal: None },
+        Thresholds { floor: Some(0.5), goal: None },
     );
 }

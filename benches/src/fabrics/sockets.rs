@@ -1,5 +1,5 @@
-//! The fabrics over the kernel's sockets beside iperf3, one thread a side: on loopback, and between two network namespaces whose
-//! Ethernet carries packets of 1500 bytes.
+//! Compares the UDP and TCP fabrics with iperf3, with one thread per side: on loopback, and between two
+//! network namespaces with an MTU of 1500.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -12,15 +12,14 @@ use velo_tests::namespaces::{End, Link};
 
 use super::region::{self, COLD, Extent, Region, Target, WARM};
 use super::{median, median_ratio, packets, port_loop, tcp};
-use crate::report::{Bars, Report};
+use crate::report::{Report, Thresholds};
 use crate::tools;
 
-/// Where one of the sides is.
+/// Network location of the server or the reader.
 #[derive(Clone, Copy)]
 pub(super) struct Side<'a> {
-    /// Its address.
     pub(super) ip: IpAddr,
-    /// Its network namespace; none is this process's own.
+    /// Network namespace, or `None` for that of this process.
     end: Option<&'a End>,
 }
 
@@ -30,7 +29,7 @@ impl<'a> Side<'a> {
         Self { ip: [127, 0, 0, 1].into(), end: None }
     }
 
-    /// Runs `work` where sockets must be made.
+    /// Runs `work` in this side's network namespace.
     pub(super) fn run<T: Send>(&self, work: impl FnOnce() -> T + Send) -> T {
         match self.end {
             Some(end) => end.run(work),
@@ -38,7 +37,7 @@ impl<'a> Side<'a> {
         }
     }
 
-    /// Its address and its namespace, as other programs are told them.
+    /// Returns the address and the namespace name, for external programs.
     fn place(self) -> (IpAddr, Option<&'a str>) {
         (self.ip, self.end.map(End::name))
     }
@@ -47,10 +46,10 @@ impl<'a> Side<'a> {
 /// One fabric in one setting.
 struct Contender {
     name: &'static str,
-    /// Of packets, how they are protected and how large they may be; of the others nothing.
+    /// Protection and maximum datagram size. `None` selects TCP.
     packets: Option<(Protection, usize)>,
     extent: Extent,
-    /// The ratio to iperf3 that it must reach.
+    /// Minimum ratio to iperf3.
     floor: Option<f64>,
 }
 
@@ -61,13 +60,13 @@ const fn packets(name: &'static str, protection: Protection, datagram_bytes: usi
 }
 
 impl Contender {
-    /// With memory that is as warm as that of iperf3, which it must be as fast as.
+    /// Returns a variant that uses warm memory like iperf3, and must match its speed.
     const fn warm(self, name: &'static str) -> Self {
         Self { name, extent: WARM, floor: Some(1.0), ..self }
     }
 }
 
-/// Datagrams of one Ethernet packet.
+/// Datagram size that fits one Ethernet frame.
 const SMALL: usize = 1_472;
 const LARGEST: Contender =
     packets("udp trusted, the datagrams that the path carries", Protection::Trusted, DATAGRAM_MAX_BYTES);
@@ -87,7 +86,7 @@ const ON_ETHERNET: [Contender; 4] = [
     packets("udp sealed, GSO", packets::SEALED, SMALL),
 ];
 
-/// Both places.
+/// Measures on loopback and on virtual Ethernet.
 pub(super) fn rows(report: &mut Report, rounds: usize, quick: bool) -> anyhow::Result<()> {
     place(report, "loopback", &ON_LOOPBACK, [Side::here(); 2], rounds, quick)?;
     match Link::new(1_500) {
@@ -102,7 +101,7 @@ pub(super) fn rows(report: &mut Report, rounds: usize, quick: bool) -> anyhow::R
     }
 }
 
-/// What each round gave, in Gbit/s, and iperf3 beside it.
+/// Per-round rates of a contender and of iperf3, in Gbit/s.
 struct Measured {
     name: String,
     floor: Option<f64>,
@@ -112,13 +111,13 @@ struct Measured {
 
 fn place(
     report: &mut Report,
-    place: &str,
+    link_name: &str,
     contenders: &[Contender],
     [a, b]: [Side<'_>; 2],
     rounds: usize,
     quick: bool,
 ) -> anyhow::Result<()> {
-    let name = |contender: &Contender| format!("{}, region to region, {place}", contender.name);
+    let name = |contender: &Contender| format!("{}, region to region, {link_name}", contender.name);
     let contenders: Vec<_> = contenders.iter().filter(|contender| report.wants(&name(contender))).collect();
     if contenders.is_empty() {
         return Ok(());
@@ -126,7 +125,7 @@ fn place(
     let bytes: u64 = if quick { 1 << 30 } else { 4 << 30 };
     let (cold, warm) = (Arc::new(Region::new(COLD)), Arc::new(Region::new(WARM)));
     let (mut target, mut warm_target) = (Target::new(COLD)?, Target::new(WARM)?);
-    // What iperf3 writes at once, and is faster with here.
+    // Find the write size with which iperf3 is faster here.
     let iperf3 = |write_bytes| tools::iperf3([a.place(), b.place()], write_bytes, 1);
     let (mut small, mut large) = (Vec::new(), Vec::new());
     for _ in 0..3 {
@@ -135,8 +134,8 @@ fn place(
     }
     let (small, large) = (median(small), median(large));
     let write_bytes = (large > small).then_some("1M");
-    let against = |beside: &[f64]| {
-        let rate = median(beside.to_vec());
+    let against = |baseline: &[f64]| {
+        let rate = median(baseline.to_vec());
         let [best, other] = if large > small { ["-l 1M", "its default"] } else { ["its default", "-l 1M"] };
         format!(
             "iperf3 TCP, {best}, {rate:.1} Gbit/s ({other}: {:.2} of that)",
@@ -144,12 +143,12 @@ fn place(
         )
     };
     let sizes: BTreeSet<usize> = contenders.iter().filter_map(|it| Some(it.packets?.1)).collect();
-    // Each beside iperf3 right before and right after it: the machine's speed changes within seconds.
+    // Run iperf3 before and after each contender, because the machine's speed changes within seconds.
     let mut all: Vec<Measured> = Vec::new();
     let mut last = iperf3(write_bytes)?;
     for round in 0..rounds {
         let mut at = 0;
-        let mut note = |name: String, floor: Option<f64>, rate: f64| {
+        let mut record = |name: String, floor: Option<f64>, rate: f64| {
             let next = iperf3(write_bytes)?;
             if round == 0 {
                 all.push(Measured { name, floor, rates: Vec::new(), beside: Vec::new() });
@@ -163,14 +162,18 @@ fn place(
             let (mut from, mut to) = (packets::udp(a)?, packets::udp(b)?);
             let rate = port_loop::between(&mut from, &mut to, *size, Duration::from_secs(1))?;
             let name = "cold data copied in and out";
-            note(format!("udp, the bare loop, datagrams of {size}, {name}, {place}"), None, rate.gbit_per_s)?;
+            record(
+                format!("udp, the bare loop, datagrams of {size}, {name}, {link_name}"),
+                None,
+                rate.gbit_per_s,
+            )?;
         }
         for contender in &contenders {
             let (region, target) = match contender.extent == WARM {
                 true => (&warm, &mut warm_target),
                 false => (&cold, &mut target),
             };
-            let taken = match contender.packets {
+            let seconds = match contender.packets {
                 None => {
                     let (mut server, mut reader) = tcp::pair(region, a, b)?;
                     region::between_threads(&mut server, &mut reader, &[packets::PATH], bytes, target)?
@@ -181,24 +184,30 @@ fn place(
                     region::between_threads(&mut server, &mut reader, &[packets::PATH], bytes, target)?
                 }
             };
-            note(name(contender), contender.floor, bytes as f64 * 8e-9 / taken)?;
+            record(name(contender), contender.floor, bytes as f64 * 8e-9 / seconds)?;
         }
     }
-    for Measured { name, floor, rates, beside } in all {
-        let ratio = median_ratio(&rates, &beside);
-        report.ratio(&name, (median(rates), "Gbit/s"), against(&beside), ratio, Bars { floor, goal: None });
+    for Measured { name, floor, rates, beside: baseline } in all {
+        let ratio = median_ratio(&rates, &baseline);
+        report.ratio(
+            &name,
+            (median(rates), "Gbit/s"),
+            against(&baseline),
+            ratio,
+            Thresholds { floor, goal: None },
+        );
     }
-    let (misses, asked) = target.misses();
-    if asked == 0 {
+    let (misses, requests) = target.misses();
+    if requests == 0 {
         return Ok(());
     }
-    let hits = 1.0 - misses as f64 / asked as f64;
+    let hits = 1.0 - misses as f64 / requests as f64;
     report.ratio(
-        &format!("buffers that the pool had when a transfer over {place} asked"),
+        &format!("buffers that the pool had when a transfer over {link_name} asked"),
         (hits * 100.0, "%"),
-        format!("{asked} asked for"),
+        format!("{requests} asked for"),
         hits,
-        Bars { floor: Some(0.99), goal: None },
+        Thresholds { floor: Some(0.99), goal: None },
     );
     Ok(())
 }

@@ -1,4 +1,4 @@
-//! The fabric that packets are held against: `tcp`, plain, one stream.
+//! The baseline for the packet fabric: the `tcp` fabric with one unencrypted stream.
 
 use std::net::{TcpListener, TcpStream};
 use std::sync::Arc;
@@ -9,7 +9,7 @@ use velo_object::NodeId;
 use super::region::Region;
 use super::sockets::Side;
 
-/// The serving side at `a`, the reading side at `b`, and the path between them (1 on both).
+/// Connects a server at `a` and a reader at `b`. The path has id 1 on both sides.
 pub(super) fn pair(region: &Arc<Region>, a: Side<'_>, b: Side<'_>) -> anyhow::Result<(Tcp, Tcp)> {
     let listener = b.run(|| TcpListener::bind((b.ip, 0)))?;
     let address = listener.local_addr()?;

@@ -1,4 +1,5 @@
-//! AF_XDP over virtual Ethernet between two network namespaces: the packet fabric beside the bare loop of its port.
+//! Compares the packet fabric over AF_XDP with the port's bare loop, on virtual Ethernet between two network
+//! namespaces.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -13,7 +14,7 @@ use velo_tests::namespaces::{DEVICE, End, Link};
 
 use super::region::{COLD, Region, Target};
 use super::{median, median_ratio, packets, port_loop, region};
-use crate::report::{Bars, Report};
+use crate::report::{Report, Thresholds};
 
 fn open(end: &End) -> anyhow::Result<Ether<Xdp>> {
     let local = SocketAddr::new(end.v4.into(), 4_800);
@@ -25,7 +26,7 @@ fn open(end: &End) -> anyhow::Result<Ether<Xdp>> {
     })
 }
 
-/// At the MTU of Ethernet and at the largest that one buffer holds and beyond.
+/// Measures at the Ethernet MTU, at the largest MTU that fits one buffer, and at larger ones.
 pub(super) fn rows(report: &mut Report, rounds: usize, quick: bool) -> anyhow::Result<()> {
     if !report.wants("xdp over veth") {
         return Ok(());
@@ -60,8 +61,8 @@ pub(super) fn rows(report: &mut Report, rounds: usize, quick: bool) -> anyhow::R
                 let (mut server, mut reader) =
                     packets::pair(open(&link.a)?, open(&link.b)?, &source, protection, datagram_bytes)?;
                 let paths = [packets::PATH];
-                let taken = region::between_threads(&mut server, &mut reader, &paths, bytes, &mut target)?;
-                rates.push(bytes as f64 * 8e-9 / taken);
+                let seconds = region::between_threads(&mut server, &mut reader, &paths, bytes, &mut target)?;
+                rates.push(bytes as f64 * 8e-9 / seconds);
             }
         }
         let lost = median(lost);
@@ -69,9 +70,9 @@ pub(super) fn rows(report: &mut Report, rounds: usize, quick: bool) -> anyhow::R
             "the bare loop, cold data copied in and out, {:.1} Gbit/s, {lost:.1} % lost",
             median(bare.clone())
         );
-        for (what, rates) in [("trusted", trusted), ("sealed", sealed)] {
-            let name = format!("xdp over veth, MTU {mtu}, {what}");
-            let none = Bars::NONE;
+        for (mode, rates) in [("trusted", trusted), ("sealed", sealed)] {
+            let name = format!("xdp over veth, MTU {mtu}, {mode}");
+            let none = Thresholds::NONE;
             let ratio = median_ratio(&rates, &bare);
             report.ratio(&name, (median(rates), "Gbit/s"), against.clone(), ratio, none);
         }

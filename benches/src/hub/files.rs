@@ -1,4 +1,5 @@
-//! A model as nginx serves it: files whose paths and headers are those of the hub, so that its client can download them. A node reads its copy from there.
+//! A fake hub: nginx serves a model with the hub's paths and headers. Both the hub's client and the nodes
+//! download from it.
 
 use std::fs::{self, File};
 use std::io::Read as _;
@@ -20,16 +21,15 @@ pub(super) const COMMIT: &str = "1111111111111111111111111111111111111111";
 pub(super) struct ModelFile {
     pub(super) name: String,
     pub(super) path: PathBuf,
-    /// The content as nodes know it.
     pub(super) blob: BlobId,
     sha256: String,
 }
 
-/// Files of `bytes` each, and what the hub says about them, below `root`.
+/// Creates `count` files of `bytes` each under `root`, and the hub's API responses for them.
 pub(super) fn make(root: &Path, count: u64, bytes: u64) -> anyhow::Result<Vec<ModelFile>> {
-    let (about, folder) =
+    let (api_dir, folder) =
         (root.join("api/models").join(MODEL), root.join(MODEL).join("resolve").join(COMMIT));
-    for folder in [&about.join("revision"), &about.join("tree"), &folder] {
+    for folder in [&api_dir.join("revision"), &api_dir.join("tree"), &folder] {
         fs::create_dir_all(folder)?;
     }
     let file = |number| {
@@ -44,28 +44,28 @@ pub(super) fn make(root: &Path, count: u64, bytes: u64) -> anyhow::Result<Vec<Mo
     let revision = json!({"id": MODEL, "modelId": MODEL, "sha": COMMIT, "siblings": siblings, "tags": [],
         "private": false, "downloads": 0, "likes": 0});
     for name in ["main", COMMIT] {
-        fs::write(about.join("revision").join(name), revision.to_string())?;
+        fs::write(api_dir.join("revision").join(name), revision.to_string())?;
     }
     let entry = |file: &ModelFile| {
         json!({"type": "file", "path": file.name, "size": bytes, "oid": &file.sha256[..40],
             "lfs": {"oid": file.sha256, "size": bytes, "pointerSize": 134}})
     };
     let tree: Vec<_> = files.iter().map(entry).collect();
-    fs::write(about.join("tree").join(COMMIT), json!(tree).to_string())?;
+    fs::write(api_dir.join("tree").join(COMMIT), json!(tree).to_string())?;
     Ok(files)
 }
 
-/// Starts nginx over them.
+/// Starts nginx to serve the files.
 pub(super) fn serve(scratch: &Path, root: &Path, files: &[ModelFile]) -> anyhow::Result<Server> {
     let tags: String = files
         .iter()
         .map(|file| format!("/{MODEL}/resolve/{COMMIT}/{} '\"{}\"';\n", file.name, file.sha256))
         .collect();
     // nginx leaves out a header whose value is empty.
-    let more = format!(
+    let extra = format!(
         "map_hash_bucket_size 256; map $uri $tag {{ default '';\n{tags}}}\netag off; add_header ETag $tag; add_header X-Repo-Commit {COMMIT};"
     );
-    tools::nginx_with(scratch, root, false, &more)
+    tools::nginx_with(scratch, root, false, &extra)
 }
 
 /// The id of a file's content, and its SHA-256.

@@ -1,7 +1,7 @@
-//! The client of the Hugging Face hub downloads a model that the cluster has: from a node by plain HTTP and by Xet, beside the same client and nginx.
+//! The area `hub`: the Hugging Face client downloads a model from a node, by plain HTTP and by Xet. The
+//! baseline is the same client with nginx.
 //!
-//! All files lie in a tmpfs, so everything is in memory, and all write to the same file system. Seconds are those of the download itself, without the
-//! start of Python.
+//! All sources and destinations are in one tmpfs. Times exclude the startup of Python.
 
 mod files;
 
@@ -18,12 +18,12 @@ use velo_tests::services::python;
 use velo_tests::{Cluster, Node, Settings};
 
 use self::files::{COMMIT, MODEL, ModelFile};
-use crate::report::{Bars, Report};
+use crate::report::{Report, Thresholds};
 use crate::rounds::{Contender, rounds};
-use crate::timing::{Taken, median, timed};
+use crate::timing::{Timing, median, timed};
 use crate::warm_memory::with_warm_memory;
 
-/// Prints how long the download took, and where it lies.
+/// Script that prints the duration and the path of the download.
 const DOWNLOAD: &str = "
 import sys, time
 from huggingface_hub import snapshot_download
@@ -31,10 +31,10 @@ began = time.perf_counter()
 path = snapshot_download(sys.argv[1])
 print(time.perf_counter() - began, path)
 ";
-/// A file that is not here by then never comes.
-const PATIENCE: Duration = Duration::from_secs(60);
+/// Maximum wait for a file.
+const TIMEOUT: Duration = Duration::from_secs(60);
 
-/// How a client fetches large files.
+/// Protocol with which the client fetches large files.
 #[derive(Clone, Copy, PartialEq)]
 enum By {
     Http,
@@ -47,34 +47,34 @@ struct Client {
 }
 
 impl Client {
-    /// Downloads the model from a server into an empty cache, which `look` may look at.
+    /// Downloads the model into an empty cache, and calls `check` on the result before deleting it.
     fn download(
         &self,
         server: SocketAddr,
-        by: By,
+        protocol: By,
         pids: &[i32],
-        look: impl FnOnce(&Path) -> anyhow::Result<()>,
-    ) -> anyhow::Result<Taken> {
-        let mut said = String::new();
-        let taken = timed(pids, || {
+        check: impl FnOnce(&Path) -> anyhow::Result<()>,
+    ) -> anyhow::Result<Timing> {
+        let mut stdout = String::new();
+        let timing = timed(pids, || {
             let mut client = Command::new(&self.python);
             client.args(["-c", DOWNLOAD, MODEL]).env("HF_HOME", &self.home).env_remove("HF_TOKEN");
             client.env("HF_ENDPOINT", format!("http://{server}")).env("HF_HUB_DISABLE_PROGRESS_BARS", "1");
             client.env("HF_HUB_DISABLE_TELEMETRY", "1").env("HF_HUB_DISABLE_UPDATE_CHECK", "1");
-            client.env("HF_HUB_DISABLE_XET", if by == By::Http { "1" } else { "0" });
+            client.env("HF_HUB_DISABLE_XET", if protocol == By::Http { "1" } else { "0" });
             let output = client.output()?;
             ensure!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
-            said = String::from_utf8(output.stdout)?;
+            stdout = String::from_utf8(output.stdout)?;
             Ok(())
         })?;
-        let (seconds, path) = said.trim().split_once(' ').context("the client says where it lies")?;
-        look(Path::new(path))?;
+        let (seconds, path) = stdout.trim().split_once(' ').context("the client printed no path")?;
+        check(Path::new(path))?;
         fs::remove_dir_all(&self.home)?;
-        Ok(Taken { seconds: seconds.parse()?, ..taken })
+        Ok(Timing { seconds: seconds.parse()?, ..timing })
     }
 }
 
-/// All rows.
+/// Measures the whole area.
 pub fn measure(report: &mut Report, quick: bool) -> anyhow::Result<()> {
     let (count, bytes, repetitions) = if quick { (2, 100_000_000, 1) } else { (4, 500_000_000, 5) };
     let Some(python) = python(&["huggingface_hub", "hf_xet"]) else {
@@ -90,28 +90,28 @@ pub fn measure(report: &mut Report, quick: bool) -> anyhow::Result<()> {
     let settings = Settings { extra, within, trusted: true, ..Settings::default() };
     let client = Client { python, home: scratch.path().join("home") };
 
-    // The second node comes when the first one has read the model.
+    // The second node joins after the first one has imported the model.
     let mut cluster = Cluster::start_with(1, &settings);
-    let is_right = |path: &Path| {
+    let verify = |path: &Path| {
         let same = files.iter().all(|file| same_file(&file.path, &path.join(&file.name)));
-        ensure!(same, "other bytes than those of the hub");
+        ensure!(same, "the download differs from the hub's files");
         Ok(())
     };
-    client.download(hub(&cluster.nodes[0])?, By::Http, &[], is_right)?;
+    client.download(hub(&cluster.nodes[0])?, By::Http, &[], verify)?;
     cluster.join(&settings);
     cluster.wait_for_members();
-    client.download(hub(&cluster.nodes[1])?, By::Http, &[], is_right)?;
-    client.download(hub(&cluster.nodes[1])?, By::Xet, &[], is_right)?;
+    client.download(hub(&cluster.nodes[1])?, By::Http, &[], verify)?;
+    client.download(hub(&cluster.nodes[1])?, By::Xet, &[], verify)?;
 
     downloads(report, &cluster, &files, &nginx, &client, repetitions)?;
     first_bytes(report, &cluster.nodes[1], &files[0], if quick { 3 } else { 20 })
 }
 
 fn hub(node: &Node) -> anyhow::Result<SocketAddr> {
-    node.hub().context("the node answers like a hub")
+    node.hub().context("the node has no hub endpoint")
 }
 
-/// Where the second node has the content, and where only the first one has it.
+/// Measures downloads from the second node, with and without a local copy there.
 fn downloads(
     report: &mut Report,
     cluster: &Cluster,
@@ -120,56 +120,58 @@ fn downloads(
     client: &Client,
     repetitions: usize,
 ) -> anyhow::Result<()> {
-    let bytes: u64 = files.iter().map(|file| fs::metadata(&file.path).map_or(0, |about| about.len())).sum();
+    let bytes: u64 =
+        files.iter().map(|file| fs::metadata(&file.path).map_or(0, |metadata| metadata.len())).sum();
     let node = &cluster.nodes[1];
     let address = hub(node)?;
     let pids: Vec<i32> =
         cluster.nodes.iter().flat_map(|node| [node.velod_pid(), node.control_pid()]).collect();
-    let from_node = |by, is_there: bool| {
-        if !is_there {
+    let from_node = |protocol, is_local: bool| {
+        if !is_local {
             remove(node, files)?;
         }
-        // Only now: the memory that `remove` has freed goes cold.
-        let copies = if is_there { 1 } else { 2 };
-        with_warm_memory(copies * bytes, || client.download(address, by, &pids, |_| Ok(())))?
+        // Warm the memory after `remove`, because freed memory goes cold.
+        let copies = if is_local { 1 } else { 2 };
+        with_warm_memory(copies * bytes, || client.download(address, protocol, &pids, |_| Ok(())))?
     };
     let from_nginx =
         || with_warm_memory(bytes, || client.download(nginx.address, By::Http, &nginx.pids, |_| Ok(())))?;
-    let ways = [
+    let cases = [
         ("the node has it, plain HTTP", By::Http, true),
         ("the node has it, Xet", By::Xet, true),
         ("another node has it, plain HTTP", By::Http, false),
         ("another node has it, Xet", By::Xet, false),
     ];
-    let name =
-        |way: &str| format!("{} files of {} MB, {way}", files.len(), bytes / files.len() as u64 / 1_000_000);
-    let ways: Vec<_> = ways.into_iter().filter(|(way, ..)| report.wants(&name(way))).collect();
-    if ways.is_empty() {
+    let name = |case: &str| {
+        format!("{} files of {} MB, {case}", files.len(), bytes / files.len() as u64 / 1_000_000)
+    };
+    let cases: Vec<_> = cases.into_iter().filter(|(case, ..)| report.wants(&name(case))).collect();
+    if cases.is_empty() {
         return Ok(());
     }
     let mut work: Vec<Contender<'_>> = vec![("nginx", Box::new(from_nginx))];
-    for &(way, by, is_there) in &ways {
+    for &(case, protocol, is_local) in &cases {
         let from_node = &from_node;
-        work.push((way, Box::new(move || from_node(by, is_there))));
+        work.push((case, Box::new(move || from_node(protocol, is_local))));
     }
     let medians = rounds(repetitions, 0, work)?;
     let theirs = medians[0];
-    for ((way, ..), taken) in ways.into_iter().zip(&medians[1..]) {
+    for ((case, ..), timing) in cases.into_iter().zip(&medians[1..]) {
         report.ratio(
-            &name(way),
-            (taken.seconds, "s"),
+            &name(case),
+            (timing.seconds, "s"),
             format!(
                 "nginx {:.2} s; processor time {:.1} s, nginx {:.1} s",
-                theirs.seconds, taken.cpu_seconds, theirs.cpu_seconds
+                theirs.seconds, timing.cpu_seconds, theirs.cpu_seconds
             ),
-            theirs.seconds / taken.seconds,
-            Bars::new(1.0, 1.2),
+            theirs.seconds / timing.seconds,
+            Thresholds::new(1.0, 1.2),
         );
     }
     Ok(())
 }
 
-/// Has a node forget the files, which another one still has.
+/// Removes the files from a node. The other node still has them.
 fn remove(node: &Node, files: &[ModelFile]) -> anyhow::Result<()> {
     for file in files {
         wait_for(node, file)?;
@@ -178,11 +180,11 @@ fn remove(node: &Node, files: &[ModelFile]) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Waits until a node has all of a file that has begun to arrive there.
+/// Waits until a file whose transfer has started is complete on the node.
 fn wait_for(node: &Node, file: &ModelFile) -> anyhow::Result<()> {
-    let began = Instant::now();
+    let started = Instant::now();
     while !has_all(node, file)? {
-        ensure!(began.elapsed() < PATIENCE, "{} does not arrive", file.name);
+        ensure!(started.elapsed() < TIMEOUT, "{} does not arrive", file.name);
         std::thread::sleep(Duration::from_millis(5));
     }
     Ok(())
@@ -193,8 +195,8 @@ fn has_all(node: &Node, file: &ModelFile) -> anyhow::Result<bool> {
     Ok(is_complete)
 }
 
-/// How long a file that is still on its way from another node makes its readers wait for its first byte: the one whose request begins the transfer,
-/// and the next one.
+/// Measures the time to the first byte of a file on another node: for the request that starts the transfer,
+/// and for the next one.
 fn first_bytes(report: &mut Report, node: &Node, file: &ModelFile, repetitions: usize) -> anyhow::Result<()> {
     let rows = ["first byte, the request begins the transfer", "first byte, during the transfer"];
     if !rows.iter().any(|row| report.wants(row)) {
@@ -217,21 +219,25 @@ fn first_bytes(report: &mut Report, node: &Node, file: &ModelFile, repetitions: 
     Ok(())
 }
 
-/// Seconds until the first byte of a file, and the connection, over which the rest comes.
+/// Returns the seconds until the first byte of a file, and the open connection.
 fn first_byte(server: SocketAddr, file: &ModelFile) -> anyhow::Result<(f64, TcpStream)> {
-    let began = Instant::now();
+    let started = Instant::now();
     let mut stream = TcpStream::connect(server)?;
-    stream.set_read_timeout(Some(PATIENCE))?;
+    stream.set_read_timeout(Some(TIMEOUT))?;
     write!(stream, "GET /{MODEL}/resolve/{COMMIT}/{} HTTP/1.1\r\nHost: {server}\r\n\r\n", file.name)?;
-    let mut answer = Vec::new();
+    let mut response = Vec::new();
     loop {
         let mut part = [0; 4096];
         let read = stream.read(&mut part)?;
-        ensure!(read > 0, "the node ends the connection: {}", String::from_utf8_lossy(&answer));
-        answer.extend_from_slice(&part[..read]);
-        ensure!(answer.starts_with(b"HTTP/1.1 200"), "{}", String::from_utf8_lossy(&answer));
-        if answer.windows(4).position(|four| four == b"\r\n\r\n").is_some_and(|end| end + 4 < answer.len()) {
-            return Ok((began.elapsed().as_secs_f64(), stream));
+        ensure!(read > 0, "the node ends the connection: {}", String::from_utf8_lossy(&response));
+        response.extend_from_slice(&part[..read]);
+        ensure!(response.starts_with(b"HTTP/1.1 200"), "{}", String::from_utf8_lossy(&response));
+        if response
+            .windows(4)
+            .position(|four| four == b"\r\n\r\n")
+            .is_some_and(|end| end + 4 < response.len())
+        {
+            return Ok((started.elapsed().as_secs_f64(), stream));
         }
     }
 }

@@ -1,4 +1,5 @@
-//! The delta of a memory image: which pages differ, their XOR, packed; and what XBZRLE makes of the same pages.
+//! Measures delta encoding of a memory image: find the changed pages, XOR them and pack the result. The size
+//! is compared with XBZRLE.
 
 use std::hint::black_box;
 use std::thread;
@@ -7,16 +8,17 @@ use anyhow::ensure;
 use rand::{Rng as _, RngExt as _, SeedableRng as _};
 use velo_simd::Kernels;
 
-use super::{Buffers, Effort, LARGEST, gb_per_s, read_both};
-use crate::report::{Bars, Report};
+use super::{Buffers, LARGEST, Sampling, gb_per_s, read_both};
+use crate::report::{Report, Thresholds};
 
 const PAGE: usize = 4096;
-/// What a thread packs at once.
+/// Bytes of image whose changes are packed together.
 const STEP: usize = 512 * PAGE;
-/// What it compares before it goes back for what differs, which is still in the second cache then: a word of the bitmap.
-const LOOK: usize = 64 * PAGE;
+/// Bytes compared per scan: one word of the bitmap. The changed pages are then still in the L2 cache for the
+/// XOR.
+const SCAN_BYTES: usize = 64 * PAGE;
 
-/// Every twentieth page differs, at random; half of those in fewer than 64 bytes.
+/// Changes a random 5 % of the pages, half of them in fewer than 64 bytes.
 fn make_dirty(image: &mut [u8]) {
     let mut random = rand::rngs::SmallRng::seed_from_u64(7);
     let pages = image.len() / PAGE;
@@ -33,7 +35,7 @@ fn make_dirty(image: &mut [u8]) {
     }
 }
 
-/// What a thread keeps from one image to the next.
+/// Per-thread buffers that are reused between images.
 #[derive(Default)]
 struct Encoder {
     xor: Vec<u8>,
@@ -44,7 +46,7 @@ struct Encoder {
 }
 
 impl Encoder {
-    /// The delta of a part: for each step the pages that differ, and their packed XOR.
+    /// Encodes a part of an image. Each step yields the numbers of its changed pages and their packed XOR.
     fn encode(&mut self, kernels: Kernels, old: &[u8], new: &[u8]) -> &[u8] {
         let Self { xor, numbers, packer, packed, out } = self;
         xor.resize(STEP, 0);
@@ -52,7 +54,7 @@ impl Encoder {
         for (step, (old, new)) in old.chunks(STEP).zip(new.chunks(STEP)).enumerate() {
             let mut filled = 0;
             numbers.clear();
-            for (look, (old, new)) in old.chunks(LOOK).zip(new.chunks(LOOK)).enumerate() {
+            for (scan, (old, new)) in old.chunks(SCAN_BYTES).zip(new.chunks(SCAN_BYTES)).enumerate() {
                 let mut pages = [0];
                 kernels.differing_pages(old, new, &mut pages);
                 while pages[0] != 0 {
@@ -62,7 +64,7 @@ impl Encoder {
                     let len = range.len();
                     kernels.xor_into(&mut xor[filled..filled + len], &old[range.clone()], &new[range]);
                     filled += len;
-                    numbers.push((look * LOOK / PAGE + page) as u16);
+                    numbers.push((scan * SCAN_BYTES / PAGE + page) as u16);
                 }
             }
             if numbers.is_empty() {
@@ -80,7 +82,7 @@ impl Encoder {
     }
 }
 
-/// Undoes [`Encoder::encode`], to see that nothing is missing.
+/// Applies the output of [`Encoder::encode`], to check that it is complete.
 fn decode(encoded: &[u8], image: &mut [u8]) -> anyhow::Result<()> {
     let mut rest = encoded;
     let mut take = |len: usize| {
@@ -103,7 +105,7 @@ fn decode(encoded: &[u8], image: &mut [u8]) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Halves of two images, each on a thread with what it keeps.
+/// Runs `part` on each half of the images in parallel, with one state per thread.
 fn on_two_threads<S: Send>(
     states: &mut [S; 2],
     old: &[u8],
@@ -119,8 +121,9 @@ fn on_two_threads<S: Send>(
     });
 }
 
-/// Bytes that QEMU's XBZRLE (`docs/devel/migration`) makes of a page: lengths of equal and of new bytes as LEB128, and the new
-/// bytes; the page itself where that would be longer. Each page costs 8 bytes of address, as in its stream.
+/// Returns the size of a page in QEMU's XBZRLE (`docs/devel/migration`): LEB128 lengths of equal and changed
+/// runs plus the changed bytes, or the raw page if that is shorter. Includes the 8 bytes of address in QEMU's
+/// stream.
 fn xbzrle_bytes(old: &[u8], new: &[u8]) -> usize {
     let varint = |value: usize| if value < 128 { 1 } else { 2 };
     let mut bytes = 0;
@@ -140,7 +143,7 @@ fn xbzrle_bytes(old: &[u8], new: &[u8]) -> usize {
 
 pub(super) fn measure(
     report: &mut Report,
-    effort: Effort,
+    sampling: Sampling,
     kernels: Kernels,
     buffers: &mut Buffers,
 ) -> anyhow::Result<()> {
@@ -156,12 +159,12 @@ pub(super) fn measure(
     };
     on_two_threads(&mut encoders, old, new, encode);
     let encoded = encoders.each_ref().map(|encoder| &encoder.out);
-    let mut back = old.to_vec();
-    let (first, second) = back.split_at_mut(LARGEST / 2);
+    let mut decoded = old.to_vec();
+    let (first, second) = decoded.split_at_mut(LARGEST / 2);
     decode(encoded[0], first)?;
     decode(encoded[1], second)?;
-    ensure!(back == new[..], "the delta does not give the new image");
-    drop(back);
+    ensure!(decoded == new[..], "the delta does not give the new image");
+    drop(decoded);
 
     let encoded_bytes: usize = encoded.iter().map(|encoded| encoded.len()).sum();
     let xbzrle: usize = old
@@ -170,7 +173,7 @@ pub(super) fn measure(
         .filter(|(old, new)| old != new)
         .map(|(old, new)| xbzrle_bytes(old, new))
         .sum();
-    let taken = effort.race(&mut [
+    let times = sampling.race(&mut [
         ("encode", Box::new(|| on_two_threads(&mut encoders, old, new, encode)) as Box<dyn FnMut()>),
         (
             "read",
@@ -181,8 +184,8 @@ pub(super) fn measure(
             }),
         ),
     ]);
-    let [speed, limit] = [taken[0], taken[1]].map(|seconds| gb_per_s(LARGEST, seconds));
-    // 100 Gbit/s of image, or eight tenths of what can be read at all where that is less.
+    let [speed, limit] = [times[0], times[1]].map(|seconds| gb_per_s(LARGEST, seconds));
+    // 100 Gbit/s of image, or 80 % of the read bandwidth if that is less.
     let bar = 12.5_f64.min(0.8 * limit);
     report.ratio(
         "delta of an image of 256 MiB, two threads",
@@ -191,14 +194,14 @@ pub(super) fn measure(
             "the bar of {bar:.1} GB/s (12.5, or 0.8 of the read of both images, {limit:.1} GB/s of image)"
         ),
         speed / bar,
-        Bars::new(1.0, 1.2),
+        Thresholds::new(1.0, 1.2),
     );
     report.ratio(
         "delta of an image of 256 MiB, size",
         (encoded_bytes as f64 / 1e6, "MB"),
         format!("XBZRLE {:.2} MB", xbzrle as f64 / 1e6),
         xbzrle as f64 / encoded_bytes as f64,
-        Bars::new(1.0 / 1.05, 1.0),
+        Thresholds::new(1.0 / 1.05, 1.0),
     );
     Ok(())
 }

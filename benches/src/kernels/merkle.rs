@@ -1,32 +1,32 @@
-//! The hashes of a blob's pieces, and what a change of a few pieces costs.
+//! Measures hashing a blob's pieces, and updating its id after a small change.
 
 use std::hint::black_box;
 use std::thread;
 
 use velo_object::{BlobId, Outboard, OutboardBuilder, PIECE_BYTES, chaining_value};
 
-use super::{Call, Effort, gb_per_s};
-use crate::report::{Bars, Report};
+use super::{Call, Sampling, gb_per_s};
+use crate::report::{Report, Thresholds};
 
-pub(super) fn measure(report: &mut Report, effort: Effort, quick: bool) -> anyhow::Result<()> {
+pub(super) fn measure(report: &mut Report, sampling: Sampling, quick: bool) -> anyhow::Result<()> {
     if report.wants("chaining values of pieces") {
-        pieces(report, effort);
+        pieces(report, sampling);
     }
     if report.wants("merging chaining values") {
         for (name, count) in [("1 GiB", 1u64 << 10), ("2 TiB", 1 << 21)] {
             if quick && count > 1 << 10 {
                 continue;
             }
-            merge(report, effort, name, count)?;
+            merge(report, sampling, name, count)?;
         }
     }
     if report.wants("BLAKE3 of small inputs") {
-        small_inputs(report, effort);
+        small_inputs(report, sampling);
     }
     Ok(())
 }
 
-fn pieces(report: &mut Report, effort: Effort) {
+fn pieces(report: &mut Report, sampling: Sampling) {
     const COUNT: u64 = 64;
     let content: Vec<u8> = (0..COUNT * PIECE_BYTES).map(|at| ((at * 31) >> 7) as u8).collect();
     let all: Vec<&[u8]> = content.chunks(PIECE_BYTES as usize).collect();
@@ -36,7 +36,7 @@ fn pieces(report: &mut Report, effort: Effort) {
         }
     };
     let half = all.len() / 2;
-    let taken = effort.race(&mut [
+    let times = sampling.race(&mut [
         ("one thread", Box::new(|| hash(0, &all)) as Box<dyn FnMut()>),
         (
             "two threads",
@@ -48,18 +48,18 @@ fn pieces(report: &mut Report, effort: Effort) {
             }),
         ),
     ]);
-    let [one, two] = [taken[0], taken[1]].map(|seconds| gb_per_s(content.len(), seconds));
+    let [one, two] = [times[0], times[1]].map(|seconds| gb_per_s(content.len(), seconds));
     report.ratio(
         "chaining values of pieces, two threads",
         (two, "GB/s"),
         format!("one thread {one:.2} GB/s"),
         two / one,
-        Bars { floor: None, goal: Some(2.0) },
+        Thresholds { floor: None, goal: Some(2.0) },
     );
 }
 
-/// A blob of `count` pieces of which one changed: its hash is new, and all values are merged again.
-fn merge(report: &mut Report, effort: Effort, name: &str, count: u64) -> anyhow::Result<()> {
+/// Compares merging the chaining values of `count` pieces with hashing one changed piece.
+fn merge(report: &mut Report, sampling: Sampling, name: &str, count: u64) -> anyhow::Result<()> {
     let size_bytes = count * PIECE_BYTES;
     let build = || {
         let mut builder = OutboardBuilder::new(size_bytes);
@@ -83,22 +83,23 @@ fn merge(report: &mut Report, effort: Effort, name: &str, count: u64) -> anyhow:
             }),
         ),
     ];
-    let taken = effort.race(&mut calls);
+    let times = sampling.race(&mut calls);
     report.ratio(
         &format!("merging chaining values of {name}"),
-        (taken[0] * 1e3, "ms"),
-        format!("hashing one changed piece {:.3} ms", taken[1] * 1e3),
-        taken[1] / taken[0],
-        Bars::NONE,
+        (times[0] * 1e3, "ms"),
+        format!("hashing one changed piece {:.3} ms", times[1] * 1e3),
+        times[1] / times[0],
+        Thresholds::NONE,
     );
     Ok(())
 }
 
-/// What packs of small files need: many inputs of 4 KiB, in the lanes of one vector, beside each by itself.
-fn small_inputs(report: &mut Report, effort: Effort) {
+/// Compares hashing inputs of 4 KiB in parallel SIMD lanes, as packs of small files need, with hashing them
+/// one by one.
+fn small_inputs(report: &mut Report, sampling: Sampling) {
     let content = vec![9u8; 1 << 20];
     let inputs: Vec<&[u8]> = content.chunks(4096).collect();
-    let taken = effort.race(&mut [
+    let times = sampling.race(&mut [
         (
             "together",
             Box::new(|| {
@@ -121,14 +122,14 @@ fn small_inputs(report: &mut Report, effort: Effort) {
         ),
     ]);
     let [together, alone, one] =
-        [taken[0], taken[1], taken[2]].map(|seconds| gb_per_s(content.len(), seconds));
+        [times[0], times[1], times[2]].map(|seconds| gb_per_s(content.len(), seconds));
     for (name, speed) in [("each by itself", alone), ("together", together)] {
         report.ratio(
             &format!("BLAKE3 of inputs of 4 KiB, {name}"),
             (speed, "GB/s"),
             format!("one input of 1 MiB {one:.2} GB/s"),
             speed / one,
-            Bars { floor: None, goal: (name == "together").then_some(0.8) },
+            Thresholds { floor: None, goal: (name == "together").then_some(0.8) },
         );
     }
 }

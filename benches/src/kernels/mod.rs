@@ -1,9 +1,8 @@
-//! The area `kernels`: the innermost loops beside memcpy of the same bytes, a read of the same bytes, and the loops that a
-//! compiler makes of plain code.
+//! The area `kernels`: compares the inner loops with memcpy, with a plain read, and with compiler-generated
+//! loops.
 //!
-//! What is compared runs in turns: each round runs every contender for some milliseconds, and the medians of the rounds are
-//! compared. A "GB/s" is of output for XOR and memcpy, of input for scans and checksums (of one of the two, where there
-//! are two).
+//! Each round runs every contender for a few milliseconds, and the medians are compared. GB/s counts the
+//! output for XOR and memcpy, and the input for scans and checksums (one input, if there are two).
 
 mod image;
 mod merkle;
@@ -16,43 +15,43 @@ use rand::{Rng as _, SeedableRng as _};
 use velo_object::PageBuffer;
 use velo_simd::{Gear, Kernels};
 
-use crate::report::{Bars, Report};
+use crate::report::{Report, Thresholds};
 use crate::timing::median;
 
 const KIB: usize = 1 << 10;
 const MIB: usize = 1 << 20;
 const LARGEST: usize = 256 * MIB;
 
-/// One of those that are compared: a name, and one call of it.
+/// A contender's name and one call of it.
 pub(crate) type Call<'a> = (&'static str, Box<dyn FnMut() + 'a>);
 
-/// How long and how often.
+/// Number of rounds and duration of each sample.
 #[derive(Clone, Copy)]
-pub(crate) struct Effort {
+pub(crate) struct Sampling {
     rounds: usize,
     sample: Duration,
 }
 
-impl Effort {
-    /// The median seconds of one call of each, in their order.
+impl Sampling {
+    /// Returns the median seconds per call of each contender, in order.
     pub fn race(self, calls: &mut [Call<'_>]) -> Vec<f64> {
         let mut repeat = Vec::new();
         for (_, call) in calls.iter_mut() {
             call();
-            let began = Instant::now();
+            let started = Instant::now();
             call();
-            let one = began.elapsed().max(Duration::from_nanos(20));
+            let one = started.elapsed().max(Duration::from_nanos(20));
             repeat.push((self.sample.as_nanos() / one.as_nanos()).clamp(1, 1_000_000) as u32);
         }
-        let mut taken = vec![Vec::new(); calls.len()];
+        let mut times = vec![Vec::new(); calls.len()];
         for _ in 0..self.rounds {
             for (at, (_, call)) in calls.iter_mut().enumerate() {
-                let began = Instant::now();
+                let started = Instant::now();
                 (0..repeat[at]).for_each(|_| call());
-                taken[at].push(began.elapsed().as_secs_f64() / f64::from(repeat[at]));
+                times[at].push(started.elapsed().as_secs_f64() / f64::from(repeat[at]));
             }
         }
-        taken.into_iter().map(median).collect()
+        times.into_iter().map(median).collect()
     }
 }
 
@@ -62,23 +61,23 @@ fn gb_per_s(bytes: usize, seconds: f64) -> f64 {
 
 /// Measures the whole area.
 pub fn measure(report: &mut Report, quick: bool) -> anyhow::Result<()> {
-    let effort = if quick {
-        Effort { rounds: 3, sample: Duration::from_millis(3) }
+    let sampling = if quick {
+        Sampling { rounds: 3, sample: Duration::from_millis(3) }
     } else {
-        Effort { rounds: 11, sample: Duration::from_millis(15) }
+        Sampling { rounds: 11, sample: Duration::from_millis(15) }
     };
     let kernels = velo_simd::kernels();
     report.note(format!("level: {}", kernels.level()));
     let mut buffers = Buffers::new();
     for size in [KIB, 4 * KIB, 64 * KIB, MIB, LARGEST] {
-        every_kernel(report, effort, kernels, &mut buffers, size);
+        every_kernel(report, sampling, kernels, &mut buffers, size);
     }
-    small_calls(report, effort, kernels, &mut buffers);
-    against_limits(report, effort, kernels, &mut buffers);
-    checksums(report, effort, &mut buffers);
-    image::measure(report, effort, kernels, &mut buffers)?;
+    small_calls(report, sampling, kernels, &mut buffers);
+    against_limits(report, sampling, kernels, &mut buffers);
+    checksums(report, sampling, &mut buffers);
+    image::measure(report, sampling, kernels, &mut buffers)?;
     drop(buffers);
-    merkle::measure(report, effort, quick)
+    merkle::measure(report, sampling, quick)
 }
 
 /// Three buffers of the largest size; `a` and `b` are equal but for one byte in each 64 KiB.
@@ -105,7 +104,13 @@ fn size_name(size: usize) -> String {
 }
 
 /// Every kernel at one size, as a ratio to memcpy.
-fn every_kernel(report: &mut Report, effort: Effort, kernels: Kernels, buffers: &mut Buffers, size: usize) {
+fn every_kernel(
+    report: &mut Report,
+    sampling: Sampling,
+    kernels: Kernels,
+    buffers: &mut Buffers,
+    size: usize,
+) {
     let name = size_name(size);
     if !report.wants(&name) {
         return;
@@ -115,7 +120,7 @@ fn every_kernel(report: &mut Report, effort: Effort, kernels: Kernels, buffers: 
     let lines = std::cell::RefCell::new(vec![0; velo_simd::line_words(size)]);
     let pages = std::cell::RefCell::new(vec![0; velo_simd::page_words(size)]);
     let mut zeros = PageBuffer::new(size);
-    // Written once, or all of it would be one page.
+    // Write to the buffer, or all of it would map the kernel's zero page.
     zeros.fill(1);
     zeros.fill(0);
     let mut calls: Vec<Call<'_>> = vec![
@@ -192,7 +197,7 @@ fn every_kernel(report: &mut Report, effort: Effort, kernels: Kernels, buffers: 
             }),
         ),
         (
-            // A mask that no state meets, so that all bytes are rolled over.
+            // No state matches this mask, so the hash rolls over all bytes.
             "gear hash",
             Box::new(|| {
                 black_box(Gear::new().find(black_box(a), u64::MAX));
@@ -205,28 +210,28 @@ fn every_kernel(report: &mut Report, effort: Effort, kernels: Kernels, buffers: 
             }),
         ),
     ];
-    let taken = effort.race(&mut calls);
-    let memcpy = gb_per_s(size, taken[0]);
+    let times = sampling.race(&mut calls);
+    let memcpy = gb_per_s(size, times[0]);
     let names: Vec<_> = calls.iter().map(|(name, _)| *name).collect();
-    for (kernel, seconds) in names.into_iter().zip(taken) {
+    for (kernel, seconds) in names.into_iter().zip(times) {
         let speed = gb_per_s(size, seconds);
         report.ratio(
             &format!("{kernel}, {name}"),
             (speed, "GB/s"),
             format!("memcpy {memcpy:.1} GB/s"),
             speed / memcpy,
-            Bars::NONE,
+            Thresholds::NONE,
         );
     }
 }
 
-/// What a call costs at 1 KiB.
-fn small_calls(report: &mut Report, effort: Effort, kernels: Kernels, buffers: &mut Buffers) {
+/// Measures the time per call at 1 KiB.
+fn small_calls(report: &mut Report, sampling: Sampling, kernels: Kernels, buffers: &mut Buffers) {
     if !report.wants("ns a call, 1 KiB") {
         return;
     }
     let (a, b, out) = (&buffers.a[..KIB], &buffers.b[..KIB], &mut buffers.out[..KIB]);
-    let taken = effort.race(&mut [
+    let times = sampling.race(&mut [
         ("XOR", Box::new(|| kernels.xor_into(out, black_box(a), b))),
         (
             "CRC32C",
@@ -235,11 +240,12 @@ fn small_calls(report: &mut Report, effort: Effort, kernels: Kernels, buffers: &
             }),
         ),
     ]);
-    report.at_most("XOR delta, ns a call, 1 KiB", taken[0] * 1e9, "ns", 100.0, 50.0);
-    report.at_most("CRC32C, ns a call, 1 KiB", taken[1] * 1e9, "ns", 100.0, 50.0);
+    report.at_most("XOR delta, ns a call, 1 KiB", times[0] * 1e9, "ns", 100.0, 50.0);
+    report.at_most("CRC32C, ns a call, 1 KiB", times[1] * 1e9, "ns", 100.0, 50.0);
 }
 
-/// `out = a ^ b` and which lines differ, byte by byte; the fence, no instruction by itself, keeps the compiler from vectorising.
+/// Scalar baseline: computes `out = a ^ b` and the bitmap of differing lines. The fence emits no instruction,
+/// but prevents vectorisation.
 fn byte_wise(out: &mut [u8], a: &[u8], b: &[u8], lines: &mut [u64]) {
     for (word, ((out, a), b)) in
         lines.iter_mut().zip(out.chunks_mut(4096).zip(a.chunks(4096)).zip(b.chunks(4096)))
@@ -256,7 +262,8 @@ fn byte_wise(out: &mut [u8], a: &[u8], b: &[u8], lines: &mut [u64]) {
     }
 }
 
-/// Two streams in, one out, with what a plain loop over words becomes: the limit of memory for an XOR.
+/// Reads two streams and writes one in an auto-vectorised loop. This is the memory bandwidth limit for an
+/// XOR.
 fn three_streams(out: &mut [u8], a: &[u8], b: &[u8]) {
     for ((out, a), b) in out.iter_mut().zip(a).zip(b) {
         *out = a.wrapping_add(*b);
@@ -275,7 +282,7 @@ pub(crate) fn read_both(a: &[u8], b: &[u8]) -> u64 {
     sums.iter().fold(0, |all, sum| all.wrapping_add(*sum))
 }
 
-fn against_limits(report: &mut Report, effort: Effort, kernels: Kernels, buffers: &mut Buffers) {
+fn against_limits(report: &mut Report, sampling: Sampling, kernels: Kernels, buffers: &mut Buffers) {
     for size in [4 * KIB, 64 * KIB] {
         let row = format!("XOR with bitmap against bytes, {}", size_name(size));
         if !report.wants(&row) {
@@ -284,7 +291,7 @@ fn against_limits(report: &mut Report, effort: Effort, kernels: Kernels, buffers
         let (a, b) = (&buffers.a[..size], &buffers.b[..size]);
         let out = std::cell::RefCell::new(&mut buffers.out[..size]);
         let lines = std::cell::RefCell::new(vec![0; velo_simd::line_words(size)]);
-        let taken = effort.race(&mut [
+        let times = sampling.race(&mut [
             (
                 "kernel",
                 Box::new(|| {
@@ -296,39 +303,39 @@ fn against_limits(report: &mut Report, effort: Effort, kernels: Kernels, buffers
                 Box::new(|| byte_wise(&mut out.borrow_mut(), black_box(a), b, &mut lines.borrow_mut())),
             ),
         ]);
-        let [kernel, bytes] = [taken[0], taken[1]].map(|seconds| gb_per_s(size, seconds));
+        let [kernel, bytes] = [times[0], times[1]].map(|seconds| gb_per_s(size, seconds));
         report.ratio(
             &row,
             (kernel, "GB/s"),
             format!("byte by byte {bytes:.1} GB/s"),
             kernel / bytes,
-            Bars::new(5.0, 10.0),
+            Thresholds::new(5.0, 10.0),
         );
     }
     let (a, b) = (&buffers.a[..], &buffers.b[..]);
     let out = std::cell::RefCell::new(&mut buffers.out[..]);
     if report.wants("XOR with bitmap against memory, 256 MiB") {
         let mut lines = vec![0; velo_simd::line_words(LARGEST)];
-        let taken = effort.race(&mut [
+        let times = sampling.race(&mut [
             (
                 "kernel",
                 Box::new(|| kernels.xor_into_lines(&mut out.borrow_mut(), black_box(a), b, &mut lines)),
             ),
             ("three streams", Box::new(|| three_streams(&mut out.borrow_mut(), black_box(a), b))),
         ]);
-        let [kernel, limit] = [taken[0], taken[1]].map(|seconds| gb_per_s(LARGEST, seconds));
+        let [kernel, limit] = [times[0], times[1]].map(|seconds| gb_per_s(LARGEST, seconds));
         report.ratio(
             "XOR with bitmap against memory, 256 MiB",
             (kernel, "GB/s"),
             format!("three streams {limit:.1} GB/s"),
             kernel / limit,
-            Bars::new(0.8, 1.0),
+            Thresholds::new(0.8, 1.0),
         );
     }
     if report.wants("differing pages against memory, 256 MiB") {
         let mut pages = vec![0; velo_simd::page_words(LARGEST)];
         let same = a.to_vec();
-        let taken = effort.race(&mut [
+        let times = sampling.race(&mut [
             (
                 "kernel",
                 Box::new(|| {
@@ -342,21 +349,21 @@ fn against_limits(report: &mut Report, effort: Effort, kernels: Kernels, buffers
                 }),
             ),
         ]);
-        let [kernel, limit] = [taken[0], taken[1]].map(|seconds| gb_per_s(2 * LARGEST, seconds));
+        let [kernel, limit] = [times[0], times[1]].map(|seconds| gb_per_s(2 * LARGEST, seconds));
         report.ratio(
             "differing pages against memory, 256 MiB",
             (kernel, "GB/s"),
             format!("a read of both {limit:.1} GB/s"),
             kernel / limit,
-            Bars::new(0.9, 1.0),
+            Thresholds::new(0.9, 1.0),
         );
     }
 }
 
-fn checksums(report: &mut Report, effort: Effort, buffers: &mut Buffers) {
+fn checksums(report: &mut Report, sampling: Sampling, buffers: &mut Buffers) {
     if report.wants("CRC32C against crates, 64 KiB") {
         let a = &buffers.a[..64 * KIB];
-        let taken = effort.race(&mut [
+        let times = sampling.race(&mut [
             (
                 "velo",
                 Box::new(|| {
@@ -376,24 +383,24 @@ fn checksums(report: &mut Report, effort: Effort, buffers: &mut Buffers) {
                 }),
             ),
         ]);
-        let speeds: Vec<_> = taken.into_iter().map(|seconds| gb_per_s(a.len(), seconds)).collect();
-        // It is crc-fast: 1 but for the noise of the clock.
+        let speeds: Vec<_> = times.into_iter().map(|seconds| gb_per_s(a.len(), seconds)).collect();
+        // Velo uses crc-fast, so the ratio is 1 except for timing noise.
         report.ratio(
             "CRC32C against crates, 64 KiB",
             (speeds[0], "GB/s"),
             format!("crc32c {:.1}, crc-fast {:.1} GB/s", speeds[1], speeds[2]),
             speeds[0] / speeds[1].max(speeds[2]),
-            Bars::new(0.97, 1.0),
+            Thresholds::new(0.97, 1.0),
         );
     }
-    for (size, most) in [(8 * KIB, 1.2), (64 * MIB, 1.25)] {
+    for (size, max_ratio) in [(8 * KIB, 1.2), (64 * MIB, 1.25)] {
         let row = format!("copy with CRC32C, {}, seconds", size_name(size));
         if !report.wants(&row) {
             continue;
         }
         let a = &buffers.a[..size];
         let out = std::cell::RefCell::new(&mut buffers.out[..size]);
-        let taken = effort.race(&mut [
+        let times = sampling.race(&mut [
             ("both", {
                 Box::new(|| {
                     black_box(velo_simd::copy_crc32c(&mut out.borrow_mut(), black_box(a)));
@@ -407,14 +414,14 @@ fn checksums(report: &mut Report, effort: Effort, buffers: &mut Buffers) {
                 }),
             ),
         ]);
-        // In cache the slower of the two is what it is held against; in memory, the copy.
-        let against = if size > MIB { taken[1] } else { taken[1].max(taken[2]) };
+        // The baseline is the slower operation if the data fits the cache, and otherwise the copy.
+        let against = if size > MIB { times[1] } else { times[1].max(times[2]) };
         report.ratio(
             &row,
-            (taken[0] * 1e6, "µs"),
-            format!("memcpy {:.1} µs, CRC32C {:.1} µs", taken[1] * 1e6, taken[2] * 1e6),
-            against / taken[0],
-            Bars::new(1.0 / most, 1.0),
+            (times[0] * 1e6, "µs"),
+            format!("memcpy {:.1} µs, CRC32C {:.1} µs", times[1] * 1e6, times[2] * 1e6),
+            against / times[0],
+            Thresholds::new(1.0 / max_ratio, 1.0),
         );
     }
 }

@@ -1,4 +1,4 @@
-//! A guest that resumes while its memory is on another node.
+//! Measures a guest that resumes while its memory is on another node.
 
 use std::fs::File;
 use std::os::unix::fs::FileExt as _;
@@ -21,7 +21,7 @@ use crate::timing::median;
 const NAME: &str = "vm/memory";
 const PAGE: u64 = 4096;
 
-/// The guest touches 3 % of its memory: all pages of one MiB in 33, in an order of its own.
+/// The guest touches 3 % of its memory, in randomly chosen blocks of 1 MiB.
 pub(super) fn measure(report: &mut Report, quick: bool) -> anyhow::Result<()> {
     let (size, name, count) = if quick { (256 * MIB, "256 MiB", 1) } else { (2048 * MIB, "2 GiB", 5) };
     if Guest::new(PAGE as usize).is_none() {
@@ -45,16 +45,16 @@ pub(super) fn measure(report: &mut Report, quick: bool) -> anyhow::Result<()> {
         let mut server = node.command(&["--quiet", "vm", "serve", NAME, "--uffd"]);
         let server = server.arg(&socket).stdout(Stdio::null()).stderr(Stdio::piped()).spawn()?;
         wait_until("it waits for a guest", || socket.exists());
-        let guest = Guest::new(size as usize).context("as before")?;
-        let began = Instant::now();
+        let guest = Guest::new(size as usize).context("userfaultfd is unavailable")?;
+        let started = Instant::now();
         let _stream = guest.connect(&socket)?;
-        for (number, place) in touched.iter().enumerate() {
-            (0..MIB).step_by(PAGE as usize).for_each(|page| _ = guest.read((place * MIB + page) as usize, 1));
+        for (number, block) in touched.iter().enumerate() {
+            (0..MIB).step_by(PAGE as usize).for_each(|page| _ = guest.read((block * MIB + page) as usize, 1));
             if number == 0 {
-                first.push(began.elapsed().as_secs_f64() * 1e3);
+                first.push(started.elapsed().as_secs_f64() * 1e3);
             }
         }
-        all.push(began.elapsed().as_secs_f64() * 1e3);
+        all.push(started.elapsed().as_secs_f64() * 1e3);
         let output = server.wait_with_output()?;
         ensure!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
         ensure!(is_same(&guest, &memory, size)?, "the guest has other memory than was stored");

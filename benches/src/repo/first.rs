@@ -1,4 +1,4 @@
-//! The first copy of a large repository on four nodes, beside `git clone --mirror`.
+//! Compares the initial replication of a large repository to four nodes with `git clone --mirror`.
 
 use std::ffi::OsStr;
 use std::io::{self, Read as _};
@@ -12,8 +12,8 @@ use velo_tests::namespaces::Hub;
 use velo_tests::repository::{Author, git, git_command, refs};
 use velo_tests::{Cluster, Node, Settings};
 
-use super::{PATIENCE, check_all, copy, pack_bytes, text};
-use crate::report::{Bars, Report};
+use super::{TIMEOUT, check_all, copy, pack_bytes, text};
+use crate::report::{Report, Thresholds};
 use crate::timing::median;
 
 const LOOPBACK: &str = "first copy to 4, loopback";
@@ -24,11 +24,11 @@ const REPLICAS: usize = 4;
 const ROUNDS: u64 = 5;
 const MBIT: u32 = 100;
 
-/// `git daemon`, which ends with the value.
+/// A `git daemon` that is killed on drop.
 pub(super) struct Daemon(Child);
 
 impl Daemon {
-    /// Serves everything below `dir`, in a network namespace or here.
+    /// Serves all repositories under `dir`, optionally in a network namespace.
     pub(super) fn start(namespace: Option<&str>, dir: &Path, port: u16) -> anyhow::Result<Self> {
         let mut command = match namespace {
             Some(name) => {
@@ -52,7 +52,7 @@ impl Daemon {
 
 impl Drop for Daemon {
     fn drop(&mut self) {
-        // The daemon proper is a child of git.
+        // The actual daemon is a child of the `git` process.
         let children = format!("/proc/{0}/task/{0}/children", self.0.id());
         let children = std::fs::read_to_string(children).unwrap_or_default();
         for pid in children
@@ -74,12 +74,12 @@ struct Origin {
     pack_bytes: u64,
 }
 
-/// One first copy to all replicas.
+/// Result of one initial replication.
 struct Round {
-    /// Seconds, of all replicas and of one `git clone --mirror`.
+    /// Seconds until all replicas are complete.
     all_s: f64,
     clone_s: f64,
-    /// Bytes that left the source, as often as the packs.
+    /// Bytes sent by the source, as a multiple of the pack size.
     sent: f64,
 }
 
@@ -87,10 +87,10 @@ pub(super) fn measure(report: &mut Report, quick: bool) -> anyhow::Result<()> {
     if ![LOOPBACK, LINK, LINKS, DISK].iter().any(|name| report.wants(name)) {
         return Ok(());
     }
-    // In memory: five nodes that share one disk wait for nothing else.
+    // Use a tmpfs, because one disk shared by five nodes would be the bottleneck.
     let memory = Path::new("/dev/shm");
     let scratch = tempfile::Builder::new().prefix("velo-bench-").tempdir_in(memory)?;
-    // What nodes have is not sent again: each round has a repository of its own.
+    // Each round needs a new repository, because nodes do not fetch content that they already have.
     let origins = (0..if quick { 1 } else { ROUNDS }).map(|round| {
         let path = scratch.path().join(format!("{round}.git"));
         let mut author = Author::new(&path, 9 + round);
@@ -119,10 +119,10 @@ pub(super) fn measure(report: &mut Report, quick: bool) -> anyhow::Result<()> {
             (all_s, "s"),
             format!("git clone --mirror to each of four: {four_s:.2} s"),
             four_s / all_s,
-            Bars::new(3.0, 10.0),
+            Thresholds::new(3.0, 10.0),
         );
     }
-    // The four are in another place than the source, and one link leads there.
+    // The replicas reach the source through one shared link.
     if report.wants(LINK)
         && let Some(ratio) = shaped(report, memory, &origins, 1)?
     {
@@ -135,23 +135,24 @@ pub(super) fn measure(report: &mut Report, quick: bool) -> anyhow::Result<()> {
     }
     if report.wants(DISK) {
         let disk = tempfile::Builder::new().prefix("velo-bench-").tempdir()?;
-        let there = disk.path().join("all");
-        let copied = Command::new("cp").arg("-r").arg(scratch.path()).arg(&there).status()?;
+        let disk_dir = disk.path().join("all");
+        let copied = Command::new("cp").arg("-r").arg(scratch.path()).arg(&disk_dir).status()?;
         ensure!(copied.success(), "cp");
         let copies =
-            origins.iter().map(|origin| Origin { path: there.join(file_name(&origin.path)), ..*origin });
-        let (rounds, _) = loopback(disk.path(), &there, &copies.collect::<Vec<_>>())?;
+            origins.iter().map(|origin| Origin { path: disk_dir.join(file_name(&origin.path)), ..*origin });
+        let (rounds, _) = loopback(disk.path(), &disk_dir, &copies.collect::<Vec<_>>())?;
         report.stated(DISK, median_of(&rounds, |round| round.all_s / round.clone_s), "×");
     }
     Ok(())
 }
 
-fn median_of(rounds: &[Round], figure: impl Fn(&Round) -> f64) -> f64 {
-    median(rounds.iter().map(figure).collect())
+fn median_of(rounds: &[Round], metric: impl Fn(&Round) -> f64) -> f64 {
+    median(rounds.iter().map(metric).collect())
 }
 
-/// Copies each of the origins, which lie in `served`, to four nodes, whose folders are `within`, over loopback, where nothing is shaped; beside each
-/// copy `git clone --mirror`. How long four such clones at once take comes besides.
+/// Replicates each origin in `served` to four nodes over unshaped loopback, and times one
+/// `git clone --mirror` of it. The nodes keep their data in `within`. Also returns the seconds of four
+/// concurrent clones.
 fn loopback(within: &Path, served: &Path, origins: &[Origin]) -> anyhow::Result<(Vec<Round>, f64)> {
     let daemon = Daemon::start(None, served, 9419)?;
     let clone = |origin: &Origin, to: &str| {
@@ -160,13 +161,13 @@ fn loopback(within: &Path, served: &Path, origins: &[Origin]) -> anyhow::Result<
         command.args(["clone", "--quiet", "--mirror", &url, to]);
         command.spawn()
     };
-    // They are up all the time, as a service is.
+    // Nodes are long-running services, so their startup is not measured.
     let cluster = Cluster::start_with(REPLICAS + 1, &settings(within));
     let mut rounds = Vec::new();
     for origin in origins {
-        let began = Instant::now();
+        let started = Instant::now();
         ensure!(clone(origin, "one.git")?.wait()?.success(), "git clone");
-        let clone_s = began.elapsed().as_secs_f64();
+        let clone_s = started.elapsed().as_secs_f64();
         std::fs::remove_dir_all(served.join("one.git"))?;
         let before = cluster.nodes[0].counter("fabric_sent_bytes_total");
         let all_s = replicate(&cluster, &origin.path)?;
@@ -175,12 +176,12 @@ fn loopback(within: &Path, served: &Path, origins: &[Origin]) -> anyhow::Result<
     }
     let last = origins.last().context("no origin")?;
     check_all(&cluster.nodes, &last.path, file_stem(&last.path));
-    let began = Instant::now();
+    let started = Instant::now();
     let clones = (0..REPLICAS).map(|at| clone(last, &format!("all-{at}.git")));
     for mut child in clones.collect::<Result<Vec<_>, _>>()? {
         ensure!(child.wait()?.success(), "git clone");
     }
-    let four_s = began.elapsed().as_secs_f64();
+    let four_s = started.elapsed().as_secs_f64();
     drop(daemon);
     (0..REPLICAS).try_for_each(|at| std::fs::remove_dir_all(served.join(format!("all-{at}.git"))))?;
     Ok((rounds, four_s))
@@ -198,18 +199,20 @@ fn file_stem(path: &Path) -> &str {
     file_name(path).trim_end_matches(".git")
 }
 
-/// Adds a repository on the first node, under the name of its folder; seconds until all nodes have it.
+/// Adds a repository on the first node, named after its directory. Returns the seconds until all nodes have
+/// it.
 fn replicate(cluster: &Cluster, origin: &Path) -> anyhow::Result<f64> {
-    let (name, began) = (file_stem(origin), Instant::now());
+    let (name, started) = (file_stem(origin), Instant::now());
     cluster.nodes[0].ok(&["repo", "add", text(origin)?, "--name", name]);
-    // A replica appears when it is whole. To ask git takes much of the time that is measured; it is asked afterwards.
+    // A replica's directory appears when it is complete. Running git would distort the time, so the refs are
+    // checked afterwards.
     while !cluster.nodes.iter().all(|node| copy(node, name).is_dir()) {
-        ensure!(began.elapsed() < PATIENCE, "no replica after {PATIENCE:?}: {}", cluster.nodes[1].log_tail());
+        ensure!(started.elapsed() < TIMEOUT, "no replica after {TIMEOUT:?}: {}", cluster.nodes[1].log_tail());
         std::thread::sleep(Duration::from_millis(1));
     }
-    let all_s = began.elapsed().as_secs_f64();
-    let wanted = refs(origin);
-    let differs = cluster.nodes.iter().find(|node| refs(&copy(node, name)) != wanted);
+    let all_s = started.elapsed().as_secs_f64();
+    let expected = refs(origin);
+    let differs = cluster.nodes.iter().find(|node| refs(&copy(node, name)) != expected);
     ensure!(
         differs.is_none(),
         "a replica has other refs: {}",
@@ -218,26 +221,26 @@ fn replicate(cluster: &Cluster, origin: &Path) -> anyhow::Result<f64> {
     Ok(all_s)
 }
 
-/// Sends so many bytes by plain TCP from the first end to the second; seconds until all are there.
+/// Sends `bytes` over plain TCP from the first namespace to the second, and returns the elapsed seconds.
 fn send(hub: &Hub, bytes: u64) -> anyhow::Result<f64> {
     let listener = hub.ends[1].run(|| TcpListener::bind((hub.ends[1].v4, 0)))?;
     let address = listener.local_addr()?;
-    let began = Instant::now();
+    let started = Instant::now();
     let sending = hub.ends[0].run(|| TcpStream::connect(address))?;
     let (mut receiving, _) = listener.accept()?;
     let received = std::thread::scope(|scope| {
-        // The end of the stream is its last byte, in an error as well.
+        // Moving the socket closes it after the copy, so the receiver also sees EOF after an error.
         let sent = scope.spawn(|| io::copy(&mut io::repeat(0x5a).take(bytes), &mut { sending }));
         let received = io::copy(&mut receiving, &mut io::sink());
         sent.join().expect("it copies")?;
         received
     })?;
-    ensure!(received == bytes, "{received} of {bytes} bytes came");
-    Ok(began.elapsed().as_secs_f64())
+    ensure!(received == bytes, "{received} of {bytes} bytes arrived");
+    Ok(started.elapsed().as_secs_f64())
 }
 
-/// The time of a first copy, as often as sending the packs takes, where the first few of five nodes each have a link of 100 Mbit/s; none where there are
-/// no namespaces.
+/// Returns the replication time divided by the time to send the packs once. The first `limited` nodes have
+/// links of 100 Mbit/s. Returns `None` if network namespaces are unavailable.
 fn shaped(
     report: &mut Report,
     within: &Path,

@@ -1,4 +1,5 @@
-//! Git repositories: how soon a push is everywhere and what it costs between zones, and how long the first copy takes.
+//! The area `repo`: measures push latency, traffic between zones, and initial replication of Git
+//! repositories.
 
 mod first;
 mod pushes;
@@ -13,8 +14,8 @@ use velo_tests::repository::{assert_same_repository, git, refs};
 
 use crate::report::Report;
 
-/// Nothing takes longer than this.
-const PATIENCE: Duration = Duration::from_secs(300);
+/// Maximum wait for a replica.
+const TIMEOUT: Duration = Duration::from_secs(300);
 
 pub fn measure(report: &mut Report, quick: bool) -> anyhow::Result<()> {
     first::measure(report, quick)?;
@@ -25,26 +26,26 @@ fn text(path: &Path) -> anyhow::Result<&str> {
     path.to_str().context("a path in UTF-8")
 }
 
-/// Where a node has a repository.
+/// Returns the path of a repository on a node.
 fn copy(node: &Node, name: &str) -> PathBuf {
     node.dir.join(format!("data/repositories/{name}.git"))
 }
 
-/// Waits until all nodes have the refs of `origin`; seconds since `began`.
-fn wait_for_all(nodes: &[Node], origin: &Path, name: &str, began: Instant) -> anyhow::Result<f64> {
-    let wanted = refs(origin);
+/// Waits until all nodes have the refs of `origin`, and returns the seconds since `started`.
+fn wait_for_all(nodes: &[Node], origin: &Path, name: &str, started: Instant) -> anyhow::Result<f64> {
+    let expected = refs(origin);
     for node in nodes {
-        let here = copy(node, name);
-        while !here.is_dir() || refs(&here) != wanted {
+        let replica = copy(node, name);
+        while !replica.is_dir() || refs(&replica) != expected {
             ensure!(
-                began.elapsed() < PATIENCE,
-                "a replica is behind after {PATIENCE:?}: {}",
+                started.elapsed() < TIMEOUT,
+                "a replica is behind after {TIMEOUT:?}: {}",
                 node.log_tail()
             );
             std::thread::sleep(Duration::from_millis(5));
         }
     }
-    Ok(began.elapsed().as_secs_f64())
+    Ok(started.elapsed().as_secs_f64())
 }
 
 fn check_all(nodes: &[Node], origin: &Path, name: &str) {
@@ -55,5 +56,5 @@ fn check_all(nodes: &[Node], origin: &Path, name: &str) {
 fn pack_bytes(repository: &Path) -> anyhow::Result<u64> {
     let counts = git(repository, &["count-objects", "-v"]);
     let size = counts.lines().find_map(|line| line.strip_prefix("size-pack: "));
-    Ok(size.context("git says how large packs are")?.parse::<u64>()? * 1024)
+    Ok(size.context("git reported no pack size")?.parse::<u64>()? * 1024)
 }

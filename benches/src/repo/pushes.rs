@@ -1,4 +1,5 @@
-//! 200 pushes to one of three zones that are 30 ms and 100 Mbit/s apart, beside `git push --mirror` to each zone.
+//! Measures 200 pushes to one of three zones (30 ms round trip, 100 Mbit/s). The baseline is
+//! `git push --mirror` to each zone.
 
 use std::path::Path;
 use std::time::{Duration, Instant};
@@ -10,13 +11,13 @@ use velo_tests::{Cluster, Settings};
 use super::first::Daemon;
 use super::wan::Wan;
 use super::{check_all, text, wait_for_all};
-use crate::report::{Bars, Report};
+use crate::report::{Report, Thresholds};
 
-/// What the repository is called.
+/// Name of the repository.
 const NAME: &str = "pushed";
 const ZONES: usize = 3;
 const MBIT: u32 = 100;
-/// One way; 30 ms there and back.
+/// One-way delay.
 const DELAY: Duration = Duration::from_millis(15);
 
 pub(super) fn measure(report: &mut Report, quick: bool) -> anyhow::Result<()> {
@@ -44,24 +45,24 @@ pub(super) fn measure(report: &mut Report, quick: bool) -> anyhow::Result<()> {
     git(author.dir(), &["clone", "--quiet", "--mirror", text(author.dir())?, text(&origin)?]);
     cluster.nodes[0].ok(&["repo", "add", text(&origin)?, "--name", NAME]);
     wait_for_all(&cluster.nodes, &origin, NAME, Instant::now())?;
-    // Until the members have told each other what they have.
+    // Let the members finish announcing their content.
     std::thread::sleep(Duration::from_secs(5));
 
     let pushes: u64 = if quick { 20 } else { 200 };
     let before: Vec<u64> = (1..ZONES).map(|to| wan.carried(0, to)).collect();
-    // The primary's HTTP is only there where it is.
+    // The primary's HTTP API is reachable only in its namespace.
     let packed_bytes = || wan.ends[0].run(|| cluster.nodes[0].metric("velo_control_pushed_pack_bytes_total"));
     let packed = packed_bytes();
     let (mut pushing, mut last) = (Duration::ZERO, Instant::now());
     for number in 0..pushes {
-        // Most are small; every twentieth has many commits.
+        // Most pushes are small; every twentieth has many commits.
         author.write("main", if number % 20 == 19 { 40 } else { 1 + number % 3 });
-        let began = Instant::now();
-        // The hook asks the primary's velo-control, which listens there.
+        let started = Instant::now();
+        // Push in the primary's namespace, because the hook calls its velo-control.
         let to = text(&origin)?;
         wan.ends[0].run(|| git(author.dir(), &["push", "--quiet", to, "main"]));
         last = Instant::now();
-        pushing += last - began;
+        pushing += last - started;
     }
     let behind_s = wait_for_all(&cluster.nodes, &origin, NAME, last)?;
     let packs = packed_bytes() - packed;
@@ -80,7 +81,7 @@ pub(super) fn measure(report: &mut Report, quick: bool) -> anyhow::Result<()> {
     mirrored(report, &wan, &cluster, &mut author, each_ms)
 }
 
-/// The same kind of pushes, each to all zones by git itself.
+/// Measures the baseline: git itself sends similar pushes to every zone.
 fn mirrored(
     report: &mut Report,
     wan: &Wan,
@@ -108,9 +109,9 @@ fn mirrored(
     let mut pushing = Duration::ZERO;
     for number in 0..PUSHES {
         author.write("main", 1 + number % 3);
-        let began = Instant::now();
+        let started = Instant::now();
         (1..ZONES).try_for_each(|zone| push(author.dir(), zone))?;
-        pushing += began.elapsed();
+        pushing += started.elapsed();
     }
     let theirs_ms = pushing.as_secs_f64() * 1000.0 / PUSHES as f64;
     let against = format!("git push --mirror to each zone: {theirs_ms:.0} ms");
@@ -119,7 +120,7 @@ fn mirrored(
         (each_ms, "ms"),
         against,
         theirs_ms / each_ms,
-        Bars::new(1.0, 3.0),
+        Thresholds::new(1.0, 3.0),
     );
     Ok(())
 }

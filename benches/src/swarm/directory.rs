@@ -1,4 +1,4 @@
-//! The directory in virtual time, as `tests/tests/simulation/directory.rs` has it: what it costs a node, and how soon all is found again.
+//! Simulates the content directory, as the tests do: cost per node, and recovery time after nodes leave.
 
 use velo_tests::sim::directory::{Setting, run};
 
@@ -12,13 +12,13 @@ pub(super) fn measure(report: &mut Report, quick: bool) {
     if !report.wants(&name) {
         return;
     }
-    // The larger one first: what the process has once had it does not give back.
-    let whole = run(Setting { nodes, ids, zones: ZONES, seed: 1 });
+    // Run the larger simulation first, because the process does not return freed memory to the system.
+    let full = run(Setting { nodes, ids, zones: ZONES, seed: 1 });
     let half = run(Setting { nodes: nodes / 2, ids: ids / 2, zones: ZONES, seed: 1 });
-    report.stated(&format!("{name}: a node has sent"), whole.sent_bytes / 1e3, "KB");
-    report.stated("the same: a node's memory", whole.memory_bytes / 1e3, "KB");
-    let growth = whole.entries / half.entries;
+    report.stated(&format!("{name}: a node has sent"), full.sent_bytes / 1e3, "KB");
+    report.stated("the same: a node's memory", full.memory_bytes / 1e3, "KB");
+    let growth = full.entries / half.entries;
     report.at_most("the same: entries of a node, against half of both", growth, "×", 1.05, 1.0);
-    let found_s = whole.all_found.as_secs_f64();
+    let found_s = full.all_found.as_secs_f64();
     report.at_most("the same: all found after a tenth has left", found_s, "s", 30.0, 10.0);
 }

@@ -1,4 +1,4 @@
-//! Membership in virtual time, as `tests/tests/simulation/membership.rs` has it, over more seeds.
+//! Simulates membership, as the tests do, but with more seeds.
 
 use std::time::Duration;
 
@@ -8,18 +8,18 @@ use crate::report::Report;
 
 const NODES: usize = 16;
 
-/// The value that 99 of 100 do not exceed, in seconds.
-fn p99(mut of: Vec<Duration>) -> f64 {
-    of.sort_unstable();
-    of[(of.len() * 99).div_ceil(100) - 1].as_secs_f64()
+/// Returns the 99th percentile in seconds.
+fn p99(mut samples: Vec<Duration>) -> f64 {
+    samples.sort_unstable();
+    samples[(samples.len() * 99).div_ceil(100) - 1].as_secs_f64()
 }
 
 pub(super) fn measure(report: &mut Report, quick: bool) {
     let (seeds, hours) = if quick { (10, 1) } else { (200, 24) };
     let name = "16 nodes: a dead one is known everywhere, p99";
     if report.wants(name) {
-        let knew = (0..seeds).flat_map(|seed| death(Setting::datacentre(NODES, seed))).collect();
-        report.at_most(name, p99(knew), "s", 10.0, 5.0);
+        let detection_times = (0..seeds).flat_map(|seed| death(Setting::datacentre(NODES, seed))).collect();
+        report.at_most(name, p99(detection_times), "s", 10.0, 5.0);
     }
     let name = format!("16 nodes, one frozen 2 s of 10, {hours} h: deaths");
     if report.wants(&name) {
@@ -28,7 +28,7 @@ pub(super) fn measure(report: &mut Report, quick: bool) {
     }
     let name = "16 nodes: one view after a partition, p99";
     if report.wants(name) {
-        let took = (0..seeds).map(|seed| partition(Setting::datacentre(NODES, seed))).collect();
-        report.at_most(name, p99(took), "s", 15.0, 5.0);
+        let recovery_times = (0..seeds).map(|seed| partition(Setting::datacentre(NODES, seed))).collect();
+        report.at_most(name, p99(recovery_times), "s", 15.0, 5.0);
     }
 }

@@ -1,5 +1,5 @@
-//! Distribution to many nodes: in virtual time up to two thousand of them, and real ones behind limited links; membership, directory
-//! and replication.
+//! The area `swarm`: distribution to up to 2,000 simulated nodes and to real nodes with rate-limited links.
+//! Also simulates membership, the directory and replication.
 
 mod directory;
 mod members;
@@ -10,7 +10,8 @@ mod zones;
 
 use crate::report::Report;
 
-/// All rows. What is in virtual time is written before the real nodes begin: it took minutes, and they may fail.
+/// Measures the whole area. The simulations take minutes, so their results are saved before the real nodes
+/// run, which may fail.
 pub fn measure(report: &mut Report, quick: bool) -> anyhow::Result<()> {
     simulated::measure(report, quick)?;
     members::measure(report, quick);

@@ -1,5 +1,5 @@
-//! Eight real nodes behind limited links, and a ninth that has the content: beside nginx, and beside BitTorrent.
-//! Each is in a network namespace of its own; a bridge joins them.
+//! Distributes a file from a seed to eight real nodes over rate-limited links, and compares with nginx and
+//! BitTorrent. Each node has its own network namespace on a shared bridge.
 
 use std::fs;
 use std::io::{Read as _, Write as _};
@@ -14,19 +14,19 @@ use velo_tests::content::random_file;
 use velo_tests::namespaces::{End, Hub};
 use velo_tests::{Cluster, Settings};
 
-use crate::report::{Bars, Report};
+use crate::report::{Report, Thresholds};
 use crate::tools::find;
 
 const PULLERS: usize = 8;
-/// What each node's link carries each way: little enough that the cores are not what is measured.
+/// Rate of each link in each direction, low enough that the CPU is not the bottleneck.
 const MBIT: u32 = 100;
-/// Nobody takes longer than this.
-const PATIENCE: Duration = Duration::from_secs(600);
+/// Maximum duration of a download.
+const TIMEOUT: Duration = Duration::from_secs(600);
 const PORT: u16 = 8080;
 const TRACKER_PORT: u16 = 6969;
 const TORRENT_PORT: u16 = 6881;
 
-/// Processes that end with the value.
+/// Child processes that are killed on drop.
 struct Running(Vec<Child>);
 
 impl Drop for Running {
@@ -63,7 +63,7 @@ pub(super) fn measure(report: &mut Report, quick: bool) -> anyhow::Result<()> {
             let against =
                 format!("every node from nginx on the seed: {:.1} s (a part of it, times 32)", part_s * 32.0);
             let name = format!("8 real nodes, {size}, against nginx");
-            report.ratio(&name, (velo_s, "s"), against, part_s * 32.0 / velo_s, Bars::new(2.0, 5.0));
+            report.ratio(&name, (velo_s, "s"), against, part_s * 32.0 / velo_s, Thresholds::new(2.0, 5.0));
         }
         Err(error) => report.note(format!("nginx: {error:#}")),
     }
@@ -71,14 +71,15 @@ pub(super) fn measure(report: &mut Report, quick: bool) -> anyhow::Result<()> {
         Ok(theirs_s) => {
             let name = format!("8 real nodes, {size}, against BitTorrent");
             let against = format!("aria2: {theirs_s:.1} s");
-            report.ratio(&name, (velo_s, "s"), against, theirs_s / velo_s, Bars::new(1.0, 1.2));
+            report.ratio(&name, (velo_s, "s"), against, theirs_s / velo_s, Thresholds::new(1.0, 1.2));
         }
         Err(error) => report.note(format!("aria2: {error:#}")),
     }
     Ok(())
 }
 
-/// All at once, then once more while one node dies and one is slow. Seconds of the first.
+/// Fetches on all nodes concurrently, then repeats with one killed and one slow node. Returns the seconds of
+/// the first run.
 fn velo(report: &mut Report, hub: &Hub, bytes: u64, bound_s: f64, size: &str) -> anyhow::Result<f64> {
     let extra = "[store]\ndurability = \"process\"\n".to_owned();
     let settings = Settings { trusted: true, extra, ..Settings::default() };
@@ -92,22 +93,22 @@ fn velo(report: &mut Report, hub: &Hub, bytes: u64, bound_s: f64, size: &str) ->
     };
     let pull = |cluster: &Cluster, id: &str| -> anyhow::Result<Vec<Child>> {
         let get = |at: usize| {
-            // Into the store, and no further: every node has a copy then.
+            // `pin` fetches into the store without writing a destination.
             let mut command = cluster.nodes[at].command(&["pin", id]);
-            let said = fs::File::create(cluster.path(&format!("get-{at}")))?;
-            command.stdout(Stdio::null()).stderr(said).spawn()
+            let stderr = fs::File::create(cluster.path(&format!("get-{at}")))?;
+            command.stdout(Stdio::null()).stderr(stderr).spawn()
         };
         Ok((1..=PULLERS).map(get).collect::<Result<_, _>>()?)
     };
-    // What went wrong, in the words of those that failed.
-    let said = |cluster: &Cluster| -> String {
-        let words = (1..=PULLERS).map(|at| fs::read_to_string(cluster.path(&format!("get-{at}"))));
-        words.filter_map(Result::ok).collect()
+    // Collects the standard error of all commands.
+    let stderr = |cluster: &Cluster| -> String {
+        let outputs = (1..=PULLERS).map(|at| fs::read_to_string(cluster.path(&format!("get-{at}"))));
+        outputs.filter_map(Result::ok).collect()
     };
     let id = put(&cluster, 1)?;
     let before = cluster.nodes[0].counter("fabric_sent_bytes_total");
-    let began = Instant::now();
-    let all_s = wait(began, pull(&cluster, &id)?, &[]).with_context(|| said(&cluster))?;
+    let started = Instant::now();
+    let all_s = wait(started, pull(&cluster, &id)?, &[]).with_context(|| stderr(&cluster))?;
     let name = format!("8 real nodes, {size} over {MBIT} Mbit/s: time / bound");
     report.at_most(&name, all_s / bound_s, "×", 1.4, 1.15);
     let sent = cluster.nodes[0].counter("fabric_sent_bytes_total") - before;
@@ -115,33 +116,33 @@ fn velo(report: &mut Report, hub: &Hub, bytes: u64, bound_s: f64, size: &str) ->
     cluster.nodes.iter().for_each(|node| drop(node.run(&["rm", &id])));
 
     let id = put(&cluster, 2)?;
-    let (dies, slow) = (3, 6);
+    let (victim, slow) = (3, 6);
     hub.limit(slow, MBIT / 10)?;
-    let began = Instant::now();
+    let started = Instant::now();
     let gets = pull(&cluster, &id)?;
     std::thread::sleep(Duration::from_secs_f64(bound_s / 3.0));
-    cluster.nodes[dies].kill();
-    let healthy_s = wait(began, gets, &[dies - 1, slow - 1]).with_context(|| said(&cluster))?;
+    cluster.nodes[victim].kill();
+    let healthy_s = wait(started, gets, &[victim - 1, slow - 1]).with_context(|| stderr(&cluster))?;
     let name = format!("8 real nodes, {size}, one dies, one at a tenth: time / bound");
     report.at_most(&name, healthy_s / bound_s, "×", 1.4, 1.2);
     hub.limit(slow, MBIT)?;
     Ok(all_s)
 }
 
-/// Seconds until the last has ended well, of those that are not left out.
-fn wait(began: Instant, children: Vec<Child>, left_out: &[usize]) -> anyhow::Result<f64> {
+/// Waits until all children except the excluded ones have succeeded, and returns the elapsed seconds.
+fn wait(started: Instant, children: Vec<Child>, excluded: &[usize]) -> anyhow::Result<f64> {
     let mut running = Running(children);
-    for (at, child) in running.0.iter_mut().enumerate().filter(|(at, _)| !left_out.contains(at)) {
+    for (at, child) in running.0.iter_mut().enumerate().filter(|(at, _)| !excluded.contains(at)) {
         let status = loop {
             match child.try_wait()? {
                 Some(status) => break status,
-                None => ensure!(began.elapsed() < PATIENCE, "node {} has not got it in {PATIENCE:?}", at + 1),
+                None => ensure!(started.elapsed() < TIMEOUT, "node {} did not finish in {TIMEOUT:?}", at + 1),
             }
             std::thread::sleep(Duration::from_millis(20));
         };
         ensure!(status.success(), "node {}: {status}", at + 1);
     }
-    Ok(began.elapsed().as_secs_f64())
+    Ok(started.elapsed().as_secs_f64())
 }
 
 fn at(end: &End, program: &Path) -> Command {
@@ -151,7 +152,7 @@ fn at(end: &End, program: &Path) -> Command {
     command
 }
 
-/// Seconds until all have the first `bytes` of the content from nginx on the seed.
+/// Returns the seconds until all nodes have downloaded the first `bytes` from nginx on the seed.
 fn from_nginx(scratch: &Path, hub: &Hub, bytes: u64) -> anyhow::Result<f64> {
     let (nginx, curl) =
         (find("nginx").context("nginx is missing")?, find("curl").context("curl is missing")?);
@@ -167,31 +168,31 @@ fn from_nginx(scratch: &Path, hub: &Hub, bytes: u64) -> anyhow::Result<f64> {
     std::thread::sleep(Duration::from_secs(1));
     let url = format!("http://{}:{PORT}/content", hub.ends[0].v4);
     let range = format!("0-{}", bytes - 1);
-    let began = Instant::now();
+    let started = Instant::now();
     let get = |end| at(end, &curl).args(["-sSf", "-r", &range, "-o", "/dev/null", &url]).spawn();
-    wait(began, hub.ends[1..].iter().map(get).collect::<Result<_, _>>()?, &[])
+    wait(started, hub.ends[1..].iter().map(get).collect::<Result<_, _>>()?, &[])
 }
 
-/// A tracker on the seed that names all who will be there to whoever asks. It ends with this process.
+/// Starts a tracker on the seed that always responds with all peers. It runs until this process exits.
 fn tracker(hub: &Hub) -> anyhow::Result<()> {
     let address = (hub.ends[0].v4, TRACKER_PORT);
     let listener = hub.ends[0].run(|| TcpListener::bind(address))?;
-    let place = |end: &End| [&end.v4.octets()[..], &TORRENT_PORT.to_be_bytes()].concat();
-    let peers: Vec<u8> = hub.ends.iter().flat_map(place).collect();
-    let mut answer = format!("d8:intervali10e5:peers{}:", peers.len()).into_bytes();
-    answer.extend(peers);
-    answer.push(b'e');
-    let head = format!("HTTP/1.0 200 OK\r\nContent-Length: {}\r\n\r\n", answer.len());
+    let compact_peer = |end: &End| [&end.v4.octets()[..], &TORRENT_PORT.to_be_bytes()].concat();
+    let peers: Vec<u8> = hub.ends.iter().flat_map(compact_peer).collect();
+    let mut response = format!("d8:intervali10e5:peers{}:", peers.len()).into_bytes();
+    response.extend(peers);
+    response.push(b'e');
+    let head = format!("HTTP/1.0 200 OK\r\nContent-Length: {}\r\n\r\n", response.len());
     std::thread::spawn(move || {
         for mut stream in listener.incoming().flatten() {
             let _ = stream.read(&mut [0; 4096]);
-            let _ = stream.write_all(&[head.as_bytes(), &answer].concat());
+            let _ = stream.write_all(&[head.as_bytes(), &response].concat());
         }
     });
     Ok(())
 }
 
-/// Seconds until all have it by BitTorrent.
+/// Returns the seconds until all nodes have downloaded the file with BitTorrent.
 fn by_bittorrent(scratch: &Path, hub: &Hub, file: &Path) -> anyhow::Result<f64> {
     let aria2 = find("aria2c").context("aria2 is missing")?;
     let mktorrent = find("mktorrent").context("mktorrent is missing")?;
@@ -218,9 +219,9 @@ fn by_bittorrent(scratch: &Path, hub: &Hub, file: &Path) -> anyhow::Result<f64> 
         Ok(command.arg("--dir").arg(dir).arg(&torrent).spawn()?)
     };
     let mut running = Running(vec![start(&hub.ends[0], scratch)?]);
-    // It hashes what it has first.
+    // Let the seed hash its file first.
     std::thread::sleep(Duration::from_secs(10));
-    let began = Instant::now();
+    let started = Instant::now();
     let mut missing: Vec<PathBuf> = Vec::new();
     for (number, end) in hub.ends[1..].iter().enumerate() {
         let dir = scratch.join(format!("aria2-{number}"));
@@ -230,8 +231,8 @@ fn by_bittorrent(scratch: &Path, hub: &Hub, file: &Path) -> anyhow::Result<f64> 
     }
     while !missing.is_empty() {
         missing.retain(|path| !path.exists());
-        ensure!(began.elapsed() < PATIENCE, "{} of {PULLERS} have not got it in {PATIENCE:?}", missing.len());
+        ensure!(started.elapsed() < TIMEOUT, "{} of {PULLERS} did not finish in {TIMEOUT:?}", missing.len());
         std::thread::sleep(Duration::from_millis(20));
     }
-    Ok(began.elapsed().as_secs_f64())
+    Ok(started.elapsed().as_secs_f64())
 }

@@ -1,4 +1,4 @@
-//! Replication in virtual time, as `tests/tests/simulation/replication.rs` has it: a disk is lost, then a zone, which comes back.
+//! Simulates replication, as the tests do: a disk is lost, then a zone fails and returns.
 
 use velo_tests::sim::replication::{Setting, disk_and_zone};
 

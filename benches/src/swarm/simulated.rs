@@ -1,4 +1,4 @@
-//! 140 GB from one node to many, in virtual time, over the planner that velod runs.
+//! Simulates distributing 140 GB from one node to many, with velod's planner.
 
 use std::path::Path;
 use std::process::Command;
@@ -14,11 +14,11 @@ use crate::report::Report;
 const BYTES: u64 = 140_000_000_000;
 const RATE: f64 = 100.0 * GBIT;
 
-/// Nodes, and MiB that are scheduled as one: from 512 nodes up more than a piece.
+/// Number of nodes and scheduling unit in MiB. From 512 nodes on, a unit is larger than a piece.
 const SWARMS: [(usize, u64); 4] = [(8, 1), (64, 1), (512, LARGEST_MIB), (2000, LARGEST_MIB)];
 const LARGEST_MIB: u64 = 32;
 
-/// Reads of a unit that a node may have outstanding: half a gigabyte, but sixteen at least.
+/// Returns the maximum number of units in flight per node: 512 MiB, but at least 16 units.
 fn in_flight(unit_mib: u64) -> u64 {
     (512 / unit_mib).max(16)
 }
@@ -36,24 +36,24 @@ impl Run {
     }
 }
 
-/// All at once, for each takes minutes on a core; which of them shares it changes nothing in virtual time.
+/// Runs the simulations in parallel, because each takes minutes. Sharing a core does not affect virtual time.
 fn run_all(report: &mut Report, plans: Vec<(String, Setting)>) -> anyhow::Result<Vec<(String, Run)>> {
     let outcomes: Vec<_> = thread::scope(|scope| {
         let simulate = |setting: &Setting| {
-            let began = Instant::now();
-            (World::new(setting.clone()).run(20.0 * setting.bound_s()), began.elapsed())
+            let started = Instant::now();
+            (World::new(setting.clone()).run(20.0 * setting.bound_s()), started.elapsed())
         };
         let runs: Vec<_> = plans.iter().map(|(_, setting)| scope.spawn(move || simulate(setting))).collect();
         runs.into_iter().map(|run| run.join().expect("a simulation panicked")).collect()
     });
     let mut runs = Vec::new();
-    for ((name, setting), (outcome, took)) in plans.into_iter().zip(outcomes) {
+    for ((name, setting), (outcome, elapsed)) in plans.into_iter().zip(outcomes) {
         let (unit, bound_s) = (setting.unit_bytes >> 20, setting.bound_s());
         let makespan_s =
-            outcome.makespan_s(&setting).with_context(|| format!("{name}: a healthy node has not all"))?;
+            outcome.makespan_s(&setting).with_context(|| format!("{name}: a healthy node did not finish"))?;
         report.note(format!(
             "{name}: {makespan_s:.2} s, of which {bound_s:.2} s are the bound; scheduled in units of {unit} MiB; simulated in {:.0} s",
-            took.as_secs_f64()
+            elapsed.as_secs_f64()
         ));
         runs.push((name, Run { setting, outcome, makespan_s, bound_s }));
     }
@@ -95,32 +95,32 @@ pub(super) fn measure(report: &mut Report, quick: bool) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Random faults: who hangs, what is taken that should not be, and whether memory stays in its bounds.
+/// Injects random faults, and counts stuck nodes, accepted corrupt pieces and exceeded memory limits.
 fn faults(report: &mut Report, seeds: u64) {
     let name = format!("simulated, 16 nodes, faults of {seeds} seeds: nodes that hang");
     if !report.wants(&name) {
         return;
     }
-    let (mut hang, mut bad, mut over) = (0, 0, 0);
+    let (mut stuck, mut bad, mut over_limit) = (0, 0, 0);
     for seed in 0..seeds {
         let setting = chaos(seed);
         let outcome = World::new(setting.clone()).run(600.0);
-        hang += outcome.ends.iter().filter(|end| matches!(end, End::Stuck(_))).count();
+        stuck += outcome.ends.iter().filter(|end| matches!(end, End::Stuck(_))).count();
         bad += outcome.bad_pieces;
-        over += u32::from(!outcome.keeps_limits(&setting));
+        over_limit += u32::from(!outcome.keeps_limits(&setting));
     }
-    report.at_most(&name, hang as f64, "", 0.0, 0.0);
+    report.at_most(&name, stuck as f64, "", 0.0, 0.0);
     report.at_most("the same: damaged pieces that were taken", bad as f64, "", 0.0, 0.0);
     let name = "the same: seeds in which a planner kept more than it may";
-    report.at_most(name, f64::from(over), "", 0.0, 0.0);
+    report.at_most(name, f64::from(over_limit), "", 0.0, 0.0);
 }
 
-/// Nodes against time: ours, the bound, and everyone from the source, whose uplink sends as many copies as there are nodes.
+/// Plots time over the number of nodes: Velo, the lower bound, and every node downloading from the source.
 fn draw(report: &mut Report, runs: &[(usize, Run)]) -> anyhow::Result<()> {
     let points: Vec<String> = runs.iter().map(|(nodes, _)| nodes.to_string()).collect();
-    let curve = |name: &str, of: &dyn Fn(&(usize, Run)) -> f64| Curve {
+    let curve = |name: &str, metric: &dyn Fn(&(usize, Run)) -> f64| Curve {
         name: name.to_owned(),
-        values: runs.iter().map(of).collect(),
+        values: runs.iter().map(metric).collect(),
     };
     let curves = [
         curve("Velo", &|(_, run)| run.makespan_s),

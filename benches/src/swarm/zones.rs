@@ -1,4 +1,4 @@
-//! What crosses zones is compressed where that pays. Over a link that is faster than the compression it must do no harm.
+//! Checks that compression between zones does not slow down a link that is faster than the compressor.
 
 use std::fs::File;
 use std::io::{BufWriter, Write as _};
@@ -8,14 +8,15 @@ use velo_tests::content::random_file;
 use velo_tests::{Cluster, Settings};
 
 use crate::nodes::{into_the_store, node_id, put};
-use crate::report::{Bars, Report};
+use crate::report::{Report, Thresholds};
 use crate::rounds::{gb_per_s, rounds};
 
-/// Two nodes get the same from a third in another zone, over loopback: one has it compressed, the other does not.
+/// Two nodes fetch the same blob from a third in another zone over loopback, one with compression and one
+/// without.
 pub(super) fn measure(report: &mut Report, quick: bool) -> anyhow::Result<()> {
-    let name = |what: &str| format!("between zones, fast link, {what}: compressed / not");
+    let name = |kind: &str| format!("between zones, fast link, {kind}: compressed / not");
     let mut kinds = vec!["noise", "text"];
-    kinds.retain(|what| report.wants(&name(what)));
+    kinds.retain(|kind| report.wants(&name(kind)));
     if kinds.is_empty() {
         return Ok(());
     }
@@ -32,11 +33,11 @@ pub(super) fn measure(report: &mut Report, quick: bool) -> anyhow::Result<()> {
     cluster.join(&node("there", true));
     cluster.join(&node("there", false));
     cluster.wait_for_members();
-    let [holder, packs, plain] = &cluster.nodes[..] else { anyhow::bail!("three nodes") };
+    let [holder, compressing, plain] = &cluster.nodes[..] else { anyhow::bail!("three nodes") };
     let provider = node_id(holder)?;
-    for what in kinds {
-        let file = scratch.path().join(what);
-        if what == "noise" {
+    for kind in kinds {
+        let file = scratch.path().join(kind);
+        if kind == "noise" {
             random_file(&file, 1, bytes)
         } else {
             log_lines(&file, bytes)?
@@ -46,19 +47,19 @@ pub(super) fn measure(report: &mut Report, quick: bool) -> anyhow::Result<()> {
             count,
             bytes,
             vec![
-                ("compressed", Box::new(|| into_the_store(packs, id, provider, &[]))),
+                ("compressed", Box::new(|| into_the_store(compressing, id, provider, &[]))),
                 ("not compressed", Box::new(|| into_the_store(plain, id, provider, &[]))),
             ],
         )?;
         let against = format!("not compressed: {:.2} GB/s", gb_per_s(bytes, medians[1]));
         let value = (gb_per_s(bytes, medians[0]), "GB/s");
         let ratio = medians[1].seconds / medians[0].seconds;
-        report.ratio(&name(what), value, against, ratio, Bars::new(0.9, 1.0));
+        report.ratio(&name(kind), value, against, ratio, Thresholds::new(0.9, 1.0));
     }
     Ok(())
 }
 
-/// Lines as a server logs them: a third of it is left after compression.
+/// Writes server log lines, which compress to about a third.
 fn log_lines(path: &Path, bytes: u64) -> anyhow::Result<()> {
     let mut file = BufWriter::new(File::create(path)?);
     let (mut written, mut random) = (0, 1u64);

@@ -1,4 +1,5 @@
-//! Hundreds of nodes want a file at once that only an origin has, in virtual time over the code that nodes run.
+//! Simulates hundreds of nodes that concurrently request a file that only an origin has, with the nodes' real
+//! logic.
 
 use std::thread;
 use std::time::Instant;
@@ -11,7 +12,8 @@ use crate::report::Report;
 
 const BYTES: u64 = 140_000_000_000;
 const NODES: usize = 512;
-/// What is sent as one between nodes: more than a piece, for there are half a million segments to bring.
+/// Unit of transfer between nodes. It is larger than a piece, because half a million segments must be
+/// fetched.
 const UNIT_BYTES: u64 = 32 << 20;
 
 pub(super) fn measure(report: &mut Report, quick: bool) -> anyhow::Result<()> {
@@ -20,31 +22,32 @@ pub(super) fn measure(report: &mut Report, quick: bool) -> anyhow::Result<()> {
     if !report.wants(&name) {
         return Ok(());
     }
-    let whole = Setting::new(1, BYTES, nodes, 10.0 * GBIT, 100.0 * GBIT);
-    let whole = Setting { unit_bytes: UNIT_BYTES, ..whole };
-    let settings = [(whole.clone(), ""), (whole.with_crashes(), ", a tenth of them lost")];
+    let healthy = Setting::new(1, BYTES, nodes, 10.0 * GBIT, 100.0 * GBIT);
+    let healthy = Setting { unit_bytes: UNIT_BYTES, ..healthy };
+    let settings = [(healthy.clone(), ""), (healthy.with_crashes(), ", a tenth of them lost")];
     let outcomes: Vec<(Outcome, f64)> = thread::scope(|scope| {
         let simulate = |setting: &Setting| {
-            let began = Instant::now();
-            (World::new(setting.clone()).run(20.0 * setting.bound_s()), began.elapsed().as_secs_f64())
+            let started = Instant::now();
+            (World::new(setting.clone()).run(20.0 * setting.bound_s()), started.elapsed().as_secs_f64())
         };
         let runs: Vec<_> =
             settings.iter().map(|(setting, _)| scope.spawn(move || simulate(setting))).collect();
         runs.into_iter().map(|run| run.join().expect("a simulation panicked")).collect()
     });
-    for ((setting, fault), (outcome, took)) in settings.iter().zip(outcomes) {
-        let makespan_s = outcome.makespan_s.with_context(|| format!("{name}{fault}: a node has not all"))?;
-        let most = if fault.is_empty() { 1.02 } else { 1.1 };
+    for ((setting, fault), (outcome, elapsed_s)) in settings.iter().zip(outcomes) {
+        let makespan_s =
+            outcome.makespan_s.with_context(|| format!("{name}{fault}: a node did not finish"))?;
+        let limit = if fault.is_empty() { 1.02 } else { 1.1 };
         report.at_most(
             &format!("{name}{fault}: origin's bytes read"),
             outcome.amplification,
             "×",
-            most,
+            limit,
             1.01,
         );
         let ratio = makespan_s / setting.bound_s();
         report.at_most(&format!("{name}{fault}: time / bound"), ratio, "×", 1.15, 1.05);
-        report.note(format!("{name}{fault}: {makespan_s:.1} s; simulated in {took:.0} s"));
+        report.note(format!("{name}{fault}: {makespan_s:.1} s; simulated in {elapsed_s:.0} s"));
     }
     Ok(())
 }

@@ -1,4 +1,4 @@
-//! A small blob over HTTP, which only one of the tiers has: from the question to the last byte.
+//! Measures the HTTP latency of a small blob that only one tier has, from the request to the last byte.
 
 use std::time::{Duration, Instant};
 
@@ -14,10 +14,10 @@ use crate::report::{Report, Row};
 
 const PASSWORD: &str = "measured";
 const BLOB_BYTES: u64 = 4096;
-/// What the configuration gives the cache by default.
+/// Default timeout of the cache.
 const CACHE_DEADLINE: Duration = Duration::from_millis(100);
 
-/// Makes a blob that nobody has yet, and says its id.
+/// Writes a new random file, and returns its id and content.
 fn blob(cluster: &Cluster, seed: u64) -> (BlobId, Vec<u8>) {
     let path = cluster.path(&format!("blob-{seed}"));
     random_file(&path, seed, BLOB_BYTES);
@@ -25,24 +25,24 @@ fn blob(cluster: &Cluster, seed: u64) -> (BlobId, Vec<u8>) {
     (BlobId::of(&content), content)
 }
 
-/// Seconds until a node has given this blob.
+/// Returns the seconds to read this blob from a node.
 fn get(node: &Node, id: BlobId) -> anyhow::Result<f64> {
-    let url = format!("http://{}/v1/blobs/{}", node.http().expect("it answers"), id.to_hex());
+    let url = format!("http://{}/v1/blobs/{}", node.http().expect("the node serves HTTP"), id.to_hex());
     let token = format!("Bearer {}", node.token());
-    let began = Instant::now();
+    let started = Instant::now();
     let (status, _, body) = http("GET", &url, &[("Authorization", &token)], b"");
-    let taken = began.elapsed().as_secs_f64();
+    let seconds = started.elapsed().as_secs_f64();
     ensure!(status == 200 && BlobId::of(&body) == id, "{url}: {status}, {} bytes", body.len());
-    Ok(taken)
+    Ok(seconds)
 }
 
-/// The median and the 99th of a hundred, in milliseconds.
-fn state(report: &mut Report, tier: &str, paper: &str, mut taken: Vec<f64>) {
-    taken.sort_by(f64::total_cmp);
-    for (name, of_100) in [("median", 50), ("p99", 99)] {
+/// Reports the median and the 99th percentile in milliseconds.
+fn state(report: &mut Report, tier: &str, paper: &str, mut seconds: Vec<f64>) {
+    seconds.sort_by(f64::total_cmp);
+    for (name, percentile) in [("median", 50), ("p99", 99)] {
         report.push(Row {
             name: format!("a blob of 4 KiB that only {tier} has, {name}"),
-            value: taken[(taken.len() - 1) * of_100 / 100] * 1e3,
+            value: seconds[(seconds.len() - 1) * percentile / 100] * 1e3,
             unit: "ms".to_owned(),
             against: format!("{paper} in the paper"),
             ratio: None,
@@ -74,26 +74,26 @@ pub(super) fn measure(report: &mut Report, quick: bool) -> anyhow::Result<()> {
     let [reader, holder] = [&cluster.nodes[1], &cluster.nodes[2]];
 
     let mut seed = 0;
-    let mut times = |place: &dyn Fn(BlobId, &[u8], &str)| -> anyhow::Result<Vec<f64>> {
+    let mut times = |store: &dyn Fn(BlobId, &[u8], &str)| -> anyhow::Result<Vec<f64>> {
         let times = (0..rounds).map(|_| {
             seed += 1;
             let (id, content) = blob(&cluster, seed);
-            place(id, &content, text(&cluster.path(&format!("blob-{seed}"))));
+            store(id, &content, text(&cluster.path(&format!("blob-{seed}"))));
             get(reader, id)
         });
         times.collect()
     };
-    let here = times(&|_, _, path| _ = reader.ok(&["put", path]))?;
-    state(report, "this host (L1)", "below 1 ms", here);
+    let local = times(&|_, _, path| _ = reader.ok(&["put", path]))?;
+    state(report, "this host (L1)", "below 1 ms", local);
     let cached = times(&|id, content, _| put_into(&redis, id, content))?;
     state(report, "the cache (L2)", "1 to 5 ms", cached);
     let peers = times(&|_, _, path| _ = holder.ok(&["put", path]))?;
-    let usual = peers.iter().copied().fold(0.0, f64::max);
+    let healthy_max = peers.iter().copied().fold(0.0, f64::max);
     state(report, "another member (L3)", "10 to 50 ms", peers);
-    let distant = times(&|_, _, path| _ = writer.nodes[0].ok(&["put", path, "--origin"]))?;
-    state(report, "the origin (L4)", "50 to 200 ms", distant);
+    let from_origin = times(&|_, _, path| _ = writer.nodes[0].ok(&["put", path, "--origin"]))?;
+    state(report, "the origin (L4)", "50 to 200 ms", from_origin);
 
-    // A cache that takes connections and says nothing is the worst that a dead tier can be.
+    // The worst failure of a tier: the cache accepts connections but never responds.
     let pid = Pid::from_raw(redis.pid()).expect("it runs");
     kill_process(pid, Signal::STOP)?;
     let slow = times(&|_, _, path| _ = holder.ok(&["put", path]));
@@ -103,20 +103,21 @@ pub(super) fn measure(report: &mut Report, quick: bool) -> anyhow::Result<()> {
     let deadline = CACHE_DEADLINE.as_secs_f64();
     report.at_most(
         "a cache that hangs: what the first lookup takes, less the slowest before",
-        (first - usual).max(0.0) * 1e3,
+        (first - healthy_max).max(0.0) * 1e3,
         "ms",
         deadline * 1e3 * 1.5,
         deadline * 1e3,
     );
-    let dearer = rest.iter().filter(|taken| **taken > usual + deadline / 2.0).count();
-    report.at_most("a cache that hangs: later lookups that waited for it", dearer as f64, "", 0.0, 0.0);
+    let delayed = rest.iter().filter(|seconds| **seconds > healthy_max + deadline / 2.0).count();
+    report.at_most("a cache that hangs: later lookups that waited for it", delayed as f64, "", 0.0, 0.0);
     Ok(())
 }
 
-/// Puts a value under the key that nodes look for, whatever bytes it has.
+/// Stores binary content in Redis under the key that nodes look up.
 fn put_into(redis: &Service, id: BlobId, content: &[u8]) {
     let hex: String = content.iter().map(|byte| format!("{byte:02x}")).collect();
     let script = "return redis.call('SET', KEYS[1], (ARGV[1]:gsub('..', function(two) return string.char(tonumber(two, 16)) end)))";
-    let said = ask_redis(redis, PASSWORD, &["EVAL", script, "1", &format!("velo:1:{}", id.to_hex()), &hex]);
-    assert_eq!(said, "OK");
+    let response =
+        ask_redis(redis, PASSWORD, &["EVAL", script, "1", &format!("velo:1:{}", id.to_hex()), &hex]);
+    assert_eq!(response, "OK");
 }

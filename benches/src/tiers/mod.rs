@@ -1,4 +1,4 @@
-//! Where content is found: how long each tier takes, what one that died costs, and how often the origin is read for a whole cluster.
+//! The area `tiers`: latency of each tier, the cost of a failed tier, and read amplification at the origin.
 
 mod cold;
 mod lookups;
@@ -8,7 +8,7 @@ use std::path::Path;
 
 use crate::report::Report;
 
-/// All rows.
+/// Measures the whole area.
 pub fn measure(report: &mut Report, quick: bool) -> anyhow::Result<()> {
     lookups::measure(report, quick)?;
     once::measure(report, quick)?;

@@ -1,4 +1,5 @@
-//! How often an origin is read where a whole cluster wants the same at once, also when one that reads it is killed; and where a thousand want it on one node.
+//! Measures read amplification at the origin when all nodes request a file concurrently, also if a reading
+//! node is killed, and when 1,000 clients request it from one node.
 
 use std::path::{Path, PathBuf};
 use std::process::Child;
@@ -17,9 +18,9 @@ use crate::tools;
 const NODES: usize = 6;
 const READERS: usize = 1000;
 /// A transfer that takes longer has failed.
-const PATIENCE: Duration = Duration::from_secs(300);
+const TIMEOUT: Duration = Duration::from_secs(300);
 
-/// An origin with one file, and how many bytes of it nodes have read.
+/// An origin with one file, and a counter of the bytes that nodes have read from it.
 struct Origin<'a> {
     name: &'a str,
     url: String,
@@ -41,9 +42,9 @@ pub(super) fn measure(report: &mut Report, quick: bool) -> anyhow::Result<()> {
         from_s3(report, &file, bytes)?;
     }
     if wants(report, "a web server") {
-        for (ranges, more) in [("with ranges", ""), ("without ranges", "max_ranges 0;")] {
+        for (ranges, directives) in [("with ranges", ""), ("without ranges", "max_ranges 0;")] {
             let scratch = scratch.path().join(ranges.replace(' ', "-"));
-            let Some(nginx) = nginx(&folder, &scratch, more) else {
+            let Some(nginx) = nginx(&folder, &scratch, directives) else {
                 report.note("nginx is missing: web servers are not measured");
                 break;
             };
@@ -87,7 +88,7 @@ fn from_s3(report: &mut Report, file: &Path, bytes: u64) -> anyhow::Result<()> {
     Ok(std::fs::remove_dir_all(root)?)
 }
 
-/// Without a fault, and with one of those that read it killed in the middle.
+/// Measures once without faults, and once with a reading node killed during the transfer.
 fn compare(
     report: &mut Report,
     origin: &Origin<'_>,
@@ -97,14 +98,14 @@ fn compare(
 ) -> anyhow::Result<()> {
     for kill in [false, true] {
         let Read { amplification, seconds, before_kill } = everybody(origin, file, bytes, kill)?;
-        let (fault, most) = match (kill, ranges) {
+        let (fault, limit) = match (kill, ranges) {
             (false, _) => ("", 1.02),
             (true, true) => (", a reader killed", 1.1),
-            // One stream: whoever takes over begins again.
+            // Without ranges, the node that takes over must start from the beginning.
             (true, false) => (", the reader killed", 1.02 + before_kill),
         };
         let name = format!("origin's bytes read for {NODES} nodes, {}{fault}", origin.name);
-        report.at_most(&name, amplification, "×", most, 1.0);
+        report.at_most(&name, amplification, "×", limit, 1.0);
         let name = format!("{NODES} nodes have a file of {}{fault}", origin.name);
         report.stated(&name, seconds, "s");
     }
@@ -114,16 +115,16 @@ fn compare(
 struct Read {
     amplification: f64,
     seconds: f64,
-    /// The share that had been read when one was killed.
+    /// Fraction of the file that had been read when the node was killed.
     before_kill: f64,
 }
 
 fn everybody(origin: &Origin<'_>, file: &Path, bytes: u64, kill: bool) -> anyhow::Result<Read> {
     let mut cluster = Cluster::start_with(NODES, &origin.settings);
-    // What a server has sent before is not of this.
+    // Exclude the bytes of earlier runs.
     let earlier = (origin.read)(&cluster);
     let read = |cluster: &Cluster| (origin.read)(cluster).saturating_sub(earlier);
-    let began = Instant::now();
+    let started = Instant::now();
     let mut gets: Vec<(Child, PathBuf)> = (0..NODES)
         .map(|at| {
             let dest = cluster.path(&format!("dest-{at}"));
@@ -133,18 +134,18 @@ fn everybody(origin: &Origin<'_>, file: &Path, bytes: u64, kill: bool) -> anyhow
         .collect::<anyhow::Result<_>>()?;
     let (mut lost, mut before_kill) = (0, 0.0);
     if kill {
-        // By what the nodes say: a web server tells of an answer when it has ended.
+        // Use the nodes' metrics, because a web server logs a response only when it ends.
         let reads = |at: usize| cluster.nodes[at].metric("velo_control_origin_read_bytes_total");
         let all = || (0..NODES).map(reads).sum::<u64>();
         while all() < bytes / 3 {
-            ensure!(began.elapsed() < PATIENCE, "{}: nothing is read", origin.name);
+            ensure!(started.elapsed() < TIMEOUT, "{}: nothing is read", origin.name);
             std::thread::sleep(Duration::from_millis(10));
         }
         before_kill = all() as f64 / bytes as f64;
-        let victim = (0..NODES).max_by_key(|at| reads(*at)).expect("there are some");
+        let victim = (0..NODES).max_by_key(|at| reads(*at)).expect("the cluster has nodes");
         let before = read(&cluster);
         cluster.nodes[victim].kill();
-        // Where the nodes themselves count, its count went with it.
+        // If the total comes from the nodes' metrics, the killed node's count is lost.
         lost = before.saturating_sub(read(&cluster));
         let (mut get, _) = gets.remove(victim);
         let _ = (get.kill(), get.wait());
@@ -153,18 +154,18 @@ fn everybody(origin: &Origin<'_>, file: &Path, bytes: u64, kill: bool) -> anyhow
         let done = get.wait()?.success();
         ensure!(
             done && same_file(file, &dest),
-            "{}: a node has not got it: {}",
+            "{}: a node did not get the file: {}",
             origin.name,
             cluster.nodes[0].log_tail()
         );
         std::fs::remove_file(dest)?;
     }
-    let seconds = began.elapsed().as_secs_f64();
+    let seconds = started.elapsed().as_secs_f64();
     let amplification = (read(&cluster) + lost) as f64 / bytes as f64;
     Ok(Read { amplification, seconds, before_kill })
 }
 
-/// Everybody asks one node for what only the origin has.
+/// Thundering herd: many clients request a blob from one node while only the origin has it.
 fn herd(report: &mut Report, scratch: &Path) -> anyhow::Result<()> {
     let folder = scratch.join("stored");
     std::fs::create_dir(&folder)?;
@@ -178,18 +179,19 @@ fn herd(report: &mut Report, scratch: &Path) -> anyhow::Result<()> {
     let id = BlobId::of(&content);
     writer.nodes[0].ok(&["put", text(&file), "--origin"]);
     let cluster = Cluster::start_with(1, &with(&nginx.url()));
-    let url = format!("http://{}/v1/blobs/{}", cluster.nodes[0].http().expect("it answers"), id.to_hex());
+    let url =
+        format!("http://{}/v1/blobs/{}", cluster.nodes[0].http().expect("the node serves HTTP"), id.to_hex());
     let token = format!("Bearer {}", cluster.nodes[0].token());
     let before = nginx_sent_bytes(&scratch.join("herd"));
-    let began = Instant::now();
-    let right = std::thread::scope(|scope| {
+    let started = Instant::now();
+    let correct = std::thread::scope(|scope| {
         let readers: Vec<_> = (0..READERS)
             .map(|_| scope.spawn(|| http("GET", &url, &[("Authorization", &token)], b"").2 == content))
             .collect();
-        readers.into_iter().map(|reader| reader.join().unwrap_or(false)).filter(|right| *right).count()
+        readers.into_iter().map(|reader| reader.join().unwrap_or(false)).filter(|correct| *correct).count()
     });
-    let seconds = began.elapsed().as_secs_f64();
-    ensure!(right == READERS, "{right} of {READERS} got the right bytes");
+    let seconds = started.elapsed().as_secs_f64();
+    ensure!(correct == READERS, "{correct} of {READERS} got the right bytes");
     let read = (nginx_sent_bytes(&scratch.join("herd")) - before) as f64 / bytes as f64;
     report.at_most(
         &format!("a file read from the origin, {READERS} want it at once on one node"),

@@ -1,4 +1,5 @@
-//! `velo get` onto a disk, with default settings and without direct I/O, beside `cp` and `sync`: the time, and the space that is used afterwards.
+//! Compares `velo get` onto a disk with `cp` and `sync`, with default settings and without direct I/O. Also
+//! measures disk usage.
 
 use std::process::Command;
 use std::time::Duration;
@@ -8,9 +9,9 @@ use velo_tests::Settings;
 use super::volume::{EXT4, Volume, XFS};
 use super::{NAME, Run, clear, cluster, cp, get};
 use crate::nodes::{pids, put};
-use crate::report::{Bars, Report};
+use crate::report::{Report, Thresholds};
 use crate::rounds::{Contender, gb_per_s, remove, rounds};
-use crate::timing::{Taken, median, timed};
+use crate::timing::{Timing, median, timed};
 use crate::tools;
 
 pub(super) fn rows(report: &mut Report, run: &Run<'_>) -> anyhow::Result<()> {
@@ -49,16 +50,16 @@ fn on(report: &mut Report, run: &Run<'_>, name: &str, volume: &Volume) -> anyhow
     };
     let by_get = |node: usize, used: &mut Vec<f64>| {
         let (before, receiver) = (empty()?, &cluster.nodes[node]);
-        let taken = timed(&pids, || get(receiver, &dest).and_then(|()| sync()));
+        let timing = timed(&pids, || get(receiver, &dest).and_then(|()| sync()));
         used.push(volume.settle()?.saturating_sub(before) as f64 / run.big_bytes as f64);
         clear(receiver, &id.to_string(), &dest);
-        taken
+        timing
     };
     let by_cp = || {
         empty()?;
-        let taken = timed(&[], || tools::run(&mut cp(run.big, &dest)).and_then(|()| sync()));
+        let timing = timed(&[], || tools::run(&mut cp(run.big, &dest)).and_then(|()| sync()));
         remove(&dest);
-        taken
+        timing
     };
     let mut used = Vec::new();
     let work: Vec<Contender<'_>> = vec![
@@ -67,14 +68,14 @@ fn on(report: &mut Report, run: &Run<'_>, name: &str, volume: &Volume) -> anyhow
         ("velo get without direct I/O", Box::new(|| by_get(2, &mut Vec::new()))),
     ];
     let medians = rounds(run.rounds, run.big_bytes, work)?;
-    let mut row = |name: &str, taken: Taken, bars| {
-        let [ours, theirs] = [taken, medians[1]].map(|taken| gb_per_s(run.big_bytes, taken));
-        let cores = taken.cpu_seconds / taken.seconds;
+    let mut row = |name: &str, timing: Timing, thresholds| {
+        let [ours, theirs] = [timing, medians[1]].map(|timing| gb_per_s(run.big_bytes, timing));
+        let cores = timing.cpu_seconds / timing.seconds;
         let against = format!("cp and sync {theirs:.2} GB/s; the nodes kept {cores:.1} cores busy");
-        report.ratio(name, (ours, "GB/s"), against, ours / theirs, bars);
+        report.ratio(name, (ours, "GB/s"), against, ours / theirs, thresholds);
     };
-    row(name, medians[0], Bars::new(1.0 / 1.15, 1.0));
-    row(&format!("{name}, without direct I/O"), medians[2], Bars::NONE);
+    row(name, medians[0], Thresholds::new(1.0 / 1.15, 1.0));
+    row(&format!("{name}, without direct I/O"), medians[2], Thresholds::NONE);
     report.at_most(&format!("{name}, disk usage"), median(used), "× size", 1.02, 1.0);
     Ok(())
 }

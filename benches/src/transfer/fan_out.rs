@@ -1,10 +1,10 @@
-//! One node to four at the same time on a trusted network, beside nginx and four curl.
+//! Compares a transfer from one node to four on a trusted network with nginx and four curl processes.
 
 use velo_tests::content;
 
 use super::{NAME, Run, clear, cluster, get};
 use crate::nodes::{pids, put};
-use crate::report::{Bars, Report};
+use crate::report::{Report, Thresholds};
 use crate::rounds::{Contender, remove, rounds};
 use crate::timing::timed;
 use crate::tools;
@@ -37,15 +37,15 @@ fn row(report: &mut Report, run: &Run<'_>, name: &str, fabric: Option<&'static s
     let (receivers, pids) = (&cluster.nodes[1..], pids(&cluster.nodes));
     let dest = |at: usize| run.scratch.join(format!("dest-{at}"));
     let by_get = || {
-        let taken = timed(&pids, || at_once(|at| get(&receivers[at], &dest(at))));
+        let timing = timed(&pids, || at_once(|at| get(&receivers[at], &dest(at))));
         (0..RECEIVERS).for_each(|at| clear(&receivers[at], &id.to_string(), &dest(at)));
-        taken
+        timing
     };
     let by_curl = || {
         let curl = |at| tools::run(&mut tools::curl(&server, false, "quarter", &dest(at)));
-        let taken = timed(&server.pids, || at_once(curl));
+        let timing = timed(&server.pids, || at_once(curl));
         (0..RECEIVERS).for_each(|at| remove(&dest(at)));
-        taken
+        timing
     };
     let work: Vec<Contender<'_>> = vec![("velo get", Box::new(by_get)), ("curl", Box::new(by_curl))];
     let medians = rounds(run.rounds, run.big_bytes, work)?;
@@ -55,12 +55,12 @@ fn row(report: &mut Report, run: &Run<'_>, name: &str, fabric: Option<&'static s
         (ours, "s"),
         format!("nginx + 4 curl {theirs:.2} s"),
         theirs / ours,
-        Bars::new(1.0, 1.2),
+        Thresholds::new(1.0, 1.2),
     );
     Ok(())
 }
 
-/// Does the work of all receivers at the same time.
+/// Runs `work` for all receivers concurrently.
 fn at_once(work: impl Fn(usize) -> anyhow::Result<()> + Sync) -> anyhow::Result<()> {
     let work = &work;
     std::thread::scope(|scope| {

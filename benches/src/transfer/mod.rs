@@ -1,7 +1,7 @@
-//! The area `transfer`: nodes on loopback move real files, beside the tools that others use.
+//! The area `transfer`: compares file transfers between nodes on loopback with common tools.
 //!
-//! `velo get` and `velo put` run as the README shows them. "Into the store" ends when the blob is committed and readable by descriptor. Files lie in
-//! a tmpfs unless a row names another file system.
+//! `velo get` and `velo put` run as the README shows them. "Into the store" ends when the blob is committed
+//! and readable by descriptor. Files are in a tmpfs unless a row names another file system.
 
 mod disks;
 mod fan_out;
@@ -19,13 +19,13 @@ use velo_tests::{Cluster, Node, Settings, content};
 use crate::nodes::text;
 use crate::report::Report;
 use crate::rounds::remove;
-use crate::timing::{Taken, timed};
+use crate::timing::{Timing, timed};
 use crate::tools;
 
 /// The name under which the content of a row is put.
 const NAME: &str = "models/measured";
 
-/// What all rows of a run share.
+/// Inputs that all rows of a run share.
 struct Run<'a> {
     /// A folder in a tmpfs.
     scratch: &'a Path,
@@ -40,7 +40,7 @@ struct Run<'a> {
 /// Measures the whole area.
 pub fn measure(report: &mut Report, quick: bool) -> anyhow::Result<()> {
     let shared_memory = Path::new("/dev/shm");
-    ensure!(shared_memory.is_dir(), "/dev/shm is missing: the files of this benchmark lie in a tmpfs");
+    ensure!(shared_memory.is_dir(), "/dev/shm is missing: the files of this benchmark need a tmpfs");
     let scratch = tempfile::Builder::new().prefix("velo-bench-").tempdir_in(shared_memory)?;
     let source = scratch.path().join("source");
     std::fs::create_dir(&source)?;
@@ -56,7 +56,7 @@ pub fn measure(report: &mut Report, quick: bool) -> anyhow::Result<()> {
     fan_out::rows(report, &run)
 }
 
-/// Nodes whose stores lie in `within`. `fabric`: none for the default.
+/// Starts nodes with their stores in `within`. A `fabric` of `None` selects the default.
 fn cluster(within: &Path, count: usize, fabric: Option<&'static str>, trusted: bool) -> Cluster {
     let within = Some(within.to_owned());
     Cluster::start_with(count, &Settings { trusted, fabric, within, ..Settings::default() })
@@ -69,20 +69,20 @@ fn get(receiver: &Node, dest: &Path) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Removes what [`get`] has left at the destination and in the store.
+/// Removes the result of [`get`] from the destination and the store.
 fn clear(receiver: &Node, id: &str, dest: &Path) {
     receiver.ok(&["rm", id]);
     remove(dest);
 }
 
 /// One run of a program that writes `output`, which is removed afterwards.
-fn writing(command: &mut Command, pids: &[i32], output: &Path) -> anyhow::Result<Taken> {
-    let taken = timed(pids, || tools::run(command));
+fn writing(command: &mut Command, pids: &[i32], output: &Path) -> anyhow::Result<Timing> {
+    let timing = timed(pids, || tools::run(command));
     remove(output);
-    taken
+    timing
 }
 
-/// `cp`. It copies the bytes also where the file system could share them, as a transfer between machines must.
+/// Returns a `cp` command without reflinks, because a transfer between machines must also copy the bytes.
 fn cp(file: &Path, copy: &Path) -> Command {
     let mut cp = Command::new("cp");
     cp.arg("--reflink=never").arg(file).arg(copy);

@@ -1,4 +1,4 @@
-//! The big file from one node to one, beside nginx and curl: throughput and processor time.
+//! Compares throughput and CPU time of one large transfer between two nodes with nginx and curl.
 
 use std::fs::File;
 use std::os::unix::fs::FileExt as _;
@@ -10,23 +10,25 @@ use velo_tests::{Cluster, Node};
 
 use super::{NAME, Run, clear, cluster, cp, get, writing};
 use crate::nodes::{into_the_store, node_id, pids, put};
-use crate::report::{Bars, Report};
+use crate::report::{Report, Thresholds};
 use crate::rounds::{Contender, gb_per_s, rounds};
-use crate::timing::{Taken, median, timed};
+use crate::timing::{Timing, median, timed};
 use crate::tools::{self, Isolated};
 use crate::warm_memory::with_warm_memory;
 
-/// How the nodes are configured, and what they must reach.
+/// A node configuration and its thresholds.
 struct Setting {
     name: &'static str,
-    /// None: the default, where the node chooses.
+    /// `None` lets the node choose, which is the default.
     fabric: Option<&'static str>,
     trusted: bool,
-    /// For `velo get` beside nginx and curl: the throughput, and how many times less processor time.
-    get: Bars,
-    processor: Bars,
-    /// For a transfer over UDP into the store: beside `cp` if the network is trusted, else beside nginx and curl.
-    store: Option<Bars>,
+    /// Thresholds for the throughput of `velo get` relative to nginx and curl. The next field is for CPU
+    /// time.
+    get: Thresholds,
+    processor: Thresholds,
+    /// Thresholds for UDP into the store, relative to `cp` on a trusted network and otherwise to nginx and
+    /// curl.
+    store: Option<Thresholds>,
 }
 
 const SETTINGS: [Setting; 4] = [
@@ -34,32 +36,32 @@ const SETTINGS: [Setting; 4] = [
         name: "sealed (the default)",
         fabric: None,
         trusted: false,
-        get: Bars::new(1.0, 2.0),
-        processor: Bars::new(1.0 / 0.85, 1.5),
-        store: Some(Bars::new(1.3, 2.0)),
+        get: Thresholds::new(1.0, 2.0),
+        processor: Thresholds::new(1.0 / 0.85, 1.5),
+        store: Some(Thresholds::new(1.3, 2.0)),
     },
     Setting {
         name: "trusted",
         fabric: None,
         trusted: true,
-        get: Bars::new(1.2, 2.0),
-        processor: Bars::new(1.0 / 0.75, 1.5),
-        store: Some(Bars::new(0.7, 1.0)),
+        get: Thresholds::new(1.2, 2.0),
+        processor: Thresholds::new(1.0 / 0.75, 1.5),
+        store: Some(Thresholds::new(0.7, 1.0)),
     },
     Setting {
         name: "tcp TLS",
         fabric: Some("tcp"),
         trusted: false,
-        get: Bars::new(1.0, 1.5),
-        processor: Bars::NONE,
+        get: Thresholds::new(1.0, 1.5),
+        processor: Thresholds::NONE,
         store: None,
     },
     Setting {
         name: "tcp plain",
         fabric: Some("tcp"),
         trusted: true,
-        get: Bars::new(1.0, 1.4),
-        processor: Bars::new(1.0, 1.25),
+        get: Thresholds::new(1.0, 1.4),
+        processor: Thresholds::new(1.0, 1.25),
         store: None,
     },
 ];
@@ -89,9 +91,9 @@ impl Setting {
         let id = put(provider, run.big, &["--name", NAME])?;
         let (pids, dest) = (pids(&cluster.nodes), run.scratch.join("dest"));
         let by_get = || {
-            let taken = timed(&pids, || get(receiver, &dest));
+            let timing = timed(&pids, || get(receiver, &dest));
             clear(receiver, &id.to_string(), &dest);
-            taken
+            timing
         };
         let mut work: Vec<Contender<'_>> = vec![
             ("velo get", Box::new(by_get)),
@@ -113,19 +115,19 @@ impl Setting {
         if receiver.counter("calibration_prefers_tcp") == 1 {
             report.note(format!("{name}: the node chose TCP"));
         }
-        // What a careful user of curl adds.
+        // curl does not verify content, so the baseline's CPU time includes hashing the file.
         let hash = rounds(run.rounds, 0, vec![("BLAKE3", Box::new(|| timed(&[], || hash(run.big))))])?;
 
         let nginx = if tls { "nginx + curl with TLS" } else { "nginx + curl" };
-        let mut rate = |what: &str, ours: Taken, (other, theirs): (&str, Taken), bars| {
-            let [ours, theirs] = [ours, theirs].map(|taken| gb_per_s(run.big_bytes, taken));
+        let mut rate = |label: &str, ours: Timing, (other, theirs): (&str, Timing), thresholds| {
+            let [ours, theirs] = [ours, theirs].map(|timing| gb_per_s(run.big_bytes, timing));
             let against = format!("{other} {theirs:.2} GB/s");
-            report.ratio(&format!("{name}, {what}"), (ours, "GB/s"), against, ours / theirs, bars);
+            report.ratio(&format!("{name}, {label}"), (ours, "GB/s"), against, ours / theirs, thresholds);
         };
         rate("velo get", medians[0], (nginx, medians[1]), self.get);
-        if let Some(bars) = self.store {
+        if let Some(thresholds) = self.store {
             let other = medians.get(3).map_or((nginx, medians[1]), |cp| ("cp", *cp));
-            rate("udp into the store", medians[2], other, bars);
+            rate("udp into the store", medians[2], other, thresholds);
         }
         let per_gb = |cpu_seconds: f64| cpu_seconds * 1e9 / run.big_bytes as f64;
         let (ours, theirs) =
@@ -153,17 +155,18 @@ impl Setting {
         Ok(())
     }
 
-    /// Beside tools that take so long that they run once.
-    fn beside_others(&self, report: &mut Report, run: &Run<'_>, ours: Taken) {
-        let others = [(Isolated::Sendme, Bars::new(5.0, 10.0)), (Isolated::Rqbit, Bars::new(3.0, 5.0))];
-        for (tool, bars) in others.into_iter().filter(|_| !run.quick) {
+    /// Compares with the peer-to-peer tools, which are slow and therefore run only once.
+    fn beside_others(&self, report: &mut Report, run: &Run<'_>, ours: Timing) {
+        let others =
+            [(Isolated::Sendme, Thresholds::new(5.0, 10.0)), (Isolated::Rqbit, Thresholds::new(3.0, 5.0))];
+        for (tool, thresholds) in others.into_iter().filter(|_| !run.quick) {
             match with_warm_memory(run.big_bytes, || tool.receive(run.scratch, run.big)).flatten() {
                 Ok(seconds) => report.ratio(
                     &format!("{}, velo get, beside {}", self.name, tool.program()),
                     (gb_per_s(run.big_bytes, ours), "GB/s"),
                     format!("{} {:.2} GB/s, one run", tool.version(), run.big_bytes as f64 / 1e9 / seconds),
                     seconds / ours.seconds,
-                    bars,
+                    thresholds,
                 ),
                 Err(missing) => report.note(format!("not compared with {}: {missing:#}", tool.program())),
             }
@@ -172,10 +175,10 @@ impl Setting {
 }
 
 fn open_first_byte(node: &Node, blob: BlobId) -> anyhow::Result<f64> {
-    let began = Instant::now();
+    let started = Instant::now();
     let (file, offset_bytes, ..) = node.socket().open(blob, false)?;
     File::from(file).read_exact_at(&mut [0], offset_bytes)?;
-    Ok(began.elapsed().as_secs_f64())
+    Ok(started.elapsed().as_secs_f64())
 }
 
 fn hash(path: &Path) -> anyhow::Result<()> {

@@ -1,10 +1,10 @@
-//! `velo put` of the big file: copied beside `cp`, and in place beside `b3sum`.
+//! Compares `velo put` of a large file with `cp`, and `velo put --in-place` with `b3sum`.
 
 use std::process::Command;
 
 use super::{Run, cluster, cp, writing};
 use crate::nodes::{pids, put};
-use crate::report::{Bars, Report};
+use crate::report::{Report, Thresholds};
 use crate::rounds::{Contender, gb_per_s, rounds};
 use crate::timing::timed;
 use crate::tools;
@@ -15,11 +15,11 @@ pub(super) fn rows(report: &mut Report, run: &Run<'_>) -> anyhow::Result<()> {
     }
     let cluster = cluster(run.scratch, 1, None, false);
     let (node, pids) = (&cluster.nodes[0], pids(&cluster.nodes));
-    let by_velo = |more: &[&str]| {
+    let by_velo = |extra: &[&str]| {
         let mut id = None;
-        let taken = timed(&pids, || put(node, run.big, more).map(|put| id = Some(put)))?;
+        let timing = timed(&pids, || put(node, run.big, extra).map(|put| id = Some(put)))?;
         id.inspect(|id| drop(node.ok(&["rm", &id.to_string()])));
-        Ok(taken)
+        Ok(timing)
     };
     let copy = run.scratch.join("copy");
     let mut work: Vec<Contender<'_>> = vec![
@@ -33,11 +33,13 @@ pub(super) fn rows(report: &mut Report, run: &Run<'_>) -> anyhow::Result<()> {
         report.note("`velo put --in-place` is not measured: b3sum is not installed");
     }
     let medians = rounds(run.rounds, run.big_bytes, work)?;
-    let rows =
-        [("velo put", "cp", Bars::new(1.0, 1.3)), ("velo put --in-place", "b3sum", Bars::new(0.9, 1.0))];
-    for ((name, other, bars), pair) in rows.into_iter().zip(medians.chunks(2)) {
-        let [ours, theirs] = [pair[0], pair[1]].map(|taken| gb_per_s(run.big_bytes, taken));
-        report.ratio(name, (ours, "GB/s"), format!("{other} {theirs:.2} GB/s"), ours / theirs, bars);
+    let rows = [
+        ("velo put", "cp", Thresholds::new(1.0, 1.3)),
+        ("velo put --in-place", "b3sum", Thresholds::new(0.9, 1.0)),
+    ];
+    for ((name, other, thresholds), pair) in rows.into_iter().zip(medians.chunks(2)) {
+        let [ours, theirs] = [pair[0], pair[1]].map(|timing| gb_per_s(run.big_bytes, timing));
+        report.ratio(name, (ours, "GB/s"), format!("{other} {theirs:.2} GB/s"), ours / theirs, thresholds);
     }
     Ok(())
 }

@@ -1,4 +1,4 @@
-//! Many small files on a trusted network, beside an rsync daemon.
+//! Compares a transfer of many small files on a trusted network with an rsync daemon.
 
 use std::process::Command;
 
@@ -6,7 +6,7 @@ use velo_tests::content;
 
 use super::{NAME, Run, clear, cluster, get, writing};
 use crate::nodes::{pids, put};
-use crate::report::{Bars, Report};
+use crate::report::{Report, Thresholds};
 use crate::rounds::{Contender, remove, rounds};
 use crate::timing::timed;
 use crate::tools;
@@ -30,9 +30,9 @@ pub(super) fn row(report: &mut Report, run: &Run<'_>) -> anyhow::Result<()> {
     let id = put(&cluster.nodes[0], &source, &["--name", NAME])?;
     let (receiver, pids) = (&cluster.nodes[1], pids(&cluster.nodes));
     let by_get = || {
-        let taken = timed(&pids, || get(receiver, &dest));
+        let timing = timed(&pids, || get(receiver, &dest));
         clear(receiver, &id.to_string(), &dest);
-        taken
+        timing
     };
     let mut rsync = Command::new("rsync");
     rsync.arg("-a").arg(format!("rsync://{}/files/", daemon.address)).arg(&dest);
@@ -47,7 +47,7 @@ pub(super) fn row(report: &mut Report, run: &Run<'_>) -> anyhow::Result<()> {
         (ours, "s"),
         format!("rsync daemon {theirs:.2} s"),
         theirs / ours,
-        Bars::new(1.0, 2.0),
+        Thresholds::new(1.0, 2.0),
     );
     remove(&source);
     Ok(())

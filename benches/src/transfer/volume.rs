@@ -12,7 +12,7 @@ use crate::tools;
 #[derive(Clone, Copy)]
 pub(super) struct Kind {
     pub(super) name: &'static str,
-    /// What `statfs` reports.
+    /// Magic number that `statfs` reports.
     magic: u32,
     mkfs: &'static str,
 }
@@ -21,7 +21,7 @@ pub(super) const EXT4: Kind = Kind { name: "ext4", magic: 0xEF53, mkfs: "mkfs.ex
 /// `mkfs.xfs` enables reflinks by default.
 pub(super) const XFS: Kind = Kind { name: "XFS", magic: 0x5846_5342, mkfs: "mkfs.xfs" };
 
-/// The temporary directory if it has that kind, else a new file system in a file there.
+/// A temporary directory. If its file system is of another kind, a new one is mounted from a loop device.
 pub(super) struct Volume {
     folder: tempfile::TempDir,
     mounted: Option<PathBuf>,

@@ -1,4 +1,5 @@
-//! Pairs of images from a seed: a quarter each of zeros, text, compressible records and noise, and some pages that changed.
+//! Generates images from a seed (equal parts of zeros, text, compressible records and noise), and changes
+//! pages in them.
 
 use std::fs::File;
 use std::io::Write as _;
@@ -12,7 +13,7 @@ use rand::{Rng as _, RngExt as _, SeedableRng as _};
 
 /// Bytes in a page.
 pub const PAGE: usize = 4096;
-/// Pages in a cluster of changed ones.
+/// Number of consecutive changed pages in a cluster.
 const CLUSTER: usize = 64;
 const WORDS: &[&str] = &[
     "the",
@@ -41,7 +42,7 @@ const WORDS: &[&str] = &[
     "miss",
 ];
 
-/// Where the changed pages are.
+/// Distribution of the changed pages.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Pattern {
     /// Half of them in clusters of 64, the others anywhere.
@@ -81,13 +82,13 @@ fn fill(random: &mut SmallRng, kind: u32, page: &mut [u8]) {
 
 /// Writes the base.
 pub fn base(path: &Path, bytes: usize) -> anyhow::Result<()> {
-    // No version has this seed: its new noise would stand in the base already.
+    // No version may use this seed, or its new noise would already occur in the base.
     let mut random = SmallRng::seed_from_u64(0xba5e);
     let mut file = std::io::BufWriter::with_capacity(1 << 20, File::create(path)?);
     let (mut page, mut left, mut kind) = ([0; PAGE], 0, 0);
     for _ in 0..bytes / PAGE {
         if left == 0 {
-            // Files of up to 1 MiB stand side by side.
+            // Imitate consecutive files of up to 1 MiB.
             (left, kind) = (random.random_range(1..256), random.random_range(0..4));
         }
         left -= 1;
@@ -98,8 +99,7 @@ pub fn base(path: &Path, bytes: usize) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Writes the next version over a copy of the base: `percent` of the pages changed, half of those in fewer than 64 bytes. Gives the
-/// ranges that changed.
+/// Changes `percent` of the image's pages, half of them in fewer than 64 bytes. Returns the changed ranges.
 pub fn change(
     path: &Path,
     bytes: usize,
@@ -117,8 +117,8 @@ pub fn change(
     while count < wanted {
         let run = if count < clustered { CLUSTER } else { 1 };
         let first = random.random_range(0..pages / run) * run;
-        let most = run.min(wanted - count);
-        for page in &mut changed[first..first + most] {
+        let run_len = run.min(wanted - count);
+        for page in &mut changed[first..first + run_len] {
             count += usize::from(!std::mem::replace(page, true));
         }
     }

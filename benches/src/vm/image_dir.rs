@@ -1,4 +1,4 @@
-//! Where images are measured: a file system that shares extents, in memory, where this machine can have one.
+//! Provides an in-memory file system with reflinks for the images, if possible.
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -6,7 +6,7 @@ use std::process::Command;
 use crate::report::Report;
 use crate::tools;
 
-/// A directory for the images, which goes with the value.
+/// A directory for the images that is removed on drop.
 pub struct ImageDir {
     mounted: Option<PathBuf>,
     dir: PathBuf,
@@ -14,20 +14,20 @@ pub struct ImageDir {
 }
 
 impl ImageDir {
-    /// XFS over a file in memory; where that cannot be had, memory itself, which shares nothing.
+    /// Mounts XFS from a file in memory. Falls back to a plain temporary directory.
     pub fn new(report: &mut Report, bytes: u64) -> anyhow::Result<Self> {
         let memory = Path::new("/dev/shm");
         let scratch = if memory.is_dir() { tempfile::tempdir_in(memory)? } else { tempfile::tempdir()? };
         let (disk, dir) = (scratch.path().join("disk"), scratch.path().join("images"));
         std::fs::create_dir(&dir)?;
         std::fs::File::create(&disk)?.set_len(bytes)?;
-        let made = tools::run(Command::new("mkfs.xfs").arg("-q").arg(&disk))
+        let mount_result = tools::run(Command::new("mkfs.xfs").arg("-q").arg(&disk))
             .and_then(|()| tools::run(Command::new("mount").args(["-o", "loop"]).arg(&disk).arg(&dir)));
-        if made.is_err() {
+        if mount_result.is_err() {
             report.note("no XFS over a loop device (root, mkfs.xfs): the file system shares no extents");
             std::fs::remove_file(&disk)?;
         }
-        Ok(Self { mounted: made.is_ok().then(|| dir.clone()), dir, _scratch: scratch })
+        Ok(Self { mounted: mount_result.is_ok().then(|| dir.clone()), dir, _scratch: scratch })
     }
 
     /// The directory.

@@ -1,4 +1,4 @@
-//! Versions of an image: how long a delta takes to make and to apply, how large it is, and what the way between two nodes costs.
+//! The area `vm`: time to encode and apply an image delta, its size, and the cost of transferring it.
 
 mod image;
 mod image_dir;
@@ -19,7 +19,7 @@ use velo_files::cores::{Buffers, on_all_cores};
 use velo_files::{Encoding, New, Version, changed_pieces, encode};
 use velo_object::{Compression, PieceHasher};
 
-use crate::report::{Bars, Report};
+use crate::report::{Report, Thresholds};
 use crate::tools;
 use image::Pattern;
 use image_dir::ImageDir;
@@ -36,21 +36,22 @@ pub fn measure(report: &mut Report, quick: bool) -> anyhow::Result<()> {
     let dir = images.path();
     image::base(&dir.join("base"), bytes)?;
     let base = Version::hashed(File::open(dir.join("base"))?, THREADS, &|_| true)?;
-    // The next versions are copies of the base, as snapshots are: what the file system lets them share is not read. This shares nothing.
+    // New versions share extents with the base, as snapshots do, and the encoder skips shared extents. This
+    // copy shares none.
     tools::run(Command::new("cp").arg("--reflink=never").args([dir.join("base"), dir.join("apart")]))?;
-    let apart = File::open(dir.join("apart"))?;
-    let apart = Version::stored(apart, 0, base.named(), base.outboard().cloned())?;
+    let unshared = File::open(dir.join("apart"))?;
+    let unshared = Version::stored(unshared, 0, base.named(), base.outboard().cloned())?;
     for percent in [1, 5, 20] {
         if report.wants(&format!("{percent} % dirty")) {
             next_version(dir, bytes, percent, Pattern::Mixed)?;
-            against_others(report, &images, [&base, &apart], bytes, percent, rounds)?;
+            against_others(report, &images, [&base, &unshared], bytes, percent, rounds)?;
         }
     }
     if report.wants("finding") || report.wants("incremental id") {
         let dirty = next_version(dir, bytes, 1, Pattern::Clusters)?;
-        against_reading(report, dir, &apart, bytes, &dirty, rounds)?;
+        against_reading(report, dir, &unshared, bytes, &dirty, rounds)?;
     }
-    drop((base, apart));
+    drop((base, unshared));
     drop(images);
     nodes::measure(report, quick)
 }
@@ -68,7 +69,7 @@ fn next_version(
     Ok(dirty)
 }
 
-/// The least of some runs: what else happens on the machine only adds.
+/// Returns the minimum of several runs, because other load can only add time.
 fn least(rounds: usize, mut run: impl FnMut() -> anyhow::Result<f64>) -> anyhow::Result<f64> {
     let mut least = f64::INFINITY;
     for _ in 0..rounds {
@@ -78,12 +79,12 @@ fn least(rounds: usize, mut run: impl FnMut() -> anyhow::Result<f64>) -> anyhow:
 }
 
 fn seconds<T>(work: impl FnOnce() -> anyhow::Result<T>) -> anyhow::Result<f64> {
-    let began = Instant::now();
+    let started = Instant::now();
     black_box(work()?);
-    Ok(began.elapsed().as_secs_f64())
+    Ok(started.elapsed().as_secs_f64())
 }
 
-/// All of the next version against the base.
+/// Returns the options to encode all of `new` against `base`.
 fn encoding<'a>(base: &'a Version, new: &'a File) -> Encoding<'a> {
     Encoding {
         base,
@@ -104,9 +105,9 @@ fn ours(dir: &Path, base: &Version, rounds: usize) -> anyhow::Result<Pair> {
         least(rounds, || seconds(|| Ok(encode(&encoding, &mut File::create(&delta)?, &|_| true)?)))?;
     let delta_bytes = delta.metadata()?.len();
     let apply_s = least(rounds, || {
-        // As a node does it whose store has the base: the outboard is there, and is checked.
+        // As on a node that stores the base, the outboard exists and is checked.
         let stored = File::open(dir.join("base"))?;
-        let taken = seconds(|| {
+        let elapsed_s = seconds(|| {
             let mut version = Version::stored(stored, 0, base.named(), base.outboard().cloned())?;
             version.add(File::open(&delta)?, 0, delta_bytes)?;
             Ok(version.write(
@@ -115,9 +116,9 @@ fn ours(dir: &Path, base: &Version, rounds: usize) -> anyhow::Result<Pair> {
                 &|_| true,
             )?)
         })?;
-        ensure!(same(&out, &dir.join("new"))?, "the delta gives something else");
+        ensure!(same(&out, &dir.join("new"))?, "the delta does not reproduce the image");
         std::fs::remove_file(&out)?;
-        Ok(taken)
+        Ok(elapsed_s)
     })?;
     std::fs::remove_file(&delta)?;
     Ok(Pair { encode_s, apply_s, bytes: delta_bytes })
@@ -130,7 +131,7 @@ fn same(a: &Path, b: &Path) -> anyhow::Result<bool> {
 fn against_others(
     report: &mut Report,
     images: &ImageDir,
-    [base, apart]: [&Version; 2],
+    [base, unshared]: [&Version; 2],
     bytes: usize,
     percent: usize,
     rounds: usize,
@@ -139,68 +140,95 @@ fn against_others(
     let own = ours(dir, base, rounds)?;
     let new = File::open(dir.join("new"))?;
     let encode_only = |encoding: &Encoding<'_>| {
-        let began = Instant::now();
+        let started = Instant::now();
         let done = encode(encoding, &mut File::create(dir.join("delta"))?, &|_| true)?;
-        anyhow::Ok((began.elapsed().as_secs_f64(), done.delta_bytes))
+        anyhow::Ok((started.elapsed().as_secs_f64(), done.delta_bytes))
     };
-    let unshared_s = least(rounds, || Ok(encode_only(&encoding(apart, &new))?.0))?;
+    let unshared_s = least(rounds, || Ok(encode_only(&encoding(unshared, &new))?.0))?;
     let (zstd_s, zstd_bytes) =
         encode_only(&Encoding { compression: Compression::Zstd, ..encoding(base, &new) })?;
     std::fs::remove_file(dir.join("delta"))?;
     let (xdelta3, zstd) = (others::xdelta3(dir, bytes as u64)?, others::zstd(dir)?);
     let (qemu_img, rsync, cp) = (others::qemu_img(dir)?, others::rsync(dir)?, others::cp(dir)?);
     let row = |what: &str| format!("{what}, {percent} % dirty");
-    let in_all = |pair: Pair| pair.encode_s + pair.apply_s;
+    let total_s = |pair: Pair| pair.encode_s + pair.apply_s;
     let others = [("xdelta3 -1", xdelta3), ("zstd -3 --patch-from", zstd)];
     for (name, other) in others {
         let Some(other) = other else {
             report.note(format!("{name}: not installed"));
             continue;
         };
-        let taken = format!("{name} {:.2} s", other.encode_s);
+        let baseline = format!("{name} {:.2} s", other.encode_s);
         let ratio = other.encode_s / own.encode_s;
-        report.ratio(&row("encode"), (own.encode_s, "s"), taken.clone(), ratio, Bars::new(10.0, 15.0));
+        report.ratio(
+            &row("encode"),
+            (own.encode_s, "s"),
+            baseline.clone(),
+            ratio,
+            Thresholds::new(10.0, 15.0),
+        );
         if images.shares_extents() {
             let (row, ratio) = (row("encode, nothing shared with the base"), other.encode_s / unshared_s);
-            report.ratio(&row, (unshared_s, "s"), taken, ratio, Bars::NONE);
+            report.ratio(&row, (unshared_s, "s"), baseline, ratio, Thresholds::NONE);
         }
-        let taken = format!("{name} {:.2} s", in_all(other));
-        let ratio = in_all(other) / in_all(own);
-        report.ratio(&row("encode and apply"), (in_all(own), "s"), taken, ratio, Bars::new(5.0, 8.0));
+        let baseline = format!("{name} {:.2} s", total_s(other));
+        let ratio = total_s(other) / total_s(own);
+        report.ratio(
+            &row("encode and apply"),
+            (total_s(own), "s"),
+            baseline,
+            ratio,
+            Thresholds::new(5.0, 8.0),
+        );
     }
     if let Some(rsync) = rsync {
-        let taken = format!("rsync --inplace {rsync:.2} s");
-        let ratio = rsync / in_all(own);
-        report.ratio(&row("encode and apply"), (in_all(own), "s"), taken, ratio, Bars::new(4.0, 6.0));
+        let baseline = format!("rsync --inplace {rsync:.2} s");
+        let ratio = rsync / total_s(own);
+        report.ratio(
+            &row("encode and apply"),
+            (total_s(own), "s"),
+            baseline,
+            ratio,
+            Thresholds::new(4.0, 6.0),
+        );
     }
     if let Some(other) = qemu_img {
-        let taken =
-            format!("qemu-img rebase and convert {:.2} s, {:.1} MB", in_all(other), other.bytes as f64 / 1e6);
-        let ratio = in_all(other) / in_all(own);
-        report.ratio(&row("encode and apply"), (in_all(own), "s"), taken, ratio, Bars::NONE);
+        let baseline = format!(
+            "qemu-img rebase and convert {:.2} s, {:.1} MB",
+            total_s(other),
+            other.bytes as f64 / 1e6
+        );
+        let ratio = total_s(other) / total_s(own);
+        report.ratio(&row("encode and apply"), (total_s(own), "s"), baseline, ratio, Thresholds::NONE);
     }
     let floor = if images.shares_extents() { None } else { Some(1.0) };
-    let taken = format!("cp of the base {cp:.2} s");
-    report.ratio(&row("apply"), (own.apply_s, "s"), taken, cp / own.apply_s, Bars { floor, goal: None });
+    let baseline = format!("cp of the base {cp:.2} s");
+    report.ratio(
+        &row("apply"),
+        (own.apply_s, "s"),
+        baseline,
+        cp / own.apply_s,
+        Thresholds { floor, goal: None },
+    );
     if let Some((name, smallest)) = others
         .iter()
         .filter_map(|(name, pair)| pair.map(|pair| (name, pair.bytes)))
         .min_by_key(|(_, bytes)| *bytes)
     {
-        let taken = format!("{name} {:.2} MB", smallest as f64 / 1e6);
+        let baseline = format!("{name} {:.2} MB", smallest as f64 / 1e6);
         let (size, ratio) = (zstd_bytes as f64 / 1e6, smallest as f64 / zstd_bytes as f64);
-        let bars = Bars { floor: (percent < 20).then_some(1.0 / 1.05), goal: None };
-        report.ratio(&row("size with --compress zstd"), (size, "MB"), taken.clone(), ratio, bars);
+        let thresholds = Thresholds { floor: (percent < 20).then_some(1.0 / 1.05), goal: None };
+        report.ratio(&row("size with --compress zstd"), (size, "MB"), baseline.clone(), ratio, thresholds);
         report.stated(&row("encode with --compress zstd"), zstd_s, "s");
         let floor = (percent < 20).then_some(1.0 / 1.25);
         let ratio = smallest as f64 / own.bytes as f64;
-        let bars = Bars { floor, goal: floor.map(|_| 1.0) };
-        report.ratio(&row("size"), (own.bytes as f64 / 1e6, "MB"), taken, ratio, bars);
+        let thresholds = Thresholds { floor, goal: floor.map(|_| 1.0) };
+        report.ratio(&row("size"), (own.bytes as f64 / 1e6, "MB"), baseline, ratio, thresholds);
     }
     Ok(())
 }
 
-/// Against a loop that does no more than read both images, with as many threads.
+/// Compares with a loop that only reads both images, on the same number of threads.
 fn against_reading(
     report: &mut Report,
     dir: &Path,
@@ -240,21 +268,21 @@ fn against_reading(
         ("finding and encoding, 1 % dirty", finding, 1.5),
         ("the same with a dirty bitmap", by_bitmap, 0.15),
     ];
-    for (row, taken, most) in rows {
+    for (row, elapsed_s, max_ratio) in rows {
         report.ratio(
             row,
-            (taken * 1e3, "ms"),
+            (elapsed_s * 1e3, "ms"),
             against.clone(),
-            reading / taken,
-            Bars::new(1.0 / most, 1.0 / most),
+            reading / elapsed_s,
+            Thresholds::new(1.0 / max_ratio, 1.0 / max_ratio),
         );
     }
 
     let spent = AtomicU64::new(0);
     let hash = |hasher: &mut PieceHasher, part: &[u8]| {
-        let began = Instant::now();
+        let started = Instant::now();
         hasher.update(part);
-        spent.fetch_add(began.elapsed().as_nanos() as u64, Relaxed);
+        spent.fetch_add(started.elapsed().as_nanos() as u64, Relaxed);
     };
     let incremental = least(rounds, || {
         spent.store(0, Relaxed);
@@ -281,7 +309,7 @@ fn against_reading(
         (incremental * 1e3, "ms"),
         format!("a full hash {:.0} ms", full * 1e3),
         full / incremental,
-        Bars::new(10.0, 20.0),
+        Thresholds::new(10.0, 20.0),
     );
     Ok(())
 }

@@ -1,4 +1,4 @@
-//! Between two nodes: the bytes that an update takes on the wire, and a chain of versions.
+//! Measures image updates between two nodes: bytes on the wire, and fetching a long delta chain.
 
 use std::collections::HashMap;
 use std::path::Path;
@@ -9,7 +9,7 @@ use anyhow::{Context as _, ensure};
 use velo_tests::{Cluster, Node, Settings};
 
 use super::image::{self, Pattern};
-use crate::report::{Bars, Report};
+use crate::report::{Report, Thresholds};
 
 const MIB: usize = 1 << 20;
 /// Versions of the chain.
@@ -70,7 +70,7 @@ fn on_the_wire(report: &mut Report, cluster: &Cluster, bytes: usize) -> anyhow::
     let put = a.json(&["vm", "put", text(&path)?, "--base", "wire", "--name", "wire"]);
     let got = b.json(&["vm", "get", "wire", text(&dest)?]);
     let after = sent(&cluster.nodes)?;
-    ensure!(got["way"] == "deltas", "it came another way: {got}");
+    ensure!(got["way"] == "deltas", "the update did not use deltas: {got}");
     ensure!(
         before.keys().all(|socket| after.contains_key(socket)),
         "a connection ended meanwhile: measure again"
@@ -83,7 +83,7 @@ fn on_the_wire(report: &mut Report, cluster: &Cluster, bytes: usize) -> anyhow::
         (total as f64 / 1e6, "MB"),
         format!("the delta {:.2} MB", delta as f64 / 1e6),
         delta as f64 / total as f64,
-        Bars::new(1.0 / 1.02, 1.0),
+        Thresholds::new(1.0 / 1.02, 1.0),
     );
     for (name, seconds) in
         [("velo vm put, 1 % dirty", &put["seconds"]), ("velo vm get, 1 % dirty", &got["seconds"])]
@@ -94,9 +94,9 @@ fn on_the_wire(report: &mut Report, cluster: &Cluster, bytes: usize) -> anyhow::
     Ok(())
 }
 
-/// The most memory that a process has had, in MiB, and how long it took.
+/// Runs a command, and returns its peak memory in MiB and the elapsed seconds.
 fn watched(command: &mut Command) -> anyhow::Result<(f64, f64)> {
-    let began = Instant::now();
+    let started = Instant::now();
     let mut child = command.stdout(Stdio::null()).stderr(Stdio::null()).spawn()?;
     let status = format!("/proc/{}/status", child.id());
     let mut peak_kib = 0.0f64;
@@ -111,7 +111,7 @@ fn watched(command: &mut Command) -> anyhow::Result<(f64, f64)> {
         std::thread::sleep(Duration::from_millis(1));
     };
     ensure!(ended.success(), "{command:?}: {ended}");
-    Ok((peak_kib / 1024.0, began.elapsed().as_secs_f64()))
+    Ok((peak_kib / 1024.0, started.elapsed().as_secs_f64()))
 }
 
 fn over_a_chain(report: &mut Report, cluster: &Cluster, bytes: usize) -> anyhow::Result<()> {

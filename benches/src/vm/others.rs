@@ -1,4 +1,4 @@
-//! What others make of the same pair of images. Each gives the seconds to encode and to apply, and the size between.
+//! Runs other delta tools on the same pair of images.
 
 use std::path::Path;
 use std::process::Command;
@@ -8,24 +8,24 @@ use anyhow::Context as _;
 
 use crate::tools::{find, run};
 
-/// What a tool took.
+/// Times and delta size of one tool.
 #[derive(Debug, Clone, Copy)]
 pub struct Pair {
-    /// To make the delta.
+    /// Seconds to encode the delta.
     pub encode_s: f64,
-    /// To make the new version of the base and the delta.
+    /// Seconds to rebuild the new version from the base and the delta.
     pub apply_s: f64,
     /// The delta's size.
     pub bytes: u64,
 }
 
 fn seconds(work: impl FnOnce() -> anyhow::Result<()>) -> anyhow::Result<f64> {
-    let began = Instant::now();
+    let started = Instant::now();
     work()?;
-    Ok(began.elapsed().as_secs_f64())
+    Ok(started.elapsed().as_secs_f64())
 }
 
-/// Two commands, one after the other, with the delta between them.
+/// Times `encode` and `apply`, and removes their output.
 fn pair(encode: &mut Command, apply: &mut Command, delta: &Path, out: &Path) -> anyhow::Result<Pair> {
     let encode_s = seconds(|| run(encode))?;
     let bytes = delta.metadata().context("the delta")?.len();
@@ -73,22 +73,23 @@ pub fn qemu_img(dir: &Path) -> anyhow::Result<Option<Pair>> {
     pair(&mut encode, &mut apply, &delta, &out).map(Some)
 }
 
-/// `rsync --no-whole-file --inplace` over a copy of the base: seconds in all.
+/// Returns the seconds of `rsync --no-whole-file --inplace` onto a copy of the base.
 pub fn rsync(dir: &Path) -> anyhow::Result<Option<f64>> {
     let Some(program) = find("rsync") else { return Ok(None) };
     let (new, out) = (dir.join("new"), dir.join("out"));
     run(Command::new("cp").arg(dir.join("base")).arg(&out))?;
     let mut command = Command::new(program);
     command.args(["--no-whole-file", "--inplace", "--ignore-times"]).args([&new, &out]);
-    let taken = seconds(|| run(&mut command))?;
+    let elapsed_s = seconds(|| run(&mut command))?;
     std::fs::remove_file(&out)?;
-    Ok(Some(taken))
+    Ok(Some(elapsed_s))
 }
 
-/// `cp` of the base, which shares no extents.
+/// Returns the seconds to copy the base without reflinks.
 pub fn cp(dir: &Path) -> anyhow::Result<f64> {
     let out = dir.join("out");
-    let taken = seconds(|| run(Command::new("cp").arg("--reflink=never").arg(dir.join("base")).arg(&out)))?;
+    let elapsed_s =
+        seconds(|| run(Command::new("cp").arg("--reflink=never").arg(dir.join("base")).arg(&out)))?;
     std::fs::remove_file(&out)?;
-    Ok(taken)
+    Ok(elapsed_s)
 }

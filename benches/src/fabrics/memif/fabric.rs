@@ -1,4 +1,4 @@
-//! The packet fabric between the two ends: from region to region, and how long a small read takes.
+//! Runs the packet fabric over a memif: memory-to-memory throughput, and the latency of a small read.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -19,22 +19,22 @@ use super::{Figure, WARM_UP, Work, address};
 
 const SMALL_BYTES: u32 = 64;
 
-fn packet(port: DpdkPort, work: Work, supplies: bool) -> Packet<Ether<DpdkPort>> {
-    let (local, remote) = if supplies { (address(1), address(2)) } else { (address(2), address(1)) };
+fn packet(port: DpdkPort, work: Work, is_sender: bool) -> Packet<Ether<DpdkPort>> {
+    let (local, remote) = if is_sender { (address(1), address(2)) } else { (address(2), address(1)) };
     let neighbourhood = Neighbourhood::Own { prefix_bits: 24, gateway: None };
     let ether = Ether::new(port, EtherOptions { local, vlan: None, neighbourhood, ipv4_checksum: false });
     let ether = ether.expect("an address and a prefix");
     let datagram_max_bytes = ether.caps().datagram_max_bytes;
     let region = Arc::new(Region::new(COLD));
-    let options = EndpointOptions { seed: u64::from(supplies), ..EndpointOptions::default() };
+    let options = EndpointOptions { seed: u64::from(is_sender), ..EndpointOptions::default() };
     let mut packet = Packet::new(ether, Box::new(Inline::new(region)), options).expect("no descriptor");
     let protection = if work == Work::Sealed { SEALED } else { Protection::Trusted };
-    let role = if supplies { Role::Accepter } else { Role::Dialler };
+    let role = if is_sender { Role::Accepter } else { Role::Dialler };
     packet.add_path(path(role, remote, protection, datagram_max_bytes)).expect("its first path");
     packet
 }
 
-/// Serves without end.
+/// Serves reads until the process is killed.
 pub(super) fn supply(port: DpdkPort, work: Work) -> Figure {
     let (mut packet, mut done) = (packet(port, work, true), Vec::new());
     loop {
@@ -51,57 +51,60 @@ fn prove(packet: &mut Packet<Ether<DpdkPort>>, done: &mut Vec<Completion>) {
     done.clear();
 }
 
-/// Reads pieces for about so long.
-pub(super) fn take(port: DpdkPort, work: Work, time: Duration) -> Figure {
+/// Reads pieces for about `duration`.
+pub(super) fn take(port: DpdkPort, work: Work, duration: Duration) -> Figure {
     let (mut packet, mut done) = (packet(port, work, false), Vec::new());
     prove(&mut packet, &mut done);
     let mut target = Target::new(COLD).expect("memory");
     let mut read = |bytes: u64| read_all(&mut packet, &[PATH], bytes, &mut target).expect("all pieces");
-    // Fills caches and rings, and says how much so long is.
+    // The warm-up fills caches and rings, and estimates how many bytes fit into `duration`.
     let warm = 256 << 20;
     let rate = warm as f64 / read(warm);
-    let bytes = (rate * time.as_secs_f64()) as u64 >> 20 << 20;
+    let bytes = (rate * duration.as_secs_f64()) as u64 >> 20 << 20;
     let bytes = bytes.max(64 << 20);
     let seconds = read(bytes);
     Figure { bytes, count: bytes / BUFFER_BYTES as u64, seconds, ..Figure::default() }
 }
 
-/// Reads 64 bytes again and again for so long.
-pub(super) fn latency(port: DpdkPort, time: Duration) -> Figure {
+/// Repeats a read of 64 bytes for `duration`.
+pub(super) fn latency(port: DpdkPort, duration: Duration) -> Figure {
     let (mut packet, mut done) = (packet(port, Work::Latency, false), Vec::new());
     prove(&mut packet, &mut done);
     let pool = Pool::new(4 << 20).expect("memory");
     let mut buffer = pool.take();
-    let mut taken_ns: Vec<u32> = Vec::with_capacity(4 << 20);
-    let (began, mut figure) = (Instant::now(), Figure::default());
+    let mut latencies_ns: Vec<u32> = Vec::with_capacity(4 << 20);
+    let (started, mut measurement) = (Instant::now(), Figure::default());
     let mut tag = 0;
     loop {
-        let asked = Instant::now();
-        let buffer_now = buffer.take().expect("it came back");
-        let what = What::Blob;
-        let read = Read { tag, blob: REGION, what, offset_bytes: 0, len: SMALL_BYTES, buffer: buffer_now };
-        packet.post_read(1, read).expect("the only one");
-        let mut now = asked;
+        let requested_at = Instant::now();
+        let buffer_now = buffer.take().expect("the previous read returned the buffer");
+        let mode = What::Blob;
+        let read =
+            Read { tag, blob: REGION, what: mode, offset_bytes: 0, len: SMALL_BYTES, buffer: buffer_now };
+        packet.post_read(1, read).expect("no other read is outstanding");
+        let mut now = requested_at;
         while done.is_empty() {
             packet.poll(now, &mut done);
             now = Instant::now();
         }
-        let Some(Completion::Read { buffer: mut back, result, .. }) = done.pop() else { panic!("{done:?}") };
+        let Some(Completion::Read { buffer: mut returned, result, .. }) = done.pop() else {
+            panic!("{done:?}")
+        };
         assert_eq!(result, Ok(SMALL_BYTES));
-        back.set_len(BUFFER_BYTES);
-        buffer = Some(back);
+        returned.set_len(BUFFER_BYTES);
+        buffer = Some(returned);
         tag += 1;
-        if now - began > WARM_UP {
-            taken_ns.push((now - asked).as_nanos() as u32);
-            figure.bytes += u64::from(SMALL_BYTES);
+        if now - started > WARM_UP {
+            latencies_ns.push((now - requested_at).as_nanos() as u32);
+            measurement.bytes += u64::from(SMALL_BYTES);
         }
-        if now - began > WARM_UP + time || taken_ns.len() == taken_ns.capacity() {
-            figure.seconds = (now - began - WARM_UP).as_secs_f64();
-            figure.count = taken_ns.len() as u64;
-            taken_ns.sort_unstable();
-            figure.median_ns = f64::from(taken_ns[taken_ns.len() / 2]);
-            figure.p99_ns = f64::from(taken_ns[taken_ns.len() * 99 / 100]);
-            return figure;
+        if now - started > WARM_UP + duration || latencies_ns.len() == latencies_ns.capacity() {
+            measurement.seconds = (now - started - WARM_UP).as_secs_f64();
+            measurement.count = latencies_ns.len() as u64;
+            latencies_ns.sort_unstable();
+            measurement.median_ns = f64::from(latencies_ns[latencies_ns.len() / 2]);
+            measurement.p99_ns = f64::from(latencies_ns[latencies_ns.len() * 99 / 100]);
+            return measurement;
         }
     }
 }

@@ -1,4 +1,4 @@
-//! The bare port: frames in bursts, no protocol.
+//! The baseline for memif: bursts of frames without a protocol.
 
 use std::time::{Duration, Instant};
 
@@ -8,10 +8,10 @@ use velo_fabric::packet::port::ether::{FrameDeparture, FramePort};
 use super::super::region::Cold;
 use super::{Figure, WARM_UP};
 
-/// Ethernet, IPv4 and UDP: what is not copied, as a protocol would write it.
+/// Bytes of the Ethernet, IPv4 and UDP headers. They are written rather than copied, as in a protocol.
 const HEADERS: usize = 42;
 
-/// Sends frames without end, each filled from a cold region.
+/// Sends frames from a cold region until the process is killed.
 pub(super) fn supply(mut port: DpdkPort, frame_bytes: usize) -> Figure {
     let mut region = Cold::new().expect("memory");
     loop {
@@ -25,36 +25,36 @@ pub(super) fn supply(mut port: DpdkPort, frame_bytes: usize) -> Figure {
     }
 }
 
-/// Takes what comes for so long into a cold region.
-pub(super) fn take(mut port: DpdkPort, time: Duration) -> Figure {
+/// Receives frames into a cold region for `duration`.
+pub(super) fn take(mut port: DpdkPort, duration: Duration) -> Figure {
     let mut region = Cold::new().expect("memory");
-    let mut figure = Figure::default();
-    let mut began: Option<Instant> = None;
-    let mut turn = 0_u32;
+    let mut measurement = Figure::default();
+    let mut started: Option<Instant> = None;
+    let mut iteration = 0_u32;
     loop {
         let count = port.rx_burst(&mut |arrival| {
             let (headers, payload) = arrival.frame.split_at_mut(HEADERS.min(arrival.frame.len()));
             std::hint::black_box(headers[0]);
             region.next(payload.len()).copy_from_slice(payload);
-            figure.bytes += (headers.len() + payload.len()) as u64;
-            figure.count += 1;
+            measurement.bytes += (headers.len() + payload.len()) as u64;
+            measurement.count += 1;
         });
-        turn = turn.wrapping_add(1);
-        if count.expect("the device is there") == 0 && !turn.is_multiple_of(1_024) {
+        iteration = iteration.wrapping_add(1);
+        if count.expect("the device is there") == 0 && !iteration.is_multiple_of(1_024) {
             continue;
         }
-        if !turn.is_multiple_of(64) {
+        if !iteration.is_multiple_of(64) {
             continue;
         }
-        match began {
-            None if figure.count > 0 => began = Some(Instant::now()),
-            Some(at) if figure.seconds == 0.0 && at.elapsed() > WARM_UP => {
-                began = Some(Instant::now());
-                figure = Figure { seconds: f64::MIN_POSITIVE, ..Figure::default() };
+        match started {
+            None if measurement.count > 0 => started = Some(Instant::now()),
+            Some(at) if measurement.seconds == 0.0 && at.elapsed() > WARM_UP => {
+                started = Some(Instant::now());
+                measurement = Figure { seconds: f64::MIN_POSITIVE, ..Figure::default() };
             }
-            Some(at) if figure.seconds != 0.0 && at.elapsed() > time => {
-                figure.seconds = at.elapsed().as_secs_f64();
-                return figure;
+            Some(at) if measurement.seconds != 0.0 && at.elapsed() > duration => {
+                measurement.seconds = at.elapsed().as_secs_f64();
+                return measurement;
             }
             _ => {}
         }
