@@ -41,7 +41,7 @@ VALUES = {
 
 
 def manifests():
-    """Every manifest with where it comes from."""
+    """Yields every manifest with the name of its source."""
     with Chart.load(FOLDER) as chart:
         for name, values in VALUES.items():
             rendered = chart.render(values=values, name="velo", namespace="velo")
@@ -55,7 +55,7 @@ def manifests():
 
 
 def outdated():
-    """Images and charts of another version than the one in Cargo.toml."""
+    """Finds images and charts whose version differs from the one in Cargo.toml."""
     root = FOLDER.parents[2]
     version = tomllib.loads((root / "Cargo.toml").read_text())["workspace"]["package"]["version"]
     places = [FOLDER / "Chart.yaml", *FOLDER.glob("examples/*.yaml"), root / "docs/installation.md", root / "docs/operation.md"]

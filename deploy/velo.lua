@@ -1,10 +1,10 @@
--- A Wireshark dissector for the packet fabric of Velo, version 1 of its frames. What a field means stands in
+-- A Wireshark dissector for the packet fabric of Velo, version 1 of its frames. The fields are documented in
 -- dataplane/fabric/src/packet/protocol/frame/.
 --
 --   wireshark -X lua_script:deploy/velo.lua capture.pcap
 --   tshark    -X lua_script:deploy/velo.lua -r capture.pcap -V
 --
--- It finds the frames by how they look, on any UDP port. Of a sealed frame only the header can be shown, and of sealed data the fields.
+-- It detects frames heuristically on any UDP port. Sealed frames show only their header, and sealed data frames also their fields.
 
 local velo = Proto("velo", "Velo packet fabric")
 
@@ -61,7 +61,7 @@ velo.fields = fields
 local malformed = ProtoExpert.new("velo.malformed", "Not a frame of version 1", expert.group.MALFORMED, expert.severity.ERROR)
 velo.experts = { malformed }
 
--- One message at the beginning of buf: adds it to tree and returns its length, or nil.
+-- For each message type: its length, and a function that adds its fields to the tree.
 local layouts = {
     [1] = { 56, function(tree, buf)
         tree:add_le(f.what, buf(1, 1))
@@ -175,7 +175,7 @@ function velo.dissector(buf, pinfo, root)
     return len
 end
 
--- Version 1, a kind that exists, no flag that does not, zeroes where they must be, and a packet number.
+-- Heuristic: version 1, a known kind, no unknown flags, zeroes in reserved fields, and a packet number.
 local function looks_like_it(buf, pinfo, root)
     if buf:len() < 33 then return false end
     local kind = bit.band(buf(0, 1):uint(), 15)

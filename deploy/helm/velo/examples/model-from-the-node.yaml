@@ -1,5 +1,5 @@
-# Serves a model that the host's own node of Velo brings. Content that is on the host already, for another pod, is there at once.
-# The pod uses the host's network, because the node answers on the host's loopback only, and the group that may talk to it.
+# Serves a model that the host's Velo node fetches. Content that another pod on the host has used is available at once.
+# The pod uses the host's network, because the node listens only on loopback. It runs in the group that may use the node.
 apiVersion: v1
 kind: Pod
 metadata:

@@ -1,5 +1,5 @@
 # A pod with a node of its own, for clusters without the DaemonSet's host folders. It joins, runs beside the application for as
-# long as that runs (sidecar containers need Kubernetes 1.29), and gives to others what it has.
+# long as that runs (sidecar containers need Kubernetes 1.29), and serves its content to other nodes.
 apiVersion: v1
 kind: Pod
 metadata:

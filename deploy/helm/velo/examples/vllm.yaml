@@ -1,5 +1,5 @@
 # vLLM serves a model that the Velo node of its host has fetched. A second pod on the host, or a restarted one, finds the model in the store of the
-# node. The hosts need GPUs, and the chart must be installed. Before: `velo put ./llama-3 --name models/llama-3:prod` on any node, or name a URL
+# node. The hosts need GPUs, and the chart must be installed. First run `velo put ./llama-3 --name models/llama-3:prod` on any node, or name a URL
 # such as hf://ORG/MODEL in place of the name.
 apiVersion: apps/v1
 kind: Deployment
@@ -13,7 +13,7 @@ spec:
     metadata:
       labels: {app: vllm-llama}
     spec:
-      # The node answers on the loopback interface of its host. Two of these pods on one host would need the same port.
+      # The node listens on the loopback interface of its host. Two of these pods on one host would need the same port.
       hostNetwork: true
       dnsPolicy: ClusterFirstWithHostNet
       affinity:
@@ -28,7 +28,7 @@ spec:
           args: [get, --wait, 1h, "models/llama-3:prod", /models/llama-3]
           env:
             - {name: VELO_DATA_DIR, value: /var/lib/velo}
-          # The user and group that may talk to the node.
+          # The user and group that may use the node.
           securityContext:
             runAsNonRoot: true
             runAsUser: 7440

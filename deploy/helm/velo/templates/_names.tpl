@@ -18,7 +18,7 @@ capabilities: {drop: [ALL]}
 - {name: metrics, containerPort: {{ .Values.ports.metrics }}, protocol: TCP}
 {{- end }}
 {{- define "velo.probes" -}}
-# A first start after a crash looks through the whole store.
+# The first start after a crash scans the whole store.
 startupProbe:
   httpGet: {path: /readyz, port: metrics}
   periodSeconds: 5

@@ -60,7 +60,7 @@ spec:
             - name: VELO_NODE_NAME
               valueFrom: {fieldRef: {fieldPath: spec.nodeName}}
           resources: {{- toYaml .Values.csi.resources | nindent 12 }}
-          # Other pods see its mounts, which only privileged containers can arrange.
+          # Only privileged containers can propagate mounts to other pods.
           securityContext: {privileged: true, runAsUser: 0}
           volumeMounts:
             - {name: kubelet, mountPath: "{{ .Values.csi.kubelet }}", mountPropagation: Bidirectional}

@@ -43,7 +43,7 @@ spec:
       initContainers:
         - name: folder
           {{- include "velo.image" . | nindent 10 }}
-          # Not recursive: what is in it is the node's own already.
+          # Not recursive: the node's user already owns the contents.
           command: [chown, "{{ .Values.node.user }}:{{ .Values.node.user }}", /var/lib/velo{{ range .Values.node.disks }}, {{ quote . }}{{ end }}]
           securityContext:
             runAsUser: 0
@@ -57,7 +57,7 @@ spec:
             {{- end }}
         - name: join
           {{- include "velo.image" . | nindent 10 }}
-          # Does nothing where this host has joined before.
+          # Does nothing if this host has joined before.
           args: [cluster, join, "{{ .Release.Name }}-authority.{{ .Release.Namespace }}.svc:{{ .Values.ports.data }}"]
           env:
             - name: VELO_TOKEN
@@ -94,7 +94,7 @@ spec:
               {{- end }}
           securityContext:
             {{- if .Values.node.rdma }}
-            # A device of the host is opened, and memory is locked for it.
+            # RDMA opens a host device and locks memory.
             privileged: true
             runAsUser: 0
             {{- else }}

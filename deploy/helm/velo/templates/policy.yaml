@@ -9,7 +9,7 @@ spec:
     matchLabels: {{- include "velo.labels" . | nindent 6 }}
   policyTypes: [Ingress]
   ingress:
-    # Nodes know each other by certificates; those in the host's network come from the addresses of hosts.
+    # Nodes authenticate with certificates. Those in the host network connect from host addresses.
     - ports:
         - {port: {{ .Values.ports.data }}, protocol: TCP}
         - {port: {{ .Values.ports.data }}, protocol: UDP}

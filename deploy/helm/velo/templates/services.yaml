@@ -1,4 +1,4 @@
-# Where new nodes join, and where the authority's pod is found.
+# Address of the authority's pod, through which new nodes join.
 apiVersion: v1
 kind: Service
 metadata:
@@ -41,7 +41,7 @@ spec:
     - port: metrics
       interval: {{ .Values.serviceMonitor.interval }}
       relabelings:
-        # The rules and dashboards speak of the job `velo`, and of a node by its host.
+        # The rules and dashboards expect the job `velo`, and identify a node by its host.
         - {targetLabel: job, replacement: velo}
         - {sourceLabels: [__meta_kubernetes_pod_node_name], targetLabel: instance}
 {{- end }}
