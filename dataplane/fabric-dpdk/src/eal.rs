@@ -2,8 +2,8 @@
 
 use std::ffi::{c_char, c_int};
 use std::ptr;
-use std::sync::Mutex;
 
+use parking_lot::Mutex;
 use velo_fabric::packet::port::dpdk::table::LogFn;
 
 use crate::shim;
@@ -45,7 +45,7 @@ impl Eal {
 /// # Safety
 /// As there.
 pub(crate) unsafe extern "C" fn start(argc: c_int, argv: *const *const c_char, log: LogFn) -> c_int {
-    let mut started = STARTED.lock().unwrap_or_else(|poisoned| poisoned.into_inner());
+    let mut started = STARTED.lock();
     if started.is_some() {
         return ALREADY;
     }

@@ -4,9 +4,10 @@
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::io;
 use std::os::fd::BorrowedFd;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use parking_lot::Mutex;
 use velo_fabric::pool::Buffer;
 use velo_fabric::rdma::limits::{RECEIVES_PER_PATH, SENDS_PER_PATH};
 use velo_fabric::rdma::verbs::{Event, Lending, QueuePair, Span, Verbs, WorkError};
@@ -315,13 +316,9 @@ impl Network {
         Self(Arc::new(Mutex::new(net)))
     }
 
-    fn net(&self) -> MutexGuard<'_, State> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Adds a device.
     pub fn device(&self, lending: Lending, faults: Faults) -> Device {
-        let mut net = self.net();
+        let mut net = self.0.lock();
         net.devices.push(DeviceState {
             lending,
             faults,
@@ -336,7 +333,7 @@ impl Network {
 
     /// Connects two devices by a pair of queue pairs.
     pub fn connect(&self, a: &Device, b: &Device) -> (QueuePair, QueuePair) {
-        let mut net = self.net();
+        let mut net = self.0.lock();
         let (one, two) = (net.number() as u32, net.number() as u32);
         for (device, qp, peer) in [(a.device, one, (b.device, two)), (b.device, two, (a.device, one))] {
             let pair = Pair {
@@ -355,14 +352,14 @@ impl Network {
 
     /// Advances the time.
     pub fn advance(&self, now_ns: u64) {
-        let mut net = self.net();
+        let mut net = self.0.lock();
         net.now_ns = net.now_ns.max(now_ns);
         net.advance();
     }
 
     /// The time of the next event, if any.
     pub fn next_event(&self) -> Option<u64> {
-        let net = self.net();
+        let net = self.0.lock();
         let reports = net.devices.iter().filter_map(|device| device.reports.keys().next().map(|(at, _)| *at));
         let work = net.devices.iter().flat_map(|device| device.pairs.values());
         let work = work.filter_map(|pair| pair.queue.front().map(|(at, _)| *at));
@@ -376,7 +373,7 @@ impl Network {
 
     /// The addresses of all lent memory.
     pub fn lent(&self) -> BTreeSet<usize> {
-        let net = self.net();
+        let net = self.0.lock();
         net.devices.iter().flat_map(|device| device.loans.values()).map(|loan| loan.memory).collect()
     }
 }
@@ -396,12 +393,12 @@ impl State {
 impl Device {
     /// The clock of its host.
     pub fn clock(&self) -> Instant {
-        self.network.net().clock(self.device)
+        self.network.0.lock().clock(self.device)
     }
 
     /// The time of the network (ns) at which the clock of its host shows `moment`.
     pub fn network_time(&self, moment: Instant) -> u64 {
-        let net = self.network.net();
+        let net = self.network.0.lock();
         let shown = moment.saturating_duration_since(net.begun).as_nanos() as i128;
         let drift = i128::from(net.devices[self.device].faults.drift_ppm);
         (shown * 1_000_000 / (1_000_000 + drift)) as u64 + 1
@@ -409,11 +406,11 @@ impl Device {
 
     /// How many parts of its memory are lent.
     pub fn loans(&self) -> usize {
-        self.network.net().devices[self.device].loans.len()
+        self.network.0.lock().devices[self.device].loans.len()
     }
 
     fn post(&mut self, qp: QueuePair, work: Work) -> Result<(), Work> {
-        let mut net = self.network.net();
+        let mut net = self.network.0.lock();
         let at = net.completion_time(self.device, qp.0);
         let Some(pair) = net.devices[self.device].pairs.get_mut(&qp.0) else { return Err(work) };
         if pair.outstanding >= SENDS_PER_PATH || pair.retired {
@@ -431,7 +428,7 @@ impl Verbs for Device {
     }
 
     fn lending(&self) -> Lending {
-        self.network.net().devices[self.device].lending
+        self.network.0.lock().devices[self.device].lending
     }
 
     fn rate_bytes_per_s(&self) -> Option<u64> {
@@ -454,7 +451,7 @@ impl Verbs for Device {
     }
 
     fn lend(&mut self, qp: QueuePair, tag: u32, memory: &Buffer, len: u32) -> Option<Span> {
-        let mut net = self.network.net();
+        let mut net = self.network.0.lock();
         let (rkey, since_ns) = (net.number() as u32, net.now_ns);
         let device = &mut net.devices[self.device];
         if device.pairs.get(&qp.0).is_none_or(|pair| pair.retired) {
@@ -473,14 +470,14 @@ impl Verbs for Device {
     fn flush(&mut self) {}
 
     fn retire(&mut self, qp: QueuePair) {
-        self.network.net().retire(self.device, qp.0);
+        self.network.0.lock().retire(self.device, qp.0);
     }
 
     fn poll(&mut self, each: &mut dyn FnMut(Instant, Event<'_>)) -> usize {
         let (mut count, clock) = (0, self.clock());
         let mut each = |event: Event<'_>| each(clock, event);
         while count < RECEIVES_PER_PATH {
-            let mut net = self.network.net();
+            let mut net = self.network.0.lock();
             let now = net.now_ns;
             let device = &mut net.devices[self.device];
             if device.gone && !std::mem::replace(&mut device.removal_reported, true) {
@@ -529,7 +526,7 @@ impl Verbs for Device {
 /// As with a real device, dropping it destroys its queue pairs and ends its loans.
 impl Drop for Device {
     fn drop(&mut self) {
-        let mut net = self.network.net();
+        let mut net = self.network.0.lock();
         let device = &mut net.devices[self.device];
         device.loans.clear();
         device.pairs.clear();

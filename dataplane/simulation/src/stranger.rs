@@ -3,10 +3,11 @@
 use std::io;
 use std::net::SocketAddr;
 use std::os::fd::BorrowedFd;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::thread;
 use std::time::{Duration, Instant};
 
+use parking_lot::Mutex;
 use velo_fabric::packet::port::udp::{Udp, UdpOptions};
 use velo_fabric::packet::port::{Arrival, Departure, Ecn, Port, PortCaps, PortCounters};
 
@@ -23,7 +24,7 @@ pub struct Heard(Arc<Mutex<Vec<Vec<u8>>>>);
 impl Heard {
     /// Whether it is all that a stranger needs.
     pub fn is_enough(&self) -> bool {
-        self.0.lock().expect("nobody panics with it").len() >= OVERHEARD
+        self.0.lock().len() >= OVERHEARD
     }
 }
 
@@ -59,7 +60,7 @@ impl Port for Overheard {
         if *full {
             return port.rx_burst(each);
         }
-        let mut heard = heard.0.lock().expect("nobody panics with it");
+        let mut heard = heard.0.lock();
         *full = heard.len() >= OVERHEARD;
         port.rx_burst(&mut |arrival| {
             if heard.len() < OVERHEARD {
@@ -116,7 +117,7 @@ impl Stranger {
     /// # Panics
     /// Where there is none, or nothing was overheard.
     pub fn new(heard: &Heard) -> Self {
-        let heard = heard.0.lock().expect("nobody panics with it").clone();
+        let heard = heard.0.lock().clone();
         assert!(!heard.is_empty(), "nothing was overheard");
         let options = UdpOptions { offload: false, ..UdpOptions::default() };
         let port = Udp::bind("127.0.0.1:0".parse().expect("an address"), &options).expect("a socket");

@@ -7,10 +7,10 @@ use std::io::{self, Write};
 use std::os::unix::process::ExitStatusExt;
 use std::path::Path;
 use std::process::{Child, Command, ExitStatus, Stdio};
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::thread;
 use std::time::{Duration, Instant};
 
+use parking_lot::{Mutex, MutexGuard};
 use velo_fabric::packet::port::dpdk::{Device, Dpdk, DpdkError, DpdkOptions, DpdkPort, HugePages};
 
 pub mod echo;
@@ -157,7 +157,7 @@ impl HugePagesHeld {
     /// Pages of 2 MiB for `mb` megabytes; an error where they cannot be had.
     pub fn new(mb: u64) -> io::Result<Self> {
         static ALONE: Mutex<()> = Mutex::new(());
-        let held = Self { taken: mb / 2, _alone: ALONE.lock().unwrap_or_else(PoisonError::into_inner) };
+        let held = Self { taken: mb / 2, _alone: ALONE.lock() };
         let before = Self::pages()?;
         fs::write(Self::FILE, (before + held.taken).to_string())?;
         if Self::pages()? < before + held.taken {

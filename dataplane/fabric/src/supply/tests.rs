@@ -2,8 +2,9 @@ use std::fs::File;
 use std::io::Write as _;
 use std::ops::Range;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Condvar, Mutex};
 use std::time::{Duration, Instant};
+
+use parking_lot::{Condvar, Mutex};
 
 use super::*;
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
@@ -152,8 +153,7 @@ struct Gate {
 
 impl Serve for Gate {
     fn serve(&self, _: NodeId, _: &BlobId, _: What, _: Range<u64>) -> Result<Served, Refusal> {
-        let open = self.open.lock().unwrap();
-        drop(self.opened.wait_while(open, |open| !*open).unwrap());
+        self.opened.wait_while(&mut self.open.lock(), |open| !*open);
         Ok(Served { content: ServedContent::Bytes(vec![8; 100].into()), len: 10, lease: Box::new(()) })
     }
 
@@ -175,7 +175,7 @@ fn what_is_cancelled_counts_until_its_thread_has_finished() {
     let with_the_other = pool.counters().in_use;
 
     // The threads wait at the gate, and a failed assertion for the threads.
-    *gate.open.lock().unwrap() = true;
+    *gate.open.lock() = true;
     gate.opened.notify_all();
     assert_eq!(
         (its_share, with_the_other),

@@ -5,10 +5,11 @@ use std::collections::HashMap;
 use std::io::Write;
 use std::net::{TcpListener, TcpStream};
 use std::ops::Range;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
+use parking_lot::Mutex;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName};
 use velo_fabric::pool::{BUFFER_BYTES, Pool};
 use velo_fabric::tcp::{Tcp, TcpOptions, TcpPath, TlsKeys, prepare_client, prepare_server};
@@ -51,13 +52,13 @@ impl Source {
         file.write_all(&[0x55; 100]).unwrap();
         file.write_all(content).unwrap();
         let id = BlobId::of(content);
-        self.blobs.lock().unwrap().insert(id, (Arc::new(file), content.len() as u64, outboard.into()));
+        self.blobs.lock().insert(id, (Arc::new(file), content.len() as u64, outboard.into()));
         id
     }
 
     /// Cuts the file of a blob after so many bytes of content.
     pub fn cut(&self, blob: &BlobId, len: u64) {
-        self.blobs.lock().unwrap()[blob].0.set_len(100 + len).unwrap();
+        self.blobs.lock()[blob].0.set_len(100 + len).unwrap();
     }
 
     /// How many leases are out.
@@ -69,7 +70,7 @@ impl Source {
 impl Serve for Source {
     fn serve(&self, _peer: NodeId, blob: &BlobId, what: What, range: Range<u64>) -> Result<Served, Refusal> {
         self.asked.fetch_add(1, Ordering::Relaxed);
-        let blobs = self.blobs.lock().unwrap();
+        let blobs = self.blobs.lock();
         let (file, size, outboard) = blobs.get(blob).ok_or(Refusal::NotHere)?;
         let lease = Box::new(self.leases.clone());
         match what {

@@ -4,9 +4,10 @@ use std::collections::VecDeque;
 use std::io;
 use std::net::SocketAddr;
 use std::os::fd::BorrowedFd;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Instant;
 
+use parking_lot::Mutex;
 use velo_fabric::packet::port::{Arrival, Departure, Ecn, Port, PortCaps, PortCounters};
 use velo_fabric::packet::protocol::Timestamp;
 
@@ -96,16 +97,12 @@ impl SimulatedPort {
 
     /// Advances the network's time to `to`.
     pub fn advance(&self, to: Timestamp) {
-        self.lock().advance(to);
+        self.shared.lock().advance(to);
     }
 
     /// Gives access to the network.
     pub fn with_network<T>(&self, access: impl FnOnce(&mut Network) -> T) -> T {
-        access(&mut self.lock().network)
-    }
-
-    fn lock(&self) -> MutexGuard<'_, Shared> {
-        self.shared.lock().unwrap_or_else(PoisonError::into_inner)
+        access(&mut self.shared.lock().network)
     }
 }
 
@@ -126,27 +123,27 @@ impl Port for SimulatedPort {
     }
 
     fn local(&self) -> SocketAddr {
-        self.lock().network.address(self.host)
+        self.shared.lock().network.address(self.host)
     }
 
     fn rx_burst(&mut self, each: &mut dyn FnMut(Arrival<'_>)) -> io::Result<usize> {
         let index = self.host.index();
         let mut count = 0;
-        self.lock().catch_up();
+        self.shared.lock().catch_up();
         while count < BURST {
             // The lock is not held while `each` runs: it may send.
-            let Some(mut received) = self.lock().inboxes[index].pop_front() else { break };
+            let Some(mut received) = self.shared.lock().inboxes[index].pop_front() else { break };
             count += 1;
             self.counters.rx_datagrams += 1;
             self.counters.rx_bytes += received.bytes.len() as u64;
             each(Arrival { from: received.from, datagram: &mut received.bytes, ecn: received.ecn });
-            self.lock().spare.push(received.bytes);
+            self.shared.lock().spare.push(received.bytes);
         }
         Ok(count)
     }
 
     fn tx_burst(&mut self, fill: &mut dyn FnMut(&mut [u8]) -> Option<Departure>) -> io::Result<usize> {
-        let mut shared = self.shared.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut shared = self.shared.lock();
         shared.catch_up();
         let now = shared.network.now();
         let mut count = 0;
@@ -171,7 +168,7 @@ impl Port for SimulatedPort {
     }
 
     fn arm(&mut self) -> io::Result<bool> {
-        let mut shared = self.lock();
+        let mut shared = self.shared.lock();
         shared.catch_up();
         Ok(shared.inboxes[self.host.index()].is_empty())
     }

@@ -2,6 +2,8 @@
 
 use std::collections::VecDeque;
 
+use slab::Slab;
+
 use super::deadlines::Deadlines;
 use super::frame::{CloseReason, Header};
 use super::nonces::Nonces;
@@ -28,8 +30,7 @@ type Numbers<K> = NumberMap<K, u32>;
 /// and do what [`poll_event`](Self::poll_event) says. `now` never goes back from one call to the next.
 pub struct Endpoint {
     shared: Shared,
-    paths: Vec<Option<Box<Path>>>,
-    vacant: Vec<u32>,
+    paths: Slab<Box<Path>>,
     /// The place of every open path by its number in events, and of every path by its number on the wire.
     ids: Numbers<PathId>,
     numbers: Numbers<u32>,
@@ -63,8 +64,7 @@ impl Endpoint {
         };
         Self {
             shared,
-            paths: Vec::new(),
-            vacant: Vec::new(),
+            paths: Slab::new(),
             ids: Numbers::default(),
             numbers: Numbers::default(),
             last: (0, u32::MAX),
@@ -101,7 +101,7 @@ impl Endpoint {
     /// How a path is doing.
     pub fn path_info(&self, path: PathId) -> Option<PathInfo> {
         let place = *self.ids.get(&path)?;
-        Some(self.paths[place as usize].as_ref()?.info())
+        Some(self.paths.get(place as usize)?.info())
     }
 
     /// Adds a path, and begins to probe it. [`Event::Proven`] follows when it works; if nothing can be heard of the peer, nothing does.
@@ -125,16 +125,7 @@ impl Endpoint {
         }
         let nonces = Nonces::new(&self.nonce_key, number, id);
         let path = Box::new(Path::new(now.0, path, &self.shared.options, nonces));
-        let place = match self.vacant.pop() {
-            Some(place) => {
-                self.paths[place as usize] = Some(path);
-                place
-            }
-            None => {
-                self.paths.push(Some(path));
-                self.paths.len() as u32 - 1
-            }
-        };
+        let place = self.paths.insert(path) as u32;
         self.ids.insert(id, place);
         self.numbers.insert(number, place);
         self.shared.counters.fabric.paths_opened += 1;
@@ -153,7 +144,7 @@ impl Endpoint {
             && read.buffer.len() == read.len as usize
             && read.offset_bytes.checked_add(read.len.into()).is_some();
         let place = self.ids.get(&path).copied().filter(|_| fits);
-        let Some((place, to)) = place.and_then(|place| Some((place, self.paths[place as usize].as_mut()?)))
+        let Some((place, to)) = place.and_then(|place| Some((place, self.paths.get_mut(place as usize)?)))
         else {
             return Err(read);
         };
@@ -166,7 +157,7 @@ impl Endpoint {
     /// Ends a read, where it has not ended before, with [`crate::ReadError::Cancelled`].
     pub fn cancel(&mut self, now: Timestamp, path: PathId, tag: u64) {
         let Some(&place) = self.ids.get(&path) else { return };
-        if let Some(path) = &mut self.paths[place as usize] {
+        if let Some(path) = self.paths.get_mut(place as usize) {
             path.cancel(tag, &mut self.shared);
             self.settle(now.0, place);
         }
@@ -175,7 +166,7 @@ impl Endpoint {
     /// Closes a path: its reads end, and the peer is told.
     pub fn close(&mut self, now: Timestamp, path: PathId) {
         let Some(&place) = self.ids.get(&path) else { return };
-        if let Some(path) = &mut self.paths[place as usize] {
+        if let Some(path) = self.paths.get_mut(place as usize) {
             path.close(now.0, PathError::Local, Some(CloseReason::Done), &mut self.shared);
             self.settle(now.0, place);
         }
@@ -183,8 +174,8 @@ impl Endpoint {
 
     /// Nothing can be sent or received any more: closes all paths, tells no peer and keeps no deadline.
     pub fn abandon(&mut self, now: Timestamp) {
-        for place in 0..self.paths.len() {
-            let Some(path) = &mut self.paths[place] else { continue };
+        for place in 0..self.paths.capacity() {
+            let Some(path) = self.paths.get_mut(place) else { continue };
             path.close(now.0, PathError::Local, None, &mut self.shared);
             let id = path.id;
             if self.ids.get(&id) == Some(&(place as u32)) {
@@ -197,7 +188,7 @@ impl Endpoint {
     /// Gives what was asked for by [`Event::Ask`]. What is not needed any more is dropped.
     pub fn answer(&mut self, now: Timestamp, answer: Answer) {
         let Some(&place) = self.ids.get(&answer.id.path) else { return };
-        if let Some(path) = &mut self.paths[place as usize] {
+        if let Some(path) = self.paths.get_mut(place as usize) {
             path.answer(now.0, answer, &mut self.shared);
             self.settle(now.0, place);
         }
@@ -213,13 +204,13 @@ impl Endpoint {
     /// are not encrypted have such places. Stays the same until something has arrived.
     pub fn landing(&mut self) -> Option<Landing<'_>> {
         let place = self.last.1 as usize;
-        let (space, payload_bytes) = self.paths.get_mut(place)?.as_mut()?.landing()?;
+        let (space, payload_bytes) = self.paths.get_mut(place)?.landing()?;
         Some(Landing { head_bytes: limits::DATA_OVERHEAD_BYTES, payload_bytes, space })
     }
 
     /// Whether a datagram that begins with `head` is the `nth` of those that belong to [`landing`](Self::landing), if it is no longer.
     pub fn is_expected(&self, nth: usize, head: &[u8]) -> bool {
-        let path = self.paths.get(self.last.1 as usize).and_then(Option::as_ref);
+        let path = self.paths.get(self.last.1 as usize);
         path.is_some_and(|path| path.is_expected(nth, head))
     }
 
@@ -263,7 +254,7 @@ impl Endpoint {
             self.last = (header.path, place);
             place
         };
-        self.paths[place as usize].as_mut()?.handle(now.0, arrival, landed, &mut self.shared);
+        self.paths.get_mut(place as usize)?.handle(now.0, arrival, landed, &mut self.shared);
         Some(place)
     }
 
@@ -280,7 +271,7 @@ impl Endpoint {
             _ => self.grace_ns = None,
         }
         while let Some(place) = self.deadlines.take_due(now) {
-            let Some(path) = &mut self.paths[place as usize] else { continue };
+            let Some(path) = self.paths.get_mut(place as usize) else { continue };
             path.handle_timeout(now, &mut self.shared);
             if path.is_gone() {
                 self.remove(place);
@@ -321,7 +312,7 @@ impl Endpoint {
 
     /// The bytes of a tail, as long as nothing but [`poll_gather`](Self::poll_gather) has been called since; empty after that.
     pub fn tail(&self, tail: &Tail) -> &[u8] {
-        let path = self.paths.get((tail.of >> 16) as usize).and_then(Option::as_ref);
+        let path = self.paths.get((tail.of >> 16) as usize);
         path.map_or(&[], |path| path.tail(tail))
     }
 
@@ -330,7 +321,7 @@ impl Endpoint {
             self.release(now);
         }
         while let Some(&place) = self.ready.front() {
-            let Some(path) = &mut self.paths[place as usize] else {
+            let Some(path) = self.paths.get_mut(place as usize) else {
                 self.ready.pop_front();
                 continue;
             };
@@ -367,7 +358,7 @@ impl Endpoint {
             return;
         }
         while let Some(place) = self.held_back.pop_front() {
-            let Some(path) = &mut self.paths[place as usize] else { continue };
+            let Some(path) = self.paths.get_mut(place as usize) else { continue };
             path.held_back = false;
             path.let_go();
             if !path.has_work(now) {
@@ -388,7 +379,7 @@ impl Endpoint {
 
     /// After anything that a path was told.
     fn settle(&mut self, now: u64, place: u32) {
-        let Some(path) = &mut self.paths[place as usize] else { return };
+        let Some(path) = self.paths.get_mut(place as usize) else { return };
         if path.is_closing() && self.ids.get(&path.id) == Some(&place) {
             self.ids.remove(&path.id);
         }
@@ -405,14 +396,13 @@ impl Endpoint {
     }
 
     fn remove(&mut self, place: u32) {
-        let Some(path) = self.paths[place as usize].take() else { return };
+        let Some(path) = self.paths.try_remove(place as usize) else { return };
         self.numbers.remove(&path.number);
         self.last = (0, u32::MAX);
         self.deadlines.clear(place);
         // Its places in the queues must not be another's.
         self.ready.retain(|other| *other != place);
         self.held_back.retain(|other| *other != place);
-        self.vacant.push(place);
     }
 }
 

@@ -4,9 +4,11 @@ use std::collections::{BTreeMap, VecDeque};
 use std::ffi::{CStr, c_char, c_int, c_void};
 use std::os::fd::{AsRawFd, OwnedFd};
 use std::ptr;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Condvar, Mutex};
 use std::time::Duration;
+
+use parking_lot::{Condvar, Mutex};
 
 use super::{Device, DevicePort, Plugin, RdmaError};
 use crate::rdma::table::{
@@ -59,7 +61,7 @@ impl Fake {
             windows: Default::default(),
             descriptor: rustix::event::eventfd(0, rustix::event::EventfdFlags::CLOEXEC).unwrap(),
         });
-        FAKES.lock().unwrap().insert(name.to_owned(), fake.clone());
+        FAKES.lock().insert(name.to_owned(), fake.clone());
         fake
     }
 
@@ -73,22 +75,22 @@ impl Fake {
 
     /// What is registered now.
     pub(super) fn live(&self) -> Vec<Registration> {
-        self.registrations.lock().unwrap().live.clone()
+        self.registrations.lock().live.clone()
     }
 
     /// How many registrations went on at once.
     pub(super) fn most_at_once(&self) -> usize {
-        self.registrations.lock().unwrap().most_at_once
+        self.registrations.lock().most_at_once
     }
 
     /// The registration after so many more fails.
     pub(super) fn fail(&self, after: usize, error: c_int) {
-        let mut registrations = self.registrations.lock().unwrap();
+        let mut registrations = self.registrations.lock();
         registrations.fails = Some((registrations.begun + after, error));
     }
 
     pub(super) fn say(&self, kind: u32) {
-        self.said.lock().unwrap().push_back(Async { kind, number: 0 });
+        self.said.lock().push_back(Async { kind, number: 0 });
     }
 
     /// From now on its completion queue is never empty.
@@ -108,7 +110,7 @@ impl Fake {
     }
 
     fn register(&self, registration: Registration) -> Result<(), c_int> {
-        let mut registrations = self.registrations.lock().unwrap();
+        let mut registrations = self.registrations.lock();
         let nth = registrations.begun;
         registrations.begun += 1;
         registrations.inside += 1;
@@ -116,10 +118,7 @@ impl Fake {
         self.more.notify_all();
         // Long enough for the others to come, if they do.
         let cores = std::thread::available_parallelism().map_or(1, usize::from);
-        let (mut registrations, _) = self
-            .more
-            .wait_timeout_while(registrations, Duration::from_millis(50), |now| now.inside < cores)
-            .unwrap();
+        self.more.wait_while_for(&mut registrations, |now| now.inside < cores, Duration::from_millis(50));
         registrations.inside -= 1;
         match registrations.fails {
             Some((at, error)) if at == nth => Err(-error),
@@ -141,7 +140,7 @@ unsafe fn fake<'a, H>(handle: *mut H) -> &'a Fake {
 unsafe extern "C" fn open(name: *const c_char, _: u32, answer: *mut DeviceAnswer) -> *mut DeviceHandle {
     // SAFETY: the table's contract.
     let (name, answer) = unsafe { (CStr::from_ptr(name), &mut *answer) };
-    let fake = FAKES.lock().unwrap()[name.to_str().unwrap()].clone();
+    let fake = FAKES.lock()[name.to_str().unwrap()].clone();
     let windows = u32::from(fake.windows[0].load(Ordering::Relaxed));
     *answer =
         DeviceAnswer { completions_max: 1 << 20, active: 1, ethernet: 1, windows, ..DeviceAnswer::default() };
@@ -177,7 +176,7 @@ unsafe extern "C" fn register(
 unsafe extern "C" fn deregister(region: *mut RegionHandle) -> c_int {
     // SAFETY: made by `register`.
     let region = unsafe { Box::from_raw(region.cast::<FakeRegion>()) };
-    let live = &mut region.0.registrations.lock().unwrap().live;
+    let live = &mut region.0.registrations.lock().live;
     live.swap_remove(live.iter().position(|live| *live == region.1).expect("it is deregistered once"));
     0
 }
@@ -218,7 +217,7 @@ unsafe extern "C" fn arm(_: *mut QueueHandle) -> c_int {
 unsafe extern "C" fn take_async(device: *mut DeviceHandle, to: *mut Async) -> c_int {
     // SAFETY: an open fake, and room for what it says.
     unsafe {
-        let Some(said) = fake(device).said.lock().unwrap().pop_front() else { return 0 };
+        let Some(said) = fake(device).said.lock().pop_front() else { return 0 };
         *to = said;
     }
     1

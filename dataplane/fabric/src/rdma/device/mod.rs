@@ -24,8 +24,10 @@ pub use route::{Address, AddressKind, addresses, addresses_of, is_active, reachi
 use std::ffi::CString;
 use std::path::{Path, PathBuf};
 use std::ptr::NonNull;
+use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
-use std::sync::{Arc, Mutex};
+
+use parking_lot::Mutex;
 
 use super::table::{ABI, DeviceAnswer, DeviceHandle, End, PairRequest, SYMBOL, Table};
 use super::verbs::Lending;
@@ -203,7 +205,7 @@ fn makes_windows(table: &Table, device: NonNull<DeviceHandle>) -> bool {
 
 impl Drop for Shared {
     fn drop(&mut self) {
-        self.regions.get_mut().unwrap_or_else(std::sync::PoisonError::into_inner).clear();
+        self.regions.get_mut().clear();
         // SAFETY: opened in `Device::open`; all that was made of it held a clone, so nothing is left.
         unsafe { (self.table.close)(self.handle.as_ptr()) };
     }

@@ -3,7 +3,8 @@
 
 use std::collections::HashSet;
 use std::ptr::NonNull;
-use std::sync::{Mutex, MutexGuard, PoisonError};
+
+use parking_lot::{Mutex, MutexGuard};
 
 use super::{Device, Shared};
 use crate::rdma::limits::{RECEIVES_PER_PATH, SENDS_PER_PATH};
@@ -35,7 +36,7 @@ impl Queue {
     }
 
     pub(super) fn expected(&self) -> MutexGuard<'_, HashSet<u32>> {
-        self.expected.lock().unwrap_or_else(PoisonError::into_inner)
+        self.expected.lock()
     }
 
     pub(super) fn owner(&self) -> &Device {

@@ -3,8 +3,8 @@
 
 use std::ffi::c_int;
 use std::ptr::NonNull;
+use std::sync::Arc;
 use std::sync::atomic::Ordering;
-use std::sync::{Arc, PoisonError};
 use std::thread;
 use std::time::{Duration, Instant};
 
@@ -112,7 +112,7 @@ impl Device {
         }
         let (bytes, regions, took) = (len as u64, made.len(), begun.elapsed());
         let registered = Registered { bytes, regions, took, on_demand: more & REGION_ON_DEMAND != 0 };
-        let mut regions = self.shared.regions.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut regions = self.shared.regions.lock();
         regions.extend(made.into_iter().map(Arc::new));
         Ok(registered)
     }
@@ -128,7 +128,7 @@ impl Device {
 
     /// All regions there are now.
     pub(super) fn regions(&self) -> Vec<Arc<Region>> {
-        self.shared.regions.lock().unwrap_or_else(PoisonError::into_inner).clone()
+        self.shared.regions.lock().clone()
     }
 }
 
@@ -141,7 +141,7 @@ impl Shared {
     /// What an error of something that locks `len` more bytes means.
     pub(super) fn cannot_lock(&self, len: usize, stage: &'static str, error: c_int) -> RdmaError {
         let limit = rustix::process::getrlimit(rustix::process::Resource::Memlock).current;
-        let held = self.regions.lock().unwrap_or_else(PoisonError::into_inner);
+        let held = self.regions.lock();
         let held: usize = held.iter().map(|region| region.len).sum();
         let wanted = self.to_lock.load(Ordering::Relaxed).max((held + len) as u64);
         too_much(&self.port.device, wanted, limit, error)

@@ -3,7 +3,8 @@
 
 use std::collections::VecDeque;
 use std::ffi::c_char;
-use std::sync::Mutex;
+
+use parking_lot::Mutex;
 
 /// Lines that are kept.
 const KEPT: usize = 8;
@@ -14,7 +15,7 @@ static LAST: Mutex<VecDeque<String>> = Mutex::new(VecDeque::new());
 
 /// The last lines at the level of a warning or worse.
 pub(super) fn last() -> Vec<String> {
-    LAST.lock().unwrap_or_else(|poisoned| poisoned.into_inner()).iter().cloned().collect()
+    LAST.lock().iter().cloned().collect()
 }
 
 /// [`LogFn`](super::table::LogFn).
@@ -36,7 +37,7 @@ pub(super) unsafe extern "C" fn take(level: u32, text: *const c_char, len: usize
             _ => tracing::debug!(target: "dpdk", "{line}"),
         }
         if level <= 5 {
-            let mut last = LAST.lock().unwrap_or_else(|poisoned| poisoned.into_inner());
+            let mut last = LAST.lock();
             if last.len() == KEPT {
                 last.pop_front();
             }

@@ -165,7 +165,7 @@ impl Follower {
             return Ok(None);
         };
         let state = self.netlink.neighbour(self.interface, hop)?;
-        if asked && !state.sure {
+        if asked && !state.confirmed {
             // Refused without the privilege to change the table; then it is known once the kernel itself talks to it.
             let _ = self.netlink.use_neighbour(self.interface, hop);
         }

@@ -2,8 +2,9 @@
 
 use std::cell::RefCell;
 use std::collections::VecDeque;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 
+use parking_lot::Mutex;
 use proptest::prelude::*;
 
 use super::*;
@@ -264,7 +265,7 @@ impl FramePort for Wire {
         }
     }
     fn rx_burst(&mut self, each: &mut dyn FnMut(FrameArrival<'_>)) -> io::Result<usize> {
-        let heard: Vec<_> = self.heard.lock().unwrap().drain(..).collect();
+        let heard: Vec<_> = self.heard.lock().drain(..).collect();
         let count = heard.len();
         for mut frame in heard {
             each(FrameArrival { frame: &mut frame, checksum: Verdict::Unknown });
@@ -277,13 +278,13 @@ impl FramePort for Wire {
             let mut space = vec![0xdd; 1514];
             let Some(sent) = fill(&mut space) else { break };
             space.truncate(sent.len);
-            self.said.lock().unwrap().push_back(space);
+            self.said.lock().push_back(space);
             count += 1;
         }
         Ok(count)
     }
     fn arm(&mut self) -> io::Result<bool> {
-        Ok(self.heard.lock().unwrap().is_empty())
+        Ok(self.heard.lock().is_empty())
     }
     fn descriptor(&self) -> Option<BorrowedFd<'_>> {
         None
@@ -350,7 +351,7 @@ fn what_goes_farther_goes_to_the_gateway() {
     let (wire, other) = Wire::pair();
     let mut alone = Ether::new(wire, own("10.0.0.1:4000", None)).unwrap();
     assert!(!send(&mut alone, far, b"x"));
-    assert!(other.heard.lock().unwrap().is_empty(), "there is nobody to ask for");
+    assert!(other.heard.lock().is_empty(), "there is nobody to ask for");
 
     let (wire, other) = Wire::pair();
     let mut port = Ether::new(wire, own("10.0.0.1:4000", Some("10.0.0.2"))).unwrap();
@@ -359,7 +360,7 @@ fn what_goes_farther_goes_to_the_gateway() {
     receive(&mut gateway);
     receive(&mut port);
     assert!(send(&mut port, far, b"x"));
-    let frame = gateway.frames.heard.lock().unwrap().pop_front().unwrap();
+    let frame = gateway.frames.heard.lock().pop_front().unwrap();
     assert_eq!(frame[..6], OTHER_MAC.0);
     assert_eq!(frame[30..34], [192, 168, 7, 7]);
     assert!(!send(&mut port, "[fd00::2]:1".parse().unwrap(), b"x"), "another family");
@@ -380,11 +381,11 @@ fn a_flood_of_questions_is_answered_within_bounds() {
     let asker = headers("10.0.0.2:1", OTHER_MAC, None);
     let question = discovery::ask(&asker, "10.0.0.1".parse().unwrap()).unwrap();
     for _ in 0..1000 {
-        other.said.lock().unwrap().push_back(question.as_bytes().to_vec());
+        other.said.lock().push_back(question.as_bytes().to_vec());
     }
     receive(&mut port);
     assert_eq!(port.shorts.len(), 0);
-    assert_eq!(other.heard.lock().unwrap().len(), SHORTS);
+    assert_eq!(other.heard.lock().len(), SHORTS);
     assert_eq!(port.counters().rx_dropped, 1000 - SHORTS as u64);
 }
 
