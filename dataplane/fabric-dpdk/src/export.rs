@@ -25,11 +25,19 @@ pub static velo_dpdk_v3: Table = Table {
     queue,
     link,
     statistics,
-    rx_burst: of_queue(shim::velo_rx_burst),
-    alloc: of_queue(shim::velo_alloc),
-    tx_burst: of_queue(shim::velo_tx_burst),
-    free: of_queue_silent(shim::velo_free),
+    rx_burst: of_queue(velo_rx_burst),
+    alloc: of_queue(velo_alloc),
+    tx_burst: of_queue(velo_tx_burst),
+    free: of_queue_silent(velo_free),
 };
+
+// The burst functions of the C shim, which only the table refers to.
+unsafe extern "C" {
+    fn velo_rx_burst(queue: *mut Queue, frames: *mut Frame, count: u32) -> u32;
+    fn velo_tx_burst(queue: *mut Queue, frames: *mut Frame, count: u32) -> u32;
+    fn velo_alloc(queue: *mut Queue, frames: *mut Frame, count: u32) -> u32;
+    fn velo_free(queue: *mut Queue, frames: *mut Frame, count: u32);
+}
 
 type OfQueue<Q, R> = unsafe extern "C" fn(*mut Q, *mut Frame, u32) -> R;
 

@@ -2,9 +2,7 @@
 
 use std::ffi::{c_char, c_int};
 
-use velo_fabric::packet::port::dpdk::table::{Frame, LinkAnswer, LogFn, PortAnswer, PortRequest, Statistics};
-
-use crate::port::Queue;
+use velo_fabric::packet::port::dpdk::table::{LinkAnswer, LogFn, PortAnswer, PortRequest, Statistics};
 
 /// `struct rte_mempool`.
 #[repr(C)]
@@ -44,8 +42,4 @@ unsafe extern "C" {
     pub(crate) fn velo_port_close(port: u16, started: c_int);
     pub(crate) fn velo_port_link(port: u16, link: *mut LinkAnswer);
     pub(crate) fn velo_port_statistics(port: u16, statistics: *mut Statistics);
-    pub(crate) fn velo_rx_burst(queue: *mut Queue, frames: *mut Frame, count: u32) -> u32;
-    pub(crate) fn velo_tx_burst(queue: *mut Queue, frames: *mut Frame, count: u32) -> u32;
-    pub(crate) fn velo_alloc(queue: *mut Queue, frames: *mut Frame, count: u32) -> u32;
-    pub(crate) fn velo_free(queue: *mut Queue, frames: *mut Frame, count: u32);
 }

@@ -15,11 +15,13 @@ pub mod device;
 mod fabric;
 pub mod limits;
 pub mod message;
+mod options;
 mod path;
 mod provider;
 mod reader;
 pub mod table;
 pub mod verbs;
 
-pub use fabric::{AddPathError, NewPath, Rdma, RdmaCounters, RdmaOptions};
+pub use fabric::Rdma;
+pub use options::{AddPathError, NewPath, RdmaCounters, RdmaOptions};
 pub use verbs::Verbs;

@@ -9,9 +9,9 @@ use velo_object::NodeId;
 
 use super::limits::READS_PER_PATH;
 use super::message::{AskMessage, Grant, Message};
-use super::reader::each;
 use super::verbs::{Lending, QueuePair, Verbs};
 use super::{RdmaCounters, RdmaOptions};
+use crate::bits::set_bits;
 use crate::pool::BUFFER_BYTES;
 use crate::supply::{Answer, Ask, Loaded, LoadedBytes, ServeId, Supply};
 use crate::{PathId, ProtocolError, Refusal};
@@ -234,7 +234,7 @@ impl Provider {
         now: Instant,
         counters: &mut RdmaCounters,
     ) -> Result<(), &'static str> {
-        for index in each(self.lent) {
+        for index in set_bits(self.lent) {
             if self.slots[index].due > now {
                 continue;
             }
@@ -252,7 +252,7 @@ impl Provider {
     }
 
     pub(super) fn next_timeout(&self) -> Option<Instant> {
-        each(self.lent).map(|index| self.slots[index].due).min()
+        set_bits(self.lent).map(|index| self.slots[index].due).min()
     }
 
     /// Takes back and refuses as much as there is room for.
@@ -263,7 +263,7 @@ impl Provider {
         verbs: &mut dyn Verbs,
         desk: &mut Desk<'_>,
     ) {
-        for index in each(self.revoke) {
+        for index in set_bits(self.revoke) {
             if !verbs.revoke(qp, index as u32) {
                 return;
             }
@@ -274,7 +274,7 @@ impl Provider {
                 other => other,
             };
         }
-        for index in each(self.refuse) {
+        for index in set_bits(self.refuse) {
             let State::Refused(reason) = self.slots[index].state else { continue };
             let refuse = Message::Refuse { slot: index as u16, read: self.slots[index].read, why: reason };
             if !verbs.send(qp, refuse.encode().as_ref()) {
@@ -288,7 +288,7 @@ impl Provider {
 
     /// Lends as much as there is room for and the peer may have.
     pub(super) fn lend(&mut self, now: Instant, qp: QueuePair, verbs: &mut dyn Verbs, desk: &mut Desk<'_>) {
-        for index in each(self.lend) {
+        for index in set_bits(self.lend) {
             if desk.lent.get(&desk.peer).is_some_and(|lent| *lent >= self.lent_max) {
                 return;
             }

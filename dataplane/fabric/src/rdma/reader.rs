@@ -8,6 +8,7 @@ use super::RdmaCounters;
 use super::limits::{LEASE_MARGIN_PART, LEASE_MAX, LEASES_PER_READ, READS_PER_PATH};
 use super::message::{AskMessage, Grant, Message};
 use super::verbs::{QueuePair, Span, Verbs, WorkError};
+use crate::bits::set_bits;
 use crate::pool::Buffer;
 use crate::{Completion, PathId, ProtocolError, Read, ReadError, Refusal, What};
 
@@ -79,14 +80,6 @@ pub(super) struct Reader {
     progress: Instant,
 }
 
-pub(super) fn each(mut mask: u64) -> impl Iterator<Item = usize> {
-    std::iter::from_fn(move || {
-        let slot = (mask != 0).then(|| mask.trailing_zeros() as usize)?;
-        mask &= mask - 1;
-        Some(slot)
-    })
-}
-
 impl Reader {
     pub(super) fn new(now: Instant) -> Self {
         let slots = std::array::from_fn(|_| Slot::default());
@@ -106,7 +99,7 @@ impl Reader {
         if self.fresh != 0 && self.fresh == self.active {
             self.progress = now;
         }
-        for slot in each(std::mem::take(&mut self.fresh)) {
+        for slot in set_bits(std::mem::take(&mut self.fresh)) {
             if let Some(reading) = &mut self.slots[slot].reading {
                 reading.asked = now;
             }
@@ -150,7 +143,7 @@ impl Reader {
     }
 
     fn find(&self, tag: u64) -> Option<usize> {
-        each(self.active)
+        set_bits(self.active)
             .find(|slot| self.slots[*slot].reading.as_ref().is_some_and(|reading| reading.tag == tag))
     }
 
@@ -166,7 +159,7 @@ impl Reader {
 
     /// Ends all reads of which the device has no buffer; those of which it has one end when it gives it back.
     pub(super) fn fail(&mut self, error: ReadError, desk: &mut Desk<'_>) {
-        for slot in each(self.active) {
+        for slot in set_bits(self.active) {
             let reading = self.slots[slot].reading.as_ref();
             if reading.is_some_and(|reading| !matches!(reading.state, State::Reading { .. })) {
                 self.finish(slot, Err(error), desk);
@@ -310,14 +303,14 @@ impl Reader {
         verbs: &mut dyn Verbs,
         desk: &mut Desk<'_>,
     ) {
-        for slot in each(self.end) {
+        for slot in set_bits(self.end) {
             let end = Message::End { slot: slot as u16, read: self.slots[slot].ended };
             if !verbs.send(qp, end.encode().as_ref()) {
                 return;
             }
             self.end &= !(1 << slot);
         }
-        for slot in each(self.granted) {
+        for slot in set_bits(self.granted) {
             let Some(reading) = &mut self.slots[slot].reading else { continue };
             let State::Granted { span, until } = reading.state else { continue };
             if now >= until {
@@ -333,7 +326,7 @@ impl Reader {
             self.granted &= !(1 << slot);
         }
         // After the ENDs: the slot's last read has ended.
-        for slot in each(self.ask & !self.end) {
+        for slot in set_bits(self.ask & !self.end) {
             let Slot { reading: Some(reading), number, .. } = &self.slots[slot] else { continue };
             let ask = Message::Ask(AskMessage {
                 slot: slot as u16,

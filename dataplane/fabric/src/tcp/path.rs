@@ -10,8 +10,9 @@ use rustix::net::{SendFlags, send};
 use velo_object::NodeId;
 
 use super::incoming::{Event, Incoming};
-use super::outgoing::{Next, Outgoing};
-use super::sealed::{CARRY_BYTES, Chunks, Tls};
+use super::outgoing::{Next, Outgoing, copy_served};
+use super::record::{self, CONTENT_BYTES, HEADER_BYTES, OVERHEAD_BYTES, Opened};
+use super::sealed::{CARRY_BYTES, Chunks, RECORDS, Tls};
 use super::{READS_PER_PATH, TcpOptions, TlsError, TlsKeys};
 use crate::{Completion, FabricCounters, PathError, PathId, ProtocolError, Serve, ServedContent};
 
@@ -122,7 +123,7 @@ impl Path {
         self.closing.is_some() || self.readable || (self.writable && !starved && self.has_to_send())
     }
 
-    pub(super) fn has_to_send(&self) -> bool {
+    fn has_to_send(&self) -> bool {
         match &self.tls {
             Some(tls) if tls.sealed.is_some() => true,
             Some(tls) if tls.client && !self.incoming.greeted() => false,
@@ -163,7 +164,7 @@ impl Path {
     }
 
     /// Reads once into `space`. `None` where the kernel has nothing.
-    pub(super) fn receive(
+    fn receive(
         &mut self,
         space: Space<'_>,
         counters: &mut FabricCounters,
@@ -234,7 +235,7 @@ impl Path {
         Ok(received)
     }
 
-    pub(super) fn feed(&mut self, from: usize, to: usize, turn: &mut Turn<'_>) -> Result<(), PathError> {
+    fn feed(&mut self, from: usize, to: usize, turn: &mut Turn<'_>) -> Result<(), PathError> {
         let Self { incoming, outgoing, id, .. } = self;
         let (counters, completions) = (&mut *turn.counters, &mut *turn.completions);
         incoming
@@ -290,8 +291,122 @@ impl Path {
     }
 }
 
+// The encrypted counterparts of `receive_plain` and `send_plain`.
+impl Path {
+    fn receive_sealed(&mut self, turn: &mut Turn<'_>) -> Result<usize, PathError> {
+        let mut received = 0;
+        while self.readable && received < turn.options.turn_bytes {
+            let space = &mut turn.scratch[CARRY_BYTES..];
+            let Some(count) = self.receive(Space::Scratch(space), turn.counters)? else { break };
+            received += count;
+            let Some(tls) = &mut self.tls else { break };
+            let mut at = CARRY_BYTES - tls.carry.len();
+            turn.scratch[at..CARRY_BYTES].copy_from_slice(&tls.carry);
+            tls.carry.clear();
+            let end = CARRY_BYTES + count;
+            while let Some(header) = turn.scratch[at..end].first_chunk::<HEADER_BYTES>() {
+                let header = *header;
+                let body = record::body_bytes(&header)?;
+                let begin = at + HEADER_BYTES;
+                if end - begin < body {
+                    break;
+                }
+                let Some(tls) = &mut self.tls else { break };
+                match tls.opener.open(&header, &mut turn.scratch[begin..begin + body], 0)? {
+                    Opened::Data(len) => self.feed(begin, begin + len, turn)?,
+                    Opened::Nothing => {}
+                    Opened::Closed => return Err(PathError::Peer),
+                }
+                at = begin + body;
+            }
+            if let Some(tls) = &mut self.tls {
+                tls.carry.extend_from_slice(&turn.scratch[at..end]);
+            }
+        }
+        Ok(received)
+    }
+
+    fn send_sealed(&mut self, turn: &mut Turn<'_>) -> Result<usize, PathError> {
+        let mut total = 0;
+        while total < turn.options.turn_bytes && self.has_to_send() {
+            let Some(tls) = &mut self.tls else { break };
+            let (chunk, begin, end) = match tls.sealed.take() {
+                Some(sealed) => sealed,
+                None => {
+                    let Some(mut chunk) = turn.chunks.take() else { break };
+                    let end = match self.seal(&mut chunk, turn) {
+                        Ok(end) => end,
+                        Err(error) => {
+                            // Records are missing from the stream now, so nothing more can be said on it.
+                            if let Some(tls) = &mut self.tls {
+                                tls.sealed = Some((chunk, 0, 0));
+                            }
+                            return Err(error);
+                        }
+                    };
+                    (chunk, 0, end)
+                }
+            };
+            let outcome = send(&self.stream, &chunk[begin..end], SendFlags::NOSIGNAL);
+            let count = outcome.unwrap_or(0);
+            total += count;
+            turn.counters.bytes_out += count as u64;
+            if begin + count == end {
+                turn.chunks.give_back(chunk);
+            } else if let Some(tls) = &mut self.tls {
+                tls.sealed = Some((chunk, begin + count, end));
+            }
+            match outcome {
+                Ok(_) | Err(Errno::INTR) => {}
+                Err(Errno::AGAIN) => {
+                    self.writable = false;
+                    break;
+                }
+                Err(error) => return Err(PathError::Io(error.into())),
+            }
+        }
+        Ok(total)
+    }
+
+    /// Fills `chunk` with records of what is to be sent. Returns its length.
+    fn seal(&mut self, chunk: &mut [u8], turn: &mut Turn<'_>) -> Result<usize, PathError> {
+        let Some(tls) = &mut self.tls else { return Ok(0) };
+        let mut end = tls.sealer.key_update(chunk);
+        for _ in 0..RECORDS {
+            let record = &mut chunk[end..end + CONTENT_BYTES + OVERHEAD_BYTES];
+            let content = &mut record[HEADER_BYTES..HEADER_BYTES + CONTENT_BYTES];
+            let mut filled = 0;
+            while filled < content.len() {
+                let space = &mut content[filled..];
+                let count = match self.outgoing.next(space.len(), self.peer, turn.serve, turn.counters) {
+                    Next::Nothing => break,
+                    Next::Frames(bytes, _) => {
+                        let count = bytes.len().min(space.len());
+                        space[..count].copy_from_slice(&bytes[..count]);
+                        count
+                    }
+                    Next::Payload(served, range) => {
+                        let count = (range.end - range.start) as usize;
+                        copy_served(served, range.start, &mut space[..count]).map_err(PathError::Source)?;
+                        turn.counters.payload_bytes_out += count as u64;
+                        turn.serve.sent(self.peer, count as u64);
+                        count
+                    }
+                };
+                turn.counters.reads_served += u64::from(self.outgoing.sent(count));
+                filled += count;
+            }
+            if filled == 0 {
+                break;
+            }
+            end += tls.sealer.seal(record, filled);
+        }
+        Ok(end)
+    }
+}
+
 /// Where received bytes go.
-pub(super) enum Space<'a> {
+enum Space<'a> {
     Scratch(&'a mut [u8]),
     /// The buffer of the read that is being answered.
     Payload,

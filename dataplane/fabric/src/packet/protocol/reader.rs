@@ -13,6 +13,7 @@ use super::reordering::Reordering;
 use super::rtt::RoundTrip;
 use super::seal::Payload;
 use super::{EndpointCounters, EndpointOptions, Event};
+use crate::bits::set_bits;
 use crate::packet::limits;
 use crate::{Completion, PathId, Read, ReadError, Refusal};
 
@@ -24,15 +25,6 @@ const MASK: u32 = u64::BITS;
 const CREDITS: usize = limits::GRANTS_PER_PATH;
 
 const _: () = assert!(SLOTS == u64::BITS as usize);
-
-/// All slots of one bit mask, lowest first.
-pub(super) fn each(mut slots: u64) -> impl Iterator<Item = usize> {
-    std::iter::from_fn(move || {
-        let slot = (slots != 0).then(|| slots.trailing_zeros() as usize)?;
-        slots &= slots - 1;
-        Some(slot)
-    })
-}
 
 /// Reads that can be used again. Boxes, because they move between here and the slots.
 pub(super) type Spare = Vec<Box<Reading>>;
@@ -198,11 +190,12 @@ impl Reader {
 
     /// The first of some slots.
     fn first_of(&self, slots: u64) -> Option<usize> {
-        each(slots).min_by_key(|slot| self.order[*slot].wrapping_sub(self.next_order))
+        set_bits(slots).min_by_key(|slot| self.order[*slot].wrapping_sub(self.next_order))
     }
 
     fn find(&self, tag: u64) -> Option<usize> {
-        each(self.active).find(|slot| self.slots[*slot].as_ref().is_some_and(|reading| reading.tag == tag))
+        set_bits(self.active)
+            .find(|slot| self.slots[*slot].as_ref().is_some_and(|reading| reading.tag == tag))
     }
 
     /// Asks for what a slot holds under a new number.
@@ -223,7 +216,7 @@ impl Reader {
     pub(super) fn set_segment_bytes(&mut self, bytes: u32) {
         let before = std::mem::replace(&mut self.segment_bytes, bytes);
         self.congestion.set_segment(bytes.into());
-        for slot in each(self.active) {
+        for slot in set_bits(self.active) {
             let larger = self.slots[slot].as_ref().is_some_and(|reading| reading.segment_bytes > bytes);
             if before == 0 || larger {
                 self.ask(slot);
@@ -248,7 +241,7 @@ impl Reader {
 
     /// Ends all reads.
     pub(super) fn fail_all(&mut self, error: ReadError, desk: &mut Desk<'_>) {
-        for slot in each(self.active) {
+        for slot in set_bits(self.active) {
             self.finish(slot, Err(error), desk);
         }
     }
@@ -318,7 +311,7 @@ impl Reader {
         } else {
             let age =
                 |slot: &usize| next(*slot).map_or(0, |(_, credit)| self.next_credit.wrapping_sub(credit));
-            each(self.active).max_by_key(age)?
+            set_bits(self.active).max_by_key(age)?
         };
         let (segment, _) = next(slot)?;
         self.expected = (slot as u16, self.numbers[slot], segment as u16);

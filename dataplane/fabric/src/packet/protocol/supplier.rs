@@ -6,8 +6,8 @@ use std::ops::Range;
 use velo_object::NodeId;
 
 use super::frame::{Credit, Data, ReadRequest};
-use super::reader::each;
 use super::{Answer, Ask, EndpointCounters, Event, Loaded, LoadedBytes, ServeId};
+use crate::bits::set_bits;
 use crate::packet::limits::{
     DATA_OVERHEAD_BYTES, EVENTS, GRANTS_PER_PATH, GRANTS_PER_SLOT, READS_PER_PATH, SERVE_IDLE_NS,
 };
@@ -342,14 +342,14 @@ impl Supplier {
 
     /// Ends all reads of the peer.
     pub(super) fn release_all(&mut self, to: &mut Counter<'_>) {
-        for index in each(self.held) {
+        for index in set_bits(self.held) {
             self.release(index, to);
         }
     }
 
     /// Ends what the peer has forgotten.
     pub(super) fn release_idle(&mut self, now: u64, to: &mut Counter<'_>) {
-        for index in each(self.held) {
+        for index in set_bits(self.held) {
             if now >= self.slots[index].heard_ns.saturating_add(SERVE_IDLE_NS) {
                 self.release(index, to);
                 // If it does come again, it was not forgotten but slow.
@@ -360,7 +360,7 @@ impl Supplier {
 
     /// The next slot, read and reason of which a REFUSE is to be sent.
     pub(super) fn next_refuse(&mut self) -> Option<(u16, u32, Refusal)> {
-        let index = each(self.refuse).next()?;
+        let index = set_bits(self.refuse).next()?;
         self.refuse &= !(1 << index);
         let slot = &self.slots[index];
         match slot.state {
@@ -371,7 +371,7 @@ impl Supplier {
 
     /// The next slot and read of which a READY is to be sent.
     pub(super) fn next_ready(&mut self) -> Option<(u16, u32)> {
-        let index = each(self.tell).next()?;
+        let index = set_bits(self.tell).next()?;
         self.tell &= !(1 << index);
         Some((index as u16, self.slots[index].read))
     }
@@ -392,9 +392,9 @@ impl Supplier {
                         let first = self.slots[*index].first;
                         self.grants.get(usize::from(first)).map_or(0, |grant| grant.number)
                     };
-                    let any = number(&each(self.ready).next()?);
+                    let any = number(&set_bits(self.ready).next()?);
                     let index =
-                        each(self.ready).min_by_key(|index| number(index).wrapping_sub(any) as i32)?;
+                        set_bits(self.ready).min_by_key(|index| number(index).wrapping_sub(any) as i32)?;
                     self.current = Some(index as u8);
                     index
                 }

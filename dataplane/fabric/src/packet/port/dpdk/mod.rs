@@ -8,6 +8,8 @@ mod device;
 mod error;
 mod host;
 mod log;
+mod mtu;
+mod opened;
 mod options;
 mod plugin;
 mod probe;
@@ -19,9 +21,10 @@ pub mod table;
 pub use device::{Device, Role};
 pub use error::DpdkError;
 pub use host::{Card, HostInterface};
+pub use opened::{Link, OpenedDevice, Steering};
 pub use options::{
     DESCRIPTORS_MAX, DEVICES_MAX, DpdkOptions, FRAME_MAX_BYTES, FRAME_MIN_BYTES, HugePages, QUEUES_MAX,
 };
 pub use queue::DpdkPort;
 pub use sharing::Sharing;
-pub use start::{Dpdk, Link, OpenedDevice, Steering};
+pub use start::Dpdk;

@@ -4,7 +4,7 @@ use std::path::PathBuf;
 
 use super::device::{Device, Sizes};
 use super::error::DpdkError;
-use super::probe::interface_mtu;
+use super::mtu::interface_mtu;
 use super::table::BURST;
 
 /// The room of an mbuf, at most: 16 bits less its headroom.

@@ -1,17 +1,14 @@
 //! Checks what DPDK and its devices need before DPDK starts, because DPDK ends the process if something is missing.
 
-#![allow(unsafe_code)]
-
 use std::fs::{self, OpenOptions};
 use std::io;
-use std::mem;
-use std::os::fd::AsRawFd;
 use std::os::unix::fs::FileTypeExt;
 use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
 
 use super::device::{Device, Role};
 use super::error::DpdkError;
+use super::mtu::interface_mtu;
 use super::options::{DpdkOptions, HugePages};
 
 /// Free huge pages of every size, in MB.
@@ -44,25 +41,6 @@ pub(super) fn huge_pages(options: &DpdkOptions) -> Result<bool, DpdkError> {
         (HugePages::Auto, None) => Ok(false),
         _ => Err(DpdkError::NoHugePages { wanted_mb, free_mb }),
     }
-}
-
-/// The MTU of an interface of this network namespace (sysfs may show another's).
-pub(super) fn interface_mtu(interface: &str) -> io::Result<u32> {
-    let socket = std::net::UdpSocket::bind((std::net::Ipv4Addr::UNSPECIFIED, 0))?;
-    // SAFETY: an ifreq of zeroes is a valid one.
-    let mut request: libc::ifreq = unsafe { mem::zeroed() };
-    if interface.len() >= request.ifr_name.len() {
-        return Err(io::ErrorKind::InvalidInput.into());
-    }
-    for (to, &from) in request.ifr_name.iter_mut().zip(interface.as_bytes()) {
-        *to = from as libc::c_char;
-    }
-    // SAFETY: SIOCGIFMTU reads the name and writes the number, both within the structure.
-    if unsafe { libc::ioctl(socket.as_raw_fd(), libc::SIOCGIFMTU as _, &mut request) } != 0 {
-        return Err(io::Error::last_os_error());
-    }
-    // SAFETY: that call has written this member.
-    Ok(unsafe { request.ifr_ifru.ifru_mtu } as u32)
 }
 
 /// Whether the device is there and may be used. Removes a socket that a dead process left where this one makes its own.

@@ -10,7 +10,7 @@ use std::os::fd::BorrowedFd;
 use std::slice;
 use std::sync::Arc;
 
-use super::start::OpenedDevice;
+use super::opened::OpenedDevice;
 use super::table::{
     ARRIVED_BAD, ARRIVED_GOOD, BURST, FILL_CHECKSUM, FILL_IPV4, Frame, LINK_BYTES_SHIFT, NETWORK_BYTES_SHIFT,
     QueueHandle, Table,

@@ -1,6 +1,7 @@
 //! Decides what a reader requests, ends and grants, and in which order.
 
-use super::{MASK, Reader, each};
+use super::{MASK, Reader};
+use crate::bits::set_bits;
 use crate::packet::protocol::frame::{Credit, ReadRequest};
 use crate::packet::protocol::pacer::Pacer;
 
@@ -33,7 +34,7 @@ impl Reader {
             return room.min(half);
         }
         // Of all that may have to wait at the supplier, so much that the rest of the window is left to what need not.
-        let tentative = each(self.tentative).filter_map(|slot| self.slots[slot].as_ref());
+        let tentative = set_bits(self.tentative).filter_map(|slot| self.slots[slot].as_ref());
         let granted: u64 = tentative.map(|reading| reading.granted_bytes()).sum();
         room.min(half.saturating_sub(granted))
     }
@@ -65,7 +66,7 @@ impl Reader {
     pub(in crate::packet::protocol) fn tell(&mut self, mut push: impl FnMut(u16, u32) -> bool) {
         // Each is told once more with the next frame, should this one be lost.
         let again = self.end_again & !self.end;
-        for slot in each(self.end).chain(each(again)) {
+        for slot in set_bits(self.end).chain(set_bits(again)) {
             if !push(slot as u16, self.numbers[slot]) {
                 return;
             }
@@ -77,7 +78,7 @@ impl Reader {
 
     /// The supplier asks for a sign: tells it again which reads have ended.
     pub(in crate::packet::protocol) fn tell_ends(&mut self) {
-        for slot in each(!self.active).filter(|slot| self.numbers[*slot] != 0) {
+        for slot in set_bits(!self.active).filter(|slot| self.numbers[*slot] != 0) {
             self.end |= 1 << slot;
         }
     }

@@ -1,12 +1,13 @@
 //! Decides when a segment counts as lost: when later ones have arrived, or when it is overdue.
 
-use super::{CREDITS, Desk, Reader, SLOTS, each};
+use super::{CREDITS, Desk, Reader, SLOTS};
+use crate::bits::set_bits;
 use crate::packet::limits;
 
 impl Reader {
     /// Takes for lost what was passed long enough ago.
     pub(in crate::packet::protocol) fn lose_passed(&mut self, now: u64, newest: u64, desk: &mut Desk<'_>) {
-        for slot in each(self.passed) {
+        for slot in set_bits(self.passed) {
             self.lose_passed_of(now, slot, newest, desk);
         }
     }
@@ -32,7 +33,7 @@ impl Reader {
     pub(in crate::packet::protocol) fn handle_timeout(&mut self, now: u64, desk: &mut Desk<'_>) -> bool {
         let mut silent = false;
         self.spread_until = self.spread_until.filter(|until| *until > now);
-        for slot in each(self.active) {
+        for slot in set_bits(self.active) {
             let wait = self.wait(slot);
             let Some(reading) = self.slots[slot].as_mut() else { continue };
             if now < reading.active_ns.saturating_add(wait) {
@@ -91,11 +92,11 @@ impl Reader {
     /// When [`handle_timeout`](Self::handle_timeout) has something to do.
     pub(in crate::packet::protocol) fn next_timeout(&self, now: u64) -> Option<u64> {
         let wait = self.rtt.tail_timeout();
-        let passed = each(self.passed).filter_map(|slot| {
+        let passed = set_bits(self.passed).filter_map(|slot| {
             let age_us = self.slots[slot].as_ref()?.passed_age_us((now / 1_000) as u32)?;
             Some(now + wait.saturating_sub(u64::from(age_us) * 1_000))
         });
-        let waiting = each(self.active).filter_map(|slot| {
+        let waiting = set_bits(self.active).filter_map(|slot| {
             let reading = self.slots[slot].as_ref().filter(|reading| reading.is_asked())?;
             Some(reading.active_ns.saturating_add(self.wait(slot)))
         });
