@@ -38,6 +38,8 @@ mod path;
 pub mod plain;
 mod record;
 mod sealed;
+#[cfg(test)]
+mod tests;
 mod tls;
 
 use std::collections::{HashMap, VecDeque};

@@ -371,8 +371,9 @@ impl Path {
     /// Fills `chunk` with records of what is to be sent. Returns its length.
     fn seal(&mut self, chunk: &mut [u8], turn: &mut Turn<'_>) -> Result<usize, PathError> {
         let Some(tls) = &mut self.tls else { return Ok(0) };
-        let mut end = tls.sealer.key_update(chunk);
+        let mut end = 0;
         for _ in 0..RECORDS {
+            end += tls.sealer.key_update(&mut chunk[end..]);
             let record = &mut chunk[end..end + CONTENT_BYTES + OVERHEAD_BYTES];
             let content = &mut record[HEADER_BYTES..HEADER_BYTES + CONTENT_BYTES];
             let mut filled = 0;

@@ -123,6 +123,11 @@ impl Sealer {
         if self.generation.sequence < RECORDS_PER_KEY {
             return 0;
         }
+        self.seal_key_update(record)
+    }
+
+    /// Seals a KeyUpdate into `record` and switches to the next key. Returns the length of the record.
+    pub(super) fn seal_key_update(&mut self, record: &mut [u8]) -> usize {
         record[HEADER_BYTES..HEADER_BYTES + KEY_UPDATE.len()].copy_from_slice(&KEY_UPDATE);
         let len = self.seal_as(HANDSHAKE, record, KEY_UPDATE.len());
         self.generation.update();

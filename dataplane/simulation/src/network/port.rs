@@ -63,7 +63,6 @@ impl Shared {
 pub struct SimulatedPort {
     shared: Arc<Mutex<Shared>>,
     host: Host,
-    lossless: bool,
     datagram_max_bytes: usize,
     line_rate_bytes_per_s: u64,
     counters: PortCounters,
@@ -82,17 +81,11 @@ impl SimulatedPort {
             .map(|(host, line_rate_bytes_per_s)| Self {
                 shared: shared.clone(),
                 host,
-                lossless: false,
                 datagram_max_bytes,
                 line_rate_bytes_per_s,
                 counters: PortCounters::default(),
             })
             .collect()
-    }
-
-    /// Reports the port as lossless. The links must not lose anything.
-    pub fn set_lossless(&mut self) {
-        self.lossless = true;
     }
 
     /// Advances the network's time to `to`.
@@ -114,7 +107,7 @@ impl Port for SimulatedPort {
     fn caps(&self) -> PortCaps {
         PortCaps {
             datagram_max_bytes: self.datagram_max_bytes,
-            lossless: self.lossless,
+            lossless: false,
             line_rate_bytes_per_s: Some(self.line_rate_bytes_per_s),
             gathers: true,
             checksums: false,

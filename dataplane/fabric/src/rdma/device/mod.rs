@@ -181,11 +181,6 @@ impl Device {
         self.shared.answer.completions_max as usize / COMPLETIONS_PER_PAIR
     }
 
-    /// Whether it is InfiniBand, not Ethernet.
-    pub fn is_infiniband(&self) -> bool {
-        self.shared.answer.ethernet == 0
-    }
-
     /// The rate of its port, where it is known.
     pub fn rate_bytes_per_s(&self) -> Option<u64> {
         let megabits = u64::from(self.shared.answer.megabits_per_s);

@@ -5,8 +5,7 @@ use std::fmt;
 
 use super::device::Device;
 use super::table::{
-    LinkAnswer, OFFLOAD_CHECKS, OFFLOAD_FILLS, PortAnswer, PortHandle, STEERING_FLOW, STEERING_HASH,
-    Statistics, Table,
+    LinkAnswer, OFFLOAD_FILLS, PortAnswer, PortHandle, STEERING_FLOW, STEERING_HASH, Statistics, Table,
 };
 use crate::packet::port::ether::Mac;
 
@@ -75,11 +74,6 @@ impl OpenedDevice {
     /// Whether it fills in checksums of what departs.
     pub fn fills_checksums(&self) -> bool {
         self.answer.offloads & OFFLOAD_FILLS != 0
-    }
-
-    /// Whether it looks at the checksums of what arrives.
-    pub fn looks_at_checksums(&self) -> bool {
-        self.answer.offloads & OFFLOAD_CHECKS != 0
     }
 
     /// How it sorts what arrives into queues.
