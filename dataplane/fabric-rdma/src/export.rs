@@ -154,8 +154,15 @@ unsafe extern "C" fn fail(pair: *mut PairHandle) -> c_int {
 }
 
 unsafe extern "C" fn drop_pair(pair: *mut PairHandle) -> c_int {
-    // SAFETY: made by `pair`, and not used any more.
-    unsafe { Box::from_raw(pair.cast::<Pair>()) }.destroy()
+    let pair = pair.cast::<Pair>();
+    // SAFETY: the handle came from `pair`, and the caller only uses it again after a failure.
+    unsafe {
+        let result = (*pair).destroy();
+        if result == 0 {
+            drop(Box::from_raw(pair));
+        }
+        result
+    }
 }
 
 unsafe extern "C" fn work(pair: *mut PairHandle, work: *const Work, count: u32) -> u32 {

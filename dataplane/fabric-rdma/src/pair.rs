@@ -65,7 +65,8 @@ impl Pair {
         let mask =
             Mask::IBV_QP_STATE | Mask::IBV_QP_PKEY_INDEX | Mask::IBV_QP_PORT | Mask::IBV_QP_ACCESS_FLAGS;
         if let Err(error) = this.modify(&mut attr, mask) {
-            this.destroy();
+            // SAFETY: `this` is not used again.
+            unsafe { this.destroy() };
             return Err(error);
         }
         // SAFETY: it was made above.
@@ -221,7 +222,11 @@ impl Pair {
         )
     }
 
-    pub fn destroy(self) -> c_int {
+    /// Destroys the queue pair. A failed call may be repeated.
+    ///
+    /// # Safety
+    /// `self` must not be used after a successful call.
+    pub unsafe fn destroy(&self) -> c_int {
         // SAFETY: made in `new`, and destroyed once.
         done(unsafe { ibv_destroy_qp(self.pair.as_ptr()) }).err().unwrap_or(0)
     }
