@@ -1,4 +1,4 @@
-//! Compiles the C shim against the installed DPDK, where the feature `libdpdk` asks for it.
+//! Compiles the C shim against the installed DPDK if the feature `libdpdk` is enabled.
 
 #[cfg(not(feature = "libdpdk"))]
 fn main() {
@@ -7,7 +7,7 @@ fn main() {
 
 #[cfg(feature = "libdpdk")]
 fn main() {
-    /// What the shim calls; every driver brings what else it needs.
+    /// The libraries that the shim calls. Drivers load their own dependencies.
     const LIBRARIES: [&str; 5] = ["rte_ethdev", "rte_mempool", "rte_mbuf", "rte_ring", "rte_eal"];
 
     println!("cargo::rerun-if-changed=build.rs");
@@ -25,7 +25,7 @@ fn main() {
     let mut shim = cc::Build::new();
     shim.file("shim/control.c").file("shim/bursts.c").opt_level(3).flag("-include").flag("rte_config.h");
     if std::env::var("CARGO_CFG_TARGET_ARCH").is_ok_and(|arch| arch == "x86_64") {
-        // The least that libdpdk's inline functions are written for; pkg-config's crate drops it.
+        // DPDK's inline functions need this architecture level, and the pkg-config crate drops the flag.
         shim.flag("-march=corei7");
     }
     for path in &dpdk.include_paths {

@@ -1,5 +1,5 @@
-/* The hot path: bursts of frames between a worker and one queue of a device. No call allocates, locks or enters the kernel, but for
- * the first one of a thread. */
+/* The hot path: bursts of frames between a worker and one queue. Only the first call of a thread allocates,
+ * locks or enters the kernel. */
 #include "shim.h"
 
 #include <pthread.h>
@@ -20,7 +20,8 @@ static void thread_leaves(void *unused) {
 
 static void make_key(void) { pthread_key_create(&leaving, thread_leaves); }
 
-/* A thread that EAL does not know has no cache of its own in a mempool: each mbuf then costs atomic operations. */
+/* A thread that is not registered with EAL has no mempool cache, so each mbuf would cost atomic
+ * operations. */
 static __rte_noinline void meet_thread(void) {
     known_thread = 1;
     if (rte_lcore_id() == LCORE_ID_ANY && rte_thread_register() == 0) {
@@ -89,7 +90,7 @@ uint32_t velo_tx_burst(struct velo_queue *queue, struct velo_frame *frames, uint
         }
         mbufs[i] = mbuf;
     }
-    /* Drivers put their own touch to what is to be filled in (the sum of the pseudo-header, mostly). */
+    /* Let the driver prepare the offloads, which mostly means adjusting the pseudo-header sum. */
     if (filled && count > 0) {
         count = rte_eth_tx_prepare(queue->port, queue->index, mbufs, (uint16_t)count);
         if (unlikely(count == 0)) {

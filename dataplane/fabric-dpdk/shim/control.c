@@ -1,4 +1,4 @@
-/* Everything that happens once: the log, mempools, and a device's way from its name to a started port. */
+/* The control path: logging, mempools, and the configuration and start of devices. */
 #define _GNU_SOURCE
 #include "shim.h"
 
@@ -13,7 +13,7 @@
 #include <rte_log.h>
 #include <rte_mbuf.h>
 
-/* Mbufs that a thread keeps to itself: two bursts. More would be cold before they are used again. */
+/* Size of a thread's mempool cache: two bursts. More mbufs would leave the CPU cache before their reuse. */
 enum { MEMPOOL_CACHE = 2 * VELO_BURST };
 
 static ssize_t log_write(void *cookie, const char *text, size_t len) {
@@ -39,9 +39,9 @@ struct rte_mempool *velo_mempool_create(const char *name, uint32_t mbufs, uint32
     return pool;
 }
 
-/* The port of the device `name`. Some drivers give ports other names than the device has (mana, mlx4, mlx5 with a bond), and some devices
- * have several ports. The one that is meant belongs to one of these interfaces: a port of a bonded mlx5 names the bond. Drivers that name no
- * interface (mana) are known by the hardware address. */
+/* Finds the port of the device `name`. Some drivers name ports differently from the device (mana, mlx4,
+ * bonded mlx5), and some devices have several ports. So ports are matched by their interface, which is the
+ * bond for a bonded mlx5, or by MAC address if the driver reports no interface (mana). */
 static int find_port(const char *name, const struct velo_request *request, uint16_t *port) {
     static const uint8_t any[RTE_ETHER_ADDR_LEN];
     const int first = request->interfaces[0] == 0 && memcmp(request->mac, any, sizeof any) == 0;
@@ -82,7 +82,7 @@ int velo_port_configure(const char *name, const struct velo_request *request, st
         return -EINVAL;
     answer->numa_node = rte_eth_dev_socket_id(*port);
     if (request->shared) {
-        /* Before the port is configured: afterwards it has rules that take everything from the kernel. */
+        /* Isolate before configuring, which would install rules that take all traffic from the kernel. */
         struct rte_flow_error error;
         answer->stage = VELO_ISOLATE;
         if ((rc = rte_flow_isolate(*port, 1, &error)) != 0)
@@ -100,7 +100,7 @@ int velo_port_configure(const char *name, const struct velo_request *request, st
         conf.rxmode.offloads |= checks;
         answer->offloads |= VELO_OFFLOAD_CHECKS;
     }
-    /* Drivers that split what does not fit the smallest piece they know; it is joined again in velo_rx_burst. */
+    /* Some drivers split frames over several mbufs. velo_rx_burst linearises them. */
     conf.rxmode.offloads |= RTE_ETH_RX_OFFLOAD_SCATTER & info.rx_offload_capa;
     /* All mbufs of a queue come from one mempool and have one owner. */
     conf.txmode.offloads |= RTE_ETH_TX_OFFLOAD_MBUF_FAST_FREE & info.tx_offload_capa;
@@ -124,12 +124,12 @@ int velo_port_configure(const char *name, const struct velo_request *request, st
     return 0;
 }
 
-/* Some drivers have more rings for what arrives than one. */
+/* Some drivers have several receive rings for each queue. */
 static uint32_t receiving_rings(const char *driver) {
-    /* For the rest of frames in several mbufs one that is up to four times as long (AGG_RING_SIZE_FACTOR). */
+    /* An aggregation ring of up to four times the size (AGG_RING_SIZE_FACTOR). */
     if (strcmp(driver, "net_bnxt") == 0)
         return 1 + 4;
-    /* One for the rest of frames, as long as the first (VMXNET3_RX_CMDRING_SIZE). */
+    /* A second ring of the same size (VMXNET3_RX_CMDRING_SIZE). */
     if (strcmp(driver, "net_vmxnet3") == 0)
         return 2;
     return 1;
@@ -151,7 +151,8 @@ int velo_port_queue(uint16_t port, uint16_t queue, const struct velo_answer *ans
     return rte_eth_tx_queue_setup(port, queue, (uint16_t)answer->tx_descriptors, (unsigned)node, NULL);
 }
 
-/* UDP to port `udp_port` goes to `queue`, by IPv4 or IPv6. With `mac` only what is sent to that address: mlx4 takes no rule without one. */
+/* Steers the UDP port `udp_port` to `queue`, for IPv4 or IPv6. `mac` restricts the destination address, which
+ * mlx4 requires. */
 static int flow_rule(uint16_t port, uint16_t queue, uint16_t udp_port, enum rte_flow_item_type ip, const struct rte_ether_addr *mac) {
     const struct rte_flow_attr attr = {.ingress = 1};
     const struct rte_flow_item_udp spec = {.hdr.dst_port = rte_cpu_to_be_16(udp_port)}, mask = {.hdr.dst_port = 0xffff};
@@ -179,7 +180,7 @@ static int flow_rule(uint16_t port, uint16_t queue, uint16_t udp_port, enum rte_
     return rte_flow_create(port, &attr, pattern, actions, &error) == NULL ? -rte_errno : 0;
 }
 
-/* Has the device hand over the UDP ports of all queues. Returns for how many queues it does, by IPv4 and by IPv6. */
+/* Installs the flow rules of all queues. Returns the number of queues with a rule, for IPv4 and for IPv6. */
 static void steer(uint16_t port, const struct velo_request *request, const struct rte_ether_addr *mac, uint32_t rules[2]) {
     static const enum rte_flow_item_type families[2] = {RTE_FLOW_ITEM_TYPE_IPV4, RTE_FLOW_ITEM_TYPE_IPV6};
     rules[0] = rules[1] = 0;
@@ -194,7 +195,7 @@ static int after_start(uint16_t port, const struct velo_request *request, struct
     int rc;
     answer->stage = VELO_MAC;
     if (request->shared)
-        /* What is for the host is sent there, whatever address the port has. */
+        /* Peers send to the host's MAC address, which may differ from that of the port. */
         memcpy(mac.addr_bytes, request->host_mac, sizeof mac.addr_bytes);
     else if ((rc = rte_eth_macaddr_get(port, &mac)) != 0)
         return rc;
@@ -208,7 +209,8 @@ static int after_start(uint16_t port, const struct velo_request *request, struct
         answer->steering = VELO_STEERING_FLOW;
         return request->udp_port_first != 0 && rules[0] == request->queues ? 0 : -ENOTSUP;
     }
-    /* Neighbours are asked for by multicast (IPv6) and broadcast; devices that take all of it anyhow say that they cannot. */
+    /* IPv6 neighbour discovery needs multicast. Devices that always receive it report the call as
+     * unsupported. */
     (void)rte_eth_allmulticast_enable(port);
     if (request->queues > 1 && request->udp_port_first != 0) {
         steer(port, request, NULL, rules);

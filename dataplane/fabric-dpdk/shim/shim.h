@@ -1,5 +1,5 @@
-/* What the Rust side of the plugin calls. DPDK's structures and inline functions stay on this side; Rust sees the structures of
- * table.rs only (dataplane/fabric/src/packet/port/dpdk/table.rs), which these mirror. */
+/* The interface between the plugin's Rust code and DPDK. DPDK's structs and inline functions stay in C. The
+ * structs here mirror dataplane/fabric/src/packet/port/dpdk/table.rs. */
 #ifndef VELO_DPDK_SHIM_H
 #define VELO_DPDK_SHIM_H
 
@@ -79,7 +79,8 @@ int velo_errno(void);
 
 struct rte_mempool *velo_mempool_create(const char *name, uint32_t mbufs, uint32_t room, int numa_node, int *error);
 
-/* Each step returns 0 or a negative error number; velo_port_configure says in `answer->stage` how far it came. */
+/* Each step returns 0 or a negative error number. velo_port_configure also records the stage that it
+ * reached. */
 int velo_port_configure(const char *name, const struct velo_request *request, struct velo_answer *answer, uint16_t *port);
 /* Mbufs that the rings of one queue of a configured device hold when they are full. */
 uint32_t velo_port_mbufs(uint16_t port, const struct velo_answer *answer);

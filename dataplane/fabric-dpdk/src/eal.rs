@@ -8,11 +8,11 @@ use velo_fabric::packet::port::dpdk::table::LogFn;
 
 use crate::shim;
 
-/// EAL, started. It stays until the process ends: it cannot be started again, and `rte_eal_cleanup` (22.11) takes the memory away that
-/// its thread for interrupts still reads. Nothing is left behind, as all memory is the process's own.
+/// The running EAL. It is never stopped: it cannot be restarted, and `rte_eal_cleanup` (22.11) unmaps memory
+/// that its interrupt thread still reads. All its memory belongs to the process, so nothing is left after
+/// exit.
 pub(crate) struct Eal(());
 
-/// The one of this process.
 static STARTED: Mutex<Option<Eal>> = Mutex::new(None);
 
 /// EALREADY, as the table returns it.
@@ -22,7 +22,7 @@ impl Eal {
     /// # Safety
     /// `argv` must be `argc` strings.
     unsafe fn start(argc: c_int, argv: *const *const c_char, log: LogFn) -> Result<Self, c_int> {
-        // SAFETY: the callback is a function of the caller, which does not go away.
+        // SAFETY: the callback is a static function of the caller.
         let rc = unsafe { shim::velo_log_to(log) };
         if rc < 0 {
             return Err(rc);
@@ -43,7 +43,7 @@ impl Eal {
 /// [`Table::start`](velo_fabric::packet::port::dpdk::table::Table::start).
 ///
 /// # Safety
-/// As there.
+/// `argv` must point to `argc` C strings.
 pub(crate) unsafe extern "C" fn start(argc: c_int, argv: *const *const c_char, log: LogFn) -> c_int {
     let mut started = STARTED.lock();
     if started.is_some() {

@@ -1,4 +1,4 @@
-//! The one exported symbol: the table, and the functions in it that are not the shim's own.
+//! The exported function table, and its functions that are written in Rust.
 
 use std::ffi::{CStr, c_char};
 use std::mem;
@@ -12,7 +12,7 @@ use crate::eal;
 use crate::port::{Port, Queue};
 use crate::shim;
 
-/// What velod looks for.
+/// The symbol that velod loads.
 #[unsafe(no_mangle)]
 #[allow(non_upper_case_globals)]
 pub static velo_dpdk_v3: Table = Table {
@@ -41,9 +41,9 @@ unsafe extern "C" {
 
 type OfQueue<Q, R> = unsafe extern "C" fn(*mut Q, *mut Frame, u32) -> R;
 
-/// The shim's function itself under the table's opaque type, so that a burst costs one call.
+/// Casts a shim function to the table's opaque handle type, so that a burst needs no wrapper call.
 const fn of_queue(function: OfQueue<Queue, u32>) -> OfQueue<QueueHandle, u32> {
-    // SAFETY: the two differ in what a pointer points to only, and a handle is always a pointer to a `Queue`.
+    // SAFETY: the signatures differ only in a pointee type, and every handle points to a `Queue`.
     unsafe { mem::transmute(function) }
 }
 
@@ -57,7 +57,7 @@ unsafe extern "C" fn open(
     request: *const PortRequest,
     answer: *mut PortAnswer,
 ) -> *mut PortHandle {
-    // SAFETY: the table's contract: a string and two structures, which nobody else uses meanwhile.
+    // SAFETY: the caller passes a C string and two valid structs that are not aliased.
     let (name, request, answer) = unsafe { (CStr::from_ptr(name), &*request, &mut *answer) };
     match Port::open(name, request, answer) {
         Ok(port) => Box::into_raw(Box::new(port)).cast(),

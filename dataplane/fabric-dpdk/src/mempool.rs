@@ -6,14 +6,14 @@ use std::sync::atomic::{AtomicU32, Ordering};
 
 use crate::shim::{self, RteMempool};
 
-/// A mempool of its own. All its mbufs must be back when it is dropped.
+/// An owned mempool. All its mbufs must be freed before it is dropped.
 pub(crate) struct Mempool(NonNull<RteMempool>);
 
 // SAFETY: a mempool may be used and freed by any thread.
 unsafe impl Send for Mempool {}
 
 impl Mempool {
-    /// `mbufs` mbufs with `room` bytes each, and the headroom before them.
+    /// Creates `mbufs` mbufs with `room` bytes of data each, plus headroom.
     pub(crate) fn new(mbufs: u32, room: u32, numa_node: i32) -> Result<Self, c_int> {
         static SERIAL: AtomicU32 = AtomicU32::new(0);
         let name = CString::new(format!("velo-{}", SERIAL.fetch_add(1, Ordering::Relaxed)))

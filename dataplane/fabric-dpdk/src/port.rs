@@ -8,7 +8,7 @@ use velo_fabric::packet::port::dpdk::table::{LinkAnswer, PortAnswer, PortRequest
 use crate::mempool::Mempool;
 use crate::shim::{self, RteMempool};
 
-/// `struct velo_queue`: what the bursts need of one queue, in a cache line of its own.
+/// `struct velo_queue`: the state of one queue for the burst functions, in its own cache line.
 #[repr(C, align(64))]
 pub(crate) struct Queue {
     mempool: *mut RteMempool,
@@ -22,11 +22,11 @@ pub(crate) struct Queue {
 pub(crate) struct Port {
     device: Device,
     queues: Box<[Queue]>,
-    // Dropped after the device has let go of its mbufs.
+    // Dropped after the device has released its mbufs.
     _mempool: Mempool,
 }
 
-/// A device that DPDK has, started or not.
+/// A configured device, which is closed on drop.
 struct Device {
     number: u16,
     started: bool,
@@ -34,19 +34,20 @@ struct Device {
 
 impl Drop for Device {
     fn drop(&mut self) {
-        // SAFETY: the number is of a device that is this value's alone.
+        // SAFETY: this value owns the device.
         unsafe { shim::velo_port_close(self.number, c_int::from(self.started)) };
     }
 }
 
-/// As an error number of DPDK.
+/// Stores a DPDK return code in `answer` and converts it to a result.
 fn checked(rc: c_int, answer: &mut PortAnswer) -> Result<(), ()> {
     answer.error = rc;
     if rc == 0 { Ok(()) } else { Err(()) }
 }
 
 impl Port {
-    /// Configures and starts the device `name`. Where it fails, `answer` says why, and the device is closed if it was touched.
+    /// Configures and starts the device `name`. On failure, `answer` has the error, and a configured device
+    /// is closed.
     pub(crate) fn open(name: &CStr, request: &PortRequest, answer: &mut PortAnswer) -> Result<Self, ()> {
         *answer = PortAnswer { numa_node: -1, ..PortAnswer::default() };
         let mut number = 0;
@@ -73,7 +74,8 @@ impl Port {
             index,
         };
         let queues: Box<[Queue]> = (0..request.queues as u16).map(queue).collect();
-        // From here on what fails drops the whole port, in the order of its fields: queues that are set up may hold mbufs.
+        // Queues may hold mbufs from here on. Dropping `port` after a failure closes the device before it
+        // frees the mempool.
         let mut port = Self { device, queues, _mempool: mempool };
         for queue in &port.queues {
             let mut stage = 0;
@@ -95,7 +97,7 @@ impl Port {
 
     pub(crate) fn link(&self) -> LinkAnswer {
         let mut link = LinkAnswer::default();
-        // SAFETY: the device is there as long as `self`.
+        // SAFETY: the device is open as long as `self` exists.
         unsafe { shim::velo_port_link(self.device.number, &mut link) };
         link
     }
@@ -112,8 +114,8 @@ impl Port {
     }
 }
 
-/// Mbufs for each queue. Those that were asked for are for two rings and for what is on its way; the driver's rings may be larger than that
-/// and hold `held`.
+/// Returns the number of mbufs for each queue. The request covers two rings and the mbufs in flight, but the
+/// driver's rings, which take `held`, may be larger.
 fn mbufs_of_queue(request: &PortRequest, held: u32) -> u32 {
     let on_the_way = request.mbufs.saturating_sub(request.descriptors.saturating_mul(2));
     request.mbufs.max(held.saturating_add(on_the_way))

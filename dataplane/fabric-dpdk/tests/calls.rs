@@ -9,7 +9,7 @@ use std::process::Command;
 use support::transfer::{PIECES, one_end};
 use support::{dpdk_is_here, role, skip, spawn, spawn_by, wait_for};
 
-/// What a few interrupts of the machine may add: the transfer has a datagram for each KiB and a half.
+/// Allowance for incidental system calls. The transfer has thousands of datagrams.
 const CALLS_MAX: u64 = 50;
 const DATAGRAMS_MIN: u64 = 2_500;
 

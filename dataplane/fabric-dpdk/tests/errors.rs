@@ -1,4 +1,4 @@
-//! What is missing for DPDK is said, with what to do; nothing of it ends the process.
+//! Tests that missing prerequisites of DPDK cause errors with a remedy, and never end the process.
 mod support;
 
 use std::fs;
@@ -83,7 +83,7 @@ fn devices_that_cannot_be_opened() {
         Some([kind]) if kind == "no such interface" => {
             let device = "net_af_packet0,iface=velo-none".parse().expect("a device");
             let options = DpdkOptions { huge_pages: HugePages::No, ..DpdkOptions::device(device) };
-            // EAL says what it did not find, and starts.
+            // EAL logs the missing interface, but starts.
             let dpdk = Dpdk::start(options.clone()).expect("EAL starts");
             let error = dpdk.open(0).expect_err("there is no such interface").to_string();
             assert!(error.contains("velo-none") && error.contains("finding the device"), "{error}");

@@ -19,7 +19,7 @@ use velo_fabric::packet::port::ether::FramePort;
 /// The user `nobody`.
 const NOBODY: u32 = 65_534;
 
-/// Both ends over a socket: `devices` are the one that makes it and the one that connects, to which the path is added.
+/// Runs both ends over a socket. `devices` are the prefixes of the listening and of the connecting device.
 fn over_socket(start: impl Fn(&[&str]) -> Peer, devices: [&str; 2], sizes: &[usize], huge_pages: HugePages) {
     let sizes: Vec<String> = sizes.iter().map(usize::to_string).collect();
     let huge_pages = format!("{huge_pages:?}");
@@ -40,7 +40,7 @@ fn over_socket(start: impl Fn(&[&str]) -> Peer, devices: [&str; 2], sizes: &[usi
     }
 }
 
-/// One end. Frames of 64 bytes, and of the size that is tested.
+/// Runs one end in a child process.
 fn one_end(role: &[String]) {
     let [kind, device, size, huge_pages, other @ ..] = role else { panic!("{role:?}") };
     let size: usize = size.parse().expect("a number");
@@ -63,7 +63,7 @@ fn one_end(role: &[String]) {
     support::end(&other[0]);
 }
 
-/// Both ends in a network namespace that `prepare` fills with interfaces: the first is there before the second starts.
+/// Runs both ends in a network namespace, whose interfaces `prepare` creates.
 fn in_a_namespace(
     test: &str,
     devices: [&str; 2],
@@ -121,7 +121,7 @@ fn memif_with_a_queue_for_each_worker() {
         let ports = support::ports(device, 2, 1_514, HugePages::No);
         assert_eq!((ports.len(), ports[0].device().steering()), (2, Steering::Paired));
         wait_for_link(&ports[0]);
-        // A worker each: what one of the other end sends comes to the same one here.
+        // Each queue has a worker, and is paired with the same queue of the other end.
         let asks = |mut port: DpdkPort| {
             assert_eq!(echo::ask(&mut port, 1_000, 1_000), 0);
             assert_eq!(port.counters().rx_datagrams, 1_000, "its own queue has moved them");

@@ -1,5 +1,5 @@
-//! Opening a device against a shim that is played, as DPDK's documentation has it: a mempool is freed when all its mbufs are back, and a queue
-//! that is set up may hold some until its device is closed.
+//! Tests opening a device against a fake shim. By DPDK's documentation, a configured queue may hold mbufs
+//! until its device is closed, so the mempool must be freed afterwards.
 #![allow(unsafe_code, dead_code, reason = "the plugin's own modules, of which a test uses a part")]
 
 #[path = "../src/mempool.rs"]
@@ -57,7 +57,7 @@ fn a_device_is_closed_before_its_mbufs_are_freed_wherever_opening_it_fails() {
 
 #[test]
 fn the_mempool_fills_the_rings_that_the_driver_has() {
-    // As they were asked for; a driver that has no smaller ones; one that has several for what arrives.
+    // Rings of the requested size, larger rings, and several receive rings.
     for (descriptors, rings, of_queue) in
         [(256, 1, 2 * 256 + 512), (512, 1, 2 * 512 + 512), (512, 5, 6 * 512 + 512)]
     {

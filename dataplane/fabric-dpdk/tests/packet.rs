@@ -1,5 +1,4 @@
-//! The packet fabric between two processes over DPDK: the right bytes, without loss and with 5 % of it in each direction, with and
-//! without seal.
+//! Tests the packet fabric between two processes over DPDK, with and without 5 % loss and encryption.
 mod support;
 
 use std::path::Path;
@@ -10,7 +9,7 @@ use support::namespace::{give, in_namespace, may_make_namespaces, take, veth};
 use support::transfer::one_end;
 use support::{PATIENCE, Peer, dpdk_is_here, role, spawn, wait_for};
 
-/// The reader ends well, and the server when the reader ends it.
+/// Asserts that the reader succeeds and stops the server.
 fn finish(mut server: Peer, mut reader: Peer) {
     assert!(reader.ends_well());
     server.was_ended();
@@ -52,7 +51,7 @@ fn veth_between_namespaces() {
             let server = spawn(TEST, &["serve", "af_packet:velo0", "1514", loss, "sealed"]);
             let reads = ["read", "af_packet:velo1", "1514", loss, "sealed", &server.number()];
             let reader = in_namespace(TEST, &reads);
-            // It has a namespace of its own when it executes its own program.
+            // Wait until the reader is in its own namespace.
             let other = |id: u32| std::fs::read_link(format!("/proc/{id}/ns/net")).ok();
             let began = Instant::now();
             while other(reader.0.id()) == other(std::process::id()) {

@@ -20,7 +20,7 @@ use crate::verbs::{done, fills_on_demand, made, query_port};
 /// `IBV_PORT_ACTIVE`, `IBV_LINK_LAYER_ETHERNET`.
 const ACTIVE: u32 = 4;
 const ETHERNET: u8 = 2;
-/// `IBV_QPF_GRH_REQUIRED` of a port's flags: its subnet takes no packet without a global header.
+/// `IBV_QPF_GRH_REQUIRED`: the port's subnet requires a global route header.
 const GLOBAL_ONLY: u8 = 1;
 
 pub struct Device {
@@ -37,14 +37,14 @@ pub struct Device {
 
 // SAFETY: libibverbs' objects may be used from any thread.
 unsafe impl Send for Device {}
-// SAFETY: and from several at once.
+// SAFETY: libibverbs objects are thread-safe.
 unsafe impl Sync for Device {}
 
 impl Device {
     pub fn open(name: &CStr, port: u32, answer: &mut DeviceAnswer) -> Result<Self, c_int> {
         let port = u8::try_from(port).map_err(|_| -libc::EINVAL)?;
         let context = find(name)?;
-        // SAFETY: the context was opened above; all that is made of it is undone where a later step fails.
+        // SAFETY: the context is open, and is only closed here if no `Device` owns it.
         unsafe {
             let opened = Self::open_port(context, port, answer);
             if opened.is_err() {
@@ -61,7 +61,7 @@ impl Device {
         port: u8,
         answer: &mut DeviceAnswer,
     ) -> Result<Self, c_int> {
-        // SAFETY: the structure is numbers, and all zeros are values of them; the context is open.
+        // SAFETY: a zeroed `ibv_device_attr` is valid, and the context is open.
         let (device, of_port) = unsafe {
             let mut device: ibv_device_attr = zeroed();
             done(ibv_query_device(context.as_ptr(), &mut device))?;
@@ -121,9 +121,9 @@ impl Device {
                 access |= flags.0;
             }
         }
-        // SAFETY: the domain lives as long as the device; the memory is the caller's promise.
+        // SAFETY: the domain lives as long as the device, and the caller keeps the memory mapped.
         let region = made(unsafe { ibv_reg_mr(self.domain.as_ptr(), address, len, access as c_int) })?;
-        // SAFETY: it was made just now.
+        // SAFETY: the region was just created.
         *keys = unsafe { Keys { lkey: (*region.as_ptr()).lkey, rkey: (*region.as_ptr()).rkey } };
         Ok(region)
     }
@@ -139,27 +139,27 @@ impl Device {
         unsafe { (*self.context.as_ptr()).async_fd }
     }
 
-    /// What the device says of itself; the descriptor does not block.
+    /// Returns the next asynchronous event without blocking.
     pub fn take_async(&self) -> Result<Option<Async>, c_int> {
-        // SAFETY: all zeros are a value: an event of completion queue null.
+        // SAFETY: a zeroed event is valid.
         let mut event: ibv_async_event = unsafe { zeroed() };
-        // SAFETY: the context is open, and the event has room.
+        // SAFETY: the context is open, and `event` is writable.
         if unsafe { ibv_get_async_event(self.context.as_ptr(), &mut event) } != 0 {
             let error = crate::verbs::errno();
             return if error == -libc::EAGAIN { Ok(None) } else { Err(error) };
         }
         // SAFETY: the library has filled it in.
         let told = unsafe { meaning(&event, self.port) };
-        // SAFETY: got above and acknowledged once.
+        // SAFETY: the event was received above, and is acknowledged once.
         unsafe { rdma_sys::ibv_ack_async_event(&mut event) };
         Ok(Some(told))
     }
 }
 
-/// What an event says to who has this port. A device tells of all its ports to everybody who has it open.
+/// Translates an event for the user of `port`. A device reports the events of all its ports to every context.
 ///
 /// # Safety
-/// The element is what the event is of, and lives.
+/// `event.element` must be valid for the event's type.
 unsafe fn meaning(event: &ibv_async_event, port: u8) -> Async {
     use ibv_event_type as Kind;
     let of_the_port = |kind| {
@@ -185,7 +185,7 @@ unsafe fn meaning(event: &ibv_async_event, port: u8) -> Async {
 
 impl Drop for Device {
     fn drop(&mut self) {
-        // SAFETY: both were made in `open`, and the table's contract says that nothing of theirs is left.
+        // SAFETY: `open` created both, and the caller has destroyed all dependent objects.
         unsafe {
             ibv_dealloc_pd(self.domain.as_ptr());
             ibv_close_device(self.context.as_ptr());
@@ -193,7 +193,7 @@ impl Drop for Device {
     }
 }
 
-/// Opens the device of this name, and makes its asynchronous events not block.
+/// Opens the named device, and makes its event descriptor nonblocking.
 fn find(name: &CStr) -> Result<NonNull<ibv_context>, c_int> {
     let mut count = 0;
     // SAFETY: the list is null or has `count` devices, and lives until it is freed below.
@@ -233,12 +233,12 @@ pub unsafe fn drop_window(window: *mut ibv_mw) -> c_int {
     done(unsafe { rdma_sys::ibv_dealloc_mw(window) }).err().unwrap_or(0)
 }
 
-/// Whether every packet of a port with this link layer and these flags needs one.
+/// Whether a port with this link layer and these flags needs a global route header.
 fn needs_global_header(link_layer: u8, flags: u8) -> bool {
     link_layer == ETHERNET || flags & GLOBAL_ONLY != 0
 }
 
-/// Of a port, by the codes of the InfiniBand specification (volume 1, 14.2.5.6).
+/// Returns the link speed for the width and speed codes of the InfiniBand specification (volume 1, 14.2.5.6).
 fn megabits(width: u8, speed: u8) -> u32 {
     let lanes = match width {
         1 => 1,
@@ -293,7 +293,7 @@ mod tests {
                 assert_eq!((told.kind, told.number), (meant, 0), "{kind:?} of port {port}");
             }
         }
-        // The device has no port.
+        // A device event has no port number.
         event.event_type = Kind::IBV_EVENT_DEVICE_FATAL;
         event.element.port_num = 0;
         // SAFETY: an event of the device.

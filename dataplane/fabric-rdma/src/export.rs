@@ -12,7 +12,7 @@ use crate::device::{self, Device};
 use crate::pair::Pair;
 use crate::queue::Queue;
 
-/// What velod looks for.
+/// The symbol that velod loads.
 #[unsafe(no_mangle)]
 #[allow(non_upper_case_globals)]
 pub static velo_rdma_v1: Table = Table {
@@ -43,7 +43,7 @@ fn code(result: Result<(), c_int>) -> c_int {
     result.err().unwrap_or(0)
 }
 
-/// The handle of what was made, or null and the error.
+/// Boxes a new object as an opaque handle, or sets `error` and returns null.
 fn handle<T, H>(made: Result<T, c_int>, error: &mut c_int) -> *mut H {
     match made {
         Ok(made) => Box::into_raw(Box::new(made)).cast(),
@@ -78,7 +78,7 @@ unsafe extern "C" fn register(
     keys: *mut Keys,
     error: *mut c_int,
 ) -> *mut RegionHandle {
-    // SAFETY: an open device, room for the answers, and memory that stays.
+    // SAFETY: the device is open, the output pointers are valid, and the caller keeps the memory mapped.
     unsafe {
         match (*device.cast::<Device>()).register(address, len, purpose, &mut *keys) {
             Ok(region) => region.as_ptr().cast(),
@@ -131,7 +131,7 @@ unsafe extern "C" fn pair(
     end: *mut End,
     error: *mut c_int,
 ) -> *mut PairHandle {
-    // SAFETY: an open device, a queue of it, and structures that nobody else uses meanwhile.
+    // SAFETY: the device is open, the queue belongs to it, and the structs are valid and not aliased.
     unsafe {
         let (device, queue) = (&*device.cast::<Device>(), &*queue.cast::<Queue>());
         handle(Pair::new(device, queue, &*request, &mut *end), &mut *error)
@@ -166,7 +166,8 @@ unsafe extern "C" fn drop_pair(pair: *mut PairHandle) -> c_int {
 }
 
 unsafe extern "C" fn work(pair: *mut PairHandle, work: *const Work, count: u32) -> u32 {
-    // SAFETY: made by `pair`; so many requests, whose memory is the caller's promise.
+    // SAFETY: the handle came from `pair`, `work` has `count` entries, and the caller keeps their memory
+    // alive.
     unsafe { (*pair.cast::<Pair>()).work(slice::from_raw_parts(work, count as usize)) as u32 }
 }
 

@@ -20,10 +20,10 @@ use crate::device::Device;
 use crate::queue::Queue;
 use crate::verbs::{done, made};
 
-/// How long the device waits for an acknowledgement before it sends again: 4.096 µs · 2^14, 67 ms; and how often it does.
+/// The ACK timeout (4.096 µs · 2^14 = 67 ms) and the retry count.
 const TIMEOUT: u8 = 14;
 const RETRIES: u8 = 7;
-/// A peer without a place for a message is asked again after 0.64 ms, for ever: it is the progress deadline that gives up.
+/// After "receiver not ready", retry every 0.64 ms without limit. The fabric's stall timeout ends that.
 const NOT_READY_TIMER: u8 = 12;
 const NOT_READY_RETRIES: u8 = 7;
 const HOPS: u8 = 64;
@@ -38,7 +38,7 @@ pub struct Pair {
 
 impl Pair {
     pub fn new(device: &Device, queue: &Queue, request: &PairRequest, end: &mut End) -> Result<Self, c_int> {
-        // SAFETY: numbers and null pointers are values of it; domain and queue live as long as the pair.
+        // SAFETY: zeroed attributes are valid. The domain and the queue outlive the queue pair.
         let pair = unsafe {
             let mut attr: ibv_qp_init_attr = zeroed();
             (attr.send_cq, attr.recv_cq) = (queue.queue.as_ptr(), queue.queue.as_ptr());
@@ -60,7 +60,7 @@ impl Pair {
         let mut attr: ibv_qp_attr = unsafe { zeroed() };
         attr.qp_state = ibv_qp_state::IBV_QPS_INIT;
         attr.port_num = device.port;
-        // Peers may read what is lent to them. Nothing of ours is remotely writable.
+        // Allow remote reads, but never remote writes.
         attr.qp_access_flags = ibv_access_flags::IBV_ACCESS_REMOTE_READ.0;
         let mask =
             Mask::IBV_QP_STATE | Mask::IBV_QP_PKEY_INDEX | Mask::IBV_QP_PORT | Mask::IBV_QP_ACCESS_FLAGS;
@@ -89,7 +89,7 @@ impl Pair {
 
     pub fn connect(&self, gid_index: u32, ours: &End, theirs: &End) -> Result<(), c_int> {
         let gid_index = u8::try_from(gid_index).map_err(|_| -libc::EINVAL)?;
-        // SAFETY: numbers: all zeros are values.
+        // SAFETY: zeroed attributes are valid.
         let mut attr: ibv_qp_attr = unsafe { zeroed() };
         attr.qp_state = ibv_qp_state::IBV_QPS_RTR;
         attr.path_mtu = ours.mtu.min(theirs.mtu);
@@ -138,10 +138,10 @@ impl Pair {
     }
 
     /// # Safety
-    /// Memory, windows and regions of all work live until it has ended.
+    /// The memory, windows and regions of each request must live until it completes.
     pub unsafe fn work(&self, work: &[Work]) -> usize {
         let count = work.len().min(BATCH);
-        // SAFETY: numbers, null pointers and unions of those: all zeros are values.
+        // SAFETY: zeros are valid for these C structs.
         let (mut places, mut requests): ([ibv_sge; BATCH], [ibv_send_wr; BATCH]) =
             unsafe { (zeroed(), zeroed()) };
         for (place, work) in places.iter_mut().zip(work) {
@@ -184,25 +184,26 @@ impl Pair {
                 _ => return 0,
             }
         }
-        // SAFETY: what the list points to lives until the call is over, and all else is the caller's promise.
+        // SAFETY: the list outlives the call, and the caller guarantees the memory that it refers to.
         let posted = post(
             &mut requests[..count],
             |request, next| request.next = next,
             |first, bad| unsafe { ibv_post_send(self.pair.as_ptr(), first, bad) },
         );
         for bound in work[..posted].iter().filter(|work| work.kind == WORK_BIND) {
-            // A provider takes a window's key of now from its structure, and nobody but who binds it keeps that.
-            // SAFETY: a window of the caller's, which lives.
+            // Providers read the current key from the window's struct, and leave updating it to the
+            // application.
+            // SAFETY: the caller keeps the window alive.
             unsafe { (*bound.window.cast::<ibv_mw>()).rkey = bound.rkey };
         }
         posted
     }
 
     /// # Safety
-    /// The memory lives until a message came into it or the pair is destroyed.
+    /// Each buffer must live until it receives a message or the queue pair is destroyed.
     pub unsafe fn receive(&self, places: &[Receive]) -> usize {
         let count = places.len().min(BATCH);
-        // SAFETY: numbers and null pointers.
+        // SAFETY: zeros are valid for these C structs.
         let (mut memory, mut requests): ([ibv_sge; BATCH], [ibv_recv_wr; BATCH]) =
             unsafe { (zeroed(), zeroed()) };
         for (memory, place) in memory.iter_mut().zip(places) {
@@ -232,7 +233,7 @@ impl Pair {
     }
 }
 
-/// Links requests to a list that ends and hands it to the device. Returns how many it took.
+/// Links the requests into a list and posts it. Returns the number that the device accepted.
 fn post<T>(
     requests: &mut [T],
     link: impl Fn(&mut T, *mut T),

@@ -21,7 +21,7 @@ pub struct Queue {
 impl Queue {
     pub fn new(device: &Device, places: u32) -> Result<Self, c_int> {
         let places = c_int::try_from(places).map_err(|_| -libc::EINVAL)?;
-        // SAFETY: the context is open; what was made is destroyed where a later step fails.
+        // SAFETY: the context is open. The channel is only destroyed if no queue uses it.
         unsafe {
             let context = device.context.as_ptr();
             let channel = made(ibv_create_comp_channel(context))?;
@@ -49,10 +49,10 @@ impl Queue {
     }
 
     pub fn poll(&self, to: &mut [Done]) -> Result<usize, c_int> {
-        // SAFETY: numbers and a union of numbers: all zeros are values.
+        // SAFETY: a zeroed `ibv_wc` is valid.
         let mut ended: [ibv_wc; BATCH] = unsafe { zeroed() };
         let most = to.len().min(BATCH);
-        // SAFETY: there is room for so many.
+        // SAFETY: the count is at most the length of the array.
         let count = unsafe { ibv_poll_cq(self.queue.as_ptr(), most as i32, ended.as_mut_ptr()) };
         if count < 0 {
             return Err(-libc::EIO);
@@ -70,7 +70,7 @@ impl Queue {
     }
 
     pub fn arm(&self) -> Result<(), c_int> {
-        // SAFETY: the channel and the queue live as long as we do; every event that was got is acknowledged.
+        // SAFETY: `self` owns the channel and the queue. Every received event is acknowledged.
         unsafe {
             let (mut queue, mut context, mut count) = (ptr::null_mut(), ptr::null_mut(), 0);
             while ibv_get_cq_event(self.channel.as_ptr(), &mut queue, &mut context) == 0 {

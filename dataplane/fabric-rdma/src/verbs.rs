@@ -1,4 +1,5 @@
-//! The static inline functions of `infiniband/verbs.h` that `rdma-sys` lacks or has wrong, each once; and errno.
+//! Error conversion, and the inline functions of `infiniband/verbs.h` that are missing or wrong in
+//! `rdma-sys`.
 
 use std::ffi::c_int;
 use std::io;
@@ -10,17 +11,17 @@ use rdma_sys::{
     verbs_context,
 };
 
-/// The negative number of the last error of this thread.
+/// Returns the negated `errno`.
 pub fn errno() -> c_int {
     -io::Error::last_os_error().raw_os_error().unwrap_or(libc::EIO)
 }
 
-/// A function that returns null where it fails.
+/// Converts the result of a function that returns null and sets `errno` on failure.
 pub fn made<T>(pointer: *mut T) -> Result<NonNull<T>, c_int> {
     NonNull::new(pointer).ok_or_else(errno)
 }
 
-/// A function that returns an error number, or −1 and errno.
+/// Converts the result of a function that returns an error number, or −1 with `errno`.
 pub fn done(result: c_int) -> Result<(), c_int> {
     match result {
         0 => Ok(()),
@@ -29,24 +30,25 @@ pub fn done(result: c_int) -> Result<(), c_int> {
     }
 }
 
-/// `ibv_query_port`: the library's function takes a structure without what was added later.
+/// Wraps `ibv_query_port`, whose exported symbol takes an older, shorter struct.
 ///
 /// # Safety
 /// The context is open.
 pub unsafe fn query_port(context: *mut ibv_context, port: u8) -> Result<ibv_port_attr, c_int> {
-    // SAFETY: all zeros are values of its fields, which are numbers.
+    // SAFETY: a zeroed `ibv_port_attr` is valid.
     let mut attr: ibv_port_attr = unsafe { std::mem::zeroed() };
-    // SAFETY: the context is open, and the structure is the whole one, of which the library fills in a part.
+    // SAFETY: the context is open, and `attr` is at least as large as the library expects.
     done(unsafe { rdma_sys::___ibv_query_port(context, port, &mut attr) })?;
     Ok(attr)
 }
 
-/// `ibv_query_device_ex`, as far as it tells whether READs can fill memory that is not there yet (on-demand paging).
+/// Whether `ibv_query_device_ex` reports on-demand paging for READs.
 ///
 /// # Safety
 /// The context is open.
 pub unsafe fn fills_on_demand(context: *mut ibv_context) -> bool {
-    // SAFETY: as `verbs_get_ctx_op` does it: a context that says so is a part of a larger structure, which says how long it is.
+    // SAFETY: this follows `verbs_get_ctx_op`. An extended context is embedded in a `verbs_context`, whose
+    // size is checked before use.
     unsafe {
         // `__VERBS_ABI_IS_EXTENDED`: all bits.
         if (*context).abi_compat as usize != usize::MAX {
@@ -57,7 +59,7 @@ pub unsafe fn fills_on_demand(context: *mut ibv_context) -> bool {
             return false;
         }
         let Some(query) = (*whole).query_device_ex else { return false };
-        // Numbers: all zeros are values.
+        // A zeroed struct is valid.
         let mut attr: ibv_device_attr_ex = std::mem::zeroed();
         if query(context, ptr::null(), &mut attr, size_of::<ibv_device_attr_ex>()) != 0 {
             return false;

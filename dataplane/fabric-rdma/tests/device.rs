@@ -1,4 +1,5 @@
-//! The RDMA fabric over a real device, or soft-RoCE: run where there is one (`tests/guest/rdma`), and skipped aloud where there is none.
+//! Tests the RDMA fabric on a real device or soft-RoCE (see `tests/guest/rdma`). Reports a skip if there is
+//! none.
 
 use std::fs::File;
 use std::io::Write as _;
@@ -21,7 +22,7 @@ const BLOB: BlobId = BlobId::from_bytes([7; 32]);
 const SIZE: usize = 20 * MIB;
 const PATIENCE: Duration = Duration::from_secs(20);
 
-/// The first device and its address, or none and a line that says so.
+/// Returns the first device and its address, or reports a skip.
 fn device() -> Option<(Device, Address)> {
     let skip = |reason: String| {
         assert!(std::env::var_os("VELO_RDMA_REQUIRED").is_none(), "{reason}");
@@ -121,7 +122,7 @@ fn two((device, address): &(Device, Address), options: RdmaOptions) -> Two {
     };
     let other = Pool::new(MIB as u64).expect("memory");
     device.register(&other, Purpose::Lent).expect("it registers");
-    // Each takes the regions that there are when it is made.
+    // A fabric only sees the regions that were registered before its creation.
     let (mut reader, mut provider) = (fabric(&other), fabric(&lent));
     let prepare = |fabric: &Rdma<Completions>, sequence| {
         device.prepare(fabric.verbs().queue(), sequence).expect("a queue pair")
@@ -206,7 +207,7 @@ fn pieces_come_by_reads_of_memory_that_was_lent() {
     });
     let seconds = begun.elapsed().as_secs_f64();
     println!("{} MiB in {seconds:.2} s: {:.1} MiB/s", SIZE / MIB, (SIZE / MIB) as f64 / seconds);
-    // What was read last is given back before long.
+    // The last leases end shortly afterwards.
     two.drive(|two| two.provider.rdma_counters().leases_revoked == pieces);
     let counters = two.provider.rdma_counters();
     assert_eq!((counters.leases_granted, counters.leases_expired), (pieces, 0));
@@ -271,7 +272,7 @@ impl Ends {
         }
     }
 
-    /// What became of a READ into a buffer of marks.
+    /// Reads `span` into a buffer that is filled with 0xee.
     fn read(&mut self, pool: &Pool, span: Span) -> (Buffer, Result<(), WorkError>) {
         let mut buffer = pool.take().expect("a buffer");
         buffer.as_mut().fill(0xee);
@@ -322,7 +323,7 @@ fn the_right_key_reads_and_a_wrong_one_or_a_loan_that_was_taken_back_reads_nothi
         assert!(right.as_ref()[..4096].iter().all(|byte| *byte == 0x5a));
         match wrong {
             "key" => span.rkey ^= 0x55,
-            // Beyond the region: soft-RoCE does not look at the bounds of a window.
+            // Use an address outside the region, because soft-RoCE does not check the bounds of a window.
             "address" => span.address = 4096,
             _ => ends.take_back(),
         }
@@ -340,7 +341,7 @@ fn available_bytes() -> u64 {
     line.and_then(|kib| kib.trim().trim_end_matches(" kB").parse::<u64>().ok()).map_or(0, |kib| kib << 10)
 }
 
-/// Free huge pages, as many as were there before when it goes.
+/// Reserves huge pages, and restores the previous number on drop.
 struct HugePages(String);
 
 impl HugePages {
@@ -348,7 +349,7 @@ impl HugePages {
 
     fn for_bytes(bytes: u64) -> Self {
         let before = std::fs::read_to_string(Self::COUNT).unwrap_or_default();
-        // Where this is not root's machine it gets none.
+        // This has no effect without root.
         let _ = std::fs::write(Self::COUNT, (bytes >> 21).to_string());
         Self(before)
     }
@@ -383,7 +384,8 @@ fn half_of_the_memory_is_registered_in_slices_and_every_slice_can_be_read_into()
     let content = noise(9, MIB);
     source.as_mut().copy_from_slice(&content);
     let span = ends.lend(&source);
-    // The buffer that was given back last is taken first: so the first of each slice is read into, and the last of all.
+    // The pool is LIFO, so dropping a buffer selects it for the next read. Use the first of each slice, and
+    // the very last.
     let mut all: Vec<_> = std::iter::from_fn(|| pool.take().map(Some)).collect();
     let last = all.len() - 1;
     for at in (0..last).step_by(1024).chain([last]) {
@@ -409,7 +411,7 @@ fn memory_that_changes_under_a_read_does_not_pass_its_check() {
     let (buffer, result) = ends.read(&pool, span);
     assert!(result.is_ok() && check(buffer.as_ref()), "as it was lent");
     drop(buffer);
-    // A provider that breaks its word: it writes to what it has lent. To the device that is as good as anything.
+    // The provider modifies leased memory, which the device cannot detect.
     memory.as_mut()[MIB / 2] ^= 1;
     let (buffer, result) = ends.read(&pool, span);
     assert_eq!(result, Ok(()), "the device sees nothing wrong");
@@ -450,7 +452,7 @@ fn who_keeps_a_loan_for_too_long_loses_it() {
     let end = Instant::now() + PATIENCE;
     while two.provider.rdma_counters().leases_expired == 0 {
         assert!(Instant::now() < end, "nothing expires");
-        // Once it has its loan the reader takes no turns any more.
+        // The reader stops polling once it has a lease.
         if two.provider.rdma_counters().leases_granted == 0 {
             two.reader.poll(Instant::now(), &mut two.done);
         }
@@ -460,6 +462,6 @@ fn who_keeps_a_loan_for_too_long_loses_it() {
     if lending == Lending::Windows {
         two.drive(|two| two.provider.rdma_counters().leases_revoked > 0);
     }
-    // The reader asks again, or its path ends: either way its read does.
+    // The read completes in either case: after a retry, or because the path closes.
     two.drive(|two| two.done.iter().any(|done| matches!(done, Completion::Read { .. })));
 }

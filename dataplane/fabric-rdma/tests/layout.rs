@@ -1,5 +1,4 @@
-//! The sizes and places of everything in the structures of libibverbs that the plugin uses, as `rdma-sys` has them and as a C compiler
-//! has them with the headers of this machine; and the value of every constant.
+//! Compares the sizes, field offsets and constants of `rdma-sys` with those of the installed C headers.
 
 use std::fmt::Write as _;
 use std::mem::{offset_of, size_of};
@@ -9,7 +8,8 @@ use rdma_sys::*;
 
 macro_rules! layout {
     ($($name:ident ($c:literal): $($field:ident $(= $c_field:literal)?),*;)*) => {
-        /// The structure in C, its size here, and of its fields the name in C and the place here.
+        /// Returns the C name and the Rust size of each struct, with the C name and the Rust offset of each
+        /// field.
         fn ours() -> Vec<(&'static str, usize, Vec<(&'static str, usize)>)> {
             vec![$(($c, size_of::<$name>(), vec![$((layout!(@ $field $($c_field)?), offset_of!($name, $field))),*])),*]
         }
@@ -59,7 +59,7 @@ macro_rules! flags {
     ($($of:ident: $($name:ident),*;)*) => { vec![$($((stringify!($name), u64::from($of::$name.0))),*),*] };
 }
 
-/// The constants that the plugin uses, and those whose values it or velod has written down itself.
+/// Returns the constants that the plugin and velod use or hard-code.
 fn constants() -> Vec<(&'static str, u64)> {
     let mut all = constants! {
         ibv_event_type: IBV_EVENT_QP_FATAL, IBV_EVENT_QP_REQ_ERR, IBV_EVENT_QP_ACCESS_ERR, IBV_EVENT_PORT_ERR,
@@ -91,7 +91,7 @@ fn constants() -> Vec<(&'static str, u64)> {
         ("IBV_WC_REM_OP_ERR", 11),
         ("IBV_WC_RETRY_EXC_ERR", 12),
         ("IBV_WC_RNR_RETRY_EXC_ERR", 13),
-        // What a context says that is a part of a larger structure.
+        // The marker of an extended context.
         ("(uintptr_t)__VERBS_ABI_IS_EXTENDED", usize::MAX as u64),
     ]);
     all
@@ -140,7 +140,7 @@ fn structures_are_laid_out_as_in_c() {
                 .expect("a string has room");
         }
     }
-    // Where fields within fields lie: of the unions of a work request, and of what a device can do on demand.
+    // The offsets of nested fields.
     let nested = [
         ("struct ibv_send_wr", "wr.rdma.remote_addr"),
         ("struct ibv_send_wr", "wr.rdma.rkey"),

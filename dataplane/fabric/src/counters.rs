@@ -1,4 +1,5 @@
-//! Counters of one thread that other threads read as copies. [`counters!`] makes the structure and knows the names of its fields.
+//! The [`counters!`] macro, which defines a struct of named counters. One thread updates them, and other
+//! threads read copies.
 
 macro_rules! counters {
     ($(#[$about:meta])* $counters:ident { $(..$inner:ident: $of:ty,)? $($(#[$doc:meta])* $name:ident,)* }) => {
@@ -7,7 +8,7 @@ macro_rules! counters {
         #[non_exhaustive]
         pub struct $counters {
             $(
-                /// What is counted besides.
+                /// The counters that this struct extends.
                 pub $inner: $of,
             )?
             $($(#[$doc])* pub $name: u64,)*
@@ -21,7 +22,7 @@ macro_rules! counters {
         }
 
         impl $counters {
-            /// Every counter of its own with its name, for metrics.
+            /// Returns the name and value of each counter, except those of the embedded struct.
             pub fn named(&self) -> impl Iterator<Item = (&'static str, u64)> {
                 [$((stringify!($name), self.$name)),*].into_iter()
             }

@@ -13,22 +13,23 @@ use velo_object::{BlobId, NodeId};
 use crate::counters::counters;
 use crate::pool::Buffer;
 
-/// The number of a path, chosen by whoever adds it; one per path for as long as the fabric lives.
+/// Identifies a path. The caller that adds the path chooses an id that is unique within the fabric.
 pub type PathId = u64;
 
-/// Which bytes of a blob are meant.
+/// The representation of a blob that a read requests.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub enum What {
-    /// Its content.
+    /// The content.
     Blob,
-    /// Its outboard, encoded.
+    /// The encoded outboard.
     Outboard,
-    /// Its content, compressed where that pays: an answer with fewer bytes than were asked for is one block of LZ4.
+    /// The content, compressed if that is worthwhile. A response that is shorter than the request is one LZ4
+    /// block.
     Packed,
 }
 
 impl What {
-    /// Its number on the wire, in all fabrics.
+    /// Returns the wire encoding, which all fabrics share.
     pub(crate) const fn number(self) -> u8 {
         match self {
             Self::Blob => 0,
@@ -37,7 +38,7 @@ impl What {
         }
     }
 
-    /// The reverse.
+    /// Decodes the wire encoding.
     pub(crate) const fn numbered(number: u8) -> Option<Self> {
         match number {
             0 => Some(Self::Blob),
@@ -51,61 +52,62 @@ impl What {
 /// A read of a remote range into a local buffer.
 #[derive(Debug)]
 pub struct Read {
-    /// Names the read in its [`Completion`]; no two outstanding reads of a path may share one.
+    /// Identifies the read in its [`Completion`]. Must be unique among the outstanding reads of a path.
     pub tag: u64,
     /// The blob.
     pub blob: BlobId,
     /// Content or outboard.
     pub what: What,
-    /// Where the range begins.
+    /// Start of the range.
     pub offset_bytes: u64,
-    /// The most bytes to deliver: 1 to [`crate::pool::BUFFER_BYTES`]. Fewer come where what is read ends earlier.
+    /// Length of the range: 1 to [`crate::pool::BUFFER_BYTES`]. The result is shorter if the data ends
+    /// earlier.
     pub len: u32,
-    /// Where the bytes go.
+    /// The destination buffer.
     pub buffer: Buffer,
 }
 
-/// What a poll reports.
+/// An event that [`Fabric::poll`] reports.
 #[derive(Debug)]
 pub enum Completion {
-    /// A read has ended. Exactly one for every read that [`Fabric::post_read`] accepted.
+    /// A read has completed. Reported exactly once for every read that [`Fabric::post_read`] accepted.
     Read {
         /// The path it was posted on.
         path: PathId,
-        /// Its tag.
+        /// The tag of the read.
         tag: u64,
-        /// Its buffer; cut to the bytes that arrived where the result is `Ok`.
+        /// The buffer of the read. On success it is truncated to the received bytes.
         buffer: Buffer,
-        /// How many bytes arrived.
+        /// The number of bytes received.
         result: Result<u32, ReadError>,
     },
-    /// Datagrams have come through in both directions: the path works. Comes at most once, and not from `tcp`.
+    /// The path has carried traffic in both directions. Reported at most once, and never by `tcp`.
     PathProven {
-        /// Its number.
+        /// The path.
         path: PathId,
     },
-    /// A path is gone. Comes once, after the completions of all its reads; the fabric knows its number no more.
+    /// A path was closed. Reported once, after the completions of all its reads. Its id is then invalid.
     PathClosed {
-        /// Its number.
+        /// The path.
         path: PathId,
-        /// Who is at the other end.
+        /// The remote node.
         peer: NodeId,
-        /// Why.
+        /// The reason.
         error: PathError,
     },
 }
 
-/// Why a read brought nothing.
+/// The reason for a failed read.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, thiserror::Error)]
 #[non_exhaustive]
 pub enum ReadError {
     /// The peer does not hold that range.
     #[error("the peer does not hold that range: ask another source")]
     NotHere,
-    /// The peer will not serve it to us.
+    /// The peer refuses to serve the range.
     #[error("the peer refused: it may be busy or not allowed to serve this; ask another source")]
     Refused,
-    /// The peer has sent as much as it may for now.
+    /// The peer has reached its sending limit.
     #[error("the peer has reached a limit: ask it again in a moment")]
     Busy,
     /// The peer sent nothing for the stall timeout.
@@ -114,12 +116,12 @@ pub enum ReadError {
     /// The path was closed.
     #[error("the path was closed: ask again on another path")]
     PathClosed,
-    /// [`Fabric::cancel`] ended it.
+    /// The read was cancelled by [`Fabric::cancel`].
     #[error("cancelled")]
     Cancelled,
 }
 
-/// Why a path was closed.
+/// The reason for closing a path.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum PathError {
@@ -135,7 +137,7 @@ pub enum PathError {
         /// The timeout.
         ms: u64,
     },
-    /// The peer took none of what we send for the send timeout.
+    /// The peer accepted no data for the send timeout.
     #[error("the peer accepted no data for {ms} ms")]
     NotReading {
         /// The timeout.
@@ -147,31 +149,31 @@ pub enum PathError {
     /// The socket failed.
     #[error("the connection failed: {0}")]
     Io(#[from] std::io::Error),
-    /// The port that all paths of this worker's fabric go through failed: no path can be added to it any more.
+    /// The port that all paths of this fabric use has failed. No more paths can be added.
     #[error("the port failed: {0}")]
     Port(std::io::Error),
-    /// What we promised to serve could not be read: the fault is in this node's store.
+    /// The local store could not read content after the response had begun.
     #[error("this node could not read what it serves ({0}): run `velo verify`")]
     Source(std::io::Error),
 }
 
-/// How a peer broke the protocol. Every variant closes the path.
+/// A protocol violation by a peer. Every variant closes the path.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum ProtocolError {
-    /// It does not begin with the greeting.
+    /// The first message is not a greeting.
     #[error("it does not begin with a greeting")]
     NoGreeting,
-    /// It greeted twice.
+    /// The peer sent a second greeting.
     #[error("it greeted twice")]
     SecondGreeting,
-    /// It speaks another version.
+    /// The peer uses another protocol version.
     #[error("it speaks version {0} of the data protocol: run the same release of velo on both nodes")]
     Version(u16),
-    /// A kind of frame that does not exist.
+    /// An unknown frame kind.
     #[error("no frame has kind {0}")]
     Kind(u8),
-    /// A field of a frame that is out of its range.
+    /// A frame has an invalid field.
     #[error("a {frame} frame with a bad {field}")]
     Field {
         /// The frame.
@@ -179,29 +181,29 @@ pub enum ProtocolError {
         /// The field.
         field: &'static str,
     },
-    /// An answer to a question that was not asked.
+    /// A response without a matching request.
     #[error("it answered read {tag}, which was not asked")]
     Unasked {
-        /// The tag it sent.
+        /// The tag of the response.
         tag: u64,
     },
-    /// More bytes than asked for.
+    /// A response is longer than its request.
     #[error("it sends {len} bytes for read {tag}, which asked for {asked}")]
     TooLong {
         /// The tag.
         tag: u64,
-        /// What it announces.
+        /// The length of the response.
         len: u32,
-        /// What was asked.
+        /// The requested length.
         asked: u32,
     },
-    /// More requests at once than the protocol allows.
+    /// More concurrent requests than the protocol allows.
     #[error("it has more than {limit} reads outstanding")]
     TooManyReads {
         /// The limit.
         limit: usize,
     },
-    /// A record that does not decrypt, or is none.
+    /// A TLS record is malformed or fails authentication.
     #[error("a TLS record is not valid: {0}")]
     Record(&'static str),
     /// A TLS alert.
@@ -209,19 +211,19 @@ pub enum ProtocolError {
     Alert(u8),
 }
 
-/// Why [`Serve`] gives nothing.
+/// The reason for which [`Serve`] rejects a request.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub enum Refusal {
     /// This node does not hold the range, or has not verified it.
     NotHere,
     /// This node will not serve it.
     Refused,
-    /// This node has sent as much as it may for now: it is to be asked again in a moment.
+    /// This node has reached its sending limit. The peer should retry shortly.
     Busy,
 }
 
 impl Refusal {
-    /// Its number on the wire, in all fabrics.
+    /// Returns the wire encoding, which all fabrics share.
     pub(crate) const fn number(self) -> u8 {
         match self {
             Self::NotHere => 0,
@@ -230,7 +232,7 @@ impl Refusal {
         }
     }
 
-    /// The reverse. 2 is for fabrics that answer what was cancelled.
+    /// Decodes the wire encoding. The value 2 is reserved for the response to a cancelled request.
     pub(crate) const fn numbered(number: u8) -> Option<Self> {
         match number {
             0 => Some(Self::NotHere),
@@ -251,90 +253,92 @@ impl From<Refusal> for ReadError {
     }
 }
 
-/// Gives fabrics what peers ask for. Called on worker threads: it must not block for long.
+/// Provides the content that peers request. Called on worker threads, so it must not block for long.
 pub trait Serve: Send + Sync {
-    /// The bytes of `range`, which is not empty, or a part of it from its beginning where what is meant ends earlier.
-    /// Only verified bytes.
+    /// Returns the verified bytes of the non-empty `range`, or a prefix of it if the data ends earlier.
     ///
     /// # Errors
-    /// A [`Refusal`], which the peer is told.
+    /// A [`Refusal`], which is sent to the peer.
     fn serve(&self, peer: NodeId, blob: &BlobId, what: What, range: Range<u64>) -> Result<Served, Refusal>;
 
-    /// `bytes` of content were handed to the kernel for `peer`.
+    /// Records that `bytes` of content were sent to `peer`.
     fn sent(&self, peer: NodeId, bytes: u64);
 }
 
 /// A range about to be sent.
 pub struct Served {
-    /// Where its bytes are.
+    /// The location of the bytes.
     pub content: ServedContent,
-    /// How many: at least 1, at most what was asked.
+    /// The length: from 1 to the requested length.
     pub len: u32,
-    /// Dropped when the bytes have been sent, or never will be: keeps them from being evicted.
+    /// Protects the content from eviction. Dropped when the response is sent or abandoned.
     pub lease: Box<dyn Any + Send>,
 }
 
-/// Where served bytes are.
+/// The location of served bytes.
 pub enum ServedContent {
-    /// In a file, which is not cut short while the lease lives.
+    /// A file, which is not truncated while the lease exists.
     File {
         /// The file, open for reading.
         file: Arc<File>,
-        /// Where the range begins in it.
+        /// Start of the range within the file.
         offset_bytes: u64,
     },
-    /// In memory, from its beginning.
+    /// Memory that starts with the range.
     Bytes(Bytes),
 }
 
-/// One way of moving pieces between nodes. Belongs to one worker.
+/// A transport that moves pieces between nodes. Each instance belongs to one worker.
 pub trait Fabric: Send {
-    /// Its name in logs and metrics.
+    /// Returns the name for logs and metrics.
     fn name(&self) -> &'static str;
 
     /// Posts a read on a path.
     ///
     /// # Errors
-    /// Gives the read back where the path is unknown or has as many outstanding reads as it may have, where its tag
-    /// is in use, or where its length is 0 or more than a buffer holds.
+    /// Returns the read if the path is unknown or has too many outstanding reads, if the tag is in use, or if
+    /// the length is 0 or exceeds a buffer.
     fn post_read(&mut self, path: PathId, read: Read) -> Result<(), Read>;
 
-    /// Ends a read: its completion says [`ReadError::Cancelled`] unless it had ended before. What still arrives for it
-    /// is thrown away.
+    /// Cancels a read, which completes with [`ReadError::Cancelled`] unless it has already completed. Late
+    /// data is discarded.
     fn cancel(&mut self, path: PathId, tag: u64);
 
-    /// One bounded turn: receives, serves, sends, and adds what ended to `completions`. Returns how much was done;
-    /// after 0 the thread may [`arm`](Self::arm) it and sleep.
+    /// Does a bounded amount of receiving, serving and sending, and appends events to `completions`. Returns
+    /// the amount of work done. After 0, the thread may call [`arm`](Self::arm) and sleep.
     fn poll(&mut self, now: Instant, completions: &mut Vec<Completion>) -> usize;
 
-    /// Asks to be woken: from here to the next poll [`descriptor`](Self::descriptor) is readable when there is something to do. True where the
-    /// thread may sleep until it is, [`next_deadline`](Self::next_deadline) has come or it has something to post; false where it is to poll again.
-    /// Being woken costs whoever sends, so a thread that is about to poll again anyway does not ask for it.
+    /// Enables wake-ups: until the next poll, [`descriptor`](Self::descriptor) becomes readable when there is
+    /// work.
+    ///
+    /// Returns true if the thread may sleep until then or until [`next_deadline`](Self::next_deadline), and
+    /// false if it must poll again. Wake-ups cost the sender time, so a busy thread should not call this.
     fn arm(&mut self, now: Instant) -> bool;
 
-    /// Closes a path. The next poll reports its reads and that it is closed.
+    /// Closes a path. Later polls report its reads, followed by [`Completion::PathClosed`].
     fn close(&mut self, path: PathId);
 
-    /// Readable when a poll has work to do; only after [`arm`](Self::arm). `None` where it must be polled.
+    /// Returns the descriptor to wait on after [`arm`](Self::arm), or `None` if the fabric needs busy
+    /// polling.
     fn descriptor(&self) -> Option<BorrowedFd<'_>>;
 
-    /// When to poll again even if the descriptor is not readable.
+    /// Returns the time of the next poll that is needed even without a wake-up.
     fn next_deadline(&self) -> Option<Instant>;
 
-    /// What has happened so far.
+    /// Returns a snapshot of the counters.
     fn counters(&self) -> FabricCounters;
 }
 
 counters! {
-    /// Plain counters of one fabric, kept by its worker and copied out; they only grow.
+    /// Monotonic counters of one fabric. Its worker updates them and publishes copies.
     FabricCounters {
         /// Reads accepted from this node.
         reads_posted,
         /// Reads that delivered their bytes.
         reads_done,
-        /// Reads that ended without.
+        /// Reads that failed or were cancelled.
         reads_failed,
-        /// Reads of peers that were answered with bytes.
+        /// Requests of peers that were served.
         reads_served,
         /// Reads of peers that were refused.
         reads_refused,
@@ -348,13 +352,13 @@ counters! {
         bytes_out,
         /// Paths closed because the peer stalled.
         stalls,
-        /// Paths closed because the peer read nothing of what we sent.
+        /// Paths closed because the peer stopped reading.
         not_reading,
         /// Paths closed because the peer broke the protocol.
         protocol_errors,
         /// Paths added.
         paths_opened,
-        /// Paths closed, for whatever reason.
+        /// Paths closed for any reason.
         paths_closed,
     }
 }

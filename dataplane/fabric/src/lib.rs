@@ -1,10 +1,13 @@
-//! Ways of moving pieces between nodes: the [`Fabric`] trait, the [`pool`] of buffers that fabrics fill, the
-//! [`ring`]s between velod's threads, and [`tcp`], the fabric that always works.
+//! Transports that move pieces between nodes. [`tcp`], [`packet`] and [`rdma`] implement the [`Fabric`]
+//! trait. The crate also has the [`pool`] of buffers that fabrics fill, and the [`ring`]s between velod's
+//! threads.
 //!
-//! Every fabric has one shape: post a [`Read`] of a remote range into a local [`pool::Buffer`], poll for its
-//! [`Completion`]. The other side answers through [`Serve`]. A fabric belongs to one thread and never blocks.
+//! All fabrics have the same interface: post a [`Read`] of a remote range into a local [`pool::Buffer`], then
+//! poll for its [`Completion`]. The remote node responds through [`Serve`]. A fabric belongs to one thread
+//! and never blocks.
 //!
-//! **Architecture invariant:** what a fabric delivers is unverified bytes; only `velo_object::Verified` makes them content.
+//! **Architecture invariant:** a fabric delivers unverified bytes. Only `velo_object::Verified` turns them
+//! into content.
 #![deny(unsafe_code)]
 
 mod bits;
@@ -19,7 +22,7 @@ pub mod ring;
 pub mod supply;
 pub mod tcp;
 
-/// Shared memory that is served, of the crate `bytes`.
+/// The reference-counted buffer of [`ServedContent::Bytes`].
 pub use bytes::Bytes;
 pub use fabric::{
     Completion, Fabric, FabricCounters, PathError, PathId, ProtocolError, Read, ReadError, Refusal, Serve,

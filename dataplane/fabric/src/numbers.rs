@@ -1,12 +1,13 @@
-//! Hash maps whose keys are numbers that this node chose. Their order follows from the keys, so that a simulated run follows from its seed.
+//! Hash maps for integer keys that this node chose. Their iteration order is deterministic, so simulations
+//! are reproducible.
 
 use std::collections::HashMap;
 use std::hash::{BuildHasherDefault, Hasher};
 
-/// A map from such numbers.
+/// A map with locally chosen integer keys.
 pub(crate) type NumberMap<K, V> = HashMap<K, V, BuildHasherDefault<NumberHasher>>;
 
-/// Numbers that this node chose need no hash that withstands an attacker: a multiplication by 2^64 divided by the golden ratio.
+/// Fibonacci hashing. Peers do not choose the keys, so it need not resist hash flooding.
 #[derive(Default)]
 pub(crate) struct NumberHasher(u64);
 

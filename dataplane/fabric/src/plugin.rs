@@ -7,21 +7,21 @@ use std::path::{Path, PathBuf};
 
 use libloading::Library;
 
-/// What is known of a plugin before it is opened.
+/// The static description of a plugin.
 pub(crate) struct PluginNames {
-    /// The library that it joins us with.
+    /// The name of the library that the plugin wraps.
     pub(crate) library: &'static str,
-    /// Its file.
+    /// The file name.
     pub(crate) file: &'static str,
-    /// The variable that names another.
+    /// The environment variable that overrides the path.
     pub(crate) variable: &'static str,
-    /// Its one exported symbol.
+    /// The only exported symbol.
     pub(crate) symbol: &'static str,
-    /// The version of the table behind that.
+    /// The expected ABI version.
     pub(crate) abi: u32,
-    /// How the library is installed.
+    /// The package to install, for error messages.
     pub(crate) install: &'static str,
-    /// How the plugin is built.
+    /// The build command, for error messages.
     pub(crate) build: &'static str,
 }
 
@@ -29,27 +29,27 @@ pub(crate) struct PluginNames {
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum PluginError {
-    /// It is not where it is looked for.
+    /// The file was not found.
     #[error("the {library} plugin is missing ({}): install it beside velod, or name it in {variable}", list(.looked_in))]
     Missing {
-        /// What it is for.
+        /// The library that the plugin wraps.
         library: &'static str,
-        /// The variable that may name it.
+        /// The environment variable that overrides the path.
         variable: &'static str,
-        /// The places.
+        /// The paths that were searched.
         looked_in: Vec<PathBuf>,
     },
-    /// It is there, but what it needs is not.
+    /// The file exists but cannot be loaded, usually because a library is missing.
     #[error("{} cannot be loaded: {why}; install {install}", .plugin.display())]
     Library {
         /// The plugin.
         plugin: PathBuf,
-        /// The dynamic linker's words, which name the library.
+        /// The error of the dynamic linker.
         why: String,
-        /// What to install.
+        /// The package to install.
         install: &'static str,
     },
-    /// It was built without the library, or is of another version of Velo.
+    /// The plugin was built without its library, or for another version of Velo.
     #[error(
         "{} has no table {symbol}: it was built without its library ({build} builds it with), or for another version of Velo",
         .plugin.display()
@@ -57,29 +57,29 @@ pub enum PluginError {
     NoTable {
         /// The plugin.
         plugin: PathBuf,
-        /// What it should export.
+        /// The missing symbol.
         symbol: &'static str,
-        /// How it is built.
+        /// The build command.
         build: &'static str,
     },
-    /// Its table is of another version.
+    /// The plugin has another ABI version.
     #[error("{} has version {found} of the plugin interface, but this velod needs {wanted}: install both from one build", .plugin.display())]
     WrongAbi {
         /// The plugin.
         plugin: PathBuf,
-        /// Its version.
+        /// The version of the plugin.
         found: u32,
-        /// Ours.
+        /// The version of this build.
         wanted: u32,
     },
 }
 
-/// Opens `path`, or else what the variable names, or else the one beside the executable or in `../lib/velo`. It stays open until the
-/// process ends, as threads of the library run in it.
+/// Loads a plugin from `path`, from the environment variable, or from beside the executable or `../lib/velo`.
+/// It is never unloaded, because the library may run threads.
 ///
 /// # Safety
-/// A symbol of the plugin's name is a `T`, or begins as one: with its version and its size, four bytes each. The library's
-/// initialisers touch nothing of ours.
+/// The exported symbol must start with its version and size as two `u32`, and must be a `T` if both match.
+/// The library's initialisers must be safe to run.
 pub(crate) unsafe fn open<T>(names: &PluginNames, path: Option<&Path>) -> Result<&'static T, PluginError> {
     let PluginNames { library, file, variable, symbol, abi: wanted, install, build } = *names;
     let named = path.map(Path::to_path_buf).or_else(|| env::var_os(variable).map(PathBuf::from));
@@ -87,17 +87,17 @@ pub(crate) unsafe fn open<T>(names: &PluginNames, path: Option<&Path>) -> Result
     let Some(plugin) = places.iter().find(|place| place.is_file()).cloned() else {
         return Err(PluginError::Missing { library, variable, looked_in: places });
     };
-    // SAFETY: the caller's promise about initialisers.
+    // SAFETY: the caller guarantees that the initialisers are safe.
     let opened = match unsafe { Library::new(&plugin) } {
         Ok(opened) => opened,
         Err(reason) => return Err(PluginError::Library { plugin, why: chain(&reason), install }),
     };
-    // SAFETY: the caller's promise about the symbol.
+    // SAFETY: the caller guarantees the type of the symbol.
     let table = match unsafe { opened.get::<*const T>(symbol.as_bytes()) } {
         Ok(table) => *table,
         Err(_) => return Err(PluginError::NoTable { plugin, symbol, build }),
     };
-    // SAFETY: as above; nothing but the two numbers is read.
+    // SAFETY: every version of the table starts with these two fields.
     let (found, size) = unsafe { (table.cast::<u32>().read(), table.cast::<u32>().add(1).read()) };
     if found != wanted || size as usize != size_of::<T>() {
         return Err(PluginError::WrongAbi { plugin, found, wanted });
@@ -109,13 +109,13 @@ pub(crate) unsafe fn open<T>(names: &PluginNames, path: Option<&Path>) -> Result
 
 fn beside_executable(file: &str) -> Vec<PathBuf> {
     let Ok(executable) = env::current_exe() else { return vec![file.into()] };
-    // The second is for tests and examples, which lie one folder deeper; the last is where a package puts it.
+    // The parent directory is for tests and examples, and `lib/velo` is for packages.
     let above: Vec<&Path> = executable.ancestors().skip(1).take(2).collect();
     let beside = above.iter().map(|dir| dir.join(file));
     beside.chain(above.last().map(|dir| dir.join("lib/velo").join(file))).collect()
 }
 
-/// An error and what it comes from.
+/// Formats an error with all its sources.
 fn chain(error: &dyn std::error::Error) -> String {
     let mut text = error.to_string();
     let mut source = error.source();

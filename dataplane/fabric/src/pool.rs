@@ -1,5 +1,9 @@
-//! A bounded pool of 1 MiB buffers in one memory mapping, in huge pages if the host has them. Taking and returning a buffer is lock-free.
-//! The buffer that was returned last is taken first, because the caches still hold it.
+//! A bounded pool of 1 MiB buffers in one memory mapping, in huge pages if the host has them. Taking and
+//! returning a buffer is lock-free. The buffer that was returned last is taken first, because the caches
+//! still hold it.
+//!
+//! An idle pool returns its memory to the system, unless it uses reserved huge pages, was populated in
+//! advance, or is registered with an RDMA device.
 
 #![allow(unsafe_code)]
 
@@ -20,12 +24,12 @@ pub const BUFFER_BYTES: usize = 1 << 20;
 const HUGE_PAGE_BYTES: usize = 2 << 20;
 /// A pool that was not used for this long returns its memory to the system.
 const UNUSED: Duration = Duration::from_secs(15);
-/// The shortest copy that [`fill`] writes past the caches. Each such copy ends with a wait for the memory.
+/// Minimum size for which [`fill`] uses non-temporal stores, because each such copy ends with a fence.
 const UNCACHED_MIN_BYTES: usize = 8 << 10;
 /// The end of the list of free buffers.
 const NONE: u32 = u32::MAX;
 
-/// Why there is no pool.
+/// An error while creating a pool.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum PoolError {
@@ -34,40 +38,40 @@ pub enum PoolError {
         "a pool of {bytes} bytes: give it at least {BUFFER_BYTES} and at most 4 PiB (`dataplane.memory`)"
     )]
     Size {
-        /// What was asked for.
+        /// The requested size.
         bytes: u64,
     },
-    /// The system gives no such memory.
+    /// The memory cannot be mapped.
     #[error("cannot map {bytes} bytes of memory: {error}; lower `dataplane.memory`")]
     Map {
-        /// What was asked for.
+        /// The requested size.
         bytes: u64,
-        /// What the system said.
+        /// The OS error.
         error: io::Error,
     },
 }
 
-/// How to make a [`Pool`].
+/// Options of a [`Pool`].
 #[derive(Debug, Clone, Copy)]
 pub struct PoolOptions {
-    /// How much memory; rounded down to whole buffers.
+    /// The size, which is rounded down to a multiple of the buffer size.
     pub bytes: u64,
     /// Whether to use huge pages, where enough are free.
     pub huge_pages: bool,
-    /// Whether to touch all of it now. Otherwise a buffer costs memory from its first use on.
+    /// Whether to fault in all pages now, instead of on first use.
     pub populate: bool,
 }
 
-/// What a pool has done so far.
+/// Statistics of a pool.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct PoolCounters {
-    /// Buffers given out.
+    /// Buffers taken so far.
     pub takes: u64,
-    /// Times that there was none to give.
+    /// Times that no buffer was free.
     pub misses: u64,
-    /// Buffers that are out now.
+    /// Buffers currently in use.
     pub in_use: u64,
-    /// Buffers in all.
+    /// Total number of buffers.
     pub capacity: u64,
 }
 
@@ -78,7 +82,7 @@ pub struct Pool {
 }
 
 impl Pool {
-    /// A pool of `bytes`, in huge pages if enough are free, touched as it is used.
+    /// Creates a pool of `bytes`, in huge pages if enough are free. Pages are faulted in on first use.
     ///
     /// # Errors
     /// [`PoolError`].
@@ -86,7 +90,7 @@ impl Pool {
         Self::with(PoolOptions { bytes, huge_pages: true, populate: false })
     }
 
-    /// A pool as `options` says.
+    /// Creates a pool with the given options.
     ///
     /// # Errors
     /// [`PoolError`].
@@ -112,7 +116,7 @@ impl Pool {
         Ok(Self { slab: Arc::new(slab) })
     }
 
-    /// A buffer of [`BUFFER_BYTES`], with whatever bytes its last user left; `None` when all are out.
+    /// Takes a buffer of [`BUFFER_BYTES`], or returns `None` if all are in use. The buffer is not cleared.
     pub fn take(&self) -> Option<Buffer> {
         let slab = &self.slab;
         let Some(index) = slab.pop() else {
@@ -136,30 +140,31 @@ impl Pool {
             // SAFETY: the range lies in the mapping, and this thread has taken every buffer in it. It reads as zeros afterwards. If the
             // kernel refuses, the memory stays.
             let _ = unsafe { mm::madvise(start, bytes, Advice::LinuxDontNeed) };
-            // Neighbours share a huge page, so they are taken after each other.
+            // Adjacent buffers share a huge page, so hand them out in order.
             free.sort_unstable();
         }
         free.into_iter().rev().for_each(|index| slab.push(index));
         all
     }
 
-    /// Whether it lies in huge pages.
+    /// Whether the pool uses reserved huge pages.
     pub fn is_huge(&self) -> bool {
         self.slab.huge
     }
 
-    /// How many buffers there are.
+    /// Returns the total number of buffers.
     pub fn capacity(&self) -> usize {
         self.slab.next.len()
     }
 
-    /// Where its memory is, and how many bytes, for a device. The pool keeps its pages from now on: the device would not see new ones.
+    /// Returns the address and size of the memory, for registration with a device. The pages then stay
+    /// resident, because the device would not see replacements.
     pub(crate) fn memory(&self) -> (usize, usize) {
         self.slab.resident.store(true, Ordering::Release);
         (self.slab.memory.start.as_ptr() as usize, self.capacity() * BUFFER_BYTES)
     }
 
-    /// What it has done so far.
+    /// Returns a snapshot of the counters.
     pub fn counters(&self) -> PoolCounters {
         let returns = self.slab.returns.load(Ordering::Relaxed);
         let takes = self.slab.takes.load(Ordering::Relaxed);
@@ -182,12 +187,13 @@ impl fmt::Debug for Pool {
 #[derive(Debug, Default)]
 pub struct IdleWatch {
     takes: u64,
-    /// When the pool was last seen in use. None: it has no memory to return.
+    /// The last time that the pool was seen in use. `None` if it has no memory to return.
     used: Option<Instant>,
 }
 
 impl IdleWatch {
-    /// Looks at the pool. The thread that takes its buffers must call this, because the pool is empty while its memory is returned.
+    /// Releases the memory if the pool is idle. Only the thread that takes buffers may call this, because the
+    /// pool appears empty meanwhile.
     pub fn look(&mut self, pool: &Pool, now: Instant) {
         let takes = pool.slab.takes.load(Ordering::Relaxed);
         if std::mem::replace(&mut self.takes, takes) != takes {
@@ -198,7 +204,7 @@ impl IdleWatch {
     }
 }
 
-/// One buffer of a [`Pool`]; goes back to it on drop.
+/// A buffer that returns to its [`Pool`] on drop.
 pub struct Buffer {
     slab: Arc<Slab>,
     index: u32,
@@ -207,18 +213,18 @@ pub struct Buffer {
 }
 
 impl Buffer {
-    /// How many bytes it shows: [`BUFFER_BYTES`] unless [`set_len`](Self::set_len) said otherwise.
+    /// Returns the length, which is [`BUFFER_BYTES`] until [`set_len`](Self::set_len) changes it.
     #[allow(clippy::len_without_is_empty)]
     pub fn len(&self) -> usize {
         self.len
     }
 
-    /// Shows the first `len` bytes, at most [`BUFFER_BYTES`].
+    /// Sets the length, capped at [`BUFFER_BYTES`].
     pub fn set_len(&mut self, len: usize) {
         self.len = len.min(BUFFER_BYTES);
     }
 
-    /// Its memory is never used again, also when this has gone, and stays mapped: a device may still use it, whatever is said to it.
+    /// Prevents the memory from ever being reused or unmapped. For buffers that a device may still access.
     pub(crate) fn give_up(&mut self) {
         self.given_up = true;
     }
@@ -232,8 +238,8 @@ impl Buffer {
 
 impl AsRef<[u8]> for Buffer {
     fn as_ref(&self) -> &[u8] {
-        // SAFETY: the range lies in the mapping, which lives as long as the slab that we hold; its bytes are
-        // initialised (the kernel maps zeros); nobody else has this index until we give it back in `drop`.
+        // SAFETY: the range is within the zero-initialised mapping, which `self.slab` keeps alive. This
+        // buffer owns its index until it is dropped.
         unsafe { slice::from_raw_parts(self.start(), self.len) }
     }
 }
@@ -272,14 +278,13 @@ pub(crate) fn fill(part: &mut [u8], bytes: &[u8]) {
     }
 }
 
-/// The memory and the list of what is free: a stack, whose head carries a count against reuse between a load and the
-/// exchange (ABA).
+/// The memory and its free list, a Treiber stack. A counter in the head prevents the ABA problem.
 struct Slab {
     memory: Mapping,
     huge: bool,
-    /// For each free buffer the one below it.
+    /// The successor of each buffer in the free list.
     next: Box<[AtomicU32]>,
-    /// Low half: the topmost free buffer. High half: how often the head has changed.
+    /// The first free buffer in the low half, and a modification counter in the high half.
     head: AtomicU64,
     takes: AtomicU64,
     returns: AtomicU64,
@@ -330,23 +335,23 @@ pub(crate) struct Mapping {
     mapped_bytes: usize,
 }
 
-// SAFETY: the mapping is plain memory; which thread may touch which part is decided by who holds which `Buffer`.
+// SAFETY: the mapping is plain memory. Ownership of each `Buffer` controls access to its part.
 unsafe impl Send for Mapping {}
 // SAFETY: as above: a shared `Mapping` only gives its address.
 unsafe impl Sync for Mapping {}
 
 impl Mapping {
-    /// At least `bytes`, all zeros, and whether they lie in huge pages.
+    /// Maps at least `bytes` of zeroed memory. The flag tells whether it uses reserved huge pages.
     pub(crate) fn new(bytes: usize, options: PoolOptions) -> io::Result<(Self, bool)> {
         let rounded = bytes.next_multiple_of(HUGE_PAGE_BYTES);
         let populate = if options.populate { MapFlags::POPULATE } else { MapFlags::empty() };
         if cfg!(miri) {
-            // Miri has neither huge pages nor advice.
+            // Miri supports neither huge pages nor `madvise`.
             return Ok((Self::map(rounded + HUGE_PAGE_BYTES, MapFlags::PRIVATE)?, false));
         }
         if options.huge_pages && free_huge_pages() >= rounded / HUGE_PAGE_BYTES {
             let flags = MapFlags::PRIVATE | MapFlags::HUGETLB | MapFlags::HUGE_2MB | populate;
-            // Someone may have taken the pages meanwhile; then ordinary memory does.
+            // Another process may have taken the pages. Then fall back to normal ones.
             if let Ok(mapping) = Self::map(rounded, flags) {
                 return Ok((mapping, true));
             }
@@ -366,7 +371,6 @@ impl Mapping {
         Ok((mapping, false))
     }
 
-    /// Its first byte.
     pub(crate) fn start(&self) -> NonNull<u8> {
         self.start
     }
@@ -470,7 +474,7 @@ mod tests {
         let other = pool.take().unwrap();
         assert!(other.as_ref().as_ptr() != memory && pool.take().is_none());
         drop((pool, other));
-        // SAFETY: the mapping stays for as long as the process.
+        // SAFETY: a leaked buffer keeps the mapping alive.
         assert_eq!(unsafe { memory.read_volatile() }, 0);
     }
 

@@ -1,5 +1,5 @@
-//! Rings between two threads: one pushes and one pops, in batches. A [`Sleeper`] lets the popping thread wait for several rings and
-//! descriptors at once. Waking it needs a system call only while it sleeps.
+//! Single-producer, single-consumer rings with batching. A [`Sleeper`] lets the consumer wait for several
+//! rings and descriptors. Waking it needs a system call only while it sleeps.
 
 #![forbid(unsafe_code)]
 
@@ -15,16 +15,16 @@ const AWAKE: u32 = 0;
 const ASLEEP: u32 = 1;
 const WOKEN: u32 = 2;
 
-/// How long a thread pauses that the system does not let wait: it goes on by looking again and again.
+/// Pause after a failed `poll(2)`, so that a retrying caller does not spin.
 const PAUSE: Duration = Duration::from_millis(1);
 
-/// A ring of at least `capacity` entries whose pushing end wakes the sleeper of `waker`.
+/// Creates a ring of at least `capacity` entries whose producer calls `waker`.
 pub fn ring<T>(capacity: usize, waker: Waker) -> (Producer<T>, Consumer<T>) {
     let (producer, consumer) = rtrb::RingBuffer::new(capacity);
     (Producer { ring: producer, waker: WakeAtEnd(waker) }, Consumer { ring: consumer })
 }
 
-/// The end that pushes. Dropping it wakes the consumer, so that it sees that nobody will push any more.
+/// The producer of a ring. Dropping it wakes the consumer, which then finds the ring abandoned.
 #[derive(Debug)]
 pub struct Producer<T> {
     ring: rtrb::Producer<T>,
@@ -33,17 +33,18 @@ pub struct Producer<T> {
 }
 
 impl<T> Producer<T> {
-    /// Pushes one and wakes the consumer if it sleeps.
+    /// Pushes an item and wakes the consumer.
     ///
     /// # Errors
-    /// Gives it back where the ring is full.
+    /// Returns the item if the ring is full.
     pub fn push(&mut self, item: T) -> Result<(), T> {
         self.ring.push(item).map_err(|rtrb::PushError::Full(item)| item)?;
         self.waker.0.wake();
         Ok(())
     }
 
-    /// Moves as many as there is room for from the front of `items`, and wakes the consumer once. Returns how many.
+    /// Moves as many items as fit from the front of `items`, and wakes the consumer once. Returns their
+    /// number.
     pub fn push_batch(&mut self, items: &mut Vec<T>) -> usize {
         let count = items.len().min(self.ring.slots());
         if count == 0 {
@@ -55,12 +56,12 @@ impl<T> Producer<T> {
         pushed
     }
 
-    /// How many more it takes now.
+    /// Returns the number of free slots.
     pub fn slots(&self) -> usize {
         self.ring.slots()
     }
 
-    /// Whether the consumer is gone.
+    /// Whether the consumer was dropped.
     pub fn is_abandoned(&self) -> bool {
         self.ring.is_abandoned()
     }
@@ -77,19 +78,19 @@ impl Drop for WakeAtEnd {
     }
 }
 
-/// The end that pops.
+/// The consumer of a ring.
 #[derive(Debug)]
 pub struct Consumer<T> {
     ring: rtrb::Consumer<T>,
 }
 
 impl<T> Consumer<T> {
-    /// Pops the oldest.
+    /// Pops the oldest item.
     pub fn pop(&mut self) -> Option<T> {
         self.ring.pop().ok()
     }
 
-    /// Moves at most `limit` of the oldest to the end of `items`. Returns how many.
+    /// Appends up to `limit` items to `items`, and returns their number.
     pub fn pop_batch(&mut self, items: &mut Vec<T>, limit: usize) -> usize {
         let count = limit.min(self.ring.slots());
         let Ok(chunk) = self.ring.read_chunk(count) else { return 0 };
@@ -97,17 +98,17 @@ impl<T> Consumer<T> {
         count
     }
 
-    /// Whether there is nothing to pop now.
+    /// Whether the ring is empty.
     pub fn is_empty(&self) -> bool {
         self.ring.is_empty()
     }
 
-    /// How many there are to pop now.
+    /// Returns the number of items.
     pub fn len(&self) -> usize {
         self.ring.slots()
     }
 
-    /// Whether the producer is gone; what it pushed before can still be popped.
+    /// Whether the producer was dropped. Remaining items can still be popped.
     pub fn is_abandoned(&self) -> bool {
         self.ring.is_abandoned()
     }
@@ -126,8 +127,8 @@ pub struct Waker {
 }
 
 impl Waker {
-    /// Wakes the thread if it sleeps or is about to. Call it after what it should see has been written: a fence and a
-    /// load while the thread is awake.
+    /// Wakes the thread if it sleeps or is about to. Call it after publishing the work. If the thread is
+    /// awake, this only costs a fence and a load.
     pub fn wake(&self) {
         // Pairs with the fence in `sleep_unless`: either we see ASLEEP here, or it sees what we wrote before.
         fence(Ordering::SeqCst);
@@ -141,11 +142,11 @@ impl Waker {
     }
 }
 
-/// The sleeping side: one for each thread that pops from rings.
+/// Lets a consumer thread sleep. Each such thread has one.
 #[derive(Debug)]
 pub struct Sleeper {
     shared: Arc<Shared>,
-    /// Whether a waker has promised a count that was not there yet. Only the owner touches it.
+    /// Whether a waker's write to the eventfd is still outstanding. Only the owner accesses this.
     unread: AtomicBool,
 }
 
@@ -153,7 +154,7 @@ impl Sleeper {
     /// A sleeper with its own event descriptor.
     ///
     /// # Errors
-    /// Where the process may open no more descriptors.
+    /// Fails if no descriptor is available.
     pub fn new() -> io::Result<Self> {
         let event = eventfd(0, EventfdFlags::CLOEXEC | EventfdFlags::NONBLOCK)?;
         let shared = Arc::new(Shared { state: AtomicU32::new(AWAKE), event });
@@ -165,11 +166,11 @@ impl Sleeper {
         Waker { shared: self.shared.clone() }
     }
 
-    /// Sleeps until a waker wakes it, one of `descriptors` is readable or `timeout` is over; or not at all where
-    /// `has_work` says so (it must look at everything that a waker stands for, such as whether the rings are empty). May return early.
+    /// Sleeps until a wake-up, until one of `descriptors` is readable, or until `timeout`. May return early.
+    /// Does not sleep if `has_work` returns true, which must check every condition that a waker signals.
     ///
     /// # Errors
-    /// What `poll(2)` says of the descriptors. The thread has paused for a moment then, so that it may go on by calling this again.
+    /// Returns the error of `poll(2)` after a short pause, so the caller can retry in a loop.
     pub fn sleep_unless(
         &self,
         has_work: impl FnOnce() -> bool,
@@ -187,8 +188,8 @@ impl Sleeper {
         slept
     }
 
-    /// For a thread that sleeps elsewhere, on [`descriptor`](Self::descriptor) among others: from here on a waker makes that
-    /// readable, until [`disarm`](Self::disarm). False where `has_work` says that there is no need to sleep.
+    /// Prepares an external wait on [`descriptor`](Self::descriptor), which wakers make readable until
+    /// [`disarm`](Self::disarm). Returns false if `has_work` returns true.
     pub fn arm(&self, has_work: impl FnOnce() -> bool) -> bool {
         self.shared.state.store(ASLEEP, Ordering::Relaxed);
         fence(Ordering::SeqCst);
@@ -199,13 +200,13 @@ impl Sleeper {
         true
     }
 
-    /// Ends what [`arm`](Self::arm) began; costs nothing where it was not called.
+    /// Undoes [`arm`](Self::arm). This is cheap if the sleeper is not armed.
     pub fn disarm(&self) {
         let state = &self.shared.state;
         if state.load(Ordering::Relaxed) == AWAKE {
             return;
         }
-        // A waker that comes to its write late must not keep the descriptor readable: its count is read some time.
+        // A waker's write may arrive after this read. Retry later, or the descriptor would stay readable.
         let woken = state.swap(AWAKE, Ordering::AcqRel) == WOKEN;
         if woken || self.unread.load(Ordering::Relaxed) {
             let missing = rustix::io::read(&self.shared.event, &mut [0u8; 8]).is_err();
@@ -213,7 +214,7 @@ impl Sleeper {
         }
     }
 
-    /// Readable when a waker has woken it.
+    /// Returns the eventfd that wakers write to.
     pub fn descriptor(&self) -> BorrowedFd<'_> {
         self.shared.event.as_fd()
     }
@@ -278,7 +279,7 @@ mod tests {
         let start = Instant::now();
         sleeper.sleep_unless(|| true, &[], Some(Duration::from_secs(60))).unwrap();
         assert!(start.elapsed() < Duration::from_secs(50));
-        // An awake thread is not written to.
+        // Waking an awake thread does not write to the eventfd.
         sleeper.waker().wake();
         assert!(rustix::io::read(&sleeper.shared.event, &mut [0u8; 8]).is_err());
     }

@@ -1,4 +1,5 @@
-//! The sources of the bytes that peers ask for. [`Threads`] read from the store beside the worker, [`Inline`] serves from memory.
+//! Data sources, which load the ranges that peers request over the packet and RDMA fabrics. [`Threads`] reads
+//! files on background threads, and [`Inline`] serves from memory.
 
 #![forbid(unsafe_code)]
 
@@ -18,100 +19,100 @@ use crate::pool::{Buffer, IdleWatch, Pool};
 use crate::ring::{Consumer, Producer, Sleeper, ring};
 use crate::{PathId, Refusal, Serve, Served, ServedContent, What};
 
-/// Reads of peers that may wait for their bytes, over all paths of a worker; more are refused.
+/// Maximum queued requests over all paths of a worker. Further ones are refused.
 pub const ASKS_MAX: usize = 4_096;
 
-/// Names a range that a peer wants to be supplied with, until it is released.
+/// Identifies a peer's request until it is released.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub struct ServeId {
-    /// The path that it was asked on.
+    /// The path on which the request arrived.
     pub path: PathId,
-    /// Which of the peer's slots.
+    /// The slot on that path.
     pub slot: u16,
     /// The number of the read in that slot.
     pub read: u32,
 }
 
-/// A range that a peer wants: answer with [`Answer`].
+/// A request to load a range for a peer.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Ask {
-    /// Its name.
+    /// The id of the request.
     pub id: ServeId,
-    /// Who asks.
+    /// The requesting node.
     pub peer: NodeId,
-    /// Which blob.
+    /// The blob.
     pub blob: BlobId,
     /// Content or outboard.
     pub what: What,
-    /// Where the range begins.
+    /// Start of the range.
     pub offset_bytes: u64,
-    /// How long it is: 1 to [`crate::pool::BUFFER_BYTES`].
+    /// Length of the range: 1 to [`crate::pool::BUFFER_BYTES`].
     pub len: u32,
 }
 
-/// The answer to an [`Ask`].
+/// The response to a [`Ask`].
 pub struct Answer {
-    /// Which.
+    /// The id of the request.
     pub id: ServeId,
-    /// The bytes, or why there are none.
+    /// The data, or the reason for the refusal.
     pub result: Result<Loaded, Refusal>,
 }
 
 /// Bytes to be sent.
 pub struct Loaded {
-    /// Where they are: shared memory or a buffer of a pool, from its beginning.
+    /// Memory that starts with the range.
     pub bytes: LoadedBytes,
-    /// How many: 1 to what was asked.
+    /// The length: from 1 to the requested length.
     pub len: u32,
-    /// Dropped with it: keeps the bytes from being evicted.
+    /// Protects the content from eviction until it is dropped.
     pub lease: Box<dyn Any + Send>,
 }
 
-/// Where bytes to be sent lie.
+/// The memory of a loaded range.
 pub enum LoadedBytes {
-    /// In a buffer.
+    /// A pool buffer.
     Buffer(Buffer),
-    /// In memory that is shared.
+    /// Reference-counted memory.
     Shared(Bytes),
 }
 
-/// Gives a worker the bytes that its peers ask for. Its calls neither block nor, after the first turns, allocate.
+/// Loads the ranges that a worker's peers request. No method blocks, and none allocates after warm-up.
 pub trait Supply: Send {
-    /// Takes a question, which [`poll`](Self::poll) answers some time.
+    /// Submits a request. A later [`poll`](Self::poll) returns the response.
     ///
     /// # Errors
-    /// Gives it back where too many wait: it is to be refused.
+    /// Returns the request if the queue is full. The caller then refuses it.
     fn ask(&mut self, ask: Ask) -> Result<(), Ask>;
 
-    /// Gives the answers that are there to `each`. Returns how many.
+    /// Passes the available responses to the callback, and returns their number.
     fn poll(&mut self, each: &mut dyn FnMut(Answer)) -> usize;
 
-    /// What was asked is not wanted any more. It may still be answered.
+    /// Ends or cancels a request. Its response may still be delivered.
     fn release(&mut self, id: ServeId);
 
-    /// `bytes` of content were sent to `peer`.
+    /// Records that `bytes` of content were sent to `peer`.
     fn sent(&mut self, peer: NodeId, bytes: u64);
 
-    /// Asks that [`descriptor`](Self::descriptor) become readable when there are answers, until the next poll. False
-    /// where there are some already.
+    /// Enables wake-ups through [`descriptor`](Self::descriptor) until the next poll. Returns false if
+    /// responses are already available.
     fn arm(&mut self) -> bool {
         true
     }
 
-    /// What to sleep on; `None` where answers are always there at once.
+    /// Returns the descriptor to wait on, or `None` if responses are always immediate.
     fn descriptor(&self) -> Option<BorrowedFd<'_>> {
         None
     }
 }
 
-/// Answers at once, with what [`Serve`] has in memory; what lies in a file is refused.
+/// A data source that responds immediately from memory. It refuses content in files.
 pub struct Inline {
     serve: Arc<dyn Serve>,
     answers: VecDeque<Answer>,
 }
 
 impl Inline {
-    /// A supply from the memory of `serve`.
+    /// Creates a data source for `serve`.
     pub fn new(serve: Arc<dyn Serve>) -> Self {
         Self { serve, answers: VecDeque::with_capacity(ASKS_MAX) }
     }
@@ -141,25 +142,26 @@ impl Supply for Inline {
     }
 }
 
-/// Reads on threads of its own, into buffers of a pool: a read of a file may wait for a disk.
+/// A data source that reads into pool buffers on background threads, because file reads can block.
 pub struct Threads {
     serve: Arc<dyn Serve>,
     pool: Pool,
     idle: IdleWatch,
-    /// What waits for a buffer or a thread.
+    /// Requests that wait for a buffer or a thread.
     waiting: VecDeque<Ask>,
-    /// What each path has of the buffers. No path has more than its share, so that a reader that stops takes nothing from the others.
+    /// The buffer usage of each path. Each is limited to a share, so that a stalled reader cannot starve
+    /// others.
     held: HashMap<PathId, Held>,
     lanes: Vec<Lane>,
     sleeper: Sleeper,
 }
 
-/// The buffers that reads of one path have.
+/// The buffers that one path uses.
 #[derive(Default)]
 struct Held {
-    /// A bit for each slot whose read has had a buffer and is not released.
+    /// A bit for each slot with a dispatched request that is not released.
     slots: u64,
-    /// Reads that were released before their thread had finished: the thread still has their buffers.
+    /// Number of released requests whose buffers a thread still holds.
     released: usize,
 }
 
@@ -173,12 +175,12 @@ impl Held {
 struct Lane {
     jobs: Option<Producer<Job>>,
     answers: Consumer<Answer>,
-    /// Jobs that are not answered yet, in the order in which they will be.
+    /// Unfinished jobs, in the order of their responses.
     busy: VecDeque<Loading>,
     thread: Option<JoinHandle<()>>,
 }
 
-/// A read that a thread has.
+/// A request that was dispatched to a thread.
 struct Loading {
     id: ServeId,
     released: bool,
@@ -189,20 +191,21 @@ struct Job {
     buffer: Buffer,
 }
 
-/// Jobs that one thread may have before it.
+/// Maximum queued jobs of a thread.
 const JOBS_PER_LANE: usize = 64;
 
 impl Threads {
-    /// A supply with `threads` threads, at least one. Nobody else may take from `pool`: each of its buffers holds one read
-    /// of a peer, and what is asked beyond that waits until one comes back.
+    /// Starts `threads` threads, and at least one. `pool` must have no other user. Each buffer holds one
+    /// response, and further requests wait for a free buffer.
     ///
     /// # Errors
-    /// Where the system gives no thread or descriptor.
+    /// Fails if a thread or descriptor cannot be created.
     pub fn new(serve: Arc<dyn Serve>, pool: Pool, threads: usize) -> io::Result<Self> {
         Self::start(serve, pool, threads, false)
     }
 
-    /// The same, of which every answer lies in a buffer, also what is in memory already: for who can lend nothing else.
+    /// Like [`new`](Self::new), but also copies in-memory content into pool buffers, because RDMA can only
+    /// lease those.
     ///
     /// # Errors
     /// As [`new`](Self::new).
@@ -229,7 +232,7 @@ impl Threads {
         Ok(Self { serve, pool, idle, waiting, held, lanes, sleeper })
     }
 
-    /// A path has a buffer less.
+    /// Updates the usage of a path, and removes the entry when it reaches zero.
     fn give_back(held: &mut HashMap<PathId, Held>, path: PathId, buffer: impl FnOnce(&mut Held)) {
         if let Some(of_path) = held.get_mut(&path) {
             buffer(of_path);
@@ -239,7 +242,7 @@ impl Threads {
         }
     }
 
-    /// Hands on what waits, as long as there are buffers and threads for it.
+    /// Dispatches queued requests while buffers and threads are free.
     fn hand_on(&mut self) {
         while !self.waiting.is_empty() {
             let Some(lane) = self.lanes.iter_mut().min_by_key(|lane| lane.busy.len()) else { return };
@@ -247,13 +250,13 @@ impl Threads {
                 return;
             }
             let Some(buffer) = self.pool.take() else { return };
-            // One share stays free for whoever comes next.
+            // Keep one share free for a new path.
             let share = (self.pool.capacity() / (self.held.len() + 1)).max(1);
             let may = |ask: &Ask| self.held.get(&ask.id.path).is_none_or(|held| held.buffers() < share);
             let Some(at) = self.waiting.iter().position(may) else { return };
             let (Some(jobs), Some(ask)) = (&mut lane.jobs, self.waiting.remove(at)) else { return };
             self.held.entry(ask.id.path).or_default().slots |= 1 << ask.id.slot;
-            // There is room: no more than the ring holds are before the thread.
+            // The ring has space, because `busy` is below its capacity.
             if jobs.push(Job { ask, buffer }).is_ok() {
                 lane.busy.push_back(Loading { id: ask.id, released: false });
             }
@@ -280,7 +283,7 @@ impl Supply for Threads {
             {
                 let loaded = lane.busy.pop_front();
                 count += 1;
-                // Who released it drops it, and its buffer with it.
+                // The caller drops the response to a released request, which frees its buffer.
                 each(answer);
                 if let Some(Loading { id, released: true }) = loaded {
                     Self::give_back(&mut self.held, id.path, |held| held.released -= 1);
@@ -313,7 +316,7 @@ impl Supply for Threads {
     }
 
     fn arm(&mut self) -> bool {
-        // A buffer may have come back since the last poll.
+        // A buffer may have been freed since the last poll.
         self.hand_on();
         self.idle.look(&self.pool, Instant::now());
         self.sleeper.arm(|| self.lanes.iter().any(|lane| !lane.answers.is_empty()))
@@ -330,13 +333,13 @@ impl Drop for Threads {
             lane.jobs = None;
         }
         for thread in self.lanes.iter_mut().filter_map(|lane| lane.thread.take()) {
-            // One that panicked has said so already.
+            // A panic was already reported by its thread.
             let _ = thread.join();
         }
     }
 }
 
-/// What one thread does until the worker is gone.
+/// Runs jobs until the worker drops its end of the ring.
 fn read(
     serve: &dyn Serve,
     mut jobs: Consumer<Job>,
@@ -348,7 +351,7 @@ fn read(
     loop {
         while let Some(Job { ask, buffer }) = jobs.pop() {
             let answer = Answer { id: ask.id, result: load(serve, &ask, Some(buffer), copies) };
-            // There is room: the worker keeps no more jobs before us than the ring holds.
+            // The ring has space, because the worker limits unfinished jobs to its capacity.
             if answers.push(answer).is_err() {
                 return;
             }

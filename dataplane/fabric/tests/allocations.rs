@@ -132,7 +132,7 @@ fn a_running_worker_allocates_nothing() {
         let mut buffers: Vec<_> = (0..2 * READS).map(|_| pair.pool.take().unwrap()).collect();
         pair.a_done.reserve(256);
         pair.b_done.reserve(256);
-        // The first turns find out how much they need.
+        // Warm up, so that all collections reach their final capacity.
         transfer(&mut pair, blobs, &mut buffers, 2 * READS);
         ALLOCATIONS.set(0);
         COUNTING.set(true);
@@ -140,7 +140,7 @@ fn a_running_worker_allocates_nothing() {
         COUNTING.set(false);
         assert_eq!(ALLOCATIONS.get(), 0, "{protection:?}");
         assert!(pair.a.endpoint_counters().segments_lost > 0, "nothing was lost");
-        // And the counting is no illusion.
+        // Check that the allocator really counts.
         COUNTING.set(true);
         drop(std::hint::black_box(vec![1u8; 100]));
         COUNTING.set(false);

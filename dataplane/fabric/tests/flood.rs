@@ -18,7 +18,8 @@ use velo_fabric::packet::protocol::seal::Protection;
 use velo_fabric::{Completion, Fabric};
 use velo_simulation::stranger::{Heard, Overheard, Stranger};
 
-/// Packets in a round: short ones, taken in turns at the closed port and the live one, so that both meet the same machine.
+/// Packets in a round. Short rounds alternate between the closed and the live port, so that both see the same
+/// machine load.
 const ROUND: u64 = 20_000;
 
 fn resident_bytes() -> u64 {
@@ -26,7 +27,7 @@ fn resident_bytes() -> u64 {
     text.split(' ').nth(1).unwrap().parse::<u64>().unwrap() * 4096
 }
 
-/// Turns of a worker, who spins for a moment before he sleeps, as velod's do.
+/// Runs one iteration of a worker, which spins briefly before it sleeps, as in velod.
 fn turn(fabric: &mut Packet<Overheard>, done: &mut Vec<Completion>, idle_since: &mut Option<Instant>) {
     use rustix::event::{PollFd, PollFlags, Timespec, poll};
     let now = Instant::now();
@@ -80,7 +81,7 @@ fn a_flood_does_no_harm() {
             next += 1;
         }
         let (mut checked, mut idle_since) = (0u64, None);
-        // Reads on until `until`; every piece is compared. Returns bytes per second.
+        // Reads and verifies pieces until `until` returns true. Returns bytes per second.
         let mut go_on = |until: &dyn Fn() -> bool| {
             let (start, mut bytes) = (Instant::now(), 0u64);
             while !until() {

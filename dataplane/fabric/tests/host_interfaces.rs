@@ -1,9 +1,9 @@
-//! DPDK does not take an interface that the host uses, whatever the host uses it by: addresses and routes may be on interfaces above it.
+//! Tests that DPDK refuses an interface that the host uses, directly or through stacked interfaces.
 
 use velo_fabric::packet::port::dpdk::Sharing;
 use velo_simulation::namespaces::{DEVICE, End, link_or_skip, skip};
 
-/// What is said of a device in the namespace of `end`; nothing where DPDK may take all its traffic.
+/// Returns the error for `device` in the namespace of `end`, or `None` if DPDK may take it.
 fn refusal(end: &End, device: &str) -> Option<String> {
     let device = device.parse().unwrap();
     match end.run(|| Sharing::of(&device)) {
@@ -15,7 +15,8 @@ fn refusal(end: &End, device: &str) -> Option<String> {
     }
 }
 
-/// The device is refused for this reason in both ways to write it, unless its name begins with `exclusive:`.
+/// Asserts that both spellings of the device are refused for `reason`, unless they have the prefix
+/// `exclusive:`.
 fn is_refused(end: &End, reason: &str) {
     for device in [format!("af_xdp:{DEVICE}"), format!("net_af_xdp0,iface={DEVICE}")] {
         let text = refusal(end, &device).unwrap_or_else(|| panic!("{device} is not refused: {reason}"));
@@ -49,12 +50,12 @@ fn an_interface_below_those_that_the_host_uses_is_refused() {
         ip(end, "link set above up").unwrap();
         ip(end, "addr add 10.78.0.1/24 dev above").unwrap();
         is_refused(end, "10.78.0.1 on above");
-        // No address, but the way out.
+        // A default route without an address.
         ip(end, "addr flush dev above").unwrap();
         ip(end, "route add default dev above").unwrap();
         is_refused(end, "the default route by above");
         ip(end, "route del default").unwrap();
-        // Those behind its bridge would lose their network, too.
+        // Hosts behind the bridge would lose their network too.
         ip(end, "link add bridge0 type bridge").unwrap();
         ip(end, "link set above master bridge0").unwrap();
         is_refused(end, "membership of above in bridge0");

@@ -1,4 +1,4 @@
-//! Two `tcp` fabrics over loopback: that bytes are right, and that everything that goes wrong ends as it should.
+//! Tests transfers and failures between two TCP fabrics on loopback.
 
 mod support;
 
@@ -138,7 +138,7 @@ fn a_cancelled_read_ends_at_once_and_the_others_are_untouched() {
             assert!(bytes == &content[i as usize * MIB..][..MIB], "{protection:?}: piece {i} differs");
         }
         assert_eq!(pair.b_source.asked.load(Ordering::Relaxed), 7, "what was cancelled early is not read");
-        // And what was cancelled may be asked again.
+        // The tag of a cancelled read can be reused.
         pair.a.post_read(1, pair.read(6, blob, 5, 6)).unwrap();
         pair.drive(|pair| pair.a_done.len() == 9);
         assert_eq!(pair.a.counters().protocol_errors + pair.b.counters().protocol_errors, 0);
@@ -171,7 +171,7 @@ const GREETING: [u8; 16] = *b"\x01\x01\0\0\0\0\0\0VELODATA";
 fn a_peer_that_stalls_is_dropped_and_its_reads_come_back() {
     let (mut tcp, mut bare, _, pair) = against_a_socket();
     let mut done = Vec::new();
-    // The time is made up, so that it stands still while the kernel takes as long as it likes.
+    // The clock is simulated, so that delays in the kernel cannot cause a timeout.
     let mut now = Instant::now();
     let receive = |tcp: &mut Tcp, done: &mut Vec<Completion>, now: Instant, bytes_in: u64| {
         let end = Instant::now() + Duration::from_secs(60);
@@ -203,7 +203,7 @@ fn a_peer_that_stalls_is_dropped_and_its_reads_come_back() {
     assert!(tcp.next_deadline().is_some_and(|at| at <= now + Duration::from_millis(200)));
     receive(&mut tcp, &mut done, now + Duration::from_millis(199), 41);
     assert!(done.is_empty(), "not before its time");
-    // Paths are looked through every sixteenth of the timeout.
+    // Timeouts have a resolution of a sixteenth of the stall timeout.
     receive(&mut tcp, &mut done, now + Duration::from_millis(213), 41);
     assert_eq!(ended(&done, 1).unwrap().1, Err(ReadError::Stalled));
     assert_eq!(ended(&done, 2).unwrap().1, Err(ReadError::Stalled));
@@ -267,7 +267,7 @@ fn garbage_closes_the_path_with_its_reason() {
             bare.write_all(&GREETING).unwrap();
         }
         bare.write_all(&bytes).unwrap();
-        // All of it is to come in one turn, so that nothing has been answered meanwhile.
+        // All bytes should arrive in one poll, before any response is sent.
         std::thread::sleep(Duration::from_millis(10));
         drive(&mut tcp, &mut done, |done| closed(done).is_some());
         match closed(&done) {
@@ -407,7 +407,7 @@ fn a_worker_may_sleep_on_the_descriptor() {
             run(&mut a, &mut a_done, &|done| done.len() == 40);
             stop.store(true, Ordering::Relaxed);
         });
-        // Each event that it sleeps over costs half a second.
+        // Each missed wake-up costs half a second.
         assert!(start.elapsed() < Duration::from_secs(18));
         assert_eq!((b.counters().protocol_errors, closed(&a_done).is_none()), (0, true));
     }
@@ -425,7 +425,7 @@ fn content_that_cannot_be_read_is_this_node_s_fault() {
         }
         pair.drive(|pair| closed(&pair.a_done).is_some() && closed(&pair.b_done).is_some());
         assert!(matches!(closed(&pair.b_done), Some(PathError::Source(_))), "{:?}", pair.b_done);
-        // What came before may be lost with the path, but nobody is accused.
+        // Earlier data may be lost with the path, but no protocol error is reported.
         let error = closed(&pair.a_done);
         assert!(matches!(error, Some(PathError::Peer | PathError::Io(_))), "{protection:?}: {error:?}");
         assert!([1, 2].iter().all(|&tag| ended(&pair.a_done, tag).unwrap().1 == Err(ReadError::PathClosed)));

@@ -12,9 +12,9 @@ use velo_fabric::packet::port::{Arrival, Departure, Ecn, Port, PortCaps, PortCou
 
 use crate::random::Random;
 
-/// The most datagrams that are held back at once in each direction.
+/// Maximum delayed datagrams in each direction.
 const HELD_MAX: usize = 256;
-/// How long a datagram is held back if no others overtake it.
+/// Maximum delay of a datagram that no others overtake.
 const HELD_FOR: Duration = Duration::from_millis(2);
 
 /// The faults of one direction. Probabilities are from 0 to 1.
@@ -62,7 +62,7 @@ impl Blackout {
     }
 }
 
-/// What belongs to a datagram besides its bytes.
+/// The metadata of a datagram.
 #[derive(Debug, Clone, Copy)]
 enum Envelope {
     Out(Departure),
@@ -78,7 +78,7 @@ struct Held {
     bytes: Vec<u8>,
 }
 
-/// What happens to a datagram.
+/// The outcome for a datagram.
 enum Fate {
     Passes,
     Lost,
@@ -91,7 +91,7 @@ struct Lane {
     faults: Faults,
     random: Random,
     counters: FaultCounters,
-    /// How many datagrams were delivered.
+    /// Number of delivered datagrams.
     passed: u64,
     held: Vec<Held>,
     spare: Vec<Vec<u8>>,
@@ -147,7 +147,7 @@ impl Lane {
         self.held.push(Held { after, until: Instant::now() + HELD_FOR, envelope, bytes: copy });
     }
 
-    /// A held datagram whose time has come.
+    /// Returns a delayed datagram that is due.
     fn release(&mut self) -> Option<Held> {
         let (place, next) = self.held.iter().enumerate().min_by_key(|(_, held)| held.after)?;
         if next.after > self.passed && Instant::now() < next.until {
@@ -182,7 +182,7 @@ impl<P: Port> FaultyPort<P> {
         self.blackout.clone()
     }
 
-    /// The faults of what was sent, and of what was received.
+    /// Returns the counters of the outgoing and of the incoming direction.
     pub fn faults(&self) -> (FaultCounters, FaultCounters) {
         (self.out.counters, self.into.counters)
     }

@@ -58,14 +58,14 @@ struct Harness {
     /// The tags of accepted reads that have not ended.
     reads: HashSet<u64>,
     next_tag: u64,
-    /// Questions to the endpoint's node that have not been released.
+    /// Load requests that have not been released.
     asks: HashMap<ServeId, Ask>,
-    /// What the endpoint has requested and granted, as the peer sees it.
+    /// The endpoint's requests and grants, as the peer sees them.
     requests: HashMap<u16, ReadRequest>,
     credits: Vec<Credit>,
     nonces: Vec<(u64, usize)>,
     closed: bool,
-    /// Room for the frame that the peer is writing.
+    /// The buffer for the peer's next frame.
     frame: Vec<u8>,
     content: Bytes,
 }
@@ -85,7 +85,7 @@ pub fn run(input: &[u8]) {
         _ => Protection::Sealed(Cipher::ChaCha20Poly1305),
     };
     let mut harness = Harness::new(protection);
-    // An input of many short operations is stopped as well as a long one.
+    // Limit the number of operations, regardless of the input's length.
     for _ in 0..4_096 {
         if input.is_empty() {
             break;

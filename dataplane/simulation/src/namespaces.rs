@@ -14,12 +14,12 @@ use rustix::thread::{LinkNameSpaceType, move_into_link_name_space};
 /// The name of the device at both ends.
 pub const DEVICE: &str = "velo0";
 
-/// One end of a [`Link`]: a network namespace with one device. It goes with its value, also in a panic.
+/// A network namespace with one device. It is deleted on drop.
 pub struct End {
     name: String,
-    /// Its address, in one network of 24 bits with the other end's.
+    /// The IPv4 address, in the same /24 as the other ends.
     pub v4: Ipv4Addr,
-    /// Its address, in one network of 64 bits with the other end's.
+    /// The IPv6 address, in the same /64 as the other ends.
     pub v6: Ipv6Addr,
 }
 
@@ -30,17 +30,18 @@ impl End {
         Ok(Self { name, v4: Ipv4Addr::new(10, 77, 0, number), v6 })
     }
 
-    /// A namespace that nothing leads to: whoever makes it brings a device called [`DEVICE`], and then calls [`End::up`].
+    /// Creates an unconnected namespace. The caller adds a device called [`DEVICE`] and then calls
+    /// [`End::up`].
     ///
     /// # Errors
-    /// Without root, or `ip`.
+    /// Fails without root or without the `ip` program.
     pub fn alone(number: u8) -> io::Result<Self> {
         static NEXT: AtomicU32 = AtomicU32::new(0);
         let name = format!("velo-{}-alone{}", std::process::id(), NEXT.fetch_add(1, Ordering::Relaxed));
         Self::new(name, number)
     }
 
-    /// Its name, as `ip netns exec` takes it.
+    /// Returns the name for `ip netns exec`.
     pub fn name(&self) -> &str {
         &self.name
     }
@@ -66,7 +67,7 @@ impl End {
     /// Runs `ip` in the namespace.
     ///
     /// # Errors
-    /// With what it said.
+    /// Returns the error output of `ip`.
     pub fn ip(&self, arguments: &[&str]) -> io::Result<()> {
         ip(&[&["-n", &self.name], arguments].concat())
     }
@@ -74,11 +75,11 @@ impl End {
     /// Gives the device its addresses, and turns it on.
     ///
     /// # Errors
-    /// Where there is none.
+    /// Fails if the device does not exist.
     pub fn up(&self) -> io::Result<()> {
         self.ip(&["link", "set", "lo", "up"])?;
         self.ip(&["addr", "add", &format!("{}/24", self.v4), "dev", DEVICE])?;
-        // Without looking whether the address is free, which takes seconds.
+        // Skip duplicate address detection, which takes seconds.
         self.ip(&["addr", "add", &format!("{}/64", self.v6), "dev", DEVICE, "nodad"])?;
         self.ip(&["link", "set", DEVICE, "up"])
     }
@@ -90,11 +91,11 @@ impl Drop for End {
     }
 }
 
-/// Two ends, joined.
+/// Two namespaces that are connected by a veth pair.
 pub struct Link {
-    /// The one.
+    /// The first end.
     pub a: End,
-    /// The other.
+    /// The second end.
     pub b: End,
 }
 
@@ -102,7 +103,7 @@ impl Link {
     /// A link with frames of up to `mtu` bytes and one queue in each direction.
     ///
     /// # Errors
-    /// Without root, or `ip`.
+    /// Fails without root or without the `ip` program.
     pub fn new(mtu: u32) -> io::Result<Self> {
         Self::with_queues(mtu, 1)
     }
@@ -110,7 +111,7 @@ impl Link {
     /// As [`new`](Self::new) with several queues.
     ///
     /// # Errors
-    /// As there.
+    /// As for [`new`](Self::new).
     pub fn with_queues(mtu: u32, queues: u32) -> io::Result<Self> {
         static NEXT: AtomicU32 = AtomicU32::new(0);
         let number = NEXT.fetch_add(1, Ordering::Relaxed);
@@ -167,10 +168,10 @@ pub struct Hub {
 }
 
 impl Hub {
-    /// So many ends, 250 at most.
+    /// Creates `count` ends, at most 250.
     ///
     /// # Errors
-    /// Without root, or `ip`.
+    /// Fails without root or without the `ip` program.
     pub fn new(count: u8) -> io::Result<Self> {
         static NEXT: AtomicU32 = AtomicU32::new(0);
         let hub = format!("velo-{}-hub{}", std::process::id(), NEXT.fetch_add(1, Ordering::Relaxed));
@@ -190,7 +191,7 @@ impl Hub {
         Ok(hub)
     }
 
-    /// Cuts the end at this place off from the others, or joins it again.
+    /// Disconnects or reconnects the end with index `at`.
     ///
     /// # Errors
     /// Without `ip`.
@@ -198,7 +199,7 @@ impl Hub {
         self.bridge.ip(&["link", "set", &format!("port{}", at + 1), if off { "down" } else { "up" }])
     }
 
-    /// Limits what the end at this place sends, and what it receives, to so many megabits a second.
+    /// Limits the end with index `at` to `mbit` Mbit/s in both directions.
     ///
     /// # Errors
     /// Without `tc`, or the kernel's `tbf`.
@@ -215,7 +216,7 @@ impl Hub {
     }
 }
 
-/// A link, or a line that says why there can be none here.
+/// Creates a link, or reports the test as skipped.
 pub fn link_or_skip(mtu: u32, what: &str) -> Option<Link> {
     match Link::new(mtu) {
         Ok(link) => Some(link),
@@ -226,7 +227,7 @@ pub fn link_or_skip(mtu: u32, what: &str) -> Option<Link> {
     }
 }
 
-/// Says aloud that something was not tested, where `tests/run` finds it.
+/// Reports a skipped test to `tests/run`.
 pub fn skip(reason: &str) {
     println!("SKIP: {reason}");
     if let Some(path) = std::env::var_os("VELO_SKIPS")

@@ -29,7 +29,7 @@ pub struct Faults {
     pub late: f64,
     /// Memory that has been lent for longer than this is overwritten (ns, by the clock of its host).
     pub spoils_ns: Option<u64>,
-    /// How much too fast the clock of its host is (parts per million).
+    /// The drift of the host's clock, in parts per million.
     pub drift_ppm: i64,
     /// A READ or message takes a hundred times longer.
     pub slow: f64,
@@ -42,7 +42,7 @@ pub struct Faults {
 /// The longest delay of a late report.
 pub const LATE_NS: u64 = 2_000_000_000;
 
-/// What a queue pair will report.
+/// A pending event of a queue pair.
 enum Report {
     Message(Vec<u8>),
     Read {
@@ -55,7 +55,7 @@ enum Report {
     },
     Failed(WorkError),
     Gone,
-    /// A message has left: there is room.
+    /// A send has completed, which frees its queue entry.
     Sent,
 }
 
@@ -104,7 +104,7 @@ struct DeviceState {
 struct State {
     begun: Instant,
     now_ns: u64,
-    /// About how long a message or READ takes.
+    /// The typical duration of a message or READ.
     trip_ns: u64,
     random: Random,
     next: u64,
@@ -378,7 +378,7 @@ impl Network {
     }
 }
 
-/// What a clock with this drift shows after `ns`.
+/// Returns the reading of a clock with this drift after `ns`.
 fn on_clock(drift_ppm: i64, ns: u64) -> u64 {
     ns.saturating_add_signed(ns as i64 * drift_ppm / 1_000_000)
 }
@@ -404,7 +404,7 @@ impl Device {
         (shown * 1_000_000 / (1_000_000 + drift)) as u64 + 1
     }
 
-    /// How many parts of its memory are lent.
+    /// Returns the number of active leases.
     pub fn loans(&self) -> usize {
         self.network.0.lock().devices[self.device].loans.len()
     }

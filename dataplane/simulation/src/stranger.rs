@@ -1,4 +1,5 @@
-//! A stranger who floods a port: with random packets, and with mutations of datagrams that were overheard.
+//! An unauthenticated sender that floods a loopback port with random packets and with mutations of recorded
+//! datagrams.
 
 use std::io;
 use std::net::SocketAddr;
@@ -11,24 +12,24 @@ use parking_lot::Mutex;
 use velo_fabric::packet::port::udp::{Udp, UdpOptions};
 use velo_fabric::packet::port::{Arrival, Departure, Ecn, Port, PortCaps, PortCounters};
 
-/// How fast the packets come, where the machine can send so many: 0.6 Gbit/s.
+/// The target packet rate, about 0.6 Gbit/s.
 pub const PACKETS_PER_S: u64 = 100_000;
-/// Datagrams that are overheard, to be mutated.
+/// Number of datagrams that are recorded for mutation.
 const OVERHEARD: usize = 512;
 const NOISE_BYTES: usize = 1 << 20;
 
-/// What was overheard.
+/// Recorded datagrams.
 #[derive(Debug, Clone, Default)]
 pub struct Heard(Arc<Mutex<Vec<Vec<u8>>>>);
 
 impl Heard {
-    /// Whether it is all that a stranger needs.
+    /// Whether the recording is complete.
     pub fn is_enough(&self) -> bool {
         self.0.lock().len() >= OVERHEARD
     }
 }
 
-/// A port that lets a stranger hear the first datagrams that arrive.
+/// A port that records the first datagrams that it receives.
 pub struct Overheard {
     port: Udp,
     heard: Heard,
@@ -36,7 +37,7 @@ pub struct Overheard {
 }
 
 impl Overheard {
-    /// Who listens at `port` notes what arrives in `heard`.
+    /// Wraps `port`.
     pub fn new(port: Udp, heard: Heard) -> Self {
         Self { port, heard, full: false }
     }
@@ -103,7 +104,7 @@ impl Draw {
     }
 }
 
-/// Who floods.
+/// The sender of a flood.
 pub struct Stranger {
     port: Udp,
     draw: Draw,
@@ -112,10 +113,10 @@ pub struct Stranger {
 }
 
 impl Stranger {
-    /// On a socket of his own on loopback.
+    /// Opens a socket on loopback.
     ///
     /// # Panics
-    /// Where there is none, or nothing was overheard.
+    /// If the socket cannot be opened or the recording is empty.
     pub fn new(heard: &Heard) -> Self {
         let heard = heard.0.lock().clone();
         assert!(!heard.is_empty(), "nothing was overheard");
@@ -126,10 +127,11 @@ impl Stranger {
         Self { port, draw, heard, noise }
     }
 
-    /// Sends packets to `to`, at [`PACKETS_PER_S`], as long as `go_on` says so of the number that has been sent. Returns that number.
+    /// Sends packets to `to` at [`PACKETS_PER_S`] while `go_on` returns true for the number sent. Returns
+    /// that number.
     ///
     /// # Panics
-    /// If he is answered.
+    /// If it receives a response.
     pub fn flood(&mut self, to: SocketAddr, go_on: impl Fn(u64) -> bool) -> u64 {
         let Self { port, draw, heard, noise } = self;
         let (start, mut sent) = (Instant::now(), 0);
@@ -158,7 +160,7 @@ fn write(draw: &mut Draw, heard: &[Vec<u8>], noise: &[u8], space: &mut [u8]) -> 
         let at = draw.below(noise.len() - len);
         space[..len].copy_from_slice(&noise[at..at + len]);
         if len >= 8 && draw.next().is_multiple_of(2) {
-            // It begins like a real one.
+            // Start with a real header.
             space[..8].copy_from_slice(&heard[draw.below(heard.len())][..8]);
         }
         return len;

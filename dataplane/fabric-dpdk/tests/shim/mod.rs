@@ -1,4 +1,4 @@
-//! What the C shim exports, played by one device whose every step may fail.
+//! A fake of the C shim with one device, in which any step can fail.
 
 use std::cell::RefCell;
 use std::ffi::{c_char, c_int};
@@ -17,10 +17,10 @@ pub(crate) enum Step {
     Start,
 }
 
-/// What the device does.
+/// The behaviour of the fake device.
 pub(crate) struct Played {
     pub(crate) fails: Option<Step>,
-    /// Descriptors of each of its rings, and how many rings a queue has for what arrives.
+    /// Descriptors of each ring, and receive rings of each queue.
     pub(crate) descriptors: u32,
     pub(crate) rings: u32,
 }
@@ -42,17 +42,17 @@ thread_local! {
     static STATE: RefCell<State> = RefCell::default();
 }
 
-/// A new device.
+/// Resets the fake with this behaviour.
 pub(crate) fn play(played: Played) {
     STATE.set(State { played, ..State::default() });
 }
 
-/// What was undone since this was last asked.
+/// Returns the teardown calls since the last call.
 pub(crate) fn ended() -> Vec<&'static str> {
     STATE.with_borrow_mut(|state| std::mem::take(&mut state.ended))
 }
 
-/// How many mbufs its mempool has.
+/// Returns the size of the mempool.
 pub(crate) fn mbufs() -> u32 {
     STATE.with_borrow(|state| state.mbufs)
 }

@@ -1,4 +1,4 @@
-//! Frames that are asked for and echoed: both ends look at every byte, and what is lost is asked for again.
+//! An echo protocol over raw frames. Both ends verify every byte, and lost frames are retransmitted.
 
 use std::collections::VecDeque;
 use std::sync::LazyLock;
@@ -32,7 +32,7 @@ fn write(space: &mut [u8], kind: Kind, number: u64, len: usize) -> FrameDepartur
     FrameDeparture { len, checksum: None }
 }
 
-/// What a frame of this number has in it.
+/// Returns the payload of the frame with this number.
 fn pattern(number: u64, len: usize) -> &'static [u8] {
     const SHIFTS: usize = 4_093;
     static BYTES: LazyLock<Vec<u8>> = LazyLock::new(|| {
@@ -46,7 +46,7 @@ fn pattern(number: u64, len: usize) -> &'static [u8] {
     &BYTES[number as usize % SHIFTS..][..len]
 }
 
-/// The number of a frame of ours, of this kind. Every byte of it must be right.
+/// Verifies a test frame of this kind and returns its number.
 fn read(frame: &[u8], kind: Kind) -> Option<u64> {
     if frame.len() < NUMBER.end || frame[12..14] != ETHERTYPE || frame[14] != kind as u8 {
         return None;
@@ -57,7 +57,7 @@ fn read(frame: &[u8], kind: Kind) -> Option<u64> {
     Some(number)
 }
 
-/// Asks for `count` frames of `len` bytes each and looks at the echoes. Returns how many had to be asked for again.
+/// Sends `count` frames of `len` bytes and verifies the echoes. Returns the number of retransmissions.
 pub fn ask(port: &mut impl FramePort, len: usize, count: u64) -> u64 {
     let mut echoed = vec![false; count as usize];
     let (mut next, mut missing, mut again) = (0, count, 0);
@@ -94,7 +94,7 @@ pub fn ask(port: &mut impl FramePort, len: usize, count: u64) -> u64 {
     again
 }
 
-/// Echoes frames until it is ended.
+/// Echoes frames until the process is killed.
 pub fn echo(port: &mut impl FramePort) -> ! {
     let mut due: VecDeque<(u64, usize)> = VecDeque::new();
     loop {

@@ -1,4 +1,4 @@
-//! Two processes with a DPDK each: EAL is one in a process, so that a test executes itself again for each end.
+//! Runs each end of a test in a child process, because a process can start EAL only once.
 #![allow(dead_code, reason = "each test uses a part of it")]
 
 use std::env;
@@ -17,15 +17,15 @@ pub mod echo;
 pub mod namespace;
 pub mod transfer;
 
-/// How long anything may take. It only decides how soon a failure is told.
+/// Timeout of every wait. It only determines how soon a failure is reported.
 pub const PATIENCE: Duration = Duration::from_secs(120);
 
-/// What a process ends with that has not got what it needs of this machine, and has said so.
+/// Exit code of a child that has reported a skip.
 pub const LACKING: i32 = 75;
 
 const ROLE: &str = "VELO_DPDK_TEST_ROLE";
 
-/// Says aloud that something was not tested, where `tests/run` finds it.
+/// Reports a skipped test to `tests/run`.
 pub fn skip(reason: &str) {
     println!("SKIP: {reason}");
     if let Some(path) = env::var_os("VELO_SKIPS")
@@ -35,7 +35,7 @@ pub fn skip(reason: &str) {
     }
 }
 
-/// Whether the plugin opens; says aloud that `what` is skipped otherwise.
+/// Whether the plugin can be loaded. Reports a skip otherwise.
 pub fn dpdk_is_here(what: &str) -> bool {
     match Dpdk::probe(None) {
         Ok(_) => true,
@@ -46,12 +46,12 @@ pub fn dpdk_is_here(what: &str) -> bool {
     }
 }
 
-/// What this process is, if it is one that [`spawn`] started: a role and its arguments.
+/// Returns the role and arguments of this process, if [`spawn`] started it.
 pub fn role() -> Option<Vec<String>> {
     env::var(ROLE).ok().map(|words| words.split('\u{1f}').map(String::from).collect())
 }
 
-/// This test's executable again, to run `test` only, in a role. Ended with the value.
+/// Runs `test` in a child process with the given role.
 pub fn spawn(test: &str, role: &[&str]) -> Peer {
     spawn_by(Command::new(env::current_exe().expect("a test has a path")), test, role)
 }
@@ -66,11 +66,11 @@ pub fn spawn_by(mut command: Command, test: &str, role: &[&str]) -> Peer {
     Peer(child.unwrap_or_else(|error| panic!("{command:?}: {error}")))
 }
 
-/// A process in a role, killed when the value goes.
+/// A child process, which is killed on drop.
 pub struct Peer(pub Child);
 
 impl Peer {
-    /// Waits for its end.
+    /// Waits for the process to exit.
     pub fn ended(&mut self) -> ExitStatus {
         let began = Instant::now();
         loop {
@@ -82,7 +82,7 @@ impl Peer {
         }
     }
 
-    /// Waits for its end, which must be a good one. False where it lacked [`LACKING`] something.
+    /// Waits for a successful exit. Returns false if the child skipped the test.
     pub fn ends_well(&mut self) -> bool {
         let status = self.ended();
         let lacking = status.code() == Some(LACKING);
@@ -90,20 +90,20 @@ impl Peer {
         !lacking
     }
 
-    /// Waits until the other end has [`end`]ed it: it must not have ended by itself.
+    /// Waits for the exit, and asserts that the process was killed by [`end`].
     pub fn was_ended(&mut self) {
         let status = self.ended();
         assert_eq!(status.signal(), Some(libc::SIGKILL), "process {} ended with {status}", self.0.id());
     }
 
-    /// Its number.
+    /// Returns the process id.
     pub fn number(&self) -> String {
         self.0.id().to_string()
     }
 }
 
-/// Ends the process at the other end of a device, by its number. Not before nothing here polls the device any more, and before this
-/// process goes: whoever polls a memif when its other end goes may crash (see `Device::Memif`).
+/// Kills the process at the other end of a device. Call this after the last poll and before exiting, because
+/// a process may crash if its memif peer exits during a poll.
 pub fn end(number: &str) {
     let number = number.parse().expect("a process's number");
     // SAFETY: sends a signal, to a process of this test that its parent has not waited for yet.
@@ -124,7 +124,7 @@ impl Drop for Peer {
     }
 }
 
-/// Waits until it is true; `maker`, who makes it so, must live that long. False where it lacks something.
+/// Waits for `condition`, which `maker` must make true. Returns false if that process skips the test.
 pub fn wait_until(what: &str, maker: &mut Peer, mut condition: impl FnMut() -> bool) -> bool {
     let began = Instant::now();
     loop {
@@ -145,7 +145,7 @@ pub fn wait_for(path: &Path, maker: &mut Peer) -> bool {
     wait_until(&path.display().to_string(), maker, || path.exists())
 }
 
-/// So many more free huge pages while it lives.
+/// Reserves additional huge pages until it is dropped.
 pub struct HugePagesHeld {
     taken: u64,
     _alone: MutexGuard<'static, ()>,
@@ -179,12 +179,12 @@ impl Drop for HugePagesHeld {
     }
 }
 
-/// One queue of one device, with frames of `frame_max_bytes`. Ends the process where huge pages are gone before they are got.
+/// Opens a device with one queue. Exits with a skip if there are not enough huge pages.
 pub fn port(device: &str, frame_max_bytes: usize, huge_pages: HugePages) -> DpdkPort {
     ports(device, 1, frame_max_bytes, huge_pages).remove(0)
 }
 
-/// As [`port`], with so many queues.
+/// Like [`port`], but with `queues` queues.
 pub fn ports(device: &str, queues: usize, frame_max_bytes: usize, huge_pages: HugePages) -> Vec<DpdkPort> {
     let parsed: Device = device.parse().unwrap_or_else(|error| panic!("{error}"));
     let options = DpdkOptions {

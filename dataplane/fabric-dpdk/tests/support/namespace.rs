@@ -1,4 +1,4 @@
-//! A network namespace for a test: it goes with the process that was started in it.
+//! Network namespaces that last as long as the test process within them.
 
 use std::env;
 use std::io;
@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 
 use super::{PATIENCE, Peer, skip, spawn_by};
 
-/// Whether namespaces can be made here; says aloud that `what` is skipped otherwise.
+/// Whether namespaces can be created. Reports a skip otherwise.
 pub fn may_make_namespaces(what: &str) -> bool {
     let mut command = Command::new("ip");
     command.args(["link", "show", "lo"]);
@@ -33,14 +33,14 @@ fn unshared(command: &mut Command) -> &mut Command {
     }
 }
 
-/// This test's executable again in a namespace of its own, in a role. Its children are in it, too.
+/// Runs `test` in a child process with a new network namespace.
 pub fn in_namespace(test: &str, role: &[&str]) -> Peer {
     let mut command = Command::new(env::current_exe().expect("a test has a path"));
     unshared(&mut command);
     spawn_by(command, test, role)
 }
 
-/// `ip` with these words.
+/// Runs `ip` with these arguments.
 pub fn ip(words: &[&str]) -> Result<(), String> {
     match Command::new("ip").args(words).output() {
         Ok(output) if output.status.success() => Ok(()),
@@ -64,7 +64,7 @@ pub fn take(interface: &str) {
     }
 }
 
-/// Two interfaces joined by a wire.
+/// Creates a veth pair.
 pub fn veth(one: &str, other: &str, mtu: usize) {
     let made = ip(&["link", "add", one, "mtu", &mtu.to_string(), "type", "veth", "peer", "name", other])
         .and_then(|()| ip(&["link", "set", other, "mtu", &mtu.to_string()]))

@@ -1,4 +1,5 @@
-//! A transfer by the packet fabric between two processes: one end serves, the other reads and looks at every byte.
+//! A transfer over the packet fabric between two processes. One serves, and the other reads and verifies
+//! every byte.
 
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::ops::Range;
@@ -19,7 +20,7 @@ use velo_simulation::faulty_port::{Faults, FaultyPort};
 
 use super::{PATIENCE, end, port, wait_for_link};
 
-/// What is moved, in MiB (the last is cut short).
+/// Number of pieces. The last one is short.
 pub const PIECES: u64 = 4;
 const READS_AT_ONCE: u64 = 8;
 const BLOB: BlobId = BlobId::from_bytes([7; 32]);
@@ -50,7 +51,7 @@ impl Serve for Pieces {
     fn sent(&self, _: NodeId, _: u64) {}
 }
 
-/// A system call that nothing else makes, for who traces this process.
+/// Makes a distinctive system call as a marker for `strace`.
 fn mark() {
     // SAFETY: reads a number of this process.
     unsafe { libc::getpriority(libc::PRIO_PROCESS, 0) };
@@ -60,11 +61,12 @@ fn mark() {
 struct End<P> {
     serves: bool,
     fabric: Packet<P>,
-    /// For what is printed.
+    /// A label for the output.
     name: String,
 }
 
-/// One end, by its role: kind, device, largest frame, loss in per cent, protection; of the one that reads also the other's number.
+/// Runs one end. The role has the kind, device, frame size, loss in percent, protection and, for the reader,
+/// the server's process id.
 pub fn one_end(role: &[String]) {
     let [kind, device, frame, loss, protection, other @ ..] = role else { panic!("{role:?}") };
     let serves = kind == "serve";
@@ -111,10 +113,10 @@ impl<P: Port> End<P> {
         Self { serves, fabric, name }
     }
 
-    /// Serves until it is ended, or reads everything and looks at every byte.
+    /// Serves until it is killed, or reads and verifies all pieces.
     fn run(mut self, other: &[String]) {
         let pool = Pool::new((2 * READS_AT_ONCE) << 20).expect("memory");
-        // Made beforehand, so that nothing but moving the bytes lies between the marks.
+        // Computed in advance, so that only the transfer is between the markers.
         let right: Vec<Bytes> = (0..PIECES).map(piece).collect();
         let mut marked = false;
         let (mut asked, mut read, mut proven) = (0, 0, false);

@@ -1,5 +1,5 @@
-//! Arbitrary frames at a port of the Ethernet layer: ARP, neighbour discovery, datagrams, and nothing of the kind. What is handed on lies
-//! in its frame, and what is answered is bounded.
+//! Feeds arbitrary frames to the Ethernet layer. Delivered datagrams must be within their frames, and replies
+//! must be bounded.
 #![no_main]
 
 use std::io;
@@ -78,7 +78,7 @@ libfuzzer_sys::fuzz_target!(|input: &[u8]| {
         rest = after;
     }
     let frames = burst.len() as u64;
-    // So that answers about the peer are wanted.
+    // Create a neighbour entry, so that replies about the peer are processed.
     port.tx_burst(&mut |_| Some(Departure { to, len: 1, ecn: Ecn::NotCapable, probe: false })).unwrap();
     port.frames_mut().0 = burst;
     let mut datagrams = 0;

@@ -1,5 +1,5 @@
-//! Sequences of operations on two honest ends and the network between them. Whatever the order: every read ends once, with the right
-//! bytes or an error, every question is released, and where the network is good again, what is asked for comes.
+//! Applies arbitrary operations to two correct endpoints and their network. Every read must complete once,
+//! with the right bytes or an error, and every request must be released.
 #![no_main]
 
 use velo_fabric::packet::protocol::Timestamp;
@@ -70,7 +70,7 @@ fn operation(world: &mut World, input: &mut Input<'_>) {
     world.advance(input.number(1) * MS / 4);
 }
 
-/// The network becomes good, everything is answered, and all must come to its end; then all is closed, and nothing may be left.
+/// Repairs the network and lets all reads complete. Then closes the paths and checks for leaks.
 fn end(world: &mut World) {
     for link in world.links.as_flattened() {
         let link = world.network.link_mut(*link);
@@ -91,7 +91,7 @@ fn end(world: &mut World) {
         }
     }
     for station in &world.stations {
-        // One that never heard of the other waits.
+        // Reads on an unproven path may still be waiting.
         let proven = station.endpoint.path_info(PATH).is_some_and(|path| path.proven);
         assert!(!proven || station.outstanding.is_empty(), "a read neither ends nor stalls");
     }

@@ -1,4 +1,5 @@
-//! Datagrams at an endpoint: of a stranger, who must not move it, and of a peer that has the keys and means harm.
+//! Feeds an endpoint with datagrams from an unauthenticated sender, and from a malicious peer that has the
+//! keys.
 #![no_main]
 
 use std::net::SocketAddr;
@@ -30,7 +31,7 @@ fn remote() -> SocketAddr {
     SocketAddr::from(([10, 0, 0, 2], 2))
 }
 
-/// What parses is what would have been written.
+/// Checks that accepted input encodes to the same bytes.
 fn parse(bytes: &[u8]) {
     let _ = Header::parse(bytes);
     let Ok(messages) = Messages::parse(bytes) else { return };
@@ -43,7 +44,7 @@ fn parse(bytes: &[u8]) {
     assert_eq!(space, bytes);
 }
 
-/// One without keys: whatever he sends, nothing is answered and nothing changes.
+/// Checks that unauthenticated datagrams cause no response and no event.
 fn stranger(protection: Protection, mut input: Input<'_>) {
     let now = Timestamp(1_000_000);
     let mut station = Station::new(Role::Dialler, protection, remote(), false);
@@ -54,7 +55,7 @@ fn stranger(protection: Protection, mut input: Input<'_>) {
         let len = input.number(2) as usize;
         let mut datagram = input.bytes(len % 2_048).to_vec();
         if len & 0x8000 != 0 && datagram.len() >= 16 {
-            // So that it comes to the keys.
+            // Use a valid header, so that the datagram reaches authentication.
             datagram[0] = 1 << 4 | (datagram[0] & 3) + 1;
             datagram[1] = if protection == Protection::Trusted { 0 } else { 2 };
             datagram[2..4].fill(0);
@@ -71,14 +72,14 @@ fn stranger(protection: Protection, mut input: Input<'_>) {
     }
 }
 
-/// One with keys, who sends whatever there are fields for.
+/// Sends authentic frames with arbitrary fields.
 fn peer(protection: Protection, lossless: bool, mut input: Input<'_>) {
     let mut station = Station::new(Role::Dialler, protection, remote(), lossless);
     station.honest = false;
     let mut hostile = keys(Role::Accepter, protection);
     let mut now = 0;
     let mut space = vec![0; 9_000];
-    // What the station has said last: some of it, the peer answers as it should.
+    // Values from the endpoint's last frames, for plausible responses.
     let (mut nonce, mut wanted, mut stamp) = (0, (0, 0), (0, 0));
     while !input.is_empty() {
         let mut sent = None;
@@ -105,7 +106,7 @@ fn peer(protection: Protection, lossless: bool, mut input: Input<'_>) {
                 sent = hostile.sealer.data(&mut space, &data, &vec![0xda; len]);
             }
             2 => {
-                // As it should be, but perhaps of another length or of the wrong segment.
+                // A plausible frame, possibly with a wrong length or segment.
                 let (slot, read) = wanted;
                 let (credit, echo) = stamp;
                 let data = Data {
@@ -149,12 +150,12 @@ fn peer(protection: Protection, lossless: bool, mut input: Input<'_>) {
         if station.endpoint.poll_timeout().is_some_and(|at| at.0 <= now) {
             station.endpoint.handle_timeout(Timestamp(now));
         }
-        // What it grants to itself at once is bounded: it always comes to an end.
+        // The output at one instant is bounded.
         let mut turns = 0;
         while let Some(departure) = station.endpoint.poll_transmit(Timestamp(now), &mut space) {
             turns += 1;
             assert!(turns < 100_000, "it sends without end");
-            // Whatever it is told, it makes good frames.
+            // The output is valid for any input.
             let opened = hostile.opener.open(&mut space[..departure.len]).expect("a good frame");
             match opened.frame {
                 Frame::Probe { nonce: sent } => nonce = sent,
@@ -180,7 +181,7 @@ fn peer(protection: Protection, lossless: bool, mut input: Input<'_>) {
 
 fn message(input: &mut Input<'_>, wanted: (u16, u32)) -> Message {
     let kind = input.byte();
-    // Sometimes what the station knows, sometimes anything.
+    // Use either a real read or an arbitrary one.
     let (slot, read) = if kind & 0x80 == 0 { wanted } else { (input.byte().into(), input.number(2) as u32) };
     match kind % 9 {
         0 | 1 => Message::Read(ReadRequest {

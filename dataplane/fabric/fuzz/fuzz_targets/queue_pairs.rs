@@ -1,4 +1,5 @@
-//! The messages of a queue pair: what parses is what would have been written, and a peer that means harm ends its own path at most.
+//! Fuzzes RDMA messages. Accepted input must encode to the same bytes, and a malicious peer can only close
+//! its own path.
 #![no_main]
 
 use std::time::Duration;
@@ -22,7 +23,7 @@ libfuzzer_sys::fuzz_target!(|bytes: &[u8]| {
     hostile(Input(bytes));
 });
 
-/// Has everything, at the next turn.
+/// A data source that serves every request in the next poll.
 #[derive(Default)]
 struct Shelf(Vec<Ask>);
 
@@ -57,7 +58,7 @@ struct Station {
     outstanding: u64,
     theirs: Device,
     qp: QueuePair,
-    /// What it was told last: some of it, the peer answers as it should.
+    /// Values from the fabric's last messages, for plausible responses.
     asked: (u16, u32),
     lent: Span,
 }
@@ -109,7 +110,7 @@ fn hostile(mut input: Input<'_>) {
     }
     while !input.is_empty() {
         let kind = input.byte();
-        // Sometimes what it was told, sometimes anything.
+        // Use either a real read or an arbitrary one.
         let (slot, read) = if kind & 0x80 == 0 {
             station.asked
         } else {
@@ -123,7 +124,7 @@ fn hostile(mut input: Input<'_>) {
                 station.says(&Message::Ask(AskMessage { slot, read, blob, what, offset_bytes, len }));
             }
             2 | 3 => {
-                // Memory that is there, at times; a lease that has ended, at times.
+                // The memory may be invalid, and the lease may have expired.
                 let memory = pool().take().expect("there is enough");
                 let span = station.theirs.lend(station.qp, slot.into(), &memory, len);
                 let span = span.filter(|_| kind & 0x40 == 0).unwrap_or(Span { address: 0, rkey: 9, len });

@@ -1,4 +1,4 @@
-//! What the fuzz targets of the packet fabric share: reading numbers out of the input, and stations that are driven by it.
+//! Shared code of the fuzz targets: an input reader, and the endpoints under test.
 
 pub mod station;
 pub mod world;
@@ -24,7 +24,7 @@ pub fn pool() -> &'static Pool {
     })
 }
 
-/// The bytes of a blob: a function of where they lie in it.
+/// Returns the bytes of the test blob, which depend only on their offset.
 pub fn content(offset_bytes: u64, len: u32) -> Vec<u8> {
     (offset_bytes..offset_bytes + u64::from(len)).map(|at| (at ^ at >> 8 ^ at >> 16) as u8).collect()
 }

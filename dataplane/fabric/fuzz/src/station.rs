@@ -1,5 +1,5 @@
-//! An endpoint with one path, and what it must keep to whatever happens: every read ends once, every question is released once, at most
-//! as many of each as there are slots.
+//! An endpoint with one path, and its invariants: every read completes once, every request is released once,
+//! and the slots bound both.
 
 use std::collections::{HashMap, HashSet};
 use std::net::SocketAddr;
@@ -27,15 +27,15 @@ pub fn keys(role: Role, protection: Protection) -> PathKeys {
 pub struct Station {
     /// The endpoint.
     pub endpoint: Endpoint,
-    /// Reads that have not ended: what they ask for.
+    /// The offset and length of each outstanding read.
     pub outstanding: HashMap<u64, (u64, u32)>,
-    /// What the peer wants and has got no answer to.
+    /// The peer's requests that have no response yet.
     pub asks: Vec<Ask>,
     asked: HashSet<ServeId>,
     next_tag: u64,
     /// Whether the path has ended.
     pub closed: bool,
-    /// Whether what arrives is what was asked for: of a peer that lies, it is not.
+    /// Whether the peer sends correct data, so that it can be verified.
     pub honest: bool,
 }
 
@@ -93,7 +93,7 @@ impl Station {
         }
     }
 
-    /// Answers the question at this place; `how` is odd where it is refused.
+    /// Responds to the request at `place`. An odd `how` refuses it.
     pub fn answer(&mut self, now: u64, place: usize, how: u8) {
         if self.asks.is_empty() {
             return;
@@ -110,14 +110,14 @@ impl Station {
         self.endpoint.answer(Timestamp(now), Answer { id, result });
     }
 
-    /// Takes what has happened.
+    /// Handles and checks all events.
     pub fn events(&mut self) {
         while let Some(event) = self.endpoint.poll_event() {
             match event {
                 Event::Ask(ask) => {
                     assert!(ask.id.path == PATH && ask.len > 0 && !self.closed);
                     assert!(self.asked.insert(ask.id), "asked twice");
-                    // Those that the peer has given up are released late at most by those in this queue.
+                    // Releases of abandoned requests may still be in the event queue.
                     assert!(self.asked.len() <= 2 * READS_PER_PATH, "{} questions", self.asked.len());
                     self.asks.push(ask);
                 }

@@ -1,4 +1,4 @@
-//! [`Packet`]: a [`Fabric`] made of the protocol's endpoint, a port, and a supply that answers the peers.
+//! [`Packet`]: a [`Fabric`] that connects a protocol endpoint, a port and a data source.
 
 #![forbid(unsafe_code)]
 
@@ -17,28 +17,28 @@ use super::protocol::{
 use crate::supply::{Answer, Supply};
 use crate::{Completion, Fabric, FabricCounters, PathError, PathId, Read, Refusal};
 
-/// Rounds of receiving and sending in one turn.
+/// Maximum rounds of receiving and sending in one poll.
 const ROUNDS_PER_TURN: usize = 4;
-/// Bursts received, and bursts sent, in one round.
+/// Maximum bursts in each direction in one round.
 const BURSTS_PER_ROUND: usize = 4;
-/// Rounds that may leave something at the port before deadlines are looked at all the same.
+/// Timers normally run only when the port is drained. Under load they run once in this many rounds.
 const ROUNDS_UNDRAINED: u32 = 16;
 
-/// So many datagrams that come from no peer within so long are a flood: it must not cost a wake-up for each, so that for as long again
-/// the port wakes nobody.
+/// This many unauthenticated datagrams within [`FLOOD_SPAN`] count as a flood. Wake-ups by the port are then
+/// disabled for another such span, so that not every datagram causes one.
 const FLOOD_DATAGRAMS: usize = 8;
 const FLOOD_SPAN: Duration = Duration::from_millis(1);
-/// How long the thread then sleeps at most.
+/// Maximum sleep during a flood.
 const FLOOD_SLEEP: Duration = Duration::from_micros(100);
 
-/// Why a path was not added to a [`Packet`].
+/// An error of [`Packet::add_path`].
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum PacketPathError {
-    /// The endpoint does not take it.
+    /// The endpoint rejected the path.
     #[error(transparent)]
     Refused(#[from] AddPathError),
-    /// The port is gone.
+    /// The port has failed.
     #[error("port {0} has failed and carries no paths any more")]
     PortFailed(&'static str),
 }
@@ -46,31 +46,31 @@ pub enum PacketPathError {
 /// The packet fabric of one worker: an endpoint over a port.
 pub struct Packet<P> {
     port: P,
-    /// Whether it takes payloads from where they lie.
+    /// Whether the port can send payloads without a copy.
     gathers: bool,
     supply: Box<dyn Supply>,
     endpoint: Endpoint,
     clock: Clock,
-    /// Readable when the port or the supply is; `None` where one of them must be polled.
+    /// Readable when the port or the data source is. `None` if the port needs busy polling.
     epoll: Option<OwnedFd>,
-    /// What the port said when it failed.
+    /// The error with which the port failed.
     failed: Option<io::Error>,
-    /// Rounds since all that had arrived was taken.
+    /// Rounds since the port was last drained.
     undrained: u32,
     flood: Flood,
     /// Whether the port may wake the thread.
     listens: bool,
-    /// Its paths, to be closed where the port fails.
+    /// The open paths.
     paths: Vec<PathId>,
     deadline: Option<Instant>,
 }
 
 impl<P: Port> Packet<P> {
-    /// A fabric without paths. What `options` says of the port is taken from the port itself, the line rate where they do
-    /// not give one.
+    /// Creates a fabric without paths. The port's capabilities override those in `options`, except for a
+    /// configured line rate.
     ///
     /// # Errors
-    /// Where the process may open no more descriptors, or the system gives no random numbers.
+    /// Fails if no descriptor or no random numbers are available.
     pub fn new(port: P, supply: Box<dyn Supply>, options: EndpointOptions) -> io::Result<Self> {
         let caps = port.caps();
         let options = EndpointOptions {
@@ -110,7 +110,7 @@ impl<P: Port> Packet<P> {
         })
     }
 
-    /// Takes a path in.
+    /// Adds a path.
     ///
     /// # Errors
     /// [`PacketPathError`].
@@ -129,7 +129,7 @@ impl<P: Port> Packet<P> {
         self.port.local()
     }
 
-    /// How many paths it has.
+    /// Returns the number of paths.
     pub fn paths(&self) -> usize {
         self.paths.len()
     }
@@ -139,23 +139,23 @@ impl<P: Port> Packet<P> {
         &self.port
     }
 
-    /// How a path is doing; `None` where there is none of this number.
+    /// Returns the statistics of a path, or `None` if it does not exist.
     pub fn path_info(&self, path: PathId) -> Option<PathInfo> {
         self.endpoint.path_info(path)
     }
 
-    /// What the port has done so far.
+    /// Returns the counters of the port.
     pub fn port_counters(&self) -> PortCounters {
         self.port.counters()
     }
 
-    /// What the protocol has done so far.
+    /// Returns the counters of the protocol.
     pub fn endpoint_counters(&self) -> EndpointCounters {
         self.endpoint.counters()
     }
 
-    /// Receives bursts until there is nothing more or the round's share is done. Returns how many datagrams came from peers:
-    /// a stranger's are not worth staying awake for.
+    /// Receives up to [`BURSTS_PER_ROUND`] bursts. Returns the number of authenticated datagrams, because
+    /// others should not keep the worker awake.
     fn receive(&mut self) -> io::Result<usize> {
         let before = self.endpoint.counters();
         let (mut taken, mut handed) = (0, 0);
@@ -176,7 +176,7 @@ impl<P: Port> Packet<P> {
         Ok((after.datagrams_in - before.datagrams_in) as usize)
     }
 
-    /// Sends bursts until there is nothing more, no room, or the round's share is done.
+    /// Sends up to [`BURSTS_PER_ROUND`] bursts. Returns the number of datagrams.
     fn send(&mut self) -> io::Result<usize> {
         let mut sent = 0;
         for _ in 0..BURSTS_PER_ROUND {
@@ -195,7 +195,7 @@ impl<P: Port> Packet<P> {
         Ok(sent)
     }
 
-    /// Takes the endpoint's events, and answers from the supply. Returns how many.
+    /// Handles the events of the endpoint and the responses of the data source. Returns their number.
     fn exchange(&mut self, completions: &mut Vec<Completion>) -> usize {
         let now = self.clock.read();
         let mut count = 0;
@@ -229,7 +229,7 @@ impl<P: Port> Packet<P> {
         count + self.supply.poll(&mut |answer| endpoint.answer(now, answer))
     }
 
-    /// Looks at the deadlines. What is late only because this thread was, and waits at the port, is taken in first.
+    /// Runs expired timers, but drains the port first: data that is queued there must not count as lost.
     fn expire(&mut self) {
         if !self.undrained.is_multiple_of(ROUNDS_UNDRAINED) {
             return;
@@ -240,19 +240,19 @@ impl<P: Port> Packet<P> {
         }
     }
 
-    /// The port is of no further use: neither are the paths.
+    /// Marks the port as failed and closes all paths.
     fn fail(&mut self, error: io::Error) {
         tracing::error!(port = self.port.name(), at = %self.port.local(), %error, "a port has failed");
         self.endpoint.abandon(self.clock.read());
         if let (Some(epoll), Some(port)) = (&self.epoll, self.port.descriptor()) {
-            // What it says would never end.
+            // The descriptor of a failed port could stay readable forever.
             let _ = epoll::delete(epoll, port);
         }
         self.listens = true;
         self.failed = Some(error);
     }
 
-    /// One round. Returns how much was done.
+    /// Receives, runs timers, handles events and sends. Returns the amount of work done.
     fn round(&mut self, completions: &mut Vec<Completion>) -> usize {
         let mut done = 0;
         if self.failed.is_none() {
@@ -268,7 +268,7 @@ impl<P: Port> Packet<P> {
                 Ok(count) => done += count,
                 Err(error) => {
                     self.fail(error);
-                    // The next round tells of it.
+                    // The next round reports the closed paths.
                     done += 1;
                 }
             }
@@ -276,7 +276,7 @@ impl<P: Port> Packet<P> {
         done
     }
 
-    /// Lets the port wake the thread, or not while strangers flood it.
+    /// Disables wake-ups by the port during a flood, and enables them afterwards.
     fn listen(&mut self, now: Instant) -> io::Result<()> {
         let listens = !self.flood.lasts(now);
         if listens != self.listens
@@ -354,18 +354,19 @@ impl<P: Port> Fabric for Packet<P> {
     }
 }
 
-/// An endpoint that takes what a port receives.
+/// Passes received datagrams from a port to the endpoint.
 struct Receiving<'a> {
     endpoint: &'a mut Endpoint,
     clock: &'a mut Clock,
-    /// When what arrives now was there: a datagram must not seem to have come before it was sent.
+    /// The arrival time of the current batch. It is read after receiving, so that it is never earlier than
+    /// the sending time.
     now: Option<Timestamp>,
     handed: &'a mut usize,
 }
 
 impl Arrivals for Receiving<'_> {
     fn landing(&mut self) -> Option<Landing<'_>> {
-        // The port is about to look again.
+        // The port is about to receive a new batch.
         self.now = None;
         self.endpoint.landing()
     }
@@ -381,7 +382,7 @@ impl Arrivals for Receiving<'_> {
     }
 }
 
-/// What an endpoint has to send, for a port that gathers.
+/// Passes the endpoint's datagrams to a port that supports gather I/O.
 struct Gathering<'a> {
     endpoint: &'a mut Endpoint,
     now: Timestamp,
@@ -397,12 +398,12 @@ impl Departures for Gathering<'_> {
     }
 }
 
-/// Whether strangers flood the port.
+/// Detects floods of unauthenticated datagrams.
 struct Flood {
-    /// When counting began, and how many have come since.
+    /// Start of the interval that `count` covers.
     since: Instant,
     count: usize,
-    /// When it was last a flood.
+    /// The last time that a flood was detected.
     last: Option<Instant>,
 }
 
@@ -411,7 +412,7 @@ impl Flood {
         Self { since: Instant::now(), count: 0, last: None }
     }
 
-    /// So many have come now.
+    /// Records `count` unauthenticated datagrams.
     fn note(&mut self, now: Instant, count: usize) {
         if count == 0 {
             return;
@@ -431,11 +432,11 @@ impl Flood {
     }
 }
 
-/// The endpoint's time: that of whoever polls, and what has passed since; never goes back.
+/// The endpoint's monotonic clock: the time passed to the last poll, plus the real time since.
 struct Clock {
     /// Time zero.
     origin: Instant,
-    /// What the last poll was told, and when it was told it.
+    /// The time passed to the last poll, and the real time of that call.
     told: Instant,
     told_at: Instant,
     last: Timestamp,

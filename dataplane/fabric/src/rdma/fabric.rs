@@ -26,26 +26,27 @@ pub struct Rdma<V> {
     options: RdmaOptions,
     paths: NumberMap<PathId, Path>,
     by_qp: NumberMap<QueuePair, PathId>,
-    /// What the device said when it failed.
+    /// Returns the error with which the device failed, if any.
     failed: Option<io::Error>,
-    /// Readable when the device or the supply is; `None` where one of them must be polled.
+    /// Readable when the device or the data source is. `None` if the device needs busy polling.
     epoll: Option<OwnedFd>,
     deadline: Option<Instant>,
-    /// Paths whose queue pair went while the others were being looked at, and whether the device keeps it.
+    /// Retired queue pairs whose paths must be removed, and whether their destruction failed.
     gone: Vec<(QueuePair, bool)>,
-    /// Paths that have something to lend, and the epochs of their last loans; of one turn.
+    /// Scratch list of the paths with pending leases, with the epoch of their last lease.
     lenders: Vec<(u64, PathId)>,
-    /// When the last turn was.
+    /// Time of the last poll.
     now: Instant,
-    /// What ended between two turns.
+    /// Completions that occurred between polls.
     early: Vec<Completion>,
 }
 
 impl<V: Verbs> Rdma<V> {
-    /// A fabric without paths. Whatever `supply` answers must lie in buffers that the device can lend.
+    /// Creates a fabric without paths. The data source must respond with buffers that are registered for
+    /// leases.
     ///
     /// # Errors
-    /// Where the process may open no more descriptors.
+    /// Fails if no descriptor is available.
     pub fn new(verbs: V, supply: Box<dyn Supply>, options: RdmaOptions) -> io::Result<Self> {
         let epoll = match verbs.descriptor() {
             None => None,
@@ -81,10 +82,10 @@ impl<V: Verbs> Rdma<V> {
         })
     }
 
-    /// Takes a path in.
+    /// Adds a path.
     ///
     /// # Errors
-    /// [`AddPathError`]; the queue pair is retired then, too.
+    /// [`AddPathError`]. The queue pair is then retired.
     pub fn add_path(&mut self, now: Instant, path: NewPath) -> Result<(), AddPathError> {
         let NewPath { id, qp, .. } = path;
         let refused = if self.failed.is_some() {
@@ -110,32 +111,33 @@ impl<V: Verbs> Rdma<V> {
         &self.verbs
     }
 
-    /// The device, for a queue pair to be given to it.
+    /// Returns the device mutably, for example to adopt a queue pair.
     pub fn verbs_mut(&mut self) -> &mut V {
         &mut self.verbs
     }
 
-    /// How many paths it has.
+    /// Returns the number of paths.
     pub fn paths(&self) -> usize {
         self.paths.len()
     }
 
-    /// What the device said when it failed.
+    /// The error with which the device failed.
     pub fn failure(&self) -> Option<&io::Error> {
         self.failed.as_ref()
     }
 
-    /// Whether the device has failed and nothing of it is in use any more: it is best dropped, since its removal may wait for that.
+    /// Whether the device has failed and all paths are closed. The caller should then drop the fabric,
+    /// because the device's removal may wait for that.
     pub fn is_released(&self) -> bool {
         self.failed.is_some() && self.paths.is_empty()
     }
 
-    /// What it has done so far.
+    /// Returns a snapshot of the counters.
     pub fn rdma_counters(&self) -> RdmaCounters {
         self.shared.counters
     }
 
-    /// Takes what the device reports. Returns how much.
+    /// Handles the device's events and returns their number.
     fn take_events(&mut self, completions: &mut Vec<Completion>) -> usize {
         let Self { verbs, shared, paths, by_qp, failed, gone, .. } = self;
         verbs.poll(&mut |now, event| {
@@ -233,7 +235,7 @@ impl<V: Verbs> Fabric for Rdma<V> {
             }
             self.lenders.extend(path.waits_since().map(|epoch| (epoch, path.id)));
         }
-        // What may be lent to a peer goes to each of its paths in turn.
+        // Share each peer's lease quota among its paths in round-robin order.
         self.lenders.sort_unstable();
         for (_, id) in self.lenders.drain(..) {
             if let Some(path) = self.paths.get_mut(&id) {
@@ -247,9 +249,9 @@ impl<V: Verbs> Fabric for Rdma<V> {
     }
 
     fn arm(&mut self, _: Instant) -> bool {
-        // A device that is gone says so in its events.
+        // A failed device is reported through its events.
         let armed = self.verbs.arm().is_ok() && self.shared.supply.arm();
-        // What came before it was armed wakes nobody.
+        // Events from before arming cause no wake-up.
         let mut early = std::mem::take(&mut self.early);
         let events = self.take_events(&mut early);
         self.early = early;

@@ -1,4 +1,5 @@
-//! The messages of a queue pair. It is reliable and in order, so each comes once; a message that is none closes the path.
+//! The wire format of the RDMA fabric. A queue pair delivers each message once and in order. An invalid
+//! message closes the path.
 //!
 //! Little endian; the type is in byte 0. Lengths are exact.
 //!
@@ -35,24 +36,24 @@ const END: u8 = 6;
 /// A message.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Message {
-    /// The first of each side.
+    /// The first message of each side.
     Hello,
-    /// The answer to it: the path works in both directions.
+    /// The response to HELLO, which proves the path in both directions.
     Welcome,
-    /// The reader wants a range.
+    /// The reader requests a range.
     Ask(AskMessage),
-    /// The provider lends it.
+    /// The provider leases the memory that holds the range.
     Grant(Grant),
-    /// The provider does not.
+    /// The provider refuses the request.
     Refuse {
         /// The slot.
         slot: u16,
         /// The number of the read in it.
         read: u32,
-        /// Why.
+        /// The reason.
         why: Refusal,
     },
-    /// The reader is done with a read, whatever came of it: the loan is given back.
+    /// The reader has completed or abandoned a read, which ends its lease.
     End {
         /// The slot.
         slot: u16,
@@ -61,24 +62,24 @@ pub enum Message {
     },
 }
 
-/// What a reader wants.
+/// The fields of an ASK message.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct AskMessage {
     /// Below [`READS_PER_PATH`].
     pub slot: u16,
     /// The number of the read in its slot.
     pub read: u32,
-    /// Which blob.
+    /// The blob.
     pub blob: BlobId,
     /// Content or outboard.
     pub what: What,
-    /// Where the range begins.
+    /// Start of the range.
     pub offset_bytes: u64,
-    /// How long it is: 1 to [`BUFFER_BYTES`].
+    /// Length of the range: 1 to [`BUFFER_BYTES`].
     pub len: u32,
 }
 
-/// A loan of memory for one read.
+/// A lease of memory for one read.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Grant {
     /// The slot.
@@ -87,11 +88,11 @@ pub struct Grant {
     pub read: u32,
     /// The memory.
     pub span: Span,
-    /// How long it is lent, in milliseconds of the provider's clock, from when it was lent.
+    /// Duration of the lease in milliseconds of the provider's clock.
     pub lease_ms: u32,
-    /// How long after the ASK had come that was, in microseconds.
+    /// Microseconds from the arrival of the ASK to the start of the lease.
     pub held_us: u32,
-    /// Counts the loans of this provider: no two have the same.
+    /// A sequence number that is unique among the provider's leases.
     pub epoch: u64,
 }
 
@@ -148,7 +149,7 @@ impl AsRef<[u8]> for Encoded {
 }
 
 impl Message {
-    /// Its bytes.
+    /// Encodes the message.
     pub fn encode(&self) -> Encoded {
         let mut encoded = Encoded { bytes: [0; MESSAGE_BYTES], len: 0 };
         let mut put = |bytes: &[u8]| {
@@ -196,7 +197,7 @@ impl Message {
         encoded
     }
 
-    /// The message that these bytes are.
+    /// Decodes and validates a message.
     ///
     /// # Errors
     /// [`ProtocolError`].

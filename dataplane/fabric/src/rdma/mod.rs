@@ -1,14 +1,25 @@
 //! The RDMA fabric: a node reads pieces directly from the memory of another one (RDMA READ), without work for the other's processor.
 //!
-//! Both ends exchange small [`message`]s over a reliable connection. The reader asks for a range. The provider loads it into registered memory
-//! and lends it for a limited time. The reader fetches it with one work request and reports the end. [`Rdma`] implements this protocol as a
-//! [`crate::Fabric`] over a device, which is anything that implements [`Verbs`].
+//! Both ends exchange small [`message`]s over a reliable connection. The reader requests a range (ASK). The
+//! provider loads it into registered memory and leases that for a limited time (GRANT). The reader fetches it
+//! with one work request and ends the lease (END). [`Rdma`] implements this protocol as a [`crate::Fabric`]
+//! over any [`Verbs`]: a real [`device`], or the simulated one of `tests/rdma_sim`.
+//!
+//! A lease runs on the provider's clock. The reader computes its end from the time of the request, minus a
+//! margin for clock drift. It compares that with a time taken after the READ completed, not with the start of
+//! the poll, because the worker may have been descheduled in between.
+//!
+//! With type 2 memory windows, each lease is one window. Without them, a peer can read the whole lease pool
+//! while its queue pair exists.
 //!
 //! **Architecture invariants:**
-//! - No memory of this node can be written remotely.
-//! - Lent memory is used again only after the device has [`Revoked`](verbs::Event::Revoked) the loan or the queue pair is
-//!   [`Gone`](verbs::Event::Gone), never because time has passed.
-//! - A buffer that a READ fills belongs to the device until the READ is reported.
+//! - No memory is remotely writable. Only the lease pool is remotely readable, and it only holds content that
+//!   every member may read.
+//! - Leased memory is reused only after the device has [`Revoked`](verbs::Event::Revoked) the lease or the
+//!   queue pair is [`Gone`](verbs::Event::Gone), never because time has passed. If a queue pair cannot be
+//!   destroyed, its memory is never reused.
+//! - Remote keys are only sent over queue pairs, which are negotiated within an authenticated session.
+//! - The destination buffer of a READ belongs to the device until the READ is reported.
 //! - Bytes that arrive after the end of their lease are discarded.
 
 pub mod device;

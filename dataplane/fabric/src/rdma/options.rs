@@ -11,32 +11,32 @@ use crate::pool::BUFFER_BYTES;
 use crate::{FabricCounters, PathId};
 
 counters! {
-    /// Plain counters of one RDMA fabric, besides those that every fabric has; they only grow.
+    /// Monotonic counters of an RDMA fabric, in addition to those of every fabric.
     RdmaCounters {
         ..fabric: FabricCounters,
-        /// Messages that came.
+        /// Messages received.
         messages_in,
-        /// Loans made to peers.
+        /// Leases granted to peers.
         leases_granted,
-        /// Loans taken back.
+        /// Leases revoked.
         leases_revoked,
-        /// Loans that peers kept until they were taken from them.
+        /// Leases that expired before the peer ended them.
         leases_expired,
-        /// Loans that the device did not take back in time: their paths were closed.
+        /// Revocations that the device did not confirm in time, which closed their paths.
         revocations_late,
-        /// Loans to us that ended before the bytes were here.
+        /// Leases from peers that expired before the READ completed.
         leases_ran_out,
     }
 }
 
-/// How an [`Rdma`] works.
+/// Options of an [`Rdma`](super::Rdma) fabric.
 #[derive(Debug, Clone, Copy)]
 pub struct RdmaOptions {
-    /// How long nothing may come of outstanding reads, or of loans that the device is to take back.
+    /// Timeout for progress of outstanding reads, and for the revocation of a lease.
     pub stall_timeout: Duration,
-    /// How long a loan lasts: up to [`limits::LEASE_MAX`].
+    /// Duration of a lease, capped at [`limits::LEASE_MAX`].
     pub lease: Duration,
-    /// The most that is lent to one peer at once, over all its paths here.
+    /// Maximum memory leased to one peer, over all its paths on this fabric.
     pub lent_max_bytes: u64,
 }
 
@@ -53,27 +53,28 @@ impl Default for RdmaOptions {
 /// A path to be added: its queue pair is connected.
 #[derive(Debug, Clone, Copy)]
 pub struct NewPath {
-    /// Its number.
+    /// An unused id.
     pub id: PathId,
-    /// Who is at the other end.
+    /// The remote node.
     pub peer: NodeId,
-    /// Its queue pair, which is the fabric's from now on.
+    /// The queue pair, of which the fabric takes ownership.
     pub qp: QueuePair,
-    /// Whether this side greets first. It is the one that connected last: what comes to a queue pair before is lost.
+    /// Whether this side sends the first HELLO. It must be the side that connected last, because an
+    /// unconnected queue pair drops messages.
     pub begins: bool,
 }
 
-/// Why a path was not added.
+/// An error while adding a path.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum AddPathError {
-    /// There is one of this number.
+    /// The id is in use.
     #[error("path {0} exists")]
     Exists(PathId),
-    /// There are too many.
+    /// The fabric has too many paths.
     #[error("a worker has at most {} paths", limits::PATHS)]
     TooMany,
-    /// The device is gone.
+    /// The device has failed.
     #[error("the device has failed and carries no paths any more")]
     DeviceFailed,
 }

@@ -14,7 +14,7 @@ use super::{NewPath, RdmaCounters};
 use crate::supply::{Answer, Supply};
 use crate::{Completion, PathError, PathId, ProtocolError, Read, ReadError};
 
-/// What a path shares with its worker's others.
+/// State that all paths of a worker share.
 pub(super) struct Shared {
     pub(super) supply: Box<dyn Supply>,
     pub(super) counters: RdmaCounters,
@@ -23,7 +23,7 @@ pub(super) struct Shared {
     pub(super) stall_timeout: Duration,
 }
 
-/// Why a path is being closed.
+/// The state of a path that is being closed.
 struct Closing {
     error: PathError,
     reads: ReadError,
@@ -41,7 +41,8 @@ pub(super) struct Path {
     welcome: bool,
     greeted: bool,
     proven: bool,
-    /// Whether this side greets first: the other may not be connected yet before it does.
+    /// Whether this side sends the first HELLO. The other side waits for it, because this one may not be
+    /// connected yet.
     begins: bool,
     closing: Option<Closing>,
 }
@@ -64,12 +65,12 @@ impl Path {
         }
     }
 
-    /// Takes a read in, or gives it back.
+    /// Adds a read, or returns it if the path cannot accept it.
     pub(super) fn post(&mut self, read: Read) -> Result<(), Read> {
         if self.closing.is_some() { Err(read) } else { self.reader.post(read) }
     }
 
-    /// The supply has answered.
+    /// Handles a response of the data source.
     pub(super) fn answer(&mut self, answer: Answer, counters: &mut RdmaCounters) {
         self.provider.answer(answer, counters);
     }
@@ -92,7 +93,7 @@ impl Path {
         (&mut self.provider, desk)
     }
 
-    /// Begins to close it: what the device has no hand in ends now.
+    /// Starts closing the path. Reads and requests whose buffers the device does not use end immediately.
     pub(super) fn close(
         &mut self,
         now: Instant,
@@ -122,7 +123,7 @@ impl Path {
         provider.close(now, &mut desk);
     }
 
-    /// The queue pair is destroyed, or the device keeps it for ever: the end of the path.
+    /// Finishes closing after the queue pair was destroyed or leaked.
     pub(super) fn gone(
         mut self,
         now: Instant,
@@ -139,12 +140,12 @@ impl Path {
         completions.push(Completion::PathClosed { path: self.id, peer: self.peer, error });
     }
 
-    /// How reads end that the device reports from now on, where the path is being closed.
+    /// Returns the error for the remaining reads, if the path is closing.
     pub(super) fn ends_reads(&self) -> Option<ReadError> {
         self.closing.as_ref().map(|closing| closing.reads)
     }
 
-    /// A message has come.
+    /// Handles a received message.
     pub(super) fn received(
         &mut self,
         now: Instant,
@@ -203,7 +204,7 @@ impl Path {
         Ok(())
     }
 
-    /// Whether [`transmit`](Self::transmit) has anything to do, were there room.
+    /// Whether [`transmit`](Self::transmit) has pending work.
     pub(super) fn has_work(&self) -> bool {
         match &self.closing {
             Some(closing) => !closing.retired,
@@ -211,7 +212,7 @@ impl Path {
         }
     }
 
-    /// Hands to the device what it has room for.
+    /// Posts as much pending work as the send queue accepts.
     pub(super) fn transmit(
         &mut self,
         now: Instant,
@@ -236,26 +237,26 @@ impl Path {
         }
         let (provider, mut desk) = self.providing(shared);
         provider.transmit(now, qp, verbs, &mut desk);
-        // Until the path works nothing is asked for: it is not stalled either.
+        // Requests wait until the path is proven.
         if self.proven {
             let (reader, mut desk) = self.reading(&mut shared.counters, completions);
             reader.transmit(now, qp, verbs, &mut desk);
         }
     }
 
-    /// Whether something is to be lent, and since when nothing was: by the epoch of the last loan.
+    /// Returns the epoch of the last lease, if another lease is pending.
     pub(super) fn waits_since(&self) -> Option<u64> {
         self.provider.waits_since()
     }
 
-    /// Lends what there is room for and the peer may have.
+    /// Grants pending leases, as far as the send queue and the peer's quota allow.
     pub(super) fn lend(&mut self, now: Instant, verbs: &mut dyn Verbs, shared: &mut Shared) {
         let qp = self.qp;
         let (provider, mut desk) = self.providing(shared);
         provider.lend(now, qp, verbs, &mut desk);
     }
 
-    /// Does what is due.
+    /// Runs the expired timers.
     pub(super) fn handle_timeout(
         &mut self,
         now: Instant,
@@ -276,7 +277,7 @@ impl Path {
         }
     }
 
-    /// When [`handle_timeout`](Self::handle_timeout) next has something to do.
+    /// Returns the next deadline for [`handle_timeout`](Self::handle_timeout).
     pub(super) fn next_timeout(&self, stall_timeout: Duration) -> Option<Instant> {
         if self.closing.is_some() {
             return None;

@@ -1,4 +1,4 @@
-//! The providing side of a path: the requests of the peer, and the memory that is lent to it.
+//! The providing side of a path: the peer's requests, and the memory that is leased to it.
 
 #![forbid(unsafe_code)]
 
@@ -18,13 +18,13 @@ use crate::{PathId, ProtocolError, Refusal};
 
 enum State {
     Vacant,
-    /// The supply has been asked.
+    /// Waiting for the data source.
     Loading,
-    /// The bytes are there, and about to be lent.
+    /// Waiting for a lease to be granted.
     Loaded(Loaded),
-    /// They are lent.
+    /// The peer may read the buffer.
     Lent(Loaded),
-    /// They are being taken back, and must not go before that is done.
+    /// The buffer must be kept until the device confirms the revocation.
     Revoking(Loaded),
     /// A REFUSE is about to be sent.
     Refused(Refusal),
@@ -34,42 +34,43 @@ struct Slot {
     state: State,
     /// The number of the last read.
     read: u32,
-    /// When its ASK came.
+    /// Arrival time of the ASK.
     asked: Instant,
-    /// When what is lent is taken from the peer; once it is being taken back, when that must be over.
+    /// The expiry of the lease, and then the deadline of its revocation.
     due: Instant,
-    /// Whether the peer is done with it.
+    /// Whether the peer has ended the read.
     ended: bool,
-    /// What the peer asks for after it.
+    /// The next request, which waits for the slot to become free.
     next: Option<AskMessage>,
 }
 
-/// How much is lent to each peer over all its paths, those that are ending too.
+/// Number of leases of each peer over all its paths, including closing ones.
 pub(super) type Lent = HashMap<NodeId, u32>;
 
-/// Whom a provider works for.
+/// The parts of the fabric that a provider needs.
 pub(super) struct Desk<'a> {
     pub(super) path: PathId,
     pub(super) peer: NodeId,
     pub(super) supply: &'a mut dyn Supply,
     pub(super) counters: &'a mut RdmaCounters,
-    /// Counts the loans of this worker.
+    /// The worker's lease counter.
     pub(super) epoch: &'a mut u64,
     pub(super) lent: &'a mut Lent,
 }
 
-/// What the peer reads on one path.
+/// Serves the peer's reads on one path.
 pub(super) struct Provider {
     slots: [Slot; READS_PER_PATH],
     lending: Lending,
     lease: Duration,
-    /// How long the device may need to take something back.
+    /// Timeout for the device to confirm a revocation.
     patience: Duration,
-    /// The most slots that may be lent to the peer at once.
+    /// Maximum concurrent leases of the peer.
     lent_max: u32,
-    /// The epoch of the last loan.
+    /// The epoch of the last lease.
     last: u64,
-    /// Slots that are to be lent, refused, taken back; and those that are lent, whatever is being done about it.
+    /// Slot masks: pending grants, pending refusals, pending revocations, and all leases that are not revoked
+    /// yet.
     lend: u64,
     refuse: u64,
     revoke: u64,
@@ -100,12 +101,13 @@ impl Provider {
         (self.refuse | self.revoke) != 0
     }
 
-    /// Whether something is to be lent, and the epoch of the last loan: who has waited longest comes first.
+    /// Returns the epoch of the last lease, if another lease is pending. The path with the lowest epoch is
+    /// served first.
     pub(super) fn waits_since(&self) -> Option<u64> {
         (self.lend != 0).then_some(self.last)
     }
 
-    /// The peer asks for a range.
+    /// Handles an ASK.
     pub(super) fn ask(
         &mut self,
         now: Instant,
@@ -142,11 +144,11 @@ impl Provider {
         self.refuse |= 1 << index;
     }
 
-    /// The peer is done with a read.
+    /// Handles an END.
     pub(super) fn end(&mut self, now: Instant, slot: u16, read: u32, desk: &mut Desk<'_>) {
         let index = usize::from(slot);
         let slot = &mut self.slots[index];
-        // It may have given up what waits for the slot.
+        // The END may cancel the request that waits for the slot.
         if slot.next.take_if(|next| next.read == read).is_some() {
             return;
         }
@@ -156,13 +158,13 @@ impl Provider {
         slot.ended = true;
         match slot.state {
             State::Lent(_) => self.take_back(now, index),
-            // The answer to come is too late.
+            // A later response of the data source is dropped.
             State::Loading | State::Loaded(_) => self.vacate(now, index, desk),
             State::Vacant | State::Revoking(_) | State::Refused(_) => {}
         }
     }
 
-    /// What a slot has lent is to be taken back.
+    /// Schedules the revocation of a slot's lease.
     fn take_back(&mut self, now: Instant, index: usize) {
         let bit = 1 << index;
         if self.revoke & bit == 0 {
@@ -171,7 +173,7 @@ impl Provider {
         }
     }
 
-    /// A slot holds nothing any more.
+    /// Frees a slot, and starts the request that waits for it.
     fn vacate(&mut self, now: Instant, index: usize, desk: &mut Desk<'_>) {
         let slot = &mut self.slots[index];
         let id = ServeId { path: desk.path, slot: index as u16, read: slot.read };
@@ -198,7 +200,7 @@ impl Provider {
         }
     }
 
-    /// The supply has answered. Too late, it is dropped.
+    /// Handles a response of the data source, or drops it if its request has ended.
     pub(super) fn answer(&mut self, answer: Answer, counters: &mut RdmaCounters) {
         let index = usize::from(answer.id.slot);
         let Some(slot) = self.slots.get_mut(index) else { return };
@@ -206,7 +208,7 @@ impl Provider {
             return;
         }
         match answer.result {
-            // Only what lies in a buffer can be lent.
+            // Only pool buffers are registered with the device.
             Ok(loaded) if matches!(loaded.bytes, LoadedBytes::Buffer(_)) => {
                 slot.state = State::Loaded(loaded);
                 self.lend |= 1 << index;
@@ -216,7 +218,7 @@ impl Provider {
         }
     }
 
-    /// Nobody can read by a loan any more.
+    /// Handles the device's confirmation of a revocation.
     pub(super) fn revoked(&mut self, now: Instant, tag: u32, desk: &mut Desk<'_>) {
         let index = tag as usize;
         if self.slots.get(index).is_some_and(|slot| matches!(slot.state, State::Revoking(_))) {
@@ -225,10 +227,10 @@ impl Provider {
         }
     }
 
-    /// Takes back what has been lent for too long.
+    /// Schedules the revocation of expired leases.
     ///
     /// # Errors
-    /// Why only the end of the queue pair can do that.
+    /// Returns the reason if a lease can only be revoked by destroying the queue pair.
     pub(super) fn handle_timeout(
         &mut self,
         now: Instant,
@@ -255,7 +257,7 @@ impl Provider {
         set_bits(self.lent).map(|index| self.slots[index].due).min()
     }
 
-    /// Takes back and refuses as much as there is room for.
+    /// Posts as many revocations and refusals as the send queue accepts.
     pub(super) fn transmit(
         &mut self,
         now: Instant,
@@ -280,13 +282,13 @@ impl Provider {
             if !verbs.send(qp, refuse.encode().as_ref()) {
                 return;
             }
-            // The peer does not end what it was refused.
+            // The peer sends no END for a refused read.
             self.slots[index].ended = true;
             self.vacate(now, index, desk);
         }
     }
 
-    /// Lends as much as there is room for and the peer may have.
+    /// Grants pending leases, as far as the send queue and the peer's quota allow.
     pub(super) fn lend(&mut self, now: Instant, qp: QueuePair, verbs: &mut dyn Verbs, desk: &mut Desk<'_>) {
         for index in set_bits(self.lend) {
             if desk.lent.get(&desk.peer).is_some_and(|lent| *lent >= self.lent_max) {
@@ -300,7 +302,7 @@ impl Provider {
             *desk.epoch += 1;
             self.last = *desk.epoch;
             *desk.lent.entry(desk.peer).or_default() += 1;
-            // The ASK may have come after this turn had begun.
+            // The ASK may have arrived after the start of this poll.
             let begins = now.max(slot.asked);
             let held = begins - slot.asked;
             let grant = Message::Grant(Grant {
@@ -321,7 +323,8 @@ impl Provider {
             self.lend &= !(1 << index);
             self.lent |= 1 << index;
             if !sent {
-                // A device has room for both. One that had not would have it taken back; the reader's path stalls in time.
+                // The device should have reserved space for the GRANT. If not, revoke the lease. The reader
+                // then times out.
                 self.take_back(now, index);
                 return;
             }
@@ -332,7 +335,7 @@ impl Provider {
         }
     }
 
-    /// The path is being closed: what is not lent is let go of now.
+    /// Frees all slots without a lease, because the path is closing.
     pub(super) fn close(&mut self, now: Instant, desk: &mut Desk<'_>) {
         for index in 0..READS_PER_PATH {
             self.slots[index].next = None;
@@ -343,7 +346,8 @@ impl Provider {
         (self.lend, self.refuse, self.revoke) = (0, 0, 0);
     }
 
-    /// The queue pair is gone, and with it every loan; unless the device keeps it: then the peer may read what was lent for ever.
+    /// Frees all slots after the queue pair was retired. If it could not be destroyed, the leased buffers are
+    /// leaked, because the peer can still read them.
     pub(super) fn gone(&mut self, now: Instant, kept: bool, desk: &mut Desk<'_>) {
         for index in 0..READS_PER_PATH {
             self.slots[index].next = None;

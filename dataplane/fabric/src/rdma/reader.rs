@@ -1,4 +1,4 @@
-//! The reading side of a path: its requests, the memory that the peer has lent, and the READs that the device is working on.
+//! The reading side of a path: its requests, the leases that the peer has granted, and the READs in flight.
 
 #![forbid(unsafe_code)]
 
@@ -12,13 +12,13 @@ use crate::bits::set_bits;
 use crate::pool::Buffer;
 use crate::{Completion, PathId, ProtocolError, Read, ReadError, Refusal, What};
 
-/// Where a read is.
+/// The progress of a read.
 enum State {
-    /// Asked for, or about to be.
+    /// The ASK is pending or was sent.
     Asked,
-    /// Lent to us until then; the READ is to be posted.
+    /// The peer has granted a lease, and the READ is pending.
     Granted { span: Span, until: Instant },
-    /// The device has the buffer.
+    /// The READ is posted, and the device owns the buffer.
     Reading { len: u32, until: Instant },
 }
 
@@ -30,7 +30,7 @@ struct Reading {
     len: u32,
     buffer: Option<Buffer>,
     state: State,
-    /// When it was asked for: no lease began before.
+    /// Time of the request, which is a lower bound for the start of the lease.
     asked: Instant,
     leases: u32,
     cancelled: bool,
@@ -45,7 +45,7 @@ struct Slot {
     ended: u32,
 }
 
-/// Where what ends is reported.
+/// The parts of the fabric that a reader needs.
 pub(super) struct Desk<'a> {
     pub(super) path: PathId,
     pub(super) completions: &'a mut Vec<Completion>,
@@ -70,13 +70,13 @@ impl Desk<'_> {
 pub(super) struct Reader {
     slots: [Slot; READS_PER_PATH],
     active: u64,
-    /// Slots whose END, and after it whose ASK, is to be sent, and those whose READ is to be posted.
+    /// Slot masks for pending ENDs, ASKs and READs. A slot's END is sent before its ASK.
     end: u64,
     ask: u64,
     granted: u64,
-    /// Slots whose reads were posted since the last turn, which alone knows what time it is.
+    /// Slots posted since the last poll. They get their timestamp in the next one.
     fresh: u64,
-    /// When something last came of a read, or the first was posted.
+    /// Time of the last progress, or of the first read after an idle period.
     progress: Instant,
 }
 
@@ -94,7 +94,7 @@ impl Reader {
         (self.end | self.ask | self.granted) != 0
     }
 
-    /// A turn begins.
+    /// Sets the timestamp of the reads that were posted since the last poll.
     pub(super) fn begin_turn(&mut self, now: Instant) {
         if self.fresh != 0 && self.fresh == self.active {
             self.progress = now;
@@ -106,7 +106,7 @@ impl Reader {
         }
     }
 
-    /// Takes a read in, or gives it back.
+    /// Adds a read. Returns it if no slot is free or its tag is in use.
     pub(super) fn post(&mut self, read: Read) -> Result<(), Read> {
         let slot = (!self.active).trailing_zeros() as usize;
         if slot >= READS_PER_PATH || self.find(read.tag).is_some() {
@@ -132,7 +132,7 @@ impl Reader {
         Ok(())
     }
 
-    /// Asks for what a slot holds under a new number.
+    /// Queues an ASK for the slot, with a new read number.
     fn ask_for(&mut self, now: Instant, slot: usize) {
         let Slot { reading, number, .. } = &mut self.slots[slot];
         *number = number.wrapping_add(1);
@@ -147,7 +147,7 @@ impl Reader {
             .find(|slot| self.slots[*slot].reading.as_ref().is_some_and(|reading| reading.tag == tag))
     }
 
-    /// Ends a read because nobody wants it any more: at once, unless the device has its buffer.
+    /// Cancels a read. It completes immediately unless the device owns its buffer.
     pub(super) fn cancel(&mut self, tag: u64, desk: &mut Desk<'_>) {
         let Some(slot) = self.find(tag) else { return };
         let Some(reading) = &mut self.slots[slot].reading else { return };
@@ -157,7 +157,7 @@ impl Reader {
         }
     }
 
-    /// Ends all reads of which the device has no buffer; those of which it has one end when it gives it back.
+    /// Fails all reads, except those whose buffers the device owns. These fail when their READs complete.
     pub(super) fn fail(&mut self, error: ReadError, desk: &mut Desk<'_>) {
         for slot in set_bits(self.active) {
             let reading = self.slots[slot].reading.as_ref();
@@ -171,13 +171,13 @@ impl Reader {
     fn finish(&mut self, slot: usize, result: Result<u32, ReadError>, desk: &mut Desk<'_>) {
         let bit = 1u64 << slot;
         let Slot { reading, number, ended } = &mut self.slots[slot];
-        // One whose buffer the device has ends when it gives it back.
+        // If the device owns the buffer, the read ends with its READ.
         let Some(Reading { tag, buffer: Some(buffer), .. }) =
             reading.take_if(|reading| reading.buffer.is_some())
         else {
             return;
         };
-        // Whoever was not asked need not be told; whoever refused knows.
+        // No END is needed if the ASK was never sent or was refused.
         if self.ask & bit == 0
             && !matches!(result, Err(ReadError::NotHere | ReadError::Refused | ReadError::Busy))
         {
@@ -190,7 +190,7 @@ impl Reader {
         desk.end(tag, buffer, result);
     }
 
-    /// The reading of a slot, if it has this number and has been asked for.
+    /// Returns the read in `slot`, if it has this number and its ASK was sent.
     fn asked(&mut self, slot: u16, read: u32) -> Option<&mut Reading> {
         let index = usize::from(slot);
         if self.slots[index].number != read || self.ask >> index & 1 == 1 {
@@ -199,7 +199,7 @@ impl Reader {
         self.slots[index].reading.as_mut()
     }
 
-    /// The provider lends us what was asked for.
+    /// Handles a GRANT.
     pub(super) fn granted(
         &mut self,
         now: Instant,
@@ -207,7 +207,7 @@ impl Reader {
         desk: &mut Desk<'_>,
     ) -> Result<(), ProtocolError> {
         let slot = usize::from(grant.slot);
-        // Whoever cancelled it has given it back already.
+        // The END of a cancelled read ends this lease.
         let Some(reading) = self.asked(grant.slot, grant.read) else { return Ok(()) };
         if !matches!(reading.state, State::Asked) {
             return Err(ProtocolError::Unasked { tag: grant.read.into() });
@@ -221,7 +221,7 @@ impl Reader {
         }
         let lasts = Duration::from_millis(grant.lease_ms.into()).min(LEASE_MAX);
         let held = Duration::from_micros(grant.held_us.into());
-        // It began no sooner than so long after the ASK, by the provider's clock.
+        // The lease began at least `held` after the request, by the provider's clock.
         let lasts = held + lasts;
         let until = reading.asked + (lasts - lasts / LEASE_MARGIN_PART);
         reading.state = State::Granted { span: grant.span, until };
@@ -233,7 +233,7 @@ impl Reader {
         Ok(())
     }
 
-    /// The lease of a slot's read has ended before its bytes were here.
+    /// Retries or fails a read whose lease expired before its data arrived.
     fn ran_out(&mut self, now: Instant, slot: usize, desk: &mut Desk<'_>) {
         desk.counters.leases_ran_out += 1;
         self.granted &= !(1 << slot);
@@ -247,7 +247,7 @@ impl Reader {
         self.ask_for(now, slot);
     }
 
-    /// The provider lends nothing.
+    /// Handles a REFUSE.
     pub(super) fn refused(
         &mut self,
         now: Instant,
@@ -257,7 +257,7 @@ impl Reader {
         desk: &mut Desk<'_>,
     ) -> Result<(), ProtocolError> {
         let Some(reading) = self.asked(slot, read) else { return Ok(()) };
-        // What it has lent it cannot refuse: the device may have the buffer.
+        // A REFUSE after a GRANT is invalid, and the device may already own the buffer.
         if !matches!(reading.state, State::Asked) {
             return Err(ProtocolError::Unasked { tag: read.into() });
         }
@@ -266,8 +266,7 @@ impl Reader {
         Ok(())
     }
 
-    /// The device has given a buffer back, and had filled it at `now`. `closing` is how reads end that brought nothing, where the path is
-    /// being closed.
+    /// Handles a READ that had completed by `now`. `closing` is the error to report if the path is closing.
     pub(super) fn read(
         &mut self,
         now: Instant,
@@ -284,9 +283,9 @@ impl Reader {
         let cancelled = reading.cancelled.then_some(ReadError::Cancelled);
         match (result, cancelled.or(closing)) {
             (_, Some(error)) => self.finish(slot, Err(error), desk),
-            // The path fails with it.
+            // The caller also closes the path.
             (Err(_), None) => self.finish(slot, Err(ReadError::PathClosed), desk),
-            // What came may have changed under the READ.
+            // The provider may have reused the memory during the READ.
             (Ok(()), None) if now >= until => self.ran_out(now, slot, desk),
             (Ok(()), None) => {
                 self.progress = now;
@@ -295,7 +294,7 @@ impl Reader {
         }
     }
 
-    /// Hands as much as there is room for to the device.
+    /// Posts as much pending work as the send queue accepts.
     pub(super) fn transmit(
         &mut self,
         now: Instant,
@@ -325,7 +324,7 @@ impl Reader {
             reading.state = State::Reading { len: span.len, until };
             self.granted &= !(1 << slot);
         }
-        // After the ENDs: the slot's last read has ended.
+        // An ASK must follow the END of the slot's previous read.
         for slot in set_bits(self.ask & !self.end) {
             let Slot { reading: Some(reading), number, .. } = &self.slots[slot] else { continue };
             let ask = Message::Ask(AskMessage {
@@ -343,7 +342,7 @@ impl Reader {
         }
     }
 
-    /// When the path has stalled unless something comes of a read.
+    /// Returns the time at which the path stalls without further progress.
     pub(super) fn stalls_at(&self, stall_timeout: Duration) -> Option<Instant> {
         (self.active != 0).then(|| self.progress + stall_timeout)
     }
@@ -360,7 +359,7 @@ mod tests {
     use super::*;
     use crate::pool::Pool;
 
-    /// A device that takes everything and does nothing.
+    /// A device that accepts work and never completes it.
     #[derive(Default)]
     struct Idle {
         messages: Vec<Message>,
@@ -408,10 +407,10 @@ mod tests {
     }
 
     const LEASE_MS: u32 = 1_800;
-    /// What of it the reader uses.
+    /// The lease minus the margin for clock drift.
     const USED: Duration = Duration::from_millis(1_500);
 
-    /// A read that was posted, asked for and granted at `now`; its READ has been handed to the device, in slot 0 as read 1.
+    /// Returns a reader whose read 1 in slot 0 was granted at `now`, with its READ posted.
     fn granted(now: Instant, desk: &mut Desk<'_>) -> (Reader, Idle) {
         let pool = Pool::new(1 << 20).expect("memory");
         let (mut reader, mut device) = (Reader::new(now), Idle::default());
@@ -428,7 +427,7 @@ mod tests {
         (reader, device)
     }
 
-    /// What comes of a read whose bytes are there so long after it was granted.
+    /// Returns the outcome of a READ that completes `taken` after its grant.
     fn read_that_takes(taken: Duration) -> (Vec<Completion>, RdmaCounters, Vec<Message>) {
         let (mut completions, mut counters) = (Vec::new(), RdmaCounters::default());
         let mut desk = Desk { path: 1, completions: &mut completions, counters: &mut counters };

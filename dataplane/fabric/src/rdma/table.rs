@@ -3,11 +3,11 @@
 
 use std::ffi::{c_char, c_int, c_void};
 
-/// The name of the plugin's one exported symbol, a `static` [`Table`]. Follows [`ABI`].
+/// The plugin's only exported symbol, a `static` [`Table`]. Its suffix is [`ABI`].
 pub const SYMBOL: &str = "velo_rdma_v1";
-/// The version of everything in this file. Any change of it is a new version.
+/// The ABI version. Every change of a layout, value or signature in this file needs a new one.
 pub const ABI: u32 = 1;
-/// Work requests or completions in one call, at most.
+/// Maximum work requests or completions in one call.
 pub const BATCH: usize = 32;
 
 /// An opened port of a device, with its protection domain. Opaque.
@@ -40,27 +40,27 @@ pub struct WindowHandle {
     _opaque: [u8; 0],
 }
 
-/// What a device is and can do.
+/// The attributes of a device and its port.
 #[repr(C)]
 #[derive(Debug, Clone, Copy, Default)]
 pub struct DeviceAnswer {
     /// 0, or the negative error number.
     pub error: i32,
-    /// READs that a queue pair may have outstanding as the reader, and as the provider.
+    /// Maximum outstanding READs of a queue pair as the initiator.
     pub reads_out: u32,
-    /// The other.
+    /// Maximum outstanding READs of a queue pair as the responder.
     pub reads_in: u32,
-    /// The most work requests of a queue.
+    /// Maximum depth of a work queue.
     pub work_max: u32,
-    /// The most completions that a completion queue can hold.
+    /// Maximum size of a completion queue.
     pub completions_max: u32,
     /// Whether it has memory windows of type 2.
     pub windows: u32,
-    /// Whether it can register memory that is not there yet (on-demand paging), for READs.
+    /// Whether it supports on-demand paging for READs.
     pub on_demand: u32,
     /// Megabits per second of the port; 0 unknown.
     pub megabits_per_s: u32,
-    /// The port's MTU, as verbs number it (1 is 256 … 5 is 4096).
+    /// The port's MTU as an `ibv_mtu`: from 1 for 256 bytes to 5 for 4096.
     pub mtu: u32,
     /// 1 where the port is active.
     pub active: u32,
@@ -72,52 +72,52 @@ pub struct DeviceAnswer {
     pub message_max_bytes: u32,
 }
 
-/// What registered memory is for.
+/// Region flag: the local device may write to it.
 pub const REGION_FILLED: u32 = 1;
-/// Lent by its own key: remotely readable.
+/// Region flag: peers may read it with its remote key.
 pub const REGION_LENT: u32 = 2;
-/// Lent by windows: nobody can read it by its own key.
+/// Region flag: peers may read it only through memory windows.
 pub const REGION_WINDOWS: u32 = 4;
-/// Its pages need not be there, nor locked: the device asks for them as it uses them.
+/// Region flag: use on-demand paging instead of locking the pages.
 pub const REGION_ON_DEMAND: u32 = 8;
 
 /// The keys of registered memory.
 #[repr(C)]
 #[derive(Debug, Clone, Copy, Default)]
 pub struct Keys {
-    /// For our own work requests.
+    /// The local key.
     pub lkey: u32,
-    /// For peers'.
+    /// The remote key.
     pub rkey: u32,
 }
 
-/// How a queue pair is to be made.
+/// Parameters for creating a queue pair.
 #[repr(C)]
 #[derive(Debug, Clone, Copy, Default)]
 pub struct PairRequest {
-    /// Work requests that it has room for.
+    /// Depth of the send queue.
     pub sends: u32,
-    /// Messages that may wait for it.
+    /// Depth of the receive queue.
     pub receives: u32,
     /// The longest inline message.
     pub inline_bytes: u32,
 }
 
-/// One end of a connection: what the other end must know.
+/// The parameters that a peer needs to connect to a queue pair.
 #[repr(C)]
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct End {
-    /// Its number.
+    /// The queue pair number.
     pub number: u32,
-    /// The first packet's.
+    /// The initial packet sequence number.
     pub sequence: u32,
-    /// As verbs number them.
+    /// The MTU as an `ibv_mtu`.
     pub mtu: u32,
-    /// On InfiniBand.
+    /// The LID, on InfiniBand.
     pub lid: u32,
-    /// READs that it takes at once.
+    /// Maximum outstanding READs as the responder.
     pub reads_in: u32,
-    /// In network order.
+    /// The GID in network byte order.
     pub gid: [u8; 16],
 }
 
@@ -125,66 +125,66 @@ pub struct End {
 pub const WORK_READ: u32 = 1;
 /// [`Work::kind`]: send `len` bytes at `address` as a message, inline.
 pub const WORK_SEND: u32 = 2;
-/// [`Work::kind`]: bind a window to memory of ours.
+/// [`Work::kind`]: bind a window to local memory.
 pub const WORK_BIND: u32 = 3;
-/// [`Work::kind`]: end what `rkey` allows.
+/// [`Work::kind`]: invalidate `rkey`.
 pub const WORK_INVALIDATE: u32 = 4;
 
 /// A work request.
 #[repr(C)]
 #[derive(Debug, Clone, Copy)]
 pub struct Work {
-    /// Named in its [`Done`].
+    /// The id, which is returned in the [`Done`].
     pub id: u64,
     /// `WORK_…`.
     pub kind: u32,
-    /// Whether its end is reported.
+    /// Whether a completion is generated on success.
     pub signalled: u32,
-    /// Memory of ours.
+    /// The local address.
     pub address: *mut c_void,
-    /// How much of it.
+    /// The length in bytes.
     pub len: u32,
-    /// Its key.
+    /// The local key.
     pub lkey: u32,
-    /// The peer's memory.
+    /// The remote address.
     pub remote: u64,
-    /// The key for that, or the window's new one.
+    /// The remote key, or the new key of a window.
     pub rkey: u32,
-    /// Nothing.
+    /// Padding.
     pub zero: u32,
-    /// To be bound.
+    /// The window to bind.
     pub window: *mut WindowHandle,
-    /// To this.
+    /// The region to bind the window to.
     pub region: *mut RegionHandle,
 }
 
-/// A place for a message.
+/// A receive request.
 #[repr(C)]
 #[derive(Debug, Clone, Copy)]
 pub struct Receive {
-    /// Named in its [`Done`].
+    /// The id, which is returned in the [`Done`].
     pub id: u64,
-    /// Memory of ours.
+    /// The address of the buffer.
     pub address: *mut c_void,
-    /// How much of it.
+    /// The length in bytes.
     pub len: u32,
-    /// Its key.
+    /// The local key.
     pub lkey: u32,
 }
 
-/// What has ended.
+/// A work completion.
 #[repr(C)]
 #[derive(Debug, Clone, Copy, Default)]
 pub struct Done {
-    /// Its name.
+    /// The id of the request.
     pub id: u64,
-    /// Of which queue pair.
+    /// The queue pair number.
     pub number: u32,
-    /// 0, or why it failed (`ibv_wc_status`).
+    /// The `ibv_wc_status`, which is 0 on success.
     pub status: u32,
-    /// Bytes of a message that came.
+    /// The length of a received message.
     pub len: u32,
-    /// The vendor's own word for it.
+    /// The vendor's error code.
     pub vendor: u32,
 }
 
@@ -194,37 +194,37 @@ pub const ASYNC_PAIR: u32 = 1;
 pub const ASYNC_PORT_DOWN: u32 = 2;
 /// [`Async::kind`]: the port is up again.
 pub const ASYNC_PORT_UP: u32 = 3;
-/// [`Async::kind`]: the device is gone, or does nothing any more.
+/// [`Async::kind`]: the device was removed or has failed.
 pub const ASYNC_DEVICE: u32 = 4;
 /// [`Async::kind`]: the port's addresses have changed.
 pub const ASYNC_ADDRESSES: u32 = 5;
 /// [`Async::kind`]: something else.
 pub const ASYNC_OTHER: u32 = 6;
 
-/// What a device says of itself.
+/// An asynchronous event of a device.
 #[repr(C)]
 #[derive(Debug, Clone, Copy, Default)]
 pub struct Async {
     /// `ASYNC_…`.
     pub kind: u32,
-    /// Of a queue pair.
+    /// The queue pair number, for [`ASYNC_PAIR`].
     pub number: u32,
 }
 
-/// Everything that the plugin does. Errors are negative error numbers. Functions of a queue and its pairs' work may be called from any
-/// thread, but one at a time; all others from any thread at any time.
+/// The functions of the plugin. Errors are negative error numbers. Polling a queue and posting to its queue
+/// pairs must not happen concurrently. All other functions are thread-safe.
 #[repr(C)]
 pub struct Table {
     /// [`ABI`].
     pub abi: u32,
     /// The size of this structure.
     pub size: u32,
-    /// Opens a port of the device of this name; null where it fails, and the answer says why.
+    /// Opens a port of the named device. On failure it returns null, and the last argument has the error.
     pub open:
         unsafe extern "C" fn(name: *const c_char, port: u32, answer: *mut DeviceAnswer) -> *mut DeviceHandle,
-    /// Closes it; all that was made of it must have been destroyed.
+    /// Closes a device. All its objects must have been destroyed.
     pub close: unsafe extern "C" fn(*mut DeviceHandle),
-    /// Registers memory; null where it fails, and the last argument gets the error.
+    /// Registers memory. On failure it returns null and sets `error`.
     pub register: unsafe extern "C" fn(
         *mut DeviceHandle,
         address: *mut c_void,
@@ -233,19 +233,19 @@ pub struct Table {
         keys: *mut Keys,
         error: *mut c_int,
     ) -> *mut RegionHandle,
-    /// Ends that.
+    /// Deregisters memory.
     pub deregister: unsafe extern "C" fn(*mut RegionHandle) -> c_int,
-    /// Makes a window, and gives its key; null where there is none.
+    /// Allocates a memory window and sets `rkey`. Returns null on failure.
     pub window: unsafe extern "C" fn(*mut DeviceHandle, rkey: *mut u32) -> *mut WindowHandle,
-    /// Destroys it.
+    /// Deallocates a memory window.
     pub drop_window: unsafe extern "C" fn(*mut WindowHandle) -> c_int,
-    /// Makes a completion queue with so many places; null where it fails.
+    /// Creates a completion queue. On failure it returns null and sets `error`.
     pub queue: unsafe extern "C" fn(*mut DeviceHandle, places: u32, error: *mut c_int) -> *mut QueueHandle,
-    /// Destroys it; no pair may use it any more.
+    /// Destroys a completion queue that no queue pair uses.
     pub drop_queue: unsafe extern "C" fn(*mut QueueHandle) -> c_int,
-    /// Readable when something has ended since it was armed.
+    /// Returns a descriptor that becomes readable on the first completion after `arm`.
     pub queue_descriptor: unsafe extern "C" fn(*mut QueueHandle) -> c_int,
-    /// Makes a queue pair that may receive, and says what the other end must know, but for the address.
+    /// Creates a queue pair that accepts receive requests, and fills in `end` except for the GID.
     pub pair: unsafe extern "C" fn(
         *mut DeviceHandle,
         *mut QueueHandle,
@@ -253,24 +253,24 @@ pub struct Table {
         end: *mut End,
         error: *mut c_int,
     ) -> *mut PairHandle,
-    /// Connects it with the other end, with the port's address of that index as its own.
+    /// Connects a queue pair, with the local GID at `gid_index`.
     pub connect:
         unsafe extern "C" fn(*mut PairHandle, gid_index: u32, ours: *const End, theirs: *const End) -> c_int,
-    /// Makes it fail, so that all its work ends.
+    /// Moves a queue pair to the error state, which flushes its work.
     pub fail: unsafe extern "C" fn(*mut PairHandle) -> c_int,
-    /// Destroys it: when it returns, the device does nothing for it any more.
+    /// Destroys a queue pair. After success, the device no longer accesses its memory.
     pub drop_pair: unsafe extern "C" fn(*mut PairHandle) -> c_int,
-    /// Hands up to [`BATCH`] work requests to the device with one doorbell. Returns how many.
+    /// Posts up to [`BATCH`] work requests with one doorbell. Returns the number posted.
     pub work: unsafe extern "C" fn(*mut PairHandle, *const Work, count: u32) -> u32,
-    /// Gives the device up to [`BATCH`] places for messages. Returns how many.
+    /// Posts up to [`BATCH`] receive requests. Returns the number posted.
     pub receive: unsafe extern "C" fn(*mut PairHandle, *const Receive, count: u32) -> u32,
-    /// Fills in up to `count` of what has ended. Returns how many, or a negative error number.
+    /// Polls up to `count` completions. Returns their number, or an error.
     pub poll: unsafe extern "C" fn(*mut QueueHandle, *mut Done, count: u32) -> c_int,
-    /// Takes the wake-ups that came, and asks for the next.
+    /// Acknowledges pending notifications and requests the next one.
     pub arm: unsafe extern "C" fn(*mut QueueHandle) -> c_int,
-    /// Readable when the device has something to say of itself.
+    /// Returns a descriptor that is readable while asynchronous events are pending.
     pub async_descriptor: unsafe extern "C" fn(*mut DeviceHandle) -> c_int,
-    /// What it says. Returns 1, 0 where it says nothing, or a negative error number.
+    /// Reads an asynchronous event. Returns 1, or 0 if there is none, or an error.
     pub take_async: unsafe extern "C" fn(*mut DeviceHandle, *mut Async) -> c_int,
 }
 

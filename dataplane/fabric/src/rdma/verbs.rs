@@ -1,4 +1,5 @@
-//! [`Verbs`]: what the RDMA fabric needs of a device. Connected queue pairs, messages, READs, and loans of memory.
+//! [`Verbs`]: the interface between the RDMA fabric and a device. It covers messages, READs and memory leases
+//! on connected queue pairs.
 //!
 //! Each worker has its own implementation. Its calls do not block and, after the first ones, do not allocate. Slow operations (creating,
 //! connecting and destroying queue pairs, registering memory) happen on other threads.
@@ -11,97 +12,99 @@ use std::time::Instant;
 
 use crate::pool::Buffer;
 
-/// A queue pair, by the number that its device gave it.
+/// A queue pair number.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub struct QueuePair(pub u32);
 
-/// Memory of a peer that it has lent.
+/// A range of leased remote memory.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Span {
-    /// Where it begins in the peer's address space.
+    /// The start in the provider's address space.
     pub address: u64,
-    /// The key that the peer's device asks for.
+    /// The remote key.
     pub rkey: u32,
-    /// How many bytes.
+    /// The length in bytes.
     pub len: u32,
 }
 
-/// How loans are taken back.
+/// The mechanism that revokes leases.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub enum Lending {
-    /// Each by itself: a memory window of type 2, bound to the queue pair.
+    /// Each lease is a type 2 memory window, which can be invalidated individually.
     Windows,
-    /// All of a queue pair at once, by destroying it: the peer may read the whole slab meanwhile, which holds nothing but verified pieces.
+    /// Access only ends when the queue pair is destroyed. Until then the peer can read the whole pool, which
+    /// only holds verified pieces.
     Slabs,
 }
 
-/// Why a work request brought nothing.
+/// The error of a work request.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, thiserror::Error)]
 #[non_exhaustive]
 pub enum WorkError {
     /// The queue pair had failed, or was being destroyed.
     #[error("the queue pair had failed before")]
     Flushed,
-    /// The peer's device does not answer.
+    /// The peer's device does not respond.
     #[error("the peer's device does not answer")]
     Unreachable,
-    /// The peer's device lets nobody read there: the lease had ended, or the key is wrong.
+    /// The peer's device denied access: the lease had ended, or the key is wrong.
     #[error("the peer's device refused access: the lease had ended, or the key is wrong")]
     RemoteAccess,
     /// The peer's device failed.
     #[error("the operation failed on the peer's device")]
     Remote,
-    /// This device refused: a bug or a fault of ours.
+    /// The local device rejected the request, because of a bug or a fault.
     #[error("this device refused the work (status {0})")]
     Local(u32),
 }
 
-/// What has happened.
+/// An event of a device.
 #[derive(Debug)]
 pub enum Event<'a> {
-    /// A message has come.
+    /// A message was received.
     Received {
-        /// Where.
+        /// The queue pair.
         qp: QueuePair,
         /// Its bytes.
         bytes: &'a [u8],
     },
-    /// A READ has ended: exactly once for each that [`Verbs::read`] took.
+    /// A READ has completed. Reported exactly once for each one that [`Verbs::read`] accepted.
     Read {
-        /// Where.
+        /// The queue pair.
         qp: QueuePair,
         /// Its tag.
         tag: u32,
-        /// Where the bytes are.
+        /// The destination buffer.
         buffer: Buffer,
-        /// Whether they are.
+        /// The outcome.
         result: Result<(), WorkError>,
     },
-    /// A loan was taken back: nobody can read that memory by it any more. Exactly once for each that [`Verbs::revoke`] took, unless its
-    /// queue pair is [`Gone`](Self::Gone) before.
+    /// A lease no longer gives access. Reported exactly once for each accepted [`Verbs::revoke`], unless the
+    /// queue pair is [`Gone`](Self::Gone) first.
     Revoked {
-        /// Where.
+        /// The queue pair.
         qp: QueuePair,
         /// Its tag.
         tag: u32,
     },
-    /// The queue pair carries nothing any more. It is to be [`retired`](Verbs::retire).
+    /// A queue pair has failed and must be [retired](Verbs::retire).
     Failed {
-        /// Which.
+        /// The queue pair.
         qp: QueuePair,
-        /// What came first.
+        /// The first error.
         error: WorkError,
     },
-    /// A retired queue pair is destroyed. All its READs have been reported, all its loans have ended.
+    /// A retired queue pair was destroyed. All its READs have been reported, and all its leases have ended.
     Gone {
-        /// Which.
+        /// The queue pair.
         qp: QueuePair,
-        /// Whether the device would not destroy it, and may serve it still: what it has lent must never be used for anything else.
+        /// Whether the destruction failed. The peer may then still read the leased memory, which must never
+        /// be reused.
         kept: bool,
     },
-    /// The port is down or the device is gone. Its queue pairs are to be retired all the same.
+    /// The port is down or the device was removed. Its queue pairs must still be retired.
     DeviceFailed {
-        /// What it said.
+        /// The error.
         error: io::Error,
     },
 }
@@ -111,48 +114,51 @@ pub trait Verbs: Send {
     /// The device's name and port, for logs and the status.
     fn name(&self) -> &str;
 
-    /// How loans are taken back.
+    /// Returns the mechanism that revokes leases.
     fn lending(&self) -> Lending;
 
-    /// The port's rate, where it is known.
+    /// Returns the link speed, if known.
     fn rate_bytes_per_s(&self) -> Option<u64>;
 
     /// Whether a READ can fill this buffer: its pool is registered.
     fn takes(&self, buffer: &Buffer) -> bool;
 
-    /// Sends a message of at most [`super::limits::MESSAGE_BYTES`]. False where the queue pair has no room now.
+    /// Sends a message of at most [`super::limits::MESSAGE_BYTES`]. Returns false if the send queue is full.
     fn send(&mut self, qp: QueuePair, message: &[u8]) -> bool;
 
-    /// Reads a peer's memory into a buffer, from its beginning.
+    /// Reads remote memory into the start of a buffer.
     ///
     /// # Errors
-    /// Gives the buffer back where the queue pair has no room now.
+    /// Returns the buffer if the send queue is full.
     fn read(&mut self, qp: QueuePair, tag: u32, from: Span, to: Buffer) -> Result<(), Buffer>;
 
-    /// Lends the first `len` bytes of a buffer to the peer of a queue pair, until the loan is revoked or the queue pair gone. What is sent
-    /// after this call arrives after the loan holds. `None` where the queue pair has no room now.
+    /// Lets the peer read the first `len` bytes of a buffer, until the lease is revoked or the queue pair is
+    /// destroyed. The lease takes effect before any later message arrives. Returns `None` if the send queue
+    /// is full.
     fn lend(&mut self, qp: QueuePair, tag: u32, memory: &Buffer, len: u32) -> Option<Span>;
 
-    /// Takes a loan back. With [`Lending::Slabs`], only what the peer has given back. False where the queue pair has no room now.
+    /// Revokes a lease. With [`Lending::Slabs`], the peer must have ended it. Returns false if the send queue
+    /// is full.
     fn revoke(&mut self, qp: QueuePair, tag: u32) -> bool;
 
-    /// Hands all that was posted since to the device: one doorbell for each queue pair.
+    /// Submits all posted work to the device in batches.
     fn flush(&mut self);
 
-    /// Destroys a queue pair, some time.
+    /// Destroys a queue pair asynchronously.
     fn retire(&mut self, qp: QueuePair);
 
-    /// Gives what has happened to `each`, a bounded number, with a moment by which it had: a worker may come late, and what it took for
-    /// the time before it polled says nothing of when a READ ended. Returns how many.
+    /// Passes a bounded number of events to the callback, and returns that number. Each event comes with a
+    /// time by which it had occurred. A time from before the poll is no such bound, because the worker may
+    /// have been descheduled.
     fn poll(&mut self, each: &mut dyn FnMut(Instant, Event<'_>)) -> usize;
 
-    /// Asks that [`descriptor`](Self::descriptor) become readable when something happens from now on: [`poll`](Self::poll) once more for
-    /// what has before.
+    /// Makes [`descriptor`](Self::descriptor) readable on the next event. Call [`poll`](Self::poll)
+    /// afterwards to get earlier events.
     ///
     /// # Errors
-    /// Where the device is gone.
+    /// Fails if the device was removed.
     fn arm(&mut self) -> io::Result<()>;
 
-    /// What to sleep on.
+    /// Returns the descriptor to wait on.
     fn descriptor(&self) -> Option<BorrowedFd<'_>>;
 }

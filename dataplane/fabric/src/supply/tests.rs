@@ -45,10 +45,10 @@ fn ask(read: u32, what: What, len: u32) -> Ask {
     Ask { id, peer, blob, what, offset_bytes: 0, len }
 }
 
-/// The number of a read, and the first byte and the length of what it brought.
+/// The number of a read, with the first byte and the length of its data.
 type Answered = (u32, Result<(u8, u32), Refusal>);
 
-/// The answers by their reads.
+/// Waits for `count` responses, and sorts them by read number.
 fn answers(supply: &mut dyn Supply, count: usize) -> Vec<Answered> {
     let mut answers = Vec::new();
     let end = Instant::now() + Duration::from_secs(20);
@@ -86,7 +86,7 @@ fn too_many_questions_come_back() {
     let hold = pool.take();
     for mut supply in [
         Box::new(Inline::new(Both::new())) as Box<dyn Supply>,
-        // Its only buffer is out.
+        // The only buffer of the pool is in use.
         Box::new(Threads::new(Both::new(), pool.clone(), 1).unwrap()),
     ] {
         for read in 0..ASKS_MAX as u32 {
@@ -126,14 +126,14 @@ fn a_reader_that_stops_leaves_buffers_to_the_others() {
         let end = Instant::now() + Duration::from_secs(20);
         let before = kept.len();
         while kept.len() < before + count && Instant::now() < end {
-            // What is answered stays with the reader.
+            // The reader keeps its buffers.
             threads.poll(&mut |answer| kept.push((answer.id, answer.result.unwrap())));
         }
         thread::sleep(Duration::from_millis(5));
         threads.poll(&mut |answer| kept.push((answer.id, answer.result.unwrap())));
         kept[before..].iter().map(|(id, _)| (id.path, id.slot)).collect::<Vec<_>>()
     };
-    // Half is left for the next, and so on.
+    // Each path leaves one share for the next.
     (0..20).for_each(|slot| threads.ask(ask(1, slot)).unwrap());
     assert_eq!(answered(&mut threads, 4), [(1, 0), (1, 1), (1, 2), (1, 3)]);
     (0..20).for_each(|slot| threads.ask(ask(2, slot)).unwrap());
@@ -144,7 +144,7 @@ fn a_reader_that_stops_leaves_buffers_to_the_others() {
     assert_eq!(answered(&mut threads, 1), [(2, 2)]);
 }
 
-/// Answers nothing before it is opened.
+/// Blocks all requests until it is opened.
 #[derive(Default)]
 struct Gate {
     open: Mutex<bool>,
@@ -164,7 +164,7 @@ impl Serve for Gate {
 fn what_is_cancelled_counts_until_its_thread_has_finished() {
     let (gate, pool) = (Arc::new(Gate::default()), Pool::new(8 << 20).unwrap());
     let mut threads = Threads::new(gate.clone(), pool.clone(), 2).unwrap();
-    // A peer that asks and cancels again and again, always in the same slot.
+    // The peer repeatedly requests and cancels in the same slot.
     for read in 0..100 {
         threads.ask(ask(read, What::Outboard, 10)).unwrap();
         threads.release(ServeId { path: 1, slot: 0, read });
@@ -174,7 +174,7 @@ fn what_is_cancelled_counts_until_its_thread_has_finished() {
     threads.ask(Ask { id: other, ..ask(1, What::Outboard, 10) }).unwrap();
     let with_the_other = pool.counters().in_use;
 
-    // The threads wait at the gate, and a failed assertion for the threads.
+    // Open the gate before asserting. Otherwise a failure would hang while joining the threads.
     *gate.open.lock() = true;
     gate.opened.notify_all();
     assert_eq!(

@@ -9,7 +9,7 @@ use crate::{ProtocolError, Refusal, What};
 
 /// The version of these frames.
 pub(super) const VERSION: u8 = 1;
-/// The most bytes of one DATA frame, and of one READ.
+/// Maximum length of a READ, and of the payload of a DATA frame.
 pub(super) const MAX_READ_BYTES: u32 = BUFFER_BYTES as u32;
 
 pub(super) const HEADER_BYTES: usize = size_of::<Header>();
@@ -40,14 +40,14 @@ struct ReadBody {
     offset_bytes: U64,
 }
 
-/// Why a peer refuses a read.
+/// The reason in a REFUSE frame.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Reason {
     Refusal(Refusal),
     Cancelled,
 }
 
-/// The number of [`Reason::Cancelled`].
+/// The wire encoding of [`Reason::Cancelled`].
 const CANCELLED: u8 = 2;
 
 /// A peer's read, waiting to be served.
@@ -71,13 +71,13 @@ pub(super) enum Frame {
     Cancel { tag: u64 },
 }
 
-/// How long the frame is whose first [`HEADER_BYTES`] are `head`; payload does not count.
+/// Returns the length of the frame that starts with `head`, without its payload.
 pub(super) fn frame_bytes(head: &[u8]) -> usize {
     if head.first() == Some(&READ) { READ_BYTES } else { HEADER_BYTES }
 }
 
 impl Frame {
-    /// Reads the frame that `bytes`, as long as [`frame_bytes`] says, are.
+    /// Decodes a frame. `bytes` must have the length that [`frame_bytes`] returns.
     pub(super) fn decode(bytes: &[u8]) -> Result<Self, ProtocolError> {
         let bad = |frame, field| Err(ProtocolError::Field { frame, field });
         let Ok((header, rest)) = Header::ref_from_prefix(bytes) else { return bad("short", "length") };
@@ -91,7 +91,8 @@ impl Frame {
             kind => return Err(ProtocolError::Kind(kind)),
         };
         if header.kind == GREETING {
-            // The magic comes first: of another version nothing else is known.
+            // Check the magic and the version first, because other versions may use the remaining fields
+            // differently.
             return match (tag, detail) {
                 (MAGIC, VERSION) if header.zero.get() == 0 && len == 0 => Ok(Self::Greeting),
                 (MAGIC, VERSION) => bad(name, "length"),

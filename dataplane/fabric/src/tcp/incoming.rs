@@ -1,5 +1,5 @@
-//! The receiving side of a path. Turns bytes into frames, wherever they are split, and puts payload into the buffers of its reads. Has neither
-//! socket nor clock. Whatever a peer sends, this neither panics nor allocates.
+//! The receiving side of a path: an incremental frame parser that copies payloads into the buffers of their
+//! reads. It has no socket and no clock. No input makes it panic or allocate.
 
 use std::collections::VecDeque;
 
@@ -9,23 +9,23 @@ use super::outgoing::Outgoing;
 use crate::pool::{Buffer, fill};
 use crate::{ProtocolError, ReadError};
 
-/// What has arrived.
+/// An event of the parser.
 #[derive(Debug)]
 pub(super) enum Event {
-    /// The peer asks for a range.
+    /// The peer requests a range.
     Request(Request),
-    /// The peer does not want it any more.
+    /// The peer cancels a request.
     Cancel { tag: u64 },
-    /// A read of ours has ended.
+    /// A local read has completed.
     Done { tag: u64, buffer: Buffer, result: Result<u32, ReadError> },
 }
 
-/// A read that was asked and not answered.
+/// A read that waits for its response.
 #[derive(Debug)]
 struct Outstanding {
     tag: u64,
     len: u32,
-    /// Taken when the read is cancelled; then the answer is thrown away.
+    /// `None` if the read was cancelled. The response is then discarded.
     buffer: Option<Buffer>,
 }
 
@@ -59,12 +59,12 @@ impl Incoming {
         }
     }
 
-    /// Whether the peer's greeting has come.
+    /// Whether the peer's greeting was received.
     pub(super) fn greeted(&self) -> bool {
         self.greeted
     }
 
-    /// Reads that the peer has not answered to their end, cancelled ones included.
+    /// Returns the number of reads without a complete response, including cancelled ones.
     pub(super) fn outstanding(&self) -> usize {
         self.outstanding.len() + usize::from(self.payload.is_some())
     }
@@ -75,13 +75,13 @@ impl Incoming {
             || self.payload.as_ref().is_some_and(|payload| payload.tag == tag)
     }
 
-    /// Expects an answer of at most `len` bytes.
+    /// Registers a read of at most `len` bytes.
     pub(super) fn expect(&mut self, tag: u64, len: u32, buffer: Buffer) {
         self.outstanding.push_back(Outstanding { tag, len, buffer: Some(buffer) });
     }
 
-    /// Gives the buffer of a read back, if it is outstanding; what still arrives for it is thrown away.
-    /// The flag says whether the answer has not begun, so that telling the peer may save it work.
+    /// Cancels an outstanding read and returns its buffer. The flag is true if the response has not begun, so
+    /// that a CANCEL can still save work.
     pub(super) fn cancel(&mut self, tag: u64) -> Option<(Buffer, bool)> {
         if let Some(payload) = self.payload.as_mut().filter(|payload| payload.tag == tag) {
             return payload.buffer.take().map(|buffer| (buffer, false));
@@ -90,15 +90,15 @@ impl Incoming {
         read.buffer.take().map(|buffer| (buffer, true))
     }
 
-    /// Gives up: all the reads with their buffers.
+    /// Removes all reads, and returns their tags and buffers.
     pub(super) fn take_reads(&mut self) -> impl Iterator<Item = (u64, Buffer)> {
         let arriving = self.payload.take().map(|payload| (payload.tag, payload.buffer));
         let waiting = self.outstanding.drain(..).map(|read| (read.tag, read.buffer));
         arriving.into_iter().chain(waiting).filter_map(|(tag, buffer)| Some((tag, buffer?)))
     }
 
-    /// Where the next bytes of payload go, and how many are missing; `None` between payloads. An empty slice with bytes
-    /// missing stands for a cancelled read, whose bytes are thrown away.
+    /// Returns the destination and the remaining length of the current payload, if any. The slice is empty
+    /// for a cancelled read, whose payload is discarded.
     pub(super) fn payload(&mut self) -> Option<(&mut [u8], usize)> {
         let payload = self.payload.as_mut()?;
         let missing = payload.len - payload.filled;
@@ -109,7 +109,7 @@ impl Incoming {
         Some((space, missing))
     }
 
-    /// How many bytes are missing of the frame that is arriving, as far as is known.
+    /// Returns a lower bound for the missing bytes of the current frame header.
     pub(super) fn missing_of_head(&self) -> usize {
         if self.head_filled < HEADER_BYTES {
             HEADER_BYTES - self.head_filled
@@ -118,7 +118,8 @@ impl Incoming {
         }
     }
 
-    /// Takes note that `count` bytes, at most what is missing, were put where [`payload`](Self::payload) said.
+    /// Records that `count` bytes were written to the slice from [`payload`](Self::payload). `count` must not
+    /// exceed the remaining length.
     pub(super) fn filled(&mut self, count: usize) -> Option<Event> {
         let payload = self.payload.as_mut()?;
         payload.filled += count;
@@ -132,7 +133,7 @@ impl Incoming {
         Some(Event::Done { tag, buffer, result: Ok(len as u32) })
     }
 
-    /// Takes in `bytes`, which arrived in this order.
+    /// Parses the next bytes of the stream.
     pub(super) fn feed(
         &mut self,
         mut bytes: &[u8],
@@ -178,7 +179,7 @@ impl Incoming {
             Frame::Data { tag, len } => {
                 let Outstanding { len: asked, buffer, .. } = self.answered(tag)?;
                 if len > asked {
-                    // Its buffer goes back with the others when the path is closed.
+                    // Keep the read, so that closing the path returns its buffer.
                     self.outstanding.push_back(Outstanding { tag, len: asked, buffer });
                     return Err(ProtocolError::TooLong { tag, len, asked });
                 }
@@ -189,7 +190,7 @@ impl Incoming {
                 let read = self.answered(tag)?;
                 let error = match reason {
                     Reason::Refusal(why) => why.into(),
-                    // Nobody refuses as cancelled what was not cancelled; to us it is a refusal.
+                    // This only matters if the read was not cancelled. Treat that as a normal refusal.
                     Reason::Cancelled => ReadError::Refused,
                 };
                 Ok(read.buffer.map(|buffer| Event::Done { tag, buffer, result: Err(error) }))
@@ -203,8 +204,8 @@ impl Incoming {
     }
 }
 
-/// Feeds arbitrary bytes, in arbitrary parts, to a path with reads outstanding: the body of the fuzz target. The first
-/// byte chooses whether they begin with a greeting, each part is led by its length. Must not panic, whatever comes.
+/// The body of the fuzz target: parses arbitrary input on a path with outstanding reads. The first byte
+/// selects whether a greeting comes first. Length-prefixed parts follow. No input may cause a panic.
 #[doc(hidden)]
 pub fn fuzz(input: &[u8]) {
     let Ok(pool) = crate::pool::Pool::new(4 * crate::pool::BUFFER_BYTES as u64) else { return };

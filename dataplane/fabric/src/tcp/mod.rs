@@ -19,12 +19,13 @@
 //! | REFUSE | 0 not here, 1 refused, 2 cancelled, 3 busy | 0 | of the READ | |
 //! | CANCEL | 0 | 0 | of the READ | |
 //!
-//! The greeting is the first frame and comes once. Each READ is answered by one DATA or one REFUSE, in the order of the
-//! READs; a CANCEL asks for a REFUSE instead of DATA that has not begun. At most [`READS_PER_PATH`] READs wait for their
-//! answer. Whatever else arrives closes the path.
+//! The greeting is the first frame and is sent once. Each READ gets one DATA or REFUSE in response, in the
+//! order of the requests. A CANCEL turns a response that has not begun into a REFUSE. At most
+//! [`READS_PER_PATH`] READs may be outstanding. Any other input closes the path.
 //!
-//! On a TLS stream the side that opened it sends nothing before it has the other's greeting: by then the other has taken
-//! the keys out of its handshake ([`TlsKeys`]), and nothing can be stuck in there. Records are as `record` says.
+//! On a TLS stream, the client sends nothing until it has received the server's greeting. By then the server
+//! has extracted its [`TlsKeys`], so no data can be left in the buffers of rustls. The module `record`
+//! describes the records.
 //!
 //! **Architecture invariant:** a peer costs at most one partial record, one chunk of sealed records, [`READS_PER_PATH`] requests
 //! and a few KiB of frames, whatever it sends or leaves unread.
@@ -62,19 +63,19 @@ use self::path::{Path, TURN_SCRATCH_BYTES, Turn};
 use self::sealed::Chunks;
 use crate::{Completion, Fabric, FabricCounters, PathError, PathId, Read, ReadError, Serve};
 
-/// The most reads that may be outstanding on a path, in each direction. Part of the protocol.
+/// Maximum outstanding reads on a path, in each direction. Part of the protocol.
 pub const READS_PER_PATH: usize = 64;
 
-/// How a [`Tcp`] behaves.
+/// Options of a [`Tcp`] fabric.
 #[derive(Debug, Clone, Copy)]
 pub struct TcpOptions {
-    /// With reads outstanding, how long nothing may arrive.
+    /// A path with outstanding reads is closed after this time without input.
     pub stall_timeout: Duration,
-    /// With something to send, how long the peer may take nothing.
+    /// A path with pending output is closed if the peer accepts none for this time.
     pub send_timeout: Duration,
-    /// The most bytes received, and the most sent, for one path in one turn.
+    /// Scheduling quantum: the bytes that a path transfers in each direction before the next path is served.
     pub turn_bytes: usize,
-    /// The most memory for encrypted bytes that the kernel has not taken yet, over all paths.
+    /// Maximum memory for encrypted records that are not sent yet, over all paths.
     pub send_memory_bytes: usize,
     /// The size of the kernel's send and receive buffers of each socket; `None` leaves the kernel to tune them.
     pub socket_buffer_bytes: Option<usize>,
@@ -95,9 +96,9 @@ impl Default for TcpOptions {
 /// A stream to a peer, ready for frames: after the TLS handshake, or after the preamble.
 #[derive(Debug)]
 pub struct TcpPath {
-    /// Its number; not in use in this fabric.
+    /// An unused id.
     pub id: PathId,
-    /// Who is at the other end, as authenticated.
+    /// The authenticated remote node.
     pub peer: NodeId,
     /// The socket. Made nonblocking when it is added.
     pub stream: TcpStream,
@@ -105,34 +106,34 @@ pub struct TcpPath {
     pub tls: Option<TlsKeys>,
 }
 
-/// Why a path was not added.
+/// An error of [`Tcp::add_path`].
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum AddPathError {
-    /// The number is in use.
+    /// The id is in use.
     #[error("path {0} exists already")]
     Exists(PathId),
     /// The socket cannot be used.
     #[error("the socket of a path to {peer} cannot be used: {error}")]
     Socket {
-        /// Whose it is.
+        /// The remote node.
         peer: NodeId,
-        /// What the system says.
+        /// The OS error.
         error: io::Error,
     },
     /// The keys cannot be used.
     #[error("the keys of a path to {peer} cannot be used: {error}")]
     Keys {
-        /// Whose they are.
+        /// The remote node.
         peer: NodeId,
-        /// Why.
+        /// The reason.
         error: TlsError,
     },
 }
 
-/// Events taken from the kernel at once.
+/// Maximum epoll events in one call.
 const EVENTS: usize = 256;
-/// Paths that get a turn in one poll.
+/// Maximum paths served in one poll.
 const TURNS_PER_POLL: usize = 32;
 
 /// The TCP fabric of one worker.
@@ -141,17 +142,17 @@ pub struct Tcp {
     serve: Arc<dyn Serve>,
     epoll: OwnedFd,
     paths: HashMap<PathId, Path>,
-    /// Paths that have something to do, each once.
+    /// The run queue, without duplicates.
     due: VecDeque<PathId>,
-    /// Paths that have something to send and no memory to seal it in.
+    /// Paths that wait for a chunk to encrypt into.
     starved: VecDeque<PathId>,
     scratch: Box<[u8]>,
     chunks: Chunks,
-    /// When the last poll was.
+    /// Time of the last poll.
     now: Instant,
-    /// No path expires before.
+    /// A lower bound for the next timeout of any path.
     next_expiry: Option<Instant>,
-    /// Completions that came up outside of a poll.
+    /// Completions that occurred between polls.
     early: Vec<Completion>,
     counters: FabricCounters,
 }
@@ -160,7 +161,7 @@ impl Tcp {
     /// A fabric without paths.
     ///
     /// # Errors
-    /// Where the process may open no more descriptors.
+    /// Fails if no descriptor is available.
     pub fn new(options: TcpOptions, serve: Arc<dyn Serve>) -> io::Result<Self> {
         let epoll = epoll::create(epoll::CreateFlags::CLOEXEC)?;
         Ok(Self {
@@ -179,7 +180,7 @@ impl Tcp {
         })
     }
 
-    /// Takes a stream in.
+    /// Adds a stream as a path.
     ///
     /// # Errors
     /// [`AddPathError`]; the stream is closed then.
@@ -202,7 +203,7 @@ impl Tcp {
         Ok(())
     }
 
-    /// How many paths it has.
+    /// Returns the number of paths.
     pub fn paths(&self) -> usize {
         self.paths.len()
     }
@@ -227,10 +228,10 @@ impl Tcp {
         }
     }
 
-    /// Takes what the kernel has to say. Returns how much that was.
+    /// Handles the epoll events and returns their number.
     fn take_events(&mut self) -> usize {
         let mut taken = 0;
-        // Twice as often as there are paths at most, so that a turn ends.
+        // Stop after about two events for each path, so that the poll is bounded.
         for _ in 0..=2 * self.paths.len() / EVENTS {
             let now = Timespec { tv_sec: 0, tv_nsec: 0 };
             let mut space = [const { MaybeUninit::uninit() }; EVENTS];
@@ -257,7 +258,7 @@ impl Tcp {
         taken
     }
 
-    /// Gives each due path its turn. Returns how many bytes moved.
+    /// Serves the paths in the run queue. Returns the number of bytes transferred.
     fn take_turns(&mut self, now: Instant, completions: &mut Vec<Completion>) -> usize {
         let mut moved = 0;
         for _ in 0..self.due.len().min(TURNS_PER_POLL) {
@@ -296,12 +297,12 @@ impl Tcp {
         moved
     }
 
-    /// Gives a path that waits for a chunk its turn, where there is one.
+    /// Schedules a path that waits for a chunk, if one is free.
     fn wake_starved(&mut self) {
         while self.chunks.has_free()
             && let Some(id) = self.starved.pop_front()
         {
-            // It may have ended while it waited: then the chunk is for the next.
+            // Skip paths that were closed while they waited.
             if let Some(path) = self.paths.get_mut(&id) {
                 path.starving = false;
                 return self.make_due(id);
@@ -339,7 +340,7 @@ impl Tcp {
             self.drop_path(id, error, completions);
             self.wake_starved();
         }
-        // What could not be judged yet is looked at again soon, not at once.
+        // An overdue path with unread input has not expired. Check it again after a delay, to avoid spinning.
         let soon = now + self.options.stall_timeout / 16;
         self.next_expiry = self.paths.values().filter_map(|path| path.deadline(&self.options)).min();
         self.next_expiry = self.next_expiry.map(|next| next.max(soon));
@@ -394,7 +395,7 @@ impl Fabric for Tcp {
     }
 
     fn arm(&mut self, _: Instant) -> bool {
-        // Its connections are listened to all the time: that is how a poll learns which of them have something.
+        // The sockets always stay in the epoll set, because `poll` needs it to find the ready ones.
         self.due.is_empty() && self.early.is_empty()
     }
 

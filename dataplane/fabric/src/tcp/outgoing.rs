@@ -1,4 +1,4 @@
-//! The sending side of a path: its own frames, and the answers to the reads of the peer, in order.
+//! The sending side of a path: local requests, and the responses to the peer's reads in order.
 
 use std::collections::VecDeque;
 use std::io;
@@ -13,30 +13,30 @@ use crate::{FabricCounters, ProtocolError, Refusal, Serve, Served, ServedContent
 
 /// Frames are gathered up to about this many bytes before they are sent.
 const HEAD_BYTES: usize = 4 << 10;
-/// No more reads are posted while this much waits to be sent; a peer that answers what it has not been asked yet could
-/// make it grow otherwise.
+/// No reads are accepted while this many bytes of frames are queued. Otherwise a peer that responds to unsent
+/// requests could grow the queue without bound.
 const CONTROL_BYTES: usize = 16 << 10;
 
-/// An answer that is being sent.
+/// A response that is being sent.
 struct Answer {
     served: Served,
     sent: u32,
 }
 
-/// What is to be sent next.
+/// The next bytes to send.
 pub(super) enum Next<'a> {
-    /// These bytes; payload follows at once where the flag says so.
+    /// Encoded frames, and whether a payload follows immediately.
     Frames(&'a [u8], bool),
-    /// Payload: a range of what [`Served`] gives.
+    /// A range of a response's payload.
     Payload(&'a Served, Range<u32>),
     Nothing,
 }
 
 pub(super) struct Outgoing {
-    /// Frames that are being sent, and how much of them has been.
+    /// The frames that are being sent, and the number of bytes already sent.
     head: Vec<u8>,
     head_sent: usize,
-    /// Frames that follow when the answer that is being sent is complete.
+    /// Frames that follow the current response.
     control: Vec<u8>,
     requests: VecDeque<Request>,
     answer: Option<Answer>,
@@ -49,17 +49,17 @@ impl Outgoing {
         Self { head: Vec::new(), head_sent: 0, control, requests: VecDeque::new(), answer: None }
     }
 
-    /// Adds a frame that is not an answer.
+    /// Queues a frame that is not a response.
     pub(super) fn push(&mut self, frame: &Frame) {
         frame.encode(&mut self.control);
     }
 
-    /// Whether there is room for another read of ours.
+    /// Whether another READ can be queued.
     pub(super) fn has_room(&self) -> bool {
         self.control.len() < CONTROL_BYTES
     }
 
-    /// Takes in a read of the peer's.
+    /// Queues a request of the peer.
     pub(super) fn request(&mut self, request: Request) -> Result<(), ProtocolError> {
         if self.requests.len() >= READS_PER_PATH {
             return Err(ProtocolError::TooManyReads { limit: READS_PER_PATH });
@@ -68,7 +68,7 @@ impl Outgoing {
         Ok(())
     }
 
-    /// The peer does not want this read any more. It is still answered, in its turn.
+    /// Marks a request as cancelled. It still gets a REFUSE, in order.
     pub(super) fn cancelled(&mut self, tag: u64) {
         if let Some(request) = self.requests.iter_mut().find(|request| request.tag == tag) {
             request.cancelled = true;
@@ -80,7 +80,7 @@ impl Outgoing {
         self.head.is_empty() && self.control.is_empty() && self.answer.is_none() && self.requests.is_empty()
     }
 
-    /// What is to be sent next, at most `limit` bytes of payload.
+    /// Returns the next bytes to send, with at most `limit` bytes of payload.
     pub(super) fn next(
         &mut self,
         limit: usize,
@@ -104,8 +104,8 @@ impl Outgoing {
         }
     }
 
-    /// Takes note that `count` bytes of what [`next`](Self::next) gave are on their way. Returns whether that ended an
-    /// answer.
+    /// Consumes `count` of the bytes that [`next`](Self::next) returned. Returns whether that completed a
+    /// response.
     pub(super) fn sent(&mut self, count: usize) -> bool {
         if !self.head.is_empty() {
             self.head_sent += count;
@@ -124,7 +124,7 @@ impl Outgoing {
         complete
     }
 
-    /// Turns requests into frames until one is answered with bytes.
+    /// Encodes responses up to the first one with a payload.
     fn serve(&mut self, peer: NodeId, serve: &dyn Serve, counters: &mut FabricCounters) {
         while self.head.len() < HEAD_BYTES && self.answer.is_none() {
             let Some(request) = self.requests.pop_front() else { return };
@@ -140,7 +140,7 @@ impl Outgoing {
                     Frame::Data { tag, len: served.len }.encode(&mut self.head);
                     self.answer = Some(Answer { served, sent: 0 });
                 }
-                // It gave nothing, or more than was asked: either way nothing that can be sent.
+                // The served length is invalid.
                 Ok(_) => {
                     counters.reads_refused += 1;
                     Frame::Refuse { tag, reason: Reason::Refusal(Refusal::NotHere) }.encode(&mut self.head);
@@ -161,7 +161,7 @@ fn holds(served: &Served) -> bool {
     }
 }
 
-/// Copies served bytes from `from` on into all of `out`.
+/// Fills `out` with the served bytes that start at offset `from`.
 pub(super) fn copy_served(served: &Served, from: u32, out: &mut [u8]) -> io::Result<()> {
     match &served.content {
         ServedContent::Bytes(bytes) => {

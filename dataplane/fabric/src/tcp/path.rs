@@ -16,12 +16,12 @@ use super::sealed::{CARRY_BYTES, Chunks, RECORDS, Tls};
 use super::{READS_PER_PATH, TcpOptions, TlsError, TlsKeys};
 use crate::{Completion, FabricCounters, PathError, PathId, ProtocolError, Serve, ServedContent};
 
-/// What is read at once where records or frames are expected.
+/// Size of one socket read into the scratch buffer.
 const SCRATCH_BYTES: usize = 256 << 10;
-/// Where nothing was asked only frames are expected.
+/// Size of one socket read while no payload is expected.
 const FRAMES_BYTES: usize = 4 << 10;
 
-/// What the paths of a fabric share, for one turn.
+/// The parts of the fabric that a path needs while it is polled.
 pub(super) struct Turn<'a> {
     pub now: Instant,
     pub options: &'a TcpOptions,
@@ -32,7 +32,7 @@ pub(super) struct Turn<'a> {
     pub completions: &'a mut Vec<Completion>,
 }
 
-/// Bytes that [`Turn::scratch`] has.
+/// Size of [`Turn::scratch`].
 pub(super) const TURN_SCRATCH_BYTES: usize = CARRY_BYTES + SCRATCH_BYTES;
 
 pub(super) struct Path {
@@ -42,20 +42,20 @@ pub(super) struct Path {
     pub incoming: Incoming,
     pub outgoing: Outgoing,
     pub tls: Option<Tls>,
-    /// Whether the kernel may have bytes for us, or room for ours.
+    /// The readiness of the socket, as last known.
     pub readable: bool,
     pub writable: bool,
-    /// Whether the kernel has said that the peer sends no more. It says so once, perhaps together with its last bytes.
+    /// Whether the peer has closed its side. Epoll reports this once, possibly together with the last bytes.
     pub hung_up: bool,
-    /// Whether it stands in the fabric's queue.
+    /// Whether the path is in the run queue.
     pub queued: bool,
-    /// Whether it stands in the queue of those that wait for memory.
+    /// Whether the path is in the queue for chunks.
     pub starving: bool,
-    /// Set to close it in its next turn.
+    /// The error with which the next poll closes the path.
     pub closing: Option<PathError>,
-    /// When bytes arrived last, or the first outstanding read was posted; `None` where none is outstanding.
+    /// Start of the stall timer. `None` without outstanding reads.
     waiting_since: Option<Instant>,
-    /// When the kernel last took bytes, or first had no room; `None` where it has room.
+    /// Start of the send timer. `None` while the socket is writable.
     blocked_since: Option<Instant>,
 }
 
@@ -85,7 +85,7 @@ impl Path {
         })
     }
 
-    /// Receives and sends what is due, within the turn's bounds. Returns how many bytes moved.
+    /// Receives and sends up to one quantum. Returns the number of bytes transferred.
     pub(super) fn turn(&mut self, turn: &mut Turn<'_>) -> Result<usize, PathError> {
         if let Some(error) = self.closing.take() {
             return Err(error);
@@ -131,19 +131,19 @@ impl Path {
         }
     }
 
-    /// When it is to be closed if its peer does nothing until then.
+    /// Returns the time at which the path times out without further progress.
     pub(super) fn deadline(&self, options: &TcpOptions) -> Option<Instant> {
         let stall = self.waiting_since.map(|since| since + options.stall_timeout);
         let send = self.blocked_since.map(|since| since + options.send_timeout);
         stall.into_iter().chain(send).min()
     }
 
-    /// Why it is to be closed now, if it is.
+    /// Returns the error if the path has timed out.
     pub(super) fn expired(&self, now: Instant, options: &TcpOptions) -> Option<PathError> {
         let over = |since: Option<Instant>, timeout| since.is_some_and(|since| now >= since + timeout);
         let ms = |timeout: std::time::Duration| u64::try_from(timeout.as_millis()).unwrap_or(u64::MAX);
         if self.readable {
-            // Bytes may have come that we have not looked at.
+            // There may be unread input.
             return None;
         }
         if over(self.waiting_since, options.stall_timeout) {
@@ -155,7 +155,7 @@ impl Path {
         None
     }
 
-    /// Lets the peer know that it ends here, where that takes no waiting, and gives shared memory back.
+    /// Shuts the stream down without blocking, and releases its chunk.
     pub(super) fn finish(&mut self, chunks: &mut Chunks) {
         if let Some(tls) = &mut self.tls {
             tls.finish(&self.stream, chunks);
@@ -163,7 +163,7 @@ impl Path {
         let _ = self.stream.shutdown(std::net::Shutdown::Both);
     }
 
-    /// Reads once into `space`. `None` where the kernel has nothing.
+    /// Reads from the socket once. Returns `None` if no data is available.
     fn receive(
         &mut self,
         space: Space<'_>,
@@ -180,7 +180,7 @@ impl Path {
             match (&self.stream).read(space) {
                 Ok(0) => return Err(PathError::Peer),
                 Ok(count) => {
-                    // On an edge-triggered stream a short read says that the kernel has no more.
+                    // A short read means that the socket is drained, so the next input causes a new edge.
                     self.readable = count == space.len() || self.hung_up;
                     counters.bytes_in += count as u64;
                     return Ok(Some(count));
@@ -221,7 +221,7 @@ impl Path {
                 }
                 continue;
             }
-            // With payload expected, no more than one frame at a time, so that payload goes straight to its buffer.
+            // If a payload may follow, read only one header, so that the payload goes directly to its buffer.
             let space = match self.incoming.outstanding() {
                 0 => FRAMES_BYTES,
                 _ => self.incoming.missing_of_head(),
@@ -337,7 +337,7 @@ impl Path {
                     let end = match self.seal(&mut chunk, turn) {
                         Ok(end) => end,
                         Err(error) => {
-                            // Records are missing from the stream now, so nothing more can be said on it.
+                            // Sealed records were lost, so prevent `finish` from sending an alert.
                             if let Some(tls) = &mut self.tls {
                                 tls.sealed = Some((chunk, 0, 0));
                             }
@@ -368,7 +368,7 @@ impl Path {
         Ok(total)
     }
 
-    /// Fills `chunk` with records of what is to be sent. Returns its length.
+    /// Fills `chunk` with sealed records of the pending output, and returns their length.
     fn seal(&mut self, chunk: &mut [u8], turn: &mut Turn<'_>) -> Result<usize, PathError> {
         let Some(tls) = &mut self.tls else { return Ok(0) };
         let mut end = 0;
@@ -406,10 +406,10 @@ impl Path {
     }
 }
 
-/// Where received bytes go.
+/// The destination of a socket read.
 enum Space<'a> {
     Scratch(&'a mut [u8]),
-    /// The buffer of the read that is being answered.
+    /// The buffer of the current read.
     Payload,
 }
 

@@ -1,4 +1,5 @@
-//! The preamble of a plain data stream: who opens it, for which session, proven by a MAC under a key of that session.
+//! The preamble of an unencrypted data stream. It identifies the node and the session, and is authenticated
+//! with a key of that session.
 //!
 //! ```text
 //!  0  4  magic, `VELO`
@@ -15,7 +16,7 @@ use std::ops::Range;
 
 use velo_object::NodeId;
 
-/// How long the preamble is.
+/// Length of the preamble.
 pub const PREAMBLE_BYTES: usize = 112;
 
 const MAGIC: Range<usize> = 0..4;
@@ -26,11 +27,11 @@ const STREAM: Range<usize> = 56..64;
 const NONCE: Range<usize> = 64..80;
 const MAC: Range<usize> = 80..PREAMBLE_BYTES;
 
-/// Why a preamble is not accepted. Nothing is answered to it.
+/// The reason for rejecting a preamble. The sender gets no response.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum PreambleError {
-    /// Not the magic.
+    /// The magic is wrong.
     #[error("not the preamble of a data stream")]
     Magic,
     /// Another version.
@@ -39,12 +40,12 @@ pub enum PreambleError {
     /// The MAC is wrong.
     #[error("a data stream with a wrong MAC")]
     Mac,
-    /// Its number has been seen, or is too old to know.
+    /// The stream number is a duplicate, or older than the replay window.
     #[error("data stream {0} was opened before")]
     Replayed(u64),
 }
 
-/// What a preamble says. Unproven until [`check`](Self::check).
+/// The fields of a preamble. They are unauthenticated until [`check`](Self::check).
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Preamble {
     /// The node that opens the stream.
@@ -58,7 +59,7 @@ pub struct Preamble {
 }
 
 impl Preamble {
-    /// Its bytes, with the MAC under `key`.
+    /// Encodes the preamble with a MAC under `key`.
     pub fn encode(&self, key: &[u8; 32]) -> [u8; PREAMBLE_BYTES] {
         let mut bytes = [0; PREAMBLE_BYTES];
         bytes[MAGIC].copy_from_slice(b"VELO");
@@ -72,7 +73,7 @@ impl Preamble {
         bytes
     }
 
-    /// Reads the fields, so that the session's key can be found; proves nothing.
+    /// Decodes the fields without authenticating them, so that the caller can find the session's key.
     ///
     /// # Errors
     /// [`PreambleError::Magic`] and [`PreambleError::Version`].
@@ -101,7 +102,7 @@ impl Preamble {
         seen: &mut StreamNumbers,
     ) -> Result<Self, PreambleError> {
         let preamble = Self::decode(bytes)?;
-        // The comparison of two `blake3::Hash` takes the same time wherever they differ.
+        // `blake3::Hash` compares in constant time.
         if blake3::keyed_hash(key, &bytes[..MAC.start]) != blake3::Hash::from_bytes(field(bytes, MAC)) {
             return Err(PreambleError::Mac);
         }
@@ -118,7 +119,7 @@ fn field<const N: usize>(bytes: &[u8; PREAMBLE_BYTES], range: Range<usize>) -> [
     field
 }
 
-/// The stream numbers that a session has seen: a window of the last 64, older ones are refused.
+/// A replay window for the last 64 stream numbers of a session.
 #[derive(Debug, Clone, Default)]
 pub struct StreamNumbers {
     /// One more than the highest; 0 before the first.
@@ -128,7 +129,7 @@ pub struct StreamNumbers {
 }
 
 impl StreamNumbers {
-    /// Takes a number in, once: false where it was seen, is too old to know, or is 2^64 - 1.
+    /// Records a number. Returns false if it is a duplicate, older than the window, or `u64::MAX`.
     pub fn admit(&mut self, number: u64) -> bool {
         let Some(after) = number.checked_add(1) else { return false };
         if after > self.next {

@@ -1,9 +1,32 @@
-//! TLS 1.3 records (RFC 8446, section 5), sealed and opened in place with the keys that the handshake left.
+//! The TLS 1.3 record layer (RFC 8446, section 5) of data streams. rustls does the handshake, and this module
+//! seals and opens records in place with the resulting keys.
 //!
-//! A record is a header of 5 bytes (type 23, version 0x0303, length), the ciphertext of content and one byte of inner
-//! type, and a tag of 16 bytes. Both sides change keys after [`RECORDS_PER_KEY`] records at the latest, by the KeyUpdate
-//! message of TLS. The traffic secret stays inside rustls, so the keys of the next generations come from an exporter
-//! secret of the direction instead; the derivation is RFC 8446's (section 7.2), starting from that secret.
+//! A record has a header of 5 bytes (type 23, version 0x0303, length), the encrypted content and inner type,
+//! and a tag of 16 bytes.
+//!
+//! # Cost of rustls
+//!
+//! rustls 0.23 cannot encrypt in place, so it needs more copies. The table has the CPU time of sender and
+//! receiver together, for full AES-128-GCM records over loopback TCP on a virtual Xeon (medians of five
+//! runs):
+//!
+//! | record layer | CPU s per GB |
+//! |---|---|
+//! | this module | 0.90 |
+//! | rustls, unbuffered API | 1.08 |
+//! | rustls, buffered API | 1.33 |
+//!
+//! A complete transfer costs about 2 CPU s per GB on that machine, so rustls would add about 9 %.
+//! `tcp/tests.rs` tests this module against rustls as the peer.
+//!
+//! # Key updates
+//!
+//! Each side sends a KeyUpdate after [`RECORDS_PER_KEY`] records. Updates differ from RFC 8446 in two points,
+//! so they only work between Velo nodes:
+//!
+//! - The derivation of section 7.2 starts from an exporter secret and always uses SHA-256, because the
+//!   extracted keys do not include the traffic secret.
+//! - `update_requested` is never sent, and causes no update in return.
 
 use aws_lc_rs::aead::{self, Aad, LessSafeKey, Nonce, UnboundKey};
 use aws_lc_rs::hkdf;
@@ -14,14 +37,14 @@ use crate::ProtocolError;
 
 pub(super) const HEADER_BYTES: usize = 5;
 pub(super) const TAG_BYTES: usize = 16;
-/// The most content of one record.
+/// Maximum plaintext of a record.
 pub(super) const CONTENT_BYTES: usize = 1 << 14;
-/// What a record adds to its content.
+/// Overhead of a record.
 pub(super) const OVERHEAD_BYTES: usize = HEADER_BYTES + 1 + TAG_BYTES;
-/// The most bytes of a record after its header.
+/// Maximum length of a record after its header.
 pub(super) const MAX_BODY_BYTES: usize = CONTENT_BYTES + 256;
 
-/// Far below the 2^24.5 full records that AES-GCM allows under one key: 128 GiB.
+/// Records before a key update: 128 GiB of full records. This is well below the limit of 2^24.5 for AES-GCM.
 pub(super) const RECORDS_PER_KEY: u64 = 1 << 23;
 
 const ALERT: u8 = 21;
@@ -38,7 +61,7 @@ struct Generation {
     key: LessSafeKey,
     iv: [u8; 12],
     sequence: u64,
-    /// What the next generation is derived from.
+    /// The secret from which the next generation is derived.
     update_secret: [u8; 32],
 }
 
@@ -96,7 +119,7 @@ fn expand_label(secret: &[u8; 32], label: &[u8], out: &mut [u8]) {
         .expect("a few bytes are within what HKDF gives");
 }
 
-/// Seals what is sent.
+/// Encrypts outgoing records.
 pub(super) struct Sealer {
     generation: Generation,
 }
@@ -106,8 +129,8 @@ impl Sealer {
         Ok(Self { generation: Generation::new(keys)? })
     }
 
-    /// Seals the `len` bytes of content that stand in `record` after room for the header, with room for
-    /// [`OVERHEAD_BYTES`] in all. Returns the record's length.
+    /// Seals the `len` bytes at offset [`HEADER_BYTES`] of `record` in place, and returns the record's
+    /// length. `record` must have at least `len` + [`OVERHEAD_BYTES`] bytes.
     pub(super) fn seal(&mut self, record: &mut [u8], len: usize) -> usize {
         self.seal_as(APPLICATION_DATA, record, len)
     }
@@ -118,7 +141,8 @@ impl Sealer {
         self.seal_as(ALERT, record, 2)
     }
 
-    /// A KeyUpdate where it is time for one, before the next record. Returns its length, or 0.
+    /// Seals a KeyUpdate if one is due, and returns its length or 0. Call this before every data record,
+    /// because the peer enforces the exact limit.
     pub(super) fn key_update(&mut self, record: &mut [u8]) -> usize {
         if self.generation.sequence < RECORDS_PER_KEY {
             return 0;
@@ -152,23 +176,23 @@ impl Sealer {
     }
 }
 
-/// What a record held.
+/// The content of a decrypted record.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum Opened {
-    /// This many bytes of content, at the front of where it was opened into.
+    /// This many bytes of application data, at the start of the buffer.
     Data(usize),
-    /// Nothing for the stream.
+    /// A key update, which carries no data.
     Nothing,
-    /// The peer sends no more.
+    /// A `close_notify` alert.
     Closed,
 }
 
-/// Opens what is received.
+/// Decrypts incoming records.
 pub(super) struct Opener {
     generation: Generation,
 }
 
-/// The length of the body that a record header announces.
+/// Validates a record header and returns the length of the body.
 pub(super) fn body_bytes(header: &[u8; HEADER_BYTES]) -> Result<usize, ProtocolError> {
     let [kind, _, _, high, low] = *header;
     let len = usize::from(u16::from_be_bytes([high, low]));
@@ -186,7 +210,7 @@ impl Opener {
         Ok(Self { generation: Generation::new(keys)? })
     }
 
-    /// Opens the record body that ends `space` and begins at `from`, and moves its content to the front of `space`.
+    /// Decrypts the record body at `space[from..]`, and moves its content to the start of `space`.
     pub(super) fn open(
         &mut self,
         header: &[u8; HEADER_BYTES],
@@ -246,7 +270,7 @@ mod tests {
     fn open(opener: &mut Opener, record: &[u8]) -> Result<(Opened, Vec<u8>), ProtocolError> {
         let header = record.first_chunk().unwrap();
         assert_eq!(body_bytes(header), Ok(record.len() - HEADER_BYTES));
-        // With a gap before it, which the content moves over.
+        // The content must move over the gap before it.
         let mut space = [&[0xcc; 7], &record[HEADER_BYTES..]].concat();
         let opened = opener.open(header, &mut space, 7)?;
         let len = if let Opened::Data(len) = opened { len } else { 0 };
@@ -295,7 +319,7 @@ mod tests {
             assert_eq!(open(&mut opener, &record).unwrap().1, b"under the new key");
             assert!(!seen.contains(&record), "the key did not change");
             seen.push(record);
-            // Both begin to count anew.
+            // Both sequence numbers restart.
             assert_eq!((sealer.generation.sequence, opener.generation.sequence), (1, 1));
         }
     }

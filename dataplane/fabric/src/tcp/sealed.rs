@@ -1,4 +1,4 @@
-//! A path under TLS: decrypts records as they arrive, and encrypts them as the kernel accepts them.
+//! The TLS state of a path, and the shared memory for encrypted records that wait to be sent.
 
 use std::io::Write as _;
 use std::net::TcpStream;
@@ -6,17 +6,17 @@ use std::net::TcpStream;
 use super::record::{self, CONTENT_BYTES, HEADER_BYTES, MAX_BODY_BYTES, OVERHEAD_BYTES, Opener, Sealer};
 use super::{TlsError, TlsKeys};
 
-/// Room before what is received for the beginning of a record that came earlier.
+/// Space before the receive buffer for a partial record from the previous read.
 pub(super) const CARRY_BYTES: usize = HEADER_BYTES + MAX_BODY_BYTES;
-/// Records sealed at once.
+/// Data records in one chunk. A chunk has space for one more, which a KeyUpdate can use.
 pub(super) const RECORDS: usize = 16;
 const CHUNK_BYTES: usize = (RECORDS + 1) * (CONTENT_BYTES + OVERHEAD_BYTES);
 
-/// The memory for sealed records that the kernel has not taken: so many chunks, made when first needed.
+/// A bounded pool of lazily allocated chunks for sealed records.
 pub(super) struct Chunks {
     free: Vec<Box<[u8]>>,
     left: usize,
-    /// Whether a path has gone without since the last return.
+    /// Whether the current path failed to get a chunk.
     pub starved: bool,
 }
 
@@ -37,7 +37,7 @@ impl Chunks {
         Some(vec![0; CHUNK_BYTES].into_boxed_slice())
     }
 
-    /// Whether a path that needs one gets one.
+    /// Whether a chunk is available.
     pub(super) fn has_free(&self) -> bool {
         !self.free.is_empty() || self.left > 0
     }
@@ -51,9 +51,9 @@ pub(super) struct Tls {
     pub client: bool,
     pub sealer: Sealer,
     pub opener: Opener,
-    /// The beginning of a record whose end has not come.
+    /// A partially received record.
     pub carry: Vec<u8>,
-    /// Sealed records that the kernel has not taken: from where to where.
+    /// A chunk of sealed records, with the start and end of its unsent part.
     pub sealed: Option<(Box<[u8]>, usize, usize)>,
 }
 
@@ -68,10 +68,10 @@ impl Tls {
         })
     }
 
-    /// Says that this side sends no more, where that takes no waiting, and gives the chunk back.
+    /// Sends `close_notify` if that is possible without blocking, and releases the chunk.
     pub(super) fn finish(&mut self, mut stream: &TcpStream, chunks: &mut Chunks) {
         match self.sealed.take() {
-            // Records are missing, or one is incomplete: nothing can be said.
+            // After unsent records, the peer could not decrypt an alert.
             Some((chunk, _, _)) => chunks.give_back(chunk),
             None => {
                 let mut record = [0; OVERHEAD_BYTES + 2];

@@ -1,26 +1,26 @@
-//! From a finished rustls handshake to the keys of a data stream: [`TlsKeys`].
+//! Extracts the keys of a data stream from a completed rustls handshake.
 
 use std::fmt;
 
 use rustls::ConnectionTrafficSecrets;
 
-/// Why a connection gives no keys for a data stream.
+/// An error of [`TlsKeys::take`].
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum TlsError {
-    /// The handshake is not over, or rustls has something left to send.
+    /// The handshake is incomplete or not flushed.
     #[error("the handshake is not over: complete it and flush before taking the keys")]
     NotFinished,
-    /// Application data came with the handshake. In this protocol the accepting side speaks first.
+    /// Application data arrived together with the handshake.
     #[error("the peer sent data before this side's greeting")]
     EarlyData,
     /// Not TLS 1.3.
     #[error("data streams need TLS 1.3")]
     Version,
-    /// A cipher suite that data streams do not have.
+    /// The cipher suite is not supported.
     #[error("data streams do not have this cipher suite")]
     Suite,
-    /// What rustls says.
+    /// An error of rustls.
     #[error("taking the keys of a data stream: {0}")]
     Rustls(#[from] rustls::Error),
 }
@@ -36,25 +36,25 @@ pub struct TlsKeys {
 pub(crate) struct DirectionKeys {
     pub(crate) sequence: u64,
     pub(crate) secrets: ConnectionTrafficSecrets,
-    /// What later keys of this direction are derived from.
+    /// The secret from which later keys of this direction are derived.
     pub(crate) update_secret: [u8; 32],
 }
 
 impl fmt::Debug for DirectionKeys {
-    /// Shows no secret.
+    /// Omits the secrets.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("DirectionKeys").field("sequence", &self.sequence).finish_non_exhaustive()
     }
 }
 
-/// Sets what [`TlsKeys::take`] needs on the side that accepts data streams.
+/// Configures a server for [`TlsKeys::take`].
 pub fn prepare_server(config: &mut rustls::ServerConfig) {
     config.enable_secret_extraction = true;
     // A ticket would be a record that arrives after the client has taken its keys; data streams are not resumed.
     config.send_tls13_tickets = 0;
 }
 
-/// Sets what [`TlsKeys::take`] needs on the side that opens data streams.
+/// Configures a client for [`TlsKeys::take`].
 pub fn prepare_client(config: &mut rustls::ClientConfig) {
     config.enable_secret_extraction = true;
 }

@@ -1,4 +1,4 @@
-//! A stranger who sends whatever he likes to the port of a worker, in the middle of an honest transfer.
+//! Tests forged, replayed and spoofed datagrams during a normal transfer.
 
 use std::net::UdpSocket;
 use std::time::{Duration, Instant};
@@ -13,7 +13,7 @@ use velo_simulation::faulty_port::{Faults, FaultyPort};
 use crate::pair::{PROTECTIONS, Pair, options, udp};
 use crate::support::{MIB, ended, noise};
 
-/// Random datagrams, and such as begin like real ones.
+/// Returns a random datagram, which may start with a plausible header.
 fn junk(seed: u64, path: u32) -> Vec<u8> {
     let random = noise(seed, 8);
     let pick = u64::from_le_bytes(random.try_into().unwrap());
@@ -78,7 +78,7 @@ fn an_empty_datagram_is_a_strangers() {
     assert_eq!(endpoint.counters().unknown, 1);
 }
 
-/// A member who says that he is somewhere else cannot have content sent there.
+/// A member cannot direct content to a third party by claiming its address.
 #[test]
 fn content_goes_to_nobody_who_has_not_answered() {
     for protection in PROTECTIONS {
@@ -121,15 +121,16 @@ fn content_goes_to_nobody_who_has_not_answered() {
     }
 }
 
-/// Whatever has been overheard comes again, whole or damaged, from elsewhere: nothing is answered, nothing moves.
+/// Replays from another address, intact or damaged, cause no response and no migration.
 #[test]
 fn what_was_overheard_comes_again() {
     for protection in PROTECTIONS {
-        // The stranger stands between the two and hands on what he hears.
+        // A relay between the two nodes sees all datagrams.
         let middle = UdpSocket::bind("127.0.0.1:0").unwrap();
         middle.set_nonblocking(true).unwrap();
         let here = middle.local_addr().unwrap();
-        // What he hands on has a checksum of his own, so that the network's covers nothing from end to end: ports say so that may do damage.
+        // The relay recomputes UDP checksums. `FaultyPort` reports no checksums, so the protocol uses its
+        // own.
         let port = || FaultyPort::new(udp("127.0.0.1:0"), 1, Faults::default(), Faults::default());
         let mut pair = Pair::over(port(), port(), protection, options());
         let content = noise(31, 4 * MIB);
@@ -175,7 +176,7 @@ fn what_was_overheard_comes_again() {
     }
 }
 
-/// A peer with good keys whose port is only silent: nothing is kept for it beyond what a path has.
+/// A sender releases the requests of an authenticated peer that falls silent.
 #[test]
 fn reads_of_a_peer_that_never_grants_are_forgotten() {
     let mut pair = Pair::new(PROTECTIONS[0]);
@@ -185,7 +186,7 @@ fn reads_of_a_peer_that_never_grants_are_forgotten() {
         pair.a.post_read(1, pair.read(i, blob, i * MIB as u64, MIB as u32)).unwrap();
     }
     pair.drive(|pair| pair.b_source.leases() > 0);
-    // `a` falls silent; `b` gives up on it in time that is made up.
+    // Stop polling `a`, and advance the clock of `b`.
     let (start, mut later) = (Instant::now(), Instant::now());
     while pair.b_source.leases() > 0 && start.elapsed() < Duration::from_secs(60) {
         later += Duration::from_millis(250);

@@ -60,7 +60,7 @@ fn both_sides_get_the_right_bytes_with_5_percent_loss_and_without() {
 
 #[test]
 fn a_link_that_shrinks_in_mid_transfer_is_noticed() {
-    // Every datagram on its own: the kernel lets joined ones through whatever the receiver's MTU is.
+    // Without offloads, because the kernel delivers GSO packets regardless of the receiver's MTU.
     let Some(link) = link_or_skip(9000, "a link that shrinks") else { return };
     let port = |end| open(end, false, false);
     let mut pair = Pair::over(port(&link.a), port(&link.b), AES, options());
@@ -72,7 +72,7 @@ fn a_link_that_shrinks_in_mid_transfer_is_noticed() {
         pair.a.post_read(1, pair.read(i, blob, i * MIB as u64, MIB as u32)).unwrap();
     }
     pair.drive(|pair| pair.a.counters().payload_bytes_in > 0);
-    // The receiver's device takes no larger ones any more, and nobody tells the sender.
+    // Lower the receiver's MTU without notifying the sender.
     link.a.ip(&["link", "set", DEVICE, "mtu", "1400"]).unwrap();
     pair.drive(|pair| pair.a_done.len() == 24);
     for (i, expected) in content.chunks(MIB).enumerate() {

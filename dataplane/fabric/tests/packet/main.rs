@@ -1,5 +1,4 @@
-//! Two packet fabrics over kernel UDP on loopback: that bytes are right, and that everything that goes wrong ends as it
-//! should.
+//! Tests transfers and failures between two packet fabrics over UDP on loopback.
 
 mod hostile;
 mod link;
@@ -49,7 +48,7 @@ fn both_sides_read_many_pieces_in_any_order() {
             assert_eq!(result, Ok(expected.len() as u32));
             assert!(bytes == expected, "{protection:?}: piece {i} of the other direction differs");
         }
-        // The ends of the reads reach the suppliers, which let go of what they held.
+        // The ENDs reach the senders, which release their leases.
         pair.drive(|pair| pair.a_source.leases() + pair.b_source.leases() == 0);
         let (a, b) = (pair.a.counters(), pair.b.counters());
         assert_eq!((a.reads_posted, a.reads_done, a.reads_failed, a.reads_served), (21, 21, 0, 6));
@@ -128,7 +127,7 @@ fn a_cancelled_read_ends_at_once_and_the_others_are_untouched() {
         for i in 0..8 {
             pair.a.post_read(1, pair.read(i, blob, i * MIB as u64, MIB as u32)).unwrap();
         }
-        // In the middle of it all.
+        // Cancel in the middle of the transfer.
         pair.drive(|pair| pair.a.counters().payload_bytes_in > 0);
         let before: Vec<_> = (0..8).map(|tag| ended(&pair.a_done, tag).is_some()).collect();
         for tag in [0, 0, 6, 99] {
@@ -146,7 +145,7 @@ fn a_cancelled_read_ends_at_once_and_the_others_are_untouched() {
             assert_eq!(result, Ok(MIB as u32));
             assert!(bytes == &content[i as usize * MIB..][..MIB], "{protection:?}: piece {i} differs");
         }
-        // And what was cancelled may be asked again.
+        // The tag of a cancelled read can be reused.
         pair.a_done.clear();
         pair.a.post_read(1, pair.read(6, blob, 5, 6)).unwrap();
         pair.drive(|pair| pair.a_done.len() == 1);
@@ -164,7 +163,7 @@ fn a_peer_that_stalls_is_dropped_and_its_reads_come_back() {
     pair.connect(1);
     let read = |i| pair.read(i, blob, i * MIB as u64, MIB as u32);
     let reads: Vec<_> = (0..READS_PER_PATH as u64).map(read).collect();
-    // Idle for longer than the timeout: that is no stall. The time is made up.
+    // An idle path does not stall, even after the timeout. The clock is simulated.
     let mut later = Instant::now() + Duration::from_secs(20);
     pair.a.poll(later, &mut pair.a_done);
     assert!(pair.a_done.is_empty(), "{:?}", pair.a_done);
@@ -177,7 +176,7 @@ fn a_peer_that_stalls_is_dropped_and_its_reads_come_back() {
         pair.a.poll(later, &mut pair.a_done);
         pair.b.poll(Instant::now(), &mut pair.b_done);
     }
-    // From here on `b` says nothing more.
+    // From here on, `b` is not polled.
     while closed(&pair.a_done).is_none() {
         assert!(Instant::now() < end, "{:?}", pair.a.endpoint_counters());
         later += Duration::from_millis(10);
@@ -223,7 +222,7 @@ fn a_path_with_much_to_do_does_not_starve_another() {
         let blob = pair.b_source.add(&noise(8, 24 * MIB), &[]);
         pair.connect(1);
         pair.connect(2);
-        // The first never has less than all the reads that it may have; the second has a few.
+        // The first path always has the maximum number of reads, and the second has a few.
         let mut next = 0;
         for _ in 0..READS_PER_PATH {
             pair.a.post_read(1, pair.read(next, blob, next % 24 * MIB as u64, MIB as u32)).unwrap();
@@ -328,7 +327,7 @@ fn strangers_do_not_wake_a_worker_again_and_again() {
         poll(&mut fds, Some(&Timespec { tv_sec: 0, tv_nsec: ms * 1_000_000 })).unwrap() > 0
     };
     let began = Instant::now();
-    // The clock of the worker is ours.
+    // The test controls the worker's clock.
     let at = |ms| began + Duration::from_millis(ms);
     let mut idles = |a: &mut Packet<Udp>, now| {
         assert!(a.poll(at(now), &mut a_done) == 0 && a.arm(at(now)));
@@ -349,7 +348,7 @@ fn strangers_do_not_wake_a_worker_again_and_again() {
     assert!(wake > at(30) && wake < at(31), "soon");
     stranger.send_to(b"more noise", local).unwrap();
     assert!(!wakes(&a, 20), "the next ones do not");
-    // It is quiet again.
+    // The flood has ended.
     assert_eq!(idles(&mut a, 40), None);
     assert_eq!(a.port_counters().rx_datagrams, 24);
     stranger.send_to(b"", local).unwrap();

@@ -1,4 +1,4 @@
-//! Over ports that make trouble: one whose address changes, one that fails.
+//! Tests transfers over ports that change their address, fail or inject faults.
 
 use std::io;
 use std::net::SocketAddr;
@@ -12,8 +12,7 @@ use velo_fabric::{Fabric, PathError, ReadError};
 use crate::pair::{PROTECTIONS, Pair, options, udp};
 use crate::support::{MIB, closed, ended, noise};
 
-/// Sends from one socket for a while, then from another, and receives at the one that it sends from: as seen from behind
-/// a NAT that forgets.
+/// A port that switches to another socket after some datagrams, like a NAT rebinding.
 struct Moving {
     ports: [Udp; 2],
     datagrams_left: usize,
@@ -63,7 +62,7 @@ impl Port for Moving {
     }
 }
 
-/// Works for some bursts, then is gone.
+/// A port that fails after some bursts.
 struct Failing {
     port: Udp,
     bursts_left: usize,
@@ -112,7 +111,7 @@ fn a_peer_may_move_to_another_address_in_mid_transfer() {
     for protection in PROTECTIONS {
         let moving =
             |datagrams_left| Moving { ports: [udp("127.0.0.1:0"), udp("127.0.0.1:0")], datagrams_left };
-        // The one who reads moves; it sends little but credit.
+        // The reader changes its address. It sends little besides credit.
         let mut pair = Pair::over(moving(25), moving(usize::MAX), protection, options());
         let content = noise(20, 32 * MIB);
         let blob = pair.b_source.add(&content, &[]);

@@ -1,4 +1,4 @@
-//! No call allocates: a worker's path must not.
+//! Tests that sealing and opening frames does not allocate.
 
 use std::alloc::{GlobalAlloc, Layout, System};
 use std::cell::Cell;

@@ -1,4 +1,4 @@
-//! Every field that can be wrong, wrong.
+//! Tests an invalid value for every field.
 
 use velo_fabric::ProtocolError;
 use velo_fabric::packet::limits::{DATAGRAM_MAX_BYTES, SEGMENT_MAX_BYTES};
@@ -64,7 +64,7 @@ fn every_bad_field_of_data() {
 #[test]
 fn every_bad_field_of_a_message() {
     let too_long = (SEGMENT_MAX_BYTES + 1) as u16;
-    // Which message, from which byte, which bytes, which field.
+    // (message index, offset, new bytes, frame name, field name)
     let cases: Vec<(usize, usize, Vec<u8>, &str, &str)> = vec![
         (0, 1, vec![3], "read", "what"),
         (0, 2, vec![64, 0], "read", "slot"),
@@ -127,12 +127,12 @@ fn messages_that_are_none() {
                 "{message:?} cut to {short}"
             );
         }
-        // What follows a message is one, too.
+        // Trailing bytes are parsed as another message.
         assert_eq!(Messages::parse(&space[..=len]), Err(ProtocolError::Kind(0)));
     }
 }
 
-/// A message that no honest peer makes, by one that has the keys: it is at fault, not the network.
+/// An authentic but invalid message is a protocol error of the peer.
 #[test]
 fn a_bad_message_of_the_peer_is_told_from_a_forged_one() {
     for protection in PROTECTIONS {
@@ -142,7 +142,7 @@ fn a_bad_message_of_the_peer_is_told_from_a_forged_one() {
         let len = dialler.sealer.control(&mut space, |body| assert!(body.push(&bad))).unwrap();
         let error = accepter.opener.open(&mut space[..len]).unwrap_err();
         assert_eq!(error, OpenError::Protocol(ProtocolError::Field { frame: "credit", field: "mask" }));
-        // It was the peer: the number is used.
+        // The frame was authentic, so its number is consumed.
         assert_eq!(accepter.opener.newest(), 1);
     }
 }

@@ -1,11 +1,11 @@
-//! Frames that the peer did not make, or did not make like this: every one is refused, and leaves no trace.
+//! Tests that forged and modified frames are rejected without changing any state.
 
 use velo_fabric::packet::protocol::frame::Reject;
 use velo_fabric::packet::protocol::seal::{Frame, OpenError, Opener, PathKeys, PathName, PathSecret, Role};
 
 use crate::{NAME, PROTECTIONS, frames, pair};
 
-/// Why a datagram brings nothing, as its receiver finds out: with the payload of plain data, that is when it is copied.
+/// Returns the reason for rejecting a datagram. A plain payload is only verified when it is copied.
 fn refused(opener: &mut Opener, datagram: &[u8]) -> Option<Reject> {
     let mut datagram = datagram.to_vec();
     match opener.open(&mut datagram) {
@@ -23,7 +23,7 @@ fn every_bit_counts() {
     for protection in PROTECTIONS {
         let (mut dialler, _) = pair(protection);
         for (kind, good) in frames(&mut dialler.sealer) {
-            // Its own opener: a damaged payload of plain data uses its number up.
+            // Use a new opener, because a damaged plain payload consumes its packet number.
             let mut opener = pair(protection).1.opener;
             for bit in 0..good.len() * 8 {
                 let mut bad = good.clone();
@@ -71,7 +71,7 @@ fn every_frame_counts_once() {
     }
 }
 
-/// Bodies and ends of one frame under the header of another.
+/// Splices two frames at every position.
 #[test]
 fn frames_cannot_be_put_together_from_others() {
     for protection in PROTECTIONS {
@@ -81,7 +81,7 @@ fn frames_cannot_be_put_together_from_others() {
             for cut in 1..a.1.len() {
                 let mut opener = pair(protection).1.opener;
                 let mixed = [&a.1[..cut], &b.1[cut..]].concat();
-                // The two frames differ only in their numbers and, where there are some, tags: or the cut changes nothing.
+                // Skip the splices that equal one of the originals.
                 if mixed != a.1 && mixed != b.1 {
                     assert!(refused(&mut opener, &mixed).is_some(), "{protection:?} {} cut at {cut}", a.0);
                 }
@@ -115,7 +115,7 @@ fn other_keys_open_nothing() {
             for (kind, frame) in &all {
                 let mut frame = frame.clone();
                 assert!(refused(opener, &frame).is_some(), "{who} opens {protection:?} {kind}");
-                // Not only because of the number that stands in it.
+                // The frame is also rejected with a matching path number.
                 frame[4..8].copy_from_slice(&opener.path().to_le_bytes());
                 let (reject, newest) = (refused(opener, &frame), opener.newest());
                 assert!(reject.is_some() && newest == 0, "{who} opens readdressed {protection:?} {kind}");
@@ -124,7 +124,7 @@ fn other_keys_open_nothing() {
     }
 }
 
-/// What one sends cannot be sent back to it, not even where both ends gave the path the same number.
+/// A frame cannot be reflected to its sender, even if both ends use the same path number.
 #[test]
 fn reflections_are_refused() {
     let name = PathName { fabric: "udp", dialler: 7, accepter: 7 };

@@ -34,7 +34,7 @@ fn golden_packets() {
     open(&golden);
 }
 
-/// What the file's frames say.
+/// Opens the golden frames and checks their fields.
 fn open(golden: &str) {
     let mut lines = golden.lines().skip(1);
     for protection in PROTECTIONS {

@@ -1,4 +1,4 @@
-//! Whatever a sealer makes, its opener gives back.
+//! Round-trip property tests for all frames.
 
 use proptest::prelude::*;
 use velo_fabric::packet::limits::{
@@ -130,7 +130,7 @@ proptest! {
         prop_assert_eq!(dialler.opener.open(&mut space[..len]).unwrap().frame, Frame::Probed { nonce });
     }
 
-    /// Bytes that begin like messages: no panic, and what is accepted is what would be written.
+    /// Parsing never panics, and accepted input encodes to the same bytes.
     #[test]
     fn what_is_accepted_is_canonical(mut bytes in prop::collection::vec(any::<u8>(), 0..200), kinds: [u8; 4]) {
         for (i, kind) in kinds.iter().enumerate() {

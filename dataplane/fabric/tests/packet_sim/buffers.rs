@@ -1,4 +1,4 @@
-//! Senders that have not everything at hand: fewer buffers than reads, and bytes that take their time.
+//! Tests senders with few buffers or slow storage.
 
 use std::time::Duration;
 
@@ -13,13 +13,13 @@ fn a_sender_with_few_buffers_is_read_at_its_pace() {
             (transfer.buffers, transfer.load) = (buffers, Duration::from_millis(load_ms));
             let outcome = transfer.run();
             assert!(outcome.complete, "{buffers} buffers, {load_ms} ms, loss {loss}: {outcome:#?}");
-            // What the line allows, and what the buffers do where each is used once in the time that it takes to fill and to send it.
+            // The upper bound is the line rate, or one piece for each buffer in the time to load and send it.
             let rate = 125e6;
             let piece = f64::from(1 << 20);
             let filled = buffers as f64 * piece / (load_ms as f64 * 1e-3 + piece / rate);
             let share = outcome.goodput() / f64::min(rate, filled);
             println!("{buffers:>2} buffers, {load_ms:>3} ms, loss {loss:>4}: {share:.2} of what can be");
-            // One buffer is empty while the end of its read travels, or is lost.
+            // A buffer is idle while its END is in flight or lost.
             let least = if buffers > 2 { 0.6 } else { 0.05 };
             assert!(share > least, "{buffers} buffers, {load_ms} ms, loss {loss}: {share:.2} of what can be");
         }
@@ -28,7 +28,7 @@ fn a_sender_with_few_buffers_is_read_at_its_pace() {
 
 #[test]
 fn a_read_whose_turn_is_long_in_coming_is_not_forgotten() {
-    // Sixty-four pieces at once take over fifty seconds: longer than a supplier keeps what it hears nothing of.
+    // The 64 pieces take over 50 s, which exceeds the sender's idle timeout.
     let mut transfer = Transfer::new(5, 64 << 20, 1_250_000, Duration::from_millis(20));
     transfer.datagram_max_bytes = 65_487;
     for loss in [0.0, 0.01] {

@@ -1,4 +1,4 @@
-//! The way changes while a transfer is under way.
+//! Tests changes of the network during a transfer.
 
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -9,7 +9,8 @@ use velo_simulation::transfer::{Outcome, Transfer, World};
 const RATE: u64 = 125_000_000;
 const MS: u64 = 1_000_000;
 
-/// A transfer that would take half a second, in which `change` is called after a tenth; and the largest datagram at the end.
+/// Runs a transfer and calls `change` after 100 ms. Returns the outcome, the final datagram size and the
+/// counters of both ends.
 fn changed(
     transfer: &Transfer,
     change: impl FnOnce(&mut World, [usize; 2]),
@@ -109,6 +110,6 @@ fn a_way_that_becomes_ten_times_slower_is_not_flooded() {
         }
     });
     complete(&outcome, &transfer);
-    // Three tenths of what is sent at most are thrown away.
+    // Retransmissions add at most 30 %.
     assert!(outcome.payload_bytes_sent < transfer.bytes / 10 * 13, "{outcome:?}");
 }

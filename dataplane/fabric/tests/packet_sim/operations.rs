@@ -1,4 +1,4 @@
-//! A peer that holds the keys and does what it likes.
+//! Tests arbitrary operations of an authenticated peer.
 
 use proptest::prelude::*;
 use velo_simulation::hostile_peer;

@@ -1,4 +1,4 @@
-//! Runs drawn by lot, a row for each share of loss.
+//! Runs random transfers for each loss rate.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Instant;
@@ -13,7 +13,7 @@ fn asked<T: std::str::FromStr>(name: &str) -> Option<T> {
     std::env::var(name).ok()?.parse().ok()
 }
 
-/// What is wrong with an outcome, if anything.
+/// Returns a description of the bug that an outcome shows, if any.
 fn fault(outcome: &Outcome, transfer: &Transfer) -> Option<String> {
     if let Some(wrong) = &outcome.wrong {
         return Some(wrong.clone());
@@ -79,7 +79,7 @@ fn every_transfer_ends_with_the_right_bytes_or_a_typed_error() {
                 faults.push(format!("VELO_SEED={seed} VELO_LOSS={loss}: {fault}"));
             }
         }
-        // An error is allowed where it is typed, but a protocol that gave up would have only those.
+        // Typed errors are allowed, but nearly all transfers must complete.
         assert!(complete * 100 >= done.len() * 98, "{complete} of {} at {loss}", done.len());
     }
     assert!(faults.is_empty(), "{faults:#?}");

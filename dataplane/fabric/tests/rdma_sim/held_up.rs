@@ -1,4 +1,4 @@
-//! A worker that is held up between looking at its clock and looking at its device.
+//! Tests a worker that is descheduled between reading its clock and polling its device.
 
 use std::collections::VecDeque;
 

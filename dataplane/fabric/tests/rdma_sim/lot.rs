@@ -1,4 +1,4 @@
-//! What a seed draws.
+//! A seeded random number generator.
 
 pub struct Lot(pub u64);
 
@@ -12,7 +12,7 @@ impl Lot {
         self.next() % of
     }
 
-    /// Once in so many times; never where that is 0.
+    /// Returns true with probability 1 / `of`, and never if `of` is 0.
     pub fn one_in(&mut self, of: u64) -> bool {
         of > 0 && self.below(of) == 0
     }

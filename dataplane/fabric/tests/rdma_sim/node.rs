@@ -1,4 +1,4 @@
-//! One end: a fabric over a fake device, what it serves, what it wants, and a model of what must come of that.
+//! One simulated node: its fabric, its data source, its reads, and a model of their expected results.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
@@ -13,11 +13,11 @@ use velo_simulation::rdma::{Device, Network};
 
 use crate::lot::Lot;
 
-/// What a read asks for at most.
+/// Maximum length of a read.
 const PIECE: u32 = 1_500;
 const BLOB: BlobId = BlobId::from_bytes([7; 32]);
 
-/// What a place of the blob contains.
+/// Returns the byte of the blob at `offset`.
 fn content(offset: u64) -> u8 {
     (offset.wrapping_mul(0x9e37_79b9_7f4a_7c15) >> 56) as u8
 }
@@ -26,17 +26,17 @@ fn len_of(piece: u64) -> u32 {
     1 + (piece as u32 * 131) % PIECE
 }
 
-/// What all shelves and the run have in common.
+/// State that all data sources share with the run.
 #[derive(Default)]
 pub struct Shelves {
     pub now_ns: AtomicU64,
-    /// What peers wait for.
+    /// Number of pending requests.
     pub waiting: AtomicU64,
-    /// How often memory was used that was lent.
+    /// Number of times that leased memory was reused.
     pub misused: AtomicU64,
 }
 
-/// Loads into the buffers of a pool that may be smaller than what is asked for, and looks whether they are lent.
+/// A data source with a small pool, which checks that no buffer is reused while it is leased.
 pub struct Shelf {
     pub pool: Pool,
     pub network: Network,
@@ -63,7 +63,7 @@ impl Supply for Shelf {
         while let Some((at, ask)) = self.waiting.front().copied()
             && at <= now
         {
-            // Whoever waits for a buffer is not refused for it.
+            // Without a free buffer, the request keeps waiting.
             let Some(mut buffer) = self.pool.take() else { break };
             let result = if self.lot.one_in(self.refuse_one_in) {
                 Err(Refusal::NotHere)
@@ -94,25 +94,25 @@ impl Supply for Shelf {
     fn sent(&mut self, _: NodeId, _: u64) {}
 }
 
-/// A node: a fabric, what it wants, and what it got.
+/// A fabric with its wanted and received pieces.
 pub struct Node {
     pub fabric: Rdma<Device>,
-    /// Where the bytes go.
+    /// The buffers for reads.
     pub pool: Pool,
     pub paths: Vec<PathId>,
     pub wanted: VecDeque<u64>,
-    /// Piece by read.
+    /// The piece of each outstanding read.
     outstanding: BTreeMap<(PathId, u64), u64>,
     cancelled: BTreeSet<(PathId, u64)>,
     done: BTreeSet<u64>,
-    /// Pieces that came by another way, as no path was left or too many tries failed.
+    /// Pieces that fell back to another fabric, because no path was left or too many attempts failed.
     pub elsewhere: u64,
     /// No path will be opened any more.
     pub elsewhere_now: bool,
     tries: BTreeMap<u64, u32>,
     next_tag: u64,
     pub cancel_one_in: u64,
-    /// Loans that the peer may have at once.
+    /// Maximum concurrent leases of the peer.
     pub loans_max: usize,
     pub closed: u64,
 }
@@ -137,7 +137,7 @@ impl Node {
         }
     }
 
-    /// Asks for what is wanted, as much as there is room for, and gives up some of what it has asked for.
+    /// Posts as many reads as possible, and sometimes cancels one.
     pub fn post(&mut self, lot: &mut Lot) -> Result<(), String> {
         while let Some(piece) = self.wanted.front().copied() {
             let tries = self.tries.get(&piece).copied().unwrap_or(0);
@@ -163,7 +163,7 @@ impl Node {
             self.wanted.pop_front();
             self.outstanding.insert((path, tag), piece);
         }
-        // Whatever has become of it by now.
+        // Cancel a read in any state.
         if !self.outstanding.is_empty() && lot.one_in(self.cancel_one_in) {
             let which = lot.below(self.outstanding.len() as u64) as usize;
             if let Some((path, tag)) = self.outstanding.keys().nth(which).copied() {
@@ -184,7 +184,7 @@ impl Node {
                 let piece = self.outstanding.remove(&(path, tag));
                 let piece = piece.ok_or_else(|| format!("read {tag} of path {path} ended twice"))?;
                 let cancelled = self.cancelled.remove(&(path, tag));
-                // One that had ended when it was cancelled has failed: what came was taken in by then.
+                // A cancelled read never succeeds, because earlier successes were already collected.
                 if if cancelled { result.is_ok() } else { result == Err(ReadError::Cancelled) } {
                     return Err(format!("cancelled: {cancelled}, and it ended with {result:?}"));
                 }
@@ -228,7 +228,7 @@ impl Node {
         self.done.len() as u64
     }
 
-    /// Where it is, for who finds that it hangs.
+    /// Describes the state, for the report of a hang.
     pub fn state(&self) -> String {
         format!(
             "{} wanted, {} asked for, {} paths of {}",

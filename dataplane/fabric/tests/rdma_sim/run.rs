@@ -19,7 +19,7 @@ const MS: u64 = 1_000_000;
 /// The stall timeout, and the longest that a run may take.
 const STALL: Duration = Duration::from_millis(500);
 const LIMIT_NS: u64 = 120_000 * MS;
-/// How far the clock of a host may be off: what `LEASE_MARGIN_PART` is made for.
+/// Clock drifts, up to the limit that `LEASE_MARGIN_PART` allows for.
 const DRIFT_PPM: [i64; 4] = [0, 100, 83_333, -83_333];
 
 #[derive(Debug, Default)]
@@ -35,7 +35,7 @@ struct World {
     shelves: Arc<Shelves>,
     nodes: [Node; 2],
     at: u64,
-    /// How long a worker may be held up between looking at its clock and looking at its device.
+    /// Maximum delay of a worker between reading its clock and polling its device.
     held_up_ns: u64,
     opened: PathId,
 }
@@ -86,7 +86,7 @@ pub fn run(seed: u64) -> Result<Outcome, String> {
     Ok(outcome)
 }
 
-/// A node with the faults that its seed draws, and the pool that it serves from.
+/// Returns a node with random faults, and the pool that it serves from.
 fn node(
     seed: u64,
     lot: &mut Lot,
@@ -172,7 +172,7 @@ impl World {
         self.shelves.now_ns.store(self.at, Ordering::Relaxed);
     }
 
-    /// Each node does all that there is to do now.
+    /// Polls each node until it is idle.
     fn turn(&mut self) -> Result<(), String> {
         let mut completions = Vec::new();
         for at in 0..self.nodes.len() {
@@ -201,7 +201,7 @@ impl World {
         }
     }
 
-    /// Goes to where something happens next.
+    /// Advances the time to the next event.
     fn go_on(&mut self) -> Result<(), String> {
         if self.at > LIMIT_NS {
             return Err(format!("it hangs: {:?}", self.nodes.each_ref().map(Node::state)));
@@ -211,7 +211,7 @@ impl World {
         });
         let next = deadlines.chain(self.network.next_event()).min();
         let mut ns = next.unwrap_or(self.at + MS).saturating_sub(self.at).max(1);
-        // What a shelf loads is there some time, too.
+        // Pending loads are not network events, so advance in small steps.
         if self.shelves.waiting.load(Ordering::Relaxed) > 0 {
             ns = ns.min(MS);
         }
@@ -219,7 +219,7 @@ impl World {
         Ok(())
     }
 
-    /// Closing gives everything back, whatever was lent.
+    /// Closes all paths, which must end all leases.
     fn close(&mut self) -> Result<(), String> {
         for node in &mut self.nodes {
             for path in 1..=self.opened {

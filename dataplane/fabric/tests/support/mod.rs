@@ -19,7 +19,7 @@ use velo_object::{BlobId, NodeId};
 pub const A: NodeId = NodeId::from_bytes([0xaa; 32]);
 pub const B: NodeId = NodeId::from_bytes([0xbb; 32]);
 
-/// Bytes that differ everywhere.
+/// Returns pseudo-random bytes.
 pub fn noise(seed: u64, len: usize) -> Vec<u8> {
     let mut state = seed.wrapping_mul(0x9e37_79b9_7f4a_7c15) | 1;
     let mut bytes = Vec::with_capacity(len + 8);
@@ -61,7 +61,7 @@ impl Source {
         self.blobs.lock()[blob].0.set_len(100 + len).unwrap();
     }
 
-    /// How many leases are out.
+    /// Returns the number of active leases.
     pub fn leases(&self) -> usize {
         Arc::strong_count(&self.leases) - 1
     }
@@ -166,7 +166,7 @@ pub fn handshake(
     (TlsKeys::take(ours).unwrap(), TlsKeys::take(theirs).unwrap())
 }
 
-/// How the streams of a test are protected.
+/// The protection of a test's streams.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Protection {
     Plain,
@@ -260,7 +260,7 @@ pub fn protect(
     (Some(a), Some(b))
 }
 
-/// The read with this tag, as it ended.
+/// Returns the data and result of the completed read with this tag.
 pub fn ended(done: &[Completion], wanted: u64) -> Option<(&[u8], Result<u32, velo_fabric::ReadError>)> {
     done.iter().find_map(|completion| match completion {
         Completion::Read { tag, buffer, result, .. } if *tag == wanted => Some((buffer.as_ref(), *result)),

@@ -23,7 +23,7 @@ use velo_simulation::namespaces::{DEVICE, End, link_or_skip, skip};
 const PORT: u16 = 4800;
 const PATIENCE: Duration = Duration::from_secs(20);
 
-/// Where a test finds its child's orders.
+/// The environment variable with the arguments of the child process.
 const CHILD: &str = "VELO_TEST_XDP_CHILD";
 
 fn address(end: &End, six: bool) -> SocketAddr {
@@ -41,7 +41,7 @@ fn open(end: &End, local: SocketAddr) -> Result<Ether<Xdp>, XdpError> {
     })
 }
 
-/// Whether this kernel has AF_XDP at all. What it refuses then is not missing, but asked for wrongly.
+/// Whether the kernel supports AF_XDP. If so, an "unsupported" error is a bug.
 fn kernel_has_af_xdp(end: &End) -> bool {
     let made = end.run(|| rustix::net::socket(AddressFamily::XDP, SocketType::RAW, None).map(drop));
     made != Err(rustix::io::Errno::AFNOSUPPORT) && !end.run(|| outlook(DEVICE).unwrap()).too_old
@@ -75,7 +75,7 @@ fn receive(port: &mut impl Port, each: &mut dyn FnMut(SocketAddr, &[u8], Ecn)) -
     port.rx_burst(&mut |arrival| each(arrival.from, arrival.datagram, arrival.ecn)).unwrap()
 }
 
-/// Sends until something of it has arrived: the first are lost while the neighbour is asked for.
+/// Sends until a datagram arrives. The first ones are dropped during address resolution.
 fn acquaint(a: &mut impl Port, b: &mut impl Port) {
     let began = Instant::now();
     let mut heard = false;
@@ -88,7 +88,7 @@ fn acquaint(a: &mut impl Port, b: &mut impl Port) {
     while receive(b, &mut |_, _, _| {}) > 0 {}
 }
 
-/// Every length from `lengths`, one after the other and several at once, each with bytes that its length decides.
+/// Asserts that a datagram of each length arrives intact.
 fn every_length_arrives(a: &mut impl Port, b: &mut impl Port, lengths: Vec<usize>) {
     let noise = support::noise(5, 2 * DATAGRAM_MAX_BYTES);
     let datagram = |len: usize| noise[len / 2..][..len].to_vec();
@@ -126,7 +126,7 @@ fn frames_of_every_length_and_family_go_through() {
         let mut b = open(&link.b, to_b).unwrap();
         let longest = a.caps().datagram_max_bytes;
         let headers = if six { 48 } else { 28 };
-        // What the kernel is expected to take, by its release.
+        // The expected frame size depends on the kernel version.
         let outlook = link.a.run(|| outlook(DEVICE).unwrap());
         let frame = outlook.shortened_to.unwrap_or(65_536).min(mtu as usize + 14);
         assert_eq!(longest, (frame - 14 - headers).min(DATAGRAM_MAX_BYTES));
@@ -266,7 +266,7 @@ fn a_flood_from_another_thread_leaves_everything_in_its_place() {
         }
     });
     assert!(heard > 1000, "only {heard} of {FRAMES} arrived");
-    // Every chunk is back where it can be filled.
+    // All chunks are back in the fill ring.
     acquaint(&mut b, &mut a);
     acquaint(&mut a, &mut b);
 }
@@ -347,7 +347,7 @@ fn a_place_that_is_taken_is_named() {
     assert!(matches!(open(&link.a, local), Err(XdpError::Down { .. })));
 }
 
-/// Not a test of its own: what [`a_worker_that_is_killed_leaves_nothing_behind`] starts, and kills.
+/// The child process that other tests start. It does nothing on its own.
 #[test]
 fn child() {
     let Ok(orders) = std::env::var(CHILD) else { return };
@@ -404,7 +404,7 @@ fn a_worker_that_is_killed_leaves_nothing_behind() {
         assert_eq!(reader.join().unwrap().unwrap().unwrap(), "child: busy");
         child.kill().unwrap();
         child.wait().unwrap();
-        // What was the worker's is the kernel's again.
+        // The kernel receives the port's traffic again.
         let socket = link.a.run(|| UdpSocket::bind(to_a).unwrap());
         socket.set_read_timeout(Some(Duration::from_millis(10))).unwrap();
         let began = Instant::now();

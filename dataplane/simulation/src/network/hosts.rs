@@ -29,9 +29,9 @@ impl Host {
 /// A datagram that arrives. It stays in the network's memory until the next call.
 #[derive(Debug)]
 pub struct Delivery<'a> {
-    /// When it arrives.
+    /// The arrival time.
     pub at: Timestamp,
-    /// At which host.
+    /// The receiving host.
     pub to: Host,
     /// The datagram.
     pub arrival: Arrival<'a>,
@@ -44,7 +44,7 @@ struct HostState {
     down: LinkId,
 }
 
-/// How far a datagram has come.
+/// The position of a datagram on its route.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Stage {
     /// It reaches the receiver's down link next.
@@ -53,7 +53,7 @@ enum Stage {
     End,
 }
 
-/// Something that reaches the next stage.
+/// A packet that reaches its next stage.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum Event {
     /// The first packet on a link.
@@ -167,7 +167,7 @@ impl Network {
         self.links[link.0 as usize].counters
     }
 
-    /// How many datagrams went to addresses that no host has.
+    /// Returns the number of datagrams to unknown addresses.
     pub fn unroutable(&self) -> u64 {
         self.unroutable
     }
@@ -192,7 +192,7 @@ impl Network {
         self.now
     }
 
-    /// How many datagrams are in flight.
+    /// Returns the number of datagrams in flight.
     pub fn in_flight(&self) -> usize {
         self.in_flight
     }

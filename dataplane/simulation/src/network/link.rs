@@ -8,7 +8,7 @@ use velo_fabric::packet::protocol::Timestamp;
 
 use crate::random::Random;
 
-/// How datagrams of a link overtake each other.
+/// The reordering on a link.
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub struct Reordering {
     /// The fraction of datagrams that are held back.
@@ -32,7 +32,7 @@ pub struct Link {
     pub loss: f64,
     /// The probability that a datagram arrives twice.
     pub duplication: f64,
-    /// How datagrams are reordered.
+    /// The reordering, if any.
     pub reordering: Option<Reordering>,
     /// The probability that one to three bits are flipped.
     pub corruption: f64,
@@ -88,7 +88,7 @@ pub struct LinkCounters {
     pub queue_max_bytes: u64,
 }
 
-/// What happens to a datagram.
+/// The outcome for a datagram.
 pub(super) enum Fate {
     Dropped,
     Arrives { at: Timestamp, held_back: bool, corrupted: bool, again_at: Option<Timestamp> },

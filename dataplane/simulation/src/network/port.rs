@@ -15,7 +15,7 @@ use super::hosts::{Host, Network};
 
 const BURST: usize = 64;
 
-/// What advances the time of a network with ports.
+/// The time source of a network with ports.
 #[derive(Debug, Clone, Copy)]
 pub enum Clock {
     /// The caller, by [`SimulatedPort::advance`].

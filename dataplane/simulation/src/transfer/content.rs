@@ -6,7 +6,7 @@ use bytes::Bytes;
 use velo_fabric::pool::BUFFER_BYTES;
 use velo_object::BlobId;
 
-/// What a piece contains, by its number. There are a few different pieces, so that a test notices one in the wrong place.
+/// Returns the content of a piece. There are several different pieces, so that tests detect a misplaced one.
 pub(super) fn piece(number: u64) -> &'static Bytes {
     static PIECES: OnceLock<Vec<Bytes>> = OnceLock::new();
     let pieces = PIECES.get_or_init(|| {

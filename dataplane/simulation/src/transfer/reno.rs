@@ -29,7 +29,7 @@ pub struct RenoOutcome {
     pub bytes: u64,
     /// Bytes per second since its start.
     pub rate: f64,
-    /// How many losses it detected.
+    /// Number of detected losses.
     pub losses: u64,
 }
 

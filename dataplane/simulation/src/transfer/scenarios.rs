@@ -17,7 +17,7 @@ pub struct Setting {
     pub rate_bytes_per_s: u64,
     /// The round trip of the empty network.
     pub rtt: Duration,
-    /// How much is transferred.
+    /// The size of the transfer.
     pub bytes: u64,
     /// The largest datagram.
     pub datagram_max_bytes: usize,
@@ -82,7 +82,7 @@ pub struct TwoFlows {
     pub rtt: Duration,
     /// When the second flow begins.
     pub later: Duration,
-    /// How long the rates are measured. A third of this time passes before, so that the flows can settle.
+    /// The duration of the measurement. A warm-up of a third of this time precedes it.
     pub span: Duration,
 }
 

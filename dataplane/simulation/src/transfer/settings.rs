@@ -12,15 +12,15 @@ use crate::network::Link;
 pub struct Transfer {
     /// All random decisions follow from it.
     pub seed: u64,
-    /// How many senders there are.
+    /// Number of senders.
     pub senders: usize,
-    /// How many bytes each sends.
+    /// Bytes from each sender.
     pub bytes: u64,
-    /// How many reads the receiver keeps outstanding at each sender.
+    /// Outstanding reads at each sender.
     pub reads: usize,
-    /// How many reads a sender can answer at the same time. The others wait until one has ended.
+    /// Number of reads that a sender can serve concurrently. Further ones wait.
     pub buffers: usize,
-    /// How long a sender takes to load the bytes of a read.
+    /// Time that a sender needs to load a read.
     pub load: Duration,
     /// The links of each sender, in both directions.
     pub sender: Link,
@@ -32,13 +32,13 @@ pub struct Transfer {
     pub datagram_max_bytes: usize,
     /// Whether the receiver knows the rate of its line.
     pub paced: bool,
-    /// How frames are protected.
+    /// The protection of frames.
     pub protection: Protection,
-    /// The most bytes that a path may have granted.
+    /// Maximum congestion window.
     pub window_max_bytes: u64,
-    /// How long a path may receive nothing.
+    /// The stall timeout of paths.
     pub stall_timeout: Duration,
-    /// The queue that congestion control accepts.
+    /// The target queueing delay.
     pub queue_target: Duration,
     /// The virtual time after which the run is given up.
     pub limit: Duration,

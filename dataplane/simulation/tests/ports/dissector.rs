@@ -1,4 +1,4 @@
-//! What a capture says to Wireshark: `deploy/velo.lua` finds every frame and names every field.
+//! Tests captures with Wireshark: `deploy/velo.lua` must recognise every frame and field.
 
 use std::collections::BTreeSet;
 use std::fs::File;
@@ -68,7 +68,7 @@ fn frames(protection: Protection) -> [Vec<u8>; 4] {
     [first, second, third, frame(fourth, &space)]
 }
 
-/// Whether there is a tshark; says so if not.
+/// Whether tshark is installed. Reports a skip otherwise.
 fn has_tshark() -> bool {
     let found = Command::new("tshark").arg("--version").stdout(Stdio::null()).stderr(Stdio::null()).status();
     if found.is_ok_and(|status| status.success()) {
@@ -84,7 +84,7 @@ fn has_tshark() -> bool {
     false
 }
 
-/// What tshark prints for these fields, a line for each packet and a tab between fields.
+/// Returns the values of `fields` that tshark prints for each packet.
 fn tshark(capture: &Path, fields: &[&str]) -> Vec<Vec<String>> {
     let script = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../deploy/velo.lua");
     let mut command = Command::new("tshark");
@@ -233,7 +233,7 @@ fn every_field_of_plain_frames_is_shown() {
             ]),
         ];
         assert_eq!(shown, expected);
-        // The headers that were made up are good ones.
+        // The synthetic IP and UDP headers are valid.
         let about = ["udp.checksum.status", "udp.length", "_ws.malformed", "frame.time_epoch"];
         for (i, (cells, frame)) in tshark(&file, &about).iter().zip(&frames).enumerate() {
             assert_eq!(cells[..3], row(&["1", &(frame.len() + 8).to_string(), ""]));
@@ -263,7 +263,7 @@ fn of_sealed_frames_only_what_is_in_the_clear_is_shown() {
     assert_eq!(shown, ["1 1 1 1001   ", "2 1 2    ", "3 1 3    ", "4 1 4    "]);
 }
 
-/// Other traffic on the same network is left to others.
+/// The dissector ignores other traffic.
 #[test]
 fn what_is_no_frame_is_not_taken_for_one() {
     if !has_tshark() {
@@ -283,7 +283,7 @@ fn what_is_no_frame_is_not_taken_for_one() {
     assert!(shown.iter().all(|cells| cells[0].is_empty() && !cells[1].is_empty()), "{shown:?}");
 }
 
-/// Both directions of a port, as they passed: also what the receiver has decrypted where it lay.
+/// The capture has the original bytes, even if the receiver decrypts them in place.
 #[test]
 fn a_port_is_captured_both_ways() {
     let folder = tempfile::tempdir().unwrap();
@@ -321,7 +321,7 @@ fn a_port_is_captured_both_ways() {
     assert!(near.error().is_none());
     drop(near);
     let bytes = std::fs::read(&path).unwrap();
-    // File, and for each of the two its record, IP and UDP before the datagram.
+    // One file header, and a record, IP and UDP header for each datagram.
     assert_eq!(bytes.len(), 24 + 2 * (16 + 28) + data.len() + control.len());
     assert!(bytes.ends_with(&control) && bytes[24 + 44..].starts_with(&data));
     if has_tshark() {

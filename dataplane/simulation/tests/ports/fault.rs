@@ -1,4 +1,4 @@
-//! A port with faults, around a network without any.
+//! Tests fault injection on a network that has no faults of its own.
 
 use std::time::{Duration, Instant};
 
@@ -10,7 +10,7 @@ use crate::{address, write};
 
 const COUNT: u32 = 5_000;
 
-/// Two ports with nothing between them.
+/// Returns two directly connected ports.
 fn wire() -> (SimulatedPort, SimulatedPort) {
     let mut network = Network::new(1, 1_500);
     let links: Vec<_> = (0..4).map(|_| network.add_link(Link::new(1 << 50, 0))).collect();
@@ -43,11 +43,11 @@ fn run(a: &mut impl Port, b: &mut impl Port) -> Vec<(u32, Vec<u8>)> {
                 assert_eq!(arrival.from, address(1));
                 let datagram = arrival.datagram.to_vec();
                 arrived.push((u32::from_le_bytes(datagram[..4].try_into().unwrap()), datagram));
-                // As a receiver does that decrypts in place.
+                // Simulate decryption in place.
                 arrival.datagram.fill(0);
             })
             .unwrap();
-        // Nothing is held any more when both could sleep.
+        // If both ports allow sleeping, no datagram is delayed any more.
         if work > 0 || !a.arm().unwrap() || !b.arm().unwrap() {
             quiet_since = None;
         } else if quiet_since.get_or_insert(Instant::now()).elapsed() > Duration::from_millis(5) {
@@ -118,7 +118,7 @@ fn no_more_overtake_a_datagram_than_may_and_none_stays_behind() {
         let overtaken =
             |place: usize| numbers[..place].iter().filter(|other| **other > numbers[place]).count();
         let most = (0..numbers.len()).map(overtaken).max().unwrap_or_default();
-        // One that comes through late lets another pass that was held as long.
+        // Delayed datagrams can also overtake each other.
         assert!((8..=32).contains(&most), "{most}");
         numbers.sort_unstable();
         assert!(numbers.into_iter().eq(0..COUNT));

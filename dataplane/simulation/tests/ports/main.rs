@@ -1,4 +1,4 @@
-//! Ports for tests and for looking closely: the simulated network, the faults, the captures.
+//! Tests of the simulated network, of fault injection and of captures.
 
 mod dissector;
 mod fault;

@@ -1,4 +1,4 @@
-//! The network in virtual time does what its links say, exactly where that is exact, and the same again from the same seed.
+//! Tests that the simulated network follows its link parameters and is deterministic.
 
 use velo_fabric::packet::port::{Ecn, Port};
 use velo_fabric::packet::protocol::Timestamp;
@@ -8,7 +8,7 @@ use crate::{address, write};
 
 const MS: u64 = 1_000_000;
 
-/// Two hosts; what the first sends goes through `link`, and then through one that only takes its time.
+/// Returns two hosts. The first sends through `link`, and all other links are ideal.
 fn network(seed: u64, link: Link) -> (Network, LinkId, Host, Host) {
     let mut network = Network::new(seed, 9_000);
     let up = network.add_link(link);
@@ -133,7 +133,7 @@ fn lots_fall_as_often_as_they_should() {
     let damaged = |(_, number, bytes): &&(u64, u32, Vec<u8>)| {
         let good = number.to_le_bytes().into_iter().chain([0x55; 96]);
         let flipped: u32 = bytes.iter().zip(good).map(|(a, b)| (a ^ b).count_ones()).sum();
-        // What was damaged within its number differs by whatever it was.
+        // If the number itself was damaged, the expected bytes are unknown.
         assert!(flipped <= 3 || *number >= 20_000, "{flipped} bits");
         flipped > 0
     };
@@ -174,7 +174,6 @@ fn the_same_seed_gives_the_same_network() {
     assert_ne!(run(5), run(6));
 }
 
-/// Two that send to one: they share its down link.
 #[test]
 fn many_senders_share_the_receivers_link() {
     let mut network = Network::new(1, 1_500);
@@ -254,7 +253,7 @@ fn ports_of_a_network_in_real_time_need_nobody_to_move_it() {
     }
 }
 
-/// A port pushes back where its link is full, and loses nothing.
+/// A port applies backpressure when its link is full.
 #[test]
 fn a_port_without_room_takes_nothing() {
     let (network, up, ..) = network(1, Link { queue_bytes: 50_000, ..Link::new(1_000_000, 0) });

@@ -1,4 +1,5 @@
-//! Ports: ways to move datagrams in bursts, behind one trait. A port knows nothing of the protocol above UDP.
+//! The [`Port`] trait for sending and receiving datagrams in bursts, and its implementations. A port is
+//! independent of the protocol above UDP.
 
 use std::io;
 use std::net::SocketAddr;
@@ -14,155 +15,163 @@ pub mod xdp;
 /// Explicit congestion notification (RFC 3168) of one datagram.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub enum Ecn {
-    /// The sender does not take part.
+    /// The sender does not support ECN (Not-ECT).
     #[default]
     NotCapable,
-    /// It does, and no congestion was met.
+    /// The sender supports ECN, and the datagram is not marked (ECT).
     Capable,
-    /// Congestion was met.
+    /// Congestion experienced (CE).
     Congested,
 }
 
-/// A datagram that has arrived; lies in the port's memory until the call returns.
+/// A received datagram. It borrows the port's memory until the callback returns.
 #[derive(Debug)]
 pub struct Arrival<'a> {
-    /// Where it came from.
+    /// The source address.
     pub from: SocketAddr,
-    /// Its bytes; the receiver may decrypt them where they lie.
+    /// The bytes, which the receiver may decrypt in place.
     pub datagram: &'a mut [u8],
-    /// Congestion on its way.
+    /// The ECN mark.
     pub ecn: Ecn,
 }
 
 /// A datagram that has been written into the port's memory.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Departure {
-    /// Where it goes.
+    /// The destination address.
     pub to: SocketAddr,
     /// Its length.
     pub len: usize,
     /// Whether the network may mark it instead of dropping it.
     pub ecn: Ecn,
-    /// Whether it is a probe of the path's MTU: never fragmented, and what carries it need not be lossless.
+    /// Whether this is a path MTU probe, which is never fragmented and may be dropped even by a lossless
+    /// port.
     pub probe: bool,
 }
 
-/// The ends of some datagrams, which their maker has not written but only named. They lie one after the other.
+/// A reference to the contiguous payloads of consecutive datagrams, which a port sends without copying them
+/// (gather I/O).
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Tail {
-    /// What they are part of, as whoever made the datagrams counts.
+    /// Identifies the buffer. Opaque to the port.
     pub of: u64,
-    /// Where in that the first begins.
+    /// Offset of the first payload within the buffer.
     pub offset: u32,
-    /// How many bytes they have together.
+    /// Total length of the payloads.
     pub len: u32,
-    /// How many of them are each datagram's, but the last one's, which may have fewer.
+    /// Length of each payload. The last one may be shorter.
     pub each: u32,
 }
 
 impl Tail {
-    /// How many datagrams end with it.
+    /// Returns the number of datagrams.
     pub fn datagrams(&self) -> usize {
         self.len.div_ceil(self.each) as usize
     }
 }
 
-/// Datagrams for a port that takes their ends from where they lie.
+/// Produces datagrams for a port that supports gather I/O.
 pub trait Departures {
-    /// Writes the next datagram to the beginning of `space`, but for the tail, if it has one: its length counts that. Where the tail is
-    /// that of several, at most `most`, they stand one behind the other, each with room for its own; all but the last have the length that
-    /// is returned.
+    /// Writes the next datagram to the start of `space`.
+    ///
+    /// If a [`Tail`] is returned, only headers are written, for up to `max` consecutive datagrams, each
+    /// followed by a gap for its payload. The returned length includes the payload, and applies to all
+    /// datagrams but the last.
     fn next(&mut self, space: &mut [u8], most: usize) -> Option<(Departure, Option<Tail>)>;
 
-    /// The bytes of a tail that [`next`](Self::next) has given.
+    /// Resolves a payload reference that [`next`](Self::next) returned.
     fn tail(&self, tail: &Tail) -> &[u8];
 }
 
-/// Where the payloads of the datagrams that are expected next belong.
+/// The final destination of the next expected payloads, into which a port can receive directly (scatter I/O).
 #[derive(Debug)]
 pub struct Landing<'a> {
-    /// How many bytes of each datagram come before its payload.
+    /// Length of the header before each payload.
     pub head_bytes: usize,
-    /// How long each payload is, but the last, which may be shorter.
+    /// Length of each payload. The last one may be shorter.
     pub payload_bytes: usize,
-    /// One after the other. Anything may be written here: it counts for nothing until the right datagram has arrived.
+    /// Memory for consecutive payloads. The port may write anything here, because the bytes only count once
+    /// the expected datagram has arrived.
     pub space: &'a mut [u8],
 }
 
-/// Whoever takes datagrams, and may know where the next ones' payloads belong.
+/// Consumes received datagrams, and may predict the destination of the next payloads.
 pub trait Arrivals {
-    /// Where that is. Stays the same until something has arrived.
+    /// Returns the predicted destination. It does not change until a datagram is delivered.
     fn landing(&mut self) -> Option<Landing<'_>>;
 
-    /// Whether a datagram that begins with `head`, and is no longer than the `nth` expected one, is that.
+    /// Whether `head` is the header of the `nth` expected datagram. The caller checks that the datagram is
+    /// not too long.
     fn is_expected(&self, nth: usize, head: &[u8]) -> bool;
 
-    /// Datagrams back to back, each `each` bytes long but the last, which may be shorter. The first `landed` are the expected ones, and their
-    /// payloads are where they belong: here is only room for them.
+    /// Delivers consecutive datagrams of `stride` bytes, of which the last may be shorter. The payloads of
+    /// the first `scattered` datagrams are already at their destination, and left gaps in the buffer.
     fn arrive(&mut self, arrival: Arrival<'_>, each: usize, landed: usize);
 }
 
-/// What a port can do. Does not change.
+/// The constant capabilities of a port.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct PortCaps {
-    /// The largest datagram that it carries, without the headers of IP and UDP.
+    /// Maximum datagram size, without IP and UDP headers.
     pub datagram_max_bytes: usize,
-    /// Whether nothing is lost between two such ports (a ring that pushes back).
+    /// Whether the port applies backpressure instead of dropping datagrams.
     pub lossless: bool,
-    /// The rate of its link in bytes per second, where it is known.
+    /// The link speed, if known.
     pub line_rate_bytes_per_s: Option<u64>,
-    /// Whether [`Port::tx_gather`] spares a copy.
+    /// Whether [`Port::tx_gather`] avoids a copy.
     pub gathers: bool,
-    /// Whether the protocol's checksum of payloads can be spared: the network's own covers all that it carries, written when a datagram leaves
-    /// and checked before one is handed on, or there is no network but memory that both ends share.
+    /// Whether the protocol can omit its payload checksum, because the port checksums all datagrams end to
+    /// end or uses shared memory.
     pub checksums: bool,
     /// Whether a descriptor becomes readable after [`Port::arm`]; otherwise it must be polled.
     pub wakes: bool,
 }
 
 counters! {
-    /// Plain counters of one port; they only grow.
+    /// Monotonic counters of one port.
     PortCounters {
         /// Datagrams received.
         rx_datagrams,
-        /// Their bytes.
+        /// Bytes received.
         rx_bytes,
-        /// Datagrams handed on.
+        /// Datagrams sent.
         tx_datagrams,
-        /// Their bytes.
+        /// Bytes sent.
         tx_bytes,
-        /// Datagrams that this host threw away on arrival: malformed, not ours, or no room.
+        /// Received datagrams that were dropped: malformed, misaddressed, or without a free buffer.
         rx_dropped,
-        /// Datagrams that could not be handed on: no route, no neighbour, or refused by the device.
+        /// Datagrams that could not be sent: no route, no neighbour, or refused by the device.
         tx_dropped,
-        /// Times that there was no room to send.
+        /// Times that the send queue was full.
         tx_full,
-        /// Times that the kernel refused to cut a message into datagrams, which then went one by one.
+        /// Times that the kernel refused GSO, so that the datagrams were sent individually.
         gso_refused,
         /// System calls.
         calls,
     }
 }
 
-/// One queue of a device or one socket, owned by one worker. No call blocks or, after the first turns, allocates.
+/// One queue of a device or one socket, owned by one worker. No method blocks, and none allocates after
+/// warm-up.
 pub trait Port: Send {
     /// Its name in logs and metrics: `udp`, `xdp`, `dpdk`.
     fn name(&self) -> &'static str;
 
-    /// What it can do.
+    /// Returns the capabilities.
     fn caps(&self) -> PortCaps;
 
     /// The address that peers send to.
     fn local(&self) -> SocketAddr;
 
-    /// Hands what has arrived, at most one burst of the port's own bounded size, to `each`. Returns how many datagrams it took
-    /// from the device, those that it dropped among them: 0 where there was nothing.
+    /// Passes at most one burst of received datagrams to the callback. Returns the number taken from the
+    /// device, including dropped ones.
     ///
     /// # Errors
-    /// Only where the port is of no further use (its device is gone).
+    /// Fails only if the port is permanently unusable, for example because its device was removed.
     fn rx_burst(&mut self, each: &mut dyn FnMut(Arrival<'_>)) -> io::Result<usize>;
 
-    /// As [`rx_burst`](Self::rx_burst), for whoever knows where payloads belong: a port that can receives them there.
+    /// Like [`rx_burst`](Self::rx_burst), but receives payloads directly at their destination if the port
+    /// supports that.
     ///
     /// # Errors
     /// As [`rx_burst`](Self::rx_burst).
@@ -173,15 +182,18 @@ pub trait Port: Send {
         })
     }
 
-    /// Lends `fill` one space after the other, each at least [`PortCaps::datagram_max_bytes`] long, until it returns `None`, the port
-    /// has no room, or a burst of the port's own bounded size is full; then hands what was written to the device, in order. `fill` is
-    /// only called where what it writes can be handed on (or, failing that, is counted as dropped). Returns how many datagrams.
+    /// Sends one burst in order, and returns the number of datagrams.
+    ///
+    /// Calls `fill` with buffers of at least [`PortCaps::datagram_max_bytes`] until it returns `None`, or
+    /// until the port or the burst is full. Every datagram that `fill` writes is either sent or counted as
+    /// dropped.
     ///
     /// # Errors
-    /// As [`rx_burst`](Self::rx_burst). A single datagram that cannot be sent is counted and forgotten.
+    /// As for [`rx_burst`](Self::rx_burst). A single datagram that cannot be sent is only counted.
     fn tx_burst(&mut self, fill: &mut dyn FnMut(&mut [u8]) -> Option<Departure>) -> io::Result<usize>;
 
-    /// As [`tx_burst`](Self::tx_burst), for datagrams with tails: nothing of a tail is needed any more when it returns.
+    /// Like [`tx_burst`](Self::tx_burst), but takes payloads by reference. The port keeps no reference after
+    /// it returns.
     ///
     /// # Errors
     /// As [`rx_burst`](Self::rx_burst).
@@ -196,16 +208,16 @@ pub trait Port: Send {
         })
     }
 
-    /// Asks that [`descriptor`](Self::descriptor) become readable when something arrives or (where the last `tx_burst` found no room)
-    /// there is room. Returns false where something is there already: then poll again instead of sleeping.
+    /// Enables wake-ups through [`descriptor`](Self::descriptor) for received datagrams, and for free space
+    /// if the last `tx_burst` found none. Returns false if the caller must poll again instead of sleeping.
     ///
     /// # Errors
     /// As [`rx_burst`](Self::rx_burst).
     fn arm(&mut self) -> io::Result<bool>;
 
-    /// What to sleep on after [`arm`](Self::arm).
+    /// Returns the descriptor to wait on after [`arm`](Self::arm).
     fn descriptor(&self) -> Option<BorrowedFd<'_>>;
 
-    /// What has happened so far.
+    /// Returns a snapshot of the counters.
     fn counters(&self) -> PortCounters;
 }

@@ -7,20 +7,21 @@
 
 use super::rtt::RoundTrip;
 
-/// Rounds between two in which the window is a quarter, so that every flow sees the path empty now and then.
+/// Rounds between two drains. A drain reduces the window to a quarter, so that every flow can measure the RTT
+/// of the empty path.
 const DRAIN_ROUNDS: u32 = 64;
-/// How many spans of [`LOSS_PACKETS`] the usual loss is the least of.
+/// Number of measurement spans from which the baseline loss is computed.
 const LOSS_SPANS: usize = 8;
-/// Packets over which loss is measured, at least.
+/// Minimum packets in a span of loss measurement.
 const LOSS_PACKETS: u64 = 256;
-/// A round of fewer packets is continued in the next.
+/// A round is extended until it has this many packets.
 const ROUND_PACKETS: u64 = 8;
-/// From this round trip on grants are spread over it.
+/// Minimum RTT at which grants are paced.
 const PACED_RTT_NS: u64 = 1_000_000;
 /// Fractions are in 1/1024.
 const ONE: u64 = 1_024;
 
-/// What the round has brought so far.
+/// Measurements of the current round.
 #[derive(Debug, Clone, Copy)]
 struct Round {
     /// The first grant of the next round.
@@ -30,18 +31,18 @@ struct Round {
     packets: u64,
     marked: u64,
     shortest: u64,
-    /// Whether the window held a grant back.
+    /// Whether the window delayed a grant.
     limited: bool,
 }
 
 /// The window of one path.
 #[derive(Debug)]
 pub(super) struct Congestion {
-    /// Windows do not change.
+    /// Whether congestion control is disabled.
     fixed: bool,
     window: u64,
     most: u64,
-    /// The size of segments: the window is never less than two.
+    /// The segment size. The window is at least two segments.
     segment: u64,
     queue_target: u64,
     slow_start: bool,
@@ -55,16 +56,16 @@ pub(super) struct Congestion {
     /// Share of lost packets of the last spans.
     losses: [u64; LOSS_SPANS],
     spans: usize,
-    /// Rounds since the last cut, and since the last drain.
+    /// Rounds of growth since the last reduction, and rounds since the last drain.
     calm: u32,
     undrained: u32,
-    /// The window from before a drain.
+    /// The window to restore after the current drain.
     draining: Option<u64>,
     cuts: u64,
 }
 
 impl Congestion {
-    /// `first` is the window to begin with.
+    /// `first` is the initial window.
     pub(super) fn new(fixed: bool, first: u64, most: u64, queue_target_ns: u64) -> Self {
         Self {
             fixed,
@@ -99,8 +100,8 @@ impl Congestion {
         self.window
     }
 
-    /// The rate at which to grant: so that the window is spread over the round trip, and can still grow. In bytes per second; `None` where
-    /// the round trip is too short to be worth a timer.
+    /// Returns the pacing rate in bytes per second, which spreads the window over the RTT with a margin for
+    /// growth. Returns `None` if the RTT is too short to justify a timer.
     pub(super) fn pace(&self, rtt: &RoundTrip) -> Option<u64> {
         if self.fixed || rtt.smoothed() < PACED_RTT_NS {
             return None;
@@ -114,7 +115,7 @@ impl Congestion {
         self.rate
     }
 
-    /// How often it was cut.
+    /// Returns the number of window reductions.
     pub(super) fn cuts(&self) -> u64 {
         self.cuts
     }
@@ -124,20 +125,21 @@ impl Congestion {
         self.window = self.window.max(2 * bytes);
     }
 
-    /// The window held a grant back.
+    /// Records that the window delayed a grant.
     pub(super) fn hold_back(&mut self) {
         self.round.limited = true;
     }
 
-    /// The window opens to `bytes`, where it has not been steered yet.
+    /// Raises the initial window to `bytes`. Has no effect after the first round.
     pub(super) fn open(&mut self, bytes: u64) {
         if self.slow_start && !self.fixed && self.rate == 0 {
             self.window = self.window.max(bytes).min(self.most);
         }
     }
 
-    /// Data have arrived by the grant `credit`; the next grant will have number `next`. Returns whether that ended a round.
-    #[expect(clippy::too_many_arguments, reason = "each is another fact of one packet")]
+    /// Records a packet for the grant `credit`. `next` is the number of the next grant. Returns whether the
+    /// round ended.
+    #[expect(clippy::too_many_arguments, reason = "they are independent properties of one packet")]
     pub(super) fn arrived(
         &mut self,
         now: u64,
@@ -167,7 +169,7 @@ impl Congestion {
         if (credit.wrapping_sub(self.round.end) as i32) < 0 {
             return false;
         }
-        // One packet that had to wait says nothing of the way.
+        // A few delayed packets are no evidence of congestion.
         if self.round.packets < ROUND_PACKETS {
             self.round.end = next;
             return true;
@@ -176,17 +178,18 @@ impl Congestion {
         true
     }
 
-    /// Whether the window is what holds the supplier back. What comes is no measure of the way where it, or what it sends through, is slower.
+    /// Whether the window limits the throughput. If the sender is the bottleneck, arrivals do not measure the
+    /// path's capacity.
     fn is_used(&self, rtt: &RoundTrip) -> bool {
         self.rate == 0 || self.window <= 4 * self.carried(rtt.smoothed()).max(4 * self.segment)
     }
 
-    /// A segment was lost on its way.
+    /// Records `count` lost segments.
     pub(super) fn lost(&mut self, count: u64) {
         self.lost_in_span += count;
     }
 
-    /// Nothing has come through for longer than the tail timer waits.
+    /// Halves the window after repeated timeouts without progress.
     pub(super) fn silence(&mut self) {
         if !self.fixed {
             self.window = (self.window / 2).max(16 * self.segment).min(self.window);
@@ -194,7 +197,7 @@ impl Congestion {
         }
     }
 
-    /// The path has moved: begins again from a small window.
+    /// Restarts slow start after the peer's address has changed.
     pub(super) fn restart(&mut self, first: u64) {
         let (segment, end) = (self.segment, self.round.end);
         *self = Self::new(self.fixed, first, self.most, self.queue_target);
@@ -202,9 +205,9 @@ impl Congestion {
         self.set_segment(segment);
     }
 
-    /// The queue that may stand, for a window like this.
+    /// Returns the target queueing delay for the current window.
     fn target(&self, shortest: u64) -> u64 {
-        // The square root of 10 Gbit/s / rate, between a half and sixteen; the rate is the window's over the shortest round trip.
+        // Scale by sqrt(10 Gbit/s / rate), clamped to 0.5..=16, with rate = window / minimum RTT.
         let rate = u128::from(self.window) * 1_000_000_000 / u128::from(shortest.max(1));
         let share = (1_250_000_000u128 * u128::from(ONE * ONE) / rate.max(1)).isqrt();
         let share = (share as u64).clamp(ONE / 2, 16 * ONE);
@@ -218,14 +221,14 @@ impl Congestion {
         self.slow_start = false;
         self.cuts += 1;
         self.calm = 0;
-        // As much of what is on its way as takes the round trip that it should take.
+        // Scale the window by the ratio of the target RTT to the measured RTT.
         let wanted = rtt.shortest() + self.target(rtt.shortest()) / 2;
         let fits = (u128::from(self.window) * u128::from(wanted) / u128::from(shortest.max(1))) as u64;
         self.window = fits.clamp(self.window / 2, self.window).max(2 * self.segment);
         self.undrained = DRAIN_ROUNDS / 2;
     }
 
-    /// What the path delivers in `ns`.
+    /// Returns the bytes that arrive in `ns` at the measured rate.
     fn carried(&self, ns: u64) -> u64 {
         (u128::from(self.rate) * u128::from(ns) / 1_000_000_000) as u64
     }
@@ -258,9 +261,11 @@ impl Congestion {
         if queue > target {
             cut = cut.max((queue - target) * ONE / 2 / round.shortest.max(1));
         }
-        // What comes through in spite of loss is what the path carries; a little less makes room for others to catch up.
+        // The delivery rate under loss is the path's capacity. Stay slightly below it, so that other flows
+        // can catch up.
         let floor = self.carried(rtt.shortest()) / 8 * 7;
-        // A queue that overflows stands; without one only much more than is usual can come of too large a window, as where a policer cuts.
+        // Overflow implies a standing queue. Without one, only heavy loss indicates congestion, for example
+        // at a policer.
         let excess = if queue > target / 8 || excess > ONE / 4 { excess } else { 0 };
         let by_loss = self.window - self.window * excess.clamp(ONE / 4, ONE) / 2 / ONE;
         if excess > 0 && by_loss.max(floor) < self.window {
@@ -278,9 +283,9 @@ impl Congestion {
             self.calm = 0;
         } else if round.limited && !self.slow_start && 2 * self.carried(rtt.smoothed()) >= self.window {
             self.calm += 1;
-            // The longer nothing stands in the way, the bolder.
+            // Grow faster after more rounds without congestion.
             let step = match self.calm {
-                // Less than in proportion to the window, so that the smaller of two flows catches up.
+                // Sublinear growth lets the smaller of two flows catch up.
                 _ if queue > target / 8 => (self.window * self.segment).isqrt() / 8,
                 0..3 => (self.window * self.segment).isqrt() / 8,
                 3..6 => self.window / 16,
@@ -289,7 +294,7 @@ impl Congestion {
             let step = step.max(self.segment);
             self.window = (self.window + step).min(self.most);
         }
-        // Who came when a queue stood takes it for the way itself, until it has let it drain.
+        // A flow that starts with a standing queue overestimates the minimum RTT until the queue drains.
         if self.undrained >= DRAIN_ROUNDS && !self.slow_start && self.window > 16 * self.segment {
             self.undrained = 0;
             self.draining = Some(self.window);
@@ -297,7 +302,7 @@ impl Congestion {
         }
     }
 
-    /// By how much the share of lost packets exceeds what is usual.
+    /// Returns the loss rate above the baseline, or 0 if it is not significant.
     fn loss_excess(&mut self, packets: u64) -> u64 {
         self.packets_in_span += packets;
         let all = self.packets_in_span + self.lost_in_span;
@@ -307,14 +312,14 @@ impl Congestion {
         let lost = std::mem::take(&mut self.lost_in_span);
         self.packets_in_span = 0;
         let loss = lost * ONE / all;
-        // Between the least and the mean of the last spans: congestion that lasts does not become usual at once.
+        // The baseline is between the minimum and the mean, so persistent congestion raises it only slowly.
         let known = &self.losses[..self.spans.min(LOSS_SPANS)];
         let least = known.iter().copied().min().unwrap_or(loss);
         let mean = known.iter().sum::<u64>().checked_div(known.len() as u64).unwrap_or(loss);
         let usual = ((least + mean) / 2).min(loss);
         self.losses[self.spans % LOSS_SPANS] = loss;
         self.spans += 1;
-        // Two per cent are no matter, as in BBR's second version, nor is what chance does: four standard deviations of a count.
+        // Ignore up to 2 % as in BBRv2, and random variation up to four standard deviations.
         let expected = usual * all / ONE;
         let chance = 4 * (expected + 4).isqrt();
         if lost > expected + chance && loss > usual + ONE / 50 { loss - usual } else { 0 }

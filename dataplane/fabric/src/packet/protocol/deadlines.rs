@@ -1,31 +1,31 @@
 //! The next deadline of each path, in a binary heap with at most one entry for each path.
 
-/// No place in the heap.
+/// Marks a path that is not in the heap.
 const NOWHERE: u32 = u32::MAX;
 
 /// Deadlines by the index of their path.
 #[derive(Debug, Default)]
 pub(super) struct Deadlines {
-    /// (when, path), the earliest first.
+    /// A min-heap of (deadline, path).
     heap: Vec<(u64, u32)>,
-    /// Where each path stands in it.
+    /// The position of each path in the heap.
     places: Vec<u32>,
 }
 
 impl Deadlines {
-    /// The earliest.
+    /// Returns the earliest deadline.
     pub(super) fn first(&self) -> Option<u64> {
         self.heap.first().map(|(when, _)| *when)
     }
 
-    /// The path with the earliest deadline, where that has come. It has none then.
+    /// Removes the earliest deadline if it has expired, and returns its path.
     pub(super) fn take_due(&mut self, now: u64) -> Option<u32> {
         let (_, path) = *self.heap.first().filter(|(when, _)| *when <= now)?;
         self.clear(path);
         Some(path)
     }
 
-    /// Sets the deadline of a path, or leaves an earlier one.
+    /// Sets the deadline of a path, unless it has an earlier one.
     pub(super) fn at_least(&mut self, path: u32, when: u64) {
         if self.places.len() <= path as usize {
             self.places.resize(path as usize + 1, NOWHERE);
@@ -43,7 +43,7 @@ impl Deadlines {
         }
     }
 
-    /// Takes the deadline of a path away.
+    /// Removes the deadline of a path.
     pub(super) fn clear(&mut self, path: u32) {
         let Some(place) = self.places.get(path as usize).copied().filter(|place| *place != NOWHERE) else {
             return;
@@ -94,7 +94,7 @@ mod tests {
     use super::*;
 
     proptest! {
-        /// It gives what a sorted map of the paths' deadlines gives.
+        /// Compares the heap with a sorted map.
         #[test]
         fn is_a_heap(steps in prop::collection::vec((0u8..3, 0u32..12, 0u64..50), 1..200)) {
             let (mut deadlines, mut model) = (Deadlines::default(), BTreeMap::<u32, u64>::new());

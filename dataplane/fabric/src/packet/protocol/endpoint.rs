@@ -15,40 +15,41 @@ use crate::packet::limits;
 use crate::packet::port::{Arrival, Departure, Landing, Tail};
 use crate::{PathError, PathId, Read};
 
-/// The least time between two looks at the deadlines of one path.
+/// Minimum interval between two timer runs of a path.
 const LOOK_NS: u64 = 10_000;
 
-/// How late a call may come before what waits to be received is given its time.
+/// If timers run later than this, they are postponed, so that queued datagrams are processed first.
 const LATE_NS: u64 = 100_000;
 
 type Numbers<K> = NumberMap<K, u32>;
 
-/// The protocol's end at one worker: a state machine that owns all its paths, and neither socket nor clock.
+/// The protocol state machine of one worker. It owns all its paths, and has no socket and no clock.
 ///
-/// Give it what arrives ([`handle_datagram`](Self::handle_datagram)) and, when [`poll_timeout`](Self::poll_timeout) has come, the time
-/// ([`handle_timeout`](Self::handle_timeout)); then send what [`poll_transmit`](Self::poll_transmit) writes, until it has nothing more,
-/// and do what [`poll_event`](Self::poll_event) says. `now` never goes back from one call to the next.
+/// Call [`handle_datagram`](Self::handle_datagram) for each received datagram, and
+/// [`handle_timeout`](Self::handle_timeout) when [`poll_timeout`](Self::poll_timeout) expires. Then drain
+/// [`poll_transmit`](Self::poll_transmit) and [`poll_event`](Self::poll_event). `now` must never decrease.
 pub struct Endpoint {
     shared: Shared,
     paths: Slab<Box<Path>>,
-    /// The place of every open path by its number in events, and of every path by its number on the wire.
+    /// Indices into `paths`: of open paths by their id, and of all paths by their wire number.
     ids: Numbers<PathId>,
     numbers: Numbers<u32>,
-    /// The number and place of the path that the last datagram was for.
+    /// The wire number and index of the path that received the last datagram.
     last: (u32, u32),
     /// Paths with something to send, each once.
     ready: VecDeque<u32>,
-    /// Paths whose grants the pacer holds back, each once.
+    /// Paths that wait for the pacer, without duplicates.
     held_back: VecDeque<u32>,
     deadlines: Deadlines,
-    /// No timer runs out before: this thread was late, and what it is late for may have arrived meanwhile.
+    /// End of the grace period after a late timer run. No timer fires before it.
     grace_ns: Option<u64>,
-    /// What the nonces of probes are made of.
+    /// The key from which probe nonces are derived.
     nonce_key: [u8; 32],
 }
 
 impl Endpoint {
-    /// An endpoint without paths, whose nonces follow from the seed: for simulations. Others have a [key](Self::with_nonce_key).
+    /// Creates an endpoint with deterministic nonces for simulations. Production code adds a
+    /// [key](Self::with_nonce_key).
     pub fn new(options: EndpointOptions) -> Self {
         let mut nonce_key = [0; 32];
         nonce_key[..8].copy_from_slice(&options.seed.to_le_bytes());
@@ -76,35 +77,36 @@ impl Endpoint {
         }
     }
 
-    /// The same with a random key that nobody else knows. Who could tell the nonce of a probe could have this node send to whomever he likes,
-    /// by answering in the other's name.
+    /// Sets a secret random key for probe nonces. A peer that could predict them could spoof a response and
+    /// redirect traffic to any address.
     #[must_use]
     pub fn with_nonce_key(self, nonce_key: [u8; 32]) -> Self {
         Self { nonce_key, ..self }
     }
 
-    /// What it was made with.
+    /// Returns the options.
     pub fn options(&self) -> &EndpointOptions {
         &self.shared.options
     }
 
-    /// What has happened so far.
+    /// Returns a snapshot of the counters.
     pub fn counters(&self) -> EndpointCounters {
         self.shared.counters
     }
 
-    /// How many paths are open.
+    /// Returns the number of open paths.
     pub fn paths(&self) -> usize {
         self.ids.len()
     }
 
-    /// How a path is doing.
+    /// Returns the statistics of a path.
     pub fn path_info(&self, path: PathId) -> Option<PathInfo> {
         let place = *self.ids.get(&path)?;
         Some(self.paths.get(place as usize)?.info())
     }
 
-    /// Adds a path, and begins to probe it. [`Event::Proven`] follows when it works; if nothing can be heard of the peer, nothing does.
+    /// Adds a path and starts probing it. [`Event::Proven`] follows when the peer responds. An unreachable
+    /// peer causes no event.
     ///
     /// # Errors
     /// [`AddPathError`].
@@ -133,11 +135,11 @@ impl Endpoint {
         Ok(())
     }
 
-    /// Posts a read on a path; where that is not proven yet, it waits.
+    /// Posts a read. It waits until the path is proven.
     ///
     /// # Errors
-    /// Gives the read back where the path is unknown or has as many outstanding reads as it may have, where its tag is in use, or where
-    /// its length is 0 or more than its buffer holds, or its range ends beyond 2^64.
+    /// Returns the read if the path is unknown or has too many outstanding reads, if the tag is in use, if
+    /// the length is 0 or exceeds the buffer, or if the range overflows.
     pub fn post_read(&mut self, now: Timestamp, path: PathId, mut read: Read) -> Result<(), Read> {
         read.buffer.set_len(read.len as usize);
         let fits = read.len > 0
@@ -154,7 +156,7 @@ impl Endpoint {
         Ok(())
     }
 
-    /// Ends a read, where it has not ended before, with [`crate::ReadError::Cancelled`].
+    /// Completes an outstanding read with [`crate::ReadError::Cancelled`].
     pub fn cancel(&mut self, now: Timestamp, path: PathId, tag: u64) {
         let Some(&place) = self.ids.get(&path) else { return };
         if let Some(path) = self.paths.get_mut(place as usize) {
@@ -163,7 +165,7 @@ impl Endpoint {
         }
     }
 
-    /// Closes a path: its reads end, and the peer is told.
+    /// Closes a path, fails its reads and notifies the peer.
     pub fn close(&mut self, now: Timestamp, path: PathId) {
         let Some(&place) = self.ids.get(&path) else { return };
         if let Some(path) = self.paths.get_mut(place as usize) {
@@ -172,7 +174,7 @@ impl Endpoint {
         }
     }
 
-    /// Nothing can be sent or received any more: closes all paths, tells no peer and keeps no deadline.
+    /// Closes all paths without notifying the peers, and clears all timers. For a port that has failed.
     pub fn abandon(&mut self, now: Timestamp) {
         for place in 0..self.paths.capacity() {
             let Some(path) = self.paths.get_mut(place) else { continue };
@@ -185,7 +187,7 @@ impl Endpoint {
         }
     }
 
-    /// Gives what was asked for by [`Event::Ask`]. What is not needed any more is dropped.
+    /// Provides the response to an [`Event::Ask`]. A response to a released request is dropped.
     pub fn answer(&mut self, now: Timestamp, answer: Answer) {
         let Some(&place) = self.ids.get(&answer.id.path) else { return };
         if let Some(path) = self.paths.get_mut(place as usize) {
@@ -194,28 +196,28 @@ impl Endpoint {
         }
     }
 
-    /// A datagram has arrived. What is not from a peer is thrown away.
+    /// Handles a received datagram. Unauthenticated datagrams are dropped.
     pub fn handle_datagram(&mut self, now: Timestamp, arrival: Arrival<'_>) {
         let whole = arrival.datagram.len().max(1);
         self.handle_joined(now, arrival, whole, 0);
     }
 
-    /// Where the payloads of the datagrams that are expected next belong: the next ones of the path that was heard last. Only payloads that
-    /// are not encrypted have such places. Stays the same until something has arrived.
+    /// Returns the destination of the next payloads on the path that received last. Only unencrypted paths
+    /// have one. It does not change until a datagram is handled.
     pub fn landing(&mut self) -> Option<Landing<'_>> {
         let place = self.last.1 as usize;
         let (space, payload_bytes) = self.paths.get_mut(place)?.landing()?;
         Some(Landing { head_bytes: limits::DATA_OVERHEAD_BYTES, payload_bytes, space })
     }
 
-    /// Whether a datagram that begins with `head` is the `nth` of those that belong to [`landing`](Self::landing), if it is no longer.
+    /// Whether `head` is the header of the `nth` datagram that [`landing`](Self::landing) predicts.
     pub fn is_expected(&self, nth: usize, head: &[u8]) -> bool {
         let path = self.paths.get(self.last.1 as usize);
         path.is_some_and(|path| path.is_expected(nth, head))
     }
 
-    /// As [`handle_datagram`](Self::handle_datagram), for several back to back, each `each` bytes long but the last, which may be shorter. The
-    /// first `landed` are those that are [expected](Self::is_expected), and their payloads are where they belong: here is only room for them.
+    /// Handles consecutive datagrams of `stride` bytes, of which the last may be shorter. The first
+    /// `scattered` are [expected](Self::is_expected) ones, whose payloads are already at their destination.
     pub fn handle_joined(&mut self, now: Timestamp, arrival: Arrival<'_>, each: usize, landed: usize) {
         let Arrival { from, datagram, ecn } = arrival;
         if datagram.is_empty() {
@@ -238,7 +240,8 @@ impl Endpoint {
         }
     }
 
-    /// Gives a datagram of which `landed` bytes lie elsewhere to its path, and says which that is. The path is to be settled.
+    /// Dispatches a datagram, of which `scattered` bytes are already at their destination. Returns the index
+    /// of its path, which the caller must reschedule.
     fn handle(&mut self, now: Timestamp, arrival: Arrival<'_>, landed: usize) -> Option<u32> {
         let Ok(header) = Header::parse_of(arrival.datagram, arrival.datagram.len() + landed) else {
             self.shared.counters.unknown += 1;
@@ -258,13 +261,13 @@ impl Endpoint {
         Some(place)
     }
 
-    /// Does what is due.
+    /// Runs the expired timers.
     pub fn handle_timeout(&mut self, now: Timestamp) {
         let now = now.0;
         match (self.grace_ns, self.deadlines.first()) {
             (Some(grace), _) if now < grace => return,
             (None, Some(first)) if first.saturating_add(LATE_NS) < now => {
-                // As long again as it was late, but not so long that a peer that is gone is not noticed.
+                // Wait as long as the delay, but with a bound, so that a dead peer is still detected.
                 self.grace_ns = Some(now + (now - first).min(limits::TAIL_MAX_NS));
                 return;
             }
@@ -284,8 +287,8 @@ impl Endpoint {
         }
     }
 
-    /// When [`handle_timeout`](Self::handle_timeout) and then [`poll_transmit`](Self::poll_transmit) are to be called next, if nothing
-    /// arrives. Means something after `poll_transmit` has returned `None`.
+    /// Returns the time at which to call [`handle_timeout`](Self::handle_timeout) and then
+    /// [`poll_transmit`](Self::poll_transmit). Valid after `poll_transmit` has returned `None`.
     pub fn poll_timeout(&self) -> Option<Timestamp> {
         let paced = (!self.held_back.is_empty()).then(|| self.shared.pacer.ready_at());
         let due = self.deadlines.first().map(|first| first.max(self.grace_ns.unwrap_or(0)));
@@ -293,14 +296,14 @@ impl Endpoint {
         next.map(Timestamp)
     }
 
-    /// Writes the next datagram to the beginning of `space`, which is as long as the port's largest datagram. `None` where nothing is to
-    /// be sent now.
+    /// Writes the next datagram, if any, to the start of `space`, which must hold the port's largest
+    /// datagram.
     pub fn poll_transmit(&mut self, now: Timestamp, space: &mut [u8]) -> Option<Departure> {
         self.transmit(now.0, space, 0).map(|(departure, _)| departure)
     }
 
-    /// As [`poll_transmit`](Self::poll_transmit), for a port that takes payloads from where they lie (see [`tail`](Self::tail)), and up to
-    /// `most` datagrams at once: see [`Departures::next`](crate::packet::port::Departures::next).
+    /// Like [`poll_transmit`](Self::poll_transmit), but for up to `max` datagrams with gather I/O.
+    /// [`tail`](Self::tail) resolves their payloads.
     pub fn poll_gather(
         &mut self,
         now: Timestamp,
@@ -310,7 +313,8 @@ impl Endpoint {
         self.transmit(now.0, space, most)
     }
 
-    /// The bytes of a tail, as long as nothing but [`poll_gather`](Self::poll_gather) has been called since; empty after that.
+    /// Resolves a payload reference. It is only valid until a method other than
+    /// [`poll_gather`](Self::poll_gather) changes the endpoint.
     pub fn tail(&self, tail: &Tail) -> &[u8] {
         let path = self.paths.get((tail.of >> 16) as usize);
         path.map_or(&[], |path| path.tail(tail))
@@ -351,7 +355,7 @@ impl Endpoint {
         None
     }
 
-    /// Lets the path that has waited longest grant again, where the pacer allows it.
+    /// Resumes the path that has waited longest for the pacer, if the pacer is ready.
     fn release(&mut self, now: u64) {
         self.shared.pacer.fill(now);
         if !self.shared.pacer.is_ready() {
@@ -372,12 +376,12 @@ impl Endpoint {
         }
     }
 
-    /// The next thing that has come of it all.
+    /// Returns the next event.
     pub fn poll_event(&mut self) -> Option<Event> {
         self.shared.events.pop_front()
     }
 
-    /// After anything that a path was told.
+    /// Updates the indices, the deadline and the send queue after a change to a path.
     fn settle(&mut self, now: u64, place: u32) {
         let Some(path) = self.paths.get_mut(place as usize) else { return };
         if path.is_closing() && self.ids.get(&path.id) == Some(&place) {
@@ -400,7 +404,7 @@ impl Endpoint {
         self.numbers.remove(&path.number);
         self.last = (0, u32::MAX);
         self.deadlines.clear(place);
-        // Its places in the queues must not be another's.
+        // The index will be reused, so no queue may keep it.
         self.ready.retain(|other| *other != place);
         self.held_back.retain(|other| *other != place);
     }

@@ -30,6 +30,6 @@ pub use options::{AddPathError, EndpointCounters, EndpointOptions, Event, NewPat
 
 use crate::supply::{Answer, Ask, Loaded, LoadedBytes, ServeId};
 
-/// A moment, in nanoseconds since some beginning that all calls share.
+/// Nanoseconds since an arbitrary origin, which must be the same for all calls.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
 pub struct Timestamp(pub u64);

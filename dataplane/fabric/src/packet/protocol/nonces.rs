@@ -1,13 +1,13 @@
 //! Unpredictable numbers that prove the receipt of a datagram. Knowing some of them does not help to guess others.
 
-/// The nonces of one path: a hash of how many there were, with a key (BLAKE3).
+/// The nonce generator of one path: a keyed BLAKE3 hash of a counter.
 pub(super) struct Nonces {
     key: [u8; 32],
     count: u64,
 }
 
 impl Nonces {
-    /// Those of the path with these numbers at an endpoint, whose `key` nobody else knows.
+    /// Derives the generator of a path from the endpoint's secret `key`.
     pub(super) fn new(key: &[u8; 32], number: u32, id: u64) -> Self {
         let path = [u64::from(number), id].map(u64::to_le_bytes);
         Self { key: *blake3::keyed_hash(key, path.as_flattened()).as_bytes(), count: 0 }

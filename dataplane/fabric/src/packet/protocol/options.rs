@@ -11,27 +11,28 @@ use crate::counters::counters;
 use crate::packet::limits;
 use crate::{Completion, FabricCounters, PathId};
 
-/// How an endpoint behaves.
+/// Options of an endpoint.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct EndpointOptions {
-    /// With reads outstanding, how long nothing new may arrive before the path is closed.
+    /// A path with outstanding reads is closed after this time without progress.
     pub stall_timeout: Duration,
-    /// The rate at which this host can receive, headers of the network included: all paths together are granted a little less than that.
-    /// `None` where it is not known: then only each path's own window holds its sender back.
+    /// The host's receive rate, including network headers. All paths together are paced slightly below it. If
+    /// it is `None`, only the window of each path limits its sender.
     pub line_rate_bytes_per_s: Option<u64>,
-    /// How many endpoints share that line: each is granted its part of it.
+    /// Number of endpoints that share the line rate equally.
     pub line_shares: u32,
-    /// Whether the port loses nothing and pushes back: then there is neither pacing nor congestion control, and windows are fixed.
+    /// Whether the port is lossless. This disables pacing and congestion control.
     pub lossless: bool,
     /// Whether payloads on trusted paths need no checksum: see [`PortCaps::checksums`](crate::packet::port::PortCaps::checksums).
     pub checksums: bool,
     /// The largest datagram that the port carries.
     pub datagram_max_bytes: usize,
-    /// The most bytes that a path may have granted that have not arrived.
+    /// Maximum congestion window of a path.
     pub window_max_bytes: u64,
-    /// How long a queue congestion control lets stand on the way: more fills a fast or jittery path better, less keeps it free for others.
+    /// The target queueing delay. A higher value fills fast or jittery paths better, and a lower one delays
+    /// other traffic less.
     pub queue_target: Duration,
-    /// Where the nonces of a simulated endpoint come from. A [`Packet`](crate::packet::Packet) takes a key for them from the system.
+    /// The seed for nonces in simulations. [`Packet`](crate::packet::Packet) uses a random key instead.
     pub seed: u64,
 }
 
@@ -54,115 +55,115 @@ impl Default for EndpointOptions {
 /// A path to be added.
 #[derive(Debug)]
 pub struct NewPath {
-    /// Its number in events; not in use.
+    /// An unused id, which identifies the path in events.
     pub id: PathId,
-    /// Who is at the other end.
+    /// The remote node.
     pub peer: NodeId,
-    /// Where the other end was last known to be.
+    /// The last known address of the peer.
     pub remote: SocketAddr,
-    /// Its keys, which also say both sides' numbers of it on the wire; ours is not in use.
+    /// The keys and the wire numbers of both sides. The local number must be unused.
     pub keys: PathKeys,
     /// The largest datagram that the peer's port carries.
     pub datagram_max_bytes: usize,
 }
 
-/// Why a path was not added.
+/// An error while adding a path.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum AddPathError {
-    /// The number is in use.
+    /// The id is in use.
     #[error("path {0} exists already")]
     Exists(PathId),
     /// The number on the wire is in use.
     #[error("there is a path with number {0:#x} on the wire")]
     NumberInUse(u32),
-    /// There are too many.
+    /// The endpoint has too many paths.
     #[error("there are {0} paths already")]
     TooMany(usize),
-    /// A port that carries too little.
+    /// The maximum datagram size is below the minimum of the protocol.
     #[error("a port that carries datagrams of at most {0} bytes cannot be used")]
     DatagramTooSmall(usize),
 }
 
-/// What has come of it.
+/// An event of an endpoint.
 #[derive(Debug)]
 pub enum Event {
-    /// A read has ended, or a path.
+    /// A read has completed or a path was closed.
     Completion(Completion),
-    /// A peer wants a range.
+    /// A peer requests a range.
     Ask(Ask),
-    /// What was asked for is needed no more, whether it was answered or not. Comes once for every [`Event::Ask`].
+    /// A request is finished, with or without a response. Follows exactly once for every [`Event::Ask`].
     Release {
-        /// Its name.
+        /// The request.
         id: ServeId,
-        /// Who asked.
+        /// The requesting node.
         peer: NodeId,
-        /// How many bytes of content were sent for it.
+        /// Bytes of content sent for the request.
         sent_bytes: u64,
     },
-    /// Datagrams have come through in both directions. Comes once for a path.
+    /// The path has carried datagrams in both directions. Reported once.
     Proven {
-        /// Its number.
+        /// The path.
         path: PathId,
     },
 }
 
-/// How a path is doing.
+/// The state and statistics of a path.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct PathInfo {
-    /// Where the other end is.
+    /// The address of the peer.
     pub remote: SocketAddr,
-    /// Whether datagrams have come through in both directions.
+    /// Whether the path has carried datagrams in both directions.
     pub proven: bool,
-    /// The largest datagram that is known to come through.
+    /// The largest datagram size that a probe has confirmed.
     pub datagram_bytes: usize,
     /// The smoothed round trip.
     pub rtt: Duration,
-    /// The shortest round trip of late.
+    /// The recent minimum RTT.
     pub rtt_min: Duration,
-    /// Granted bytes that may be on their way at once.
+    /// The congestion window.
     pub window_bytes: u64,
     /// Granted bytes that have not arrived.
     pub inflight_bytes: u64,
-    /// At which rate bytes arrived in the last full round trip.
+    /// The delivery rate of the last round.
     pub rate_bytes_per_s: u64,
     /// Segments that arrived.
     pub segments_arrived: u64,
-    /// Segments that were taken for lost and asked for again.
+    /// Segments that were declared lost.
     pub segments_lost: u64,
-    /// How far a packet may come late before it is taken for lost.
+    /// The reordering threshold of loss detection.
     pub reordering_packets: u64,
 }
 
 counters! {
-    /// Plain counters of one endpoint, besides those that every fabric has; they only grow.
+    /// Monotonic counters of an endpoint, in addition to those of every fabric.
     EndpointCounters {
         ..fabric: FabricCounters,
         /// Datagrams that arrived from peers.
         datagrams_in,
         /// Datagrams sent.
         datagrams_out,
-        /// Datagrams of no path.
+        /// Datagrams with an invalid header or an unknown path.
         unknown,
-        /// Datagrams that nobody who holds the keys sent, or that were damaged on their way.
+        /// Datagrams that failed authentication or an integrity check.
         rejected,
-        /// Datagrams that came again, or too late to tell.
+        /// Datagrams that were duplicates or older than the replay window.
         replayed,
-        /// Segments that were taken for lost.
+        /// Segments that were declared lost.
         segments_lost,
-        /// Segments that came though they were taken for lost, or came twice.
+        /// Segments that arrived twice, or after they were declared lost.
         segments_spurious,
-        /// Segments that came for reads which had ended.
+        /// Segments that arrived after their read had ended.
         segments_late,
-        /// Times that the end of what was granted did not come in time.
+        /// Expirations of the tail loss timer.
         tail_timeouts,
-        /// Times that a path's window was cut.
+        /// Reductions of a congestion window.
         window_cuts,
-        /// Datagrams that came with a mark of congestion.
+        /// Datagrams with an ECN congestion mark.
         congestion_marks,
-        /// Grants of peers that there was no room for.
+        /// Grants that were dropped because the queue was full.
         grants_dropped,
-        /// Times that a path turned out to carry smaller datagrams than before.
+        /// Times that the MTU of a path decreased.
         black_holes,
         /// Times that a peer has moved to another address.
         moves,

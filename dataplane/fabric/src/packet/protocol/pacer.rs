@@ -5,7 +5,7 @@ use crate::packet::limits::{LINE_SHARE_PERCENT, PACER_BURST_NS, WIRE_OVERHEAD_BY
 /// Fills at the line rate and empties with every grant.
 #[derive(Debug)]
 pub(super) struct Pacer {
-    /// Bytes per second; 0 where nothing is paced.
+    /// Bytes per second. 0 disables pacing.
     rate: u64,
     burst: i64,
     level: i64,
@@ -13,7 +13,7 @@ pub(super) struct Pacer {
 }
 
 impl Pacer {
-    /// `rate` is that of the line; `least` is the largest single grant.
+    /// `rate` is the line rate, and `max_packet_bytes` the wire size of the largest packet.
     pub(super) fn new(rate: Option<u64>, least: usize) -> Self {
         let rate = rate.map_or(0, |rate| (rate / 100).saturating_mul(LINE_SHARE_PERCENT).max(1));
         let burst = (u128::from(rate) * u128::from(PACER_BURST_NS) / 1_000_000_000) as i64;
@@ -21,7 +21,7 @@ impl Pacer {
         Self { rate, burst, level: 0, filled_ns: 0 }
     }
 
-    /// What a segment costs on the wire.
+    /// Returns the wire size of `segments` with a total of `payload` bytes.
     pub(super) fn cost(payload: u64, segments: u64) -> u64 {
         payload + segments * WIRE_OVERHEAD_BYTES
     }
@@ -36,7 +36,7 @@ impl Pacer {
             return;
         }
         self.level = self.level.saturating_add(i64::try_from(added).unwrap_or(i64::MAX)).min(self.burst);
-        // The part of a byte that is over stays for the next time.
+        // Carry fractions of a byte over to the next refill.
         self.filled_ns += (added * 1_000_000_000 / u128::from(self.rate)) as u64;
     }
 
@@ -45,7 +45,7 @@ impl Pacer {
         if self.rate == 0 { u64::MAX } else { self.level.max(0) as u64 }
     }
 
-    /// Bytes that one path may grant before the others have their turn.
+    /// Returns the bytes that one path may grant before the next path is served.
     pub(super) fn turn(&self) -> u64 {
         if self.rate == 0 { u64::MAX } else { self.burst as u64 / 2 }
     }
@@ -56,7 +56,7 @@ impl Pacer {
         }
     }
 
-    /// When half a burst may be granted again.
+    /// Returns the time at which half a burst is available.
     pub(super) fn ready_at(&self) -> u64 {
         let missing = (self.burst / 2 - self.level).max(0) as u128;
         if self.rate == 0 {

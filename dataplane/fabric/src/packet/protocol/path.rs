@@ -1,4 +1,5 @@
-//! One path: passes its frames to its reading and its supplying side, and collects what both have to send.
+//! One path: dispatches received frames to its reader and its sender, and builds the frames that both need to
+//! send.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -17,12 +18,12 @@ use crate::packet::limits;
 use crate::packet::port::{Arrival, Departure, Ecn, Tail};
 use crate::{Completion, PathError, PathId, ProtocolError, Read, ReadError};
 
-/// A CONTROL frame is never longer than what every path carries.
+/// Maximum size of a CONTROL frame, which must fit on every path.
 const CONTROL_BYTES: usize = limits::DATAGRAM_MIN_BYTES;
-/// PONGs that wait to be sent.
+/// Maximum number of queued PONGs.
 const PONGS: usize = 4;
 
-/// What all paths of an endpoint share.
+/// State that all paths of an endpoint share.
 pub(super) struct Shared {
     pub(super) options: EndpointOptions,
     pub(super) pacer: Pacer,
@@ -31,7 +32,7 @@ pub(super) struct Shared {
     pub(super) counters: EndpointCounters,
 }
 
-/// A path that is closed and still says so.
+/// The state of a closed path that is still sending CLOSE.
 #[derive(Debug, Clone, Copy)]
 struct Closing {
     why: CloseReason,
@@ -39,11 +40,10 @@ struct Closing {
     next_ns: u64,
 }
 
-/// One path.
 pub(super) struct Path {
     pub(super) id: PathId,
     pub(super) peer: NodeId,
-    /// Our number of it on the wire.
+    /// The local wire number.
     pub(super) number: u32,
     sealer: Sealer,
     opener: Opener,
@@ -52,17 +52,17 @@ pub(super) struct Path {
     probing: Probing,
     closing: Option<Closing>,
     pongs: [Option<u32>; PONGS],
-    /// Whether a PING is to be sent, when the next is, and how long that was.
+    /// Whether a PING is pending, the time of the next one, and the current backoff.
     ping: bool,
     ping_at_ns: u64,
     ping_wait_ns: u64,
-    /// When the peer last was heard.
+    /// Time of the last authenticated datagram.
     heard_ns: u64,
-    /// Whether a deadline may have come nearer.
+    /// Whether the next deadline may have moved earlier.
     pub(super) rearm: bool,
-    /// Bytes sent in this turn.
+    /// Bytes sent in the current scheduling quantum.
     turn_bytes: usize,
-    /// Whether it stands in the endpoint's queue of paths with something to send, and in that of those which the pacer holds back.
+    /// Whether the path is in the endpoint's send queue, and whether it is in the pacer's queue.
     pub(super) queued: bool,
     pub(super) held_back: bool,
 }
@@ -115,7 +115,7 @@ impl Path {
         }
     }
 
-    /// Whether it is closed, and has said so as often as it says so.
+    /// Whether the path is closed and has sent its last CLOSE.
     pub(super) fn is_gone(&self) -> bool {
         self.closing.is_some_and(|closing| closing.told >= limits::CLOSE_TELLS)
     }
@@ -160,7 +160,8 @@ impl Path {
         (&mut self.supplier, counter)
     }
 
-    /// Ends everything, tells the owner, and begins to tell the peer, where `reason` says what.
+    /// Fails all reads, releases all requests and reports the closure. With a `reason`, it also starts
+    /// sending CLOSE.
     pub(super) fn close(
         &mut self,
         now: u64,
@@ -193,13 +194,13 @@ impl Path {
         });
     }
 
-    /// Where the next payloads belong, and how long each of them is.
+    /// Returns the destination of the next payloads and the size of each.
     pub(super) fn landing(&mut self) -> Option<(&mut [u8], usize)> {
         let knows = self.closing.is_none() && !self.sealer.is_sealed();
         if knows { self.reader.landing() } else { None }
     }
 
-    /// Whether the `nth` of them is that of a frame that begins like this. Nothing is authenticated yet.
+    /// Whether the unauthenticated header `head` belongs to the `nth` predicted payload.
     pub(super) fn is_expected(&self, nth: usize, head: &[u8]) -> bool {
         Header::parse_of(head, limits::DATAGRAM_MAX_BYTES).is_ok_and(|header| {
             header.path == self.number
@@ -208,7 +209,7 @@ impl Path {
         })
     }
 
-    /// A datagram with the number of this path has come; `landed` bytes of its payload are where they belong.
+    /// Handles a datagram for this path. `scattered` bytes of its payload are already at their destination.
     pub(super) fn handle(&mut self, now: u64, arrival: Arrival<'_>, landed: usize, shared: &mut Shared) {
         let Arrival { from, datagram, ecn } = arrival;
         let len = datagram.len() + landed;
@@ -254,7 +255,7 @@ impl Path {
                     if let Err(error) = self.message(now, &message, shared) {
                         return self.close(now, error.into(), Some(CloseReason::Protocol), shared);
                     }
-                    // Whatever comes after a CLOSE is for nobody.
+                    // Ignore messages after a CLOSE.
                     if self.closing.is_some() {
                         return;
                     }
@@ -323,13 +324,13 @@ impl Path {
         }
     }
 
-    /// Segments are as large as what comes through allows; whole cache lines, so that each begins on one.
+    /// Derives the segment size from the path MTU, rounded down so that segments are aligned to cache lines.
     fn resize(&mut self) {
         let segment = (self.probing.proven() - limits::DATA_OVERHEAD_BYTES) & !63;
         self.reader.set_segment_bytes(segment.max(limits::SEGMENT_MIN_BYTES) as u32);
     }
 
-    /// While it holds something for the peer, the peer must give a sign now and then.
+    /// Restarts the keep-alive timer, which runs while the peer has open requests.
     fn expect_sign(&mut self, now: u64) {
         self.ping_wait_ns = limits::PING_AFTER_NS;
         self.ping_at_ns = if self.supplier.is_active() { now + self.ping_wait_ns } else { u64::MAX };
@@ -343,7 +344,7 @@ impl Path {
         self.may_supply() || self.has_messages() || self.probing.is_due(now)
     }
 
-    /// Whether content may go out: to where nobody has answered, a peer could have us flood someone else.
+    /// Whether data may be sent. The address must be proven, or a peer could direct a flood at a third party.
     fn may_supply(&self) -> bool {
         self.supplier.has_data() && self.probing.proven() != 0
     }
@@ -355,17 +356,17 @@ impl Path {
             || self.pongs.iter().any(Option::is_some)
     }
 
-    /// Whether the pacer holds grants of this path back.
+    /// Whether the path waits for the pacer.
     pub(super) fn is_paced(&self) -> bool {
         self.reader.paced
     }
 
-    /// The pacer lets it grant again.
+    /// Resumes granting after a wait for the pacer.
     pub(super) fn let_go(&mut self) {
         self.reader.paced = false;
     }
 
-    /// Whether it has sent as much as it may before others have their turn. Begins its next turn then.
+    /// Returns whether the scheduling quantum is used up, and resets it if so.
     pub(super) fn ends_turn(&mut self) -> bool {
         if self.turn_bytes < limits::TURN_BYTES {
             return false;
@@ -374,8 +375,8 @@ impl Path {
         true
     }
 
-    /// Writes the next datagram, or several of one length without their payloads, where a port that `gathers` so many is better off. `None`
-    /// where there is nothing to be sent now. What a tail is `of` is its slot.
+    /// Writes the next datagram, if any. If `gathers` is not 0, it may instead write the headers of up to
+    /// that many datagrams, and return a reference to their payloads with the slot as the buffer id.
     pub(super) fn transmit(
         &mut self,
         now: u64,
@@ -426,7 +427,7 @@ impl Path {
                 return Some((self.sent(departure, shared), None));
             }
         }
-        // A grant that had to wait has set a deadline.
+        // A delayed grant may have set a deadline.
         self.rearm = waits;
         if !self.may_supply() {
             return None;
@@ -456,7 +457,7 @@ impl Path {
         Some((departure, Some(tail)))
     }
 
-    /// The bytes of a tail, as long as the path is told nothing but to transmit.
+    /// Resolves a payload reference. It is only valid until a method other than `transmit` changes the path.
     pub(super) fn tail(&self, tail: &Tail) -> &[u8] {
         let begin = tail.offset as usize;
         self.supplier.loaded(tail.of as u16, begin..begin + tail.len as usize)
@@ -473,7 +474,7 @@ impl Path {
         self.turn_bytes += bytes;
     }
 
-    /// Does what is due.
+    /// Runs the expired timers.
     pub(super) fn handle_timeout(&mut self, now: u64, shared: &mut Shared) {
         if self.closing.is_some() {
             return;
@@ -503,7 +504,8 @@ impl Path {
         }
     }
 
-    /// When [`handle_timeout`](Self::handle_timeout) or [`transmit`](Self::transmit) next has something to do, if nothing arrives.
+    /// Returns the next deadline for [`handle_timeout`](Self::handle_timeout) or
+    /// [`transmit`](Self::transmit).
     pub(super) fn next_timeout(&self, now: u64, options: &EndpointOptions) -> Option<u64> {
         if let Some(closing) = self.closing {
             return Some(closing.next_ns);
@@ -515,7 +517,7 @@ impl Path {
         (next != u64::MAX).then_some(next)
     }
 
-    /// The soonest that anything can be due which was not due before.
+    /// Returns a cheap lower bound for the deadlines that the last change may have added.
     pub(super) fn soonest_timeout(&self, now: u64, options: &EndpointOptions) -> u64 {
         if let Some(closing) = self.closing {
             return closing.next_ns;
@@ -526,13 +528,13 @@ impl Path {
     }
 }
 
-/// Adds a message that fits.
+/// Appends a message that is known to fit.
 fn put(body: &mut Body<'_>, message: &Message) {
     let fitted = body.push(message);
     debug_assert!(fitted, "{message:?} does not fit");
 }
 
-/// Puts as many messages into a body as are due and fit.
+/// Appends as many pending messages as fit.
 fn fill(
     body: &mut Body<'_>,
     now: u64,

@@ -1,7 +1,7 @@
-//! Finds the largest datagram that a path carries, and verifies the address of its other end. Only an answered PROBE counts for either.
+//! Path MTU discovery and address validation. Both rely only on responses to PROBE frames.
 //!
-//! At the start all common sizes are probed at once, then sizes between the largest that arrived and the smallest that did not. Probe and
-//! answer have the same size, so the answer proves both directions.
+//! All common sizes are probed in parallel first, followed by a binary search. A response has the size of its
+//! probe, so it confirms both directions.
 
 use std::net::SocketAddr;
 
@@ -10,29 +10,30 @@ use crate::packet::limits::{
     DATAGRAM_MIN_BYTES, PROBE_AGAIN_NS, PROBE_FIRST_NS, PROBE_MAX_NS, PROBE_TRIES, PROBED_WAITING,
 };
 
-/// Sizes of datagrams that fill what common links carry: tunnels of 1480, Ethernet over IPv6 and IPv4, jumbo frames likewise, and halves.
+/// Datagram sizes for common MTUs: tunnels, Ethernet and jumbo frames over IPv6 and IPv4, and two larger
+/// powers of two.
 const USUAL: [usize; 7] = [1_412, 1_452, 1_472, 8_952, 8_972, 16_384, 32_768];
-/// Two sizes that are this near are one.
+/// Resolution of the binary search.
 const NEAR_BYTES: usize = 32;
-/// Probes under way.
+/// Maximum probes in flight.
 const FLIGHTS: usize = USUAL.len() + 3;
 
-/// Why a probe is under way.
+/// The purpose of a probe.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Purpose {
-    /// Anything must come through before the path is of use.
+    /// Proves a new path with the minimum size.
     Start,
-    /// To know whether this size comes through.
+    /// Tests a larger size.
     Size,
-    /// Nothing of full size comes through: does something small?
+    /// First step of black hole detection: tests whether the minimum size still works.
     Small,
-    /// Something small does: does the full size still?
+    /// Second step: tests whether the current size still works.
     Full,
-    /// The peer seems to be there now.
+    /// Validates a new address of the peer.
     Move,
 }
 
-/// A probe under way.
+/// A probe in flight.
 #[derive(Debug, Clone, Copy)]
 struct Flight {
     purpose: Purpose,
@@ -40,13 +41,13 @@ struct Flight {
     bytes: usize,
     to: SocketAddr,
     tries: u32,
-    /// When it was first sent.
+    /// Time of the first transmission.
     sent_ns: u64,
-    /// When to send it, again where it was sent.
+    /// Time of the next transmission.
     due_ns: u64,
 }
 
-/// An answer that is to be sent.
+/// A pending response to a probe.
 #[derive(Debug, Clone, Copy)]
 struct Reply {
     nonce: u64,
@@ -57,22 +58,20 @@ struct Reply {
 /// A datagram to be sent.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Outgoing {
-    /// A PROBE.
     Probe { nonce: u64, bytes: usize, to: SocketAddr },
-    /// A PROBED.
     Probed { nonce: u64, bytes: usize, to: SocketAddr },
 }
 
-/// What an answer has shown.
+/// The findings from the response to a probe.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(super) struct Shown {
-    /// The path works: its first proof.
+    /// Whether this is the first response on the path.
     pub(super) proven: bool,
-    /// A round trip.
+    /// An RTT sample.
     pub(super) rtt_ns: Option<u64>,
-    /// The peer has moved there.
+    /// The new address of the peer.
     pub(super) moved: Option<SocketAddr>,
-    /// The size that is known to come through is another now.
+    /// Whether the confirmed size has changed.
     pub(super) resized: bool,
 }
 
@@ -80,17 +79,17 @@ pub(super) struct Shown {
 #[derive(Debug)]
 pub(super) struct Probing {
     remote: SocketAddr,
-    /// The most that both ports carry.
+    /// The largest size that both ports support.
     most: usize,
-    /// The largest size that came through; 0 before any.
+    /// The largest confirmed size, or 0.
     proven: usize,
-    /// The smallest that did not.
+    /// The smallest size that failed.
     refused: usize,
     flights: [Option<Flight>; FLIGHTS],
     replies: [Option<Reply>; PROBED_WAITING],
     nonces: Nonces,
     again_ns: u64,
-    /// The soonest that anything is due; saves looking.
+    /// A cached lower bound for the next deadline.
     next_ns: u64,
 }
 
@@ -112,7 +111,7 @@ impl Probing {
         probing
     }
 
-    /// The largest datagram that is known to come through; 0 before any.
+    /// Returns the largest confirmed datagram size, or 0 if the path is not proven.
     pub(super) fn proven(&self) -> usize {
         self.proven
     }
@@ -142,7 +141,7 @@ impl Probing {
         }
     }
 
-    /// A probe has come: it is to be answered to where it came from.
+    /// Queues the response to a probe.
     pub(super) fn probed(&mut self, nonce: u64, bytes: usize, from: SocketAddr) {
         if bytes <= self.most
             && let Some(place) = self.replies.iter_mut().find(|reply| reply.is_none())
@@ -152,7 +151,7 @@ impl Probing {
         }
     }
 
-    /// The peer has sent the newest packet from there.
+    /// Starts address validation if the newest packet came from a new address.
     pub(super) fn seen_at(&mut self, now: u64, from: SocketAddr) {
         if from == self.remote || self.proven == 0 {
             return;
@@ -160,13 +159,13 @@ impl Probing {
         let known =
             self.flights.iter().flatten().any(|flight| flight.purpose == Purpose::Move && flight.to == from);
         if !known {
-            // Only the latest counts.
+            // Only the most recent address is validated.
             self.forget(|flight| flight.purpose == Purpose::Move);
             self.launch(now, Purpose::Move, DATAGRAM_MIN_BYTES, from);
         }
     }
 
-    /// Nothing of full size seems to come through any more.
+    /// Starts black hole detection after full-sized datagrams stopped arriving.
     pub(super) fn suspect(&mut self, now: u64) {
         if self.proven > DATAGRAM_MIN_BYTES
             && !self.is_flying(Purpose::Small)
@@ -184,7 +183,7 @@ impl Probing {
         }
     }
 
-    /// A probe was answered.
+    /// Handles the response to a probe.
     pub(super) fn answered(&mut self, now: u64, nonce: u64, bytes: usize, from: SocketAddr) -> Shown {
         let mut shown = Shown::default();
         let place = self.flights.iter_mut().find(|flight| {
@@ -199,12 +198,12 @@ impl Probing {
             }
             self.remote = from;
             shown.moved = Some(from);
-            // The new way may carry less.
+            // The new route may have a smaller MTU.
             if self.proven > DATAGRAM_MIN_BYTES {
                 self.launch(now, Purpose::Full, self.proven, from);
             }
         }
-        // Of a probe that was sent more than once this is too long, never too short.
+        // After a retransmission this overestimates the RTT, but it never underestimates it.
         shown.rtt_ns = Some(now.saturating_sub(flight.sent_ns));
         match flight.purpose {
             Purpose::Start | Purpose::Size => {
@@ -225,7 +224,7 @@ impl Probing {
         shown
     }
 
-    /// Probes between what comes through and what does not, once nothing else is under way.
+    /// Starts the next step of the binary search, unless size probes are in flight.
     fn narrow(&mut self, now: u64) {
         if self.proven == 0 || self.is_flying(Purpose::Size) {
             return;
@@ -240,7 +239,7 @@ impl Probing {
         }
     }
 
-    /// The next datagram that is due, where there is any. `rtt` is the round trip, as far as it is known.
+    /// Returns the next datagram that is due. `rtt` is 0 if unknown.
     pub(super) fn next(&mut self, now: u64, rtt: u64) -> Option<Outgoing> {
         if now < self.next_ns {
             return None;
@@ -268,12 +267,12 @@ impl Probing {
         None
     }
 
-    /// Whether [`next`](Self::next) may have something.
+    /// Whether [`next`](Self::next) may return a datagram.
     pub(super) fn is_due(&self, now: u64) -> bool {
         now >= self.next_ns
     }
 
-    /// Gives up what was tried often enough. Returns whether the size that comes through is another now.
+    /// Expires the probes that have used all attempts. Returns whether the confirmed size decreased.
     pub(super) fn handle_timeout(&mut self, now: u64) -> bool {
         let mut shrunk = false;
         for index in 0..FLIGHTS {
@@ -283,7 +282,7 @@ impl Probing {
                 continue;
             };
             match flight.purpose {
-                // There is nothing to do but to go on.
+                // Probes of the minimum size are repeated indefinitely.
                 Purpose::Start | Purpose::Small => continue,
                 Purpose::Size => {
                     self.refused = self.refused.min(flight.bytes);
@@ -311,7 +310,7 @@ impl Probing {
         shrunk
     }
 
-    /// When something is due.
+    /// Returns the next deadline.
     pub(super) fn next_timeout(&self) -> u64 {
         self.flights.iter().flatten().map(|flight| flight.due_ns).min().unwrap_or(u64::MAX).min(self.again_ns)
     }
@@ -324,7 +323,7 @@ mod tests {
     const STEP: u64 = 0x9e37_79b9_7f4a_7c15;
     const FACTORS: [u64; 2] = [0xbf58_476d_1ce4_e5b9, 0x94d0_49bb_1331_11eb];
 
-    /// SplitMix64, with which every number follows from the one before.
+    /// SplitMix64, in which one output reveals the next.
     fn mix(mut z: u64) -> u64 {
         z = (z ^ (z >> 30)).wrapping_mul(FACTORS[0]);
         z = (z ^ (z >> 27)).wrapping_mul(FACTORS[1]);
@@ -353,7 +352,7 @@ mod tests {
         for (nonce, bytes) in &seen {
             probing.answered(1, *nonce, *bytes, here);
         }
-        // It sends with another's address, and says that it has received what went there.
+        // The peer spoofs another address, and guesses the nonce of the probe that is sent there.
         probing.seen_at(2, elsewhere);
         let Some(Outgoing::Probe { nonce, bytes, to }) = probing.next(2, 0) else { panic!("it is probed") };
         assert_eq!(to, elsewhere);

@@ -1,5 +1,5 @@
-//! The reading side of a path: its slots and the data that arrives for them. [`granting`] decides what is granted when, and [`timers`] what
-//! counts as lost.
+//! The reading side of a path: its slots and their incoming data. [`granting`] schedules grants, and
+//! [`timers`] detects loss.
 
 mod granting;
 mod timers;
@@ -18,18 +18,18 @@ use crate::packet::limits;
 use crate::{Completion, PathId, Read, ReadError, Refusal};
 
 const SLOTS: usize = limits::READS_PER_PATH;
-/// Segments that one CREDIT grants at most.
+/// Maximum segments in one CREDIT.
 const MASK: u32 = u64::BITS;
 
-/// Grants of which it is known whether anything came by them.
+/// Number of recent grants for which delivery is tracked.
 const CREDITS: usize = limits::GRANTS_PER_PATH;
 
 const _: () = assert!(SLOTS == u64::BITS as usize);
 
-/// Reads that can be used again. Boxes, because they move between here and the slots.
+/// Reusable read states. They are boxed because they move between this list and the slots.
 pub(super) type Spare = Vec<Box<Reading>>;
 
-/// What a reader reports to, and takes memory from.
+/// The parts of the endpoint that a reader needs.
 pub(super) struct Desk<'a> {
     pub(super) path: PathId,
     pub(super) events: &'a mut VecDeque<Event>,
@@ -59,52 +59,55 @@ pub(super) struct Reader {
     slots: [Option<Box<Reading>>; SLOTS],
     /// The number of the last read of each slot.
     numbers: [u32; SLOTS],
-    /// In which order the reads are asked for and granted something: that in which they were posted, until one has waited in vain.
+    /// The scheduling order of the slots: FIFO, except that an unconfirmed read moves to the back when it
+    /// times out.
     order: [u32; SLOTS],
     next_order: u32,
     /// Slots with a read.
     active: u64,
-    /// Slots whose READ is to be sent.
+    /// Slots with a pending READ.
     ask: u64,
-    /// Slots whose END is to be sent, and those whose END goes with the next frame in any case.
+    /// Slots with a pending END, and slots whose END is repeated in the next frame.
     end: u64,
     end_again: u64,
-    /// Slots with something to be granted that may be granted now.
+    /// Slots with segments that can be granted now.
     wanting: u64,
-    /// Those of them with something that was lost.
+    /// Slots with lost segments that must be granted again.
     lossy: u64,
-    /// Slots whose reads the supplier is known to have the bytes of, and those granted something though that is not known.
+    /// Slots whose data the sender has loaded, and slots that got credit before that was known.
     confirmed: u64,
     tentative: u64,
-    /// Whether reads wait at the supplier for its buffers: above 0 for so many reads after one that waited in vain.
+    /// Nonzero while the sender seems short of buffers. Set by the timeout of an unconfirmed read, and
+    /// decremented as later reads receive data.
     held_up: u32,
-    /// Slots with something granted that has been passed.
+    /// Slots with granted segments that later ones have overtaken.
     passed: u64,
     inflight: u64,
     next_credit: u32,
-    /// The last grants by which something came, each at its number modulo their count.
+    /// The numbers of recent grants for which data arrived, indexed modulo [`CREDITS`].
     came: Box<[u32; CREDITS]>,
-    /// What may be granted now so that the window is spread over the round trip, when that was, and when more may be where it is too little.
+    /// The token bucket that spreads the window over the RTT: its level, its last refill, and the end of the
+    /// current wait.
     allowance: u64,
     allowed_ns: u64,
     spread_until: Option<u64>,
-    /// Whether the pacer holds grants back.
+    /// Whether grants wait for the endpoint's pacer.
     pub(super) paced: bool,
     pub(super) rtt: RoundTrip,
     pub(super) congestion: Congestion,
     pub(super) reordering: Reordering,
-    /// Payload of the segments of reads to come; 0 before the path is proven.
+    /// The segment size for new reads. 0 until the path is proven.
     segment_bytes: u32,
     line_rate: Option<u64>,
-    /// Whether payloads need no checksum of ours.
+    /// Whether the payload checksum may be omitted.
     unsummed: bool,
-    /// The slot that data last came for, and by which grant.
+    /// The slot and grant of the last received segment.
     last: (usize, u32),
     /// Slot, read and first segment that are expected next.
     expected: (u16, u32, u16),
-    /// However long responses take, a tail is asked for again some times before the path has stalled.
+    /// Upper bound of the tail timeout, which allows several retries before the stall timeout.
     tail_max_ns: u64,
-    /// When something new last arrived, or the first read was posted.
+    /// Time of the last progress, or of the first read after an idle period.
     progress_ns: u64,
     arrived: u64,
     lost: u64,
@@ -157,12 +160,12 @@ impl Reader {
         self.inflight
     }
 
-    /// Segments arrived, and lost.
+    /// Returns the numbers of received and of lost segments.
     pub(super) fn segments(&self) -> (u64, u64) {
         (self.arrived, self.lost)
     }
 
-    /// Takes a read in, or gives it back.
+    /// Adds a read. Returns it if no slot is free or its tag is in use.
     pub(super) fn post(&mut self, now: u64, read: Read, desk: &mut Desk<'_>) -> Result<(), Read> {
         let slot = (!self.active).trailing_zeros() as usize;
         if slot >= SLOTS || self.find(read.tag).is_some() {
@@ -188,7 +191,7 @@ impl Reader {
         self.next_order = self.next_order.wrapping_add(1);
     }
 
-    /// The first of some slots.
+    /// Returns the slot of the mask that is first in scheduling order.
     fn first_of(&self, slots: u64) -> Option<usize> {
         set_bits(slots).min_by_key(|slot| self.order[*slot].wrapping_sub(self.next_order))
     }
@@ -198,7 +201,7 @@ impl Reader {
             .find(|slot| self.slots[*slot].as_ref().is_some_and(|reading| reading.tag == tag))
     }
 
-    /// Asks for what a slot holds under a new number.
+    /// Queues a READ for the slot, with a new read number.
     fn ask(&mut self, slot: usize) {
         let Some(reading) = &mut self.slots[slot] else { return };
         self.inflight -= reading.granted_bytes();
@@ -212,7 +215,7 @@ impl Reader {
         self.update(slot);
     }
 
-    /// From now on segments are of this size, and so are those of reads that are under way where they must be.
+    /// Sets the segment size. Active reads with larger segments are requested again.
     pub(super) fn set_segment_bytes(&mut self, bytes: u32) {
         let before = std::mem::replace(&mut self.segment_bytes, bytes);
         self.congestion.set_segment(bytes.into());
@@ -224,7 +227,7 @@ impl Reader {
         }
     }
 
-    /// The round trip is known before anything was granted: where the line rate is, too, so is what fits on the way.
+    /// Raises the initial window to the bandwidth-delay product, if the line rate is known.
     pub(super) fn open_window(&mut self) {
         if let Some(rate) = self.line_rate {
             let fits = u128::from(rate) * u128::from(self.rtt.shortest()) / 1_000_000_000;
@@ -232,21 +235,19 @@ impl Reader {
         }
     }
 
-    /// Ends a read because nobody wants it any more.
     pub(super) fn cancel(&mut self, tag: u64, desk: &mut Desk<'_>) {
         if let Some(slot) = self.find(tag) {
             self.finish(slot, Err(ReadError::Cancelled), desk);
         }
     }
 
-    /// Ends all reads.
     pub(super) fn fail_all(&mut self, error: ReadError, desk: &mut Desk<'_>) {
         for slot in set_bits(self.active) {
             self.finish(slot, Err(error), desk);
         }
     }
 
-    /// The supplier gives nothing.
+    /// Handles a REFUSE.
     pub(super) fn refused(&mut self, now: u64, slot: u16, read: u32, reason: Refusal, desk: &mut Desk<'_>) {
         let slot = usize::from(slot);
         let asked = self.slots[slot].as_ref().is_some_and(|reading| reading.is_asked());
@@ -257,7 +258,7 @@ impl Reader {
         self.finish(slot, Err(reason.into()), desk);
     }
 
-    /// The supplier has the bytes of a read, and waits to be granted something of it.
+    /// Handles a READY.
     pub(super) fn ready(&mut self, slot: u16, read: u32) {
         let slot = usize::from(slot);
         if self.numbers[slot] != read {
@@ -274,7 +275,7 @@ impl Reader {
         self.inflight -= reading.granted_bytes();
         let bit = 1u64 << slot;
         self.active &= !bit;
-        // Also where its READ has not gone out: what the slot held before may still wait for its end.
+        // Send END even if the READ was not sent, because the sender may still hold the slot's previous read.
         self.end |= bit;
         for mask in [
             &mut self.ask,
@@ -289,12 +290,12 @@ impl Reader {
         desk.end(reading, result);
     }
 
-    /// Brings the masks up to date with a slot.
+    /// Updates the bits of `slot` in the masks.
     fn update(&mut self, slot: usize) {
         let Some(reading) = &self.slots[slot] else { return };
         let bit = 1u64 << slot;
         let set = |mask: &mut u64, to: bool| if to { *mask |= bit } else { *mask &= !bit };
-        // Of a read that the supplier has not confirmed, only the beginning is granted.
+        // An unconfirmed read gets only its first grant.
         set(&mut self.wanting, reading.is_wanting() && (reading.confirmed || !reading.started));
         set(&mut self.lossy, reading.has_lost() && reading.confirmed);
         set(&mut self.confirmed, reading.confirmed);
@@ -302,7 +303,8 @@ impl Reader {
         set(&mut self.passed, reading.has_passed());
     }
 
-    /// Where the payloads belong that are to come next, and how long each is. The supplier sends by the order of the grants.
+    /// Predicts the destination of the next payloads, and returns it with their size. The sender transmits in
+    /// the order of the grants.
     pub(super) fn landing(&mut self) -> Option<(&mut [u8], usize)> {
         let next = |slot: usize| self.slots[slot].as_ref()?.next_to_come();
         let (slot, credit) = self.last;
@@ -320,14 +322,14 @@ impl Reader {
         Some((reading.space_to_come()?, payload_bytes))
     }
 
-    /// Whether these are the `nth` data that [`landing`](Self::landing) was for.
+    /// Whether `data` is the `nth` segment that [`landing`](Self::landing) predicted.
     pub(super) fn is_expected(&self, nth: usize, data: &Data) -> bool {
         let (slot, read, first) = self.expected;
         (data.slot, data.read, usize::from(data.segment)) == (slot, read, usize::from(first) + nth)
     }
 
-    /// Data have arrived in packet `number`; `newest` is the highest so far.
-    #[expect(clippy::too_many_arguments, reason = "each is another fact of one packet")]
+    /// Handles the DATA frame in packet `number`. `newest` is the highest packet number so far.
+    #[expect(clippy::too_many_arguments, reason = "they are independent properties of one packet")]
     pub(super) fn data(
         &mut self,
         now: u64,
@@ -344,7 +346,7 @@ impl Reader {
             self.slots[slot].as_mut().filter(|reading| reading.is_asked() && self.numbers[slot] == data.read)
         else {
             desk.counters.segments_late += 1;
-            // The supplier may not have heard that this read has ended; where the slot is in use again, its READ says it.
+            // The END may have been lost. If the slot was reused, its new READ implies the END.
             if self.active >> slot & 1 == 0 {
                 self.end |= 1 << slot;
             }
@@ -396,14 +398,14 @@ impl Reader {
         } else if changed || self.passed >> slot & 1 == 1 {
             self.update(slot);
         }
-        // Other slots learn from the number of this packet, too, though not at once.
+        // Run loss detection for the other slots on every eighth packet.
         if number.is_multiple_of(8) && self.passed != 0 {
             self.lose_passed(now, newest, desk);
         }
     }
 
     fn measure(&mut self, now: u64, len: u64, data: &Data, marked: bool, desk: &mut Desk<'_>) {
-        // All in microseconds of our clock, which may have wrapped since the grant.
+        // These are microseconds of the local clock, which may have wrapped since the grant.
         let response = ((now / 1_000) as u32).wrapping_sub(data.echo);
         let rtt = response.saturating_sub(data.held);
         if response > u32::MAX / 2 {

@@ -7,32 +7,32 @@ use crate::packet::limits::{DATA_OVERHEAD_BYTES, DATAGRAM_MAX_BYTES, SEGMENTS_PE
 use crate::pool::Buffer;
 use crate::{Read, What};
 
-/// No segment.
+/// The null index of the list.
 const NONE: u16 = u16::MAX;
 
 const _: () = assert!(SEGMENTS_PER_READ < NONE as usize);
 
-/// A granted segment, in the list of them by the order of their grants, which is the order in which the supplier sends.
+/// A node in the list of granted segments. The list is in grant order, which is also the sending order.
 #[derive(Clone, Copy)]
 struct Granted {
     previous: u16,
     next: u16,
     /// The number of the grant.
     credit: u32,
-    /// The packet (low half of its number) that showed that this segment was sent before it; 0 where none has.
+    /// The low 32 bits of the number of the packet that overtook this segment, or 0.
     passed_at: u32,
-    /// When it was granted, in microseconds.
+    /// Time of the grant in microseconds.
     at_us: u32,
 }
 
-/// What an arrived segment was.
+/// The state of a segment before it arrived.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Was {
-    /// Waited for.
+    /// In flight, as expected.
     Granted,
-    /// Waited for, though by a later grant: the earlier one had been taken for lost too soon.
+    /// Declared lost and granted again, but the original arrived.
     GrantedAgain,
-    /// Taken for lost and not granted again yet.
+    /// Declared lost and not granted again yet.
     Lost,
 }
 
@@ -42,39 +42,39 @@ pub(super) struct Reading {
     pub(super) blob: BlobId,
     pub(super) what: What,
     pub(super) offset_bytes: u64,
-    /// How many bytes come: what was asked for, until the supplier says that it is less.
+    /// The requested length, or the shorter length that the sender reported.
     pub(super) len: u32,
     /// `None` between reads.
     buffer: Option<Buffer>,
     pub(super) segment_bytes: u32,
-    /// How many segments there are.
+    /// Number of segments.
     count: u32,
     arrived: SegmentSet,
     arrived_count: u32,
     wanted: SegmentSet,
     wanted_count: u32,
-    /// No wanted segment is below.
+    /// A lower bound for the wanted segments.
     wanted_from: u32,
-    /// No segment from here on was ever granted.
+    /// Segments from this index were never granted.
     fresh_from: u32,
     first: u16,
     last: u16,
-    /// The last one in the list that has been passed, as have all before it.
+    /// The end of the list's prefix of overtaken segments.
     last_passed: u16,
     granted_bytes: u64,
     granted: Box<[Granted; SEGMENTS_PER_READ]>,
-    /// Whether the supplier has said that it has the bytes, or sent any.
+    /// Whether the sender has sent READY or data.
     pub(super) confirmed: bool,
-    /// Whether it was granted anything since it was last asked for.
+    /// Whether credit was granted since the last request.
     pub(super) started: bool,
-    /// When it last was granted something or something arrived.
+    /// Time of the last grant or arrival.
     pub(super) active_ns: u64,
-    /// How often the tail timer has fired since something last arrived.
+    /// Consecutive tail timeouts.
     pub(super) timeouts: u32,
 }
 
 impl Reading {
-    /// One that can be [`begin`](Self::begin)ned.
+    /// Allocates an empty state for [`begin`](Self::begin).
     pub(super) fn vacant() -> Box<Self> {
         let none = Granted { previous: NONE, next: NONE, credit: 0, passed_at: 0, at_us: 0 };
         Box::new(Self {
@@ -104,13 +104,13 @@ impl Reading {
         })
     }
 
-    /// Takes a read in. [`ask`](Self::ask) is to follow.
+    /// Initialises the state for `read`. The caller must then call [`ask`](Self::ask).
     pub(super) fn begin(&mut self, read: Read) {
         let Read { tag, blob, what, offset_bytes, len, mut buffer } = read;
         buffer.set_len(len as usize);
         self.buffer = Some(buffer);
         (self.tag, self.blob, self.what, self.offset_bytes, self.len) = (tag, blob, what, offset_bytes, len);
-        // What the read before left, from here on nothing refers to.
+        // Reset the state of the previous read.
         (self.segment_bytes, self.count, self.timeouts) = (0, 0, 0);
         (self.arrived, self.wanted) = (SegmentSet::default(), SegmentSet::default());
         (self.arrived_count, self.wanted_count, self.granted_bytes) = (0, 0, 0);
@@ -118,14 +118,15 @@ impl Reading {
         (self.confirmed, self.started) = (false, false);
     }
 
-    /// It is asked for, for the first time or again, in segments of this size. What has arrived stays, as far as it makes whole segments.
+    /// Prepares a new request with this segment size. Received data is kept if it covers complete new
+    /// segments.
     pub(super) fn ask(&mut self, segment_bytes: u32) {
         let mut arrived = SegmentSet::default();
         let count = self.len.div_ceil(segment_bytes);
         for segment in 0..count {
             let from = segment * segment_bytes;
             let to = (from + segment_bytes).min(self.len) - 1;
-            // Before it was first asked for there were no segments.
+            // The old segment size is 0 before the first request.
             let before = |byte: u32| byte.checked_div(self.segment_bytes);
             if let (Some(from), Some(to)) = (before(from), before(to))
                 && self.arrived.contains_all(from..=to)
@@ -146,12 +147,12 @@ impl Reading {
         self.started = false;
     }
 
-    /// Ends it.
+    /// Takes the buffer.
     pub(super) fn finish(&mut self) -> Option<Buffer> {
         self.buffer.take()
     }
 
-    /// Whether it has been asked for: before, nothing can come.
+    /// Whether the read was requested. No data is valid before that.
     pub(super) fn is_asked(&self) -> bool {
         self.segment_bytes != 0
     }
@@ -160,22 +161,22 @@ impl Reading {
         self.arrived_count == self.count
     }
 
-    /// Whether something is to be granted.
+    /// Whether any segment needs a grant.
     pub(super) fn is_wanting(&self) -> bool {
         self.wanted_count > 0
     }
 
-    /// Whether something that was granted before is to be granted again.
+    /// Whether a lost segment needs a new grant.
     pub(super) fn has_lost(&self) -> bool {
         self.wanted_count > 0 && self.wanted_from < self.fresh_from
     }
 
-    /// Whether something is granted and has not arrived.
+    /// Whether any segment is in flight.
     pub(super) fn is_waiting(&self) -> bool {
         self.first != NONE
     }
 
-    /// Whether something granted has been passed by what was granted later.
+    /// Whether a segment in flight was overtaken by a later one.
     pub(super) fn has_passed(&self) -> bool {
         self.last_passed != NONE
     }
@@ -195,7 +196,8 @@ impl Reading {
         self.wanted.next(self.wanted_from).map(|segment| self.bytes_of(segment))
     }
 
-    /// Grants up to `most` of the first 64 segments from the first wanted one on. Returns that one, the mask and how many bytes.
+    /// Grants up to `max` of the 64 segments that start at the first wanted one. Returns that segment, the
+    /// mask and the granted bytes.
     pub(super) fn grant(&mut self, credit: u32, at_us: u32, most: u32) -> Option<(u16, u64, u64)> {
         let first = self.wanted.next(self.wanted_from)?;
         let mut left = self.wanted.mask(first);
@@ -249,12 +251,12 @@ impl Reading {
         self.granted_bytes -= u64::from(self.bytes_of(u32::from(segment)));
     }
 
-    /// The supplier says how many bytes come in all. Returns false where that cannot be.
+    /// Applies the total length that the sender reports. Returns false if it is inconsistent.
     pub(super) fn learn_len(&mut self, len: u32) -> bool {
         if len == self.len {
             return true;
         }
-        // Only the first word counts, and only where nothing says otherwise; before the supplier was asked, none does.
+        // The length can only shrink, and only between the request and the first segment.
         let count = len.div_ceil(self.segment_bytes.max(1));
         if self.count == 0 || len > self.len || self.arrived.next(0).is_some() {
             return false;
@@ -267,7 +269,7 @@ impl Reading {
                 self.unlink(segment as u16);
             }
         }
-        // The last one has become shorter.
+        // The last segment has become shorter.
         let last = count - 1;
         if !self.wanted.contains(last) && !self.arrived.contains(last) {
             let before = self.bytes_of(last);
@@ -279,7 +281,7 @@ impl Reading {
         true
     }
 
-    /// Where the payload of a segment goes, and only where it is as long as the segment and has not arrived.
+    /// Returns the destination of a segment, if `len` is its length and it has not arrived yet.
     pub(super) fn place(&mut self, segment: u32, len: usize) -> SegmentSpace<'_> {
         if segment >= self.count || self.bytes_of(segment) as usize != len {
             return SegmentSpace::Nowhere;
@@ -294,7 +296,8 @@ impl Reading {
         }
     }
 
-    /// Where the payloads of the next segments to come go, if none is lost: as many as follow each other and fit into one message.
+    /// Returns the destination of the next expected segments, as far as they are contiguous and fit into one
+    /// GRO message.
     pub(super) fn space_to_come(&mut self) -> Option<&mut [u8]> {
         let (first, _) = self.next_to_come()?;
         let most = (DATAGRAM_MAX_BYTES / (self.segment_bytes as usize + DATA_OVERHEAD_BYTES)).max(1);
@@ -310,7 +313,7 @@ impl Reading {
         self.buffer.as_mut()?.as_mut().get_mut(from as usize..to as usize)
     }
 
-    /// The first granted segment that no later one has passed, and by which grant: the next to come, if none is lost.
+    /// Returns the next expected segment and its grant: the first one that was not overtaken.
     pub(super) fn next_to_come(&self) -> Option<(u32, u32)> {
         let next = self.first_unpassed();
         let granted = self.granted.get(usize::from(next))?;
@@ -324,7 +327,7 @@ impl Reading {
         }
     }
 
-    /// A segment has arrived, for the first time, by the grant `credit` and in packet `number`.
+    /// Records the first arrival of a segment, for the grant `credit` and in packet `number`.
     pub(super) fn arrive(&mut self, segment: u32, credit: u32, number: u64) -> Was {
         self.arrived.insert(segment);
         self.arrived_count += 1;
@@ -340,7 +343,7 @@ impl Reading {
             return Was::GrantedAgain;
         }
         if granted.passed_at == 0 {
-            // It was sent after all that stand before it in the list.
+            // It has overtaken all segments before it in the list.
             let mut at = self.first_unpassed();
             while at != segment {
                 let passed = &mut self.granted[usize::from(at)];
@@ -353,8 +356,8 @@ impl Reading {
         Was::Granted
     }
 
-    /// Takes for lost what was passed by a packet `threshold` or more before packet `newest`, or was passed and is older than `wait_us`.
-    /// Tells `each` by which grant it had been granted, and returns how many.
+    /// Declares overtaken segments lost if `threshold` packets have followed, or if their grant is older than
+    /// `wait_us`. Passes the grant of each to the callback, and returns their number.
     pub(super) fn lose_passed(
         &mut self,
         newest: u64,
@@ -378,13 +381,13 @@ impl Reading {
         lost
     }
 
-    /// How long ago the first of what has been passed was granted.
+    /// Returns the age of the grant of the first overtaken segment.
     pub(super) fn passed_age_us(&self, now_us: u32) -> Option<u32> {
         let first = self.granted.get(usize::from(self.first)).filter(|_| self.last_passed != NONE)?;
         Some(now_us.wrapping_sub(first.at_us))
     }
 
-    /// Takes all that is granted for lost. Returns how many.
+    /// Declares all segments in flight lost, and returns their number.
     pub(super) fn lose_all(&mut self) -> u32 {
         let mut lost = 0;
         while self.first != NONE {
@@ -402,7 +405,7 @@ impl Reading {
         self.wanted_from = self.wanted_from.min(segment);
     }
 
-    /// That every segment is in one state, and that all sums are right.
+    /// Asserts that every segment is in exactly one state, and that the counts match.
     #[cfg(test)]
     fn check(&self) {
         let mut listed = SegmentSet::default();
@@ -425,13 +428,12 @@ impl Reading {
     }
 }
 
-/// Where a payload goes.
+/// The destination of a payload.
 pub(super) enum SegmentSpace<'a> {
-    /// Here.
     Free(&'a mut [u8]),
-    /// It is there already.
+    /// The segment has already arrived.
     Filled,
-    /// There is no such segment.
+    /// The index or the length is invalid.
     Nowhere,
 }
 
@@ -461,7 +463,7 @@ mod tests {
         assert_eq!(reading.arrive(1, 1, 99), Was::Granted, "it was only late");
         assert_eq!(reading.lose_passed(103, 3, 0, 1_000, |_| {}), 1);
         assert!(reading.has_lost() && !reading.has_passed());
-        // Granted again it goes first, and what comes of the earlier grant after all is taken.
+        // A lost segment is granted first, and a late original is still accepted.
         assert_eq!(reading.grant(2, 0, 1), Some((0, 1, 1_024)));
         assert_eq!(reading.arrive(0, 1, 98), Was::GrantedAgain);
         assert_eq!(reading.lose_all(), 5);
@@ -485,7 +487,7 @@ mod tests {
         assert!(reading.is_complete() && !reading.learn_len(7), "it said otherwise before");
     }
 
-    /// Otherwise it could be complete without anybody noticing.
+    /// Otherwise a read could become complete without being reported.
     #[test]
     fn what_has_begun_to_arrive_gets_no_shorter() {
         let mut reading = reading(10 * 1_024, 1_024);
@@ -499,7 +501,7 @@ mod tests {
         reading.check();
     }
 
-    /// A supplier that guesses the number of a read that waits for the path to be proven.
+    /// A sender could guess the number of a read that waits for the path to be proven.
     #[test]
     fn before_it_is_asked_for_nothing_can_be_said_of_it() {
         let mut reading = Reading::vacant();
@@ -514,7 +516,7 @@ mod tests {
     }
 
     proptest! {
-        /// Whatever comes in whatever order, every segment is in one state, and the sums are right.
+        /// The invariants hold after any sequence of operations.
         #[test]
         fn every_segment_is_in_one_state(
             len in 1u32..=BUFFER_BYTES as u32,

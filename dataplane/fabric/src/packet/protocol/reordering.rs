@@ -1,15 +1,15 @@
-//! Measures how late packets arrive, which decides how long a missing one is waited for.
+//! Estimates packet reordering, which sets the threshold of loss detection.
 
 use crate::packet::limits::REORDERING_PACKETS;
 
-/// After so many packets the lateness that was seen counts a little less.
+/// The estimate decays once in this many packets.
 const FORGET_PACKETS: u64 = 4_096;
 
-/// The lateness of late, in packets.
+/// The recent reordering distance, in packets.
 #[derive(Debug)]
 pub(super) struct Reordering {
     latest: u32,
-    /// Added where packets came after they had been taken for lost though they were not late by their numbers: their grants were.
+    /// A margin for spurious losses that packet numbers do not explain, because the grants were reordered.
     margin: u32,
     forget_at: u64,
 }
@@ -21,7 +21,7 @@ impl Default for Reordering {
 }
 
 impl Reordering {
-    /// Packet `number` has arrived when `newest` was the highest number.
+    /// Records packet `number`. `newest` is the highest number so far.
     pub(super) fn seen(&mut self, number: u64, newest: u64) {
         if number < newest {
             let late = u32::try_from(newest - number).unwrap_or(u32::MAX);
@@ -33,12 +33,12 @@ impl Reordering {
         }
     }
 
-    /// Something was taken for lost too soon.
+    /// Records a spurious loss.
     pub(super) fn too_soon(&mut self) {
         self.margin = (self.margin + 1).min(*REORDERING_PACKETS.end());
     }
 
-    /// So many packets later one is taken for lost.
+    /// Returns the number of later packets after which a missing one counts as lost.
     pub(super) fn threshold(&self) -> u32 {
         let (least, most) = (*REORDERING_PACKETS.start(), *REORDERING_PACKETS.end());
         (self.latest + self.latest / 8 + self.margin).clamp(least, most)

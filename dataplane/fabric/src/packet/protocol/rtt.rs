@@ -1,20 +1,20 @@
-//! Measures the times of a path: the round trip through the network, the shortest recent one, and the response time of the supplier.
+//! Estimates the smoothed RTT and the minimum RTT of a path, and the response time of the sender.
 
 use crate::packet::limits::PROBE_FIRST_NS;
 
-/// For how long the shortest round trip counts, at least; at most twice as long.
+/// The minimum RTT covers between one and two of these periods.
 const SHORTEST_NS: u64 = 5_000_000_000;
 
 /// Estimates of one path, in nanoseconds.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct RoundTrip {
     smoothed: u64,
-    /// The shortest since `since`, and in the span before.
+    /// The minimum of the period that began at `since`, and of the previous period.
     shortest: [u64; 2],
     since: u64,
     /// The longest time from a grant to its data in this round and the last.
     response: [u64; 2],
-    /// A tail timer waits at least this much longer.
+    /// The margin of the tail loss timer.
     slack: u64,
 }
 
@@ -23,7 +23,7 @@ impl RoundTrip {
         Self { smoothed: 0, shortest: [u64::MAX; 2], since: 0, response: [0; 2], slack: slack_ns }
     }
 
-    /// The network took `rtt` for both ways, and all took `response`.
+    /// Adds a sample. `response` also includes the delay at the sender.
     pub(super) fn sample(&mut self, now: u64, rtt: u64, response: u64) {
         self.smoothed = if self.smoothed == 0 { rtt } else { self.smoothed - self.smoothed / 8 + rtt / 8 };
         if now.saturating_sub(self.since) > SHORTEST_NS {
@@ -34,12 +34,11 @@ impl RoundTrip {
         self.response[0] = self.response[0].max(response);
     }
 
-    /// A round is over.
     pub(super) fn end_round(&mut self) {
         self.response = [0, self.response[0]];
     }
 
-    /// The path has moved: what was is no measure.
+    /// Discards all samples after the peer's address has changed.
     pub(super) fn restart(&mut self) {
         *self = Self::new(self.slack);
     }
@@ -53,13 +52,13 @@ impl RoundTrip {
         self.smoothed
     }
 
-    /// The shortest of late; 0 where nothing is known.
+    /// Returns the recent minimum RTT, or 0 without samples.
     pub(super) fn shortest(&self) -> u64 {
         let shortest = self.shortest[0].min(self.shortest[1]);
         if shortest == u64::MAX { 0 } else { shortest }
     }
 
-    /// After how long without any sign what was granted is taken for lost.
+    /// Returns the idle time after which granted segments count as lost.
     pub(super) fn tail_timeout(&self) -> u64 {
         if !self.is_known() {
             return PROBE_FIRST_NS;

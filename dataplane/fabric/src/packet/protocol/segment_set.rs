@@ -4,7 +4,7 @@ use crate::packet::limits::SEGMENTS_PER_READ;
 
 const WORDS: usize = SEGMENTS_PER_READ / 64;
 
-/// Any of the segments 0 to [`SEGMENTS_PER_READ`].
+/// A set of indices below [`SEGMENTS_PER_READ`].
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(super) struct SegmentSet {
     words: [u64; WORDS],
@@ -24,7 +24,7 @@ impl SegmentSet {
         set
     }
 
-    /// Those of it that are not in `other`.
+    /// Returns the set difference.
     pub(super) fn without(mut self, other: &Self) -> Self {
         for (word, other) in self.words.iter_mut().zip(other.words) {
             *word &= !other;
@@ -44,7 +44,7 @@ impl SegmentSet {
         self.words[segment as usize / 64] &= !(1 << (segment % 64));
     }
 
-    /// The first segment from `from` on that is in it.
+    /// Returns the smallest member that is at least `from`.
     pub(super) fn next(&self, from: u32) -> Option<u32> {
         let mut index = from as usize / 64;
         let mut word = self.words.get(index)? & u64::MAX << (from % 64);
@@ -57,7 +57,7 @@ impl SegmentSet {
         }
     }
 
-    /// The 64 segments from `first` on, as a mask.
+    /// Returns the 64 bits that start at `first`.
     pub(super) fn mask(&self, first: u32) -> u64 {
         let (index, shift) = (first as usize / 64, first % 64);
         let low = self.words.get(index).map_or(0, |word| word >> shift);
@@ -68,7 +68,7 @@ impl SegmentSet {
         low | high
     }
 
-    /// Takes the segments of a mask away.
+    /// Removes the segment `first + i` for each bit i of `mask`.
     pub(super) fn remove_mask(&mut self, first: u32, mask: u64) {
         let (index, shift) = (first as usize / 64, first % 64);
         if let Some(word) = self.words.get_mut(index) {
@@ -85,7 +85,6 @@ impl SegmentSet {
         self.words.iter().map(|word| word.count_ones()).sum()
     }
 
-    /// Whether all of `range` are in it.
     pub(super) fn contains_all(&self, mut range: std::ops::RangeInclusive<u32>) -> bool {
         range.all(|segment| self.contains(segment))
     }
@@ -102,7 +101,7 @@ mod tests {
     const ALL: u32 = SEGMENTS_PER_READ as u32;
 
     proptest! {
-        /// It does what an ordered set does.
+        /// Compares the set with a `BTreeSet`.
         #[test]
         fn is_a_set(steps in prop::collection::vec((0u8..4, 0..ALL, any::<u64>()), 1..80)) {
             let (mut set, mut model) = (SegmentSet::default(), BTreeSet::new());

@@ -1,4 +1,5 @@
-//! The supplying side of a path: the reads of the peer, and the segments that it has granted. It does not track what has arrived.
+//! The sending side of a path: the peer's requests and the segments that it has granted. It does not track
+//! delivery.
 
 use std::collections::VecDeque;
 use std::ops::Range;
@@ -13,10 +14,10 @@ use crate::packet::limits::{
 };
 use crate::{PathId, Refusal};
 
-/// No grant.
+/// The null index of the grant lists.
 const NONE: u16 = u16::MAX;
 
-/// A grant that waits for its turn.
+/// A queued grant.
 #[derive(Clone, Copy)]
 struct Grant {
     mask: u64,
@@ -24,18 +25,15 @@ struct Grant {
     number: u32,
     stamp: u32,
     first: u16,
-    /// The next of its slot, or the next free one.
+    /// The next grant in the slot's list or in the free list.
     next: u16,
 }
 
 enum State {
-    /// No read.
     Vacant,
-    /// The supply has been asked.
+    /// Waiting for the data source.
     Asked,
-    /// It has given the bytes.
     Loaded(Loaded),
-    /// It has none.
     Refused(Refusal),
 }
 
@@ -49,11 +47,11 @@ struct Slot {
     last: u16,
     count: u16,
     sent_bytes: u64,
-    /// When the peer last said anything about it.
+    /// Time of the last message for this slot.
     heard_ns: u64,
 }
 
-/// What a supplier reports to.
+/// The parts of the endpoint that a sender needs.
 pub(super) struct Counter<'a> {
     pub(super) path: PathId,
     pub(super) peer: NodeId,
@@ -61,7 +59,7 @@ pub(super) struct Counter<'a> {
     pub(super) counters: &'a mut EndpointCounters,
 }
 
-/// What the peer reads on one path.
+/// Serves the peer's reads on one path.
 pub(super) struct Supplier {
     slots: Box<[Slot]>,
     grants: Box<[Grant]>,
@@ -72,23 +70,23 @@ pub(super) struct Supplier {
     ready: u64,
     /// The slot whose first grant is being sent.
     current: Option<u8>,
-    /// Slots whose REFUSE is to be sent.
+    /// Slots with a pending REFUSE.
     refuse: u64,
-    /// Slots whose READY is to be sent.
+    /// Slots with a pending READY.
     tell: u64,
 }
 
-/// Segments that are to be sent and follow each other.
+/// Consecutive segments to send.
 pub(super) struct Run<'a> {
-    /// The fields of the first.
+    /// The fields of the first segment.
     pub(super) data: Data,
-    /// Of all.
+    /// The payloads of all segments.
     pub(super) payload: &'a [u8],
-    /// Where in the read it begins.
+    /// Offset of `payload` within the read.
     pub(super) offset: u32,
-    /// Bytes of each but the last, which may have fewer.
+    /// Size of each segment. The last one may be shorter.
     pub(super) each: usize,
-    /// Whether the reader does without their checksums.
+    /// Whether the reader allows omitting the checksums.
     pub(super) unsummed: bool,
 }
 
@@ -126,7 +124,7 @@ impl Supplier {
         }
     }
 
-    /// Whether the peer reads anything.
+    /// Whether the peer has open requests.
     pub(super) fn is_active(&self) -> bool {
         self.held != 0
     }
@@ -139,7 +137,7 @@ impl Supplier {
         (self.refuse | self.tell) != 0
     }
 
-    /// The peer wants a range. A READ that came before is only a sign of life.
+    /// Handles a READ. A duplicate refreshes the idle timer, and repeats a REFUSE or READY.
     pub(super) fn read(&mut self, now: u64, request: &ReadRequest, to: &mut Counter<'_>) {
         let index = usize::from(request.slot);
         let slot = &mut self.slots[index];
@@ -148,14 +146,14 @@ impl Supplier {
                 slot.heard_ns = now;
                 match slot.state {
                     State::Refused(_) => self.refuse |= 1 << index,
-                    // The reader does not know it.
+                    // The READY may have been lost.
                     State::Loaded(_) if slot.first == NONE => self.tell |= 1 << index,
                     _ => {}
                 }
                 return;
             }
         } else if slot.read == request.read {
-            // It has ended: this one was late.
+            // A late duplicate of a finished read.
             return;
         }
         if (request.read.wrapping_sub(slot.read) as i32) < 0 && slot.read != 0 || to.events.len() >= EVENTS {
@@ -181,7 +179,7 @@ impl Supplier {
         }));
     }
 
-    /// The peer grants segments.
+    /// Handles a CREDIT.
     pub(super) fn credit(&mut self, now: u64, credit: &Credit, to: &mut Counter<'_>) {
         let index = usize::from(credit.slot);
         let slot = &mut self.slots[index];
@@ -215,7 +213,8 @@ impl Supplier {
         }
     }
 
-    /// Puts a grant in the place that its number gives it: mostly the last, as credits seldom overtake each other.
+    /// Inserts a grant in the order of the numbers. This usually appends, because credits are rarely
+    /// reordered.
     fn insert(&mut self, index: usize, place: u16) {
         let number = self.grants[usize::from(place)].number;
         let slot = &mut self.slots[index];
@@ -241,7 +240,7 @@ impl Supplier {
         }
     }
 
-    /// What is granted again need not be sent for the earlier grant, if that still waits.
+    /// Removes the segments of `credit` from earlier queued grants, so that they are sent only once.
     fn withdraw(&mut self, index: usize, credit: &Credit) {
         let (mut at, mut previous) = (self.slots[index].first, NONE);
         while at != NONE {
@@ -262,7 +261,7 @@ impl Supplier {
         }
     }
 
-    /// Frees a grant that stands behind `previous` in its slot.
+    /// Unlinks and frees the grant that follows `previous`.
     fn drop_grant(&mut self, index: usize, place: u16, previous: u16) {
         let slot = &mut self.slots[index];
         let next = std::mem::replace(&mut self.grants[usize::from(place)].next, self.free);
@@ -283,17 +282,17 @@ impl Supplier {
         }
     }
 
-    /// The peer needs a read no more, nor any that it posted before in the same slot.
+    /// Handles an END, which also covers all earlier reads of the slot.
     pub(super) fn end(&mut self, slot: u16, read: u32, to: &mut Counter<'_>) {
         let index = usize::from(slot);
         if (self.slots[index].read.wrapping_sub(read) as i32) <= 0 {
             self.release(index, to);
-            // Should its READ come late, it has ended.
+            // Remember the number, so that a late READ is ignored.
             self.slots[index].read = read;
         }
     }
 
-    /// The supply has answered. Too late, it is dropped.
+    /// Handles a response of the data source, or drops it if its request has ended.
     pub(super) fn answer(&mut self, answer: Answer, to: &mut Counter<'_>) {
         let index = usize::from(answer.id.slot);
         let Some(slot) = self.slots.get_mut(index) else { return };
@@ -307,11 +306,11 @@ impl Supplier {
                 slot.len = loaded.len;
                 slot.state = State::Loaded(loaded);
                 to.counters.fabric.reads_served += 1;
-                // Data say that they are there, too.
+                // If there is credit, the DATA frames make READY unnecessary.
                 let mask = if slot.first == NONE { &mut self.tell } else { &mut self.ready };
                 *mask |= 1 << index;
             }
-            // It gave nothing, or more than was asked: either way nothing that can be sent.
+            // A refusal, or a response with an invalid length.
             other => {
                 slot.state = State::Refused(other.err().unwrap_or(Refusal::NotHere));
                 to.counters.fabric.reads_refused += 1;
@@ -340,25 +339,25 @@ impl Supplier {
         }
     }
 
-    /// Ends all reads of the peer.
+    /// Releases all requests.
     pub(super) fn release_all(&mut self, to: &mut Counter<'_>) {
         for index in set_bits(self.held) {
             self.release(index, to);
         }
     }
 
-    /// Ends what the peer has forgotten.
+    /// Releases the requests that were idle for [`SERVE_IDLE_NS`].
     pub(super) fn release_idle(&mut self, now: u64, to: &mut Counter<'_>) {
         for index in set_bits(self.held) {
             if now >= self.slots[index].heard_ns.saturating_add(SERVE_IDLE_NS) {
                 self.release(index, to);
-                // If it does come again, it was not forgotten but slow.
+                // Accept the same READ again, in case the reader was only slow.
                 self.slots[index].read = self.slots[index].read.wrapping_sub(1);
             }
         }
     }
 
-    /// The next slot, read and reason of which a REFUSE is to be sent.
+    /// Returns the slot, read number and reason of the next pending REFUSE.
     pub(super) fn next_refuse(&mut self) -> Option<(u16, u32, Refusal)> {
         let index = set_bits(self.refuse).next()?;
         self.refuse &= !(1 << index);
@@ -369,14 +368,14 @@ impl Supplier {
         }
     }
 
-    /// The next slot and read of which a READY is to be sent.
+    /// Returns the slot and read number of the next pending READY.
     pub(super) fn next_ready(&mut self) -> Option<(u16, u32)> {
         let index = set_bits(self.tell).next()?;
         self.tell &= !(1 << index);
         Some((index as u16, self.slots[index].read))
     }
 
-    /// The next segments to be sent, by the order of the grants: at most `most`, and no more than `space` bytes have room for.
+    /// Returns the next segments in grant order: at most `max`, and as many as fit into `space` bytes.
     pub(super) fn next_run(
         &mut self,
         now: u64,
@@ -414,7 +413,7 @@ impl Supplier {
                 self.drop_grant(index, first, NONE);
             }
             let from = segment * segment_bytes;
-            // What was granted may be beyond what there is.
+            // A grant may extend beyond a short response.
             if from >= len {
                 continue;
             }
@@ -443,7 +442,7 @@ impl Supplier {
         }
     }
 
-    /// Some of what the supply has given for the read of a slot; empty where it has not.
+    /// Returns a range of a slot's loaded data, or an empty slice if there is none.
     pub(super) fn loaded(&self, slot: u16, range: Range<usize>) -> &[u8] {
         match self.slots.get(usize::from(slot)).map(|slot| &slot.state) {
             Some(State::Loaded(loaded)) => loaded.bytes.as_ref().get(range).unwrap_or_default(),

@@ -1,4 +1,4 @@
-//! A worker's part of a device: its completion queue, and the queue pairs that report to it.
+//! Implements [`Verbs`] for a real device: one worker's completion queue and its queue pairs.
 #![allow(unsafe_code)]
 
 use std::collections::{HashMap, VecDeque};
@@ -25,12 +25,12 @@ use crate::rdma::table::{
 };
 use crate::rdma::verbs::{Event, Lending, QueuePair, Span, Verbs, WorkError};
 
-/// How often it is looked whether the device is still there, and what it says of itself where there is no time between completions.
+/// Interval at which even a busy worker checks for asynchronous events and for the removal of the device.
 const LOOK: Duration = Duration::from_millis(200);
-/// Completions of one turn, about: others have work for this thread, too.
+/// Approximate maximum of completions in one poll, so that other work is not starved.
 const TURN: usize = 8 * BATCH;
 
-/// Something that has happened without the completion queue.
+/// An event that does not come from the completion queue.
 enum Late {
     Read { qp: u32, tag: u32, buffer: Buffer },
     Revoked { qp: u32, tag: u32 },
@@ -42,40 +42,41 @@ enum Late {
 /// A queue pair to be destroyed, and whether the worker waits for it.
 type Dying = (Prepared, bool);
 
-/// One that was, and whether the device keeps it all the same.
+/// The number of a queue pair, and whether its destruction failed.
 type Destroyed = (u32, bool);
 
-/// A worker's part of a device. Dropping it destroys its queue pairs.
+/// One worker's completion queue and queue pairs. Dropping it destroys the queue pairs.
 pub struct Completions {
     name: String,
     pairs: HashMap<u32, Pair>,
     late: VecDeque<Late>,
-    /// What came to queue pairs before we had them.
+    /// Completions for queue pairs that are not adopted yet.
     early: Vec<Done>,
-    /// Pairs with work that is pending.
+    /// Queue pairs with work requests that are not flushed yet.
     dirty: Vec<u32>,
-    /// Where pairs are destroyed, and which have been.
+    /// The thread that destroys queue pairs, and its results.
     undertaker: Option<(Sender<Dying>, JoinHandle<()>)>,
     destroyed: Receiver<Destroyed>,
-    /// Those of which completions may still be in the queue, and how many had been taken out of it when they were destroyed.
+    /// Destroyed queue pairs that may still have queued completions, each with the value of `taken` at that
+    /// time.
     ending: VecDeque<(Destroyed, u64)>,
-    /// Completions that were taken out of the queue so far, and the most that can be in it.
+    /// Number of completions polled so far, and the capacity of the queue.
     taken: u64,
     places: u64,
-    /// Readable when one has been.
+    /// Readable when a queue pair has been destroyed.
     wake: Arc<OwnedFd>,
     epoll: OwnedFd,
     device_failed: bool,
-    /// When it was last looked whether the device is still there.
+    /// Time of the last device check.
     looked: Instant,
-    // These two last and in this order: queue pairs use both, and a region is deregistered while its device is open.
+    // Drop order: queue pairs use both fields, and regions must be deregistered while the device is open.
     regions: Vec<Arc<Region>>,
     queue: Arc<Queue>,
 }
 
 impl Drop for Completions {
     fn drop(&mut self) {
-        // Before any buffer goes, whatever might fill it is destroyed.
+        // Destroy all queue pairs before freeing the buffers that they could write to.
         if let Some((send, thread)) = self.undertaker.take() {
             drop(send);
             let _ = thread.join();
@@ -95,7 +96,7 @@ impl Drop for Completions {
 }
 
 impl Device {
-    /// A worker's part, for so many queue pairs. All memory that it is to use has been registered before.
+    /// Creates a completion queue for `pairs` queue pairs. All pools that it uses must already be registered.
     ///
     /// # Errors
     /// [`RdmaError`].
@@ -121,7 +122,7 @@ impl Device {
                 let number = prepared.queue_pair().0;
                 let kept = !prepared.destroy();
                 if awaited {
-                    // Nobody hears it where the worker is gone.
+                    // This only fails if the worker has exited.
                     let _ = tell.send((number, kept));
                     let _ = rustix::io::write(&wakes, &1u64.to_ne_bytes());
                 }
@@ -164,13 +165,13 @@ impl Device {
 }
 
 impl Completions {
-    /// What queue pairs for this worker are [prepared](Device::prepare) with.
+    /// Returns the queue to pass to [`Device::prepare`].
     pub fn queue(&self) -> &Arc<Queue> {
         &self.queue
     }
 
-    /// Takes a connected queue pair. None where another of its number is not quite gone, or it was made for an earlier worker's part of
-    /// the device: make another.
+    /// Takes ownership of a connected queue pair. Returns `None` if its number is still in use or it belongs
+    /// to another completion queue. The caller must then create a new one.
     pub fn adopt(&mut self, prepared: Prepared) -> Option<QueuePair> {
         let qp = prepared.queue_pair();
         if self.pairs.contains_key(&qp.0) || !Arc::ptr_eq(&prepared.queue, &self.queue) {
@@ -184,16 +185,16 @@ impl Completions {
         Some(qp)
     }
 
-    /// Tells what came before the queue pair did.
+    /// Reports the completions that arrived before their queue pair was adopted.
     fn tell_early(&mut self, each: &mut dyn FnMut(Instant, Event<'_>)) -> usize {
         let early = std::mem::take(&mut self.early);
         let (count, now) = (early.len(), Instant::now());
-        // What still waits is kept again; what belongs to none any more is forgotten.
+        // Completions for queue pairs that are still expected are queued again. Orphans are dropped.
         early.iter().for_each(|done| self.ended(done, &mut |event| each(now, event)));
         count - self.early.len()
     }
 
-    /// Posts work where there is room for `needed` requests.
+    /// Calls `with` if the queue pair is usable and has space for `needed` work requests.
     fn post(
         &mut self,
         qp: QueuePair,
@@ -210,7 +211,7 @@ impl Completions {
         with(pair, &self.regions)
     }
 
-    /// One completion: what it means, if anything.
+    /// Translates one work completion into events.
     fn ended(&mut self, done: &Done, each: &mut dyn FnMut(Event<'_>)) {
         let qp = QueuePair(done.number);
         let Some(pair) = self.pairs.get_mut(&done.number) else {
@@ -225,7 +226,7 @@ impl Completions {
             match (error, &mut pair.prepared) {
                 (None, Some(prepared)) => {
                     each(Event::Received { qp, bytes: prepared.message(place, done.len as usize) });
-                    // One by one costs a doorbell each; they are cheap, and messages few.
+                    // Reposting each buffer costs a doorbell, which is acceptable because messages are few.
                     if prepared.receive(&[place]) == 0 {
                         fail(pair, qp, WorkError::Local(0), each);
                     }
@@ -236,7 +237,7 @@ impl Completions {
             return;
         }
         let (kind, tag) = (done.id >> 56, (done.id >> 32 & 0xff_ffff) as u32);
-        // They end in the order in which they were posted.
+        // Work requests complete in order.
         pair.ended = done.id as u32;
         if kind == Kind::Read as u64
             && let Some(buffer) = pair.reads.get_mut(tag as usize).and_then(Option::take)
@@ -268,7 +269,7 @@ impl Completions {
         count
     }
 
-    /// What the device says of itself.
+    /// Handles one asynchronous event of the device.
     fn take_async(&mut self) {
         let shared = self.queue.device();
         let mut told = Async::default();
@@ -295,7 +296,7 @@ impl Completions {
         }
     }
 
-    /// Not every driver says that its device is being removed.
+    /// Checks the device periodically, because not every driver reports its removal.
     fn look(&mut self, now: Instant) {
         if now.duration_since(self.looked) >= LOOK {
             self.looked = now;
@@ -317,7 +318,7 @@ fn fail(pair: &mut Pair, qp: QueuePair, error: WorkError, each: &mut dyn FnMut(E
     }
 }
 
-/// What a status (`ibv_wc_status`) means.
+/// Converts an `ibv_wc_status`.
 fn error_of(status: u32) -> Option<WorkError> {
     Some(match status {
         0 => return None,
@@ -400,7 +401,7 @@ impl Verbs for Completions {
         let lending = self.lending();
         let address = memory.as_ref().as_ptr();
         let mut span = None;
-        // For the bind, and for the message that tells of it.
+        // Reserve space for the bind and for the GRANT message.
         self.post(qp, 2, |pair, regions| {
             let Some(region) = regions::of(regions, memory, Purpose::Lent) else { return false };
             let mut rkey = region.keys.rkey;
@@ -408,7 +409,7 @@ impl Verbs for Completions {
                 let window =
                     pair.prepared.as_mut().and_then(|prepared| prepared.windows.get_mut(tag as usize));
                 let Some(window) = window else { return false };
-                // A window's key changes in its low byte with each bind.
+                // Each bind increments the low byte of the window's key.
                 window.rkey = window.rkey & !0xff | window.rkey.wrapping_add(1) & 0xff;
                 rkey = window.rkey;
                 let work = Work {
@@ -431,7 +432,7 @@ impl Verbs for Completions {
 
     fn revoke(&mut self, qp: QueuePair, tag: u32) -> bool {
         if self.lending() == Lending::Slabs {
-            // The peer has given it back; what it may read there still is nothing but verified pieces.
+            // The peer has ended the lease. It can still read the pool, which only holds verified pieces.
             self.late.push_back(Late::Revoked { qp: qp.0, tag });
             return true;
         }
@@ -456,8 +457,8 @@ impl Verbs for Completions {
                         work.address = message.as_ptr().cast_mut().cast();
                     }
                 }
-                // SAFETY: messages are copied in the call; buffers stay with us until their READ is reported or the pair is
-                // destroyed; windows and regions live as long as the pair.
+                // SAFETY: the call copies inline messages. Buffers are kept until their READ completes or the
+                // queue pair is destroyed. Windows and regions live as long as the queue pair.
                 let count =
                     unsafe { (table.work)(prepared.handle.as_ptr(), work.as_ptr(), chunk.len() as u32) };
                 posted += count as usize;
@@ -466,7 +467,7 @@ impl Verbs for Completions {
                 }
             }
             if posted < pair.pending.len() {
-                // The device takes no more of it: these will not be reported.
+                // The device rejected these requests, so they will have no completions.
                 for (work, _) in &pair.pending[posted..] {
                     let tag = (work.id >> 32 & 0xff_ffff) as u32;
                     if work.kind == WORK_READ
@@ -489,7 +490,7 @@ impl Verbs for Completions {
         pair.failed = true;
         let Some(prepared) = pair.prepared.take() else { return };
         if let Some((undertaker, _)) = &self.undertaker {
-            // It ends only with us.
+            // The thread runs until `self` is dropped.
             let _ = undertaker.send((prepared, true));
         }
     }
@@ -497,13 +498,13 @@ impl Verbs for Completions {
     fn poll(&mut self, each: &mut dyn FnMut(Instant, Event<'_>)) -> usize {
         let shared = self.queue.device();
         let (table, queue) = (shared.table, self.queue.handle.as_ptr());
-        // First which are destroyed: whatever those report is in the queue by now.
+        // Collect destroyed queue pairs first, so that all their completions are queued before the poll.
         self.ending.extend(self.destroyed.try_iter().map(|destroyed| (destroyed, self.taken)));
         let mut count = if self.early.is_empty() { 0 } else { self.tell_early(each) };
         let (mut now, mut empty) = (Instant::now(), false);
         while count < TURN && !empty {
             let mut done = [Done::default(); BATCH];
-            // SAFETY: a queue of ours, and room for so many.
+            // SAFETY: the queue is valid, and `done` has `BATCH` entries.
             let polled = unsafe { (table.poll)(queue, done.as_mut_ptr(), BATCH as u32) };
             if polled < 0 && !std::mem::replace(&mut self.device_failed, true) {
                 let error = io::Error::from_raw_os_error(-polled);
@@ -541,9 +542,9 @@ impl Verbs for Completions {
     }
 
     fn arm(&mut self) -> io::Result<()> {
-        // The counter of an eventfd; there may be nothing in it.
+        // Reset the eventfd. This fails harmlessly if it is not set.
         let _ = rustix::io::read(&self.wake, &mut [0; 8]);
-        // SAFETY: a queue of ours.
+        // SAFETY: the queue is valid.
         match unsafe { (self.queue.device().table.arm)(self.queue.handle.as_ptr()) } {
             0 => Ok(()),
             error => Err(io::Error::from_raw_os_error(-error)),

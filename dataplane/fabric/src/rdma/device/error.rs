@@ -6,7 +6,7 @@ use std::io;
 use super::DevicePort;
 use crate::plugin::PluginError;
 
-/// RDMA cannot be used, or not as asked.
+/// An error while setting up an RDMA device.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum RdmaError {
@@ -16,34 +16,34 @@ pub enum RdmaError {
     /// A step failed.
     #[error("the RDMA device {device}, port {port}: {stage}: {why}")]
     Device {
-        /// Which.
+        /// The device name.
         device: String,
-        /// Its port.
+        /// The port number.
         port: u32,
-        /// What was being done.
+        /// The step that failed.
         stage: &'static str,
         /// The error.
         why: io::Error,
     },
-    /// The device has datagrams only.
+    /// The device does not support reliable connections.
     #[error(
         "the RDMA device {device} has no reliable connections, which Velo needs (Amazon's EFA has none): use the fabric `udp`"
     )]
     NoConnections {
-        /// Which.
+        /// The device name.
         device: String,
     },
-    /// The process may not lock so much memory.
+    /// `RLIMIT_MEMLOCK` is too low.
     #[error(
         "the RDMA device {device} cannot lock more memory: this process may lock {limit_mib} MiB, but its RDMA devices need {wanted_mib} MiB; raise RLIMIT_MEMLOCK to {} KiB at least (ulimit -l, LimitMEMLOCK= of the unit), or lower `dataplane.memory`",
         .wanted_mib * 1024
     )]
     Locked {
-        /// Which.
+        /// The device name.
         device: String,
-        /// What the process means to lock in all, with every device.
+        /// The locked memory that all devices need together.
         wanted_mib: u64,
-        /// What it may.
+        /// The current limit.
         limit_mib: u64,
     },
 }

@@ -18,7 +18,7 @@ use crate::rdma::table::{
 
 static FAKES: Mutex<BTreeMap<String, Arc<Fake>>> = Mutex::new(BTreeMap::new());
 
-/// Where it begins, how long it is, and what for.
+/// The address, length and flags of a region.
 type Registration = (usize, usize, u32);
 
 /// One device.
@@ -31,7 +31,7 @@ pub(super) struct Fake {
     stuck: AtomicBool,
     /// Whether it has datagrams only.
     unconnected: AtomicBool,
-    /// Whether it says that it has windows, and whether it makes any.
+    /// Whether the device advertises memory windows, and whether it can create them.
     windows: [AtomicBool; 2],
     descriptor: OwnedFd,
 }
@@ -42,7 +42,7 @@ struct Registrations {
     inside: usize,
     most_at_once: usize,
     begun: usize,
-    /// Which one fails, and with what.
+    /// The index of the registration that fails, and its error number.
     fails: Option<(usize, c_int)>,
 }
 
@@ -73,17 +73,17 @@ impl Fake {
         Device::open(Plugin { table: &TABLE }, &DevicePort { device: self.name.clone(), number: 1 })
     }
 
-    /// What is registered now.
+    /// Returns the current registrations.
     pub(super) fn live(&self) -> Vec<Registration> {
         self.registrations.lock().live.clone()
     }
 
-    /// How many registrations went on at once.
+    /// Returns the highest number of concurrent registrations.
     pub(super) fn most_at_once(&self) -> usize {
         self.registrations.lock().most_at_once
     }
 
-    /// The registration after so many more fails.
+    /// Makes a registration fail after `after` successful ones.
     pub(super) fn fail(&self, after: usize, error: c_int) {
         let mut registrations = self.registrations.lock();
         registrations.fails = Some((registrations.begun + after, error));
@@ -98,13 +98,13 @@ impl Fake {
         self.busy.store(true, Ordering::Relaxed);
     }
 
-    /// Whether it says that it has memory windows, and whether it makes any.
+    /// Sets whether the device advertises memory windows, and whether it can create them.
     pub(super) fn has_windows(&self, says: bool, makes: bool) {
         self.windows[0].store(says, Ordering::Relaxed);
         self.windows[1].store(makes, Ordering::Relaxed);
     }
 
-    /// From now on it takes work, ends none, and destroys no queue pair.
+    /// Makes the device accept work without completing it, and refuse to destroy queue pairs.
     pub(super) fn be_stuck(&self) {
         self.stuck.store(true, Ordering::Relaxed);
     }
@@ -116,7 +116,7 @@ impl Fake {
         registrations.inside += 1;
         registrations.most_at_once = registrations.most_at_once.max(registrations.inside);
         self.more.notify_all();
-        // Long enough for the others to come, if they do.
+        // Wait for concurrent registrations to start.
         let cores = std::thread::available_parallelism().map_or(1, usize::from);
         self.more.wait_while_for(&mut registrations, |now| now.inside < cores, Duration::from_millis(50));
         registrations.inside -= 1;
@@ -315,7 +315,7 @@ mod tests {
         let fake = Fake::new("busy");
         let mut completions = fake.device().completions(1).unwrap();
         fake.be_busy();
-        // One of no meaning before it: each is heard.
+        // An irrelevant event must not hide the next one.
         fake.say(ASYNC_OTHER);
         fake.say(ASYNC_DEVICE);
         let (begun, mut failed) = (Instant::now(), false);
@@ -352,7 +352,7 @@ mod tests {
             fake.has_windows(says, makes);
             let device = fake.device();
             assert_eq!(device.lending(), lending);
-            // With either a queue pair can be made.
+            // Creating a queue pair works in both modes.
             let completions = device.completions(1).unwrap();
             device.prepare(completions.queue(), 1).unwrap();
         }

@@ -1,7 +1,11 @@
 //! Real devices, through the plugin `velo-fabric-rdma`. It is opened at run time, so that velod also runs where libibverbs is not installed.
 //!
-//! A [`Device`] is one port of a device, opened once in a process. Registering memory and connecting queue pairs may block, and happens on
-//! threads of its own. Each worker has its own [`Completions`], which implement [`Verbs`](super::Verbs).
+//! A [`Device`] is one port of a device, opened once in a process. Registering memory and connecting queue
+//! pairs may block, and happens on other threads. Each worker has its own [`Completions`], which implements
+//! [`Verbs`](super::Verbs).
+//!
+//! When a port goes down or its device is removed, its paths close. The worker must then drop the device,
+//! because the kernel's removal may wait for that. Events of the device's other ports are ignored.
 #![allow(unsafe_code)]
 
 mod completions;
@@ -52,7 +56,7 @@ pub struct Plugin {
 }
 
 impl Plugin {
-    /// Opens `path`, or else what VELO_RDMA_PLUGIN names, or else the one beside the executable or in `../lib/velo`.
+    /// Loads the plugin from `path`, from `VELO_RDMA_PLUGIN`, or from beside the executable or `../lib/velo`.
     ///
     /// # Errors
     /// [`PluginError`].
@@ -68,10 +72,10 @@ impl std::fmt::Debug for Plugin {
     }
 }
 
-/// Which port of which device.
+/// Identifies a port of a device.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
 pub struct DevicePort {
-    /// The device, as the kernel names it.
+    /// The kernel's name of the device.
     pub device: String,
     /// The port, from 1.
     pub number: u32,
@@ -83,7 +87,7 @@ impl std::fmt::Display for DevicePort {
     }
 }
 
-/// One port of a device. Clones share it; it is closed with the last of them and of what was made of it.
+/// A shared handle to an open port. It is closed when all handles and dependent objects are dropped.
 #[derive(Clone)]
 pub struct Device {
     shared: Arc<Shared>,
@@ -94,10 +98,10 @@ struct Shared {
     handle: NonNull<DeviceHandle>,
     port: DevicePort,
     answer: DeviceAnswer,
-    /// The kernel's entry for user space, which goes first when the device is removed.
+    /// The uverbs entry in sysfs, which disappears first when the device is removed.
     entry: Option<PathBuf>,
     regions: Mutex<Vec<Arc<Region>>>,
-    /// What the process means to lock in all.
+    /// The total memory that the process plans to lock.
     to_lock: AtomicU64,
 }
 
@@ -107,10 +111,10 @@ unsafe impl Send for Shared {}
 unsafe impl Sync for Shared {}
 
 impl Device {
-    /// Opens it.
+    /// Opens a port.
     ///
     /// # Errors
-    /// [`RdmaError`]: where it is not there, or this user may not open it.
+    /// [`RdmaError`] if the device is missing, inaccessible or unsuitable.
     pub fn open(plugin: Plugin, port: &DevicePort) -> Result<Self, RdmaError> {
         let fault = |error| RdmaError::device(port, "opening it", error);
         let name = CString::new(port.device.as_str()).map_err(|_| fault(-libc::EINVAL))?;
@@ -134,16 +138,17 @@ impl Device {
         }
     }
 
-    /// Whether it makes reliable-connected queue pairs. Amazon's EFA makes others only, and says so when one is to be made.
+    /// Tests whether the device can create reliable-connected queue pairs. Amazon's EFA cannot.
     fn has_connections(&self) -> bool {
         let Shared { table, handle, .. } = &*self.shared;
         let request = PairRequest { sends: 1, receives: 1, inline_bytes: 0 };
         let (mut end, mut error) = (End::default(), 0);
-        // SAFETY: an open device, and structures of ours; what is made is destroyed here.
+        // SAFETY: the device is open and all pointers are valid. This block destroys everything that it
+        // creates.
         unsafe {
             let queue = (table.queue)(handle.as_ptr(), 2, &mut error);
             if queue.is_null() {
-                // Whoever makes the first queue to work with hears why.
+                // The error is reported when the first real queue is created.
                 return true;
             }
             let pair = (table.pair)(handle.as_ptr(), queue, &request, &mut end, &mut error);
@@ -155,18 +160,18 @@ impl Device {
         }
     }
 
-    /// Whether it is being removed. Drivers that can, take it away and say so by an event; the others (soft-RoCE) wait until everybody
-    /// has closed it, and say nothing.
+    /// Whether the device is being removed. Some drivers (soft-RoCE) send no event, and wait until all users
+    /// have closed it.
     pub fn is_removed(&self) -> bool {
         self.shared.entry.as_ref().is_some_and(|entry| !entry.exists())
     }
 
-    /// Which one it is.
+    /// Returns the device name and port number.
     pub fn port(&self) -> &DevicePort {
         &self.shared.port
     }
 
-    /// How loans of it are taken back.
+    /// Returns the mechanism that revokes leases.
     pub fn lending(&self) -> Lending {
         if self.shared.answer.windows != 0 { Lending::Windows } else { Lending::Slabs }
     }
@@ -176,19 +181,20 @@ impl Device {
         self.shared.answer.active != 0
     }
 
-    /// For how many queue pairs one completion queue has room.
+    /// Returns the maximum number of queue pairs for one completion queue.
     pub fn pairs_max(&self) -> usize {
         self.shared.answer.completions_max as usize / COMPLETIONS_PER_PAIR
     }
 
-    /// The rate of its port, where it is known.
+    /// Returns the link speed, if known.
     pub fn rate_bytes_per_s(&self) -> Option<u64> {
         let megabits = u64::from(self.shared.answer.megabits_per_s);
         (megabits > 0).then_some(megabits * 1_000_000 / 8)
     }
 }
 
-/// Whether windows can be made: the kernel may know of them and the driver's library not (Broadcom's).
+/// Tests whether memory windows can be created. The kernel may advertise them although the provider library
+/// lacks them (Broadcom).
 fn makes_windows(table: &Table, device: NonNull<DeviceHandle>) -> bool {
     let mut rkey = 0;
     // SAFETY: an open device, and room for the key; the window is bound to nothing.
@@ -201,7 +207,7 @@ fn makes_windows(table: &Table, device: NonNull<DeviceHandle>) -> bool {
 impl Drop for Shared {
     fn drop(&mut self) {
         self.regions.get_mut().clear();
-        // SAFETY: opened in `Device::open`; all that was made of it held a clone, so nothing is left.
+        // SAFETY: the handle is open. Every dependent object holds a `Device`, so none is left.
         unsafe { (self.table.close)(self.handle.as_ptr()) };
     }
 }

@@ -1,4 +1,4 @@
-//! A queue pair that is created and connected, and not yet a path. This may block.
+//! Creates, connects and destroys queue pairs. These operations may block.
 #![allow(unsafe_code)]
 
 use std::ffi::c_int;
@@ -18,25 +18,25 @@ use crate::rdma::table::{
 };
 use crate::rdma::verbs::{Lending, QueuePair};
 
-/// How often a device is told to destroy a queue pair that it does not destroy, and the first pause: each is twice as long as the one before.
+/// Attempts to destroy a queue pair, and the initial pause between them, which doubles each time.
 const ATTEMPTS: u32 = 4;
 const PAUSE: Duration = Duration::from_millis(50);
 
-/// The name of a receive is this and its place.
+/// Marks the id of a receive request. The other bits are the index of its buffer.
 pub(super) const RECEIVED: u64 = 1 << 63;
 
-/// A window, and the key that it gets when it is bound next.
+/// A memory window and its most recent key.
 pub(super) struct Window {
     pub(super) handle: NonNull<WindowHandle>,
     pub(super) rkey: u32,
 }
 
-/// A queue pair that may receive. It is destroyed when it is dropped, which may take a while.
+/// A queue pair with posted receive buffers. Dropping it destroys it, which may block.
 pub struct Prepared {
     pub(super) queue: Arc<Queue>,
     pub(super) handle: NonNull<PairHandle>,
     end: End,
-    /// Where messages come.
+    /// The receive buffers.
     memory: Box<[[u8; MESSAGE_BYTES]]>,
     region: NonNull<RegionHandle>,
     keys: Keys,
@@ -45,11 +45,12 @@ pub struct Prepared {
     undone: bool,
 }
 
-// SAFETY: the table's contract: any thread, one at a time; we own the pair alone.
+// SAFETY: the plugin allows use from any one thread at a time, and this value owns the queue pair.
 unsafe impl Send for Prepared {}
 
 impl Device {
-    /// Makes a queue pair for a worker's completions. `sequence` numbers its first packet: let it be random.
+    /// Creates a queue pair for `queue`. `sequence` is the initial packet sequence number, which should be
+    /// random.
     ///
     /// # Errors
     /// [`RdmaError`].
@@ -60,7 +61,7 @@ impl Device {
         let mut memory = vec![[0; MESSAGE_BYTES]; RECEIVES_PER_PATH].into_boxed_slice();
         let (mut keys, mut error) = (Keys::default(), 0);
         let (start, bytes) = (memory.as_mut_ptr().cast(), size_of_val(&*memory));
-        // SAFETY: the memory is ours until the region is deregistered.
+        // SAFETY: `memory` lives until the region is deregistered.
         let region = unsafe { (table.register)(device, start, bytes, REGION_FILLED, &mut keys, &mut error) };
         let locked = |stage| move |error: c_int| shared.cannot_lock(PAIR_LOCKED_BYTES as usize, stage, error);
         let region = NonNull::new(region).ok_or(error).map_err(locked("registering messages"))?;
@@ -70,7 +71,7 @@ impl Device {
             inline_bytes: MESSAGE_BYTES as u32,
         };
         let mut end = End { sequence, ..End::default() };
-        // SAFETY: an open device, a queue of it, and structures of ours.
+        // SAFETY: the device is open, the queue belongs to it, and all pointers are valid.
         let handle = unsafe { (table.pair)(device, queue.handle.as_ptr(), &request, &mut end, &mut error) };
         let Some(handle) = NonNull::new(handle) else {
             // SAFETY: registered above, and used by nothing.
@@ -111,35 +112,35 @@ impl Prepared {
         self.queue.owner()
     }
 
-    /// Its number.
+    /// Returns the queue pair number.
     pub fn queue_pair(&self) -> QueuePair {
         QueuePair(self.end.number)
     }
 
-    /// What the other end must know of it, besides its address.
+    /// Returns the connection parameters for the peer, without the GID.
     pub fn end(&self) -> &End {
         &self.end
     }
 
-    /// Connects it with the other end, from the port's address of that index.
+    /// Connects to the peer, with the local GID at `gid_index`.
     ///
     /// # Errors
-    /// [`RdmaError`]: where the other end cannot be reached from here.
+    /// [`RdmaError`] if the peer is unreachable.
     pub fn connect(&self, gid_index: u32, theirs: &End) -> Result<(), RdmaError> {
         let shared = self.queue.device();
-        // SAFETY: a pair of ours, and two structures.
+        // SAFETY: the queue pair and both pointers are valid.
         match unsafe { (shared.table.connect)(self.handle.as_ptr(), gid_index, &self.end, theirs) } {
             0 => Ok(()),
             error => Err(RdmaError::device(&shared.port, "connecting a queue pair", error)),
         }
     }
 
-    /// A message that came.
+    /// Returns the message in a receive buffer.
     pub(super) fn message(&self, place: usize, len: usize) -> &[u8] {
         self.memory.get(place).map_or(&[], |message| &message[..len.min(MESSAGE_BYTES)])
     }
 
-    /// Gives places for messages to the device. Returns how many.
+    /// Posts the receive buffers with these indices, and returns the number posted.
     pub(super) fn receive(&mut self, places: &[usize]) -> usize {
         let table = self.queue.device().table;
         let mut given = 0;
@@ -151,7 +152,7 @@ impl Prepared {
                 let (id, len) = (RECEIVED | *place as u64, MESSAGE_BYTES as u32);
                 *receive = Receive { id, address, len, lkey: self.keys.lkey };
             }
-            // SAFETY: the memory is ours until the pair is destroyed.
+            // SAFETY: the buffers live until the queue pair is destroyed.
             let count =
                 unsafe { (table.receive)(self.handle.as_ptr(), receives.as_ptr(), places.len() as u32) };
             given += count as usize;
@@ -164,7 +165,8 @@ impl Prepared {
 }
 
 impl Prepared {
-    /// Destroys it. False where the device would not, and may still use its memory: that is kept then, for ever.
+    /// Destroys the queue pair. Returns false if the device refuses. Its memory is then leaked, because the
+    /// device may still access it.
     pub(super) fn destroy(mut self) -> bool {
         let destroyed = self.undo();
         if !destroyed {
@@ -179,14 +181,14 @@ impl Prepared {
         }
         let table = self.queue.device().table;
         self.queue.expected().remove(&self.end.number);
-        // SAFETY: each was made once, and is undone once. A pair that has failed serves nobody; its windows go before it, since they hold
-        // it.
+        // SAFETY: each object is destroyed only once. In the error state the queue pair serves no requests.
+        // The windows reference it, so they are destroyed first.
         unsafe {
             (table.fail)(self.handle.as_ptr());
             for window in &self.windows {
                 (table.drop_window)(window.handle.as_ptr());
             }
-            // Of a device that is gone nothing is left that could use anything.
+            // These errors mean that the device was removed, so it cannot access memory any more.
             let refused = |error: c_int| error != 0 && !matches!(-error, libc::EIO | libc::ENODEV);
             let mut error = (table.drop_pair)(self.handle.as_ptr());
             for attempt in 1..ATTEMPTS {

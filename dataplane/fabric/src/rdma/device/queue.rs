@@ -1,4 +1,4 @@
-//! A completion queue, as far as those need it who create queue pairs for it.
+//! The handle to a completion queue, which its worker shares with the threads that create queue pairs.
 #![allow(unsafe_code)]
 
 use std::collections::HashSet;
@@ -10,18 +10,19 @@ use super::{Device, Shared};
 use crate::rdma::limits::{RECEIVES_PER_PATH, SENDS_PER_PATH};
 use crate::rdma::table::QueueHandle;
 
-/// What a queue pair may have in its completion queue.
+/// Maximum number of queued completions of one queue pair.
 pub(super) const COMPLETIONS_PER_PAIR: usize = SENDS_PER_PATH + RECEIVES_PER_PATH;
 
-/// A completion queue. Queue pairs that report to it hold it.
+/// A completion queue. Its queue pairs keep it alive.
 pub struct Queue {
     device: Device,
     pub(super) handle: NonNull<QueueHandle>,
-    /// Queue pairs that report here and that the worker does not have yet. They may be connected, and hear from their peers.
+    /// Queue pairs that the worker has not adopted yet. They may already receive messages.
     expected: Mutex<HashSet<u32>>,
 }
 
-// SAFETY: the table's contract: any thread, and its worker alone calls what only one may call.
+// SAFETY: the plugin allows use from any thread, and only the worker calls the functions that need exclusive
+// access.
 unsafe impl Send for Queue {}
 // SAFETY: as above.
 unsafe impl Sync for Queue {}
@@ -46,7 +47,7 @@ impl Queue {
 
 impl Drop for Queue {
     fn drop(&mut self) {
-        // SAFETY: made once; pairs that use it hold it.
+        // SAFETY: the queue is destroyed once. Its queue pairs hold a reference, so none is left.
         unsafe { (self.device().table.drop_queue)(self.handle.as_ptr()) };
     }
 }

@@ -1,4 +1,8 @@
-//! Registered memory. A pool of buffers is registered in several regions, on all cores.
+//! Registers buffer pools with a device, in several regions and on all cores.
+//!
+//! The pool for local reads is registered with every device, because a read may use any path. Leased buffers
+//! come from a separate pool for each port. Locked memory is faster, so on-demand paging is only a fallback
+//! for the read pool if `RLIMIT_MEMLOCK` is too low. That fallback was not tested on hardware.
 #![allow(unsafe_code)]
 
 use std::ffi::c_int;
@@ -17,25 +21,25 @@ use crate::rdma::table::{
 };
 use crate::rdma::verbs::Lending;
 
-/// What a pool is registered for.
+/// The use of a registered pool.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Purpose {
-    /// READs of ours fill its buffers: the device may write to it, and no peer has any access.
+    /// The destination of local READs. The device may write to it, and peers have no access.
     Filled,
-    /// Its buffers are lent: peers may read them, and the device writes nothing to it.
+    /// The source of remote READs. Peers may read leased buffers, and the device never writes to it.
     Lent,
 }
 
-/// What registering came to.
+/// The result of registering a pool.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Registered {
-    /// How much memory.
+    /// The registered size.
     pub bytes: u64,
-    /// In how many regions.
+    /// The number of regions.
     pub regions: usize,
-    /// How long it took.
+    /// The duration of the registration.
     pub took: Duration,
-    /// Whether its pages are not locked, because the process may not lock so many: the device asks for them as it uses them.
+    /// Whether on-demand paging is used, because the pages could not be locked.
     pub on_demand: bool,
 }
 
@@ -47,11 +51,11 @@ pub(super) struct Region {
     pub(super) purpose: Purpose,
     start: usize,
     len: usize,
-    /// The memory stays for as long as the region.
+    /// Keeps the memory mapped.
     _pool: Pool,
 }
 
-// SAFETY: the table's contract; the memory is the pool's.
+// SAFETY: the plugin allows use from any thread, and the pool owns the memory.
 unsafe impl Send for Region {}
 // SAFETY: as above.
 unsafe impl Sync for Region {}
@@ -64,16 +68,17 @@ impl Region {
 
 impl Drop for Region {
     fn drop(&mut self) {
-        // SAFETY: registered once; queue pairs and windows that use it hold the device and are gone before.
+        // SAFETY: the region is deregistered once, after the queue pairs and windows that use it, which hold
+        // the device.
         unsafe { (self.table.deregister)(self.handle.as_ptr()) };
     }
 }
 
 impl Device {
-    /// Registers all of a pool, in slices side by side.
+    /// Registers a pool, in parallel slices.
     ///
     /// # Errors
-    /// [`RdmaError::Locked`] where the process may not lock so much memory, and the device must have it locked.
+    /// [`RdmaError::Locked`] if the pool exceeds `RLIMIT_MEMLOCK` and on-demand paging is not possible.
     pub fn register(&self, pool: &Pool, purpose: Purpose) -> Result<Registered, RdmaError> {
         let locked = self.register_as(pool, purpose, 0);
         let may_do_without = purpose == Purpose::Filled && self.shared.answer.on_demand != 0;
@@ -117,7 +122,8 @@ impl Device {
         Ok(registered)
     }
 
-    /// Says how much memory this process means to lock in all, for whatever device: where that turns out to be too much it is named.
+    /// Sets the total memory that the process plans to lock for all devices, so that an error can state the
+    /// required limit.
     pub fn means_to_lock(&self, bytes: u64) {
         self.shared.to_lock.store(bytes, Ordering::Relaxed);
     }
@@ -126,19 +132,20 @@ impl Device {
         self.shared.cannot_lock(len, "registering memory", error)
     }
 
-    /// All regions there are now.
+    /// Returns the current regions.
     pub(super) fn regions(&self) -> Vec<Arc<Region>> {
         self.shared.regions.lock().clone()
     }
 }
 
-/// What must be locked for these pools with each of so many devices, and for as many queue pairs of each.
+/// Returns the locked memory that `devices` devices need, each with `pools_bytes` of pools and `pairs` queue
+/// pairs.
 pub fn locked_bytes(devices: usize, pools_bytes: u64, pairs: usize) -> u64 {
     devices as u64 * (pools_bytes + pairs as u64 * PAIR_LOCKED_BYTES)
 }
 
 impl Shared {
-    /// What an error of something that locks `len` more bytes means.
+    /// Converts the error of an operation that tried to lock `len` more bytes.
     pub(super) fn cannot_lock(&self, len: usize, stage: &'static str, error: c_int) -> RdmaError {
         let limit = rustix::process::getrlimit(rustix::process::Resource::Memlock).current;
         let held = self.regions.lock();
@@ -149,7 +156,7 @@ impl Shared {
     }
 }
 
-/// Whether an error is because of the limit of what the process may lock.
+/// Returns [`RdmaError::Locked`] if `limit` explains the error.
 fn too_much(device: &str, wanted: u64, limit: Option<u64>, error: c_int) -> Option<RdmaError> {
     let limit = limit.filter(|limit| *limit < wanted)?;
     matches!(-error, libc::ENOMEM | libc::EAGAIN | libc::EPERM).then(|| RdmaError::Locked {
@@ -174,14 +181,14 @@ fn register(
     };
     let (mut keys, mut error) = (Keys::default(), 0);
     let device = shared.handle.as_ptr();
-    // SAFETY: the memory is the pool's, of which the region holds a clone.
+    // SAFETY: the region holds a clone of the pool, which keeps the memory mapped.
     let handle =
         unsafe { (shared.table.register)(device, start as *mut _, len, flags | more, &mut keys, &mut error) };
     let handle = NonNull::new(handle).ok_or(error)?;
     Ok(Region { table: shared.table, handle, keys, purpose, start, len, _pool: pool.clone() })
 }
 
-/// The region that a buffer lies in, for this purpose.
+/// Returns the region with this purpose that contains `buffer`.
 pub(super) fn of<'a>(
     regions: &'a [Arc<Region>],
     buffer: &Buffer,
@@ -201,7 +208,7 @@ mod tests {
     const GIB: usize = 1 << 30;
 
     fn pool(bytes: usize) -> Pool {
-        // Nothing of it is ever touched.
+        // The pages are never touched.
         Pool::with(PoolOptions { bytes: bytes as u64, huge_pages: false, populate: false }).unwrap()
     }
 
@@ -223,7 +230,7 @@ mod tests {
         assert_eq!(next, start + len);
         let cores = thread::available_parallelism().map_or(1, usize::from);
         assert_eq!(fake.most_at_once(), cores.min(6), "as many at once as there are cores");
-        // Peers may read what is lent, and nothing else has that right.
+        // Only the leased registration is remotely readable.
         device.register(&pool, Purpose::Lent).unwrap();
         assert_eq!(fake.live().iter().filter(|(.., purpose)| *purpose == REGION_LENT).count(), 6);
         drop(device);
@@ -240,7 +247,7 @@ mod tests {
             assert!(error.to_string().contains("registering memory"), "{error}");
             assert_eq!(fake.live(), [], "something is left of {nth}");
             assert!(device.regions().is_empty());
-            // And it can be done again.
+            // A retry succeeds.
             assert_eq!(device.register(&pool, Purpose::Filled).unwrap().regions, 6);
         }
     }
@@ -261,7 +268,7 @@ mod tests {
     fn what_all_devices_need_is_named_although_one_fails() {
         let fake = Fake::new("limit");
         let (device, pool) = (fake.device(), pool(GIB));
-        // More than any limit but none at all.
+        // Exceeds any finite limit.
         let all = 1 << 60;
         device.means_to_lock(all);
         fake.fail(0, libc::ENOMEM);

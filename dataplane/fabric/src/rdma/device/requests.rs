@@ -6,7 +6,7 @@ use crate::pool::Buffer;
 use crate::rdma::limits::{MESSAGE_BYTES, READS_PER_PATH, SENDS_PER_PATH, SIGNALLED_EVERY};
 use crate::rdma::table::Work;
 
-/// What a work request was.
+/// The kind of a work request.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Kind {
     Read = 1,
@@ -15,7 +15,7 @@ pub(super) enum Kind {
     Invalidate,
 }
 
-/// A work request's name: kind, tag, and the low half of how many went before it.
+/// Builds a work request id from its kind, its tag and its sequence number.
 fn name(kind: Kind, tag: u32, number: u32) -> u64 {
     (kind as u64) << 56 | u64::from(tag & 0xff_ffff) << 32 | u64::from(number)
 }
@@ -25,18 +25,19 @@ pub(super) struct Pair {
     pub(super) prepared: Option<Prepared>,
     /// The buffers that the device fills.
     pub(super) reads: [Option<Buffer>; READS_PER_PATH],
-    /// The keys of what is lent.
+    /// The remote key of each lease.
     pub(super) lent: [u32; READS_PER_PATH],
-    /// Work requests so far, and how many of them have ended for certain.
+    /// The numbers of posted work requests and of those known to be complete.
     posted: u32,
     pub(super) ended: u32,
     unsignalled: usize,
-    /// Not yet handed to the device, with the bytes of messages.
+    /// Work requests that are not flushed yet, with their inline messages.
     pub(super) pending: Vec<(Work, [u8; MESSAGE_BYTES])>,
     pub(super) failed: bool,
 }
 
-// SAFETY: the pointers of its work are to what it owns or what the device owns; nothing of them belongs to a thread.
+// SAFETY: the pointers in `pending` refer to objects of this value or of the device, none of which is bound
+// to a thread.
 unsafe impl Send for Pair {}
 
 impl Pair {
@@ -53,7 +54,7 @@ impl Pair {
         }
     }
 
-    /// The device keeps it and may still fill what it was given.
+    /// Leaks the READ buffers, because the device did not destroy the queue pair and may still write to them.
     pub(super) fn give_up(&mut self) {
         self.reads.iter_mut().flatten().for_each(Buffer::give_up);
     }
@@ -64,7 +65,7 @@ impl Pair {
 
     pub(super) fn push(&mut self, kind: Kind, tag: u32, mut work: Work, message: &[u8]) {
         self.posted = self.posted.wrapping_add(1);
-        // READs and what is taken back are waited for.
+        // READs and invalidations always need a completion.
         self.unsignalled += 1;
         if matches!(kind, Kind::Read | Kind::Invalidate) || self.unsignalled >= SIGNALLED_EVERY {
             work.signalled = 1;

@@ -1,4 +1,8 @@
-//! Finds the device, port and address that reach a peer: the kernel must have a route from that address through its interface.
+//! Selects the local GID that reaches a peer. The kernel must have a route from that address through its own
+//! interface.
+//!
+//! So two devices in one subnet are both used, although the kernel prefers one, and a VLAN counts as a
+//! separate interface. The tables are read again for each connection, so they may change at run time.
 #![forbid(unsafe_code)]
 
 use std::collections::HashSet;
@@ -10,7 +14,7 @@ use std::path::{Path, PathBuf};
 use super::DevicePort;
 use crate::packet::port::ether::netlink::Netlink;
 
-/// How packets with an address are framed.
+/// The GID type, in order of preference.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum AddressKind {
     /// In UDP (RoCE v2): routable, and preferred.
@@ -24,26 +28,27 @@ pub enum AddressKind {
 /// An address of a port.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Address {
-    /// Whose it is.
+    /// The port that has the address.
     pub port: DevicePort,
-    /// Its place in the port's table, which changes at run time.
+    /// The index in the port's GID table, which can change at run time.
     pub gid_index: u32,
     /// The address in network order.
     pub gid: [u8; 16],
-    /// The same: IPv4 where it is one.
+    /// The GID as an IP address, converted to IPv4 if it is IPv4-mapped.
     pub ip: IpAddr,
-    /// How it is used.
+    /// The GID type.
     pub kind: AddressKind,
     /// The network interface that it belongs to, if any.
     pub interface: Option<String>,
 }
 
-/// All addresses of all devices, as they are now: they change with the interfaces' own.
+/// Returns the current addresses of all devices.
 pub fn addresses() -> Vec<Address> {
     addresses_below(Path::new("/sys/class/infiniband"))
 }
 
-/// Those of one port, as they are now. A table has up to 1,024 places, so who needs them more than once keeps them meanwhile.
+/// Returns the current addresses of one port. This reads up to 1,024 table entries, so callers should reuse
+/// the result.
 pub fn addresses_of(port: &DevicePort) -> Vec<Address> {
     let mut found = Vec::new();
     read_port(Path::new("/sys/class/infiniband"), port, &mut found);
@@ -83,23 +88,24 @@ fn read_port(root: &Path, port: &DevicePort, found: &mut Vec<Address>) {
     }
 }
 
-/// Best first, each once.
+/// Sorts addresses by preference and removes duplicates.
 fn in_order(mut found: Vec<Address>) -> Vec<Address> {
     found.sort_by(|a, b| {
-        // What reaches no other segment comes last.
+        // Link-local addresses come last.
         let local = |ip: IpAddr| matches!(ip, IpAddr::V6(ip) if ip.is_unicast_link_local());
         let key = |address: &Address| {
             (address.kind, local(address.ip), address.port.device.clone(), address.gid_index)
         };
         key(a).cmp(&key(b))
     });
-    // Most devices list each address for every kind of framing: the best is enough. Interfaces may share one (VLANs their link's).
+    // Most devices list an address once for each GID type, so keep the best. VLANs may share an address with
+    // their parent.
     let mut seen = HashSet::new();
     found.retain(|address| seen.insert((address.port.clone(), address.gid, address.interface.clone())));
     found
 }
 
-/// The kernel's entry through which user space speaks to a device.
+/// Returns the uverbs entry of a device in sysfs.
 pub(super) fn entry_of(device: &str) -> Option<PathBuf> {
     let root = Path::new("/sys/class/infiniband_verbs");
     let of_device = |name: &String| {
@@ -108,7 +114,7 @@ pub(super) fn entry_of(device: &str) -> Option<PathBuf> {
     names(root).into_iter().find(of_device).map(|name| root.join(name))
 }
 
-/// Whether a port is there and up.
+/// Whether a port exists and is active.
 pub fn is_active(port: &DevicePort) -> bool {
     let state = format!("/sys/class/infiniband/{}/ports/{}/state", port.device, port.number);
     fs::read_to_string(state).is_ok_and(|state| state.trim().ends_with("ACTIVE"))
@@ -126,7 +132,7 @@ fn names(folder: &Path) -> Vec<String> {
 /// The address from which the kernel would send to a peer.
 ///
 /// # Errors
-/// Where it has no route.
+/// Fails if there is no route.
 fn source_towards(peer: IpAddr) -> io::Result<IpAddr> {
     let any: SocketAddr =
         if peer.is_ipv4() { ([0, 0, 0, 0], 0).into() } else { (Ipv6Addr::UNSPECIFIED, 0).into() };
@@ -136,11 +142,12 @@ fn source_towards(peer: IpAddr) -> io::Result<IpAddr> {
     Ok(socket.local_addr()?.ip())
 }
 
-/// Whether an address reaches another, and then whether that is the way which the kernel takes by itself.
+/// Returns `None` if an address cannot reach a peer, and otherwise whether it uses the kernel's preferred
+/// route.
 type Reaches<'a> = &'a mut dyn FnMut(&Address, IpAddr) -> Option<bool>;
 
-/// Asks the kernel: a route leads there out of the address's interface, from that address. Where two devices share a subnet only one of
-/// them is the kernel's own choice, and both can do it.
+/// Implements [`Reaches`] with the kernel's routing table. Of two devices in one subnet, both reach the peer,
+/// but only one is preferred.
 fn by_the_kernels_routes(netlink: &mut Option<Netlink>, own: &Address, peer: IpAddr) -> Option<bool> {
     let (Some(netlink), Some(name)) = (netlink, &own.interface) else {
         return source_towards(peer).is_ok_and(|source| source == own.ip).then_some(true);
@@ -153,8 +160,8 @@ fn by_the_kernels_routes(netlink: &mut Option<Netlink>, own: &Address, peer: IpA
     Some(netlink.route(None, peer).ok().flatten().is_some_and(|first| first.interface == Some(index)))
 }
 
-/// Of `own` and the addresses of a peer's port the best two that reach each other: by the routes that the kernel has for packets, by the
-/// subnet on InfiniBand.
+/// Returns the best pair of a local address and a remote GID that reach each other. RoCE uses the routing
+/// table, and InfiniBand the subnet prefix.
 pub fn reaching<'a>(own: &'a [Address], theirs: &[[u8; 16]]) -> Option<(&'a Address, [u8; 16])> {
     let mut netlink = Netlink::open().ok();
     reaching_by(own, theirs, &mut |own, peer| by_the_kernels_routes(&mut netlink, own, peer))
@@ -188,7 +195,7 @@ fn reaching_by<'a>(
 mod tests {
     use super::*;
 
-    /// A port's tables as the kernel shows them.
+    /// Writes the sysfs tables of a port.
     fn write_tables(root: &Path, gids: &[(&str, &str, &str, &str)]) {
         let port = root.join("mlx5_0/ports/1");
         for folder in ["gids", "gid_attrs/types", "gid_attrs/ndevs"] {
@@ -229,7 +236,7 @@ mod tests {
         assert_eq!(of("fe80::202:3ff:fe04:506").gid_index, 1);
     }
 
-    /// Routes: to which network, out of which interface, from which address. The first is the kernel's own choice.
+    /// Looks up routes of the form (network, interface, source). The first match is the preferred one.
     fn by_table<'a>(
         routes: &'a [([u8; 3], &'a str, [u8; 4])],
     ) -> impl FnMut(&Address, IpAddr) -> Option<bool> + 'a {
@@ -281,9 +288,9 @@ mod tests {
         let chosen =
             |own: &[Address]| reaching_by(own, &theirs, &mut by_table(&routes)).map(|(own, to)| (own.ip, to));
         assert_eq!(chosen(&[one.clone(), two.clone()]), Some((two.ip, theirs[1])));
-        // The other device's own port.
+        // The other device also works on its own.
         assert_eq!(chosen(std::slice::from_ref(&one)), Some((one.ip, theirs[1])));
-        // The address of one interface on another is of no use.
+        // An address on the wrong interface reaches nothing.
         assert_eq!(chosen(&[on("eth0", "10.1.0.2")]), None);
     }
 

@@ -1,4 +1,4 @@
-//! The provider against a device that records what it is told.
+//! Tests the provider against a device that records its calls.
 
 use std::io;
 use std::os::fd::BorrowedFd;
@@ -84,7 +84,7 @@ impl Verbs for Recorder {
     }
 }
 
-/// Remembers what it was asked; the tests answer.
+/// A data source that records its requests. The tests provide the responses.
 #[derive(Default)]
 struct Asked(Vec<Ask>);
 
@@ -152,7 +152,7 @@ impl Bench {
         self.with(|provider, now, desk| provider.end(now, 0, read, desk));
     }
 
-    /// The supply has what was asked.
+    /// Responds to the last request with a buffer.
     fn load(&mut self) {
         let id = self.supply.0.last().expect("it was asked").id;
         let bytes = LoadedBytes::Buffer(self.pool.take().expect("a buffer"));
@@ -167,7 +167,7 @@ impl Bench {
         provider.lend(*now, QP, device, &mut desk);
     }
 
-    /// The reads that were granted since.
+    /// Returns the reads that were granted since the last call.
     fn grants(&mut self) -> Vec<u32> {
         let messages = std::mem::take(&mut self.device.messages);
         let read = |bytes: &Vec<u8>| match Message::decode(bytes) {
@@ -177,7 +177,7 @@ impl Bench {
         messages.iter().filter_map(read).collect()
     }
 
-    /// The device reports which loans it has revoked.
+    /// Confirms all pending revocations.
     fn take_back(&mut self) {
         for tag in std::mem::take(&mut self.device.revoked) {
             self.with(|provider, now, desk| provider.revoked(now, tag, desk));
@@ -196,7 +196,7 @@ impl Bench {
 fn an_end_takes_back_an_ask_that_waits_for_its_slot() {
     let mut bench = Bench::new(Lending::Windows);
     bench.lent(1);
-    // The reader is done, asks for the next and gives it up before the slot is free; and asks for one more.
+    // The second request is cancelled before the slot is free, and a third one follows.
     bench.end(1);
     bench.ask(2).expect("it waits");
     bench.end(2);
@@ -232,7 +232,7 @@ fn what_the_device_does_not_take_back_in_time_ends_the_path_and_is_kept() {
     bench.now = end;
     assert!(bench.provider.handle_timeout(end, &mut bench.counters).is_err());
     assert_eq!((bench.counters.leases_expired, bench.counters.revocations_late), (1, 1));
-    // The path is closed; until the queue pair is gone, the memory stays lent.
+    // The memory stays leased after the path closes, until the queue pair is destroyed.
     bench.with(|provider, now, desk| provider.close(now, desk));
     assert_eq!(bench.pool.counters().in_use, 1);
     bench.with(|provider, now, desk| provider.gone(now, false, desk));

@@ -1,4 +1,4 @@
-//! The devices that an operator can name, and their arguments for DPDK.
+//! Parses the DPDK devices of the configuration, and builds their EAL arguments.
 
 use std::fmt;
 use std::path::PathBuf;
@@ -6,16 +6,16 @@ use std::str::FromStr;
 
 use super::error::DpdkError;
 
-/// Which end of a memif a process is. The server makes the socket, and must be there first.
+/// The role of a process on a memif. The server must start first.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Role {
-    /// Makes the socket.
+    /// Creates the socket.
     Server,
-    /// Connects to it; the memory is the client's.
+    /// Connects to the socket and owns the shared memory.
     Client,
 }
 
-/// A device for DPDK. Written as in the examples at each kind, and read by [`FromStr`].
+/// A DPDK device. Each variant shows the syntax that [`FromStr`] accepts.
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Device {
@@ -26,45 +26,48 @@ pub enum Device {
         /// Whether DPDK may take all traffic of a card that the host uses: `exclusive:0000:17:00.0`.
         exclusive: bool,
     },
-    /// Shared memory between two processes: `memif:server:/run/velo/memif` or `memif:client:/run/velo/memif`, and `memif:zero-copy:…`
-    /// for a client whose mempool the server reads and writes. For processes of one host that end together: where one end goes while
-    /// the other polls, DPDK 22.11 unmaps what is polled from another thread, and the process that stays may crash.
+    /// Shared memory between two processes of one host: `memif:server:/run/velo/memif` or
+    /// `memif:client:/run/velo/memif`. With `memif:zero-copy:…`, the server accesses the client's mempool
+    /// directly.
+    ///
+    /// Both processes should stop together. If one exits while the other polls, DPDK 22.11 unmaps the ring
+    /// from another thread, which can crash the remaining process.
     Memif {
-        /// Which end this is.
+        /// The role of this process.
         role: Role,
         /// The socket.
         socket: PathBuf,
-        /// Whether the client's mbufs lie in the shared memory. A client's only.
+        /// Whether the mbufs are in the shared memory. Only for clients.
         zero_copy: bool,
     },
-    /// A kernel interface by packet sockets: `af_packet:eth0`.
+    /// A kernel interface, used through packet sockets: `af_packet:eth0`.
     AfPacket {
         /// The interface.
         interface: String,
     },
-    /// A kernel interface by AF_XDP: `af_xdp:eth0`.
+    /// A kernel interface, used through AF_XDP: `af_xdp:eth0`.
     AfXdp {
         /// The interface.
         interface: String,
         /// Whether DPDK may take all traffic of an interface that the host uses: `exclusive:af_xdp:eth0`.
         exclusive: bool,
     },
-    /// The driver's end of a virtio device whose other end is a vhost socket: `virtio_user:/run/vhost.sock`.
+    /// A virtio front end that connects to a vhost socket: `virtio_user:/run/vhost.sock`.
     VirtioUser {
         /// The socket.
         socket: PathBuf,
     },
-    /// The device's end: `vhost:/run/vhost.sock`. Makes the socket.
+    /// A virtio back end, which creates the socket: `vhost:/run/vhost.sock`.
     Vhost {
         /// The socket.
         socket: PathBuf,
     },
-    /// An interface that the kernel gets: `tap:velo0`.
+    /// A new TAP interface: `tap:velo0`.
     Tap {
         /// Its name.
         interface: String,
     },
-    /// Any other virtual device in DPDK's own words: `net_ring0` or `net_memif0,role=client,…`.
+    /// Any other virtual device, in the syntax of `--vdev`: `net_ring0` or `net_memif0,role=client,…`.
     Virtual {
         /// Its name and arguments.
         words: String,
@@ -74,7 +77,7 @@ pub enum Device {
 }
 
 impl Device {
-    /// Whether its ring pushes back, so that nothing is lost.
+    /// Whether the device applies backpressure instead of dropping frames.
     pub fn lossless(&self) -> bool {
         match self {
             Self::Memif { .. } | Self::VirtioUser { .. } | Self::Vhost { .. } => true,
@@ -96,7 +99,7 @@ impl Device {
         }
     }
 
-    /// Whether it does not work without huge pages: it moves nothing, and says nothing.
+    /// Whether the device needs huge pages. Without them it silently transfers nothing.
     pub(super) fn needs_huge_pages(&self) -> bool {
         match self {
             Self::Pci { .. } | Self::VirtioUser { .. } | Self::AfXdp { .. } => true,
@@ -107,7 +110,7 @@ impl Device {
         }
     }
 
-    /// The socket that this end makes.
+    /// Returns the socket that this process creates, if any.
     pub(super) fn makes_socket(&self) -> Option<&PathBuf> {
         match self {
             Self::Memif { role: Role::Server, socket, .. } | Self::Vhost { socket } => Some(socket),
@@ -115,7 +118,7 @@ impl Device {
         }
     }
 
-    /// The kernel interface that is there before DPDK starts.
+    /// Returns the existing kernel interface that the device uses, if any.
     pub(super) fn interface(&self) -> Option<&str> {
         match self {
             Self::AfPacket { interface } | Self::AfXdp { interface, .. } => Some(interface),
@@ -123,7 +126,7 @@ impl Device {
         }
     }
 
-    /// The interfaces of the host whose traffic it takes, unless it may.
+    /// Returns the host interfaces whose traffic the device would capture without `exclusive:`.
     pub(super) fn takes(&self) -> Vec<&str> {
         match self {
             Self::AfXdp { interface, exclusive: false } => vec![interface],
@@ -132,7 +135,7 @@ impl Device {
         }
     }
 
-    /// The name under which DPDK knows it, where it is number `index` of the configuration.
+    /// Returns DPDK's name for the device at position `index` of the configuration.
     pub(super) fn dpdk_name(&self, index: usize) -> String {
         match self {
             Self::Pci { address, .. } => address.clone(),
@@ -146,18 +149,18 @@ impl Device {
         }
     }
 
-    /// The room that an mbuf must have.
+    /// Returns the required data size of an mbuf.
     pub(super) fn room_bytes(&self, sizes: &Sizes) -> u32 {
         match self {
-            // A slot of the kernel's ring, with its header; what fits there must fit an mbuf.
+            // An mbuf must hold a slot of the kernel's ring, including its header.
             Self::AfPacket { .. } => (sizes.frame_max_bytes + 128).next_power_of_two().clamp(2_048, 32_768),
             Self::Memif { .. } => sizes.frame_max_bytes,
-            // What drivers take for granted.
+            // Drivers assume at least 2 KiB.
             _ => sizes.frame_max_bytes.max(2_048),
         }
     }
 
-    /// Its arguments to EAL.
+    /// Returns the EAL arguments for the device.
     pub(super) fn arguments(&self, index: usize, sizes: &Sizes) -> [String; 2] {
         let name = self.dpdk_name(index);
         let queues = sizes.queues;
@@ -175,7 +178,7 @@ impl Device {
                 )
             }
             Self::AfPacket { interface } => {
-                // A block holds whole frames, and is whole pages.
+                // The block size must be a multiple of both the frame size and the page size.
                 let (frame, count) = (self.room_bytes(sizes), sizes.descriptors);
                 let block = frame.max(4_096);
                 format!(
@@ -193,7 +196,7 @@ impl Device {
     }
 }
 
-/// What devices are sized by.
+/// The dimensions of a device's queues.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Sizes {
     pub(super) queues: u32,
@@ -202,7 +205,7 @@ pub(super) struct Sizes {
     pub(super) descriptors: u32,
 }
 
-/// Bytes of one slot of a memif's ring: an odd number of cache lines, so that the first lines of all slots do not fall into one set.
+/// Returns the slot size of a memif ring. An odd number of cache lines spreads the slots over the cache sets.
 pub(super) fn memif_slot_bytes(frame_max_bytes: u32) -> u32 {
     (frame_max_bytes.div_ceil(64) | 1) * 64
 }
@@ -249,7 +252,7 @@ impl FromStr for Device {
         if text.starts_with("net_") && !text.contains([' ', '\0', '\n']) {
             return Ok(Self::Virtual { words: text.into(), exclusive });
         }
-        // EAL takes commas for its own.
+        // EAL treats commas as separators.
         if text.is_empty() || text.contains([',', ' ', '\0', '\n']) {
             return Err(wrong());
         }
@@ -282,14 +285,15 @@ impl FromStr for Device {
     }
 }
 
-/// Before a device that DPDK may take from the host.
+/// The prefix that allows DPDK to take a device from the host.
 const EXCLUSIVE: &str = "exclusive:";
 
-/// Drivers whose `iface` leaves all traffic to the host (they copy it), or names what they make themselves: an interface or a socket.
+/// Drivers whose `iface` argument takes no traffic from the host: they copy the traffic, or create the
+/// interface or socket themselves.
 const HARMLESS: [&str; 5] = ["net_af_packet", "net_pcap", "net_tap", "net_vhost", "net_virtio_user"];
 
-/// The host's interfaces whose traffic a virtual device takes, in DPDK's own words for it. Devices may be named within others
-/// (`net_failsafe0,dev(net_af_xdp0,iface=eth0)`).
+/// Returns the host interfaces that a `--vdev` string captures. Devices can be nested:
+/// `net_failsafe0,dev(net_af_xdp0,iface=eth0)`.
 fn taken_by(words: &str) -> Vec<&str> {
     let (mut driver, mut taken) = ("", Vec::new());
     for word in words.split([',', '(', ')']) {
@@ -298,7 +302,7 @@ fn taken_by(words: &str) -> Vec<&str> {
             Some(("iface", interface)) if !HARMLESS.iter().any(|harmless| driver.starts_with(harmless)) => {
                 taken.push(interface);
             }
-            // A tap gets what arrives at this interface instead of the host.
+            // The incoming traffic of a `remote` interface is redirected to the TAP.
             Some(("remote", interface)) if driver.starts_with("net_tap") => taken.push(interface),
             _ => {}
         }

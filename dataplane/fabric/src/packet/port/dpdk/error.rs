@@ -5,7 +5,7 @@ use std::path::PathBuf;
 
 use crate::plugin::PluginError;
 
-/// DPDK cannot be used, or not as asked.
+/// An error while starting DPDK or opening a device.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum DpdkError {
@@ -18,24 +18,24 @@ pub enum DpdkError {
         .wanted_mb.div_ceil(2)
     )]
     NoHugePages {
-        /// Memory that EAL is to have.
+        /// The memory that EAL needs.
         wanted_mb: u64,
-        /// What there is.
+        /// The free memory in huge pages.
         free_mb: u64,
     },
-    /// A device lacks what it needs: it is not there, not bound, or this user may not open it.
+    /// A prerequisite is not met: the device is missing, unbound or inaccessible.
     #[error("{device}: {}: {why}; {advice}", .path.display())]
     Prerequisite {
         /// The device, as configured.
         device: String,
-        /// What it needs.
+        /// The file or interface that was checked.
         path: PathBuf,
-        /// What came of looking at it.
+        /// The error of the check.
         why: io::Error,
-        /// What to do.
+        /// The remedy.
         advice: &'static str,
     },
-    /// EAL runs already, or has run: it can be started once in a process.
+    /// EAL was started before. It can start only once in a process.
     #[error("DPDK can start only once in a process: restart velod to change its devices")]
     StartedBefore,
     /// EAL did not start.
@@ -43,17 +43,17 @@ pub enum DpdkError {
     Eal {
         /// The error.
         why: io::Error,
-        /// What it was started with.
+        /// The arguments of EAL.
         arguments: String,
-        /// What it last said.
+        /// The last lines of DPDK's log.
         log: Vec<String>,
     },
     /// There is no such device among those that EAL was started with.
     #[error("there is no DPDK device {index}: {devices} are configured")]
     DeviceMissing {
-        /// Its place in the configuration.
+        /// The requested index.
         index: usize,
-        /// How many there are.
+        /// The number of configured devices.
         devices: usize,
     },
     /// A device could not be opened.
@@ -61,27 +61,27 @@ pub enum DpdkError {
     Device {
         /// The device, as configured.
         device: String,
-        /// What was being done.
+        /// The step that failed.
         stage: &'static str,
         /// The error.
         why: io::Error,
-        /// What DPDK last said.
+        /// The last lines of DPDK's log.
         log: Vec<String>,
     },
-    /// An option has no sense.
+    /// An option is invalid.
     #[error("{option} of DPDK is {value}, and must be {range}")]
     Option {
-        /// Which.
+        /// The name of the option.
         option: &'static str,
-        /// What it is.
+        /// The invalid value.
         value: String,
-        /// What it may be.
+        /// The valid values.
         range: String,
     },
 }
 
 impl DpdkError {
-    /// Whether another process has the device.
+    /// Whether another process is using the device.
     pub fn is_busy(&self) -> bool {
         matches!(self, Self::Prerequisite { why, .. } if why.kind() == io::ErrorKind::ResourceBusy)
     }

@@ -1,6 +1,8 @@
-//! What the host uses a network interface for. Traffic of the interfaces above it passes through it, too: VLANs, macvlans, bonds, bridges,
-//! and whatever is above those. The kernel shows them as `upper_*` in sysfs, which may belong to another network namespace than this
-//! process, so rtnetlink is asked. Interfaces that were moved into another namespace (those of containers) are shown by neither.
+//! Determines whether the host depends on a network interface, directly or through stacked interfaces such as
+//! VLANs, macvlans, bonds and bridges.
+//!
+//! This uses rtnetlink and not the `upper_*` links of sysfs, because sysfs may belong to another network
+//! namespace. Neither shows interfaces that were moved into another namespace, such as those of containers.
 
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
@@ -8,31 +10,32 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use crate::packet::port::ether::Mac;
 use crate::packet::port::ether::netlink::{Link, Netlink};
 
-/// Addresses for documentation: the kernel sends to them by its default route.
+/// Documentation addresses (RFC 5737, RFC 3849). A lookup of one of them finds the default route.
 const ELSEWHERE: [IpAddr; 2] =
     [IpAddr::V4(Ipv4Addr::new(192, 0, 2, 1)), IpAddr::V6(Ipv6Addr::new(0x2001, 0xdb8, 0, 0, 0, 0, 0, 1))];
 
 /// A network interface of the kernel that belongs to a device.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct HostInterface {
-    /// Its name. Of a member of a bond or bridge that has addresses, that of the bond or bridge.
+    /// The interface name, or that of its bond or bridge if that has the addresses.
     pub name: String,
-    /// The kernel's number for it.
+    /// The interface index.
     pub index: u32,
-    /// Its hardware address, to which others send what is for its addresses.
+    /// The MAC address at which the IP addresses are reached.
     pub mac: Mac,
-    /// Its addresses, without those that are valid on the link only.
+    /// The IP addresses, except link-local ones.
     pub addresses: Vec<IpAddr>,
     /// The device's own interface: this one, or a member of it.
     pub card: Card,
-    /// What the host would lose with it, in words: addresses, the default route, the bond. Empty where nobody uses it.
+    /// Descriptions of the host's uses of the interface: addresses, the default route, memberships. Empty if
+    /// it is unused.
     pub uses: Vec<String>,
 }
 
 /// The interface of the device itself.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Card {
-    /// The kernel's number for it.
+    /// The interface index.
     pub index: u32,
     /// Its hardware address.
     pub mac: Mac,
@@ -45,12 +48,12 @@ pub struct Card {
 }
 
 impl HostInterface {
-    /// Whether the host would lose something with it.
+    /// Whether the host depends on the interface.
     pub fn is_used(&self) -> bool {
         self.card.is_up && !self.uses.is_empty()
     }
 
-    /// Reads what the kernel says of the interface called `name`.
+    /// Queries the interface called `name`.
     pub(super) fn read(netlink: &mut Netlink, name: &str) -> io::Result<Self> {
         let own = netlink.link(name)?;
         let links = netlink.links()?;
@@ -62,13 +65,13 @@ impl HostInterface {
         let card = Card { index, mac: mac.unwrap_or_default(), mtu, is_up, master };
         let mut uses = Vec::new();
         for link in std::iter::once(&own).chain(above(&links, own.index)) {
-            // Also of one that is down: that of Open vSwitch is, while its ports forward everything.
+            // A master that is down counts too: Open vSwitch forwards traffic in that state.
             if let Some(master) = link.master {
                 let master = links.iter().find(|link| link.index == master);
                 let master = master.map_or("another interface", |link| &link.name);
                 uses.push(format!("membership of {} in {master}", link.name));
             }
-            // Those of virtual machines need no address here.
+            // The interfaces of virtual machines are in use even without an address.
             if matches!(link.kind.as_deref(), Some("macvtap" | "ipvtap")) {
                 uses.push(format!("a virtual machine by {}", link.name));
             }
@@ -90,7 +93,7 @@ impl HostInterface {
     }
 }
 
-/// All interfaces whose traffic passes through number `lowest`, each once.
+/// Returns all interfaces that are stacked on the interface `lowest`, without duplicates.
 fn above(links: &[Link], lowest: u32) -> Vec<&Link> {
     let mut found: Vec<&Link> = Vec::new();
     let mut below = vec![lowest];
@@ -108,7 +111,8 @@ fn above(links: &[Link], lowest: u32) -> Vec<&Link> {
     found
 }
 
-/// The bond of `member`, the bridge of that bond, and so on: their frames are those of the member, without a tag.
+/// Returns the bond of `member`, the bridge of that bond, and so on. They all use the member's untagged
+/// frames.
 fn masters<'a>(links: &'a [Link], member: &Link) -> Vec<&'a Link> {
     let mut found: Vec<&Link> = Vec::new();
     let mut next = member.master;
@@ -152,7 +156,7 @@ mod tests {
         assert_eq!(names(above(&links, 2)), ["bond0", "bond0.7", "br0", "macvlan0"]);
         assert_eq!(names(above(&links, 8)), ["eth2.7"]);
         assert!(above(&links, 1).is_empty());
-        // What is above a VLAN has tagged frames.
+        // Interfaces above a VLAN use tagged frames.
         assert_eq!(names(masters(&links, &links[1])), ["bond0"]);
     }
 

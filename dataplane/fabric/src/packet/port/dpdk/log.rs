@@ -6,19 +6,19 @@ use std::ffi::c_char;
 
 use parking_lot::Mutex;
 
-/// Lines that are kept.
+/// Number of lines kept for error messages.
 const KEPT: usize = 8;
-/// Bytes of a line that are kept.
+/// Lines are truncated to this many bytes.
 const LINE_MAX: usize = 400;
 
 static LAST: Mutex<VecDeque<String>> = Mutex::new(VecDeque::new());
 
-/// The last lines at the level of a warning or worse.
+/// Returns the most recent warnings and errors.
 pub(super) fn last() -> Vec<String> {
     LAST.lock().iter().cloned().collect()
 }
 
-/// [`LogFn`](super::table::LogFn).
+/// Receives DPDK's log output as a [`LogFn`](super::table::LogFn).
 ///
 /// # Safety
 /// `text` must have `len` bytes.

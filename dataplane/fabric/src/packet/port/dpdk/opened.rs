@@ -9,14 +9,14 @@ use super::table::{
 };
 use crate::packet::port::ether::Mac;
 
-/// How a device sorts what arrives into its queues.
+/// The method by which a device distributes received frames to its queues.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Steering {
-    /// One queue; or, of shared memory, what the peer puts into its queue of the same number.
+    /// There is one queue, or each shared-memory queue is paired with the peer's queue of the same index.
     Paired,
-    /// By flow rules: queue k gets the UDP port `udp_port + k`.
+    /// Flow rules: queue k receives the UDP port `udp_port + k`.
     Flow,
-    /// By a hash over addresses and ports.
+    /// A hash of addresses and ports (RSS).
     Hash,
 }
 
@@ -25,11 +25,11 @@ pub enum Steering {
 pub struct Link {
     /// Whether it is up.
     pub up: bool,
-    /// Its rate, where the device knows one.
+    /// The link speed, if known.
     pub rate_bytes_per_s: Option<u64>,
 }
 
-/// A device that is open. Closed with the last of its ports.
+/// An open device. It is closed when its last port is dropped.
 pub struct OpenedDevice {
     pub(super) port: *mut PortHandle,
     pub(super) answer: PortAnswer,
@@ -39,7 +39,7 @@ pub struct OpenedDevice {
     pub(super) table: &'static Table,
 }
 
-// SAFETY: the plugin's functions of a port may be called from any thread at any time; only queues have one owner.
+// SAFETY: the plugin's port functions are thread-safe. Only queues need exclusive access.
 unsafe impl Send for OpenedDevice {}
 // SAFETY: as above.
 unsafe impl Sync for OpenedDevice {}
@@ -51,7 +51,7 @@ impl fmt::Debug for OpenedDevice {
 }
 
 impl OpenedDevice {
-    /// What it was configured as.
+    /// Returns the configuration of the device.
     pub fn device(&self) -> &Device {
         &self.device
     }
@@ -66,17 +66,17 @@ impl OpenedDevice {
         self.frame_max_bytes
     }
 
-    /// The kernel's number of the interface that the device is shared with, if it is.
+    /// Returns the index of the kernel interface that shares the device, if any.
     pub fn interface(&self) -> Option<u32> {
         self.interface
     }
 
-    /// Whether it fills in checksums of what departs.
+    /// Whether transmit checksum offload is enabled.
     pub fn fills_checksums(&self) -> bool {
         self.answer.offloads & OFFLOAD_FILLS != 0
     }
 
-    /// How it sorts what arrives into queues.
+    /// Returns the method that distributes received frames to queues.
     pub fn steering(&self) -> Steering {
         match self.answer.steering {
             STEERING_FLOW => Steering::Flow,
@@ -85,23 +85,23 @@ impl OpenedDevice {
         }
     }
 
-    /// Its NUMA node, where it has one.
+    /// Returns the NUMA node, if known.
     pub fn numa_node(&self) -> Option<u32> {
         u32::try_from(self.answer.numa_node).ok()
     }
 
-    /// Its link, now.
+    /// Returns the current link state.
     pub fn link(&self) -> Link {
         let mut answer = LinkAnswer::default();
         // SAFETY: the port is open.
         unsafe { (self.table.link)(self.port, &mut answer) };
-        // Virtual devices name a rate that means nothing.
+        // The speed that virtual devices report is meaningless.
         let known = matches!(self.device, Device::Pci { .. }) && answer.megabits_per_s != 0;
         let rate_bytes_per_s = known.then(|| u64::from(answer.megabits_per_s) * 1_000_000 / 8);
         Link { up: answer.up != 0, rate_bytes_per_s }
     }
 
-    /// Its own counters.
+    /// Returns the device's counters.
     pub fn statistics(&self) -> Statistics {
         let mut answer = Statistics::default();
         // SAFETY: the port is open.

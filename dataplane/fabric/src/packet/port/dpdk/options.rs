@@ -7,66 +7,67 @@ use super::error::DpdkError;
 use super::mtu::interface_mtu;
 use super::table::BURST;
 
-/// The room of an mbuf, at most: 16 bits less its headroom.
+/// Maximum data size of an mbuf: 65,535 bytes minus the headroom.
 pub const FRAME_MAX_BYTES: usize = 65_407;
-/// The least frame that a device is opened for: what carries IPv6's least MTU.
+/// Minimum frame size: the minimum MTU of IPv6 plus the Ethernet header.
 pub const FRAME_MIN_BYTES: usize = 1_294;
-/// Queues of one device, at most.
+/// Maximum queues of a device.
 pub const QUEUES_MAX: usize = 64;
-/// Descriptors of one queue and direction, at most.
+/// Maximum descriptors of a queue in each direction.
 pub const DESCRIPTORS_MAX: usize = 4_096;
-/// Devices of one process, at most.
+/// Maximum devices of a process.
 pub const DEVICES_MAX: usize = 16;
 
-/// What a ring of shared memory is sized to: what a core's own caches hold of it pays more than room for bursts.
+/// Target size of a shared-memory ring. Fitting into a core's caches matters more than absorbing bursts.
 const RING_BYTES: usize = 2 << 20;
-/// EAL's and the drivers' own memory.
+/// Memory that EAL and the drivers need for themselves.
 const OVERHEAD_BYTES: u64 = 48 << 20;
-/// What an mbuf has beside its room: header, headroom, mempool's own.
+/// Overhead of an mbuf: its header, its headroom and the mempool's bookkeeping.
 const MBUF_OVERHEAD_BYTES: u64 = 128 + 128 + 128;
 
-/// Where DPDK's memory comes from.
+/// Whether DPDK uses huge pages.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub enum HugePages {
-    /// Huge pages where enough are free, otherwise without, if the devices work without.
+    /// Use huge pages if enough are free. Otherwise use normal pages, if the devices support that.
     #[default]
     Auto,
-    /// Huge pages, or an error.
+    /// Require huge pages.
     Yes,
-    /// Without: for memif, vhost, af_packet and tap, also where there is no root.
+    /// Use normal pages. This needs no root, and works for memif, vhost, af_packet and tap.
     No,
 }
 
-/// How DPDK is started. The default has no device.
+/// Options for starting DPDK. The default has no device.
 #[derive(Debug, Clone, Default)]
 pub struct DpdkOptions {
-    /// The plugin; `None` for the one that VELO_DPDK_PLUGIN names or that lies beside the executable.
+    /// Path of the plugin. The default is `VELO_DPDK_PLUGIN`, or the file beside the executable.
     pub plugin: Option<PathBuf>,
-    /// The devices. [`Dpdk::open`](super::Dpdk::open) names them by their place here.
+    /// The devices. [`Dpdk::open`](super::Dpdk::open) takes an index into this list.
     pub devices: Vec<Device>,
-    /// Queues of each device, each a port with a worker; 0 is 1.
+    /// Queues of each device. Each becomes a port with its own worker. 0 means 1.
     pub queues: usize,
-    /// The largest frame, from the destination's address to the end of the payload; at most what the device carries. `None` for the
-    /// interface's MTU, 9014 of a PCI device, and [`FRAME_MAX_BYTES`] of shared memory.
+    /// Maximum frame size including the Ethernet header, capped by the device. The default follows the MTU
+    /// for a kernel interface, and is 9014 for a PCI device and [`FRAME_MAX_BYTES`] for shared memory.
     pub frame_max_bytes: Option<usize>,
     /// Descriptors of a queue in each direction, a power of two. `None` chooses by the size of frames.
     pub descriptors: Option<usize>,
-    /// The UDP port of queue 0; queue 1 has the next. Where the device has flow rules, it sorts by them.
+    /// The UDP port of queue 0. Further queues use the following ports, through flow rules if the device has
+    /// them.
     pub udp_port: Option<u16>,
-    /// Where memory comes from.
+    /// Whether to use huge pages.
     pub huge_pages: HugePages,
-    /// EAL's memory in MB. `None` for what the devices need.
+    /// EAL's memory in MB. The default is computed from the devices.
     pub memory_mb: Option<u64>,
-    /// EAL's name for what it makes. `None` for one of this process alone.
+    /// EAL's `--file-prefix`. The default is unique to this process.
     pub file_prefix: Option<String>,
-    /// Leaves the checksums of UDP and IPv4 to software also where the device has them.
+    /// Disables checksum offload for UDP and IPv4.
     pub checksums_in_software: bool,
-    /// More arguments to EAL, in its own words.
+    /// Additional EAL arguments.
     pub arguments: Vec<String>,
 }
 
 impl DpdkOptions {
-    /// One device, and everything else as it comes.
+    /// Returns the default options with one device.
     pub fn device(device: Device) -> Self {
         Self { devices: vec![device], ..Self::default() }
     }
@@ -106,13 +107,13 @@ impl DpdkOptions {
         self.queues.max(1)
     }
 
-    /// The room of an mbuf for `device`.
+    /// Returns the maximum frame size for `device`.
     pub(super) fn frame_max_bytes(&self, device: &Device) -> usize {
         let wanted = self.frame_max_bytes;
         match (device, device.interface()) {
             (_, Some(interface)) => {
                 let carries = interface_mtu(interface).unwrap_or(1_500) as usize + 14;
-                // A slot of the kernel's ring, headers and all, is 32 KiB at most here.
+                // A slot of the kernel's ring is limited to 32 KiB, including headers.
                 wanted.map_or(carries, |wanted| wanted.min(carries)).clamp(FRAME_MIN_BYTES, 32_000)
             }
             (Device::Pci { .. }, _) => wanted.unwrap_or(9_014),
@@ -135,8 +136,8 @@ impl DpdkOptions {
         }
     }
 
-    /// Mbufs of each queue: all descriptors of both directions, what a worker and its mempool's cache hold, and as much again as one
-    /// burst on its way.
+    /// Returns the number of mbufs for each queue: enough for both rings, the worker, the mempool cache and
+    /// the bursts in flight.
     pub(super) fn mbufs(&self, sizes: &Sizes) -> u32 {
         2 * sizes.descriptors + 8 * BURST as u32
     }
@@ -152,7 +153,7 @@ impl DpdkOptions {
         self.memory_mb.unwrap_or(needed.div_ceil(1 << 20))
     }
 
-    /// EAL's arguments. `cpus` is where its own threads may run.
+    /// Returns EAL's arguments. `cpus` is the set on which EAL's threads may run.
     pub(super) fn eal_arguments(&self, huge: bool, cpus: &str) -> Vec<String> {
         let prefix = self.file_prefix.clone().unwrap_or_else(|| format!("velo-{}", std::process::id()));
         // One logical core over all CPUs: neither the calling thread nor any that is spawned later gets pinned.
@@ -161,7 +162,8 @@ impl DpdkOptions {
                 .map(String::from)
                 .into();
         arguments.extend(["-m".into(), self.memory_mb().to_string()]);
-        // The first leaves no files; the second cannot be had with it, and the third does the same for it.
+        // `--in-memory` leaves no files behind. It conflicts with `--no-huge`, for which `--no-shconf` does
+        // the same.
         let memory: &[&str] = if huge { &["--in-memory"] } else { &["--no-huge", "--no-shconf"] };
         arguments.extend(memory.iter().map(|&word| word.into()));
         if self.devices.iter().any(Device::single_file) {

@@ -1,4 +1,4 @@
-//! The opened plugin.
+//! Loads the DPDK plugin.
 #![allow(unsafe_code)]
 
 use std::ffi::CStr;
@@ -31,7 +31,7 @@ impl Plugin {
 
     /// DPDK's version.
     pub(super) fn version(self) -> String {
-        // SAFETY: a function without conditions, which returns a constant string.
+        // SAFETY: the function has no preconditions and returns a static string.
         unsafe { CStr::from_ptr((self.table.version)()) }.to_string_lossy().into_owned()
     }
 }

@@ -19,14 +19,14 @@ pub(super) fn free_huge_mb() -> u64 {
         let page_kb: u64 = name.strip_prefix("hugepages-")?.strip_suffix("kB")?.parse().ok()?;
         let pages =
             |file| -> Option<u64> { fs::read_to_string(entry.path().join(file)).ok()?.trim().parse().ok() };
-        // Those that somebody has mapped and not yet touched are free by name only.
+        // Reserved pages are listed as free, but are not available.
         let free = pages("free_hugepages")?.saturating_sub(pages("resv_hugepages")?);
         Some(free * page_kb / 1024)
     };
     sizes.flatten().filter_map(free).sum()
 }
 
-/// Whether EAL is to have huge pages.
+/// Decides whether EAL uses huge pages.
 pub(super) fn huge_pages(options: &DpdkOptions) -> Result<bool, DpdkError> {
     let (wanted_mb, free_mb) = (options.memory_mb(), free_huge_mb());
     let needing = options.devices.iter().find(|device| device.needs_huge_pages());
@@ -43,7 +43,8 @@ pub(super) fn huge_pages(options: &DpdkOptions) -> Result<bool, DpdkError> {
     }
 }
 
-/// Whether the device is there and may be used. Removes a socket that a dead process left where this one makes its own.
+/// Checks that the device exists and is usable. Removes a stale socket at the path where this process will
+/// listen.
 pub(super) fn prerequisites(device: &Device) -> Result<(), DpdkError> {
     let lacks = |path: PathBuf, reason, advice| {
         Err(DpdkError::Prerequisite { device: device.to_string(), path, why: reason, advice })
@@ -70,7 +71,7 @@ pub(super) fn prerequisites(device: &Device) -> Result<(), DpdkError> {
             Ok(_) => Ok(()),
             Err(reason) => lacks(socket.clone(), reason, "start the vhost end of it first"),
         },
-        // Not connected to: the server would take it for its client.
+        // Do not connect: the server would accept the check as its client.
         Device::Memif { role: Role::Client, socket, .. } => match fs::metadata(socket) {
             Ok(_) => Ok(()),
             Err(reason) => lacks(socket.clone(), reason, "start the server's end of it first"),
@@ -79,7 +80,7 @@ pub(super) fn prerequisites(device: &Device) -> Result<(), DpdkError> {
     }
 }
 
-/// Removes a socket that nobody listens at. Its folder must be there.
+/// Removes `socket` if no process listens on it. Fails if its directory does not exist.
 fn remove_stale(socket: &Path) -> io::Result<()> {
     match fs::symlink_metadata(socket) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => {

@@ -20,19 +20,20 @@ use crate::packet::port::ether::{
     ChecksumRequest, FrameArrival, FrameCaps, FrameDeparture, FramePort, Verdict,
 };
 
-/// Bytes of frames in one burst, about: what is still in the second cache when it is used again. Drivers without hardware copy it.
+/// Target size of a burst. Software drivers copy it, so it should fit into the L2 cache.
 const BURST_BYTES: usize = 256 << 10;
-/// Frames of a burst, however large they are.
+/// Minimum number of frames in a burst, regardless of their size.
 const BURST_MIN: usize = 4;
 
 /// One queue of a device, in both directions. Owned by one worker.
 pub struct DpdkPort {
     table: &'static Table,
     queue: *mut QueueHandle,
-    /// Empty mbufs, and before them the filled ones that the device has had no room for.
+    /// The transmit mbufs. The first `waiting` are filled and wait for space in the device; the others are
+    /// empty.
     departing: Batch,
     waiting: usize,
-    /// How many frames the next burst asks for.
+    /// Number of frames that the next receive burst requests.
     expected: usize,
     counters: PortCounters,
     caps: FrameCaps,
@@ -42,13 +43,13 @@ pub struct DpdkPort {
 // SAFETY: a queue may be used from any thread, by one at a time: its methods need `&mut self`.
 unsafe impl Send for DpdkPort {}
 
-/// Mbufs that are this side's.
+/// Mbufs that this port owns.
 struct Batch {
     frames: [Frame; BURST],
     len: usize,
 }
 
-/// Gives back what has arrived, also where its reader panics.
+/// Frees received mbufs on drop, so that a panic does not leak them.
 struct Arrived<'a> {
     table: &'static Table,
     queue: *mut QueueHandle,
@@ -57,7 +58,7 @@ struct Arrived<'a> {
 
 impl Drop for Arrived<'_> {
     fn drop(&mut self) {
-        // SAFETY: the frames came from this queue, and nobody else has them.
+        // SAFETY: the frames came from this queue and have no other owner.
         unsafe { (self.table.free)(self.queue, self.frames.as_mut_ptr(), self.frames.len() as u32) };
     }
 }
@@ -92,12 +93,12 @@ impl DpdkPort {
         }
     }
 
-    /// The device that it is a queue of.
+    /// Returns the device that this queue belongs to.
     pub fn device(&self) -> &Arc<OpenedDevice> {
         &self.device
     }
 
-    /// Hands the filled mbufs to the device. Those that it has no room for wait.
+    /// Passes as many filled mbufs to the device as it accepts.
     fn flush(&mut self) {
         if self.waiting == 0 {
             return;
@@ -134,7 +135,7 @@ impl FramePort for DpdkPort {
 
     fn rx_burst(&mut self, each: &mut dyn FnMut(FrameArrival<'_>)) -> io::Result<usize> {
         let mut frames = [Frame::NONE; BURST];
-        // SAFETY: room for as many frames.
+        // SAFETY: `frames` has `BURST` entries, and the requested count is at most `BURST`.
         let count =
             unsafe { (self.table.rx_burst)(self.queue, frames.as_mut_ptr(), self.expected as u32) } as usize;
         if count == 0 {
@@ -151,7 +152,7 @@ impl FramePort for DpdkPort {
                 ARRIVED_BAD => Verdict::Bad,
                 _ => Verdict::Unknown,
             };
-            // SAFETY: an mbuf of ours with `len` initialised bytes, which nobody else has.
+            // SAFETY: this port owns the mbuf, which has `len` initialised bytes.
             let frame = unsafe { slice::from_raw_parts_mut(frame.data, frame.len as usize) };
             each(FrameArrival { frame, checksum });
         }
@@ -172,7 +173,7 @@ impl FramePort for DpdkPort {
                     break;
                 }
                 let room = &mut self.departing.frames[self.waiting..];
-                // SAFETY: room for as many frames.
+                // SAFETY: the pointer and the count describe one slice.
                 let got = unsafe { (self.table.alloc)(self.queue, room.as_mut_ptr(), room.len() as u32) };
                 if got == 0 {
                     self.counters.tx_full += 1;
@@ -184,7 +185,8 @@ impl FramePort for DpdkPort {
                 self.departing.len += got as usize;
             }
             let frame = &mut self.departing.frames[self.waiting];
-            // SAFETY: an mbuf of ours with this room, in memory that EAL has mapped and zeroed.
+            // SAFETY: this port owns the mbuf, which holds a frame of maximum size. EAL has zeroed the
+            // memory.
             let space = unsafe { slice::from_raw_parts_mut(frame.data, self.caps.frame_max_bytes) };
             let Some(departure) = fill(space) else { break };
             frame.len = departure.len.min(space.len()) as u32;

@@ -7,8 +7,9 @@
 //! | `vfio-pci` and UIO | everything; the kernel has no interface |
 //! | AF_XDP through DPDK | everything that arrives by its queues |
 //!
-//! A host whose only way out is the device would lose its network, and its administrator the SSH session. So a device that the host uses is
-//! opened in isolated mode, or refused. `exclusive:` before the device's name in the configuration allows DPDK to take it all the same.
+//! If DPDK took the host's only uplink, the host would become unreachable, even by SSH. So a device that the
+//! host uses is opened in isolated mode, or refused. The prefix `exclusive:` in the configuration overrides
+//! this.
 //!
 //! Sources: the sections "Bifurcated Driver" and "Flow isolated mode" of DPDK's guides, and its pages on MLX5, MANA and AF_XDP.
 
@@ -21,12 +22,12 @@ use super::error::DpdkError;
 use super::host::{Card, HostInterface};
 use crate::packet::port::ether::netlink::Netlink;
 
-/// Who receives the traffic of a device once DPDK has opened it.
+/// The division of a device's traffic between DPDK and the kernel.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Sharing {
     /// DPDK receives everything.
     Exclusive {
-        /// The interface of the port, where the device may have several.
+        /// The interface of the selected port, for devices that can have several.
         port: Option<Card>,
     },
     /// DPDK receives Velo's UDP ports, and the kernel everything else.
@@ -34,17 +35,18 @@ pub enum Sharing {
 }
 
 impl Sharing {
-    /// Who will receive the traffic of `device`. Changes nothing.
+    /// Determines how the traffic of `device` will be divided. Has no side effects.
     ///
     /// # Errors
-    /// [`DpdkError::Prerequisite`] where the device is not there, cannot be used, or the host would lose its network.
+    /// [`DpdkError::Prerequisite`] if the device is missing or unusable, or if the host would lose its
+    /// network.
     pub fn of(device: &Device) -> Result<Self, DpdkError> {
         let found = match device {
             Device::Pci { address, exclusive } => {
                 of_pci(Path::new("/sys/bus/pci/devices"), address, *exclusive)
             }
             _ => {
-                // What no interface is called costs the host nothing. DPDK says whether its own words have sense.
+                // An argument that names no interface is harmless to the host. DPDK validates its own syntax.
                 let may_lack = matches!(device, Device::Virtual { .. });
                 let free = device.takes().into_iter().try_for_each(|name| is_free(name, may_lack));
                 free.map(|()| Self::Exclusive { port: None })
@@ -75,10 +77,10 @@ impl Sharing {
     }
 }
 
-/// What is missing: where, why, and what to do.
+/// A failed prerequisite: the path, the error and the remedy.
 type Lack = (PathBuf, io::Error, &'static str);
 
-/// Whether DPDK may take all traffic of the interface called `name`, which need not be there if it `may_lack`.
+/// Checks that DPDK may take all traffic of the interface `name`. `may_lack` accepts a missing interface.
 fn is_free(name: &str, may_lack: bool) -> Result<(), Lack> {
     match Netlink::open().and_then(|mut netlink| HostInterface::read(&mut netlink, name)) {
         Ok(interface) if interface.is_used() => {
@@ -88,7 +90,7 @@ fn is_free(name: &str, may_lack: bool) -> Result<(), Lack> {
             Err((name.into(), io::Error::other(reason), advice))
         }
         Ok(_) => Ok(()),
-        // The second is for names that are too long for an interface.
+        // `ERANGE` means that the name is too long for an interface.
         Err(reason) if may_lack && matches!(reason.raw_os_error(), Some(libc::ENODEV | libc::ERANGE)) => {
             Ok(())
         }
@@ -99,7 +101,7 @@ fn is_free(name: &str, may_lack: bool) -> Result<(), Lack> {
     }
 }
 
-/// What to do where the kernel did not tell of an interface.
+/// Returns the remedy for a failed netlink query.
 fn unread(reason: &io::Error, otherwise: &'static str) -> &'static str {
     match reason.raw_os_error() {
         Some(libc::EAFNOSUPPORT) => {
@@ -109,7 +111,7 @@ fn unread(reason: &io::Error, otherwise: &'static str) -> &'static str {
     }
 }
 
-/// `devices` is the kernel's folder of PCI devices.
+/// Decides about a PCI device. `devices` is the sysfs directory of PCI devices.
 fn of_pci(devices: &Path, address: &str, exclusive: bool) -> Result<Sharing, Lack> {
     let path = devices.join(address);
     if let Err(reason) = fs::metadata(&path) {
@@ -136,7 +138,7 @@ fn of_pci(devices: &Path, address: &str, exclusive: bool) -> Result<Sharing, Lac
     decide(driver, exclusive, interfaces).map_err(|(reason, advice)| (path, io::Error::other(reason), advice))
 }
 
-/// The interfaces of a device, without those that stand for its virtual functions.
+/// Returns the interfaces of a device, without the representors of its virtual functions.
 fn interface_names(folder: &Path) -> Vec<String> {
     let stands_for_another = |name: &String| {
         let port = fs::read_to_string(folder.join(name).join("phys_port_name")).unwrap_or_default();
@@ -149,7 +151,7 @@ fn interface_names(folder: &Path) -> Vec<String> {
     names
 }
 
-/// Who receives the traffic of a device that stays with its kernel driver.
+/// Decides about a device that stays bound to its kernel driver.
 fn decide(
     driver: &str,
     exclusive: bool,
@@ -159,7 +161,7 @@ fn decide(
         let reason = format!("{driver} has no network interface for it here");
         return Err((reason, "run velod in the network namespace that has the interface"));
     }
-    // The host uses one port of several: then the other is meant.
+    // Prefer a port that the host does not use.
     let first = interfaces.iter().position(|interface| !interface.is_used()).unwrap_or(0);
     let interface = interfaces.swap_remove(first);
     let port = Some(interface.card);
@@ -179,7 +181,7 @@ fn decide(
     }
 }
 
-/// Whether a device that DPDK drives alone is bound to a driver for that.
+/// Checks that the device is bound to a driver for user-space access.
 fn bound_to(path: &Path, driver: Option<&str>) -> Result<(), Lack> {
     match driver {
         Some("vfio-pci") => {
@@ -192,7 +194,7 @@ fn bound_to(path: &Path, driver: Option<&str>) -> Result<(), Lack> {
             unprotected.push(group);
             let file = if plain.exists() { plain } else { Path::new("/dev/vfio").join(unprotected) };
             match fs::OpenOptions::new().read(true).write(true).open(&file) {
-                // One that another process has says so here.
+                // Opening fails if another process is using the group.
                 Ok(_) => Ok(()),
                 Err(reason) => {
                     Err((file, reason, "let velod's user open it, and stop the process that uses it"))
@@ -234,7 +236,7 @@ mod tests {
             let port = Some(used.card);
             assert_eq!(decide(driver, false, vec![used.clone()]), Ok(Sharing::Shared(used.clone())));
             assert_eq!(decide(driver, true, vec![used.clone()]), Ok(Sharing::Exclusive { port }));
-            // Nobody loses anything.
+            // An unused interface can be taken exclusively.
             let free = interface("ens1f1", true, &[]);
             let port = Some(free.card);
             assert_eq!(decide(driver, false, vec![free.clone()]), Ok(Sharing::Exclusive { port }));

@@ -19,7 +19,7 @@ use super::queue::DpdkPort;
 use super::sharing::Sharing;
 use super::table::{PortAnswer, PortRequest, STAGES};
 
-/// DPDK, started. Clones are the same one.
+/// A shared handle to the running DPDK environment.
 #[derive(Clone)]
 pub struct Dpdk(Arc<Running>);
 
@@ -27,7 +27,7 @@ struct Running {
     plugin: Plugin,
     options: DpdkOptions,
     huge: bool,
-    /// Who receives the traffic of each device.
+    /// The sharing mode of each device.
     sharing: Vec<Sharing>,
     opened: Box<[AtomicBool]>,
 }
@@ -42,18 +42,18 @@ impl fmt::Debug for Dpdk {
 }
 
 impl Dpdk {
-    /// Whether the plugin and the library can be opened: DPDK's version. Starts nothing.
+    /// Loads the plugin and returns DPDK's version, without starting EAL.
     ///
     /// # Errors
-    /// What is missing, and what to do.
+    /// [`DpdkError`], whose message includes a remedy.
     pub fn probe(plugin: Option<&std::path::Path>) -> Result<String, DpdkError> {
         Ok(Plugin::open(plugin)?.version())
     }
 
-    /// Looks for everything that DPDK and the devices need, and then starts EAL. Possible once in a process.
+    /// Checks all prerequisites and starts EAL. This is possible only once in a process.
     ///
     /// # Errors
-    /// What is missing, and what to do.
+    /// [`DpdkError::Plugin`].
     pub fn start(options: DpdkOptions) -> Result<Self, DpdkError> {
         static STARTED: AtomicBool = AtomicBool::new(false);
         options.checked()?;
@@ -67,7 +67,7 @@ impl Dpdk {
             return Err(DpdkError::StartedBefore);
         }
         let arguments = options.eal_arguments(huge, &allowed_cpus());
-        // EAL makes the thread that starts it its own (it moves it to other CPUs and remembers it): so it gets one.
+        // EAL registers the calling thread and changes its affinity, so it gets a thread of its own.
         let words = arguments.clone();
         let started =
             thread::Builder::new().name("dpdk-start".into()).spawn(move || start_eal(plugin, &words));
@@ -77,7 +77,7 @@ impl Dpdk {
             Err(error) => -error.raw_os_error().unwrap_or(libc::EAGAIN),
         };
         if code == -libc::ENOMEM && huge {
-            // Somebody else was quicker.
+            // Another process took the huge pages after the check.
             let (wanted_mb, free_mb) = (options.memory_mb(), probe::free_huge_mb());
             return Err(DpdkError::NoHugePages { wanted_mb, free_mb });
         }
@@ -99,10 +99,10 @@ impl Dpdk {
         self.0.huge
     }
 
-    /// Configures and starts device number `index` of [`DpdkOptions::devices`], once, and gives its queues.
+    /// Configures and starts the device at `index` in [`DpdkOptions::devices`], and returns its queues.
     ///
     /// # Errors
-    /// What the device refused.
+    /// Fails if the device does not exist, was opened before, or rejects its configuration.
     pub fn open(&self, index: usize) -> Result<Vec<DpdkPort>, DpdkError> {
         let options = &self.0.options;
         let missing = || DpdkError::DeviceMissing { index, devices: options.devices.len() };
@@ -120,11 +120,11 @@ impl Dpdk {
         let (room_bytes, sharing) = (device.room_bytes(&sizes), &self.0.sharing[index]);
         let mut mtu = 0;
         if let Some(interface) = sharing.shared() {
-            // Drivers give their MTU to the interface, too: it stays as it is.
+            // Drivers also apply their MTU to the kernel's interface, so keep the current value.
             mtu = interface.card.mtu;
             sizes.frame_max_bytes = sizes.frame_max_bytes.min(mtu + 14);
         } else if matches!(device, Device::Pci { .. }) {
-            // The MTU of an interface is its owner's, and shared memory has none.
+            // Only for PCI devices: the MTU of a kernel interface is left alone, and shared memory has none.
             mtu = sizes.frame_max_bytes - 14;
         }
         let card = sharing.port().unwrap_or_default();
@@ -144,7 +144,7 @@ impl Dpdk {
         let name = CString::new(device.dpdk_name(index)).map_err(|_| missing())?;
         let mut answer = PortAnswer::default();
         let table = self.0.plugin.table;
-        // SAFETY: EAL runs; a string and two structures of the table's version.
+        // SAFETY: EAL is running, `name` is a C string, and both structs match the table's ABI.
         let port = unsafe { (table.open)(name.as_ptr(), &request, &mut answer) };
         if port.is_null() {
             let stage = STAGES.get(answer.stage as usize).copied().unwrap_or("opening it");
@@ -184,14 +184,14 @@ fn start_eal(plugin: Plugin, words: &[String]) -> i32 {
         return -libc::EINVAL;
     };
     let pointers: Vec<*const c_char> = words.iter().map(|word| word.as_ptr()).collect();
-    // SAFETY: `pointers` has as many strings as are named, and the log's function is one of this library.
+    // SAFETY: the count matches `pointers`, whose entries are C strings. The log callback is static.
     let code = unsafe { (plugin.table.start)(pointers.len() as i32, pointers.as_ptr(), log::take) };
     // EAL keeps pointers to its arguments (the file prefix is one). It is started once in a process.
     std::mem::forget(words);
     code
 }
 
-/// The CPUs that this thread may run on, as EAL writes sets: `0,1,5`.
+/// Returns the CPU affinity of this thread in EAL's syntax: `0,1,5`.
 fn allowed_cpus() -> String {
     let Ok(set) = rustix::thread::sched_getaffinity(None) else { return "0".into() };
     let cpus = (0..rustix::thread::CpuSet::MAX_CPU).filter(|&cpu| set.is_set(cpu));

@@ -3,29 +3,30 @@
 
 use std::ffi::{c_char, c_int, c_void};
 
-/// The name of the plugin's one exported symbol, a `static` [`Table`]. Follows [`ABI`].
+/// The plugin's only exported symbol, a `static` [`Table`]. Its suffix is [`ABI`].
 pub const SYMBOL: &str = "velo_dpdk_v3";
-/// The version of everything in this file. Any change of it is a new version.
+/// The ABI version. Every change of a layout, value or signature in this file needs a new one.
 pub const ABI: u32 = 3;
-/// Frames in one call, at most.
+/// Maximum number of frames in one call.
 pub const BURST: usize = 64;
 
-/// [`Frame::flags`] of what has arrived: the device found IP's and UDP's checksums right.
+/// Receive flag in [`Frame::flags`]: the device verified the IP and UDP checksums.
 pub const ARRIVED_GOOD: u32 = 1;
-/// [`Frame::flags`] of what has arrived: the device found a checksum wrong.
+/// Receive flag in [`Frame::flags`]: the device found a bad checksum.
 pub const ARRIVED_BAD: u32 = 2;
-/// [`Frame::flags`] of what departs: fill in UDP's checksum. The lengths of the headers of link and network are in bits 8 and 16.
+/// Transmit flag in [`Frame::flags`]: offload the UDP checksum. The flags must also contain both header
+/// lengths.
 pub const FILL_CHECKSUM: u32 = 1;
-/// [`Frame::flags`] of what departs: with [`FILL_CHECKSUM`]; it is IPv4, whose own checksum is to be filled in, too.
+/// Transmit flag, used with [`FILL_CHECKSUM`]: also offload the IPv4 header checksum.
 pub const FILL_IPV4: u32 = 2;
-/// Where [`Frame::flags`] has the length of Ethernet's header: 8 bits.
+/// Position of the Ethernet header length (8 bits) in [`Frame::flags`].
 pub const LINK_BYTES_SHIFT: u32 = 8;
-/// Where [`Frame::flags`] has the length of IP's header: 16 bits.
+/// Position of the IP header length (16 bits) in [`Frame::flags`].
 pub const NETWORK_BYTES_SHIFT: u32 = 16;
 
-/// [`PortAnswer::offloads`]: checksums of what departs are filled in.
+/// [`PortAnswer::offloads`]: the device computes checksums on transmit.
 pub const OFFLOAD_FILLS: u32 = 1;
-/// [`PortAnswer::offloads`]: checksums of what arrives are looked at.
+/// [`PortAnswer::offloads`]: the device verifies checksums on receive.
 pub const OFFLOAD_CHECKS: u32 = 2;
 
 /// [`PortAnswer::steering`]: one queue, or the device itself pairs its queues with the peer's.
@@ -41,7 +42,7 @@ pub const STEERING_HASH: u32 = 2;
 pub struct Frame {
     /// Its first byte.
     pub data: *mut u8,
-    /// Its length; of a frame that was lent, the room.
+    /// The length, or the capacity of a newly allocated frame.
     pub len: u32,
     /// `ARRIVED_…` or `FILL_…`.
     pub flags: u32,
@@ -66,47 +67,49 @@ pub struct QueueHandle {
     _opaque: [u8; 0],
 }
 
-/// How a device is to be opened.
+/// Parameters for opening a device.
 #[repr(C)]
 #[derive(Debug, Clone, Copy, Default)]
 pub struct PortRequest {
     /// Queues in each direction.
     pub queues: u32,
-    /// Room of an mbuf.
+    /// Data size of an mbuf.
     pub room_bytes: u32,
-    /// What the device's MTU is set to, or the nearest that it has; 0 leaves it.
+    /// The requested MTU, which is clamped to the device's range. 0 keeps the current one.
     pub mtu: u32,
     /// Descriptors of each queue and direction.
     pub descriptors: u32,
     /// Mbufs of each queue.
     pub mbufs: u32,
-    /// Port of UDP that queue 0 is to get by a flow rule, queue 1 the next…; 0 for none.
+    /// The UDP port that a flow rule steers to queue 0. Further queues get the following ports. 0 means no
+    /// rules.
     pub udp_port_first: u32,
-    /// Whether checksums may be left to the device.
+    /// Whether checksum offload is allowed.
     pub offload: u32,
-    /// Whether the kernel keeps the traffic of the device, but for the UDP ports from `udp_port_first` on.
+    /// Whether the kernel keeps all traffic except the UDP ports of the queues.
     pub shared: u32,
-    /// The kernel's interface of the port that is meant, as a device may have several, and the bond that it is a member of; zeros for none.
+    /// Selects one of the device's ports by the index of its kernel interface or of its bond. Zeros if
+    /// unknown.
     pub interfaces: [u32; 2],
-    /// The hardware address of that interface, for drivers that do not name it; zeros for the first port.
+    /// Selects the port by MAC address, for drivers that report no interface. Zeros select the first port.
     pub mac: [u8; 6],
-    /// With `shared`: the hardware address to which others send what is for the host. That of a bridge may differ from `mac`.
+    /// The MAC address of the host if `shared` is set. On a bridge it may differ from `mac`.
     pub host_mac: [u8; 6],
 }
 
-/// What was got.
+/// The result of opening a device.
 #[repr(C)]
 #[derive(Debug, Clone, Copy, Default)]
 pub struct PortAnswer {
     /// 0, or DPDK's negative error number.
     pub error: i32,
-    /// What it came from: an index into [`STAGES`].
+    /// The step that failed, as an index into [`STAGES`].
     pub stage: u32,
     /// The hardware address.
     pub mac: [u8; 6],
-    /// The MTU now.
+    /// The resulting MTU.
     pub mtu: u16,
-    /// The largest frame by the device's own word.
+    /// The maximum frame size that the device reports.
     pub frame_max_bytes: u32,
     /// `OFFLOAD_…`.
     pub offloads: u32,
@@ -157,22 +160,22 @@ pub struct Statistics {
     pub rx_bytes: u64,
     /// Bytes sent.
     pub tx_bytes: u64,
-    /// Frames thrown away because no descriptor was free.
+    /// Frames dropped because no descriptor was free.
     pub rx_missed: u64,
-    /// Frames that arrived broken.
+    /// Frames received with errors.
     pub rx_errors: u64,
     /// Frames that could not be sent.
     pub tx_errors: u64,
-    /// Mbufs that could not be had for what arrived.
+    /// Failed mbuf allocations on receive.
     pub rx_no_mbuf: u64,
-    /// Frames in several mbufs that could not be joined.
+    /// Multi-segment frames that could not be linearised.
     pub rx_unjoined: u64,
 }
 
-/// Gets one piece of EAL's log: level (1 emergency … 8 debug), text, its length.
+/// Callback for EAL's log. Levels range from 1 (emergency) to 8 (debug).
 pub type LogFn = unsafe extern "C" fn(level: u32, text: *const c_char, len: usize);
 
-/// Everything that the plugin does. Functions for queues may be called from any thread, but only one at a time for one queue.
+/// The functions of the plugin. Any thread may call the functions of a queue, but not concurrently.
 #[repr(C)]
 pub struct Table {
     /// [`ABI`].
@@ -181,26 +184,28 @@ pub struct Table {
     pub size: u32,
     /// DPDK's version.
     pub version: unsafe extern "C" fn() -> *const c_char,
-    /// Starts EAL with these arguments, once in a process, which it stays for. Returns a negative error number where it fails.
+    /// Starts EAL for the lifetime of the process. Returns a negative error number on failure.
     pub start: unsafe extern "C" fn(argc: c_int, argv: *const *const c_char, log: LogFn) -> c_int,
-    /// Configures and starts the device of this name; null where it fails, and `answer` says why.
+    /// Configures and starts the named device. On failure it returns null, and the last argument has the
+    /// error.
     pub open:
         unsafe extern "C" fn(*const c_char, *const PortRequest, answer: *mut PortAnswer) -> *mut PortHandle,
-    /// Stops and closes a device and frees its mempool; all its mbufs must have been given back.
+    /// Stops and closes a device and frees its mempool. All its mbufs must have been freed.
     pub close: unsafe extern "C" fn(*mut PortHandle),
-    /// One queue of it; null past the last.
+    /// Returns a queue, or null if `index` is out of range.
     pub queue: unsafe extern "C" fn(*mut PortHandle, index: u32) -> *mut QueueHandle,
-    /// Its link.
+    /// Reads the link state.
     pub link: unsafe extern "C" fn(*mut PortHandle, *mut LinkAnswer),
-    /// Its counters.
+    /// Reads the counters.
     pub statistics: unsafe extern "C" fn(*mut PortHandle, *mut Statistics),
-    /// Fills in up to `count` frames that have arrived. They are the caller's until [`free`](Self::free).
+    /// Receives up to `count` frames. The caller owns them until [`free`](Self::free).
     pub rx_burst: unsafe extern "C" fn(*mut QueueHandle, *mut Frame, count: u32) -> u32,
-    /// Fills in `count` empty frames, or none. They are the caller's until [`free`](Self::free) or [`tx_burst`](Self::tx_burst).
+    /// Allocates `count` frames, or none. The caller owns them until [`free`](Self::free) or
+    /// [`tx_burst`](Self::tx_burst).
     pub alloc: unsafe extern "C" fn(*mut QueueHandle, *mut Frame, count: u32) -> u32,
-    /// Hands the first so many of `count` frames to the device; the others are still the caller's.
+    /// Sends up to `count` frames and returns their number. The caller still owns the others.
     pub tx_burst: unsafe extern "C" fn(*mut QueueHandle, *mut Frame, count: u32) -> u32,
-    /// Gives frames back to their mempool.
+    /// Returns frames to their mempool.
     pub free: unsafe extern "C" fn(*mut QueueHandle, *mut Frame, count: u32),
 }
 

@@ -1,14 +1,14 @@
 //! The internet checksum (RFC 1071): the sum of 16-bit words in ones' complement.
 
-/// A sum so far. It is kept in the machine's byte order and turned over at the end, which RFC 1071 (2.B) allows.
+/// A running sum. It uses native byte order and is swapped at the end, as RFC 1071 (2.B) allows.
 #[derive(Debug, Clone, Copy, Default)]
 pub(in crate::packet::port) struct Sum(u64);
 
 impl Sum {
-    /// Adds bytes that begin at an even place in what is summed; an odd number of them only at the end.
+    /// Adds `bytes`. Only the last slice that is added may have an odd length.
     pub(in crate::packet::port) fn add(self, bytes: &[u8]) -> Self {
         let (words, rest) = bytes.as_chunks::<4>();
-        // Four bytes at a time into eight: no carry is lost below 2^32 words.
+        // A 64-bit sum of fewer than 2^32 words of 32 bits cannot overflow.
         let sum: u64 = words.iter().map(|word| u64::from(u32::from_ne_bytes(*word))).sum();
         let mut last = [0; 4];
         last[..rest.len()].copy_from_slice(rest);
@@ -20,12 +20,12 @@ impl Sum {
         Self(self.0 + u64::from(word.to_be()))
     }
 
-    /// The sum: all ones where what was summed holds a right checksum.
+    /// Returns the 16-bit sum, which is 0xffff if the data contains a valid checksum.
     pub(in crate::packet::port) fn folded(self) -> u16 {
         u16::from_be(fold(fold(self.0)) as u16)
     }
 
-    /// What to write into the checksum's field.
+    /// Returns the value for the checksum field.
     pub(in crate::packet::port) fn checksum(self) -> u16 {
         !self.folded()
     }
@@ -39,7 +39,7 @@ impl Sum {
     }
 }
 
-/// Into 17 bits at first, and into 16 when done twice.
+/// Folds the carries into the low 16 bits.
 fn fold(sum: u64) -> u64 {
     let sum = (sum >> 32) + (sum & 0xffff_ffff);
     let sum = (sum >> 16) + (sum & 0xffff);
@@ -53,7 +53,7 @@ mod tests {
 
     use super::*;
 
-    /// As RFC 1071 writes it, byte for byte.
+    /// The reference algorithm of RFC 1071.
     pub(super) fn naive(bytes: &[u8]) -> u16 {
         let mut sum = 0u32;
         for pair in bytes.chunks(2) {

@@ -1,5 +1,5 @@
-//! Address resolution in both directions: ARP (RFC 826) for IPv4 and neighbour discovery (RFC 4861) for IPv6. Covers questions and answers
-//! about single addresses, but no routers, prefixes or redirects.
+//! Address resolution: ARP (RFC 826) for IPv4 and neighbour discovery (RFC 4861) for IPv6. Covers requests
+//! and replies for single addresses, but no routers, prefixes or redirects.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::ops::Range;
@@ -66,7 +66,7 @@ struct LinkOption {
 
 const NEIGHBOUR_FIXED_BYTES: usize = size_of::<Neighbour>() - size_of::<LinkOption>();
 
-/// A short frame of our own.
+/// An outgoing ARP or neighbour discovery frame.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Short {
     bytes: [u8; FRAME_MAX_BYTES],
@@ -83,16 +83,16 @@ impl Short {
     }
 }
 
-/// What a message about neighbours says.
+/// The result of handling an ARP or neighbour discovery message.
 #[derive(Debug, Clone, Copy, Default)]
 pub(super) struct Heard {
-    /// Where somebody is, and whether that is to replace another place that we know.
+    /// An address mapping, and whether it overrides an existing entry.
     pub(super) learned: Option<(IpAddr, Mac, bool)>,
-    /// The answer to a question about us.
+    /// The reply, if the message requested the local address.
     pub(super) answer: Option<Short>,
 }
 
-/// The question where `hop` is.
+/// Builds a request for the MAC address of `hop`.
 pub(super) fn ask(headers: &Headers, hop: IpAddr) -> Option<Short> {
     match (headers.local.ip(), hop) {
         (IpAddr::V4(local), IpAddr::V4(hop)) => {
@@ -107,7 +107,7 @@ pub(super) fn ask(headers: &Headers, hop: IpAddr) -> Option<Short> {
     }
 }
 
-/// Reads a packet of ARP.
+/// Handles an ARP packet.
 pub(super) fn handle_arp(headers: &Headers, packet: &[u8]) -> Option<Heard> {
     let IpAddr::V4(local) = headers.local.ip() else { return None };
     let (arp_packet, _) = Arp::ref_from_prefix(packet).ok()?;
@@ -121,7 +121,7 @@ pub(super) fn handle_arp(headers: &Headers, packet: &[u8]) -> Option<Heard> {
     {
         return None;
     }
-    // Whoever only looks whether an address is free has none of its own yet.
+    // An ARP probe has no sender address.
     let learned = (!sender.is_unspecified()).then_some((IpAddr::V4(sender), mac, true));
     match arp_packet.operation.get() {
         ARP_REQUEST if arp_packet.target == local.octets() => {
@@ -133,10 +133,10 @@ pub(super) fn handle_arp(headers: &Headers, packet: &[u8]) -> Option<Heard> {
     }
 }
 
-/// Reads a message of ICMPv6 from `source`, whose checksum and hop limit are right.
+/// Handles an ICMPv6 message from `source`. The caller has checked its checksum and hop limit.
 pub(super) fn handle_icmpv6(headers: &Headers, source: Ipv6Addr, message: &[u8]) -> Option<Heard> {
     let IpAddr::V6(local) = headers.local.ip() else { return None };
-    // The option may be missing: what is not there reads as zeros.
+    // The option may be missing, so parse the fixed part with zeros in its place.
     let mut whole = [0; size_of::<Neighbour>()];
     let fixed = message.get(..NEIGHBOUR_FIXED_BYTES)?;
     whole[..NEIGHBOUR_FIXED_BYTES].copy_from_slice(fixed);
@@ -150,7 +150,7 @@ pub(super) fn handle_icmpv6(headers: &Headers, source: Ipv6Addr, message: &[u8])
         SOLICITATION if target == local => {
             let asker = link_option(options, OPTION_SOURCE)?;
             if source.is_unspecified() {
-                // Somebody looks whether the address is free: tell all.
+                // Duplicate address detection: reply to all nodes.
                 let all = Ipv6Addr::new(0xff02, 0, 0, 0, 0, 0, 0, 1);
                 let to = (multicast_mac(all), all);
                 let answer = neighbour(headers, to, (ADVERTISEMENT, OVERRIDE, OPTION_TARGET), (local, local));
@@ -171,7 +171,7 @@ pub(super) fn handle_icmpv6(headers: &Headers, source: Ipv6Addr, message: &[u8])
     }
 }
 
-/// The station that the option `kind` names, if there is one. `None` where the options are malformed.
+/// Returns the unicast MAC address in the option `kind`, if any. The outer `None` means malformed options.
 fn link_option(mut options: &[u8], kind: u8) -> Option<Option<Mac>> {
     let mut found = None;
     while !options.is_empty() {
@@ -215,7 +215,7 @@ fn arp(
     Some(short)
 }
 
-/// A message (`kind`, `flags`, kind of its option) from `local` about `target` to a station and its address.
+/// Builds a neighbour solicitation or advertisement about `target`.
 fn neighbour(
     headers: &Headers,
     to: (Mac, Ipv6Addr),
@@ -243,13 +243,13 @@ fn neighbour(
     Some(short)
 }
 
-/// The group in which whoever has `address` listens (RFC 4291, 2.7.1).
+/// Returns the solicited-node multicast address of `address` (RFC 4291, 2.7.1).
 fn solicited_node(address: Ipv6Addr) -> Ipv6Addr {
     let [.., a, b, c] = address.octets();
     Ipv6Addr::from([0xff, 2, 0, 0, 0, 0, 0, 0, 0, 0, 0, 1, 0xff, a, b, c])
 }
 
-/// The stations that listen to a group (RFC 2464, 7).
+/// Returns the MAC address of an IPv6 multicast group (RFC 2464, 7).
 fn multicast_mac(group: Ipv6Addr) -> Mac {
     let [.., a, b, c, d] = group.octets();
     Mac([0x33, 0x33, a, b, c, d])
@@ -305,7 +305,7 @@ mod tests {
         let expected =
             hex("ffffffffffff0200000000010806 0001080006040001 020000000001 0a000001 000000000000 0a000002");
         assert_eq!(question.as_bytes(), expected);
-        // The checksum by a program of its own over the pseudo-header and the message.
+        // The checksum (bytes 56..58) is not compared here.
         let question = ask(&headers("[fd00::1]:1", 1, None), "fd00::2:3".parse().unwrap()).unwrap();
         assert_eq!(question.as_bytes()[..14], hex("3333ff020003 020000000001 86dd"));
         assert_eq!(question.as_bytes()[14..22], hex("60000000 0020 3aff"));

@@ -11,10 +11,10 @@ use crate::packet::port::PortCounters;
 pub struct Mac(pub [u8; 6]);
 
 impl Mac {
-    /// All stations.
+    /// The broadcast address.
     pub const BROADCAST: Self = Self([0xff; 6]);
 
-    /// Whether it names a group of stations.
+    /// Whether this is a multicast or broadcast address.
     pub fn is_multicast(self) -> bool {
         self.0[0] & 1 == 1
     }
@@ -27,44 +27,44 @@ impl std::fmt::Display for Mac {
     }
 }
 
-/// What a [`FramePort`] can do. Does not change.
+/// The constant capabilities of a [`FramePort`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct FrameCaps {
     /// The device's hardware address.
     pub mac: Mac,
-    /// The largest frame that it carries, from the destination's address to the end of the payload, without the check sequence: 1514
-    /// for an MTU of 1500.
+    /// Maximum frame size, with the Ethernet header but without the check sequence: 1514 for an MTU of 1500.
     pub frame_max_bytes: usize,
-    /// Whether nothing is lost between two such ports (a ring that pushes back).
+    /// Whether the port applies backpressure instead of dropping frames.
     pub lossless: bool,
-    /// The rate of its link in bytes per second, where it is known.
+    /// The link speed, if known.
     pub line_rate_bytes_per_s: Option<u64>,
     /// Whether a descriptor becomes readable after [`FramePort::arm`]; otherwise it must be polled.
     pub wakes: bool,
-    /// Whether the device fills in the checksums that [`FrameDeparture::checksum`] asks for.
+    /// Whether the device supports checksum offload through [`FrameDeparture::checksum`].
     pub checksums: bool,
-    /// The kernel's index of the interface that it shares, if it does: addresses, routes and neighbours are then the kernel's.
+    /// The index of the kernel interface that shares the device, if any. The kernel's addresses, routes and
+    /// neighbours then apply.
     pub interface: Option<u32>,
 }
 
-/// What the device knows of the checksums of a frame that has arrived.
+/// The result of receive checksum offload.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub enum Verdict {
-    /// It did not look.
+    /// The device did not verify the checksums.
     #[default]
     Unknown,
-    /// They are right (or the frame never was on a wire).
+    /// The checksums are valid, or the frame never crossed a physical link.
     Good,
-    /// One of them is wrong.
+    /// A checksum is invalid.
     Bad,
 }
 
-/// A frame that has arrived; lies in the port's memory until the call returns.
+/// A received frame. It borrows the port's memory until the callback returns.
 #[derive(Debug)]
 pub struct FrameArrival<'a> {
     /// The frame, without its check sequence.
     pub frame: &'a mut [u8],
-    /// What the device knows of its checksums.
+    /// The result of checksum offload.
     pub checksum: Verdict,
 }
 
@@ -73,55 +73,56 @@ pub struct FrameArrival<'a> {
 pub struct FrameDeparture {
     /// Its length.
     pub len: usize,
-    /// What the device is to fill in. `Some` only where [`FrameCaps::checksums`] says that it can.
+    /// The checksums to offload. `Some` requires [`FrameCaps::checksums`].
     pub checksum: Option<ChecksumRequest>,
 }
 
-/// The checksum of UDP (and of the header of IPv4, which is zero) that a device is to fill in. The field of UDP's holds the sum of the
-/// pseudo-header, not complemented, as devices and the kernel want it.
+/// A request to offload the UDP checksum and the IPv4 header checksum. As devices expect, the IPv4 field must
+/// be zero, and the UDP field must hold the uncomplemented sum of the pseudo-header.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct ChecksumRequest {
     /// Whether it is IPv4; IPv6 otherwise.
     pub ipv4: bool,
-    /// Length of Ethernet's header and its tag: 14 or 18.
+    /// Length of the Ethernet header with its VLAN tag: 14 or 18.
     pub link_bytes: u16,
-    /// Length of IP's header: 20 or 40. UDP's follows.
+    /// Length of the IP header: 20 or 40.
     pub network_bytes: u16,
 }
 
-/// One queue of a device, owned by one worker. No call blocks or, after the first turns, allocates.
+/// One queue of a device, owned by one worker. No method blocks, and none allocates after warm-up.
 pub trait FramePort: Send {
     /// Its name in logs and metrics: `xdp`, `dpdk`.
     fn name(&self) -> &'static str;
 
-    /// What it can do.
+    /// Returns the capabilities.
     fn caps(&self) -> FrameCaps;
 
-    /// Hands what has arrived, at most one burst of the port's own bounded size, to `each`. Returns how many frames. A frame in several
-    /// pieces of memory is joined first.
+    /// Passes at most one burst of received frames to the callback, and returns their number. Multi-buffer
+    /// frames are reassembled first.
     ///
     /// # Errors
-    /// Only where the port is of no further use (its device is gone).
+    /// Fails only if the port is permanently unusable, for example because its device was removed.
     fn rx_burst(&mut self, each: &mut dyn FnMut(FrameArrival<'_>)) -> io::Result<usize>;
 
-    /// Lends `fill` one space after the other, each at least [`FrameCaps::frame_max_bytes`] long, until it returns `None`, the port has
-    /// no room, or a burst of the port's own bounded size is full; then hands what was written to the device, in order. `fill` is only
-    /// called where what it writes can be handed on (or, failing that, is counted as dropped). Returns how many frames.
+    /// Sends one burst in order, and returns the number of frames.
+    ///
+    /// Calls `fill` with buffers of at least [`FrameCaps::frame_max_bytes`] until it returns `None`, or until
+    /// the port or the burst is full. Every frame that `fill` writes is either sent or counted as dropped.
     ///
     /// # Errors
-    /// As [`rx_burst`](Self::rx_burst). A single frame that cannot be sent is counted and forgotten.
+    /// As for [`rx_burst`](Self::rx_burst). A single frame that cannot be sent is only counted.
     fn tx_burst(&mut self, fill: &mut dyn FnMut(&mut [u8]) -> Option<FrameDeparture>) -> io::Result<usize>;
 
-    /// Asks that [`descriptor`](Self::descriptor) become readable when something arrives or (where the last `tx_burst` found no room)
-    /// there is room. Returns false where something is there already: then poll again instead of sleeping.
+    /// Enables wake-ups through [`descriptor`](Self::descriptor) for received frames, and for free space if
+    /// the last `tx_burst` found none. Returns false if the caller must poll again instead of sleeping.
     ///
     /// # Errors
     /// As [`rx_burst`](Self::rx_burst).
     fn arm(&mut self) -> io::Result<bool>;
 
-    /// What to sleep on after [`arm`](Self::arm).
+    /// Returns the descriptor to wait on after [`arm`](Self::arm).
     fn descriptor(&self) -> Option<BorrowedFd<'_>>;
 
-    /// What has happened so far; its datagrams are frames.
+    /// Returns the counters, which count frames as datagrams.
     fn counters(&self) -> PortCounters;
 }

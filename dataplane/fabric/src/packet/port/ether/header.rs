@@ -1,4 +1,4 @@
-//! The headers of Ethernet, IPv4, IPv6 and UDP: written in front of a datagram, and checked completely when a frame arrives. Has no state.
+//! Writes and validates Ethernet, IPv4, IPv6 and UDP headers. This module has no state.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::ops::Range;
@@ -26,7 +26,7 @@ pub(super) const PROTOCOL_ICMPV6: u8 = 58;
 
 const TTL: u8 = 64;
 const DO_NOT_FRAGMENT: u16 = 0x4000;
-/// More fragments, or an offset: part of something larger.
+/// The more-fragments flag and the fragment offset.
 const FRAGMENT_MASK: u16 = 0x3fff;
 
 #[derive(FromBytes, IntoBytes, KnownLayout, Immutable, Unaligned)]
@@ -79,24 +79,24 @@ struct Udp {
     checksum: U16,
 }
 
-/// A frame that means something to us. Ranges lie in the frame.
+/// A valid frame for this port. Ranges are offsets into the frame.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum Meaning {
     /// A datagram for our port.
     Datagram { from: SocketAddr, payload: Range<usize>, ecn: Ecn },
-    /// A packet of ARP.
+    /// An ARP packet.
     Arp { packet: Range<usize> },
-    /// A message of ICMPv6 that came from a neighbour (hop limit 255) and whose checksum is right.
+    /// An ICMPv6 message from the local link (hop limit 255) with a valid checksum.
     Icmpv6 { source: Ipv6Addr, message: Range<usize> },
 }
 
-/// Who we are on the link: decides how headers are written and what is ours.
+/// The local addresses and checksum options, which determine outgoing headers and filter incoming frames.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Headers {
     pub(super) mac: Mac,
     pub(super) vlan: Option<u16>,
     pub(super) local: SocketAddr,
-    /// Whether datagrams over IPv4 carry a checksum, which they need not.
+    /// Whether datagrams over IPv4 carry the optional UDP checksum.
     pub(super) ipv4_checksum: bool,
     /// Whether the device writes checksums.
     pub(super) device_checksums: bool,
@@ -111,12 +111,12 @@ impl Headers {
         if self.local.is_ipv4() { IPV4_BYTES } else { IPV6_BYTES }
     }
 
-    /// Length of all that stands before a datagram.
+    /// Returns the total length of the headers.
     pub(super) fn bytes(&self) -> usize {
         self.link_bytes() + self.network_bytes() + UDP_BYTES
     }
 
-    /// Writes Ethernet's header and the tag. Returns where the packet begins.
+    /// Writes the Ethernet header and the VLAN tag. Returns the offset of the payload.
     pub(super) fn write_link(&self, frame: &mut [u8], destination: Mac, kind: u16) -> Option<usize> {
         let (ethernet, rest) = Ethernet::mut_from_prefix(frame).ok()?;
         ethernet.destination = destination.0;
@@ -130,8 +130,8 @@ impl Headers {
         Some(self.link_bytes())
     }
 
-    /// Writes the headers of the datagram that lies behind them. `None` where it cannot be sent from here: of another family, too
-    /// long, to nobody.
+    /// Writes the headers in front of a datagram. Returns `None` if the datagram is too long, or if its
+    /// destination has port 0 or another address family.
     pub(super) fn write(
         &self,
         frame: &mut [u8],
@@ -190,7 +190,7 @@ impl Headers {
         Some(FrameDeparture { len, checksum: None })
     }
 
-    /// What a frame means to us; `None` where that is nothing: malformed, a fragment, or for somebody else.
+    /// Parses a frame. Returns `None` if it is malformed, fragmented or not addressed to this port.
     pub(super) fn read(&self, frame: &[u8], verdict: Verdict) -> Option<Meaning> {
         if verdict == Verdict::Bad {
             return None;
@@ -204,7 +204,7 @@ impl Headers {
         let mut at = ETHERNET_BYTES;
         if kind == TYPE_VLAN {
             let (tag, _) = Vlan::ref_from_prefix(rest).ok()?;
-            // No number at all is a priority and no network.
+            // VLAN id 0 only carries a priority, and counts as untagged.
             if tag.control.get() & 0xfff != self.vlan.unwrap_or(0) {
                 return None;
             }
@@ -270,7 +270,7 @@ impl Headers {
             return None;
         }
         let at = at + IPV6_BYTES;
-        // Headers of extensions, and so fragments, are somebody else's.
+        // Extension headers, and therefore fragments, are not supported.
         match header.next {
             PROTOCOL_UDP => {
                 if !unicast || header.destination != local.octets() || source.is_unspecified() {
@@ -294,7 +294,7 @@ impl Headers {
         }
     }
 
-    /// The sender's port and where in `segment` its datagram lies.
+    /// Validates a UDP header. Returns the source port and the range of the payload within `segment`.
     fn read_udp(
         &self,
         segment: &[u8],
@@ -314,7 +314,7 @@ impl Headers {
         }
         if checksum != 0 && verdict == Verdict::Unknown {
             let pseudo = pseudo(bytes);
-            // The sum of the pseudo-header alone: the sender left the rest to its device, and the frame never met a device (veth).
+            // Also accept the bare pseudo-header sum: on a veth, no device completes an offloaded checksum.
             if checksum != pseudo.folded() && pseudo.add(segment).folded() != 0xffff {
                 return None;
             }
@@ -335,7 +335,7 @@ fn write_ipv4(
         version_and_words: 0x45,
         service: bits_of(ecn),
         total_bytes: payload_bytes.checked_add(IPV4_BYTES as u16)?.into(),
-        // What may not be fragmented needs no identification (RFC 6864).
+        // Unfragmentable packets need no identification (RFC 6864).
         identification: 0.into(),
         fragment: DO_NOT_FRAGMENT.into(),
         ttl: TTL,
@@ -348,7 +348,7 @@ fn write_ipv4(
     Some(())
 }
 
-/// Writes the header of IPv6 from `ends.0` to `ends.1` with a hop limit and congestion bits.
+/// Writes an IPv6 header. `ends` are the source and the destination.
 pub(super) fn write_ipv6(
     packet: &mut [u8],
     ends: (Ipv6Addr, Ipv6Addr),
@@ -368,7 +368,7 @@ pub(super) fn write_ipv6(
     Some(())
 }
 
-/// The sum of the pseudo-header of either family. IPv6's has a wider length; the sum is the same.
+/// Returns the sum of the pseudo-header. The wider length field of IPv6 does not change the sum.
 pub(super) fn pseudo(source: &[u8], destination: &[u8], protocol: u8, payload_bytes: u16) -> Sum {
     Sum::default().add(source).add(destination).add_word(u16::from(protocol)).add_word(payload_bytes)
 }

@@ -1,5 +1,5 @@
-//! Address resolution by the kernel. A thread asks the kernel for neighbours and follows its changes. The worker exchanges questions and
-//! answers with it through two rings and never waits.
+//! Address resolution by the kernel. A background thread queries the neighbour table and monitors its
+//! changes. The worker exchanges requests and responses with it through two rings and never blocks.
 
 use std::collections::HashMap;
 use std::io;
@@ -18,19 +18,19 @@ use super::neighbours::STALE_MS;
 use super::netlink::{Netlink, Notifications};
 use crate::packet::limits;
 
-/// How long a destination is followed after the last question about it.
+/// Time for which a destination is monitored after the last request.
 const FOLLOWED: Duration = Duration::from_millis(2 * STALE_MS);
-/// Between two looks at all that is followed, however much the kernel tells.
+/// Minimum interval between two refreshes of all monitored destinations.
 const PAUSE: Duration = Duration::from_millis(5);
 
-/// Where what goes to a destination must be handed to; `None` where that is unknown, or nowhere.
+/// The MAC address of the next hop to a destination, or `None` if it is unknown or unreachable.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct Answer {
     pub(super) destination: IpAddr,
     pub(super) mac: Option<Mac>,
 }
 
-/// The worker's side.
+/// The worker's handle to the resolver thread.
 pub(super) struct Kernel {
     questions: Producer<IpAddr>,
     answers: Consumer<Answer>,
@@ -40,7 +40,8 @@ pub(super) struct Kernel {
 }
 
 impl Kernel {
-    /// Follows the kernel's tables for what leaves from `source` through `interface`, in the calling thread's network namespace.
+    /// Starts a resolver for traffic from `source` through `interface`, in the calling thread's network
+    /// namespace.
     pub(super) fn follow(interface: u32, source: IpAddr) -> io::Result<Self> {
         let (questions, asked) = RingBuffer::new(limits::NEIGHBOURS);
         let (told, answers) = RingBuffer::new(2 * limits::NEIGHBOURS);
@@ -61,20 +62,21 @@ impl Kernel {
         Ok(Self { questions, answers, wake, stop, thread: Some(thread) })
     }
 
-    /// Asks. Too many questions at once are forgotten: they are put again.
+    /// Requests the next hop to `destination`. If the ring is full, the request is dropped and later repeated
+    /// by the caller.
     pub(super) fn ask(&mut self, destination: IpAddr) {
         if self.questions.push(destination).is_ok() {
             self.wake();
         }
     }
 
-    /// What has been answered.
+    /// Returns the next response, if any.
     pub(super) fn answer(&mut self) -> Option<Answer> {
         self.answers.pop().ok()
     }
 
     fn wake(&self) {
-        // Only a counter that is full refuses, and that wakes as well.
+        // The write only fails if the counter is full, in which case the descriptor is already readable.
         let _ = rustix::io::write(&*self.wake, &1u64.to_ne_bytes());
     }
 }
@@ -126,7 +128,7 @@ impl Follower {
         }
     }
 
-    /// Sleeps until there is a question or the kernel's tables change. Returns whether they did.
+    /// Waits for a request or a change of the kernel's tables. Returns whether the tables changed.
     fn wait(&self) -> bool {
         let mut ready = [
             PollFd::new(&*self.wake, PollFlags::IN),
@@ -142,7 +144,7 @@ impl Follower {
         changed
     }
 
-    /// Asks the kernel where `destination` is reached, and tells the worker if it `asked` or the answer is another than before.
+    /// Resolves `destination`, and notifies the worker if the result was requested or has changed.
     fn answer(&mut self, destination: IpAddr, asked: bool) {
         let mac = self.resolve(destination, asked).unwrap_or(None);
         if !self.followed.contains_key(&destination) && self.followed.len() >= 2 * limits::NEIGHBOURS {
@@ -154,7 +156,7 @@ impl Follower {
             followed.asked = now;
         }
         if (asked && mac.is_some()) || followed.told != mac {
-            // A full ring means that the worker does not look; then it asks again when it does.
+            // If the ring is full, the worker is not polling. It repeats its request when it resumes.
             let pushed = self.told.push(Answer { destination, mac }).is_ok();
             followed.told = if pushed { mac } else { None };
         }
@@ -166,7 +168,8 @@ impl Follower {
         };
         let state = self.netlink.neighbour(self.interface, hop)?;
         if asked && !state.confirmed {
-            // Refused without the privilege to change the table; then it is known once the kernel itself talks to it.
+            // This fails without privileges. The entry then appears when the kernel itself sends to the
+            // neighbour.
             let _ = self.netlink.use_neighbour(self.interface, hop);
         }
         Ok(state.mac)

@@ -27,59 +27,61 @@ use self::netlink::Netlink;
 use super::{Arrival, Departure, Port, PortCaps, PortCounters};
 use crate::packet::limits;
 
-/// Frames of our own that wait to be sent, at most: more questions about us are not answered.
+/// Maximum number of queued discovery frames. Further requests get no reply.
 const SHORTS: usize = 16;
-/// Datagrams in one burst that go nowhere, at most.
+/// Maximum number of undeliverable datagrams in one burst.
 const LOST_PER_BURST: u32 = 64;
 
-/// How neighbours are found.
+/// The method of address resolution.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Neighbourhood {
-    /// As the kernel says: its routes, its neighbours; it also answers for us. For a device that the kernel uses as well.
+    /// Use the kernel's routes and neighbours, and let the kernel reply to requests. For a device that is
+    /// shared with the kernel.
     Kernel {
         /// The index of the interface that has the local address.
         interface: u32,
     },
-    /// By asking on the link and answering there: for a device that the kernel does not use. On one that it does
-    /// ([`FrameCaps::interface`]) questions and answers go to the kernel, so that [`Ether`] takes [`Kernel`](Self::Kernel) instead.
+    /// Run ARP and neighbour discovery in this process. On a shared device ([`FrameCaps::interface`]) those
+    /// frames go to the kernel, so [`Ether`] uses [`Kernel`](Self::Kernel) instead.
     Own {
-        /// How many bits of the local address all on the link have in common.
+        /// The prefix length of the local subnet.
         prefix_bits: u8,
-        /// Who takes what goes farther.
+        /// The router for destinations outside the subnet.
         gateway: Option<IpAddr>,
     },
 }
 
-/// How to make an [`Ether`].
+/// Options of an [`Ether`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct EtherOptions {
     /// Our address and UDP port. Only peers of the same family are reached.
     pub local: SocketAddr,
-    /// The number of the VLAN whose tag frames carry.
+    /// The VLAN id for tagged frames.
     pub vlan: Option<u16>,
-    /// How neighbours are found.
+    /// The method of address resolution.
     pub neighbourhood: Neighbourhood,
-    /// Whether datagrams over IPv4 carry UDP's checksum. They need none: the protocol above has better ones. Over IPv6 they must.
+    /// Whether datagrams over IPv4 carry a UDP checksum. It is optional, because the protocol has stronger
+    /// checks. IPv6 always requires it.
     pub ipv4_checksum: bool,
 }
 
-/// Why there is no [`Ether`].
+/// An error of [`Ether::new`].
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum EtherError {
-    /// The local address is none that others can send to.
+    /// The local address is not a unicast address with a port.
     #[error("{local} cannot be the address of a frame port: give one address of the interface, and a port")]
     Local {
-        /// What was given.
+        /// The invalid address.
         local: SocketAddr,
     },
-    /// There is no such VLAN.
+    /// The VLAN id is out of range.
     #[error("VLAN {vlan} is out of range: use 1 to 4094")]
     Vlan {
-        /// What was given.
+        /// The invalid id.
         vlan: u16,
     },
-    /// The prefix is longer than the address, or the gateway does not lie in it.
+    /// The prefix is too long, or the gateway is outside the subnet.
     #[error("{gateway:?} cannot be the gateway of {local} with a prefix of {prefix_bits} bits")]
     Gateway {
         /// The local address.
@@ -89,13 +91,13 @@ pub enum EtherError {
         /// The gateway.
         gateway: Option<IpAddr>,
     },
-    /// Its frames are too short for what every path must carry.
+    /// The MTU is below the minimum of the protocol.
     #[error("frames of {frame_max_bytes} bytes are too short: the MTU must be at least 1280")]
     Mtu {
         /// The longest frame.
         frame_max_bytes: usize,
     },
-    /// The device is shared with the kernel, which answers for other addresses only.
+    /// The device is shared with a kernel interface that does not have the local address.
     #[error(
         "{local} is not one of the addresses of the interface that the device is shared with ({}): use one of them",
         if .addresses.is_empty() { "it has none".to_owned() }
@@ -104,10 +106,10 @@ pub enum EtherError {
     NotShared {
         /// The local address.
         local: IpAddr,
-        /// Those of the interface.
+        /// The addresses of the interface.
         addresses: Vec<IpAddr>,
     },
-    /// The kernel does not tell its neighbours.
+    /// The kernel's tables cannot be read.
     #[error("cannot monitor the kernel's route and neighbour tables: {0}")]
     Kernel(io::Error),
 }
@@ -189,17 +191,17 @@ impl<F: FramePort> Ether<F> {
         })
     }
 
-    /// What carries the frames.
+    /// Returns the underlying frame port.
     pub fn frames(&self) -> &F {
         &self.frames
     }
 
-    /// What carries the frames, to be told something of its own.
+    /// Returns the underlying frame port mutably.
     pub fn frames_mut(&mut self) -> &mut F {
         &mut self.frames
     }
 
-    /// Hands our own frames to the device, as far as there is room.
+    /// Sends as many queued discovery frames as the device accepts.
     fn send_shorts(&mut self) -> io::Result<()> {
         let shorts = &mut self.shorts;
         self.frames.tx_burst(&mut |space| shorts.pop_front().map(|short| place(space, &short)))?;
@@ -230,7 +232,8 @@ impl<F: FramePort> Port for Ether<F> {
             lossless: caps.lossless,
             line_rate_bytes_per_s: caps.line_rate_bytes_per_s,
             gathers: false,
-            // On a wire datagrams of IPv4 may go without, and summing is the processor's work here. What pushes back is shared memory.
+            // Lossless ports are shared memory. On a real link, IPv4 datagrams may have no UDP checksum, and
+            // computing one would cost CPU time too.
             checksums: caps.lossless,
             wakes: caps.wakes,
         }
@@ -332,7 +335,7 @@ impl<F: FramePort> Port for Ether<F> {
     }
 }
 
-/// The station to hand what goes to `destination` to; asks for it where that is due.
+/// Returns the MAC address of the next hop to `destination`, and starts a resolution if one is due.
 fn station(
     resolver: &mut Resolver,
     neighbours: &mut Neighbours,
@@ -379,7 +382,7 @@ fn place(space: &mut [u8], short: &Short) -> FrameDeparture {
     FrameDeparture { len: bytes.len(), checksum: None }
 }
 
-/// Whether both have the first `prefix_bits` in common, or `other` is an address that is only meant on the link.
+/// Whether `other` is in the local subnet or is an IPv6 link-local address.
 fn is_on_link(local: IpAddr, prefix_bits: u8, other: IpAddr) -> bool {
     match (local, other) {
         (IpAddr::V4(local), IpAddr::V4(other)) => {

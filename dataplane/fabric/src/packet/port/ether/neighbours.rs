@@ -1,4 +1,4 @@
-//! A bounded table of IP addresses and hardware addresses. It also decides when an entry must be asked for again.
+//! A bounded cache from IP addresses to MAC addresses, which also decides when to refresh an entry.
 
 use std::collections::HashMap;
 use std::net::IpAddr;
@@ -6,11 +6,11 @@ use std::net::IpAddr;
 use super::Mac;
 use crate::packet::limits;
 
-/// How long an answer is good before the question is put again, while datagrams go on being sent by it.
+/// Age at which an entry is refreshed. It stays in use meanwhile.
 pub(super) const FRESH_MS: u64 = 20_000;
-/// How long an answer is used at most without another.
+/// Age at which an entry expires.
 pub(super) const STALE_MS: u64 = 30_000;
-/// Between two questions about the same neighbour.
+/// Minimum interval between two requests for the same neighbour.
 const ASK_EVERY_MS: u64 = 250;
 
 const _: () = assert!(FRESH_MS + 4 * ASK_EVERY_MS < STALE_MS);
@@ -23,19 +23,18 @@ struct Entry {
     used_ms: u64,
 }
 
-/// What is known of a neighbour.
+/// The result of a lookup.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct Known {
-    /// Where it is.
     pub(super) mac: Option<Mac>,
-    /// Whether to ask now.
+    /// Whether the caller should send a request now.
     pub(super) ask: bool,
 }
 
-/// The table. Allocates nothing after it was made.
+/// The neighbour cache. It does not allocate after construction.
 pub(super) struct Neighbours {
     entries: HashMap<IpAddr, Entry>,
-    /// The last one that was found, until `valid_ms`: bursts go to one neighbour.
+    /// The last hit and its expiry time. A burst usually goes to one neighbour.
     last: Option<(IpAddr, Mac, u64)>,
 }
 
@@ -44,7 +43,7 @@ impl Neighbours {
         Self { entries: HashMap::with_capacity(2 * limits::NEIGHBOURS), last: None }
     }
 
-    /// Where `address` is, and whether to ask for it; a question that is due is taken for put.
+    /// Looks up `address`. If a request is due, it is recorded as sent.
     pub(super) fn find(&mut self, now_ms: u64, address: IpAddr) -> Known {
         if let Some((last, mac, until_ms)) = self.last
             && last == address
@@ -79,8 +78,8 @@ impl Neighbours {
         Known { mac: None, ask: true }
     }
 
-    /// Takes an answer. Only about neighbours that datagrams are sent to: a stranger makes no entry. Without `replace` it does not move
-    /// one whose place is known.
+    /// Updates an existing entry. Unsolicited messages create no entries. A different MAC address only
+    /// overrides a known one if `replace` is set.
     pub(super) fn learn(&mut self, now_ms: u64, address: IpAddr, mac: Mac, replace: bool) {
         if let Some(entry) = self.entries.get_mut(&address)
             && (replace || entry.mac.is_none_or(|known| known == mac))
@@ -91,7 +90,7 @@ impl Neighbours {
         }
     }
 
-    /// Forgets where it is: nobody answers there any more.
+    /// Clears the MAC address of an unreachable neighbour.
     pub(super) fn lose(&mut self, address: IpAddr) {
         if let Some(entry) = self.entries.get_mut(&address) {
             entry.mac = None;
@@ -156,7 +155,7 @@ mod tests {
             table.find(now + 1 + u64::from(i), address(1_000_000 + i));
         }
         assert_eq!(table.entries.len(), limits::NEIGHBOURS);
-        // Places of removed entries count for less until the map tidies up, which depends on its random hashes. It may only not grow.
+        // Tombstones reduce the reported capacity by a random amount, so only check that it has not grown.
         assert!(table.entries.capacity() <= capacity);
         assert!(!table.entries.contains_key(&address(1)));
     }

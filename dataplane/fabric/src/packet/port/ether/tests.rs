@@ -1,4 +1,4 @@
-//! Headers against oracles of their own and hostile frames; two ports on one wire in memory.
+//! Tests headers against reference implementations and malformed frames, and two ports on an in-memory link.
 
 use std::cell::RefCell;
 use std::collections::VecDeque;
@@ -32,7 +32,7 @@ fn frame(from: &Headers, to: &Headers, payload: &[u8], ecn: Ecn) -> Vec<u8> {
     frame
 }
 
-/// RFC 1071, over a frame's parts, byte for byte.
+/// The reference checksum of RFC 1071 over the concatenation of `parts`.
 fn naive_sum(parts: &[&[u8]]) -> u16 {
     let bytes = parts.concat();
     let mut sum = 0u64;
@@ -86,11 +86,11 @@ fn a_device_is_asked_for_what_it_can_do() {
         assert_eq!(sent.checksum, Some(ChecksumRequest { ipv4: !six, link_bytes: 14, network_bytes }));
         if !six {
             assert_eq!(frame[24..26], [0, 0], "the device fills this in");
-            // What the device does.
+            // Emulate the device.
             let sum = !naive_sum(&[&frame[14..34]]);
             frame[24..26].copy_from_slice(&sum.to_be_bytes());
         }
-        // A frame that never met its device is taken; so is one that did.
+        // The frame is accepted both before and after the device completes the checksum.
         assert!(b.read(&frame, Verdict::Unknown).is_some());
         let udp = 14 + usize::from(network_bytes);
         let sum = !naive_sum(&[&frame[udp..]]);
@@ -155,7 +155,7 @@ proptest! {
         let start = a.bytes();
         prop_assert_eq!(meaning, Some(Meaning::Datagram { from: a.local, payload: start..start + payload.len(), ecn }));
         prop_assert_eq!(&frame[start..start + payload.len()], &payload[..]);
-        // By the oracle: the header of IPv4, and UDP with its pseudo-header.
+        // Verify the IPv4 and UDP checksums with the reference implementation.
         let ip = start - 8 - if six { 40 } else { 20 };
         let udp_bytes = ((8 + payload.len()) as u32).to_be_bytes();
         let segment = &frame[start - 8..start + payload.len()];
@@ -166,7 +166,7 @@ proptest! {
         } else {
             prop_assert_eq!(&segment[6..8], &[0, 0]);
         }
-        // Not by anyone else: another station, another network, another port.
+        // Receivers with another MAC address, VLAN, port or IP address reject the frame.
         for stranger in [
             Headers { mac: LOCAL_MAC, ..b },
             Headers { vlan: Some(6), ..b },
@@ -187,14 +187,15 @@ proptest! {
         let bit = bit.index(good.len() * 8);
         let mut bad = good.clone();
         bad[bit / 8] ^= 1 << (bit % 8);
-        // One in 65,536 looks like a frame whose checksum is left to a device; what it carries has a sum of its own.
+        // One in 65,536 frames looks like one with an offloaded checksum. The protocol has its own check for
+        // those.
         let start = b.bytes();
         let addresses = if six { start - 40..start - 8 } else { start - 16..start - 8 };
         let udp_bytes = u32::from(u16::from_be_bytes([bad[start - 4], bad[start - 3]])).to_be_bytes();
         let partial = naive_sum(&[&bad[addresses], &udp_bytes, &[0, 17]]);
         prop_assume!(bad[start - 2..start] != partial.to_be_bytes());
         let read = b.read(&bad, Verdict::Unknown);
-        // Who sent it on the last link is nobody's matter; nor are the class, the flow and the hop limit of IPv6, which no sum covers.
+        // No checksum covers the source MAC address, or the traffic class, flow label and hop limit of IPv6.
         let uncovered = (6..12).contains(&(bit / 8)) || (six && (14..18).contains(&(bit / 8)) && bit / 4 != 28 + 1) || (six && bit / 8 == 21);
         if uncovered {
             let from_a = matches!(read, Some(Meaning::Datagram { from, .. }) if from == a.local);
@@ -227,13 +228,13 @@ proptest! {
     }
 }
 
-/// Frames on their way in one direction.
+/// The frames in flight in one direction.
 type Lane = Arc<Mutex<VecDeque<Vec<u8>>>>;
 
 /// One end of a wire in memory.
 struct Wire {
     mac: Mac,
-    /// The interface of the kernel that it is said to be shared with.
+    /// The kernel interface that the port reports as shared.
     interface: Option<u32>,
     heard: Lane,
     said: Lane,
@@ -306,7 +307,7 @@ fn own(local: &str, gateway: Option<&str>) -> EtherOptions {
     }
 }
 
-/// Sends one datagram. Returns whether it was handed on.
+/// Sends one datagram. Returns whether it reached the device.
 fn send(port: &mut impl Port, to: SocketAddr, bytes: &[u8]) -> bool {
     let mut left = Some(bytes);
     let sent = port.tx_burst(&mut |space| {

@@ -1,4 +1,4 @@
-//! Messages to and from the kernel, many in one system call (`recvmmsg`, `sendmmsg`), with their addresses and control messages.
+//! Batched socket I/O with `recvmmsg` and `sendmmsg`. With GSO or GRO, one message holds several datagrams.
 
 #![allow(unsafe_code)]
 
@@ -12,30 +12,31 @@ use std::ptr;
 
 use crate::packet::port::{Departures, Ecn, Landing, Tail};
 
-/// Messages received in one call, at most.
+/// Maximum messages received in one call.
 const RX_MESSAGES: usize = 32;
-/// Bytes received in one call, about: what is still in the second cache when it is looked at.
+/// Target size of a receive batch, which should fit into the L2 cache.
 const RX_BYTES: usize = 256 << 10;
-/// Messages sent in one call.
+/// Maximum messages sent in one call.
 pub(super) const TX_MESSAGES: usize = 32;
-/// Datagrams sent in one call whose ends lie elsewhere: as many of the smallest as one burst has.
+/// Maximum gathered payloads in one call: enough for a full burst of the smallest ones.
 pub(super) const TAILS_MAX: usize = 256;
-/// Pieces of memory that the messages of one call consist of: each tail has one before it, and each message one after the last.
+/// Maximum iovecs in one send call: a header and a payload for each gathered datagram, and a remainder for
+/// each message.
 const TX_PIECES: usize = TX_MESSAGES + 2 * TAILS_MAX;
-/// The most segments that the kernel cuts one message into (`UDP_MAX_SEGMENTS` of the oldest kernels that can).
+/// Maximum GSO segments in a message: `UDP_MAX_SEGMENTS` of the oldest kernels with GSO.
 pub(super) const SEGMENTS_MAX: usize = 64;
-/// Payloads of one message that are received where they belong, at most.
+/// Maximum payloads of one message that are received directly at their destination.
 const LANDED_MAX: usize = SEGMENTS_MAX;
-/// Pieces of memory that one call fills: heads, payloads and what is left, or whole messages.
+/// Maximum iovecs in one receive call: headers, payloads and a remainder, or one for each message.
 const RX_PIECES: usize = 2 * LANDED_MAX + 1;
 const _: () = assert!(RX_MESSAGES <= RX_PIECES);
-/// Room for the largest message.
+/// Buffer size for the largest message.
 const RX_SPACE_BYTES: usize = 65_536;
-/// The distance between two spaces is no power of two: otherwise the beginnings of all would compete for the same
-/// few lines of the caches.
+/// Distance between receive buffers. It is not a power of two, so that their starts map to different cache
+/// sets.
 const RX_STRIDE_BYTES: usize = RX_SPACE_BYTES + 4096 + 128;
 
-/// Room for the control messages of one message: two, each of one C integer.
+/// Buffer size for two control messages with one C integer each.
 const CONTROL_BYTES: usize = 64;
 
 #[repr(C, align(8))]
@@ -46,20 +47,18 @@ const EMPTY_CONTROL: Control = Control([0; CONTROL_BYTES]);
 
 /// A message that has been received.
 pub(super) struct Received {
-    /// Who sent it.
     pub from: SocketAddr,
-    /// Where it lies in the slab.
+    /// The position within the slab.
     pub range: Range<usize>,
     /// The length of each of its datagrams but the last.
     pub segment: usize,
-    /// The mark on it.
     pub ecn: Ecn,
 }
 
 /// Memory for one call's worth of received messages.
 pub(super) struct RxSlab {
     bytes: Box<[u8]>,
-    /// How many messages the next call asks for.
+    /// Number of messages that the next call requests.
     messages: usize,
 }
 
@@ -73,20 +72,21 @@ impl RxSlab {
     }
 }
 
-/// How many payloads of this size, each behind so many other bytes, one message can have: so many are received where they belong.
+/// Returns the number of payloads of one message that can be received directly at their destination.
 pub(super) fn landed_max(head_bytes: usize, payload_bytes: usize) -> usize {
     LANDED_MAX.min(RX_SPACE_BYTES / (head_bytes + payload_bytes))
 }
 
-/// Receives into `slab`, without waiting, about as many messages as lie in the caches until they have been looked at; with a `landing` one, whose
-/// payloads go there and leave gaps in the slab. `each` gets a message, or `None` for one that is not whole or comes from no address.
+/// Receives about [`RX_BYTES`] into `slab` without blocking. With a scatter target it receives one message,
+/// whose payloads go to the target and leave gaps in the slab. The callback gets `None` for a message that is
+/// truncated or has no source address.
 pub(super) fn receive(
     socket: BorrowedFd<'_>,
     slab: &mut RxSlab,
     mut landing: Option<Landing<'_>>,
     mut each: impl FnMut(&mut RxSlab, Option<Received>),
 ) -> io::Result<usize> {
-    // Of each, as much is written as there are messages: to fill all took longer than a call that finds nothing.
+    // Only the entries in use are initialised. Initialising all takes longer than an empty system call.
     let mut headers = [const { MaybeUninit::<libc::mmsghdr>::uninit() }; RX_MESSAGES];
     let mut names = [const { MaybeUninit::<libc::sockaddr_in6>::uninit() }; RX_MESSAGES];
     let mut vectors = [const { MaybeUninit::<libc::iovec>::uninit() }; RX_PIECES];
@@ -118,12 +118,12 @@ pub(super) fn receive(
             rest = after;
         }
         piece(rest);
-        // SAFETY: it has just been written.
+        // SAFETY: the loop above initialised the first header.
         unsafe { headers[0].assume_init_mut() }.msg_hdr.msg_iovlen = pieces as _;
     }
     let count = loop {
-        // SAFETY: every header points to memory of this frame, of the slab and of the landing, with the lengths that it states, all of
-        // which outlive the call; the number of headers is that of the array.
+        // SAFETY: the first `messages` headers are initialised. They point to this stack frame, the slab and
+        // the scatter target with correct lengths, and all of these outlive the call.
         let count = unsafe {
             libc::recvmmsg(
                 socket.as_raw_fd(),
@@ -145,7 +145,7 @@ pub(super) fn receive(
     };
     let mut bytes = 0;
     for i in 0..count {
-        // SAFETY: both were written before the call, which has received into the first `count`.
+        // SAFETY: both entries were initialised before the call, because `count` is at most `messages`.
         let (header, name) = unsafe { (headers[i].assume_init_ref(), names[i].assume_init_ref()) };
         bytes += header.msg_len as usize;
         let len = (header.msg_len as usize).min(RX_SPACE_BYTES);
@@ -165,70 +165,71 @@ pub(super) fn receive(
     Ok(count)
 }
 
-/// The size of the segments and the congestion mark that the kernel reports.
+/// Returns the GRO segment size and the ECN mark of a message.
 fn parse_control(header: &libc::msghdr) -> (Option<usize>, Ecn) {
     let (mut segment, mut ecn) = (None, Ecn::NotCapable);
     // SAFETY: the kernel has filled the control buffer, which the header describes, and set its length.
     let mut next = unsafe { libc::CMSG_FIRSTHDR(header) };
     while !next.is_null() {
-        // SAFETY: `next` is a control message within the buffer, aligned as `Control` is and the macros keep it.
+        // SAFETY: the CMSG macros return an aligned control message within the buffer.
         let (level, kind, data) = unsafe { ((*next).cmsg_level, (*next).cmsg_type, libc::CMSG_DATA(next)) };
         match (level, kind) {
             (libc::SOL_UDP, libc::UDP_GRO) => {
-                // SAFETY: the kernel gives this one a C integer.
+                // SAFETY: the data of `UDP_GRO` is a C integer.
                 let size = unsafe { data.cast::<c_int>().read_unaligned() };
                 segment = usize::try_from(size).ok();
             }
             (libc::IPPROTO_IP, libc::IP_TOS) => {
-                // SAFETY: the kernel gives this one a byte.
+                // SAFETY: the data of `IP_TOS` is one byte.
                 ecn = ecn_of(unsafe { data.read() });
             }
             (libc::IPPROTO_IPV6, libc::IPV6_TCLASS) => {
-                // SAFETY: the kernel gives this one a C integer.
+                // SAFETY: the data of `IPV6_TCLASS` is a C integer.
                 ecn = ecn_of(unsafe { data.cast::<c_int>().read_unaligned() } as u8);
             }
             _ => {}
         }
-        // SAFETY: as for the first.
+        // SAFETY: as for `CMSG_FIRSTHDR`.
         next = unsafe { libc::CMSG_NXTHDR(header, next) };
     }
     (segment, ecn)
 }
 
-/// One message to be sent: datagrams to one address, back to back, all but the last of one length.
+/// An outgoing message: consecutive datagrams to one address.
 #[derive(Debug, Clone)]
 pub(super) struct Outgoing {
     pub to: SocketAddr,
-    /// Where it lies in the slab.
+    /// The position within the slab.
     pub range: Range<usize>,
-    /// The length of its datagrams, but for the last.
+    /// Length of each datagram. The last one may be shorter.
     pub segment: usize,
-    /// How many they are.
+    /// Number of datagrams.
     pub count: usize,
     pub ecn: Ecn,
-    /// The low byte of the path's number at their other end.
+    /// The low byte of the receiver's path number.
     pub path: u8,
-    /// Whether it probes for a size.
+    /// Whether this is a path MTU probe.
     pub probe: bool,
 }
 
-/// Datagrams in a slab whose tails are not there: each leaves a gap.
+/// Consecutive datagrams whose headers are in the slab, with gaps for their gathered payloads.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Gaps {
-    /// Where the first datagram begins.
+    /// Offset of the first datagram.
     pub at: usize,
-    /// How much of each is written.
+    /// Length of each header.
     pub head_bytes: usize,
     pub tail: Tail,
 }
 
 impl Gaps {
-    /// Where the last datagram ends.
+    /// Returns the offset after the last datagram.
     pub fn end(&self) -> usize {
         self.at + self.tail.datagrams() * self.head_bytes + self.tail.len as usize
     }
 
-    /// Gives the place and the bytes of every gap of a datagram that begins at `from` or later, until `each` wants no more.
+    /// Passes the gap offset and the payload of each datagram from offset `from` to the callback, until it
+    /// returns false.
     pub fn each(&self, departures: &dyn Departures, from: usize, mut each: impl FnMut(usize, &[u8]) -> bool) {
         let size = self.tail.each as usize;
         let skipped = (from.saturating_sub(self.at)).div_ceil(self.head_bytes + size);
@@ -242,16 +243,16 @@ impl Gaps {
     }
 }
 
-/// Where the bytes of messages lie: in a slab, but for the tails.
+/// The memory of outgoing messages: the slab and the gathered payloads.
 pub(super) struct Gather<'a> {
     pub slab: &'a [u8],
-    /// In the order of their places.
+    /// Sorted by offset.
     pub tails: &'a [Gaps],
     pub departures: &'a dyn Departures,
 }
 
 impl Gather<'_> {
-    /// Gives the pieces of `range` in order.
+    /// Passes the slices that make up `range` to the callback, in order.
     fn pieces(&self, range: &Range<usize>, mut each: impl FnMut(&[u8])) {
         let mut at = range.start;
         let first = self.tails.partition_point(|gaps| gaps.end() <= range.start);
@@ -272,8 +273,8 @@ impl Gather<'_> {
     }
 }
 
-/// Hands messages to the kernel in one call. Returns how many of them it took: less than all where the next one is
-/// refused, which another call would say.
+/// Sends messages in one system call and returns the number sent. After a partial send, the next call returns
+/// the error.
 pub(super) fn send(
     socket: BorrowedFd<'_>,
     gather: &Gather<'_>,
@@ -307,8 +308,8 @@ pub(super) fn send(
         header.msg_hdr.msg_iov = vectors.wrapping_add(first).cast();
     }
     loop {
-        // SAFETY: every header points to memory of this frame, and by vectors that have been written to what `gather` borrows, with the
-        // lengths that they state, all of which outlive the call; the kernel writes only the headers' counts.
+        // SAFETY: the headers point to this stack frame and, through initialised iovecs, to memory that
+        // `gather` borrows. All of it outlives the call. The kernel only writes the counts in the headers.
         let count = unsafe {
             libc::sendmmsg(
                 socket.as_raw_fd(),
@@ -377,7 +378,7 @@ fn ecn_of(traffic_class: u8) -> Ecn {
     }
 }
 
-/// The address that the kernel wrote; a mapped one as the IPv4 address that it stands for.
+/// Converts a socket address. An IPv4-mapped address becomes an IPv4 address.
 fn address_of(name: &libc::sockaddr_in6) -> Option<SocketAddr> {
     match c_int::from(name.sin6_family) {
         libc::AF_INET => {
@@ -397,7 +398,7 @@ fn address_of(name: &libc::sockaddr_in6) -> Option<SocketAddr> {
     }
 }
 
-/// Writes `address` for a socket of IPv4, or one of IPv6 where `mapped`. Returns its length.
+/// Writes `address`, in IPv4-mapped form if `mapped` is set. Returns its length.
 fn write_address(name: &mut libc::sockaddr_in6, address: SocketAddr, mapped: bool) -> libc::socklen_t {
     let address = match address {
         SocketAddr::V4(v4) if mapped => SocketAddrV6::new(v4.ip().to_ipv6_mapped(), v4.port(), 0, 0),

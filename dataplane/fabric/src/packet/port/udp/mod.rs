@@ -1,9 +1,9 @@
-//! Kernel UDP: one socket for each worker, many datagrams in each system call, and many in each of the kernel's own
-//! packets where it can cut (GSO) and join (GRO) them.
+//! A port over a kernel UDP socket. Each worker has one socket, batches its system calls, and uses
+//! segmentation offload (GSO) and receive offload (GRO) if available.
 //!
-//! Sockets that share one port ([`Udp::group`]) are told apart by the low byte of the path's number in each datagram.
-//! Where every worker may have a port of its own, [`Udp::bind`] is faster: the kernel joins datagrams that differ in no
-//! address, so that joining is off in a group of several.
+//! Sockets that share a UDP port ([`Udp::group`]) are selected by the low byte of the path number in each
+//! datagram. They cannot use GRO, which would merge datagrams for different sockets. So a separate UDP port
+//! for each worker ([`Udp::bind`]) is faster.
 //!
 //! A socket leaves its epoll set while its thread is busy, because wake-ups cost the sender 5 % of its time.
 
@@ -29,35 +29,38 @@ use self::uncut::Uncut;
 use super::{Arrival, Arrivals, Departure, Departures, Landing, Port, PortCaps, PortCounters, Tail};
 use crate::packet::limits::DATAGRAM_MAX_BYTES;
 
-/// Bytes written before they are handed to the kernel: so few that they are still in the second cache then.
+/// Size of a send batch, which should fit into the L2 cache.
 const TX_SLAB_BYTES: usize = 4 * DATAGRAM_MAX_BYTES;
-/// The least payload that is received where it belongs. With shorter ones, the kernel's way from piece to piece takes longer than a copy.
+/// Minimum payload for scatter receive. For shorter payloads, the kernel's work for each iovec costs more
+/// than a copy.
 const LANDING_MIN_BYTES: usize = 4 << 10;
-/// How long the messages must be that carry them: each has a call of its own.
+/// Minimum message size for scatter receive, which needs one system call for each message.
 const LANDINGS_MIN_BYTES: usize = 32 << 10;
-/// So many calls in a row that bring none say that there are no such messages: a single short one only ends a read.
+/// Scatter receive pauses after this many consecutive calls with only short messages. A single short message
+/// is just the end of a read.
 const PATIENCE: u32 = 4;
-/// Messages received so in one burst: about as many bytes as in any other.
+/// Maximum scatter receives in one burst, which then has about the size of a normal burst.
 const LANDINGS_MAX: usize = 4;
-/// Longer payloads come as fast as the kernel reads them: to ask for them before took a twentieth of the sender's time.
+/// Maximum payload that is prefetched. Longer ones gain nothing, and prefetching them costs the sender 5 % of
+/// its time.
 const PREFETCHED_MAX_BYTES: u32 = 4 << 10;
-/// So many calls in a row that bring something say that the thread has too much to do to sleep soon.
+/// Number of successful receive calls without a sleep after which the thread counts as busy.
 const BUSY_CALLS: u32 = 16;
-/// Sockets that the low byte of a path's number can tell apart.
+/// Maximum sockets in a group, because one byte selects the socket.
 const GROUP_MAX: usize = 256;
 
-/// How a [`Udp`] is made.
+/// Options of a [`Udp`] port.
 #[derive(Debug, Clone, Copy)]
 pub struct UdpOptions {
-    /// The size of the kernel's receive buffer, as far as it allows.
+    /// The requested size of the kernel's receive buffer.
     pub receive_buffer_bytes: usize,
-    /// The size of the kernel's send buffer, as far as it allows.
+    /// The requested size of the kernel's send buffer.
     pub send_buffer_bytes: usize,
-    /// Whether the kernel is to cut and join datagrams (GSO and GRO), where it can.
+    /// Whether to use GSO and GRO if available.
     pub offload: bool,
-    /// How long the kernel polls the device in a call that finds nothing (`SO_BUSY_POLL`).
+    /// The kernel's busy-polling time (`SO_BUSY_POLL`).
     pub busy_poll_us: Option<u32>,
-    /// The rate at which the kernel lets datagrams go, where the device's queue is `fq` (`SO_MAX_PACING_RATE`).
+    /// The kernel's pacing rate (`SO_MAX_PACING_RATE`). Needs the `fq` queueing discipline.
     pub pacing_rate_bytes_per_s: Option<u64>,
 }
 
@@ -73,34 +76,34 @@ impl Default for UdpOptions {
     }
 }
 
-/// Why there is no port.
+/// An error while opening a UDP port.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum UdpError {
-    /// The address cannot be had.
+    /// The address cannot be bound.
     #[error("cannot bind UDP {address}: {error}; is another process using the port?")]
     Bind {
-        /// Which.
+        /// The local address.
         address: SocketAddr,
-        /// What the system says.
+        /// The OS error.
         error: io::Error,
     },
-    /// The system does not do for a socket what it must do.
+    /// The socket cannot be created or configured.
     #[error("the UDP socket for {address} {what}: {error}")]
     Option {
-        /// Where it was to be bound.
+        /// The local address.
         address: SocketAddr,
-        /// What it cannot.
+        /// A description of the step that failed.
         what: &'static str,
-        /// What the system says.
+        /// The OS error.
         error: io::Error,
     },
-    /// More sockets than steering can tell apart, or none.
+    /// The size of a group is out of range.
     #[error("{0} workers cannot share a UDP port: use 1 to 256")]
     Workers(usize),
 }
 
-/// Datagrams without tails.
+/// Adapts a callback that writes complete datagrams.
 struct Whole<'a>(&'a mut dyn FnMut(&mut [u8]) -> Option<Departure>);
 
 impl Departures for Whole<'_> {
@@ -113,7 +116,7 @@ impl Departures for Whole<'_> {
     }
 }
 
-/// Nothing more: all is written.
+/// An empty source, for flushing datagrams that are completely in the slab.
 struct Written;
 
 impl Departures for Written {
@@ -129,26 +132,25 @@ impl Departures for Written {
 /// A UDP socket as a port.
 pub struct Udp {
     socket: Socket,
-    /// Readable when there is something to receive or, after a full send buffer, room.
+    /// Readable when there is input, or when a full send buffer has space again.
     epoll: OwnedFd,
-    /// What of that wakes the thread. `None` while it polls anyway: to be listened to costs a twentieth of the time that a datagram takes whoever
-    /// sends it.
+    /// The registered epoll events. `None` while the thread is busy: see the module header.
     listens: Option<epoll::EventFlags>,
-    /// Calls that brought something since the thread last asked to be woken.
+    /// Successful receive calls since the last `arm`.
     busy_calls: u32,
     local: SocketAddr,
     /// Whether IPv4 addresses are written as mapped ones.
     mapped: bool,
     segments: bool,
-    /// To whom it does not, although it can.
+    /// Destinations for which GSO failed.
     uncut: Uncut,
     rx: RxSlab,
-    /// Calls that may still bring only short messages before long ones are waited for no more.
+    /// Remaining calls with only short messages before scatter receive pauses.
     patience: u32,
     tx: Box<[u8]>,
-    /// What is written into `tx` and not yet handed on, from `sent` on.
+    /// The messages in `tx`. Those from index `sent` are not sent yet.
     outgoing: Vec<Outgoing>,
-    /// What of it is not written. Empty but while a burst is made.
+    /// The gathered payloads of those messages. Empty between bursts.
     tails: Vec<Gaps>,
     sent: usize,
     counters: PortCounters,
@@ -163,8 +165,8 @@ impl Udp {
         Self::new(address, options, false)
     }
 
-    /// Ports for `workers` workers on one address, in the order of the workers: what comes for a path goes to the one
-    /// whose index is the low byte of the path's number.
+    /// Opens one port for each worker, all on the same address. The low byte of a datagram's path number is
+    /// the index of the port that receives it.
     ///
     /// # Errors
     /// [`UdpError`].
@@ -219,9 +221,9 @@ impl Udp {
         Ok(port)
     }
 
-    /// A sentence for the operator where the kernel gave less than `options` asked for.
+    /// Returns a warning if the receive buffer is smaller than `options` requested.
     pub fn receive_buffer_warning(&self, options: &UdpOptions) -> Option<String> {
-        // The kernel doubles what it is asked for, and reports that.
+        // The kernel reports twice the size that was set.
         let granted = socket::receive_buffer_bytes(&self.socket) / 2;
         (granted < options.receive_buffer_bytes).then(|| {
             let limit = socket::receive_buffer_limit().unwrap_or(granted);
@@ -233,13 +235,13 @@ impl Udp {
         })
     }
 
-    /// Whether the kernel can cut what is sent.
+    /// Whether GSO is available.
     pub fn segments(&self) -> bool {
         self.segments
     }
 
-    /// Adds datagrams that have been written from `at` to `end`, at the end of what is to be sent. All but the last have the length of
-    /// `departure`.
+    /// Queues the datagrams at `at..end` of the slab, and merges them into the last message if possible. All
+    /// but the last have the given length.
     fn append(&mut self, departure: Departure, path: u8, mut at: usize, end: usize) {
         let Departure { to, len, ecn, probe } = departure;
         if self.segments
@@ -247,9 +249,9 @@ impl Udp {
             && let Some(last) = self.outgoing.last_mut()
         {
             let open = last.range.len() == last.count * last.segment && last.range.end == at;
-            // What is joined on its way is steered by its first datagram.
+            // A GSO message may arrive unsegmented, and is then steered by its first datagram.
             let alike = last.to == to && last.ecn == ecn && last.path == path;
-            // One that is shorter must be the last.
+            // A shorter datagram must be the last of its message.
             let fits = (DATAGRAM_MAX_BYTES - last.range.len().min(DATAGRAM_MAX_BYTES)) / len.max(1);
             let fits = fits.min(SEGMENTS_MAX - last.count.min(SEGMENTS_MAX));
             let fits = if len == last.segment { fits } else { fits.min(1) };
@@ -266,7 +268,7 @@ impl Udp {
         }
     }
 
-    /// Makes a burst and hands it to the kernel.
+    /// Builds and sends one burst.
     fn burst(&mut self, departures: &mut dyn Departures) -> io::Result<usize> {
         if self.sent < self.outgoing.len() && self.flush(&Written)? {
             return Ok(0);
@@ -298,7 +300,7 @@ impl Udp {
         Ok(datagrams)
     }
 
-    /// Writes what has not been written yet: it will not be there later.
+    /// Copies the gathered payloads into the slab, because their references expire after this burst.
     fn write_tails(&mut self, departures: &dyn Departures) {
         for gaps in self.tails.drain(..) {
             gaps.each(departures, gaps.at, |at, bytes| {
@@ -308,7 +310,7 @@ impl Udp {
         }
     }
 
-    /// Hands what has been written to the kernel. True where it has no room for all of it.
+    /// Sends the queued messages. Returns true if the send buffer became full.
     fn flush(&mut self, departures: &dyn Departures) -> io::Result<bool> {
         while self.sent < self.outgoing.len() {
             let mut end = self.outgoing.len();
@@ -350,7 +352,7 @@ impl Udp {
         Ok(false)
     }
 
-    /// The kernel does not take the next message. True where it will later.
+    /// Handles a send error for the next message. Returns true if it must be retried later.
     fn refused(&mut self, error: io::Error) -> io::Result<bool> {
         let message = &self.outgoing[self.sent];
         match Errno::from_io_error(&error) {
@@ -359,7 +361,8 @@ impl Udp {
                 return Ok(true);
             }
             Some(Errno::IO | Errno::INVAL | Errno::MSGSIZE | Errno::OPNOTSUPP) if message.count > 1 => {
-                // The way there leads through something that cannot cut, or the segments are larger than it carries: one by one they may go.
+                // The route does not support GSO, or the segments exceed its MTU. Single datagrams may still
+                // work.
                 self.counters.gso_refused += 1;
                 if Errno::from_io_error(&error) != Some(Errno::MSGSIZE) {
                     self.uncut.add(Instant::now(), message.to);
@@ -367,8 +370,7 @@ impl Udp {
                 return self.split();
             }
             Some(Errno::BADF | Errno::NOTSOCK) => return Err(error),
-            // Too large for the device (MSGSIZE), no room there (NOBUFS), no route, forbidden by a filter: it is as if the network
-            // had lost it.
+            // `EMSGSIZE`, `ENOBUFS`, no route, or a firewall rule: treat it as packet loss.
             _ => {
                 self.counters.tx_dropped += message.count as u64;
                 self.sent += 1;
@@ -377,7 +379,8 @@ impl Udp {
         Ok(false)
     }
 
-    /// Sends the datagrams of the next message, which are all written, each by itself. True where the kernel has no room for all of them.
+    /// Sends the next message without GSO. It must be completely in the slab. Returns true if the send buffer
+    /// became full.
     fn split(&mut self) -> io::Result<bool> {
         let Outgoing { ref range, segment, .. } = self.outgoing[self.sent];
         let single = |at: usize| {
@@ -416,8 +419,8 @@ impl Udp {
         Ok(false)
     }
 
-    /// Receives, and gives messages to `each` with the memory that they lie in; it returns how many datagrams they have. Returns how many
-    /// there were in all, with those that are dropped.
+    /// Receives messages and passes them to the callback, which returns their number of datagrams. Returns
+    /// the total, including dropped datagrams.
     fn receive(
         &mut self,
         landing: Option<Landing<'_>>,
@@ -427,7 +430,7 @@ impl Udp {
         let counters = &mut self.counters;
         let (mut datagrams, mut dropped, mut longest) = (0, 0, 0);
         let received = message::receive(self.socket.as_fd(), &mut self.rx, landing, |slab, received| {
-            // Nobody sends empty ones.
+            // The protocol has no empty datagrams.
             let Some(received) = received.filter(|received| !received.range.is_empty()) else {
                 dropped += 1;
                 return;
@@ -447,13 +450,13 @@ impl Udp {
             Ok(_) => Ok(datagrams + dropped),
             Err(error) => match Errno::from_io_error(&error) {
                 Some(Errno::BADF | Errno::NOTSOCK | Errno::FAULT) => Err(error),
-                // What an ICMP message said, or no memory for a moment.
+                // A transient error: an ICMP report, or a lack of memory.
                 _ => Ok(0),
             },
         }
     }
 
-    /// Receives as many messages in one call as lie in the caches then.
+    /// Receives one batch of messages into the slab.
     fn receive_many(&mut self, arrivals: &mut dyn Arrivals) -> io::Result<usize> {
         self.receive(None, &mut |slab, received| {
             let Received { from, range, segment, ecn } = received;
@@ -464,13 +467,12 @@ impl Udp {
         })
     }
 
-    /// Gives a message on whose payloads were received at `places`, where those of the expected datagrams belong. Returns how many datagrams
-    /// it has.
+    /// Delivers a message from a scatter receive. Returns its number of datagrams.
     fn land(&mut self, received: &Received, places: &Places, arrivals: &mut dyn Arrivals) -> usize {
         let Received { from, ref range, segment, ecn } = *received;
         let whole = self.rx.space(range.clone());
         let expected = places.expected(whole, segment, arrivals);
-        // Of others, the bytes belong into the gaps that they have left.
+        // Copy the bytes of unexpected datagrams back into their gaps in the slab.
         let mut nth = expected;
         while let Some(gap) = places.gap(nth, whole.len())
             && let Some(landing) = arrivals.landing()
@@ -495,7 +497,7 @@ impl Udp {
         Ok(())
     }
 
-    /// The thread is awake; ends what [`listen`](Self::listen) began where it seems to stay so.
+    /// Removes the socket from the epoll set once the thread counts as busy.
     fn stop_listening(&mut self) -> io::Result<()> {
         if self.listens.is_some() {
             self.busy_calls += 1;
@@ -508,7 +510,7 @@ impl Udp {
     }
 }
 
-/// Gives the datagrams of a message to `each`; returns how many they were.
+/// Passes each datagram of a message to the callback, and returns their number.
 fn deliver(slab: &mut RxSlab, received: &Received, each: &mut dyn FnMut(Arrival<'_>)) -> usize {
     let Received { from, ref range, segment, ecn } = *received;
     let datagrams = slab.space(range.clone()).chunks_mut(segment);
@@ -575,12 +577,12 @@ impl Port for Udp {
     }
 
     fn arm(&mut self) -> io::Result<bool> {
-        // The descriptor tells of what is there already, too.
+        // Epoll is level-triggered, so it also reports datagrams that are already queued.
         let room =
             if self.sent < self.outgoing.len() { epoll::EventFlags::OUT } else { epoll::EventFlags::empty() };
         match self.listen(epoll::EventFlags::IN | room) {
             Ok(()) => Ok(true),
-            // The kernel has no memory or no more entries for this: not to sleep costs time, not the port.
+            // Epoll is out of resources. Keep polling instead of failing the port.
             Err(Errno::NOMEM | Errno::NOSPC) => Ok(false),
             Err(error) => Err(error.into()),
         }

@@ -9,7 +9,7 @@ use std::ops::Range;
 use super::message;
 use crate::packet::port::{Arrivals, Landing};
 
-/// How a [`Landing`] was cut: the sizes of what was received where it belongs, without the memory.
+/// The dimensions of a [`Landing`], without a borrow of its memory.
 pub(super) struct Places {
     head_bytes: usize,
     pub(super) payload_bytes: usize,
@@ -23,7 +23,7 @@ impl Places {
         Self { head_bytes, payload_bytes, space_bytes: space.len().min(most) }
     }
 
-    /// The gap that the `nth` payload has left in a message of `len` bytes, if that reaches it.
+    /// Returns the gap that the `nth` payload left in a message of `len` bytes, if the message is that long.
     pub(super) fn gap(&self, nth: usize, len: usize) -> Option<Range<usize>> {
         let space = self.space_bytes.checked_sub(nth * self.payload_bytes)?.min(self.payload_bytes);
         let from = nth * (self.head_bytes + self.payload_bytes) + self.head_bytes;
@@ -31,7 +31,8 @@ impl Places {
         (!gap.is_empty()).then_some(gap)
     }
 
-    /// How many datagrams of a message are the expected ones, from the first on, and so have their payloads where they belong.
+    /// Returns the number of leading datagrams that match the prediction, and whose payloads are therefore at
+    /// their destination.
     pub(super) fn expected(&self, whole: &[u8], segment: usize, arrivals: &dyn Arrivals) -> usize {
         let stride = self.head_bytes + self.payload_bytes;
         if segment != stride && (segment != whole.len() || segment > stride) {

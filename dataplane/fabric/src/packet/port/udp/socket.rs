@@ -11,19 +11,19 @@ use socket2::{Domain, Protocol, Socket, Type};
 
 use super::{UdpError, UdpOptions};
 
-/// Where the number of the path lies in a datagram; its low byte is the worker's index.
+/// Offset of the path number in a datagram. Its low byte is the worker's index.
 pub(super) const PATH_OFFSET: usize = 4;
 
-/// What a kernel does for a socket.
+/// The offloads that are enabled on a socket.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct Offload {
-    /// It cuts one message into many datagrams.
+    /// Generic segmentation offload.
     pub segments: bool,
-    /// It joins many datagrams to one message.
+    /// Generic receive offload.
     pub joins: bool,
 }
 
-/// A bound, nonblocking socket; `shared` where others are to be bound to its address.
+/// Creates a bound, nonblocking socket. `shared` sets `SO_REUSEPORT`.
 pub(super) fn make(
     address: SocketAddr,
     options: &UdpOptions,
@@ -43,7 +43,7 @@ pub(super) fn make(
         (libc::SO_SNDBUF, libc::SO_SNDBUFFORCE, options.send_buffer_bytes),
     ] {
         let wanted = c_int::try_from(wanted).unwrap_or(c_int::MAX);
-        // The forced one needs CAP_NET_ADMIN; the other is cut to the sysctl without a word.
+        // The forced option needs CAP_NET_ADMIN. The normal one is silently capped by a sysctl.
         if set(&socket, libc::SOL_SOCKET, forced, &wanted).is_err() {
             set(&socket, libc::SOL_SOCKET, which, &wanted).map_err(failed("cannot have buffers"))?;
         }
@@ -56,10 +56,10 @@ pub(super) fn make(
         set(&socket, libc::SOL_SOCKET, libc::SO_MAX_PACING_RATE, &rate)
             .map_err(failed("cannot be paced by the kernel"))?;
     }
-    // Kernels before 4.18 and 5.0 know neither: then every datagram goes on its own.
+    // GSO needs Linux 4.18 and GRO 5.0. Without them, each message is one datagram.
     let offload = Offload {
         segments: options.offload && set(&socket, libc::SOL_UDP, libc::UDP_SEGMENT, &(0 as c_int)).is_ok(),
-        // The kernel would join datagrams for different sockets of a group: they differ in no header.
+        // GRO would merge datagrams for different sockets of a group, because their IP and UDP headers match.
         joins: options.offload
             && !shared
             && set(&socket, libc::SOL_UDP, libc::UDP_GRO, &(1 as c_int)).is_ok(),
@@ -68,14 +68,14 @@ pub(super) fn make(
     Ok((socket, offload))
 }
 
-/// How many bytes of datagrams wait in the socket at most, as the kernel counts them (with its own overhead).
+/// Returns the size of the receive buffer, including the kernel's overhead.
 pub(super) fn receive_buffer_bytes(socket: &Socket) -> usize {
     socket.recv_buffer_size().unwrap_or(0)
 }
 
 /// Lets the kernel pick the `n`-th socket of the group for a datagram whose path number has the low byte `n`.
 pub(super) fn steer(socket: &Socket) -> io::Result<()> {
-    // A datagram too short for the load ends the program with 0: the first worker throws it away.
+    // For a datagram that is too short, the program returns 0, and the first worker drops it.
     let mut program = [
         libc::sock_filter {
             code: (libc::BPF_LD | libc::BPF_B | libc::BPF_ABS) as u16,
@@ -89,12 +89,12 @@ pub(super) fn steer(socket: &Socket) -> io::Result<()> {
     set(socket, libc::SOL_SOCKET, libc::SO_ATTACH_REUSEPORT_CBPF, &program)
 }
 
-/// The datagrams that this kernel cannot carry whole are refused, whatever it has heard about the path: so that the
-/// probes of the protocol find out the truth.
+/// Disables fragmentation and ignores the kernel's cached path MTU, so that the protocol's probes measure the
+/// real one.
 fn never_fragment(socket: &Socket, address: SocketAddr) -> io::Result<()> {
     if address.is_ipv6() {
         set(socket, libc::IPPROTO_IPV6, libc::IPV6_MTU_DISCOVER, &libc::IPV6_PMTUDISC_PROBE)?;
-        // What an IPv6 socket sends to mapped IPv4 addresses goes by this one. A kernel without IPv4 lacks it.
+        // This applies to IPv4-mapped destinations. It fails on a kernel without IPv4.
         let _ = set(socket, libc::IPPROTO_IP, libc::IP_MTU_DISCOVER, &libc::IP_PMTUDISC_PROBE);
         Ok(())
     } else {
@@ -113,10 +113,10 @@ fn report_ecn(socket: &Socket, address: SocketAddr) -> io::Result<()> {
     }
 }
 
-/// `T` is what the kernel expects for this option: a C integer or structure.
+/// Sets a socket option. `T` must be the C type that the kernel expects for it.
 fn set<T>(socket: &Socket, level: c_int, name: c_int, value: &T) -> io::Result<()> {
-    // SAFETY: the pointer and the length are those of `value`, which the kernel only reads during the call; what a
-    // `sock_fprog` points to lives in the caller's frame.
+    // SAFETY: the pointer and the length describe `value`, which the kernel only reads during the call. The
+    // caller keeps the instructions of a `sock_fprog` alive.
     let result = unsafe {
         libc::setsockopt(
             socket.as_raw_fd(),

@@ -1,4 +1,5 @@
-//! What a UDP port does on loopback: that datagrams arrive whole and in order, in either family, cut and joined or not.
+//! Tests the UDP port on loopback: datagrams arrive intact and in order, over IPv4 and IPv6, with and without
+//! offloads.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::time::{Duration, Instant};
@@ -21,7 +22,7 @@ fn datagram(number: usize, len: usize) -> Vec<u8> {
     (0..len).map(|i| (i * 7 + number * 13) as u8).collect()
 }
 
-/// Sends `what` in order; returns what the port said it took.
+/// Sends the datagrams in order, and returns the number that the port accepted.
 fn send(from: &mut Udp, what: &[(SocketAddr, Vec<u8>, Ecn)]) -> usize {
     let (mut next, mut taken) = (0, 0);
     while next < what.len() {
@@ -37,7 +38,7 @@ fn send(from: &mut Udp, what: &[(SocketAddr, Vec<u8>, Ecn)]) -> usize {
     taken
 }
 
-/// What arrives until there are `count`, or nothing for a while.
+/// Receives `count` datagrams, or fewer after a timeout.
 fn hear(port: &mut Udp, count: usize) -> Vec<Heard> {
     let mut heard = Vec::new();
     let end = Instant::now() + Duration::from_secs(5);
@@ -102,7 +103,7 @@ fn a_socket_of_ipv6_speaks_ipv4_too() {
     send(&mut old, &run);
     let heard = hear(&mut both, 20);
     assert!(heard.iter().zip(&run).all(|(heard, sent)| heard.1 == sent.1 && heard.2 == sent.2));
-    // The address that it reports is one that it can send to, with marks and in runs.
+    // The reported address works for replies, with ECN and GSO.
     assert_eq!(heard[0].0, old.local());
     let back: Vec<_> = (0..20).map(|i| (heard[0].0, datagram(i, 900), Ecn::Capable)).collect();
     send(&mut both, &back);
@@ -131,7 +132,7 @@ fn a_group_shares_a_port_and_each_worker_gets_its_paths() {
             let expected = sent.iter().filter(|sent| usize::from(sent.1[4]) == worker);
             assert!(heard.iter().map(|heard| &heard.1).eq(expected.map(|sent| &sent.1)), "worker {worker}");
         }
-        // Too short to name a path, or naming a worker that is not there: nobody falls over it.
+        // Datagrams that are too short, or that select a missing worker, cause no error.
         send(&mut sender, &[(to, vec![1, 2], Ecn::NotCapable), (to, vec![0xff; 60], Ecn::NotCapable)]);
         for port in &mut group {
             port.rx_burst(&mut |_| {}).unwrap();
@@ -145,7 +146,7 @@ fn a_group_shares_a_port_and_each_worker_gets_its_paths() {
 fn what_cannot_be_sent_is_counted_and_the_rest_goes() {
     let options = UdpOptions::default();
     let (mut a, mut b) = (port(V4, &options), port(V4, &options));
-    // An IPv4 socket has no way to an IPv6 address.
+    // An IPv4 socket cannot send to an IPv6 address.
     let nowhere = SocketAddr::from((V6, b.local().port()));
     let good = |i| (b.local(), datagram(i, 300), Ecn::Capable);
     let bad = |i| (nowhere, datagram(i, 300), Ecn::Capable);
@@ -173,7 +174,7 @@ fn a_message_that_the_kernel_will_not_cut_goes_datagram_by_datagram() {
     assert_eq!(heard, sent);
     assert_eq!((a.counters().gso_refused, a.counters().tx_datagrams, a.counters().tx_dropped), (1, 10, 0));
 
-    // From then on what goes there is not left to the kernel to cut, and what goes to others is: in fewer calls.
+    // GSO is now disabled for this destination. Others still use it, and need fewer calls.
     let mut other = port(V4, &options);
     let run = |to| (0..100).map(|i| (to, datagram(i, 500), Ecn::Capable)).collect::<Vec<_>>();
     let mut calls = Vec::new();
@@ -234,7 +235,7 @@ fn the_descriptor_is_readable_when_something_has_come() {
     assert!(readable(&mut b, 900));
     assert_eq!(hear(&mut b, 1).len(), 1);
     assert!(!readable(&mut b, 0));
-    // Who has much to do is not woken for each datagram, until it asks for that again.
+    // A busy thread gets no wake-ups until it arms the port again.
     for _ in 0..BUSY_CALLS {
         assert!(b.listens.is_some());
         send(&mut a, &[(b.local(), vec![1; 10], Ecn::Capable)]);
@@ -264,12 +265,12 @@ fn an_address_in_use_is_said_to_be() {
     assert!(error.to_string().contains("another process"), "{error}");
 }
 
-/// Datagrams of which some end with a tail that lies elsewhere.
+/// A source of datagrams, some of which have gathered payloads.
 struct Tailed {
     to: SocketAddr,
-    /// What is to be sent, and how much of its end is a tail.
+    /// Each datagram, with the length of its gathered payload.
     what: Vec<(Vec<u8>, usize)>,
-    /// All tails, one after the other.
+    /// All gathered payloads, concatenated.
     tails: Vec<u8>,
     next: usize,
     next_tail: usize,
@@ -291,7 +292,7 @@ impl Departures for Tailed {
         let run = rest.take_while(|(bytes, other)| (bytes.len(), *other) == (len, tail));
         let mut count = 0;
         for ((bytes, _), to) in run.zip(space.chunks_mut(len)) {
-            // Whatever stands where the tail belongs must not be sent.
+            // The bytes in the gap must not be sent.
             to.fill(0xee);
             to[..len - tail].copy_from_slice(&bytes[..len - tail]);
             count += 1;
@@ -308,7 +309,8 @@ impl Departures for Tailed {
     }
 }
 
-/// Whole datagrams, long and short tails, runs that the kernel cuts, a tail that is all of its datagram, more than one burst takes.
+/// Returns more than one burst of sizes: without, with short and with long gathered payloads, GSO runs, and a
+/// datagram without a header.
 fn tailed_sizes() -> Vec<(usize, usize)> {
     let mut sizes = vec![(1472, 1416); 300];
     sizes.extend([(100, 0), (DATAGRAM_MAX_BYTES, DATAGRAM_MAX_BYTES - 56), (9000, 8944), (700, 700)]);
@@ -352,13 +354,13 @@ fn tails_are_kept_while_the_kernel_has_no_room() {
     a.write_tails(&departures);
     assert!(a.refused(Errno::AGAIN.into()).unwrap() && a.tails.is_empty());
     let sent: Vec<_> = departures.what.drain(..).map(|(bytes, _)| bytes).collect();
-    // Their maker has nothing more to send, and the tails are not asked for again.
+    // The source is exhausted, and the payloads were copied before.
     assert_eq!(a.tx_gather(&mut departures).unwrap(), 0);
     let heard: Vec<_> = hear(&mut b, 3).into_iter().map(|heard| heard.1).collect();
     assert_eq!(heard, sent);
 }
 
-/// Whoever waits for datagrams by their numbers, with payloads of one size that lie one after the other.
+/// A sink that expects numbered datagrams with consecutive payloads of equal size.
 struct Waiting {
     memory: Vec<u8>,
     payload_bytes: usize,
@@ -368,7 +370,7 @@ struct Waiting {
 
 const HEAD: usize = 56;
 
-/// What the one who waits may get: all for one path, so that they are joined.
+/// Returns a numbered datagram. All have the same path number, so that they can share a message.
 fn numbered(number: usize, len: usize) -> Vec<u8> {
     let mut bytes = datagram(number, len);
     if let Some(path) = bytes.get_mut(socket::PATH_OFFSET) {
@@ -394,7 +396,7 @@ impl Arrivals for Waiting {
                 let payload = &self.memory[self.next * self.payload_bytes..][..bytes.len() - HEAD];
                 bytes[HEAD..].copy_from_slice(payload);
             }
-            // What was passed comes no more.
+            // Skipped datagrams are no longer expected.
             let last = self.memory.len() / self.payload_bytes;
             if bytes.len() == HEAD + self.payload_bytes
                 && let Some(number) = (self.next..last).find(|number| bytes == numbered(*number, bytes.len()))
@@ -406,7 +408,8 @@ impl Arrivals for Waiting {
     }
 }
 
-/// Sends datagrams of these numbers and lengths to whoever waits for `count` with such payloads. Says which were received where they belong.
+/// Sends datagrams with the given numbers and lengths to a sink that expects `count` payloads. Returns for
+/// each whether it was received at its destination.
 fn scattered(ip: IpAddr, sent: &[(usize, usize)], payload_bytes: usize, count: usize) -> Vec<bool> {
     let options = UdpOptions::default();
     let (mut a, mut b) = (port(ip, &options), port(ip, &options));
@@ -461,7 +464,7 @@ fn payloads_that_the_kernel_joins_are_received_where_they_belong() {
 #[test]
 fn a_short_datagram_between_long_ones_costs_them_nothing() {
     const WHOLE: usize = HEAD + 40_000;
-    // As a read ends with what is left of it.
+    // The last datagram of a read is usually short.
     let sent: Vec<_> =
         (0..20).flat_map(|i| [(i, WHOLE), (50, 700)].into_iter().take(1 + usize::from(i % 4 == 3))).collect();
     for ip in [V4, V6] {

@@ -3,16 +3,16 @@
 use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 
-/// How long nothing that is to be cut is sent to one of them: routes and policies change.
+/// Time after which GSO is tried again, because routes and policies change.
 const AGAIN: Duration = Duration::from_secs(60);
-/// How many are remembered; to forget one costs a call that is refused.
+/// Maximum number of entries. An evicted entry only costs one failed system call.
 const MOST: usize = 256;
 
 #[derive(Debug, Default)]
 pub(super) struct Uncut(Vec<(SocketAddr, Instant)>);
 
 impl Uncut {
-    /// The kernel has refused to cut what goes there.
+    /// Records that GSO failed for `to`.
     pub(super) fn add(&mut self, now: Instant, to: SocketAddr) {
         self.0.retain(|(other, until)| *other != to && now < *until);
         if self.0.len() == MOST {

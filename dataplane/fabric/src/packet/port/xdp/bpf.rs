@@ -21,7 +21,7 @@ const LINK_CREATE: libc::c_int = 28;
 const MAP_OF_XDP_SOCKETS: u32 = 17;
 const PROGRAM_XDP: u32 = 6;
 const ATTACH_XDP: u32 = 37;
-/// The program can take frames in several pieces.
+/// `BPF_F_XDP_HAS_FRAGS`: the program supports multi-buffer frames.
 const HAS_FRAGMENTS: u32 = 1 << 5;
 const ATTACH_GENERIC: u32 = 1 << 1;
 const ATTACH_NATIVE: u32 = 1 << 2;
@@ -30,7 +30,7 @@ const NAME_BYTES: usize = 16;
 const PROGRAM_NAME: [u8; NAME_BYTES] = *b"velo_steer\0\0\0\0\0\0";
 const LICENCE: &CStr = c"Apache-2.0";
 
-// The beginnings of `union bpf_attr` for each command: the kernel takes what is shorter than its own for zeros.
+// Prefixes of `union bpf_attr` for each command. The kernel treats the missing fields as zero.
 
 #[repr(C)]
 struct MapCreate {
@@ -100,21 +100,21 @@ struct ProgramInfo {
 /// Calls bpf(2).
 ///
 /// # Safety
-/// `attributes` must be the beginning of `union bpf_attr` for `command`, and every address in it must point to what the kernel will
-/// read or write there.
+/// `attributes` must be a prefix of `union bpf_attr` for `command`, and every pointer in it must be valid for
+/// the kernel's access.
 unsafe fn bpf<T>(command: libc::c_int, attributes: &mut T) -> io::Result<RawFd> {
     let attributes: *mut T = attributes;
-    // SAFETY: the kernel reads (and for some commands writes) as many bytes as are said; the caller vouches for what is in them.
+    // SAFETY: the kernel accesses only `size_of::<T>()` bytes, and the caller guarantees their content.
     let result = unsafe { libc::syscall(libc::SYS_bpf, command, attributes, size_of::<T>()) };
     if result < 0 { Err(io::Error::last_os_error()) } else { Ok(result as RawFd) }
 }
 
-/// Calls bpf(2) for a command that gives a descriptor.
+/// Calls bpf(2) with a command that returns a descriptor.
 ///
 /// # Safety
 /// As for [`bpf`].
 unsafe fn bpf_open<T>(command: libc::c_int, attributes: &mut T) -> io::Result<OwnedFd> {
-    // SAFETY: the caller vouches for the attributes; what the command gives is a descriptor that nobody else owns.
+    // SAFETY: the caller guarantees the attributes. The new descriptor has no other owner.
     unsafe { bpf(command, attributes).map(|fd| OwnedFd::from_raw_fd(fd)) }
 }
 
@@ -138,7 +138,8 @@ impl SocketMap {
             value: (&raw const value).expose_provenance() as u64,
             flags: 0,
         };
-        // SAFETY: these are the attributes of this command; key and value are four bytes each, as the map was made, and outlive it.
+        // SAFETY: the attributes match the command. Key and value have the map's size of four bytes, and
+        // outlive the call.
         unsafe { bpf(MAP_UPDATE, &mut attributes) }.map(|_| ())
     }
 
@@ -166,11 +167,12 @@ impl Program {
             interface: 0,
             expected_attach_type: ATTACH_XDP,
         };
-        // SAFETY: these are the attributes of this command; the instructions are as many as is said and, like the licence, outlive it.
+        // SAFETY: the attributes match the command. The instruction count is correct, and both pointers
+        // outlive the call.
         unsafe { bpf_open(PROGRAM_LOAD, &mut attributes) }.map(Self)
     }
 
-    /// What the program says of a frame.
+    /// Runs the program on a frame and returns its action.
     #[cfg(test)]
     pub(super) fn run(&self, frame: &[u8]) -> io::Result<u32> {
         #[repr(C)]
@@ -194,12 +196,13 @@ impl Program {
             repeat: 0,
             duration: 0,
         };
-        // SAFETY: these are the attributes of this command; the frame is as long as is said and outlives it; nothing is written out.
+        // SAFETY: the attributes match the command. The input describes `frame`, and there is no output
+        // buffer.
         unsafe { bpf(PROGRAM_TEST_RUN, &mut attributes) }?;
         Ok(attributes.result)
     }
 
-    /// The name of a program, if it is there and may be seen.
+    /// Returns the name of a program, if it exists and is accessible.
     pub(super) fn name_of(id: u32) -> Option<String> {
         let mut attributes = ById { id, next: 0, flags: 0 };
         // SAFETY: these are the attributes of this command; there is no address in them.
@@ -210,19 +213,19 @@ impl Program {
             bytes: size_of::<ProgramInfo>() as u32,
             info: (&raw mut info).expose_provenance() as u64,
         };
-        // SAFETY: these are the attributes of this command; the kernel writes no more than `bytes` into `info`, which outlives it and
-        // is made of plain numbers.
+        // SAFETY: the attributes match the command. The kernel writes at most `bytes` to `info`, for which
+        // any bit pattern is valid.
         unsafe { bpf(OBJECT_INFO, &mut attributes) }.ok()?;
         let name = CStr::from_bytes_until_nul(&info.name).ok()?.to_string_lossy().into_owned();
         Some(name).filter(|name| !name.is_empty())
     }
 }
 
-/// A program's place on an interface. It leaves with this value or with the process.
+/// The attachment of a program to an interface. It ends on drop, or when the process exits.
 pub(super) struct Link(#[expect(dead_code, reason = "it is kept open")] OwnedFd);
 
 impl Link {
-    /// Attaches `program`, in the driver or (`generic`) behind it.
+    /// Attaches `program` in native or generic mode.
     pub(super) fn attach(program: &Program, interface: u32, generic: bool) -> io::Result<Self> {
         let mut attributes = LinkCreate {
             program: program.0.as_raw_fd(),

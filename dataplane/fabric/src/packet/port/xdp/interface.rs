@@ -13,10 +13,11 @@ use crate::packet::port::ether::netlink::Netlink;
 const GET_DRIVER: u32 = 0x03;
 const GET_CHANNELS: u32 = 0x3c;
 const GET_LINK_SETTINGS: u32 = 0x4c;
-/// Drivers whose interfaces receive through others: bonds, teams, and those of Hyper-V, Azure and some virtual machines with a virtual
-/// function. They give an XDP program to these others, whose queues are not those that a socket is bound to.
+/// Drivers that receive through member interfaces: bonds, teams, and the failover devices of virtual machines
+/// (Hyper-V, Azure). They attach a native XDP program to the members, whose queues the sockets are not bound
+/// to.
 const RECEIVING_THROUGH_OTHERS: [&str; 4] = ["bonding", "team", "hv_netvsc", "net_failover"];
-/// Interfaces whose speed is made up.
+/// Kinds of interfaces that report a meaningless speed.
 const WITHOUT_SPEED: [&str; 4] = ["veth", "tun", "dummy", "bridge"];
 
 /// An Ethernet interface.
@@ -28,10 +29,10 @@ pub(super) struct Interface {
     pub(super) is_up: bool,
     /// The XDP program that is attached to it.
     pub(super) program: Option<u32>,
-    /// How many queues it receives by.
+    /// Number of receive queues.
     pub(super) queues: u32,
     pub(super) rate_bytes_per_s: Option<u64>,
-    /// Whether it receives through other interfaces, so that a program must run behind the driver.
+    /// Whether it receives through member interfaces, which requires generic mode.
     pub(super) through_others: bool,
 }
 
@@ -43,8 +44,8 @@ impl Interface {
             rustix::net::socket_with(AddressFamily::INET, SocketType::DGRAM, SocketFlags::CLOEXEC, None)?;
         let driver = driver(&socket, &link.name).unwrap_or_default();
         let through_others = RECEIVING_THROUGH_OTHERS.contains(&driver.as_str());
-        // An interface that does not say has one. Those of others have as many as they were made with, and so has `veth`, which does not say on
-        // Linux 5.10.
+        // Without ethtool channels, assume one queue. Aggregates, and `veth` (which reports no channels on
+        // Linux 5.10), have the number that they were created with.
         let counts = through_others || link.kind.as_deref() == Some("veth");
         let made_with = if counts { link.receive_queues } else { None };
         let queues = channels(&socket, &link.name).ok().or(made_with).unwrap_or(1).max(1);
@@ -87,7 +88,7 @@ struct Channels {
     combined: u32,
 }
 
-/// `struct ethtool_link_settings`, with room for the masks behind it.
+/// `struct ethtool_link_settings`, followed by space for the masks.
 #[repr(C)]
 struct LinkSettings {
     command: u32,
@@ -101,7 +102,7 @@ struct LinkSettings {
 
 fn driver(socket: &OwnedFd, name: &str) -> io::Result<String> {
     let mut driver = Driver { command: GET_DRIVER, name: [0; 32], not_of_interest: [0; 160] };
-    // SAFETY: this command fills in the structure that it names.
+    // SAFETY: the struct matches its command.
     unsafe { ethtool(socket, name, &mut driver) }?;
     let name = driver.name.split(|byte| *byte == 0).next().unwrap_or_default();
     Ok(String::from_utf8_lossy(name).into_owned())
@@ -109,7 +110,7 @@ fn driver(socket: &OwnedFd, name: &str) -> io::Result<String> {
 
 fn channels(socket: &OwnedFd, name: &str) -> io::Result<u32> {
     let mut channels = Channels { command: GET_CHANNELS, ..Channels::default() };
-    // SAFETY: this command fills in the structure that it names.
+    // SAFETY: the struct matches its command.
     unsafe { ethtool(socket, name, &mut channels) }?;
     Ok(channels.receive + channels.combined)
 }
@@ -125,8 +126,8 @@ fn megabits_per_s(socket: &OwnedFd, name: &str) -> io::Result<Option<u32>> {
         rest: [0; 8],
         masks: [0; 3 * 127],
     };
-    // SAFETY: this command fills in the structure that it names. Asked with no words it says (negated) how many its masks have; those
-    // are three masks of at most 127 words, for which there is room.
+    // SAFETY: the struct matches its command. With `mask_words` 0, the kernel returns the negated mask
+    // length. The struct has space for three masks of the maximum length, 127 words.
     unsafe { ethtool(socket, name, &mut settings) }?;
     settings.command = GET_LINK_SETTINGS;
     settings.mask_words = settings.mask_words.saturating_neg();
@@ -136,9 +137,10 @@ fn megabits_per_s(socket: &OwnedFd, name: &str) -> io::Result<Option<u32>> {
 }
 
 /// # Safety
-/// `request` must be the structure of the command that it begins with, and all that the kernel may write for it.
+/// `request` must be the struct for the command in its first field, and large enough for the kernel's
+/// response.
 unsafe fn ethtool<T>(socket: &OwnedFd, name: &str, request: &mut T) -> io::Result<()> {
-    // SAFETY: an `ifreq` is made of plain numbers.
+    // SAFETY: a zeroed `ifreq` is valid.
     let mut ifreq: libc::ifreq = unsafe { std::mem::zeroed() };
     if name.len() >= ifreq.ifr_name.len() {
         return Err(io::ErrorKind::InvalidInput.into());
@@ -147,7 +149,7 @@ unsafe fn ethtool<T>(socket: &OwnedFd, name: &str, request: &mut T) -> io::Resul
         *to = from as libc::c_char;
     }
     ifreq.ifr_ifru.ifru_data = (&raw mut *request).cast();
-    // SAFETY: the name ends in a zero, and `request` lives through the call; the caller vouches for its shape.
+    // SAFETY: the name is NUL-terminated, `request` outlives the call, and the caller guarantees its layout.
     let result = unsafe { libc::ioctl(socket.as_raw_fd(), libc::SIOCETHTOOL as _, &raw mut ifreq) };
     if result < 0 { Err(io::Error::last_os_error()) } else { Ok(()) }
 }

@@ -39,55 +39,55 @@ use super::ether::{FrameArrival, FrameCaps, FrameDeparture, FramePort, Mac};
 use crate::packet::limits;
 
 const ETHERNET_BYTES: usize = 14;
-/// The longest frame that a driver takes in one piece with a program attached: a page without headroom and the kernel's own record.
+/// Maximum size of a single-buffer frame: a page minus the headroom and the kernel's metadata.
 const ONE_PIECE_MAX_BYTES: usize = 3520;
-/// The longest frame that the kernel sends in pieces: 16 chunks (it has room for 17 pieces), and what an IP packet may be.
+/// Maximum size of a multi-buffer frame: 16 chunks. The kernel allows 17, and an IP packet needs no more.
 const FRAME_MAX_BYTES: usize = 16 * CHUNK_BYTES;
-/// The fewest chunks to receive into, of each queue.
+/// Minimum receive chunks of a queue.
 const RECEIVE_CHUNKS_MIN: u32 = 64;
-/// How long to wait for what a process that was killed has left behind: the kernel clears it away in the background.
+/// Time to wait for the program and sockets of a killed process, which the kernel releases asynchronously.
 const PATIENCE: Duration = Duration::from_secs(2);
 const RETRY_EVERY: Duration = Duration::from_millis(20);
 
 const _: () = assert!(ONE_PIECE_MAX_BYTES <= CHUNK_BYTES - HEADROOM_BYTES);
 
-/// How to make an [`Xdp`].
+/// Options of an [`Xdp`] port.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct XdpOptions {
     /// The interface's name.
     pub interface: String,
-    /// The address and port whose datagrams are taken from it: one of its own.
+    /// The local address and UDP port. The address must belong to the interface.
     pub local: SocketAddr,
-    /// The VLAN whose frames are meant; they must come with their tags (`ethtool -K … rxvlan off`).
+    /// The VLAN id. Tag stripping must be off (`ethtool -K … rxvlan off`).
     pub vlan: Option<u16>,
-    /// Chunks of 4 KiB to receive into, for each queue; a power of two from 64 to 65536. An interface with many queues gets fewer for each:
-    /// [`XDP_RECEIVE_BYTES`](limits::XDP_RECEIVE_BYTES) in all.
+    /// Receive chunks of 4 KiB for each queue: a power of two from 64 to 65536. Reduced if all queues
+    /// together would exceed [`XDP_RECEIVE_BYTES`](limits::XDP_RECEIVE_BYTES).
     pub receive_chunks: u32,
-    /// Frames that may be on their way out at once; likewise.
+    /// Maximum outgoing frames in flight: a power of two from 64 to 65536.
     pub send_frames: u32,
 }
 
 impl XdpOptions {
-    /// Room for a few thousand frames.
+    /// Returns the default options, with memory for a few thousand frames.
     pub fn new(interface: impl Into<String>, local: SocketAddr) -> Self {
         Self { interface: interface.into(), local, vlan: None, receive_chunks: 2048, send_frames: 512 }
     }
 }
 
-/// How an [`Xdp`] does its work, for the status page.
+/// The operating mode of an [`Xdp`] port, for the status page.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct XdpMode {
-    /// Whether the program runs behind the driver instead of in it.
+    /// Whether the program runs in generic instead of native mode.
     pub generic: bool,
-    /// Whether the device reads and writes our memory itself.
+    /// Whether the device accesses the UMEM directly.
     pub zero_copy: bool,
     /// Whether frames are longer than one page.
     pub fragments: bool,
-    /// Whether the memory lies in huge pages.
+    /// Whether the UMEM uses huge pages.
     pub huge_pages: bool,
-    /// How many queues it receives by.
+    /// Number of receive queues.
     pub queues: u32,
-    /// The longest frame, where the interface's MTU allows longer ones and the kernel does not.
+    /// The maximum frame size, if the kernel limits it to less than the MTU allows.
     pub shortened_to: Option<usize>,
 }
 
@@ -104,31 +104,31 @@ impl fmt::Display for XdpMode {
     }
 }
 
-/// Why there is no [`Xdp`].
+/// An error of [`Xdp::open`].
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum XdpError {
-    /// There is no such interface, or the kernel does not tell of it.
+    /// The interface does not exist or cannot be queried.
     #[error("network interface `{interface}`: {error}")]
     Interface {
-        /// Its name.
+        /// The interface name.
         interface: String,
-        /// What the system said.
+        /// The OS error.
         error: io::Error,
     },
-    /// It has no hardware address.
+    /// The interface has no MAC address.
     #[error("network interface `{interface}` is not an Ethernet interface: use the fabric `udp` on it")]
     NotEthernet {
-        /// Its name.
+        /// The interface name.
         interface: String,
     },
-    /// It is down.
+    /// The interface is down.
     #[error("network interface `{interface}` is down: `ip link set {interface} up`")]
     Down {
-        /// Its name.
+        /// The interface name.
         interface: String,
     },
-    /// A size is no power of two, or too large.
+    /// A size is out of range or not a power of two.
     #[error("{receive_chunks} chunks and {send_frames} frames: both must be powers of two from 64 to 65536")]
     Size {
         /// Chunks to receive into.
@@ -136,57 +136,57 @@ pub enum XdpError {
         /// Frames to send from.
         send_frames: u32,
     },
-    /// The process may not.
+    /// The process lacks a capability.
     #[error(
         "{call} is not permitted: AF_XDP needs CAP_NET_RAW, CAP_NET_ADMIN and CAP_BPF (CAP_SYS_ADMIN before Linux 5.8); \
          give them to velod, or run it as root"
     )]
     Privilege {
-        /// What was refused.
+        /// The operation that failed.
         call: &'static str,
     },
-    /// The memory may not be pinned.
+    /// The limit for locked memory is too low.
     #[error(
         "{bytes} bytes cannot be pinned: raise `ulimit -l` (LimitMEMLOCK= in systemd), or give CAP_IPC_LOCK"
     )]
     LockedMemory {
-        /// How many.
+        /// The required size.
         bytes: usize,
     },
-    /// There is no memory.
+    /// The UMEM cannot be allocated.
     #[error("no memory for frames ({bytes} bytes): {error}")]
     Memory {
-        /// How much.
+        /// The required size.
         bytes: usize,
-        /// What the system said.
+        /// The OS error.
         error: io::Error,
     },
-    /// Another program is there.
+    /// Another XDP program is attached.
     #[error(
         "network interface `{interface}` already has an XDP program ({program}): only one is allowed; stop the process that attached it, or run `ip link set {interface} xdp off`"
     )]
     Occupied {
-        /// Its name.
+        /// The interface name.
         interface: String,
-        /// The program's name and number, as far as they are told.
+        /// The program's name and id, if known.
         program: String,
     },
-    /// Another socket has the queue.
+    /// Another socket is bound to the queue.
     #[error(
         "queue {queue} of network interface `{interface}` already has an AF_XDP socket: stop the process that uses it"
     )]
     QueueInUse {
-        /// Its name.
+        /// The interface name.
         interface: String,
         /// The queue.
         queue: u32,
     },
-    /// The kernel cannot do it.
+    /// The kernel lacks a feature.
     #[error("this kernel refuses {call}: {error}; AF_XDP needs Linux 5.9 with CONFIG_XDP_SOCKETS")]
     Unsupported {
-        /// What was refused.
+        /// The operation that failed.
         call: &'static str,
-        /// What the system said.
+        /// The OS error.
         error: io::Error,
     },
 }
@@ -200,24 +200,24 @@ impl XdpError {
     }
 }
 
-/// All queues of an interface, as one port: whatever queue the device puts a flow on, it arrives here.
+/// A frame port that receives from all queues of an interface.
 pub struct Xdp {
-    // In this order: first no more frames are taken, then those who took them go.
+    // Drop order: detach the program before the sockets close.
     _link: Link,
     _map: SocketMap,
     queues: Vec<Queue>,
-    /// Of all sockets.
+    /// An epoll set of all sockets.
     ready: OwnedFd,
     caps: FrameCaps,
     mode: XdpMode,
-    /// Where the next burst begins.
+    /// The queue at which the next burst starts.
     next: usize,
     full: bool,
 }
 
 impl Xdp {
-    /// Takes what is for [`XdpOptions::local`] from the interface. Tries for two seconds at most to get what a process that was killed
-    /// is just leaving.
+    /// Starts receiving the traffic for [`XdpOptions::local`]. Retries for two seconds if the resources of a
+    /// killed process are still in use.
     ///
     /// # Errors
     /// [`XdpError`].
@@ -237,7 +237,7 @@ impl Xdp {
         let frame_max_bytes = (interface.mtu + ETHERNET_BYTES).min(FRAME_MAX_BYTES);
         if frame_max_bytes > ONE_PIECE_MAX_BYTES {
             match Self::open_for(options, &interface, mac, frame_max_bytes) {
-                // Sockets take frames in several pieces since Linux 6.6, programs since 5.18.
+                // Multi-buffer frames need Linux 6.6 for sockets, and 5.18 for programs.
                 Err(XdpError::Unsupported { .. }) => {}
                 opened => return opened,
             }
@@ -256,7 +256,7 @@ impl Xdp {
         let fragments = frame_max_bytes > ONE_PIECE_MAX_BYTES;
         let count = interface.queues.min(limits::XDP_QUEUES);
         let receive_chunks = receive_chunks.min(chunks_per_queue(count));
-        // Only the first sends.
+        // Only the first queue sends.
         let size = |queue| {
             let send_frames = if queue == 0 { send_frames } else { 1 };
             QueueSize { receive_chunks, send_frames, frame_max_bytes, fragments }
@@ -324,7 +324,7 @@ impl Xdp {
         of().map_err(|error| XdpError::Interface { interface: interface.to_owned(), error })
     }
 
-    /// How it does its work.
+    /// Returns the operating mode.
     pub fn mode(&self) -> XdpMode {
         self.mode
     }
@@ -350,7 +350,7 @@ impl FramePort for Xdp {
     }
 
     fn tx_burst(&mut self, fill: &mut dyn FnMut(&mut [u8]) -> Option<FrameDeparture>) -> io::Result<usize> {
-        // Always by the same one, which keeps them in order (see `open`).
+        // Sending through one queue keeps the frames in order.
         let queue = &mut self.queues[0];
         let before = queue.counters.tx_full;
         let frames = queue.send(fill)?;
@@ -361,7 +361,7 @@ impl FramePort for Xdp {
     fn arm(&mut self) -> io::Result<bool> {
         self.queues[0].flush()?;
         if self.full {
-            // What the device has sent comes back without a sign.
+            // Transmit completions cause no wake-up, so keep polling.
             self.full = !self.queues[0].has_room();
             return Ok(false);
         }
@@ -389,15 +389,15 @@ impl FramePort for Xdp {
     }
 }
 
-/// Chunks to receive into that each of `queues` may have.
+/// Returns the maximum number of receive chunks for each of `queues`.
 fn chunks_per_queue(queues: u32) -> u32 {
     let chunks = (limits::XDP_RECEIVE_BYTES / CHUNK_BYTES) as u32 / queues;
     // The next lower power of two.
     (1 << chunks.max(1).ilog2()).max(RECEIVE_CHUNKS_MIN)
 }
 
-/// Attaches the program in the driver of an interface whose MTU allows longer frames than the socket takes. A driver that gives frames in
-/// pieces takes a program there only if the program knows pieces. Frames in one piece still reach the socket, and the kernel gets its own.
+/// Attaches the program in native mode when the MTU exceeds the socket's frame size. Drivers then require a
+/// multi-buffer program. Single-buffer frames still reach the socket, and the kernel's traffic is unaffected.
 fn attach_for_longer(instructions: &[Instruction], interface: &Interface) -> Option<Link> {
     if interface.through_others {
         return None;
@@ -405,7 +405,7 @@ fn attach_for_longer(instructions: &[Instruction], interface: &Interface) -> Opt
     Link::attach(&Program::load(instructions, true).ok()?, interface.index, false).ok()
 }
 
-/// Attaches the program in the driver, or behind it where the driver cannot. Says which.
+/// Attaches the program in native mode, or else in generic mode. The flag is true for generic mode.
 fn attach(program: &Program, options: &XdpOptions, interface: &Interface) -> Result<(Link, bool), XdpError> {
     let began = Instant::now();
     loop {

@@ -1,33 +1,34 @@
-//! What AF_XDP is expected to do on an interface, judged by the kernel's release and the interface. Opens and changes nothing.
+//! Predicts the AF_XDP support of an interface from its properties and the kernel version, without opening a
+//! port.
 
 use super::interface::Interface;
 use super::queue::pinned_bytes;
 use super::{ETHERNET_BYTES, FRAME_MAX_BYTES, ONE_PIECE_MAX_BYTES, XdpError, XdpOptions, chunks_per_queue};
 use crate::packet::limits;
 
-/// The first Linux with what is used here: links of XDP programs.
+/// The first Linux version with BPF links for XDP.
 const FIRST_LINUX: (u32, u32) = (5, 9);
-/// The first Linux whose AF_XDP sockets take frames in several pieces.
+/// The first Linux version with multi-buffer AF_XDP sockets.
 const LONG_FRAMES_LINUX: (u32, u32) = (6, 6);
 
-/// What can be expected of an interface.
+/// The predicted AF_XDP support of an interface.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct XdpOutlook {
     /// The kernel's release.
     pub release: String,
     /// Whether the kernel is too old.
     pub too_old: bool,
-    /// The longest frame, where the interface's MTU allows longer ones and the kernel does not.
+    /// The maximum frame size, if the kernel limits it to less than the MTU allows.
     pub shortened_to: Option<usize>,
-    /// Whether the interface is a bond, or another that receives through others: then the kernel copies each frame.
+    /// Whether the interface receives through members, like a bond. The kernel then copies each frame.
     pub through_others: bool,
-    /// How many queues it receives by.
+    /// Number of receive queues.
     pub queues: u32,
-    /// The memory that is pinned for them.
+    /// The pinned memory of all queues.
     pub pinned_bytes: u64,
 }
 
-/// What can be expected of AF_XDP on the interface called `name`.
+/// Predicts the AF_XDP support of the interface called `name`.
 ///
 /// # Errors
 /// [`XdpError::Interface`].

@@ -14,7 +14,7 @@ pub(super) struct Instruction {
     immediate: i32,
 }
 
-/// What the program says of a frame: `enum xdp_action`.
+/// `XDP_PASS` of `enum xdp_action`.
 pub(super) const PASS: i32 = 2;
 
 const LOAD_BYTE: u8 = 0x71;
@@ -26,7 +26,7 @@ const MOVE_IMMEDIATE: u8 = 0xb7;
 const ADD_IMMEDIATE: u8 = 0x07;
 const AND_IMMEDIATE: u8 = 0x57;
 const JUMP_GREATER: u8 = 0x2d;
-/// Compares the low 32 bits, so that an immediate with its highest bit set is not taken for a negative number.
+/// A 32-bit comparison, which avoids sign extension of the immediate.
 const JUMP_NOT_EQUAL_32: u8 = 0x56;
 const CALL: u8 = 0x85;
 const EXIT: u8 = 0x95;
@@ -45,17 +45,18 @@ const VLAN_BYTES: i16 = 4;
 const UDP_BYTES: i16 = 8;
 const UDP_DESTINATION: i16 = 2;
 
-/// What is done with a frame that is ours.
+/// The action for a matching frame.
 #[derive(Debug, Clone, Copy)]
 pub(super) enum Verdict {
-    /// It goes to the socket that the map (a descriptor) has for its queue, or to the kernel where there is none.
+    /// Redirect to the queue's socket in the map with this descriptor. Without a socket, pass to the kernel.
     ToSocket { map: i32 },
-    /// The program returns this.
+    /// Return this value.
     #[cfg(test)]
     Return(i32),
 }
 
-/// A program being written. Register 6 keeps the context; 2 and 3 are the frame's beginning and end; 5 is what was loaded last.
+/// An assembler for the program. Register 6 holds the context, 2 and 3 the start and end of the frame, and 5
+/// the last loaded value.
 struct Writer {
     instructions: Vec<Instruction>,
     /// Jumps that lead to the end, where the frame is passed.
@@ -81,7 +82,7 @@ impl Writer {
         self.pass_if(JUMP_NOT_EQUAL_32, 5, 0, i32::from(wanted));
     }
 
-    /// Passes the frame unless the two bytes at `offset`, masked, are `wanted`. Both are numbers as the network writes them.
+    /// Passes the frame unless the big-endian 16-bit field at `offset`, masked, is `wanted`.
     fn want_half(&mut self, offset: i16, mask: u16, wanted: u16) {
         self.put(LOAD_HALF, 5, 2, offset, 0);
         if mask != 0xffff {
@@ -98,7 +99,7 @@ impl Writer {
     }
 }
 
-/// The program for datagrams to `local`, in frames with the tag of `vlan` if there is one.
+/// Returns the program that matches datagrams to `local`, with the tag `vlan` if given.
 pub(super) fn steer(local: SocketAddr, vlan: Option<u16>, verdict: Verdict) -> Vec<Instruction> {
     let link_bytes = ETHERNET_BYTES + if vlan.is_some() { VLAN_BYTES } else { 0 };
     let (kind, network_bytes) = if local.is_ipv4() { (0x0800, 20) } else { (0x86dd, 40) };
@@ -117,14 +118,14 @@ pub(super) fn steer(local: SocketAddr, vlan: Option<u16>, verdict: Verdict) -> V
     program.want_half(link_bytes - 2, 0xffff, kind);
     match local.ip() {
         IpAddr::V4(address) => {
-            // Options, fragments and other protocols are the kernel's.
+            // Packets with options, fragments and other protocols go to the kernel.
             program.want_byte(link_bytes, 0xff, 0x45);
             program.want_half(link_bytes + 6, 0x3fff, 0);
             program.want_byte(link_bytes + 9, 0xff, 17);
             program.want_bytes(link_bytes + 16, &address.octets());
         }
         IpAddr::V6(address) => {
-            // So are extensions.
+            // Packets with extension headers go to the kernel.
             program.want_byte(link_bytes, 0xf0, 0x60);
             program.want_byte(link_bytes + 6, 0xff, 17);
             program.want_bytes(link_bytes + 24, &address.octets());

@@ -15,10 +15,10 @@ use crate::packet::port::ether::{FrameArrival, FrameDeparture, Verdict};
 
 /// Frames in one burst.
 const BURST: u32 = 64;
-/// Calls in a row to have one burst sent: in copy mode the kernel takes at least 32 pieces in each.
+/// Maximum system calls to send one burst. In copy mode, the kernel takes at least 32 descriptors in each.
 const CALLS_PER_BURST: u32 = 8;
 
-/// How large a queue is.
+/// The dimensions of a queue.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct QueueSize {
     pub(super) receive_chunks: u32,
@@ -28,7 +28,7 @@ pub(super) struct QueueSize {
     pub(super) fragments: bool,
 }
 
-/// The memory that so many queues pin, of which only the first sends.
+/// Returns the pinned memory of `queues` queues, of which only the first sends.
 pub(super) fn pinned_bytes(
     queues: u32,
     receive_chunks: u32,
@@ -40,14 +40,13 @@ pub(super) fn pinned_bytes(
     (queues * u64::from(receive_chunks) + (queues - 1 + u64::from(send_frames)) * group) * CHUNK_BYTES as u64
 }
 
-/// The queue.
 pub(super) struct Queue {
     rings: Rings,
     socket: Socket,
     umem: Umem,
-    /// Groups that nothing is on its way from.
+    /// Unused transmit groups.
     free: Vec<u32>,
-    /// For each group how many pieces are on their way.
+    /// Number of descriptors in flight for each group.
     on_the_way: Box<[u32]>,
     frame_max_bytes: usize,
     joining: Joining,
@@ -94,7 +93,7 @@ impl Queue {
         self.umem.is_huge()
     }
 
-    /// Whether something has arrived.
+    /// Whether the receive ring has entries.
     pub(super) fn has_arrivals(&mut self) -> bool {
         self.rings.receive.look() > 0
     }
@@ -125,7 +124,7 @@ impl Queue {
                 Joined::Damaged => self.counters.rx_dropped += 1,
             }
             if let Some(chunk) = self.umem.receive_chunk_of(piece.address) {
-                // There is room for all chunks that there are (see `Socket::rings`).
+                // The fill ring can hold all chunks: see `Socket::rings`.
                 self.rings.fill.push(chunk);
             }
         }
@@ -170,7 +169,7 @@ impl Queue {
         Ok(frames as usize)
     }
 
-    /// Puts a frame into the ring for sending, in as many pieces as it has chunks.
+    /// Adds one descriptor for each chunk of a frame to the send ring, and returns their number.
     fn push(&mut self, start: u64, len: usize) -> u32 {
         let pieces = len.div_ceil(CHUNK_BYTES);
         for piece in 0..pieces {
@@ -184,7 +183,7 @@ impl Queue {
         pieces as u32
     }
 
-    /// Calls the kernel for what waits to be sent, where it wants to be called.
+    /// Wakes the kernel if it needs that to process the send ring.
     pub(super) fn flush(&mut self) -> io::Result<()> {
         let mut waiting = self.rings.send.waiting();
         for _ in 0..CALLS_PER_BURST {
@@ -202,7 +201,7 @@ impl Queue {
         Ok(())
     }
 
-    /// Takes back what has been sent.
+    /// Reclaims the groups whose transmission has completed.
     fn reap(&mut self) {
         let done = self.rings.completion.look();
         for i in 0..done {
@@ -222,7 +221,7 @@ impl Queue {
         }
     }
 
-    /// Whether there is room to send, now.
+    /// Whether a transmit group is free.
     pub(super) fn has_room(&mut self) -> bool {
         self.reap();
         !self.free.is_empty()
@@ -235,24 +234,21 @@ impl AsFd for Queue {
     }
 }
 
-/// Frames in several chunks are put together here, piece by piece as they come. Where its ring is full, a driver gives only the first pieces
-/// of a frame, and never the rest: nothing may wait for that.
+/// Reassembles multi-buffer frames incrementally. If the ring is full, a driver may deliver only the first
+/// buffers of a frame, so reception must never wait for the rest.
 struct Joining {
     bytes: Box<[u8]>,
-    /// How long the frame is so far that has begun.
+    /// Length of the partial frame, if there is one.
     len: Option<usize>,
-    /// Whether it is longer than a frame may be, or a piece of it lay nowhere.
+    /// Whether the frame is too long or had an invalid descriptor.
     damaged: bool,
 }
 
-/// What comes of a piece.
+/// The state of a frame after adding a buffer.
 #[derive(Debug, PartialEq, Eq)]
 enum Joined<'a> {
-    /// The frame goes on.
     Begun,
-    /// It is whole.
     Whole(&'a mut [u8]),
-    /// It was no frame.
     Damaged,
 }
 
@@ -265,7 +261,7 @@ impl Joining {
         self.len.is_some()
     }
 
-    /// Takes the next piece in.
+    /// Adds the next buffer. `None` stands for an invalid descriptor.
     fn add(&mut self, piece: Option<&[u8]>, goes_on: bool) -> Joined<'_> {
         let start = self.len.unwrap_or(0);
         let space = piece.and_then(|piece| Some((piece, self.bytes.get_mut(start..start + piece.len())?)));
@@ -308,7 +304,7 @@ mod tests {
     fn a_frame_without_its_end_costs_the_next_one_and_no_more() {
         let mut joining = Joining::new(10);
         assert_eq!(joining.add(Some(&[1; 4]), true), Joined::Begun);
-        // Its rest was never given.
+        // The rest of the first frame never arrives.
         assert_eq!(joining.add(Some(&[2; 4]), true), Joined::Begun);
         assert_eq!(joining.add(Some(&[2; 4]), false), Joined::Damaged);
         assert_eq!(joining.add(Some(&[3; 4]), true), Joined::Begun);

@@ -17,18 +17,17 @@ use rustix::net::xdp::{XdpRingFlags, XdpRingOffset};
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 #[repr(C)]
 pub(super) struct Descriptor {
-    /// Where the frame lies in the UMEM.
+    /// Offset within the UMEM.
     pub(super) address: u64,
-    /// Its length.
     pub(super) len: u32,
     /// [`CONTINUED`] or nothing.
     pub(super) options: u32,
 }
 
-/// Option of a [`Descriptor`]: the frame goes on in the next one.
+/// `XDP_PKT_CONTD`: the frame continues in the next [`Descriptor`].
 pub(super) const CONTINUED: u32 = 1;
 
-/// What may lie in a ring: plain numbers, of which any bit pattern is one.
+/// A ring entry. Every bit pattern must be valid.
 pub(super) trait Entry: Copy {}
 impl Entry for u64 {}
 impl Entry for Descriptor {}
@@ -61,8 +60,8 @@ impl<T: Entry> Ring<T> {
             mm::mmap(ptr::null_mut(), bytes, access, flags, socket, page)?
         };
         let ring = NonNull::new(base.cast::<u8>()).ok_or(io::ErrorKind::OutOfMemory)?;
-        // SAFETY: the kernel gave these offsets for this ring; all lie in front of `desc`, which is where the entries begin that
-        // `bytes` counts, and all are aligned for what is there.
+        // SAFETY: the kernel returned these offsets for this ring. They are aligned and not beyond `desc`, so
+        // they are within the mapping.
         let (producer, consumer, flags, first) = unsafe {
             (
                 ring.add(at.producer as usize).cast(),
@@ -103,13 +102,13 @@ impl<T> Drop for Ring<T> {
     }
 }
 
-/// A ring that we put entries into: for filling, for sending.
+/// A ring with this process as the producer: the fill ring or the send ring.
 pub(super) struct Producing<T> {
     ring: Ring<T>,
-    /// Where the next entry goes; the kernel has been told of those before `told`.
+    /// Index of the next entry. The kernel sees the entries before `submitted`.
     next: u32,
     told: u32,
-    /// What the kernel is known to have taken.
+    /// The cached consumer index.
     taken: u32,
 }
 
@@ -136,19 +135,19 @@ impl<T: Entry> Producing<T> {
         size - self.next.wrapping_sub(self.taken) >= count
     }
 
-    /// Puts an entry in. The kernel sees it after [`submit`](Self::submit).
+    /// Adds an entry. The kernel sees it after [`submit`](Self::submit).
     ///
     /// # Panics
-    /// If there is no room.
+    /// If the ring is full.
     pub(super) fn push(&mut self, entry: T) {
         assert!(self.has_room(1), "a ring is asked for room first");
-        // SAFETY: the entry lies in the ring, and the kernel does not look at it: it has taken what was there and has not been told
-        // of anything from `next` on.
+        // SAFETY: the entry is within the ring. The kernel has consumed its old value, and does not access it
+        // before the next `submit`.
         unsafe { self.ring.entry(self.next).write(entry) };
         self.next = self.next.wrapping_add(1);
     }
 
-    /// Shows the kernel what was pushed. Returns whether that was anything.
+    /// Publishes the pushed entries to the kernel. Returns whether there were any.
     pub(super) fn submit(&mut self) -> bool {
         let any = self.next != self.told;
         if any {
@@ -158,23 +157,23 @@ impl<T: Entry> Producing<T> {
         any
     }
 
-    /// Entries that the kernel has been told of and has not taken.
+    /// Returns the number of submitted entries that the kernel has not consumed.
     pub(super) fn waiting(&mut self) -> u32 {
         self.taken = self.ring.consumer().load(Ordering::Acquire);
         self.told.wrapping_sub(self.taken)
     }
 
-    /// Whether the kernel takes nothing until it is called.
+    /// Whether the kernel needs a system call to process the ring.
     pub(super) fn needs_wakeup(&self) -> bool {
         self.ring.needs_wakeup()
     }
 }
 
-/// A ring that the kernel puts entries into: of what has arrived, of what has been sent.
+/// A ring with this process as the consumer: the receive ring or the completion ring.
 pub(super) struct Consuming<T> {
     ring: Ring<T>,
     next: u32,
-    /// What the kernel is known to have put in.
+    /// The cached producer index.
     known: u32,
 }
 
@@ -191,7 +190,7 @@ impl<T: Entry> Consuming<T> {
         Ok(Self { ring, next, known })
     }
 
-    /// How many entries there are to take.
+    /// Returns the number of available entries. Reloads the producer index only if none are known.
     pub(super) fn available(&mut self) -> u32 {
         if self.known == self.next {
             self.known = self.ring.producer().load(Ordering::Acquire);
@@ -199,23 +198,23 @@ impl<T: Entry> Consuming<T> {
         self.known.wrapping_sub(self.next)
     }
 
-    /// How many entries there are to take, those that came since the last look among them.
+    /// Reloads the producer index and returns the number of available entries.
     pub(super) fn look(&mut self) -> u32 {
         self.known = self.ring.producer().load(Ordering::Acquire);
         self.known.wrapping_sub(self.next)
     }
 
-    /// The entry `ahead` of the next one.
+    /// Returns the available entry at offset `ahead`.
     ///
     /// # Panics
-    /// If there are not so many.
+    /// If that entry is not available.
     pub(super) fn peek(&self, ahead: u32) -> T {
         assert!(ahead < self.known.wrapping_sub(self.next), "a ring is asked what it has first");
         // SAFETY: the entry lies in the ring, the kernel has released it to us, and it writes there only after we give it back.
         unsafe { self.ring.entry(self.next.wrapping_add(ahead)).read() }
     }
 
-    /// Gives the first `count` entries back.
+    /// Releases the first `count` entries to the kernel.
     pub(super) fn release(&mut self, count: u32) {
         assert!(count <= self.known.wrapping_sub(self.next), "only what was there is given back");
         self.next = self.next.wrapping_add(count);

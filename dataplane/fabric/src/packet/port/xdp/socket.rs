@@ -18,10 +18,11 @@ use rustix::net::{AddressFamily, RecvFlags, SendFlags, SocketFlags, SocketType};
 
 use super::ring::{Consuming, Descriptor, Producing};
 
-/// In copy mode what is on its way counts against the socket's buffer, which by default holds three of the largest frames.
+/// In copy mode, frames in flight count against the send buffer, whose default holds only three of the
+/// largest frames.
 const SEND_BUFFER_BYTES: usize = 16 << 20;
 
-/// The rings of a socket. Those for sending only where it sends.
+/// The four rings of a socket.
 pub(super) struct Rings {
     pub(super) fill: Producing<u64>,
     pub(super) completion: Consuming<u64>,
@@ -29,22 +30,22 @@ pub(super) struct Rings {
     pub(super) send: Producing<Descriptor>,
 }
 
-/// The socket.
 pub(super) struct Socket(OwnedFd);
 
 impl Socket {
     pub(super) fn new() -> io::Result<Self> {
         let socket =
             rustix::net::socket_with(AddressFamily::XDP, SocketType::RAW, SocketFlags::CLOEXEC, None)?;
-        // Without it (CAP_NET_ADMIN is missing) the largest frames go more slowly.
+        // This needs CAP_NET_ADMIN. Without it, large frames are only slower.
         let _ = set_socket_send_buffer_size_force(&socket, SEND_BUFFER_BYTES);
         Ok(Self(socket))
     }
 
-    /// Makes the rings: for `receive` chunks to receive into, and `send` pieces to send; powers of two. The memory is registered.
+    /// Creates the rings. Both sizes must be powers of two, and the UMEM must be registered.
     ///
-    /// The kernel shows what it has received before it shows that it has taken the chunks for it from the ring for filling
-    /// (`xsk_flush`). That ring is twice as long, so that a chunk which comes back in between finds room.
+    /// The kernel publishes received frames before it advances the consumer index of the fill ring
+    /// (`xsk_flush`). The fill ring has twice the size, so that a chunk that is recycled in between still
+    /// fits.
     pub(super) fn rings(&self, receive: u32, send: u32) -> io::Result<Rings> {
         set_xdp_umem_fill_ring_size(&self.0, 2 * receive)?;
         set_xdp_umem_completion_ring_size(&self.0, send)?;
@@ -60,7 +61,7 @@ impl Socket {
         })
     }
 
-    /// Binds it to a queue: without copies where the driver can, else with them.
+    /// Binds the socket to a queue, in zero-copy mode if the driver supports it.
     pub(super) fn bind(&self, interface: u32, queue: u32, fragments: bool) -> io::Result<()> {
         let mut flags = SocketAddrXdpFlags::XDP_USE_NEED_WAKEUP;
         if fragments {
@@ -74,12 +75,11 @@ impl Socket {
         }
     }
 
-    /// Whether the device reads and writes the memory itself.
     pub(super) fn is_zero_copy(&self) -> io::Result<bool> {
         Ok(xdp_options(&self.0)?.contains(XdpOptionsFlags::XDP_OPTIONS_ZEROCOPY))
     }
 
-    /// Frames that the kernel threw away for want of room.
+    /// Returns the number of frames that the kernel dropped for lack of buffers.
     pub(super) fn dropped(&self) -> u64 {
         xdp_statistics(&self.0).map_or(0, |statistics| {
             statistics.rx_dropped
@@ -88,7 +88,7 @@ impl Socket {
         })
     }
 
-    /// Has the kernel take what is to be filled.
+    /// Makes the kernel process the fill ring.
     pub(super) fn wake_receiver(&self) -> io::Result<()> {
         let received = rustix::net::recv(&self.0, &mut [0u8; 0][..], RecvFlags::DONTWAIT).map(|_| ());
         answered(or_poll(received, || {
@@ -97,7 +97,7 @@ impl Socket {
         }))
     }
 
-    /// Has the kernel send what is to be sent, or a part of it.
+    /// Makes the kernel process the send ring, or a part of it.
     pub(super) fn wake_sender(&self) -> io::Result<()> {
         answered(rustix::net::send(&self.0, &[], SendFlags::DONTWAIT).map(|_| ()))
     }
@@ -109,7 +109,7 @@ impl AsFd for Socket {
     }
 }
 
-/// Polls where the kernel cannot receive: these sockets have no recv(2) before Linux 5.11. There, poll(2) wakes the driver.
+/// Falls back to poll(2) to wake the driver, because AF_XDP has no recv(2) before Linux 5.11.
 fn or_poll(
     received: rustix::io::Result<()>,
     poll: impl FnOnce() -> rustix::io::Result<()>,
@@ -117,7 +117,7 @@ fn or_poll(
     if received == Err(Errno::OPNOTSUPP) { poll() } else { received }
 }
 
-/// That the kernel has done only a part, or that the interface is down for now, is no error: what waits in the ring goes out later.
+/// Ignores transient errors, such as partial progress or a link that is down. The ring is processed later.
 fn answered(result: rustix::io::Result<()>) -> io::Result<()> {
     match result {
         Ok(()) | Err(Errno::AGAIN | Errno::BUSY | Errno::NOBUFS | Errno::NETDOWN | Errno::INTR) => Ok(()),
@@ -140,7 +140,7 @@ mod tests {
             assert!(result.is_ok());
             polled
         };
-        // What `sock_no_recvmsg` answers, which these sockets had before Linux 5.11.
+        // The error of `sock_no_recvmsg`, which these sockets used before Linux 5.11.
         assert!(polled(Err(Errno::OPNOTSUPP)));
         assert!(!polled(Ok(())) && !polled(Err(Errno::AGAIN)));
         assert!(answered(or_poll(Err(Errno::BADF), || Ok(()))).is_err());

@@ -1,4 +1,4 @@
-//! The program, run by the kernel on frames that nobody sent, against the same decision written plainly.
+//! Runs the XDP program on synthetic frames in the kernel, and compares it with a filter in Rust.
 
 use std::io::Write as _;
 use std::net::{IpAddr, SocketAddr};
@@ -8,7 +8,7 @@ use proptest::prelude::*;
 use super::bpf::Program;
 use super::program::{PASS, Verdict, steer};
 
-/// What the program under test says of a frame that it takes.
+/// The action that the test program returns for a matching frame.
 const TAKEN: i32 = 1;
 
 fn load(local: SocketAddr, vlan: Option<u16>, fragments: bool) -> Option<Program> {
@@ -82,7 +82,7 @@ fn frame(local: SocketAddr, vlan: Option<u16>, payload: usize) -> Vec<u8> {
 }
 
 fn locals() -> [SocketAddr; 2] {
-    // Octets and ports with their highest bits set: no number is taken for a negative one.
+    // The high bits are set, to detect sign extension.
     ["203.0.113.255:65534".parse().unwrap(), "[fd00:8000::ffff:fffe]:4000".parse().unwrap()]
 }
 

@@ -12,12 +12,12 @@ use rustix::net::xdp::{XdpUmemReg, XdpUmemRegFlags};
 
 use crate::pool::{Mapping, PoolOptions};
 
-/// Size of a chunk: a page, the largest that the kernel takes.
+/// Size of a chunk: one page, which is the kernel's maximum.
 pub(super) const CHUNK_BYTES: usize = 4096;
-/// What the kernel leaves free in front of a frame that arrives (`XDP_PACKET_HEADROOM`).
+/// Space that the kernel reserves before a received frame (`XDP_PACKET_HEADROOM`).
 pub(super) const HEADROOM_BYTES: usize = 256;
 
-/// The memory, and how it is divided.
+/// The UMEM and its layout.
 pub(super) struct Umem {
     memory: Mapping,
     huge: bool,
@@ -38,7 +38,7 @@ impl Umem {
         Ok(Self { memory, huge, receive_chunks, groups, chunks_per_group })
     }
 
-    /// Tells the kernel, which pins it.
+    /// Registers the memory with the kernel, which pins it.
     pub(super) fn register(&self, socket: BorrowedFd<'_>) -> io::Result<()> {
         let registration = XdpUmemReg {
             addr: self.memory.start().as_ptr().addr() as u64,
@@ -48,7 +48,7 @@ impl Umem {
             flags: XdpUmemRegFlags::empty(),
             tx_metadata_len: 0,
         };
-        // The kernel writes into it behind the compiler's back from here on.
+        // From now on the kernel writes to the memory, which the compiler cannot see.
         self.memory.start().as_ptr().expose_provenance();
         Ok(set_xdp_umem_reg(socket, registration)?)
     }
@@ -65,12 +65,12 @@ impl Umem {
         self.receive_chunks + self.groups * self.chunks_per_group
     }
 
-    /// The addresses of the chunks to receive into.
+    /// Returns the addresses of all receive chunks.
     pub(super) fn receive_chunks(&self) -> impl Iterator<Item = u64> + use<> {
         (0..self.receive_chunks).map(|chunk| u64::from(chunk) * CHUNK_BYTES as u64)
     }
 
-    /// The chunk to receive into that `address` lies in.
+    /// Returns the start of the receive chunk that contains `address`.
     pub(super) fn receive_chunk_of(&self, address: u64) -> Option<u64> {
         let chunk = address - address % CHUNK_BYTES as u64;
         (chunk < u64::from(self.receive_chunks) * CHUNK_BYTES as u64).then_some(chunk)
@@ -80,29 +80,29 @@ impl Umem {
         self.chunks_per_group
     }
 
-    /// Where the group begins.
+    /// Returns the start of a transmit group.
     pub(super) fn group_address(&self, group: u32) -> u64 {
         (u64::from(self.receive_chunks) + u64::from(group) * u64::from(self.chunks_per_group))
             * CHUNK_BYTES as u64
     }
 
-    /// The group that `address` lies in.
+    /// Returns the transmit group that contains `address`.
     pub(super) fn group_of(&self, address: u64) -> Option<u32> {
         let chunk = (address / CHUNK_BYTES as u64).checked_sub(u64::from(self.receive_chunks))?;
         let group = u32::try_from(chunk / u64::from(self.chunks_per_group)).ok()?;
         (group < self.groups).then_some(group)
     }
 
-    /// `len` bytes from `address` on, if that many are there. Only for what the kernel has handed over and not got back.
+    /// Returns `len` bytes at `address`, if they are in bounds. The kernel must not own these chunks.
     pub(super) fn bytes_mut(&mut self, address: u64, len: usize) -> Option<&mut [u8]> {
         let at = usize::try_from(address).ok()?;
         if at.checked_add(len)? > self.bytes() {
             return None;
         }
-        // SAFETY: the range lies in the mapping, which is initialised (the kernel maps zeros) and lives as long as `self`; `&mut self`
-        // makes it the only reference. The kernel writes only into chunks that are in the ring for filling, and reads only what is in
-        // the ring for sending: neither is asked for here (see `Queue`). Were the kernel to write all the same, there would be
-        // other bytes in the slice, which are a stranger's in any case.
+        // SAFETY: the range is within the zero-initialised mapping, which lives as long as `self`, and
+        // `&mut self` makes the borrow exclusive. The kernel only accesses chunks from the fill and send
+        // rings, which `Queue` never requests here. A stray write by the kernel would only change bytes that
+        // are untrusted anyway.
         Some(unsafe { slice::from_raw_parts_mut(self.memory.start().as_ptr().add(at), len) })
     }
 }

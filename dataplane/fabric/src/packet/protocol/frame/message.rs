@@ -34,42 +34,42 @@ pub const MESSAGE_MAX_BYTES: usize = size_of::<ReadBytes>();
 /// | 8 READY | 8 | 1 zero, 2..4 slot, 4..8 read |
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Message {
-    /// The reader wants a range; it comes as it grants credit.
+    /// Requests a range. Data flows once the reader grants credit.
     Read(ReadRequest),
     /// The reader grants segments of a read.
     Credit(Credit),
-    /// The reader has all of a read, or wants no more of it.
+    /// The reader has completed or cancelled a read.
     End {
         /// The slot.
         slot: u16,
         /// The number of the read in it.
         read: u32,
     },
-    /// The supplier does not serve a read.
+    /// The sender refuses a read.
     Refuse {
         /// The slot.
         slot: u16,
         /// The number of the read in it.
         read: u32,
-        /// Why.
+        /// The reason.
         why: Refusal,
     },
-    /// The sender closes the path.
+    /// The path is being closed.
     Close {
-        /// Why.
+        /// The reason.
         why: CloseReason,
     },
-    /// Is to be answered by a PONG with the same stamp.
+    /// Requests a PONG with the same timestamp.
     Ping {
-        /// Of the sender's clock.
+        /// A timestamp of the local clock.
         stamp: u32,
     },
-    /// The answer to a PING.
+    /// The response to a PING.
     Pong {
-        /// That of the PING.
+        /// The timestamp of the PING.
         stamp: u32,
     },
-    /// The supplier has the bytes of a read, and nothing that it may send of it.
+    /// The sender has loaded the data of a read and waits for credit.
     Ready {
         /// The slot.
         slot: u16,
@@ -78,54 +78,54 @@ pub enum Message {
     },
 }
 
-/// What a reader wants.
+/// The fields of a READ message.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct ReadRequest {
     /// Below [`READS_PER_PATH`].
     pub slot: u16,
     /// The number of the read in its slot.
     pub read: u32,
-    /// Which blob.
+    /// The blob.
     pub blob: BlobId,
     /// Content or outboard.
     pub what: What,
-    /// Where the range begins.
+    /// Start of the range.
     pub offset_bytes: u64,
-    /// How long it is: 1 to [`BUFFER_BYTES`].
+    /// Length of the range: 1 to [`BUFFER_BYTES`].
     pub len: u32,
     /// The payload of every DATA frame but the last: [`SEGMENT_MIN_BYTES`] to [`SEGMENT_MAX_BYTES`].
     pub segment_bytes: u16,
-    /// Whether plain DATA frames may leave the payload's checksum out.
+    /// Whether plain DATA frames may omit the payload checksum.
     pub unsummed: bool,
 }
 
-/// Segments that the supplier may send, in this order.
+/// A grant of segments, which the sender transmits in order.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Credit {
     /// The slot.
     pub slot: u16,
     /// The number of the read in it.
     pub read: u32,
-    /// The number of this grant: DATA name it.
+    /// The sequence number of the grant, which DATA frames echo.
     pub number: u32,
-    /// The reader's clock, in microseconds: DATA echo it.
+    /// The reader's clock in microseconds, which DATA frames echo.
     pub stamp: u32,
     /// Bit i of the mask means segment first + i.
     pub first: u16,
-    /// Which; not empty, and no bit beyond [`SEGMENTS_PER_READ`].
+    /// The granted segments. Not empty, and not beyond [`SEGMENTS_PER_READ`].
     pub mask: u64,
 }
 
-/// Why a path is closed.
+/// The reason in a CLOSE message.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub enum CloseReason {
-    /// It is not needed any more.
+    /// The path is no longer needed.
     Done,
     /// The receiver of this message stalled.
     Stalled,
     /// The receiver of this message broke the protocol.
     Protocol,
-    /// The sender of this message cannot read what it promised.
+    /// The sender of this message cannot read the content that it serves.
     Source,
 }
 
@@ -158,7 +158,7 @@ struct CreditBytes {
     mask: U64,
 }
 
-/// All others.
+/// The layout of all 8-byte messages.
 #[derive(FromBytes, IntoBytes, KnownLayout, Immutable, Unaligned)]
 #[repr(C)]
 struct ShortBytes {
@@ -169,7 +169,7 @@ struct ShortBytes {
 }
 
 impl Message {
-    /// How many bytes it is long.
+    /// Returns the encoded length.
     pub fn len_bytes(&self) -> usize {
         match self {
             Self::Read(_) => size_of::<ReadBytes>(),
@@ -178,7 +178,7 @@ impl Message {
         }
     }
 
-    /// The message that `bytes` begin with, and how long it is.
+    /// Decodes the message at the start of `bytes`, and returns it with its length.
     fn decode(bytes: &[u8]) -> Result<(Self, usize), ProtocolError> {
         let kind = *bytes.first().ok_or(ProtocolError::Field { frame: "control", field: "length" })?;
         match kind {
@@ -189,7 +189,7 @@ impl Message {
         }
     }
 
-    /// Writes it to the beginning of `to`, which is as long as it.
+    /// Encodes the message into `to`, which must have exactly its length.
     fn encode(&self, to: &mut [u8]) {
         let short = |kind, detail, slot: u16, word: u32| ShortBytes {
             kind,
@@ -336,12 +336,12 @@ impl ShortBytes {
     }
 }
 
-/// The messages of a CONTROL frame, all of them checked.
+/// The validated messages of a CONTROL frame.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Messages<'a>(&'a [u8]);
 
 impl<'a> Messages<'a> {
-    /// Checks every message of a body, which has at least one.
+    /// Validates a body, which must have at least one message.
     ///
     /// # Errors
     /// [`ProtocolError::Kind`] or [`ProtocolError::Field`].
@@ -367,7 +367,7 @@ impl Iterator for Messages<'_> {
     }
 }
 
-/// Where the messages of a CONTROL frame are written.
+/// A writer for the messages of a CONTROL frame.
 #[derive(Debug)]
 pub struct Body<'a> {
     space: &'a mut [u8],
@@ -380,7 +380,7 @@ impl<'a> Body<'a> {
         Self { space, len: 0 }
     }
 
-    /// Adds a message; false where it does not fit. It is not checked: a peer that makes a bad one is cut off.
+    /// Appends a message without validating it. Returns false if it does not fit.
     #[must_use]
     pub fn push(&mut self, message: &Message) -> bool {
         let len = message.len_bytes();
@@ -390,7 +390,7 @@ impl<'a> Body<'a> {
         true
     }
 
-    /// How many bytes there are so far.
+    /// Returns the number of bytes written.
     pub fn len(&self) -> usize {
         self.len
     }
@@ -400,7 +400,7 @@ impl<'a> Body<'a> {
         self.len == 0
     }
 
-    /// How many more bytes fit.
+    /// Returns the number of free bytes.
     pub fn room(&self) -> usize {
         self.space.len() - self.len
     }

@@ -1,5 +1,6 @@
-//! The frames of the packet fabric, version 1, byte by byte. One datagram is one frame; all numbers are little-endian; what is called zero
-//! must be zero. [`super::seal`] writes and opens them: here is only what stands where.
+//! The wire format of the packet fabric, version 1. One datagram is one frame. All numbers are little-endian,
+//! and fields called `zero` must be 0. This module defines the layouts, and [`super::seal`] protects the
+//! frames.
 //!
 //! Every frame begins with the same header, in the clear and authenticated:
 //!
@@ -11,27 +12,28 @@
 //! | 4..8 | path | the number that the **receiver** gave to the path |
 //! | 8..16 | number | of this packet on this path in this direction: from 1, never used twice |
 //!
-//! DATA: a part of what a read asked for.
+//! DATA carries one segment of a read:
 //!
 //! | bytes | field | |
 //! |---|---|---|
 //! | 16..18 | slot | of the read, 0 to 63 |
-//! | 18..20 | segment | its place: the payload begins at segment × segment_bytes of the read |
+//! | 18..20 | segment | index: the payload begins at segment × segment_bytes of the read |
 //! | 20..24 | read | number of the read in its slot |
-//! | 24..28 | len | of all that this read brings: what it asked for, less where the source ends earlier |
+//! | 24..28 | len | total length of the response, at most the requested length |
 //! | 28..32 | credit | number of the CREDIT that granted it |
 //! | 32..36 | echo | stamp of that CREDIT |
 //! | 36..40 | held | microseconds from that CREDIT's arrival to this frame's departure, at most `u32::MAX` |
 //! | sealed: 40.. | payload | encrypted, at least one byte; bytes 0..40 are its associated data |
 //! | last 16 | tag | |
 //! | plain: 40..48 | token | secret of the path and direction |
-//! | 48..52 | payload_crc | CRC32C of the payload; 0 where the READ lets it be left out, and it is |
+//! | 48..52 | payload_crc | CRC32C of the payload; 0 if omitted, which the READ must allow |
 //! | 52..56 | header_crc | CRC32C of bytes 0..52 |
 //! | 56.. | payload | at least one byte |
 //!
-//! CONTROL: 16.. messages back to back (their layouts: [`Message`]), at least one. PROBE and PROBED: 16..24 a nonce, then zeroes up to
-//! the size that is probed. All three end with 16 bytes: the tag of the AEAD over them (bytes 0..16 are its associated data) where
-//! sealed, otherwise the first 16 bytes of the keyed BLAKE3 hash of everything before.
+//! CONTROL has one or more [`Message`]s from byte 16. PROBE and PROBED have a nonce in bytes 16..24, followed
+//! by zeros up to the probed size. All three end with 16 bytes of authentication. For sealed frames this is
+//! the AEAD tag, with bytes 0..16 as associated data. For plain frames it is the truncated keyed BLAKE3 hash
+//! of all preceding bytes.
 
 mod message;
 
@@ -50,11 +52,11 @@ pub use message::{Body, CloseReason, Credit, MESSAGE_MAX_BYTES, Message, Message
 pub const VERSION: u8 = 1;
 /// The header that every frame begins with.
 pub const HEADER_BYTES: usize = size_of::<HeaderBytes>();
-/// The header and the fields of a DATA frame, up to where sealed and plain ones differ.
+/// Length of the prefix that sealed and plain DATA frames share.
 pub const DATA_HEADER_BYTES: usize = HEADER_BYTES + size_of::<DataBytes>();
-/// A tag of an AEAD, or a MAC.
+/// Length of an AEAD tag or a MAC.
 pub const TAG_BYTES: usize = 16;
-/// What a plain DATA frame has between its fields and its payload.
+/// Length of the token and checksums of a plain DATA frame.
 pub(super) const PLAIN_BYTES: usize = size_of::<PlainBytes>();
 /// The smallest PROBE.
 pub const PROBE_MIN_BYTES: usize = CONTROL_OVERHEAD_BYTES + size_of::<U64>();
@@ -66,7 +68,7 @@ const _: () = assert!(CONTROL_OVERHEAD_BYTES == HEADER_BYTES + TAG_BYTES);
 const PHASE: u8 = 1;
 const SEALED: u8 = 2;
 
-/// Why a datagram is thrown away without a trace but a counter: nobody who holds the keys of the path sent it, or sent it like this.
+/// The reason for dropping a datagram that cannot be attributed to the peer. It is only counted.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, thiserror::Error)]
 #[non_exhaustive]
 pub enum Reject {
@@ -79,19 +81,19 @@ pub enum Reject {
     /// No such kind.
     #[error("no such kind")]
     Kind,
-    /// A bit that must be zero, or one that does not fit the path.
+    /// A reserved bit is set, or a flag does not match the path.
     #[error("a flag that must not be set, or is not")]
     Flags,
-    /// A packet number of 0, or one of a key that is gone or far away.
+    /// The packet number is 0, or its key is not available.
     #[error("a packet number out of range")]
     Number,
     /// The number of another path.
     #[error("the number of another path")]
     Path,
-    /// Not made by who holds the keys, or damaged on its way.
+    /// Authentication failed.
     #[error("forged or damaged")]
     Forged,
-    /// It came before, or so long after its time that nobody can tell.
+    /// The packet is a duplicate, or older than the replay window.
     #[error("replayed or too old")]
     Replayed,
 }
@@ -99,13 +101,13 @@ pub enum Reject {
 /// The kind of a frame.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub enum Kind {
-    /// A part of what a read asked for.
+    /// One segment of a read.
     Data = 1,
     /// Messages.
     Control = 2,
-    /// Asks whether a datagram of this size comes through.
+    /// Tests whether the path carries a datagram of this size.
     Probe = 3,
-    /// It does.
+    /// The response to a probe.
     Probed = 4,
 }
 
@@ -122,11 +124,11 @@ struct HeaderBytes {
 /// The header of a frame.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Header {
-    /// What follows.
+    /// The kind of the frame.
     pub kind: Kind,
     /// Parity of the key's generation.
     pub phase: bool,
-    /// Whether what follows is encrypted.
+    /// Whether the body is encrypted.
     pub sealed: bool,
     /// The receiver's number of the path.
     pub path: u32,
@@ -135,7 +137,8 @@ pub struct Header {
 }
 
 impl Header {
-    /// Reads the header of a datagram, and checks it and the datagram's length. Nothing is authenticated yet: good for finding the path.
+    /// Parses the header and checks the datagram's length. The result is unauthenticated, and only serves to
+    /// find the path.
     ///
     /// # Errors
     /// A [`Reject`].
@@ -174,7 +177,7 @@ impl Header {
         })
     }
 
-    /// Writes it to the beginning of `space`, which is long enough.
+    /// Encodes the header at the start of `space`, which must be long enough.
     pub(super) fn emit(&self, space: &mut [u8]) {
         let flags = if self.phase { PHASE } else { 0 } | if self.sealed { SEALED } else { 0 };
         let bytes = HeaderBytes {
@@ -205,17 +208,17 @@ struct DataBytes {
 pub struct Data {
     /// The slot of the read: below [`READS_PER_PATH`].
     pub slot: u16,
-    /// Which part: below [`SEGMENTS_PER_READ`].
+    /// The index of the segment: below [`SEGMENTS_PER_READ`].
     pub segment: u16,
     /// The number of the read in its slot.
     pub read: u32,
-    /// How many bytes the read brings in all: 1 to [`BUFFER_BYTES`].
+    /// Total length of the response: 1 to [`BUFFER_BYTES`].
     pub len: u32,
     /// The number of the CREDIT that granted it.
     pub credit: u32,
     /// The stamp of that CREDIT.
     pub echo: u32,
-    /// Microseconds from that CREDIT's arrival to this frame's departure; `u32::MAX` for that and more.
+    /// Microseconds from receiving that CREDIT to sending this frame, saturating.
     pub held: u32,
 }
 
@@ -265,7 +268,7 @@ impl Data {
     }
 }
 
-/// What protects a plain DATA frame.
+/// The token and checksums of a plain DATA frame.
 #[derive(Clone, Copy, FromBytes, IntoBytes, KnownLayout, Immutable, Unaligned)]
 #[repr(C)]
 pub(super) struct PlainBytes {
@@ -274,5 +277,5 @@ pub(super) struct PlainBytes {
     pub header_crc: U32,
 }
 
-/// What [`PlainBytes::header_crc`] is over.
+/// Number of bytes that [`PlainBytes::header_crc`] covers.
 pub(super) const HEADER_CRC_BYTES: usize = DATA_OVERHEAD_BYTES - size_of::<U32>();

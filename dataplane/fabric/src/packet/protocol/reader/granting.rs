@@ -1,4 +1,4 @@
-//! Decides what a reader requests, ends and grants, and in which order.
+//! Schedules the READ, END and CREDIT messages of a reader.
 
 use super::{MASK, Reader};
 use crate::bits::set_bits;
@@ -6,7 +6,7 @@ use crate::packet::protocol::frame::{Credit, ReadRequest};
 use crate::packet::protocol::pacer::Pacer;
 
 impl Reader {
-    /// Whether there is anything to be told to the supplier now.
+    /// Whether a message can be sent now.
     pub(in crate::packet::protocol) fn has_messages(&self) -> bool {
         (self.ask | self.end) != 0 || self.may_grant()
     }
@@ -17,12 +17,12 @@ impl Reader {
             return false;
         }
         let room = self.room();
-        // What was lost waits for nothing else.
+        // Retransmissions do not wait for a full batch.
         let handful = if self.lossy != 0 { u64::from(self.segment_bytes) } else { self.handful() };
         room >= handful || self.inflight == 0
     }
 
-    /// What may be granted now of the reads that come next.
+    /// Returns the bytes that the window allows for the next grant.
     fn room(&self) -> u64 {
         let window = self.congestion.window();
         let room = window.saturating_sub(self.inflight);
@@ -33,19 +33,20 @@ impl Reader {
         if self.held_up == 0 {
             return room.min(half);
         }
-        // Of all that may have to wait at the supplier, so much that the rest of the window is left to what need not.
+        // Unconfirmed reads may be waiting for buffers. Limit their total to half the window, so that they
+        // cannot block other reads.
         let tentative = set_bits(self.tentative).filter_map(|slot| self.slots[slot].as_ref());
         let granted: u64 = tentative.map(|reading| reading.granted_bytes()).sum();
         room.min(half.saturating_sub(granted))
     }
 
-    /// Grants go out in handfuls of so many bytes, not one for each segment that arrives.
+    /// Returns the batch size of grants, which avoids one CREDIT for each received segment.
     fn handful(&self) -> u64 {
         let segment = u64::from(self.segment_bytes);
         (self.congestion.window() / 8).clamp(segment, 32 * segment)
     }
 
-    /// The next READ that is to be sent.
+    /// Returns the next pending READ.
     pub(in crate::packet::protocol) fn next_ask(&mut self) -> Option<ReadRequest> {
         let slot = self.first_of(self.ask)?;
         self.ask &= !(1 << slot);
@@ -62,9 +63,9 @@ impl Reader {
         })
     }
 
-    /// Gives `push` the slots and reads whose END is to be sent, as long as it takes them.
+    /// Passes the slot and read number of each pending END to `push`, until it returns false.
     pub(in crate::packet::protocol) fn tell(&mut self, mut push: impl FnMut(u16, u32) -> bool) {
-        // Each is told once more with the next frame, should this one be lost.
+        // Each END is repeated in the next frame, in case this one is lost.
         let again = self.end_again & !self.end;
         for slot in set_bits(self.end).chain(set_bits(again)) {
             if !push(slot as u16, self.numbers[slot]) {
@@ -76,21 +77,21 @@ impl Reader {
         }
     }
 
-    /// The supplier asks for a sign: tells it again which reads have ended.
+    /// Queues END again for all idle slots that were used before.
     pub(in crate::packet::protocol) fn tell_ends(&mut self) {
         for slot in set_bits(!self.active).filter(|slot| self.numbers[*slot] != 0) {
             self.end |= 1 << slot;
         }
     }
 
-    /// The next grant, as far as window and pacer allow; `left` bytes at most.
+    /// Returns the next grant that the window, the pacer and the byte budget `left` allow.
     pub(in crate::packet::protocol) fn next_credit(
         &mut self,
         now: u64,
         left: &mut u64,
         pacer: &mut Pacer,
     ) -> Option<Credit> {
-        // What the supplier has goes before what may still wait there until it has it.
+        // Prefer reads whose data the sender has loaded.
         let mut room = self.room();
         let slot = self.first_of(self.wanting & self.confirmed).or_else(|| self.first_of(self.wanting))?;
         let reading = self.slots[slot].as_mut()?;
@@ -109,7 +110,7 @@ impl Reader {
             self.allowance = (added as u64).saturating_add(self.allowance).min(most);
             self.allowed_ns = now;
             if self.allowance < next && self.inflight > 0 {
-                // An eighth of the window at a time: timers are not free.
+                // Wait for a sixteenth of the window at a time, to limit the number of timers.
                 let missing = u128::from((window / 16).max(next) - self.allowance);
                 self.spread_until =
                     Some(now + (missing * 1_000_000_000 / u128::from(rate.max(1))) as u64 + 1);

@@ -5,7 +5,7 @@ use crate::bits::set_bits;
 use crate::packet::limits;
 
 impl Reader {
-    /// Takes for lost what was passed long enough ago.
+    /// Declares segments lost that were overtaken by enough packets or for long enough.
     pub(in crate::packet::protocol) fn lose_passed(&mut self, now: u64, newest: u64, desk: &mut Desk<'_>) {
         for slot in set_bits(self.passed) {
             self.lose_passed_of(now, slot, newest, desk);
@@ -18,7 +18,8 @@ impl Reader {
         let (now_us, wait_us) = ((now / 1_000) as u32, (self.rtt.tail_timeout() / 1_000) as u32);
         let (came, congestion) = (&self.came, &mut self.congestion);
         let lost = reading.lose_passed(newest, self.reordering.threshold(), now_us, wait_us, |credit| {
-            // Where nothing came by a grant, it was the grant that was lost, and the network has carried none of this.
+            // If no data arrived for a grant, assume that the CREDIT was lost, which does not indicate
+            // congestion.
             if came[credit as usize % CREDITS] == credit {
                 congestion.lost(1);
             }
@@ -29,7 +30,7 @@ impl Reader {
         self.update(slot);
     }
 
-    /// Takes for lost what the tail timers say. Returns whether nothing at all comes through.
+    /// Runs the tail loss timers. Returns whether the path appears to deliver nothing.
     pub(in crate::packet::protocol) fn handle_timeout(&mut self, now: u64, desk: &mut Desk<'_>) -> bool {
         let mut silent = false;
         self.spread_until = self.spread_until.filter(|until| *until > now);
@@ -40,7 +41,7 @@ impl Reader {
                 continue;
             }
             if !reading.is_waiting() {
-                // What the supplier hears nothing of for long, it forgets.
+                // Repeat the request, because the sender drops idle ones.
                 self.ask |= u64::from(reading.is_asked()) << slot;
                 reading.active_ns = now;
                 continue;
@@ -54,8 +55,8 @@ impl Reader {
             reading.timeouts += 1;
             reading.active_ns = now;
             silent |= reading.timeouts > 1;
-            // The READ may be lost, or the supplier has forgotten it; or it has no buffer for it before others have ended: those must have
-            // their turn then, and it must know which have.
+            // The READ may be lost or expired, or may wait for a buffer that other reads hold. So repeat it,
+            // let other reads go first, and repeat the ENDs that free buffers.
             if !reading.confirmed || reading.timeouts > 1 {
                 let waits = !reading.confirmed;
                 reading.confirmed &= reading.timeouts < limits::TAILS_UNTIL_FORGOTTEN;
@@ -76,7 +77,8 @@ impl Reader {
         silent
     }
 
-    /// How long the tail of a slot is waited for; of one that waits for nothing, how long it may be silent.
+    /// Returns the timeout of a slot: the tail loss timeout, or the repeat interval if no segment is in
+    /// flight.
     fn wait(&self, slot: usize) -> u64 {
         let Some(reading) = &self.slots[slot] else { return u64::MAX };
         if !reading.is_waiting() {
@@ -84,12 +86,13 @@ impl Reader {
         }
         let timeouts = reading.timeouts;
         let wait = self.rtt.tail_timeout();
-        // Slowly longer: one segment asked for again congests nothing, and where much is lost it takes several tries.
+        // Back off only every second time: one retransmission causes no congestion, and heavy loss needs
+        // several.
         let wait = (wait << (timeouts / 2).min(16)).min(limits::TAIL_MAX_NS.max(wait));
         wait.min(self.tail_max_ns)
     }
 
-    /// When [`handle_timeout`](Self::handle_timeout) has something to do.
+    /// Returns the next deadline for [`handle_timeout`](Self::handle_timeout).
     pub(in crate::packet::protocol) fn next_timeout(&self, now: u64) -> Option<u64> {
         let wait = self.rtt.tail_timeout();
         let passed = set_bits(self.passed).filter_map(|slot| {
@@ -100,17 +103,17 @@ impl Reader {
             let reading = self.slots[slot].as_ref().filter(|reading| reading.is_asked())?;
             Some(reading.active_ns.saturating_add(self.wait(slot)))
         });
-        // Many slots with deadlines close to each other share one turn.
+        // Coalesce deadlines that are close to each other.
         let tail = waiting.chain(passed).min().map(|at| at.max(now + wait / 8));
         tail.into_iter().chain(self.spread_until).min()
     }
 
-    /// The soonest that a grant made now can time out.
+    /// Returns the earliest time at which a new grant can time out.
     pub(in crate::packet::protocol) fn soonest_timeout(&self, now: u64) -> u64 {
         now.saturating_add(self.rtt.tail_timeout()).min(self.spread_until.unwrap_or(u64::MAX))
     }
 
-    /// When the path has stalled unless something new arrives.
+    /// Returns the time at which the path stalls without further progress.
     pub(in crate::packet::protocol) fn stalls_at(&self, stall_timeout_ns: u64) -> Option<u64> {
         (self.active != 0).then(|| self.progress_ns.saturating_add(stall_timeout_ns))
     }

@@ -1,9 +1,16 @@
-//! Keys by HKDF-SHA256 (RFC 5869) from the secret that the session exports, and what each of them does to one frame.
+//! Derives the keys of a path from the session's exported secret with HKDF-SHA256 (RFC 5869), and applies
+//! them to frames.
 //!
-//! The secret of a direction is the expansion of the session's with: `velo packet 1`, the lengths of protection, direction and fabric (8
-//! bytes each), the dialler's and the accepter's number of the path (4 bytes each), and the three texts themselves; numbers are
-//! little-endian. The expansions of a direction's secret with `velo packet key`, `… iv`, `… mac` and `… token` are what their names say;
-//! that with `… update` is the secret of the next generation.
+//! The secret of a direction is expanded from the session's secret. The info is the concatenation of these
+//! parts, with little-endian numbers:
+//!
+//! 1. `velo packet 1`
+//! 2. the lengths of the names of the protection, the direction and the fabric (8 bytes each)
+//! 3. the path numbers of the dialler and the accepter (4 bytes each)
+//! 4. the three names
+//!
+//! Key material is expanded from that secret with the labels `velo packet key`, `… iv`, `… mac` and
+//! `… token`. The label `… update` gives the secret of the next generation.
 
 use aws_lc_rs::aead::{AES_128_GCM, Aad, CHACHA20_POLY1305, LessSafeKey, Nonce, UnboundKey};
 use aws_lc_rs::hkdf::{HKDF_SHA256, KeyType, Prk};
@@ -22,45 +29,45 @@ impl std::fmt::Debug for PathSecret {
     }
 }
 
-/// What tells a path from all others with the same secret.
+/// Distinguishes a path from all others with the same secret.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct PathName<'a> {
     /// The name of the fabric.
     pub fabric: &'a str,
-    /// The number that the side which dialled gave it.
+    /// The wire number that the dialling side chose.
     pub dialler: u32,
-    /// The number that the other side gave it.
+    /// The wire number that the accepting side chose.
     pub accepter: u32,
 }
 
-/// Which side of the session this is.
+/// The role of a node in a session.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub enum Role {
-    /// The one that dialled.
+    /// The side that opened the session.
     Dialler,
-    /// The other.
+    /// The side that accepted it.
     Accepter,
 }
 
-/// How the frames of a path are protected.
+/// The protection of a path's frames.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub enum Protection {
     /// Encrypted and authenticated.
     Sealed(Cipher),
-    /// For networks where nobody listens: messages have a MAC, data a token and checksums, nothing is secret.
+    /// No encryption, for trusted networks. Control frames have a MAC, and DATA frames a token and checksums.
     Trusted,
 }
 
 /// An AEAD.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub enum Cipher {
-    /// AES-128-GCM: where the processor has instructions for it.
+    /// AES-128-GCM, for processors with AES instructions.
     Aes128Gcm,
-    /// ChaCha20-Poly1305 (RFC 8439): elsewhere.
+    /// ChaCha20-Poly1305 (RFC 8439), for other processors.
     ChaCha20Poly1305,
 }
 
-/// The guards of what is sent and of what is received.
+/// Returns the keys for sending and for receiving.
 pub(super) fn derive(
     secret: &PathSecret,
     name: &PathName<'_>,
@@ -95,7 +102,7 @@ pub(super) fn derive(
     }
 }
 
-/// The info of the first expansion. Every part has its length before it, so that no two infos are the same bytes.
+/// The HKDF info of the first expansion. It includes the length of each name, so its encoding is unambiguous.
 struct Info<'a> {
     label: [&'a [u8]; 2],
     numbers: [u32; 2],
@@ -115,7 +122,7 @@ impl Info<'_> {
     }
 }
 
-/// Any length that HKDF can give.
+/// An output length for HKDF.
 struct Len(usize);
 
 impl KeyType for Len {
@@ -131,8 +138,8 @@ fn fill(secret: &Prk, info: &[&[u8]], out: &mut [u8]) {
         .expect("HKDF-SHA256 gives up to 8160 bytes, and this is at most 32");
 }
 
-/// The key of one direction, for the [`crate::packet::limits::KEY_UPDATE_PACKETS`] packets whose numbers divided by it give its index.
-/// So each side knows the key of a packet from its number, and nothing is to be agreed on.
+/// One key generation of a direction. A packet uses generation `number / KEY_UPDATE_PACKETS`, so key updates
+/// need no negotiation.
 pub(super) struct Generation {
     index: u64,
     cipher: Cipher,
@@ -155,7 +162,7 @@ impl Generation {
         Self { index, cipher, secret, key: LessSafeKey::new(key), iv }
     }
 
-    /// The one after it. From it nobody can compute this one.
+    /// Derives the next generation. The derivation is one-way.
     pub(super) fn next(&self) -> Self {
         let mut secret = [0; 32];
         fill(&self.secret, &[b"velo packet update"], &mut secret);
@@ -170,7 +177,7 @@ impl Generation {
         self.index & 1 == 1
     }
 
-    /// As in TLS 1.3 (RFC 8446, 5.3): the number, big-endian and padded to the left, added to the IV.
+    /// Returns the IV XORed with the big-endian packet number, as in TLS 1.3 (RFC 8446, 5.3).
     fn nonce(&self, number: u64) -> Nonce {
         let mut nonce = self.iv;
         for (byte, number) in nonce[4..].iter_mut().zip(number.to_be_bytes()) {
@@ -179,7 +186,7 @@ impl Generation {
         Nonce::assume_unique_for_key(nonce)
     }
 
-    /// Encrypts what of `frame` is between its first `clear` bytes and the place of the tag, and puts the tag there.
+    /// Encrypts `frame` in place after its first `clear` bytes, and writes the tag to its end.
     pub(super) fn seal(&self, number: u64, frame: &mut [u8], clear: usize) {
         let (clear, rest) = frame.split_at_mut(clear);
         let (text, tag) = rest.split_at_mut(rest.len() - TAG_BYTES);
@@ -190,7 +197,8 @@ impl Generation {
         tag.copy_from_slice(sealed.as_ref());
     }
 
-    /// Decrypts what follows the first `clear` bytes of `frame` where it lies, and gives both. `None` where the tag does not fit: the bytes are then garbage.
+    /// Decrypts `frame` in place after its first `clear` bytes, and returns both parts. If authentication
+    /// fails, it returns `None`, and the bytes are unspecified.
     pub(super) fn open<'a>(
         &self,
         number: u64,
@@ -203,7 +211,7 @@ impl Generation {
     }
 }
 
-/// What protects one direction on a trusted network.
+/// The MAC key and token of one direction on a trusted network.
 pub(super) struct Trusted {
     key: [u8; 32],
     pub(super) token: [u8; 8],
@@ -223,13 +231,13 @@ impl Trusted {
         mac
     }
 
-    /// Whether `frame` ends with the MAC of what is before. Takes the same time for every MAC.
+    /// Verifies the MAC at the end of `frame` in constant time.
     pub(super) fn verify(&self, frame: &[u8]) -> bool {
         let (bytes, mac) = frame.split_at(frame.len() - TAG_BYTES);
         self.mac(bytes).ct_eq(mac).into()
     }
 
-    /// Whether it is our token. Takes the same time for every token: it is one word.
+    /// Checks the token. Comparing a single word takes constant time.
     pub(super) fn is_token(&self, token: &[u8; 8]) -> bool {
         u64::from_ne_bytes(self.token) == u64::from_ne_bytes(*token)
     }

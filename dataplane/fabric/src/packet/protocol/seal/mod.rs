@@ -1,5 +1,5 @@
-//! What makes frames and opens them: the keys of one path. Nothing that [`Opener::open`] returns was made by anybody but the peer (in
-//! trusted mode: by anybody who has not seen the path's token), and nothing comes out of it twice.
+//! Frame protection for one path. [`Opener::open`] returns only frames from the peer, and each at most once.
+//! On a trusted path, an eavesdropper who has seen the token can forge DATA frames.
 //!
 //! No call allocates or blocks.
 //!
@@ -29,16 +29,16 @@ use keys::{Generation, Trusted};
 pub use keys::{Cipher, PathName, PathSecret, Protection, Role};
 pub use opener::{Frame, OpenError, Opened, Opener, Payload, Proof};
 
-/// Both directions of a path.
+/// The keys for both directions of a path.
 pub struct PathKeys {
-    /// Makes what we send.
+    /// Protects outgoing frames.
     pub sealer: Sealer,
-    /// Opens what we receive.
+    /// Verifies incoming frames.
     pub opener: Opener,
 }
 
 impl PathKeys {
-    /// The keys of the path `name` for the side that `role` says. Both sides must give the same secret, name and protection.
+    /// Derives the keys for one side of a path. Both sides must use the same secret, name and protection.
     pub fn derive(secret: &PathSecret, name: &PathName<'_>, role: Role, protection: Protection) -> Self {
         let (sends, receives) = keys::derive(secret, name, role, protection);
         let (local, remote) = match role {
@@ -48,12 +48,12 @@ impl PathKeys {
         Self { sealer: Sealer::new(remote, sends), opener: Opener::new(local, receives) }
     }
 
-    /// Our number of the path.
+    /// Returns the local wire number of the path.
     pub fn number(&self) -> u32 {
         self.opener.path()
     }
 
-    /// The peer's number of the path.
+    /// Returns the peer's wire number of the path.
     pub fn remote_number(&self) -> u32 {
         self.sealer.path
     }
@@ -71,7 +71,7 @@ enum Guard {
     Trusted(Trusted),
 }
 
-/// Makes the frames of one direction of a path, and counts them.
+/// Builds, numbers and protects outgoing frames. A method that returns `None` uses no packet number.
 pub struct Sealer {
     path: u32,
     /// The number of the last packet.
@@ -94,8 +94,8 @@ impl Sealer {
         matches!(self.guard, Guard::Sealed(_))
     }
 
-    /// Writes a DATA frame to the beginning of `space` and returns its length: the payload's and [`DATA_OVERHEAD_BYTES`]. `None`, and no
-    /// number used, where the payload is empty or `space` too short.
+    /// Writes a DATA frame to `space` and returns its length, which is the payload plus
+    /// [`DATA_OVERHEAD_BYTES`]. Returns `None` if the payload is empty or does not fit.
     pub fn data(&mut self, space: &mut [u8], data: &Data, payload: &[u8]) -> Option<usize> {
         let len = DATA_OVERHEAD_BYTES + payload.len();
         if payload.is_empty() || len > DATAGRAM_MAX_BYTES || len > space.len() {
@@ -118,9 +118,8 @@ impl Sealer {
         Some(len)
     }
 
-    /// As [`data`](Self::data), but writes only what stands before the payload, [`DATA_OVERHEAD_BYTES`]: the payload follows from where it
-    /// lies, and is only looked at where it is to be summed. Returns the length with it. `None`, and no number used, also where payloads are
-    /// encrypted.
+    /// Like [`data`](Self::data), but writes only the header, for gather I/O. Reads the payload only if `sum`
+    /// requests its checksum. The returned length includes the payload. Returns `None` on an encrypted path.
     pub fn data_head(&mut self, space: &mut [u8], data: &Data, payload: &[u8], sum: bool) -> Option<usize> {
         let len = DATA_OVERHEAD_BYTES + payload.len();
         if self.is_sealed() || payload.is_empty() || len > DATAGRAM_MAX_BYTES {
@@ -135,8 +134,8 @@ impl Sealer {
         Some(len)
     }
 
-    /// Writes a CONTROL frame with the messages that `fill` pushes to the beginning of `space` and returns its length. `None`, and no
-    /// number used, where it pushes none.
+    /// Writes a CONTROL frame with the messages that `fill` pushes, and returns its length. Returns `None` if
+    /// there are no messages.
     pub fn control(&mut self, space: &mut [u8], fill: impl FnOnce(&mut Body<'_>)) -> Option<usize> {
         let most = space.len().min(DATAGRAM_MAX_BYTES);
         let mut body = Body::new(space.get_mut(HEADER_BYTES..most.saturating_sub(TAG_BYTES))?);
@@ -148,13 +147,12 @@ impl Sealer {
         self.finish(Kind::Control, &mut space[..len])
     }
 
-    /// Writes a PROBE of `len` bytes, from [`PROBE_MIN_BYTES`] to the length of `space`, to the beginning of `space`. `None`, and no number
-    /// used, for any other length.
+    /// Writes a PROBE of `len` bytes. Returns `None` if `len` is below [`PROBE_MIN_BYTES`] or does not fit.
     pub fn probe(&mut self, space: &mut [u8], nonce: u64, len: usize) -> Option<usize> {
         self.nonce(Kind::Probe, space, nonce, len)
     }
 
-    /// Writes a PROBED as [`probe`](Self::probe) does a PROBE.
+    /// Like [`probe`](Self::probe), but writes a PROBED.
     pub fn probed(&mut self, space: &mut [u8], nonce: u64, len: usize) -> Option<usize> {
         self.nonce(Kind::Probed, space, nonce, len)
     }
@@ -169,7 +167,7 @@ impl Sealer {
         self.finish(kind, frame)
     }
 
-    /// Gives the frame its number and its header. `None` after the last number.
+    /// Assigns the next packet number and writes the header. Returns `None` if the numbers are exhausted.
     fn begin(&mut self, kind: Kind, frame: &mut [u8]) -> Option<()> {
         let number = self.number.checked_add(1)?;
         let mut phase = false;
@@ -184,7 +182,7 @@ impl Sealer {
         Some(())
     }
 
-    /// Gives the frame its header and its tag or MAC.
+    /// Writes the header and the tag or MAC.
     fn finish(&mut self, kind: Kind, frame: &mut [u8]) -> Option<usize> {
         self.begin(kind, frame)?;
         match &self.guard {
@@ -199,7 +197,7 @@ impl Sealer {
 }
 
 impl Trusted {
-    /// Writes what stands between the fields of a DATA frame and its payload.
+    /// Writes the token and the checksums of a plain DATA frame.
     fn finish_head(&self, head: &mut [u8], payload_crc: u32) {
         let mut plain =
             PlainBytes { token: self.token, payload_crc: payload_crc.into(), header_crc: U32::ZERO };

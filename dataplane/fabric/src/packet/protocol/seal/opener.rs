@@ -14,55 +14,55 @@ use crate::packet::protocol::frame::{
 };
 use crate::pool::fill;
 
-/// Why a datagram brings nothing.
+/// An error of [`Opener::open`].
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum OpenError {
-    /// It is not from the peer, or damaged, or a repetition: count it and forget it.
+    /// The datagram is forged, damaged or replayed. The caller counts and drops it.
     #[error("rejected: {0}")]
     Rejected(#[from] Reject),
-    /// The peer made it, and made it wrong: close the path.
+    /// The frame is authentic but invalid. The caller closes the path.
     #[error(transparent)]
     Protocol(#[from] ProtocolError),
 }
 
-/// What shows that the peer made a frame.
+/// The strength of a frame's authentication.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub enum Proof {
     /// The tag of an AEAD, or a MAC.
     Strong,
-    /// Only the token of the path: whoever has seen a packet of it can make more.
+    /// Only the path's token, which an eavesdropper can copy.
     Token,
 }
 
-/// A frame of the peer.
+/// An authenticated frame.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Opened<'a> {
     /// The number of its packet.
     pub number: u64,
-    /// Whether no later packet has come before it.
+    /// Whether it has the highest packet number so far.
     pub newest: bool,
-    /// How sure it is that the peer made it.
+    /// The strength of the authentication.
     pub proof: Proof,
-    /// What it says.
+    /// The content.
     pub frame: Frame<'a>,
 }
 
-/// What a frame says.
+/// The content of a frame.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Frame<'a> {
-    /// Part of what a read brings.
+    /// One segment of a read.
     Data(Data, Payload<'a>),
     /// Messages.
     Control(Messages<'a>),
-    /// Is to be answered by a PROBED with the same nonce and length.
+    /// Requests a PROBED with the same nonce and length.
     Probe {
         /// Its nonce.
         nonce: u64,
     },
-    /// The answer to a PROBE.
+    /// The response to a PROBE.
     Probed {
-        /// That of the PROBE.
+        /// The nonce of the PROBE.
         nonce: u64,
     },
 }
@@ -72,24 +72,24 @@ pub enum Frame<'a> {
 #[expect(clippy::len_without_is_empty, reason = "it never is")]
 pub struct Payload<'a> {
     bytes: &'a [u8],
-    /// Its length where it is not in `bytes` but where it belongs.
+    /// The length of a payload that was received at its destination. `bytes` is then empty.
     landed: usize,
     crc: Option<u32>,
 }
 
 impl Payload<'_> {
-    /// How many bytes it is long.
+    /// Returns the length in bytes.
     pub fn len(&self) -> usize {
         self.bytes.len() + self.landed
     }
 
-    /// Copies it to `to`, unless it is there, and checks it on the way where that was not done yet.
+    /// Copies the payload to `to` unless it was received there, and verifies its checksum if it has one.
     ///
     /// # Errors
-    /// [`Reject::Forged`] where it was damaged on its way; `to` is then garbage.
+    /// [`Reject::Forged`] if the checksum is wrong. The content of `to` is then unspecified.
     ///
     /// # Panics
-    /// If `to` is not as long as it.
+    /// If `to` has another length than the payload.
     pub fn copy_to(&self, to: &mut [u8]) -> Result<(), Reject> {
         let sum = match self.crc {
             None if self.landed == 0 => {
@@ -104,7 +104,7 @@ impl Payload<'_> {
     }
 }
 
-/// The three keys that packets may come with: of those sent before the last update, of those since, and of those after the next.
+/// The three key generations that incoming packets may use.
 struct Ring {
     previous: Option<Generation>,
     current: Generation,
@@ -123,7 +123,7 @@ impl Ring {
             .find(|generation| generation.index() == index)
     }
 
-    /// The peer has updated its key.
+    /// Advances by one generation.
     fn update(&mut self) {
         let next = self.next.next();
         let current = std::mem::replace(&mut self.next, next);
@@ -136,7 +136,7 @@ enum Receives {
     Trusted(Trusted),
 }
 
-/// Opens the frames of one direction of a path, each once.
+/// Authenticates incoming frames and rejects replays.
 pub struct Opener {
     path: u32,
     guard: Receives,
@@ -155,7 +155,7 @@ impl Opener {
         Self { path, guard, replay: Replay::default(), forgeries: 0, unsummed: false }
     }
 
-    /// The path whose frames it opens: our number of it.
+    /// Returns the local wire number of the path.
     pub fn path(&self) -> u32 {
         self.path
     }
@@ -165,7 +165,7 @@ impl Opener {
         self.replay.newest()
     }
 
-    /// From now on a payload's checksum may be left out on a trusted path: something else covers it.
+    /// Accepts plain payloads without a checksum, for ports that have their own.
     pub fn allow_unsummed(&mut self) {
         self.unsummed = true;
     }
@@ -175,16 +175,17 @@ impl Opener {
         self.forgeries = forgeries;
     }
 
-    /// Opens a datagram where it lies. Where that fails, its bytes are garbage.
+    /// Authenticates and decrypts a datagram in place. After an error, its bytes are unspecified.
     ///
     /// # Errors
-    /// [`OpenError::Rejected`] where nothing shows that the peer made it; [`OpenError::Protocol`] where the peer did and it is wrong.
+    /// [`OpenError::Rejected`] if it is not authentic, and [`OpenError::Protocol`] if it is authentic but
+    /// invalid.
     pub fn open<'a>(&mut self, datagram: &'a mut [u8]) -> Result<Opened<'a>, OpenError> {
         self.open_landed(datagram, 0)
     }
 
-    /// As [`open`](Self::open), for a DATA frame of which `landed` bytes of payload lie elsewhere and `datagram` has what stands before
-    /// them. Any frame has `landed` 0.
+    /// Like [`open`](Self::open). If `scattered` is not 0, `datagram` is only the header of a plain DATA
+    /// frame, whose payload of that length is already at its destination.
     pub(in crate::packet::protocol) fn open_landed<'a>(
         &mut self,
         datagram: &'a mut [u8],
@@ -200,7 +201,8 @@ impl Opener {
         if landed != 0 && !apart {
             return Err(Reject::Length.into());
         }
-        // Past the limit nothing is believed any more: the path stalls, and its users find another.
+        // Beyond the integrity limit, reject everything. The path then stalls, and its reads move to another
+        // one.
         if self.forgeries >= FORGERIES_MAX {
             return Err(Reject::Forged.into());
         }
@@ -233,13 +235,13 @@ impl Opener {
     }
 }
 
-/// A frame that the peer has made.
+/// The parts of an authenticated frame.
 struct Authentic<'a> {
-    /// What was never encrypted.
+    /// The unencrypted header.
     clear: &'a [u8],
     /// Payload, messages, or nonce and padding.
     bytes: &'a [u8],
-    /// What the payload's checksum must be, where it is not checked yet.
+    /// The payload checksum that remains to be verified.
     crc: Option<u32>,
 }
 
@@ -276,7 +278,7 @@ fn verify<'a>(trusted: &Trusted, header: &Header, datagram: &'a [u8]) -> Result<
     Ok(Authentic { clear, bytes, crc: Some(plain.payload_crc.get()) })
 }
 
-/// The nonce of a PROBE or PROBED, and that nothing but zeroes follows it.
+/// Parses the nonce of a PROBE or PROBED, and checks that the padding is zero.
 fn nonce(bytes: &[u8]) -> Result<u64, ProtocolError> {
     let bad = |field| ProtocolError::Field { frame: "probe", field };
     let (nonce, padding) = U64::ref_from_prefix(bytes).map_err(|_| bad("length"))?;

@@ -4,11 +4,11 @@ use crate::packet::limits::REPLAY_WINDOW_PACKETS;
 
 const WORDS: usize = 64;
 
-// One word is being filled while the others are remembered.
+// The newest word is only partly used, so it does not count towards the window.
 const _: () = assert!((WORDS as u64 - 1) * 64 == REPLAY_WINDOW_PACKETS);
 const _: () = assert!(WORDS.is_power_of_two());
 
-/// Takes every number once, and none that is [`REPLAY_WINDOW_PACKETS`] or more behind the highest.
+/// Accepts each number once, unless it is [`REPLAY_WINDOW_PACKETS`] or more behind the highest.
 pub(super) struct Replay {
     newest: u64,
     seen: [u64; WORDS],
@@ -29,11 +29,11 @@ impl Replay {
         self.newest
     }
 
-    /// Whether this number comes for the first time; notes it.
+    /// Records `number` and returns whether it is new.
     pub(super) fn accept(&mut self, number: u64) -> bool {
         let (word, newest_word) = (number / 64, self.newest / 64);
         if number > self.newest {
-            // What lies between is new: at most all of it.
+            // Clear the words that the window advances over.
             let steps = (word - newest_word).min(WORDS as u64);
             for step in 1..=steps {
                 self.seen[(newest_word + step) as usize % WORDS] = 0;

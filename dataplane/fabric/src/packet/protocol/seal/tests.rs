@@ -1,4 +1,4 @@
-//! Tests that need to be at a number that no test can count to.
+//! Tests that need private access, mostly to set high packet numbers.
 
 use super::*;
 use crate::packet::limits::{FORGERIES_MAX, REPLAY_WINDOW_PACKETS};
@@ -20,7 +20,7 @@ fn frame(sealer: &mut Sealer) -> Vec<u8> {
     space
 }
 
-/// Packets made before an update and packets made after it open in any order, as far as the window lets them in.
+/// Packets from before and after an update open in any order within the replay window.
 #[test]
 fn a_key_update_loses_nothing() {
     for cipher in CIPHERS {
@@ -39,7 +39,7 @@ fn a_key_update_loses_nothing() {
     }
 }
 
-/// The phase is part of what is authenticated, and must be that of the number.
+/// The key phase must match the packet number.
 #[test]
 fn a_phase_that_does_not_fit_the_number_is_refused() {
     let (mut sealer, mut opener) = pair(Protection::Sealed(Cipher::Aes128Gcm));
@@ -48,7 +48,7 @@ fn a_phase_that_does_not_fit_the_number_is_refused() {
     assert_eq!(opener.open(&mut made).unwrap_err(), Reject::Flags.into());
 }
 
-/// Only the neighbours of the current key are held: what is further away costs no derivation and opens nothing.
+/// Only the generations next to the current one are kept. Others are rejected without deriving a key.
 #[test]
 fn keys_that_are_far_away_are_refused() {
     let (mut sealer, mut opener) = pair(Protection::Sealed(Cipher::ChaCha20Poly1305));
@@ -66,7 +66,7 @@ fn keys_that_are_far_away_are_refused() {
     assert_eq!(opener.open(&mut first).unwrap_err(), Reject::Number.into());
 }
 
-/// A frame under the right key that is too old for the window is refused, however good its tag.
+/// A frame behind the replay window is rejected even with a valid tag.
 #[test]
 fn a_packet_behind_the_window_is_refused() {
     for protection in [Protection::Sealed(Cipher::Aes128Gcm), Protection::Trusted] {
@@ -81,7 +81,7 @@ fn a_packet_behind_the_window_is_refused() {
     }
 }
 
-/// An update needs a valid frame: forgeries with numbers of the next key leave everything as it is.
+/// Only an authentic frame triggers a key update.
 #[test]
 fn a_forgery_updates_no_key() {
     let (mut sealer, mut opener) = pair(Protection::Sealed(Cipher::Aes128Gcm));
@@ -120,7 +120,7 @@ fn the_last_number_is_the_last() {
     }
 }
 
-/// A payload whose checksum was left out is taken where something else covers it, and nowhere else; one that has a checksum is held to it.
+/// A missing checksum is only accepted if that is allowed. A checksum that is present is always verified.
 #[test]
 fn a_checksum_is_left_out_only_where_it_may_be() {
     let data = Data { slot: 1, segment: 2, read: 3, len: 4_000, credit: 5, echo: 6, held: 7 };
@@ -134,7 +134,7 @@ fn a_checksum_is_left_out_only_where_it_may_be() {
         }
         let mut frame = vec![0; DATA_OVERHEAD_BYTES];
         assert_eq!(sealer.data_head(&mut frame, &data, &payload, sum), Some(frame.len() + payload.len()));
-        // Once in the datagram, and once where it belongs already.
+        // First with the payload in the datagram, then with the payload at its destination.
         let mut whole = [&frame[..], &payload[..]].concat();
         whole[DATA_OVERHEAD_BYTES] ^= u8::from(damaged);
         let mut there = whole[DATA_OVERHEAD_BYTES..].to_vec();
@@ -149,7 +149,7 @@ fn a_checksum_is_left_out_only_where_it_may_be() {
     }
 }
 
-/// Only a plain DATA frame has a payload that may lie elsewhere.
+/// Only plain DATA frames support scatter receive.
 #[test]
 fn nothing_else_lies_elsewhere() {
     for protection in [Protection::Trusted, Protection::Sealed(Cipher::Aes128Gcm)] {
