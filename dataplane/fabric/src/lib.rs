@@ -13,7 +13,7 @@
 mod bits;
 mod counters;
 mod fabric;
-mod numbers;
+mod int_map;
 pub mod packet;
 mod plugin;
 pub mod pool;

@@ -14,7 +14,7 @@ use super::options::{AddPathError, NewPath, RdmaCounters, RdmaOptions};
 use super::path::{Path, Shared};
 use super::provider::Provider;
 use super::verbs::{Event, QueuePair, Verbs};
-use crate::numbers::NumberMap;
+use crate::int_map::NumberMap;
 use crate::pool::BUFFER_BYTES;
 use crate::supply::Supply;
 use crate::{Completion, Fabric, FabricCounters, PathError, PathId, Read};

@@ -4,9 +4,9 @@
 //! Every run follows from its seed. `VELO_SEED=N` runs one alone and prints what came of it; `VELO_FULL=1` runs ten thousand instead of
 //! one thousand, `VELO_SEEDS=N` runs N.
 
-mod held_up;
-mod lot;
+mod descheduled;
 mod node;
+mod random;
 mod run;
 
 use std::sync::atomic::{AtomicU64, Ordering};

@@ -11,7 +11,7 @@ use velo_fabric::{Completion, Fabric, PathId, Read, ReadError, Refusal, What};
 use velo_object::{BlobId, NodeId};
 use velo_simulation::rdma::{Device, Network};
 
-use crate::lot::Lot;
+use crate::random::Lot;
 
 /// Maximum length of a read.
 const PIECE: u32 = 1_500;

@@ -12,8 +12,8 @@ use velo_fabric::{Fabric, PathId};
 use velo_object::NodeId;
 use velo_simulation::rdma::{Faults, Network};
 
-use crate::lot::Lot;
 use crate::node::{Node, Shelf, Shelves};
+use crate::random::Lot;
 
 const MS: u64 = 1_000_000;
 /// The stall timeout, and the longest that a run may take.

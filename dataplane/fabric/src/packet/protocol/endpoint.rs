@@ -10,7 +10,7 @@ use super::nonces::Nonces;
 use super::pacer::Pacer;
 use super::path::{Path, Shared};
 use super::{AddPathError, Answer, EndpointCounters, EndpointOptions, Event, NewPath, PathInfo, Timestamp};
-use crate::numbers::NumberMap;
+use crate::int_map::NumberMap;
 use crate::packet::limits;
 use crate::packet::port::{Arrival, Departure, Landing, Tail};
 use crate::{PathError, PathId, Read};

@@ -17,13 +17,13 @@ mod options;
 mod pacer;
 mod path;
 mod probing;
+mod read_state;
 mod reader;
-mod reading;
 mod reordering;
 mod rtt;
 pub mod seal;
 mod segment_set;
-mod supplier;
+mod sender;
 
 pub use endpoint::Endpoint;
 pub use options::{AddPathError, EndpointCounters, EndpointOptions, Event, NewPath, PathInfo};

@@ -12,7 +12,7 @@ use super::pacer::Pacer;
 use super::probing::{Outgoing, Probing, Shown};
 use super::reader::{Desk, Reader, Spare};
 use super::seal::{Frame, OpenError, Opened, Opener, PathKeys, Proof, Sealer};
-use super::supplier::{Counter, Run, Supplier};
+use super::sender::{Counter, Run, Supplier};
 use super::{Answer, EndpointCounters, EndpointOptions, Event, NewPath, PathInfo};
 use crate::packet::limits;
 use crate::packet::port::{Arrival, Departure, Ecn, Tail};

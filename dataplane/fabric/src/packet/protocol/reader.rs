@@ -8,7 +8,7 @@ use std::collections::VecDeque;
 
 use super::congestion::Congestion;
 use super::frame::Data;
-use super::reading::{Reading, SegmentSpace, Was};
+use super::read_state::{Reading, SegmentSpace, Was};
 use super::reordering::Reordering;
 use super::rtt::RoundTrip;
 use super::seal::Payload;

@@ -12,7 +12,7 @@ mod mtu;
 mod opened;
 mod options;
 mod plugin;
-mod probe;
+mod prerequisites;
 mod queue;
 mod sharing;
 mod start;

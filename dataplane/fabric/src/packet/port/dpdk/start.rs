@@ -14,7 +14,7 @@ use super::log;
 use super::opened::OpenedDevice;
 use super::options::DpdkOptions;
 use super::plugin::Plugin;
-use super::probe;
+use super::prerequisites;
 use super::queue::DpdkPort;
 use super::sharing::Sharing;
 use super::table::{PortAnswer, PortRequest, STAGES};
@@ -58,9 +58,9 @@ impl Dpdk {
         static STARTED: AtomicBool = AtomicBool::new(false);
         options.checked()?;
         let plugin = Plugin::open(options.plugin.as_deref())?;
-        let huge = probe::huge_pages(&options)?;
+        let huge = prerequisites::huge_pages(&options)?;
         for device in &options.devices {
-            probe::prerequisites(device)?;
+            prerequisites::prerequisites(device)?;
         }
         let sharing = options.devices.iter().map(Sharing::of).collect::<Result<Vec<_>, _>>()?;
         if STARTED.swap(true, Ordering::SeqCst) {
@@ -78,7 +78,7 @@ impl Dpdk {
         };
         if code == -libc::ENOMEM && huge {
             // Another process took the huge pages after the check.
-            let (wanted_mb, free_mb) = (options.memory_mb(), probe::free_huge_mb());
+            let (wanted_mb, free_mb) = (options.memory_mb(), prerequisites::free_huge_mb());
             return Err(DpdkError::NoHugePages { wanted_mb, free_mb });
         }
         if code < 0 {

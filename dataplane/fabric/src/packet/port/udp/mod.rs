@@ -7,12 +7,12 @@
 //!
 //! A socket leaves its epoll set while its thread is busy, because wake-ups cost the sender 5 % of its time.
 
+mod gso_denylist;
 mod message;
-mod places;
+mod scatter;
 mod socket;
 #[cfg(test)]
 mod tests;
-mod uncut;
 
 use std::io;
 use std::net::SocketAddr;
@@ -23,9 +23,9 @@ use rustix::event::epoll;
 use rustix::io::Errno;
 use socket2::Socket;
 
+use self::gso_denylist::Uncut;
 use self::message::{Gaps, Gather, Outgoing, Received, RxSlab, SEGMENTS_MAX, TAILS_MAX, TX_MESSAGES};
-use self::places::Places;
-use self::uncut::Uncut;
+use self::scatter::Places;
 use super::{Arrival, Arrivals, Departure, Departures, Landing, Port, PortCaps, PortCounters, Tail};
 use crate::packet::limits::DATAGRAM_MAX_BYTES;
 

@@ -8,11 +8,11 @@
 
 mod bpf;
 mod interface;
-mod outlook;
 mod program;
 mod queue;
 mod ring;
 mod socket;
+mod support;
 #[cfg(test)]
 mod tests;
 mod umem;
@@ -26,7 +26,7 @@ use std::time::{Duration, Instant};
 
 use rustix::event::epoll;
 
-pub use self::outlook::{XdpOutlook, outlook};
+pub use self::support::{XdpOutlook, outlook};
 
 use self::bpf::{Link, Program, SocketMap};
 use self::interface::Interface;

@@ -10,8 +10,8 @@ use velo_fabric::{Completion, Fabric as _, Read, What};
 use velo_object::{BlobId, NodeId};
 use velo_simulation::rdma::{Faults, Network};
 
-use crate::lot::Lot;
 use crate::node::{Shelf, Shelves};
+use crate::random::Lot;
 
 const MS: u64 = 1_000_000;
 
