@@ -115,7 +115,7 @@ fn network() -> f64 {
     network.add_host(address(2), links[0], links[1]);
     let start = Instant::now();
     for _ in 0..COUNT {
-        let now = network.room_at(from).max(network.now());
+        let now = network.writable_at(from).max(network.now());
         while network.poll(now).is_some() {}
         network.send(now, from, |_| {
             Some(Departure { to: address(2), len: 1_472, ecn: Ecn::NotCapable, probe: false })

@@ -108,8 +108,8 @@ uint32_t velo_alloc(struct velo_queue *queue, struct velo_frame *frames, uint32_
     if (unlikely(count > VELO_BURST))
         count = VELO_BURST;
     if (unlikely(rte_pktmbuf_alloc_bulk(queue->mempool, mbufs, count) != 0)) {
-        /* Drivers keep what they have sent until they need its descriptor, which they never do while nothing is sent for want of mbufs. Those
-         * that cannot be told to give it back do so when they are called to send. */
+        /* Drivers free sent mbufs lazily while sending, which cannot happen once the mempool is empty. So
+         * request a cleanup. Drivers without that function clean up on an empty burst. */
         if (rte_eth_tx_done_cleanup(queue->port, queue->index, 0) < 0)
             (void)rte_eth_tx_burst(queue->port, queue->index, mbufs, 0);
         if (rte_pktmbuf_alloc_bulk(queue->mempool, mbufs, count) != 0)

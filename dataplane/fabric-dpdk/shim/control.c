@@ -32,9 +32,9 @@ int velo_log_to(velo_log log) {
 
 int velo_errno(void) { return rte_errno; }
 
-struct rte_mempool *velo_mempool_create(const char *name, uint32_t mbufs, uint32_t room, int numa_node, int *error) {
+struct rte_mempool *velo_mempool_create(const char *name, uint32_t mbufs, uint32_t data_bytes, int numa_node, int *error) {
     struct rte_mempool *pool =
-        rte_pktmbuf_pool_create(name, mbufs, MEMPOOL_CACHE, 0, (uint16_t)(room + RTE_PKTMBUF_HEADROOM), numa_node);
+        rte_pktmbuf_pool_create(name, mbufs, MEMPOOL_CACHE, 0, (uint16_t)(data_bytes + RTE_PKTMBUF_HEADROOM), numa_node);
     *error = pool == NULL ? -rte_errno : 0;
     return pool;
 }
@@ -66,25 +66,25 @@ static int find_port(const char *name, const struct velo_request *request, uint1
     return same_mac ? 0 : -ENODEV;
 }
 
-int velo_port_configure(const char *name, const struct velo_request *request, struct velo_answer *answer, uint16_t *port) {
+int velo_port_configure(const char *name, const struct velo_request *request, struct velo_info *result, uint16_t *port) {
     struct rte_eth_dev_info info;
     struct rte_eth_conf conf;
     int rc;
 
-    answer->stage = VELO_FIND;
+    result->stage = VELO_FIND;
     if ((rc = find_port(name, request, port)) != 0)
         return rc;
-    answer->stage = VELO_INFO;
+    result->stage = VELO_INFO;
     if ((rc = rte_eth_dev_info_get(*port, &info)) != 0)
         return rc;
-    answer->stage = VELO_QUEUES;
+    result->stage = VELO_QUEUES;
     if (request->queues > RTE_MIN(info.max_rx_queues, info.max_tx_queues))
         return -EINVAL;
-    answer->numa_node = rte_eth_dev_socket_id(*port);
+    result->numa_node = rte_eth_dev_socket_id(*port);
     if (request->shared) {
         /* Isolate before configuring, which would install rules that take all traffic from the kernel. */
         struct rte_flow_error error;
-        answer->stage = VELO_ISOLATE;
+        result->stage = VELO_ISOLATE;
         if ((rc = rte_flow_isolate(*port, 1, &error)) != 0)
             return rc;
     }
@@ -94,11 +94,11 @@ int velo_port_configure(const char *name, const struct velo_request *request, st
     const uint64_t checks = RTE_ETH_RX_OFFLOAD_UDP_CKSUM | RTE_ETH_RX_OFFLOAD_IPV4_CKSUM;
     if (request->offload && (info.tx_offload_capa & fills) == fills) {
         conf.txmode.offloads |= fills;
-        answer->offloads |= VELO_OFFLOAD_FILLS;
+        result->offloads |= VELO_OFFLOAD_TX_CHECKSUM;
     }
     if (request->offload && (info.rx_offload_capa & checks) == checks) {
         conf.rxmode.offloads |= checks;
-        answer->offloads |= VELO_OFFLOAD_CHECKS;
+        result->offloads |= VELO_OFFLOAD_RX_CHECKSUM;
     }
     /* Some drivers split frames over several mbufs. velo_rx_burst linearises them. */
     conf.rxmode.offloads |= RTE_ETH_RX_OFFLOAD_SCATTER & info.rx_offload_capa;
@@ -108,19 +108,19 @@ int velo_port_configure(const char *name, const struct velo_request *request, st
     if (request->queues > 1 && hash != 0) {
         conf.rxmode.mq_mode = RTE_ETH_MQ_RX_RSS;
         conf.rx_adv_conf.rss_conf.rss_hf = hash;
-        answer->steering = VELO_STEERING_HASH;
+        result->steering = VELO_STEERING_HASH;
     }
     if (request->mtu != 0)
         conf.rxmode.mtu = RTE_MAX(RTE_MIN(request->mtu, info.max_mtu), info.min_mtu);
-    answer->stage = VELO_CONFIGURE;
+    result->stage = VELO_CONFIGURE;
     if ((rc = rte_eth_dev_configure(*port, (uint16_t)request->queues, (uint16_t)request->queues, &conf)) != 0)
         return rc;
     uint16_t rx = (uint16_t)request->descriptors, tx = (uint16_t)request->descriptors;
     if ((rc = rte_eth_dev_adjust_nb_rx_tx_desc(*port, &rx, &tx)) != 0)
         return rc;
-    answer->rx_descriptors = rx;
-    answer->tx_descriptors = tx;
-    answer->frame_max_bytes = info.max_rx_pktlen;
+    result->rx_descriptors = rx;
+    result->tx_descriptors = tx;
+    result->frame_max_bytes = info.max_rx_pktlen;
     return 0;
 }
 
@@ -135,20 +135,20 @@ static uint32_t receiving_rings(const char *driver) {
     return 1;
 }
 
-uint32_t velo_port_mbufs(uint16_t port, const struct velo_answer *answer) {
+uint32_t velo_port_mbufs(uint16_t port, const struct velo_info *result) {
     struct rte_eth_dev_info info;
     const int known = rte_eth_dev_info_get(port, &info) == 0 && info.driver_name != NULL;
-    return answer->rx_descriptors * (known ? receiving_rings(info.driver_name) : 1) + answer->tx_descriptors;
+    return result->rx_descriptors * (known ? receiving_rings(info.driver_name) : 1) + result->tx_descriptors;
 }
 
-int velo_port_queue(uint16_t port, uint16_t queue, const struct velo_answer *answer, struct rte_mempool *mempool, uint32_t *stage) {
+int velo_port_queue(uint16_t port, uint16_t queue, const struct velo_info *result, struct rte_mempool *mempool, uint32_t *stage) {
     const int node = rte_eth_dev_socket_id(port);
     int rc;
     *stage = VELO_RX_QUEUE;
-    if ((rc = rte_eth_rx_queue_setup(port, queue, (uint16_t)answer->rx_descriptors, (unsigned)node, NULL, mempool)) != 0)
+    if ((rc = rte_eth_rx_queue_setup(port, queue, (uint16_t)result->rx_descriptors, (unsigned)node, NULL, mempool)) != 0)
         return rc;
     *stage = VELO_TX_QUEUE;
-    return rte_eth_tx_queue_setup(port, queue, (uint16_t)answer->tx_descriptors, (unsigned)node, NULL);
+    return rte_eth_tx_queue_setup(port, queue, (uint16_t)result->tx_descriptors, (unsigned)node, NULL);
 }
 
 /* Steers the UDP port `udp_port` to `queue`, for IPv4 or IPv6. `mac` restricts the destination address, which
@@ -189,24 +189,24 @@ static void steer(uint16_t port, const struct velo_request *request, const struc
             rules[family] += flow_rule(port, (uint16_t)queue, (uint16_t)(request->udp_port_first + queue), families[family], mac) == 0;
 }
 
-static int after_start(uint16_t port, const struct velo_request *request, struct velo_answer *answer) {
+static int after_start(uint16_t port, const struct velo_request *request, struct velo_info *result) {
     struct rte_ether_addr mac;
     uint32_t rules[2];
     int rc;
-    answer->stage = VELO_MAC;
+    result->stage = VELO_MAC;
     if (request->shared)
         /* Peers send to the host's MAC address, which may differ from that of the port. */
         memcpy(mac.addr_bytes, request->host_mac, sizeof mac.addr_bytes);
     else if ((rc = rte_eth_macaddr_get(port, &mac)) != 0)
         return rc;
-    memcpy(answer->mac, mac.addr_bytes, sizeof answer->mac);
-    if (rte_eth_dev_get_mtu(port, &answer->mtu) != 0)
-        answer->mtu = 0;
+    memcpy(result->mac, mac.addr_bytes, sizeof result->mac);
+    if (rte_eth_dev_get_mtu(port, &result->mtu) != 0)
+        result->mtu = 0;
     if (request->shared) {
         /* mlx4 has no rules for IPv6. */
-        answer->stage = VELO_STEER;
+        result->stage = VELO_STEER;
         steer(port, request, &mac, rules);
-        answer->steering = VELO_STEERING_FLOW;
+        result->steering = VELO_STEERING_FLOW;
         return request->udp_port_first != 0 && rules[0] == request->queues ? 0 : -ENOTSUP;
     }
     /* IPv6 neighbour discovery needs multicast. Devices that always receive it report the call as
@@ -215,20 +215,20 @@ static int after_start(uint16_t port, const struct velo_request *request, struct
     if (request->queues > 1 && request->udp_port_first != 0) {
         steer(port, request, NULL, rules);
         if (rules[0] == request->queues && rules[1] == request->queues)
-            answer->steering = VELO_STEERING_FLOW;
+            result->steering = VELO_STEERING_FLOW;
         else
             (void)rte_flow_flush(port, NULL);
     }
     return 0;
 }
 
-int velo_port_start(uint16_t port, const struct velo_request *request, struct velo_answer *answer) {
+int velo_port_start(uint16_t port, const struct velo_request *request, struct velo_info *result) {
     int rc;
-    answer->stage = VELO_START;
+    result->stage = VELO_START;
     if ((rc = rte_eth_dev_start(port)) != 0)
         return rc;
     /* A device that runs cannot be closed. */
-    if ((rc = after_start(port, request, answer)) != 0)
+    if ((rc = after_start(port, request, result)) != 0)
         (void)rte_eth_dev_stop(port);
     return rc;
 }
@@ -240,26 +240,26 @@ void velo_port_close(uint16_t port, int started) {
 }
 
 void velo_port_link(uint16_t port, struct velo_link *link) {
-    struct rte_eth_link answer;
+    struct rte_eth_link result;
     memset(link, 0, sizeof *link);
-    memset(&answer, 0, sizeof answer);
-    if (rte_eth_link_get_nowait(port, &answer) != 0)
+    memset(&result, 0, sizeof result);
+    if (rte_eth_link_get_nowait(port, &result) != 0)
         return;
-    link->up = answer.link_status == RTE_ETH_LINK_UP;
-    link->megabits_per_s = answer.link_speed == RTE_ETH_SPEED_NUM_UNKNOWN ? 0 : answer.link_speed;
+    link->up = result.link_status == RTE_ETH_LINK_UP;
+    link->megabits_per_s = result.link_speed == RTE_ETH_SPEED_NUM_UNKNOWN ? 0 : result.link_speed;
 }
 
 void velo_port_statistics(uint16_t port, struct velo_statistics *statistics) {
-    struct rte_eth_stats answer;
-    memset(&answer, 0, sizeof answer);
-    if (rte_eth_stats_get(port, &answer) != 0)
+    struct rte_eth_stats result;
+    memset(&result, 0, sizeof result);
+    if (rte_eth_stats_get(port, &result) != 0)
         return;
-    statistics->rx_frames = answer.ipackets;
-    statistics->tx_frames = answer.opackets;
-    statistics->rx_bytes = answer.ibytes;
-    statistics->tx_bytes = answer.obytes;
-    statistics->rx_missed = answer.imissed;
-    statistics->rx_errors = answer.ierrors;
-    statistics->tx_errors = answer.oerrors;
-    statistics->rx_no_mbuf = answer.rx_nombuf;
+    statistics->rx_frames = result.ipackets;
+    statistics->tx_frames = result.opackets;
+    statistics->rx_bytes = result.ibytes;
+    statistics->tx_bytes = result.obytes;
+    statistics->rx_missed = result.imissed;
+    statistics->rx_errors = result.ierrors;
+    statistics->tx_errors = result.oerrors;
+    statistics->rx_no_mbuf = result.rx_nombuf;
 }

@@ -17,7 +17,7 @@ struct velo_frame {
 
 enum { VELO_ARRIVED_GOOD = 1, VELO_ARRIVED_BAD = 2 };
 enum { VELO_FILL_CHECKSUM = 1, VELO_FILL_IPV4 = 2, VELO_LINK_BYTES_SHIFT = 8, VELO_NETWORK_BYTES_SHIFT = 16 };
-enum { VELO_OFFLOAD_FILLS = 1, VELO_OFFLOAD_CHECKS = 2 };
+enum { VELO_OFFLOAD_TX_CHECKSUM = 1, VELO_OFFLOAD_RX_CHECKSUM = 2 };
 enum { VELO_STEERING_NONE = 0, VELO_STEERING_FLOW = 1, VELO_STEERING_HASH = 2 };
 enum { VELO_BURST = 64 };
 
@@ -29,7 +29,7 @@ enum velo_stage {
 
 struct velo_request {
     uint32_t queues;
-    uint32_t room_bytes;
+    uint32_t data_bytes;
     uint32_t mtu;
     uint32_t descriptors;
     uint32_t mbufs;
@@ -41,7 +41,7 @@ struct velo_request {
     uint8_t host_mac[6];
 };
 
-struct velo_answer {
+struct velo_info {
     int32_t error;
     uint32_t stage;
     uint8_t mac[6];
@@ -77,15 +77,15 @@ typedef void (*velo_log)(uint32_t level, const char *text, size_t len);
 int velo_log_to(velo_log log);
 int velo_errno(void);
 
-struct rte_mempool *velo_mempool_create(const char *name, uint32_t mbufs, uint32_t room, int numa_node, int *error);
+struct rte_mempool *velo_mempool_create(const char *name, uint32_t mbufs, uint32_t data_bytes, int numa_node, int *error);
 
 /* Each step returns 0 or a negative error number. velo_port_configure also records the stage that it
  * reached. */
-int velo_port_configure(const char *name, const struct velo_request *request, struct velo_answer *answer, uint16_t *port);
+int velo_port_configure(const char *name, const struct velo_request *request, struct velo_info *result, uint16_t *port);
 /* Mbufs that the rings of one queue of a configured device hold when they are full. */
-uint32_t velo_port_mbufs(uint16_t port, const struct velo_answer *answer);
-int velo_port_queue(uint16_t port, uint16_t queue, const struct velo_answer *answer, struct rte_mempool *mempool, uint32_t *stage);
-int velo_port_start(uint16_t port, const struct velo_request *request, struct velo_answer *answer);
+uint32_t velo_port_mbufs(uint16_t port, const struct velo_info *result);
+int velo_port_queue(uint16_t port, uint16_t queue, const struct velo_info *result, struct rte_mempool *mempool, uint32_t *stage);
+int velo_port_start(uint16_t port, const struct velo_request *request, struct velo_info *result);
 void velo_port_close(uint16_t port, int started);
 void velo_port_link(uint16_t port, struct velo_link *link);
 void velo_port_statistics(uint16_t port, struct velo_statistics *statistics);

@@ -49,7 +49,7 @@ pub(crate) unsafe extern "C" fn start(argc: c_int, argv: *const *const c_char, l
     if started.is_some() {
         return ALREADY;
     }
-    // SAFETY: the caller's promise.
+    // SAFETY: guaranteed by the caller.
     match unsafe { Eal::start(argc, argv, log) } {
         Ok(eal) => {
             *started = Some(eal);

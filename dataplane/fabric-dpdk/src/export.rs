@@ -5,7 +5,7 @@ use std::mem;
 use std::ptr;
 
 use velo_fabric::packet::port::dpdk::table::{
-    ABI, Frame, LinkAnswer, PortAnswer, PortHandle, PortRequest, QueueHandle, Statistics, Table,
+    ABI, Frame, LinkInfo, PortHandle, PortInfo, PortRequest, QueueHandle, Statistics, Table,
 };
 
 use crate::eal;
@@ -55,33 +55,33 @@ const fn of_queue_silent(function: OfQueue<Queue, ()>) -> OfQueue<QueueHandle, (
 unsafe extern "C" fn open(
     name: *const c_char,
     request: *const PortRequest,
-    answer: *mut PortAnswer,
+    info: *mut PortInfo,
 ) -> *mut PortHandle {
     // SAFETY: the caller passes a C string and two valid structs that are not aliased.
-    let (name, request, answer) = unsafe { (CStr::from_ptr(name), &*request, &mut *answer) };
-    match Port::open(name, request, answer) {
+    let (name, request, info) = unsafe { (CStr::from_ptr(name), &*request, &mut *info) };
+    match Port::open(name, request, info) {
         Ok(port) => Box::into_raw(Box::new(port)).cast(),
         Err(()) => ptr::null_mut(),
     }
 }
 
 unsafe extern "C" fn close(port: *mut PortHandle) {
-    // SAFETY: made by `open`, and not used any more.
+    // SAFETY: the handle came from `open`, and is not used any more.
     drop(unsafe { Box::from_raw(port.cast::<Port>()) });
 }
 
 unsafe extern "C" fn queue(port: *mut PortHandle, index: u32) -> *mut QueueHandle {
-    // SAFETY: made by `open` and not closed.
+    // SAFETY: the handle came from `open` and is not closed.
     let port = unsafe { &*port.cast::<Port>() };
     port.queue(index as usize).map_or(ptr::null_mut(), |queue| ptr::from_ref(queue).cast_mut().cast())
 }
 
-unsafe extern "C" fn link(port: *mut PortHandle, answer: *mut LinkAnswer) {
-    // SAFETY: a port that is not closed, and room for the answer.
-    unsafe { *answer = (*port.cast::<Port>()).link() };
+unsafe extern "C" fn link(port: *mut PortHandle, info: *mut LinkInfo) {
+    // SAFETY: the port is open, and the output pointer is valid.
+    unsafe { *info = (*port.cast::<Port>()).link() };
 }
 
-unsafe extern "C" fn statistics(port: *mut PortHandle, answer: *mut Statistics) {
+unsafe extern "C" fn statistics(port: *mut PortHandle, info: *mut Statistics) {
     // SAFETY: as in `link`.
-    unsafe { *answer = (*port.cast::<Port>()).statistics() };
+    unsafe { *info = (*port.cast::<Port>()).statistics() };
 }

@@ -1,7 +1,8 @@
-//! The DPDK plugin of velod. It exports one table of C functions (`velo_fabric::packet::port::dpdk::table`), so that velod runs with and without
-//! DPDK. Built without the feature `libdpdk` it exports nothing.
+//! The DPDK plugin of velod. It exports one table of C functions (`velo_fabric::packet::port::dpdk::table`),
+//! so that velod runs with and without DPDK. Built without the feature `libdpdk` it exports nothing.
 //!
-//! A C shim contains DPDK's structures and inline functions. The Rust side owns what the shim creates: EAL, mempools, ports and their queues.
+//! A C shim contains DPDK's structures and inline functions. The Rust side owns what the shim creates: EAL,
+//! mempools, ports and their queues.
 //!
 //! With the shim, Rust needs no layout of an mbuf, and the build needs no libclang. The crate `capsule` is no
 //! alternative, because it needs DPDK 19.11.

@@ -13,14 +13,15 @@ pub(crate) struct Mempool(NonNull<RteMempool>);
 unsafe impl Send for Mempool {}
 
 impl Mempool {
-    /// Creates `mbufs` mbufs with `room` bytes of data each, plus headroom.
-    pub(crate) fn new(mbufs: u32, room: u32, numa_node: i32) -> Result<Self, c_int> {
+    /// Creates `mbufs` mbufs with `data_bytes` bytes of data each, plus headroom.
+    pub(crate) fn new(mbufs: u32, data_bytes: u32, numa_node: i32) -> Result<Self, c_int> {
         static SERIAL: AtomicU32 = AtomicU32::new(0);
         let name = CString::new(format!("velo-{}", SERIAL.fetch_add(1, Ordering::Relaxed)))
             .expect("digits have no zero byte");
         let mut error = 0;
         // SAFETY: EAL runs by the table's contract; the name is copied.
-        let pool = unsafe { shim::velo_mempool_create(name.as_ptr(), mbufs, room, numa_node, &mut error) };
+        let pool =
+            unsafe { shim::velo_mempool_create(name.as_ptr(), mbufs, data_bytes, numa_node, &mut error) };
         NonNull::new(pool).map(Self).ok_or(error)
     }
 
@@ -31,7 +32,7 @@ impl Mempool {
 
 impl Drop for Mempool {
     fn drop(&mut self) {
-        // SAFETY: made by `new`; the port that used it is closed.
+        // SAFETY: the handle came from `new`; the port that used it is closed.
         unsafe { shim::rte_mempool_free(self.0.as_ptr()) };
     }
 }

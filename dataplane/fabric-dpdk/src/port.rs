@@ -3,7 +3,7 @@
 use std::ffi::{CStr, c_int};
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use velo_fabric::packet::port::dpdk::table::{LinkAnswer, PortAnswer, PortRequest, Statistics};
+use velo_fabric::packet::port::dpdk::table::{LinkInfo, PortInfo, PortRequest, Statistics};
 
 use crate::mempool::Mempool;
 use crate::shim::{self, RteMempool};
@@ -39,30 +39,30 @@ impl Drop for Device {
     }
 }
 
-/// Stores a DPDK return code in `answer` and converts it to a result.
-fn checked(rc: c_int, answer: &mut PortAnswer) -> Result<(), ()> {
-    answer.error = rc;
+/// Stores a DPDK return code in `info` and converts it to a result.
+fn checked(rc: c_int, info: &mut PortInfo) -> Result<(), ()> {
+    info.error = rc;
     if rc == 0 { Ok(()) } else { Err(()) }
 }
 
 impl Port {
-    /// Configures and starts the device `name`. On failure, `answer` has the error, and a configured device
+    /// Configures and starts the device `name`. On failure, `info` has the error, and a configured device
     /// is closed.
-    pub(crate) fn open(name: &CStr, request: &PortRequest, answer: &mut PortAnswer) -> Result<Self, ()> {
-        *answer = PortAnswer { numa_node: -1, ..PortAnswer::default() };
+    pub(crate) fn open(name: &CStr, request: &PortRequest, info: &mut PortInfo) -> Result<Self, ()> {
+        *info = PortInfo { numa_node: -1, ..PortInfo::default() };
         let mut number = 0;
-        // SAFETY: a string and two structures of the right layout.
-        let rc = unsafe { shim::velo_port_configure(name.as_ptr(), request, answer, &mut number) };
-        checked(rc, answer)?;
+        // SAFETY: `name` is a C string, and the other pointers are valid.
+        let rc = unsafe { shim::velo_port_configure(name.as_ptr(), request, info, &mut number) };
+        checked(rc, info)?;
         let device = Device { number, started: false };
-        answer.stage = STAGE_MEMPOOL;
+        info.stage = STAGE_MEMPOOL;
         // SAFETY: the device is configured.
-        let held = unsafe { shim::velo_port_mbufs(number, answer) };
+        let held = unsafe { shim::velo_port_mbufs(number, info) };
         let mbufs = mbufs_of_queue(request, held).saturating_mul(request.queues);
-        let mempool = match Mempool::new(mbufs, request.room_bytes, answer.numa_node) {
+        let mempool = match Mempool::new(mbufs, request.data_bytes, info.numa_node) {
             Ok(mempool) => mempool,
             Err(error) => {
-                answer.error = error.min(-1);
+                info.error = error.min(-1);
                 return Err(());
             }
         };
@@ -80,13 +80,13 @@ impl Port {
         for queue in &port.queues {
             let mut stage = 0;
             // SAFETY: the device is configured and not started; the mempool outlives it.
-            let rc = unsafe { shim::velo_port_queue(number, queue.index, answer, queue.mempool, &mut stage) };
-            answer.stage = stage;
-            checked(rc, answer)?;
+            let rc = unsafe { shim::velo_port_queue(number, queue.index, info, queue.mempool, &mut stage) };
+            info.stage = stage;
+            checked(rc, info)?;
         }
         // SAFETY: the device and all its queues are configured.
-        let rc = unsafe { shim::velo_port_start(number, request, answer) };
-        checked(rc, answer)?;
+        let rc = unsafe { shim::velo_port_start(number, request, info) };
+        checked(rc, info)?;
         port.device.started = true;
         Ok(port)
     }
@@ -95,8 +95,8 @@ impl Port {
         self.queues.get(index)
     }
 
-    pub(crate) fn link(&self) -> LinkAnswer {
-        let mut link = LinkAnswer::default();
+    pub(crate) fn link(&self) -> LinkInfo {
+        let mut link = LinkInfo::default();
         // SAFETY: the device is open as long as `self` exists.
         unsafe { shim::velo_port_link(self.device.number, &mut link) };
         link
@@ -117,8 +117,8 @@ impl Port {
 /// Returns the number of mbufs for each queue. The request covers two rings and the mbufs in flight, but the
 /// driver's rings, which take `held`, may be larger.
 fn mbufs_of_queue(request: &PortRequest, held: u32) -> u32 {
-    let on_the_way = request.mbufs.saturating_sub(request.descriptors.saturating_mul(2));
-    request.mbufs.max(held.saturating_add(on_the_way))
+    let in_flight = request.mbufs.saturating_sub(request.descriptors.saturating_mul(2));
+    request.mbufs.max(held.saturating_add(in_flight))
 }
 
 /// Index into [`STAGES`](velo_fabric::packet::port::dpdk::table::STAGES).

@@ -1,4 +1,5 @@
-//! A busy worker over DPDK makes no system call: `strace` counts those of the thread that reads while thousands of datagrams arrive.
+//! A busy worker over DPDK makes no system call: `strace` counts those of the thread that reads while
+//! thousands of datagrams arrive.
 mod support;
 
 use std::collections::BTreeMap;
@@ -6,8 +7,8 @@ use std::fs;
 use std::path::Path;
 use std::process::Command;
 
-use support::transfer::{PIECES, one_end};
-use support::{dpdk_is_here, role, skip, spawn, spawn_by, wait_for};
+use support::transfer::{PIECES, run_role};
+use support::{dpdk_available, role, skip, spawn, spawn_by, wait_for};
 
 /// Allowance for incidental system calls. The transfer has thousands of datagrams.
 const CALLS_MAX: u64 = 50;
@@ -17,9 +18,9 @@ const DATAGRAMS_MIN: u64 = 2_500;
 fn a_busy_worker_makes_no_system_calls() {
     const TEST: &str = "a_busy_worker_makes_no_system_calls";
     if let Some(role) = role() {
-        return one_end(&role);
+        return run_role(&role);
     }
-    if !dpdk_is_here("system calls of a DPDK worker") {
+    if !dpdk_available("system calls of a DPDK worker") {
         return;
     }
     let dir = tempfile::tempdir().expect("a folder can be made");
@@ -32,12 +33,13 @@ fn a_busy_worker_makes_no_system_calls() {
     let device = |kind: &str| format!("memif:{kind}:{}", socket.display());
     let mut server = spawn(TEST, &["serve", &device("server"), "1514", "0", "trusted"]);
     assert!(wait_for(Path::new(&socket), &mut server));
-    // Each thread in a file of its own; two calls mark where the transfer begins and ends (see `support::transfer`).
+    // Each thread in a file of its own; two calls mark where the transfer begins and ends (see
+    // `support::transfer`).
     let mut traced = Command::new("strace");
     traced.args(["-ff", "-qq", "-o"]).arg(&trace).arg(std::env::current_exe().expect("a test has a path"));
     let reads = ["read", &device("client"), "1514", "0", "trusted", &server.number()];
-    assert!(spawn_by(traced, TEST, &reads).ends_well());
-    server.was_ended();
+    assert!(spawn_by(traced, TEST, &reads).wait_success());
+    server.wait_killed();
     let calls = between_marks(dir.path());
     println!(
         "{PIECES} pieces in datagrams of 1472 bytes: {} system calls of the worker, {calls:?}",

@@ -5,7 +5,7 @@ use std::fs;
 use std::path::Path;
 use std::process::Command;
 
-use support::{dpdk_is_here, role, skip, spawn};
+use support::{dpdk_available, role, skip, spawn};
 use velo_fabric::PluginError;
 use velo_fabric::packet::port::dpdk::{Dpdk, DpdkError, DpdkOptions, HugePages};
 
@@ -16,20 +16,20 @@ fn probe(plugin: &Path) -> DpdkError {
 /// Compiles a plugin of one line of C; none where there is no compiler.
 fn compiled(dir: &Path, source: &str) -> Option<std::path::PathBuf> {
     let (c, so) = (dir.join("plugin.c"), dir.join("plugin.so"));
-    fs::write(&c, source).expect("a folder of ours");
+    fs::write(&c, source).expect("the temporary directory is writable");
     let status = Command::new("cc").args(["-shared", "-fPIC", "-o"]).arg(&so).arg(&c).status().ok()?;
     status.success().then_some(so)
 }
 
 #[test]
-fn a_plugin_that_is_none() {
+fn a_missing_or_invalid_plugin_is_reported() {
     let dir = tempfile::tempdir().expect("a folder can be made");
     let path = dir.path().join("libvelo_fabric_dpdk.so");
     let error = probe(&path);
     assert!(matches!(error, DpdkError::Plugin(PluginError::Missing { .. })), "{error}");
     assert!(error.to_string().contains("VELO_DPDK_PLUGIN"), "{error}");
 
-    fs::write(&path, "no library").expect("a folder of ours");
+    fs::write(&path, "no library").expect("the temporary directory is writable");
     let error = probe(&path);
     assert!(matches!(error, DpdkError::Plugin(PluginError::Library { .. })), "{error}");
     assert!(error.to_string().contains("install DPDK"), "{error}");
@@ -55,11 +55,11 @@ fn a_plugin_of_another_build() {
     let missing = "-Wl,--no-as-needed";
     let needed = compiled(libraries.path(), "int gone;").expect("it compiled before");
     let (c, so) = (libraries.path().join("needs.c"), libraries.path().join("needs.so"));
-    fs::write(&c, "int needs;").expect("a folder of ours");
+    fs::write(&c, "int needs;").expect("the temporary directory is writable");
     let linked =
         Command::new("cc").args(["-shared", "-fPIC", missing, "-o"]).args([&so, &c, &needed]).status();
     assert!(linked.is_ok_and(|status| status.success()));
-    fs::remove_file(&needed).expect("a folder of ours");
+    fs::remove_file(&needed).expect("the temporary directory is writable");
     let error = probe(&so).to_string();
     assert!(error.contains("plugin.so") && error.contains("install DPDK"), "{error}");
 }
@@ -91,9 +91,9 @@ fn devices_that_cannot_be_opened() {
             assert!(matches!(Dpdk::start(options), Err(DpdkError::StartedBefore)));
         }
         Some(other) => panic!("{other:?}"),
-        None if dpdk_is_here("devices that cannot be opened") => {
+        None if dpdk_available("devices that cannot be opened") => {
             for kind in ["nobody serves", "no such driver", "no such interface"] {
-                spawn(TEST, &[kind]).ends_well();
+                spawn(TEST, &[kind]).wait_success();
             }
         }
         None => {}

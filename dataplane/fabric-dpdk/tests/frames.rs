@@ -1,4 +1,5 @@
-//! Raw frames between two processes over the devices that need no hardware: every byte arrives, in both directions.
+//! Raw frames between two processes over the devices that need no hardware: every byte arrives, in both
+//! directions.
 mod support;
 
 use std::env;
@@ -11,7 +12,8 @@ use std::thread;
 
 use support::namespace::{in_namespace, may_make_namespaces, veth};
 use support::{
-    HugePagesHeld, Peer, dpdk_is_here, echo, port, role, skip, spawn, spawn_by, wait_for, wait_for_link,
+    HugePageReservation, Peer, dpdk_available, echo, port, role, skip, spawn, spawn_by, wait_for,
+    wait_for_link,
 };
 use velo_fabric::packet::port::dpdk::{DpdkPort, HugePages, Steering};
 use velo_fabric::packet::port::ether::FramePort;
@@ -26,22 +28,23 @@ fn over_socket(start: impl Fn(&[&str]) -> Peer, devices: [&str; 2], sizes: &[usi
     let socket = |dir: &Path| dir.join("socket").display().to_string();
     for size in &sizes {
         let dir = tempfile::tempdir().expect("a folder can be made");
-        fs::set_permissions(dir.path(), Permissions::from_mode(0o777)).expect("a folder of ours");
+        fs::set_permissions(dir.path(), Permissions::from_mode(0o777))
+            .expect("the temporary directory is writable");
         let device = |kind: &str| format!("{kind}:{}", socket(dir.path()));
         let mut server = start(&["echo", &device(devices[0]), size, &huge_pages]);
         if !wait_for(Path::new(&socket(dir.path())), &mut server) {
             return;
         }
         let mut client = start(&["ask", &device(devices[1]), size, &huge_pages, &server.number()]);
-        if !client.ends_well() {
+        if !client.wait_success() {
             return;
         }
-        server.was_ended();
+        server.wait_killed();
     }
 }
 
 /// Runs one end in a child process.
-fn one_end(role: &[String]) {
+fn run_role(role: &[String]) {
     let [kind, device, size, huge_pages, other @ ..] = role else { panic!("{role:?}") };
     let size: usize = size.parse().expect("a number");
     let huge_pages = match huge_pages.as_str() {
@@ -54,7 +57,7 @@ fn one_end(role: &[String]) {
     if kind == "echo" {
         echo::echo(&mut port);
     }
-    let again = echo::ask(&mut port, size, if size > 20_000 { 300 } else { 3_000 });
+    let again = echo::request(&mut port, size, if size > 20_000 { 300 } else { 3_000 });
     assert!(again == 0 || !port.caps().lossless, "{again} frames were lost on the way");
     let (counters, statistics) = (port.counters(), port.device().statistics());
     assert!(counters.rx_datagrams <= statistics.rx_frames, "{counters:?} {statistics:?}");
@@ -77,15 +80,15 @@ fn in_a_namespace(
             prepare(size.parse().expect("a number"));
             let mut first = spawn(test, &["echo", devices[0], size, &huge_pages]);
             let both = wait_for_interface(devices[0], &mut first)
-                && spawn(test, &["ask", devices[1], size, &huge_pages, &first.number()]).ends_well();
+                && spawn(test, &["ask", devices[1], size, &huge_pages, &first.number()]).wait_success();
             if both {
-                first.was_ended();
+                first.wait_killed();
             }
         }
-        Some(role) => one_end(role),
-        None if dpdk_is_here(&format!("frames over {}", devices[0])) && may_make_namespaces(test) => {
+        Some(role) => run_role(role),
+        None if dpdk_available(&format!("frames over {}", devices[0])) && may_make_namespaces(test) => {
             for size in sizes {
-                in_namespace(test, &["namespace", &size.to_string()]).ends_well();
+                in_namespace(test, &["namespace", &size.to_string()]).wait_success();
             }
         }
         None => {}
@@ -102,9 +105,9 @@ fn wait_for_interface(device: &str, maker: &mut Peer) -> bool {
 #[test]
 fn memif() {
     if let Some(role) = role() {
-        return one_end(&role);
+        return run_role(&role);
     }
-    if dpdk_is_here("frames over memif") {
+    if dpdk_available("frames over memif") {
         over_socket(
             |role| spawn("memif", role),
             ["memif:server", "memif:client"],
@@ -122,14 +125,14 @@ fn memif_with_a_queue_for_each_worker() {
         assert_eq!((ports.len(), ports[0].device().steering()), (2, Steering::Paired));
         wait_for_link(&ports[0]);
         // Each queue has a worker, and is paired with the same queue of the other end.
-        let asks = |mut port: DpdkPort| {
-            assert_eq!(echo::ask(&mut port, 1_000, 1_000), 0);
+        let requests = |mut port: DpdkPort| {
+            assert_eq!(echo::request(&mut port, 1_000, 1_000), 0);
             assert_eq!(port.counters().rx_datagrams, 1_000, "its own queue has moved them");
             port
         };
         let ports: Vec<DpdkPort> = thread::scope(|scope| {
             let worker = |mut port| {
-                scope.spawn(move || if kind == "echo" { echo::echo(&mut port) } else { asks(port) })
+                scope.spawn(move || if kind == "echo" { echo::echo(&mut port) } else { requests(port) })
             };
             let workers: Vec<_> = ports.into_iter().map(worker).collect();
             workers.into_iter().map(|worker| worker.join().expect("a worker that ends well")).collect()
@@ -138,7 +141,7 @@ fn memif_with_a_queue_for_each_worker() {
         drop(ports);
         return;
     }
-    if dpdk_is_here("frames over two queues of a memif") {
+    if dpdk_available("frames over two queues of a memif") {
         over_socket(|role| spawn(TEST, role), ["memif:server", "memif:client"], &[1_000], HugePages::No);
     }
 }
@@ -146,9 +149,9 @@ fn memif_with_a_queue_for_each_worker() {
 #[test]
 fn memif_without_copies() {
     if let Some(role) = role() {
-        return one_end(&role);
+        return run_role(&role);
     }
-    if dpdk_is_here("frames over memif without copies") {
+    if dpdk_available("frames over memif without copies") {
         let devices = ["memif:server", "memif:zero-copy"];
         over_socket(
             |role| spawn("memif_without_copies", role),
@@ -162,11 +165,11 @@ fn memif_without_copies() {
 #[test]
 fn memif_without_root() {
     if let Some(role) = role() {
-        return one_end(&role);
+        return run_role(&role);
     }
     // SAFETY: reads a number.
     let root = unsafe { libc::geteuid() } == 0;
-    if !root || !dpdk_is_here("frames over memif without root") {
+    if !root || !dpdk_available("frames over memif without root") {
         return; // Without root, all the others show it.
     }
     let executable = env::current_exe().expect("a test has a path");
@@ -189,13 +192,13 @@ fn memif_without_root() {
 #[test]
 fn virtio() {
     if let Some(role) = role() {
-        return one_end(&role);
+        return run_role(&role);
     }
-    if !dpdk_is_here("frames over virtio_user and vhost") {
+    if !dpdk_available("frames over virtio_user and vhost") {
         return;
     }
     // A driver's memory must be in huge pages for its vhost end to map it.
-    match HugePagesHeld::new(256) {
+    match HugePageReservation::new(256) {
         Ok(_held) => over_socket(
             |role| spawn("virtio", role),
             ["vhost", "virtio_user"],
@@ -221,7 +224,7 @@ fn af_packet() {
 
 #[test]
 fn af_xdp() {
-    let held = if role().is_none() { HugePagesHeld::new(256).map(Some) } else { Ok(None) };
+    let held = if role().is_none() { HugePageReservation::new(256).map(Some) } else { Ok(None) };
     match held {
         Ok(_held) => {
             in_a_namespace(

@@ -8,14 +8,14 @@ mod mempool;
 mod port;
 mod shim;
 
-use velo_fabric::packet::port::dpdk::table::{PortAnswer, PortRequest, STAGES};
+use velo_fabric::packet::port::dpdk::table::{PortInfo, PortRequest, STAGES};
 
 use port::Port;
-use shim::{Played, Step};
+use shim::{FakeDevice, Step};
 
 const REQUEST: PortRequest = PortRequest {
     queues: 2,
-    room_bytes: 2_048,
+    data_bytes: 2_048,
     mtu: 0,
     descriptors: 256,
     mbufs: 2 * 256 + 512,
@@ -27,10 +27,10 @@ const REQUEST: PortRequest = PortRequest {
     host_mac: [0; 6],
 };
 
-fn open(played: Played) -> (Result<Port, ()>, PortAnswer) {
-    shim::play(played);
-    let mut answer = PortAnswer::default();
-    (Port::open(c"net_played0", &REQUEST, &mut answer), answer)
+fn open(fake: FakeDevice) -> (Result<Port, ()>, PortInfo) {
+    shim::install(fake);
+    let mut info = PortInfo::default();
+    (Port::open(c"net_played0", &REQUEST, &mut info), info)
 }
 
 #[test]
@@ -41,15 +41,15 @@ fn a_device_is_closed_before_its_mbufs_are_freed_wherever_opening_it_fails() {
         (Step::Start, "starting it"),
     ];
     for (fails, stage) in steps {
-        let (port, answer) = open(Played { fails: Some(fails), ..Played::default() });
+        let (port, info) = open(FakeDevice { fails: Some(fails), ..FakeDevice::default() });
         assert!(port.is_err());
-        assert_eq!((answer.error, STAGES[answer.stage as usize]), (-libc::EIO, stage));
+        assert_eq!((info.error, STAGES[info.stage as usize]), (-libc::EIO, stage));
         assert_eq!(shim::ended(), ["closed", "freed"], "{fails:?}");
     }
-    let (port, answer) = open(Played { fails: Some(Step::Mempool), ..Played::default() });
+    let (port, info) = open(FakeDevice { fails: Some(Step::Mempool), ..FakeDevice::default() });
     assert!(port.is_err());
-    assert_eq!((answer.error, shim::ended()), (-libc::ENOMEM, vec!["closed"]));
-    let (port, _) = open(Played::default());
+    assert_eq!((info.error, shim::ended()), (-libc::ENOMEM, vec!["closed"]));
+    let (port, _) = open(FakeDevice::default());
     assert_eq!(shim::ended(), [""; 0]);
     drop(port);
     assert_eq!(shim::ended(), ["stopped", "closed", "freed"]);
@@ -61,7 +61,7 @@ fn the_mempool_fills_the_rings_that_the_driver_has() {
     for (descriptors, rings, of_queue) in
         [(256, 1, 2 * 256 + 512), (512, 1, 2 * 512 + 512), (512, 5, 6 * 512 + 512)]
     {
-        let (port, _) = open(Played { descriptors, rings, ..Played::default() });
+        let (port, _) = open(FakeDevice { descriptors, rings, ..FakeDevice::default() });
         assert!(port.is_ok());
         assert_eq!(shim::mbufs(), 2 * of_queue, "{rings} rings of {descriptors}");
     }

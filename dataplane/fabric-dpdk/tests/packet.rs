@@ -6,21 +6,21 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use support::namespace::{give, in_namespace, may_make_namespaces, take, veth};
-use support::transfer::one_end;
-use support::{PATIENCE, Peer, dpdk_is_here, role, spawn, wait_for};
+use support::transfer::run_role;
+use support::{Peer, TIMEOUT, dpdk_available, role, spawn, wait_for};
 
 /// Asserts that the reader succeeds and stops the server.
 fn finish(mut server: Peer, mut reader: Peer) {
-    assert!(reader.ends_well());
-    server.was_ended();
+    assert!(reader.wait_success());
+    server.wait_killed();
 }
 
 #[test]
 fn memif() {
     if let Some(role) = role() {
-        return one_end(&role);
+        return run_role(&role);
     }
-    if !dpdk_is_here("the packet fabric over memif") {
+    if !dpdk_available("the packet fabric over memif") {
         return;
     }
     for (frame, loss, protection) in [
@@ -53,9 +53,9 @@ fn veth_between_namespaces() {
             let reader = in_namespace(TEST, &reads);
             // Wait until the reader is in its own namespace.
             let other = |id: u32| std::fs::read_link(format!("/proc/{id}/ns/net")).ok();
-            let began = Instant::now();
+            let started = Instant::now();
             while other(reader.0.id()) == other(std::process::id()) {
-                assert!(began.elapsed() < PATIENCE, "no namespace");
+                assert!(started.elapsed() < TIMEOUT, "no namespace");
                 thread::sleep(Duration::from_millis(5));
             }
             give("velo1", &reader);
@@ -65,11 +65,11 @@ fn veth_between_namespaces() {
             if role[0] == "read" {
                 take("velo1");
             }
-            one_end(role);
+            run_role(role);
         }
-        None if dpdk_is_here("the packet fabric over af_packet") && may_make_namespaces(TEST) => {
+        None if dpdk_available("the packet fabric over af_packet") && may_make_namespaces(TEST) => {
             for loss in ["0", "5"] {
-                assert!(in_namespace(TEST, &["namespace", loss]).ends_well());
+                assert!(in_namespace(TEST, &["namespace", loss]).wait_success());
             }
         }
         None => {}

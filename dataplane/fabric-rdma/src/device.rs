@@ -1,4 +1,5 @@
-//! An opened port of a device: its context and protection domain, registered memory, memory windows, and asynchronous events.
+//! An opened port of a device: its context and protection domain, registered memory, memory windows, and
+//! asynchronous events.
 
 use std::ffi::{CStr, c_int, c_void};
 use std::mem::zeroed;
@@ -11,11 +12,11 @@ use rdma_sys::{
     ibv_mw_type, ibv_open_device, ibv_pd, ibv_query_device, ibv_reg_mr,
 };
 use velo_fabric::rdma::table::{
-    ASYNC_ADDRESSES, ASYNC_DEVICE, ASYNC_OTHER, ASYNC_PAIR, ASYNC_PORT_DOWN, ASYNC_PORT_UP, Async,
-    DeviceAnswer, Keys, REGION_FILLED, REGION_LENT, REGION_ON_DEMAND, REGION_WINDOWS,
+    ASYNC_ADDRESSES, ASYNC_DEVICE, ASYNC_OTHER, ASYNC_PAIR, ASYNC_PORT_DOWN, ASYNC_PORT_UP, AsyncEvent,
+    DeviceInfo, Keys, REGION_LOCAL_WRITE, REGION_ON_DEMAND, REGION_REMOTE_READ, REGION_WINDOWS,
 };
 
-use crate::verbs::{done, fills_on_demand, made, query_port};
+use crate::verbs::{check_status, non_null, query_port, supports_on_demand_reads};
 
 /// `IBV_PORT_ACTIVE`, `IBV_LINK_LAYER_ETHERNET`.
 const ACTIVE: u32 = 4;
@@ -41,12 +42,12 @@ unsafe impl Send for Device {}
 unsafe impl Sync for Device {}
 
 impl Device {
-    pub fn open(name: &CStr, port: u32, answer: &mut DeviceAnswer) -> Result<Self, c_int> {
+    pub fn open(name: &CStr, port: u32, info: &mut DeviceInfo) -> Result<Self, c_int> {
         let port = u8::try_from(port).map_err(|_| -libc::EINVAL)?;
         let context = find(name)?;
         // SAFETY: the context is open, and is only closed here if no `Device` owns it.
         unsafe {
-            let opened = Self::open_port(context, port, answer);
+            let opened = Self::open_port(context, port, info);
             if opened.is_err() {
                 ibv_close_device(context.as_ptr());
             }
@@ -59,18 +60,18 @@ impl Device {
     unsafe fn open_port(
         context: NonNull<ibv_context>,
         port: u8,
-        answer: &mut DeviceAnswer,
+        info: &mut DeviceInfo,
     ) -> Result<Self, c_int> {
         // SAFETY: a zeroed `ibv_device_attr` is valid, and the context is open.
-        let (device, of_port) = unsafe {
+        let (device, port_attr) = unsafe {
             let mut device: ibv_device_attr = zeroed();
-            done(ibv_query_device(context.as_ptr(), &mut device))?;
+            check_status(ibv_query_device(context.as_ptr(), &mut device))?;
             (device, query_port(context.as_ptr(), port)?)
         };
         let windows = ibv_device_cap_flags::IBV_DEVICE_MEM_WINDOW_TYPE_2A
             | ibv_device_cap_flags::IBV_DEVICE_MEM_WINDOW_TYPE_2B;
-        let ethernet = of_port.link_layer == ETHERNET;
-        *answer = DeviceAnswer {
+        let ethernet = port_attr.link_layer == ETHERNET;
+        *info = DeviceInfo {
             error: 0,
             reads_out: device.max_qp_init_rd_atom.max(0) as u32,
             reads_in: device.max_qp_rd_atom.max(0) as u32,
@@ -78,26 +79,26 @@ impl Device {
             completions_max: device.max_cqe.max(0) as u32,
             windows: u32::from(device.device_cap_flags & windows.0 != 0),
             // SAFETY: the context is open.
-            on_demand: u32::from(unsafe { fills_on_demand(context.as_ptr()) }),
-            megabits_per_s: megabits(of_port.active_width, of_port.active_speed),
-            mtu: of_port.active_mtu,
-            active: u32::from(of_port.state == ACTIVE),
+            on_demand: u32::from(unsafe { supports_on_demand_reads(context.as_ptr()) }),
+            megabits_per_s: megabits(port_attr.active_width, port_attr.active_speed),
+            mtu: port_attr.active_mtu,
+            active: u32::from(port_attr.state == ACTIVE),
             ethernet: u32::from(ethernet),
-            lid: of_port.lid.into(),
-            message_max_bytes: of_port.max_msg_sz,
+            lid: port_attr.lid.into(),
+            message_max_bytes: port_attr.max_msg_sz,
         };
         // SAFETY: the context is open.
-        let domain = made(unsafe { ibv_alloc_pd(context.as_ptr()) })?;
+        let domain = non_null(unsafe { ibv_alloc_pd(context.as_ptr()) })?;
         let byte = |value: u32| value.min(u8::MAX.into()) as u8;
         Ok(Self {
             context,
             domain,
             port,
-            mtu: of_port.active_mtu,
-            lid: of_port.lid,
-            global: needs_global_header(of_port.link_layer, of_port.flags),
-            reads_out: byte(answer.reads_out),
-            reads_in: byte(answer.reads_in),
+            mtu: port_attr.active_mtu,
+            lid: port_attr.lid,
+            global: needs_global_header(port_attr.link_layer, port_attr.flags),
+            reads_out: byte(info.reads_out),
+            reads_in: byte(info.reads_in),
         })
     }
 
@@ -112,8 +113,8 @@ impl Device {
     ) -> Result<NonNull<ibv_mr>, c_int> {
         let mut access = 0;
         for (bit, flags) in [
-            (REGION_FILLED, ibv_access_flags::IBV_ACCESS_LOCAL_WRITE),
-            (REGION_LENT, ibv_access_flags::IBV_ACCESS_REMOTE_READ),
+            (REGION_LOCAL_WRITE, ibv_access_flags::IBV_ACCESS_LOCAL_WRITE),
+            (REGION_REMOTE_READ, ibv_access_flags::IBV_ACCESS_REMOTE_READ),
             (REGION_WINDOWS, ibv_access_flags::IBV_ACCESS_MW_BIND),
             (REGION_ON_DEMAND, ibv_access_flags::IBV_ACCESS_ON_DEMAND),
         ] {
@@ -122,7 +123,7 @@ impl Device {
             }
         }
         // SAFETY: the domain lives as long as the device, and the caller keeps the memory mapped.
-        let region = made(unsafe { ibv_reg_mr(self.domain.as_ptr(), address, len, access as c_int) })?;
+        let region = non_null(unsafe { ibv_reg_mr(self.domain.as_ptr(), address, len, access as c_int) })?;
         // SAFETY: the region was just created.
         *keys = unsafe { Keys { lkey: (*region.as_ptr()).lkey, rkey: (*region.as_ptr()).rkey } };
         Ok(region)
@@ -140,7 +141,7 @@ impl Device {
     }
 
     /// Returns the next asynchronous event without blocking.
-    pub fn take_async(&self) -> Result<Option<Async>, c_int> {
+    pub fn take_async(&self) -> Result<Option<AsyncEvent>, c_int> {
         // SAFETY: a zeroed event is valid.
         let mut event: ibv_async_event = unsafe { zeroed() };
         // SAFETY: the context is open, and `event` is writable.
@@ -149,10 +150,10 @@ impl Device {
             return if error == -libc::EAGAIN { Ok(None) } else { Err(error) };
         }
         // SAFETY: the library has filled it in.
-        let told = unsafe { meaning(&event, self.port) };
+        let translated = unsafe { translate(&event, self.port) };
         // SAFETY: the event was received above, and is acknowledged once.
         unsafe { rdma_sys::ibv_ack_async_event(&mut event) };
-        Ok(Some(told))
+        Ok(Some(translated))
     }
 }
 
@@ -160,7 +161,7 @@ impl Device {
 ///
 /// # Safety
 /// `event.element` must be valid for the event's type.
-unsafe fn meaning(event: &ibv_async_event, port: u8) -> Async {
+unsafe fn translate(event: &ibv_async_event, port: u8) -> AsyncEvent {
     use ibv_event_type as Kind;
     let of_the_port = |kind| {
         // SAFETY: these events name a port.
@@ -170,7 +171,7 @@ unsafe fn meaning(event: &ibv_async_event, port: u8) -> Async {
     let kind = match event.event_type {
         Kind::IBV_EVENT_QP_FATAL | Kind::IBV_EVENT_QP_REQ_ERR | Kind::IBV_EVENT_QP_ACCESS_ERR => {
             // SAFETY: these are events of a queue pair, which is not destroyed before they are acknowledged.
-            return Async { kind: ASYNC_PAIR, number: unsafe { (*event.element.qp).qp_num } };
+            return AsyncEvent { kind: ASYNC_PAIR, number: unsafe { (*event.element.qp).qp_num } };
         }
         Kind::IBV_EVENT_PORT_ERR => of_the_port(ASYNC_PORT_DOWN),
         Kind::IBV_EVENT_PORT_ACTIVE => of_the_port(ASYNC_PORT_UP),
@@ -180,7 +181,7 @@ unsafe fn meaning(event: &ibv_async_event, port: u8) -> Async {
         }
         _ => ASYNC_OTHER,
     };
-    Async { kind, number: 0 }
+    AsyncEvent { kind, number: 0 }
 }
 
 impl Drop for Device {
@@ -198,7 +199,7 @@ fn find(name: &CStr) -> Result<NonNull<ibv_context>, c_int> {
     let mut count = 0;
     // SAFETY: the list is null or has `count` devices, and lives until it is freed below.
     unsafe {
-        let list = made(ibv_get_device_list(&mut count))?.as_ptr();
+        let list = non_null(ibv_get_device_list(&mut count))?.as_ptr();
         let devices = std::slice::from_raw_parts(list, count.max(0) as usize);
         let found =
             devices.iter().copied().find(|device| CStr::from_ptr(ibv_get_device_name(*device)) == name);
@@ -220,17 +221,17 @@ fn find(name: &CStr) -> Result<NonNull<ibv_context>, c_int> {
 }
 
 /// # Safety
-/// Made by [`Device::register`], and not used by any device any more.
+/// Made by [`Device::register`], and is not used by any device any more.
 pub unsafe fn deregister(region: *mut ibv_mr) -> c_int {
-    // SAFETY: the caller's promise.
-    done(unsafe { ibv_dereg_mr(region) }).err().unwrap_or(0)
+    // SAFETY: guaranteed by the caller.
+    check_status(unsafe { ibv_dereg_mr(region) }).err().unwrap_or(0)
 }
 
 /// # Safety
 /// Made by [`Device::window`].
 pub unsafe fn drop_window(window: *mut ibv_mw) -> c_int {
-    // SAFETY: the caller's promise.
-    done(unsafe { rdma_sys::ibv_dealloc_mw(window) }).err().unwrap_or(0)
+    // SAFETY: guaranteed by the caller.
+    check_status(unsafe { rdma_sys::ibv_dealloc_mw(window) }).err().unwrap_or(0)
 }
 
 /// Whether a port with this link layer and these flags needs a global route header.
@@ -273,7 +274,7 @@ mod tests {
     }
 
     #[test]
-    fn what_another_port_of_the_device_says_is_not_ours() {
+    fn events_of_other_ports_are_ignored() {
         use ibv_event_type as Kind;
         let cases = [
             (Kind::IBV_EVENT_PORT_ERR, ASYNC_PORT_DOWN),
@@ -282,21 +283,21 @@ mod tests {
             (Kind::IBV_EVENT_LID_CHANGE, ASYNC_ADDRESSES),
             (Kind::IBV_EVENT_PKEY_CHANGE, ASYNC_ADDRESSES),
         ];
-        // SAFETY: all zeros are a value.
+        // SAFETY: all zeros are a valid value.
         let mut event: ibv_async_event = unsafe { zeroed() };
         for (kind, of_ours) in cases {
             event.event_type = kind;
             for (port, meant) in [(1, ASYNC_OTHER), (2, of_ours), (3, ASYNC_OTHER)] {
                 event.element.port_num = port;
                 // SAFETY: an event of a port, which it names.
-                let told = unsafe { meaning(&event, 2) };
-                assert_eq!((told.kind, told.number), (meant, 0), "{kind:?} of port {port}");
+                let translated = unsafe { translate(&event, 2) };
+                assert_eq!((translated.kind, translated.number), (meant, 0), "{kind:?} of port {port}");
             }
         }
         // A device event has no port number.
         event.event_type = Kind::IBV_EVENT_DEVICE_FATAL;
         event.element.port_num = 0;
         // SAFETY: an event of the device.
-        assert_eq!(unsafe { meaning(&event, 2) }.kind, ASYNC_DEVICE);
+        assert_eq!(unsafe { translate(&event, 2) }.kind, ASYNC_DEVICE);
     }
 }

@@ -4,8 +4,8 @@ use std::ffi::{CStr, c_char, c_int, c_void};
 use std::{ptr, slice};
 
 use velo_fabric::rdma::table::{
-    ABI, Async, DeviceAnswer, DeviceHandle, Done, End, Keys, PairHandle, PairRequest, QueueHandle, Receive,
-    RegionHandle, Table, WindowHandle, Work,
+    ABI, AsyncEvent, DeviceHandle, DeviceInfo, End, Keys, PairHandle, PairRequest, QueueHandle,
+    ReceiveRequest, RegionHandle, Table, WindowHandle, WorkCompletion, WorkRequest,
 };
 
 use crate::device::{self, Device};
@@ -44,9 +44,9 @@ fn code(result: Result<(), c_int>) -> c_int {
 }
 
 /// Boxes a new object as an opaque handle, or sets `error` and returns null.
-fn handle<T, H>(made: Result<T, c_int>, error: &mut c_int) -> *mut H {
-    match made {
-        Ok(made) => Box::into_raw(Box::new(made)).cast(),
+fn handle<T, H>(non_null: Result<T, c_int>, error: &mut c_int) -> *mut H {
+    match non_null {
+        Ok(non_null) => Box::into_raw(Box::new(non_null)).cast(),
         Err(reason) => {
             *error = reason;
             ptr::null_mut()
@@ -54,19 +54,19 @@ fn handle<T, H>(made: Result<T, c_int>, error: &mut c_int) -> *mut H {
     }
 }
 
-unsafe extern "C" fn open(name: *const c_char, port: u32, answer: *mut DeviceAnswer) -> *mut DeviceHandle {
-    // SAFETY: the table's contract: a string and room for the answer.
-    let (name, answer) = unsafe { (CStr::from_ptr(name), &mut *answer) };
+unsafe extern "C" fn open(name: *const c_char, port: u32, info: *mut DeviceInfo) -> *mut DeviceHandle {
+    // SAFETY: `name` is a C string, and the other pointers are valid.
+    let (name, info) = unsafe { (CStr::from_ptr(name), &mut *info) };
     let mut error = 0;
-    let device: *mut DeviceHandle = handle(Device::open(name, port, answer), &mut error);
+    let device: *mut DeviceHandle = handle(Device::open(name, port, info), &mut error);
     if device.is_null() {
-        answer.error = error;
+        info.error = error;
     }
     device
 }
 
 unsafe extern "C" fn close(device: *mut DeviceHandle) {
-    // SAFETY: made by `open`, and not used any more.
+    // SAFETY: the handle came from `open`, and is not used any more.
     drop(unsafe { Box::from_raw(device.cast::<Device>()) });
 }
 
@@ -91,12 +91,12 @@ unsafe extern "C" fn register(
 }
 
 unsafe extern "C" fn deregister(region: *mut RegionHandle) -> c_int {
-    // SAFETY: made by `register`.
+    // SAFETY: the handle came from `register`.
     unsafe { device::deregister(region.cast()) }
 }
 
 unsafe extern "C" fn window(device: *mut DeviceHandle, rkey: *mut u32) -> *mut WindowHandle {
-    // SAFETY: an open device, and room for the key.
+    // SAFETY: the device is open, and the output pointer is valid.
     unsafe {
         let Some(window) = (*device.cast::<Device>()).window() else { return ptr::null_mut() };
         *rkey = (*window.as_ptr()).rkey;
@@ -105,22 +105,22 @@ unsafe extern "C" fn window(device: *mut DeviceHandle, rkey: *mut u32) -> *mut W
 }
 
 unsafe extern "C" fn drop_window(window: *mut WindowHandle) -> c_int {
-    // SAFETY: made by `window`.
+    // SAFETY: the handle came from `window`.
     unsafe { device::drop_window(window.cast()) }
 }
 
-unsafe extern "C" fn queue(device: *mut DeviceHandle, places: u32, error: *mut c_int) -> *mut QueueHandle {
-    // SAFETY: an open device, and room for the error.
-    unsafe { handle(Queue::new(&*device.cast::<Device>(), places), &mut *error) }
+unsafe extern "C" fn queue(device: *mut DeviceHandle, entries: u32, error: *mut c_int) -> *mut QueueHandle {
+    // SAFETY: the device is open, and the output pointer is valid.
+    unsafe { handle(Queue::new(&*device.cast::<Device>(), entries), &mut *error) }
 }
 
 unsafe extern "C" fn drop_queue(queue: *mut QueueHandle) -> c_int {
-    // SAFETY: made by `queue`, and not used any more.
+    // SAFETY: the handle came from `queue`, and is not used any more.
     unsafe { Box::from_raw(queue.cast::<Queue>()) }.destroy()
 }
 
 unsafe extern "C" fn queue_descriptor(queue: *mut QueueHandle) -> c_int {
-    // SAFETY: made by `queue`.
+    // SAFETY: the handle came from `queue`.
     unsafe { (*queue.cast::<Queue>()).descriptor() }
 }
 
@@ -144,12 +144,12 @@ unsafe extern "C" fn connect(
     ours: *const End,
     theirs: *const End,
 ) -> c_int {
-    // SAFETY: made by `pair`, and two structures.
+    // SAFETY: the handle came from `pair`, and both pointers are valid.
     unsafe { code((*pair.cast::<Pair>()).connect(gid_index, &*ours, &*theirs)) }
 }
 
 unsafe extern "C" fn fail(pair: *mut PairHandle) -> c_int {
-    // SAFETY: made by `pair`.
+    // SAFETY: the handle came from `pair`.
     unsafe { code((*pair.cast::<Pair>()).fail()) }
 }
 
@@ -165,25 +165,25 @@ unsafe extern "C" fn drop_pair(pair: *mut PairHandle) -> c_int {
     }
 }
 
-unsafe extern "C" fn work(pair: *mut PairHandle, work: *const Work, count: u32) -> u32 {
+unsafe extern "C" fn work(pair: *mut PairHandle, work: *const WorkRequest, count: u32) -> u32 {
     // SAFETY: the handle came from `pair`, `work` has `count` entries, and the caller keeps their memory
     // alive.
     unsafe { (*pair.cast::<Pair>()).work(slice::from_raw_parts(work, count as usize)) as u32 }
 }
 
-unsafe extern "C" fn receive(pair: *mut PairHandle, places: *const Receive, count: u32) -> u32 {
+unsafe extern "C" fn receive(pair: *mut PairHandle, entries: *const ReceiveRequest, count: u32) -> u32 {
     // SAFETY: as in `work`.
-    unsafe { (*pair.cast::<Pair>()).receive(slice::from_raw_parts(places, count as usize)) as u32 }
+    unsafe { (*pair.cast::<Pair>()).receive(slice::from_raw_parts(entries, count as usize)) as u32 }
 }
 
-unsafe extern "C" fn poll(queue: *mut QueueHandle, to: *mut Done, count: u32) -> c_int {
-    // SAFETY: made by `queue`; room for so many.
+unsafe extern "C" fn poll(queue: *mut QueueHandle, to: *mut WorkCompletion, count: u32) -> c_int {
+    // SAFETY: the handle came from `queue`, and `to` has `count` entries.
     let polled = unsafe { (*queue.cast::<Queue>()).poll(slice::from_raw_parts_mut(to, count as usize)) };
     polled.map_or_else(|error| error, |count| count as c_int)
 }
 
 unsafe extern "C" fn arm(queue: *mut QueueHandle) -> c_int {
-    // SAFETY: made by `queue`.
+    // SAFETY: the handle came from `queue`.
     unsafe { code((*queue.cast::<Queue>()).arm()) }
 }
 
@@ -192,12 +192,12 @@ unsafe extern "C" fn async_descriptor(device: *mut DeviceHandle) -> c_int {
     unsafe { (*device.cast::<Device>()).async_descriptor() }
 }
 
-unsafe extern "C" fn take_async(device: *mut DeviceHandle, to: *mut Async) -> c_int {
-    // SAFETY: an open device, and room for what it says.
+unsafe extern "C" fn take_async(device: *mut DeviceHandle, to: *mut AsyncEvent) -> c_int {
+    // SAFETY: the device is open, and the output pointer is valid.
     unsafe {
         match (*device.cast::<Device>()).take_async() {
-            Ok(Some(told)) => {
-                *to = told;
+            Ok(Some(translated)) => {
+                *to = translated;
                 1
             }
             Ok(None) => 0,

@@ -13,12 +13,12 @@ use rdma_sys::{
     ibv_qp_state, ibv_qp_type, ibv_recv_wr, ibv_send_flags, ibv_send_wr, ibv_sge, ibv_wr_opcode, rdma_t,
 };
 use velo_fabric::rdma::table::{
-    BATCH, End, PairRequest, Receive, WORK_BIND, WORK_INVALIDATE, WORK_READ, WORK_SEND, Work,
+    BATCH, End, PairRequest, ReceiveRequest, WORK_BIND, WORK_INVALIDATE, WORK_READ, WORK_SEND, WorkRequest,
 };
 
 use crate::device::Device;
 use crate::queue::Queue;
-use crate::verbs::{done, made};
+use crate::verbs::{check_status, non_null};
 
 /// The ACK timeout (4.096 µs · 2^14 = 67 ms) and the retry count.
 const TIMEOUT: u8 = 14;
@@ -47,7 +47,7 @@ impl Pair {
             attr.cap.max_recv_wr = request.receives;
             (attr.cap.max_send_sge, attr.cap.max_recv_sge) = (1, 1);
             attr.cap.max_inline_data = request.inline_bytes;
-            made(ibv_create_qp(device.domain.as_ptr(), &mut attr))?
+            non_null(ibv_create_qp(device.domain.as_ptr(), &mut attr))?
         };
         let this = Self {
             pair,
@@ -84,7 +84,7 @@ impl Pair {
 
     fn modify(&self, attr: &mut ibv_qp_attr, mask: Mask) -> Result<(), c_int> {
         // SAFETY: the pair lives as long as we do.
-        done(unsafe { ibv_modify_qp(self.pair.as_ptr(), attr, mask.0 as c_int) })
+        check_status(unsafe { ibv_modify_qp(self.pair.as_ptr(), attr, mask.0 as c_int) })
     }
 
     pub fn connect(&self, gid_index: u32, ours: &End, theirs: &End) -> Result<(), c_int> {
@@ -139,15 +139,15 @@ impl Pair {
 
     /// # Safety
     /// The memory, windows and regions of each request must live until it completes.
-    pub unsafe fn work(&self, work: &[Work]) -> usize {
+    pub unsafe fn work(&self, work: &[WorkRequest]) -> usize {
         let count = work.len().min(BATCH);
         // SAFETY: zeros are valid for these C structs.
-        let (mut places, mut requests): ([ibv_sge; BATCH], [ibv_send_wr; BATCH]) =
+        let (mut buffers, mut requests): ([ibv_sge; BATCH], [ibv_send_wr; BATCH]) =
             unsafe { (zeroed(), zeroed()) };
-        for (place, work) in places.iter_mut().zip(work) {
-            *place = ibv_sge { addr: work.address as u64, length: work.len, lkey: work.lkey };
+        for (buffer, work) in buffers.iter_mut().zip(work) {
+            *buffer = ibv_sge { addr: work.address as u64, length: work.len, lkey: work.lkey };
         }
-        let memory = places.as_mut_ptr();
+        let memory = buffers.as_mut_ptr();
         for (i, work) in work[..count].iter().enumerate() {
             let request = &mut requests[i];
             request.wr_id = work.id;
@@ -201,17 +201,17 @@ impl Pair {
 
     /// # Safety
     /// Each buffer must live until it receives a message or the queue pair is destroyed.
-    pub unsafe fn receive(&self, places: &[Receive]) -> usize {
-        let count = places.len().min(BATCH);
+    pub unsafe fn receive(&self, buffers: &[ReceiveRequest]) -> usize {
+        let count = buffers.len().min(BATCH);
         // SAFETY: zeros are valid for these C structs.
         let (mut memory, mut requests): ([ibv_sge; BATCH], [ibv_recv_wr; BATCH]) =
             unsafe { (zeroed(), zeroed()) };
-        for (memory, place) in memory.iter_mut().zip(places) {
-            *memory = ibv_sge { addr: place.address as u64, length: place.len, lkey: place.lkey };
+        for (memory, buffer) in memory.iter_mut().zip(buffers) {
+            *memory = ibv_sge { addr: buffer.address as u64, length: buffer.len, lkey: buffer.lkey };
         }
         let memory = memory.as_mut_ptr();
-        for (i, place) in places[..count].iter().enumerate() {
-            requests[i].wr_id = place.id;
+        for (i, buffer) in buffers[..count].iter().enumerate() {
+            requests[i].wr_id = buffer.id;
             requests[i].sg_list = memory.wrapping_add(i);
             requests[i].num_sge = 1;
         }
@@ -228,8 +228,8 @@ impl Pair {
     /// # Safety
     /// `self` must not be used after a successful call.
     pub unsafe fn destroy(&self) -> c_int {
-        // SAFETY: made in `new`, and destroyed once.
-        done(unsafe { ibv_destroy_qp(self.pair.as_ptr()) }).err().unwrap_or(0)
+        // SAFETY: the handle came from `new`, and is destroyed once.
+        check_status(unsafe { ibv_destroy_qp(self.pair.as_ptr()) }).err().unwrap_or(0)
     }
 }
 

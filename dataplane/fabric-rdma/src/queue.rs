@@ -8,10 +8,10 @@ use rdma_sys::{
     ibv_ack_cq_events, ibv_comp_channel, ibv_cq, ibv_create_comp_channel, ibv_create_cq,
     ibv_destroy_comp_channel, ibv_destroy_cq, ibv_get_cq_event, ibv_poll_cq, ibv_req_notify_cq, ibv_wc,
 };
-use velo_fabric::rdma::table::{BATCH, Done};
+use velo_fabric::rdma::table::{BATCH, WorkCompletion};
 
 use crate::device::Device;
-use crate::verbs::{done, errno, made};
+use crate::verbs::{check_status, errno, non_null};
 
 pub struct Queue {
     pub queue: NonNull<ibv_cq>,
@@ -19,19 +19,19 @@ pub struct Queue {
 }
 
 impl Queue {
-    pub fn new(device: &Device, places: u32) -> Result<Self, c_int> {
-        let places = c_int::try_from(places).map_err(|_| -libc::EINVAL)?;
+    pub fn new(device: &Device, entries: u32) -> Result<Self, c_int> {
+        let entries = c_int::try_from(entries).map_err(|_| -libc::EINVAL)?;
         // SAFETY: the context is open. The channel is only destroyed if no queue uses it.
         unsafe {
             let context = device.context.as_ptr();
-            let channel = made(ibv_create_comp_channel(context))?;
+            let channel = non_null(ibv_create_comp_channel(context))?;
             let descriptor = (*channel.as_ptr()).fd;
             let flags = libc::fcntl(descriptor, libc::F_GETFL);
             let waits = flags < 0 || libc::fcntl(descriptor, libc::F_SETFL, flags | libc::O_NONBLOCK) < 0;
             let queue = if waits {
                 Err(errno())
             } else {
-                made(ibv_create_cq(context, places, ptr::null_mut(), channel.as_ptr(), 0))
+                non_null(ibv_create_cq(context, entries, ptr::null_mut(), channel.as_ptr(), 0))
             };
             match queue {
                 Ok(queue) => Ok(Self { queue, channel }),
@@ -48,22 +48,22 @@ impl Queue {
         unsafe { (*self.channel.as_ptr()).fd }
     }
 
-    pub fn poll(&self, to: &mut [Done]) -> Result<usize, c_int> {
+    pub fn poll(&self, to: &mut [WorkCompletion]) -> Result<usize, c_int> {
         // SAFETY: a zeroed `ibv_wc` is valid.
-        let mut ended: [ibv_wc; BATCH] = unsafe { zeroed() };
-        let most = to.len().min(BATCH);
+        let mut completions: [ibv_wc; BATCH] = unsafe { zeroed() };
+        let max = to.len().min(BATCH);
         // SAFETY: the count is at most the length of the array.
-        let count = unsafe { ibv_poll_cq(self.queue.as_ptr(), most as i32, ended.as_mut_ptr()) };
+        let count = unsafe { ibv_poll_cq(self.queue.as_ptr(), max as i32, completions.as_mut_ptr()) };
         if count < 0 {
             return Err(-libc::EIO);
         }
-        for (to, ended) in to.iter_mut().zip(&ended[..count as usize]) {
-            *to = Done {
-                id: ended.wr_id,
-                number: ended.qp_num,
-                status: ended.status,
-                len: ended.byte_len,
-                vendor: ended.vendor_err,
+        for (to, completions) in to.iter_mut().zip(&completions[..count as usize]) {
+            *to = WorkCompletion {
+                id: completions.wr_id,
+                number: completions.qp_num,
+                status: completions.status,
+                len: completions.byte_len,
+                vendor: completions.vendor_err,
             };
         }
         Ok(count as usize)
@@ -82,14 +82,14 @@ impl Queue {
             } else if error != -libc::EAGAIN {
                 return Err(error);
             }
-            done(ibv_req_notify_cq(self.queue.as_ptr(), 0))
+            check_status(ibv_req_notify_cq(self.queue.as_ptr(), 0))
         }
     }
 
     pub fn destroy(self) -> c_int {
         // SAFETY: the table's contract says that no pair uses it any more.
         unsafe {
-            let result = done(ibv_destroy_cq(self.queue.as_ptr()));
+            let result = check_status(ibv_destroy_cq(self.queue.as_ptr()));
             ibv_destroy_comp_channel(self.channel.as_ptr());
             result.err().unwrap_or(0)
         }

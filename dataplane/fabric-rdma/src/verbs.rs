@@ -17,12 +17,12 @@ pub fn errno() -> c_int {
 }
 
 /// Converts the result of a function that returns null and sets `errno` on failure.
-pub fn made<T>(pointer: *mut T) -> Result<NonNull<T>, c_int> {
+pub fn non_null<T>(pointer: *mut T) -> Result<NonNull<T>, c_int> {
     NonNull::new(pointer).ok_or_else(errno)
 }
 
 /// Converts the result of a function that returns an error number, or −1 with `errno`.
-pub fn done(result: c_int) -> Result<(), c_int> {
+pub fn check_status(result: c_int) -> Result<(), c_int> {
     match result {
         0 => Ok(()),
         error if error > 0 => Err(-error),
@@ -38,7 +38,7 @@ pub unsafe fn query_port(context: *mut ibv_context, port: u8) -> Result<ibv_port
     // SAFETY: a zeroed `ibv_port_attr` is valid.
     let mut attr: ibv_port_attr = unsafe { std::mem::zeroed() };
     // SAFETY: the context is open, and `attr` is at least as large as the library expects.
-    done(unsafe { rdma_sys::___ibv_query_port(context, port, &mut attr) })?;
+    check_status(unsafe { rdma_sys::___ibv_query_port(context, port, &mut attr) })?;
     Ok(attr)
 }
 
@@ -46,7 +46,7 @@ pub unsafe fn query_port(context: *mut ibv_context, port: u8) -> Result<ibv_port
 ///
 /// # Safety
 /// The context is open.
-pub unsafe fn fills_on_demand(context: *mut ibv_context) -> bool {
+pub unsafe fn supports_on_demand_reads(context: *mut ibv_context) -> bool {
     // SAFETY: this follows `verbs_get_ctx_op`. An extended context is embedded in a `verbs_context`, whose
     // size is checked before use.
     unsafe {
@@ -54,11 +54,11 @@ pub unsafe fn fills_on_demand(context: *mut ibv_context) -> bool {
         if (*context).abi_compat as usize != usize::MAX {
             return false;
         }
-        let whole = context.byte_sub(offset_of!(verbs_context, context)).cast::<verbs_context>();
-        if (*whole).sz < size_of::<verbs_context>() - offset_of!(verbs_context, query_device_ex) {
+        let extended = context.byte_sub(offset_of!(verbs_context, context)).cast::<verbs_context>();
+        if (*extended).sz < size_of::<verbs_context>() - offset_of!(verbs_context, query_device_ex) {
             return false;
         }
-        let Some(query) = (*whole).query_device_ex else { return false };
+        let Some(query) = (*extended).query_device_ex else { return false };
         // A zeroed struct is valid.
         let mut attr: ibv_device_attr_ex = std::mem::zeroed();
         if query(context, ptr::null(), &mut attr, size_of::<ibv_device_attr_ex>()) != 0 {

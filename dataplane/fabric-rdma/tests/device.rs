@@ -20,7 +20,7 @@ use velo_object::{BlobId, Expected, NodeId, Verified};
 const MIB: usize = 1 << 20;
 const BLOB: BlobId = BlobId::from_bytes([7; 32]);
 const SIZE: usize = 20 * MIB;
-const PATIENCE: Duration = Duration::from_secs(20);
+const TIMEOUT: Duration = Duration::from_secs(20);
 
 /// Returns the first device and its address, or reports a skip.
 fn device() -> Option<(Device, Address)> {
@@ -95,7 +95,7 @@ impl Serve for Source {
 }
 
 /// A reader and a provider on one device, with a path between them.
-struct Two {
+struct Fixture {
     reader: Rdma<Completions>,
     provider: Rdma<Completions>,
     pool: Pool,
@@ -107,23 +107,23 @@ struct Two {
 
 const PATH: PathId = 5;
 
-fn two((device, address): &(Device, Address), options: RdmaOptions) -> Two {
+fn fixture((device, address): &(Device, Address), options: RdmaOptions) -> Fixture {
     let content = noise(1, SIZE);
     let source = Source::new(&content);
     let pool = Pool::new(24 << 20).expect("memory");
     let filled = device.register(&pool, Purpose::Filled).expect("it registers");
     println!("registered {} MiB in {} regions in {:?}", filled.bytes >> 20, filled.regions, filled.took);
-    let lent = Pool::new(24 << 20).expect("memory");
-    device.register(&lent, Purpose::Lent).expect("it registers");
-    let supply = |pool: &Pool| Threads::into_buffers(source.clone(), pool.clone(), 1).expect("a thread");
+    let leased = Pool::new(24 << 20).expect("memory");
+    device.register(&leased, Purpose::Lent).expect("it registers");
+    let data_source = |pool: &Pool| Threads::into_buffers(source.clone(), pool.clone(), 1).expect("a thread");
     let fabric = |pool: &Pool| {
         let completions = device.completions(8).expect("a completion queue");
-        Rdma::new(completions, Box::new(supply(pool)), options).expect("descriptors")
+        Rdma::new(completions, Box::new(data_source(pool)), options).expect("descriptors")
     };
     let other = Pool::new(MIB as u64).expect("memory");
     device.register(&other, Purpose::Lent).expect("it registers");
     // A fabric only sees the regions that were registered before its creation.
-    let (mut reader, mut provider) = (fabric(&other), fabric(&lent));
+    let (mut reader, mut provider) = (fabric(&other), fabric(&leased));
     let prepare = |fabric: &Rdma<Completions>, sequence| {
         device.prepare(fabric.verbs().queue(), sequence).expect("a queue pair")
     };
@@ -135,17 +135,17 @@ fn two((device, address): &(Device, Address), options: RdmaOptions) -> Two {
         let path = NewPath { id: PATH, peer, qp, begins };
         fabric.add_path(Instant::now(), path).expect("the first path");
     }
-    Two { reader, provider, pool, source, content, done: Vec::new(), theirs: Vec::new() }
+    Fixture { reader, provider, pool, source, content, done: Vec::new(), theirs: Vec::new() }
 }
 
-impl Two {
+impl Fixture {
     fn drive(&mut self, mut until: impl FnMut(&mut Self) -> bool) {
-        let end = Instant::now() + PATIENCE;
+        let end = Instant::now() + TIMEOUT;
         while !until(self) {
             let now = Instant::now();
             assert!(
                 now < end,
-                "nothing came of it: {:?} {:?}",
+                "timed out: {:?} {:?}",
                 self.reader.rdma_counters(),
                 self.provider.rdma_counters()
             );
@@ -171,57 +171,59 @@ impl Two {
 }
 
 #[test]
-fn pieces_come_by_reads_of_memory_that_was_lent() {
+fn pieces_are_read_from_leased_memory() {
     let Some(device) = device() else { return };
     let (of, rate) = (&device.0, device.0.rate_bytes_per_s());
     println!("{}, lending by {:?}, {rate:?} B/s, room for {} pairs", of.port(), of.lending(), of.pairs_max());
-    let mut two = two(&device, RdmaOptions::default());
-    two.drive(|two| two.done.iter().any(|done| matches!(done, Completion::PathProven { .. })));
-    two.done.clear();
-    let begun = Instant::now();
+    let mut fixture = fixture(&device, RdmaOptions::default());
+    fixture.drive(|fixture| fixture.done.iter().any(|done| matches!(done, Completion::PathProven { .. })));
+    fixture.done.clear();
+    let started = Instant::now();
     let (pieces, mut next, mut right) = ((SIZE / MIB) as u64, 0, 0);
     while next < 16 {
-        two.post(next);
+        fixture.post(next);
         next += 1;
     }
-    two.drive(|two| {
-        for done in std::mem::take(&mut two.done) {
+    fixture.drive(|fixture| {
+        for done in std::mem::take(&mut fixture.done) {
             let Completion::Read { tag, buffer, result, .. } = done else { panic!("{done:?}") };
             assert_eq!(
                 result,
                 Ok(BUFFER_BYTES as u32),
                 "piece {tag}: {:?} {:?}",
-                two.reader.rdma_counters(),
-                two.provider.rdma_counters()
+                fixture.reader.rdma_counters(),
+                fixture.provider.rdma_counters()
             );
             let from = tag as usize * MIB;
-            assert!(buffer.as_ref() == &two.content[from..from + MIB], "piece {tag}");
+            assert!(buffer.as_ref() == &fixture.content[from..from + MIB], "piece {tag}");
             drop(buffer);
             right += 1;
             if next < pieces {
-                two.post(next);
+                fixture.post(next);
                 next += 1;
             }
         }
         right == pieces
     });
-    let seconds = begun.elapsed().as_secs_f64();
+    let seconds = started.elapsed().as_secs_f64();
     println!("{} MiB in {seconds:.2} s: {:.1} MiB/s", SIZE / MIB, (SIZE / MIB) as f64 / seconds);
     // The last leases end shortly afterwards.
-    two.drive(|two| two.provider.rdma_counters().leases_revoked == pieces);
-    let counters = two.provider.rdma_counters();
+    fixture.drive(|fixture| fixture.provider.rdma_counters().leases_revoked == pieces);
+    let counters = fixture.provider.rdma_counters();
     assert_eq!((counters.leases_granted, counters.leases_expired), (pieces, 0));
-    assert_eq!(two.source.sent.load(Ordering::Relaxed), SIZE as u64);
+    assert_eq!(fixture.source.sent.load(Ordering::Relaxed), SIZE as u64);
 }
 
 #[test]
-fn a_read_of_what_is_not_there_is_refused_and_costs_nothing_else() {
+fn a_refused_read_does_not_affect_others() {
     let Some(device) = device() else { return };
-    let mut two = two(&device, RdmaOptions::default());
-    two.post(SIZE as u64);
-    two.post(3);
-    two.drive(|two| two.done.iter().filter(|done| matches!(done, Completion::Read { .. })).count() == 2);
-    let mut results: Vec<_> = two
+    let mut fixture = fixture(&device, RdmaOptions::default());
+    fixture.post(SIZE as u64);
+    fixture.post(3);
+    fixture.drive(|fixture| {
+        fixture.done.iter().filter(|done| matches!(done, Completion::Read { .. })).count() == 2
+    });
+    let mut results: Vec<_> = fixture
         .done
         .drain(..)
         .filter_map(|done| match done {
@@ -254,18 +256,18 @@ impl Ends {
         Self { reader, of_reader, owner, of_owner }
     }
 
-    /// Lends all of a buffer.
-    fn lend(&mut self, memory: &Buffer) -> Span {
+    /// Leases all of a buffer.
+    fn grant_lease(&mut self, memory: &Buffer) -> Span {
         let len = memory.len() as u32;
-        let span = self.owner.lend(self.of_owner, 0, memory, len).expect("there is room");
+        let span = self.owner.grant_lease(self.of_owner, 0, memory, len).expect("there is room");
         self.owner.flush();
         span
     }
 
-    fn take_back(&mut self) {
+    fn revoke(&mut self) {
         assert!(self.owner.revoke(self.of_owner, 0));
         self.owner.flush();
-        let (end, mut revoked) = (Instant::now() + PATIENCE, false);
+        let (end, mut revoked) = (Instant::now() + TIMEOUT, false);
         while !revoked {
             assert!(Instant::now() < end, "it is not taken back");
             self.owner.poll(&mut |_, event| revoked |= matches!(event, Event::Revoked { tag: 0, .. }));
@@ -278,7 +280,7 @@ impl Ends {
         buffer.as_mut().fill(0xee);
         self.reader.read(self.of_reader, 0, span, buffer).expect("there is room");
         self.reader.flush();
-        let (end, mut ended) = (Instant::now() + PATIENCE, None);
+        let (end, mut ended) = (Instant::now() + TIMEOUT, None);
         while ended.is_none() {
             assert!(Instant::now() < end, "the READ does not end");
             self.reader.poll(&mut |_, event| {
@@ -297,27 +299,27 @@ impl Ends {
     }
 }
 
-/// Memory to read into, and memory that is lent.
+/// Memory to read into, and memory that is leased.
 fn two_pools(device: &Device) -> (Pool, Pool) {
-    let (pool, lent) = (Pool::new(4 << 20).expect("memory"), Pool::new(4 << 20).expect("memory"));
+    let (pool, leased) = (Pool::new(4 << 20).expect("memory"), Pool::new(4 << 20).expect("memory"));
     device.register(&pool, Purpose::Filled).expect("it registers");
-    device.register(&lent, Purpose::Lent).expect("it registers");
-    (pool, lent)
+    device.register(&leased, Purpose::Lent).expect("it registers");
+    (pool, leased)
 }
 
 #[test]
-fn the_right_key_reads_and_a_wrong_one_or_a_loan_that_was_taken_back_reads_nothing() {
+fn a_read_needs_a_valid_key_address_and_lease() {
     let Some((device, address)) = device() else { return };
-    let (pool, lent) = two_pools(&device);
+    let (pool, leased) = two_pools(&device);
     for wrong in ["key", "address", "taken back"] {
         if wrong == "taken back" && device.lending() == Lending::Slabs {
             continue;
         }
         let mut ends = Ends::new(&device, &address);
-        let mut secret = lent.take().expect("a buffer");
+        let mut secret = leased.take().expect("a buffer");
         secret.as_mut().fill(0x5a);
         secret.set_len(4096);
-        let mut span = ends.lend(&secret);
+        let mut span = ends.grant_lease(&secret);
         let (right, result) = ends.read(&pool, span);
         assert_eq!(result, Ok(()), "{wrong}: before that it can be read");
         assert!(right.as_ref()[..4096].iter().all(|byte| *byte == 0x5a));
@@ -325,7 +327,7 @@ fn the_right_key_reads_and_a_wrong_one_or_a_loan_that_was_taken_back_reads_nothi
             "key" => span.rkey ^= 0x55,
             // Use an address outside the region, because soft-RoCE does not check the bounds of a window.
             "address" => span.address = 4096,
-            _ => ends.take_back(),
+            _ => ends.revoke(),
         }
         let (buffer, result) = ends.read(&pool, span);
         assert_eq!(result, Err(WorkError::RemoteAccess), "{wrong}");
@@ -369,8 +371,8 @@ fn half_of_the_memory_is_registered_in_slices_and_every_slice_can_be_read_into()
     let _pages = HugePages::for_bytes(bytes);
     let pool = Pool::with(PoolOptions { bytes, huge_pages: true, populate: true }).expect("memory");
     let registered = device.register(&pool, Purpose::Filled).expect("it registers");
-    let lent = Pool::new(4 << 20).expect("memory");
-    device.register(&lent, Purpose::Lent).expect("it registers");
+    let leased = Pool::new(4 << 20).expect("memory");
+    device.register(&leased, Purpose::Lent).expect("it registers");
     println!(
         "{} MiB on {} pages in {} slices: {:.1} ms for each GiB",
         registered.bytes >> 20,
@@ -380,10 +382,10 @@ fn half_of_the_memory_is_registered_in_slices_and_every_slice_can_be_read_into()
     );
     assert_eq!((registered.bytes, registered.regions as u64), (bytes, bytes.div_ceil(GIB)));
     let mut ends = Ends::new(&device, &address);
-    let mut source = lent.take().expect("a buffer");
+    let mut source = leased.take().expect("a buffer");
     let content = noise(9, MIB);
     source.as_mut().copy_from_slice(&content);
-    let span = ends.lend(&source);
+    let span = ends.grant_lease(&source);
     // The pool is LIFO, so dropping a buffer selects it for the next read. Use the first of each slice, and
     // the very last.
     let mut all: Vec<_> = std::iter::from_fn(|| pool.take().map(Some)).collect();
@@ -400,13 +402,13 @@ fn half_of_the_memory_is_registered_in_slices_and_every_slice_can_be_read_into()
 #[test]
 fn memory_that_changes_under_a_read_does_not_pass_its_check() {
     let Some((device, address)) = device() else { return };
-    let (pool, lent) = two_pools(&device);
+    let (pool, leased) = two_pools(&device);
     let mut ends = Ends::new(&device, &address);
     let content = noise(3, MIB);
     let blob = BlobId::of(&content);
-    let mut memory = lent.take().expect("a buffer");
+    let mut memory = leased.take().expect("a buffer");
     memory.as_mut().copy_from_slice(&content);
-    let span = ends.lend(&memory);
+    let span = ends.grant_lease(&memory);
     let check = |bytes: &[u8]| Verified::check(bytes.to_vec(), MIB, Expected::Whole(blob)).is_ok();
     let (buffer, result) = ends.read(&pool, span);
     assert!(result.is_ok() && check(buffer.as_ref()), "as it was lent");
@@ -423,45 +425,45 @@ fn memory_that_changes_under_a_read_does_not_pass_its_check() {
 }
 
 #[test]
-fn a_peer_that_is_gone_ends_the_path_and_everything_comes_back() {
+fn a_closed_peer_ends_the_path_and_frees_all_buffers() {
     let Some(device) = device() else { return };
     let options = RdmaOptions { stall_timeout: Duration::from_secs(1), ..RdmaOptions::default() };
-    let mut two = two(&device, options);
-    two.drive(|two| two.done.iter().any(|done| matches!(done, Completion::PathProven { .. })));
-    two.provider.close(PATH);
+    let mut fixture = fixture(&device, options);
+    fixture.drive(|fixture| fixture.done.iter().any(|done| matches!(done, Completion::PathProven { .. })));
+    fixture.provider.close(PATH);
     for piece in 0..8 {
-        two.post(piece);
+        fixture.post(piece);
     }
-    two.drive(Two::closed);
+    fixture.drive(Fixture::closed);
     let failed =
-        two.done.iter().filter(|done| matches!(done, Completion::Read { result: Err(_), .. })).count();
+        fixture.done.iter().filter(|done| matches!(done, Completion::Read { result: Err(_), .. })).count();
     assert_eq!(failed, 8);
-    two.drive(|two| two.provider.paths() == 0 && two.reader.paths() == 0);
-    two.done.clear();
-    assert_eq!(two.pool.counters().in_use, 0);
+    fixture.drive(|fixture| fixture.provider.paths() == 0 && fixture.reader.paths() == 0);
+    fixture.done.clear();
+    assert_eq!(fixture.pool.counters().in_use, 0);
 }
 
 #[test]
-fn who_keeps_a_loan_for_too_long_loses_it() {
+fn an_overdue_lease_expires() {
     let Some(device) = device() else { return };
     let lending = device.0.lending();
     let options = RdmaOptions { lease: Duration::from_millis(300), ..RdmaOptions::default() };
-    let mut two = two(&device, options);
-    two.drive(|two| two.done.iter().any(|done| matches!(done, Completion::PathProven { .. })));
-    two.post(1);
-    let end = Instant::now() + PATIENCE;
-    while two.provider.rdma_counters().leases_expired == 0 {
+    let mut fixture = fixture(&device, options);
+    fixture.drive(|fixture| fixture.done.iter().any(|done| matches!(done, Completion::PathProven { .. })));
+    fixture.post(1);
+    let end = Instant::now() + TIMEOUT;
+    while fixture.provider.rdma_counters().leases_expired == 0 {
         assert!(Instant::now() < end, "nothing expires");
         // The reader stops polling once it has a lease.
-        if two.provider.rdma_counters().leases_granted == 0 {
-            two.reader.poll(Instant::now(), &mut two.done);
+        if fixture.provider.rdma_counters().leases_granted == 0 {
+            fixture.reader.poll(Instant::now(), &mut fixture.done);
         }
-        two.provider.poll(Instant::now(), &mut two.theirs);
+        fixture.provider.poll(Instant::now(), &mut fixture.theirs);
         std::thread::sleep(Duration::from_micros(100));
     }
     if lending == Lending::Windows {
-        two.drive(|two| two.provider.rdma_counters().leases_revoked > 0);
+        fixture.drive(|fixture| fixture.provider.rdma_counters().leases_revoked > 0);
     }
     // The read completes in either case: after a retry, or because the path closes.
-    two.drive(|two| two.done.iter().any(|done| matches!(done, Completion::Read { .. })));
+    fixture.drive(|fixture| fixture.done.iter().any(|done| matches!(done, Completion::Read { .. })));
 }

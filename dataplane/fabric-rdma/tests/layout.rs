@@ -158,8 +158,8 @@ fn structures_are_laid_out_as_in_c() {
     let mut compared = 0;
     for (name, size, fields) in ours {
         assert_eq!(theirs.next(), Some(size), "the size of {name}");
-        for (field, place) in fields {
-            assert_eq!(theirs.next(), Some(place), "the place of {field} in {name}");
+        for (field, offset) in fields {
+            assert_eq!(theirs.next(), Some(offset), "the place of {field} in {name}");
             compared += 1;
         }
     }

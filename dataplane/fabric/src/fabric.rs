@@ -1,4 +1,5 @@
-//! The [`Fabric`] trait, and the types that all fabrics share: reads, completions, refusals and served content.
+//! The [`Fabric`] trait, and the types that all fabrics share: reads, completions, refusals and served
+//! content.
 
 use std::any::Any;
 use std::fs::File;
@@ -30,7 +31,7 @@ pub enum What {
 
 impl What {
     /// Returns the wire encoding, which all fabrics share.
-    pub(crate) const fn number(self) -> u8 {
+    pub(crate) const fn to_wire(self) -> u8 {
         match self {
             Self::Blob => 0,
             Self::Outboard => 1,
@@ -39,8 +40,8 @@ impl What {
     }
 
     /// Decodes the wire encoding.
-    pub(crate) const fn numbered(number: u8) -> Option<Self> {
-        match number {
+    pub(crate) const fn from_wire(byte: u8) -> Option<Self> {
+        match byte {
             0 => Some(Self::Blob),
             1 => Some(Self::Outboard),
             2 => Some(Self::Packed),
@@ -171,7 +172,7 @@ pub enum ProtocolError {
     #[error("it speaks version {0} of the data protocol: run the same release of velo on both nodes")]
     Version(u16),
     /// An unknown frame kind.
-    #[error("no frame has kind {0}")]
+    #[error("unknown frame kind {0}")]
     Kind(u8),
     /// A frame has an invalid field.
     #[error("a {frame} frame with a bad {field}")]
@@ -182,20 +183,20 @@ pub enum ProtocolError {
         field: &'static str,
     },
     /// A response without a matching request.
-    #[error("it answered read {tag}, which was not asked")]
-    Unasked {
+    #[error("it responded to read {tag}, which was not requested")]
+    Unrequested {
         /// The tag of the response.
         tag: u64,
     },
     /// A response is longer than its request.
-    #[error("it sends {len} bytes for read {tag}, which asked for {asked}")]
+    #[error("it sent {len} bytes for read {tag}, which requested {requested}")]
     TooLong {
         /// The tag.
         tag: u64,
         /// The length of the response.
         len: u32,
         /// The requested length.
-        asked: u32,
+        requested: u32,
     },
     /// More concurrent requests than the protocol allows.
     #[error("it has more than {limit} reads outstanding")]
@@ -224,7 +225,7 @@ pub enum Refusal {
 
 impl Refusal {
     /// Returns the wire encoding, which all fabrics share.
-    pub(crate) const fn number(self) -> u8 {
+    pub(crate) const fn to_wire(self) -> u8 {
         match self {
             Self::NotHere => 0,
             Self::Refused => 1,
@@ -233,8 +234,8 @@ impl Refusal {
     }
 
     /// Decodes the wire encoding. The value 2 is reserved for the response to a cancelled request.
-    pub(crate) const fn numbered(number: u8) -> Option<Self> {
-        match number {
+    pub(crate) const fn from_wire(byte: u8) -> Option<Self> {
+        match byte {
             0 => Some(Self::NotHere),
             1 => Some(Self::Refused),
             3 => Some(Self::Busy),
@@ -259,7 +260,13 @@ pub trait Serve: Send + Sync {
     ///
     /// # Errors
     /// A [`Refusal`], which is sent to the peer.
-    fn serve(&self, peer: NodeId, blob: &BlobId, what: What, range: Range<u64>) -> Result<Served, Refusal>;
+    fn serve(
+        &self,
+        peer: NodeId,
+        blob: &BlobId,
+        read_kind: What,
+        range: Range<u64>,
+    ) -> Result<Served, Refusal>;
 
     /// Records that `bytes` of content were sent to `peer`.
     fn sent(&self, peer: NodeId, bytes: u64);

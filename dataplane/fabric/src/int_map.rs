@@ -5,13 +5,13 @@ use std::collections::HashMap;
 use std::hash::{BuildHasherDefault, Hasher};
 
 /// A map with locally chosen integer keys.
-pub(crate) type NumberMap<K, V> = HashMap<K, V, BuildHasherDefault<NumberHasher>>;
+pub(crate) type IntMap<K, V> = HashMap<K, V, BuildHasherDefault<IntHasher>>;
 
 /// Fibonacci hashing. Peers do not choose the keys, so it need not resist hash flooding.
 #[derive(Default)]
-pub(crate) struct NumberHasher(u64);
+pub(crate) struct IntHasher(u64);
 
-impl Hasher for NumberHasher {
+impl Hasher for IntHasher {
     fn finish(&self) -> u64 {
         self.0
     }

@@ -1,5 +1,5 @@
-//! Opens plugins: shared libraries with a table of C functions, which is checked before any of them is called. So velod can use a library
-//! where it is installed, and also runs without it.
+//! Opens plugins: shared libraries with a table of C functions, which is checked before any of them is
+//! called. So velod can use a library where it is installed, and also runs without it.
 #![allow(unsafe_code)]
 
 use std::env;
@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 use libloading::Library;
 
 /// The static description of a plugin.
-pub(crate) struct PluginNames {
+pub(crate) struct PluginSpec {
     /// The name of the library that the plugin wraps.
     pub(crate) library: &'static str,
     /// The file name.
@@ -30,22 +30,22 @@ pub(crate) struct PluginNames {
 #[non_exhaustive]
 pub enum PluginError {
     /// The file was not found.
-    #[error("the {library} plugin is missing ({}): install it beside velod, or name it in {variable}", list(.looked_in))]
+    #[error("the {library} plugin is missing ({}): install it beside velod, or name it in {variable}", list(.searched))]
     Missing {
         /// The library that the plugin wraps.
         library: &'static str,
         /// The environment variable that overrides the path.
         variable: &'static str,
         /// The paths that were searched.
-        looked_in: Vec<PathBuf>,
+        searched: Vec<PathBuf>,
     },
     /// The file exists but cannot be loaded, usually because a library is missing.
-    #[error("{} cannot be loaded: {why}; install {install}", .plugin.display())]
+    #[error("{} cannot be loaded: {reason}; install {install}", .plugin.display())]
     Library {
         /// The plugin.
         plugin: PathBuf,
         /// The error of the dynamic linker.
-        why: String,
+        reason: String,
         /// The package to install.
         install: &'static str,
     },
@@ -80,17 +80,17 @@ pub enum PluginError {
 /// # Safety
 /// The exported symbol must start with its version and size as two `u32`, and must be a `T` if both match.
 /// The library's initialisers must be safe to run.
-pub(crate) unsafe fn open<T>(names: &PluginNames, path: Option<&Path>) -> Result<&'static T, PluginError> {
-    let PluginNames { library, file, variable, symbol, abi: wanted, install, build } = *names;
+pub(crate) unsafe fn open<T>(names: &PluginSpec, path: Option<&Path>) -> Result<&'static T, PluginError> {
+    let PluginSpec { library, file, variable, symbol, abi: wanted, install, build } = *names;
     let named = path.map(Path::to_path_buf).or_else(|| env::var_os(variable).map(PathBuf::from));
-    let places = named.map_or_else(|| beside_executable(file), |named| vec![named]);
-    let Some(plugin) = places.iter().find(|place| place.is_file()).cloned() else {
-        return Err(PluginError::Missing { library, variable, looked_in: places });
+    let candidates = named.map_or_else(|| beside_executable(file), |named| vec![named]);
+    let Some(plugin) = candidates.iter().find(|candidate| candidate.is_file()).cloned() else {
+        return Err(PluginError::Missing { library, variable, searched: candidates });
     };
     // SAFETY: the caller guarantees that the initialisers are safe.
     let opened = match unsafe { Library::new(&plugin) } {
         Ok(opened) => opened,
-        Err(reason) => return Err(PluginError::Library { plugin, why: chain(&reason), install }),
+        Err(reason) => return Err(PluginError::Library { plugin, reason: chain(&reason), install }),
     };
     // SAFETY: the caller guarantees the type of the symbol.
     let table = match unsafe { opened.get::<*const T>(symbol.as_bytes()) } {

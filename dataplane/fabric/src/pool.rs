@@ -23,7 +23,7 @@ pub const BUFFER_BYTES: usize = 1 << 20;
 
 const HUGE_PAGE_BYTES: usize = 2 << 20;
 /// A pool that was not used for this long returns its memory to the system.
-const UNUSED: Duration = Duration::from_secs(15);
+const IDLE_TIMEOUT: Duration = Duration::from_secs(15);
 /// Minimum size for which [`fill`] uses non-temporal stores, because each such copy ends with a fence.
 const UNCACHED_MIN_BYTES: usize = 8 << 10;
 /// The end of the list of free buffers.
@@ -124,7 +124,7 @@ impl Pool {
             return None;
         };
         slab.takes.fetch_add(1, Ordering::Relaxed);
-        Some(Buffer { slab: self.slab.clone(), index, len: BUFFER_BYTES, given_up: false })
+        Some(Buffer { slab: self.slab.clone(), index, len: BUFFER_BYTES, leaked: false })
     }
 
     /// Returns the memory of all buffers to the system. False if one of them is in use.
@@ -137,8 +137,8 @@ impl Pool {
         let all = free.len() == self.capacity();
         if all {
             let (start, bytes) = (slab.memory.start.as_ptr().cast(), self.capacity() * BUFFER_BYTES);
-            // SAFETY: the range lies in the mapping, and this thread has taken every buffer in it. It reads as zeros afterwards. If the
-            // kernel refuses, the memory stays.
+            // SAFETY: the range lies in the mapping, and this thread has taken every buffer in it. It reads
+            // as zeros afterwards. If the kernel refuses, the memory stays.
             let _ = unsafe { mm::madvise(start, bytes, Advice::LinuxDontNeed) };
             // Adjacent buffers share a huge page, so hand them out in order.
             free.sort_unstable();
@@ -198,7 +198,7 @@ impl IdleWatch {
         let takes = pool.slab.takes.load(Ordering::Relaxed);
         if std::mem::replace(&mut self.takes, takes) != takes {
             self.used = Some(now);
-        } else if self.used.is_some_and(|used| now.duration_since(used) >= UNUSED) {
+        } else if self.used.is_some_and(|used| now.duration_since(used) >= IDLE_TIMEOUT) {
             self.used = (!pool.release()).then_some(now);
         }
     }
@@ -209,7 +209,7 @@ pub struct Buffer {
     slab: Arc<Slab>,
     index: u32,
     len: usize,
-    given_up: bool,
+    leaked: bool,
 }
 
 impl Buffer {
@@ -225,13 +225,13 @@ impl Buffer {
     }
 
     /// Prevents the memory from ever being reused or unmapped. For buffers that a device may still access.
-    pub(crate) fn give_up(&mut self) {
-        self.given_up = true;
+    pub(crate) fn leak(&mut self) {
+        self.leaked = true;
     }
 
     fn start(&self) -> *mut u8 {
-        // SAFETY: `index` came from the slab's list, so it is below the number of buffers, and the mapping is that
-        // many buffers long.
+        // SAFETY: `index` came from the slab's list, so it is below the number of buffers, and the mapping is
+        // that many buffers long.
         unsafe { self.slab.memory.start.as_ptr().add(self.index as usize * BUFFER_BYTES) }
     }
 }
@@ -253,7 +253,7 @@ impl AsMut<[u8]> for Buffer {
 
 impl Drop for Buffer {
     fn drop(&mut self) {
-        if self.given_up {
+        if self.leaked {
             return std::mem::forget(self.slab.clone());
         }
         self.slab.returns.fetch_add(1, Ordering::Relaxed);
@@ -267,8 +267,9 @@ impl fmt::Debug for Buffer {
     }
 }
 
-/// Copies received bytes into a part of a buffer. Large parts bypass the caches: the buffer is not in them, and another thread reads it next. Ordinary
-/// stores would first fetch each line, which takes about three times as long.
+/// Copies received bytes into a part of a buffer. Large parts bypass the caches: the buffer is not in them,
+/// and another thread reads it next. Ordinary stores would first fetch each line, which takes about three
+/// times as long.
 #[inline]
 pub(crate) fn fill(part: &mut [u8], bytes: &[u8]) {
     if bytes.len() >= UNCACHED_MIN_BYTES {
@@ -302,7 +303,7 @@ impl Slab {
                 return None;
             }
             let below = self.next[top as usize].load(Ordering::Relaxed);
-            let new = changed(head, below);
+            let new = next_head(head, below);
             match self.head.compare_exchange_weak(head, new, Ordering::Acquire, Ordering::Acquire) {
                 Ok(_) => return Some(top),
                 Err(now) => head = now,
@@ -314,7 +315,7 @@ impl Slab {
         let mut head = self.head.load(Ordering::Relaxed);
         loop {
             self.next[index as usize].store(head as u32, Ordering::Relaxed);
-            let new = changed(head, index);
+            let new = next_head(head, index);
             // Release: the next user sees all that we wrote to the buffer and to `next`.
             match self.head.compare_exchange_weak(head, new, Ordering::Release, Ordering::Relaxed) {
                 Ok(_) => return,
@@ -324,7 +325,7 @@ impl Slab {
     }
 }
 
-fn changed(head: u64, top: u32) -> u64 {
+fn next_head(head: u64, top: u32) -> u64 {
     ((head >> 32).wrapping_add(1) << 32) | u64::from(top)
 }
 
@@ -359,8 +360,8 @@ impl Mapping {
         let flags = MapFlags::PRIVATE | MapFlags::NORESERVE;
         let mapping = Self::map(rounded + HUGE_PAGE_BYTES, flags)?;
         if options.huge_pages {
-            // SAFETY: the range lies in the new mapping; the advice changes no content. A kernel without transparent
-            // huge pages refuses it, which costs only speed.
+            // SAFETY: the range lies in the new mapping; the advice changes no content. A kernel without
+            // transparent huge pages refuses it, which costs only speed.
             let _ = unsafe { mm::madvise(mapping.start.as_ptr().cast(), rounded, Advice::LinuxHugepage) };
         }
         if options.populate {
@@ -388,7 +389,8 @@ impl Mapping {
 
 impl Drop for Mapping {
     fn drop(&mut self) {
-        // SAFETY: this is the mapping that `map` made, and every `Buffer` in it holds the slab, so none is left.
+        // SAFETY: this is the mapping that `map` made, and every `Buffer` in it holds the slab, so none is
+        // left.
         let _ = unsafe { mm::munmap(self.base, self.mapped_bytes) };
     }
 }
@@ -407,7 +409,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn it_is_bounded_and_counts() {
+    fn the_pool_is_bounded_and_counts_its_buffers() {
         let pool = Pool::new(3 * BUFFER_BYTES as u64 + 5).unwrap();
         let taken: Vec<_> = (0..3).map(|_| pool.take().unwrap()).collect();
         assert!(pool.take().is_none());
@@ -418,7 +420,7 @@ mod tests {
     }
 
     #[test]
-    fn the_warm_buffer_comes_first_and_shows_all_of_itself() {
+    fn buffers_are_reused_in_lifo_order_with_full_length() {
         let pool = Pool::new(8 << 20).unwrap();
         let (a, mut b) = (pool.take().unwrap(), pool.take().unwrap());
         b.as_mut()[BUFFER_BYTES - 1] = 77;
@@ -435,7 +437,7 @@ mod tests {
     }
 
     /// The first byte of a buffer that was filled with 7, after the pool has not been used for `unused`.
-    fn after_rest(unused: Duration, before: impl FnOnce(&Pool) -> Option<Buffer>) -> u8 {
+    fn after_idle(unused: Duration, before: impl FnOnce(&Pool) -> Option<Buffer>) -> u8 {
         let pool = Pool::with(PoolOptions { bytes: 4 << 20, huge_pages: false, populate: false }).unwrap();
         let kept = before(&pool);
         pool.take().unwrap().as_mut()[0] = 7;
@@ -450,26 +452,26 @@ mod tests {
     #[test]
     #[cfg(not(miri))]
     fn an_unused_pool_returns_its_memory() {
-        assert_eq!(after_rest(UNUSED, |_| None), 0);
+        assert_eq!(after_idle(IDLE_TIMEOUT, |_| None), 0);
     }
 
     #[test]
     fn memory_stays_while_a_thread_or_a_device_may_use_it() {
-        assert_eq!(after_rest(UNUSED / 2, |_| None), 7);
-        assert_eq!(after_rest(UNUSED, Pool::take), 7);
+        assert_eq!(after_idle(IDLE_TIMEOUT / 2, |_| None), 7);
+        assert_eq!(after_idle(IDLE_TIMEOUT, Pool::take), 7);
         let register = |pool: &Pool| {
             pool.memory();
             None
         };
-        assert_eq!(after_rest(UNUSED, register), 7);
+        assert_eq!(after_idle(IDLE_TIMEOUT, register), 7);
     }
 
     #[test]
-    fn what_is_given_up_is_never_used_again() {
+    fn a_leaked_buffer_is_never_reused() {
         let pool = Pool::new(2 << 20).unwrap();
         let mut lost = pool.take().unwrap();
         let memory = lost.as_ref().as_ptr();
-        lost.give_up();
+        lost.leak();
         drop(lost);
         let other = pool.take().unwrap();
         assert!(other.as_ref().as_ptr() != memory && pool.take().is_none());
@@ -501,7 +503,7 @@ mod tests {
     }
 
     #[test]
-    fn nobody_gets_a_buffer_that_another_has() {
+    fn buffers_are_exclusive_across_threads() {
         let pool = Pool::new(4 << 20).unwrap();
         let wrong = AtomicBool::new(false);
         thread::scope(|scope| {

@@ -16,20 +16,21 @@ const ASLEEP: u32 = 1;
 const WOKEN: u32 = 2;
 
 /// Pause after a failed `poll(2)`, so that a retrying caller does not spin.
-const PAUSE: Duration = Duration::from_millis(1);
+const ERROR_PAUSE: Duration = Duration::from_millis(1);
 
 /// Creates a ring of at least `capacity` entries whose producer calls `waker`.
 pub fn ring<T>(capacity: usize, waker: Waker) -> (Producer<T>, Consumer<T>) {
     let (producer, consumer) = rtrb::RingBuffer::new(capacity);
-    (Producer { ring: producer, waker: WakeAtEnd(waker) }, Consumer { ring: consumer })
+    (Producer { ring: producer, waker: WakeOnDrop(waker) }, Consumer { ring: consumer })
 }
 
 /// The producer of a ring. Dropping it wakes the consumer, which then finds the ring abandoned.
 #[derive(Debug)]
 pub struct Producer<T> {
     ring: rtrb::Producer<T>,
-    // After `ring`: fields are dropped in this order, and the consumer must find the ring abandoned when it wakes.
-    waker: WakeAtEnd,
+    // After `ring`: fields are dropped in this order, and the consumer must find the ring abandoned when it
+    // wakes.
+    waker: WakeOnDrop,
 }
 
 impl<T> Producer<T> {
@@ -67,12 +68,12 @@ impl<T> Producer<T> {
     }
 }
 
-/// Wakes when it is dropped. A `Drop` of [`Producer`] would run while the ring still has its producer: the consumer would
-/// wake, find the ring in use, and sleep for ever.
+/// Wakes when it is dropped. A `Drop` of [`Producer`] would run while the ring still has its producer: the
+/// consumer would wake, find the ring in use, and sleep for ever.
 #[derive(Debug)]
-struct WakeAtEnd(Waker);
+struct WakeOnDrop(Waker);
 
-impl Drop for WakeAtEnd {
+impl Drop for WakeOnDrop {
     fn drop(&mut self) {
         self.0.wake();
     }
@@ -221,10 +222,10 @@ impl Sleeper {
 
     fn wait(&self, descriptors: &[BorrowedFd<'_>], timeout: Option<Duration>) -> io::Result<()> {
         /// More descriptors than a worker has.
-        const MOST: usize = 8;
-        debug_assert!(descriptors.len() < MOST);
+        const MAX_DESCRIPTORS: usize = 8;
+        debug_assert!(descriptors.len() < MAX_DESCRIPTORS);
         let own = PollFd::from_borrowed_fd(self.shared.event.as_fd(), PollFlags::IN);
-        let mut polled: [PollFd<'_>; MOST] = std::array::from_fn(|_| own.clone());
+        let mut polled: [PollFd<'_>; MAX_DESCRIPTORS] = std::array::from_fn(|_| own.clone());
         for (slot, descriptor) in polled[1..].iter_mut().zip(descriptors) {
             *slot = PollFd::from_borrowed_fd(*descriptor, PollFlags::IN);
         }
@@ -232,7 +233,7 @@ impl Sleeper {
             tv_sec: timeout.as_secs().try_into().unwrap_or(i64::MAX),
             tv_nsec: timeout.subsec_nanos().into(),
         });
-        let count = MOST.min(descriptors.len() + 1);
+        let count = MAX_DESCRIPTORS.min(descriptors.len() + 1);
         match poll(&mut polled[..count], timeout.as_ref()) {
             Ok(_) | Err(rustix::io::Errno::INTR) => {
                 if polled[0].revents().contains(PollFlags::IN) {
@@ -241,7 +242,7 @@ impl Sleeper {
                 Ok(())
             }
             Err(error) => {
-                std::thread::sleep(PAUSE);
+                std::thread::sleep(ERROR_PAUSE);
                 Err(error.into())
             }
         }
@@ -285,7 +286,7 @@ mod tests {
     }
 
     #[test]
-    fn one_that_sleeps_elsewhere_is_woken_by_its_descriptor() {
+    fn an_armed_sleeper_has_a_readable_descriptor_after_a_wake() {
         let sleeper = Sleeper::new().unwrap();
         let readable = || {
             let mut fds = [PollFd::from_borrowed_fd(sleeper.descriptor(), PollFlags::IN)];
@@ -304,7 +305,7 @@ mod tests {
     }
 
     #[test]
-    fn it_sleeps_until_the_time_is_over() {
+    fn sleep_ends_at_the_timeout() {
         let sleeper = Sleeper::new().unwrap();
         let start = Instant::now();
         sleeper.sleep_unless(|| false, &[], Some(Duration::from_millis(30))).unwrap();
@@ -312,7 +313,7 @@ mod tests {
     }
 
     #[test]
-    fn it_wakes_for_a_descriptor() {
+    fn a_readable_descriptor_ends_the_sleep() {
         let sleeper = Sleeper::new().unwrap();
         let (ours, theirs) = std::os::unix::net::UnixStream::pair().unwrap();
         let waiting = thread::spawn(move || sleeper.sleep_unless(|| false, &[ours.as_fd()], None));

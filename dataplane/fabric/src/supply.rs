@@ -20,11 +20,11 @@ use crate::ring::{Consumer, Producer, Sleeper, ring};
 use crate::{PathId, Refusal, Serve, Served, ServedContent, What};
 
 /// Maximum queued requests over all paths of a worker. Further ones are refused.
-pub const ASKS_MAX: usize = 4_096;
+pub const MAX_QUEUED_REQUESTS: usize = 4_096;
 
 /// Identifies a peer's request until it is released.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
-pub struct ServeId {
+pub struct RequestId {
     /// The path on which the request arrived.
     pub path: PathId,
     /// The slot on that path.
@@ -37,7 +37,7 @@ pub struct ServeId {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Ask {
     /// The id of the request.
-    pub id: ServeId,
+    pub id: RequestId,
     /// The requesting node.
     pub peer: NodeId,
     /// The blob.
@@ -53,7 +53,7 @@ pub struct Ask {
 /// The response to a [`Ask`].
 pub struct Answer {
     /// The id of the request.
-    pub id: ServeId,
+    pub id: RequestId,
     /// The data, or the reason for the refusal.
     pub result: Result<Loaded, Refusal>,
 }
@@ -82,13 +82,13 @@ pub trait Supply: Send {
     ///
     /// # Errors
     /// Returns the request if the queue is full. The caller then refuses it.
-    fn ask(&mut self, ask: Ask) -> Result<(), Ask>;
+    fn request(&mut self, request: Ask) -> Result<(), Ask>;
 
     /// Passes the available responses to the callback, and returns their number.
-    fn poll(&mut self, each: &mut dyn FnMut(Answer)) -> usize;
+    fn poll(&mut self, callback: &mut dyn FnMut(Answer)) -> usize;
 
     /// Ends or cancels a request. Its response may still be delivered.
-    fn release(&mut self, id: ServeId);
+    fn release(&mut self, id: RequestId);
 
     /// Records that `bytes` of content were sent to `peer`.
     fn sent(&mut self, peer: NodeId, bytes: u64);
@@ -108,33 +108,34 @@ pub trait Supply: Send {
 /// A data source that responds immediately from memory. It refuses content in files.
 pub struct Inline {
     serve: Arc<dyn Serve>,
-    answers: VecDeque<Answer>,
+    responses: VecDeque<Answer>,
 }
 
 impl Inline {
     /// Creates a data source for `serve`.
     pub fn new(serve: Arc<dyn Serve>) -> Self {
-        Self { serve, answers: VecDeque::with_capacity(ASKS_MAX) }
+        Self { serve, responses: VecDeque::with_capacity(MAX_QUEUED_REQUESTS) }
     }
 }
 
 impl Supply for Inline {
-    fn ask(&mut self, ask: Ask) -> Result<(), Ask> {
-        if self.answers.len() == ASKS_MAX {
-            return Err(ask);
+    fn request(&mut self, request: Ask) -> Result<(), Ask> {
+        if self.responses.len() == MAX_QUEUED_REQUESTS {
+            return Err(request);
         }
-        self.answers.push_back(Answer { id: ask.id, result: load(&*self.serve, &ask, None, false) });
+        self.responses
+            .push_back(Answer { id: request.id, result: load(&*self.serve, &request, None, false) });
         Ok(())
     }
 
-    fn poll(&mut self, each: &mut dyn FnMut(Answer)) -> usize {
-        let count = self.answers.len();
-        self.answers.drain(..).for_each(each);
+    fn poll(&mut self, callback: &mut dyn FnMut(Answer)) -> usize {
+        let count = self.responses.len();
+        self.responses.drain(..).for_each(callback);
         count
     }
 
-    fn release(&mut self, id: ServeId) {
-        self.answers.retain(|answer| answer.id != id);
+    fn release(&mut self, id: RequestId) {
+        self.responses.retain(|response| response.id != id);
     }
 
     fn sent(&mut self, peer: NodeId, bytes: u64) {
@@ -151,30 +152,30 @@ pub struct Threads {
     waiting: VecDeque<Ask>,
     /// The buffer usage of each path. Each is limited to a share, so that a stalled reader cannot starve
     /// others.
-    held: HashMap<PathId, Held>,
-    lanes: Vec<Lane>,
+    usage: HashMap<PathId, Usage>,
+    io_threads: Vec<IoThread>,
     sleeper: Sleeper,
 }
 
 /// The buffers that one path uses.
 #[derive(Default)]
-struct Held {
+struct Usage {
     /// A bit for each slot with a dispatched request that is not released.
     slots: u64,
     /// Number of released requests whose buffers a thread still holds.
     released: usize,
 }
 
-impl Held {
+impl Usage {
     fn buffers(&self) -> usize {
         self.slots.count_ones() as usize + self.released
     }
 }
 
 /// A thread and its rings.
-struct Lane {
+struct IoThread {
     jobs: Option<Producer<Job>>,
-    answers: Consumer<Answer>,
+    responses: Consumer<Answer>,
     /// Unfinished jobs, in the order of their responses.
     busy: VecDeque<Loading>,
     thread: Option<JoinHandle<()>>,
@@ -182,17 +183,17 @@ struct Lane {
 
 /// A request that was dispatched to a thread.
 struct Loading {
-    id: ServeId,
+    id: RequestId,
     released: bool,
 }
 
 struct Job {
-    ask: Ask,
+    request: Ask,
     buffer: Buffer,
 }
 
 /// Maximum queued jobs of a thread.
-const JOBS_PER_LANE: usize = 64;
+const JOBS_PER_THREAD: usize = 64;
 
 impl Threads {
     /// Starts `threads` threads, and at least one. `pool` must have no other user. Each buffer holds one
@@ -215,99 +216,103 @@ impl Threads {
 
     fn start(serve: Arc<dyn Serve>, pool: Pool, threads: usize, copies: bool) -> io::Result<Self> {
         let sleeper = Sleeper::new()?;
-        let mut lanes = Vec::new();
+        let mut io_threads = Vec::new();
         for i in 0..threads.max(1) {
             let own = Sleeper::new()?;
-            let (jobs, their_jobs) = ring(JOBS_PER_LANE, own.waker());
-            let (their_answers, answers) = ring(JOBS_PER_LANE, sleeper.waker());
+            let (jobs, job_consumer) = ring(JOBS_PER_THREAD, own.waker());
+            let (response_producer, responses) = ring(JOBS_PER_THREAD, sleeper.waker());
             let serve = serve.clone();
             let thread = thread::Builder::new()
                 .name(format!("velo-read-{i}"))
-                .spawn(move || read(&*serve, their_jobs, their_answers, &own, copies))?;
-            let busy = VecDeque::with_capacity(JOBS_PER_LANE);
-            lanes.push(Lane { jobs: Some(jobs), answers, busy, thread: Some(thread) });
+                .spawn(move || read(&*serve, job_consumer, response_producer, &own, copies))?;
+            let busy = VecDeque::with_capacity(JOBS_PER_THREAD);
+            io_threads.push(IoThread { jobs: Some(jobs), responses, busy, thread: Some(thread) });
         }
-        let waiting = VecDeque::with_capacity(ASKS_MAX);
-        let (idle, held) = (IdleWatch::default(), HashMap::with_capacity(ASKS_MAX));
-        Ok(Self { serve, pool, idle, waiting, held, lanes, sleeper })
+        let waiting = VecDeque::with_capacity(MAX_QUEUED_REQUESTS);
+        let (idle, usage) = (IdleWatch::default(), HashMap::with_capacity(MAX_QUEUED_REQUESTS));
+        Ok(Self { serve, pool, idle, waiting, usage, io_threads, sleeper })
     }
 
     /// Updates the usage of a path, and removes the entry when it reaches zero.
-    fn give_back(held: &mut HashMap<PathId, Held>, path: PathId, buffer: impl FnOnce(&mut Held)) {
-        if let Some(of_path) = held.get_mut(&path) {
-            buffer(of_path);
-            if of_path.buffers() == 0 {
-                held.remove(&path);
+    fn reduce_usage(usage: &mut HashMap<PathId, Usage>, path: PathId, buffer: impl FnOnce(&mut Usage)) {
+        if let Some(path_usage) = usage.get_mut(&path) {
+            buffer(path_usage);
+            if path_usage.buffers() == 0 {
+                usage.remove(&path);
             }
         }
     }
 
     /// Dispatches queued requests while buffers and threads are free.
-    fn hand_on(&mut self) {
+    fn dispatch(&mut self) {
         while !self.waiting.is_empty() {
-            let Some(lane) = self.lanes.iter_mut().min_by_key(|lane| lane.busy.len()) else { return };
-            if lane.busy.len() == JOBS_PER_LANE {
+            let Some(io_thread) = self.io_threads.iter_mut().min_by_key(|io_thread| io_thread.busy.len())
+            else {
+                return;
+            };
+            if io_thread.busy.len() == JOBS_PER_THREAD {
                 return;
             }
             let Some(buffer) = self.pool.take() else { return };
             // Keep one share free for a new path.
-            let share = (self.pool.capacity() / (self.held.len() + 1)).max(1);
-            let may = |ask: &Ask| self.held.get(&ask.id.path).is_none_or(|held| held.buffers() < share);
-            let Some(at) = self.waiting.iter().position(may) else { return };
-            let (Some(jobs), Some(ask)) = (&mut lane.jobs, self.waiting.remove(at)) else { return };
-            self.held.entry(ask.id.path).or_default().slots |= 1 << ask.id.slot;
+            let share = (self.pool.capacity() / (self.usage.len() + 1)).max(1);
+            let within_share =
+                |request: &Ask| self.usage.get(&request.id.path).is_none_or(|usage| usage.buffers() < share);
+            let Some(at) = self.waiting.iter().position(within_share) else { return };
+            let (Some(jobs), Some(request)) = (&mut io_thread.jobs, self.waiting.remove(at)) else { return };
+            self.usage.entry(request.id.path).or_default().slots |= 1 << request.id.slot;
             // The ring has space, because `busy` is below its capacity.
-            if jobs.push(Job { ask, buffer }).is_ok() {
-                lane.busy.push_back(Loading { id: ask.id, released: false });
+            if jobs.push(Job { request, buffer }).is_ok() {
+                io_thread.busy.push_back(Loading { id: request.id, released: false });
             }
         }
     }
 }
 
 impl Supply for Threads {
-    fn ask(&mut self, ask: Ask) -> Result<(), Ask> {
-        if self.waiting.len() == ASKS_MAX {
-            return Err(ask);
+    fn request(&mut self, request: Ask) -> Result<(), Ask> {
+        if self.waiting.len() == MAX_QUEUED_REQUESTS {
+            return Err(request);
         }
-        self.waiting.push_back(ask);
-        self.hand_on();
+        self.waiting.push_back(request);
+        self.dispatch();
         Ok(())
     }
 
-    fn poll(&mut self, each: &mut dyn FnMut(Answer)) -> usize {
+    fn poll(&mut self, callback: &mut dyn FnMut(Answer)) -> usize {
         self.sleeper.disarm();
         let mut count = 0;
-        for lane in &mut self.lanes {
-            while !lane.busy.is_empty()
-                && let Some(answer) = lane.answers.pop()
+        for io_thread in &mut self.io_threads {
+            while !io_thread.busy.is_empty()
+                && let Some(response) = io_thread.responses.pop()
             {
-                let loaded = lane.busy.pop_front();
+                let loaded = io_thread.busy.pop_front();
                 count += 1;
                 // The caller drops the response to a released request, which frees its buffer.
-                each(answer);
+                callback(response);
                 if let Some(Loading { id, released: true }) = loaded {
-                    Self::give_back(&mut self.held, id.path, |held| held.released -= 1);
+                    Self::reduce_usage(&mut self.usage, id.path, |usage| usage.released -= 1);
                 }
             }
         }
-        self.hand_on();
+        self.dispatch();
         count
     }
 
-    fn release(&mut self, id: ServeId) {
-        if let Some(at) = self.waiting.iter().position(|ask| ask.id == id) {
+    fn release(&mut self, id: RequestId) {
+        if let Some(at) = self.waiting.iter().position(|request| request.id == id) {
             self.waiting.remove(at);
             return;
         }
-        let mut with_threads = self.lanes.iter_mut().flat_map(|lane| &mut lane.busy);
+        let mut with_threads = self.io_threads.iter_mut().flat_map(|io_thread| &mut io_thread.busy);
         let loading = with_threads.find(|loading| loading.id == id && !loading.released);
         let released = usize::from(loading.is_some());
         if let Some(loading) = loading {
             loading.released = true;
         }
-        Self::give_back(&mut self.held, id.path, |held| {
-            held.slots &= !(1 << id.slot);
-            held.released += released;
+        Self::reduce_usage(&mut self.usage, id.path, |usage| {
+            usage.slots &= !(1 << id.slot);
+            usage.released += released;
         });
     }
 
@@ -317,9 +322,9 @@ impl Supply for Threads {
 
     fn arm(&mut self) -> bool {
         // A buffer may have been freed since the last poll.
-        self.hand_on();
+        self.dispatch();
         self.idle.look(&self.pool, Instant::now());
-        self.sleeper.arm(|| self.lanes.iter().any(|lane| !lane.answers.is_empty()))
+        self.sleeper.arm(|| self.io_threads.iter().any(|io_thread| !io_thread.responses.is_empty()))
     }
 
     fn descriptor(&self) -> Option<BorrowedFd<'_>> {
@@ -329,10 +334,10 @@ impl Supply for Threads {
 
 impl Drop for Threads {
     fn drop(&mut self) {
-        for lane in &mut self.lanes {
-            lane.jobs = None;
+        for io_thread in &mut self.io_threads {
+            io_thread.jobs = None;
         }
-        for thread in self.lanes.iter_mut().filter_map(|lane| lane.thread.take()) {
+        for thread in self.io_threads.iter_mut().filter_map(|io_thread| io_thread.thread.take()) {
             // A panic was already reported by its thread.
             let _ = thread.join();
         }
@@ -343,16 +348,16 @@ impl Drop for Threads {
 fn read(
     serve: &dyn Serve,
     mut jobs: Consumer<Job>,
-    mut answers: Producer<Answer>,
+    mut responses: Producer<Answer>,
     sleeper: &Sleeper,
     copies: bool,
 ) {
-    let mut told = false;
+    let mut logged = false;
     loop {
-        while let Some(Job { ask, buffer }) = jobs.pop() {
-            let answer = Answer { id: ask.id, result: load(serve, &ask, Some(buffer), copies) };
+        while let Some(Job { request, buffer }) = jobs.pop() {
+            let response = Answer { id: request.id, result: load(serve, &request, Some(buffer), copies) };
             // The ring has space, because the worker limits unfinished jobs to its capacity.
-            if answers.push(answer).is_err() {
+            if responses.push(response).is_err() {
                 return;
             }
         }
@@ -361,17 +366,18 @@ fn read(
         }
         let has_work = || !jobs.is_empty() || jobs.is_abandoned();
         if let Err(error) = sleeper.sleep_unless(has_work, &[], None)
-            && !std::mem::replace(&mut told, true)
+            && !std::mem::replace(&mut logged, true)
         {
             tracing::error!(%error, "a thread that reads for peers cannot sleep: it polls every millisecond");
         }
     }
 }
 
-fn load(serve: &dyn Serve, ask: &Ask, buffer: Option<Buffer>, copies: bool) -> Result<Loaded, Refusal> {
-    let end = ask.offset_bytes.checked_add(ask.len.into()).ok_or(Refusal::NotHere)?;
-    let Served { content, len, lease } = serve.serve(ask.peer, &ask.blob, ask.what, ask.offset_bytes..end)?;
-    if !(1..=ask.len).contains(&len) {
+fn load(serve: &dyn Serve, request: &Ask, buffer: Option<Buffer>, copies: bool) -> Result<Loaded, Refusal> {
+    let end = request.offset_bytes.checked_add(request.len.into()).ok_or(Refusal::NotHere)?;
+    let Served { content, len, lease } =
+        serve.serve(request.peer, &request.blob, request.what, request.offset_bytes..end)?;
+    if !(1..=request.len).contains(&len) {
         return Err(Refusal::Refused);
     }
     let bytes = match content {
@@ -387,7 +393,7 @@ fn load(serve: &dyn Serve, ask: &Ask, buffer: Option<Buffer>, copies: bool) -> R
             let mut buffer = buffer.ok_or(Refusal::Refused)?;
             buffer.set_len(len as usize);
             if let Err(error) = file.read_exact_at(buffer.as_mut(), offset_bytes) {
-                tracing::error!(blob = %ask.blob, %error, "cannot read what this node serves: run `velo verify`");
+                tracing::error!(blob = %request.blob, %error, "cannot read what this node serves: run `velo verify`");
                 return Err(Refusal::NotHere);
             }
             LoadedBytes::Buffer(buffer)

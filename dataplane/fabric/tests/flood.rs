@@ -1,6 +1,6 @@
-//! A flood of random and mutated packets at a live port, in the middle of an honest transfer: no panic, no growth, the
-//! right bytes. `VELO_FULL` makes it fifty times as long. What is left of the goodput is printed here and measured by
-//! `velo-benches fabrics`.
+//! A flood of random and mutated packets at a live port, in the middle of an honest transfer: no panic, no
+//! growth, the right bytes. `VELO_FULL` makes it fifty times as long. What is left of the goodput is printed
+//! here and measured by `velo-benches fabrics`.
 
 #[path = "packet/pair.rs"]
 mod pair;
@@ -28,7 +28,7 @@ fn resident_bytes() -> u64 {
 }
 
 /// Runs one iteration of a worker, which spins briefly before it sleeps, as in velod.
-fn turn(fabric: &mut Packet<Overheard>, done: &mut Vec<Completion>, idle_since: &mut Option<Instant>) {
+fn step(fabric: &mut Packet<Overheard>, done: &mut Vec<Completion>, idle_since: &mut Option<Instant>) {
     use rustix::event::{PollFd, PollFlags, Timespec, poll};
     let now = Instant::now();
     if fabric.poll(now, done) > 0 {
@@ -47,8 +47,8 @@ fn turn(fabric: &mut Packet<Overheard>, done: &mut Vec<Completion>, idle_since: 
 fn a_flood_does_no_harm() {
     let full = std::env::var_os("VELO_FULL").is_some();
     let rounds = if full { 10_000_000 / ROUND } else { 200_000 / ROUND };
-    let heard = Heard::default();
-    let port = || Overheard::new(udp("127.0.0.1:0"), heard.clone());
+    let recording = Heard::default();
+    let port = || Overheard::new(udp("127.0.0.1:0"), recording.clone());
     let mut pair = Pair::over(port(), port(), Protection::Trusted, options());
     let content = noise(1, 24 * MIB);
     let blob = pair.b_source.add(&content, &[]);
@@ -72,7 +72,7 @@ fn a_flood_does_no_harm() {
         scope.spawn(|| {
             let mut idle_since = None;
             while !stop.load(Ordering::Relaxed) {
-                turn(&mut b, &mut b_done, &mut idle_since);
+                step(&mut b, &mut b_done, &mut idle_since);
             }
         });
         let mut next = 0;
@@ -82,11 +82,11 @@ fn a_flood_does_no_harm() {
         }
         let (mut checked, mut idle_since) = (0u64, None);
         // Reads and verifies pieces until `until` returns true. Returns bytes per second.
-        let mut go_on = |until: &dyn Fn() -> bool| {
+        let mut read_until = |until: &dyn Fn() -> bool| {
             let (start, mut bytes) = (Instant::now(), 0u64);
             while !until() {
                 assert!(start.elapsed() < Duration::from_secs(300), "the flood does not end");
-                turn(&mut a, &mut a_done, &mut idle_since);
+                step(&mut a, &mut a_done, &mut idle_since);
                 for completion in &a_done {
                     let Completion::Read { tag, .. } = completion else { panic!("{completion:?}") };
                     let (piece, result) = ended(&a_done, *tag).unwrap();
@@ -103,9 +103,9 @@ fn a_flood_does_no_harm() {
             bytes as f64 / start.elapsed().as_secs_f64()
         };
         let start = Instant::now();
-        go_on(&|| start.elapsed() > Duration::from_millis(500) && heard.is_enough());
-        let mut stranger = Stranger::new(&heard);
-        stranger.flood(closed_port, |sent| sent < ROUND);
+        read_until(&|| start.elapsed() > Duration::from_millis(500) && recording.is_enough());
+        let mut flooder = Stranger::new(&recording);
+        flooder.flood(closed_port, |sent| sent < ROUND);
         let before = resident_bytes();
         let (mut closed, mut live) = (0.0, 0.0);
         let flooded = Instant::now();
@@ -114,10 +114,10 @@ fn a_flood_does_no_harm() {
                 let over = AtomicBool::new(false);
                 thread::scope(|flooding| {
                     flooding.spawn(|| {
-                        stranger.flood(to, |sent| sent < ROUND);
+                        flooder.flood(to, |sent| sent < ROUND);
                         over.store(true, Ordering::Relaxed);
                     });
-                    *goodput += go_on(&|| over.load(Ordering::Relaxed));
+                    *goodput += read_until(&|| over.load(Ordering::Relaxed));
                 });
             }
         }

@@ -4,16 +4,16 @@ use std::path::Path;
 
 use proptest::prelude::*;
 use velo_fabric::rdma::limits::{MESSAGE_BYTES, READS_PER_PATH};
-use velo_fabric::rdma::message::{AskMessage, Grant, Message};
+use velo_fabric::rdma::message::{Grant, Message, ReadRequest};
 use velo_fabric::rdma::verbs::Span;
 use velo_fabric::{Refusal, What};
 use velo_object::BlobId;
 
 const BUFFER_BYTES: u32 = velo_fabric::pool::BUFFER_BYTES as u32;
 
-fn ask() -> AskMessage {
+fn request() -> ReadRequest {
     let blob = BlobId::from_bytes([0xb1; 32]);
-    AskMessage { slot: 7, read: 300, blob, what: What::Outboard, offset_bytes: 1 << 40, len: 1 << 20 }
+    ReadRequest { slot: 7, read: 300, blob, what: What::Outboard, offset_bytes: 1 << 40, len: 1 << 20 }
 }
 
 fn grant() -> Grant {
@@ -26,16 +26,17 @@ fn all() -> Vec<Message> {
     vec![
         Message::Hello,
         Message::Welcome,
-        Message::Ask(ask()),
-        Message::Ask(AskMessage { what: What::Blob, ..ask() }),
+        Message::Ask(request()),
+        Message::Ask(ReadRequest { what: What::Blob, ..request() }),
         Message::Grant(grant()),
-        Message::Refuse { slot: 1, read: 2, why: Refusal::NotHere },
-        Message::Refuse { slot: 1, read: 2, why: Refusal::Refused },
+        Message::Refuse { slot: 1, read: 2, reason: Refusal::NotHere },
+        Message::Refuse { slot: 1, read: 2, reason: Refusal::Refused },
         Message::End { slot: 3, read: 4 },
     ]
 }
 
-/// Version 1 of every message, byte by byte: `golden/rdma.v1` never changes. `VELO_GOLDEN=write` writes it if it is missing.
+/// Version 1 of every message, byte by byte: `golden/rdma.v1` never changes. `VELO_GOLDEN=write` writes it if
+/// it is missing.
 #[test]
 fn every_message_has_the_bytes_of_version_1() {
     let line = |message: &Message| -> String {
@@ -43,7 +44,7 @@ fn every_message_has_the_bytes_of_version_1() {
     };
     let made: String = all().iter().map(line).collect();
     let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/golden/rdma.v1");
-    if std::env::var_os("VELO_GOLDEN").is_some_and(|what| what == "write") && !path.exists() {
+    if std::env::var_os("VELO_GOLDEN").is_some_and(|mode| mode == "write") && !path.exists() {
         std::fs::write(&path, &made).expect("the folder can be written");
     }
     let golden = std::fs::read_to_string(&path).expect("the golden file");
@@ -52,13 +53,13 @@ fn every_message_has_the_bytes_of_version_1() {
 
 fn messages() -> impl Strategy<Value = Message> {
     let slot = 0..READS_PER_PATH as u16;
-    let what = prop_oneof![Just(What::Blob), Just(What::Outboard), Just(What::Packed)];
+    let read_kind = prop_oneof![Just(What::Blob), Just(What::Outboard), Just(What::Packed)];
     let reason = prop_oneof![Just(Refusal::NotHere), Just(Refusal::Refused), Just(Refusal::Busy)];
     let range = (1..=BUFFER_BYTES).prop_flat_map(|len| (Just(len), 0..=u64::MAX - u64::from(len)));
-    let ask = (slot.clone(), any::<u32>(), any::<[u8; 32]>(), what, range.clone()).prop_map(
-        |(slot, read, blob, what, (len, offset_bytes))| {
+    let request = (slot.clone(), any::<u32>(), any::<[u8; 32]>(), read_kind, range.clone()).prop_map(
+        |(slot, read, blob, read_kind, (len, offset_bytes))| {
             let blob = BlobId::from_bytes(blob);
-            Message::Ask(AskMessage { slot, read, blob, what, offset_bytes, len })
+            Message::Ask(ReadRequest { slot, read, blob, what: read_kind, offset_bytes, len })
         },
     );
     let grant = (slot.clone(), any::<u32>(), range, any::<(u32, u32, u32, u64)>()).prop_map(
@@ -70,15 +71,15 @@ fn messages() -> impl Strategy<Value = Message> {
     let refuse = (slot.clone(), any::<u32>(), reason).prop_map(|(slot, read, reason)| Message::Refuse {
         slot,
         read,
-        why: reason,
+        reason,
     });
     let end = (slot, any::<u32>()).prop_map(|(slot, read)| Message::End { slot, read });
-    prop_oneof![ask, grant, refuse, end]
+    prop_oneof![request, grant, refuse, end]
 }
 
 proptest! {
     #[test]
-    fn what_is_made_is_what_is_read(message in messages()) {
+    fn messages_round_trip(message in messages()) {
         let encoded = message.encode();
         prop_assert!(encoded.as_ref().len() <= MESSAGE_BYTES);
         prop_assert_eq!(Message::decode(encoded.as_ref()), Ok(message));
@@ -113,23 +114,23 @@ fn every_field_over_its_limit_is_refused_and_named() {
         bytes[at..at + new.len()].copy_from_slice(new);
         Message::decode(&bytes).expect_err("it must be refused").to_string()
     };
-    let (ask, grant) = (|| Message::Ask(ask()), || Message::Grant(grant()));
+    let (request, grant) = (|| Message::Ask(request()), || Message::Grant(grant()));
     let slots = &(READS_PER_PATH as u16).to_le_bytes();
     let (zero, longer) = (&0u32.to_le_bytes(), &(BUFFER_BYTES + 1).to_le_bytes());
     let end = &u64::MAX.to_le_bytes();
     for (named, error) in [
-        ("what", with(ask(), 1, &[3])),
-        ("slot", with(ask(), 2, slots)),
-        ("offset", with(ask(), 40, end)),
-        ("len", with(ask(), 48, zero)),
-        ("len", with(ask(), 48, longer)),
-        ("zero", with(ask(), 52, &[1])),
+        ("kind", with(request(), 1, &[3])),
+        ("slot", with(request(), 2, slots)),
+        ("offset", with(request(), 40, end)),
+        ("len", with(request(), 48, zero)),
+        ("len", with(request(), 48, longer)),
+        ("zero", with(request(), 52, &[1])),
         ("zero", with(grant(), 1, &[1])),
         ("slot", with(grant(), 2, slots)),
         ("address", with(grant(), 8, end)),
         ("len", with(grant(), 20, zero)),
         ("len", with(grant(), 20, longer)),
-        ("why", with(Message::Refuse { slot: 0, read: 0, why: Refusal::Refused }, 1, &[2])),
+        ("reason", with(Message::Refuse { slot: 0, read: 0, reason: Refusal::Refused }, 1, &[2])),
         ("slot", with(Message::End { slot: 0, read: 0 }, 2, slots)),
         ("zero", with(Message::End { slot: 0, read: 0 }, 1, &[1])),
         ("zero", with(Message::Welcome, 1, &[1])),

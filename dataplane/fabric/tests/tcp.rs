@@ -70,7 +70,7 @@ fn ipv6_and_outboards() {
 }
 
 #[test]
-fn what_is_not_there_is_refused_and_the_path_goes_on() {
+fn missing_content_is_refused_without_closing_the_path() {
     for protection in [Protection::Plain, Protection::Aes128] {
         let mut pair = Pair::new(protection);
         let blob = pair.b_source.add(&noise(4, 1000), &[]);
@@ -112,7 +112,7 @@ fn a_read_that_cannot_be_posted_comes_back() {
 #[test]
 fn a_cancelled_read_ends_at_once_and_the_others_are_untouched() {
     for protection in [Protection::Plain, Protection::Aes128] {
-        let mut pair = Pair::with(protection, TcpOptions { turn_bytes: 100_000, ..options() });
+        let mut pair = Pair::with(protection, TcpOptions { quantum_bytes: 100_000, ..options() });
         let content = noise(6, 8 * MIB);
         let blob = pair.b_source.add(&content, &[]);
         pair.connect(1, "127.0.0.1:0");
@@ -137,7 +137,11 @@ fn a_cancelled_read_ends_at_once_and_the_others_are_untouched() {
             assert_eq!(result, Ok(MIB as u32));
             assert!(bytes == &content[i as usize * MIB..][..MIB], "{protection:?}: piece {i} differs");
         }
-        assert_eq!(pair.b_source.asked.load(Ordering::Relaxed), 7, "what was cancelled early is not read");
+        assert_eq!(
+            pair.b_source.requested.load(Ordering::Relaxed),
+            7,
+            "what was cancelled early is not read"
+        );
         // The tag of a cancelled read can be reused.
         pair.a.post_read(1, pair.read(6, blob, 5, 6)).unwrap();
         pair.drive(|pair| pair.a_done.len() == 9);
@@ -158,7 +162,7 @@ fn against_a_socket() -> (Tcp, std::net::TcpStream, Arc<Source>, Pair) {
 fn drive(tcp: &mut Tcp, done: &mut Vec<Completion>, mut until: impl FnMut(&[Completion]) -> bool) {
     let end = Instant::now() + Duration::from_secs(10);
     while !until(done) {
-        assert!(Instant::now() < end, "nothing came of it: {:?}", tcp.counters());
+        assert!(Instant::now() < end, "timed out: {:?}", tcp.counters());
         if tcp.poll(Instant::now(), done) == 0 {
             std::thread::sleep(Duration::from_micros(100));
         }
@@ -254,8 +258,8 @@ fn garbage_closes_the_path_with_its_reason() {
         (true, [&[2, 0, 1], &read(1, 0)[3..]].concat(), field("read", "zero")),
         (true, [&[5, 0, 0, 0, 1], &[0; 11][..]].concat(), field("cancel", "length")),
         (true, [&[4, 9], &[0; 14][..]].concat(), field("refuse", "detail")),
-        (true, data(1, 77), ProtocolError::Unasked { tag: 77 }),
-        (true, data(1001, 5), ProtocolError::TooLong { tag: 5, len: 1001, asked: 1000 }),
+        (true, data(1, 77), ProtocolError::Unrequested { tag: 77 }),
+        (true, data(1001, 5), ProtocolError::TooLong { tag: 5, len: 1001, requested: 1000 }),
         (true, data(u32::MAX, 5), field("data", "length")),
         (true, read(1, 0).repeat(READS_PER_PATH + 1), ProtocolError::TooManyReads { limit: READS_PER_PATH }),
     ];
@@ -315,7 +319,7 @@ fn a_peer_that_reads_nothing_is_dropped() {
 #[test]
 fn paths_share_a_worker_fairly() {
     for protection in [Protection::Plain, Protection::Aes128] {
-        let mut pair = Pair::with(protection, TcpOptions { turn_bytes: 256 << 10, ..options() });
+        let mut pair = Pair::with(protection, TcpOptions { quantum_bytes: 256 << 10, ..options() });
         let blob = pair.b_source.add(&noise(8, 24 * MIB), &[]);
         pair.connect(1, "127.0.0.1:0");
         pair.connect(2, "127.0.0.1:0");
@@ -355,7 +359,7 @@ fn little_memory_for_sending_is_shared_by_many_paths() {
 }
 
 #[test]
-fn closing_tells_both_sides() {
+fn closing_notifies_both_sides() {
     for protection in [Protection::Plain, Protection::Aes256] {
         let mut pair = Pair::new(protection);
         let blob = pair.b_source.add(&noise(10, MIB), &[]);
@@ -393,7 +397,7 @@ fn a_worker_may_sleep_on_the_descriptor() {
         let run = |fabric: &mut Tcp, done: &mut Vec<Completion>, until: &dyn Fn(&[Completion]) -> bool| {
             let end = Instant::now() + Duration::from_secs(60);
             while !until(done) {
-                assert!(Instant::now() < end, "it slept over something: {:?}", fabric.counters());
+                assert!(Instant::now() < end, "a wake-up was missed: {:?}", fabric.counters());
                 if fabric.poll(Instant::now(), done) == 0 && fabric.arm(Instant::now()) {
                     let mut fds = [PollFd::from_borrowed_fd(fabric.descriptor().unwrap(), PollFlags::IN)];
                     let timeout = Timespec { tv_sec: 0, tv_nsec: 500_000_000 };

@@ -1,7 +1,8 @@
-//! A port that wraps another port and writes its traffic to a pcap file, for Wireshark with `deploy/velo.lua`. The datagrams get new
-//! headers of IP and UDP, whatever the wrapped port is.
+//! A port that wraps another port and writes its traffic to a pcap file, for Wireshark with
+//! `deploy/velo.lua`. The datagrams get new headers of IP and UDP, whatever the wrapped port is.
 //!
-//! Format: <https://www.ietf.org/archive/id/draft-ietf-opsawg-pcap-03.html>, with nanoseconds and link type RAW.
+//! Format: <https://www.ietf.org/archive/id/draft-ietf-opsawg-pcap-03.html>, with nanoseconds and link type
+//! RAW.
 
 use std::io::{self, Write};
 use std::net::{IpAddr, Ipv6Addr, SocketAddr};
@@ -176,7 +177,8 @@ fn mapped(ip: IpAddr) -> Ipv6Addr {
     }
 }
 
-/// A port whose traffic is written to a file. After a write error the traffic continues, and [`Capture::error`] returns the error.
+/// A port whose traffic is written to a file. After a write error the traffic continues, and
+/// [`Capture::error`] returns the error.
 #[derive(Debug)]
 pub struct Capture<P, W: Write> {
     port: P,
@@ -241,13 +243,13 @@ impl<P: Port, W: Write + Send> Port for Capture<P, W> {
         self.port.local()
     }
 
-    fn rx_burst(&mut self, each: &mut dyn FnMut(Arrival<'_>)) -> io::Result<usize> {
+    fn rx_burst(&mut self, callback: &mut dyn FnMut(Arrival<'_>)) -> io::Result<usize> {
         let local = self.port.local();
         let Self { port, writer, error } = self;
         port.rx_burst(&mut |arrival| {
             // Before the receiver decrypts it in place.
             note(writer, error, [arrival.from, local], arrival.ecn, arrival.datagram);
-            each(arrival);
+            callback(arrival);
         })
     }
 

@@ -1,5 +1,5 @@
-//! A port that wraps another port and adds the faults of bad networks in both directions: loss, duplication, reordering, corruption and
-//! interruptions.
+//! A port that wraps another port and adds the faults of bad networks in both directions: loss, duplication,
+//! reordering, corruption and interruptions.
 
 use std::io;
 use std::net::SocketAddr;
@@ -13,9 +13,9 @@ use velo_fabric::packet::port::{Arrival, Departure, Ecn, Port, PortCaps, PortCou
 use crate::random::Random;
 
 /// Maximum delayed datagrams in each direction.
-const HELD_MAX: usize = 256;
+const MAX_DELAYED: usize = 256;
 /// Maximum delay of a datagram that no others overtake.
-const HELD_FOR: Duration = Duration::from_millis(2);
+const MAX_DELAY: Duration = Duration::from_millis(2);
 
 /// The faults of one direction. Probabilities are from 0 to 1.
 #[derive(Debug, Clone, Copy, Default, PartialEq)]
@@ -26,7 +26,7 @@ pub struct Faults {
     pub duplication: f64,
     /// The probability that a datagram is held back while others overtake it.
     pub reordering: f64,
-    /// The most datagrams that may overtake it.
+    /// Maximum number of datagrams that may overtake it.
     pub reordering_frames: u32,
     /// The probability that one to three bits are flipped.
     pub corruption: f64,
@@ -71,7 +71,7 @@ enum Envelope {
 
 /// A datagram that is delivered after `after` others, or at `until` at the latest.
 #[derive(Debug)]
-struct Held {
+struct Delayed {
     after: u64,
     until: Instant,
     envelope: Envelope,
@@ -79,7 +79,7 @@ struct Held {
 }
 
 /// The outcome for a datagram.
-enum Fate {
+enum Outcome {
     Passes,
     Lost,
     HeldBack,
@@ -87,94 +87,100 @@ enum Fate {
 
 /// One direction.
 #[derive(Debug)]
-struct Lane {
+struct Direction {
     faults: Faults,
     random: Random,
     counters: FaultCounters,
     /// Number of delivered datagrams.
     passed: u64,
-    held: Vec<Held>,
+    delayed: Vec<Delayed>,
     spare: Vec<Vec<u8>>,
 }
 
-impl Lane {
+impl Direction {
     fn new(faults: Faults, seed: u64) -> Self {
         Self {
             faults,
             random: Random::new(seed),
             counters: FaultCounters::default(),
             passed: 0,
-            held: Vec::with_capacity(HELD_MAX),
-            spare: Vec::with_capacity(HELD_MAX),
+            delayed: Vec::with_capacity(MAX_DELAYED),
+            spare: Vec::with_capacity(MAX_DELAYED),
         }
     }
 
     /// Decides what happens to a datagram. May damage it, and may keep a copy for later.
-    fn decide(&mut self, blackout: bool, envelope: Envelope, bytes: &mut [u8]) -> Fate {
+    fn decide(&mut self, blackout: bool, envelope: Envelope, bytes: &mut [u8]) -> Outcome {
         let Faults { loss, duplication, reordering, reordering_frames, corruption } = self.faults;
         if blackout {
             self.counters.blacked_out += 1;
-            return Fate::Lost;
+            return Outcome::Lost;
         }
         if self.random.happens(loss) {
             self.counters.lost += 1;
-            return Fate::Lost;
+            return Outcome::Lost;
         }
         if self.random.happens(corruption) {
             self.counters.corrupted += 1;
             self.random.damage(bytes);
         }
         let others = u64::from(reordering_frames.max(1));
-        if self.random.happens(duplication) && self.held.len() < HELD_MAX {
+        if self.random.happens(duplication) && self.delayed.len() < MAX_DELAYED {
             self.counters.duplicated += 1;
             let after = self.passed + 1 + self.random.below(others);
             self.hold(after, envelope, bytes);
         }
-        if reordering_frames > 0 && self.random.happens(reordering) && self.held.len() < HELD_MAX {
+        if reordering_frames > 0 && self.random.happens(reordering) && self.delayed.len() < MAX_DELAYED {
             self.counters.reordered += 1;
             let after = self.passed + 1 + self.random.below(others);
             self.hold(after, envelope, bytes);
-            return Fate::HeldBack;
+            return Outcome::HeldBack;
         }
         self.passed += 1;
-        Fate::Passes
+        Outcome::Passes
     }
 
     fn hold(&mut self, after: u64, envelope: Envelope, bytes: &[u8]) {
         let mut copy = self.spare.pop().unwrap_or_default();
         copy.clear();
         copy.extend_from_slice(bytes);
-        self.held.push(Held { after, until: Instant::now() + HELD_FOR, envelope, bytes: copy });
+        self.delayed.push(Delayed { after, until: Instant::now() + MAX_DELAY, envelope, bytes: copy });
     }
 
     /// Returns a delayed datagram that is due.
-    fn release(&mut self) -> Option<Held> {
-        let (place, next) = self.held.iter().enumerate().min_by_key(|(_, held)| held.after)?;
+    fn release(&mut self) -> Option<Delayed> {
+        let (index, next) = self.delayed.iter().enumerate().min_by_key(|(_, delayed)| delayed.after)?;
         if next.after > self.passed && Instant::now() < next.until {
             return None;
         }
         self.passed += 1;
-        Some(self.held.remove(place))
+        Some(self.delayed.remove(index))
     }
 
-    fn take_back(&mut self, held: Held) {
-        self.spare.push(held.bytes);
+    fn recycle(&mut self, delayed: Delayed) {
+        self.spare.push(delayed.bytes);
     }
 }
 
-/// A port with faults. A datagram that is held back is delivered when others have overtaken it, or after 2 ms if there are no others.
+/// A port with faults. A datagram that is held back is delivered when others have overtaken it, or after 2 ms
+/// if there are no others.
 #[derive(Debug)]
 pub struct FaultyPort<P> {
     port: P,
-    out: Lane,
-    into: Lane,
+    out: Direction,
+    into: Direction,
     blackout: Blackout,
 }
 
 impl<P: Port> FaultyPort<P> {
     /// Adds the faults `out` to what `port` sends and `into` to what it receives.
     pub fn new(port: P, seed: u64, out: Faults, into: Faults) -> Self {
-        Self { port, out: Lane::new(out, seed), into: Lane::new(into, !seed), blackout: Blackout::default() }
+        Self {
+            port,
+            out: Direction::new(out, seed),
+            into: Direction::new(into, !seed),
+            blackout: Blackout::default(),
+        }
     }
 
     /// The switch that interrupts it.
@@ -207,28 +213,28 @@ impl<P: Port> Port for FaultyPort<P> {
         self.port.local()
     }
 
-    fn rx_burst(&mut self, each: &mut dyn FnMut(Arrival<'_>)) -> io::Result<usize> {
+    fn rx_burst(&mut self, callback: &mut dyn FnMut(Arrival<'_>)) -> io::Result<usize> {
         let Self { port, into, blackout, .. } = self;
         let mut late = 0;
-        let mut deliver_late = |lane: &mut Lane, each: &mut dyn FnMut(Arrival<'_>)| {
-            while let Some(mut held) = lane.release() {
-                if let Envelope::In { from, ecn } = held.envelope {
+        let mut deliver_late = |direction: &mut Direction, callback: &mut dyn FnMut(Arrival<'_>)| {
+            while let Some(mut delayed) = direction.release() {
+                if let Envelope::In { from, ecn } = delayed.envelope {
                     late += 1;
-                    each(Arrival { from, datagram: &mut held.bytes, ecn });
+                    callback(Arrival { from, datagram: &mut delayed.bytes, ecn });
                 }
-                lane.take_back(held);
+                direction.recycle(delayed);
             }
         };
         let mut arrived = 0;
         port.rx_burst(&mut |arrival| {
             let envelope = Envelope::In { from: arrival.from, ecn: arrival.ecn };
-            if let Fate::Passes = into.decide(blackout.is_on(), envelope, arrival.datagram) {
+            if let Outcome::Passes = into.decide(blackout.is_on(), envelope, arrival.datagram) {
                 arrived += 1;
-                each(arrival);
+                callback(arrival);
             }
-            deliver_late(into, each);
+            deliver_late(into, callback);
         })?;
-        deliver_late(into, each);
+        deliver_late(into, callback);
         Ok(late + arrived)
     }
 
@@ -237,11 +243,11 @@ impl<P: Port> Port for FaultyPort<P> {
         let mut dropped = 0;
         let sent = port.tx_burst(&mut |space| {
             // Bounded, because losing every datagram would never end.
-            while dropped < HELD_MAX {
-                if let Some(held) = out.release() {
-                    space[..held.bytes.len()].copy_from_slice(&held.bytes);
-                    let envelope = held.envelope;
-                    out.take_back(held);
+            while dropped < MAX_DELAYED {
+                if let Some(delayed) = out.release() {
+                    space[..delayed.bytes.len()].copy_from_slice(&delayed.bytes);
+                    let envelope = delayed.envelope;
+                    out.recycle(delayed);
                     if let Envelope::Out(departure) = envelope {
                         return Some(departure);
                     }
@@ -250,8 +256,8 @@ impl<P: Port> Port for FaultyPort<P> {
                 let departure = fill(space)?;
                 let bytes = &mut space[..departure.len];
                 match out.decide(blackout.is_on(), Envelope::Out(departure), bytes) {
-                    Fate::Passes => return Some(departure),
-                    Fate::Lost | Fate::HeldBack => dropped += 1,
+                    Outcome::Passes => return Some(departure),
+                    Outcome::Lost | Outcome::HeldBack => dropped += 1,
                 }
             }
             None
@@ -260,7 +266,7 @@ impl<P: Port> Port for FaultyPort<P> {
     }
 
     fn arm(&mut self) -> io::Result<bool> {
-        Ok(self.out.held.is_empty() && self.into.held.is_empty() && self.port.arm()?)
+        Ok(self.out.delayed.is_empty() && self.into.delayed.is_empty() && self.port.arm()?)
     }
 
     fn descriptor(&self) -> Option<BorrowedFd<'_>> {

@@ -1,5 +1,6 @@
-//! A peer that holds the keys of a path and breaks the protocol. Property tests and the fuzzer give it bytes, which it reads as a sequence
-//! of operations on an endpoint. The guarantees of the endpoint are checked after each operation.
+//! A peer that holds the keys of a path and breaks the protocol. Property tests and the fuzzer give it bytes,
+//! which it reads as a sequence of operations on an endpoint. The guarantees of the endpoint are checked
+//! after each operation.
 
 use std::collections::{HashMap, HashSet};
 use std::net::SocketAddr;
@@ -12,7 +13,7 @@ use velo_fabric::packet::protocol::frame::{CloseReason, Credit, Data, Message, R
 use velo_fabric::packet::protocol::seal::{Cipher, Frame, PathKeys, PathName, PathSecret, Protection, Role};
 use velo_fabric::packet::protocol::{Endpoint, EndpointOptions, Event, NewPath, Timestamp};
 use velo_fabric::pool::{BUFFER_BYTES, Pool};
-use velo_fabric::supply::{Answer, Ask, Loaded, LoadedBytes, ServeId};
+use velo_fabric::supply::{Answer, Ask, Loaded, LoadedBytes, RequestId};
 use velo_fabric::{Completion, Read, Refusal, What};
 use velo_object::{BlobId, NodeId};
 
@@ -59,7 +60,7 @@ struct Harness {
     reads: HashSet<u64>,
     next_tag: u64,
     /// Load requests that have not been released.
-    asks: HashMap<ServeId, Ask>,
+    pending_loads: HashMap<RequestId, Ask>,
     /// The endpoint's requests and grants, as the peer sees them.
     requests: HashMap<u16, ReadRequest>,
     credits: Vec<Credit>,
@@ -122,7 +123,7 @@ impl Harness {
             now: 1,
             reads: HashSet::new(),
             next_tag: 0,
-            asks: HashMap::new(),
+            pending_loads: HashMap::new(),
             requests: HashMap::new(),
             credits: Vec::new(),
             nonces: Vec::new(),
@@ -190,14 +191,14 @@ impl Harness {
 
     fn answer(&mut self, input: &mut Input<'_>) {
         let chosen = usize::from(input.byte());
-        let mut ids: Vec<_> = self.asks.keys().copied().collect();
+        let mut ids: Vec<_> = self.pending_loads.keys().copied().collect();
         ids.sort_by_key(|id| (id.slot, id.read));
         let Some(id) = ids.get(chosen % ids.len().max(1)) else { return };
-        let ask = self.asks[id];
+        let request = self.pending_loads[id];
         let result = match input.byte() % 4 {
             0 => Err(Refusal::Refused),
             1 => Ok(input.below(BUFFER_BYTES as u32 + 9)),
-            _ => Ok(ask.len),
+            _ => Ok(request.len),
         };
         let result = result.map(|len| {
             let bytes = LoadedBytes::Shared(self.content.clone());
@@ -221,26 +222,26 @@ impl Harness {
                     offset_bytes: u64::from(input.below(1 << 20)),
                     len: 1 + input.below(BUFFER_BYTES as u32),
                     segment_bytes: 1_024 + input.below(7_900) as u16,
-                    unsummed: input.below(2) == 1,
+                    omit_checksum: input.below(2) == 1,
                 }),
                 4..=7 => {
                     let first = input.below(SEGMENTS_PER_READ as u32);
-                    let room = (SEGMENTS_PER_READ as u32 - first).min(64);
-                    let mask = input.word() & (u64::MAX >> (64 - room)) | 1;
+                    let max_bits = (SEGMENTS_PER_READ as u32 - first).min(64);
+                    let mask = input.word() & (u64::MAX >> (64 - max_bits)) | 1;
                     let (number, stamp) = (input.below(1 << 12), input.below(1 << 20));
                     Message::Credit(Credit { slot, read, number, stamp, first: first as u16, mask })
                 }
                 8 => Message::End { slot, read },
                 9 => {
                     let read = self.requests.get(&slot).map_or(read, |request| request.read);
-                    Message::Refuse { slot, read, why: Refusal::NotHere }
+                    Message::Refuse { slot, read, reason: Refusal::NotHere }
                 }
                 10 => Message::Ping { stamp: read },
                 11 => {
                     let read = self.requests.get(&slot).map_or(read, |request| request.read);
                     Message::Ready { slot, read }
                 }
-                _ if input.byte() == 0 => Message::Close { why: CloseReason::Done },
+                _ if input.byte() == 0 => Message::Close { reason: CloseReason::Done },
                 _ => Message::Pong { stamp: read },
             });
         }
@@ -330,16 +331,17 @@ impl Harness {
     }
 
     /// The peer reads what the endpoint sends.
-    fn transmit(&mut self, most: usize) {
-        for _ in 0..=most {
+    fn transmit(&mut self, max: usize) {
+        for _ in 0..=max {
             let mut space = vec![0; DATAGRAM_BYTES];
             let Some(departure) = self.endpoint.poll_transmit(self.now(), &mut space) else { return };
             assert!((1..=DATAGRAM_BYTES).contains(&departure.len));
             let opened = self.peer.opener.open(&mut space[..departure.len]);
             match opened.expect("what it sends can be opened").frame {
                 Frame::Data(data, payload) => {
-                    let asked = self.asks.keys().any(|id| id.slot == data.slot && id.read == data.read);
-                    assert!(asked, "data of a read that is not there");
+                    let requested =
+                        self.pending_loads.keys().any(|id| id.slot == data.slot && id.read == data.read);
+                    assert!(requested, "data of a read that is not there");
                     assert!(payload.len() <= DATAGRAM_BYTES);
                 }
                 Frame::Control(messages) => {
@@ -366,15 +368,19 @@ impl Harness {
         while let Some(event) = self.endpoint.poll_event() {
             count += 1;
             match event {
-                Event::Ask(ask) => assert!(self.asks.insert(ask.id, ask).is_none(), "asked twice"),
-                Event::Release { id, .. } => assert!(self.asks.remove(&id).is_some(), "released unasked"),
+                Event::Ask(request) => {
+                    assert!(self.pending_loads.insert(request.id, request).is_none(), "asked twice")
+                }
+                Event::Release { id, .. } => {
+                    assert!(self.pending_loads.remove(&id).is_some(), "released unasked")
+                }
                 Event::Completion(Completion::Read { tag, result, buffer, .. }) => {
                     assert!(self.reads.remove(&tag), "read {tag} ended twice");
                     assert!(result.is_err() || result == Ok(buffer.len() as u32));
                 }
                 Event::Completion(Completion::PathClosed { .. }) => {
                     assert!(!std::mem::replace(&mut self.closed, true), "closed twice");
-                    assert!(self.reads.is_empty() && self.asks.is_empty());
+                    assert!(self.reads.is_empty() && self.pending_loads.is_empty());
                 }
                 Event::Completion(Completion::PathProven { .. }) | Event::Proven { .. } => {}
             }
@@ -383,7 +389,7 @@ impl Harness {
     }
 
     fn check(&self) {
-        assert!(self.reads.len() <= READS_PER_PATH && self.asks.len() <= READS_PER_PATH);
+        assert!(self.reads.len() <= READS_PER_PATH && self.pending_loads.len() <= READS_PER_PATH);
         assert_eq!(self.endpoint.paths(), usize::from(!self.closed));
         if let Some(info) = self.endpoint.path_info(PATH) {
             assert!(info.inflight_bytes <= WINDOW_MAX_BYTES + DATAGRAM_BYTES as u64);
@@ -397,7 +403,7 @@ impl Harness {
     fn finish(mut self) {
         self.endpoint.close(self.now(), PATH);
         self.events();
-        assert!(self.closed && self.reads.is_empty() && self.asks.is_empty());
+        assert!(self.closed && self.reads.is_empty() && self.pending_loads.is_empty());
         for _ in 0..16 {
             self.transmit(64);
             if let Some(at) = self.endpoint.poll_timeout() {

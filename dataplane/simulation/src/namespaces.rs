@@ -1,5 +1,5 @@
-//! Network namespaces, two joined by a pair of virtual Ethernet devices or more by a bridge, for tests and measurements that need a network of
-//! their own.
+//! Network namespaces, two joined by a pair of virtual Ethernet devices or more by a bridge, for tests and
+//! measurements that need a network of their own.
 
 use std::fs;
 use std::io::{self, Write};
@@ -217,11 +217,11 @@ impl Hub {
 }
 
 /// Creates a link, or reports the test as skipped.
-pub fn link_or_skip(mtu: u32, what: &str) -> Option<Link> {
+pub fn link_or_skip(mtu: u32, subject: &str) -> Option<Link> {
     match Link::new(mtu) {
         Ok(link) => Some(link),
         Err(error) => {
-            skip(&format!("{what}: network namespaces cannot be made here: {error}"));
+            skip(&format!("{subject}: network namespaces cannot be made here: {error}"));
             None
         }
     }
@@ -246,6 +246,6 @@ fn run(command: &mut Command) -> io::Result<()> {
     if output.status.success() {
         return Ok(());
     }
-    let said = String::from_utf8_lossy(&output.stderr);
-    Err(io::Error::other(format!("{command:?}: {}", said.trim())))
+    let message = String::from_utf8_lossy(&output.stderr);
+    Err(io::Error::other(format!("{command:?}: {}", message.trim())))
 }

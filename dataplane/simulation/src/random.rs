@@ -43,8 +43,8 @@ impl Random {
     }
 
     /// Between two positive numbers. Every order of magnitude is equally likely.
-    pub(crate) fn magnitude(&mut self, least: f64, most: f64) -> f64 {
-        least * (most / least).powf(self.fraction())
+    pub(crate) fn magnitude(&mut self, min: f64, max: f64) -> f64 {
+        min * (max / min).powf(self.fraction())
     }
 
     /// Flips one to three bits.

@@ -1,5 +1,6 @@
-//! RDMA devices and the network between them, in virtual time, with random faults. [`Network::lent`] tells which memory is lent, which no
-//! real device does, so that a test can check that nobody uses it for anything else.
+//! RDMA devices and the network between them, in virtual time, with random faults. [`Network::leased`] tells
+//! which memory is leased, which no real device does, so that a test can check that nobody uses it for
+//! anything else.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::io;
@@ -21,14 +22,14 @@ pub struct Faults {
     pub fail: f64,
     /// The completion of a READ is not reported before the queue pair is retired.
     pub lose_completion: f64,
-    /// A revoked loan stays valid, and nothing is reported before the queue pair is retired.
+    /// A revoked lease stays valid, and nothing is reported before the queue pair is retired.
     pub lose_revoked: f64,
     /// The completion of a message is never reported: its entry in the queue stays occupied.
     pub lose_sent: f64,
-    /// The end of a loan or of a queue pair is reported up to [`LATE_NS`] later.
+    /// The end of a lease or of a queue pair is reported up to [`LATE_NS`] later.
     pub late: f64,
-    /// Memory that has been lent for longer than this is overwritten (ns, by the clock of its host).
-    pub spoils_ns: Option<u64>,
+    /// Memory that has been leased for longer than this is overwritten (ns, by the clock of its host).
+    pub overwrite_after_ns: Option<u64>,
     /// The drift of the host's clock, in parts per million.
     pub drift_ppm: i64,
     /// A READ or message takes a hundred times longer.
@@ -71,7 +72,7 @@ struct Pair {
     peer: Option<(usize, u32)>,
     queue: VecDeque<(u64, Work)>,
     failed: bool,
-    /// It accepts no more work and will be destroyed. Until then its peer can read what it has lent.
+    /// It accepts no more work and will be destroyed. Until then its peer can read what it has leased.
     retired: bool,
     /// Work that has not been reported.
     outstanding: usize,
@@ -81,12 +82,12 @@ struct Pair {
     last_ns: u64,
 }
 
-struct Loan {
+struct Lease {
     qp: u32,
     tag: u32,
     /// Its address in this process.
     memory: usize,
-    /// Its content when it was lent.
+    /// Its content when it was leased.
     bytes: Vec<u8>,
     since_ns: u64,
 }
@@ -95,14 +96,14 @@ struct DeviceState {
     lending: Lending,
     faults: Faults,
     pairs: BTreeMap<u32, Pair>,
-    loans: BTreeMap<u32, Loan>,
+    leases: BTreeMap<u32, Lease>,
     reports: BTreeMap<(u64, u64), (u32, Report)>,
     gone: bool,
     removal_reported: bool,
 }
 
 struct State {
-    begun: Instant,
+    started: Instant,
     now_ns: u64,
     /// The typical duration of a message or READ.
     trip_ns: u64,
@@ -204,7 +205,7 @@ impl State {
             if self.happens(faults.lose_revoked) {
                 return;
             }
-            self.devices[device].loans.retain(|_, loan| (loan.qp, loan.tag) != (qp, tag));
+            self.devices[device].leases.retain(|_, lease| (lease.qp, lease.tag) != (qp, tag));
             let at = at + self.delay(device);
             return self.report(at, device, qp, Report::Revoked { tag });
         }
@@ -226,12 +227,12 @@ impl State {
                 }
             }
             Work::Read { tag, from, mut buffer } => {
-                let loan = self.devices[other].loans.get(&from.rkey);
-                let right = loan.filter(|loan| {
-                    let bound = self.devices[other].lending == Lending::Slabs || loan.qp == number;
-                    bound && loan.memory as u64 == from.address && loan.bytes.len() >= from.len as usize
+                let lease = self.devices[other].leases.get(&from.rkey);
+                let right = lease.filter(|lease| {
+                    let bound = self.devices[other].lending == Lending::Slabs || lease.qp == number;
+                    bound && lease.memory as u64 == from.address && lease.bytes.len() >= from.len as usize
                 });
-                let Some(loan) = right else {
+                let Some(lease) = right else {
                     self.fail(other, number, WorkError::RemoteAccess);
                     self.fail(device, qp, WorkError::RemoteAccess);
                     let result = Err(WorkError::RemoteAccess);
@@ -239,13 +240,12 @@ impl State {
                 };
                 let (len, to) = (from.len as usize, buffer.as_mut());
                 let owner = self.devices[other].faults;
-                if owner
-                    .spoils_ns
-                    .is_some_and(|after| on_clock(owner.drift_ppm, at.saturating_sub(loan.since_ns)) >= after)
-                {
+                if owner.overwrite_after_ns.is_some_and(|after| {
+                    on_clock(owner.drift_ppm, at.saturating_sub(lease.since_ns)) >= after
+                }) {
                     to[..len].fill(0xdb);
                 } else {
-                    to[..len].copy_from_slice(&loan.bytes[..len]);
+                    to[..len].copy_from_slice(&lease.bytes[..len]);
                 }
                 if self.happens(faults.lose_completion) {
                     if let Some(pair) = self.devices[device].pairs.get_mut(&qp) {
@@ -268,7 +268,7 @@ impl State {
                 self.report(now, device, qp, Report::Read { tag, buffer, result });
             }
             Work::Send(_) => self.report(now, device, qp, Report::Sent),
-            // The loan stays. It ends with the queue pair.
+            // The lease stays. It ends with the queue pair.
             Work::Revoke { .. } => {}
         }
     }
@@ -306,7 +306,7 @@ impl Network {
     /// A network without devices in which a message takes about `trip_ns`.
     pub fn new(seed: u64, trip_ns: u64) -> Self {
         let net = State {
-            begun: Instant::now(),
+            started: Instant::now(),
             now_ns: 0,
             trip_ns,
             random: Random::new(seed),
@@ -323,7 +323,7 @@ impl Network {
             lending,
             faults,
             pairs: BTreeMap::new(),
-            loans: BTreeMap::new(),
+            leases: BTreeMap::new(),
             reports: BTreeMap::new(),
             gone: false,
             removal_reported: false,
@@ -371,10 +371,10 @@ impl Network {
         reports.chain(work).chain(gone).min()
     }
 
-    /// The addresses of all lent memory.
-    pub fn lent(&self) -> BTreeSet<usize> {
+    /// The addresses of all leased memory.
+    pub fn leased(&self) -> BTreeSet<usize> {
         let net = self.0.lock();
-        net.devices.iter().flat_map(|device| device.loans.values()).map(|loan| loan.memory).collect()
+        net.devices.iter().flat_map(|device| device.leases.values()).map(|lease| lease.memory).collect()
     }
 }
 
@@ -386,7 +386,7 @@ fn on_clock(drift_ppm: i64, ns: u64) -> u64 {
 impl State {
     /// The clock of a device's host.
     fn clock(&self, device: usize) -> Instant {
-        self.begun + Duration::from_nanos(on_clock(self.devices[device].faults.drift_ppm, self.now_ns))
+        self.started + Duration::from_nanos(on_clock(self.devices[device].faults.drift_ppm, self.now_ns))
     }
 }
 
@@ -399,14 +399,14 @@ impl Device {
     /// The time of the network (ns) at which the clock of its host shows `moment`.
     pub fn network_time(&self, moment: Instant) -> u64 {
         let net = self.network.0.lock();
-        let shown = moment.saturating_duration_since(net.begun).as_nanos() as i128;
+        let elapsed = moment.saturating_duration_since(net.started).as_nanos() as i128;
         let drift = i128::from(net.devices[self.device].faults.drift_ppm);
-        (shown * 1_000_000 / (1_000_000 + drift)) as u64 + 1
+        (elapsed * 1_000_000 / (1_000_000 + drift)) as u64 + 1
     }
 
     /// Returns the number of active leases.
-    pub fn loans(&self) -> usize {
-        self.network.0.lock().devices[self.device].loans.len()
+    pub fn leases(&self) -> usize {
+        self.network.0.lock().devices[self.device].leases.len()
     }
 
     fn post(&mut self, qp: QueuePair, work: Work) -> Result<(), Work> {
@@ -435,7 +435,7 @@ impl Verbs for Device {
         None
     }
 
-    fn takes(&self, _: &Buffer) -> bool {
+    fn is_registered(&self, _: &Buffer) -> bool {
         true
     }
 
@@ -450,7 +450,7 @@ impl Verbs for Device {
         }
     }
 
-    fn lend(&mut self, qp: QueuePair, tag: u32, memory: &Buffer, len: u32) -> Option<Span> {
+    fn grant_lease(&mut self, qp: QueuePair, tag: u32, memory: &Buffer, len: u32) -> Option<Span> {
         let mut net = self.network.0.lock();
         let (rkey, since_ns) = (net.number() as u32, net.now_ns);
         let device = &mut net.devices[self.device];
@@ -458,9 +458,9 @@ impl Verbs for Device {
             return None;
         }
         let bytes = memory.as_ref()[..len as usize].to_vec();
-        let place = memory.as_ref().as_ptr() as usize;
-        device.loans.insert(rkey, Loan { qp: qp.0, tag, memory: place, bytes, since_ns });
-        Some(Span { address: place as u64, rkey, len })
+        let address = memory.as_ref().as_ptr() as usize;
+        device.leases.insert(rkey, Lease { qp: qp.0, tag, memory: address, bytes, since_ns });
+        Some(Span { address: address as u64, rkey, len })
     }
 
     fn revoke(&mut self, qp: QueuePair, tag: u32) -> bool {
@@ -473,16 +473,16 @@ impl Verbs for Device {
         self.network.0.lock().retire(self.device, qp.0);
     }
 
-    fn poll(&mut self, each: &mut dyn FnMut(Instant, Event<'_>)) -> usize {
+    fn poll(&mut self, callback: &mut dyn FnMut(Instant, Event<'_>)) -> usize {
         let (mut count, clock) = (0, self.clock());
-        let mut each = |event: Event<'_>| each(clock, event);
+        let mut callback = |event: Event<'_>| callback(clock, event);
         while count < RECEIVES_PER_PATH {
             let mut net = self.network.0.lock();
             let now = net.now_ns;
             let device = &mut net.devices[self.device];
             if device.gone && !std::mem::replace(&mut device.removal_reported, true) {
                 drop(net);
-                each(Event::DeviceFailed { error: io::Error::other("device removed") });
+                callback(Event::DeviceFailed { error: io::Error::other("device removed") });
                 count += 1;
                 continue;
             }
@@ -498,16 +498,16 @@ impl Verbs for Device {
             }
             if matches!(report, Report::Gone) {
                 device.pairs.remove(&number);
-                device.loans.retain(|_, loan| loan.qp != number);
+                device.leases.retain(|_, lease| lease.qp != number);
             }
             drop(net);
             count += 1;
             match report {
-                Report::Message(bytes) => each(Event::Received { qp, bytes: &bytes }),
-                Report::Read { tag, buffer, result } => each(Event::Read { qp, tag, buffer, result }),
-                Report::Revoked { tag } => each(Event::Revoked { qp, tag }),
-                Report::Failed(error) => each(Event::Failed { qp, error }),
-                Report::Gone => each(Event::Gone { qp, kept: false }),
+                Report::Message(bytes) => callback(Event::Received { qp, bytes: &bytes }),
+                Report::Read { tag, buffer, result } => callback(Event::Read { qp, tag, buffer, result }),
+                Report::Revoked { tag } => callback(Event::Revoked { qp, tag }),
+                Report::Failed(error) => callback(Event::Failed { qp, error }),
+                Report::Gone => callback(Event::Gone { qp, leaked: false }),
                 Report::Sent => {}
             }
         }
@@ -523,12 +523,12 @@ impl Verbs for Device {
     }
 }
 
-/// As with a real device, dropping it destroys its queue pairs and ends its loans.
+/// As with a real device, dropping it destroys its queue pairs and ends its leases.
 impl Drop for Device {
     fn drop(&mut self) {
         let mut net = self.network.0.lock();
         let device = &mut net.devices[self.device];
-        device.loans.clear();
+        device.leases.clear();
         device.pairs.clear();
         device.reports.clear();
         device.gone = true;

@@ -156,8 +156,8 @@ struct rte_flow *rte_flow_create(uint16_t port, const struct rte_flow_attr *attr
 int rte_flow_flush(uint16_t port, struct rte_flow_error *error) { return (void)error, ports[port].rule_count = 0, 0; }
 int rte_log_cur_msg_loglevel(void) { return -1; }
 int rte_openlog_stream(FILE *stream) { return stream == NULL; }
-struct rte_mempool *rte_pktmbuf_pool_create(const char *name, unsigned n, unsigned cache, uint16_t private, uint16_t room, int node) {
-    return (void)name, (void)n, (void)cache, (void)private, (void)room, (void)node, NULL;
+struct rte_mempool *rte_pktmbuf_pool_create(const char *name, unsigned n, unsigned cache, uint16_t private, uint16_t data_bytes, int node) {
+    return (void)name, (void)n, (void)cache, (void)private, (void)data_bytes, (void)node, NULL;
 }
 
 /* The hardware address that the host answers with: that of the port, or of the bridge that it is a member of. */
@@ -188,18 +188,18 @@ static int receiver(const struct port *port, enum rte_flow_item_type family, uin
 
 /* `card` is the interface of the device, `bond` that of its bond, and `mac` the address of the card. */
 static int open_port(const char *device, uint32_t card, uint32_t bond, const struct rte_ether_addr *mac, uint32_t shared, uint32_t mtu,
-                     struct velo_answer *answer, uint16_t *number) {
+                     struct velo_info *result, uint16_t *number) {
     struct velo_request request = {.queues = 2, .descriptors = 256, .udp_port_first = 7520, .mtu = mtu, .shared = shared, .interfaces = {card, bond}};
     memcpy(request.mac, mac, sizeof request.mac);
     memcpy(request.host_mac, &host, sizeof request.host_mac);
-    memset(answer, 0, sizeof *answer);
-    int rc = velo_port_configure(device, &request, answer, number);
-    return rc != 0 ? rc : velo_port_start(*number, &request, answer);
+    memset(result, 0, sizeof *result);
+    int rc = velo_port_configure(device, &request, result, number);
+    return rc != 0 ? rc : velo_port_start(*number, &request, result);
 }
 
 int main(void) {
     static const struct rte_ether_addr none, bridge = {{2, 0, 0, 0, 0, 0xb}}, member = {{2, 0, 0, 0, 0, 0xa}};
-    struct velo_answer answer;
+    struct velo_info result;
     uint16_t number;
     /* Shared devices: Velo's ports go to their queues, and everything else to the kernel, whose MTU stays. */
     const struct { const char *device; uint32_t card, bond; struct rte_ether_addr mac, host; int port; } shared[] = {
@@ -214,10 +214,10 @@ int main(void) {
         const struct port *port = &ports[shared[i].port];
         const uint16_t mtu = port->kernel_mtu;
         host = shared[i].host;
-        EXPECT(open_port(shared[i].device, shared[i].card, shared[i].bond, &shared[i].mac, 1, mtu, &answer, &number) == 0);
-        EXPECT(number == shared[i].port && answer.steering == VELO_STEERING_FLOW);
-        EXPECT(memcmp(answer.mac, &host, sizeof answer.mac) == 0);
-        EXPECT(port->kernel_mtu == mtu && answer.mtu == mtu);
+        EXPECT(open_port(shared[i].device, shared[i].card, shared[i].bond, &shared[i].mac, 1, mtu, &result, &number) == 0);
+        EXPECT(number == shared[i].port && result.steering == VELO_STEERING_FLOW);
+        EXPECT(memcmp(result.mac, &host, sizeof result.mac) == 0);
+        EXPECT(port->kernel_mtu == mtu && result.mtu == mtu);
         EXPECT(receiver(port, RTE_FLOW_ITEM_TYPE_IPV4, 0) == KERNEL && receiver(port, RTE_FLOW_ITEM_TYPE_IPV4, 7522) == KERNEL);
         EXPECT(receiver(port, RTE_FLOW_ITEM_TYPE_IPV4, 7520) == 0 && receiver(port, RTE_FLOW_ITEM_TYPE_IPV4, 7521) == 1);
         EXPECT(port->driver == MLX4 || receiver(port, RTE_FLOW_ITEM_TYPE_IPV6, 7521) == 1);
@@ -225,16 +225,16 @@ int main(void) {
         EXPECT(receiver(port, RTE_FLOW_ITEM_TYPE_IPV4, 7520) == KERNEL);
     }
     /* A driver that cannot share is not started at all. */
-    EXPECT(open_port("7870:00:00.0", 15, 0, &ports[5].mac, 1, 1500, &answer, &number) == -ENOSYS);
-    EXPECT(answer.stage == VELO_ISOLATE && !ports[4].configured && !ports[5].configured);
+    EXPECT(open_port("7870:00:00.0", 15, 0, &ports[5].mac, 1, 1500, &result, &number) == -ENOSYS);
+    EXPECT(result.stage == VELO_ISOLATE && !ports[4].configured && !ports[5].configured);
     /* One that has room for no rule is stopped again. */
     ports[0].rule_count = RULES;
-    EXPECT(open_port("0000:17:00.0", 0, 0, &none, 1, 1500, &answer, &number) == -ENOTSUP && answer.stage == VELO_STEER);
+    EXPECT(open_port("0000:17:00.0", 0, 0, &none, 1, 1500, &result, &number) == -ENOTSUP && result.stage == VELO_STEER);
     EXPECT(!ports[0].started && rte_eth_dev_close(0) == 0);
     /* An exclusive device receives everything. Of several ports it is the one with this address. */
-    EXPECT(open_port("7870:00:00.0", 15, 0, &ports[5].mac, 0, 9000, &answer, &number) == 0 && number == 5);
+    EXPECT(open_port("7870:00:00.0", 15, 0, &ports[5].mac, 0, 9000, &result, &number) == 0 && number == 5);
     EXPECT(receiver(&ports[5], RTE_FLOW_ITEM_TYPE_IPV4, 0) == 0 && !ports[4].configured);
-    EXPECT(open_port("0000:19:00.0", 10, 0, &ports[0].mac, 0, 1500, &answer, &number) == -ENODEV && answer.stage == VELO_FIND);
+    EXPECT(open_port("0000:19:00.0", 10, 0, &ports[0].mac, 0, 1500, &result, &number) == -ENODEV && result.stage == VELO_FIND);
     puts("ok");
     return 0;
 }

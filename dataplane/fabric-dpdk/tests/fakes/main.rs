@@ -1,5 +1,5 @@
-//! The C shim against fakes of DPDK's library, which behave as its documentation and the source of its drivers say. Needs a C compiler and DPDK's
-//! headers, not the library.
+//! The C shim against fakes of DPDK's library, which behave as its documentation and the source of its
+//! drivers say. Needs a C compiler and DPDK's headers, not the library.
 
 use std::fs::OpenOptions;
 use std::io::Write as _;

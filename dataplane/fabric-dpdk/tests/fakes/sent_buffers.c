@@ -15,7 +15,7 @@ enum { MBUFS = VELO_BURST, ROOM = 2048 };
 
 static struct mbuf {
     struct rte_mbuf header;
-    uint8_t room[ROOM];
+    uint8_t data_bytes[ROOM];
 } mbufs[MBUFS];
 static struct rte_mbuf *unused[MBUFS], *sent[MBUFS];
 static unsigned unused_count, sent_count;
@@ -99,7 +99,7 @@ int main(void) {
     for (cleans_when_told = 0; cleans_when_told < 2; cleans_when_told++) {
         unused_count = sent_count = 0;
         for (unsigned i = 0; i < MBUFS; i++) {
-            mbufs[i].header = (struct rte_mbuf){.buf_addr = mbufs[i].room, .buf_len = ROOM, .pool = &pool, .refcnt = 1, .nb_segs = 1};
+            mbufs[i].header = (struct rte_mbuf){.buf_addr = mbufs[i].data_bytes, .buf_len = ROOM, .pool = &pool, .refcnt = 1, .nb_segs = 1};
             unused[unused_count++] = &mbufs[i].header;
         }
         /* Many times what the mempool has. Nobody else gives anything back. */

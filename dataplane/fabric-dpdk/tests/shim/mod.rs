@@ -4,7 +4,7 @@ use std::cell::RefCell;
 use std::ffi::{c_char, c_int};
 use std::ptr;
 
-use velo_fabric::packet::port::dpdk::table::{LinkAnswer, PortAnswer, PortRequest, Statistics};
+use velo_fabric::packet::port::dpdk::table::{LinkInfo, PortInfo, PortRequest, Statistics};
 
 /// `struct rte_mempool`.
 pub(crate) struct RteMempool;
@@ -18,14 +18,14 @@ pub(crate) enum Step {
 }
 
 /// The behaviour of the fake device.
-pub(crate) struct Played {
+pub(crate) struct FakeDevice {
     pub(crate) fails: Option<Step>,
     /// Descriptors of each ring, and receive rings of each queue.
     pub(crate) descriptors: u32,
     pub(crate) rings: u32,
 }
 
-impl Default for Played {
+impl Default for FakeDevice {
     fn default() -> Self {
         Self { fails: None, descriptors: 256, rings: 1 }
     }
@@ -33,7 +33,7 @@ impl Default for Played {
 
 #[derive(Default)]
 struct State {
-    played: Played,
+    fake: FakeDevice,
     ended: Vec<&'static str>,
     mbufs: u32,
 }
@@ -43,8 +43,8 @@ thread_local! {
 }
 
 /// Resets the fake with this behaviour.
-pub(crate) fn play(played: Played) {
-    STATE.set(State { played, ..State::default() });
+pub(crate) fn install(fake: FakeDevice) {
+    STATE.set(State { fake, ..State::default() });
 }
 
 /// Returns the teardown calls since the last call.
@@ -58,11 +58,11 @@ pub(crate) fn mbufs() -> u32 {
 }
 
 fn step(step: Step, error: c_int) -> c_int {
-    STATE.with_borrow(|state| if state.played.fails == Some(step) { error } else { 0 })
+    STATE.with_borrow(|state| if state.fake.fails == Some(step) { error } else { 0 })
 }
 
-fn ends(what: &'static str) {
-    STATE.with_borrow_mut(|state| state.ended.push(what));
+fn ends(subject: &'static str) {
+    STATE.with_borrow_mut(|state| state.ended.push(subject));
 }
 
 pub(crate) unsafe fn velo_mempool_create(
@@ -74,7 +74,7 @@ pub(crate) unsafe fn velo_mempool_create(
 ) -> *mut RteMempool {
     let failed = step(Step::Mempool, -libc::ENOMEM);
     STATE.with_borrow_mut(|state| state.mbufs = mbufs);
-    // SAFETY: room for the error.
+    // SAFETY: the caller passes valid pointers.
     unsafe { *error = failed };
     if failed == 0 { ptr::dangling_mut() } else { ptr::null_mut() }
 }
@@ -86,39 +86,39 @@ pub(crate) unsafe fn rte_mempool_free(_: *mut RteMempool) {
 pub(crate) unsafe fn velo_port_configure(
     _: *const c_char,
     _: *const PortRequest,
-    answer: *mut PortAnswer,
+    info: *mut PortInfo,
     port: *mut u16,
 ) -> c_int {
-    let descriptors = STATE.with_borrow(|state| state.played.descriptors);
-    // SAFETY: two structures of the caller's.
+    let descriptors = STATE.with_borrow(|state| state.fake.descriptors);
+    // SAFETY: the caller passes valid pointers.
     unsafe {
         *port = 7;
-        ((*answer).rx_descriptors, (*answer).tx_descriptors) = (descriptors, descriptors);
+        ((*info).rx_descriptors, (*info).tx_descriptors) = (descriptors, descriptors);
     }
     0
 }
 
-pub(crate) unsafe fn velo_port_mbufs(_: u16, answer: *const PortAnswer) -> u32 {
-    let rings = STATE.with_borrow(|state| state.played.rings);
-    // SAFETY: a structure of the caller's.
-    unsafe { (*answer).rx_descriptors * rings + (*answer).tx_descriptors }
+pub(crate) unsafe fn velo_port_mbufs(_: u16, info: *const PortInfo) -> u32 {
+    let rings = STATE.with_borrow(|state| state.fake.rings);
+    // SAFETY: the caller passes valid pointers.
+    unsafe { (*info).rx_descriptors * rings + (*info).tx_descriptors }
 }
 
 pub(crate) unsafe fn velo_port_queue(
     _: u16,
     queue: u16,
-    _: *const PortAnswer,
+    _: *const PortInfo,
     _: *mut RteMempool,
     stage: *mut u32,
 ) -> c_int {
-    // SAFETY: room for the stage.
+    // SAFETY: the caller passes valid pointers.
     unsafe { *stage = 4 };
     step(Step::Queue(queue), -libc::EIO)
 }
 
-pub(crate) unsafe fn velo_port_start(_: u16, _: *const PortRequest, answer: *mut PortAnswer) -> c_int {
-    // SAFETY: a structure of the caller's.
-    unsafe { (*answer).stage = 6 };
+pub(crate) unsafe fn velo_port_start(_: u16, _: *const PortRequest, info: *mut PortInfo) -> c_int {
+    // SAFETY: the caller passes valid pointers.
+    unsafe { (*info).stage = 6 };
     step(Step::Start, -libc::EIO)
 }
 
@@ -129,6 +129,6 @@ pub(crate) unsafe fn velo_port_close(_: u16, started: c_int) {
     ends("closed");
 }
 
-pub(crate) unsafe fn velo_port_link(_: u16, _: *mut LinkAnswer) {}
+pub(crate) unsafe fn velo_port_link(_: u16, _: *mut LinkInfo) {}
 
 pub(crate) unsafe fn velo_port_statistics(_: u16, _: *mut Statistics) {}

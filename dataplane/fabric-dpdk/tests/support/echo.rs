@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 
 use velo_fabric::packet::port::ether::{FrameDeparture, FramePort};
 
-use super::PATIENCE;
+use super::TIMEOUT;
 
 /// Local experimental (IEEE 802).
 const ETHERTYPE: [u8; 2] = [0x88, 0xb5];
@@ -16,7 +16,7 @@ const WINDOW: usize = 64;
 #[derive(Clone, Copy, PartialEq, Eq)]
 #[repr(u8)]
 enum Kind {
-    Ask = 0xa5,
+    Request = 0xa5,
     Echo = 0x5a,
 }
 
@@ -58,20 +58,20 @@ fn read(frame: &[u8], kind: Kind) -> Option<u64> {
 }
 
 /// Sends `count` frames of `len` bytes and verifies the echoes. Returns the number of retransmissions.
-pub fn ask(port: &mut impl FramePort, len: usize, count: u64) -> u64 {
+pub fn request(port: &mut impl FramePort, len: usize, count: u64) -> u64 {
     let mut echoed = vec![false; count as usize];
     let (mut next, mut missing, mut again) = (0, count, 0);
     let mut due: VecDeque<u64> = VecDeque::new();
-    let (mut outstanding, mut progress, began) = (0, Instant::now(), Instant::now());
+    let (mut outstanding, mut progress, started) = (0, Instant::now(), Instant::now());
     while missing > 0 {
-        assert!(began.elapsed() < PATIENCE, "{missing} of {count} frames of {len} bytes are missing");
+        assert!(started.elapsed() < TIMEOUT, "{missing} of {count} frames of {len} bytes are missing");
         port.tx_burst(&mut |space| {
             if let Some(number) = due.pop_front() {
-                return Some(write(space, Kind::Ask, number, len));
+                return Some(write(space, Kind::Request, number, len));
             }
             (next < count && outstanding < WINDOW).then(|| {
                 (next, outstanding) = (next + 1, outstanding + 1);
-                write(space, Kind::Ask, next - 1, len)
+                write(space, Kind::Request, next - 1, len)
             })
         })
         .expect("the device is there");
@@ -99,7 +99,7 @@ pub fn echo(port: &mut impl FramePort) -> ! {
     let mut due: VecDeque<(u64, usize)> = VecDeque::new();
     loop {
         let count = port.rx_burst(&mut |arrival| {
-            if let Some(number) = read(arrival.frame, Kind::Ask) {
+            if let Some(number) = read(arrival.frame, Kind::Request) {
                 due.push_back((number, arrival.frame.len()));
             }
         });

@@ -18,10 +18,10 @@ pub mod namespace;
 pub mod transfer;
 
 /// Timeout of every wait. It only determines how soon a failure is reported.
-pub const PATIENCE: Duration = Duration::from_secs(120);
+pub const TIMEOUT: Duration = Duration::from_secs(120);
 
 /// Exit code of a child that has reported a skip.
-pub const LACKING: i32 = 75;
+pub const EXIT_SKIPPED: i32 = 75;
 
 const ROLE: &str = "VELO_DPDK_TEST_ROLE";
 
@@ -36,11 +36,11 @@ pub fn skip(reason: &str) {
 }
 
 /// Whether the plugin can be loaded. Reports a skip otherwise.
-pub fn dpdk_is_here(what: &str) -> bool {
+pub fn dpdk_available(subject: &str) -> bool {
     match Dpdk::probe(None) {
         Ok(_) => true,
         Err(error) => {
-            skip(&format!("{what}: {error}"));
+            skip(&format!("{subject}: {error}"));
             false
         }
     }
@@ -72,26 +72,26 @@ pub struct Peer(pub Child);
 impl Peer {
     /// Waits for the process to exit.
     pub fn ended(&mut self) -> ExitStatus {
-        let began = Instant::now();
+        let started = Instant::now();
         loop {
             if let Some(status) = self.0.try_wait().expect("a child can be waited for") {
                 return status;
             }
-            assert!(began.elapsed() < PATIENCE, "process {} does not end", self.0.id());
+            assert!(started.elapsed() < TIMEOUT, "process {} does not end", self.0.id());
             thread::sleep(Duration::from_millis(10));
         }
     }
 
     /// Waits for a successful exit. Returns false if the child skipped the test.
-    pub fn ends_well(&mut self) -> bool {
+    pub fn wait_success(&mut self) -> bool {
         let status = self.ended();
-        let lacking = status.code() == Some(LACKING);
-        assert!(status.success() || lacking, "process {} ended with {status}", self.0.id());
-        !lacking
+        let skipped = status.code() == Some(EXIT_SKIPPED);
+        assert!(status.success() || skipped, "process {} ended with {status}", self.0.id());
+        !skipped
     }
 
     /// Waits for the exit, and asserts that the process was killed by [`end`].
-    pub fn was_ended(&mut self) {
+    pub fn wait_killed(&mut self) {
         let status = self.ended();
         assert_eq!(status.signal(), Some(libc::SIGKILL), "process {} ended with {status}", self.0.id());
     }
@@ -108,11 +108,11 @@ pub fn end(number: &str) {
     let number = number.parse().expect("a process's number");
     // SAFETY: sends a signal, to a process of this test that its parent has not waited for yet.
     unsafe { libc::kill(number, libc::SIGKILL) };
-    let began = Instant::now();
+    let started = Instant::now();
     let gone =
         || fs::read_to_string(format!("/proc/{number}/stat")).map_or(true, |stat| stat.contains(") Z "));
     while !gone() {
-        assert!(began.elapsed() < PATIENCE, "process {number} cannot be killed");
+        assert!(started.elapsed() < TIMEOUT, "process {number} cannot be killed");
         thread::sleep(Duration::from_millis(1));
     }
 }
@@ -125,17 +125,17 @@ impl Drop for Peer {
 }
 
 /// Waits for `condition`, which `maker` must make true. Returns false if that process skips the test.
-pub fn wait_until(what: &str, maker: &mut Peer, mut condition: impl FnMut() -> bool) -> bool {
-    let began = Instant::now();
+pub fn wait_until(subject: &str, maker: &mut Peer, mut condition: impl FnMut() -> bool) -> bool {
+    let started = Instant::now();
     loop {
         if condition() {
             return true;
         }
         if let Some(ended) = maker.0.try_wait().expect("a child can be waited for") {
-            assert_eq!(ended.code(), Some(LACKING), "{what}: its maker has ended");
+            assert_eq!(ended.code(), Some(EXIT_SKIPPED), "{subject}: its maker has ended");
             return false;
         }
-        assert!(began.elapsed() < PATIENCE, "{what}: in vain");
+        assert!(started.elapsed() < TIMEOUT, "{subject}: in vain");
         thread::sleep(Duration::from_millis(5));
     }
 }
@@ -146,12 +146,12 @@ pub fn wait_for(path: &Path, maker: &mut Peer) -> bool {
 }
 
 /// Reserves additional huge pages until it is dropped.
-pub struct HugePagesHeld {
+pub struct HugePageReservation {
     taken: u64,
     _alone: MutexGuard<'static, ()>,
 }
 
-impl HugePagesHeld {
+impl HugePageReservation {
     const FILE: &str = "/proc/sys/vm/nr_hugepages";
 
     /// Pages of 2 MiB for `mb` megabytes; an error where they cannot be had.
@@ -171,7 +171,7 @@ impl HugePagesHeld {
     }
 }
 
-impl Drop for HugePagesHeld {
+impl Drop for HugePageReservation {
     fn drop(&mut self) {
         if let Ok(pages) = Self::pages() {
             let _ = fs::write(Self::FILE, pages.saturating_sub(self.taken).to_string());
@@ -197,7 +197,7 @@ pub fn ports(device: &str, queues: usize, frame_max_bytes: usize, huge_pages: Hu
         Ok(ports) => ports,
         Err(error @ DpdkError::NoHugePages { .. }) => {
             skip(&format!("{device}: {error}"));
-            std::process::exit(LACKING);
+            std::process::exit(EXIT_SKIPPED);
         }
         Err(error) => panic!("{error}"),
     }
@@ -205,9 +205,9 @@ pub fn ports(device: &str, queues: usize, frame_max_bytes: usize, huge_pages: Hu
 
 /// Waits for the device's link.
 pub fn wait_for_link(port: &DpdkPort) {
-    let began = Instant::now();
+    let started = Instant::now();
     while !port.device().link().up {
-        assert!(began.elapsed() < PATIENCE, "{} has no link", port.device().device());
+        assert!(started.elapsed() < TIMEOUT, "{} has no link", port.device().device());
         thread::sleep(Duration::from_millis(2));
     }
 }

@@ -7,10 +7,10 @@ use std::process::Command;
 use std::thread;
 use std::time::{Duration, Instant};
 
-use super::{PATIENCE, Peer, skip, spawn_by};
+use super::{Peer, TIMEOUT, skip, spawn_by};
 
 /// Whether namespaces can be created. Reports a skip otherwise.
-pub fn may_make_namespaces(what: &str) -> bool {
+pub fn may_make_namespaces(subject: &str) -> bool {
     let mut command = Command::new("ip");
     command.args(["link", "show", "lo"]);
     let made = unshared(&mut command).output();
@@ -19,7 +19,7 @@ pub fn may_make_namespaces(what: &str) -> bool {
         Ok(output) => String::from_utf8_lossy(&output.stderr).into_owned(),
         Err(error) => error.to_string(),
     };
-    skip(&format!("{what}: a network namespace, or ip in it: {}", reason.trim()));
+    skip(&format!("{subject}: a network namespace, or ip in it: {}", reason.trim()));
     false
 }
 
@@ -57,9 +57,9 @@ pub fn give(interface: &str, peer: &Peer) {
 
 /// Waits for an interface that is [given](give) to this namespace.
 pub fn take(interface: &str) {
-    let began = Instant::now();
+    let started = Instant::now();
     while let Err(error) = ip(&["link", "set", interface, "up"]) {
-        assert!(began.elapsed() < PATIENCE, "{error}");
+        assert!(started.elapsed() < TIMEOUT, "{error}");
         thread::sleep(Duration::from_millis(5));
     }
 }

@@ -18,11 +18,11 @@ use velo_fabric::{Bytes, Completion, Fabric, Read, Refusal, Serve, Served, Serve
 use velo_object::{BlobId, NodeId};
 use velo_simulation::faulty_port::{Faults, FaultyPort};
 
-use super::{PATIENCE, end, port, wait_for_link};
+use super::{TIMEOUT, end, port, wait_for_link};
 
 /// Number of pieces. The last one is short.
 pub const PIECES: u64 = 4;
-const READS_AT_ONCE: u64 = 8;
+const MAX_READS: u64 = 8;
 const BLOB: BlobId = BlobId::from_bytes([7; 32]);
 
 /// The bytes of a piece. The last is shorter.
@@ -67,7 +67,7 @@ struct End<P> {
 
 /// Runs one end. The role has the kind, device, frame size, loss in percent, protection and, for the reader,
 /// the server's process id.
-pub fn one_end(role: &[String]) {
+pub fn run_role(role: &[String]) {
     let [kind, device, frame, loss, protection, other @ ..] = role else { panic!("{role:?}") };
     let serves = kind == "serve";
     let frames = port(device, frame.parse().expect("a number"), HugePages::No);
@@ -98,11 +98,8 @@ impl<P: Port> End<P> {
     fn new(name: String, serves: bool, port: P, remote: SocketAddr, protection: Protection) -> Self {
         let datagram_max_bytes = port.caps().datagram_max_bytes;
         let pieces = if serves { (0..PIECES).map(piece).collect() } else { Vec::new() };
-        let options = EndpointOptions {
-            stall_timeout: PATIENCE,
-            seed: u64::from(serves),
-            ..EndpointOptions::default()
-        };
+        let options =
+            EndpointOptions { stall_timeout: TIMEOUT, seed: u64::from(serves), ..EndpointOptions::default() };
         let mut fabric = Packet::new(port, Box::new(Inline::new(Arc::new(Pieces(pieces)))), options)
             .expect("a descriptor");
         let names = PathName { fabric: "dpdk", dialler: 1 << 8, accepter: 2 << 8 };
@@ -115,30 +112,31 @@ impl<P: Port> End<P> {
 
     /// Serves until it is killed, or reads and verifies all pieces.
     fn run(mut self, other: &[String]) {
-        let pool = Pool::new((2 * READS_AT_ONCE) << 20).expect("memory");
+        let pool = Pool::new((2 * MAX_READS) << 20).expect("memory");
         // Computed in advance, so that only the transfer is between the markers.
         let right: Vec<Bytes> = (0..PIECES).map(piece).collect();
         let mut marked = false;
-        let (mut asked, mut read, mut proven) = (0, 0, false);
-        let (mut done, mut began) = (Vec::with_capacity(64), Instant::now());
+        let (mut requested, mut read, mut proven) = (0, 0, false);
+        let (mut done, mut started) = (Vec::with_capacity(64), Instant::now());
         while read < PIECES {
             let now = Instant::now();
             assert!(
-                now - began < PATIENCE || self.serves,
+                now - started < TIMEOUT || self.serves,
                 "{read} of {PIECES} pieces: {:?} {:?}",
                 self.fabric.endpoint_counters(),
                 self.fabric.port_counters()
             );
             if proven && !marked {
-                (marked, began) = (true, now);
+                (marked, started) = (true, now);
                 mark();
             }
-            while !self.serves && proven && asked < PIECES && asked - read < READS_AT_ONCE {
+            while !self.serves && proven && requested < PIECES && requested - read < MAX_READS {
                 let buffer = pool.take().expect("one for each read");
-                let (len, offset_bytes) = (BUFFER_BYTES as u32, asked * BUFFER_BYTES as u64);
-                let what = Read { tag: asked, blob: BLOB, what: What::Blob, offset_bytes, len, buffer };
-                self.fabric.post_read(1, what).expect("not more than a path takes");
-                asked += 1;
+                let (len, offset_bytes) = (BUFFER_BYTES as u32, requested * BUFFER_BYTES as u64);
+                let request =
+                    Read { tag: requested, blob: BLOB, what: What::Blob, offset_bytes, len, buffer };
+                self.fabric.post_read(1, request).expect("not more than a path takes");
+                requested += 1;
             }
             self.fabric.poll(now, &mut done);
             for completion in done.drain(..) {
@@ -155,7 +153,7 @@ impl<P: Port> End<P> {
             }
         }
         mark();
-        let seconds = began.elapsed().as_secs_f64();
+        let seconds = started.elapsed().as_secs_f64();
         let counters = self.fabric.endpoint_counters();
         println!(
             "{}: {:.0} MB/s with all that looks at the bytes, {} segments asked for again",

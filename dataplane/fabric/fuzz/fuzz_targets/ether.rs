@@ -6,7 +6,7 @@ use std::io;
 use std::os::fd::BorrowedFd;
 
 use velo_fabric::packet::port::ether::{
-    Ether, EtherOptions, FrameArrival, FrameCaps, FrameDeparture, FramePort, Mac, Neighbourhood, Verdict,
+    Ether, EtherOptions, RxFrame, FrameCaps, FrameDeparture, FramePort, Mac, Neighbourhood, ChecksumStatus,
 };
 use velo_fabric::packet::port::{Departure, Ecn, Port, PortCounters};
 
@@ -27,10 +27,10 @@ impl FramePort for Frames {
             interface: None,
         }
     }
-    fn rx_burst(&mut self, each: &mut dyn FnMut(FrameArrival<'_>)) -> io::Result<usize> {
+    fn rx_burst(&mut self, callback: &mut dyn FnMut(RxFrame<'_>)) -> io::Result<usize> {
         let count = self.0.len();
         for mut frame in self.0.drain(..) {
-            each(FrameArrival { frame: &mut frame, checksum: Verdict::Unknown });
+            callback(RxFrame { frame: &mut frame, checksum: ChecksumStatus::Unknown });
         }
         Ok(count)
     }

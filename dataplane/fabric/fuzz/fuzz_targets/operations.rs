@@ -25,10 +25,10 @@ libfuzzer_sys::fuzz_target!(|bytes: &[u8]| {
 });
 
 fn operation(world: &mut World, input: &mut Input<'_>) {
-    let how = input.byte();
-    let which = usize::from(how >> 7);
+    let selector = input.byte();
+    let which = usize::from(selector >> 7);
     let now = world.now();
-    match how & 15 {
+    match selector & 15 {
         0..=3 => {
             let (offset, len) = (input.number(4), input.number(3) as u32 % (1 << 18) + 1);
             world.stations[which].post(now, offset, len);
@@ -36,13 +36,13 @@ fn operation(world: &mut World, input: &mut Input<'_>) {
         4 => world.stations[which].endpoint.cancel(Timestamp(now), PATH, input.byte().into()),
         5 | 6 => world.stations[which].answer(now, input.byte().into(), input.byte()),
         7 | 8 => {
-            while !world.stations[which].asks.is_empty() {
+            while !world.stations[which].requests.is_empty() {
                 world.stations[which].answer(now, 0, 0);
             }
         }
         9 => world.readdress(which),
         10 => {
-            let link = world.links[which][usize::from(how >> 6 & 1)];
+            let link = world.links[which][usize::from(selector >> 6 & 1)];
             let link = world.network.link_mut(link);
             let part = |byte: u8| f64::from(byte & 31) / 64.0;
             link.loss = part(input.byte());
@@ -52,7 +52,7 @@ fn operation(world: &mut World, input: &mut Input<'_>) {
                 Some(Reordering { probability: part(input.byte()), frames: input.byte().into() });
         }
         11 => {
-            let link = world.links[which][usize::from(how >> 6 & 1)];
+            let link = world.links[which][usize::from(selector >> 6 & 1)];
             let link = world.network.link_mut(link);
             link.datagram_max_bytes =
                 [1_232, 1_300, 1_472, 4_000, 8_972, 9_000][usize::from(input.byte()) % 6];
@@ -82,7 +82,7 @@ fn end(world: &mut World) {
         world.advance(100 * MS);
         let now = world.now();
         for station in &mut world.stations {
-            while !station.asks.is_empty() {
+            while !station.requests.is_empty() {
                 station.answer(now, 0, 0);
             }
         }

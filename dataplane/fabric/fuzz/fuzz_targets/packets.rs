@@ -17,13 +17,13 @@ use velo_object::BlobId;
 
 libfuzzer_sys::fuzz_target!(|bytes: &[u8]| {
     let mut input = Input(bytes);
-    let how = input.byte();
-    let protection = PROTECTIONS[usize::from(how) % 3];
-    if how & 0x80 == 0 {
+    let selector = input.byte();
+    let protection = PROTECTIONS[usize::from(selector) % 3];
+    if selector & 0x80 == 0 {
         parse(input.0);
-        stranger(protection, input);
+        unauthenticated(protection, input);
     } else {
-        peer(protection, how & 0x40 != 0, input);
+        peer(protection, selector & 0x40 != 0, input);
     }
 });
 
@@ -40,12 +40,12 @@ fn parse(bytes: &[u8]) {
     for message in messages {
         assert!(body.push(&message));
     }
-    assert_eq!(body.room(), 0);
+    assert_eq!(body.remaining(), 0);
     assert_eq!(space, bytes);
 }
 
 /// Checks that unauthenticated datagrams cause no response and no event.
-fn stranger(protection: Protection, mut input: Input<'_>) {
+fn unauthenticated(protection: Protection, mut input: Input<'_>) {
     let now = Timestamp(1_000_000);
     let mut station = Station::new(Role::Dialler, protection, remote(), false);
     station.post(now.0, 0, 10_000);
@@ -192,7 +192,7 @@ fn message(input: &mut Input<'_>, wanted: (u16, u32)) -> Message {
             offset_bytes: input.number(8),
             len: input.number(3) as u32,
             segment_bytes: input.number(2) as u16,
-            unsummed: input.number(1) & 1 == 1,
+            omit_checksum: input.number(1) & 1 == 1,
         }),
         2 | 3 => Message::Credit(Credit {
             slot,
@@ -203,8 +203,8 @@ fn message(input: &mut Input<'_>, wanted: (u16, u32)) -> Message {
             mask: input.number(8),
         }),
         4 => Message::End { slot, read },
-        5 => Message::Refuse { slot, read, why: Refusal::NotHere },
-        6 if input.byte() == 0 => Message::Close { why: CloseReason::Done },
+        5 => Message::Refuse { slot, read, reason: Refusal::NotHere },
+        6 if input.byte() == 0 => Message::Close { reason: CloseReason::Done },
         6 => Message::Ping { stamp: input.number(4) as u32 },
         7 => Message::Pong { stamp: input.number(4) as u32 },
         _ => Message::Ready { slot, read },

@@ -4,10 +4,10 @@
 
 use std::time::Duration;
 
-use velo_fabric::rdma::message::{AskMessage, Grant, Message};
+use velo_fabric::rdma::message::{ReadRequest, Grant, Message};
 use velo_fabric::rdma::verbs::{Event, Lending, QueuePair, Span, Verbs as _};
 use velo_fabric::rdma::{NewPath, Rdma, RdmaOptions};
-use velo_fabric::supply::{Answer, Ask, Loaded, LoadedBytes, ServeId, Supply};
+use velo_fabric::supply::{Answer, Ask, Loaded, LoadedBytes, RequestId, Supply};
 use velo_fabric::{Completion, Fabric as _, PathId, Read, Refusal, What};
 use velo_fabric_fuzz::{Input, pool};
 use velo_object::{BlobId, NodeId};
@@ -25,26 +25,26 @@ libfuzzer_sys::fuzz_target!(|bytes: &[u8]| {
 
 /// A data source that serves every request in the next poll.
 #[derive(Default)]
-struct Shelf(Vec<Ask>);
+struct TestSource(Vec<Ask>);
 
-impl Supply for Shelf {
-    fn ask(&mut self, ask: Ask) -> Result<(), Ask> {
-        assert!(self.0.iter().all(|other| other.id != ask.id), "it is asked twice for {:?}", ask.id);
-        self.0.push(ask);
+impl Supply for TestSource {
+    fn request(&mut self, request: Ask) -> Result<(), Ask> {
+        assert!(self.0.iter().all(|other| other.id != request.id), "it is asked twice for {:?}", request.id);
+        self.0.push(request);
         Ok(())
     }
 
-    fn poll(&mut self, each: &mut dyn FnMut(Answer)) -> usize {
-        let asks = std::mem::take(&mut self.0);
-        asks.iter().for_each(|ask| {
+    fn poll(&mut self, callback: &mut dyn FnMut(Answer)) -> usize {
+        let requests = std::mem::take(&mut self.0);
+        requests.iter().for_each(|request| {
             let bytes = LoadedBytes::Buffer(pool().take().expect("what one peer can ask for is bounded"));
-            each(Answer { id: ask.id, result: Ok(Loaded { bytes, len: ask.len, lease: Box::new(()) }) });
+            callback(Answer { id: request.id, result: Ok(Loaded { bytes, len: request.len, lease: Box::new(()) }) });
         });
-        asks.len()
+        requests.len()
     }
 
-    fn release(&mut self, id: ServeId) {
-        self.0.retain(|ask| ask.id != id);
+    fn release(&mut self, id: RequestId) {
+        self.0.retain(|request| request.id != id);
     }
 
     fn sent(&mut self, _: NodeId, _: u64) {}
@@ -59,12 +59,12 @@ struct Station {
     theirs: Device,
     qp: QueuePair,
     /// Values from the fabric's last messages, for plausible responses.
-    asked: (u16, u32),
-    lent: Span,
+    requested: (u16, u32),
+    leased: Span,
 }
 
 impl Station {
-    fn turn(&mut self) {
+    fn step(&mut self) {
         self.at_ns += 1_000_000;
         self.network.advance(self.at_ns);
         let mut done = Vec::new();
@@ -75,19 +75,19 @@ impl Station {
             }
         }
         self.network.advance(self.at_ns);
-        let (asked, lent) = (&mut self.asked, &mut self.lent);
+        let (requested, leased) = (&mut self.requested, &mut self.leased);
         self.theirs.poll(&mut |_, event| {
             if let Event::Received { bytes, .. } = event {
                 match Message::decode(bytes).expect("whatever it is told, it says what is right") {
-                    Message::Ask(ask) => *asked = (ask.slot, ask.read),
-                    Message::Grant(grant) => *lent = grant.span,
+                    Message::Ask(request) => *requested = (request.slot, request.read),
+                    Message::Grant(grant) => *leased = grant.span,
                     _ => {}
                 }
             }
         });
     }
 
-    fn says(&mut self, message: &Message) {
+    fn send(&mut self, message: &Message) {
         self.theirs.send(self.qp, message.encode().as_ref());
     }
 }
@@ -99,40 +99,40 @@ fn hostile(mut input: Input<'_>) {
         (network.device(lending, Faults::default()), network.device(lending, Faults::default()));
     let (to_peer, qp) = network.connect(&ours, &theirs);
     let options = RdmaOptions { lease: Duration::from_millis(20), ..RdmaOptions::default() };
-    let mut ours = Rdma::new(ours, Box::<Shelf>::default(), options).expect("descriptors");
+    let mut ours = Rdma::new(ours, Box::<TestSource>::default(), options).expect("descriptors");
     let path = NewPath { id: PATH, peer: NodeId::from_bytes([2; 32]), qp: to_peer, begins: true };
     ours.add_path(ours.verbs().clock(), path).expect("the first");
-    let lent = Span { address: 0, rkey: 0, len: 1 };
-    let mut station = Station { network, at_ns: 0, ours, outstanding: 0, theirs, qp, asked: (0, 0), lent };
+    let leased = Span { address: 0, rkey: 0, len: 1 };
+    let mut station = Station { network, at_ns: 0, ours, outstanding: 0, theirs, qp, requested: (0, 0), leased };
     if input.byte() & 7 != 0 {
-        station.says(&Message::Hello);
-        station.says(&Message::Welcome);
+        station.send(&Message::Hello);
+        station.send(&Message::Welcome);
     }
     while !input.is_empty() {
         let kind = input.byte();
         // Use either a real read or an arbitrary one.
         let (slot, read) = if kind & 0x80 == 0 {
-            station.asked
+            station.requested
         } else {
             (u16::from(input.byte()) % 32, input.byte().into())
         };
         let len = (input.number(3) as u32 % (1 << 20)).max(1);
         match kind % 12 {
             0 | 1 => {
-                let what = if kind & 0x40 == 0 { What::Blob } else { What::Outboard };
+                let read_kind = if kind & 0x40 == 0 { What::Blob } else { What::Outboard };
                 let (offset_bytes, blob) = (input.number(4), BLOB);
-                station.says(&Message::Ask(AskMessage { slot, read, blob, what, offset_bytes, len }));
+                station.send(&Message::Ask(ReadRequest { slot, read, blob, what: read_kind, offset_bytes, len }));
             }
             2 | 3 => {
                 // The memory may be invalid, and the lease may have expired.
                 let memory = pool().take().expect("there is enough");
-                let span = station.theirs.lend(station.qp, slot.into(), &memory, len);
+                let span = station.theirs.grant_lease(station.qp, slot.into(), &memory, len);
                 let span = span.filter(|_| kind & 0x40 == 0).unwrap_or(Span { address: 0, rkey: 9, len });
                 let (lease_ms, held_us) = (input.byte().into(), input.number(4) as u32);
-                station.says(&Message::Grant(Grant { slot, read, span, lease_ms, held_us, epoch: 1 }));
+                station.send(&Message::Grant(Grant { slot, read, span, lease_ms, held_us, epoch: 1 }));
             }
-            4 => station.says(&Message::Refuse { slot, read, why: Refusal::NotHere }),
-            5 => station.says(&Message::End { slot, read }),
+            4 => station.send(&Message::Refuse { slot, read, reason: Refusal::NotHere }),
+            5 => station.send(&Message::End { slot, read }),
             6 => {
                 let len = usize::from(input.byte()) % 57;
                 station.theirs.send(station.qp, input.bytes(len));
@@ -140,7 +140,7 @@ fn hostile(mut input: Input<'_>) {
             7 => {
                 let mut to = pool().take().expect("there is enough");
                 to.as_mut()[0] = 0;
-                let _ = station.theirs.read(station.qp, slot.into(), station.lent, to);
+                let _ = station.theirs.read(station.qp, slot.into(), station.leased, to);
             }
             8 => {
                 let (tag, buffer) = (input.byte().into(), pool().take().expect("there is enough"));
@@ -148,12 +148,12 @@ fn hostile(mut input: Input<'_>) {
                 station.outstanding += u64::from(station.ours.post_read(PATH, read).is_ok());
             }
             9 => station.ours.cancel(PATH, input.byte().into()),
-            _ => station.turn(),
+            _ => station.step(),
         }
     }
     station.ours.close(PATH);
     for _ in 0..1_000 {
-        station.turn();
+        station.step();
     }
     assert_eq!((station.ours.paths(), station.outstanding), (0, 0), "something is left");
     drop(station);

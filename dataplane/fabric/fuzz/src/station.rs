@@ -8,7 +8,7 @@ use std::time::Duration;
 use velo_fabric::packet::limits::READS_PER_PATH;
 use velo_fabric::packet::protocol::seal::{PathKeys, PathName, PathSecret, Protection, Role};
 use velo_fabric::packet::protocol::{Endpoint, EndpointOptions, Event, NewPath, Timestamp};
-use velo_fabric::supply::{Answer, Ask, Loaded, LoadedBytes, ServeId};
+use velo_fabric::supply::{Answer, Ask, Loaded, LoadedBytes, RequestId};
 use velo_fabric::{Completion, Read, Refusal, What};
 use velo_object::{BlobId, NodeId};
 
@@ -30,8 +30,8 @@ pub struct Station {
     /// The offset and length of each outstanding read.
     pub outstanding: HashMap<u64, (u64, u32)>,
     /// The peer's requests that have no response yet.
-    pub asks: Vec<Ask>,
-    asked: HashSet<ServeId>,
+    pub requests: Vec<Ask>,
+    requested: HashSet<RequestId>,
     next_tag: u64,
     /// Whether the path has ended.
     pub closed: bool,
@@ -61,8 +61,8 @@ impl Station {
         Self {
             endpoint,
             outstanding: HashMap::new(),
-            asks: Vec::new(),
-            asked: HashSet::new(),
+            requests: Vec::new(),
+            requested: HashSet::new(),
             next_tag: 0,
             closed: false,
             honest: true,
@@ -93,17 +93,17 @@ impl Station {
         }
     }
 
-    /// Responds to the request at `place`. An odd `how` refuses it.
-    pub fn answer(&mut self, now: u64, place: usize, how: u8) {
-        if self.asks.is_empty() {
+    /// Responds to the request at `index`. An odd `selector` refuses it.
+    pub fn answer(&mut self, now: u64, index: usize, selector: u8) {
+        if self.requests.is_empty() {
             return;
         }
-        let Ask { id, offset_bytes, len, .. } = self.asks.swap_remove(place % self.asks.len());
-        let result = if how & 1 == 1 {
-            Err(if how & 2 == 0 { Refusal::NotHere } else { Refusal::Refused })
+        let Ask { id, offset_bytes, len, .. } = self.requests.swap_remove(index % self.requests.len());
+        let result = if selector & 1 == 1 {
+            Err(if selector & 2 == 0 { Refusal::NotHere } else { Refusal::Refused })
         } else {
             // Some sources end earlier.
-            let len = if how & 4 == 0 { len } else { len.div_ceil(2) };
+            let len = if selector & 4 == 0 { len } else { len.div_ceil(2) };
             let bytes = LoadedBytes::Shared(content(offset_bytes & 0xffff_ffff, len).into());
             Ok(Loaded { bytes, len, lease: Box::new(()) })
         };
@@ -114,22 +114,22 @@ impl Station {
     pub fn events(&mut self) {
         while let Some(event) = self.endpoint.poll_event() {
             match event {
-                Event::Ask(ask) => {
-                    assert!(ask.id.path == PATH && ask.len > 0 && !self.closed);
-                    assert!(self.asked.insert(ask.id), "asked twice");
+                Event::Ask(request) => {
+                    assert!(request.id.path == PATH && request.len > 0 && !self.closed);
+                    assert!(self.requested.insert(request.id), "asked twice");
                     // Releases of abandoned requests may still be in the event queue.
-                    assert!(self.asked.len() <= 2 * READS_PER_PATH, "{} questions", self.asked.len());
-                    self.asks.push(ask);
+                    assert!(self.requested.len() <= 2 * READS_PER_PATH, "{} requests", self.requested.len());
+                    self.requests.push(request);
                 }
                 Event::Release { id, .. } => {
-                    assert!(self.asked.remove(&id), "released twice, or never asked");
-                    self.asks.retain(|ask| ask.id != id);
+                    assert!(self.requested.remove(&id), "released twice, or never asked");
+                    self.requests.retain(|request| request.id != id);
                 }
                 Event::Proven { path } => assert_eq!(path, PATH),
                 Event::Completion(Completion::Read { tag, buffer, result, .. }) => {
-                    let Some((offset, asked)) = self.outstanding.remove(&tag) else { panic!("ended twice") };
+                    let Some((offset, requested)) = self.outstanding.remove(&tag) else { panic!("ended twice") };
                     let Ok(len) = result else { continue };
-                    assert!(len > 0 && len <= asked && buffer.len() == len as usize);
+                    assert!(len > 0 && len <= requested && buffer.len() == len as usize);
                     if self.honest {
                         assert!(buffer.as_ref() == content(offset, len), "other bytes than were sent");
                     }
@@ -147,6 +147,6 @@ impl Station {
     /// After the path has been closed and time has passed, nothing may be left.
     pub fn check_end(&self) {
         assert!(self.closed && self.outstanding.is_empty());
-        assert!(self.asked.is_empty(), "{} questions are never released", self.asked.len());
+        assert!(self.requested.is_empty(), "{} requests are never released", self.requested.len());
     }
 }

@@ -56,7 +56,7 @@ impl World {
         loop {
             let mut wake = u64::MAX;
             for which in [0, 1] {
-                wake = wake.min(self.turn(which));
+                wake = wake.min(self.step(which));
             }
             let event = self.network.next_event().map_or(u64::MAX, |at| at.0);
             let at = wake.min(event);
@@ -74,7 +74,7 @@ impl World {
     }
 
     /// Lets a station do all it can do now, and returns when it wants to be called again.
-    fn turn(&mut self, which: usize) -> u64 {
+    fn step(&mut self, which: usize) -> u64 {
         let (now, host) = (Timestamp(self.now), self.hosts[which]);
         let station = &mut self.stations[which];
         if station.endpoint.poll_timeout().is_some_and(|at| at <= now) {
@@ -82,9 +82,9 @@ impl World {
         }
         station.events();
         loop {
-            let room = self.network.room_at(host);
-            if room > now {
-                return room.0;
+            let remaining = self.network.writable_at(host);
+            if remaining > now {
+                return remaining.0;
             }
             let endpoint = &mut station.endpoint;
             if !self.network.send(now, host, |space| endpoint.poll_transmit(now, space)) {

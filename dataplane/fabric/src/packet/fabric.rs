@@ -10,7 +10,9 @@ use std::time::{Duration, Instant};
 use aws_lc_rs::rand::{SecureRandom as _, SystemRandom};
 use rustix::event::epoll;
 
-use super::port::{Arrival, Arrivals, Departure, Departures, Landing, Port, PortCounters, Tail};
+use super::port::{
+    Arrival, DatagramSink, DatagramSource, Departure, PayloadRef, Port, PortCounters, ScatterTarget,
+};
 use super::protocol::{
     AddPathError, Endpoint, EndpointCounters, EndpointOptions, Event, NewPath, PathInfo, Timestamp,
 };
@@ -18,11 +20,11 @@ use crate::supply::{Answer, Supply};
 use crate::{Completion, Fabric, FabricCounters, PathError, PathId, Read, Refusal};
 
 /// Maximum rounds of receiving and sending in one poll.
-const ROUNDS_PER_TURN: usize = 4;
+const ROUNDS_PER_POLL: usize = 4;
 /// Maximum bursts in each direction in one round.
 const BURSTS_PER_ROUND: usize = 4;
 /// Timers normally run only when the port is drained. Under load they run once in this many rounds.
-const ROUNDS_UNDRAINED: u32 = 16;
+const MAX_UNDRAINED_ROUNDS: u32 = 16;
 
 /// This many unauthenticated datagrams within [`FLOOD_SPAN`] count as a flood. Wake-ups by the port are then
 /// disabled for another such span, so that not every datagram causes one.
@@ -57,9 +59,9 @@ pub struct Packet<P> {
     failed: Option<io::Error>,
     /// Rounds since the port was last drained.
     undrained: u32,
-    flood: Flood,
+    flood: FloodDetector,
     /// Whether the port may wake the thread.
-    listens: bool,
+    wakeups_enabled: bool,
     /// The open paths.
     paths: Vec<PathId>,
     deadline: Option<Instant>,
@@ -71,7 +73,7 @@ impl<P: Port> Packet<P> {
     ///
     /// # Errors
     /// Fails if no descriptor or no random numbers are available.
-    pub fn new(port: P, supply: Box<dyn Supply>, options: EndpointOptions) -> io::Result<Self> {
+    pub fn new(port: P, data_source: Box<dyn Supply>, options: EndpointOptions) -> io::Result<Self> {
         let caps = port.caps();
         let options = EndpointOptions {
             lossless: caps.lossless,
@@ -82,29 +84,29 @@ impl<P: Port> Packet<P> {
         };
         let epoll = match port.descriptor().filter(|_| caps.wakes) {
             None => None,
-            Some(of_port) => {
+            Some(port_fd) => {
                 let epoll = epoll::create(epoll::CreateFlags::CLOEXEC)?;
-                epoll::add(&epoll, of_port, epoll::EventData::new_u64(0), epoll::EventFlags::IN)?;
-                if let Some(of_supply) = supply.descriptor() {
-                    epoll::add(&epoll, of_supply, epoll::EventData::new_u64(1), epoll::EventFlags::IN)?;
+                epoll::add(&epoll, port_fd, epoll::EventData::new_u64(0), epoll::EventFlags::IN)?;
+                if let Some(source_fd) = data_source.descriptor() {
+                    epoll::add(&epoll, source_fd, epoll::EventData::new_u64(1), epoll::EventFlags::IN)?;
                 }
                 Some(epoll)
             }
         };
         let mut nonce_key = [0; 32];
-        let drawn = SystemRandom::new().fill(&mut nonce_key);
-        drawn.map_err(|_| io::Error::other("the system's random number generator failed"))?;
+        let result = SystemRandom::new().fill(&mut nonce_key);
+        result.map_err(|_| io::Error::other("the system's random number generator failed"))?;
         Ok(Self {
             port,
             gathers: caps.gathers,
-            supply,
+            supply: data_source,
             endpoint: Endpoint::new(options).with_nonce_key(nonce_key),
             clock: Clock::new(),
             epoll,
             failed: None,
             undrained: 0,
-            flood: Flood::new(),
-            listens: true,
+            flood: FloodDetector::new(),
+            wakeups_enabled: true,
             paths: Vec::new(),
             deadline: None,
         })
@@ -158,12 +160,12 @@ impl<P: Port> Packet<P> {
     /// others should not keep the worker awake.
     fn receive(&mut self) -> io::Result<usize> {
         let before = self.endpoint.counters();
-        let (mut taken, mut handed) = (0, 0);
+        let (mut taken, mut delivered) = (0, 0);
         self.undrained += 1;
         for _ in 0..BURSTS_PER_ROUND {
             let (endpoint, clock) = (&mut self.endpoint, &mut self.clock);
-            let mut receiving = Receiving { endpoint, clock, now: None, handed: &mut handed };
-            let count = self.port.rx_scatter(&mut receiving)?;
+            let mut sink = EndpointSink { endpoint, clock, now: None, delivered: &mut delivered };
+            let count = self.port.rx_scatter(&mut sink)?;
             taken += count;
             if count == 0 {
                 self.undrained = 0;
@@ -172,7 +174,7 @@ impl<P: Port> Packet<P> {
         }
         let after = self.endpoint.counters();
         let refused = (after.unknown - before.unknown) + (after.rejected - before.rejected);
-        self.flood.note(self.clock.told, refused as usize + taken - handed);
+        self.flood.record(self.clock.poll_time, refused as usize + taken - delivered);
         Ok((after.datagrams_in - before.datagrams_in) as usize)
     }
 
@@ -183,7 +185,7 @@ impl<P: Port> Packet<P> {
             let now = self.clock.read();
             let endpoint = &mut self.endpoint;
             let count = if self.gathers {
-                self.port.tx_gather(&mut Gathering { endpoint, now })?
+                self.port.tx_gather(&mut EndpointSource { endpoint, now })?
             } else {
                 self.port.tx_burst(&mut |space| endpoint.poll_transmit(now, space))?
             };
@@ -196,7 +198,7 @@ impl<P: Port> Packet<P> {
     }
 
     /// Handles the events of the endpoint and the responses of the data source. Returns their number.
-    fn exchange(&mut self, completions: &mut Vec<Completion>) -> usize {
+    fn handle_events(&mut self, completions: &mut Vec<Completion>) -> usize {
         let now = self.clock.read();
         let mut count = 0;
         while let Some(event) = self.endpoint.poll_event() {
@@ -211,9 +213,9 @@ impl<P: Port> Packet<P> {
                     }
                     completions.push(completion);
                 }
-                Event::Ask(ask) => {
-                    if let Err(ask) = self.supply.ask(ask) {
-                        self.endpoint.answer(now, Answer { id: ask.id, result: Err(Refusal::Refused) });
+                Event::Ask(request) => {
+                    if let Err(request) = self.supply.request(request) {
+                        self.endpoint.answer(now, Answer { id: request.id, result: Err(Refusal::Refused) });
                     }
                 }
                 Event::Release { id, peer, sent_bytes } => {
@@ -226,12 +228,12 @@ impl<P: Port> Packet<P> {
             }
         }
         let endpoint = &mut self.endpoint;
-        count + self.supply.poll(&mut |answer| endpoint.answer(now, answer))
+        count + self.supply.poll(&mut |response| endpoint.answer(now, response))
     }
 
     /// Runs expired timers, but drains the port first: data that is queued there must not count as lost.
     fn expire(&mut self) {
-        if !self.undrained.is_multiple_of(ROUNDS_UNDRAINED) {
+        if !self.undrained.is_multiple_of(MAX_UNDRAINED_ROUNDS) {
             return;
         }
         let now = self.clock.read();
@@ -248,7 +250,7 @@ impl<P: Port> Packet<P> {
             // The descriptor of a failed port could stay readable forever.
             let _ = epoll::delete(epoll, port);
         }
-        self.listens = true;
+        self.wakeups_enabled = true;
         self.failed = Some(error);
     }
 
@@ -262,7 +264,7 @@ impl<P: Port> Packet<P> {
             }
         }
         self.expire();
-        done += self.exchange(completions);
+        done += self.handle_events(completions);
         if self.failed.is_none() {
             match self.send() {
                 Ok(count) => done += count,
@@ -277,14 +279,14 @@ impl<P: Port> Packet<P> {
     }
 
     /// Disables wake-ups by the port during a flood, and enables them afterwards.
-    fn listen(&mut self, now: Instant) -> io::Result<()> {
-        let listens = !self.flood.lasts(now);
-        if listens != self.listens
+    fn update_wakeups(&mut self, now: Instant) -> io::Result<()> {
+        let wakeups_enabled = !self.flood.is_active(now);
+        if wakeups_enabled != self.wakeups_enabled
             && let (Some(epoll), Some(port)) = (&self.epoll, self.port.descriptor())
         {
-            let events = if listens { epoll::EventFlags::IN } else { epoll::EventFlags::empty() };
+            let events = if wakeups_enabled { epoll::EventFlags::IN } else { epoll::EventFlags::empty() };
             epoll::modify(epoll, port, epoll::EventData::new_u64(0), events)?;
-            self.listens = listens;
+            self.wakeups_enabled = wakeups_enabled;
         }
         Ok(())
     }
@@ -306,7 +308,7 @@ impl<P: Port> Fabric for Packet<P> {
     fn poll(&mut self, now: Instant, completions: &mut Vec<Completion>) -> usize {
         self.clock.begin(now);
         let mut done = 0;
-        for _ in 0..ROUNDS_PER_TURN {
+        for _ in 0..ROUNDS_PER_POLL {
             let count = self.round(completions);
             done += count;
             if count == 0 {
@@ -322,7 +324,7 @@ impl<P: Port> Fabric for Packet<P> {
             return false;
         }
         if self.failed.is_none() {
-            match self.port.arm().and_then(|armed| self.listen(now).map(|()| armed)) {
+            match self.port.arm().and_then(|armed| self.update_wakeups(now).map(|()| armed)) {
                 Ok(true) => {}
                 Ok(false) => return false,
                 Err(error) => {
@@ -331,7 +333,7 @@ impl<P: Port> Fabric for Packet<P> {
                 }
             }
         }
-        if !self.listens {
+        if !self.wakeups_enabled {
             self.deadline = self.deadline.into_iter().chain([now + FLOOD_SLEEP]).min();
         }
         self.supply.arm()
@@ -355,51 +357,51 @@ impl<P: Port> Fabric for Packet<P> {
 }
 
 /// Passes received datagrams from a port to the endpoint.
-struct Receiving<'a> {
+struct EndpointSink<'a> {
     endpoint: &'a mut Endpoint,
     clock: &'a mut Clock,
     /// The arrival time of the current batch. It is read after receiving, so that it is never earlier than
     /// the sending time.
     now: Option<Timestamp>,
-    handed: &'a mut usize,
+    delivered: &'a mut usize,
 }
 
-impl Arrivals for Receiving<'_> {
-    fn landing(&mut self) -> Option<Landing<'_>> {
+impl DatagramSink for EndpointSink<'_> {
+    fn scatter_target(&mut self) -> Option<ScatterTarget<'_>> {
         // The port is about to receive a new batch.
         self.now = None;
-        self.endpoint.landing()
+        self.endpoint.scatter_target()
     }
 
     fn is_expected(&self, nth: usize, head: &[u8]) -> bool {
         self.endpoint.is_expected(nth, head)
     }
 
-    fn arrive(&mut self, arrival: Arrival<'_>, each: usize, landed: usize) {
+    fn arrive(&mut self, arrival: Arrival<'_>, stride: usize, scattered: usize) {
         let now = *self.now.get_or_insert_with(|| self.clock.read());
-        *self.handed += arrival.datagram.len().div_ceil(each).max(1);
-        self.endpoint.handle_joined(now, arrival, each, landed);
+        *self.delivered += arrival.datagram.len().div_ceil(stride).max(1);
+        self.endpoint.handle_batch(now, arrival, stride, scattered);
     }
 }
 
 /// Passes the endpoint's datagrams to a port that supports gather I/O.
-struct Gathering<'a> {
+struct EndpointSource<'a> {
     endpoint: &'a mut Endpoint,
     now: Timestamp,
 }
 
-impl Departures for Gathering<'_> {
-    fn next(&mut self, space: &mut [u8], most: usize) -> Option<(Departure, Option<Tail>)> {
-        self.endpoint.poll_gather(self.now, space, most)
+impl DatagramSource for EndpointSource<'_> {
+    fn next(&mut self, space: &mut [u8], max: usize) -> Option<(Departure, Option<PayloadRef>)> {
+        self.endpoint.poll_gather(self.now, space, max)
     }
 
-    fn tail(&self, tail: &Tail) -> &[u8] {
-        self.endpoint.tail(tail)
+    fn payload_ref(&self, payload_ref: &PayloadRef) -> &[u8] {
+        self.endpoint.payload_ref(payload_ref)
     }
 }
 
 /// Detects floods of unauthenticated datagrams.
-struct Flood {
+struct FloodDetector {
     /// Start of the interval that `count` covers.
     since: Instant,
     count: usize,
@@ -407,13 +409,13 @@ struct Flood {
     last: Option<Instant>,
 }
 
-impl Flood {
+impl FloodDetector {
     fn new() -> Self {
         Self { since: Instant::now(), count: 0, last: None }
     }
 
     /// Records `count` unauthenticated datagrams.
-    fn note(&mut self, now: Instant, count: usize) {
+    fn record(&mut self, now: Instant, count: usize) {
         if count == 0 {
             return;
         }
@@ -426,7 +428,7 @@ impl Flood {
         }
     }
 
-    fn lasts(&mut self, now: Instant) -> bool {
+    fn is_active(&mut self, now: Instant) -> bool {
         self.last = self.last.filter(|&at| now < at + FLOOD_SPAN);
         self.last.is_some()
     }
@@ -437,24 +439,24 @@ struct Clock {
     /// Time zero.
     origin: Instant,
     /// The time passed to the last poll, and the real time of that call.
-    told: Instant,
-    told_at: Instant,
+    poll_time: Instant,
+    polled_at: Instant,
     last: Timestamp,
 }
 
 impl Clock {
     fn new() -> Self {
         let now = Instant::now();
-        Self { origin: now, told: now, told_at: now, last: Timestamp(0) }
+        Self { origin: now, poll_time: now, polled_at: now, last: Timestamp(0) }
     }
 
     fn begin(&mut self, now: Instant) {
-        self.told = now;
-        self.told_at = Instant::now();
+        self.poll_time = now;
+        self.polled_at = Instant::now();
     }
 
     fn read(&mut self) -> Timestamp {
-        let since = self.told.saturating_duration_since(self.origin) + self.told_at.elapsed();
+        let since = self.poll_time.saturating_duration_since(self.origin) + self.polled_at.elapsed();
         let now = Timestamp(u64::try_from(since.as_nanos()).unwrap_or(u64::MAX));
         self.last = self.last.max(now);
         self.last

@@ -33,9 +33,9 @@ pub const REPLAY_WINDOW_PACKETS: u64 = 4_032;
 /// Maximum congestion window of a path.
 pub const WINDOW_MAX_BYTES: u64 = (READS_PER_PATH * BUFFER_BYTES) as u64;
 /// Initial congestion window.
-pub const WINDOW_FIRST_BYTES: u64 = 64 << 10;
+pub const INITIAL_WINDOW_BYTES: u64 = 64 << 10;
 /// Maximum initial window if the bandwidth-delay product is known.
-pub const WINDOW_FIRST_MAX_BYTES: u64 = 1 << 20;
+pub const INITIAL_WINDOW_MAX_BYTES: u64 = 1 << 20;
 /// Overhead of a packet on the wire: UDP, IPv6, Ethernet with preamble and gap, and the DATA header.
 pub const WIRE_OVERHEAD_BYTES: u64 = 8 + 40 + 38 + DATA_OVERHEAD_BYTES as u64;
 /// Share of the line rate that is granted. The remainder is for control frames and retransmissions.
@@ -51,7 +51,7 @@ pub const PATHS: usize = 4_096;
 /// Number of pending events at which new requests are ignored. The peer retransmits them.
 pub const EVENTS: usize = 4 * READS_PER_PATH;
 /// Scheduling quantum: the bytes that a path sends before the next path is served.
-pub const TURN_BYTES: usize = 64 << 10;
+pub const QUANTUM_BYTES: usize = 64 << 10;
 /// Range of the reordering threshold for loss detection.
 pub const REORDERING_PACKETS: std::ops::RangeInclusive<u32> = 3..=1_024;
 /// Margin that the tail loss timer adds to the slowest recent response.
@@ -61,25 +61,25 @@ pub const TAIL_SLACK_LOSSLESS_NS: u64 = 100_000_000;
 /// Upper bound for the backoff of the tail loss timer.
 pub const TAIL_MAX_NS: u64 = 250_000_000;
 /// Number of tail timeouts after which the sender is assumed to have dropped the request.
-pub const TAILS_UNTIL_FORGOTTEN: u32 = 4;
+pub const MAX_TAIL_TIMEOUTS: u32 = 4;
 /// Initial retransmission timeout of a probe. It doubles with each attempt.
-pub const PROBE_FIRST_NS: u64 = 50_000_000;
+pub const PROBE_INITIAL_NS: u64 = 50_000_000;
 /// Upper bound for the backoff of probes.
 pub const PROBE_MAX_NS: u64 = 1_000_000_000;
 /// Number of lost probes after which a size counts as too large.
 pub const PROBE_TRIES: u32 = 4;
 /// Interval of MTU discovery on a path whose MTU is below the limit of its ports.
-pub const PROBE_AGAIN_NS: u64 = 300_000_000_000;
+pub const REPROBE_INTERVAL_NS: u64 = 300_000_000_000;
 /// Maximum queued responses to probes.
-pub const PROBED_WAITING: usize = 8;
+pub const MAX_PROBE_REPLIES: usize = 8;
 /// Idle time after which a sender with open requests sends a PING.
 pub const PING_AFTER_NS: u64 = 250_000_000;
 /// Idle time after which a sender drops a request.
 pub const SERVE_IDLE_NS: u64 = 30_000_000_000;
 /// Interval after which an idle read request is repeated.
-pub const READ_AGAIN_NS: u64 = SERVE_IDLE_NS / 4;
+pub const READ_REPEAT_NS: u64 = SERVE_IDLE_NS / 4;
 /// Number of times that CLOSE is sent.
-pub const CLOSE_TELLS: u32 = 3;
+pub const CLOSE_TRANSMISSIONS: u32 = 3;
 
 // The replay window must accept every packet that does not count as lost yet.
 const _: () = assert!(*REORDERING_PACKETS.end() as u64 <= REPLAY_WINDOW_PACKETS / 2);
@@ -88,8 +88,8 @@ const _: () = assert!(GRANTS_PER_PATH < u16::MAX as usize && GRANTS_PER_SLOT <= 
 const _: () = assert!(WINDOW_MAX_BYTES / (SEGMENT_MIN_BYTES as u64 * 64) <= GRANTS_PER_PATH as u64);
 const _: () = assert!(GRANTS_PER_SLOT >= SEGMENTS_PER_READ / 64);
 const _: () =
-    assert!(WINDOW_FIRST_BYTES <= WINDOW_FIRST_MAX_BYTES && WINDOW_FIRST_MAX_BYTES <= WINDOW_MAX_BYTES);
-const _: () = assert!(TAIL_SLACK_LOSSLESS_NS <= TAIL_MAX_NS && PROBE_FIRST_NS <= PROBE_MAX_NS);
+    assert!(INITIAL_WINDOW_BYTES <= INITIAL_WINDOW_MAX_BYTES && INITIAL_WINDOW_MAX_BYTES <= WINDOW_MAX_BYTES);
+const _: () = assert!(TAIL_SLACK_LOSSLESS_NS <= TAIL_MAX_NS && PROBE_INITIAL_NS <= PROBE_MAX_NS);
 const _: () = assert!(PING_AFTER_NS < SERVE_IDLE_NS && EVENTS >= READS_PER_PATH);
 /// Capacity of a port's neighbour table.
 pub const NEIGHBOURS: usize = 1_024;
@@ -104,4 +104,4 @@ const _: () = assert!(KEY_UPDATE_PACKETS.is_power_of_two() && KEY_UPDATE_PACKETS
 const _: () = assert!(REPLAY_WINDOW_PACKETS >= 1_024 && REPLAY_WINDOW_PACKETS < KEY_UPDATE_PACKETS);
 const _: () = assert!(DATAGRAM_MIN_BYTES >= SEGMENT_MIN_BYTES + DATA_OVERHEAD_BYTES);
 const _: () = assert!(SEGMENTS_PER_READ <= 1 << 10 && SEGMENTS_PER_READ.is_multiple_of(64));
-const _: () = assert!(crate::supply::ASKS_MAX >= READS_PER_PATH);
+const _: () = assert!(crate::supply::MAX_QUEUED_REQUESTS >= READS_PER_PATH);

@@ -14,7 +14,7 @@ use super::options::{AddPathError, NewPath, RdmaCounters, RdmaOptions};
 use super::path::{Path, Shared};
 use super::provider::Provider;
 use super::verbs::{Event, QueuePair, Verbs};
-use crate::int_map::NumberMap;
+use crate::int_map::IntMap;
 use crate::pool::BUFFER_BYTES;
 use crate::supply::Supply;
 use crate::{Completion, Fabric, FabricCounters, PathError, PathId, Read};
@@ -24,8 +24,8 @@ pub struct Rdma<V> {
     verbs: V,
     shared: Shared,
     options: RdmaOptions,
-    paths: NumberMap<PathId, Path>,
-    by_qp: NumberMap<QueuePair, PathId>,
+    paths: IntMap<PathId, Path>,
+    by_qp: IntMap<QueuePair, PathId>,
     /// Returns the error with which the device failed, if any.
     failed: Option<io::Error>,
     /// Readable when the device or the data source is. `None` if the device needs busy polling.
@@ -34,7 +34,7 @@ pub struct Rdma<V> {
     /// Retired queue pairs whose paths must be removed, and whether their destruction failed.
     gone: Vec<(QueuePair, bool)>,
     /// Scratch list of the paths with pending leases, with the epoch of their last lease.
-    lenders: Vec<(u64, PathId)>,
+    pending_leases: Vec<(u64, PathId)>,
     /// Time of the last poll.
     now: Instant,
     /// Completions that occurred between polls.
@@ -47,14 +47,14 @@ impl<V: Verbs> Rdma<V> {
     ///
     /// # Errors
     /// Fails if no descriptor is available.
-    pub fn new(verbs: V, supply: Box<dyn Supply>, options: RdmaOptions) -> io::Result<Self> {
+    pub fn new(verbs: V, data_source: Box<dyn Supply>, options: RdmaOptions) -> io::Result<Self> {
         let epoll = match verbs.descriptor() {
             None => None,
-            Some(of_device) => {
+            Some(device_fd) => {
                 let epoll = epoll::create(epoll::CreateFlags::CLOEXEC)?;
-                epoll::add(&epoll, of_device, epoll::EventData::new_u64(0), epoll::EventFlags::IN)?;
-                if let Some(of_supply) = supply.descriptor() {
-                    epoll::add(&epoll, of_supply, epoll::EventData::new_u64(1), epoll::EventFlags::IN)?;
+                epoll::add(&epoll, device_fd, epoll::EventData::new_u64(0), epoll::EventFlags::IN)?;
+                if let Some(source_fd) = data_source.descriptor() {
+                    epoll::add(&epoll, source_fd, epoll::EventData::new_u64(1), epoll::EventFlags::IN)?;
                 }
                 Some(epoll)
             }
@@ -63,20 +63,20 @@ impl<V: Verbs> Rdma<V> {
         Ok(Self {
             verbs,
             shared: Shared {
-                supply,
+                supply: data_source,
                 counters,
                 epoch: 0,
-                lent: HashMap::with_capacity(limits::PATHS),
+                leased: HashMap::with_capacity(limits::PATHS),
                 stall_timeout: options.stall_timeout,
             },
             options: RdmaOptions { lease: options.lease.min(limits::LEASE_MAX), ..options },
-            paths: NumberMap::with_capacity_and_hasher(limits::PATHS, Default::default()),
-            by_qp: NumberMap::with_capacity_and_hasher(limits::PATHS, Default::default()),
+            paths: IntMap::with_capacity_and_hasher(limits::PATHS, Default::default()),
+            by_qp: IntMap::with_capacity_and_hasher(limits::PATHS, Default::default()),
             failed: None,
             epoll,
             deadline: None,
             gone: Vec::with_capacity(limits::PATHS),
-            lenders: Vec::with_capacity(limits::PATHS),
+            pending_leases: Vec::with_capacity(limits::PATHS),
             now: Instant::now(),
             early: Vec::new(),
         })
@@ -159,17 +159,17 @@ impl<V: Verbs> Rdma<V> {
                     if result.is_ok() {
                         shared.counters.fabric.bytes_in += buffer.len() as u64;
                     }
-                    let closing = path.ends_reads();
-                    let (reader, mut desk) = path.reading(&mut shared.counters, completions);
-                    reader.read(now, tag, buffer, result, closing, &mut desk);
+                    let closing = path.closing_error();
+                    let (reader, mut context) = path.reader_with_context(&mut shared.counters, completions);
+                    reader.read(now, tag, buffer, result, closing, &mut context);
                     if let Err(error) = result {
                         path.close(now, PathError::Io(io::Error::other(error)), shared, completions);
                     }
                 }
                 Event::Revoked { tag, .. } => {
                     if let Some(path) = path {
-                        let (provider, mut desk) = path.providing(shared);
-                        provider.revoked(now, tag, &mut desk);
+                        let (provider, mut context) = path.provider_with_context(shared);
+                        provider.revoked(now, tag, &mut context);
                     }
                 }
                 Event::Failed { error, .. } => {
@@ -177,7 +177,7 @@ impl<V: Verbs> Rdma<V> {
                         path.close(now, PathError::Io(io::Error::other(error)), shared, completions);
                     }
                 }
-                Event::Gone { qp, kept } => gone.push((qp, kept)),
+                Event::Gone { qp, leaked } => gone.push((qp, leaked)),
                 Event::DeviceFailed { error } => {
                     for path in paths.values_mut() {
                         let error = io::Error::new(error.kind(), error.to_string());
@@ -197,7 +197,7 @@ impl<V: Verbs> Fabric for Rdma<V> {
 
     fn post_read(&mut self, path: PathId, read: Read) -> Result<(), Read> {
         let Some(path) = self.paths.get_mut(&path) else { return Err(read) };
-        if !(1..=BUFFER_BYTES as u32).contains(&read.len) || !self.verbs.takes(&read.buffer) {
+        if !(1..=BUFFER_BYTES as u32).contains(&read.len) || !self.verbs.is_registered(&read.buffer) {
             return Err(read);
         }
         path.post(read)?;
@@ -207,8 +207,8 @@ impl<V: Verbs> Fabric for Rdma<V> {
 
     fn cancel(&mut self, path: PathId, tag: u64) {
         let Some(path) = self.paths.get_mut(&path) else { return };
-        let (reader, mut desk) = path.reading(&mut self.shared.counters, &mut self.early);
-        reader.cancel(tag, &mut desk);
+        let (reader, mut context) = path.reader_with_context(&mut self.shared.counters, &mut self.early);
+        reader.cancel(tag, &mut context);
     }
 
     fn poll(&mut self, now: Instant, completions: &mut Vec<Completion>) -> usize {
@@ -216,16 +216,16 @@ impl<V: Verbs> Fabric for Rdma<V> {
         let mut done = self.early.len();
         completions.append(&mut self.early);
         done += self.take_events(completions);
-        for (qp, kept) in self.gone.drain(..) {
+        for (qp, leaked) in self.gone.drain(..) {
             if let Some(path) = self.by_qp.remove(&qp).and_then(|id| self.paths.remove(&id)) {
-                path.gone(now, kept, &mut self.shared, completions);
+                path.gone(now, leaked, &mut self.shared, completions);
             }
         }
         let Self { paths, shared, .. } = self;
-        let Shared { supply, counters, .. } = shared;
-        done += supply.poll(&mut |answer| {
-            if let Some(path) = paths.get_mut(&answer.id.path) {
-                path.answer(answer, counters);
+        let Shared { supply: data_source, counters, .. } = shared;
+        done += data_source.poll(&mut |response| {
+            if let Some(path) = paths.get_mut(&response.id.path) {
+                path.respond(response, counters);
             }
         });
         for path in self.paths.values_mut() {
@@ -233,13 +233,13 @@ impl<V: Verbs> Fabric for Rdma<V> {
             if path.has_work() {
                 path.transmit(now, &mut self.verbs, &mut self.shared, completions);
             }
-            self.lenders.extend(path.waits_since().map(|epoch| (epoch, path.id)));
+            self.pending_leases.extend(path.pending_lease_epoch().map(|epoch| (epoch, path.id)));
         }
         // Share each peer's lease quota among its paths in round-robin order.
-        self.lenders.sort_unstable();
-        for (_, id) in self.lenders.drain(..) {
+        self.pending_leases.sort_unstable();
+        for (_, id) in self.pending_leases.drain(..) {
             if let Some(path) = self.paths.get_mut(&id) {
-                path.lend(now, &mut self.verbs, &mut self.shared);
+                path.grant_lease(now, &mut self.verbs, &mut self.shared);
             }
         }
         let stall_timeout = self.options.stall_timeout;

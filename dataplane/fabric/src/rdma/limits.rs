@@ -8,7 +8,7 @@ use crate::pool::BUFFER_BYTES;
 pub const READS_PER_PATH: usize = 32;
 /// Maximum message size. Devices can send this much inline.
 pub const MESSAGE_BYTES: usize = 56;
-/// Receive buffers of a queue pair. Each slot needs an ASK, the END of its previous read, and a GRANT or
+/// Receive buffers of a queue pair. Each slot needs a REQUEST, the END of its previous read, and a GRANT or
 /// REFUSE. The greetings need two more.
 pub const RECEIVES_PER_PATH: usize = 4 * READS_PER_PATH;
 /// Depth of the send queue. Each slot needs a READ, two messages as a reader, one as a provider, a bind and
@@ -26,7 +26,7 @@ pub const LEASE: Duration = Duration::from_secs(10);
 pub const LEASE_MAX: Duration = Duration::from_secs(600);
 /// The reader leaves one part in this many of a lease unused, to allow for clock drift. chrony slews a clock
 /// by at most a twelfth (`maxslewrate`), and the two clocks may be slewed in opposite directions.
-pub const LEASE_MARGIN_PART: u32 = 6;
+pub const LEASE_MARGIN_DIVISOR: u32 = 6;
 /// Maximum size of a registered region. It must fit into the length field of a work request.
 pub const REGION_MAX_BYTES: usize = 1 << 30;
 /// Estimated locked memory of a queue pair, for the error about `RLIMIT_MEMLOCK`. It covers the unaligned

@@ -7,9 +7,9 @@
 //! |---|---|---|
 //! | 1 HELLO | 8 | 1 version, 2..8 zero |
 //! | 2 WELCOME | 8 | 1..8 zero |
-//! | 3 ASK | 56 | 1 what (0 content, 1 outboard), 2..4 slot, 4..8 read, 8..40 blob, 40..48 offset, 48..52 len, 52..56 zero |
+//! | 3 REQUEST | 56 | 1 kind (0 content, 1 outboard, 2 compressed), 2..4 slot, 4..8 read, 8..40 blob, 40..48 offset, 48..52 len, 52..56 zero |
 //! | 4 GRANT | 40 | 1 zero, 2..4 slot, 4..8 read, 8..16 address, 16..20 rkey, 20..24 len, 24..28 lease (ms), 28..32 held (µs), 32..40 epoch |
-//! | 5 REFUSE | 8 | 1 why (0 not here, 1 refused, 3 busy), 2..4 slot, 4..8 read |
+//! | 5 REFUSE | 8 | 1 reason (0 not here, 1 refused, 3 busy), 2..4 slot, 4..8 read |
 //! | 6 END | 8 | 1 zero, 2..4 slot, 4..8 read |
 
 #![forbid(unsafe_code)]
@@ -28,7 +28,7 @@ pub const VERSION: u8 = 1;
 
 const HELLO: u8 = 1;
 const WELCOME: u8 = 2;
-const ASK: u8 = 3;
+const REQUEST: u8 = 3;
 const GRANT: u8 = 4;
 const REFUSE: u8 = 5;
 const END: u8 = 6;
@@ -41,7 +41,7 @@ pub enum Message {
     /// The response to HELLO, which proves the path in both directions.
     Welcome,
     /// The reader requests a range.
-    Ask(AskMessage),
+    Ask(ReadRequest),
     /// The provider leases the memory that holds the range.
     Grant(Grant),
     /// The provider refuses the request.
@@ -51,7 +51,7 @@ pub enum Message {
         /// The number of the read in it.
         read: u32,
         /// The reason.
-        why: Refusal,
+        reason: Refusal,
     },
     /// The reader has completed or abandoned a read, which ends its lease.
     End {
@@ -62,9 +62,9 @@ pub enum Message {
     },
 }
 
-/// The fields of an ASK message.
+/// The fields of a REQUEST message.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct AskMessage {
+pub struct ReadRequest {
     /// Below [`READS_PER_PATH`].
     pub slot: u16,
     /// The number of the read in its slot.
@@ -90,7 +90,7 @@ pub struct Grant {
     pub span: Span,
     /// Duration of the lease in milliseconds of the provider's clock.
     pub lease_ms: u32,
-    /// Microseconds from the arrival of the ASK to the start of the lease.
+    /// Microseconds from the arrival of the REQUEST to the start of the lease.
     pub held_us: u32,
     /// A sequence number that is unique among the provider's leases.
     pub epoch: u64,
@@ -98,7 +98,7 @@ pub struct Grant {
 
 #[derive(FromBytes, IntoBytes, KnownLayout, Immutable, Unaligned)]
 #[repr(C)]
-struct AskBytes {
+struct RequestBytes {
     kind: u8,
     what: u8,
     slot: U16,
@@ -133,7 +133,7 @@ struct ShortBytes {
     read: U32,
 }
 
-const _: () = assert!(size_of::<AskBytes>() == MESSAGE_BYTES && size_of::<GrantBytes>() == 40);
+const _: () = assert!(size_of::<RequestBytes>() == MESSAGE_BYTES && size_of::<GrantBytes>() == 40);
 
 /// The bytes of a message.
 #[derive(Debug, Clone, Copy)]
@@ -165,14 +165,14 @@ impl Message {
         match *self {
             Self::Hello => put(short(HELLO, VERSION, 0, 0).as_bytes()),
             Self::Welcome => put(short(WELCOME, 0, 0, 0).as_bytes()),
-            Self::Ask(ask) => put(AskBytes {
-                kind: ASK,
-                what: ask.what.number(),
-                slot: ask.slot.into(),
-                read: ask.read.into(),
-                blob: *ask.blob.as_bytes(),
-                offset_bytes: ask.offset_bytes.into(),
-                len: ask.len.into(),
+            Self::Ask(request) => put(RequestBytes {
+                kind: REQUEST,
+                what: request.what.to_wire(),
+                slot: request.slot.into(),
+                read: request.read.into(),
+                blob: *request.blob.as_bytes(),
+                offset_bytes: request.offset_bytes.into(),
+                len: request.len.into(),
                 zero: U32::ZERO,
             }
             .as_bytes()),
@@ -189,8 +189,8 @@ impl Message {
                 epoch: grant.epoch.into(),
             }
             .as_bytes()),
-            Self::Refuse { slot, read, why: reason } => {
-                put(short(REFUSE, reason.number(), slot, read).as_bytes());
+            Self::Refuse { slot, read, reason } => {
+                put(short(REFUSE, reason.to_wire(), slot, read).as_bytes());
             }
             Self::End { slot, read } => put(short(END, 0, slot, read).as_bytes()),
         }
@@ -205,12 +205,12 @@ impl Message {
         let bad = |field| ProtocolError::Field { frame: "rdma message", field };
         match bytes.first() {
             None => Err(bad("length")),
-            Some(&ASK) => {
-                let bad = |field| ProtocolError::Field { frame: "ask", field };
-                let ask = AskBytes::ref_from_bytes(bytes).map_err(|_| bad("length"))?;
-                let what = What::numbered(ask.what).ok_or_else(|| bad("what"))?;
-                let (offset_bytes, len) = (ask.offset_bytes.get(), ask.len.get());
-                if usize::from(ask.slot.get()) >= READS_PER_PATH {
+            Some(&REQUEST) => {
+                let bad = |field| ProtocolError::Field { frame: "request", field };
+                let request = RequestBytes::ref_from_bytes(bytes).map_err(|_| bad("length"))?;
+                let read_kind = What::from_wire(request.what).ok_or_else(|| bad("kind"))?;
+                let (offset_bytes, len) = (request.offset_bytes.get(), request.len.get());
+                if usize::from(request.slot.get()) >= READS_PER_PATH {
                     return Err(bad("slot"));
                 }
                 if !(1..=BUFFER_BYTES as u32).contains(&len) {
@@ -219,11 +219,12 @@ impl Message {
                 if offset_bytes.checked_add(len.into()).is_none() {
                     return Err(bad("offset"));
                 }
-                if ask.zero != U32::ZERO {
+                if request.zero != U32::ZERO {
                     return Err(bad("zero"));
                 }
-                let (slot, read, blob) = (ask.slot.get(), ask.read.get(), BlobId::from_bytes(ask.blob));
-                Ok(Self::Ask(AskMessage { slot, read, blob, what, offset_bytes, len }))
+                let (slot, read, blob) =
+                    (request.slot.get(), request.read.get(), BlobId::from_bytes(request.blob));
+                Ok(Self::Ask(ReadRequest { slot, read, blob, what: read_kind, offset_bytes, len }))
             }
             Some(&GRANT) => {
                 let bad = |field| ProtocolError::Field { frame: "grant", field };
@@ -256,9 +257,9 @@ impl Message {
                 match kind {
                     HELLO if detail != VERSION => Err(ProtocolError::Version(detail.into())),
                     REFUSE | END if usize::from(slot) >= READS_PER_PATH => Err(bad("slot")),
-                    REFUSE => match Refusal::numbered(detail) {
-                        Some(reason) => Ok(Self::Refuse { slot, read, why: reason }),
-                        None => Err(bad("why")),
+                    REFUSE => match Refusal::from_wire(detail) {
+                        Some(reason) => Ok(Self::Refuse { slot, read, reason }),
+                        None => Err(bad("reason")),
                     },
                     END if detail == 0 => Ok(Self::End { slot, read }),
                     HELLO if (slot, read) == (0, 0) => Ok(Self::Hello),

@@ -1,9 +1,10 @@
-//! The RDMA fabric: a node reads pieces directly from the memory of another one (RDMA READ), without work for the other's processor.
+//! The RDMA fabric: a node reads pieces directly from the memory of another one (RDMA READ), without work for
+//! the other's processor.
 //!
-//! Both ends exchange small [`message`]s over a reliable connection. The reader requests a range (ASK). The
-//! provider loads it into registered memory and leases that for a limited time (GRANT). The reader fetches it
-//! with one work request and ends the lease (END). [`Rdma`] implements this protocol as a [`crate::Fabric`]
-//! over any [`Verbs`]: a real [`device`], or the simulated one of `tests/rdma_sim`.
+//! Both ends exchange small [`message`]s over a reliable connection. The reader requests a range (REQUEST).
+//! The provider loads it into registered memory and leases that for a limited time (GRANT). The reader
+//! fetches it with one work request and ends the lease (END). [`Rdma`] implements this protocol as a
+//! [`crate::Fabric`] over any [`Verbs`]: a real [`device`], or the simulated one of `tests/rdma_sim`.
 //!
 //! A lease runs on the provider's clock. The reader computes its end from the time of the request, minus a
 //! margin for clock drift. It compares that with a time taken after the READ completed, not with the start of

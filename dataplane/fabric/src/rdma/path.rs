@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 use velo_object::NodeId;
 
 use super::message::Message;
-use super::provider::{self, Lent, Provider};
+use super::provider::{self, LeaseCounts, Provider};
 use super::reader::{self, Reader};
 use super::verbs::{QueuePair, Verbs};
 use super::{NewPath, RdmaCounters};
@@ -19,7 +19,7 @@ pub(super) struct Shared {
     pub(super) supply: Box<dyn Supply>,
     pub(super) counters: RdmaCounters,
     pub(super) epoch: u64,
-    pub(super) lent: Lent,
+    pub(super) leased: LeaseCounts,
     pub(super) stall_timeout: Duration,
 }
 
@@ -71,26 +71,26 @@ impl Path {
     }
 
     /// Handles a response of the data source.
-    pub(super) fn answer(&mut self, answer: Answer, counters: &mut RdmaCounters) {
-        self.provider.answer(answer, counters);
+    pub(super) fn respond(&mut self, response: Answer, counters: &mut RdmaCounters) {
+        self.provider.respond(response, counters);
     }
 
-    pub(super) fn reading<'a>(
+    pub(super) fn reader_with_context<'a>(
         &'a mut self,
         counters: &'a mut RdmaCounters,
         completions: &'a mut Vec<Completion>,
-    ) -> (&'a mut Reader, reader::Desk<'a>) {
-        (&mut self.reader, reader::Desk { path: self.id, completions, counters })
+    ) -> (&'a mut Reader, reader::Context<'a>) {
+        (&mut self.reader, reader::Context { path: self.id, completions, counters })
     }
 
-    pub(super) fn providing<'a>(
+    pub(super) fn provider_with_context<'a>(
         &'a mut self,
         shared: &'a mut Shared,
-    ) -> (&'a mut Provider, provider::Desk<'a>) {
-        let Shared { supply, counters, epoch, lent, .. } = shared;
-        let (path, peer, supply) = (self.id, self.peer, &mut **supply);
-        let desk = provider::Desk { path, peer, supply, counters, epoch, lent };
-        (&mut self.provider, desk)
+    ) -> (&'a mut Provider, provider::Context<'a>) {
+        let Shared { supply: data_source, counters, epoch, leased, .. } = shared;
+        let (path, peer, data_source) = (self.id, self.peer, &mut **data_source);
+        let context = provider::Context { path, peer, supply: data_source, counters, epoch, leased };
+        (&mut self.provider, context)
     }
 
     /// Starts closing the path. Reads and requests whose buffers the device does not use end immediately.
@@ -117,31 +117,31 @@ impl Path {
         };
         shared.counters.fabric.paths_closed += 1;
         self.closing = Some(Closing { error, reads, retired: false });
-        let (reader, mut desk) = self.reading(&mut shared.counters, completions);
-        reader.fail(reads, &mut desk);
-        let (provider, mut desk) = self.providing(shared);
-        provider.close(now, &mut desk);
+        let (reader, mut context) = self.reader_with_context(&mut shared.counters, completions);
+        reader.fail(reads, &mut context);
+        let (provider, mut context) = self.provider_with_context(shared);
+        provider.close(now, &mut context);
     }
 
     /// Finishes closing after the queue pair was destroyed or leaked.
     pub(super) fn gone(
         mut self,
         now: Instant,
-        kept: bool,
+        leaked: bool,
         shared: &mut Shared,
         completions: &mut Vec<Completion>,
     ) {
         let error = || PathError::Io(std::io::Error::other("its queue pair was destroyed"));
         self.close(now, error(), shared, completions);
-        let (provider, mut desk) = self.providing(shared);
-        provider.gone(now, kept, &mut desk);
+        let (provider, mut context) = self.provider_with_context(shared);
+        provider.gone(now, leaked, &mut context);
         debug_assert!(self.reader.is_idle(), "the device reports every READ before the queue pair is gone");
         let error = self.closing.take().map_or_else(error, |closing| closing.error);
         completions.push(Completion::PathClosed { path: self.id, peer: self.peer, error });
     }
 
     /// Returns the error for the remaining reads, if the path is closing.
-    pub(super) fn ends_reads(&self) -> Option<ReadError> {
+    pub(super) fn closing_error(&self) -> Option<ReadError> {
         self.closing.as_ref().map(|closing| closing.reads)
     }
 
@@ -184,21 +184,21 @@ impl Path {
                 self.proven = true;
                 completions.push(Completion::PathProven { path: self.id });
             }
-            Message::Ask(ask) => {
-                let (provider, mut desk) = self.providing(shared);
-                provider.ask(now, ask, &mut desk)?;
+            Message::Ask(request) => {
+                let (provider, mut context) = self.provider_with_context(shared);
+                provider.request(now, request, &mut context)?;
             }
             Message::End { slot, read } => {
-                let (provider, mut desk) = self.providing(shared);
-                provider.end(now, *slot, *read, &mut desk);
+                let (provider, mut context) = self.provider_with_context(shared);
+                provider.end(now, *slot, *read, &mut context);
             }
             Message::Grant(grant) => {
-                let (reader, mut desk) = self.reading(&mut shared.counters, completions);
-                reader.granted(now, grant, &mut desk)?;
+                let (reader, mut context) = self.reader_with_context(&mut shared.counters, completions);
+                reader.granted(now, grant, &mut context)?;
             }
-            Message::Refuse { slot, read, why: reason } => {
-                let (reader, mut desk) = self.reading(&mut shared.counters, completions);
-                reader.refused(now, *slot, *read, *reason, &mut desk)?;
+            Message::Refuse { slot, read, reason } => {
+                let (reader, mut context) = self.reader_with_context(&mut shared.counters, completions);
+                reader.refused(now, *slot, *read, *reason, &mut context)?;
             }
         }
         Ok(())
@@ -235,25 +235,25 @@ impl Path {
                 *due = false;
             }
         }
-        let (provider, mut desk) = self.providing(shared);
-        provider.transmit(now, qp, verbs, &mut desk);
+        let (provider, mut context) = self.provider_with_context(shared);
+        provider.transmit(now, qp, verbs, &mut context);
         // Requests wait until the path is proven.
         if self.proven {
-            let (reader, mut desk) = self.reading(&mut shared.counters, completions);
-            reader.transmit(now, qp, verbs, &mut desk);
+            let (reader, mut context) = self.reader_with_context(&mut shared.counters, completions);
+            reader.transmit(now, qp, verbs, &mut context);
         }
     }
 
     /// Returns the epoch of the last lease, if another lease is pending.
-    pub(super) fn waits_since(&self) -> Option<u64> {
-        self.provider.waits_since()
+    pub(super) fn pending_lease_epoch(&self) -> Option<u64> {
+        self.provider.pending_lease_epoch()
     }
 
     /// Grants pending leases, as far as the send queue and the peer's quota allow.
-    pub(super) fn lend(&mut self, now: Instant, verbs: &mut dyn Verbs, shared: &mut Shared) {
+    pub(super) fn grant_lease(&mut self, now: Instant, verbs: &mut dyn Verbs, shared: &mut Shared) {
         let qp = self.qp;
-        let (provider, mut desk) = self.providing(shared);
-        provider.lend(now, qp, verbs, &mut desk);
+        let (provider, mut context) = self.provider_with_context(shared);
+        provider.grant_lease(now, qp, verbs, &mut context);
     }
 
     /// Runs the expired timers.
@@ -263,7 +263,7 @@ impl Path {
         shared: &mut Shared,
         completions: &mut Vec<Completion>,
     ) {
-        self.reader.begin_turn(now);
+        self.reader.begin_poll(now);
         if self.closing.is_some() {
             return;
         }

@@ -8,12 +8,12 @@ use std::time::{Duration, Instant};
 use velo_object::NodeId;
 
 use super::limits::READS_PER_PATH;
-use super::message::{AskMessage, Grant, Message};
+use super::message::{Grant, Message, ReadRequest};
 use super::verbs::{Lending, QueuePair, Verbs};
 use super::{RdmaCounters, RdmaOptions};
 use crate::bits::set_bits;
 use crate::pool::BUFFER_BYTES;
-use crate::supply::{Answer, Ask, Loaded, LoadedBytes, ServeId, Supply};
+use crate::supply::{Answer, Ask, Loaded, LoadedBytes, RequestId, Supply};
 use crate::{PathId, ProtocolError, Refusal};
 
 enum State {
@@ -23,7 +23,7 @@ enum State {
     /// Waiting for a lease to be granted.
     Loaded(Loaded),
     /// The peer may read the buffer.
-    Lent(Loaded),
+    Leased(Loaded),
     /// The buffer must be kept until the device confirms the revocation.
     Revoking(Loaded),
     /// A REFUSE is about to be sent.
@@ -34,28 +34,28 @@ struct Slot {
     state: State,
     /// The number of the last read.
     read: u32,
-    /// Arrival time of the ASK.
-    asked: Instant,
+    /// Arrival time of the REQUEST.
+    requested: Instant,
     /// The expiry of the lease, and then the deadline of its revocation.
     due: Instant,
     /// Whether the peer has ended the read.
     ended: bool,
     /// The next request, which waits for the slot to become free.
-    next: Option<AskMessage>,
+    next: Option<ReadRequest>,
 }
 
 /// Number of leases of each peer over all its paths, including closing ones.
-pub(super) type Lent = HashMap<NodeId, u32>;
+pub(super) type LeaseCounts = HashMap<NodeId, u32>;
 
 /// The parts of the fabric that a provider needs.
-pub(super) struct Desk<'a> {
+pub(super) struct Context<'a> {
     pub(super) path: PathId,
     pub(super) peer: NodeId,
     pub(super) supply: &'a mut dyn Supply,
     pub(super) counters: &'a mut RdmaCounters,
     /// The worker's lease counter.
     pub(super) epoch: &'a mut u64,
-    pub(super) lent: &'a mut Lent,
+    pub(super) leased: &'a mut LeaseCounts,
 }
 
 /// Serves the peer's reads on one path.
@@ -64,36 +64,37 @@ pub(super) struct Provider {
     lending: Lending,
     lease: Duration,
     /// Timeout for the device to confirm a revocation.
-    patience: Duration,
+    revoke_timeout: Duration,
     /// Maximum concurrent leases of the peer.
-    lent_max: u32,
+    max_leases: u32,
     /// The epoch of the last lease.
     last: u64,
     /// Slot masks: pending grants, pending refusals, pending revocations, and all leases that are not revoked
     /// yet.
-    lend: u64,
+    grant: u64,
     refuse: u64,
     revoke: u64,
-    lent: u64,
+    leased: u64,
 }
 
 impl Provider {
     pub(super) fn new(now: Instant, lending: Lending, options: &RdmaOptions) -> Self {
         let RdmaOptions { lease, stall_timeout: timeout, lent_max_bytes } = *options;
-        let lent_max = (lent_max_bytes / BUFFER_BYTES as u64).clamp(1, u32::MAX.into()) as u32;
-        let slot = || Slot { state: State::Vacant, read: 0, asked: now, due: now, ended: true, next: None };
+        let max_leases = (lent_max_bytes / BUFFER_BYTES as u64).clamp(1, u32::MAX.into()) as u32;
+        let slot =
+            || Slot { state: State::Vacant, read: 0, requested: now, due: now, ended: true, next: None };
         let slots = std::array::from_fn(|_| slot());
         Self {
             slots,
             lending,
             lease,
-            patience: timeout,
-            lent_max,
+            revoke_timeout: timeout,
+            max_leases,
             last: 0,
-            lend: 0,
+            grant: 0,
             refuse: 0,
             revoke: 0,
-            lent: 0,
+            leased: 0,
         }
     }
 
@@ -103,49 +104,53 @@ impl Provider {
 
     /// Returns the epoch of the last lease, if another lease is pending. The path with the lowest epoch is
     /// served first.
-    pub(super) fn waits_since(&self) -> Option<u64> {
-        (self.lend != 0).then_some(self.last)
+    pub(super) fn pending_lease_epoch(&self) -> Option<u64> {
+        (self.grant != 0).then_some(self.last)
     }
 
-    /// Handles an ASK.
-    pub(super) fn ask(
+    /// Handles a REQUEST.
+    pub(super) fn request(
         &mut self,
         now: Instant,
-        ask: &AskMessage,
-        desk: &mut Desk<'_>,
+        request: &ReadRequest,
+        context: &mut Context<'_>,
     ) -> Result<(), ProtocolError> {
-        let index = usize::from(ask.slot);
+        let index = usize::from(request.slot);
         let slot = &mut self.slots[index];
         if !slot.ended || slot.next.is_some() {
             return Err(ProtocolError::TooManyReads { limit: READS_PER_PATH });
         }
         if matches!(slot.state, State::Vacant) {
-            self.begin(now, ask, desk);
+            self.begin(now, request, context);
         } else {
-            slot.next = Some(*ask);
+            slot.next = Some(*request);
         }
         Ok(())
     }
 
-    fn begin(&mut self, now: Instant, ask: &AskMessage, desk: &mut Desk<'_>) {
-        let index = usize::from(ask.slot);
+    fn begin(&mut self, now: Instant, request: &ReadRequest, context: &mut Context<'_>) {
+        let index = usize::from(request.slot);
         let slot = &mut self.slots[index];
-        (slot.state, slot.read, slot.asked, slot.ended) = (State::Loading, ask.read, now, false);
-        let id = ServeId { path: desk.path, slot: ask.slot, read: ask.read };
-        let AskMessage { blob, what, offset_bytes, len, .. } = *ask;
-        if desk.supply.ask(Ask { id, peer: desk.peer, blob, what, offset_bytes, len }).is_err() {
-            self.refuse_it(index, Refusal::Refused, desk.counters);
+        (slot.state, slot.read, slot.requested, slot.ended) = (State::Loading, request.read, now, false);
+        let id = RequestId { path: context.path, slot: request.slot, read: request.read };
+        let ReadRequest { blob, what: read_kind, offset_bytes, len, .. } = *request;
+        if context
+            .supply
+            .request(Ask { id, peer: context.peer, blob, what: read_kind, offset_bytes, len })
+            .is_err()
+        {
+            self.queue_refusal(index, Refusal::Refused, context.counters);
         }
     }
 
-    fn refuse_it(&mut self, index: usize, reason: Refusal, counters: &mut RdmaCounters) {
+    fn queue_refusal(&mut self, index: usize, reason: Refusal, counters: &mut RdmaCounters) {
         counters.fabric.reads_refused += 1;
         self.slots[index].state = State::Refused(reason);
         self.refuse |= 1 << index;
     }
 
     /// Handles an END.
-    pub(super) fn end(&mut self, now: Instant, slot: u16, read: u32, desk: &mut Desk<'_>) {
+    pub(super) fn end(&mut self, now: Instant, slot: u16, read: u32, context: &mut Context<'_>) {
         let index = usize::from(slot);
         let slot = &mut self.slots[index];
         // The END may cancel the request that waits for the slot.
@@ -157,73 +162,73 @@ impl Provider {
         }
         slot.ended = true;
         match slot.state {
-            State::Lent(_) => self.take_back(now, index),
+            State::Leased(_) => self.start_revocation(now, index),
             // A later response of the data source is dropped.
-            State::Loading | State::Loaded(_) => self.vacate(now, index, desk),
+            State::Loading | State::Loaded(_) => self.free_slot(now, index, context),
             State::Vacant | State::Revoking(_) | State::Refused(_) => {}
         }
     }
 
     /// Schedules the revocation of a slot's lease.
-    fn take_back(&mut self, now: Instant, index: usize) {
+    fn start_revocation(&mut self, now: Instant, index: usize) {
         let bit = 1 << index;
         if self.revoke & bit == 0 {
             self.revoke |= bit;
-            self.slots[index].due = now + self.patience;
+            self.slots[index].due = now + self.revoke_timeout;
         }
     }
 
     /// Frees a slot, and starts the request that waits for it.
-    fn vacate(&mut self, now: Instant, index: usize, desk: &mut Desk<'_>) {
+    fn free_slot(&mut self, now: Instant, index: usize, context: &mut Context<'_>) {
         let slot = &mut self.slots[index];
-        let id = ServeId { path: desk.path, slot: index as u16, read: slot.read };
+        let id = RequestId { path: context.path, slot: index as u16, read: slot.read };
         let bit = 1u64 << index;
-        if self.lent & bit != 0
-            && let Some(lent) = desk.lent.get_mut(&desk.peer)
+        if self.leased & bit != 0
+            && let Some(leased) = context.leased.get_mut(&context.peer)
         {
-            *lent -= 1;
-            if *lent == 0 {
-                desk.lent.remove(&desk.peer);
+            *leased -= 1;
+            if *leased == 0 {
+                context.leased.remove(&context.peer);
             }
         }
-        for mask in [&mut self.lend, &mut self.refuse, &mut self.revoke, &mut self.lent] {
+        for mask in [&mut self.grant, &mut self.refuse, &mut self.revoke, &mut self.leased] {
             *mask &= !bit;
         }
         let state = std::mem::replace(&mut slot.state, State::Vacant);
         let next = slot.next.take();
         if !matches!(state, State::Vacant) {
             drop(state);
-            desk.supply.release(id);
+            context.supply.release(id);
         }
-        if let Some(ask) = next {
-            self.begin(now, &ask, desk);
+        if let Some(request) = next {
+            self.begin(now, &request, context);
         }
     }
 
     /// Handles a response of the data source, or drops it if its request has ended.
-    pub(super) fn answer(&mut self, answer: Answer, counters: &mut RdmaCounters) {
-        let index = usize::from(answer.id.slot);
+    pub(super) fn respond(&mut self, response: Answer, counters: &mut RdmaCounters) {
+        let index = usize::from(response.id.slot);
         let Some(slot) = self.slots.get_mut(index) else { return };
-        if slot.read != answer.id.read || !matches!(slot.state, State::Loading) {
+        if slot.read != response.id.read || !matches!(slot.state, State::Loading) {
             return;
         }
-        match answer.result {
+        match response.result {
             // Only pool buffers are registered with the device.
             Ok(loaded) if matches!(loaded.bytes, LoadedBytes::Buffer(_)) => {
                 slot.state = State::Loaded(loaded);
-                self.lend |= 1 << index;
+                self.grant |= 1 << index;
             }
-            Ok(_) => self.refuse_it(index, Refusal::Refused, counters),
-            Err(reason) => self.refuse_it(index, reason, counters),
+            Ok(_) => self.queue_refusal(index, Refusal::Refused, counters),
+            Err(reason) => self.queue_refusal(index, reason, counters),
         }
     }
 
     /// Handles the device's confirmation of a revocation.
-    pub(super) fn revoked(&mut self, now: Instant, tag: u32, desk: &mut Desk<'_>) {
+    pub(super) fn revoked(&mut self, now: Instant, tag: u32, context: &mut Context<'_>) {
         let index = tag as usize;
         if self.slots.get(index).is_some_and(|slot| matches!(slot.state, State::Revoking(_))) {
-            desk.counters.leases_revoked += 1;
-            self.vacate(now, index, desk);
+            context.counters.leases_revoked += 1;
+            self.free_slot(now, index, context);
         }
     }
 
@@ -236,7 +241,7 @@ impl Provider {
         now: Instant,
         counters: &mut RdmaCounters,
     ) -> Result<(), &'static str> {
-        for index in set_bits(self.lent) {
+        for index in set_bits(self.leased) {
             if self.slots[index].due > now {
                 continue;
             }
@@ -248,13 +253,13 @@ impl Provider {
             if self.lending == Lending::Slabs {
                 return Err("the peer held memory beyond the end of its lease");
             }
-            self.take_back(now, index);
+            self.start_revocation(now, index);
         }
         Ok(())
     }
 
     pub(super) fn next_timeout(&self) -> Option<Instant> {
-        set_bits(self.lent).map(|index| self.slots[index].due).min()
+        set_bits(self.leased).map(|index| self.slots[index].due).min()
     }
 
     /// Posts as many revocations and refusals as the send queue accepts.
@@ -263,7 +268,7 @@ impl Provider {
         now: Instant,
         qp: QueuePair,
         verbs: &mut dyn Verbs,
-        desk: &mut Desk<'_>,
+        context: &mut Context<'_>,
     ) {
         for index in set_bits(self.revoke) {
             if !verbs.revoke(qp, index as u32) {
@@ -272,92 +277,98 @@ impl Provider {
             self.revoke &= !(1 << index);
             let slot = &mut self.slots[index];
             slot.state = match std::mem::replace(&mut slot.state, State::Vacant) {
-                State::Lent(loaded) => State::Revoking(loaded),
+                State::Leased(loaded) => State::Revoking(loaded),
                 other => other,
             };
         }
         for index in set_bits(self.refuse) {
             let State::Refused(reason) = self.slots[index].state else { continue };
-            let refuse = Message::Refuse { slot: index as u16, read: self.slots[index].read, why: reason };
+            let refuse = Message::Refuse { slot: index as u16, read: self.slots[index].read, reason };
             if !verbs.send(qp, refuse.encode().as_ref()) {
                 return;
             }
             // The peer sends no END for a refused read.
             self.slots[index].ended = true;
-            self.vacate(now, index, desk);
+            self.free_slot(now, index, context);
         }
     }
 
     /// Grants pending leases, as far as the send queue and the peer's quota allow.
-    pub(super) fn lend(&mut self, now: Instant, qp: QueuePair, verbs: &mut dyn Verbs, desk: &mut Desk<'_>) {
-        for index in set_bits(self.lend) {
-            if desk.lent.get(&desk.peer).is_some_and(|lent| *lent >= self.lent_max) {
+    pub(super) fn grant_lease(
+        &mut self,
+        now: Instant,
+        qp: QueuePair,
+        verbs: &mut dyn Verbs,
+        context: &mut Context<'_>,
+    ) {
+        for index in set_bits(self.grant) {
+            if context.leased.get(&context.peer).is_some_and(|leased| *leased >= self.max_leases) {
                 return;
             }
             let slot = &mut self.slots[index];
             let State::Loaded(Loaded { bytes: LoadedBytes::Buffer(buffer), len, .. }) = &slot.state else {
                 continue;
             };
-            let Some(span) = verbs.lend(qp, index as u32, buffer, *len) else { return };
-            *desk.epoch += 1;
-            self.last = *desk.epoch;
-            *desk.lent.entry(desk.peer).or_default() += 1;
-            // The ASK may have arrived after the start of this poll.
-            let begins = now.max(slot.asked);
-            let held = begins - slot.asked;
+            let Some(span) = verbs.grant_lease(qp, index as u32, buffer, *len) else { return };
+            *context.epoch += 1;
+            self.last = *context.epoch;
+            *context.leased.entry(context.peer).or_default() += 1;
+            // The REQUEST may have arrived after the start of this poll.
+            let begins = now.max(slot.requested);
+            let held = begins - slot.requested;
             let grant = Message::Grant(Grant {
                 slot: index as u16,
                 read: slot.read,
                 span,
                 lease_ms: self.lease.as_millis() as u32,
                 held_us: u32::try_from(held.as_micros()).unwrap_or(u32::MAX),
-                epoch: *desk.epoch,
+                epoch: *context.epoch,
             });
             let sent = verbs.send(qp, grant.encode().as_ref());
             let len = *len;
             slot.state = match std::mem::replace(&mut slot.state, State::Vacant) {
-                State::Loaded(loaded) => State::Lent(loaded),
+                State::Loaded(loaded) => State::Leased(loaded),
                 other => other,
             };
             slot.due = begins + self.lease;
-            self.lend &= !(1 << index);
-            self.lent |= 1 << index;
+            self.grant &= !(1 << index);
+            self.leased |= 1 << index;
             if !sent {
                 // The device should have reserved space for the GRANT. If not, revoke the lease. The reader
                 // then times out.
-                self.take_back(now, index);
+                self.start_revocation(now, index);
                 return;
             }
-            desk.counters.leases_granted += 1;
-            desk.counters.fabric.reads_served += 1;
-            desk.counters.fabric.payload_bytes_out += u64::from(len);
-            desk.supply.sent(desk.peer, len.into());
+            context.counters.leases_granted += 1;
+            context.counters.fabric.reads_served += 1;
+            context.counters.fabric.payload_bytes_out += u64::from(len);
+            context.supply.sent(context.peer, len.into());
         }
     }
 
     /// Frees all slots without a lease, because the path is closing.
-    pub(super) fn close(&mut self, now: Instant, desk: &mut Desk<'_>) {
+    pub(super) fn close(&mut self, now: Instant, context: &mut Context<'_>) {
         for index in 0..READS_PER_PATH {
             self.slots[index].next = None;
-            if !matches!(self.slots[index].state, State::Vacant | State::Lent(..) | State::Revoking(_)) {
-                self.vacate(now, index, desk);
+            if !matches!(self.slots[index].state, State::Vacant | State::Leased(..) | State::Revoking(_)) {
+                self.free_slot(now, index, context);
             }
         }
-        (self.lend, self.refuse, self.revoke) = (0, 0, 0);
+        (self.grant, self.refuse, self.revoke) = (0, 0, 0);
     }
 
     /// Frees all slots after the queue pair was retired. If it could not be destroyed, the leased buffers are
     /// leaked, because the peer can still read them.
-    pub(super) fn gone(&mut self, now: Instant, kept: bool, desk: &mut Desk<'_>) {
+    pub(super) fn gone(&mut self, now: Instant, leaked: bool, context: &mut Context<'_>) {
         for index in 0..READS_PER_PATH {
             self.slots[index].next = None;
-            if let State::Lent(loaded) | State::Revoking(loaded) = &mut self.slots[index].state
+            if let State::Leased(loaded) | State::Revoking(loaded) = &mut self.slots[index].state
                 && let LoadedBytes::Buffer(buffer) = &mut loaded.bytes
-                && kept
+                && leaked
             {
-                buffer.give_up();
+                buffer.leak();
             }
-            self.vacate(now, index, desk);
+            self.free_slot(now, index, context);
         }
     }
 }

@@ -5,8 +5,8 @@
 use std::time::{Duration, Instant};
 
 use super::RdmaCounters;
-use super::limits::{LEASE_MARGIN_PART, LEASE_MAX, LEASES_PER_READ, READS_PER_PATH};
-use super::message::{AskMessage, Grant, Message};
+use super::limits::{LEASE_MARGIN_DIVISOR, LEASE_MAX, LEASES_PER_READ, READS_PER_PATH};
+use super::message::{Grant, Message, ReadRequest};
 use super::verbs::{QueuePair, Span, Verbs, WorkError};
 use crate::bits::set_bits;
 use crate::pool::Buffer;
@@ -14,8 +14,8 @@ use crate::{Completion, PathId, ProtocolError, Read, ReadError, Refusal, What};
 
 /// The progress of a read.
 enum State {
-    /// The ASK is pending or was sent.
-    Asked,
+    /// The REQUEST is pending or was sent.
+    Requested,
     /// The peer has granted a lease, and the READ is pending.
     Granted { span: Span, until: Instant },
     /// The READ is posted, and the device owns the buffer.
@@ -31,7 +31,7 @@ struct Reading {
     buffer: Option<Buffer>,
     state: State,
     /// Time of the request, which is a lower bound for the start of the lease.
-    asked: Instant,
+    requested: Instant,
     leases: u32,
     cancelled: bool,
 }
@@ -46,13 +46,13 @@ struct Slot {
 }
 
 /// The parts of the fabric that a reader needs.
-pub(super) struct Desk<'a> {
+pub(super) struct Context<'a> {
     pub(super) path: PathId,
     pub(super) completions: &'a mut Vec<Completion>,
     pub(super) counters: &'a mut RdmaCounters,
 }
 
-impl Desk<'_> {
+impl Context<'_> {
     fn end(&mut self, tag: u64, mut buffer: Buffer, result: Result<u32, ReadError>) {
         let counters = &mut self.counters.fabric;
         if let Ok(len) = result {
@@ -70,12 +70,12 @@ impl Desk<'_> {
 pub(super) struct Reader {
     slots: [Slot; READS_PER_PATH],
     active: u64,
-    /// Slot masks for pending ENDs, ASKs and READs. A slot's END is sent before its ASK.
+    /// Slot masks for pending ENDs, REQUESTs and READs. A slot's END is sent before its REQUEST.
     end: u64,
-    ask: u64,
+    request: u64,
     granted: u64,
     /// Slots posted since the last poll. They get their timestamp in the next one.
-    fresh: u64,
+    newly_posted: u64,
     /// Time of the last progress, or of the first read after an idle period.
     progress: Instant,
 }
@@ -83,7 +83,7 @@ pub(super) struct Reader {
 impl Reader {
     pub(super) fn new(now: Instant) -> Self {
         let slots = std::array::from_fn(|_| Slot::default());
-        Self { slots, active: 0, end: 0, ask: 0, granted: 0, fresh: 0, progress: now }
+        Self { slots, active: 0, end: 0, request: 0, granted: 0, newly_posted: 0, progress: now }
     }
 
     pub(super) fn is_idle(&self) -> bool {
@@ -91,17 +91,17 @@ impl Reader {
     }
 
     pub(super) fn has_work(&self) -> bool {
-        (self.end | self.ask | self.granted) != 0
+        (self.end | self.request | self.granted) != 0
     }
 
     /// Sets the timestamp of the reads that were posted since the last poll.
-    pub(super) fn begin_turn(&mut self, now: Instant) {
-        if self.fresh != 0 && self.fresh == self.active {
+    pub(super) fn begin_poll(&mut self, now: Instant) {
+        if self.newly_posted != 0 && self.newly_posted == self.active {
             self.progress = now;
         }
-        for slot in set_bits(std::mem::take(&mut self.fresh)) {
+        for slot in set_bits(std::mem::take(&mut self.newly_posted)) {
             if let Some(reading) = &mut self.slots[slot].reading {
-                reading.asked = now;
+                reading.requested = now;
             }
         }
     }
@@ -113,33 +113,33 @@ impl Reader {
             return Err(read);
         }
         let now = self.progress;
-        let Read { tag, blob, what, offset_bytes, len, buffer } = read;
+        let Read { tag, blob, what: read_kind, offset_bytes, len, buffer } = read;
         self.slots[slot].reading = Some(Reading {
             tag,
             blob,
-            what,
+            what: read_kind,
             offset_bytes,
             len,
             buffer: Some(buffer),
-            state: State::Asked,
-            asked: now,
+            state: State::Requested,
+            requested: now,
             leases: 0,
             cancelled: false,
         });
         self.active |= 1 << slot;
-        self.fresh |= 1 << slot;
-        self.ask_for(now, slot);
+        self.newly_posted |= 1 << slot;
+        self.queue_request(now, slot);
         Ok(())
     }
 
-    /// Queues an ASK for the slot, with a new read number.
-    fn ask_for(&mut self, now: Instant, slot: usize) {
+    /// Queues a REQUEST for the slot, with a new read number.
+    fn queue_request(&mut self, now: Instant, slot: usize) {
         let Slot { reading, number, .. } = &mut self.slots[slot];
         *number = number.wrapping_add(1);
         if let Some(reading) = reading {
-            (reading.state, reading.asked) = (State::Asked, now);
+            (reading.state, reading.requested) = (State::Requested, now);
         }
-        self.ask |= 1 << slot;
+        self.request |= 1 << slot;
     }
 
     fn find(&self, tag: u64) -> Option<usize> {
@@ -148,27 +148,27 @@ impl Reader {
     }
 
     /// Cancels a read. It completes immediately unless the device owns its buffer.
-    pub(super) fn cancel(&mut self, tag: u64, desk: &mut Desk<'_>) {
+    pub(super) fn cancel(&mut self, tag: u64, context: &mut Context<'_>) {
         let Some(slot) = self.find(tag) else { return };
         let Some(reading) = &mut self.slots[slot].reading else { return };
         reading.cancelled = true;
         if !matches!(reading.state, State::Reading { .. }) {
-            self.finish(slot, Err(ReadError::Cancelled), desk);
+            self.finish(slot, Err(ReadError::Cancelled), context);
         }
     }
 
     /// Fails all reads, except those whose buffers the device owns. These fail when their READs complete.
-    pub(super) fn fail(&mut self, error: ReadError, desk: &mut Desk<'_>) {
+    pub(super) fn fail(&mut self, error: ReadError, context: &mut Context<'_>) {
         for slot in set_bits(self.active) {
             let reading = self.slots[slot].reading.as_ref();
             if reading.is_some_and(|reading| !matches!(reading.state, State::Reading { .. })) {
-                self.finish(slot, Err(error), desk);
+                self.finish(slot, Err(error), context);
             }
         }
-        (self.end, self.ask, self.granted) = (0, 0, 0);
+        (self.end, self.request, self.granted) = (0, 0, 0);
     }
 
-    fn finish(&mut self, slot: usize, result: Result<u32, ReadError>, desk: &mut Desk<'_>) {
+    fn finish(&mut self, slot: usize, result: Result<u32, ReadError>, context: &mut Context<'_>) {
         let bit = 1u64 << slot;
         let Slot { reading, number, ended } = &mut self.slots[slot];
         // If the device owns the buffer, the read ends with its READ.
@@ -177,23 +177,23 @@ impl Reader {
         else {
             return;
         };
-        // No END is needed if the ASK was never sent or was refused.
-        if self.ask & bit == 0
+        // No END is needed if the REQUEST was never sent or was refused.
+        if self.request & bit == 0
             && !matches!(result, Err(ReadError::NotHere | ReadError::Refused | ReadError::Busy))
         {
             *ended = *number;
             self.end |= bit;
         }
-        for mask in [&mut self.active, &mut self.ask, &mut self.granted, &mut self.fresh] {
+        for mask in [&mut self.active, &mut self.request, &mut self.granted, &mut self.newly_posted] {
             *mask &= !bit;
         }
-        desk.end(tag, buffer, result);
+        context.end(tag, buffer, result);
     }
 
-    /// Returns the read in `slot`, if it has this number and its ASK was sent.
-    fn asked(&mut self, slot: u16, read: u32) -> Option<&mut Reading> {
+    /// Returns the read in `slot`, if it has this number and its REQUEST was sent.
+    fn requested(&mut self, slot: u16, read: u32) -> Option<&mut Reading> {
         let index = usize::from(slot);
-        if self.slots[index].number != read || self.ask >> index & 1 == 1 {
+        if self.slots[index].number != read || self.request >> index & 1 == 1 {
             return None;
         }
         self.slots[index].reading.as_mut()
@@ -204,29 +204,29 @@ impl Reader {
         &mut self,
         now: Instant,
         grant: &Grant,
-        desk: &mut Desk<'_>,
+        context: &mut Context<'_>,
     ) -> Result<(), ProtocolError> {
         let slot = usize::from(grant.slot);
         // The END of a cancelled read ends this lease.
-        let Some(reading) = self.asked(grant.slot, grant.read) else { return Ok(()) };
-        if !matches!(reading.state, State::Asked) {
-            return Err(ProtocolError::Unasked { tag: grant.read.into() });
+        let Some(reading) = self.requested(grant.slot, grant.read) else { return Ok(()) };
+        if !matches!(reading.state, State::Requested) {
+            return Err(ProtocolError::Unrequested { tag: grant.read.into() });
         }
         if grant.span.len > reading.len {
             return Err(ProtocolError::TooLong {
                 tag: grant.read.into(),
                 len: grant.span.len,
-                asked: reading.len,
+                requested: reading.len,
             });
         }
-        let lasts = Duration::from_millis(grant.lease_ms.into()).min(LEASE_MAX);
+        let duration = Duration::from_millis(grant.lease_ms.into()).min(LEASE_MAX);
         let held = Duration::from_micros(grant.held_us.into());
         // The lease began at least `held` after the request, by the provider's clock.
-        let lasts = held + lasts;
-        let until = reading.asked + (lasts - lasts / LEASE_MARGIN_PART);
+        let duration = held + duration;
+        let until = reading.requested + (duration - duration / LEASE_MARGIN_DIVISOR);
         reading.state = State::Granted { span: grant.span, until };
         if now >= until {
-            self.ran_out(now, slot, desk);
+            self.lease_expired(now, slot, context);
         } else {
             self.granted |= 1 << slot;
         }
@@ -234,17 +234,17 @@ impl Reader {
     }
 
     /// Retries or fails a read whose lease expired before its data arrived.
-    fn ran_out(&mut self, now: Instant, slot: usize, desk: &mut Desk<'_>) {
-        desk.counters.leases_ran_out += 1;
+    fn lease_expired(&mut self, now: Instant, slot: usize, context: &mut Context<'_>) {
+        context.counters.leases_ran_out += 1;
         self.granted &= !(1 << slot);
         let Slot { reading: Some(reading), number, ended } = &mut self.slots[slot] else { return };
         reading.leases += 1;
         if reading.leases >= LEASES_PER_READ {
-            return self.finish(slot, Err(ReadError::Stalled), desk);
+            return self.finish(slot, Err(ReadError::Stalled), context);
         }
         *ended = *number;
         self.end |= 1 << slot;
-        self.ask_for(now, slot);
+        self.queue_request(now, slot);
     }
 
     /// Handles a REFUSE.
@@ -254,15 +254,15 @@ impl Reader {
         slot: u16,
         read: u32,
         reason: Refusal,
-        desk: &mut Desk<'_>,
+        context: &mut Context<'_>,
     ) -> Result<(), ProtocolError> {
-        let Some(reading) = self.asked(slot, read) else { return Ok(()) };
+        let Some(reading) = self.requested(slot, read) else { return Ok(()) };
         // A REFUSE after a GRANT is invalid, and the device may already own the buffer.
-        if !matches!(reading.state, State::Asked) {
-            return Err(ProtocolError::Unasked { tag: read.into() });
+        if !matches!(reading.state, State::Requested) {
+            return Err(ProtocolError::Unrequested { tag: read.into() });
         }
         self.progress = now;
-        self.finish(slot.into(), Err(reason.into()), desk);
+        self.finish(slot.into(), Err(reason.into()), context);
         Ok(())
     }
 
@@ -274,7 +274,7 @@ impl Reader {
         buffer: Buffer,
         result: Result<(), WorkError>,
         closing: Option<ReadError>,
-        desk: &mut Desk<'_>,
+        context: &mut Context<'_>,
     ) {
         let slot = tag as usize;
         let Some(reading) = self.slots.get_mut(slot).and_then(|slot| slot.reading.as_mut()) else { return };
@@ -282,14 +282,14 @@ impl Reader {
         reading.buffer = Some(buffer);
         let cancelled = reading.cancelled.then_some(ReadError::Cancelled);
         match (result, cancelled.or(closing)) {
-            (_, Some(error)) => self.finish(slot, Err(error), desk),
+            (_, Some(error)) => self.finish(slot, Err(error), context),
             // The caller also closes the path.
-            (Err(_), None) => self.finish(slot, Err(ReadError::PathClosed), desk),
+            (Err(_), None) => self.finish(slot, Err(ReadError::PathClosed), context),
             // The provider may have reused the memory during the READ.
-            (Ok(()), None) if now >= until => self.ran_out(now, slot, desk),
+            (Ok(()), None) if now >= until => self.lease_expired(now, slot, context),
             (Ok(()), None) => {
                 self.progress = now;
-                self.finish(slot, Ok(len), desk);
+                self.finish(slot, Ok(len), context);
             }
         }
     }
@@ -300,7 +300,7 @@ impl Reader {
         now: Instant,
         qp: QueuePair,
         verbs: &mut dyn Verbs,
-        desk: &mut Desk<'_>,
+        context: &mut Context<'_>,
     ) {
         for slot in set_bits(self.end) {
             let end = Message::End { slot: slot as u16, read: self.slots[slot].ended };
@@ -313,7 +313,7 @@ impl Reader {
             let Some(reading) = &mut self.slots[slot].reading else { continue };
             let State::Granted { span, until } = reading.state else { continue };
             if now >= until {
-                self.ran_out(now, slot, desk);
+                self.lease_expired(now, slot, context);
                 continue;
             }
             let Some(buffer) = reading.buffer.take() else { continue };
@@ -324,10 +324,10 @@ impl Reader {
             reading.state = State::Reading { len: span.len, until };
             self.granted &= !(1 << slot);
         }
-        // An ASK must follow the END of the slot's previous read.
-        for slot in set_bits(self.ask & !self.end) {
+        // A REQUEST must follow the END of the slot's previous read.
+        for slot in set_bits(self.request & !self.end) {
             let Slot { reading: Some(reading), number, .. } = &self.slots[slot] else { continue };
-            let ask = Message::Ask(AskMessage {
+            let request = Message::Ask(ReadRequest {
                 slot: slot as u16,
                 read: *number,
                 blob: reading.blob,
@@ -335,10 +335,10 @@ impl Reader {
                 offset_bytes: reading.offset_bytes,
                 len: reading.len,
             });
-            if !verbs.send(qp, ask.encode().as_ref()) {
+            if !verbs.send(qp, request.encode().as_ref()) {
                 return;
             }
-            self.ask &= !(1 << slot);
+            self.request &= !(1 << slot);
         }
     }
 
@@ -376,7 +376,7 @@ mod tests {
         fn rate_bytes_per_s(&self) -> Option<u64> {
             None
         }
-        fn takes(&self, _: &Buffer) -> bool {
+        fn is_registered(&self, _: &Buffer) -> bool {
             true
         }
         fn send(&mut self, _: QueuePair, message: &[u8]) -> bool {
@@ -387,7 +387,7 @@ mod tests {
             self.reads.push(to);
             Ok(())
         }
-        fn lend(&mut self, _: QueuePair, _: u32, _: &Buffer, _: u32) -> Option<Span> {
+        fn grant_lease(&mut self, _: QueuePair, _: u32, _: &Buffer, _: u32) -> Option<Span> {
             None
         }
         fn revoke(&mut self, _: QueuePair, _: u32) -> bool {
@@ -411,44 +411,46 @@ mod tests {
     const USED: Duration = Duration::from_millis(1_500);
 
     /// Returns a reader whose read 1 in slot 0 was granted at `now`, with its READ posted.
-    fn granted(now: Instant, desk: &mut Desk<'_>) -> (Reader, Idle) {
+    fn granted(now: Instant, context: &mut Context<'_>) -> (Reader, Idle) {
         let pool = Pool::new(1 << 20).expect("memory");
         let (mut reader, mut device) = (Reader::new(now), Idle::default());
         let buffer = pool.take().expect("a buffer");
-        let (blob, what) = (BlobId::from_bytes([1; 32]), What::Blob);
-        assert!(reader.post(Read { tag: 9, blob, what, offset_bytes: 0, len: 4096, buffer }).is_ok());
-        reader.begin_turn(now);
-        reader.transmit(now, QueuePair(1), &mut device, desk);
-        assert!(matches!(device.messages.pop(), Some(Message::Ask(AskMessage { slot: 0, read: 1, .. }))));
+        let (blob, read_kind) = (BlobId::from_bytes([1; 32]), What::Blob);
+        assert!(
+            reader.post(Read { tag: 9, blob, what: read_kind, offset_bytes: 0, len: 4096, buffer }).is_ok()
+        );
+        reader.begin_poll(now);
+        reader.transmit(now, QueuePair(1), &mut device, context);
+        assert!(matches!(device.messages.pop(), Some(Message::Ask(ReadRequest { slot: 0, read: 1, .. }))));
         let span = Span { address: 1 << 20, rkey: 1, len: 4096 };
         let grant = Grant { slot: 0, read: 1, span, lease_ms: LEASE_MS, held_us: 0, epoch: 1 };
-        reader.granted(now, &grant, desk).expect("it was asked for");
-        reader.transmit(now, QueuePair(1), &mut device, desk);
+        reader.granted(now, &grant, context).expect("it was asked for");
+        reader.transmit(now, QueuePair(1), &mut device, context);
         (reader, device)
     }
 
     /// Returns the outcome of a READ that completes `taken` after its grant.
     fn read_that_takes(taken: Duration) -> (Vec<Completion>, RdmaCounters, Vec<Message>) {
         let (mut completions, mut counters) = (Vec::new(), RdmaCounters::default());
-        let mut desk = Desk { path: 1, completions: &mut completions, counters: &mut counters };
+        let mut context = Context { path: 1, completions: &mut completions, counters: &mut counters };
         let start = Instant::now();
-        let (mut reader, mut device) = granted(start, &mut desk);
+        let (mut reader, mut device) = granted(start, &mut context);
         let buffer = device.reads.pop().expect("a READ was posted");
-        reader.read(start + taken, 0, buffer, Ok(()), None, &mut desk);
-        reader.transmit(start + taken, QueuePair(1), &mut device, &mut desk);
+        reader.read(start + taken, 0, buffer, Ok(()), None, &mut context);
+        reader.transmit(start + taken, QueuePair(1), &mut device, &mut context);
         (completions, counters, device.messages)
     }
 
     #[test]
-    fn who_lends_and_then_refuses_breaks_the_protocol_and_loses_no_buffer() {
+    fn a_refusal_after_a_grant_is_a_protocol_error_and_leaks_no_buffer() {
         let (mut completions, mut counters) = (Vec::new(), RdmaCounters::default());
-        let mut desk = Desk { path: 1, completions: &mut completions, counters: &mut counters };
+        let mut context = Context { path: 1, completions: &mut completions, counters: &mut counters };
         let start = Instant::now();
-        let (mut reader, mut device) = granted(start, &mut desk);
-        let refused = reader.refused(start, 0, 1, Refusal::Refused, &mut desk);
-        assert!(matches!(refused, Err(ProtocolError::Unasked { .. })), "{refused:?}");
+        let (mut reader, mut device) = granted(start, &mut context);
+        let refused = reader.refused(start, 0, 1, Refusal::Refused, &mut context);
+        assert!(matches!(refused, Err(ProtocolError::Unrequested { .. })), "{refused:?}");
         let buffer = device.reads.pop().expect("a READ was posted");
-        reader.read(start, 0, buffer, Ok(()), Some(ReadError::PathClosed), &mut desk);
+        reader.read(start, 0, buffer, Ok(()), Some(ReadError::PathClosed), &mut context);
         assert!(matches!(completions[..], [Completion::Read { tag: 9, result: Err(_), .. }]));
         assert!(reader.is_idle());
     }
@@ -462,7 +464,7 @@ mod tests {
     }
 
     #[test]
-    fn bytes_that_came_after_the_lease_are_thrown_away_and_asked_for_again() {
+    fn data_after_the_lease_is_discarded_and_requested_again() {
         let (completions, counters, messages) = read_that_takes(USED);
         assert!(completions.is_empty(), "{completions:?}");
         assert_eq!(counters.leases_ran_out, 1);

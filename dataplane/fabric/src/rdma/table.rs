@@ -1,5 +1,6 @@
-//! The table of C functions between velod and the plugin `velo-fabric-rdma`. Nothing else crosses the boundary between them. Both sides
-//! compile this file, so that [`ABI`] and [`Table::size`] reveal a plugin of another build.
+//! The table of C functions between velod and the plugin `velo-fabric-rdma`. Nothing else crosses the
+//! boundary between them. Both sides compile this file, so that [`ABI`] and [`Table::size`] reveal a plugin
+//! of another build.
 
 use std::ffi::{c_char, c_int, c_void};
 
@@ -43,7 +44,7 @@ pub struct WindowHandle {
 /// The attributes of a device and its port.
 #[repr(C)]
 #[derive(Debug, Clone, Copy, Default)]
-pub struct DeviceAnswer {
+pub struct DeviceInfo {
     /// 0, or the negative error number.
     pub error: i32,
     /// Maximum outstanding READs of a queue pair as the initiator.
@@ -73,9 +74,9 @@ pub struct DeviceAnswer {
 }
 
 /// Region flag: the local device may write to it.
-pub const REGION_FILLED: u32 = 1;
+pub const REGION_LOCAL_WRITE: u32 = 1;
 /// Region flag: peers may read it with its remote key.
-pub const REGION_LENT: u32 = 2;
+pub const REGION_REMOTE_READ: u32 = 2;
 /// Region flag: peers may read it only through memory windows.
 pub const REGION_WINDOWS: u32 = 4;
 /// Region flag: use on-demand paging instead of locking the pages.
@@ -121,20 +122,20 @@ pub struct End {
     pub gid: [u8; 16],
 }
 
-/// [`Work::kind`]: read remote memory.
+/// [`WorkRequest::kind`]: read remote memory.
 pub const WORK_READ: u32 = 1;
-/// [`Work::kind`]: send `len` bytes at `address` as a message, inline.
+/// [`WorkRequest::kind`]: send `len` bytes at `address` as a message, inline.
 pub const WORK_SEND: u32 = 2;
-/// [`Work::kind`]: bind a window to local memory.
+/// [`WorkRequest::kind`]: bind a window to local memory.
 pub const WORK_BIND: u32 = 3;
-/// [`Work::kind`]: invalidate `rkey`.
+/// [`WorkRequest::kind`]: invalidate `rkey`.
 pub const WORK_INVALIDATE: u32 = 4;
 
 /// A work request.
 #[repr(C)]
 #[derive(Debug, Clone, Copy)]
-pub struct Work {
-    /// The id, which is returned in the [`Done`].
+pub struct WorkRequest {
+    /// The id, which is returned in the [`WorkCompletion`].
     pub id: u64,
     /// `WORK_…`.
     pub kind: u32,
@@ -161,8 +162,8 @@ pub struct Work {
 /// A receive request.
 #[repr(C)]
 #[derive(Debug, Clone, Copy)]
-pub struct Receive {
-    /// The id, which is returned in the [`Done`].
+pub struct ReceiveRequest {
+    /// The id, which is returned in the [`WorkCompletion`].
     pub id: u64,
     /// The address of the buffer.
     pub address: *mut c_void,
@@ -175,7 +176,7 @@ pub struct Receive {
 /// A work completion.
 #[repr(C)]
 #[derive(Debug, Clone, Copy, Default)]
-pub struct Done {
+pub struct WorkCompletion {
     /// The id of the request.
     pub id: u64,
     /// The queue pair number.
@@ -188,23 +189,23 @@ pub struct Done {
     pub vendor: u32,
 }
 
-/// [`Async::kind`]: a queue pair has failed; its number is in `number`.
+/// [`AsyncEvent::kind`]: a queue pair has failed; its number is in `number`.
 pub const ASYNC_PAIR: u32 = 1;
-/// [`Async::kind`]: the port is down.
+/// [`AsyncEvent::kind`]: the port is down.
 pub const ASYNC_PORT_DOWN: u32 = 2;
-/// [`Async::kind`]: the port is up again.
+/// [`AsyncEvent::kind`]: the port is up again.
 pub const ASYNC_PORT_UP: u32 = 3;
-/// [`Async::kind`]: the device was removed or has failed.
+/// [`AsyncEvent::kind`]: the device was removed or has failed.
 pub const ASYNC_DEVICE: u32 = 4;
-/// [`Async::kind`]: the port's addresses have changed.
+/// [`AsyncEvent::kind`]: the port's addresses have changed.
 pub const ASYNC_ADDRESSES: u32 = 5;
-/// [`Async::kind`]: something else.
+/// [`AsyncEvent::kind`]: something else.
 pub const ASYNC_OTHER: u32 = 6;
 
 /// An asynchronous event of a device.
 #[repr(C)]
 #[derive(Debug, Clone, Copy, Default)]
-pub struct Async {
+pub struct AsyncEvent {
     /// `ASYNC_…`.
     pub kind: u32,
     /// The queue pair number, for [`ASYNC_PAIR`].
@@ -221,7 +222,7 @@ pub struct Table {
     pub size: u32,
     /// Opens a port of the named device. On failure it returns null, and the last argument has the error.
     pub open:
-        unsafe extern "C" fn(name: *const c_char, port: u32, answer: *mut DeviceAnswer) -> *mut DeviceHandle,
+        unsafe extern "C" fn(name: *const c_char, port: u32, info: *mut DeviceInfo) -> *mut DeviceHandle,
     /// Closes a device. All its objects must have been destroyed.
     pub close: unsafe extern "C" fn(*mut DeviceHandle),
     /// Registers memory. On failure it returns null and sets `error`.
@@ -240,7 +241,7 @@ pub struct Table {
     /// Deallocates a memory window.
     pub drop_window: unsafe extern "C" fn(*mut WindowHandle) -> c_int,
     /// Creates a completion queue. On failure it returns null and sets `error`.
-    pub queue: unsafe extern "C" fn(*mut DeviceHandle, places: u32, error: *mut c_int) -> *mut QueueHandle,
+    pub queue: unsafe extern "C" fn(*mut DeviceHandle, entries: u32, error: *mut c_int) -> *mut QueueHandle,
     /// Destroys a completion queue that no queue pair uses.
     pub drop_queue: unsafe extern "C" fn(*mut QueueHandle) -> c_int,
     /// Returns a descriptor that becomes readable on the first completion after `arm`.
@@ -261,18 +262,20 @@ pub struct Table {
     /// Destroys a queue pair. After success, the device no longer accesses its memory.
     pub drop_pair: unsafe extern "C" fn(*mut PairHandle) -> c_int,
     /// Posts up to [`BATCH`] work requests with one doorbell. Returns the number posted.
-    pub work: unsafe extern "C" fn(*mut PairHandle, *const Work, count: u32) -> u32,
+    pub work: unsafe extern "C" fn(*mut PairHandle, *const WorkRequest, count: u32) -> u32,
     /// Posts up to [`BATCH`] receive requests. Returns the number posted.
-    pub receive: unsafe extern "C" fn(*mut PairHandle, *const Receive, count: u32) -> u32,
+    pub receive: unsafe extern "C" fn(*mut PairHandle, *const ReceiveRequest, count: u32) -> u32,
     /// Polls up to `count` completions. Returns their number, or an error.
-    pub poll: unsafe extern "C" fn(*mut QueueHandle, *mut Done, count: u32) -> c_int,
+    pub poll: unsafe extern "C" fn(*mut QueueHandle, *mut WorkCompletion, count: u32) -> c_int,
     /// Acknowledges pending notifications and requests the next one.
     pub arm: unsafe extern "C" fn(*mut QueueHandle) -> c_int,
     /// Returns a descriptor that is readable while asynchronous events are pending.
     pub async_descriptor: unsafe extern "C" fn(*mut DeviceHandle) -> c_int,
     /// Reads an asynchronous event. Returns 1, or 0 if there is none, or an error.
-    pub take_async: unsafe extern "C" fn(*mut DeviceHandle, *mut Async) -> c_int,
+    pub take_async: unsafe extern "C" fn(*mut DeviceHandle, *mut AsyncEvent) -> c_int,
 }
 
-const _: () = assert!(size_of::<Work>() == 64 && size_of::<Receive>() == 24 && size_of::<Done>() == 24);
+const _: () = assert!(
+    size_of::<WorkRequest>() == 64 && size_of::<ReceiveRequest>() == 24 && size_of::<WorkCompletion>() == 24
+);
 const _: () = assert!(size_of::<End>() == 36 && size_of::<Table>() == 8 + 19 * 8);

@@ -1,8 +1,9 @@
 //! [`Verbs`]: the interface between the RDMA fabric and a device. It covers messages, READs and memory leases
 //! on connected queue pairs.
 //!
-//! Each worker has its own implementation. Its calls do not block and, after the first ones, do not allocate. Slow operations (creating,
-//! connecting and destroying queue pairs, registering memory) happen on other threads.
+//! Each worker has its own implementation. Its calls do not block and, after the first ones, do not allocate.
+//! Slow operations (creating, connecting and destroying queue pairs, registering memory) happen on other
+//! threads.
 
 #![forbid(unsafe_code)]
 
@@ -100,7 +101,7 @@ pub enum Event<'a> {
         qp: QueuePair,
         /// Whether the destruction failed. The peer may then still read the leased memory, which must never
         /// be reused.
-        kept: bool,
+        leaked: bool,
     },
     /// The port is down or the device was removed. Its queue pairs must still be retired.
     DeviceFailed {
@@ -121,7 +122,7 @@ pub trait Verbs: Send {
     fn rate_bytes_per_s(&self) -> Option<u64>;
 
     /// Whether a READ can fill this buffer: its pool is registered.
-    fn takes(&self, buffer: &Buffer) -> bool;
+    fn is_registered(&self, buffer: &Buffer) -> bool;
 
     /// Sends a message of at most [`super::limits::MESSAGE_BYTES`]. Returns false if the send queue is full.
     fn send(&mut self, qp: QueuePair, message: &[u8]) -> bool;
@@ -135,7 +136,7 @@ pub trait Verbs: Send {
     /// Lets the peer read the first `len` bytes of a buffer, until the lease is revoked or the queue pair is
     /// destroyed. The lease takes effect before any later message arrives. Returns `None` if the send queue
     /// is full.
-    fn lend(&mut self, qp: QueuePair, tag: u32, memory: &Buffer, len: u32) -> Option<Span>;
+    fn grant_lease(&mut self, qp: QueuePair, tag: u32, memory: &Buffer, len: u32) -> Option<Span>;
 
     /// Revokes a lease. With [`Lending::Slabs`], the peer must have ended it. Returns false if the send queue
     /// is full.
@@ -150,7 +151,7 @@ pub trait Verbs: Send {
     /// Passes a bounded number of events to the callback, and returns that number. Each event comes with a
     /// time by which it had occurred. A time from before the poll is no such bound, because the worker may
     /// have been descheduled.
-    fn poll(&mut self, each: &mut dyn FnMut(Instant, Event<'_>)) -> usize;
+    fn poll(&mut self, callback: &mut dyn FnMut(Instant, Event<'_>)) -> usize;
 
     /// Makes [`descriptor`](Self::descriptor) readable on the next event. Call [`poll`](Self::poll)
     /// afterwards to get earlier events.

@@ -108,19 +108,19 @@ impl Frame {
             return bad(name, "length");
         }
         match (header.kind, detail) {
-            (READ, what) => {
-                let Some(what) = What::numbered(what) else { return bad(name, "detail") };
+            (READ, read_kind) => {
+                let Some(read_kind) = What::from_wire(read_kind) else { return bad(name, "detail") };
                 let Ok((body, _)) = ReadBody::ref_from_prefix(rest) else { return bad(name, "length") };
                 let offset_bytes = body.offset_bytes.get();
                 if offset_bytes.checked_add(len.into()).is_none() {
                     return bad(name, "offset");
                 }
                 let blob = BlobId::from_bytes(body.blob);
-                Ok(Self::Read(Request { tag, blob, what, offset_bytes, len, cancelled: false }))
+                Ok(Self::Read(Request { tag, blob, what: read_kind, offset_bytes, len, cancelled: false }))
             }
             (DATA, 0) => Ok(Self::Data { tag, len }),
             (REFUSE, CANCELLED) => Ok(Self::Refuse { tag, reason: Reason::Cancelled }),
-            (REFUSE, reason) => match Refusal::numbered(reason) {
+            (REFUSE, reason) => match Refusal::from_wire(reason) {
                 Some(reason) => Ok(Self::Refuse { tag, reason: Reason::Refusal(reason) }),
                 None => bad(name, "detail"),
             },
@@ -133,11 +133,11 @@ impl Frame {
     pub(super) fn encode(&self, out: &mut Vec<u8>) {
         let (kind, detail, len, tag) = match self {
             Self::Greeting => (GREETING, VERSION, 0, MAGIC),
-            Self::Read(read) => (READ, read.what.number(), read.len, read.tag),
+            Self::Read(read) => (READ, read.what.to_wire(), read.len, read.tag),
             Self::Data { tag, len } => (DATA, 0, *len, *tag),
             Self::Refuse { tag, reason } => {
                 let detail = match reason {
-                    Reason::Refusal(why) => why.number(),
+                    Reason::Refusal(reason) => reason.to_wire(),
                     Reason::Cancelled => CANCELLED,
                 };
                 (REFUSE, detail, 0, *tag)

@@ -110,7 +110,7 @@ impl Incoming {
     }
 
     /// Returns a lower bound for the missing bytes of the current frame header.
-    pub(super) fn missing_of_head(&self) -> usize {
+    pub(super) fn missing_header_bytes(&self) -> usize {
         if self.head_filled < HEADER_BYTES {
             HEADER_BYTES - self.head_filled
         } else {
@@ -134,7 +134,7 @@ impl Incoming {
     }
 
     /// Parses the next bytes of the stream.
-    pub(super) fn feed(
+    pub(super) fn parse(
         &mut self,
         mut bytes: &[u8],
         mut on_event: impl FnMut(Event) -> Result<(), ProtocolError>,
@@ -151,11 +151,11 @@ impl Incoming {
                 }
                 continue;
             }
-            let count = self.missing_of_head().min(bytes.len());
+            let count = self.missing_header_bytes().min(bytes.len());
             self.head[self.head_filled..self.head_filled + count].copy_from_slice(&bytes[..count]);
             self.head_filled += count;
             bytes = &bytes[count..];
-            if self.head_filled >= HEADER_BYTES && self.missing_of_head() == 0 {
+            if self.head_filled >= HEADER_BYTES && self.missing_header_bytes() == 0 {
                 let frame = Frame::decode(&self.head[..self.head_filled])?;
                 self.head_filled = 0;
                 if let Some(event) = self.frame(frame)? {
@@ -177,19 +177,19 @@ impl Incoming {
             Frame::Read(request) => Ok(Some(Event::Request(request))),
             Frame::Cancel { tag } => Ok(Some(Event::Cancel { tag })),
             Frame::Data { tag, len } => {
-                let Outstanding { len: asked, buffer, .. } = self.answered(tag)?;
-                if len > asked {
+                let Outstanding { len: requested, buffer, .. } = self.take_outstanding(tag)?;
+                if len > requested {
                     // Keep the read, so that closing the path returns its buffer.
-                    self.outstanding.push_back(Outstanding { tag, len: asked, buffer });
-                    return Err(ProtocolError::TooLong { tag, len, asked });
+                    self.outstanding.push_back(Outstanding { tag, len: requested, buffer });
+                    return Err(ProtocolError::TooLong { tag, len, requested });
                 }
                 self.payload = Some(Payload { tag, buffer, len: len as usize, filled: 0 });
                 Ok(None)
             }
             Frame::Refuse { tag, reason } => {
-                let read = self.answered(tag)?;
+                let read = self.take_outstanding(tag)?;
                 let error = match reason {
-                    Reason::Refusal(why) => why.into(),
+                    Reason::Refusal(reason) => reason.into(),
                     // This only matters if the read was not cancelled. Treat that as a normal refusal.
                     Reason::Cancelled => ReadError::Refused,
                 };
@@ -198,9 +198,9 @@ impl Incoming {
         }
     }
 
-    fn answered(&mut self, tag: u64) -> Result<Outstanding, ProtocolError> {
+    fn take_outstanding(&mut self, tag: u64) -> Result<Outstanding, ProtocolError> {
         let at = self.outstanding.iter().position(|read| read.tag == tag);
-        at.and_then(|at| self.outstanding.remove(at)).ok_or(ProtocolError::Unasked { tag })
+        at.and_then(|at| self.outstanding.remove(at)).ok_or(ProtocolError::Unrequested { tag })
     }
 }
 
@@ -222,13 +222,13 @@ pub fn fuzz(input: &[u8]) {
         if flag & 1 == 0 {
             let mut greeting = Vec::new();
             Frame::Greeting.encode(&mut greeting);
-            assert_eq!(incoming.feed(&greeting, |_| Ok(())), Ok(()));
+            assert_eq!(incoming.parse(&greeting, |_| Ok(())), Ok(()));
         }
     }
     while let Some((len, rest)) = left.split_first() {
         let (part, rest) = rest.split_at(rest.len().min(1 + usize::from(*len)));
         left = rest;
-        let fed = incoming.feed(part, |event| match event {
+        let parsed = incoming.parse(part, |event| match event {
             Event::Request(request) => {
                 assert!(request.offset_bytes.checked_add(request.len.into()).is_some());
                 outgoing.request(request)
@@ -244,7 +244,7 @@ pub fn fuzz(input: &[u8]) {
                 Ok(())
             }
         });
-        if fed.is_err() {
+        if parsed.is_err() {
             break;
         }
     }
@@ -280,7 +280,7 @@ mod tests {
         #![proptest_config(ProptestConfig { failure_persistence: None, ..ProptestConfig::default() })]
 
         #[test]
-        fn frames_come_back_however_they_are_cut(
+        fn frames_round_trip_with_any_split(
             frames in prop::collection::vec(frame(), 0..20),
             payload in prop::collection::vec(any::<u8>(), 1..5000),
             cuts in prop::collection::vec(1..700usize, 1..50),
@@ -304,7 +304,7 @@ mod tests {
             while !rest.is_empty() {
                 let (part, after) = rest.split_at((*cut.next().unwrap()).min(rest.len()));
                 rest = after;
-                let fed = incoming.feed(part, |event| {
+                let parsed = incoming.parse(part, |event| {
                     match event {
                         Event::Request(request) => got.push(Frame::Read(request)),
                         Event::Cancel { tag } => got.push(Frame::Cancel { tag }),
@@ -312,7 +312,7 @@ mod tests {
                     }
                     Ok(())
                 });
-                prop_assert_eq!(fed, Ok(()));
+                prop_assert_eq!(parsed, Ok(()));
             }
             prop_assert_eq!(got, [frames.clone(), frames].concat());
             prop_assert_eq!(done.len(), 2);
@@ -328,7 +328,7 @@ mod tests {
         }
 
         #[test]
-        fn almost_frames_do_no_harm(
+        fn malformed_frames_do_no_harm(
             parts in prop::collection::vec((1..6u8, 0..3u8, any::<u8>(), 0..4u64), 0..40),
             len in 0..200u32,
         ) {

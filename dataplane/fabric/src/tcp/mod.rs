@@ -1,7 +1,7 @@
 //! The fabric over TCP streams: nonblocking sockets of one worker on one epoll, TLS 1.3 or plain.
 //!
-//! A stream is symmetrical: each side greets, then may read from the other. All numbers are little-endian. Every frame
-//! begins with the same 16 bytes:
+//! A stream is symmetrical: each side greets, then may read from the other. All numbers are little-endian.
+//! Every frame begins with the same 16 bytes:
 //!
 //! ```text
 //!  0  1  kind: 1 GREETING, 2 READ, 3 DATA, 4 REFUSE, 5 CANCEL
@@ -27,8 +27,8 @@
 //! has extracted its [`TlsKeys`], so no data can be left in the buffers of rustls. The module `record`
 //! describes the records.
 //!
-//! **Architecture invariant:** a peer costs at most one partial record, one chunk of sealed records, [`READS_PER_PATH`] requests
-//! and a few KiB of frames, whatever it sends or leaves unread.
+//! **Architecture invariant:** a peer costs at most one partial record, one chunk of sealed records,
+//! [`READS_PER_PATH`] requests and a few KiB of frames, whatever it sends or leaves unread.
 
 #![forbid(unsafe_code)]
 
@@ -59,7 +59,7 @@ pub use incoming::fuzz as fuzz_incoming;
 pub use tls::{TlsError, TlsKeys, prepare_client, prepare_server};
 
 use self::frame::{Frame, MAX_READ_BYTES, Request};
-use self::path::{Path, TURN_SCRATCH_BYTES, Turn};
+use self::path::{Path, PollContext, TOTAL_SCRATCH_BYTES};
 use self::sealed::Chunks;
 use crate::{Completion, Fabric, FabricCounters, PathError, PathId, Read, ReadError, Serve};
 
@@ -74,10 +74,11 @@ pub struct TcpOptions {
     /// A path with pending output is closed if the peer accepts none for this time.
     pub send_timeout: Duration,
     /// Scheduling quantum: the bytes that a path transfers in each direction before the next path is served.
-    pub turn_bytes: usize,
+    pub quantum_bytes: usize,
     /// Maximum memory for encrypted records that are not sent yet, over all paths.
     pub send_memory_bytes: usize,
-    /// The size of the kernel's send and receive buffers of each socket; `None` leaves the kernel to tune them.
+    /// The size of the kernel's send and receive buffers of each socket; `None` leaves the kernel to tune
+    /// them.
     pub socket_buffer_bytes: Option<usize>,
 }
 
@@ -86,7 +87,7 @@ impl Default for TcpOptions {
         Self {
             stall_timeout: Duration::from_secs(2),
             send_timeout: Duration::from_secs(30),
-            turn_bytes: 1 << 20,
+            quantum_bytes: 1 << 20,
             send_memory_bytes: 32 << 20,
             socket_buffer_bytes: None,
         }
@@ -134,7 +135,7 @@ pub enum AddPathError {
 /// Maximum epoll events in one call.
 const EVENTS: usize = 256;
 /// Maximum paths served in one poll.
-const TURNS_PER_POLL: usize = 32;
+const PATHS_PER_POLL: usize = 32;
 
 /// The TCP fabric of one worker.
 pub struct Tcp {
@@ -143,7 +144,7 @@ pub struct Tcp {
     epoll: OwnedFd,
     paths: HashMap<PathId, Path>,
     /// The run queue, without duplicates.
-    due: VecDeque<PathId>,
+    run_queue: VecDeque<PathId>,
     /// Paths that wait for a chunk to encrypt into.
     starved: VecDeque<PathId>,
     scratch: Box<[u8]>,
@@ -169,9 +170,9 @@ impl Tcp {
             serve,
             epoll,
             paths: HashMap::new(),
-            due: VecDeque::new(),
+            run_queue: VecDeque::new(),
             starved: VecDeque::new(),
-            scratch: vec![0; TURN_SCRATCH_BYTES].into_boxed_slice(),
+            scratch: vec![0; TOTAL_SCRATCH_BYTES].into_boxed_slice(),
             chunks: Chunks::new(options.send_memory_bytes),
             now: Instant::now(),
             next_expiry: None,
@@ -198,7 +199,7 @@ impl Tcp {
         epoll::add(&self.epoll, &path.stream, epoll::EventData::new_u64(id), flags)
             .map_err(|error| socket(error.into()))?;
         self.paths.insert(id, path);
-        self.make_due(id);
+        self.schedule(id);
         self.counters.paths_opened += 1;
         Ok(())
     }
@@ -219,12 +220,12 @@ impl Tcp {
         Ok(())
     }
 
-    fn make_due(&mut self, id: PathId) {
+    fn schedule(&mut self, id: PathId) {
         if let Some(path) = self.paths.get_mut(&id)
             && !path.queued
         {
             path.queued = true;
-            self.due.push_back(id);
+            self.run_queue.push_back(id);
         }
     }
 
@@ -247,7 +248,7 @@ impl Tcp {
                 path.writable |= gone || flags.intersects(epoll::EventFlags::OUT);
                 if !path.queued {
                     path.queued = true;
-                    self.due.push_back(path.id);
+                    self.run_queue.push_back(path.id);
                 }
             }
             taken += count;
@@ -259,14 +260,14 @@ impl Tcp {
     }
 
     /// Serves the paths in the run queue. Returns the number of bytes transferred.
-    fn take_turns(&mut self, now: Instant, completions: &mut Vec<Completion>) -> usize {
+    fn poll_paths(&mut self, now: Instant, completions: &mut Vec<Completion>) -> usize {
         let mut moved = 0;
-        for _ in 0..self.due.len().min(TURNS_PER_POLL) {
-            let Some(id) = self.due.pop_front() else { break };
+        for _ in 0..self.run_queue.len().min(PATHS_PER_POLL) {
+            let Some(id) = self.run_queue.pop_front() else { break };
             let Some(path) = self.paths.get_mut(&id) else { continue };
             path.queued = false;
             self.chunks.starved = false;
-            let mut turn = Turn {
+            let mut context = PollContext {
                 now,
                 options: &self.options,
                 serve: &*self.serve,
@@ -275,18 +276,18 @@ impl Tcp {
                 counters: &mut self.counters,
                 completions,
             };
-            match path.turn(&mut turn) {
+            match path.poll(&mut context) {
                 Ok(count) => {
                     moved += count;
                     let starved = self.chunks.starved;
                     if let Some(deadline) = path.deadline(&self.options) {
                         self.next_expiry = Some(self.next_expiry.map_or(deadline, |next| next.min(deadline)));
                     }
-                    if path.is_due(starved) {
+                    if path.is_runnable(starved) {
                         path.queued = true;
-                        self.due.push_back(id);
-                    } else if starved && !path.starving {
-                        path.starving = true;
+                        self.run_queue.push_back(id);
+                    } else if starved && !path.awaiting_chunk {
+                        path.awaiting_chunk = true;
                         self.starved.push_back(id);
                     }
                 }
@@ -304,8 +305,8 @@ impl Tcp {
         {
             // Skip paths that were closed while they waited.
             if let Some(path) = self.paths.get_mut(&id) {
-                path.starving = false;
-                return self.make_due(id);
+                path.awaiting_chunk = false;
+                return self.schedule(id);
             }
         }
     }
@@ -358,29 +359,36 @@ impl Fabric for Tcp {
         let Some(to) = self.paths.get_mut(&path).filter(|to| {
             fits && to.closing.is_none()
                 && to.incoming.outstanding() < READS_PER_PATH
-                && to.outgoing.has_room()
+                && to.outgoing.has_space()
                 && !to.incoming.has_tag(read.tag)
         }) else {
             return Err(read);
         };
-        let Read { tag, blob, what, offset_bytes, len, mut buffer } = read;
+        let Read { tag, blob, what: read_kind, offset_bytes, len, mut buffer } = read;
         buffer.set_len(len as usize);
         to.incoming.expect(tag, len, buffer);
-        to.outgoing.push(&Frame::Read(Request { tag, blob, what, offset_bytes, len, cancelled: false }));
+        to.outgoing.push(&Frame::Read(Request {
+            tag,
+            blob,
+            what: read_kind,
+            offset_bytes,
+            len,
+            cancelled: false,
+        }));
         self.counters.reads_posted += 1;
-        self.make_due(path);
+        self.schedule(path);
         Ok(())
     }
 
     fn cancel(&mut self, path: PathId, tag: u64) {
         let Some(from) = self.paths.get_mut(&path) else { return };
-        let Some((buffer, tell)) = from.incoming.cancel(tag) else { return };
-        if tell {
+        let Some((buffer, send_cancel)) = from.incoming.cancel(tag) else { return };
+        if send_cancel {
             from.outgoing.push(&Frame::Cancel { tag });
         }
         self.counters.reads_failed += 1;
         self.early.push(Completion::Read { path, tag, buffer, result: Err(ReadError::Cancelled) });
-        self.make_due(path);
+        self.schedule(path);
     }
 
     fn poll(&mut self, now: Instant, completions: &mut Vec<Completion>) -> usize {
@@ -388,21 +396,21 @@ impl Fabric for Tcp {
         let early = self.early.len();
         completions.append(&mut self.early);
         let events = self.take_events();
-        let moved = self.take_turns(now, completions);
+        let moved = self.poll_paths(now, completions);
         let before = completions.len();
         self.expire(now, completions);
-        early + events + moved + (completions.len() - before) + self.due.len()
+        early + events + moved + (completions.len() - before) + self.run_queue.len()
     }
 
     fn arm(&mut self, _: Instant) -> bool {
         // The sockets always stay in the epoll set, because `poll` needs it to find the ready ones.
-        self.due.is_empty() && self.early.is_empty()
+        self.run_queue.is_empty() && self.early.is_empty()
     }
 
     fn close(&mut self, path: PathId) {
         if let Some(closing) = self.paths.get_mut(&path) {
             closing.closing = Some(PathError::Local);
-            self.make_due(path);
+            self.schedule(path);
         }
     }
 
@@ -411,7 +419,7 @@ impl Fabric for Tcp {
     }
 
     fn next_deadline(&self) -> Option<Instant> {
-        if self.due.is_empty() && self.early.is_empty() { self.next_expiry } else { Some(self.now) }
+        if self.run_queue.is_empty() && self.early.is_empty() { self.next_expiry } else { Some(self.now) }
     }
 
     fn counters(&self) -> FabricCounters {

@@ -18,7 +18,7 @@ const HEAD_BYTES: usize = 4 << 10;
 const CONTROL_BYTES: usize = 16 << 10;
 
 /// A response that is being sent.
-struct Answer {
+struct Response {
     served: Served,
     sent: u32,
 }
@@ -39,14 +39,14 @@ pub(super) struct Outgoing {
     /// Frames that follow the current response.
     control: Vec<u8>,
     requests: VecDeque<Request>,
-    answer: Option<Answer>,
+    response: Option<Response>,
 }
 
 impl Outgoing {
     pub(super) fn new() -> Self {
         let mut control = Vec::with_capacity(256);
         Frame::Greeting.encode(&mut control);
-        Self { head: Vec::new(), head_sent: 0, control, requests: VecDeque::new(), answer: None }
+        Self { head: Vec::new(), head_sent: 0, control, requests: VecDeque::new(), response: None }
     }
 
     /// Queues a frame that is not a response.
@@ -55,7 +55,7 @@ impl Outgoing {
     }
 
     /// Whether another READ can be queued.
-    pub(super) fn has_room(&self) -> bool {
+    pub(super) fn has_space(&self) -> bool {
         self.control.len() < CONTROL_BYTES
     }
 
@@ -77,7 +77,7 @@ impl Outgoing {
 
     /// Whether there is nothing to send.
     pub(super) fn is_empty(&self) -> bool {
-        self.head.is_empty() && self.control.is_empty() && self.answer.is_none() && self.requests.is_empty()
+        self.head.is_empty() && self.control.is_empty() && self.response.is_none() && self.requests.is_empty()
     }
 
     /// Returns the next bytes to send, with at most `limit` bytes of payload.
@@ -88,15 +88,15 @@ impl Outgoing {
         serve: &dyn Serve,
         counters: &mut FabricCounters,
     ) -> Next<'_> {
-        if self.head.is_empty() && self.answer.is_none() {
+        if self.head.is_empty() && self.response.is_none() {
             std::mem::swap(&mut self.head, &mut self.control);
             self.serve(peer, serve, counters);
         }
         if !self.head.is_empty() {
-            return Next::Frames(&self.head[self.head_sent..], self.answer.is_some());
+            return Next::Frames(&self.head[self.head_sent..], self.response.is_some());
         }
-        match &self.answer {
-            Some(Answer { served, sent }) => {
+        match &self.response {
+            Some(Response { served, sent }) => {
                 let end = sent.saturating_add(u32::try_from(limit).unwrap_or(u32::MAX)).min(served.len);
                 Next::Payload(served, *sent..end)
             }
@@ -115,30 +115,30 @@ impl Outgoing {
             }
             return false;
         }
-        let Some(answer) = &mut self.answer else { return false };
-        answer.sent += count as u32;
-        let complete = answer.sent == answer.served.len;
+        let Some(response) = &mut self.response else { return false };
+        response.sent += count as u32;
+        let complete = response.sent == response.served.len;
         if complete {
-            self.answer = None;
+            self.response = None;
         }
         complete
     }
 
     /// Encodes responses up to the first one with a payload.
     fn serve(&mut self, peer: NodeId, serve: &dyn Serve, counters: &mut FabricCounters) {
-        while self.head.len() < HEAD_BYTES && self.answer.is_none() {
+        while self.head.len() < HEAD_BYTES && self.response.is_none() {
             let Some(request) = self.requests.pop_front() else { return };
             let Request { tag, len, offset_bytes, .. } = request;
             let range = offset_bytes..offset_bytes + u64::from(len);
-            let answer = if request.cancelled {
+            let response = if request.cancelled {
                 Err(Reason::Cancelled)
             } else {
                 serve.serve(peer, &request.blob, request.what, range).map_err(Reason::Refusal)
             };
-            match answer {
+            match response {
                 Ok(served) if (1..=len).contains(&served.len) && holds(&served) => {
                     Frame::Data { tag, len: served.len }.encode(&mut self.head);
-                    self.answer = Some(Answer { served, sent: 0 });
+                    self.response = Some(Response { served, sent: 0 });
                 }
                 // The served length is invalid.
                 Ok(_) => {

@@ -22,7 +22,7 @@ const SCRATCH_BYTES: usize = 256 << 10;
 const FRAMES_BYTES: usize = 4 << 10;
 
 /// The parts of the fabric that a path needs while it is polled.
-pub(super) struct Turn<'a> {
+pub(super) struct PollContext<'a> {
     pub now: Instant,
     pub options: &'a TcpOptions,
     pub serve: &'a dyn Serve,
@@ -32,8 +32,8 @@ pub(super) struct Turn<'a> {
     pub completions: &'a mut Vec<Completion>,
 }
 
-/// Size of [`Turn::scratch`].
-pub(super) const TURN_SCRATCH_BYTES: usize = CARRY_BYTES + SCRATCH_BYTES;
+/// Size of [`PollContext::scratch`].
+pub(super) const TOTAL_SCRATCH_BYTES: usize = CARRY_BYTES + SCRATCH_BYTES;
 
 pub(super) struct Path {
     pub id: PathId,
@@ -50,7 +50,7 @@ pub(super) struct Path {
     /// Whether the path is in the run queue.
     pub queued: bool,
     /// Whether the path is in the queue for chunks.
-    pub starving: bool,
+    pub awaiting_chunk: bool,
     /// The error with which the next poll closes the path.
     pub closing: Option<PathError>,
     /// Start of the stall timer. `None` without outstanding reads.
@@ -78,7 +78,7 @@ impl Path {
             writable: true,
             hung_up: false,
             queued: false,
-            starving: false,
+            awaiting_chunk: false,
             closing: None,
             waiting_since: None,
             blocked_since: None,
@@ -86,44 +86,44 @@ impl Path {
     }
 
     /// Receives and sends up to one quantum. Returns the number of bytes transferred.
-    pub(super) fn turn(&mut self, turn: &mut Turn<'_>) -> Result<usize, PathError> {
+    pub(super) fn poll(&mut self, context: &mut PollContext<'_>) -> Result<usize, PathError> {
         if let Some(error) = self.closing.take() {
             return Err(error);
         }
         let received = if !self.readable {
             0
         } else if self.tls.is_some() {
-            self.receive_sealed(turn)?
+            self.receive_sealed(context)?
         } else {
-            self.receive_plain(turn)?
+            self.receive_plain(context)?
         };
         if self.incoming.outstanding() == 0 {
             self.waiting_since = None;
         } else if received > 0 || self.waiting_since.is_none() {
-            self.waiting_since = Some(turn.now);
+            self.waiting_since = Some(context.now);
         }
 
         let sent = if !self.writable {
             0
         } else if self.tls.is_some() {
-            self.send_sealed(turn)?
+            self.send_sealed(context)?
         } else {
-            self.send_plain(turn)?
+            self.send_plain(context)?
         };
         if self.writable {
             self.blocked_since = None;
         } else if sent > 0 || self.blocked_since.is_none() {
-            self.blocked_since = Some(turn.now);
+            self.blocked_since = Some(context.now);
         }
         Ok(received + sent)
     }
 
     /// Whether it has more to do without waiting for the kernel or for memory.
-    pub(super) fn is_due(&self, starved: bool) -> bool {
-        self.closing.is_some() || self.readable || (self.writable && !starved && self.has_to_send())
+    pub(super) fn is_runnable(&self, starved: bool) -> bool {
+        self.closing.is_some() || self.readable || (self.writable && !starved && self.has_output())
     }
 
-    fn has_to_send(&self) -> bool {
+    fn has_output(&self) -> bool {
         match &self.tls {
             Some(tls) if tls.sealed.is_some() => true,
             Some(tls) if tls.client && !self.incoming.greeted() => false,
@@ -195,15 +195,15 @@ impl Path {
         }
     }
 
-    fn receive_plain(&mut self, turn: &mut Turn<'_>) -> Result<usize, PathError> {
+    fn receive_plain(&mut self, context: &mut PollContext<'_>) -> Result<usize, PathError> {
         let mut received = 0;
-        while self.readable && received < turn.options.turn_bytes {
+        while self.readable && received < context.options.quantum_bytes {
             let into_buffer = match self.incoming.payload() {
                 Some((space, _)) if !space.is_empty() => true,
                 Some((_, missing)) => {
-                    let space = missing.min(turn.scratch.len());
+                    let space = missing.min(context.scratch.len());
                     let Some(count) =
-                        self.receive(Space::Scratch(&mut turn.scratch[..space]), turn.counters)?
+                        self.receive(Space::Scratch(&mut context.scratch[..space]), context.counters)?
                     else {
                         break;
                     };
@@ -214,40 +214,43 @@ impl Path {
                 None => false,
             };
             if into_buffer {
-                let Some(count) = self.receive(Space::Payload, turn.counters)? else { break };
+                let Some(count) = self.receive(Space::Payload, context.counters)? else { break };
                 received += count;
                 if let Some(event) = self.incoming.filled(count) {
-                    on_event(event, self.id, &mut self.outgoing, turn.counters, turn.completions)?;
+                    on_event(event, self.id, &mut self.outgoing, context.counters, context.completions)?;
                 }
                 continue;
             }
             // If a payload may follow, read only one header, so that the payload goes directly to its buffer.
             let space = match self.incoming.outstanding() {
                 0 => FRAMES_BYTES,
-                _ => self.incoming.missing_of_head(),
+                _ => self.incoming.missing_header_bytes(),
             };
-            let Some(count) = self.receive(Space::Scratch(&mut turn.scratch[..space]), turn.counters)? else {
+            let Some(count) =
+                self.receive(Space::Scratch(&mut context.scratch[..space]), context.counters)?
+            else {
                 break;
             };
             received += count;
-            self.feed(0, count, turn)?;
+            self.parse(0, count, context)?;
         }
         Ok(received)
     }
 
-    fn feed(&mut self, from: usize, to: usize, turn: &mut Turn<'_>) -> Result<(), PathError> {
+    fn parse(&mut self, from: usize, to: usize, context: &mut PollContext<'_>) -> Result<(), PathError> {
         let Self { incoming, outgoing, id, .. } = self;
-        let (counters, completions) = (&mut *turn.counters, &mut *turn.completions);
-        incoming
-            .feed(&turn.scratch[from..to], |event| on_event(event, *id, outgoing, counters, completions))?;
+        let (counters, completions) = (&mut *context.counters, &mut *context.completions);
+        incoming.parse(&context.scratch[from..to], |event| {
+            on_event(event, *id, outgoing, counters, completions)
+        })?;
         Ok(())
     }
 
-    fn send_plain(&mut self, turn: &mut Turn<'_>) -> Result<usize, PathError> {
+    fn send_plain(&mut self, context: &mut PollContext<'_>) -> Result<usize, PathError> {
         let mut total = 0;
-        while total < turn.options.turn_bytes {
-            let budget = turn.options.turn_bytes - total;
-            let next = self.outgoing.next(budget, self.peer, turn.serve, turn.counters);
+        while total < context.options.quantum_bytes {
+            let budget = context.options.quantum_bytes - total;
+            let next = self.outgoing.next(budget, self.peer, context.serve, context.counters);
             let (outcome, payload) = match next {
                 Next::Nothing => break,
                 Next::Frames(bytes, more) => {
@@ -272,12 +275,12 @@ impl Path {
             match outcome {
                 Ok(count) => {
                     total += count;
-                    turn.counters.bytes_out += count as u64;
+                    context.counters.bytes_out += count as u64;
                     if payload {
-                        turn.counters.payload_bytes_out += count as u64;
-                        turn.serve.sent(self.peer, count as u64);
+                        context.counters.payload_bytes_out += count as u64;
+                        context.serve.sent(self.peer, count as u64);
                     }
-                    turn.counters.reads_served += u64::from(self.outgoing.sent(count));
+                    context.counters.reads_served += u64::from(self.outgoing.sent(count));
                 }
                 Err(Errno::AGAIN) => {
                     self.writable = false;
@@ -293,18 +296,18 @@ impl Path {
 
 // The encrypted counterparts of `receive_plain` and `send_plain`.
 impl Path {
-    fn receive_sealed(&mut self, turn: &mut Turn<'_>) -> Result<usize, PathError> {
+    fn receive_sealed(&mut self, context: &mut PollContext<'_>) -> Result<usize, PathError> {
         let mut received = 0;
-        while self.readable && received < turn.options.turn_bytes {
-            let space = &mut turn.scratch[CARRY_BYTES..];
-            let Some(count) = self.receive(Space::Scratch(space), turn.counters)? else { break };
+        while self.readable && received < context.options.quantum_bytes {
+            let space = &mut context.scratch[CARRY_BYTES..];
+            let Some(count) = self.receive(Space::Scratch(space), context.counters)? else { break };
             received += count;
             let Some(tls) = &mut self.tls else { break };
             let mut at = CARRY_BYTES - tls.carry.len();
-            turn.scratch[at..CARRY_BYTES].copy_from_slice(&tls.carry);
+            context.scratch[at..CARRY_BYTES].copy_from_slice(&tls.carry);
             tls.carry.clear();
             let end = CARRY_BYTES + count;
-            while let Some(header) = turn.scratch[at..end].first_chunk::<HEADER_BYTES>() {
+            while let Some(header) = context.scratch[at..end].first_chunk::<HEADER_BYTES>() {
                 let header = *header;
                 let body = record::body_bytes(&header)?;
                 let begin = at + HEADER_BYTES;
@@ -312,29 +315,29 @@ impl Path {
                     break;
                 }
                 let Some(tls) = &mut self.tls else { break };
-                match tls.opener.open(&header, &mut turn.scratch[begin..begin + body], 0)? {
-                    Opened::Data(len) => self.feed(begin, begin + len, turn)?,
+                match tls.opener.open(&header, &mut context.scratch[begin..begin + body], 0)? {
+                    Opened::Data(len) => self.parse(begin, begin + len, context)?,
                     Opened::Nothing => {}
                     Opened::Closed => return Err(PathError::Peer),
                 }
                 at = begin + body;
             }
             if let Some(tls) = &mut self.tls {
-                tls.carry.extend_from_slice(&turn.scratch[at..end]);
+                tls.carry.extend_from_slice(&context.scratch[at..end]);
             }
         }
         Ok(received)
     }
 
-    fn send_sealed(&mut self, turn: &mut Turn<'_>) -> Result<usize, PathError> {
+    fn send_sealed(&mut self, context: &mut PollContext<'_>) -> Result<usize, PathError> {
         let mut total = 0;
-        while total < turn.options.turn_bytes && self.has_to_send() {
+        while total < context.options.quantum_bytes && self.has_output() {
             let Some(tls) = &mut self.tls else { break };
             let (chunk, begin, end) = match tls.sealed.take() {
                 Some(sealed) => sealed,
                 None => {
-                    let Some(mut chunk) = turn.chunks.take() else { break };
-                    let end = match self.seal(&mut chunk, turn) {
+                    let Some(mut chunk) = context.chunks.take() else { break };
+                    let end = match self.seal(&mut chunk, context) {
                         Ok(end) => end,
                         Err(error) => {
                             // Sealed records were lost, so prevent `finish` from sending an alert.
@@ -350,9 +353,9 @@ impl Path {
             let outcome = send(&self.stream, &chunk[begin..end], SendFlags::NOSIGNAL);
             let count = outcome.unwrap_or(0);
             total += count;
-            turn.counters.bytes_out += count as u64;
+            context.counters.bytes_out += count as u64;
             if begin + count == end {
-                turn.chunks.give_back(chunk);
+                context.chunks.release(chunk);
             } else if let Some(tls) = &mut self.tls {
                 tls.sealed = Some((chunk, begin + count, end));
             }
@@ -369,7 +372,7 @@ impl Path {
     }
 
     /// Fills `chunk` with sealed records of the pending output, and returns their length.
-    fn seal(&mut self, chunk: &mut [u8], turn: &mut Turn<'_>) -> Result<usize, PathError> {
+    fn seal(&mut self, chunk: &mut [u8], context: &mut PollContext<'_>) -> Result<usize, PathError> {
         let Some(tls) = &mut self.tls else { return Ok(0) };
         let mut end = 0;
         for _ in 0..RECORDS {
@@ -379,7 +382,8 @@ impl Path {
             let mut filled = 0;
             while filled < content.len() {
                 let space = &mut content[filled..];
-                let count = match self.outgoing.next(space.len(), self.peer, turn.serve, turn.counters) {
+                let count = match self.outgoing.next(space.len(), self.peer, context.serve, context.counters)
+                {
                     Next::Nothing => break,
                     Next::Frames(bytes, _) => {
                         let count = bytes.len().min(space.len());
@@ -389,12 +393,12 @@ impl Path {
                     Next::Payload(served, range) => {
                         let count = (range.end - range.start) as usize;
                         copy_served(served, range.start, &mut space[..count]).map_err(PathError::Source)?;
-                        turn.counters.payload_bytes_out += count as u64;
-                        turn.serve.sent(self.peer, count as u64);
+                        context.counters.payload_bytes_out += count as u64;
+                        context.serve.sent(self.peer, count as u64);
                         count
                     }
                 };
-                turn.counters.reads_served += u64::from(self.outgoing.sent(count));
+                context.counters.reads_served += u64::from(self.outgoing.sent(count));
                 filled += count;
             }
             if filled == 0 {

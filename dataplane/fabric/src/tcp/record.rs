@@ -164,14 +164,14 @@ impl Sealer {
         let header = [APPLICATION_DATA, 3, 3, high, low];
         record[..HEADER_BYTES].copy_from_slice(&header);
         record[HEADER_BYTES + len] = kind;
-        let (sealed, tag_room) = record[HEADER_BYTES..HEADER_BYTES + body].split_at_mut(len + 1);
+        let (sealed, tag_space) = record[HEADER_BYTES..HEADER_BYTES + body].split_at_mut(len + 1);
         let nonce = self.generation.next_nonce();
         let tag = self
             .generation
             .key
             .seal_in_place_separate_tag(nonce, Aad::from(header), sealed)
             .expect("a record is far shorter than what the cipher allows");
-        tag_room.copy_from_slice(tag.as_ref());
+        tag_space.copy_from_slice(tag.as_ref());
         HEADER_BYTES + body
     }
 }

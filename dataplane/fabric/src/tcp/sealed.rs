@@ -42,7 +42,7 @@ impl Chunks {
         !self.free.is_empty() || self.left > 0
     }
 
-    pub(super) fn give_back(&mut self, chunk: Box<[u8]>) {
+    pub(super) fn release(&mut self, chunk: Box<[u8]>) {
         self.free.push(chunk);
     }
 }
@@ -72,7 +72,7 @@ impl Tls {
     pub(super) fn finish(&mut self, mut stream: &TcpStream, chunks: &mut Chunks) {
         match self.sealed.take() {
             // After unsent records, the peer could not decrypt an alert.
-            Some((chunk, _, _)) => chunks.give_back(chunk),
+            Some((chunk, _, _)) => chunks.release(chunk),
             None => {
                 let mut record = [0; OVERHEAD_BYTES + 2];
                 let len = self.sealer.seal_alert(&mut record, record::CLOSE_NOTIFY);

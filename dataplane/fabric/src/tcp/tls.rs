@@ -25,7 +25,8 @@ pub enum TlsError {
     Rustls(#[from] rustls::Error),
 }
 
-/// The keys of a TLS 1.3 connection after its handshake, with which a [`Tcp`](super::Tcp) seals and opens records itself.
+/// The keys of a TLS 1.3 connection after its handshake, with which a [`Tcp`](super::Tcp) seals and opens
+/// records itself.
 #[derive(Debug)]
 pub struct TlsKeys {
     pub(crate) client: bool,
@@ -50,7 +51,8 @@ impl fmt::Debug for DirectionKeys {
 /// Configures a server for [`TlsKeys::take`].
 pub fn prepare_server(config: &mut rustls::ServerConfig) {
     config.enable_secret_extraction = true;
-    // A ticket would be a record that arrives after the client has taken its keys; data streams are not resumed.
+    // A ticket would be a record that arrives after the client has taken its keys; data streams are not
+    // resumed.
     config.send_tls13_tickets = 0;
 }
 
@@ -60,9 +62,9 @@ pub fn prepare_client(config: &mut rustls::ClientConfig) {
 }
 
 impl TlsKeys {
-    /// Takes the keys out of a connection whose handshake is over and flushed, and which has received nothing since
-    /// (tokio-rustls: `stream.into_inner().1`, once `connect` or `accept` has returned and `flush` was awaited).
-    /// Its configuration must have been through [`prepare_server`] or [`prepare_client`].
+    /// Takes the keys out of a connection whose handshake is over and flushed, and which has received nothing
+    /// since (tokio-rustls: `stream.into_inner().1`, once `connect` or `accept` has returned and `flush` was
+    /// awaited). Its configuration must have been through [`prepare_server`] or [`prepare_client`].
     ///
     /// # Errors
     /// [`TlsError`].

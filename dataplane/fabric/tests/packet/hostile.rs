@@ -20,7 +20,8 @@ fn junk(seed: u64, path: u32) -> Vec<u8> {
     let len = [0, 1, 7, 15, 16, 17, 31, 32, 40, 56, 64, 200, 1232, 1472, 9000][pick as usize % 15];
     let mut bytes = noise(seed ^ 0xf00d, len);
     if pick & 0x100 != 0 && len >= 16 {
-        // A header that parses, for a path that exists: kind, flags, and a number that is or is not in the window.
+        // A header that parses, for a path that exists: kind, flags, and a number that is or is not in the
+        // window.
         bytes[0] = 1 << 4 | (pick >> 16) as u8 & 7;
         bytes[1] = (pick >> 24) as u8 & 3;
         bytes[2..4].fill(0);
@@ -32,14 +33,14 @@ fn junk(seed: u64, path: u32) -> Vec<u8> {
 }
 
 #[test]
-fn a_stranger_gets_no_answer_and_changes_nothing() {
+fn unauthenticated_datagrams_have_no_effect() {
     for protection in PROTECTIONS {
         let mut pair = Pair::new(protection);
         let content = noise(30, 24 * MIB);
         let blob = pair.b_source.add(&content, &[]);
         pair.connect(1);
-        let stranger = UdpSocket::bind("127.0.0.1:0").unwrap();
-        stranger.set_nonblocking(true).unwrap();
+        let outsider = UdpSocket::bind("127.0.0.1:0").unwrap();
+        outsider.set_nonblocking(true).unwrap();
         for i in 0..24 {
             pair.a.post_read(1, pair.read(i, blob, i * MIB as u64, MIB as u32)).unwrap();
         }
@@ -51,7 +52,7 @@ fn a_stranger_gets_no_answer_and_changes_nothing() {
                 // The numbers of path 1 at either side.
                 let (to, path) =
                     if sent.is_multiple_of(2) { (to_a, 1 << 8) } else { (to_b, (1 << 8) + (1 << 20)) };
-                let _ = stranger.send_to(&junk(sent, path), to);
+                let _ = outsider.send_to(&junk(sent, path), to);
             }
             pair.a_done.len() == 24 && sent > 2000
         });
@@ -62,7 +63,10 @@ fn a_stranger_gets_no_answer_and_changes_nothing() {
                 "{protection:?} {i}"
             );
         }
-        assert!(stranger.recv(&mut [0; 100]).is_err(), "{protection:?}: a stranger was answered");
+        assert!(
+            outsider.recv(&mut [0; 100]).is_err(),
+            "{protection:?}: an unauthenticated sender got a response"
+        );
         let (a, b) = (pair.a.endpoint_counters(), pair.b.endpoint_counters());
         assert!(a.rejected > 0 && a.unknown > 0 && b.rejected > 0 && b.unknown > 0, "{a:?} {b:?}");
         assert_eq!((a.fabric.protocol_errors + b.fabric.protocol_errors, a.moves + b.moves), (0, 0));
@@ -71,7 +75,7 @@ fn a_stranger_gets_no_answer_and_changes_nothing() {
 }
 
 #[test]
-fn an_empty_datagram_is_a_strangers() {
+fn an_empty_datagram_counts_as_unknown() {
     let mut endpoint = Endpoint::new(EndpointOptions::default());
     let from = ([127, 0, 0, 1], 1).into();
     endpoint.handle_datagram(Timestamp(1), Arrival { from, datagram: &mut [], ecn: Ecn::NotCapable });
@@ -80,7 +84,7 @@ fn an_empty_datagram_is_a_strangers() {
 
 /// A member cannot direct content to a third party by claiming its address.
 #[test]
-fn content_goes_to_nobody_who_has_not_answered() {
+fn no_content_is_sent_to_an_unproven_address() {
     for protection in PROTECTIONS {
         let victim = UdpSocket::bind("127.0.0.1:0").unwrap();
         victim.set_nonblocking(true).unwrap();
@@ -99,31 +103,31 @@ fn content_goes_to_nobody_who_has_not_answered() {
             offset_bytes: 0,
             len: MIB as u32,
             segment_bytes: 1344,
-            unsummed: false,
+            omit_checksum: false,
         };
         let credit = Credit { slot: 0, read: 1, number: 1, stamp: 1, first: 0, mask: u64::MAX };
         let messages = [Message::Read(read), Message::Credit(credit)];
         let len = member.sealer.control(&mut frame, |body| {
             messages.iter().for_each(|message| assert!(body.push(message)));
         });
-        let elsewhere = UdpSocket::bind("127.0.0.1:0").unwrap();
-        elsewhere.send_to(&frame[..len.unwrap()], pair.b.local()).unwrap();
-        let (mut served_at, mut heard) = (None, 0);
+        let other_socket = UdpSocket::bind("127.0.0.1:0").unwrap();
+        other_socket.send_to(&frame[..len.unwrap()], pair.b.local()).unwrap();
+        let (mut served_at, mut received) = (None, 0);
         pair.drive(|pair| {
             let served = pair.b.endpoint_counters().fabric.reads_served == 1;
             served_at = served_at.or(served.then(Instant::now));
-            heard += usize::from(victim.recv(&mut [0; 2000]).is_ok());
+            received += usize::from(victim.recv(&mut [0; 2000]).is_ok());
             served_at.is_some_and(|at| at.elapsed() > Duration::from_millis(200))
         });
         let counters = pair.b.endpoint_counters();
         assert_eq!(counters.fabric.payload_bytes_out, 0, "{protection:?}: {counters:?}");
-        assert!((1..100).contains(&heard), "{heard} probes in a fifth of a second");
+        assert!((1..100).contains(&received), "{received} probes in a fifth of a second");
     }
 }
 
 /// Replays from another address, intact or damaged, cause no response and no migration.
 #[test]
-fn what_was_overheard_comes_again() {
+fn replayed_datagrams_have_no_effect() {
     for protection in PROTECTIONS {
         // A relay between the two nodes sees all datagrams.
         let middle = UdpSocket::bind("127.0.0.1:0").unwrap();
@@ -143,8 +147,8 @@ fn what_was_overheard_comes_again() {
             pair.a.post_read(1, pair.read(i, blob, i * MIB as u64, MIB as u32)).unwrap();
         }
         let (to_a, to_b) = (pair.a.local(), pair.b.local());
-        let elsewhere = UdpSocket::bind("127.0.0.1:0").unwrap();
-        elsewhere.set_nonblocking(true).unwrap();
+        let other_socket = UdpSocket::bind("127.0.0.1:0").unwrap();
+        other_socket.set_nonblocking(true).unwrap();
         let mut count = 0usize;
         pair.drive(|pair| {
             let mut datagram = [0; 2048];
@@ -154,12 +158,12 @@ fn what_was_overheard_comes_again() {
                 // Now and then a damaged copy comes first, and a whole one comes later from another address.
                 if count.is_multiple_of(5) {
                     datagram[count % len] ^= 1 << (count % 8);
-                    let _ = elsewhere.send_to(&datagram[..len], to);
+                    let _ = other_socket.send_to(&datagram[..len], to);
                     datagram[count % len] ^= 1 << (count % 8);
                 }
                 let _ = middle.send_to(&datagram[..len], to);
                 if count.is_multiple_of(3) {
-                    let _ = elsewhere.send_to(&datagram[..len], to);
+                    let _ = other_socket.send_to(&datagram[..len], to);
                 }
             }
             pair.a_done.iter().filter(|done| matches!(done, velo_fabric::Completion::Read { .. })).count()
@@ -172,13 +176,13 @@ fn what_was_overheard_comes_again() {
         let (a, b) = (pair.a.endpoint_counters(), pair.b.endpoint_counters());
         assert!(a.replayed > 0 && b.replayed > 0 && a.rejected > 0, "{a:?} {b:?}");
         assert_eq!((a.moves, b.moves, a.fabric.protocol_errors, b.fabric.protocol_errors), (0, 0, 0, 0));
-        assert!(elsewhere.recv(&mut [0; 2048]).is_err(), "{protection:?}: a copy was answered");
+        assert!(other_socket.recv(&mut [0; 2048]).is_err(), "{protection:?}: a copy was answered");
     }
 }
 
 /// A sender releases the requests of an authenticated peer that falls silent.
 #[test]
-fn reads_of_a_peer_that_never_grants_are_forgotten() {
+fn requests_of_a_silent_peer_expire() {
     let mut pair = Pair::new(PROTECTIONS[0]);
     let blob = pair.b_source.add(&noise(32, 64 * MIB), &[]);
     pair.connect(1);

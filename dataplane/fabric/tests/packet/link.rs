@@ -13,15 +13,15 @@ use crate::support::{MIB, ended, noise};
 use velo_simulation::namespaces::{DEVICE, End, link_or_skip};
 
 /// A port at one end of a link.
-fn open(end: &End, six: bool, offload: bool) -> Udp {
-    let address: SocketAddr = if six { (end.v6, 7777).into() } else { (end.v4, 7777).into() };
+fn open(end: &End, ipv6: bool, offload: bool) -> Udp {
+    let address: SocketAddr = if ipv6 { (end.v6, 7777).into() } else { (end.v4, 7777).into() };
     let options = UdpOptions { offload, receive_buffer_bytes: 4 << 20, ..UdpOptions::default() };
     end.run(|| Udp::bind(address, &options)).unwrap()
 }
 
 #[test]
 fn both_sides_get_the_right_bytes_with_5_percent_loss_and_without() {
-    for (mtu, loss, protection, six) in [
+    for (mtu, loss, protection, ipv6) in [
         (1500, 0.0, AES, false),
         (1500, 0.05, Protection::Trusted, true),
         (9000, 0.0, Protection::Trusted, true),
@@ -30,7 +30,7 @@ fn both_sides_get_the_right_bytes_with_5_percent_loss_and_without() {
     ] {
         let Some(link) = link_or_skip(mtu, "transfers over udp between namespaces") else { return };
         let faults = Faults { loss, ..Faults::default() };
-        let port = |end, seed| FaultyPort::new(open(end, six, true), seed, faults, Faults::default());
+        let port = |end, seed| FaultyPort::new(open(end, ipv6, true), seed, faults, Faults::default());
         let mut pair = Pair::over(port(&link.a, 1), port(&link.b, 2), protection, options());
         let (from_b, from_a) = (noise(1, 12 * MIB + 12345), noise(2, 3 * MIB + 1));
         let (blob_b, blob_a) = (pair.b_source.add(&from_b, &[]), pair.a_source.add(&from_a, &[]));
@@ -52,9 +52,9 @@ fn both_sides_get_the_right_bytes_with_5_percent_loss_and_without() {
         let (sent, _) = pair.b.port().faults();
         assert_eq!(sent.lost > 0, loss > 0.0);
         // The headers of IP and UDP.
-        let most = mtu as usize - if six { 48 } else { 28 };
+        let max = mtu as usize - if ipv6 { 48 } else { 28 };
         let proven = pair.a.path_info(7).unwrap().datagram_bytes;
-        assert!((DATAGRAM_MIN_BYTES + 1..=most).contains(&proven), "MTU {mtu}: datagrams of {proven} bytes");
+        assert!((DATAGRAM_MIN_BYTES + 1..=max).contains(&proven), "MTU {mtu}: datagrams of {proven} bytes");
     }
 }
 

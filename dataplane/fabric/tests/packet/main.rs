@@ -78,7 +78,7 @@ fn ipv6_and_outboards() {
 }
 
 #[test]
-fn what_is_not_there_is_refused_and_the_path_goes_on() {
+fn missing_content_is_refused_without_closing_the_path() {
     for protection in PROTECTIONS {
         let mut pair = Pair::new(protection);
         let blob = pair.b_source.add(&noise(4, 1000), &[]);
@@ -196,7 +196,7 @@ fn a_peer_that_stalls_is_dropped_and_its_reads_come_back() {
 }
 
 #[test]
-fn closing_tells_both_sides() {
+fn closing_notifies_both_sides() {
     for protection in PROTECTIONS {
         let mut pair = Pair::new(protection);
         let blob = pair.b_source.add(&noise(10, MIB), &[]);
@@ -293,7 +293,7 @@ fn a_worker_may_sleep_on_the_descriptor() {
                    until: &dyn Fn(&[Completion]) -> bool| {
             let end = Instant::now() + Duration::from_secs(60);
             while !until(done) {
-                assert!(Instant::now() < end, "it slept over something: {:?}", fabric.endpoint_counters());
+                assert!(Instant::now() < end, "a wake-up was missed: {:?}", fabric.endpoint_counters());
                 if fabric.poll(Instant::now(), done) == 0 && fabric.arm(Instant::now()) {
                     let until = fabric.next_deadline().map(|at| at.saturating_duration_since(Instant::now()));
                     let until = until
@@ -317,41 +317,41 @@ fn a_worker_may_sleep_on_the_descriptor() {
 }
 
 #[test]
-fn strangers_do_not_wake_a_worker_again_and_again() {
+fn a_flood_disables_wakeups() {
     use rustix::event::{PollFd, PollFlags, Timespec, poll};
     let Pair { mut a, mut a_done, .. } = Pair::new(AES);
-    let stranger = std::net::UdpSocket::bind("127.0.0.1:0").unwrap();
+    let outsider = std::net::UdpSocket::bind("127.0.0.1:0").unwrap();
     let local = a.local();
     let wakes = |a: &Packet<Udp>, ms: i64| {
         let mut fds = [PollFd::from_borrowed_fd(a.descriptor().unwrap(), PollFlags::IN)];
         poll(&mut fds, Some(&Timespec { tv_sec: 0, tv_nsec: ms * 1_000_000 })).unwrap() > 0
     };
-    let began = Instant::now();
+    let started = Instant::now();
     // The test controls the worker's clock.
-    let at = |ms| began + Duration::from_millis(ms);
+    let at = |ms| started + Duration::from_millis(ms);
     let mut idles = |a: &mut Packet<Udp>, now| {
         assert!(a.poll(at(now), &mut a_done) == 0 && a.arm(at(now)));
         a.next_deadline()
     };
     assert_eq!(idles(&mut a, 0), None);
     for now in [1, 10, 20] {
-        stranger.send_to(b"noise", local).unwrap();
+        outsider.send_to(b"noise", local).unwrap();
         assert!(wakes(&a, 900), "it could be a peer's");
         assert_eq!(idles(&mut a, now), None);
     }
     for _ in 0..20 {
-        stranger.send_to(b"noise", local).unwrap();
+        outsider.send_to(b"noise", local).unwrap();
     }
     assert!(wakes(&a, 900));
     let wake = idles(&mut a, 30).expect("it looks again by itself");
     assert_eq!(a.port_counters().rx_datagrams, 23);
     assert!(wake > at(30) && wake < at(31), "soon");
-    stranger.send_to(b"more noise", local).unwrap();
+    outsider.send_to(b"more noise", local).unwrap();
     assert!(!wakes(&a, 20), "the next ones do not");
     // The flood has ended.
     assert_eq!(idles(&mut a, 40), None);
     assert_eq!(a.port_counters().rx_datagrams, 24);
-    stranger.send_to(b"", local).unwrap();
+    outsider.send_to(b"", local).unwrap();
     assert!(wakes(&a, 900), "it listens");
 }
 
@@ -423,7 +423,7 @@ fn a_group_of_workers_behind_one_port() {
 }
 
 #[test]
-fn a_path_with_other_keys_never_comes_to_anything() {
+fn a_path_with_wrong_keys_is_never_proven() {
     for protection in PROTECTIONS {
         let options = EndpointOptions { stall_timeout: Duration::from_millis(300), ..options() };
         let mut pair = Pair::with(protection, options);
@@ -440,6 +440,6 @@ fn a_path_with_other_keys_never_comes_to_anything() {
         assert_eq!(ended(&pair.a_done, 1).unwrap().1, Err(ReadError::Stalled));
         assert!(!pair::is_proven(&pair.a_done, 1) && !pair::is_proven(&pair.b_done, 1));
         assert!(pair.b.endpoint_counters().rejected > 0);
-        assert_eq!(pair.b_source.asked.load(Ordering::Relaxed), 0);
+        assert_eq!(pair.b_source.requested.load(Ordering::Relaxed), 0);
     }
 }

@@ -35,8 +35,8 @@ pub fn udp(address: &str) -> Udp {
 /// A fabric that serves `source` from its own memory for `buffers` reads.
 pub fn packet<P: Port>(port: P, source: &Arc<Source>, options: EndpointOptions, buffers: u64) -> Packet<P> {
     let memory = PoolOptions { bytes: buffers << 20, huge_pages: false, populate: true };
-    let supply = Threads::new(source.clone(), Pool::with(memory).unwrap(), 1).unwrap();
-    Packet::new(port, Box::new(supply), options).unwrap()
+    let data_source = Threads::new(source.clone(), Pool::with(memory).unwrap(), 1).unwrap();
+    Packet::new(port, Box::new(data_source), options).unwrap()
 }
 
 /// The keys of both ends of path `id`: the dialler's first.
@@ -114,7 +114,7 @@ impl<P: Port> Pair<P> {
             let now = Instant::now();
             assert!(
                 now < end,
-                "nothing came of it: {:?} {:?} {:?} {:?}",
+                "timed out: {:?} {:?} {:?} {:?}",
                 self.a.endpoint_counters(),
                 self.b.endpoint_counters(),
                 self.a_done,

@@ -37,9 +37,9 @@ impl Port for Moving {
         self.ports[0].local()
     }
 
-    fn rx_burst(&mut self, each: &mut dyn FnMut(Arrival<'_>)) -> io::Result<usize> {
+    fn rx_burst(&mut self, callback: &mut dyn FnMut(Arrival<'_>)) -> io::Result<usize> {
         let now = self.now();
-        self.ports[now].rx_burst(each)
+        self.ports[now].rx_burst(callback)
     }
 
     fn tx_burst(&mut self, fill: &mut dyn FnMut(&mut [u8]) -> Option<Departure>) -> io::Result<usize> {
@@ -81,12 +81,12 @@ impl Port for Failing {
         self.port.local()
     }
 
-    fn rx_burst(&mut self, each: &mut dyn FnMut(Arrival<'_>)) -> io::Result<usize> {
+    fn rx_burst(&mut self, callback: &mut dyn FnMut(Arrival<'_>)) -> io::Result<usize> {
         self.bursts_left = self.bursts_left.saturating_sub(1);
         if self.bursts_left == 0 {
             return Err(io::Error::new(io::ErrorKind::NotFound, "pulled out"));
         }
-        self.port.rx_burst(each)
+        self.port.rx_burst(callback)
     }
 
     fn tx_burst(&mut self, fill: &mut dyn FnMut(&mut [u8]) -> Option<Departure>) -> io::Result<usize> {
@@ -132,7 +132,7 @@ fn a_peer_may_move_to_another_address_in_mid_transfer() {
 }
 
 #[test]
-fn a_port_that_fails_gives_everything_back() {
+fn a_failed_port_returns_all_buffers() {
     for bursts_left in [40, 80, 200] {
         let failing = |bursts_left| Failing { port: udp("127.0.0.1:0"), bursts_left };
         let mut pair = Pair::over(failing(bursts_left), failing(usize::MAX), PROTECTIONS[0], options());

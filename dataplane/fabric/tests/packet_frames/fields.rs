@@ -29,8 +29,8 @@ fn every_bad_field_of_a_header() {
             bad[at] = value;
             assert_eq!(Header::parse(&bad), Err(reject), "{kind}: byte {at} = {value}");
         }
-        let least = if kind == "data" { 57 } else { 33 };
-        for short in [0, 1, 15, 16, least - 1] {
+        let min = if kind == "data" { 57 } else { 33 };
+        for short in [0, 1, 15, 16, min - 1] {
             assert_eq!(Header::parse(&good[..short]), Err(Reject::Length), "{kind} of {short}");
         }
         let mut long = good.clone();
@@ -66,7 +66,7 @@ fn every_bad_field_of_a_message() {
     let too_long = (SEGMENT_MAX_BYTES + 1) as u16;
     // (message index, offset, new bytes, frame name, field name)
     let cases: Vec<(usize, usize, Vec<u8>, &str, &str)> = vec![
-        (0, 1, vec![3], "read", "what"),
+        (0, 1, vec![3], "read", "kind"),
         (0, 2, vec![64, 0], "read", "slot"),
         (0, 3, vec![1], "read", "slot"),
         (0, 40, vec![0xff; 8], "read", "offset"),
@@ -84,9 +84,9 @@ fn every_bad_field_of_a_message() {
         (1, 20, vec![0; 8], "credit", "mask"),
         (2, 1, vec![1], "control", "zero"),
         (2, 2, vec![64], "control", "slot"),
-        (3, 1, vec![2], "control", "why"),
+        (3, 1, vec![2], "control", "reason"),
         (3, 2, vec![64], "control", "slot"),
-        (5, 1, vec![4], "control", "why"),
+        (5, 1, vec![4], "control", "reason"),
         (5, 2, vec![1], "control", "zero"),
         (5, 7, vec![1], "control", "zero"),
         (6, 1, vec![1], "control", "zero"),
@@ -110,7 +110,7 @@ fn every_bad_field_of_a_message() {
 }
 
 #[test]
-fn messages_that_are_none() {
+fn unknown_and_truncated_messages_are_rejected() {
     assert_eq!(Messages::parse(&[]), Err(ProtocolError::Field { frame: "control", field: "length" }));
     for kind in [0, 9, 255] {
         assert_eq!(Messages::parse(&[kind; 56]), Err(ProtocolError::Kind(kind)));
@@ -134,7 +134,7 @@ fn messages_that_are_none() {
 
 /// An authentic but invalid message is a protocol error of the peer.
 #[test]
-fn a_bad_message_of_the_peer_is_told_from_a_forged_one() {
+fn an_authentic_bad_message_is_a_protocol_error() {
     for protection in PROTECTIONS {
         let (mut dialler, mut accepter) = pair(protection);
         let mut space = [0; 100];

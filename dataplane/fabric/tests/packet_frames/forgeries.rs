@@ -19,7 +19,7 @@ fn refused(opener: &mut Opener, datagram: &[u8]) -> Option<Reject> {
 }
 
 #[test]
-fn every_bit_counts() {
+fn every_flipped_bit_is_rejected() {
     for protection in PROTECTIONS {
         let (mut dialler, _) = pair(protection);
         for (kind, good) in frames(&mut dialler.sealer) {
@@ -43,7 +43,7 @@ fn every_bit_counts() {
 }
 
 #[test]
-fn every_length_counts() {
+fn every_wrong_length_is_rejected() {
     for protection in PROTECTIONS {
         let (mut dialler, _) = pair(protection);
         for (kind, good) in frames(&mut dialler.sealer) {
@@ -58,7 +58,7 @@ fn every_length_counts() {
 }
 
 #[test]
-fn every_frame_counts_once() {
+fn replayed_frames_are_rejected() {
     for protection in PROTECTIONS {
         let (mut dialler, mut accepter) = pair(protection);
         let all = frames(&mut dialler.sealer);
@@ -100,7 +100,7 @@ fn other_keys_open_nothing() {
         let all = frames(&mut dialler.sealer);
         let accepter =
             |secret, name, protection| PathKeys::derive(secret, &name, Role::Accepter, protection).opener;
-        let mut strangers = vec![
+        let mut wrong_openers = vec![
             ("another secret", accepter(&other, NAME, protection)),
             ("another fabric", accepter(&secret, PathName { fabric: "udq", ..NAME }, protection)),
             ("a longer name", accepter(&secret, PathName { fabric: "udp0", ..NAME }, protection)),
@@ -109,16 +109,16 @@ fn other_keys_open_nothing() {
             ("the sender itself", PathKeys::derive(&secret, &NAME, Role::Dialler, protection).opener),
         ];
         for another in PROTECTIONS.into_iter().filter(|another| *another != protection) {
-            strangers.push(("another protection", accepter(&secret, NAME, another)));
+            wrong_openers.push(("another protection", accepter(&secret, NAME, another)));
         }
-        for (who, opener) in &mut strangers {
+        for (label, opener) in &mut wrong_openers {
             for (kind, frame) in &all {
                 let mut frame = frame.clone();
-                assert!(refused(opener, &frame).is_some(), "{who} opens {protection:?} {kind}");
+                assert!(refused(opener, &frame).is_some(), "{label} opens {protection:?} {kind}");
                 // The frame is also rejected with a matching path number.
                 frame[4..8].copy_from_slice(&opener.path().to_le_bytes());
                 let (reject, newest) = (refused(opener, &frame), opener.newest());
-                assert!(reject.is_some() && newest == 0, "{who} opens readdressed {protection:?} {kind}");
+                assert!(reject.is_some() && newest == 0, "{label} opens readdressed {protection:?} {kind}");
             }
         }
     }

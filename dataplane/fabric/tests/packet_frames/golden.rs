@@ -26,7 +26,7 @@ fn golden_packets() {
         }
     }
     let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/golden/packet.v1");
-    if std::env::var_os("VELO_GOLDEN").is_some_and(|what| what == "write") && !path.exists() {
+    if std::env::var_os("VELO_GOLDEN").is_some_and(|mode| mode == "write") && !path.exists() {
         std::fs::write(&path, &made).expect("the folder can be written");
     }
     let golden = std::fs::read_to_string(&path).unwrap_or_else(|error| panic!("{}: {error}", path.display()));

@@ -24,7 +24,7 @@ fn message() -> impl Strategy<Value = Message> {
         (slot(), any::<u32>(), any::<[u8; 32]>(), any::<bool>(), any::<bool>()),
         (any::<u64>(), 1..=BUFFER_BYTES as u32, SEGMENT_MIN_BYTES as u16..=SEGMENT_MAX_BYTES as u16),
     )
-        .prop_map(|((slot, read, blob, outboard, unsummed), (offset, len, segment_bytes))| {
+        .prop_map(|((slot, read, blob, outboard, omit_checksum), (offset, len, segment_bytes))| {
             Message::Read(ReadRequest {
                 slot,
                 read,
@@ -33,13 +33,13 @@ fn message() -> impl Strategy<Value = Message> {
                 offset_bytes: offset.min(u64::MAX - u64::from(len)),
                 len,
                 segment_bytes,
-                unsummed,
+                omit_checksum,
             })
         });
     let credit = (slot(), any::<[u32; 3]>(), 0..SEGMENTS_PER_READ as u16, any::<u64>()).prop_map(
         |(slot, [read, number, stamp], first, mask)| {
-            let room = SEGMENTS_PER_READ as u32 - u32::from(first);
-            let mask = if room < 64 { mask & ((1 << room) - 1) } else { mask };
+            let remaining = SEGMENTS_PER_READ as u32 - u32::from(first);
+            let mask = if remaining < 64 { mask & ((1 << remaining) - 1) } else { mask };
             Message::Credit(Credit { slot, read, number, stamp, first, mask: mask.max(1) })
         },
     );
@@ -52,14 +52,14 @@ fn message() -> impl Strategy<Value = Message> {
             any::<u32>(),
             prop_oneof![Just(Refusal::NotHere), Just(Refusal::Refused), Just(Refusal::Busy)]
         )
-            .prop_map(|(slot, read, reason)| Message::Refuse { slot, read, why: reason }),
+            .prop_map(|(slot, read, reason)| Message::Refuse { slot, read, reason }),
         prop_oneof![
             Just(CloseReason::Done),
             Just(CloseReason::Stalled),
             Just(CloseReason::Protocol),
             Just(CloseReason::Source)
         ]
-        .prop_map(|reason| Message::Close { why: reason }),
+        .prop_map(|reason| Message::Close { reason }),
         any::<u32>().prop_map(|stamp| Message::Ping { stamp }),
         any::<u32>().prop_map(|stamp| Message::Pong { stamp }),
         (slot(), any::<u32>()).prop_map(|(slot, read)| Message::Ready { slot, read }),
@@ -86,14 +86,14 @@ fn protection() -> impl Strategy<Value = Protection> {
 
 proptest! {
     #[test]
-    fn messages_come_back(protection in protection(), sent in prop::collection::vec(message(), 1..30), space in 64..1_600usize) {
+    fn messages_round_trip(protection in protection(), sent in prop::collection::vec(message(), 1..30), space in 64..1_600usize) {
         let (mut dialler, mut accepter) = pair(protection);
         let mut space = vec![0; space];
         let mut fitting = Vec::new();
         let len = dialler.sealer.control(&mut space, |body| {
             for message in &sent {
-                let (room, fits) = (body.room(), body.push(message));
-                assert_eq!(fits, message.len_bytes() <= room);
+                let (remaining, fits) = (body.remaining(), body.push(message));
+                assert_eq!(fits, message.len_bytes() <= remaining);
                 fitting.extend(fits.then_some(*message));
             }
         });
@@ -107,7 +107,7 @@ proptest! {
     }
 
     #[test]
-    fn data_come_back(protection in protection(), data in data(), payload in prop::collection::vec(any::<u8>(), 1..5_000)) {
+    fn data_frames_round_trip(protection in protection(), data in data(), payload in prop::collection::vec(any::<u8>(), 1..5_000)) {
         let (mut dialler, mut accepter) = pair(protection);
         let mut space = vec![0; 6_000];
         let len = accepter.sealer.data(&mut space, &data, &payload).unwrap();
@@ -121,7 +121,7 @@ proptest! {
     }
 
     #[test]
-    fn probes_come_back(protection in protection(), nonce: u64, len in PROBE_MIN_BYTES..=DATAGRAM_MAX_BYTES) {
+    fn probes_round_trip(protection in protection(), nonce: u64, len in PROBE_MIN_BYTES..=DATAGRAM_MAX_BYTES) {
         let (mut dialler, mut accepter) = pair(protection);
         let mut space = vec![0xee; DATAGRAM_MAX_BYTES];
         prop_assert_eq!(dialler.sealer.probe(&mut space, nonce, len), Some(len));
@@ -132,7 +132,7 @@ proptest! {
 
     /// Parsing never panics, and accepted input encodes to the same bytes.
     #[test]
-    fn what_is_accepted_is_canonical(mut bytes in prop::collection::vec(any::<u8>(), 0..200), kinds: [u8; 4]) {
+    fn accepted_messages_are_canonical(mut bytes in prop::collection::vec(any::<u8>(), 0..200), kinds: [u8; 4]) {
         for (i, kind) in kinds.iter().enumerate() {
             if let Some(byte) = bytes.get_mut(i * 8) {
                 *byte = kind % 8;
@@ -144,14 +144,14 @@ proptest! {
             for message in messages {
                 prop_assert!(body.push(&message));
             }
-            prop_assert_eq!(body.room(), 0);
+            prop_assert_eq!(body.remaining(), 0);
             prop_assert_eq!(space, bytes);
         }
     }
 }
 
 #[test]
-fn what_does_not_fit_takes_no_number() {
+fn a_frame_that_does_not_fit_uses_no_number() {
     for protection in PROTECTIONS {
         let sealer = &mut pair(protection).0.sealer;
         let mut space = vec![0; DATAGRAM_MAX_BYTES + 100];

@@ -20,14 +20,14 @@ fn a_sender_with_few_buffers_is_read_at_its_pace() {
             let share = outcome.goodput() / f64::min(rate, filled);
             println!("{buffers:>2} buffers, {load_ms:>3} ms, loss {loss:>4}: {share:.2} of what can be");
             // A buffer is idle while its END is in flight or lost.
-            let least = if buffers > 2 { 0.6 } else { 0.05 };
-            assert!(share > least, "{buffers} buffers, {load_ms} ms, loss {loss}: {share:.2} of what can be");
+            let min = if buffers > 2 { 0.6 } else { 0.05 };
+            assert!(share > min, "{buffers} buffers, {load_ms} ms, loss {loss}: {share:.2} of what can be");
         }
     }
 }
 
 #[test]
-fn a_read_whose_turn_is_long_in_coming_is_not_forgotten() {
+fn a_long_queued_read_does_not_expire() {
     // The 64 pieces take over 50 s, which exceeds the sender's idle timeout.
     let mut transfer = Transfer::new(5, 64 << 20, 1_250_000, Duration::from_millis(20));
     transfer.datagram_max_bytes = 65_487;

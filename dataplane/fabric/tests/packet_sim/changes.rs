@@ -59,7 +59,7 @@ fn either_end_may_move_to_another_address() {
 }
 
 #[test]
-fn a_way_that_carries_less_than_before_is_noticed() {
+fn a_smaller_mtu_is_detected() {
     let transfer = transfer();
     let (outcome, datagram, counters) = changed(&transfer, |world, _| {
         for link in world.links() {
@@ -72,7 +72,7 @@ fn a_way_that_carries_less_than_before_is_noticed() {
 }
 
 #[test]
-fn a_way_that_carries_nothing_for_a_while_goes_on() {
+fn a_transfer_survives_a_short_outage() {
     let transfer = transfer();
     let (outcome, _, counters) = changed(&transfer, |world, _| {
         let now = world.now();
@@ -87,7 +87,7 @@ fn a_way_that_carries_nothing_for_a_while_goes_on() {
 }
 
 #[test]
-fn a_way_that_carries_nothing_any_more_is_a_typed_error() {
+fn a_permanent_outage_is_a_typed_error() {
     let transfer = transfer();
     let (outcome, _, counters) = changed(&transfer, |world, _| {
         for link in world.links() {
@@ -101,7 +101,7 @@ fn a_way_that_carries_nothing_any_more_is_a_typed_error() {
 }
 
 #[test]
-fn a_way_that_becomes_ten_times_slower_is_not_flooded() {
+fn a_link_that_slows_down_is_not_flooded() {
     let mut transfer = transfer();
     transfer.bytes = 32 << 20;
     let (outcome, ..) = changed(&transfer, |world, _| {

@@ -25,12 +25,12 @@ fn loss_costs_little_goodput() {
                 outcome.receiver.tail_timeouts,
                 outcome.receiver.window_cuts,
             );
-            let least = match loss {
+            let min = match loss {
                 _ if loss <= 0.001 => 0.9,
                 _ if loss <= 0.01 => 0.75,
                 _ => 0.0,
             };
-            assert!(ratio >= least, "{name} at {loss}: {ratio:.3}");
+            assert!(ratio >= min, "{name} at {loss}: {ratio:.3}");
         }
     }
 }

@@ -6,10 +6,10 @@ use std::time::Instant;
 use velo_simulation::transfer::{LOSSES, Outcome, Transfer};
 
 fn seeds() -> u64 {
-    asked("VELO_SEEDS").unwrap_or(if std::env::var_os("VELO_FULL").is_some() { 1_000 } else { 12 })
+    from_env("VELO_SEEDS").unwrap_or(if std::env::var_os("VELO_FULL").is_some() { 1_000 } else { 12 })
 }
 
-fn asked<T: std::str::FromStr>(name: &str) -> Option<T> {
+fn from_env<T: std::str::FromStr>(name: &str) -> Option<T> {
     std::env::var(name).ok()?.parse().ok()
 }
 
@@ -31,7 +31,7 @@ fn fault(outcome: &Outcome, transfer: &Transfer) -> Option<String> {
 
 #[test]
 fn every_transfer_ends_with_the_right_bytes_or_a_typed_error() {
-    if let (Some(seed), Some(loss)) = (asked("VELO_SEED"), asked("VELO_LOSS")) {
+    if let (Some(seed), Some(loss)) = (from_env("VELO_SEED"), from_env("VELO_LOSS")) {
         let transfer = Transfer::random(seed, loss);
         println!("{transfer:#?}");
         let outcome = transfer.run();
@@ -44,9 +44,9 @@ fn every_transfer_ends_with_the_right_bytes_or_a_typed_error() {
     }
     let mut faults = Vec::new();
     for loss in LOSSES {
-        let begun = Instant::now();
+        let started = Instant::now();
         let next = AtomicU64::new(0);
-        let row = || {
+        let run_seeds = || {
             let mut done = Vec::new();
             loop {
                 let seed = next.fetch_add(1, Ordering::Relaxed);
@@ -59,8 +59,8 @@ fn every_transfer_ends_with_the_right_bytes_or_a_typed_error() {
             }
         };
         let done: Vec<_> = std::thread::scope(|scope| {
-            let other = scope.spawn(row);
-            let mut done = row();
+            let other = scope.spawn(run_seeds);
+            let mut done = run_seeds();
             done.extend(other.join().expect("a run panicked"));
             done
         });
@@ -69,7 +69,7 @@ fn every_transfer_ends_with_the_right_bytes_or_a_typed_error() {
             "loss {:>4} %: {complete} of {} complete, the others with a typed error; {:.1} s",
             loss * 100.0,
             done.len(),
-            begun.elapsed().as_secs_f64()
+            started.elapsed().as_secs_f64()
         );
         for (seed, transfer, outcome) in &done {
             if let Some(error) = &outcome.error {

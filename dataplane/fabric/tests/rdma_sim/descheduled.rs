@@ -10,53 +10,57 @@ use velo_fabric::{Completion, Fabric as _, Read, What};
 use velo_object::{BlobId, NodeId};
 use velo_simulation::rdma::{Faults, Network};
 
-use crate::node::{Shelf, Shelves};
-use crate::random::Lot;
+use crate::node::{SharedState, TestSource};
+use crate::random::Random;
 
 const MS: u64 = 1_000_000;
 
 #[test]
-fn a_read_that_is_seen_after_its_lease_brings_nothing_although_the_turn_began_before() {
+fn a_read_that_completes_after_its_lease_is_discarded_despite_a_stale_poll_time() {
     let network = Network::new(1, MS);
     let device = || network.device(Lending::Windows, Faults::default());
     let (ours, mut provider) = (device(), device());
     let (qp, to_us) = network.connect(&ours, &provider);
     let pool = Pool::new(4 << 20).expect("memory");
-    let shelf = Shelf {
+    let source = TestSource {
         pool: pool.clone(),
         network: network.clone(),
-        shared: Shelves::default().into(),
+        shared: SharedState::default().into(),
         waiting: VecDeque::new(),
         load_ns: 0,
         refuse_one_in: 0,
-        lot: Lot(1),
+        random: Random(1),
     };
-    let mut fabric = Rdma::new(ours, Box::new(shelf), RdmaOptions::default()).expect("descriptors");
+    let mut fabric = Rdma::new(ours, Box::new(source), RdmaOptions::default()).expect("descriptors");
     let path = NewPath { id: 1, peer: NodeId::from_bytes([2; 32]), qp, begins: true };
     fabric.add_path(fabric.verbs().clock(), path).expect("the first");
     let buffer = pool.take().expect("a buffer");
-    let (blob, what) = (BlobId::from_bytes([7; 32]), What::Blob);
-    assert!(fabric.post_read(1, Read { tag: 9, blob, what, offset_bytes: 0, len: 4096, buffer }).is_ok());
+    let (blob, read_kind) = (BlobId::from_bytes([7; 32]), What::Blob);
+    assert!(
+        fabric
+            .post_read(1, Read { tag: 9, blob, what: read_kind, offset_bytes: 0, len: 4096, buffer })
+            .is_ok()
+    );
     for message in [Message::Hello, Message::Welcome] {
         assert!(provider.send(to_us, message.encode().as_ref()));
     }
-    let (memory, mut done, mut at, mut asked) = (pool.take().expect("a buffer"), Vec::new(), 0, None);
-    while asked.is_none() {
+    let (memory, mut done, mut at, mut requested) = (pool.take().expect("a buffer"), Vec::new(), 0, None);
+    while requested.is_none() {
         assert!(at < 100 * MS, "it asks for nothing");
         at += 2 * MS;
         network.advance(at);
         fabric.poll(fabric.verbs().clock(), &mut done);
         provider.poll(&mut |_, event| {
             if let Event::Received { bytes, .. } = event
-                && let Ok(Message::Ask(ask)) = Message::decode(bytes)
+                && let Ok(Message::Ask(request)) = Message::decode(bytes)
             {
-                asked = Some(ask);
+                requested = Some(request);
             }
         });
     }
-    let Some(ask) = asked else { unreachable!("the loop ends with one") };
-    let span = provider.lend(to_us, 0, &memory, ask.len).expect("there is room");
-    let grant = Grant { slot: ask.slot, read: ask.read, span, lease_ms: 600, held_us: 0, epoch: 1 };
+    let Some(request) = requested else { unreachable!("the loop ends with one") };
+    let span = provider.grant_lease(to_us, 0, &memory, request.len).expect("there is room");
+    let grant = Grant { slot: request.slot, read: request.read, span, lease_ms: 600, held_us: 0, epoch: 1 };
     assert!(provider.send(to_us, Message::Grant(grant).encode().as_ref()));
     // The grant comes, and the READ is posted.
     network.advance(at + 2 * MS);

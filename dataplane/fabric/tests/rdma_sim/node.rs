@@ -6,12 +6,12 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use velo_fabric::pool::Pool;
 use velo_fabric::rdma::Rdma;
-use velo_fabric::supply::{Answer, Ask, Loaded, LoadedBytes, ServeId, Supply};
+use velo_fabric::supply::{Answer, Ask, Loaded, LoadedBytes, RequestId, Supply};
 use velo_fabric::{Completion, Fabric, PathId, Read, ReadError, Refusal, What};
 use velo_object::{BlobId, NodeId};
 use velo_simulation::rdma::{Device, Network};
 
-use crate::random::Lot;
+use crate::random::Random;
 
 /// Maximum length of a read.
 const PIECE: u32 = 1_500;
@@ -28,7 +28,7 @@ fn len_of(piece: u64) -> u32 {
 
 /// State that all data sources share with the run.
 #[derive(Default)]
-pub struct Shelves {
+pub struct SharedState {
     pub now_ns: AtomicU64,
     /// Number of pending requests.
     pub waiting: AtomicU64,
@@ -37,57 +37,57 @@ pub struct Shelves {
 }
 
 /// A data source with a small pool, which checks that no buffer is reused while it is leased.
-pub struct Shelf {
+pub struct TestSource {
     pub pool: Pool,
     pub network: Network,
-    pub shared: Arc<Shelves>,
+    pub shared: Arc<SharedState>,
     pub waiting: VecDeque<(u64, Ask)>,
     pub load_ns: u64,
     pub refuse_one_in: u64,
-    pub lot: Lot,
+    pub random: Random,
 }
 
-impl Supply for Shelf {
-    fn ask(&mut self, ask: Ask) -> Result<(), Ask> {
-        if self.lot.one_in(50) {
-            return Err(ask);
+impl Supply for TestSource {
+    fn request(&mut self, request: Ask) -> Result<(), Ask> {
+        if self.random.one_in(50) {
+            return Err(request);
         }
-        self.waiting.push_back((self.shared.now_ns.load(Ordering::Relaxed) + self.load_ns, ask));
+        self.waiting.push_back((self.shared.now_ns.load(Ordering::Relaxed) + self.load_ns, request));
         self.shared.waiting.fetch_add(1, Ordering::Relaxed);
         Ok(())
     }
 
-    fn poll(&mut self, each: &mut dyn FnMut(Answer)) -> usize {
+    fn poll(&mut self, callback: &mut dyn FnMut(Answer)) -> usize {
         let now = self.shared.now_ns.load(Ordering::Relaxed);
         let mut count = 0;
-        while let Some((at, ask)) = self.waiting.front().copied()
+        while let Some((at, request)) = self.waiting.front().copied()
             && at <= now
         {
             // Without a free buffer, the request keeps waiting.
             let Some(mut buffer) = self.pool.take() else { break };
-            let result = if self.lot.one_in(self.refuse_one_in) {
+            let result = if self.random.one_in(self.refuse_one_in) {
                 Err(Refusal::NotHere)
             } else {
-                if self.network.lent().contains(&(buffer.as_ref().as_ptr() as usize)) {
+                if self.network.leased().contains(&(buffer.as_ref().as_ptr() as usize)) {
                     self.shared.misused.fetch_add(1, Ordering::Relaxed);
                 }
-                buffer.set_len(ask.len as usize);
+                buffer.set_len(request.len as usize);
                 for (i, byte) in buffer.as_mut().iter_mut().enumerate() {
-                    *byte = content(ask.offset_bytes + i as u64);
+                    *byte = content(request.offset_bytes + i as u64);
                 }
-                Ok(Loaded { bytes: LoadedBytes::Buffer(buffer), len: ask.len, lease: Box::new(()) })
+                Ok(Loaded { bytes: LoadedBytes::Buffer(buffer), len: request.len, lease: Box::new(()) })
             };
             self.waiting.pop_front();
             self.shared.waiting.fetch_sub(1, Ordering::Relaxed);
             count += 1;
-            each(Answer { id: ask.id, result });
+            callback(Answer { id: request.id, result });
         }
         count
     }
 
-    fn release(&mut self, id: ServeId) {
+    fn release(&mut self, id: RequestId) {
         let before = self.waiting.len();
-        self.waiting.retain(|(_, ask)| ask.id != id);
+        self.waiting.retain(|(_, request)| request.id != id);
         self.shared.waiting.fetch_sub((before - self.waiting.len()) as u64, Ordering::Relaxed);
     }
 
@@ -106,19 +106,19 @@ pub struct Node {
     cancelled: BTreeSet<(PathId, u64)>,
     done: BTreeSet<u64>,
     /// Pieces that fell back to another fabric, because no path was left or too many attempts failed.
-    pub elsewhere: u64,
+    pub fallbacks: u64,
     /// No path will be opened any more.
-    pub elsewhere_now: bool,
+    pub fallback_only: bool,
     tries: BTreeMap<u64, u32>,
     next_tag: u64,
     pub cancel_one_in: u64,
     /// Maximum concurrent leases of the peer.
-    pub loans_max: usize,
+    pub max_leases: usize,
     pub closed: u64,
 }
 
 impl Node {
-    pub fn new(fabric: Rdma<Device>, pool: Pool, wanted: u64, cancel_one_in: u64, loans_max: usize) -> Self {
+    pub fn new(fabric: Rdma<Device>, pool: Pool, wanted: u64, cancel_one_in: u64, max_leases: usize) -> Self {
         Self {
             fabric,
             pool,
@@ -127,30 +127,30 @@ impl Node {
             outstanding: BTreeMap::new(),
             cancelled: BTreeSet::new(),
             done: BTreeSet::new(),
-            elsewhere: 0,
-            elsewhere_now: false,
+            fallbacks: 0,
+            fallback_only: false,
             tries: BTreeMap::new(),
             next_tag: 0,
             cancel_one_in,
-            loans_max,
+            max_leases,
             closed: 0,
         }
     }
 
     /// Posts as many reads as possible, and sometimes cancels one.
-    pub fn post(&mut self, lot: &mut Lot) -> Result<(), String> {
+    pub fn post(&mut self, random: &mut Random) -> Result<(), String> {
         while let Some(piece) = self.wanted.front().copied() {
             let tries = self.tries.get(&piece).copied().unwrap_or(0);
-            if (self.paths.is_empty() && self.elsewhere_now) || tries > 5 {
+            if (self.paths.is_empty() && self.fallback_only) || tries > 5 {
                 self.wanted.pop_front();
-                self.elsewhere += 1;
+                self.fallbacks += 1;
                 self.got(piece)?;
                 continue;
             }
             if self.paths.is_empty() {
                 break;
             }
-            let path = lot.pick(&self.paths);
+            let path = random.pick(&self.paths);
             let Some(mut buffer) = self.pool.take() else { break };
             buffer.as_mut()[..PIECE as usize].fill(0xee);
             self.next_tag += 1;
@@ -164,8 +164,8 @@ impl Node {
             self.outstanding.insert((path, tag), piece);
         }
         // Cancel a read in any state.
-        if !self.outstanding.is_empty() && lot.one_in(self.cancel_one_in) {
-            let which = lot.below(self.outstanding.len() as u64) as usize;
+        if !self.outstanding.is_empty() && random.one_in(self.cancel_one_in) {
+            let which = random.below(self.outstanding.len() as u64) as usize;
             if let Some((path, tag)) = self.outstanding.keys().nth(which).copied() {
                 self.fabric.cancel(path, tag);
                 self.cancelled.insert((path, tag));

@@ -1,8 +1,8 @@
 //! A seeded random number generator.
 
-pub struct Lot(pub u64);
+pub struct Random(pub u64);
 
-impl Lot {
+impl Random {
     fn next(&mut self) -> u64 {
         self.0 = self.0.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);
         self.0 >> 17

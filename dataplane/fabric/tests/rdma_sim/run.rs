@@ -1,4 +1,5 @@
-//! One run: two nodes read from each other over paths that fail and are opened again, until each has all that it wants.
+//! One run: two nodes read from each other over paths that fail and are opened again, until each has all that
+//! it wants.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -12,54 +13,54 @@ use velo_fabric::{Fabric, PathId};
 use velo_object::NodeId;
 use velo_simulation::rdma::{Faults, Network};
 
-use crate::node::{Node, Shelf, Shelves};
-use crate::random::Lot;
+use crate::node::{Node, SharedState, TestSource};
+use crate::random::Random;
 
 const MS: u64 = 1_000_000;
 /// The stall timeout, and the longest that a run may take.
 const STALL: Duration = Duration::from_millis(500);
 const LIMIT_NS: u64 = 120_000 * MS;
-/// Clock drifts, up to the limit that `LEASE_MARGIN_PART` allows for.
+/// Clock drifts, up to the limit that `LEASE_MARGIN_DIVISOR` allows for.
 const DRIFT_PPM: [i64; 4] = [0, 100, 83_333, -83_333];
 
 #[derive(Debug, Default)]
 pub struct Outcome {
     pub over_rdma: u64,
-    pub elsewhere: u64,
+    pub fallbacks: u64,
     pub counters: Vec<RdmaCounters>,
 }
 
 struct World {
-    lot: Lot,
+    random: Random,
     network: Network,
-    shelves: Arc<Shelves>,
+    shared: Arc<SharedState>,
     nodes: [Node; 2],
     at: u64,
     /// Maximum delay of a worker between reading its clock and polling its device.
-    held_up_ns: u64,
+    max_delay_ns: u64,
     opened: PathId,
 }
 
 pub fn run(seed: u64) -> Result<Outcome, String> {
-    let mut lot = Lot(seed.wrapping_mul(0x9e37_79b9_7f4a_7c15) | 1);
-    let trip_ns = lot.pick(&[2_000, 20_000, MS]);
+    let mut random = Random(seed.wrapping_mul(0x9e37_79b9_7f4a_7c15) | 1);
+    let trip_ns = random.pick(&[2_000, 20_000, MS]);
     let network = Network::new(seed, trip_ns);
-    let shelves = Arc::new(Shelves::default());
-    let quiet = lot.one_in(4);
+    let shared = Arc::new(SharedState::default());
+    let quiet = random.one_in(4);
     let mut pools = Vec::new();
     let nodes = [0, 1].map(|i| {
-        let (node, served) = node(seed ^ i, &mut lot, trip_ns, quiet, (&network, &shelves));
+        let (node, served) = node(seed ^ i, &mut random, trip_ns, quiet, (&network, &shared));
         pools.extend([served, node.pool.clone()]);
         node
     });
-    let (at_once, most) = (1 + lot.below(3), 1 + lot.below(20));
-    let held_up_ns = lot.pick(&[0, trip_ns * 20, 50 * MS]);
-    let mut world = World { lot, network, shelves, nodes, at: 0, held_up_ns, opened: 0 };
+    let (concurrent_paths, max) = (1 + random.below(3), 1 + random.below(20));
+    let max_delay_ns = random.pick(&[0, trip_ns * 20, 50 * MS]);
+    let mut world = World { random, network, shared, nodes, at: 0, max_delay_ns, opened: 0 };
     let wanted = world.nodes.each_ref().map(|node| node.wanted.len() as u64);
     while !world.nodes.iter().all(Node::is_done) {
-        world.open(at_once, most);
-        world.turn()?;
-        world.go_on()?;
+        world.open(concurrent_paths, max);
+        world.step()?;
+        world.advance_to_next_event()?;
     }
     if world.nodes.each_ref().map(Node::pieces) != wanted {
         return Err("pieces are lost".to_owned());
@@ -67,11 +68,11 @@ pub fn run(seed: u64) -> Result<Outcome, String> {
     world.close()?;
     let World { nodes, network, .. } = world;
     let outcome = Outcome {
-        over_rdma: nodes.iter().map(|node| node.pieces() - node.elsewhere).sum(),
-        elsewhere: nodes.iter().map(|node| node.elsewhere).sum(),
+        over_rdma: nodes.iter().map(|node| node.pieces() - node.fallbacks).sum(),
+        fallbacks: nodes.iter().map(|node| node.fallbacks).sum(),
         counters: nodes.iter().map(|node| node.fabric.rdma_counters()).collect(),
     };
-    if !network.lent().is_empty() {
+    if !network.leased().is_empty() {
         return Err("memory is lent on closed paths".to_owned());
     }
     drop(nodes);
@@ -89,55 +90,55 @@ pub fn run(seed: u64) -> Result<Outcome, String> {
 /// Returns a node with random faults, and the pool that it serves from.
 fn node(
     seed: u64,
-    lot: &mut Lot,
+    random: &mut Random,
     trip_ns: u64,
     quiet: bool,
-    (network, shelves): (&Network, &Arc<Shelves>),
+    (network, shared): (&Network, &Arc<SharedState>),
 ) -> (Node, Pool) {
-    let long = lot.pick(&[100, 10_000]) * trip_ns;
-    let moment = |lot: &mut Lot| (!quiet && lot.one_in(10)).then(|| lot.below(long));
-    let share = |lot: &mut Lot, most: f64| {
-        if quiet || lot.one_in(2) { 0.0 } else { most * lot.below(1_000) as f64 / 1e3 }
+    let long = random.pick(&[100, 10_000]) * trip_ns;
+    let moment = |random: &mut Random| (!quiet && random.one_in(10)).then(|| random.below(long));
+    let share = |random: &mut Random, max: f64| {
+        if quiet || random.one_in(2) { 0.0 } else { max * random.below(1_000) as f64 / 1e3 }
     };
-    let lease_ns = lot.pick(&[10, 50, 200]) * MS;
+    let lease_ns = random.pick(&[10, 50, 200]) * MS;
     let faults = Faults {
-        fail: share(lot, 0.002),
-        lose_completion: share(lot, 0.01),
-        lose_revoked: share(lot, 0.01),
-        lose_sent: share(lot, 0.2),
-        late: share(lot, 0.05),
-        slow: share(lot, 0.02),
-        device_gone_ns: moment(lot),
-        cut_ns: moment(lot),
-        spoils_ns: Some(lease_ns),
-        drift_ppm: lot.pick(&DRIFT_PPM),
+        fail: share(random, 0.002),
+        lose_completion: share(random, 0.01),
+        lose_revoked: share(random, 0.01),
+        lose_sent: share(random, 0.2),
+        late: share(random, 0.05),
+        slow: share(random, 0.02),
+        device_gone_ns: moment(random),
+        cut_ns: moment(random),
+        overwrite_after_ns: Some(lease_ns),
+        drift_ppm: random.pick(&DRIFT_PPM),
     };
-    let lending = lot.pick(&[Lending::Windows, Lending::Slabs]);
-    let served = Pool::new(lot.pick(&[1, 2, 5, 40]) << 20).expect("memory");
-    let shelf = Shelf {
+    let lending = random.pick(&[Lending::Windows, Lending::Slabs]);
+    let served = Pool::new(random.pick(&[1, 2, 5, 40]) << 20).expect("memory");
+    let source = TestSource {
         pool: served.clone(),
         network: network.clone(),
-        shared: shelves.clone(),
+        shared: shared.clone(),
         waiting: VecDeque::new(),
-        load_ns: lot.pick(&[0, 10_000, 5 * MS]),
-        refuse_one_in: lot.pick(&[0, 0, 10]),
-        lot: Lot(seed),
+        load_ns: random.pick(&[0, 10_000, 5 * MS]),
+        refuse_one_in: random.pick(&[0, 0, 10]),
+        random: Random(seed),
     };
-    let loans_max = lot.pick(&[1, 4, 64]);
+    let max_leases = random.pick(&[1, 4, 64]);
     let options = RdmaOptions {
         stall_timeout: STALL,
         lease: Duration::from_nanos(lease_ns),
-        lent_max_bytes: (loans_max * BUFFER_BYTES) as u64,
+        lent_max_bytes: (max_leases * BUFFER_BYTES) as u64,
     };
     let pool = Pool::new(48 << 20).expect("memory");
-    let fabric = Rdma::new(network.device(lending, faults), Box::new(shelf), options).expect("descriptors");
-    let cancel_one_in = if quiet { 0 } else { lot.pick(&[0, 10, 100]) };
-    (Node::new(fabric, pool, lot.below(200), cancel_one_in, loans_max), served)
+    let fabric = Rdma::new(network.device(lending, faults), Box::new(source), options).expect("descriptors");
+    let cancel_one_in = if quiet { 0 } else { random.pick(&[0, 10, 100]) };
+    (Node::new(fabric, pool, random.below(200), cancel_one_in, max_leases), served)
 }
 
 impl World {
-    /// Where a path has closed at either end, both close it and open another.
-    fn open(&mut self, at_once: u64, most: u64) {
+    /// Replaces the paths that either end has closed.
+    fn open(&mut self, concurrent_paths: u64, max: u64) {
         let [a, b] = &mut self.nodes;
         for path in 1..=self.opened {
             match (a.paths.contains(&path), b.paths.contains(&path)) {
@@ -146,7 +147,7 @@ impl World {
                 _ => {}
             }
         }
-        while self.opened < most && a.paths.len().max(b.paths.len()) < at_once as usize {
+        while self.opened < max && a.paths.len().max(b.paths.len()) < concurrent_paths as usize {
             self.opened += 1;
             let (to_b, to_a) = self.network.connect(a.fabric.verbs(), b.fabric.verbs());
             for (node, qp, peer) in [(&mut *a, to_b, 2), (&mut *b, to_a, 1)] {
@@ -162,26 +163,26 @@ impl World {
                 }
             }
         }
-        a.elsewhere_now = self.opened >= most;
-        b.elsewhere_now = a.elsewhere_now;
+        a.fallback_only = self.opened >= max;
+        b.fallback_only = a.fallback_only;
     }
 
     fn advance(&mut self, ns: u64) {
         self.at += ns;
         self.network.advance(self.at);
-        self.shelves.now_ns.store(self.at, Ordering::Relaxed);
+        self.shared.now_ns.store(self.at, Ordering::Relaxed);
     }
 
     /// Polls each node until it is idle.
-    fn turn(&mut self) -> Result<(), String> {
+    fn step(&mut self) -> Result<(), String> {
         let mut completions = Vec::new();
         for at in 0..self.nodes.len() {
             let mut idle = false;
             while !idle {
-                self.nodes[at].post(&mut self.lot)?;
+                self.nodes[at].post(&mut self.random)?;
                 let now = self.nodes[at].fabric.verbs().clock();
-                if self.held_up_ns > 0 && self.lot.one_in(200) {
-                    let ns = self.lot.below(self.held_up_ns);
+                if self.max_delay_ns > 0 && self.random.one_in(200) {
+                    let ns = self.random.below(self.max_delay_ns);
                     self.advance(ns);
                 }
                 let node = &mut self.nodes[at];
@@ -189,20 +190,20 @@ impl World {
                 for completion in completions.drain(..) {
                     node.take(completion)?;
                 }
-                let loans = node.fabric.verbs().loans();
-                if loans > node.loans_max {
-                    return Err(format!("{loans} loans of {} to one peer", node.loans_max));
+                let leases = node.fabric.verbs().leases();
+                if leases > node.max_leases {
+                    return Err(format!("{leases} loans of {} to one peer", node.max_leases));
                 }
             }
         }
-        match self.shelves.misused.load(Ordering::Relaxed) {
+        match self.shared.misused.load(Ordering::Relaxed) {
             0 => Ok(()),
             _ => Err("memory that was lent was used".to_owned()),
         }
     }
 
     /// Advances the time to the next event.
-    fn go_on(&mut self) -> Result<(), String> {
+    fn advance_to_next_event(&mut self) -> Result<(), String> {
         if self.at > LIMIT_NS {
             return Err(format!("it hangs: {:?}", self.nodes.each_ref().map(Node::state)));
         }
@@ -212,7 +213,7 @@ impl World {
         let next = deadlines.chain(self.network.next_event()).min();
         let mut ns = next.unwrap_or(self.at + MS).saturating_sub(self.at).max(1);
         // Pending loads are not network events, so advance in small steps.
-        if self.shelves.waiting.load(Ordering::Relaxed) > 0 {
+        if self.shared.waiting.load(Ordering::Relaxed) > 0 {
             ns = ns.min(MS);
         }
         self.advance(ns);
@@ -227,8 +228,8 @@ impl World {
             }
         }
         while self.nodes.iter().any(|node| node.fabric.paths() > 0) {
-            self.turn()?;
-            self.go_on()?;
+            self.step()?;
+            self.advance_to_next_event()?;
         }
         match self.nodes.iter().find(|node| node.closed != self.opened) {
             Some(node) => Err(format!("{} of {} paths have closed", node.closed, self.opened)),

@@ -38,7 +38,7 @@ pub fn noise(seed: u64, len: usize) -> Vec<u8> {
 pub struct Source {
     blobs: Mutex<HashMap<BlobId, Stored>>,
     pub sent: AtomicU64,
-    pub asked: AtomicU64,
+    pub requested: AtomicU64,
     leases: Arc<()>,
 }
 
@@ -68,12 +68,18 @@ impl Source {
 }
 
 impl Serve for Source {
-    fn serve(&self, _peer: NodeId, blob: &BlobId, what: What, range: Range<u64>) -> Result<Served, Refusal> {
-        self.asked.fetch_add(1, Ordering::Relaxed);
+    fn serve(
+        &self,
+        _peer: NodeId,
+        blob: &BlobId,
+        read_kind: What,
+        range: Range<u64>,
+    ) -> Result<Served, Refusal> {
+        self.requested.fetch_add(1, Ordering::Relaxed);
         let blobs = self.blobs.lock();
         let (file, size, outboard) = blobs.get(blob).ok_or(Refusal::NotHere)?;
         let lease = Box::new(self.leases.clone());
-        match what {
+        match read_kind {
             What::Blob | What::Packed => {
                 let end = range.end.min(*size);
                 if range.start >= end {
@@ -236,7 +242,7 @@ impl Pair {
         let end = Instant::now() + Duration::from_secs(20);
         while !until(self) {
             let now = Instant::now();
-            assert!(now < end, "nothing came of it: {:?} {:?}", self.a.counters(), self.b.counters());
+            assert!(now < end, "timed out: {:?} {:?}", self.a.counters(), self.b.counters());
             if self.a.poll(now, &mut self.a_done) + self.b.poll(now, &mut self.b_done) == 0 {
                 std::thread::sleep(Duration::from_micros(50));
             }

@@ -1,5 +1,5 @@
-//! AF_XDP over virtual Ethernet between two network namespaces: frames go through, the kernel keeps its network, and a worker that is
-//! killed leaves nothing behind.
+//! AF_XDP over virtual Ethernet between two network namespaces: frames go through, the kernel keeps its
+//! network, and a worker that is killed leaves nothing behind.
 
 #[path = "../packet/pair.rs"]
 mod pair;
@@ -21,13 +21,13 @@ use velo_fabric::packet::port::{Departure, Ecn, Port};
 use velo_simulation::namespaces::{DEVICE, End, link_or_skip, skip};
 
 const PORT: u16 = 4800;
-const PATIENCE: Duration = Duration::from_secs(20);
+const TIMEOUT: Duration = Duration::from_secs(20);
 
 /// The environment variable with the arguments of the child process.
 const CHILD: &str = "VELO_TEST_XDP_CHILD";
 
-fn address(end: &End, six: bool) -> SocketAddr {
-    let ip: IpAddr = if six { end.v6.into() } else { end.v4.into() };
+fn address(end: &End, ipv6: bool) -> SocketAddr {
+    let ip: IpAddr = if ipv6 { end.v6.into() } else { end.v4.into() };
     SocketAddr::new(ip, PORT)
 }
 
@@ -48,14 +48,14 @@ fn kernel_has_af_xdp(end: &End) -> bool {
 }
 
 /// The port, or nothing where this machine has no AF_XDP.
-fn open_or_skip(end: &End, local: SocketAddr, what: &str) -> Option<Ether<Xdp>> {
+fn open_or_skip(end: &End, local: SocketAddr, subject: &str) -> Option<Ether<Xdp>> {
     match open(end, local) {
         Ok(port) => Some(port),
         Err(error @ XdpError::Unsupported { .. }) if kernel_has_af_xdp(end) => {
-            panic!("{what}: this kernel has AF_XDP, but {error}")
+            panic!("{subject}: this kernel has AF_XDP, but {error}")
         }
         Err(error @ (XdpError::Unsupported { .. } | XdpError::Privilege { .. })) => {
-            skip(&format!("{what}: {error}"));
+            skip(&format!("{subject}: {error}"));
             None
         }
         Err(error) => panic!("{error}"),
@@ -71,19 +71,19 @@ fn send(port: &mut impl Port, to: SocketAddr, datagrams: &mut dyn Iterator<Item 
     sent.unwrap()
 }
 
-fn receive(port: &mut impl Port, each: &mut dyn FnMut(SocketAddr, &[u8], Ecn)) -> usize {
-    port.rx_burst(&mut |arrival| each(arrival.from, arrival.datagram, arrival.ecn)).unwrap()
+fn receive(port: &mut impl Port, callback: &mut dyn FnMut(SocketAddr, &[u8], Ecn)) -> usize {
+    port.rx_burst(&mut |arrival| callback(arrival.from, arrival.datagram, arrival.ecn)).unwrap()
 }
 
 /// Sends until a datagram arrives. The first ones are dropped during address resolution.
-fn acquaint(a: &mut impl Port, b: &mut impl Port) {
-    let began = Instant::now();
-    let mut heard = false;
-    while !heard {
-        assert!(began.elapsed() < PATIENCE, "nothing arrived: {:?} {:?}", a.counters(), b.counters());
+fn wait_until_connected(a: &mut impl Port, b: &mut impl Port) {
+    let started = Instant::now();
+    let mut received = false;
+    while !received {
+        assert!(started.elapsed() < TIMEOUT, "nothing arrived: {:?} {:?}", a.counters(), b.counters());
         send(a, b.local(), &mut std::iter::once(b"hello".to_vec()));
         std::thread::sleep(Duration::from_millis(1));
-        receive(b, &mut |_, _, _| heard = true);
+        receive(b, &mut |_, _, _| received = true);
     }
     while receive(b, &mut |_, _, _| {}) > 0 {}
 }
@@ -93,10 +93,10 @@ fn every_length_arrives(a: &mut impl Port, b: &mut impl Port, lengths: Vec<usize
     let noise = support::noise(5, 2 * DATAGRAM_MAX_BYTES);
     let datagram = |len: usize| noise[len / 2..][..len].to_vec();
     let mut missing: HashMap<usize, ()> = lengths.iter().map(|len| (*len, ())).collect();
-    let began = Instant::now();
+    let started = Instant::now();
     while !missing.is_empty() {
         assert!(
-            began.elapsed() < PATIENCE,
+            started.elapsed() < TIMEOUT,
             "{} did not arrive: {:?} {:?}",
             missing.len(),
             a.counters(),
@@ -119,21 +119,21 @@ fn every_length_arrives(a: &mut impl Port, b: &mut impl Port, lengths: Vec<usize
 
 #[test]
 fn frames_of_every_length_and_family_go_through() {
-    for (mtu, six) in [(1500, false), (1500, true), (3506, false), (9000, true), (65_535, false)] {
+    for (mtu, ipv6) in [(1500, false), (1500, true), (3506, false), (9000, true), (65_535, false)] {
         let Some(link) = link_or_skip(mtu, "xdp") else { return };
-        let (to_a, to_b) = (address(&link.a, six), address(&link.b, six));
+        let (to_a, to_b) = (address(&link.a, ipv6), address(&link.b, ipv6));
         let Some(mut a) = open_or_skip(&link.a, to_a, "xdp") else { return };
         let mut b = open(&link.b, to_b).unwrap();
         let longest = a.caps().datagram_max_bytes;
-        let headers = if six { 48 } else { 28 };
+        let headers = if ipv6 { 48 } else { 28 };
         // The expected frame size depends on the kernel version.
         let outlook = link.a.run(|| outlook(DEVICE).unwrap());
         let frame = outlook.shortened_to.unwrap_or(65_536).min(mtu as usize + 14);
         assert_eq!(longest, (frame - 14 - headers).min(DATAGRAM_MAX_BYTES));
         let mode = a.frames().mode();
         assert_eq!((mode.fragments, mode.shortened_to), (frame > 3520, outlook.shortened_to), "{mode}");
-        acquaint(&mut a, &mut b);
-        acquaint(&mut b, &mut a);
+        wait_until_connected(&mut a, &mut b);
+        wait_until_connected(&mut b, &mut a);
         let step = (longest / 300) | 1;
         let lengths: Vec<_> = (1..longest).step_by(step).chain(longest.saturating_sub(9)..=longest).collect();
         every_length_arrives(&mut a, &mut b, lengths.clone());
@@ -142,19 +142,19 @@ fn frames_of_every_length_and_family_go_through() {
 }
 
 #[test]
-fn the_kernel_takes_its_frames_and_it_takes_the_kernels() {
-    for six in [false, true] {
+fn xdp_interoperates_with_a_kernel_socket() {
+    for ipv6 in [false, true] {
         let Some(link) = link_or_skip(1500, "xdp beside a kernel socket") else { return };
-        let (to_a, to_b) = (address(&link.a, six), address(&link.b, six));
+        let (to_a, to_b) = (address(&link.a, ipv6), address(&link.b, ipv6));
         let Some(mut a) = open_or_skip(&link.a, to_a, "xdp beside a kernel socket") else { return };
         let socket = link.b.run(|| UdpSocket::bind(to_b).unwrap());
         socket.set_read_timeout(Some(Duration::from_millis(5))).unwrap();
         let mut bytes = [0; 2000];
-        let began = Instant::now();
+        let started = Instant::now();
         for len in [1, 2, 3, 1000, 1401, a.caps().datagram_max_bytes] {
             loop {
                 assert!(
-                    began.elapsed() < PATIENCE,
+                    started.elapsed() < TIMEOUT,
                     "{len} bytes did not reach the kernel: {:?}",
                     a.counters()
                 );
@@ -168,13 +168,13 @@ fn the_kernel_takes_its_frames_and_it_takes_the_kernels() {
                     _ => {}
                 }
             }
-            let mut heard = None;
-            while heard.is_none() {
-                assert!(began.elapsed() < PATIENCE, "{len} bytes did not come: {:?}", a.counters());
+            let mut received = None;
+            while received.is_none() {
+                assert!(started.elapsed() < TIMEOUT, "{len} bytes did not come: {:?}", a.counters());
                 socket.send_to(&vec![len as u8 ^ 0xff; len], to_a).unwrap();
-                receive(&mut a, &mut |from, bytes, _| heard = Some((from, bytes.to_vec())));
+                receive(&mut a, &mut |from, bytes, _| received = Some((from, bytes.to_vec())));
             }
-            let (from, got) = heard.unwrap();
+            let (from, got) = received.unwrap();
             assert_eq!((from, got), (to_b, vec![len as u8 ^ 0xff; len]));
             while receive(&mut a, &mut |_, _, _| {}) > 0 {}
             while socket.recv_from(&mut bytes).is_ok() {}
@@ -193,8 +193,8 @@ fn tcp_passes(link: &velo_simulation::namespaces::Link) {
             stream.read_exact(&mut bytes).unwrap();
             stream.write_all(&bytes).unwrap();
         });
-        let mut stream = link.a.run(|| TcpStream::connect_timeout(&to, PATIENCE).unwrap());
-        stream.set_read_timeout(Some(PATIENCE)).unwrap();
+        let mut stream = link.a.run(|| TcpStream::connect_timeout(&to, TIMEOUT).unwrap());
+        stream.set_read_timeout(Some(TIMEOUT)).unwrap();
         let sent: Vec<_> = (0..1 << 20).map(|i| (i & 0xff) as u8 ^ (i >> 8) as u8).collect();
         stream.write_all(&sent).unwrap();
         let mut got = vec![0; sent.len()];
@@ -212,7 +212,7 @@ fn the_kernel_keeps_its_network() {
     assert_eq!(addresses, [IpAddr::from(link.a.v4), IpAddr::from(link.a.v6)]);
     let Some(mut a) = open_or_skip(&link.a, to_a, "the kernel's network beside xdp") else { return };
     let mut b = open(&link.b, to_b).unwrap();
-    acquaint(&mut a, &mut b);
+    wait_until_connected(&mut a, &mut b);
     tcp_passes(&link);
     // Another port, and another family, of the same interface.
     for (from, to) in [
@@ -221,30 +221,30 @@ fn the_kernel_keeps_its_network() {
     ] {
         let receiver = link.a.run(|| UdpSocket::bind(to).unwrap());
         let sender = link.b.run(|| UdpSocket::bind(from).unwrap());
-        receiver.set_read_timeout(Some(PATIENCE)).unwrap();
+        receiver.set_read_timeout(Some(TIMEOUT)).unwrap();
         sender.send_to(b"the kernel's", to).unwrap();
         let mut bytes = [0; 100];
         assert_eq!(receiver.recv(&mut bytes).unwrap(), 12);
     }
-    acquaint(&mut b, &mut a);
+    wait_until_connected(&mut b, &mut a);
 }
 
 #[test]
-fn a_flood_from_another_thread_leaves_everything_in_its_place() {
+fn frames_stay_intact_and_ordered_under_a_flood() {
     const FRAMES: u64 = 100_000;
-    let what = "a flood over xdp";
-    let Some(link) = link_or_skip(1500, what) else { return };
-    let Some(mut a) = open_or_skip(&link.a, address(&link.a, false), what) else { return };
+    let subject = "a flood over xdp";
+    let Some(link) = link_or_skip(1500, subject) else { return };
+    let Some(mut a) = open_or_skip(&link.a, address(&link.a, false), subject) else { return };
     let mut b = open(&link.b, address(&link.b, false)).unwrap();
-    acquaint(&mut a, &mut b);
+    wait_until_connected(&mut a, &mut b);
     let to = b.local();
     let stop = std::sync::atomic::AtomicBool::new(false);
-    let (mut heard, mut newest) = (0u64, 0u64);
+    let (mut received, mut newest) = (0u64, 0u64);
     std::thread::scope(|scope| {
         scope.spawn(|| {
             let mut next = 0u64;
-            let began = Instant::now();
-            while next < FRAMES && began.elapsed() < PATIENCE {
+            let started = Instant::now();
+            while next < FRAMES && started.elapsed() < TIMEOUT {
                 let numbers = std::iter::from_fn(|| {
                     next += 1;
                     Some([next.to_le_bytes(); 100].concat())
@@ -259,38 +259,38 @@ fn a_flood_from_another_thread_leaves_everything_in_its_place() {
                 let number = u64::from_le_bytes(bytes[..8].try_into().unwrap());
                 assert!(bytes.chunks(8).all(|word| word == number.to_le_bytes()), "frame {number} is torn");
                 assert!(number > newest, "frame {number} comes after {newest}");
-                (heard, newest) = (heard + 1, number);
+                (received, newest) = (received + 1, number);
             });
             let over = stop.load(std::sync::atomic::Ordering::Acquire);
             idle = if over && got == 0 { idle + 1 } else { 0 };
         }
     });
-    assert!(heard > 1000, "only {heard} of {FRAMES} arrived");
+    assert!(received > 1000, "only {received} of {FRAMES} arrived");
     // All chunks are back in the fill ring.
-    acquaint(&mut b, &mut a);
-    acquaint(&mut a, &mut b);
+    wait_until_connected(&mut b, &mut a);
+    wait_until_connected(&mut a, &mut b);
 }
 
 #[test]
-fn it_arrives_by_whatever_queue() {
+fn frames_arrive_on_all_queues() {
     const QUEUES: u32 = 4;
-    let what = "xdp with several queues";
+    let subject = "xdp with several queues";
     let link = match velo_simulation::namespaces::Link::with_queues(1500, QUEUES) {
         Ok(link) => link,
-        Err(error) => return skip(&format!("{what}: network namespaces cannot be made here: {error}")),
+        Err(error) => return skip(&format!("{subject}: network namespaces cannot be made here: {error}")),
     };
     let to_a = address(&link.a, false);
-    let Some(mut a) = open_or_skip(&link.a, to_a, what) else { return };
+    let Some(mut a) = open_or_skip(&link.a, to_a, subject) else { return };
     assert_eq!(a.frames().mode().queues, QUEUES);
     // The kernel spreads these over its queues, and the device keeps them there.
     let sockets: Vec<_> = (0..64).map(|_| link.b.run(|| UdpSocket::bind((link.b.v4, 0)).unwrap())).collect();
-    let mut heard = std::collections::HashSet::new();
-    let began = Instant::now();
-    while heard.len() < sockets.len() {
+    let mut received = std::collections::HashSet::new();
+    let started = Instant::now();
+    while received.len() < sockets.len() {
         assert!(
-            began.elapsed() < PATIENCE,
+            started.elapsed() < TIMEOUT,
             "{} of {} arrived: {:?}",
-            heard.len(),
+            received.len(),
             sockets.len(),
             a.counters()
         );
@@ -298,7 +298,7 @@ fn it_arrives_by_whatever_queue() {
             socket.send_to(b"by some queue", to_a).unwrap();
         }
         while receive(&mut a, &mut |from, _, _| {
-            heard.insert(from);
+            received.insert(from);
         }) > 0
         {}
     }
@@ -306,25 +306,25 @@ fn it_arrives_by_whatever_queue() {
 
 #[test]
 fn a_bond_receives() {
-    let what = "xdp on a bond";
+    let subject = "xdp on a bond";
     let link = match velo_simulation::namespaces::Link::bonded() {
         Ok(link) => link,
-        Err(error) => return skip(&format!("{what}: {error}")),
+        Err(error) => return skip(&format!("{subject}: {error}")),
     };
     assert!(link.a.run(|| outlook(DEVICE).unwrap()).through_others);
-    let Some(mut a) = open_or_skip(&link.a, address(&link.a, false), what) else { return };
+    let Some(mut a) = open_or_skip(&link.a, address(&link.a, false), subject) else { return };
     let mode = a.frames().mode();
     assert!(mode.generic && mode.queues > 1, "{mode}");
     let mut b = open(&link.b, address(&link.b, false)).unwrap();
-    acquaint(&mut a, &mut b);
-    acquaint(&mut b, &mut a);
+    wait_until_connected(&mut a, &mut b);
+    wait_until_connected(&mut b, &mut a);
     let longest = a.caps().datagram_max_bytes;
     every_length_arrives(&mut b, &mut a, (1..=longest).step_by(97).chain([longest]).collect());
     tcp_passes(&link);
 }
 
 #[test]
-fn a_place_that_is_taken_is_named() {
+fn open_errors_name_their_cause() {
     let Some(link) = link_or_skip(1500, "a second XDP program") else { return };
     let local = address(&link.a, false);
     let Some(first) = open_or_skip(&link.a, local, "a second XDP program") else { return };
@@ -363,14 +363,14 @@ fn child() {
     let neighbourhood = Neighbourhood::Kernel { interface: frames.caps().interface.unwrap() };
     let options = EtherOptions { local, vlan: None, neighbourhood, ipv4_checksum: true };
     let mut port = Ether::new(frames, options).unwrap();
-    let began = Instant::now();
-    let mut told = false;
+    let started = Instant::now();
+    let mut reported = false;
     // Busy until it is killed.
-    while began.elapsed() < PATIENCE {
+    while started.elapsed() < TIMEOUT {
         send(&mut port, to, &mut std::iter::repeat_n(vec![1; 1000], 32));
-        if receive(&mut port, &mut |_, _, _| {}) > 0 && !told {
+        if receive(&mut port, &mut |_, _, _| {}) > 0 && !reported {
             println!("child: busy");
-            told = true;
+            reported = true;
         }
     }
 }
@@ -384,20 +384,20 @@ fn start_child(end: &End, local: SocketAddr, to: SocketAddr, before: &[&str]) ->
 
 #[test]
 fn a_worker_that_is_killed_leaves_nothing_behind() {
-    let what = "killing an xdp worker";
-    let Some(link) = link_or_skip(1500, what) else { return };
+    let subject = "killing an xdp worker";
+    let Some(link) = link_or_skip(1500, subject) else { return };
     let (to_a, to_b) = (address(&link.a, false), address(&link.b, false));
-    let Some(mut b) = open_or_skip(&link.b, to_b, what) else { return };
+    let Some(mut b) = open_or_skip(&link.b, to_b, subject) else { return };
     for _ in 0..3 {
         // `ip netns exec` becomes the child, so that it is the worker itself that is killed.
         let mut child = start_child(&link.a, to_a, to_b, &[]);
         let mut lines = BufReader::new(child.stdout.take().unwrap()).lines();
-        let began = Instant::now();
+        let started = Instant::now();
         let reader = std::thread::spawn(move || {
             lines.find(|line| line.as_ref().is_ok_and(|line| line.contains("child:")))
         });
         while !reader.is_finished() {
-            assert!(began.elapsed() < PATIENCE, "the worker does not get to work");
+            assert!(started.elapsed() < TIMEOUT, "the worker does not get to work");
             send(&mut b, to_a, &mut std::iter::repeat_n(vec![2; 1000], 32));
             receive(&mut b, &mut |_, _, _| {});
         }
@@ -407,26 +407,26 @@ fn a_worker_that_is_killed_leaves_nothing_behind() {
         // The kernel receives the port's traffic again.
         let socket = link.a.run(|| UdpSocket::bind(to_a).unwrap());
         socket.set_read_timeout(Some(Duration::from_millis(10))).unwrap();
-        let began = Instant::now();
+        let started = Instant::now();
         let mut bytes = [0; 2000];
         while socket.recv(&mut bytes).is_err() {
-            assert!(began.elapsed() < PATIENCE, "the program stays on the interface");
+            assert!(started.elapsed() < TIMEOUT, "the program stays on the interface");
             send(&mut b, to_a, &mut std::iter::once(vec![3; 100]));
         }
         drop(socket);
         tcp_passes(&link);
     }
     let mut a = open(&link.a, to_a).expect("the next start succeeds");
-    acquaint(&mut a, &mut b);
-    acquaint(&mut b, &mut a);
+    wait_until_connected(&mut a, &mut b);
+    wait_until_connected(&mut b, &mut a);
 }
 
 #[test]
-fn whoever_may_not_is_told_what_to_do() {
-    let what = "xdp without privileges";
-    let Some(link) = link_or_skip(1500, what) else { return };
+fn missing_capabilities_are_named() {
+    let subject = "xdp without privileges";
+    let Some(link) = link_or_skip(1500, subject) else { return };
     let local = address(&link.a, false);
-    if open_or_skip(&link.a, local, what).is_none() {
+    if open_or_skip(&link.a, local, subject).is_none() {
         return;
     }
     let child = start_child(

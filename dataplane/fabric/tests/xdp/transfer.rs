@@ -12,8 +12,8 @@ use velo_simulation::namespaces::link_or_skip;
 
 #[test]
 fn both_sides_get_the_right_bytes_with_5_percent_loss_and_without() {
-    let what = "transfers over xdp";
-    for (mtu, loss, protection, six) in [
+    let subject = "transfers over xdp";
+    for (mtu, loss, protection, ipv6) in [
         (1500, 0.0, AES, false),
         (1500, 0.05, Protection::Trusted, false),
         (1500, 0.05, AES, true),
@@ -21,9 +21,9 @@ fn both_sides_get_the_right_bytes_with_5_percent_loss_and_without() {
         (9000, 0.05, AES, false),
         (65_535, 0.05, Protection::Trusted, false),
     ] {
-        let Some(link) = link_or_skip(mtu, what) else { return };
-        let Some(a) = open_or_skip(&link.a, address(&link.a, six), what) else { return };
-        let b = open(&link.b, address(&link.b, six)).unwrap();
+        let Some(link) = link_or_skip(mtu, subject) else { return };
+        let Some(a) = open_or_skip(&link.a, address(&link.a, ipv6), subject) else { return };
+        let b = open(&link.b, address(&link.b, ipv6)).unwrap();
         let faults = Faults { loss, ..Faults::default() };
         let (a, b) = (
             FaultyPort::new(a, 1, faults, Faults::default()),

@@ -8,7 +8,7 @@ use std::net::SocketAddr;
 use velo_fabric::packet::port::{Arrival, Departure, Ecn};
 use velo_fabric::packet::protocol::Timestamp;
 
-use super::link::{Fate, Link, LinkCounters, LinkState};
+use super::link::{Link, LinkCounters, LinkState, Outcome};
 use crate::random::Random;
 
 /// A link of a [`Network`].
@@ -84,13 +84,14 @@ pub struct Network {
     /// Packets in flight, and free ones.
     packets: Vec<Packet>,
     free: Vec<u32>,
-    /// Future events: for each link only the arrival of its first packet, and packets that are out of order. So it stays small, however
-    /// many packets are in flight. The serial number keeps simultaneous events in order.
+    /// Future events: for each link only the arrival of its first packet, and packets that are out of order.
+    /// So it stays small, however many packets are in flight. The serial number keeps simultaneous events in
+    /// order.
     events: BinaryHeap<Reverse<(u64, u64, Event)>>,
     serial: u64,
     in_flight: usize,
     /// The packet that the last delivery lent to the caller.
-    lent: Option<u32>,
+    borrowed: Option<u32>,
     datagram_max_bytes: usize,
     unroutable: u64,
 }
@@ -109,7 +110,7 @@ impl Network {
             events: BinaryHeap::new(),
             serial: 0,
             in_flight: 0,
-            lent: None,
+            borrowed: None,
             datagram_max_bytes,
             unroutable: 0,
         }
@@ -197,22 +198,22 @@ impl Network {
         self.in_flight
     }
 
-    /// When the host's up link has room for a datagram of the largest size. A time in the past means that it has room now. A datagram that
-    /// is [sent](Self::send) earlier may be dropped.
-    pub fn room_at(&self, host: Host) -> Timestamp {
+    /// When the host's up link has room for a datagram of the largest size. A time in the past means that it
+    /// has room now. A datagram that is [sent](Self::send) earlier may be dropped.
+    pub fn writable_at(&self, host: Host) -> Timestamp {
         let up = &self.links[self.hosts[host.index()].up.0 as usize];
-        up.room_at(self.datagram_max_bytes)
+        up.writable_at(self.datagram_max_bytes)
     }
 
-    /// Sends the datagram that `fill` writes. All deliveries up to `now` must have been [polled](Self::poll). Returns false if `fill` writes
-    /// none.
+    /// Sends the datagram that `fill` writes. All deliveries up to `now` must have been [polled](Self::poll).
+    /// Returns false if `fill` writes none.
     pub fn send(
         &mut self,
         now: Timestamp,
         from: Host,
         fill: impl FnOnce(&mut [u8]) -> Option<Departure>,
     ) -> bool {
-        self.take_back();
+        self.recycle();
         self.now = self.now.max(now);
         let HostState { address, up, .. } = self.hosts[from.index()];
         let id = self.free.pop().unwrap_or_else(|| {
@@ -243,14 +244,15 @@ impl Network {
         true
     }
 
-    /// The time of the next event, if any. [`poll`](Self::poll) up to this time may return a datagram or nothing.
+    /// The time of the next event, if any. [`poll`](Self::poll) up to this time may return a datagram or
+    /// nothing.
     pub fn next_event(&self) -> Option<Timestamp> {
         self.events.peek().map(|Reverse((at, ..))| Timestamp(*at))
     }
 
     /// The next datagram that arrives by `until`. If there is none, the time is then `until`.
     pub fn poll(&mut self, until: Timestamp) -> Option<Delivery<'_>> {
-        self.take_back();
+        self.recycle();
         let (at, id) = loop {
             match self.events.peek() {
                 Some(Reverse((at, ..))) if *at <= until.0 => {}
@@ -274,22 +276,22 @@ impl Network {
                 self.free.push(id);
             }
         };
-        self.lent = Some(id);
+        self.borrowed = Some(id);
         let Packet { bytes, len, from, host, ecn, .. } = &mut self.packets[id as usize];
         let arrival = Arrival { from: *from, datagram: &mut bytes[..*len], ecn: *ecn };
         Some(Delivery { at, to: *host, arrival })
     }
 
-    fn take_back(&mut self) {
-        self.free.extend(self.lent.take());
+    fn recycle(&mut self) {
+        self.free.extend(self.borrowed.take());
     }
 
     /// A packet reaches the beginning of a link.
     fn enter(&mut self, now: Timestamp, link: LinkId, id: u32) {
         let packet = &mut self.packets[id as usize];
         let state = &mut self.links[link.0 as usize];
-        let fate = state.enter(now, packet.len, &mut packet.ecn, &mut self.random);
-        let Fate::Arrives { at, held_back, corrupted, again_at } = fate else {
+        let outcome = state.enter(now, packet.len, &mut packet.ecn, &mut self.random);
+        let Outcome::Arrives { at, held_back, corrupted, again_at } = outcome else {
             self.free.push(id);
             return;
         };

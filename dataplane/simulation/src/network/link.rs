@@ -13,7 +13,7 @@ use crate::random::Random;
 pub struct Reordering {
     /// The fraction of datagrams that are held back.
     pub probability: f64,
-    /// The most datagrams of the same size that may overtake one.
+    /// Maximum number of datagrams of the same size that may overtake one.
     pub frames: u32,
 }
 
@@ -89,7 +89,7 @@ pub struct LinkCounters {
 }
 
 /// The outcome for a datagram.
-pub(super) enum Fate {
+pub(super) enum Outcome {
     Dropped,
     Arrives { at: Timestamp, held_back: bool, corrupted: bool, again_at: Option<Timestamp> },
 }
@@ -98,9 +98,11 @@ pub(super) enum Fate {
 pub(super) struct LinkState {
     pub(super) link: Link,
     pub(super) counters: LinkCounters,
-    /// Packets on the link that were not held back, in the order of arrival: the time, the serial number of the event, and the packet.
+    /// Packets on the link that were not held back, in the order of arrival: the time, the serial number of
+    /// the event, and the packet.
     pub(super) in_transit: VecDeque<(u64, u64, u32)>,
-    /// When the queue will be empty, in picoseconds: at 400 Gbit/s a small frame takes less than a nanosecond.
+    /// When the queue will be empty, in picoseconds: at 400 Gbit/s a small frame takes less than a
+    /// nanosecond.
     busy_until_ps: u64,
 }
 
@@ -110,28 +112,34 @@ impl LinkState {
     }
 
     /// When the queue has room for `bytes` more.
-    pub(super) fn room_at(&self, bytes: usize) -> Timestamp {
-        let room_bytes = self.link.queue_bytes.saturating_sub(bytes as u64);
-        let wait_ps = room_bytes as f64 * 1e12 / self.link.rate_bytes_per_s as f64;
+    pub(super) fn writable_at(&self, bytes: usize) -> Timestamp {
+        let data_bytes = self.link.queue_bytes.saturating_sub(bytes as u64);
+        let wait_ps = data_bytes as f64 * 1e12 / self.link.rate_bytes_per_s as f64;
         Timestamp(self.busy_until_ps.saturating_sub(wait_ps as u64).div_ceil(1_000))
     }
 
-    pub(super) fn enter(&mut self, now: Timestamp, len: usize, ecn: &mut Ecn, random: &mut Random) -> Fate {
+    pub(super) fn enter(
+        &mut self,
+        now: Timestamp,
+        len: usize,
+        ecn: &mut Ecn,
+        random: &mut Random,
+    ) -> Outcome {
         let (link, counters) = (&self.link, &mut self.counters);
         if len > link.datagram_max_bytes {
             counters.too_long += 1;
-            return Fate::Dropped;
+            return Outcome::Dropped;
         }
         if link.blackout.as_ref().is_some_and(|blackout| blackout.contains(&now)) {
             counters.blacked_out += 1;
-            return Fate::Dropped;
+            return Outcome::Dropped;
         }
         let now_ps = now.0 * 1_000;
         let backlog_ps = self.busy_until_ps.saturating_sub(now_ps);
         let queued_bytes = (backlog_ps as f64 * link.rate_bytes_per_s as f64 / 1e12) as u64;
         if backlog_ps > 0 && queued_bytes + len as u64 > link.queue_bytes {
             counters.overflowed += 1;
-            return Fate::Dropped;
+            return Outcome::Dropped;
         }
         counters.queue_max_bytes = counters.queue_max_bytes.max(queued_bytes + len as u64);
         if *ecn == Ecn::Capable && link.mark_bytes.is_some_and(|mark| queued_bytes >= mark) {
@@ -144,7 +152,7 @@ impl LinkState {
         // Loss happens behind the queue: a lost datagram has used the link, too.
         if random.happens(link.loss) {
             counters.lost += 1;
-            return Fate::Dropped;
+            return Outcome::Dropped;
         }
         let mut held_back = false;
         let mut at_ps = self.busy_until_ps + link.delay_ns * 1_000;
@@ -165,6 +173,6 @@ impl LinkState {
         });
         counters.passed += 1;
         counters.passed_bytes += len as u64;
-        Fate::Arrives { at: Timestamp(at_ps.div_ceil(1_000)), held_back, corrupted, again_at }
+        Outcome::Arrives { at: Timestamp(at_ps.div_ceil(1_000)), held_back, corrupted, again_at }
     }
 }

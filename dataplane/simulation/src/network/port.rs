@@ -119,17 +119,17 @@ impl Port for SimulatedPort {
         self.shared.lock().network.address(self.host)
     }
 
-    fn rx_burst(&mut self, each: &mut dyn FnMut(Arrival<'_>)) -> io::Result<usize> {
+    fn rx_burst(&mut self, callback: &mut dyn FnMut(Arrival<'_>)) -> io::Result<usize> {
         let index = self.host.index();
         let mut count = 0;
         self.shared.lock().catch_up();
         while count < BURST {
-            // The lock is not held while `each` runs: it may send.
+            // The lock is not held while `callback` runs: it may send.
             let Some(mut received) = self.shared.lock().inboxes[index].pop_front() else { break };
             count += 1;
             self.counters.rx_datagrams += 1;
             self.counters.rx_bytes += received.bytes.len() as u64;
-            each(Arrival { from: received.from, datagram: &mut received.bytes, ecn: received.ecn });
+            callback(Arrival { from: received.from, datagram: &mut received.bytes, ecn: received.ecn });
             self.shared.lock().spare.push(received.bytes);
         }
         Ok(count)
@@ -141,7 +141,7 @@ impl Port for SimulatedPort {
         let now = shared.network.now();
         let mut count = 0;
         while count < BURST {
-            if shared.network.room_at(self.host) > now {
+            if shared.network.writable_at(self.host) > now {
                 self.counters.tx_full += 1;
                 break;
             }

@@ -1,7 +1,8 @@
-//! Transfers by the packet protocol over the simulated network. The acceptance tests and the benchmarks share these, so that both measure
-//! the same thing.
+//! Transfers by the packet protocol over the simulated network. The acceptance tests and the benchmarks share
+//! these, so that both measure the same thing.
 //!
-//! [`Transfer`] describes one transfer and [`Transfer::run`] runs it. [`World`] is for tests that change the network in between.
+//! [`Transfer`] describes one transfer and [`Transfer::run`] runs it. [`World`] is for tests that change the
+//! network in between.
 
 mod content;
 mod outcome;

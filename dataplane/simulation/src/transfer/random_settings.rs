@@ -17,7 +17,8 @@ impl Transfer {
     /// - 4 to 64 MiB at 10 Mbit/s to 400 Gbit/s, with a round trip of 0.01 to 200 ms;
     /// - duplication up to 50 %, reordering up to 64 frames, corruption up to 1 %;
     /// - the size of datagrams, the queue, congestion marks, the window and the protection;
-    /// - in some runs a path that carries smaller datagrams than the ports, or a sender with few buffers or slow loading.
+    /// - in some runs a path that carries smaller datagrams than the ports, or a sender with few buffers or
+    ///   slow loading.
     pub fn random(seed: u64, loss: f64) -> Self {
         let mut random = Random::new(seed ^ loss.to_bits());
         let bytes = random.magnitude(f64::from(4 << 20), f64::from(64 << 20)) as u64;
@@ -26,7 +27,7 @@ impl Transfer {
         let mut transfer = Self::new(seed, bytes, rate, rtt).losing(loss);
         // Half of the runs have the worst value of each fault, the others any value up to it.
         let worst = random.one_in(2);
-        let mut up_to = |most: f64| if worst { most } else { most * random.fraction() };
+        let mut up_to = |max: f64| if worst { max } else { max * random.fraction() };
         let (duplication, corruption) = (up_to(0.5), up_to(0.01));
         let reordering = Reordering { probability: up_to(0.2), frames: up_to(64.0) as u32 };
         for link in [&mut transfer.down, &mut transfer.up] {

@@ -1,5 +1,5 @@
-//! A competing flow that behaves like TCP Reno (RFC 5681): congestion window, fast retransmission, selective acknowledgement of every
-//! segment, and a retransmission timer.
+//! A competing flow that behaves like TCP Reno (RFC 5681): congestion window, fast retransmission, selective
+//! acknowledgement of every segment, and a retransmission timer.
 
 use std::collections::BTreeSet;
 
@@ -18,7 +18,7 @@ const ACK_BYTES: usize = 64;
 pub struct RenoFlow {
     /// When it begins, in nanoseconds.
     pub start_ns: u64,
-    /// The most segments in flight: the receiver's window.
+    /// Maximum number of segments in flight: the receiver's window.
     pub window_max: f64,
 }
 

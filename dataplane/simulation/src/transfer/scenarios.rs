@@ -1,4 +1,5 @@
-//! Scenarios with documented results: goodput under loss, many senders to one receiver, and flows that share a link.
+//! Scenarios with documented results: goodput under loss, many senders to one receiver, and flows that share
+//! a link.
 
 use std::time::Duration;
 
@@ -114,8 +115,8 @@ impl TwoFlows {
     }
 }
 
-/// Velo and TCP share one link of this rate for 20 seconds. TCP begins half a second later. Returns the bytes per second of Velo, and the
-/// result of TCP.
+/// Velo and TCP share one link of this rate for 20 seconds. TCP begins half a second later. Returns the bytes
+/// per second of Velo, and the result of TCP.
 pub fn beside_tcp(seed: u64, rate_bytes_per_s: u64, rtt: Duration) -> (f64, RenoOutcome) {
     let mut transfer = Transfer::new(seed, 1 << 40, rate_bytes_per_s, rtt);
     transfer.reads = 16;

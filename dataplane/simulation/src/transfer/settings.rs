@@ -7,7 +7,8 @@ use velo_fabric::packet::protocol::seal::{Cipher, Protection};
 
 use crate::network::Link;
 
-/// A transfer from one or more senders to one receiver. Each sender has its own links; all share those of the receiver.
+/// A transfer from one or more senders to one receiver. Each sender has its own links; all share those of the
+/// receiver.
 #[derive(Debug, Clone)]
 pub struct Transfer {
     /// All random decisions follow from it.

@@ -1,15 +1,16 @@
-//! Hosts with an endpoint each, in a simulated network, driven in virtual time until all fetches are complete.
+//! Hosts with an endpoint each, in a simulated network, driven in virtual time until all fetches are
+//! complete.
 
 use std::collections::VecDeque;
 use std::net::{Ipv4Addr, SocketAddr, SocketAddrV4};
 use std::time::Duration;
 
 use velo_fabric::packet::limits::{READS_PER_PATH, WINDOW_MAX_BYTES};
-use velo_fabric::packet::port::{Arrival, Landing};
+use velo_fabric::packet::port::{Arrival, ScatterTarget};
 use velo_fabric::packet::protocol::seal::{PathKeys, PathName, PathSecret, Role};
 use velo_fabric::packet::protocol::{Endpoint, EndpointOptions, Event, NewPath, Timestamp};
 use velo_fabric::pool::{BUFFER_BYTES, Pool};
-use velo_fabric::supply::{Answer, Ask, Loaded, LoadedBytes, ServeId};
+use velo_fabric::supply::{Answer, Ask, Loaded, LoadedBytes, RequestId};
 use velo_fabric::{Completion, PathId, Read, Refusal, What};
 use velo_object::NodeId;
 
@@ -33,46 +34,47 @@ struct Fetch {
     ended: Option<u64>,
 }
 
-/// The content that a station serves. It has a limited number of buffers. Loading one takes time, and the read keeps it until its end.
+/// The content that a station serves. It has a limited number of buffers. Loading one takes time, and the
+/// read keeps it until its end.
 struct Content {
     buffers: usize,
     load_ns: u64,
     waiting: VecDeque<Ask>,
     /// Reads that are being loaded, and when each is ready.
     loading: VecDeque<(u64, Ask)>,
-    held: Vec<ServeId>,
+    held: Vec<RequestId>,
 }
 
 impl Content {
     fn start_loading(&mut self, now: u64) {
         while self.held.len() < self.buffers
-            && let Some(ask) = self.waiting.pop_front()
+            && let Some(request) = self.waiting.pop_front()
         {
-            self.held.push(ask.id);
-            self.loading.push_back((now + self.load_ns, ask));
+            self.held.push(request.id);
+            self.loading.push_back((now + self.load_ns, request));
         }
     }
 
-    fn release(&mut self, now: u64, id: ServeId) {
-        self.waiting.retain(|ask| ask.id != id);
+    fn release(&mut self, now: u64, id: RequestId) {
+        self.waiting.retain(|request| request.id != id);
         self.held.retain(|held| *held != id);
         self.start_loading(now);
     }
 
     /// When the next answer is ready.
-    fn next_answer(&self) -> u64 {
+    fn next_response(&self) -> u64 {
         self.loading.front().map_or(u64::MAX, |(at, _)| *at)
     }
 
     fn answer(&mut self, now: u64) -> Option<Answer> {
-        let (_, ask) = if self.next_answer() <= now { self.loading.pop_front()? } else { return None };
-        let result = if ask.blob == BLOB && ask.offset_bytes.is_multiple_of(BUFFER_BYTES as u64) {
-            let bytes = LoadedBytes::Shared(piece(ask.offset_bytes / BUFFER_BYTES as u64).clone());
-            Ok(Loaded { bytes, len: ask.len, lease: Box::new(()) })
+        let (_, request) = if self.next_response() <= now { self.loading.pop_front()? } else { return None };
+        let result = if request.blob == BLOB && request.offset_bytes.is_multiple_of(BUFFER_BYTES as u64) {
+            let bytes = LoadedBytes::Shared(piece(request.offset_bytes / BUFFER_BYTES as u64).clone());
+            Ok(Loaded { bytes, len: request.len, lease: Box::new(()) })
         } else {
             Err(Refusal::NotHere)
         };
-        Some(Answer { id: ask.id, result })
+        Some(Answer { id: request.id, result })
     }
 }
 
@@ -84,7 +86,7 @@ struct Station {
     /// When it must run next if nothing arrives.
     wake: u64,
     /// When its device has room again.
-    room: u64,
+    writable_at: u64,
 }
 
 /// A network with stations.
@@ -161,7 +163,13 @@ impl World {
             loading: VecDeque::new(),
             held: Vec::new(),
         };
-        self.stations.push(Station { host, endpoint: Endpoint::new(options), content, wake: 0, room: 0 });
+        self.stations.push(Station {
+            host,
+            endpoint: Endpoint::new(options),
+            content,
+            wake: 0,
+            writable_at: 0,
+        });
         self.stations.len() - 1
     }
 
@@ -250,7 +258,7 @@ impl World {
     pub fn run(&mut self, limit: Duration) {
         let limit = limit.as_nanos() as u64;
         for station in 0..self.stations.len() {
-            self.turn(station);
+            self.poll_station(station);
         }
         while self.open > 0 && self.error.is_none() && self.wrong.is_none() {
             if !self.step(limit) {
@@ -262,7 +270,7 @@ impl World {
     /// Runs until the time is `until` nanoseconds, whether or not the fetches are complete.
     pub fn run_until(&mut self, until: u64) {
         for station in 0..self.stations.len() {
-            self.turn(station);
+            self.poll_station(station);
         }
         while self.step(until) {}
         self.now = self.now.max(until);
@@ -285,7 +293,7 @@ impl World {
                 match self.by_host[index] {
                     Some(station) => {
                         receive(&mut self.stations[station].endpoint, Timestamp(self.now), delivery.arrival);
-                        self.turn(station);
+                        self.poll_station(station);
                     }
                     None => {
                         let (now, to) = (self.now, delivery.to);
@@ -302,7 +310,7 @@ impl World {
         self.now = wake;
         for station in 0..self.stations.len() {
             if self.stations[station].wake <= wake {
-                self.turn(station);
+                self.poll_station(station);
             }
         }
         for reno in &mut self.renos {
@@ -312,7 +320,7 @@ impl World {
     }
 
     /// Lets a station do everything that it can do now.
-    fn turn(&mut self, index: usize) {
+    fn poll_station(&mut self, index: usize) {
         let now = Timestamp(self.now);
         let station = &mut self.stations[index];
         if station.endpoint.poll_timeout().is_some_and(|at| at <= now) {
@@ -322,8 +330,8 @@ impl World {
             let station = &mut self.stations[index];
             if let Some(event) = station.endpoint.poll_event() {
                 self.event(index, event);
-            } else if let Some(answer) = station.content.answer(now.0) {
-                station.endpoint.answer(now, answer);
+            } else if let Some(response) = station.content.answer(now.0) {
+                station.endpoint.answer(now, response);
             } else {
                 break;
             }
@@ -331,9 +339,9 @@ impl World {
         let station = &mut self.stations[index];
         station.wake = u64::MAX;
         loop {
-            station.room = self.network.room_at(station.host).0;
-            if station.room > now.0 {
-                station.wake = station.room;
+            station.writable_at = self.network.writable_at(station.host).0;
+            if station.writable_at > now.0 {
+                station.wake = station.writable_at;
                 break;
             }
             let endpoint = &mut station.endpoint;
@@ -342,15 +350,15 @@ impl World {
             }
         }
         let timeout = station.endpoint.poll_timeout().map_or(u64::MAX, |at| at.0.max(now.0 + 1));
-        station.wake = station.wake.min(timeout).min(station.content.next_answer());
+        station.wake = station.wake.min(timeout).min(station.content.next_response());
     }
 
     fn event(&mut self, index: usize, event: Event) {
         let now = Timestamp(self.now);
         match event {
-            Event::Ask(ask) => {
+            Event::Ask(request) => {
                 let content = &mut self.stations[index].content;
-                content.waiting.push_back(ask);
+                content.waiting.push_back(request);
                 content.start_loading(now.0);
             }
             Event::Release { id, .. } => self.stations[index].content.release(now.0, id),
@@ -447,23 +455,24 @@ impl World {
     }
 }
 
-/// Receives like a port that writes payloads directly to their destination: it writes whatever arrives, and may overwrite the space behind.
+/// Receives like a port that writes payloads directly to their destination: it writes whatever arrives, and
+/// may overwrite the space behind.
 fn receive(endpoint: &mut Endpoint, now: Timestamp, arrival: Arrival<'_>) {
     let Arrival { from, datagram, ecn } = arrival;
-    if let Some(Landing { head_bytes, payload_bytes, space }) = endpoint.landing()
+    if let Some(ScatterTarget { head_bytes, payload_bytes, space }) = endpoint.scatter_target()
         && let Some((head, payload)) = datagram.split_at_mut_checked(head_bytes)
     {
-        let (landed, fits) =
+        let (scattered, fits) =
             (payload.len().min(space.len()), payload.len() <= payload_bytes.min(space.len()));
-        space[..landed].copy_from_slice(&payload[..landed]);
-        if landed < space.len()
+        space[..scattered].copy_from_slice(&payload[..scattered]);
+        if scattered < space.len()
             && let Some(last) = space.last_mut()
         {
             *last = 0xee;
         }
-        if fits && landed > 0 && endpoint.is_expected(0, head) {
+        if fits && scattered > 0 && endpoint.is_expected(0, head) {
             payload.fill(0);
-            return endpoint.handle_joined(now, Arrival { from, datagram, ecn }, head_bytes + landed, 1);
+            return endpoint.handle_batch(now, Arrival { from, datagram, ecn }, head_bytes + scattered, 1);
         }
     }
     endpoint.handle_datagram(now, Arrival { from, datagram, ecn });

@@ -33,7 +33,7 @@ fn messages() -> [Message; 8] {
             offset_bytes: 1 << 40,
             len: 65_536,
             segment_bytes: 1_396,
-            unsummed: false,
+            omit_checksum: false,
         }),
         Message::Credit(Credit {
             slot: 7,
@@ -44,8 +44,8 @@ fn messages() -> [Message; 8] {
             mask: 0xff00,
         }),
         Message::End { slot: 8, read: 1_004 },
-        Message::Refuse { slot: 9, read: 1_005, why: Refusal::Refused },
-        Message::Close { why: CloseReason::Source },
+        Message::Refuse { slot: 9, read: 1_005, reason: Refusal::Refused },
+        Message::Close { reason: CloseReason::Source },
         Message::Ping { stamp: 1_006 },
         Message::Pong { stamp: 1_007 },
         Message::Ready { slot: 10, read: 1_008 },
@@ -124,7 +124,7 @@ fn every_field_of_plain_frames_is_shown() {
     for (from, to) in [(address(1), address(2)), (of_ipv6(1), of_ipv6(2)), (address(1), of_ipv6(2))] {
         let frames = frames(Protection::Trusted);
         let file = capture(folder.path(), from, to, &frames);
-        let shown = tshark(
+        let output = tshark(
             &file,
             &[
                 "velo.kind",
@@ -232,7 +232,7 @@ fn every_field_of_plain_frames_is_shown() {
                 "300",
             ]),
         ];
-        assert_eq!(shown, expected);
+        assert_eq!(output, expected);
         // The synthetic IP and UDP headers are valid.
         let about = ["udp.checksum.status", "udp.length", "_ws.malformed", "frame.time_epoch"];
         for (i, (cells, frame)) in tshark(&file, &about).iter().zip(&frames).enumerate() {
@@ -243,7 +243,7 @@ fn every_field_of_plain_frames_is_shown() {
 }
 
 #[test]
-fn of_sealed_frames_only_what_is_in_the_clear_is_shown() {
+fn sealed_frames_show_only_their_clear_fields() {
     if !has_tshark() {
         return;
     }
@@ -259,13 +259,13 @@ fn of_sealed_frames_only_what_is_in_the_clear_is_shown() {
         "velo.nonce",
         "velo.payload",
     ];
-    let shown: Vec<_> = tshark(&path, &fields).iter().map(|cells| cells.join(" ")).collect();
-    assert_eq!(shown, ["1 1 1 1001   ", "2 1 2    ", "3 1 3    ", "4 1 4    "]);
+    let output: Vec<_> = tshark(&path, &fields).iter().map(|cells| cells.join(" ")).collect();
+    assert_eq!(output, ["1 1 1 1001   ", "2 1 2    ", "3 1 3    ", "4 1 4    "]);
 }
 
 /// The dissector ignores other traffic.
 #[test]
-fn what_is_no_frame_is_not_taken_for_one() {
+fn other_traffic_is_not_dissected() {
     if !has_tshark() {
         return;
     }
@@ -278,9 +278,9 @@ fn what_is_no_frame_is_not_taken_for_one() {
         others.push(other);
     }
     let path = capture(folder.path(), address(1), address(2), &others);
-    let shown = tshark(&path, &["velo.kind", "udp.length"]);
-    assert_eq!(shown.len(), others.len());
-    assert!(shown.iter().all(|cells| cells[0].is_empty() && !cells[1].is_empty()), "{shown:?}");
+    let output = tshark(&path, &["velo.kind", "udp.length"]);
+    assert_eq!(output.len(), others.len());
+    assert!(output.iter().all(|cells| cells[0].is_empty() && !cells[1].is_empty()), "{output:?}");
 }
 
 /// The capture has the original bytes, even if the receiver decrypts them in place.
@@ -310,11 +310,12 @@ fn a_port_is_captured_both_ways() {
         }
         while received == 0 {
             assert!(start.elapsed().as_secs() < 20, "nothing arrived");
-            let mut each = |arrival: velo_fabric::packet::port::Arrival<'_>| {
+            let mut callback = |arrival: velo_fabric::packet::port::Arrival<'_>| {
                 assert_eq!(arrival.datagram, frame);
                 arrival.datagram.fill(0);
             };
-            received = if outwards { far.rx_burst(&mut each) } else { near.rx_burst(&mut each) }.unwrap();
+            received =
+                if outwards { far.rx_burst(&mut callback) } else { near.rx_burst(&mut callback) }.unwrap();
         }
     }
     near.flush().unwrap();
@@ -325,14 +326,14 @@ fn a_port_is_captured_both_ways() {
     assert_eq!(bytes.len(), 24 + 2 * (16 + 28) + data.len() + control.len());
     assert!(bytes.ends_with(&control) && bytes[24 + 44..].starts_with(&data));
     if has_tshark() {
-        let shown = tshark(&path, &["ip.src", "ip.dst", "velo.kind"]);
-        assert_eq!(shown, [["10.0.0.1", "10.0.0.2", "1"], ["10.0.0.2", "10.0.0.1", "2"]]);
+        let output = tshark(&path, &["ip.src", "ip.dst", "velo.kind"]);
+        assert_eq!(output, [["10.0.0.1", "10.0.0.2", "1"], ["10.0.0.2", "10.0.0.1", "2"]]);
     }
 }
 
 /// A full disk ends the capture, not the traffic.
 #[test]
-fn a_file_that_takes_no_more_does_not_stop_the_port() {
+fn a_full_disk_does_not_stop_the_port() {
     struct Full(usize);
     impl Write for Full {
         fn write(&mut self, bytes: &[u8]) -> std::io::Result<usize> {
@@ -371,8 +372,8 @@ fn the_script_declares_what_it_shows() {
     let all = [frames(Protection::Trusted), frames(Protection::Sealed(Cipher::Aes128Gcm))].concat();
     let path = capture(folder.path(), address(1), address(2), &all);
     let fields: Vec<&str> = declared.into_iter().collect();
-    let shown = tshark(&path, &fields);
+    let output = tshark(&path, &fields);
     for (i, field) in fields.iter().enumerate() {
-        assert!(shown.iter().any(|cells| !cells[i].is_empty()), "{field} is never shown");
+        assert!(output.iter().any(|cells| !cells[i].is_empty()), "{field} is never shown");
     }
 }

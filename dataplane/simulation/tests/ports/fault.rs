@@ -85,7 +85,7 @@ fn without_faults_everything_arrives_in_order() {
 }
 
 #[test]
-fn each_fault_strikes_as_often_as_it_should() {
+fn faults_occur_at_the_configured_rates() {
     for sending in [true, false] {
         let (arrived, lost) = with_faults(Faults { loss: 0.05, ..Faults::default() }, sending);
         assert!((190..310).contains(&lost.lost), "{lost:?}");
@@ -107,19 +107,19 @@ fn each_fault_strikes_as_often_as_it_should() {
 }
 
 #[test]
-fn no_more_overtake_a_datagram_than_may_and_none_stays_behind() {
+fn reordering_is_bounded() {
     for sending in [true, false] {
         let faults = Faults { reordering: 0.2, reordering_frames: 16, ..Faults::default() };
         let (arrived, counters) = with_faults(faults, sending);
         assert!((850..1_150).contains(&counters.reordered), "{counters:?}");
         let mut numbers: Vec<_> = arrived.iter().map(|(number, _)| *number).collect();
-        let out_of_place = numbers.iter().zip(0..).filter(|(number, place)| *number != place).count();
-        assert!(out_of_place > 1_000, "{out_of_place}");
+        let displaced = numbers.iter().zip(0..).filter(|(number, index)| *number != index).count();
+        assert!(displaced > 1_000, "{displaced}");
         let overtaken =
-            |place: usize| numbers[..place].iter().filter(|other| **other > numbers[place]).count();
-        let most = (0..numbers.len()).map(overtaken).max().unwrap_or_default();
+            |index: usize| numbers[..index].iter().filter(|other| **other > numbers[index]).count();
+        let max = (0..numbers.len()).map(overtaken).max().unwrap_or_default();
         // Delayed datagrams can also overtake each other.
-        assert!((8..=32).contains(&most), "{most}");
+        assert!((8..=32).contains(&max), "{max}");
         numbers.sort_unstable();
         assert!(numbers.into_iter().eq(0..COUNT));
     }

@@ -24,11 +24,11 @@ fn send(
     from: Host,
     count: u32,
     len: usize,
-    patient: bool,
+    wait_for_space: bool,
 ) -> Vec<(u64, u32, Vec<u8>)> {
     let mut arrived = Vec::new();
     for number in 0..count {
-        let now = if patient { network.room_at(from).max(network.now()) } else { network.now() };
+        let now = if wait_for_space { network.writable_at(from).max(network.now()) } else { network.now() };
         collect(network, now, &mut arrived);
         let mut bytes = vec![0x55; len];
         bytes[..4].copy_from_slice(&number.to_le_bytes());
@@ -77,7 +77,7 @@ fn a_full_queue_drops_the_tail() {
 }
 
 #[test]
-fn who_waits_for_room_loses_nothing() {
+fn a_sender_that_waits_for_queue_space_loses_nothing() {
     let (mut network, up, a, _) = network(1, Link { queue_bytes: 30_000, ..Link::new(1_000_000, 0) });
     assert_eq!(send(&mut network, a, 200, 1_000, true).len(), 200);
     let counters = network.counters(up);
@@ -121,7 +121,7 @@ fn long_datagrams_and_blackouts_are_silent() {
 }
 
 #[test]
-fn lots_fall_as_often_as_they_should() {
+fn random_faults_occur_at_the_configured_rates() {
     let faults = Link { loss: 0.1, duplication: 0.5, corruption: 0.01, ..Link::new(1_000_000_000, 0) };
     let (mut network, up, a, _) = network(7, faults);
     let arrived = send(&mut network, a, 20_000, 100, true);
@@ -142,18 +142,18 @@ fn lots_fall_as_often_as_they_should() {
 }
 
 #[test]
-fn no_more_overtake_a_datagram_than_may() {
+fn reordering_is_bounded() {
     let reordering = Some(Reordering { probability: 0.3, frames: 64 });
     let (mut network, up, a, _) = network(3, Link { reordering, ..Link::new(1_000_000_000, 1_000) });
     let arrived = send(&mut network, a, 5_000, 1_000, true);
     assert_eq!(arrived.len(), 5_000);
-    let mut most = 0;
-    for (place, (_, number, _)) in arrived.iter().enumerate() {
-        let before = &arrived[place.saturating_sub(200)..place];
+    let mut max = 0;
+    for (index, (_, number, _)) in arrived.iter().enumerate() {
+        let before = &arrived[index.saturating_sub(200)..index];
         let overtaken_by = before.iter().filter(|(_, other, _)| other > number).count();
-        most = most.max(overtaken_by);
+        max = max.max(overtaken_by);
     }
-    assert!((30..=64).contains(&most), "{most}");
+    assert!((30..=64).contains(&max), "{max}");
     assert!((1_300..1_700).contains(&network.counters(up).reordered));
 }
 
@@ -200,7 +200,7 @@ fn many_senders_share_the_receivers_link() {
 }
 
 #[test]
-fn what_goes_to_the_old_address_of_a_host_is_lost() {
+fn datagrams_to_an_old_address_are_lost() {
     let (mut network, _, a, b) = network(1, Link::new(1_000_000, MS));
     network.send(Timestamp(0), a, |space| write(space, address(2), &[1; 100]));
     network.readdress(b, address(9));
@@ -240,7 +240,7 @@ fn ports_of_a_virtual_network_wait_for_its_time() {
 }
 
 #[test]
-fn ports_of_a_network_in_real_time_need_nobody_to_move_it() {
+fn a_real_time_network_advances_by_itself() {
     let (network, ..) = network(1, Link::new(1_000_000_000, MS));
     let mut ports = SimulatedPort::all(network, Clock::Real(std::time::Instant::now()));
     let mut b = ports.pop().unwrap();
@@ -255,20 +255,20 @@ fn ports_of_a_network_in_real_time_need_nobody_to_move_it() {
 
 /// A port applies backpressure when its link is full.
 #[test]
-fn a_port_without_room_takes_nothing() {
+fn a_full_port_applies_backpressure() {
     let (network, up, ..) = network(1, Link { queue_bytes: 50_000, ..Link::new(1_000_000, 0) });
     let mut ports = SimulatedPort::all(network, Clock::Virtual);
-    let (mut sent, mut asked) = (0, 0);
+    let (mut sent, mut requested) = (0, 0);
     for ms in 0..100 {
         ports[0].advance(Timestamp(ms * MS));
         sent += ports[0]
             .tx_burst(&mut |space| {
-                asked += 1;
+                requested += 1;
                 write(space, address(2), &[0; 1_000])
             })
             .unwrap();
     }
-    assert_eq!(sent, asked);
+    assert_eq!(sent, requested);
     assert!(ports[0].counters().tx_full > 50);
     assert_eq!(ports[0].with_network(|network| network.counters(up).overflowed), 0);
 }

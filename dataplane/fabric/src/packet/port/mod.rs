@@ -52,40 +52,40 @@ pub struct Departure {
 /// A reference to the contiguous payloads of consecutive datagrams, which a port sends without copying them
 /// (gather I/O).
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Tail {
+pub struct PayloadRef {
     /// Identifies the buffer. Opaque to the port.
-    pub of: u64,
+    pub buffer_id: u64,
     /// Offset of the first payload within the buffer.
     pub offset: u32,
     /// Total length of the payloads.
     pub len: u32,
     /// Length of each payload. The last one may be shorter.
-    pub each: u32,
+    pub stride: u32,
 }
 
-impl Tail {
+impl PayloadRef {
     /// Returns the number of datagrams.
     pub fn datagrams(&self) -> usize {
-        self.len.div_ceil(self.each) as usize
+        self.len.div_ceil(self.stride) as usize
     }
 }
 
 /// Produces datagrams for a port that supports gather I/O.
-pub trait Departures {
+pub trait DatagramSource {
     /// Writes the next datagram to the start of `space`.
     ///
-    /// If a [`Tail`] is returned, only headers are written, for up to `max` consecutive datagrams, each
+    /// If a [`PayloadRef`] is returned, only headers are written, for up to `max` consecutive datagrams, each
     /// followed by a gap for its payload. The returned length includes the payload, and applies to all
     /// datagrams but the last.
-    fn next(&mut self, space: &mut [u8], most: usize) -> Option<(Departure, Option<Tail>)>;
+    fn next(&mut self, space: &mut [u8], max: usize) -> Option<(Departure, Option<PayloadRef>)>;
 
     /// Resolves a payload reference that [`next`](Self::next) returned.
-    fn tail(&self, tail: &Tail) -> &[u8];
+    fn payload_ref(&self, payload_ref: &PayloadRef) -> &[u8];
 }
 
 /// The final destination of the next expected payloads, into which a port can receive directly (scatter I/O).
 #[derive(Debug)]
-pub struct Landing<'a> {
+pub struct ScatterTarget<'a> {
     /// Length of the header before each payload.
     pub head_bytes: usize,
     /// Length of each payload. The last one may be shorter.
@@ -96,9 +96,9 @@ pub struct Landing<'a> {
 }
 
 /// Consumes received datagrams, and may predict the destination of the next payloads.
-pub trait Arrivals {
+pub trait DatagramSink {
     /// Returns the predicted destination. It does not change until a datagram is delivered.
-    fn landing(&mut self) -> Option<Landing<'_>>;
+    fn scatter_target(&mut self) -> Option<ScatterTarget<'_>>;
 
     /// Whether `head` is the header of the `nth` expected datagram. The caller checks that the datagram is
     /// not too long.
@@ -106,7 +106,7 @@ pub trait Arrivals {
 
     /// Delivers consecutive datagrams of `stride` bytes, of which the last may be shorter. The payloads of
     /// the first `scattered` datagrams are already at their destination, and left gaps in the buffer.
-    fn arrive(&mut self, arrival: Arrival<'_>, each: usize, landed: usize);
+    fn arrive(&mut self, arrival: Arrival<'_>, stride: usize, scattered: usize);
 }
 
 /// The constant capabilities of a port.
@@ -168,17 +168,17 @@ pub trait Port: Send {
     ///
     /// # Errors
     /// Fails only if the port is permanently unusable, for example because its device was removed.
-    fn rx_burst(&mut self, each: &mut dyn FnMut(Arrival<'_>)) -> io::Result<usize>;
+    fn rx_burst(&mut self, callback: &mut dyn FnMut(Arrival<'_>)) -> io::Result<usize>;
 
     /// Like [`rx_burst`](Self::rx_burst), but receives payloads directly at their destination if the port
     /// supports that.
     ///
     /// # Errors
     /// As [`rx_burst`](Self::rx_burst).
-    fn rx_scatter(&mut self, arrivals: &mut dyn Arrivals) -> io::Result<usize> {
+    fn rx_scatter(&mut self, sink: &mut dyn DatagramSink) -> io::Result<usize> {
         self.rx_burst(&mut |arrival| {
-            let whole = arrival.datagram.len().max(1);
-            arrivals.arrive(arrival, whole, 0);
+            let stride = arrival.datagram.len().max(1);
+            sink.arrive(arrival, stride, 0);
         })
     }
 
@@ -197,11 +197,11 @@ pub trait Port: Send {
     ///
     /// # Errors
     /// As [`rx_burst`](Self::rx_burst).
-    fn tx_gather(&mut self, departures: &mut dyn Departures) -> io::Result<usize> {
+    fn tx_gather(&mut self, source: &mut dyn DatagramSource) -> io::Result<usize> {
         self.tx_burst(&mut |space| {
-            let (departure, tail) = departures.next(space, 1)?;
-            if let Some(tail) = tail {
-                let bytes = departures.tail(&tail);
+            let (departure, payload_ref) = source.next(space, 1)?;
+            if let Some(payload_ref) = payload_ref {
+                let bytes = source.payload_ref(&payload_ref);
                 space[departure.len - bytes.len()..departure.len].copy_from_slice(bytes);
             }
             Some(departure)

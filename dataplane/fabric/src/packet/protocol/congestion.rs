@@ -1,11 +1,13 @@
-//! Congestion control: a window for the bytes in flight of each path. It grows until a queue builds up, marks arrive, or loss rises.
+//! Congestion control: a window for the bytes in flight of each path. It grows until a queue builds up, marks
+//! arrive, or loss rises.
 //!
-//! The window changes once in each round, the time from a grant to its data. The queue is the shortest round trip of the round minus the
-//! shortest recent one, so that a standing queue counts and a burst does not. As in Swift (Kumar et al., SIGCOMM 2020), the window shrinks in
-//! proportion to the excess over a target, and smaller windows have a larger target, which makes flows equal. Marks count as in DCTCP
-//! (RFC 8257). Constant loss does not count as congestion; additional loss does.
+//! The window changes once in each round, the time from a grant to its data. The queue is the shortest round
+//! trip of the round minus the shortest recent one, so that a standing queue counts and a burst does not. As
+//! in Swift (Kumar et al., SIGCOMM 2020), the window shrinks in proportion to the excess over a target, and
+//! smaller windows have a larger target, which makes flows equal. Marks count as in DCTCP (RFC 8257).
+//! Constant loss does not count as congestion; additional loss does.
 
-use super::rtt::RoundTrip;
+use super::rtt::RttEstimator;
 
 /// Rounds between two drains. A drain reduces the window to a quarter, so that every flow can measure the RTT
 /// of the empty path.
@@ -30,7 +32,7 @@ struct Round {
     bytes: u64,
     packets: u64,
     marked: u64,
-    shortest: u64,
+    min_rtt: u64,
     /// Whether the window delayed a grant.
     limited: bool,
 }
@@ -41,7 +43,7 @@ pub(super) struct Congestion {
     /// Whether congestion control is disabled.
     fixed: bool,
     window: u64,
-    most: u64,
+    max: u64,
     /// The segment size. The window is at least two segments.
     segment: u64,
     queue_target: u64,
@@ -57,8 +59,8 @@ pub(super) struct Congestion {
     losses: [u64; LOSS_SPANS],
     spans: usize,
     /// Rounds of growth since the last reduction, and rounds since the last drain.
-    calm: u32,
-    undrained: u32,
+    growth_rounds: u32,
+    rounds_since_drain: u32,
     /// The window to restore after the current drain.
     draining: Option<u64>,
     cuts: u64,
@@ -66,11 +68,11 @@ pub(super) struct Congestion {
 
 impl Congestion {
     /// `first` is the initial window.
-    pub(super) fn new(fixed: bool, first: u64, most: u64, queue_target_ns: u64) -> Self {
+    pub(super) fn new(fixed: bool, first: u64, max: u64, queue_target_ns: u64) -> Self {
         Self {
             fixed,
-            window: if fixed { most } else { first.min(most) },
-            most,
+            window: if fixed { max } else { first.min(max) },
+            max,
             segment: 1,
             queue_target: queue_target_ns,
             slow_start: true,
@@ -80,7 +82,7 @@ impl Congestion {
                 bytes: 0,
                 packets: 0,
                 marked: 0,
-                shortest: u64::MAX,
+                min_rtt: u64::MAX,
                 limited: false,
             },
             rate: 0,
@@ -89,8 +91,8 @@ impl Congestion {
             packets_in_span: 0,
             losses: [0; LOSS_SPANS],
             spans: 0,
-            calm: 0,
-            undrained: 0,
+            growth_rounds: 0,
+            rounds_since_drain: 0,
             draining: None,
             cuts: 0,
         }
@@ -102,7 +104,7 @@ impl Congestion {
 
     /// Returns the pacing rate in bytes per second, which spreads the window over the RTT with a margin for
     /// growth. Returns `None` if the RTT is too short to justify a timer.
-    pub(super) fn pace(&self, rtt: &RoundTrip) -> Option<u64> {
+    pub(super) fn pace(&self, rtt: &RttEstimator) -> Option<u64> {
         if self.fixed || rtt.smoothed() < PACED_RTT_NS {
             return None;
         }
@@ -126,14 +128,14 @@ impl Congestion {
     }
 
     /// Records that the window delayed a grant.
-    pub(super) fn hold_back(&mut self) {
+    pub(super) fn on_window_limited(&mut self) {
         self.round.limited = true;
     }
 
     /// Raises the initial window to `bytes`. Has no effect after the first round.
     pub(super) fn open(&mut self, bytes: u64) {
         if self.slow_start && !self.fixed && self.rate == 0 {
-            self.window = self.window.max(bytes).min(self.most);
+            self.window = self.window.max(bytes).min(self.max);
         }
     }
 
@@ -148,7 +150,7 @@ impl Congestion {
         credit: u32,
         next: u32,
         marked: bool,
-        rtt: &RoundTrip,
+        rtt: &RttEstimator,
     ) -> bool {
         let round = &mut self.round;
         if self.rate == 0 && round.bytes == 0 {
@@ -157,13 +159,13 @@ impl Congestion {
         round.bytes += bytes;
         round.packets += 1;
         round.marked += u64::from(marked);
-        round.shortest = round.shortest.min(rtt_ns);
-        let Round { packets, shortest, limited, .. } = *round;
+        round.min_rtt = round.min_rtt.min(rtt_ns);
+        let Round { packets, min_rtt, limited, .. } = *round;
         if self.slow_start && limited && !self.fixed {
-            if packets >= ROUND_PACKETS && shortest > rtt.shortest() + self.target(rtt.shortest()) {
-                self.leave_slow_start(shortest, rtt);
+            if packets >= ROUND_PACKETS && min_rtt > rtt.min_rtt() + self.target(rtt.min_rtt()) {
+                self.leave_slow_start(min_rtt, rtt);
             } else if self.is_used(rtt) {
-                self.window = (self.window + bytes).min(self.most);
+                self.window = (self.window + bytes).min(self.max);
             }
         }
         if (credit.wrapping_sub(self.round.end) as i32) < 0 {
@@ -180,8 +182,8 @@ impl Congestion {
 
     /// Whether the window limits the throughput. If the sender is the bottleneck, arrivals do not measure the
     /// path's capacity.
-    fn is_used(&self, rtt: &RoundTrip) -> bool {
-        self.rate == 0 || self.window <= 4 * self.carried(rtt.smoothed()).max(4 * self.segment)
+    fn is_used(&self, rtt: &RttEstimator) -> bool {
+        self.rate == 0 || self.window <= 4 * self.delivered_in(rtt.smoothed()).max(4 * self.segment)
     }
 
     /// Records `count` lost segments.
@@ -190,7 +192,7 @@ impl Congestion {
     }
 
     /// Halves the window after repeated timeouts without progress.
-    pub(super) fn silence(&mut self) {
+    pub(super) fn on_timeout(&mut self) {
         if !self.fixed {
             self.window = (self.window / 2).max(16 * self.segment).min(self.window);
             self.cuts += 1;
@@ -200,40 +202,40 @@ impl Congestion {
     /// Restarts slow start after the peer's address has changed.
     pub(super) fn restart(&mut self, first: u64) {
         let (segment, end) = (self.segment, self.round.end);
-        *self = Self::new(self.fixed, first, self.most, self.queue_target);
+        *self = Self::new(self.fixed, first, self.max, self.queue_target);
         self.round.end = end;
         self.set_segment(segment);
     }
 
     /// Returns the target queueing delay for the current window.
-    fn target(&self, shortest: u64) -> u64 {
+    fn target(&self, min_rtt: u64) -> u64 {
         // Scale by sqrt(10 Gbit/s / rate), clamped to 0.5..=16, with rate = window / minimum RTT.
-        let rate = u128::from(self.window) * 1_000_000_000 / u128::from(shortest.max(1));
+        let rate = u128::from(self.window) * 1_000_000_000 / u128::from(min_rtt.max(1));
         let share = (1_250_000_000u128 * u128::from(ONE * ONE) / rate.max(1)).isqrt();
         let share = (share as u64).clamp(ONE / 2, 16 * ONE);
         // Four segments must fit, however slow the path is.
         let segments = (4 * self.segment * 1_000_000_000).checked_div(self.rate).unwrap_or(0);
         let target = self.queue_target * share / ONE;
-        target.max(shortest / 64 * share / ONE).max(segments)
+        target.max(min_rtt / 64 * share / ONE).max(segments)
     }
 
-    fn leave_slow_start(&mut self, shortest: u64, rtt: &RoundTrip) {
+    fn leave_slow_start(&mut self, min_rtt: u64, rtt: &RttEstimator) {
         self.slow_start = false;
         self.cuts += 1;
-        self.calm = 0;
+        self.growth_rounds = 0;
         // Scale the window by the ratio of the target RTT to the measured RTT.
-        let wanted = rtt.shortest() + self.target(rtt.shortest()) / 2;
-        let fits = (u128::from(self.window) * u128::from(wanted) / u128::from(shortest.max(1))) as u64;
+        let wanted = rtt.min_rtt() + self.target(rtt.min_rtt()) / 2;
+        let fits = (u128::from(self.window) * u128::from(wanted) / u128::from(min_rtt.max(1))) as u64;
         self.window = fits.clamp(self.window / 2, self.window).max(2 * self.segment);
-        self.undrained = DRAIN_ROUNDS / 2;
+        self.rounds_since_drain = DRAIN_ROUNDS / 2;
     }
 
     /// Returns the bytes that arrive in `ns` at the measured rate.
-    fn carried(&self, ns: u64) -> u64 {
+    fn delivered_in(&self, ns: u64) -> u64 {
         (u128::from(self.rate) * u128::from(ns) / 1_000_000_000) as u64
     }
 
-    fn end_round(&mut self, now: u64, next: u32, rtt: &RoundTrip) {
+    fn end_round(&mut self, now: u64, next: u32, rtt: &RttEstimator) {
         let round = self.round;
         self.round = Round {
             end: next,
@@ -241,7 +243,7 @@ impl Congestion {
             bytes: 0,
             packets: 0,
             marked: 0,
-            shortest: u64::MAX,
+            min_rtt: u64::MAX,
             limited: false,
         };
         let elapsed = now.saturating_sub(round.started).max(1);
@@ -255,15 +257,15 @@ impl Congestion {
             return;
         }
         self.marked = self.marked - self.marked / 16 + (round.marked * ONE / round.packets.max(1)) / 16;
-        let queue = round.shortest.saturating_sub(rtt.shortest());
-        let target = self.target(rtt.shortest());
+        let queue = round.min_rtt.saturating_sub(rtt.min_rtt());
+        let target = self.target(rtt.min_rtt());
         let mut cut = if round.marked > 0 { (self.marked / 2).max(1) } else { 0 };
         if queue > target {
-            cut = cut.max((queue - target) * ONE / 2 / round.shortest.max(1));
+            cut = cut.max((queue - target) * ONE / 2 / round.min_rtt.max(1));
         }
         // The delivery rate under loss is the path's capacity. Stay slightly below it, so that other flows
         // can catch up.
-        let floor = self.carried(rtt.shortest()) / 8 * 7;
+        let floor = self.delivered_in(rtt.min_rtt()) / 8 * 7;
         // Overflow implies a standing queue. Without one, only heavy loss indicates congestion, for example
         // at a policer.
         let excess = if queue > target / 8 || excess > ONE / 4 { excess } else { 0 };
@@ -271,20 +273,20 @@ impl Congestion {
         if excess > 0 && by_loss.max(floor) < self.window {
             cut = cut.max((self.window - by_loss.max(floor)) * ONE / self.window.max(1));
         }
-        self.undrained += 1;
+        self.rounds_since_drain += 1;
         if cut > 0 {
             if self.slow_start {
-                self.leave_slow_start(round.shortest, rtt);
+                self.leave_slow_start(round.min_rtt, rtt);
                 return;
             }
             self.window -= self.window * cut.min(ONE / 2) / ONE;
             self.window = self.window.max(2 * self.segment);
             self.cuts += 1;
-            self.calm = 0;
-        } else if round.limited && !self.slow_start && 2 * self.carried(rtt.smoothed()) >= self.window {
-            self.calm += 1;
+            self.growth_rounds = 0;
+        } else if round.limited && !self.slow_start && 2 * self.delivered_in(rtt.smoothed()) >= self.window {
+            self.growth_rounds += 1;
             // Grow faster after more rounds without congestion.
-            let step = match self.calm {
+            let step = match self.growth_rounds {
                 // Sublinear growth lets the smaller of two flows catch up.
                 _ if queue > target / 8 => (self.window * self.segment).isqrt() / 8,
                 0..3 => (self.window * self.segment).isqrt() / 8,
@@ -292,11 +294,11 @@ impl Congestion {
                 _ => self.window / 8,
             };
             let step = step.max(self.segment);
-            self.window = (self.window + step).min(self.most);
+            self.window = (self.window + step).min(self.max);
         }
         // A flow that starts with a standing queue overestimates the minimum RTT until the queue drains.
-        if self.undrained >= DRAIN_ROUNDS && !self.slow_start && self.window > 16 * self.segment {
-            self.undrained = 0;
+        if self.rounds_since_drain >= DRAIN_ROUNDS && !self.slow_start && self.window > 16 * self.segment {
+            self.rounds_since_drain = 0;
             self.draining = Some(self.window);
             self.window /= 4;
         }
@@ -314,14 +316,14 @@ impl Congestion {
         let loss = lost * ONE / all;
         // The baseline is between the minimum and the mean, so persistent congestion raises it only slowly.
         let known = &self.losses[..self.spans.min(LOSS_SPANS)];
-        let least = known.iter().copied().min().unwrap_or(loss);
+        let min = known.iter().copied().min().unwrap_or(loss);
         let mean = known.iter().sum::<u64>().checked_div(known.len() as u64).unwrap_or(loss);
-        let usual = ((least + mean) / 2).min(loss);
+        let baseline = ((min + mean) / 2).min(loss);
         self.losses[self.spans % LOSS_SPANS] = loss;
         self.spans += 1;
         // Ignore up to 2 % as in BBRv2, and random variation up to four standard deviations.
-        let expected = usual * all / ONE;
-        let chance = 4 * (expected + 4).isqrt();
-        if lost > expected + chance && loss > usual + ONE / 50 { loss - usual } else { 0 }
+        let expected = baseline * all / ONE;
+        let tolerance = 4 * (expected + 4).isqrt();
+        if lost > expected + tolerance && loss > baseline + ONE / 50 { loss - baseline } else { 0 }
     }
 }

@@ -1,7 +1,7 @@
 //! The next deadline of each path, in a binary heap with at most one entry for each path.
 
 /// Marks a path that is not in the heap.
-const NOWHERE: u32 = u32::MAX;
+const ABSENT: u32 = u32::MAX;
 
 /// Deadlines by the index of their path.
 #[derive(Debug, Default)]
@@ -9,7 +9,7 @@ pub(super) struct Deadlines {
     /// A min-heap of (deadline, path).
     heap: Vec<(u64, u32)>,
     /// The position of each path in the heap.
-    places: Vec<u32>,
+    positions: Vec<u32>,
 }
 
 impl Deadlines {
@@ -26,18 +26,18 @@ impl Deadlines {
     }
 
     /// Sets the deadline of a path, unless it has an earlier one.
-    pub(super) fn at_least(&mut self, path: u32, when: u64) {
-        if self.places.len() <= path as usize {
-            self.places.resize(path as usize + 1, NOWHERE);
+    pub(super) fn set_if_earlier(&mut self, path: u32, when: u64) {
+        if self.positions.len() <= path as usize {
+            self.positions.resize(path as usize + 1, ABSENT);
         }
-        match self.places[path as usize] {
-            NOWHERE => {
+        match self.positions[path as usize] {
+            ABSENT => {
                 self.heap.push((when, path));
-                self.rise(self.heap.len() - 1);
+                self.sift_up(self.heap.len() - 1);
             }
-            place if when < self.heap[place as usize].0 => {
-                self.heap[place as usize].0 = when;
-                self.rise(place as usize);
+            position if when < self.heap[position as usize].0 => {
+                self.heap[position as usize].0 = when;
+                self.sift_up(position as usize);
             }
             _ => {}
         }
@@ -45,42 +45,44 @@ impl Deadlines {
 
     /// Removes the deadline of a path.
     pub(super) fn clear(&mut self, path: u32) {
-        let Some(place) = self.places.get(path as usize).copied().filter(|place| *place != NOWHERE) else {
+        let Some(position) =
+            self.positions.get(path as usize).copied().filter(|position| *position != ABSENT)
+        else {
             return;
         };
-        self.places[path as usize] = NOWHERE;
-        self.heap.swap_remove(place as usize);
-        if (place as usize) < self.heap.len() {
-            let place = self.rise(place as usize);
-            self.sink(place);
+        self.positions[path as usize] = ABSENT;
+        self.heap.swap_remove(position as usize);
+        if (position as usize) < self.heap.len() {
+            let position = self.sift_up(position as usize);
+            self.sift_down(position);
         }
     }
 
-    fn rise(&mut self, mut at: usize) -> usize {
+    fn sift_up(&mut self, mut at: usize) -> usize {
         while at > 0 && self.heap[at] < self.heap[(at - 1) / 2] {
             self.heap.swap(at, (at - 1) / 2);
-            self.places[self.heap[at].1 as usize] = at as u32;
+            self.positions[self.heap[at].1 as usize] = at as u32;
             at = (at - 1) / 2;
         }
-        self.places[self.heap[at].1 as usize] = at as u32;
+        self.positions[self.heap[at].1 as usize] = at as u32;
         at
     }
 
-    fn sink(&mut self, mut at: usize) {
+    fn sift_down(&mut self, mut at: usize) {
         loop {
-            let mut least = at;
+            let mut smallest = at;
             for child in [2 * at + 1, 2 * at + 2] {
-                if child < self.heap.len() && self.heap[child] < self.heap[least] {
-                    least = child;
+                if child < self.heap.len() && self.heap[child] < self.heap[smallest] {
+                    smallest = child;
                 }
             }
-            self.places[self.heap[at].1 as usize] = at as u32;
-            if least == at {
+            self.positions[self.heap[at].1 as usize] = at as u32;
+            if smallest == at {
                 return;
             }
-            self.heap.swap(at, least);
-            self.places[self.heap[at].1 as usize] = at as u32;
-            at = least;
+            self.heap.swap(at, smallest);
+            self.positions[self.heap[at].1 as usize] = at as u32;
+            at = smallest;
         }
     }
 }
@@ -101,7 +103,7 @@ mod tests {
             for (step, path, when) in steps {
                 match step {
                     0 => {
-                        deadlines.at_least(path, when);
+                        deadlines.set_if_earlier(path, when);
                         model.entry(path).and_modify(|at| *at = when.min(*at)).or_insert(when);
                     }
                     1 => { deadlines.clear(path); model.remove(&path); }

@@ -10,18 +10,18 @@ use super::nonces::Nonces;
 use super::pacer::Pacer;
 use super::path::{Path, Shared};
 use super::{AddPathError, Answer, EndpointCounters, EndpointOptions, Event, NewPath, PathInfo, Timestamp};
-use crate::int_map::NumberMap;
+use crate::int_map::IntMap;
 use crate::packet::limits;
-use crate::packet::port::{Arrival, Departure, Landing, Tail};
+use crate::packet::port::{Arrival, Departure, PayloadRef, ScatterTarget};
 use crate::{PathError, PathId, Read};
 
 /// Minimum interval between two timer runs of a path.
-const LOOK_NS: u64 = 10_000;
+const MIN_TIMER_INTERVAL_NS: u64 = 10_000;
 
 /// If timers run later than this, they are postponed, so that queued datagrams are processed first.
 const LATE_NS: u64 = 100_000;
 
-type Numbers<K> = NumberMap<K, u32>;
+type PathIndex<K> = IntMap<K, u32>;
 
 /// The protocol state machine of one worker. It owns all its paths, and has no socket and no clock.
 ///
@@ -32,14 +32,14 @@ pub struct Endpoint {
     shared: Shared,
     paths: Slab<Box<Path>>,
     /// Indices into `paths`: of open paths by their id, and of all paths by their wire number.
-    ids: Numbers<PathId>,
-    numbers: Numbers<u32>,
+    ids: PathIndex<PathId>,
+    numbers: PathIndex<u32>,
     /// The wire number and index of the path that received the last datagram.
     last: (u32, u32),
     /// Paths with something to send, each once.
     ready: VecDeque<u32>,
     /// Paths that wait for the pacer, without duplicates.
-    held_back: VecDeque<u32>,
+    awaiting_pacer: VecDeque<u32>,
     deadlines: Deadlines,
     /// End of the grace period after a late timer run. No timer fires before it.
     grace_ns: Option<u64>,
@@ -66,11 +66,11 @@ impl Endpoint {
         Self {
             shared,
             paths: Slab::new(),
-            ids: Numbers::default(),
-            numbers: Numbers::default(),
+            ids: PathIndex::default(),
+            numbers: PathIndex::default(),
             last: (0, u32::MAX),
             ready: VecDeque::new(),
-            held_back: VecDeque::new(),
+            awaiting_pacer: VecDeque::new(),
             deadlines: Deadlines::default(),
             grace_ns: None,
             nonce_key,
@@ -101,8 +101,8 @@ impl Endpoint {
 
     /// Returns the statistics of a path.
     pub fn path_info(&self, path: PathId) -> Option<PathInfo> {
-        let place = *self.ids.get(&path)?;
-        Some(self.paths.get(place as usize)?.info())
+        let index = *self.ids.get(&path)?;
+        Some(self.paths.get(index as usize)?.info())
     }
 
     /// Adds a path and starts probing it. [`Event::Proven`] follows when the peer responds. An unreachable
@@ -127,11 +127,11 @@ impl Endpoint {
         }
         let nonces = Nonces::new(&self.nonce_key, number, id);
         let path = Box::new(Path::new(now.0, path, &self.shared.options, nonces));
-        let place = self.paths.insert(path) as u32;
-        self.ids.insert(id, place);
-        self.numbers.insert(number, place);
+        let index = self.paths.insert(path) as u32;
+        self.ids.insert(id, index);
+        self.numbers.insert(number, index);
         self.shared.counters.fabric.paths_opened += 1;
-        self.settle(now.0, place);
+        self.reschedule(now.0, index);
         Ok(())
     }
 
@@ -145,72 +145,73 @@ impl Endpoint {
         let fits = read.len > 0
             && read.buffer.len() == read.len as usize
             && read.offset_bytes.checked_add(read.len.into()).is_some();
-        let place = self.ids.get(&path).copied().filter(|_| fits);
-        let Some((place, to)) = place.and_then(|place| Some((place, self.paths.get_mut(place as usize)?)))
+        let index = self.ids.get(&path).copied().filter(|_| fits);
+        let Some((index, to)) = index.and_then(|index| Some((index, self.paths.get_mut(index as usize)?)))
         else {
             return Err(read);
         };
         to.post(now.0, read, &mut self.shared)?;
         self.shared.counters.fabric.reads_posted += 1;
-        self.settle(now.0, place);
+        self.reschedule(now.0, index);
         Ok(())
     }
 
     /// Completes an outstanding read with [`crate::ReadError::Cancelled`].
     pub fn cancel(&mut self, now: Timestamp, path: PathId, tag: u64) {
-        let Some(&place) = self.ids.get(&path) else { return };
-        if let Some(path) = self.paths.get_mut(place as usize) {
+        let Some(&index) = self.ids.get(&path) else { return };
+        if let Some(path) = self.paths.get_mut(index as usize) {
             path.cancel(tag, &mut self.shared);
-            self.settle(now.0, place);
+            self.reschedule(now.0, index);
         }
     }
 
     /// Closes a path, fails its reads and notifies the peer.
     pub fn close(&mut self, now: Timestamp, path: PathId) {
-        let Some(&place) = self.ids.get(&path) else { return };
-        if let Some(path) = self.paths.get_mut(place as usize) {
+        let Some(&index) = self.ids.get(&path) else { return };
+        if let Some(path) = self.paths.get_mut(index as usize) {
             path.close(now.0, PathError::Local, Some(CloseReason::Done), &mut self.shared);
-            self.settle(now.0, place);
+            self.reschedule(now.0, index);
         }
     }
 
     /// Closes all paths without notifying the peers, and clears all timers. For a port that has failed.
     pub fn abandon(&mut self, now: Timestamp) {
-        for place in 0..self.paths.capacity() {
-            let Some(path) = self.paths.get_mut(place) else { continue };
+        for index in 0..self.paths.capacity() {
+            let Some(path) = self.paths.get_mut(index) else { continue };
             path.close(now.0, PathError::Local, None, &mut self.shared);
             let id = path.id;
-            if self.ids.get(&id) == Some(&(place as u32)) {
+            if self.ids.get(&id) == Some(&(index as u32)) {
                 self.ids.remove(&id);
             }
-            self.remove(place as u32);
+            self.remove(index as u32);
         }
     }
 
     /// Provides the response to an [`Event::Ask`]. A response to a released request is dropped.
-    pub fn answer(&mut self, now: Timestamp, answer: Answer) {
-        let Some(&place) = self.ids.get(&answer.id.path) else { return };
-        if let Some(path) = self.paths.get_mut(place as usize) {
-            path.answer(now.0, answer, &mut self.shared);
-            self.settle(now.0, place);
+    pub fn answer(&mut self, now: Timestamp, response: Answer) {
+        let Some(&index) = self.ids.get(&response.id.path) else { return };
+        if let Some(path) = self.paths.get_mut(index as usize) {
+            path.answer(now.0, response, &mut self.shared);
+            self.reschedule(now.0, index);
         }
     }
 
     /// Handles a received datagram. Unauthenticated datagrams are dropped.
     pub fn handle_datagram(&mut self, now: Timestamp, arrival: Arrival<'_>) {
-        let whole = arrival.datagram.len().max(1);
-        self.handle_joined(now, arrival, whole, 0);
+        let stride = arrival.datagram.len().max(1);
+        self.handle_batch(now, arrival, stride, 0);
     }
 
     /// Returns the destination of the next payloads on the path that received last. Only unencrypted paths
     /// have one. It does not change until a datagram is handled.
-    pub fn landing(&mut self) -> Option<Landing<'_>> {
-        let place = self.last.1 as usize;
-        let (space, payload_bytes) = self.paths.get_mut(place)?.landing()?;
-        Some(Landing { head_bytes: limits::DATA_OVERHEAD_BYTES, payload_bytes, space })
+    pub fn scatter_target(&mut self) -> Option<ScatterTarget<'_>> {
+        let index = self.last.1 as usize;
+        let (space, payload_bytes) = self.paths.get_mut(index)?.scatter_target()?;
+        Some(ScatterTarget { head_bytes: limits::DATA_OVERHEAD_BYTES, payload_bytes, space })
     }
 
-    /// Whether `head` is the header of the `nth` datagram that [`landing`](Self::landing) predicts.
+    /// Whether `head` is the header of the `nth` datagram that [`scatter_target`](Self::scatter_target)
+    /// predicts.
     pub fn is_expected(&self, nth: usize, head: &[u8]) -> bool {
         let path = self.paths.get(self.last.1 as usize);
         path.is_some_and(|path| path.is_expected(nth, head))
@@ -218,47 +219,51 @@ impl Endpoint {
 
     /// Handles consecutive datagrams of `stride` bytes, of which the last may be shorter. The first
     /// `scattered` are [expected](Self::is_expected) ones, whose payloads are already at their destination.
-    pub fn handle_joined(&mut self, now: Timestamp, arrival: Arrival<'_>, each: usize, landed: usize) {
+    pub fn handle_batch(&mut self, now: Timestamp, arrival: Arrival<'_>, stride: usize, scattered: usize) {
         let Arrival { from, datagram, ecn } = arrival;
         if datagram.is_empty() {
             self.shared.counters.unknown += 1;
             return;
         }
-        let mut told = None;
-        for (nth, datagram) in datagram.chunks_mut(each).enumerate() {
-            let head =
-                if nth < landed { limits::DATA_OVERHEAD_BYTES.min(datagram.len()) } else { datagram.len() };
-            let elsewhere = datagram.len() - head;
-            let place = self.handle(now, Arrival { from, datagram: &mut datagram[..head], ecn }, elsewhere);
-            if let Some(before) = told.filter(|_| told != place) {
-                self.settle(now.0, before);
+        let mut previous = None;
+        for (nth, datagram) in datagram.chunks_mut(stride).enumerate() {
+            let head = if nth < scattered {
+                limits::DATA_OVERHEAD_BYTES.min(datagram.len())
+            } else {
+                datagram.len()
+            };
+            let scattered_bytes = datagram.len() - head;
+            let index =
+                self.handle(now, Arrival { from, datagram: &mut datagram[..head], ecn }, scattered_bytes);
+            if let Some(before) = previous.filter(|_| previous != index) {
+                self.reschedule(now.0, before);
             }
-            told = place;
+            previous = index;
         }
-        if let Some(place) = told {
-            self.settle(now.0, place);
+        if let Some(index) = previous {
+            self.reschedule(now.0, index);
         }
     }
 
     /// Dispatches a datagram, of which `scattered` bytes are already at their destination. Returns the index
     /// of its path, which the caller must reschedule.
-    fn handle(&mut self, now: Timestamp, arrival: Arrival<'_>, landed: usize) -> Option<u32> {
-        let Ok(header) = Header::parse_of(arrival.datagram, arrival.datagram.len() + landed) else {
+    fn handle(&mut self, now: Timestamp, arrival: Arrival<'_>, scattered: usize) -> Option<u32> {
+        let Ok(header) = Header::parse_prefix(arrival.datagram, arrival.datagram.len() + scattered) else {
             self.shared.counters.unknown += 1;
             return None;
         };
-        let place = if self.last.0 == header.path && self.last.1 != u32::MAX {
+        let index = if self.last.0 == header.path && self.last.1 != u32::MAX {
             self.last.1
         } else {
-            let Some(&place) = self.numbers.get(&header.path) else {
+            let Some(&index) = self.numbers.get(&header.path) else {
                 self.shared.counters.unknown += 1;
                 return None;
             };
-            self.last = (header.path, place);
-            place
+            self.last = (header.path, index);
+            index
         };
-        self.paths.get_mut(place as usize)?.handle(now.0, arrival, landed, &mut self.shared);
-        Some(place)
+        self.paths.get_mut(index as usize)?.handle(now.0, arrival, scattered, &mut self.shared);
+        Some(index)
     }
 
     /// Runs the expired timers.
@@ -273,24 +278,24 @@ impl Endpoint {
             }
             _ => self.grace_ns = None,
         }
-        while let Some(place) = self.deadlines.take_due(now) {
-            let Some(path) = self.paths.get_mut(place as usize) else { continue };
+        while let Some(index) = self.deadlines.take_due(now) {
+            let Some(path) = self.paths.get_mut(index as usize) else { continue };
             path.handle_timeout(now, &mut self.shared);
-            if path.is_gone() {
-                self.remove(place);
+            if path.is_closed() {
+                self.remove(index);
                 continue;
             }
             if let Some(next) = path.next_timeout(now, &self.shared.options) {
-                self.deadlines.at_least(place, next.max(now + LOOK_NS));
+                self.deadlines.set_if_earlier(index, next.max(now + MIN_TIMER_INTERVAL_NS));
             }
-            self.settle(now, place);
+            self.reschedule(now, index);
         }
     }
 
     /// Returns the time at which to call [`handle_timeout`](Self::handle_timeout) and then
     /// [`poll_transmit`](Self::poll_transmit). Valid after `poll_transmit` has returned `None`.
     pub fn poll_timeout(&self) -> Option<Timestamp> {
-        let paced = (!self.held_back.is_empty()).then(|| self.shared.pacer.ready_at());
+        let paced = (!self.awaiting_pacer.is_empty()).then(|| self.shared.pacer.ready_at());
         let due = self.deadlines.first().map(|first| first.max(self.grace_ns.unwrap_or(0)));
         let next = [due, paced].into_iter().flatten().min();
         next.map(Timestamp)
@@ -303,74 +308,83 @@ impl Endpoint {
     }
 
     /// Like [`poll_transmit`](Self::poll_transmit), but for up to `max` datagrams with gather I/O.
-    /// [`tail`](Self::tail) resolves their payloads.
+    /// [`payload_ref`](Self::payload_ref) resolves their payloads.
     pub fn poll_gather(
         &mut self,
         now: Timestamp,
         space: &mut [u8],
-        most: usize,
-    ) -> Option<(Departure, Option<Tail>)> {
-        self.transmit(now.0, space, most)
+        max: usize,
+    ) -> Option<(Departure, Option<PayloadRef>)> {
+        self.transmit(now.0, space, max)
     }
 
     /// Resolves a payload reference. It is only valid until a method other than
     /// [`poll_gather`](Self::poll_gather) changes the endpoint.
-    pub fn tail(&self, tail: &Tail) -> &[u8] {
-        let path = self.paths.get((tail.of >> 16) as usize);
-        path.map_or(&[], |path| path.tail(tail))
+    pub fn payload_ref(&self, payload_ref: &PayloadRef) -> &[u8] {
+        let path = self.paths.get((payload_ref.buffer_id >> 16) as usize);
+        path.map_or(&[], |path| path.payload_ref(payload_ref))
     }
 
-    fn transmit(&mut self, now: u64, space: &mut [u8], gathers: usize) -> Option<(Departure, Option<Tail>)> {
-        if !self.held_back.is_empty() {
-            self.release(now);
+    fn transmit(
+        &mut self,
+        now: u64,
+        space: &mut [u8],
+        gathers: usize,
+    ) -> Option<(Departure, Option<PayloadRef>)> {
+        if !self.awaiting_pacer.is_empty() {
+            self.resume_paced(now);
         }
-        while let Some(&place) = self.ready.front() {
-            let Some(path) = self.paths.get_mut(place as usize) else {
+        while let Some(&index) = self.ready.front() {
+            let Some(path) = self.paths.get_mut(index as usize) else {
                 self.ready.pop_front();
                 continue;
             };
             let departure = path.transmit(now, space, gathers, &mut self.shared);
-            if path.is_paced() && !path.held_back {
-                path.held_back = true;
-                self.held_back.push_back(place);
+            if path.is_paced() && !path.awaiting_pacer {
+                path.awaiting_pacer = true;
+                self.awaiting_pacer.push_back(index);
             }
-            if departure.is_none() || path.ends_turn() {
+            if departure.is_none() || path.end_quantum() {
                 self.ready.pop_front();
                 path.queued = departure.is_some();
                 if path.queued {
-                    self.ready.push_back(place);
+                    self.ready.push_back(index);
                 }
             }
             if std::mem::take(&mut path.rearm) {
-                self.deadlines.at_least(place, path.soonest_timeout(now, &self.shared.options).max(now));
+                self.deadlines
+                    .set_if_earlier(index, path.earliest_timeout(now, &self.shared.options).max(now));
             }
-            if let Some((departure, tail)) = departure {
-                let tail = tail.map(|tail| Tail { of: u64::from(place) << 16 | tail.of, ..tail });
-                return Some((departure, tail));
+            if let Some((departure, payload_ref)) = departure {
+                let payload_ref = payload_ref.map(|payload_ref| PayloadRef {
+                    buffer_id: u64::from(index) << 16 | payload_ref.buffer_id,
+                    ..payload_ref
+                });
+                return Some((departure, payload_ref));
             }
-            if path.is_gone() {
-                self.remove(place);
+            if path.is_closed() {
+                self.remove(index);
             }
         }
         None
     }
 
     /// Resumes the path that has waited longest for the pacer, if the pacer is ready.
-    fn release(&mut self, now: u64) {
+    fn resume_paced(&mut self, now: u64) {
         self.shared.pacer.fill(now);
         if !self.shared.pacer.is_ready() {
             return;
         }
-        while let Some(place) = self.held_back.pop_front() {
-            let Some(path) = self.paths.get_mut(place as usize) else { continue };
-            path.held_back = false;
-            path.let_go();
+        while let Some(index) = self.awaiting_pacer.pop_front() {
+            let Some(path) = self.paths.get_mut(index as usize) else { continue };
+            path.awaiting_pacer = false;
+            path.resume();
             if !path.has_work(now) {
                 continue;
             }
             if !path.queued {
                 path.queued = true;
-                self.ready.push_front(place);
+                self.ready.push_front(index);
             }
             return;
         }
@@ -382,31 +396,31 @@ impl Endpoint {
     }
 
     /// Updates the indices, the deadline and the send queue after a change to a path.
-    fn settle(&mut self, now: u64, place: u32) {
-        let Some(path) = self.paths.get_mut(place as usize) else { return };
-        if path.is_closing() && self.ids.get(&path.id) == Some(&place) {
+    fn reschedule(&mut self, now: u64, index: u32) {
+        let Some(path) = self.paths.get_mut(index as usize) else { return };
+        if path.is_closing() && self.ids.get(&path.id) == Some(&index) {
             self.ids.remove(&path.id);
         }
-        if path.is_gone() {
-            return self.remove(place);
+        if path.is_closed() {
+            return self.remove(index);
         }
         if std::mem::take(&mut path.rearm) {
-            self.deadlines.at_least(place, path.soonest_timeout(now, &self.shared.options).max(now));
+            self.deadlines.set_if_earlier(index, path.earliest_timeout(now, &self.shared.options).max(now));
         }
         if !path.queued && path.has_work(now) {
             path.queued = true;
-            self.ready.push_back(place);
+            self.ready.push_back(index);
         }
     }
 
-    fn remove(&mut self, place: u32) {
-        let Some(path) = self.paths.try_remove(place as usize) else { return };
+    fn remove(&mut self, index: u32) {
+        let Some(path) = self.paths.try_remove(index as usize) else { return };
         self.numbers.remove(&path.number);
         self.last = (0, u32::MAX);
-        self.deadlines.clear(place);
+        self.deadlines.clear(index);
         // The index will be reused, so no queue may keep it.
-        self.ready.retain(|other| *other != place);
-        self.held_back.retain(|other| *other != place);
+        self.ready.retain(|other| *other != index);
+        self.awaiting_pacer.retain(|other| *other != index);
     }
 }
 

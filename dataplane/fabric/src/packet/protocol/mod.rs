@@ -1,5 +1,6 @@
-//! The protocol of the packet fabric: reliable, authenticated reads over datagrams, controlled by the receiver. It has neither socket nor
-//! clock: callers pass in time, datagrams and random numbers, and fetch the results by `poll_*`.
+//! The protocol of the packet fabric: reliable, authenticated reads over datagrams, controlled by the
+//! receiver. It has neither socket nor clock: callers pass in time, datagrams and random numbers, and fetch
+//! the results by `poll_*`.
 //!
 //! The receiver owns all reliability. A CREDIT names the segments that may be sent, which acknowledges the
 //! others, and a lost segment is granted again. So the sender needs only one timer, for idle slots. It sends
@@ -28,7 +29,7 @@ mod sender;
 pub use endpoint::Endpoint;
 pub use options::{AddPathError, EndpointCounters, EndpointOptions, Event, NewPath, PathInfo};
 
-use crate::supply::{Answer, Ask, Loaded, LoadedBytes, ServeId};
+use crate::supply::{Answer, Ask, Loaded, LoadedBytes, RequestId};
 
 /// Nanoseconds since an arbitrary origin, which must be the same for all calls.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]

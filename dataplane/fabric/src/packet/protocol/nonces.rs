@@ -1,4 +1,5 @@
-//! Unpredictable numbers that prove the receipt of a datagram. Knowing some of them does not help to guess others.
+//! Unpredictable numbers that prove the receipt of a datagram. Knowing some of them does not help to guess
+//! others.
 
 /// The nonce generator of one path: a keyed BLAKE3 hash of a counter.
 pub(super) struct Nonces {

@@ -6,7 +6,7 @@ use std::time::Duration;
 use velo_object::NodeId;
 
 use super::seal::PathKeys;
-use super::{Ask, ServeId};
+use super::{Ask, RequestId};
 use crate::counters::counters;
 use crate::packet::limits;
 use crate::{Completion, FabricCounters, PathId};
@@ -23,7 +23,8 @@ pub struct EndpointOptions {
     pub line_shares: u32,
     /// Whether the port is lossless. This disables pacing and congestion control.
     pub lossless: bool,
-    /// Whether payloads on trusted paths need no checksum: see [`PortCaps::checksums`](crate::packet::port::PortCaps::checksums).
+    /// Whether payloads on trusted paths need no checksum: see
+    /// [`PortCaps::checksums`](crate::packet::port::PortCaps::checksums).
     pub checksums: bool,
     /// The largest datagram that the port carries.
     pub datagram_max_bytes: usize,
@@ -95,7 +96,7 @@ pub enum Event {
     /// A request is finished, with or without a response. Follows exactly once for every [`Event::Ask`].
     Release {
         /// The request.
-        id: ServeId,
+        id: RequestId,
         /// The requesting node.
         peer: NodeId,
         /// Bytes of content sent for the request.

@@ -14,10 +14,10 @@ pub(super) struct Pacer {
 
 impl Pacer {
     /// `rate` is the line rate, and `max_packet_bytes` the wire size of the largest packet.
-    pub(super) fn new(rate: Option<u64>, least: usize) -> Self {
+    pub(super) fn new(rate: Option<u64>, max_packet_bytes: usize) -> Self {
         let rate = rate.map_or(0, |rate| (rate / 100).saturating_mul(LINE_SHARE_PERCENT).max(1));
         let burst = (u128::from(rate) * u128::from(PACER_BURST_NS) / 1_000_000_000) as i64;
-        let burst = burst.max(2 * least as i64);
+        let burst = burst.max(2 * max_packet_bytes as i64);
         Self { rate, burst, level: 0, filled_ns: 0 }
     }
 
@@ -46,7 +46,7 @@ impl Pacer {
     }
 
     /// Returns the bytes that one path may grant before the next path is served.
-    pub(super) fn turn(&self) -> u64 {
+    pub(super) fn quantum(&self) -> u64 {
         if self.rate == 0 { u64::MAX } else { self.burst as u64 / 2 }
     }
 
@@ -89,8 +89,8 @@ mod tests {
             spent += bytes;
             now = pacer.ready_at().max(now);
         }
-        let most = rate / 100 * LINE_SHARE_PERCENT + pacer.burst as u64 + 20_000;
-        assert!(spent <= most, "{spent} of {most}");
+        let max = rate / 100 * LINE_SHARE_PERCENT + pacer.burst as u64 + 20_000;
+        assert!(spent <= max, "{spent} of {max}");
         assert!(spent >= rate / 100 * (LINE_SHARE_PERCENT - 1), "{spent}");
     }
 

@@ -9,13 +9,13 @@ use velo_object::NodeId;
 use super::frame::{Body, CloseReason, Data, Header, Kind, MESSAGE_MAX_BYTES, Message};
 use super::nonces::Nonces;
 use super::pacer::Pacer;
-use super::probing::{Outgoing, Probing, Shown};
-use super::reader::{Desk, Reader, Spare};
+use super::probing::{Outgoing, ProbeResult, Probing};
+use super::reader::{Reader, ReaderContext, Spare};
 use super::seal::{Frame, OpenError, Opened, Opener, PathKeys, Proof, Sealer};
-use super::sender::{Counter, Run, Supplier};
+use super::sender::{Run, Sender, SenderContext};
 use super::{Answer, EndpointCounters, EndpointOptions, Event, NewPath, PathInfo};
 use crate::packet::limits;
-use crate::packet::port::{Arrival, Departure, Ecn, Tail};
+use crate::packet::port::{Arrival, Departure, Ecn, PayloadRef};
 use crate::{Completion, PathError, PathId, ProtocolError, Read, ReadError};
 
 /// Maximum size of a CONTROL frame, which must fit on every path.
@@ -35,8 +35,8 @@ pub(super) struct Shared {
 /// The state of a closed path that is still sending CLOSE.
 #[derive(Debug, Clone, Copy)]
 struct Closing {
-    why: CloseReason,
-    told: u32,
+    reason: CloseReason,
+    sent: u32,
     next_ns: u64,
 }
 
@@ -48,7 +48,7 @@ pub(super) struct Path {
     sealer: Sealer,
     opener: Opener,
     reader: Reader,
-    supplier: Supplier,
+    sender: Sender,
     probing: Probing,
     closing: Option<Closing>,
     pongs: [Option<u32>; PONGS],
@@ -57,14 +57,14 @@ pub(super) struct Path {
     ping_at_ns: u64,
     ping_wait_ns: u64,
     /// Time of the last authenticated datagram.
-    heard_ns: u64,
+    last_received_ns: u64,
     /// Whether the next deadline may have moved earlier.
     pub(super) rearm: bool,
     /// Bytes sent in the current scheduling quantum.
-    turn_bytes: usize,
+    quantum_bytes: usize,
     /// Whether the path is in the endpoint's send queue, and whether it is in the pacer's queue.
     pub(super) queued: bool,
-    pub(super) held_back: bool,
+    pub(super) awaiting_pacer: bool,
 }
 
 impl Path {
@@ -73,9 +73,9 @@ impl Path {
         let number = keys.number();
         let PathKeys { sealer, mut opener } = keys;
         if options.checksums {
-            opener.allow_unsummed();
+            opener.allow_omitted_checksum();
         }
-        let most = datagram_max_bytes.min(options.datagram_max_bytes).min(limits::DATAGRAM_MAX_BYTES);
+        let max = datagram_max_bytes.min(options.datagram_max_bytes).min(limits::DATAGRAM_MAX_BYTES);
         Self {
             id,
             peer,
@@ -83,18 +83,18 @@ impl Path {
             sealer,
             opener,
             reader: Reader::new(options),
-            supplier: Supplier::new(),
-            probing: Probing::new(now, remote, most, nonces),
+            sender: Sender::new(),
+            probing: Probing::new(now, remote, max, nonces),
             closing: None,
             pongs: [None; PONGS],
             ping: false,
             ping_at_ns: u64::MAX,
             ping_wait_ns: limits::PING_AFTER_NS,
-            heard_ns: now,
+            last_received_ns: now,
             rearm: true,
-            turn_bytes: 0,
+            quantum_bytes: 0,
             queued: false,
-            held_back: false,
+            awaiting_pacer: false,
         }
     }
 
@@ -105,7 +105,7 @@ impl Path {
             proven: self.probing.proven() != 0,
             datagram_bytes: self.probing.proven(),
             rtt: Duration::from_nanos(self.reader.rtt.smoothed()),
-            rtt_min: Duration::from_nanos(self.reader.rtt.shortest()),
+            rtt_min: Duration::from_nanos(self.reader.rtt.min_rtt()),
             window_bytes: self.reader.congestion.window(),
             inflight_bytes: self.reader.inflight(),
             rate_bytes_per_s: self.reader.congestion.rate(),
@@ -116,8 +116,8 @@ impl Path {
     }
 
     /// Whether the path is closed and has sent its last CLOSE.
-    pub(super) fn is_gone(&self) -> bool {
-        self.closing.is_some_and(|closing| closing.told >= limits::CLOSE_TELLS)
+    pub(super) fn is_closed(&self) -> bool {
+        self.closing.is_some_and(|closing| closing.sent >= limits::CLOSE_TRANSMISSIONS)
     }
 
     pub(super) fn is_closing(&self) -> bool {
@@ -125,39 +125,39 @@ impl Path {
     }
 
     pub(super) fn post(&mut self, now: u64, read: Read, shared: &mut Shared) -> Result<(), Read> {
-        let (reader, mut desk) = self.reading(shared);
-        reader.post(now, read, &mut desk)
+        let (reader, mut context) = self.reader_with_context(shared);
+        reader.post(now, read, &mut context)
     }
 
     pub(super) fn cancel(&mut self, tag: u64, shared: &mut Shared) {
-        let (reader, mut desk) = self.reading(shared);
-        reader.cancel(tag, &mut desk);
+        let (reader, mut context) = self.reader_with_context(shared);
+        reader.cancel(tag, &mut context);
     }
 
-    pub(super) fn answer(&mut self, now: u64, answer: Answer, shared: &mut Shared) {
-        let (supplier, mut counter) = self.supplying(shared);
-        supplier.answer(answer, &mut counter);
-        self.expect_sign(now);
+    pub(super) fn answer(&mut self, now: u64, response: Answer, shared: &mut Shared) {
+        let (sender, mut context) = self.sender_with_context(shared);
+        sender.answer(response, &mut context);
+        self.reset_keep_alive(now);
     }
 
-    fn reading<'a>(&'a mut self, shared: &'a mut Shared) -> (&'a mut Reader, Desk<'a>) {
-        let desk = Desk {
+    fn reader_with_context<'a>(&'a mut self, shared: &'a mut Shared) -> (&'a mut Reader, ReaderContext<'a>) {
+        let context = ReaderContext {
             path: self.id,
             events: &mut shared.events,
             spare: &mut shared.spare,
             counters: &mut shared.counters,
         };
-        (&mut self.reader, desk)
+        (&mut self.reader, context)
     }
 
-    fn supplying<'a>(&'a mut self, shared: &'a mut Shared) -> (&'a mut Supplier, Counter<'a>) {
-        let counter = Counter {
+    fn sender_with_context<'a>(&'a mut self, shared: &'a mut Shared) -> (&'a mut Sender, SenderContext<'a>) {
+        let context = SenderContext {
             path: self.id,
             peer: self.peer,
             events: &mut shared.events,
             counters: &mut shared.counters,
         };
-        (&mut self.supplier, counter)
+        (&mut self.sender, context)
     }
 
     /// Fails all reads, releases all requests and reports the closure. With a `reason`, it also starts
@@ -172,7 +172,7 @@ impl Path {
         if self.closing.is_some() {
             return;
         }
-        let ended = match error {
+        let read_error = match error {
             PathError::Stalled { .. } => ReadError::Stalled,
             _ => ReadError::PathClosed,
         };
@@ -182,27 +182,27 @@ impl Path {
             _ => {}
         }
         shared.counters.fabric.paths_closed += 1;
-        let (reader, mut desk) = self.reading(shared);
-        reader.fail_all(ended, &mut desk);
-        let (supplier, mut counter) = self.supplying(shared);
-        supplier.release_all(&mut counter);
+        let (reader, mut context) = self.reader_with_context(shared);
+        reader.fail_all(read_error, &mut context);
+        let (sender, mut context) = self.sender_with_context(shared);
+        sender.release_all(&mut context);
         let closed = Completion::PathClosed { path: self.id, peer: self.peer, error };
         shared.events.push_back(Event::Completion(closed));
         self.closing = Some(match reason {
-            Some(reason) => Closing { why: reason, told: 0, next_ns: now },
-            None => Closing { why: CloseReason::Done, told: limits::CLOSE_TELLS, next_ns: now },
+            Some(reason) => Closing { reason, sent: 0, next_ns: now },
+            None => Closing { reason: CloseReason::Done, sent: limits::CLOSE_TRANSMISSIONS, next_ns: now },
         });
     }
 
     /// Returns the destination of the next payloads and the size of each.
-    pub(super) fn landing(&mut self) -> Option<(&mut [u8], usize)> {
-        let knows = self.closing.is_none() && !self.sealer.is_sealed();
-        if knows { self.reader.landing() } else { None }
+    pub(super) fn scatter_target(&mut self) -> Option<(&mut [u8], usize)> {
+        let can_scatter = self.closing.is_none() && !self.sealer.is_sealed();
+        if can_scatter { self.reader.scatter_target() } else { None }
     }
 
     /// Whether the unauthenticated header `head` belongs to the `nth` predicted payload.
     pub(super) fn is_expected(&self, nth: usize, head: &[u8]) -> bool {
-        Header::parse_of(head, limits::DATAGRAM_MAX_BYTES).is_ok_and(|header| {
+        Header::parse_prefix(head, limits::DATAGRAM_MAX_BYTES).is_ok_and(|header| {
             header.path == self.number
                 && header.kind == Kind::Data
                 && Data::parse(head).is_ok_and(|data| self.reader.is_expected(nth, &data))
@@ -210,10 +210,10 @@ impl Path {
     }
 
     /// Handles a datagram for this path. `scattered` bytes of its payload are already at their destination.
-    pub(super) fn handle(&mut self, now: u64, arrival: Arrival<'_>, landed: usize, shared: &mut Shared) {
+    pub(super) fn handle(&mut self, now: u64, arrival: Arrival<'_>, scattered: usize, shared: &mut Shared) {
         let Arrival { from, datagram, ecn } = arrival;
-        let len = datagram.len() + landed;
-        let opened = match self.opener.open_landed(datagram, landed) {
+        let len = datagram.len() + scattered;
+        let opened = match self.opener.open_scattered(datagram, scattered) {
             Ok(opened) => opened,
             Err(OpenError::Protocol(error)) => {
                 return self.close(now, error.into(), Some(CloseReason::Protocol), shared);
@@ -232,23 +232,23 @@ impl Path {
         }
         shared.counters.datagrams_in += 1;
         shared.counters.fabric.bytes_in += len as u64;
-        self.heard_ns = now;
+        self.last_received_ns = now;
         let Opened { number, newest, proof, frame } = opened;
         if newest && proof == Proof::Strong && from != self.probing.remote() {
-            self.probing.seen_at(now, from);
+            self.probing.on_packet_from(now, from);
             self.rearm = true;
         }
         self.rearm |= !matches!(frame, Frame::Data(..));
         match frame {
             Frame::Data(data, payload) => {
                 let highest = self.opener.newest();
-                let desk = &mut Desk {
+                let context = &mut ReaderContext {
                     path: self.id,
                     events: &mut shared.events,
                     spare: &mut shared.spare,
                     counters: &mut shared.counters,
                 };
-                self.reader.data(now, number, highest, &data, &payload, ecn == Ecn::Congested, desk);
+                self.reader.data(now, number, highest, &data, &payload, ecn == Ecn::Congested, context);
             }
             Frame::Control(messages) => {
                 for message in messages {
@@ -260,12 +260,12 @@ impl Path {
                         return;
                     }
                 }
-                self.expect_sign(now);
+                self.reset_keep_alive(now);
             }
             Frame::Probe { nonce } => self.probing.probed(nonce, len, from),
             Frame::Probed { nonce } => {
-                let shown = self.probing.answered(now, nonce, len, from);
-                self.learn(now, shown, shared);
+                let result = self.probing.on_response(now, nonce, len, from);
+                self.apply_probe_result(now, result, shared);
             }
         }
     }
@@ -278,48 +278,48 @@ impl Path {
                 {
                     return Err(ProtocolError::Field { frame: "read", field: "segment_bytes" });
                 }
-                let (supplier, mut counter) = self.supplying(shared);
-                supplier.read(now, request, &mut counter);
+                let (sender, mut context) = self.sender_with_context(shared);
+                sender.read(now, request, &mut context);
             }
             Message::Credit(credit) => {
-                let (supplier, mut counter) = self.supplying(shared);
-                supplier.credit(now, credit, &mut counter);
+                let (sender, mut context) = self.sender_with_context(shared);
+                sender.credit(now, credit, &mut context);
             }
             Message::End { slot, read } => {
-                let (supplier, mut counter) = self.supplying(shared);
-                supplier.end(*slot, *read, &mut counter);
+                let (sender, mut context) = self.sender_with_context(shared);
+                sender.end(*slot, *read, &mut context);
             }
-            Message::Refuse { slot, read, why: reason } => {
-                let (reader, mut desk) = self.reading(shared);
-                reader.refused(now, *slot, *read, *reason, &mut desk);
+            Message::Refuse { slot, read, reason } => {
+                let (reader, mut context) = self.reader_with_context(shared);
+                reader.refused(now, *slot, *read, *reason, &mut context);
             }
             Message::Ready { slot, read } => self.reader.ready(*slot, *read),
             Message::Close { .. } => self.close(now, PathError::Peer, None, shared),
             Message::Ping { stamp } => {
-                if let Some(place) = self.pongs.iter_mut().find(|pong| pong.is_none()) {
-                    *place = Some(*stamp);
+                if let Some(pong) = self.pongs.iter_mut().find(|pong| pong.is_none()) {
+                    *pong = Some(*stamp);
                 }
-                self.reader.tell_ends();
+                self.reader.repeat_ends();
             }
             Message::Pong { .. } => {}
         }
         Ok(())
     }
 
-    fn learn(&mut self, now: u64, shown: Shown, shared: &mut Shared) {
-        if shown.moved.is_some() {
+    fn apply_probe_result(&mut self, now: u64, result: ProbeResult, shared: &mut Shared) {
+        if result.moved.is_some() {
             shared.counters.moves += 1;
             self.reader.rtt.restart();
-            self.reader.congestion.restart(limits::WINDOW_FIRST_BYTES);
+            self.reader.congestion.restart(limits::INITIAL_WINDOW_BYTES);
         }
-        if let Some(rtt) = shown.rtt_ns.filter(|_| !self.reader.rtt.is_known()) {
+        if let Some(rtt) = result.rtt_ns.filter(|_| !self.reader.rtt.is_known()) {
             self.reader.rtt.sample(now, rtt, rtt);
             self.reader.open_window();
         }
-        if shown.resized {
+        if result.resized {
             self.resize();
         }
-        if shown.proven {
+        if result.proven {
             shared.events.push_back(Event::Proven { path: self.id });
         }
     }
@@ -331,27 +331,27 @@ impl Path {
     }
 
     /// Restarts the keep-alive timer, which runs while the peer has open requests.
-    fn expect_sign(&mut self, now: u64) {
+    fn reset_keep_alive(&mut self, now: u64) {
         self.ping_wait_ns = limits::PING_AFTER_NS;
-        self.ping_at_ns = if self.supplier.is_active() { now + self.ping_wait_ns } else { u64::MAX };
+        self.ping_at_ns = if self.sender.is_active() { now + self.ping_wait_ns } else { u64::MAX };
     }
 
     /// Whether there is something to send now.
     pub(super) fn has_work(&self, now: u64) -> bool {
         if let Some(closing) = self.closing {
-            return closing.told < limits::CLOSE_TELLS && closing.next_ns <= now;
+            return closing.sent < limits::CLOSE_TRANSMISSIONS && closing.next_ns <= now;
         }
-        self.may_supply() || self.has_messages() || self.probing.is_due(now)
+        self.may_send_data() || self.has_messages() || self.probing.is_due(now)
     }
 
     /// Whether data may be sent. The address must be proven, or a peer could direct a flood at a third party.
-    fn may_supply(&self) -> bool {
-        self.supplier.has_data() && self.probing.proven() != 0
+    fn may_send_data(&self) -> bool {
+        self.sender.has_data() && self.probing.proven() != 0
     }
 
     fn has_messages(&self) -> bool {
         self.ping
-            || self.supplier.has_messages()
+            || self.sender.has_messages()
             || (self.probing.proven() != 0 && self.reader.has_messages())
             || self.pongs.iter().any(Option::is_some)
     }
@@ -362,16 +362,16 @@ impl Path {
     }
 
     /// Resumes granting after a wait for the pacer.
-    pub(super) fn let_go(&mut self) {
+    pub(super) fn resume(&mut self) {
         self.reader.paced = false;
     }
 
     /// Returns whether the scheduling quantum is used up, and resets it if so.
-    pub(super) fn ends_turn(&mut self) -> bool {
-        if self.turn_bytes < limits::TURN_BYTES {
+    pub(super) fn end_quantum(&mut self) -> bool {
+        if self.quantum_bytes < limits::QUANTUM_BYTES {
             return false;
         }
-        self.turn_bytes = 0;
+        self.quantum_bytes = 0;
         true
     }
 
@@ -383,18 +383,18 @@ impl Path {
         space: &mut [u8],
         gathers: usize,
         shared: &mut Shared,
-    ) -> Option<(Departure, Option<Tail>)> {
+    ) -> Option<(Departure, Option<PayloadRef>)> {
         self.rearm = true;
         let mut departure = Departure { to: self.probing.remote(), len: 0, ecn: Ecn::Capable, probe: false };
         if let Some(closing) = &mut self.closing {
-            if closing.told >= limits::CLOSE_TELLS || closing.next_ns > now {
+            if closing.sent >= limits::CLOSE_TRANSMISSIONS || closing.next_ns > now {
                 return None;
             }
-            let reason = closing.why;
-            closing.told += 1;
-            closing.next_ns = now + (2 * self.reader.rtt.smoothed()).max(limits::PROBE_FIRST_NS / 4);
+            let reason = closing.reason;
+            closing.sent += 1;
+            closing.next_ns = now + (2 * self.reader.rtt.smoothed()).max(limits::PROBE_INITIAL_NS / 4);
             departure.len = self.sealer.control(space, |body| {
-                put(body, &Message::Close { why: reason });
+                put(body, &Message::Close { reason });
             })?;
             return Some((self.sent(departure, shared), None));
         }
@@ -408,19 +408,19 @@ impl Path {
                 return Some((self.sent(departure, shared), None));
             }
         }
-        let waits = self.has_messages();
-        if waits {
-            let most = space.len().min(CONTROL_BYTES);
-            let Self { sealer, reader, supplier, pongs, ping, probing, .. } = self;
+        let has_messages = self.has_messages();
+        if has_messages {
+            let max = space.len().min(CONTROL_BYTES);
+            let Self { sealer, reader, sender, pongs, ping, probing, .. } = self;
             let pacer = &mut shared.pacer;
-            let written = sealer.control(&mut space[..most], |body| {
+            let written = sealer.control(&mut space[..max], |body| {
                 for stamp in pongs.iter_mut().filter_map(Option::take) {
                     put(body, &Message::Pong { stamp });
                 }
                 if std::mem::take(ping) {
                     put(body, &Message::Ping { stamp: (now / 1_000) as u32 });
                 }
-                fill(body, now, supplier, reader, pacer, probing.proven() != 0);
+                fill(body, now, sender, reader, pacer, probing.proven() != 0);
             });
             if let Some(len) = written {
                 departure.len = len;
@@ -428,16 +428,16 @@ impl Path {
             }
         }
         // A delayed grant may have set a deadline.
-        self.rearm = waits;
-        if !self.may_supply() {
+        self.rearm = has_messages;
+        if !self.may_send_data() {
             return None;
         }
         let gathers = if self.sealer.is_sealed() { 0 } else { gathers };
-        let run = self.supplier.next_run(now, space.len(), gathers.max(1), &mut shared.counters)?;
-        let Run { mut data, payload, offset, each, unsummed } = run;
-        let first = payload.len().min(each);
+        let run = self.sender.next_run(now, space.len(), gathers.max(1), &mut shared.counters)?;
+        let Run { mut data, payload, offset, stride, omit_checksum } = run;
+        let first = payload.len().min(stride);
         departure.len = limits::DATA_OVERHEAD_BYTES + first;
-        let sum = !(unsummed && shared.options.checksums);
+        let sum = !(omit_checksum && shared.options.checksums);
         if gathers == 0 || first < limits::GATHER_MIN_BYTES {
             if sum || self.sealer.is_sealed() {
                 self.sealer.data(space, &data, payload)?;
@@ -447,20 +447,25 @@ impl Path {
             }
             return Some((self.sent(departure, shared), None));
         }
-        let tail = Tail { of: data.slot.into(), offset, len: payload.len() as u32, each: each as u32 };
-        for (payload, space) in payload.chunks(each).zip(space.chunks_mut(departure.len)) {
+        let payload_ref = PayloadRef {
+            buffer_id: data.slot.into(),
+            offset,
+            len: payload.len() as u32,
+            stride: stride as u32,
+        };
+        for (payload, space) in payload.chunks(stride).zip(space.chunks_mut(departure.len)) {
             self.sealer.data_head(space, &data, payload, sum)?;
             data.segment += 1;
         }
-        let overhead = tail.datagrams() * limits::DATA_OVERHEAD_BYTES;
-        self.count_sent(tail.datagrams(), overhead + tail.len as usize, shared);
-        Some((departure, Some(tail)))
+        let overhead = payload_ref.datagrams() * limits::DATA_OVERHEAD_BYTES;
+        self.count_sent(payload_ref.datagrams(), overhead + payload_ref.len as usize, shared);
+        Some((departure, Some(payload_ref)))
     }
 
     /// Resolves a payload reference. It is only valid until a method other than `transmit` changes the path.
-    pub(super) fn tail(&self, tail: &Tail) -> &[u8] {
-        let begin = tail.offset as usize;
-        self.supplier.loaded(tail.of as u16, begin..begin + tail.len as usize)
+    pub(super) fn payload_ref(&self, payload_ref: &PayloadRef) -> &[u8] {
+        let begin = payload_ref.offset as usize;
+        self.sender.loaded(payload_ref.buffer_id as u16, begin..begin + payload_ref.len as usize)
     }
 
     fn sent(&mut self, departure: Departure, shared: &mut Shared) -> Departure {
@@ -471,7 +476,7 @@ impl Path {
     fn count_sent(&mut self, datagrams: usize, bytes: usize, shared: &mut Shared) {
         shared.counters.datagrams_out += datagrams as u64;
         shared.counters.fabric.bytes_out += bytes as u64;
-        self.turn_bytes += bytes;
+        self.quantum_bytes += bytes;
     }
 
     /// Runs the expired timers.
@@ -486,19 +491,19 @@ impl Path {
             return self.close(now, error, Some(CloseReason::Stalled), shared);
         }
         let newest = self.opener.newest();
-        let (reader, mut desk) = self.reading(shared);
-        reader.lose_passed(now, newest, &mut desk);
-        if reader.handle_timeout(now, &mut desk) {
-            self.probing.suspect(now);
+        let (reader, mut context) = self.reader_with_context(shared);
+        reader.detect_loss(now, newest, &mut context);
+        if reader.handle_timeout(now, &mut context) {
+            self.probing.suspect_black_hole(now);
         }
         if self.probing.handle_timeout(now) {
             shared.counters.black_holes += 1;
             self.resize();
         }
-        let (supplier, mut counter) = self.supplying(shared);
-        supplier.release_idle(now, &mut counter);
+        let (sender, mut context) = self.sender_with_context(shared);
+        sender.release_idle(now, &mut context);
         if now >= self.ping_at_ns {
-            self.ping = self.supplier.is_active();
+            self.ping = self.sender.is_active();
             self.ping_wait_ns = (2 * self.ping_wait_ns).min(limits::SERVE_IDLE_NS / 4);
             self.ping_at_ns = if self.ping { now + self.ping_wait_ns } else { u64::MAX };
         }
@@ -518,11 +523,11 @@ impl Path {
     }
 
     /// Returns a cheap lower bound for the deadlines that the last change may have added.
-    pub(super) fn soonest_timeout(&self, now: u64, options: &EndpointOptions) -> u64 {
+    pub(super) fn earliest_timeout(&self, now: u64, options: &EndpointOptions) -> u64 {
         if let Some(closing) = self.closing {
             return closing.next_ns;
         }
-        let tail = if self.reader.inflight() > 0 { self.reader.soonest_timeout(now) } else { u64::MAX };
+        let tail = if self.reader.inflight() > 0 { self.reader.earliest_timeout(now) } else { u64::MAX };
         let stalls = self.reader.stalls_at(options.stall_timeout.as_nanos() as u64).unwrap_or(u64::MAX);
         tail.min(stalls).min(self.probing.next_timeout()).min(self.ping_at_ns)
     }
@@ -538,32 +543,32 @@ fn put(body: &mut Body<'_>, message: &Message) {
 fn fill(
     body: &mut Body<'_>,
     now: u64,
-    supplier: &mut Supplier,
+    sender: &mut Sender,
     reader: &mut Reader,
     pacer: &mut Pacer,
     proven: bool,
 ) {
-    let fits = |body: &Body<'_>| body.room() >= MESSAGE_MAX_BYTES;
+    let fits = |body: &Body<'_>| body.remaining() >= MESSAGE_MAX_BYTES;
     while fits(body)
-        && let Some((slot, read, reason)) = supplier.next_refuse()
+        && let Some((slot, read, reason)) = sender.next_refuse()
     {
-        put(body, &Message::Refuse { slot, read, why: reason });
+        put(body, &Message::Refuse { slot, read, reason });
     }
     while fits(body)
-        && let Some((slot, read)) = supplier.next_ready()
+        && let Some((slot, read)) = sender.next_ready()
     {
         put(body, &Message::Ready { slot, read });
     }
     if !proven {
         return;
     }
-    reader.tell(|slot, read| fits(body) && body.push(&Message::End { slot, read }));
+    reader.write_ends(|slot, read| fits(body) && body.push(&Message::End { slot, read }));
     while fits(body)
-        && let Some(request) = reader.next_ask()
+        && let Some(request) = reader.next_request()
     {
         put(body, &Message::Read(request));
     }
-    let mut left = pacer.turn();
+    let mut left = pacer.quantum();
     while fits(body)
         && let Some(credit) = reader.next_credit(now, &mut left, pacer)
     {

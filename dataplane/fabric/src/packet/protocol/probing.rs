@@ -7,16 +7,16 @@ use std::net::SocketAddr;
 
 use super::nonces::Nonces;
 use crate::packet::limits::{
-    DATAGRAM_MIN_BYTES, PROBE_AGAIN_NS, PROBE_FIRST_NS, PROBE_MAX_NS, PROBE_TRIES, PROBED_WAITING,
+    DATAGRAM_MIN_BYTES, MAX_PROBE_REPLIES, PROBE_INITIAL_NS, PROBE_MAX_NS, PROBE_TRIES, REPROBE_INTERVAL_NS,
 };
 
 /// Datagram sizes for common MTUs: tunnels, Ethernet and jumbo frames over IPv6 and IPv4, and two larger
 /// powers of two.
-const USUAL: [usize; 7] = [1_412, 1_452, 1_472, 8_952, 8_972, 16_384, 32_768];
+const COMMON_SIZES: [usize; 7] = [1_412, 1_452, 1_472, 8_952, 8_972, 16_384, 32_768];
 /// Resolution of the binary search.
-const NEAR_BYTES: usize = 32;
+const RESOLUTION_BYTES: usize = 32;
 /// Maximum probes in flight.
-const FLIGHTS: usize = USUAL.len() + 3;
+const MAX_PROBES: usize = COMMON_SIZES.len() + 3;
 
 /// The purpose of a probe.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -35,7 +35,7 @@ enum Purpose {
 
 /// A probe in flight.
 #[derive(Debug, Clone, Copy)]
-struct Flight {
+struct Probe {
     purpose: Purpose,
     nonce: u64,
     bytes: usize,
@@ -64,7 +64,7 @@ pub(super) enum Outgoing {
 
 /// The findings from the response to a probe.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub(super) struct Shown {
+pub(super) struct ProbeResult {
     /// Whether this is the first response on the path.
     pub(super) proven: bool,
     /// An RTT sample.
@@ -80,34 +80,34 @@ pub(super) struct Shown {
 pub(super) struct Probing {
     remote: SocketAddr,
     /// The largest size that both ports support.
-    most: usize,
+    max: usize,
     /// The largest confirmed size, or 0.
     proven: usize,
     /// The smallest size that failed.
-    refused: usize,
-    flights: [Option<Flight>; FLIGHTS],
-    replies: [Option<Reply>; PROBED_WAITING],
+    failed_size: usize,
+    probes: [Option<Probe>; MAX_PROBES],
+    replies: [Option<Reply>; MAX_PROBE_REPLIES],
     nonces: Nonces,
-    again_ns: u64,
+    reprobe_ns: u64,
     /// A cached lower bound for the next deadline.
     next_ns: u64,
 }
 
 impl Probing {
-    pub(super) fn new(now: u64, remote: SocketAddr, most: usize, nonces: Nonces) -> Self {
+    pub(super) fn new(now: u64, remote: SocketAddr, max: usize, nonces: Nonces) -> Self {
         let mut probing = Self {
             remote,
-            most,
+            max,
             proven: 0,
-            refused: most + 1,
-            flights: [None; FLIGHTS],
-            replies: [None; PROBED_WAITING],
+            failed_size: max + 1,
+            probes: [None; MAX_PROBES],
+            replies: [None; MAX_PROBE_REPLIES],
             nonces,
-            again_ns: u64::MAX,
+            reprobe_ns: u64::MAX,
             next_ns: now,
         };
-        probing.launch(now, Purpose::Start, DATAGRAM_MIN_BYTES, remote);
-        probing.try_usual(now);
+        probing.start_probe(now, Purpose::Start, DATAGRAM_MIN_BYTES, remote);
+        probing.probe_common_sizes(now);
         probing
     }
 
@@ -120,122 +120,128 @@ impl Probing {
         self.remote
     }
 
-    fn launch(&mut self, now: u64, purpose: Purpose, bytes: usize, to: SocketAddr) {
+    fn start_probe(&mut self, now: u64, purpose: Purpose, bytes: usize, to: SocketAddr) {
         let nonce = self.nonces.next();
-        if let Some(place) = self.flights.iter_mut().find(|flight| flight.is_none()) {
-            *place = Some(Flight { purpose, nonce, bytes, to, tries: 0, sent_ns: 0, due_ns: now });
+        if let Some(slot) = self.probes.iter_mut().find(|probe| probe.is_none()) {
+            *slot = Some(Probe { purpose, nonce, bytes, to, tries: 0, sent_ns: 0, due_ns: now });
             self.next_ns = self.next_ns.min(now);
         }
     }
 
-    fn is_flying(&self, purpose: Purpose) -> bool {
-        self.flights.iter().flatten().any(|flight| flight.purpose == purpose)
+    fn is_in_flight(&self, purpose: Purpose) -> bool {
+        self.probes.iter().flatten().any(|probe| probe.purpose == purpose)
     }
 
-    fn try_usual(&mut self, now: u64) {
-        for bytes in USUAL.into_iter().chain([self.most]) {
-            let between = self.proven.max(DATAGRAM_MIN_BYTES) < bytes && bytes < self.refused;
-            if between && bytes <= self.most && (bytes == self.most || bytes + NEAR_BYTES <= self.most) {
-                self.launch(now, Purpose::Size, bytes, self.remote);
+    fn probe_common_sizes(&mut self, now: u64) {
+        for bytes in COMMON_SIZES.into_iter().chain([self.max]) {
+            let between = self.proven.max(DATAGRAM_MIN_BYTES) < bytes && bytes < self.failed_size;
+            if between && bytes <= self.max && (bytes == self.max || bytes + RESOLUTION_BYTES <= self.max) {
+                self.start_probe(now, Purpose::Size, bytes, self.remote);
             }
         }
     }
 
     /// Queues the response to a probe.
     pub(super) fn probed(&mut self, nonce: u64, bytes: usize, from: SocketAddr) {
-        if bytes <= self.most
-            && let Some(place) = self.replies.iter_mut().find(|reply| reply.is_none())
+        if bytes <= self.max
+            && let Some(slot) = self.replies.iter_mut().find(|reply| reply.is_none())
         {
-            *place = Some(Reply { nonce, bytes, to: from });
+            *slot = Some(Reply { nonce, bytes, to: from });
             self.next_ns = 0;
         }
     }
 
     /// Starts address validation if the newest packet came from a new address.
-    pub(super) fn seen_at(&mut self, now: u64, from: SocketAddr) {
+    pub(super) fn on_packet_from(&mut self, now: u64, from: SocketAddr) {
         if from == self.remote || self.proven == 0 {
             return;
         }
         let known =
-            self.flights.iter().flatten().any(|flight| flight.purpose == Purpose::Move && flight.to == from);
+            self.probes.iter().flatten().any(|probe| probe.purpose == Purpose::Move && probe.to == from);
         if !known {
             // Only the most recent address is validated.
-            self.forget(|flight| flight.purpose == Purpose::Move);
-            self.launch(now, Purpose::Move, DATAGRAM_MIN_BYTES, from);
+            self.cancel_if(|probe| probe.purpose == Purpose::Move);
+            self.start_probe(now, Purpose::Move, DATAGRAM_MIN_BYTES, from);
         }
     }
 
     /// Starts black hole detection after full-sized datagrams stopped arriving.
-    pub(super) fn suspect(&mut self, now: u64) {
+    pub(super) fn suspect_black_hole(&mut self, now: u64) {
         if self.proven > DATAGRAM_MIN_BYTES
-            && !self.is_flying(Purpose::Small)
-            && !self.is_flying(Purpose::Full)
+            && !self.is_in_flight(Purpose::Small)
+            && !self.is_in_flight(Purpose::Full)
         {
-            self.launch(now, Purpose::Small, DATAGRAM_MIN_BYTES, self.remote);
+            self.start_probe(now, Purpose::Small, DATAGRAM_MIN_BYTES, self.remote);
         }
     }
 
-    fn forget(&mut self, which: impl Fn(&Flight) -> bool) {
-        for place in &mut self.flights {
-            if place.as_ref().is_some_and(&which) {
-                *place = None;
+    fn cancel_if(&mut self, which: impl Fn(&Probe) -> bool) {
+        for slot in &mut self.probes {
+            if slot.as_ref().is_some_and(&which) {
+                *slot = None;
             }
         }
     }
 
     /// Handles the response to a probe.
-    pub(super) fn answered(&mut self, now: u64, nonce: u64, bytes: usize, from: SocketAddr) -> Shown {
-        let mut shown = Shown::default();
-        let place = self.flights.iter_mut().find(|flight| {
-            flight
+    pub(super) fn on_response(
+        &mut self,
+        now: u64,
+        nonce: u64,
+        bytes: usize,
+        from: SocketAddr,
+    ) -> ProbeResult {
+        let mut result = ProbeResult::default();
+        let slot = self.probes.iter_mut().find(|probe| {
+            probe
                 .as_ref()
-                .is_some_and(|flight| flight.nonce == nonce && flight.bytes == bytes && flight.tries > 0)
+                .is_some_and(|probe| probe.nonce == nonce && probe.bytes == bytes && probe.tries > 0)
         });
-        let Some(flight) = place.and_then(Option::take) else { return shown };
-        if flight.purpose == Purpose::Move {
-            if from != flight.to {
-                return shown;
+        let Some(probe) = slot.and_then(Option::take) else { return result };
+        if probe.purpose == Purpose::Move {
+            if from != probe.to {
+                return result;
             }
             self.remote = from;
-            shown.moved = Some(from);
+            result.moved = Some(from);
             // The new route may have a smaller MTU.
             if self.proven > DATAGRAM_MIN_BYTES {
-                self.launch(now, Purpose::Full, self.proven, from);
+                self.start_probe(now, Purpose::Full, self.proven, from);
             }
         }
         // After a retransmission this overestimates the RTT, but it never underestimates it.
-        shown.rtt_ns = Some(now.saturating_sub(flight.sent_ns));
-        match flight.purpose {
+        result.rtt_ns = Some(now.saturating_sub(probe.sent_ns));
+        match probe.purpose {
             Purpose::Start | Purpose::Size => {
-                shown.proven = self.proven == 0;
+                result.proven = self.proven == 0;
                 if bytes > self.proven {
                     self.proven = bytes;
-                    shown.resized = true;
+                    result.resized = true;
                 }
                 let proven = self.proven;
-                self.forget(|other| {
+                self.cancel_if(|other| {
                     other.purpose == Purpose::Start || other.purpose == Purpose::Size && other.bytes <= proven
                 });
-                self.narrow(now);
+                self.bisect(now);
             }
-            Purpose::Small => self.launch(now, Purpose::Full, self.proven, self.remote),
+            Purpose::Small => self.start_probe(now, Purpose::Full, self.proven, self.remote),
             Purpose::Full | Purpose::Move => {}
         }
-        shown
+        result
     }
 
     /// Starts the next step of the binary search, unless size probes are in flight.
-    fn narrow(&mut self, now: u64) {
-        if self.proven == 0 || self.is_flying(Purpose::Size) {
+    fn bisect(&mut self, now: u64) {
+        if self.proven == 0 || self.is_in_flight(Purpose::Size) {
             return;
         }
-        let limit = self.refused.min(self.most + 1);
-        if limit - self.proven > NEAR_BYTES {
-            self.launch(now, Purpose::Size, (self.proven + limit) / 2, self.remote);
-        } else if self.proven + NEAR_BYTES < self.most {
-            self.again_ns = now.saturating_add(PROBE_AGAIN_NS);
+        let limit = self.failed_size.min(self.max + 1);
+        if limit - self.proven > RESOLUTION_BYTES {
+            self.start_probe(now, Purpose::Size, (self.proven + limit) / 2, self.remote);
+        } else if self.proven + RESOLUTION_BYTES < self.max {
+            self.reprobe_ns = now.saturating_add(REPROBE_INTERVAL_NS);
         } else {
-            self.again_ns = u64::MAX;
+            self.reprobe_ns = u64::MAX;
         }
     }
 
@@ -247,21 +253,21 @@ impl Probing {
         if let Some(Reply { nonce, bytes, to }) = self.replies.iter_mut().find_map(Option::take) {
             return Some(Outgoing::Probed { nonce, bytes, to });
         }
-        let place = self
-            .flights
+        let slot = self
+            .probes
             .iter_mut()
             .flatten()
-            .filter(|flight| flight.due_ns <= now)
-            .max_by_key(|flight| flight.bytes);
-        if let Some(flight) = place {
-            let wait = if rtt == 0 { PROBE_FIRST_NS } else { rtt + rtt / 2 + PROBE_FIRST_NS / 4 };
-            flight.tries += 1;
-            if flight.tries == 1 {
-                flight.sent_ns = now;
+            .filter(|probe| probe.due_ns <= now)
+            .max_by_key(|probe| probe.bytes);
+        if let Some(probe) = slot {
+            let wait = if rtt == 0 { PROBE_INITIAL_NS } else { rtt + rtt / 2 + PROBE_INITIAL_NS / 4 };
+            probe.tries += 1;
+            if probe.tries == 1 {
+                probe.sent_ns = now;
             }
-            flight.due_ns = now
-                .saturating_add((wait << flight.tries.min(8).saturating_sub(1)).min(PROBE_MAX_NS.max(wait)));
-            return Some(Outgoing::Probe { nonce: flight.nonce, bytes: flight.bytes, to: flight.to });
+            probe.due_ns = now
+                .saturating_add((wait << probe.tries.min(8).saturating_sub(1)).min(PROBE_MAX_NS.max(wait)));
+            return Some(Outgoing::Probe { nonce: probe.nonce, bytes: probe.bytes, to: probe.to });
         }
         self.next_ns = self.next_timeout();
         None
@@ -275,44 +281,44 @@ impl Probing {
     /// Expires the probes that have used all attempts. Returns whether the confirmed size decreased.
     pub(super) fn handle_timeout(&mut self, now: u64) -> bool {
         let mut shrunk = false;
-        for index in 0..FLIGHTS {
-            let Some(flight) =
-                self.flights[index].filter(|flight| flight.tries >= PROBE_TRIES && flight.due_ns <= now)
+        for index in 0..MAX_PROBES {
+            let Some(probe) =
+                self.probes[index].filter(|probe| probe.tries >= PROBE_TRIES && probe.due_ns <= now)
             else {
                 continue;
             };
-            match flight.purpose {
+            match probe.purpose {
                 // Probes of the minimum size are repeated indefinitely.
                 Purpose::Start | Purpose::Small => continue,
                 Purpose::Size => {
-                    self.refused = self.refused.min(flight.bytes);
-                    let refused = self.refused;
-                    self.forget(|other| other.purpose == Purpose::Size && other.bytes >= refused);
+                    self.failed_size = self.failed_size.min(probe.bytes);
+                    let failed_size = self.failed_size;
+                    self.cancel_if(|other| other.purpose == Purpose::Size && other.bytes >= failed_size);
                 }
                 Purpose::Full => {
-                    self.refused = self.proven;
+                    self.failed_size = self.proven;
                     self.proven = DATAGRAM_MIN_BYTES;
-                    self.forget(|other| other.purpose == Purpose::Size);
-                    self.try_usual(now);
+                    self.cancel_if(|other| other.purpose == Purpose::Size);
+                    self.probe_common_sizes(now);
                     shrunk = true;
                 }
                 Purpose::Move => {}
             }
-            self.forget(|other| other.nonce == flight.nonce);
-            self.narrow(now);
+            self.cancel_if(|other| other.nonce == probe.nonce);
+            self.bisect(now);
         }
-        if now >= self.again_ns {
-            self.again_ns = u64::MAX;
-            self.refused = self.most + 1;
-            self.try_usual(now);
-            self.narrow(now);
+        if now >= self.reprobe_ns {
+            self.reprobe_ns = u64::MAX;
+            self.failed_size = self.max + 1;
+            self.probe_common_sizes(now);
+            self.bisect(now);
         }
         shrunk
     }
 
     /// Returns the next deadline.
     pub(super) fn next_timeout(&self) -> u64 {
-        self.flights.iter().flatten().map(|flight| flight.due_ns).min().unwrap_or(u64::MAX).min(self.again_ns)
+        self.probes.iter().flatten().map(|probe| probe.due_ns).min().unwrap_or(u64::MAX).min(self.reprobe_ns)
     }
 }
 
@@ -341,27 +347,27 @@ mod tests {
     }
 
     #[test]
-    fn a_peer_that_has_seen_probes_cannot_answer_one_that_went_elsewhere() {
+    fn probe_nonces_are_unpredictable() {
         assert_eq!(unmix(mix(77)), 77);
-        let [here, elsewhere] = [1, 2].map(|host| SocketAddr::from(([10, 0, 0, host], 7442)));
+        let [here, spoofed] = [1, 2].map(|host| SocketAddr::from(([10, 0, 0, host], 7442)));
         let mut probing = Probing::new(0, here, 1_472, Nonces::new(&[7; 32], 5, 9));
         let mut seen = Vec::new();
         while let Some(Outgoing::Probe { nonce, bytes, .. }) = probing.next(0, 0) {
             seen.push((nonce, bytes));
         }
         for (nonce, bytes) in &seen {
-            probing.answered(1, *nonce, *bytes, here);
+            probing.on_response(1, *nonce, *bytes, here);
         }
         // The peer spoofs another address, and guesses the nonce of the probe that is sent there.
-        probing.seen_at(2, elsewhere);
+        probing.on_packet_from(2, spoofed);
         let Some(Outgoing::Probe { nonce, bytes, to }) = probing.next(2, 0) else { panic!("it is probed") };
-        assert_eq!(to, elsewhere);
+        assert_eq!(to, spoofed);
         for (known, _) in seen {
             for steps in 0..100 {
                 let guess = mix(unmix(known).wrapping_add(STEP.wrapping_mul(steps)));
-                assert_eq!(probing.answered(3, guess, bytes, elsewhere), Shown::default());
+                assert_eq!(probing.on_response(3, guess, bytes, spoofed), ProbeResult::default());
             }
         }
-        assert_eq!(probing.answered(3, nonce, bytes, elsewhere).moved, Some(elsewhere));
+        assert_eq!(probing.on_response(3, nonce, bytes, spoofed).moved, Some(spoofed));
     }
 }

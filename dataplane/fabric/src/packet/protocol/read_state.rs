@@ -20,14 +20,14 @@ struct Granted {
     /// The number of the grant.
     credit: u32,
     /// The low 32 bits of the number of the packet that overtook this segment, or 0.
-    passed_at: u32,
+    overtaken_at: u32,
     /// Time of the grant in microseconds.
     at_us: u32,
 }
 
 /// The state of a segment before it arrived.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Was {
+pub(super) enum PreviousState {
     /// In flight, as expected.
     Granted,
     /// Declared lost and granted again, but the original arrived.
@@ -36,8 +36,9 @@ pub(super) enum Was {
     Lost,
 }
 
-/// Every segment is in exactly one of three states: arrived, wanted (to be granted), or granted (in the list).
-pub(super) struct Reading {
+/// Every segment is in exactly one of three states: arrived, wanted (to be granted), or granted (in the
+/// list).
+pub(super) struct ReadState {
     pub(super) tag: u64,
     pub(super) blob: BlobId,
     pub(super) what: What,
@@ -60,7 +61,7 @@ pub(super) struct Reading {
     first: u16,
     last: u16,
     /// The end of the list's prefix of overtaken segments.
-    last_passed: u16,
+    last_overtaken: u16,
     granted_bytes: u64,
     granted: Box<[Granted; SEGMENTS_PER_READ]>,
     /// Whether the sender has sent READY or data.
@@ -73,10 +74,10 @@ pub(super) struct Reading {
     pub(super) timeouts: u32,
 }
 
-impl Reading {
+impl ReadState {
     /// Allocates an empty state for [`begin`](Self::begin).
     pub(super) fn vacant() -> Box<Self> {
-        let none = Granted { previous: NONE, next: NONE, credit: 0, passed_at: 0, at_us: 0 };
+        let none = Granted { previous: NONE, next: NONE, credit: 0, overtaken_at: 0, at_us: 0 };
         Box::new(Self {
             tag: 0,
             blob: BlobId::from_bytes([0; 32]),
@@ -94,7 +95,7 @@ impl Reading {
             fresh_from: 0,
             first: NONE,
             last: NONE,
-            last_passed: NONE,
+            last_overtaken: NONE,
             granted_bytes: 0,
             granted: Box::new([none; SEGMENTS_PER_READ]),
             confirmed: false,
@@ -104,23 +105,24 @@ impl Reading {
         })
     }
 
-    /// Initialises the state for `read`. The caller must then call [`ask`](Self::ask).
+    /// Initialises the state for `read`. The caller must then call [`request`](Self::request).
     pub(super) fn begin(&mut self, read: Read) {
-        let Read { tag, blob, what, offset_bytes, len, mut buffer } = read;
+        let Read { tag, blob, what: read_kind, offset_bytes, len, mut buffer } = read;
         buffer.set_len(len as usize);
         self.buffer = Some(buffer);
-        (self.tag, self.blob, self.what, self.offset_bytes, self.len) = (tag, blob, what, offset_bytes, len);
+        (self.tag, self.blob, self.what, self.offset_bytes, self.len) =
+            (tag, blob, read_kind, offset_bytes, len);
         // Reset the state of the previous read.
         (self.segment_bytes, self.count, self.timeouts) = (0, 0, 0);
         (self.arrived, self.wanted) = (SegmentSet::default(), SegmentSet::default());
         (self.arrived_count, self.wanted_count, self.granted_bytes) = (0, 0, 0);
-        (self.first, self.last, self.last_passed) = (NONE, NONE, NONE);
+        (self.first, self.last, self.last_overtaken) = (NONE, NONE, NONE);
         (self.confirmed, self.started) = (false, false);
     }
 
     /// Prepares a new request with this segment size. Received data is kept if it covers complete new
     /// segments.
-    pub(super) fn ask(&mut self, segment_bytes: u32) {
+    pub(super) fn request(&mut self, segment_bytes: u32) {
         let mut arrived = SegmentSet::default();
         let count = self.len.div_ceil(segment_bytes);
         for segment in 0..count {
@@ -141,7 +143,7 @@ impl Reading {
         self.wanted = SegmentSet::first(count).without(&arrived);
         self.wanted_count = count - self.arrived_count;
         (self.wanted_from, self.fresh_from) = (0, 0);
-        (self.first, self.last, self.last_passed) = (NONE, NONE, NONE);
+        (self.first, self.last, self.last_overtaken) = (NONE, NONE, NONE);
         self.granted_bytes = 0;
         self.confirmed = false;
         self.started = false;
@@ -153,7 +155,7 @@ impl Reading {
     }
 
     /// Whether the read was requested. No data is valid before that.
-    pub(super) fn is_asked(&self) -> bool {
+    pub(super) fn is_requested(&self) -> bool {
         self.segment_bytes != 0
     }
 
@@ -162,7 +164,7 @@ impl Reading {
     }
 
     /// Whether any segment needs a grant.
-    pub(super) fn is_wanting(&self) -> bool {
+    pub(super) fn needs_grant(&self) -> bool {
         self.wanted_count > 0
     }
 
@@ -177,8 +179,8 @@ impl Reading {
     }
 
     /// Whether a segment in flight was overtaken by a later one.
-    pub(super) fn has_passed(&self) -> bool {
-        self.last_passed != NONE
+    pub(super) fn has_overtaken(&self) -> bool {
+        self.last_overtaken != NONE
     }
 
     /// Bytes granted that have not arrived.
@@ -198,11 +200,11 @@ impl Reading {
 
     /// Grants up to `max` of the 64 segments that start at the first wanted one. Returns that segment, the
     /// mask and the granted bytes.
-    pub(super) fn grant(&mut self, credit: u32, at_us: u32, most: u32) -> Option<(u16, u64, u64)> {
+    pub(super) fn grant(&mut self, credit: u32, at_us: u32, max: u32) -> Option<(u16, u64, u64)> {
         let first = self.wanted.next(self.wanted_from)?;
         let mut left = self.wanted.mask(first);
         let (mut mask, mut bytes, mut last) = (0u64, 0u64, first);
-        for _ in 0..most.min(64) {
+        for _ in 0..max.min(64) {
             if left == 0 {
                 break;
             }
@@ -226,7 +228,7 @@ impl Reading {
     }
 
     fn append(&mut self, segment: u16, credit: u32, at_us: u32) {
-        let granted = Granted { previous: self.last, next: NONE, credit, passed_at: 0, at_us };
+        let granted = Granted { previous: self.last, next: NONE, credit, overtaken_at: 0, at_us };
         self.granted[usize::from(segment)] = granted;
         match self.last {
             NONE => self.first = segment,
@@ -245,14 +247,14 @@ impl Reading {
             NONE => self.last = previous,
             next => self.granted[usize::from(next)].previous = previous,
         }
-        if self.last_passed == segment {
-            self.last_passed = previous;
+        if self.last_overtaken == segment {
+            self.last_overtaken = previous;
         }
         self.granted_bytes -= u64::from(self.bytes_of(u32::from(segment)));
     }
 
     /// Applies the total length that the sender reports. Returns false if it is inconsistent.
-    pub(super) fn learn_len(&mut self, len: u32) -> bool {
+    pub(super) fn set_reported_len(&mut self, len: u32) -> bool {
         if len == self.len {
             return true;
         }
@@ -282,29 +284,29 @@ impl Reading {
     }
 
     /// Returns the destination of a segment, if `len` is its length and it has not arrived yet.
-    pub(super) fn place(&mut self, segment: u32, len: usize) -> SegmentSpace<'_> {
+    pub(super) fn segment_space(&mut self, segment: u32, len: usize) -> SegmentSpace<'_> {
         if segment >= self.count || self.bytes_of(segment) as usize != len {
-            return SegmentSpace::Nowhere;
+            return SegmentSpace::Invalid;
         }
         if self.arrived.contains(segment) {
             return SegmentSpace::Filled;
         }
         let from = segment as usize * self.segment_bytes as usize;
         match self.buffer.as_mut().and_then(|buffer| buffer.as_mut().get_mut(from..from + len)) {
-            Some(place) => SegmentSpace::Free(place),
-            None => SegmentSpace::Nowhere,
+            Some(space) => SegmentSpace::Free(space),
+            None => SegmentSpace::Invalid,
         }
     }
 
     /// Returns the destination of the next expected segments, as far as they are contiguous and fit into one
     /// GRO message.
-    pub(super) fn space_to_come(&mut self) -> Option<&mut [u8]> {
-        let (first, _) = self.next_to_come()?;
-        let most = (DATAGRAM_MAX_BYTES / (self.segment_bytes as usize + DATA_OVERHEAD_BYTES)).max(1);
+    pub(super) fn expected_space(&mut self) -> Option<&mut [u8]> {
+        let (first, _) = self.next_expected()?;
+        let max = (DATAGRAM_MAX_BYTES / (self.segment_bytes as usize + DATA_OVERHEAD_BYTES)).max(1);
         let mut last = first;
         while let next = self.granted[last as usize].next
             && u32::from(next) == last + 1
-            && ((last - first) as usize) < most - 1
+            && ((last - first) as usize) < max - 1
         {
             last += 1;
         }
@@ -314,90 +316,90 @@ impl Reading {
     }
 
     /// Returns the next expected segment and its grant: the first one that was not overtaken.
-    pub(super) fn next_to_come(&self) -> Option<(u32, u32)> {
-        let next = self.first_unpassed();
+    pub(super) fn next_expected(&self) -> Option<(u32, u32)> {
+        let next = self.first_not_overtaken();
         let granted = self.granted.get(usize::from(next))?;
         Some((next.into(), granted.credit))
     }
 
-    fn first_unpassed(&self) -> u16 {
-        match self.last_passed {
+    fn first_not_overtaken(&self) -> u16 {
+        match self.last_overtaken {
             NONE => self.first,
             last => self.granted[usize::from(last)].next,
         }
     }
 
     /// Records the first arrival of a segment, for the grant `credit` and in packet `number`.
-    pub(super) fn arrive(&mut self, segment: u32, credit: u32, number: u64) -> Was {
+    pub(super) fn arrive(&mut self, segment: u32, credit: u32, number: u64) -> PreviousState {
         self.arrived.insert(segment);
         self.arrived_count += 1;
         if self.wanted.contains(segment) {
             self.wanted.remove(segment);
             self.wanted_count -= 1;
-            return Was::Lost;
+            return PreviousState::Lost;
         }
         let granted = self.granted[segment as usize];
         let segment = segment as u16;
         if granted.credit != credit {
             self.unlink(segment);
-            return Was::GrantedAgain;
+            return PreviousState::GrantedAgain;
         }
-        if granted.passed_at == 0 {
+        if granted.overtaken_at == 0 {
             // It has overtaken all segments before it in the list.
-            let mut at = self.first_unpassed();
+            let mut at = self.first_not_overtaken();
             while at != segment {
-                let passed = &mut self.granted[usize::from(at)];
-                passed.passed_at = (number as u32).max(1);
-                self.last_passed = at;
-                at = passed.next;
+                let overtaken = &mut self.granted[usize::from(at)];
+                overtaken.overtaken_at = (number as u32).max(1);
+                self.last_overtaken = at;
+                at = overtaken.next;
             }
         }
         self.unlink(segment);
-        Was::Granted
+        PreviousState::Granted
     }
 
     /// Declares overtaken segments lost if `threshold` packets have followed, or if their grant is older than
     /// `wait_us`. Passes the grant of each to the callback, and returns their number.
-    pub(super) fn lose_passed(
+    pub(super) fn detect_loss(
         &mut self,
         newest: u64,
         threshold: u32,
         now_us: u32,
         wait_us: u32,
-        mut each: impl FnMut(u32),
+        mut callback: impl FnMut(u32),
     ) -> u32 {
         let mut lost = 0;
-        while self.last_passed != NONE {
+        while self.last_overtaken != NONE {
             let first = self.first;
-            let Granted { passed_at, at_us, credit, .. } = self.granted[usize::from(first)];
-            let distance = (newest as u32).wrapping_sub(passed_at) as i32;
+            let Granted { overtaken_at, at_us, credit, .. } = self.granted[usize::from(first)];
+            let distance = (newest as u32).wrapping_sub(overtaken_at) as i32;
             if distance < threshold as i32 && now_us.wrapping_sub(at_us) < wait_us {
                 break;
             }
-            self.lose(first);
-            each(credit);
+            self.mark_lost(first);
+            callback(credit);
             lost += 1;
         }
         lost
     }
 
     /// Returns the age of the grant of the first overtaken segment.
-    pub(super) fn passed_age_us(&self, now_us: u32) -> Option<u32> {
-        let first = self.granted.get(usize::from(self.first)).filter(|_| self.last_passed != NONE)?;
+    pub(super) fn overtaken_age_us(&self, now_us: u32) -> Option<u32> {
+        let first = self.granted.get(usize::from(self.first)).filter(|_| self.last_overtaken != NONE)?;
         Some(now_us.wrapping_sub(first.at_us))
     }
 
     /// Declares all segments in flight lost, and returns their number.
-    pub(super) fn lose_all(&mut self) -> u32 {
+    pub(super) fn mark_all_lost(&mut self) -> u32 {
         let mut lost = 0;
         while self.first != NONE {
-            self.lose(self.first);
+            self.mark_lost(self.first);
             lost += 1;
         }
         lost
     }
 
-    fn lose(&mut self, segment: u16) {
+    fn mark_lost(&mut self, segment: u16) {
         self.unlink(segment);
         let segment = u32::from(segment);
         self.wanted.insert(segment);
@@ -434,7 +436,7 @@ pub(super) enum SegmentSpace<'a> {
     /// The segment has already arrived.
     Filled,
     /// The index or the length is invalid.
-    Nowhere,
+    Invalid,
 }
 
 #[cfg(test)]
@@ -444,75 +446,75 @@ mod tests {
     use super::*;
     use crate::pool::{BUFFER_BYTES, Pool};
 
-    fn reading(len: u32, segment_bytes: u32) -> Box<Reading> {
-        let mut reading = Reading::vacant();
+    fn state(len: u32, segment_bytes: u32) -> Box<ReadState> {
+        let mut state = ReadState::vacant();
         let buffer = Pool::new(BUFFER_BYTES as u64).unwrap().take().unwrap();
         let blob = BlobId::from_bytes([1; 32]);
-        reading.begin(Read { tag: 1, blob, what: What::Blob, offset_bytes: 0, len, buffer });
-        reading.ask(segment_bytes);
-        reading
+        state.begin(Read { tag: 1, blob, what: What::Blob, offset_bytes: 0, len, buffer });
+        state.request(segment_bytes);
+        state
     }
 
     #[test]
-    fn what_later_packets_pass_is_lost() {
-        let mut reading = reading(10 * 1_024, 1_024);
-        assert_eq!(reading.grant(1, 0, 8), Some((0, 0xff, 8 * 1_024)));
-        assert_eq!(reading.arrive(2, 1, 100), Was::Granted);
-        assert!(reading.has_passed());
-        assert_eq!(reading.lose_passed(102, 3, 0, 1_000, |_| {}), 0);
-        assert_eq!(reading.arrive(1, 1, 99), Was::Granted, "it was only late");
-        assert_eq!(reading.lose_passed(103, 3, 0, 1_000, |_| {}), 1);
-        assert!(reading.has_lost() && !reading.has_passed());
+    fn overtaken_segments_are_declared_lost() {
+        let mut state = state(10 * 1_024, 1_024);
+        assert_eq!(state.grant(1, 0, 8), Some((0, 0xff, 8 * 1_024)));
+        assert_eq!(state.arrive(2, 1, 100), PreviousState::Granted);
+        assert!(state.has_overtaken());
+        assert_eq!(state.detect_loss(102, 3, 0, 1_000, |_| {}), 0);
+        assert_eq!(state.arrive(1, 1, 99), PreviousState::Granted, "it was only late");
+        assert_eq!(state.detect_loss(103, 3, 0, 1_000, |_| {}), 1);
+        assert!(state.has_lost() && !state.has_overtaken());
         // A lost segment is granted first, and a late original is still accepted.
-        assert_eq!(reading.grant(2, 0, 1), Some((0, 1, 1_024)));
-        assert_eq!(reading.arrive(0, 1, 98), Was::GrantedAgain);
-        assert_eq!(reading.lose_all(), 5);
-        assert_eq!(reading.arrive(5, 1, 120), Was::Lost);
-        reading.check();
+        assert_eq!(state.grant(2, 0, 1), Some((0, 1, 1_024)));
+        assert_eq!(state.arrive(0, 1, 98), PreviousState::GrantedAgain);
+        assert_eq!(state.mark_all_lost(), 5);
+        assert_eq!(state.arrive(5, 1, 120), PreviousState::Lost);
+        state.check();
     }
 
     #[test]
-    fn the_supplier_may_have_less() {
-        let mut reading = reading(10 * 1_024, 1_024);
-        reading.grant(1, 0, 5);
-        assert!(reading.learn_len(2 * 1_024 + 7));
-        assert!(matches!(reading.place(3, 1_024), SegmentSpace::Nowhere));
-        assert!(matches!(reading.place(2, 1_024), SegmentSpace::Nowhere), "the last one is short");
-        assert!(matches!(reading.place(2, 7), SegmentSpace::Free(_)));
+    fn a_response_may_be_shorter_than_its_request() {
+        let mut state = state(10 * 1_024, 1_024);
+        state.grant(1, 0, 5);
+        assert!(state.set_reported_len(2 * 1_024 + 7));
+        assert!(matches!(state.segment_space(3, 1_024), SegmentSpace::Invalid));
+        assert!(matches!(state.segment_space(2, 1_024), SegmentSpace::Invalid), "the last one is short");
+        assert!(matches!(state.segment_space(2, 7), SegmentSpace::Free(_)));
         for segment in 0..3 {
-            reading.arrive(segment, 1, 1);
+            state.arrive(segment, 1, 1);
         }
-        reading.confirmed = true;
-        reading.check();
-        assert!(reading.is_complete() && !reading.learn_len(7), "it said otherwise before");
+        state.confirmed = true;
+        state.check();
+        assert!(state.is_complete() && !state.set_reported_len(7), "it said otherwise before");
     }
 
     /// Otherwise a read could become complete without being reported.
     #[test]
-    fn what_has_begun_to_arrive_gets_no_shorter() {
-        let mut reading = reading(10 * 1_024, 1_024);
-        reading.grant(1, 0, 5);
-        assert!(reading.learn_len(10 * 1_024));
-        reading.arrive(0, 1, 1);
-        reading.confirmed = true;
-        reading.lose_all();
-        reading.ask(1_024);
-        assert!(!reading.confirmed && !reading.learn_len(1_024) && reading.learn_len(10 * 1_024));
-        reading.check();
+    fn the_length_is_fixed_after_the_first_segment() {
+        let mut state = state(10 * 1_024, 1_024);
+        state.grant(1, 0, 5);
+        assert!(state.set_reported_len(10 * 1_024));
+        state.arrive(0, 1, 1);
+        state.confirmed = true;
+        state.mark_all_lost();
+        state.request(1_024);
+        assert!(!state.confirmed && !state.set_reported_len(1_024) && state.set_reported_len(10 * 1_024));
+        state.check();
     }
 
     /// A sender could guess the number of a read that waits for the path to be proven.
     #[test]
-    fn before_it_is_asked_for_nothing_can_be_said_of_it() {
-        let mut reading = Reading::vacant();
+    fn data_before_the_request_is_rejected() {
+        let mut state = ReadState::vacant();
         let buffer = Pool::new(BUFFER_BYTES as u64).unwrap().take().unwrap();
         let blob = BlobId::from_bytes([1; 32]);
-        reading.begin(Read { tag: 1, blob, what: What::Blob, offset_bytes: 0, len: 5_000, buffer });
-        assert!(!reading.learn_len(2_000));
-        assert!(matches!(reading.place(0, 2_000), SegmentSpace::Nowhere));
-        reading.ask(1_024);
-        assert!(reading.learn_len(2_000));
-        reading.check();
+        state.begin(Read { tag: 1, blob, what: What::Blob, offset_bytes: 0, len: 5_000, buffer });
+        assert!(!state.set_reported_len(2_000));
+        assert!(matches!(state.segment_space(0, 2_000), SegmentSpace::Invalid));
+        state.request(1_024);
+        assert!(state.set_reported_len(2_000));
+        state.check();
     }
 
     proptest! {
@@ -524,31 +526,31 @@ mod tests {
             steps in prop::collection::vec((0u8..8, any::<u32>(), any::<u16>()), 1..120),
         ) {
             let sizes = [1_152, 1_408, 8_896];
-            let mut reading = reading(len, sizes[size]);
+            let mut state = state(len, sizes[size]);
             let (mut credit, mut number) = (0, 0u64);
             for (step, a, b) in steps {
                 match step {
                     0..=2 => {
                         credit += 1;
-                        reading.grant(credit, number as u32, a % 65);
+                        state.grant(credit, number as u32, a % 65);
                     }
                     3 | 4 => {
                         number += 1;
-                        let segment = a % reading.count.max(1);
-                        if !reading.arrived.contains(segment) && (!reading.wanted.contains(segment) || reading.started) {
-                            let credit = if step == 3 { reading.granted[segment as usize].credit } else { u32::from(b) };
-                            reading.arrive(segment, credit, number + u64::from(b % 4));
+                        let segment = a % state.count.max(1);
+                        if !state.arrived.contains(segment) && (!state.wanted.contains(segment) || state.started) {
+                            let credit = if step == 3 { state.granted[segment as usize].credit } else { u32::from(b) };
+                            state.arrive(segment, credit, number + u64::from(b % 4));
                         }
                     }
-                    5 => { reading.lose_passed(number, u32::from(b % 8), number as u32, 50, |_| {}); }
-                    6 => { reading.lose_all(); }
+                    5 => { state.detect_loss(number, u32::from(b % 8), number as u32, 50, |_| {}); }
+                    6 => { state.mark_all_lost(); }
                     _ => match b % 8 {
-                        0 => reading.ask(sizes[a as usize % 3]),
-                        1 => { reading.learn_len(a % BUFFER_BYTES as u32 + 1); }
+                        0 => state.request(sizes[a as usize % 3]),
+                        1 => { state.set_reported_len(a % BUFFER_BYTES as u32 + 1); }
                         _ => {}
                     },
                 }
-                reading.check();
+                state.check();
             }
         }
     }

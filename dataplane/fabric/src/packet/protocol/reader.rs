@@ -8,9 +8,9 @@ use std::collections::VecDeque;
 
 use super::congestion::Congestion;
 use super::frame::Data;
-use super::read_state::{Reading, SegmentSpace, Was};
+use super::read_state::{PreviousState, ReadState, SegmentSpace};
 use super::reordering::Reordering;
-use super::rtt::RoundTrip;
+use super::rtt::RttEstimator;
 use super::seal::Payload;
 use super::{EndpointCounters, EndpointOptions, Event};
 use crate::bits::set_bits;
@@ -27,36 +27,36 @@ const CREDITS: usize = limits::GRANTS_PER_PATH;
 const _: () = assert!(SLOTS == u64::BITS as usize);
 
 /// Reusable read states. They are boxed because they move between this list and the slots.
-pub(super) type Spare = Vec<Box<Reading>>;
+pub(super) type Spare = Vec<Box<ReadState>>;
 
 /// The parts of the endpoint that a reader needs.
-pub(super) struct Desk<'a> {
+pub(super) struct ReaderContext<'a> {
     pub(super) path: PathId,
     pub(super) events: &'a mut VecDeque<Event>,
     pub(super) spare: &'a mut Spare,
     pub(super) counters: &'a mut EndpointCounters,
 }
 
-impl Desk<'_> {
-    fn end(&mut self, mut reading: Box<Reading>, result: Result<u32, ReadError>) {
+impl ReaderContext<'_> {
+    fn end(&mut self, mut state: Box<ReadState>, result: Result<u32, ReadError>) {
         match result {
             Ok(_) => self.counters.fabric.reads_done += 1,
             Err(_) => self.counters.fabric.reads_failed += 1,
         }
-        if let Some(mut buffer) = reading.finish() {
+        if let Some(mut buffer) = state.finish() {
             if let Ok(len) = result {
                 buffer.set_len(len as usize);
             }
-            let completion = Completion::Read { path: self.path, tag: reading.tag, buffer, result };
+            let completion = Completion::Read { path: self.path, tag: state.tag, buffer, result };
             self.events.push_back(Event::Completion(completion));
         }
-        self.spare.push(reading);
+        self.spare.push(state);
     }
 }
 
 /// The reads of one path.
 pub(super) struct Reader {
-    slots: [Option<Box<Reading>>; SLOTS],
+    slots: [Option<Box<ReadState>>; SLOTS],
     /// The number of the last read of each slot.
     numbers: [u32; SLOTS],
     /// The scheduling order of the slots: FIFO, except that an unconfirmed read moves to the back when it
@@ -66,12 +66,12 @@ pub(super) struct Reader {
     /// Slots with a read.
     active: u64,
     /// Slots with a pending READ.
-    ask: u64,
+    request: u64,
     /// Slots with a pending END, and slots whose END is repeated in the next frame.
     end: u64,
-    end_again: u64,
+    end_repeat: u64,
     /// Slots with segments that can be granted now.
-    wanting: u64,
+    grantable: u64,
     /// Slots with lost segments that must be granted again.
     lossy: u64,
     /// Slots whose data the sender has loaded, and slots that got credit before that was known.
@@ -79,28 +79,28 @@ pub(super) struct Reader {
     tentative: u64,
     /// Nonzero while the sender seems short of buffers. Set by the timeout of an unconfirmed read, and
     /// decremented as later reads receive data.
-    held_up: u32,
+    sender_backlog: u32,
     /// Slots with granted segments that later ones have overtaken.
-    passed: u64,
+    overtaken: u64,
     inflight: u64,
     next_credit: u32,
     /// The numbers of recent grants for which data arrived, indexed modulo [`CREDITS`].
-    came: Box<[u32; CREDITS]>,
+    delivered_credits: Box<[u32; CREDITS]>,
     /// The token bucket that spreads the window over the RTT: its level, its last refill, and the end of the
     /// current wait.
     allowance: u64,
     allowed_ns: u64,
-    spread_until: Option<u64>,
+    paced_until: Option<u64>,
     /// Whether grants wait for the endpoint's pacer.
     pub(super) paced: bool,
-    pub(super) rtt: RoundTrip,
+    pub(super) rtt: RttEstimator,
     pub(super) congestion: Congestion,
     pub(super) reordering: Reordering,
     /// The segment size for new reads. 0 until the path is proven.
     segment_bytes: u32,
     line_rate: Option<u64>,
     /// Whether the payload checksum may be omitted.
-    unsummed: bool,
+    omit_checksum: bool,
     /// The slot and grant of the last received segment.
     last: (usize, u32),
     /// Slot, read and first segment that are expected next.
@@ -116,7 +116,7 @@ pub(super) struct Reader {
 impl Reader {
     pub(super) fn new(options: &EndpointOptions) -> Self {
         let slack = if options.lossless { limits::TAIL_SLACK_LOSSLESS_NS } else { limits::TAIL_SLACK_NS };
-        let most =
+        let max =
             options.window_max_bytes.clamp(limits::SEGMENT_MAX_BYTES as u64 * 2, limits::WINDOW_MAX_BYTES);
         let queue_target = options.queue_target.as_nanos().min(1 << 40) as u64;
         Self {
@@ -125,28 +125,28 @@ impl Reader {
             order: [0; SLOTS],
             next_order: 0,
             active: 0,
-            ask: 0,
+            request: 0,
             end: 0,
-            end_again: 0,
-            wanting: 0,
+            end_repeat: 0,
+            grantable: 0,
             lossy: 0,
             confirmed: 0,
             tentative: 0,
-            held_up: 0,
-            passed: 0,
+            sender_backlog: 0,
+            overtaken: 0,
             inflight: 0,
             next_credit: 1,
-            came: Box::new([0; CREDITS]),
+            delivered_credits: Box::new([0; CREDITS]),
             allowance: 0,
             allowed_ns: 0,
-            spread_until: None,
+            paced_until: None,
             paced: false,
-            rtt: RoundTrip::new(slack),
-            congestion: Congestion::new(options.lossless, limits::WINDOW_FIRST_BYTES, most, queue_target),
+            rtt: RttEstimator::new(slack),
+            congestion: Congestion::new(options.lossless, limits::INITIAL_WINDOW_BYTES, max, queue_target),
             reordering: Reordering::default(),
             segment_bytes: 0,
             line_rate: options.line_rate_bytes_per_s,
-            unsummed: options.checksums,
+            omit_checksum: options.checksums,
             last: (0, 0),
             expected: (u16::MAX, 0, 0),
             tail_max_ns: (options.stall_timeout.as_nanos() as u64 / 4).max(1),
@@ -166,27 +166,27 @@ impl Reader {
     }
 
     /// Adds a read. Returns it if no slot is free or its tag is in use.
-    pub(super) fn post(&mut self, now: u64, read: Read, desk: &mut Desk<'_>) -> Result<(), Read> {
+    pub(super) fn post(&mut self, now: u64, read: Read, context: &mut ReaderContext<'_>) -> Result<(), Read> {
         let slot = (!self.active).trailing_zeros() as usize;
         if slot >= SLOTS || self.find(read.tag).is_some() {
             return Err(read);
         }
-        let mut reading = desk.spare.pop().unwrap_or_else(Reading::vacant);
-        reading.begin(read);
-        reading.active_ns = now;
+        let mut state = context.spare.pop().unwrap_or_else(ReadState::vacant);
+        state.begin(read);
+        state.active_ns = now;
         if self.active == 0 {
             self.progress_ns = now;
         }
-        self.slots[slot] = Some(reading);
+        self.slots[slot] = Some(state);
         self.active |= 1 << slot;
-        self.put_last(slot);
+        self.move_to_back(slot);
         if self.segment_bytes != 0 {
-            self.ask(slot);
+            self.request(slot);
         }
         Ok(())
     }
 
-    fn put_last(&mut self, slot: usize) {
+    fn move_to_back(&mut self, slot: usize) {
         self.order[slot] = self.next_order;
         self.next_order = self.next_order.wrapping_add(1);
     }
@@ -197,21 +197,20 @@ impl Reader {
     }
 
     fn find(&self, tag: u64) -> Option<usize> {
-        set_bits(self.active)
-            .find(|slot| self.slots[*slot].as_ref().is_some_and(|reading| reading.tag == tag))
+        set_bits(self.active).find(|slot| self.slots[*slot].as_ref().is_some_and(|state| state.tag == tag))
     }
 
     /// Queues a READ for the slot, with a new read number.
-    fn ask(&mut self, slot: usize) {
-        let Some(reading) = &mut self.slots[slot] else { return };
-        self.inflight -= reading.granted_bytes();
-        reading.ask(self.segment_bytes);
+    fn request(&mut self, slot: usize) {
+        let Some(state) = &mut self.slots[slot] else { return };
+        self.inflight -= state.granted_bytes();
+        state.request(self.segment_bytes);
         self.numbers[slot] = self.numbers[slot].wrapping_add(1);
         let bit = 1 << slot;
-        self.ask |= bit;
+        self.request |= bit;
         self.end &= !bit;
-        self.end_again &= !bit;
-        self.passed &= !bit;
+        self.end_repeat &= !bit;
+        self.overtaken &= !bit;
         self.update(slot);
     }
 
@@ -220,9 +219,9 @@ impl Reader {
         let before = std::mem::replace(&mut self.segment_bytes, bytes);
         self.congestion.set_segment(bytes.into());
         for slot in set_bits(self.active) {
-            let larger = self.slots[slot].as_ref().is_some_and(|reading| reading.segment_bytes > bytes);
+            let larger = self.slots[slot].as_ref().is_some_and(|state| state.segment_bytes > bytes);
             if before == 0 || larger {
-                self.ask(slot);
+                self.request(slot);
             }
         }
     }
@@ -230,32 +229,39 @@ impl Reader {
     /// Raises the initial window to the bandwidth-delay product, if the line rate is known.
     pub(super) fn open_window(&mut self) {
         if let Some(rate) = self.line_rate {
-            let fits = u128::from(rate) * u128::from(self.rtt.shortest()) / 1_000_000_000;
-            self.congestion.open((fits as u64).min(limits::WINDOW_FIRST_MAX_BYTES));
+            let fits = u128::from(rate) * u128::from(self.rtt.min_rtt()) / 1_000_000_000;
+            self.congestion.open((fits as u64).min(limits::INITIAL_WINDOW_MAX_BYTES));
         }
     }
 
-    pub(super) fn cancel(&mut self, tag: u64, desk: &mut Desk<'_>) {
+    pub(super) fn cancel(&mut self, tag: u64, context: &mut ReaderContext<'_>) {
         if let Some(slot) = self.find(tag) {
-            self.finish(slot, Err(ReadError::Cancelled), desk);
+            self.finish(slot, Err(ReadError::Cancelled), context);
         }
     }
 
-    pub(super) fn fail_all(&mut self, error: ReadError, desk: &mut Desk<'_>) {
+    pub(super) fn fail_all(&mut self, error: ReadError, context: &mut ReaderContext<'_>) {
         for slot in set_bits(self.active) {
-            self.finish(slot, Err(error), desk);
+            self.finish(slot, Err(error), context);
         }
     }
 
     /// Handles a REFUSE.
-    pub(super) fn refused(&mut self, now: u64, slot: u16, read: u32, reason: Refusal, desk: &mut Desk<'_>) {
+    pub(super) fn refused(
+        &mut self,
+        now: u64,
+        slot: u16,
+        read: u32,
+        reason: Refusal,
+        context: &mut ReaderContext<'_>,
+    ) {
         let slot = usize::from(slot);
-        let asked = self.slots[slot].as_ref().is_some_and(|reading| reading.is_asked());
-        if !asked || self.numbers[slot] != read {
+        let requested = self.slots[slot].as_ref().is_some_and(|state| state.is_requested());
+        if !requested || self.numbers[slot] != read {
             return;
         }
         self.progress_ns = now;
-        self.finish(slot, Err(reason.into()), desk);
+        self.finish(slot, Err(reason.into()), context);
     }
 
     /// Handles a READY.
@@ -264,49 +270,49 @@ impl Reader {
         if self.numbers[slot] != read {
             return;
         }
-        if let Some(reading) = self.slots[slot].as_mut().filter(|reading| reading.is_asked()) {
-            (reading.confirmed, reading.timeouts) = (true, 0);
+        if let Some(state) = self.slots[slot].as_mut().filter(|state| state.is_requested()) {
+            (state.confirmed, state.timeouts) = (true, 0);
             self.update(slot);
         }
     }
 
-    fn finish(&mut self, slot: usize, result: Result<u32, ReadError>, desk: &mut Desk<'_>) {
-        let Some(reading) = self.slots[slot].take() else { return };
-        self.inflight -= reading.granted_bytes();
+    fn finish(&mut self, slot: usize, result: Result<u32, ReadError>, context: &mut ReaderContext<'_>) {
+        let Some(state) = self.slots[slot].take() else { return };
+        self.inflight -= state.granted_bytes();
         let bit = 1u64 << slot;
         self.active &= !bit;
         // Send END even if the READ was not sent, because the sender may still hold the slot's previous read.
         self.end |= bit;
         for mask in [
-            &mut self.ask,
-            &mut self.wanting,
+            &mut self.request,
+            &mut self.grantable,
             &mut self.lossy,
-            &mut self.passed,
+            &mut self.overtaken,
             &mut self.confirmed,
             &mut self.tentative,
         ] {
             *mask &= !bit;
         }
-        desk.end(reading, result);
+        context.end(state, result);
     }
 
     /// Updates the bits of `slot` in the masks.
     fn update(&mut self, slot: usize) {
-        let Some(reading) = &self.slots[slot] else { return };
+        let Some(state) = &self.slots[slot] else { return };
         let bit = 1u64 << slot;
         let set = |mask: &mut u64, to: bool| if to { *mask |= bit } else { *mask &= !bit };
         // An unconfirmed read gets only its first grant.
-        set(&mut self.wanting, reading.is_wanting() && (reading.confirmed || !reading.started));
-        set(&mut self.lossy, reading.has_lost() && reading.confirmed);
-        set(&mut self.confirmed, reading.confirmed);
-        set(&mut self.tentative, reading.started && !reading.confirmed);
-        set(&mut self.passed, reading.has_passed());
+        set(&mut self.grantable, state.needs_grant() && (state.confirmed || !state.started));
+        set(&mut self.lossy, state.has_lost() && state.confirmed);
+        set(&mut self.confirmed, state.confirmed);
+        set(&mut self.tentative, state.started && !state.confirmed);
+        set(&mut self.overtaken, state.has_overtaken());
     }
 
     /// Predicts the destination of the next payloads, and returns it with their size. The sender transmits in
     /// the order of the grants.
-    pub(super) fn landing(&mut self) -> Option<(&mut [u8], usize)> {
-        let next = |slot: usize| self.slots[slot].as_ref()?.next_to_come();
+    pub(super) fn scatter_target(&mut self) -> Option<(&mut [u8], usize)> {
+        let next = |slot: usize| self.slots[slot].as_ref()?.next_expected();
         let (slot, credit) = self.last;
         let slot = if next(slot).is_some_and(|next| next.1 == credit) {
             slot
@@ -317,12 +323,12 @@ impl Reader {
         };
         let (segment, _) = next(slot)?;
         self.expected = (slot as u16, self.numbers[slot], segment as u16);
-        let reading = self.slots[slot].as_mut()?;
-        let payload_bytes = reading.segment_bytes as usize;
-        Some((reading.space_to_come()?, payload_bytes))
+        let state = self.slots[slot].as_mut()?;
+        let payload_bytes = state.segment_bytes as usize;
+        Some((state.expected_space()?, payload_bytes))
     }
 
-    /// Whether `data` is the `nth` segment that [`landing`](Self::landing) predicted.
+    /// Whether `data` is the `nth` segment that [`scatter_target`](Self::scatter_target) predicted.
     pub(super) fn is_expected(&self, nth: usize, data: &Data) -> bool {
         let (slot, read, first) = self.expected;
         (data.slot, data.read, usize::from(data.segment)) == (slot, read, usize::from(first) + nth)
@@ -338,73 +344,73 @@ impl Reader {
         data: &Data,
         payload: &Payload<'_>,
         marked: bool,
-        desk: &mut Desk<'_>,
+        context: &mut ReaderContext<'_>,
     ) {
         let slot = usize::from(data.slot);
         self.reordering.seen(number, newest);
-        let Some(reading) =
-            self.slots[slot].as_mut().filter(|reading| reading.is_asked() && self.numbers[slot] == data.read)
+        let Some(state) =
+            self.slots[slot].as_mut().filter(|state| state.is_requested() && self.numbers[slot] == data.read)
         else {
-            desk.counters.segments_late += 1;
+            context.counters.segments_late += 1;
             // The END may have been lost. If the slot was reused, its new READ implies the END.
             if self.active >> slot & 1 == 0 {
                 self.end |= 1 << slot;
             }
             return;
         };
-        let (before, segment) = (reading.granted_bytes(), u32::from(data.segment));
-        let placed = reading.learn_len(data.len)
-            && match reading.place(segment, payload.len()) {
-                SegmentSpace::Free(place) => payload.copy_to(place).is_ok(),
+        let (before, segment) = (state.granted_bytes(), u32::from(data.segment));
+        let stored = state.set_reported_len(data.len)
+            && match state.segment_space(segment, payload.len()) {
+                SegmentSpace::Free(space) => payload.copy_to(space).is_ok(),
                 SegmentSpace::Filled => {
-                    self.inflight -= before - reading.granted_bytes();
-                    desk.counters.segments_spurious += 1;
+                    self.inflight -= before - state.granted_bytes();
+                    context.counters.segments_spurious += 1;
                     return;
                 }
-                SegmentSpace::Nowhere => false,
+                SegmentSpace::Invalid => false,
             };
-        if !placed {
-            self.inflight -= before - reading.granted_bytes();
-            desk.counters.rejected += 1;
+        if !stored {
+            self.inflight -= before - state.granted_bytes();
+            context.counters.rejected += 1;
             return;
         }
         let len = payload.len() as u64;
-        self.came[data.credit as usize % CREDITS] = data.credit;
+        self.delivered_credits[data.credit as usize % CREDITS] = data.credit;
         self.last = (slot, data.credit);
-        let was = reading.arrive(segment, data.credit, number);
-        if was != Was::Granted {
-            desk.counters.segments_spurious += 1;
-            self.reordering.too_soon();
+        let previous_state = state.arrive(segment, data.credit, number);
+        if previous_state != PreviousState::Granted {
+            context.counters.segments_spurious += 1;
+            self.reordering.on_spurious_loss();
         }
-        self.inflight -= before - reading.granted_bytes();
-        if !reading.confirmed {
-            self.held_up = self.held_up.saturating_sub(1);
+        self.inflight -= before - state.granted_bytes();
+        if !state.confirmed {
+            self.sender_backlog = self.sender_backlog.saturating_sub(1);
         }
-        let changed = !reading.confirmed || was == Was::Lost;
-        reading.confirmed = true;
-        reading.active_ns = now;
-        reading.timeouts = 0;
+        let changed = !state.confirmed || previous_state == PreviousState::Lost;
+        state.confirmed = true;
+        state.active_ns = now;
+        state.timeouts = 0;
         self.progress_ns = now;
         self.arrived += 1;
-        desk.counters.fabric.payload_bytes_in += len;
-        self.measure(now, len, data, marked, desk);
-        let Some(reading) = &self.slots[slot] else { return };
-        if reading.is_complete() {
-            let len = reading.len;
-            return self.finish(slot, Ok(len), desk);
+        context.counters.fabric.payload_bytes_in += len;
+        self.measure(now, len, data, marked, context);
+        let Some(state) = &self.slots[slot] else { return };
+        if state.is_complete() {
+            let len = state.len;
+            return self.finish(slot, Ok(len), context);
         }
-        if reading.has_passed() {
-            self.lose_passed_of(now, slot, newest, desk);
-        } else if changed || self.passed >> slot & 1 == 1 {
+        if state.has_overtaken() {
+            self.detect_loss_in(now, slot, newest, context);
+        } else if changed || self.overtaken >> slot & 1 == 1 {
             self.update(slot);
         }
         // Run loss detection for the other slots on every eighth packet.
-        if number.is_multiple_of(8) && self.passed != 0 {
-            self.lose_passed(now, newest, desk);
+        if number.is_multiple_of(8) && self.overtaken != 0 {
+            self.detect_loss(now, newest, context);
         }
     }
 
-    fn measure(&mut self, now: u64, len: u64, data: &Data, marked: bool, desk: &mut Desk<'_>) {
+    fn measure(&mut self, now: u64, len: u64, data: &Data, marked: bool, context: &mut ReaderContext<'_>) {
         // These are microseconds of the local clock, which may have wrapped since the grant.
         let response = ((now / 1_000) as u32).wrapping_sub(data.echo);
         let rtt = response.saturating_sub(data.held);
@@ -413,11 +419,11 @@ impl Reader {
         }
         let (rtt, response) = (u64::from(rtt.max(1)) * 1_000, u64::from(response.max(1)) * 1_000);
         self.rtt.sample(now, rtt, response);
-        desk.counters.congestion_marks += u64::from(marked);
+        context.counters.congestion_marks += u64::from(marked);
         let cuts = self.congestion.cuts();
         if self.congestion.arrived(now, len, rtt, data.credit, self.next_credit, marked, &self.rtt) {
             self.rtt.end_round();
         }
-        desk.counters.window_cuts += self.congestion.cuts() - cuts;
+        context.counters.window_cuts += self.congestion.cuts() - cuts;
     }
 }

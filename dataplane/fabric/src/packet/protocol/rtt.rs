@@ -1,16 +1,16 @@
 //! Estimates the smoothed RTT and the minimum RTT of a path, and the response time of the sender.
 
-use crate::packet::limits::PROBE_FIRST_NS;
+use crate::packet::limits::PROBE_INITIAL_NS;
 
 /// The minimum RTT covers between one and two of these periods.
-const SHORTEST_NS: u64 = 5_000_000_000;
+const MIN_RTT_PERIOD_NS: u64 = 5_000_000_000;
 
 /// Estimates of one path, in nanoseconds.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct RoundTrip {
+pub(super) struct RttEstimator {
     smoothed: u64,
     /// The minimum of the period that began at `since`, and of the previous period.
-    shortest: [u64; 2],
+    min_rtt: [u64; 2],
     since: u64,
     /// The longest time from a grant to its data in this round and the last.
     response: [u64; 2],
@@ -18,19 +18,19 @@ pub(super) struct RoundTrip {
     slack: u64,
 }
 
-impl RoundTrip {
+impl RttEstimator {
     pub(super) fn new(slack_ns: u64) -> Self {
-        Self { smoothed: 0, shortest: [u64::MAX; 2], since: 0, response: [0; 2], slack: slack_ns }
+        Self { smoothed: 0, min_rtt: [u64::MAX; 2], since: 0, response: [0; 2], slack: slack_ns }
     }
 
     /// Adds a sample. `response` also includes the delay at the sender.
     pub(super) fn sample(&mut self, now: u64, rtt: u64, response: u64) {
         self.smoothed = if self.smoothed == 0 { rtt } else { self.smoothed - self.smoothed / 8 + rtt / 8 };
-        if now.saturating_sub(self.since) > SHORTEST_NS {
-            self.shortest = [u64::MAX, self.shortest[0]];
+        if now.saturating_sub(self.since) > MIN_RTT_PERIOD_NS {
+            self.min_rtt = [u64::MAX, self.min_rtt[0]];
             self.since = now;
         }
-        self.shortest[0] = self.shortest[0].min(rtt);
+        self.min_rtt[0] = self.min_rtt[0].min(rtt);
         self.response[0] = self.response[0].max(response);
     }
 
@@ -53,15 +53,15 @@ impl RoundTrip {
     }
 
     /// Returns the recent minimum RTT, or 0 without samples.
-    pub(super) fn shortest(&self) -> u64 {
-        let shortest = self.shortest[0].min(self.shortest[1]);
-        if shortest == u64::MAX { 0 } else { shortest }
+    pub(super) fn min_rtt(&self) -> u64 {
+        let min_rtt = self.min_rtt[0].min(self.min_rtt[1]);
+        if min_rtt == u64::MAX { 0 } else { min_rtt }
     }
 
     /// Returns the idle time after which granted segments count as lost.
     pub(super) fn tail_timeout(&self) -> u64 {
         if !self.is_known() {
-            return PROBE_FIRST_NS;
+            return PROBE_INITIAL_NS;
         }
         let response = self.response[0].max(self.response[1]).max(self.smoothed);
         response + response / 8 + self.slack
@@ -73,21 +73,21 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_shortest_is_forgotten_in_time() {
-        let mut rtt = RoundTrip::new(1_000);
+    fn the_minimum_rtt_expires() {
+        let mut rtt = RttEstimator::new(1_000);
         assert!(!rtt.is_known());
         rtt.sample(0, 50, 50);
-        rtt.sample(SHORTEST_NS, 90, 100);
-        assert_eq!(rtt.shortest(), 50);
-        rtt.sample(SHORTEST_NS + 2, 90, 100);
-        assert_eq!(rtt.shortest(), 50);
-        rtt.sample(2 * SHORTEST_NS + 4, 90, 100);
-        assert_eq!(rtt.shortest(), 90);
+        rtt.sample(MIN_RTT_PERIOD_NS, 90, 100);
+        assert_eq!(rtt.min_rtt(), 50);
+        rtt.sample(MIN_RTT_PERIOD_NS + 2, 90, 100);
+        assert_eq!(rtt.min_rtt(), 50);
+        rtt.sample(2 * MIN_RTT_PERIOD_NS + 4, 90, 100);
+        assert_eq!(rtt.min_rtt(), 90);
     }
 
     #[test]
     fn the_tail_waits_for_the_slowest_response_of_two_rounds() {
-        let mut rtt = RoundTrip::new(1_000);
+        let mut rtt = RttEstimator::new(1_000);
         rtt.sample(0, 80, 8_000);
         rtt.end_round();
         rtt.sample(0, 80, 80);

@@ -7,7 +7,7 @@ use std::ops::Range;
 use velo_object::NodeId;
 
 use super::frame::{Credit, Data, ReadRequest};
-use super::{Answer, Ask, EndpointCounters, Event, Loaded, LoadedBytes, ServeId};
+use super::{Answer, Ask, EndpointCounters, Event, Loaded, LoadedBytes, RequestId};
 use crate::bits::set_bits;
 use crate::packet::limits::{
     DATA_OVERHEAD_BYTES, EVENTS, GRANTS_PER_PATH, GRANTS_PER_SLOT, READS_PER_PATH, SERVE_IDLE_NS,
@@ -32,7 +32,7 @@ struct Grant {
 enum State {
     Vacant,
     /// Waiting for the data source.
-    Asked,
+    Loading,
     Loaded(Loaded),
     Refused(Refusal),
 }
@@ -42,17 +42,17 @@ struct Slot {
     read: u32,
     len: u32,
     segment_bytes: u32,
-    unsummed: bool,
+    omit_checksum: bool,
     first: u16,
     last: u16,
     count: u16,
     sent_bytes: u64,
     /// Time of the last message for this slot.
-    heard_ns: u64,
+    last_received_ns: u64,
 }
 
 /// The parts of the endpoint that a sender needs.
-pub(super) struct Counter<'a> {
+pub(super) struct SenderContext<'a> {
     pub(super) path: PathId,
     pub(super) peer: NodeId,
     pub(super) events: &'a mut VecDeque<Event>,
@@ -60,7 +60,7 @@ pub(super) struct Counter<'a> {
 }
 
 /// Serves the peer's reads on one path.
-pub(super) struct Supplier {
+pub(super) struct Sender {
     slots: Box<[Slot]>,
     grants: Box<[Grant]>,
     free: u16,
@@ -71,9 +71,9 @@ pub(super) struct Supplier {
     /// The slot whose first grant is being sent.
     current: Option<u8>,
     /// Slots with a pending REFUSE.
-    refuse: u64,
+    pending_refuse: u64,
     /// Slots with a pending READY.
-    tell: u64,
+    pending_ready: u64,
 }
 
 /// Consecutive segments to send.
@@ -85,24 +85,24 @@ pub(super) struct Run<'a> {
     /// Offset of `payload` within the read.
     pub(super) offset: u32,
     /// Size of each segment. The last one may be shorter.
-    pub(super) each: usize,
+    pub(super) stride: usize,
     /// Whether the reader allows omitting the checksums.
-    pub(super) unsummed: bool,
+    pub(super) omit_checksum: bool,
 }
 
-impl Supplier {
+impl Sender {
     pub(super) fn new() -> Self {
         let vacant = || Slot {
             state: State::Vacant,
             read: 0,
             len: 0,
             segment_bytes: 0,
-            unsummed: false,
+            omit_checksum: false,
             first: NONE,
             last: NONE,
             count: 0,
             sent_bytes: 0,
-            heard_ns: 0,
+            last_received_ns: 0,
         };
         let grant = |index: usize| Grant {
             mask: 0,
@@ -119,8 +119,8 @@ impl Supplier {
             held: 0,
             ready: 0,
             current: None,
-            refuse: 0,
-            tell: 0,
+            pending_refuse: 0,
+            pending_ready: 0,
         }
     }
 
@@ -134,20 +134,20 @@ impl Supplier {
     }
 
     pub(super) fn has_messages(&self) -> bool {
-        (self.refuse | self.tell) != 0
+        (self.pending_refuse | self.pending_ready) != 0
     }
 
     /// Handles a READ. A duplicate refreshes the idle timer, and repeats a REFUSE or READY.
-    pub(super) fn read(&mut self, now: u64, request: &ReadRequest, to: &mut Counter<'_>) {
+    pub(super) fn read(&mut self, now: u64, request: &ReadRequest, context: &mut SenderContext<'_>) {
         let index = usize::from(request.slot);
         let slot = &mut self.slots[index];
         if !matches!(slot.state, State::Vacant) {
             if slot.read == request.read {
-                slot.heard_ns = now;
+                slot.last_received_ns = now;
                 match slot.state {
-                    State::Refused(_) => self.refuse |= 1 << index,
+                    State::Refused(_) => self.pending_refuse |= 1 << index,
                     // The READY may have been lost.
-                    State::Loaded(_) if slot.first == NONE => self.tell |= 1 << index,
+                    State::Loaded(_) if slot.first == NONE => self.pending_ready |= 1 << index,
                     _ => {}
                 }
                 return;
@@ -156,22 +156,24 @@ impl Supplier {
             // A late duplicate of a finished read.
             return;
         }
-        if (request.read.wrapping_sub(slot.read) as i32) < 0 && slot.read != 0 || to.events.len() >= EVENTS {
+        if (request.read.wrapping_sub(slot.read) as i32) < 0 && slot.read != 0
+            || context.events.len() >= EVENTS
+        {
             return;
         }
-        self.release(index, to);
+        self.release(index, context);
         let slot = &mut self.slots[index];
-        slot.state = State::Asked;
+        slot.state = State::Loading;
         slot.read = request.read;
         slot.len = request.len;
         slot.segment_bytes = request.segment_bytes.into();
-        slot.unsummed = request.unsummed;
+        slot.omit_checksum = request.omit_checksum;
         slot.sent_bytes = 0;
-        slot.heard_ns = now;
+        slot.last_received_ns = now;
         self.held |= 1 << index;
-        to.events.push_back(Event::Ask(Ask {
-            id: ServeId { path: to.path, slot: request.slot, read: request.read },
-            peer: to.peer,
+        context.events.push_back(Event::Ask(Ask {
+            id: RequestId { path: context.path, slot: request.slot, read: request.read },
+            peer: context.peer,
             blob: request.blob,
             what: request.what,
             offset_bytes: request.offset_bytes,
@@ -180,26 +182,26 @@ impl Supplier {
     }
 
     /// Handles a CREDIT.
-    pub(super) fn credit(&mut self, now: u64, credit: &Credit, to: &mut Counter<'_>) {
+    pub(super) fn credit(&mut self, now: u64, credit: &Credit, context: &mut SenderContext<'_>) {
         let index = usize::from(credit.slot);
         let slot = &mut self.slots[index];
-        if slot.read != credit.read || !matches!(slot.state, State::Asked | State::Loaded(_)) {
+        if slot.read != credit.read || !matches!(slot.state, State::Loading | State::Loaded(_)) {
             if slot.read == credit.read && matches!(slot.state, State::Refused(_)) {
-                self.refuse |= 1 << index;
+                self.pending_refuse |= 1 << index;
             }
             return;
         }
-        slot.heard_ns = now;
-        self.tell &= !(1 << index);
+        slot.last_received_ns = now;
+        self.pending_ready &= !(1 << index);
         self.withdraw(index, credit);
         let slot = &mut self.slots[index];
         if self.free == NONE || usize::from(slot.count) >= GRANTS_PER_SLOT {
-            to.counters.grants_dropped += 1;
+            context.counters.grants_dropped += 1;
             return;
         }
-        let place = self.free;
-        self.free = self.grants[usize::from(place)].next;
-        self.grants[usize::from(place)] = Grant {
+        let grant_index = self.free;
+        self.free = self.grants[usize::from(grant_index)].next;
+        self.grants[usize::from(grant_index)] = Grant {
             mask: credit.mask,
             arrived_ns: now,
             number: credit.number,
@@ -207,7 +209,7 @@ impl Supplier {
             first: credit.first,
             next: NONE,
         };
-        self.insert(index, place);
+        self.insert(index, grant_index);
         if matches!(self.slots[index].state, State::Loaded(_)) {
             self.ready |= 1 << index;
         }
@@ -215,28 +217,28 @@ impl Supplier {
 
     /// Inserts a grant in the order of the numbers. This usually appends, because credits are rarely
     /// reordered.
-    fn insert(&mut self, index: usize, place: u16) {
-        let number = self.grants[usize::from(place)].number;
+    fn insert(&mut self, index: usize, grant_index: u16) {
+        let number = self.grants[usize::from(grant_index)].number;
         let slot = &mut self.slots[index];
         slot.count += 1;
         let before = |grants: &[Grant], other: u16| {
             (grants[usize::from(other)].number.wrapping_sub(number) as i32) < 0
         };
         if slot.last == NONE {
-            (slot.first, slot.last) = (place, place);
+            (slot.first, slot.last) = (grant_index, grant_index);
         } else if before(&self.grants, slot.last) {
-            self.grants[usize::from(slot.last)].next = place;
-            slot.last = place;
+            self.grants[usize::from(slot.last)].next = grant_index;
+            slot.last = grant_index;
         } else if !before(&self.grants, slot.first) {
-            self.grants[usize::from(place)].next = slot.first;
-            slot.first = place;
+            self.grants[usize::from(grant_index)].next = slot.first;
+            slot.first = grant_index;
         } else {
             let mut at = slot.first;
             while before(&self.grants, self.grants[usize::from(at)].next) {
                 at = self.grants[usize::from(at)].next;
             }
-            self.grants[usize::from(place)].next = self.grants[usize::from(at)].next;
-            self.grants[usize::from(at)].next = place;
+            self.grants[usize::from(grant_index)].next = self.grants[usize::from(at)].next;
+            self.grants[usize::from(at)].next = grant_index;
         }
     }
 
@@ -262,15 +264,15 @@ impl Supplier {
     }
 
     /// Unlinks and frees the grant that follows `previous`.
-    fn drop_grant(&mut self, index: usize, place: u16, previous: u16) {
+    fn drop_grant(&mut self, index: usize, grant_index: u16, previous: u16) {
         let slot = &mut self.slots[index];
-        let next = std::mem::replace(&mut self.grants[usize::from(place)].next, self.free);
-        self.free = place;
+        let next = std::mem::replace(&mut self.grants[usize::from(grant_index)].next, self.free);
+        self.free = grant_index;
         match previous {
             NONE => slot.first = next,
             previous => self.grants[usize::from(previous)].next = next,
         }
-        if slot.last == place {
+        if slot.last == grant_index {
             slot.last = previous;
         }
         slot.count -= 1;
@@ -283,39 +285,39 @@ impl Supplier {
     }
 
     /// Handles an END, which also covers all earlier reads of the slot.
-    pub(super) fn end(&mut self, slot: u16, read: u32, to: &mut Counter<'_>) {
+    pub(super) fn end(&mut self, slot: u16, read: u32, context: &mut SenderContext<'_>) {
         let index = usize::from(slot);
         if (self.slots[index].read.wrapping_sub(read) as i32) <= 0 {
-            self.release(index, to);
+            self.release(index, context);
             // Remember the number, so that a late READ is ignored.
             self.slots[index].read = read;
         }
     }
 
     /// Handles a response of the data source, or drops it if its request has ended.
-    pub(super) fn answer(&mut self, answer: Answer, to: &mut Counter<'_>) {
-        let index = usize::from(answer.id.slot);
+    pub(super) fn answer(&mut self, response: Answer, context: &mut SenderContext<'_>) {
+        let index = usize::from(response.id.slot);
         let Some(slot) = self.slots.get_mut(index) else { return };
-        if slot.read != answer.id.read || !matches!(slot.state, State::Asked) {
+        if slot.read != response.id.read || !matches!(slot.state, State::Loading) {
             return;
         }
-        match answer.result {
+        match response.result {
             Ok(loaded)
                 if (1..=slot.len).contains(&loaded.len) && loaded.bytes.len() >= loaded.len as usize =>
             {
                 slot.len = loaded.len;
                 slot.state = State::Loaded(loaded);
-                to.counters.fabric.reads_served += 1;
+                context.counters.fabric.reads_served += 1;
                 // If there is credit, the DATA frames make READY unnecessary.
-                let mask = if slot.first == NONE { &mut self.tell } else { &mut self.ready };
+                let mask = if slot.first == NONE { &mut self.pending_ready } else { &mut self.ready };
                 *mask |= 1 << index;
             }
             // A refusal, or a response with an invalid length.
             other => {
                 slot.state = State::Refused(other.err().unwrap_or(Refusal::NotHere));
-                to.counters.fabric.reads_refused += 1;
+                context.counters.fabric.reads_refused += 1;
                 self.drop_grants(index);
-                self.refuse |= 1 << index;
+                self.pending_refuse |= 1 << index;
             }
         }
     }
@@ -326,31 +328,31 @@ impl Supplier {
         }
     }
 
-    fn release(&mut self, index: usize, to: &mut Counter<'_>) {
+    fn release(&mut self, index: usize, context: &mut SenderContext<'_>) {
         self.drop_grants(index);
         let slot = &mut self.slots[index];
         let state = std::mem::replace(&mut slot.state, State::Vacant);
         self.held &= !(1 << index);
-        self.refuse &= !(1 << index);
-        self.tell &= !(1 << index);
+        self.pending_refuse &= !(1 << index);
+        self.pending_ready &= !(1 << index);
         if !matches!(state, State::Vacant) {
-            let id = ServeId { path: to.path, slot: index as u16, read: slot.read };
-            to.events.push_back(Event::Release { id, peer: to.peer, sent_bytes: slot.sent_bytes });
+            let id = RequestId { path: context.path, slot: index as u16, read: slot.read };
+            context.events.push_back(Event::Release { id, peer: context.peer, sent_bytes: slot.sent_bytes });
         }
     }
 
     /// Releases all requests.
-    pub(super) fn release_all(&mut self, to: &mut Counter<'_>) {
+    pub(super) fn release_all(&mut self, context: &mut SenderContext<'_>) {
         for index in set_bits(self.held) {
-            self.release(index, to);
+            self.release(index, context);
         }
     }
 
     /// Releases the requests that were idle for [`SERVE_IDLE_NS`].
-    pub(super) fn release_idle(&mut self, now: u64, to: &mut Counter<'_>) {
+    pub(super) fn release_idle(&mut self, now: u64, context: &mut SenderContext<'_>) {
         for index in set_bits(self.held) {
-            if now >= self.slots[index].heard_ns.saturating_add(SERVE_IDLE_NS) {
-                self.release(index, to);
+            if now >= self.slots[index].last_received_ns.saturating_add(SERVE_IDLE_NS) {
+                self.release(index, context);
                 // Accept the same READ again, in case the reader was only slow.
                 self.slots[index].read = self.slots[index].read.wrapping_sub(1);
             }
@@ -359,8 +361,8 @@ impl Supplier {
 
     /// Returns the slot, read number and reason of the next pending REFUSE.
     pub(super) fn next_refuse(&mut self) -> Option<(u16, u32, Refusal)> {
-        let index = set_bits(self.refuse).next()?;
-        self.refuse &= !(1 << index);
+        let index = set_bits(self.pending_refuse).next()?;
+        self.pending_refuse &= !(1 << index);
         let slot = &self.slots[index];
         match slot.state {
             State::Refused(reason) => Some((index as u16, slot.read, reason)),
@@ -370,8 +372,8 @@ impl Supplier {
 
     /// Returns the slot and read number of the next pending READY.
     pub(super) fn next_ready(&mut self) -> Option<(u16, u32)> {
-        let index = set_bits(self.tell).next()?;
-        self.tell &= !(1 << index);
+        let index = set_bits(self.pending_ready).next()?;
+        self.pending_ready &= !(1 << index);
         Some((index as u16, self.slots[index].read))
     }
 
@@ -380,8 +382,8 @@ impl Supplier {
         &mut self,
         now: u64,
         space: usize,
-        most: usize,
-        to: &mut EndpointCounters,
+        max: usize,
+        context: &mut EndpointCounters,
     ) -> Option<Run<'_>> {
         loop {
             let index = match self.current {
@@ -406,7 +408,7 @@ impl Supplier {
             let skipped = grant.mask.trailing_zeros();
             let segment = u32::from(grant.first) + skipped;
             let fits = space / (segment_bytes as usize + DATA_OVERHEAD_BYTES);
-            let count = ((grant.mask >> skipped).trailing_ones()).min(most.min(fits).max(1) as u32);
+            let count = ((grant.mask >> skipped).trailing_ones()).min(max.min(fits).max(1) as u32);
             grant.mask &= !(u64::MAX >> (u64::BITS - count) << skipped);
             let Grant { mask, arrived_ns, number, stamp, .. } = *grant;
             if mask == 0 {
@@ -421,7 +423,7 @@ impl Supplier {
             let slot = &mut self.slots[index];
             let bytes = u64::from(to_byte - from);
             slot.sent_bytes += bytes;
-            to.fabric.payload_bytes_out += bytes;
+            context.fabric.payload_bytes_out += bytes;
             let held = u32::try_from(now.saturating_sub(arrived_ns) / 1_000).unwrap_or(u32::MAX);
             let State::Loaded(loaded) = &slot.state else { return None };
             return Some(Run {
@@ -436,8 +438,8 @@ impl Supplier {
                 },
                 payload: loaded.bytes.as_ref().get(from as usize..to_byte as usize)?,
                 offset: from,
-                each: segment_bytes as usize,
-                unsummed: slot.unsummed,
+                stride: segment_bytes as usize,
+                omit_checksum: slot.omit_checksum,
             });
         }
     }
@@ -476,67 +478,67 @@ mod tests {
     const PEER: NodeId = NodeId::from_bytes([0; 32]);
 
     fn read(read: u32) -> ReadRequest {
-        let (blob, what) = (BlobId::from_bytes([0; 32]), What::Blob);
+        let (blob, read_kind) = (BlobId::from_bytes([0; 32]), What::Blob);
         ReadRequest {
             slot: 3,
             read,
             blob,
-            what,
+            what: read_kind,
             offset_bytes: 0,
             len: 10,
             segment_bytes: 1_024,
-            unsummed: false,
+            omit_checksum: false,
         }
     }
 
     #[test]
-    fn bytes_that_nothing_is_granted_of_are_announced() {
+    fn loaded_data_without_credit_causes_a_ready() {
         let (mut events, mut counters) = (VecDeque::new(), EndpointCounters::default());
-        let mut to = Counter { path: 1, peer: PEER, events: &mut events, counters: &mut counters };
-        let mut supplier = Supplier::new();
-        let answer = |read| {
+        let mut context = SenderContext { path: 1, peer: PEER, events: &mut events, counters: &mut counters };
+        let mut sender = Sender::new();
+        let response = |read| {
             let bytes = LoadedBytes::Shared(vec![7; 10].into());
             let result = Ok(Loaded { bytes, len: 10, lease: Box::new(()) });
-            Answer { id: ServeId { path: 1, slot: 3, read }, result }
+            Answer { id: RequestId { path: 1, slot: 3, read }, result }
         };
         let credit = |read, number| Credit { slot: 3, read, number, stamp: 0, first: 0, mask: 1 };
-        supplier.read(0, &read(1), &mut to);
-        assert_eq!(supplier.next_ready(), None, "they are not there yet");
-        supplier.answer(answer(1), &mut to);
-        assert!(supplier.has_messages() && !supplier.has_data());
-        assert_eq!(supplier.next_ready(), Some((3, 1)));
-        assert_eq!(supplier.next_ready(), None);
-        supplier.read(1, &read(1), &mut to);
-        assert_eq!(supplier.next_ready(), Some((3, 1)), "the first was lost");
-        supplier.read(2, &read(1), &mut to);
-        supplier.credit(2, &credit(1, 1), &mut to);
-        assert!(!supplier.has_messages() && supplier.has_data(), "data say it, too");
-        assert!(supplier.next_run(2, 2_000, 1, to.counters).is_some());
-        supplier.read(3, &read(1), &mut to);
-        supplier.end(3, 1, &mut to);
-        assert!(!supplier.has_messages(), "what has ended");
-        supplier.read(4, &read(2), &mut to);
-        supplier.credit(4, &credit(2, 2), &mut to);
-        supplier.answer(answer(2), &mut to);
-        assert!(!supplier.has_messages() && supplier.has_data());
+        sender.read(0, &read(1), &mut context);
+        assert_eq!(sender.next_ready(), None, "they are not there yet");
+        sender.answer(response(1), &mut context);
+        assert!(sender.has_messages() && !sender.has_data());
+        assert_eq!(sender.next_ready(), Some((3, 1)));
+        assert_eq!(sender.next_ready(), None);
+        sender.read(1, &read(1), &mut context);
+        assert_eq!(sender.next_ready(), Some((3, 1)), "the first was lost");
+        sender.read(2, &read(1), &mut context);
+        sender.credit(2, &credit(1, 1), &mut context);
+        assert!(!sender.has_messages() && sender.has_data(), "data say it, too");
+        assert!(sender.next_run(2, 2_000, 1, context.counters).is_some());
+        sender.read(3, &read(1), &mut context);
+        sender.end(3, 1, &mut context);
+        assert!(!sender.has_messages(), "what has ended");
+        sender.read(4, &read(2), &mut context);
+        sender.credit(4, &credit(2, 2), &mut context);
+        sender.answer(response(2), &mut context);
+        assert!(!sender.has_messages() && sender.has_data());
     }
 
     #[test]
     fn an_end_covers_the_reads_before_it() {
         let (mut events, mut counters) = (VecDeque::new(), EndpointCounters::default());
-        let mut to = Counter { path: 1, peer: PEER, events: &mut events, counters: &mut counters };
-        let mut supplier = Supplier::new();
-        supplier.read(0, &read(5), &mut to);
-        supplier.end(3, 4, &mut to);
-        assert!(supplier.is_active(), "that was another");
-        supplier.end(3, 7, &mut to);
-        assert!(!supplier.is_active(), "its own end, and the READs of two more, were lost");
-        supplier.read(0, &read(7), &mut to);
-        assert!(!supplier.is_active(), "it has ended before it came");
-        supplier.read(0, &read(8), &mut to);
-        assert!(supplier.is_active());
-        supplier.end(3, 8, &mut to);
+        let mut context = SenderContext { path: 1, peer: PEER, events: &mut events, counters: &mut counters };
+        let mut sender = Sender::new();
+        sender.read(0, &read(5), &mut context);
+        sender.end(3, 4, &mut context);
+        assert!(sender.is_active(), "that was another");
+        sender.end(3, 7, &mut context);
+        assert!(!sender.is_active(), "its own end, and the READs of two more, were lost");
+        sender.read(0, &read(7), &mut context);
+        assert!(!sender.is_active(), "it has ended before it came");
+        sender.read(0, &read(8), &mut context);
+        assert!(sender.is_active());
+        sender.end(3, 8, &mut context);
         let released = events.iter().filter(|event| matches!(event, Event::Release { .. })).count();
-        assert_eq!((supplier.is_active(), released), (false, 2));
+        assert_eq!((sender.is_active(), released), (false, 2));
     }
 }

@@ -20,27 +20,27 @@ use super::regions::{self, Purpose, Region};
 use super::requests::{Kind, Pair};
 use crate::pool::Buffer;
 use crate::rdma::table::{
-    ASYNC_DEVICE, ASYNC_PAIR, ASYNC_PORT_DOWN, Async, BATCH, Done, WORK_BIND, WORK_INVALIDATE, WORK_READ,
-    WORK_SEND, Work,
+    ASYNC_DEVICE, ASYNC_PAIR, ASYNC_PORT_DOWN, AsyncEvent, BATCH, WORK_BIND, WORK_INVALIDATE, WORK_READ,
+    WORK_SEND, WorkCompletion, WorkRequest,
 };
 use crate::rdma::verbs::{Event, Lending, QueuePair, Span, Verbs, WorkError};
 
 /// Interval at which even a busy worker checks for asynchronous events and for the removal of the device.
-const LOOK: Duration = Duration::from_millis(200);
+const CHECK_INTERVAL: Duration = Duration::from_millis(200);
 /// Approximate maximum of completions in one poll, so that other work is not starved.
-const TURN: usize = 8 * BATCH;
+const MAX_COMPLETIONS_PER_POLL: usize = 8 * BATCH;
 
 /// An event that does not come from the completion queue.
-enum Late {
+enum Deferred {
     Read { qp: u32, tag: u32, buffer: Buffer },
     Revoked { qp: u32, tag: u32 },
     Failed { qp: u32, error: WorkError },
-    Gone { qp: u32, kept: bool },
+    Gone { qp: u32, leaked: bool },
     DeviceFailed(io::Error),
 }
 
 /// A queue pair to be destroyed, and whether the worker waits for it.
-type Dying = (Prepared, bool);
+type DestroyRequest = (Prepared, bool);
 
 /// The number of a queue pair, and whether its destruction failed.
 type Destroyed = (u32, bool);
@@ -49,26 +49,26 @@ type Destroyed = (u32, bool);
 pub struct Completions {
     name: String,
     pairs: HashMap<u32, Pair>,
-    late: VecDeque<Late>,
+    deferred: VecDeque<Deferred>,
     /// Completions for queue pairs that are not adopted yet.
-    early: Vec<Done>,
+    early: Vec<WorkCompletion>,
     /// Queue pairs with work requests that are not flushed yet.
     dirty: Vec<u32>,
     /// The thread that destroys queue pairs, and its results.
-    undertaker: Option<(Sender<Dying>, JoinHandle<()>)>,
+    reaper: Option<(Sender<DestroyRequest>, JoinHandle<()>)>,
     destroyed: Receiver<Destroyed>,
     /// Destroyed queue pairs that may still have queued completions, each with the value of `taken` at that
     /// time.
-    ending: VecDeque<(Destroyed, u64)>,
+    draining: VecDeque<(Destroyed, u64)>,
     /// Number of completions polled so far, and the capacity of the queue.
     taken: u64,
-    places: u64,
+    capacity: u64,
     /// Readable when a queue pair has been destroyed.
     wake: Arc<OwnedFd>,
     epoll: OwnedFd,
     device_failed: bool,
     /// Time of the last device check.
-    looked: Instant,
+    last_check: Instant,
     // Drop order: queue pairs use both fields, and regions must be deregistered while the device is open.
     regions: Vec<Arc<Region>>,
     queue: Arc<Queue>,
@@ -77,19 +77,20 @@ pub struct Completions {
 impl Drop for Completions {
     fn drop(&mut self) {
         // Destroy all queue pairs before freeing the buffers that they could write to.
-        if let Some((send, thread)) = self.undertaker.take() {
+        if let Some((send, thread)) = self.reaper.take() {
             drop(send);
             let _ = thread.join();
         }
         for pair in self.pairs.values_mut() {
             if pair.prepared.take().is_some_and(|prepared| !prepared.destroy()) {
-                pair.give_up();
+                pair.leak();
             }
         }
-        let destroyed = self.ending.iter().map(|(destroyed, _)| *destroyed).chain(self.destroyed.try_iter());
-        for (qp, _) in destroyed.filter(|(_, kept)| *kept) {
+        let destroyed =
+            self.draining.iter().map(|(destroyed, _)| *destroyed).chain(self.destroyed.try_iter());
+        for (qp, _) in destroyed.filter(|(_, leaked)| *leaked) {
             if let Some(pair) = self.pairs.get_mut(&qp) {
-                pair.give_up();
+                pair.leak();
             }
         }
     }
@@ -102,43 +103,42 @@ impl Device {
     /// [`RdmaError`].
     pub fn completions(&self, pairs: usize) -> Result<Completions, RdmaError> {
         let shared = &*self.shared;
-        let places = (pairs * COMPLETIONS_PER_PAIR) as u32;
+        let capacity = (pairs * COMPLETIONS_PER_PAIR) as u32;
         let mut error = 0;
-        // SAFETY: an open device, and room for the error.
-        let handle = unsafe { (shared.table.queue)(shared.handle.as_ptr(), places, &mut error) };
+        // SAFETY: the device is open, and the output pointer is valid.
+        let handle = unsafe { (shared.table.queue)(shared.handle.as_ptr(), capacity, &mut error) };
         let stage = "creating a completion queue";
         let handle = NonNull::new(handle).ok_or_else(|| RdmaError::device(self.port(), stage, error))?;
         let queue = Arc::new(Queue::new(self.clone(), handle));
-        let (send, dying) = channel::<Dying>();
-        let (tell, destroyed) = channel();
+        let (send, requests) = channel::<DestroyRequest>();
+        let (results, destroyed) = channel();
         let fault = |reason: io::Error| {
             RdmaError::device(self.port(), stage, -reason.raw_os_error().unwrap_or(libc::EIO))
         };
         let flags = eventfd_flags();
         let wake = Arc::new(rustix::event::eventfd(0, flags).map_err(|error| fault(error.into()))?);
         let wakes = wake.clone();
-        let undertaker = move || {
-            for (prepared, awaited) in dying {
+        let reaper = move || {
+            for (prepared, awaited) in requests {
                 let number = prepared.queue_pair().0;
-                let kept = !prepared.destroy();
+                let leaked = !prepared.destroy();
                 if awaited {
                     // This only fails if the worker has exited.
-                    let _ = tell.send((number, kept));
+                    let _ = results.send((number, leaked));
                     let _ = rustix::io::write(&wakes, &1u64.to_ne_bytes());
                 }
             }
         };
-        let thread =
-            thread::Builder::new().name("velo-rdma-end".to_owned()).spawn(undertaker).map_err(fault)?;
+        let thread = thread::Builder::new().name("velo-rdma-end".to_owned()).spawn(reaper).map_err(fault)?;
         let epoll = epoll::create(epoll::CreateFlags::CLOEXEC).map_err(|error| fault(error.into()))?;
         // SAFETY: both descriptors live as long as the queue and the device, which the result holds.
-        let (of_queue, of_device) = unsafe {
+        let (queue_fd, device_fd) = unsafe {
             (
                 BorrowedFd::borrow_raw((shared.table.queue_descriptor)(handle.as_ptr())),
                 BorrowedFd::borrow_raw((shared.table.async_descriptor)(shared.handle.as_ptr())),
             )
         };
-        for (number, descriptor) in [(0, of_queue), (1, of_device), (2, wake.as_fd())] {
+        for (number, descriptor) in [(0, queue_fd), (1, device_fd), (2, wake.as_fd())] {
             let data = epoll::EventData::new_u64(number);
             epoll::add(&epoll, descriptor, data, epoll::EventFlags::IN)
                 .map_err(|error| fault(error.into()))?;
@@ -146,18 +146,18 @@ impl Device {
         Ok(Completions {
             name: self.port().to_string(),
             pairs: HashMap::new(),
-            late: VecDeque::new(),
+            deferred: VecDeque::new(),
             early: Vec::new(),
             dirty: Vec::new(),
-            undertaker: Some((send, thread)),
+            reaper: Some((send, thread)),
             destroyed,
-            ending: VecDeque::new(),
+            draining: VecDeque::new(),
             taken: 0,
-            places: places.into(),
+            capacity: capacity.into(),
             wake,
             epoll,
             device_failed: false,
-            looked: Instant::now(),
+            last_check: Instant::now(),
             regions: self.regions(),
             queue,
         })
@@ -175,8 +175,8 @@ impl Completions {
     pub fn adopt(&mut self, prepared: Prepared) -> Option<QueuePair> {
         let qp = prepared.queue_pair();
         if self.pairs.contains_key(&qp.0) || !Arc::ptr_eq(&prepared.queue, &self.queue) {
-            if let Some((undertaker, _)) = &self.undertaker {
-                let _ = undertaker.send((prepared, false));
+            if let Some((reaper, _)) = &self.reaper {
+                let _ = reaper.send((prepared, false));
             }
             return None;
         }
@@ -186,11 +186,11 @@ impl Completions {
     }
 
     /// Reports the completions that arrived before their queue pair was adopted.
-    fn tell_early(&mut self, each: &mut dyn FnMut(Instant, Event<'_>)) -> usize {
+    fn report_early(&mut self, callback: &mut dyn FnMut(Instant, Event<'_>)) -> usize {
         let early = std::mem::take(&mut self.early);
         let (count, now) = (early.len(), Instant::now());
         // Completions for queue pairs that are still expected are queued again. Orphans are dropped.
-        early.iter().for_each(|done| self.ended(done, &mut |event| each(now, event)));
+        early.iter().for_each(|done| self.completed(done, &mut |event| callback(now, event)));
         count - self.early.len()
     }
 
@@ -202,7 +202,7 @@ impl Completions {
         with: impl FnOnce(&mut Pair, &[Arc<Region>]) -> bool,
     ) -> bool {
         let Some(pair) = self.pairs.get_mut(&qp.0) else { return false };
-        if pair.room() < needed || pair.failed || pair.prepared.is_none() {
+        if pair.free_entries() < needed || pair.failed || pair.prepared.is_none() {
             return false;
         }
         if pair.pending.is_empty() {
@@ -212,7 +212,7 @@ impl Completions {
     }
 
     /// Translates one work completion into events.
-    fn ended(&mut self, done: &Done, each: &mut dyn FnMut(Event<'_>)) {
+    fn completed(&mut self, done: &WorkCompletion, callback: &mut dyn FnMut(Event<'_>)) {
         let qp = QueuePair(done.number);
         let Some(pair) = self.pairs.get_mut(&done.number) else {
             if self.queue.expected().contains(&done.number) {
@@ -222,48 +222,48 @@ impl Completions {
         };
         let error = error_of(done.status);
         if done.id & RECEIVED != 0 {
-            let place = (done.id & !RECEIVED) as usize;
+            let index = (done.id & !RECEIVED) as usize;
             match (error, &mut pair.prepared) {
                 (None, Some(prepared)) => {
-                    each(Event::Received { qp, bytes: prepared.message(place, done.len as usize) });
+                    callback(Event::Received { qp, bytes: prepared.message(index, done.len as usize) });
                     // Reposting each buffer costs a doorbell, which is acceptable because messages are few.
-                    if prepared.receive(&[place]) == 0 {
-                        fail(pair, qp, WorkError::Local(0), each);
+                    if prepared.receive(&[index]) == 0 {
+                        fail(pair, qp, WorkError::Local(0), callback);
                     }
                 }
-                (Some(error), _) => fail(pair, qp, error, each),
+                (Some(error), _) => fail(pair, qp, error, callback),
                 (None, None) => {}
             }
             return;
         }
         let (kind, tag) = (done.id >> 56, (done.id >> 32 & 0xff_ffff) as u32);
         // Work requests complete in order.
-        pair.ended = done.id as u32;
+        pair.completed = done.id as u32;
         if kind == Kind::Read as u64
             && let Some(buffer) = pair.reads.get_mut(tag as usize).and_then(Option::take)
         {
-            each(Event::Read { qp, tag, buffer, result: error.map_or(Ok(()), Err) });
+            callback(Event::Read { qp, tag, buffer, result: error.map_or(Ok(()), Err) });
         }
         match error {
-            Some(error) => fail(pair, qp, error, each),
-            None if kind == Kind::Invalidate as u64 => each(Event::Revoked { qp, tag }),
+            Some(error) => fail(pair, qp, error, callback),
+            None if kind == Kind::Invalidate as u64 => callback(Event::Revoked { qp, tag }),
             None => {}
         }
     }
 
-    fn tell_late(&mut self, now: Instant, each: &mut dyn FnMut(Instant, Event<'_>)) -> usize {
+    fn report_deferred(&mut self, now: Instant, callback: &mut dyn FnMut(Instant, Event<'_>)) -> usize {
         let mut count = 0;
-        let mut each = |event: Event<'_>| each(now, event);
-        while let Some(late) = self.late.pop_front() {
+        let mut callback = |event: Event<'_>| callback(now, event);
+        while let Some(deferred) = self.deferred.pop_front() {
             count += 1;
-            match late {
-                Late::Read { qp, tag, buffer } => {
-                    each(Event::Read { qp: QueuePair(qp), tag, buffer, result: Err(WorkError::Flushed) });
+            match deferred {
+                Deferred::Read { qp, tag, buffer } => {
+                    callback(Event::Read { qp: QueuePair(qp), tag, buffer, result: Err(WorkError::Flushed) });
                 }
-                Late::Revoked { qp, tag } => each(Event::Revoked { qp: QueuePair(qp), tag }),
-                Late::Failed { qp, error } => each(Event::Failed { qp: QueuePair(qp), error }),
-                Late::Gone { qp, kept } => each(Event::Gone { qp: QueuePair(qp), kept }),
-                Late::DeviceFailed(error) => each(Event::DeviceFailed { error }),
+                Deferred::Revoked { qp, tag } => callback(Event::Revoked { qp: QueuePair(qp), tag }),
+                Deferred::Failed { qp, error } => callback(Event::Failed { qp: QueuePair(qp), error }),
+                Deferred::Gone { qp, leaked } => callback(Event::Gone { qp: QueuePair(qp), leaked }),
+                Deferred::DeviceFailed(error) => callback(Event::DeviceFailed { error }),
             }
         }
         count
@@ -272,13 +272,13 @@ impl Completions {
     /// Handles one asynchronous event of the device.
     fn take_async(&mut self) {
         let shared = self.queue.device();
-        let mut told = Async::default();
-        // SAFETY: an open device, and room for what it says.
-        let result = unsafe { (shared.table.take_async)(shared.handle.as_ptr(), &mut told) };
-        let failed = match (result, told.kind) {
+        let mut event = AsyncEvent::default();
+        // SAFETY: the device is open, and the output pointer is valid.
+        let result = unsafe { (shared.table.take_async)(shared.handle.as_ptr(), &mut event) };
+        let failed = match (result, event.kind) {
             (0, _) => return,
             (1, ASYNC_PAIR) => {
-                self.late.push_back(Late::Failed { qp: told.number, error: WorkError::Remote });
+                self.deferred.push_back(Deferred::Failed { qp: event.number, error: WorkError::Remote });
                 return;
             }
             (1, ASYNC_PORT_DOWN) => "its port is down",
@@ -292,14 +292,14 @@ impl Completions {
     fn fail_device(&mut self, reason: &str) {
         if !std::mem::replace(&mut self.device_failed, true) {
             let error = io::Error::other(format!("the RDMA device {}: {reason}", self.name));
-            self.late.push_back(Late::DeviceFailed(error));
+            self.deferred.push_back(Deferred::DeviceFailed(error));
         }
     }
 
     /// Checks the device periodically, because not every driver reports its removal.
-    fn look(&mut self, now: Instant) {
-        if now.duration_since(self.looked) >= LOOK {
-            self.looked = now;
+    fn check_device(&mut self, now: Instant) {
+        if now.duration_since(self.last_check) >= CHECK_INTERVAL {
+            self.last_check = now;
             self.take_async();
             if self.queue.owner().is_removed() {
                 self.fail_device("it is being removed");
@@ -312,9 +312,9 @@ fn eventfd_flags() -> rustix::event::EventfdFlags {
     rustix::event::EventfdFlags::CLOEXEC | rustix::event::EventfdFlags::NONBLOCK
 }
 
-fn fail(pair: &mut Pair, qp: QueuePair, error: WorkError, each: &mut dyn FnMut(Event<'_>)) {
+fn fail(pair: &mut Pair, qp: QueuePair, error: WorkError, callback: &mut dyn FnMut(Event<'_>)) {
     if !std::mem::replace(&mut pair.failed, true) {
-        each(Event::Failed { qp, error });
+        callback(Event::Failed { qp, error });
     }
 }
 
@@ -330,7 +330,7 @@ fn error_of(status: u32) -> Option<WorkError> {
     })
 }
 
-const NOTHING: Work = Work {
+const EMPTY_WORK: WorkRequest = WorkRequest {
     id: 0,
     kind: 0,
     signalled: 0,
@@ -357,14 +357,14 @@ impl Verbs for Completions {
         self.queue.owner().rate_bytes_per_s()
     }
 
-    fn takes(&self, buffer: &Buffer) -> bool {
+    fn is_registered(&self, buffer: &Buffer) -> bool {
         regions::of(&self.regions, buffer, Purpose::Filled).is_some()
     }
 
     fn send(&mut self, qp: QueuePair, message: &[u8]) -> bool {
         let len = message.len() as u32;
         self.post(qp, 1, |pair, _| {
-            pair.push(Kind::Send, 0, Work { kind: WORK_SEND, len, ..NOTHING }, message);
+            pair.push(Kind::Send, 0, WorkRequest { kind: WORK_SEND, len, ..EMPTY_WORK }, message);
             true
         })
     }
@@ -372,7 +372,7 @@ impl Verbs for Completions {
     fn read(&mut self, qp: QueuePair, tag: u32, from: Span, to: Buffer) -> Result<(), Buffer> {
         let mut buffer = Some(to);
         self.post(qp, 1, |pair, regions| {
-            let Some(place) = pair.reads.get_mut(tag as usize).filter(|place| place.is_none()) else {
+            let Some(slot) = pair.reads.get_mut(tag as usize).filter(|slot| slot.is_none()) else {
                 return false;
             };
             let Some(mut to) = buffer.take() else { return false };
@@ -381,23 +381,23 @@ impl Verbs for Completions {
                 return false;
             };
             to.set_len(from.len as usize);
-            let work = Work {
+            let work = WorkRequest {
                 kind: WORK_READ,
                 address: to.as_mut().as_mut_ptr().cast(),
                 len: from.len,
                 lkey: region.keys.lkey,
                 remote: from.address,
                 rkey: from.rkey,
-                ..NOTHING
+                ..EMPTY_WORK
             };
-            *place = Some(to);
+            *slot = Some(to);
             pair.push(Kind::Read, tag, work, &[]);
             true
         });
         buffer.map_or(Ok(()), Err)
     }
 
-    fn lend(&mut self, qp: QueuePair, tag: u32, memory: &Buffer, len: u32) -> Option<Span> {
+    fn grant_lease(&mut self, qp: QueuePair, tag: u32, memory: &Buffer, len: u32) -> Option<Span> {
         let lending = self.lending();
         let address = memory.as_ref().as_ptr();
         let mut span = None;
@@ -412,18 +412,18 @@ impl Verbs for Completions {
                 // Each bind increments the low byte of the window's key.
                 window.rkey = window.rkey & !0xff | window.rkey.wrapping_add(1) & 0xff;
                 rkey = window.rkey;
-                let work = Work {
+                let work = WorkRequest {
                     kind: WORK_BIND,
                     address: address.cast_mut().cast(),
                     len,
                     rkey,
                     window: window.handle.as_ptr(),
                     region: region.handle.as_ptr(),
-                    ..NOTHING
+                    ..EMPTY_WORK
                 };
                 pair.push(Kind::Bind, tag, work, &[]);
             }
-            pair.lent[tag as usize] = rkey;
+            pair.leased[tag as usize] = rkey;
             span = Some(Span { address: address as u64, rkey, len });
             true
         });
@@ -433,12 +433,12 @@ impl Verbs for Completions {
     fn revoke(&mut self, qp: QueuePair, tag: u32) -> bool {
         if self.lending() == Lending::Slabs {
             // The peer has ended the lease. It can still read the pool, which only holds verified pieces.
-            self.late.push_back(Late::Revoked { qp: qp.0, tag });
+            self.deferred.push_back(Deferred::Revoked { qp: qp.0, tag });
             return true;
         }
         self.post(qp, 1, |pair, _| {
-            let Some(rkey) = pair.lent.get(tag as usize).copied() else { return false };
-            pair.push(Kind::Invalidate, tag, Work { kind: WORK_INVALIDATE, rkey, ..NOTHING }, &[]);
+            let Some(rkey) = pair.leased.get(tag as usize).copied() else { return false };
+            pair.push(Kind::Invalidate, tag, WorkRequest { kind: WORK_INVALIDATE, rkey, ..EMPTY_WORK }, &[]);
             true
         })
     }
@@ -450,7 +450,7 @@ impl Verbs for Completions {
             let Some(prepared) = &pair.prepared else { continue };
             let mut posted = 0;
             for chunk in pair.pending.chunks(BATCH) {
-                let mut work = [NOTHING; BATCH];
+                let mut work = [EMPTY_WORK; BATCH];
                 for (work, (pending, message)) in work.iter_mut().zip(chunk) {
                     *work = *pending;
                     if pending.kind == WORK_SEND {
@@ -473,11 +473,11 @@ impl Verbs for Completions {
                     if work.kind == WORK_READ
                         && let Some(buffer) = pair.reads.get_mut(tag as usize).and_then(Option::take)
                     {
-                        self.late.push_back(Late::Read { qp, tag, buffer });
+                        self.deferred.push_back(Deferred::Read { qp, tag, buffer });
                     }
                 }
                 if !std::mem::replace(&mut pair.failed, true) {
-                    self.late.push_back(Late::Failed { qp, error: WorkError::Local(0) });
+                    self.deferred.push_back(Deferred::Failed { qp, error: WorkError::Local(0) });
                 }
             }
             pair.pending.clear();
@@ -489,56 +489,56 @@ impl Verbs for Completions {
         let Some(pair) = self.pairs.get_mut(&qp.0) else { return };
         pair.failed = true;
         let Some(prepared) = pair.prepared.take() else { return };
-        if let Some((undertaker, _)) = &self.undertaker {
+        if let Some((reaper, _)) = &self.reaper {
             // The thread runs until `self` is dropped.
-            let _ = undertaker.send((prepared, true));
+            let _ = reaper.send((prepared, true));
         }
     }
 
-    fn poll(&mut self, each: &mut dyn FnMut(Instant, Event<'_>)) -> usize {
+    fn poll(&mut self, callback: &mut dyn FnMut(Instant, Event<'_>)) -> usize {
         let shared = self.queue.device();
         let (table, queue) = (shared.table, self.queue.handle.as_ptr());
         // Collect destroyed queue pairs first, so that all their completions are queued before the poll.
-        self.ending.extend(self.destroyed.try_iter().map(|destroyed| (destroyed, self.taken)));
-        let mut count = if self.early.is_empty() { 0 } else { self.tell_early(each) };
+        self.draining.extend(self.destroyed.try_iter().map(|destroyed| (destroyed, self.taken)));
+        let mut count = if self.early.is_empty() { 0 } else { self.report_early(callback) };
         let (mut now, mut empty) = (Instant::now(), false);
-        while count < TURN && !empty {
-            let mut done = [Done::default(); BATCH];
+        while count < MAX_COMPLETIONS_PER_POLL && !empty {
+            let mut done = [WorkCompletion::default(); BATCH];
             // SAFETY: the queue is valid, and `done` has `BATCH` entries.
             let polled = unsafe { (table.poll)(queue, done.as_mut_ptr(), BATCH as u32) };
             if polled < 0 && !std::mem::replace(&mut self.device_failed, true) {
                 let error = io::Error::from_raw_os_error(-polled);
-                self.late.push_back(Late::DeviceFailed(error));
+                self.deferred.push_back(Deferred::DeviceFailed(error));
             }
             let polled = polled.max(0) as usize;
             now = Instant::now();
             for done in &done[..polled] {
-                self.ended(done, &mut |event| each(now, event));
+                self.completed(done, &mut |event| callback(now, event));
             }
             count += polled;
             self.taken += polled as u64;
             empty = polled < BATCH;
         }
-        while let Some(&((qp, kept), before)) = self.ending.front()
-            && (empty || self.taken - before >= self.places)
+        while let Some(&((qp, leaked), before)) = self.draining.front()
+            && (empty || self.taken - before >= self.capacity)
         {
-            self.ending.pop_front();
+            self.draining.pop_front();
             let Some(mut pair) = self.pairs.remove(&qp) else { continue };
-            if kept {
-                pair.give_up();
+            if leaked {
+                pair.leak();
             }
             for (tag, buffer) in pair.reads.iter_mut().enumerate() {
                 if let Some(buffer) = buffer.take() {
-                    self.late.push_back(Late::Read { qp, tag: tag as u32, buffer });
+                    self.deferred.push_back(Deferred::Read { qp, tag: tag as u32, buffer });
                 }
             }
-            self.late.push_back(Late::Gone { qp, kept });
+            self.deferred.push_back(Deferred::Gone { qp, leaked });
         }
         if count == 0 {
             self.take_async();
         }
-        self.look(now);
-        count + self.tell_late(now, each)
+        self.check_device(now);
+        count + self.report_deferred(now, callback)
     }
 
     fn arm(&mut self) -> io::Result<()> {

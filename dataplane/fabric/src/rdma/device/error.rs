@@ -14,7 +14,7 @@ pub enum RdmaError {
     #[error(transparent)]
     Plugin(#[from] PluginError),
     /// A step failed.
-    #[error("the RDMA device {device}, port {port}: {stage}: {why}")]
+    #[error("the RDMA device {device}, port {port}: {stage}: {reason}")]
     Device {
         /// The device name.
         device: String,
@@ -23,7 +23,7 @@ pub enum RdmaError {
         /// The step that failed.
         stage: &'static str,
         /// The error.
-        why: io::Error,
+        reason: io::Error,
     },
     /// The device does not support reliable connections.
     #[error(
@@ -52,6 +52,6 @@ impl RdmaError {
     /// A step failed with this negative error number.
     pub(super) fn device(port: &DevicePort, stage: &'static str, error: c_int) -> Self {
         let reason = io::Error::from_raw_os_error(error.saturating_neg());
-        Self::Device { device: port.device.clone(), port: port.number, stage, why: reason }
+        Self::Device { device: port.device.clone(), port: port.number, stage, reason }
     }
 }

@@ -12,8 +12,8 @@ use parking_lot::{Condvar, Mutex};
 
 use super::{Device, DevicePort, Plugin, RdmaError};
 use crate::rdma::table::{
-    ABI, Async, DeviceAnswer, DeviceHandle, Done, End, Keys, PairHandle, PairRequest, QueueHandle, Receive,
-    RegionHandle, Table, WindowHandle, Work,
+    ABI, AsyncEvent, DeviceHandle, DeviceInfo, End, Keys, PairHandle, PairRequest, QueueHandle,
+    ReceiveRequest, RegionHandle, Table, WindowHandle, WorkCompletion, WorkRequest,
 };
 
 static FAKES: Mutex<BTreeMap<String, Arc<Fake>>> = Mutex::new(BTreeMap::new());
@@ -26,7 +26,7 @@ pub(super) struct Fake {
     name: String,
     registrations: Mutex<Registrations>,
     more: Condvar,
-    said: Mutex<VecDeque<Async>>,
+    async_events: Mutex<VecDeque<AsyncEvent>>,
     busy: AtomicBool,
     stuck: AtomicBool,
     /// Whether it has datagrams only.
@@ -40,8 +40,8 @@ pub(super) struct Fake {
 struct Registrations {
     live: Vec<Registration>,
     inside: usize,
-    most_at_once: usize,
-    begun: usize,
+    max_concurrent: usize,
+    started: usize,
     /// The index of the registration that fails, and its error number.
     fails: Option<(usize, c_int)>,
 }
@@ -54,7 +54,7 @@ impl Fake {
             name: name.to_owned(),
             registrations: Mutex::default(),
             more: Condvar::new(),
-            said: Mutex::default(),
+            async_events: Mutex::default(),
             busy: AtomicBool::new(false),
             stuck: AtomicBool::new(false),
             unconnected: AtomicBool::new(false),
@@ -79,42 +79,42 @@ impl Fake {
     }
 
     /// Returns the highest number of concurrent registrations.
-    pub(super) fn most_at_once(&self) -> usize {
-        self.registrations.lock().most_at_once
+    pub(super) fn max_concurrent(&self) -> usize {
+        self.registrations.lock().max_concurrent
     }
 
     /// Makes a registration fail after `after` successful ones.
     pub(super) fn fail(&self, after: usize, error: c_int) {
         let mut registrations = self.registrations.lock();
-        registrations.fails = Some((registrations.begun + after, error));
+        registrations.fails = Some((registrations.started + after, error));
     }
 
-    pub(super) fn say(&self, kind: u32) {
-        self.said.lock().push_back(Async { kind, number: 0 });
+    pub(super) fn push_event(&self, kind: u32) {
+        self.async_events.lock().push_back(AsyncEvent { kind, number: 0 });
     }
 
     /// From now on its completion queue is never empty.
-    pub(super) fn be_busy(&self) {
+    pub(super) fn set_busy(&self) {
         self.busy.store(true, Ordering::Relaxed);
     }
 
     /// Sets whether the device advertises memory windows, and whether it can create them.
-    pub(super) fn has_windows(&self, says: bool, makes: bool) {
-        self.windows[0].store(says, Ordering::Relaxed);
-        self.windows[1].store(makes, Ordering::Relaxed);
+    pub(super) fn has_windows(&self, advertised: bool, works: bool) {
+        self.windows[0].store(advertised, Ordering::Relaxed);
+        self.windows[1].store(works, Ordering::Relaxed);
     }
 
     /// Makes the device accept work without completing it, and refuse to destroy queue pairs.
-    pub(super) fn be_stuck(&self) {
+    pub(super) fn set_stuck(&self) {
         self.stuck.store(true, Ordering::Relaxed);
     }
 
     fn register(&self, registration: Registration) -> Result<(), c_int> {
         let mut registrations = self.registrations.lock();
-        let nth = registrations.begun;
-        registrations.begun += 1;
+        let nth = registrations.started;
+        registrations.started += 1;
         registrations.inside += 1;
-        registrations.most_at_once = registrations.most_at_once.max(registrations.inside);
+        registrations.max_concurrent = registrations.max_concurrent.max(registrations.inside);
         self.more.notify_all();
         // Wait for concurrent registrations to start.
         let cores = std::thread::available_parallelism().map_or(1, usize::from);
@@ -133,22 +133,21 @@ impl Fake {
 /// # Safety
 /// The handle of an open fake.
 unsafe fn fake<'a, H>(handle: *mut H) -> &'a Fake {
-    // SAFETY: made by `open` or `queue`, and not closed yet.
+    // SAFETY: the handle came from `open` or `queue`, and is not closed yet.
     unsafe { &*handle.cast::<Fake>() }
 }
 
-unsafe extern "C" fn open(name: *const c_char, _: u32, answer: *mut DeviceAnswer) -> *mut DeviceHandle {
+unsafe extern "C" fn open(name: *const c_char, _: u32, info: *mut DeviceInfo) -> *mut DeviceHandle {
     // SAFETY: the table's contract.
-    let (name, answer) = unsafe { (CStr::from_ptr(name), &mut *answer) };
+    let (name, info) = unsafe { (CStr::from_ptr(name), &mut *info) };
     let fake = FAKES.lock()[name.to_str().unwrap()].clone();
     let windows = u32::from(fake.windows[0].load(Ordering::Relaxed));
-    *answer =
-        DeviceAnswer { completions_max: 1 << 20, active: 1, ethernet: 1, windows, ..DeviceAnswer::default() };
+    *info = DeviceInfo { completions_max: 1 << 20, active: 1, ethernet: 1, windows, ..DeviceInfo::default() };
     Arc::into_raw(fake).cast_mut().cast()
 }
 
 unsafe extern "C" fn close(device: *mut DeviceHandle) {
-    // SAFETY: made by `open`.
+    // SAFETY: the handle came from `open`.
     drop(unsafe { Arc::from_raw(device.cast::<Fake>()) });
 }
 
@@ -161,7 +160,7 @@ unsafe extern "C" fn register(
     error: *mut c_int,
 ) -> *mut RegionHandle {
     let registration = (address as usize, len, purpose);
-    // SAFETY: an open fake, and room for the error.
+    // SAFETY: the fake is open, and the output pointer is valid.
     unsafe {
         if let Err(reason) = fake(device).register(registration) {
             *error = reason;
@@ -174,7 +173,7 @@ unsafe extern "C" fn register(
 }
 
 unsafe extern "C" fn deregister(region: *mut RegionHandle) -> c_int {
-    // SAFETY: made by `register`.
+    // SAFETY: the handle came from `register`.
     let region = unsafe { Box::from_raw(region.cast::<FakeRegion>()) };
     let live = &mut region.0.registrations.lock().live;
     live.swap_remove(live.iter().position(|live| *live == region.1).expect("it is deregistered once"));
@@ -199,13 +198,13 @@ unsafe extern "C" fn async_descriptor(device: *mut DeviceHandle) -> c_int {
     unsafe { fake(device) }.descriptor.as_raw_fd()
 }
 
-unsafe extern "C" fn poll(queue: *mut QueueHandle, to: *mut Done, count: u32) -> c_int {
-    // SAFETY: an open fake, and room for so many.
+unsafe extern "C" fn poll(queue: *mut QueueHandle, to: *mut WorkCompletion, count: u32) -> c_int {
+    // SAFETY: the fake is open, and the output pointer is valid.
     unsafe {
         if !fake(queue).busy.load(Ordering::Relaxed) {
             return 0;
         }
-        std::slice::from_raw_parts_mut(to, count as usize).fill(Done::default());
+        std::slice::from_raw_parts_mut(to, count as usize).fill(WorkCompletion::default());
     }
     count as c_int
 }
@@ -214,11 +213,11 @@ unsafe extern "C" fn arm(_: *mut QueueHandle) -> c_int {
     0
 }
 
-unsafe extern "C" fn take_async(device: *mut DeviceHandle, to: *mut Async) -> c_int {
-    // SAFETY: an open fake, and room for what it says.
+unsafe extern "C" fn take_async(device: *mut DeviceHandle, to: *mut AsyncEvent) -> c_int {
+    // SAFETY: the fake is open, and the output pointer is valid.
     unsafe {
-        let Some(said) = fake(device).said.lock().pop_front() else { return 0 };
-        *to = said;
+        let Some(async_events) = fake(device).async_events.lock().pop_front() else { return 0 };
+        *to = async_events;
     }
     1
 }
@@ -242,14 +241,14 @@ unsafe extern "C" fn pair(
     end: *mut End,
     error: *mut c_int,
 ) -> *mut PairHandle {
-    // SAFETY: an open fake, and room for the error.
+    // SAFETY: the fake is open, and the output pointer is valid.
     unsafe {
         if fake(device).unconnected.load(Ordering::Relaxed) {
             *error = -libc::EOPNOTSUPP;
             return ptr::null_mut();
         }
     }
-    // SAFETY: room for what the other end must know.
+    // SAFETY: the caller passes valid pointers.
     unsafe { (*end).number = PAIR };
     device.cast()
 }
@@ -267,12 +266,12 @@ unsafe extern "C" fn drop_pair(pair: *mut PairHandle) -> c_int {
     if unsafe { fake(pair) }.stuck.load(Ordering::Relaxed) { -libc::EBUSY } else { 0 }
 }
 
-unsafe extern "C" fn work(pair: *mut PairHandle, _: *const Work, count: u32) -> u32 {
+unsafe extern "C" fn work(pair: *mut PairHandle, _: *const WorkRequest, count: u32) -> u32 {
     // SAFETY: an open fake.
     if unsafe { fake(pair) }.stuck.load(Ordering::Relaxed) { count } else { 0 }
 }
 
-unsafe extern "C" fn receive(_: *mut PairHandle, _: *const Receive, count: u32) -> u32 {
+unsafe extern "C" fn receive(_: *mut PairHandle, _: *const ReceiveRequest, count: u32) -> u32 {
     count
 }
 
@@ -311,16 +310,16 @@ mod tests {
     use crate::rdma::verbs::{Event, Lending, Span, Verbs as _};
 
     #[test]
-    fn a_busy_worker_hears_what_the_device_says_of_itself() {
+    fn a_busy_worker_receives_asynchronous_events() {
         let fake = Fake::new("busy");
         let mut completions = fake.device().completions(1).unwrap();
-        fake.be_busy();
+        fake.set_busy();
         // An irrelevant event must not hide the next one.
-        fake.say(ASYNC_OTHER);
-        fake.say(ASYNC_DEVICE);
-        let (begun, mut failed) = (Instant::now(), false);
+        fake.push_event(ASYNC_OTHER);
+        fake.push_event(ASYNC_DEVICE);
+        let (started, mut failed) = (Instant::now(), false);
         while !failed {
-            assert!(begun.elapsed() < Duration::from_secs(5), "it is never heard");
+            assert!(started.elapsed() < Duration::from_secs(5), "it is never heard");
             assert!(
                 completions.poll(&mut |_, event| failed |= matches!(event, Event::DeviceFailed { .. })) > 0
             );
@@ -341,15 +340,15 @@ mod tests {
     }
 
     #[test]
-    fn windows_that_cannot_be_made_are_not_lent() {
+    fn unusable_memory_windows_are_not_used() {
         let fake = Fake::new("windows");
-        for (says, makes, lending) in [
+        for (advertised, works, lending) in [
             (true, true, Lending::Windows),
             (true, false, Lending::Slabs),
             (false, true, Lending::Slabs),
             (false, false, Lending::Slabs),
         ] {
-            fake.has_windows(says, makes);
+            fake.has_windows(advertised, works);
             let device = fake.device();
             assert_eq!(device.lending(), lending);
             // Creating a queue pair works in both modes.
@@ -359,40 +358,40 @@ mod tests {
     }
 
     #[test]
-    fn a_queue_that_is_never_empty_has_its_turns_and_hides_no_end() {
+    fn a_busy_queue_has_bounded_polls_and_reports_destroyed_pairs() {
         let fake = Fake::new("endless");
         let device = fake.device();
         let mut completions = device.completions(1).unwrap();
         let prepared = device.prepare(completions.queue(), 1).unwrap();
         let qp = completions.adopt(prepared).unwrap();
-        fake.be_busy();
+        fake.set_busy();
         completions.retire(qp);
-        let (begun, mut gone) = (Instant::now(), false);
+        let (started, mut gone) = (Instant::now(), false);
         while !gone {
-            assert!(begun.elapsed() < Duration::from_secs(5), "the queue pair is never gone");
+            assert!(started.elapsed() < Duration::from_secs(5), "the queue pair is never gone");
             let count = completions.poll(&mut |_, event| gone |= matches!(event, Event::Gone { .. }));
             assert!(count <= 10 * BATCH, "{count} in one turn");
         }
     }
 
     #[test]
-    fn a_queue_pair_that_is_not_destroyed_ends_and_what_it_may_fill_is_never_used_again() {
+    fn read_buffers_are_leaked_if_a_queue_pair_cannot_be_destroyed() {
         let fake = Fake::new("stuck");
         let (device, pool) = (fake.device(), Pool::new(2 << 20).unwrap());
         device.register(&pool, Purpose::Filled).unwrap();
         let mut completions = device.completions(1).unwrap();
         let prepared = device.prepare(completions.queue(), 1).unwrap();
         let qp = completions.adopt(prepared).unwrap();
-        fake.be_stuck();
+        fake.set_stuck();
         let span = Span { address: 1 << 20, rkey: 1, len: 4096 };
         assert!(completions.read(qp, 3, span, pool.take().unwrap()).is_ok());
         completions.retire(qp);
-        let (begun, mut events) = (Instant::now(), Vec::new());
+        let (started, mut events) = (Instant::now(), Vec::new());
         while events.len() < 2 {
-            assert!(begun.elapsed() < Duration::from_secs(20), "it never ends: {events:?}");
+            assert!(started.elapsed() < Duration::from_secs(20), "it never ends: {events:?}");
             completions.poll(&mut |_, event| match event {
                 Event::Read { tag: 3, result: Err(_), .. } => events.push("read"),
-                Event::Gone { kept: true, .. } => events.push("gone"),
+                Event::Gone { leaked: true, .. } => events.push("gone"),
                 other => panic!("{other:?}"),
             });
         }

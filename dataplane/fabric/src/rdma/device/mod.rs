@@ -1,4 +1,5 @@
-//! Real devices, through the plugin `velo-fabric-rdma`. It is opened at run time, so that velod also runs where libibverbs is not installed.
+//! Real devices, through the plugin `velo-fabric-rdma`. It is opened at run time, so that velod also runs
+//! where libibverbs is not installed.
 //!
 //! A [`Device`] is one port of a device, opened once in a process. Registering memory and connecting queue
 //! pairs may block, and happens on other threads. Each worker has its own [`Completions`], which implements
@@ -33,13 +34,13 @@ use std::sync::atomic::AtomicU64;
 
 use parking_lot::Mutex;
 
-use super::table::{ABI, DeviceAnswer, DeviceHandle, End, PairRequest, SYMBOL, Table};
+use super::table::{ABI, DeviceHandle, DeviceInfo, End, PairRequest, SYMBOL, Table};
 use super::verbs::Lending;
-use crate::plugin::{PluginError, PluginNames, open};
+use crate::plugin::{PluginError, PluginSpec, open};
 use queue::COMPLETIONS_PER_PAIR;
 use regions::Region;
 
-const NAMES: PluginNames = PluginNames {
+const SPEC: PluginSpec = PluginSpec {
     library: "RDMA",
     file: "libvelo_fabric_rdma.so",
     variable: "VELO_RDMA_PLUGIN",
@@ -61,8 +62,8 @@ impl Plugin {
     /// # Errors
     /// [`PluginError`].
     pub fn open(path: Option<&Path>) -> Result<Self, PluginError> {
-        // SAFETY: the symbol is a `Table`, and libibverbs' initialisers touch nothing of ours.
-        Ok(Self { table: unsafe { open(&NAMES, path) }? })
+        // SAFETY: the symbol is a `Table`, and libibverbs' initialisers have no effect on Rust state.
+        Ok(Self { table: unsafe { open(&SPEC, path) }? })
     }
 }
 
@@ -97,12 +98,12 @@ struct Shared {
     table: &'static Table,
     handle: NonNull<DeviceHandle>,
     port: DevicePort,
-    answer: DeviceAnswer,
+    info: DeviceInfo,
     /// The uverbs entry in sysfs, which disappears first when the device is removed.
     entry: Option<PathBuf>,
     regions: Mutex<Vec<Arc<Region>>>,
     /// The total memory that the process plans to lock.
-    to_lock: AtomicU64,
+    planned_lock_bytes: AtomicU64,
 }
 
 // SAFETY: the table's contract: a device's functions may be called from any thread at any time.
@@ -118,19 +119,20 @@ impl Device {
     pub fn open(plugin: Plugin, port: &DevicePort) -> Result<Self, RdmaError> {
         let fault = |error| RdmaError::device(port, "opening it", error);
         let name = CString::new(port.device.as_str()).map_err(|_| fault(-libc::EINVAL))?;
-        let mut answer = DeviceAnswer::default();
-        // SAFETY: a string and room for the answer.
-        let handle = unsafe { (plugin.table.open)(name.as_ptr(), port.number, &mut answer) };
-        let handle = NonNull::new(handle).ok_or_else(|| fault(answer.error))?;
+        let mut info = DeviceInfo::default();
+        // SAFETY: `name` is a C string, and the other pointers are valid.
+        let handle = unsafe { (plugin.table.open)(name.as_ptr(), port.number, &mut info) };
+        let handle = NonNull::new(handle).ok_or_else(|| fault(info.error))?;
         let (table, port) = (plugin.table, port.clone());
-        if answer.windows != 0 && !makes_windows(table, handle) {
-            tracing::info!(place = %port, "the driver has no memory windows although the device does: whole pools are lent");
-            answer.windows = 0;
+        if info.windows != 0 && !supports_windows(table, handle) {
+            tracing::info!(%port, "the driver has no memory windows although the device does: peers can read the whole lease pool");
+            info.windows = 0;
         }
         let (entry, regions) = (route::entry_of(&port.device), Mutex::new(Vec::new()));
-        let to_lock = AtomicU64::new(0);
-        let device =
-            Self { shared: Arc::new(Shared { table, handle, port, answer, entry, regions, to_lock }) };
+        let planned_lock_bytes = AtomicU64::new(0);
+        let device = Self {
+            shared: Arc::new(Shared { table, handle, port, info, entry, regions, planned_lock_bytes }),
+        };
         if device.has_connections() {
             Ok(device)
         } else {
@@ -173,31 +175,31 @@ impl Device {
 
     /// Returns the mechanism that revokes leases.
     pub fn lending(&self) -> Lending {
-        if self.shared.answer.windows != 0 { Lending::Windows } else { Lending::Slabs }
+        if self.shared.info.windows != 0 { Lending::Windows } else { Lending::Slabs }
     }
 
     /// Whether its port is up.
     pub fn is_active(&self) -> bool {
-        self.shared.answer.active != 0
+        self.shared.info.active != 0
     }
 
     /// Returns the maximum number of queue pairs for one completion queue.
     pub fn pairs_max(&self) -> usize {
-        self.shared.answer.completions_max as usize / COMPLETIONS_PER_PAIR
+        self.shared.info.completions_max as usize / COMPLETIONS_PER_PAIR
     }
 
     /// Returns the link speed, if known.
     pub fn rate_bytes_per_s(&self) -> Option<u64> {
-        let megabits = u64::from(self.shared.answer.megabits_per_s);
+        let megabits = u64::from(self.shared.info.megabits_per_s);
         (megabits > 0).then_some(megabits * 1_000_000 / 8)
     }
 }
 
 /// Tests whether memory windows can be created. The kernel may advertise them although the provider library
 /// lacks them (Broadcom).
-fn makes_windows(table: &Table, device: NonNull<DeviceHandle>) -> bool {
+fn supports_windows(table: &Table, device: NonNull<DeviceHandle>) -> bool {
     let mut rkey = 0;
-    // SAFETY: an open device, and room for the key; the window is bound to nothing.
+    // SAFETY: the device is open, and the output pointer is valid; the window is bound to nothing.
     unsafe {
         let window = (table.window)(device.as_ptr(), &mut rkey);
         !window.is_null() && (table.drop_window)(window) == 0

@@ -14,13 +14,13 @@ use crate::rdma::limits::{
     MESSAGE_BYTES, PAIR_LOCKED_BYTES, READS_PER_PATH, RECEIVES_PER_PATH, SENDS_PER_PATH,
 };
 use crate::rdma::table::{
-    BATCH, End, Keys, PairHandle, PairRequest, REGION_FILLED, Receive, RegionHandle, WindowHandle,
+    BATCH, End, Keys, PairHandle, PairRequest, REGION_LOCAL_WRITE, ReceiveRequest, RegionHandle, WindowHandle,
 };
 use crate::rdma::verbs::{Lending, QueuePair};
 
 /// Attempts to destroy a queue pair, and the initial pause between them, which doubles each time.
-const ATTEMPTS: u32 = 4;
-const PAUSE: Duration = Duration::from_millis(50);
+const DESTROY_ATTEMPTS: u32 = 4;
+const DESTROY_PAUSE: Duration = Duration::from_millis(50);
 
 /// Marks the id of a receive request. The other bits are the index of its buffer.
 pub(super) const RECEIVED: u64 = 1 << 63;
@@ -42,7 +42,7 @@ pub struct Prepared {
     keys: Keys,
     pub(super) windows: Vec<Window>,
     /// Whether it is destroyed.
-    undone: bool,
+    destroy_attempted: bool,
 }
 
 // SAFETY: the plugin allows use from any one thread at a time, and this value owns the queue pair.
@@ -62,8 +62,9 @@ impl Device {
         let (mut keys, mut error) = (Keys::default(), 0);
         let (start, bytes) = (memory.as_mut_ptr().cast(), size_of_val(&*memory));
         // SAFETY: `memory` lives until the region is deregistered.
-        let region = unsafe { (table.register)(device, start, bytes, REGION_FILLED, &mut keys, &mut error) };
-        let locked = |stage| move |error: c_int| shared.cannot_lock(PAIR_LOCKED_BYTES as usize, stage, error);
+        let region =
+            unsafe { (table.register)(device, start, bytes, REGION_LOCAL_WRITE, &mut keys, &mut error) };
+        let locked = |stage| move |error: c_int| shared.lock_error(PAIR_LOCKED_BYTES as usize, stage, error);
         let region = NonNull::new(region).ok_or(error).map_err(locked("registering messages"))?;
         let request = PairRequest {
             sends: SENDS_PER_PATH as u32,
@@ -87,19 +88,19 @@ impl Device {
             region,
             keys,
             windows: Vec::new(),
-            undone: false,
+            destroy_attempted: false,
         };
         if self.lending() == Lending::Windows {
             for _ in 0..READS_PER_PATH {
                 let mut rkey = 0;
-                // SAFETY: an open device, and room for the key.
+                // SAFETY: the device is open, and the output pointer is valid.
                 let window = NonNull::new(unsafe { (table.window)(device, &mut rkey) });
                 let handle = window.ok_or(-libc::ENOMEM).map_err(fault("creating a memory window"))?;
                 prepared.windows.push(Window { handle, rkey });
             }
         }
-        let places: Vec<usize> = (0..RECEIVES_PER_PATH).collect();
-        if prepared.receive(&places) < places.len() {
+        let indices: Vec<usize> = (0..RECEIVES_PER_PATH).collect();
+        if prepared.receive(&indices) < indices.len() {
             return Err(fault("allocating message buffers")(-libc::ENOMEM));
         }
         Ok(prepared)
@@ -136,31 +137,31 @@ impl Prepared {
     }
 
     /// Returns the message in a receive buffer.
-    pub(super) fn message(&self, place: usize, len: usize) -> &[u8] {
-        self.memory.get(place).map_or(&[], |message| &message[..len.min(MESSAGE_BYTES)])
+    pub(super) fn message(&self, index: usize, len: usize) -> &[u8] {
+        self.memory.get(index).map_or(&[], |message| &message[..len.min(MESSAGE_BYTES)])
     }
 
     /// Posts the receive buffers with these indices, and returns the number posted.
-    pub(super) fn receive(&mut self, places: &[usize]) -> usize {
+    pub(super) fn receive(&mut self, indices: &[usize]) -> usize {
         let table = self.queue.device().table;
-        let mut given = 0;
-        for places in places.chunks(BATCH) {
-            let none = Receive { id: 0, address: std::ptr::null_mut(), len: 0, lkey: 0 };
+        let mut posted = 0;
+        for indices in indices.chunks(BATCH) {
+            let none = ReceiveRequest { id: 0, address: std::ptr::null_mut(), len: 0, lkey: 0 };
             let mut receives = [none; BATCH];
-            for (receive, place) in receives.iter_mut().zip(places) {
-                let address = self.memory[*place].as_mut_ptr().cast();
-                let (id, len) = (RECEIVED | *place as u64, MESSAGE_BYTES as u32);
-                *receive = Receive { id, address, len, lkey: self.keys.lkey };
+            for (receive, index) in receives.iter_mut().zip(indices) {
+                let address = self.memory[*index].as_mut_ptr().cast();
+                let (id, len) = (RECEIVED | *index as u64, MESSAGE_BYTES as u32);
+                *receive = ReceiveRequest { id, address, len, lkey: self.keys.lkey };
             }
             // SAFETY: the buffers live until the queue pair is destroyed.
             let count =
-                unsafe { (table.receive)(self.handle.as_ptr(), receives.as_ptr(), places.len() as u32) };
-            given += count as usize;
-            if (count as usize) < places.len() {
+                unsafe { (table.receive)(self.handle.as_ptr(), receives.as_ptr(), indices.len() as u32) };
+            posted += count as usize;
+            if (count as usize) < indices.len() {
                 break;
             }
         }
-        given
+        posted
     }
 }
 
@@ -168,15 +169,15 @@ impl Prepared {
     /// Destroys the queue pair. Returns false if the device refuses. Its memory is then leaked, because the
     /// device may still access it.
     pub(super) fn destroy(mut self) -> bool {
-        let destroyed = self.undo();
+        let destroyed = self.try_destroy();
         if !destroyed {
             std::mem::forget(self);
         }
         destroyed
     }
 
-    fn undo(&mut self) -> bool {
-        if std::mem::replace(&mut self.undone, true) {
+    fn try_destroy(&mut self) -> bool {
+        if std::mem::replace(&mut self.destroy_attempted, true) {
             return true;
         }
         let table = self.queue.device().table;
@@ -191,11 +192,11 @@ impl Prepared {
             // These errors mean that the device was removed, so it cannot access memory any more.
             let refused = |error: c_int| error != 0 && !matches!(-error, libc::EIO | libc::ENODEV);
             let mut error = (table.drop_pair)(self.handle.as_ptr());
-            for attempt in 1..ATTEMPTS {
+            for attempt in 1..DESTROY_ATTEMPTS {
                 if !refused(error) {
                     break;
                 }
-                thread::sleep(PAUSE * (1 << (attempt - 1)));
+                thread::sleep(DESTROY_PAUSE * (1 << (attempt - 1)));
                 error = (table.drop_pair)(self.handle.as_ptr());
             }
             if refused(error) {
@@ -211,7 +212,7 @@ impl Prepared {
 
 impl Drop for Prepared {
     fn drop(&mut self) {
-        if !self.undo() {
+        if !self.try_destroy() {
             // The pair might still write to it.
             std::mem::forget(std::mem::take(&mut self.memory));
         }

@@ -17,7 +17,7 @@ use super::{Device, Shared};
 use crate::pool::{Buffer, Pool};
 use crate::rdma::limits::{PAIR_LOCKED_BYTES, REGION_MAX_BYTES};
 use crate::rdma::table::{
-    Keys, REGION_FILLED, REGION_LENT, REGION_ON_DEMAND, REGION_WINDOWS, RegionHandle, Table,
+    Keys, REGION_LOCAL_WRITE, REGION_ON_DEMAND, REGION_REMOTE_READ, REGION_WINDOWS, RegionHandle, Table,
 };
 use crate::rdma::verbs::Lending;
 
@@ -81,17 +81,17 @@ impl Device {
     /// [`RdmaError::Locked`] if the pool exceeds `RLIMIT_MEMLOCK` and on-demand paging is not possible.
     pub fn register(&self, pool: &Pool, purpose: Purpose) -> Result<Registered, RdmaError> {
         let locked = self.register_as(pool, purpose, 0);
-        let may_do_without = purpose == Purpose::Filled && self.shared.answer.on_demand != 0;
+        let can_page_on_demand = purpose == Purpose::Filled && self.shared.info.on_demand != 0;
         match locked {
-            Err(RdmaError::Locked { .. }) if may_do_without => {
+            Err(RdmaError::Locked { .. }) if can_page_on_demand => {
                 self.register_as(pool, purpose, REGION_ON_DEMAND)
             }
             other => other,
         }
     }
 
-    fn register_as(&self, pool: &Pool, purpose: Purpose, more: u32) -> Result<Registered, RdmaError> {
-        let begun = Instant::now();
+    fn register_as(&self, pool: &Pool, purpose: Purpose, extra_flags: u32) -> Result<Registered, RdmaError> {
+        let started = Instant::now();
         let (start, len) = pool.memory();
         let slices: Vec<(usize, usize)> = (0..len)
             .step_by(REGION_MAX_BYTES)
@@ -105,7 +105,7 @@ impl Device {
                 let slices: Vec<_> = group
                     .iter()
                     .map(|(start, len)| {
-                        scope.spawn(move || register(shared, pool, (*start, *len), purpose, more))
+                        scope.spawn(move || register(shared, pool, (*start, *len), purpose, extra_flags))
                     })
                     .collect();
                 let join = |slice: thread::ScopedJoinHandle<'_, Result<Region, c_int>>| {
@@ -115,8 +115,8 @@ impl Device {
             });
             made.extend(group.map_err(|error| self.cannot_register(len, error))?);
         }
-        let (bytes, regions, took) = (len as u64, made.len(), begun.elapsed());
-        let registered = Registered { bytes, regions, took, on_demand: more & REGION_ON_DEMAND != 0 };
+        let (bytes, regions, took) = (len as u64, made.len(), started.elapsed());
+        let registered = Registered { bytes, regions, took, on_demand: extra_flags & REGION_ON_DEMAND != 0 };
         let mut regions = self.shared.regions.lock();
         regions.extend(made.into_iter().map(Arc::new));
         Ok(registered)
@@ -125,11 +125,11 @@ impl Device {
     /// Sets the total memory that the process plans to lock for all devices, so that an error can state the
     /// required limit.
     pub fn means_to_lock(&self, bytes: u64) {
-        self.shared.to_lock.store(bytes, Ordering::Relaxed);
+        self.shared.planned_lock_bytes.store(bytes, Ordering::Relaxed);
     }
 
     fn cannot_register(&self, len: usize, error: c_int) -> RdmaError {
-        self.shared.cannot_lock(len, "registering memory", error)
+        self.shared.lock_error(len, "registering memory", error)
     }
 
     /// Returns the current regions.
@@ -146,18 +146,18 @@ pub fn locked_bytes(devices: usize, pools_bytes: u64, pairs: usize) -> u64 {
 
 impl Shared {
     /// Converts the error of an operation that tried to lock `len` more bytes.
-    pub(super) fn cannot_lock(&self, len: usize, stage: &'static str, error: c_int) -> RdmaError {
+    pub(super) fn lock_error(&self, len: usize, stage: &'static str, error: c_int) -> RdmaError {
         let limit = rustix::process::getrlimit(rustix::process::Resource::Memlock).current;
         let held = self.regions.lock();
         let held: usize = held.iter().map(|region| region.len).sum();
-        let wanted = self.to_lock.load(Ordering::Relaxed).max((held + len) as u64);
-        too_much(&self.port.device, wanted, limit, error)
+        let wanted = self.planned_lock_bytes.load(Ordering::Relaxed).max((held + len) as u64);
+        memlock_error(&self.port.device, wanted, limit, error)
             .unwrap_or_else(|| RdmaError::device(&self.port, stage, error))
     }
 }
 
 /// Returns [`RdmaError::Locked`] if `limit` explains the error.
-fn too_much(device: &str, wanted: u64, limit: Option<u64>, error: c_int) -> Option<RdmaError> {
+fn memlock_error(device: &str, wanted: u64, limit: Option<u64>, error: c_int) -> Option<RdmaError> {
     let limit = limit.filter(|limit| *limit < wanted)?;
     matches!(-error, libc::ENOMEM | libc::EAGAIN | libc::EPERM).then(|| RdmaError::Locked {
         device: device.to_owned(),
@@ -171,19 +171,20 @@ fn register(
     pool: &Pool,
     (start, len): (usize, usize),
     purpose: Purpose,
-    more: u32,
+    extra_flags: u32,
 ) -> Result<Region, c_int> {
-    let lending = if shared.answer.windows != 0 { Lending::Windows } else { Lending::Slabs };
+    let lending = if shared.info.windows != 0 { Lending::Windows } else { Lending::Slabs };
     let flags = match (purpose, lending) {
-        (Purpose::Filled, _) => REGION_FILLED,
-        (Purpose::Lent, Lending::Slabs) => REGION_LENT,
+        (Purpose::Filled, _) => REGION_LOCAL_WRITE,
+        (Purpose::Lent, Lending::Slabs) => REGION_REMOTE_READ,
         (Purpose::Lent, Lending::Windows) => REGION_WINDOWS,
     };
     let (mut keys, mut error) = (Keys::default(), 0);
     let device = shared.handle.as_ptr();
     // SAFETY: the region holds a clone of the pool, which keeps the memory mapped.
-    let handle =
-        unsafe { (shared.table.register)(device, start as *mut _, len, flags | more, &mut keys, &mut error) };
+    let handle = unsafe {
+        (shared.table.register)(device, start as *mut _, len, flags | extra_flags, &mut keys, &mut error)
+    };
     let handle = NonNull::new(handle).ok_or(error)?;
     Ok(Region { table: shared.table, handle, keys, purpose, start, len, _pool: pool.clone() })
 }
@@ -213,7 +214,7 @@ mod tests {
     }
 
     #[test]
-    fn a_pool_is_registered_in_slices_side_by_side_each_once() {
+    fn a_pool_is_registered_in_parallel_disjoint_slices() {
         let fake = Fake::new("slices");
         let (device, pool) = (fake.device(), pool(5 * GIB + (3 << 20)));
         let registered = device.register(&pool, Purpose::Filled).unwrap();
@@ -223,16 +224,16 @@ mod tests {
         live.sort();
         let mut next = start;
         for (from, bytes, purpose) in live {
-            assert_eq!((from, purpose), (next, REGION_FILLED), "nothing left out, nothing twice");
+            assert_eq!((from, purpose), (next, REGION_LOCAL_WRITE), "nothing left out, nothing twice");
             assert!(bytes < 4 * GIB && bytes > 0);
             next = from + bytes;
         }
         assert_eq!(next, start + len);
         let cores = thread::available_parallelism().map_or(1, usize::from);
-        assert_eq!(fake.most_at_once(), cores.min(6), "as many at once as there are cores");
+        assert_eq!(fake.max_concurrent(), cores.min(6), "as many at once as there are cores");
         // Only the leased registration is remotely readable.
         device.register(&pool, Purpose::Lent).unwrap();
-        assert_eq!(fake.live().iter().filter(|(.., purpose)| *purpose == REGION_LENT).count(), 6);
+        assert_eq!(fake.live().iter().filter(|(.., purpose)| *purpose == REGION_REMOTE_READ).count(), 6);
         drop(device);
         assert_eq!(fake.live(), [], "closed with the device");
     }
@@ -257,15 +258,18 @@ mod tests {
         let wanted = locked_bytes(2, 96 << 20, 100);
         assert_eq!(wanted, 2 * (96 << 20) + 200 * PAIR_LOCKED_BYTES);
         const { assert!(PAIR_LOCKED_BYTES as usize > RECEIVES_PER_PATH * MESSAGE_BYTES) };
-        let said = too_much("rxe0", 2 << 30, Some(64 << 20), -libc::ENOMEM).unwrap().to_string();
-        assert!(said.contains("may lock 64 MiB") && said.contains("RLIMIT_MEMLOCK to 2097152 KiB"), "{said}");
-        assert!(too_much("rxe0", 2 << 30, Some(2 << 30), -libc::ENOMEM).is_none(), "that is enough");
-        assert!(too_much("rxe0", 2 << 30, None, -libc::ENOMEM).is_none(), "there is no limit");
-        assert!(too_much("rxe0", 2 << 30, Some(0), -libc::EIO).is_none(), "another error");
+        let message = memlock_error("rxe0", 2 << 30, Some(64 << 20), -libc::ENOMEM).unwrap().to_string();
+        assert!(
+            message.contains("may lock 64 MiB") && message.contains("RLIMIT_MEMLOCK to 2097152 KiB"),
+            "{message}"
+        );
+        assert!(memlock_error("rxe0", 2 << 30, Some(2 << 30), -libc::ENOMEM).is_none(), "that is enough");
+        assert!(memlock_error("rxe0", 2 << 30, None, -libc::ENOMEM).is_none(), "there is no limit");
+        assert!(memlock_error("rxe0", 2 << 30, Some(0), -libc::EIO).is_none(), "another error");
     }
 
     #[test]
-    fn what_all_devices_need_is_named_although_one_fails() {
+    fn a_memlock_error_states_the_total_of_all_devices() {
         let fake = Fake::new("limit");
         let (device, pool) = (fake.device(), pool(GIB));
         // Exceeds any finite limit.

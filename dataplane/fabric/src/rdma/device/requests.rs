@@ -1,10 +1,11 @@
-//! The work requests of one queue pair: their numbers, their limit, and the buffers that the device uses for them.
+//! The work requests of one queue pair: their numbers, their limit, and the buffers that the device uses for
+//! them.
 #![allow(unsafe_code)]
 
 use super::pair::Prepared;
 use crate::pool::Buffer;
 use crate::rdma::limits::{MESSAGE_BYTES, READS_PER_PATH, SENDS_PER_PATH, SIGNALLED_EVERY};
-use crate::rdma::table::Work;
+use crate::rdma::table::WorkRequest;
 
 /// The kind of a work request.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -26,13 +27,13 @@ pub(super) struct Pair {
     /// The buffers that the device fills.
     pub(super) reads: [Option<Buffer>; READS_PER_PATH],
     /// The remote key of each lease.
-    pub(super) lent: [u32; READS_PER_PATH],
+    pub(super) leased: [u32; READS_PER_PATH],
     /// The numbers of posted work requests and of those known to be complete.
     posted: u32,
-    pub(super) ended: u32,
+    pub(super) completed: u32,
     unsignalled: usize,
     /// Work requests that are not flushed yet, with their inline messages.
-    pub(super) pending: Vec<(Work, [u8; MESSAGE_BYTES])>,
+    pub(super) pending: Vec<(WorkRequest, [u8; MESSAGE_BYTES])>,
     pub(super) failed: bool,
 }
 
@@ -45,9 +46,9 @@ impl Pair {
         Self {
             prepared: Some(prepared),
             reads: [const { None }; READS_PER_PATH],
-            lent: [0; READS_PER_PATH],
+            leased: [0; READS_PER_PATH],
             posted: 0,
-            ended: 0,
+            completed: 0,
             unsignalled: 0,
             pending: Vec::with_capacity(SENDS_PER_PATH),
             failed: false,
@@ -55,15 +56,15 @@ impl Pair {
     }
 
     /// Leaks the READ buffers, because the device did not destroy the queue pair and may still write to them.
-    pub(super) fn give_up(&mut self) {
-        self.reads.iter_mut().flatten().for_each(Buffer::give_up);
+    pub(super) fn leak(&mut self) {
+        self.reads.iter_mut().flatten().for_each(Buffer::leak);
     }
 
-    pub(super) fn room(&self) -> usize {
-        SENDS_PER_PATH.saturating_sub(self.posted.wrapping_sub(self.ended) as usize)
+    pub(super) fn free_entries(&self) -> usize {
+        SENDS_PER_PATH.saturating_sub(self.posted.wrapping_sub(self.completed) as usize)
     }
 
-    pub(super) fn push(&mut self, kind: Kind, tag: u32, mut work: Work, message: &[u8]) {
+    pub(super) fn push(&mut self, kind: Kind, tag: u32, mut work: WorkRequest, message: &[u8]) {
         self.posted = self.posted.wrapping_add(1);
         // READs and invalidations always need a completion.
         self.unsignalled += 1;

@@ -52,7 +52,7 @@ pub fn addresses() -> Vec<Address> {
 pub fn addresses_of(port: &DevicePort) -> Vec<Address> {
     let mut found = Vec::new();
     read_port(Path::new("/sys/class/infiniband"), port, &mut found);
-    in_order(found)
+    sort_and_dedup(found)
 }
 
 fn addresses_below(root: &Path) -> Vec<Address> {
@@ -63,14 +63,14 @@ fn addresses_below(root: &Path) -> Vec<Address> {
             read_port(root, &DevicePort { device: device.clone(), number }, &mut found);
         }
     }
-    in_order(found)
+    sort_and_dedup(found)
 }
 
 fn read_port(root: &Path, port: &DevicePort, found: &mut Vec<Address>) {
     let folder = root.join(&port.device).join("ports").join(port.number.to_string());
     for index in names(&folder.join("gids")) {
         let Ok(gid_index) = index.parse() else { continue };
-        let read = |what: &str| fs::read_to_string(folder.join(what).join(&index)).ok();
+        let read = |table: &str| fs::read_to_string(folder.join(table).join(&index)).ok();
         let Some(gid) = read("gids").and_then(|gid| gid.trim().parse::<Ipv6Addr>().ok()) else {
             continue;
         };
@@ -89,7 +89,7 @@ fn read_port(root: &Path, port: &DevicePort, found: &mut Vec<Address>) {
 }
 
 /// Sorts addresses by preference and removes duplicates.
-fn in_order(mut found: Vec<Address>) -> Vec<Address> {
+fn sort_and_dedup(mut found: Vec<Address>) -> Vec<Address> {
     found.sort_by(|a, b| {
         // Link-local addresses come last.
         let local = |ip: IpAddr| matches!(ip, IpAddr::V6(ip) if ip.is_unicast_link_local());
@@ -148,7 +148,7 @@ type Reaches<'a> = &'a mut dyn FnMut(&Address, IpAddr) -> Option<bool>;
 
 /// Implements [`Reaches`] with the kernel's routing table. Of two devices in one subnet, both reach the peer,
 /// but only one is preferred.
-fn by_the_kernels_routes(netlink: &mut Option<Netlink>, own: &Address, peer: IpAddr) -> Option<bool> {
+fn kernel_reaches(netlink: &mut Option<Netlink>, own: &Address, peer: IpAddr) -> Option<bool> {
     let (Some(netlink), Some(name)) = (netlink, &own.interface) else {
         return source_towards(peer).is_ok_and(|source| source == own.ip).then_some(true);
     };
@@ -164,7 +164,7 @@ fn by_the_kernels_routes(netlink: &mut Option<Netlink>, own: &Address, peer: IpA
 /// table, and InfiniBand the subnet prefix.
 pub fn reaching<'a>(own: &'a [Address], theirs: &[[u8; 16]]) -> Option<(&'a Address, [u8; 16])> {
     let mut netlink = Netlink::open().ok();
-    reaching_by(own, theirs, &mut |own, peer| by_the_kernels_routes(&mut netlink, own, peer))
+    reaching_by(own, theirs, &mut |own, peer| kernel_reaches(&mut netlink, own, peer))
 }
 
 fn reaching_by<'a>(
@@ -277,7 +277,7 @@ mod tests {
     }
 
     #[test]
-    fn devices_in_one_subnet_are_each_used_and_the_routes_own_comes_first() {
+    fn all_devices_of_a_subnet_are_usable_and_the_preferred_route_wins() {
         let on = |interface: &str, ip: &str| Address {
             interface: Some(interface.to_owned()),
             ..address(AddressKind::RoceV2, ip)

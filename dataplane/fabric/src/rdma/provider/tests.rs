@@ -16,11 +16,11 @@ struct Recorder {
     lending: Lending,
     messages: Vec<Vec<u8>>,
     revoked: Vec<u32>,
-    loans: u32,
+    leases: u32,
 }
 
 impl Recorder {
-    fn has_room(&self) -> bool {
+    fn has_space(&self) -> bool {
         self.messages.len() + self.revoked.len() < SENDS_PER_PATH
     }
 }
@@ -38,33 +38,33 @@ impl Verbs for Recorder {
         None
     }
 
-    fn takes(&self, _: &Buffer) -> bool {
+    fn is_registered(&self, _: &Buffer) -> bool {
         true
     }
 
     fn send(&mut self, _: QueuePair, message: &[u8]) -> bool {
-        let room = self.has_room();
-        if room {
+        let remaining = self.has_space();
+        if remaining {
             self.messages.push(message.to_vec());
         }
-        room
+        remaining
     }
 
     fn read(&mut self, _: QueuePair, _: u32, _: Span, to: Buffer) -> Result<(), Buffer> {
         Err(to)
     }
 
-    fn lend(&mut self, _: QueuePair, _: u32, memory: &Buffer, len: u32) -> Option<Span> {
-        self.loans += 1;
-        Some(Span { address: memory.as_ref().as_ptr().addr() as u64, rkey: self.loans, len })
+    fn grant_lease(&mut self, _: QueuePair, _: u32, memory: &Buffer, len: u32) -> Option<Span> {
+        self.leases += 1;
+        Some(Span { address: memory.as_ref().as_ptr().addr() as u64, rkey: self.leases, len })
     }
 
     fn revoke(&mut self, _: QueuePair, tag: u32) -> bool {
-        let room = self.has_room();
-        if room {
+        let remaining = self.has_space();
+        if remaining {
             self.revoked.push(tag);
         }
-        room
+        remaining
     }
 
     fn flush(&mut self) {}
@@ -86,18 +86,18 @@ impl Verbs for Recorder {
 
 /// A data source that records its requests. The tests provide the responses.
 #[derive(Default)]
-struct Asked(Vec<Ask>);
+struct RecordingSource(Vec<Ask>);
 
-impl Supply for Asked {
-    fn ask(&mut self, ask: Ask) -> Result<(), Ask> {
-        self.0.push(ask);
+impl Supply for RecordingSource {
+    fn request(&mut self, request: Ask) -> Result<(), Ask> {
+        self.0.push(request);
         Ok(())
     }
     fn poll(&mut self, _: &mut dyn FnMut(Answer)) -> usize {
         0
     }
-    fn release(&mut self, id: ServeId) {
-        self.0.retain(|ask| ask.id != id);
+    fn release(&mut self, id: RequestId) {
+        self.0.retain(|request| request.id != id);
     }
     fn sent(&mut self, _: NodeId, _: u64) {}
 }
@@ -110,46 +110,53 @@ const OPTIONS: RdmaOptions = RdmaOptions {
 };
 
 /// A provider and its device.
-struct Bench {
+struct Fixture {
     provider: Provider,
-    supply: Asked,
+    supply: RecordingSource,
     counters: RdmaCounters,
     epoch: u64,
-    lent: Lent,
+    leased: LeaseCounts,
     pool: Pool,
     now: Instant,
     device: Recorder,
 }
 
-impl Bench {
+impl Fixture {
     fn new(lending: Lending) -> Self {
         let now = Instant::now();
         Self {
             provider: Provider::new(now, lending, &OPTIONS),
-            supply: Asked::default(),
+            supply: RecordingSource::default(),
             counters: RdmaCounters::default(),
             epoch: 0,
-            lent: Lent::new(),
+            leased: LeaseCounts::new(),
             pool: Pool::new(4 << 20).expect("memory"),
             now,
-            device: Recorder { lending, messages: Vec::new(), revoked: Vec::new(), loans: 0 },
+            device: Recorder { lending, messages: Vec::new(), revoked: Vec::new(), leases: 0 },
         }
     }
 
-    fn with<T>(&mut self, act: impl FnOnce(&mut Provider, Instant, &mut Desk<'_>) -> T) -> T {
-        let Self { provider, supply, counters, epoch, lent, now, .. } = self;
-        let mut desk = Desk { path: 1, peer: NodeId::from_bytes([2; 32]), supply, counters, epoch, lent };
-        act(provider, *now, &mut desk)
+    fn with<T>(&mut self, act: impl FnOnce(&mut Provider, Instant, &mut Context<'_>) -> T) -> T {
+        let Self { provider, supply: data_source, counters, epoch, leased, now, .. } = self;
+        let mut context = Context {
+            path: 1,
+            peer: NodeId::from_bytes([2; 32]),
+            supply: data_source,
+            counters,
+            epoch,
+            leased,
+        };
+        act(provider, *now, &mut context)
     }
 
-    fn ask(&mut self, read: u32) -> Result<(), ProtocolError> {
-        let (blob, what) = (BlobId::from_bytes([1; 32]), What::Blob);
-        let ask = AskMessage { slot: 0, read, blob, what, offset_bytes: 0, len: 4096 };
-        self.with(|provider, now, desk| provider.ask(now, &ask, desk))
+    fn request(&mut self, read: u32) -> Result<(), ProtocolError> {
+        let (blob, read_kind) = (BlobId::from_bytes([1; 32]), What::Blob);
+        let request = ReadRequest { slot: 0, read, blob, what: read_kind, offset_bytes: 0, len: 4096 };
+        self.with(|provider, now, context| provider.request(now, &request, context))
     }
 
     fn end(&mut self, read: u32) {
-        self.with(|provider, now, desk| provider.end(now, 0, read, desk));
+        self.with(|provider, now, context| provider.end(now, 0, read, context));
     }
 
     /// Responds to the last request with a buffer.
@@ -157,14 +164,21 @@ impl Bench {
         let id = self.supply.0.last().expect("it was asked").id;
         let bytes = LoadedBytes::Buffer(self.pool.take().expect("a buffer"));
         let result = Ok(Loaded { bytes, len: 4096, lease: Box::new(()) });
-        self.provider.answer(Answer { id, result }, &mut self.counters);
+        self.provider.respond(Answer { id, result }, &mut self.counters);
     }
 
     fn transmit(&mut self) {
-        let Self { provider, supply, counters, epoch, lent, now, device, .. } = self;
-        let mut desk = Desk { path: 1, peer: NodeId::from_bytes([2; 32]), supply, counters, epoch, lent };
-        provider.transmit(*now, QP, device, &mut desk);
-        provider.lend(*now, QP, device, &mut desk);
+        let Self { provider, supply: data_source, counters, epoch, leased, now, device, .. } = self;
+        let mut context = Context {
+            path: 1,
+            peer: NodeId::from_bytes([2; 32]),
+            supply: data_source,
+            counters,
+            epoch,
+            leased,
+        };
+        provider.transmit(*now, QP, device, &mut context);
+        provider.grant_lease(*now, QP, device, &mut context);
     }
 
     /// Returns the reads that were granted since the last call.
@@ -178,14 +192,14 @@ impl Bench {
     }
 
     /// Confirms all pending revocations.
-    fn take_back(&mut self) {
+    fn start_revocation(&mut self) {
         for tag in std::mem::take(&mut self.device.revoked) {
-            self.with(|provider, now, desk| provider.revoked(now, tag, desk));
+            self.with(|provider, now, context| provider.revoked(now, tag, context));
         }
     }
 
-    fn lent(&mut self, read: u32) {
-        self.ask(read).expect("there is room");
+    fn leased(&mut self, read: u32) {
+        self.request(read).expect("there is room");
         self.load();
         self.transmit();
         assert_eq!(self.grants(), [read]);
@@ -193,76 +207,76 @@ impl Bench {
 }
 
 #[test]
-fn an_end_takes_back_an_ask_that_waits_for_its_slot() {
-    let mut bench = Bench::new(Lending::Windows);
-    bench.lent(1);
+fn an_end_cancels_a_request_that_waits_for_its_slot() {
+    let mut fixture = Fixture::new(Lending::Windows);
+    fixture.leased(1);
     // The second request is cancelled before the slot is free, and a third one follows.
-    bench.end(1);
-    bench.ask(2).expect("it waits");
-    bench.end(2);
-    bench.ask(3).expect("nothing waits any more");
-    bench.transmit();
-    bench.take_back();
-    assert_eq!(bench.supply.0.iter().map(|ask| ask.id.read).collect::<Vec<_>>(), [3]);
-    bench.load();
-    bench.transmit();
-    assert_eq!(bench.grants(), [3]);
-    bench.end(3);
-    bench.ask(4).expect("it waits");
-    bench.end(4);
-    bench.transmit();
-    bench.take_back();
-    assert!(bench.supply.0.is_empty(), "nobody wants anything: {:?}", bench.supply.0);
-    assert_eq!(bench.pool.counters().in_use, 0);
+    fixture.end(1);
+    fixture.request(2).expect("it waits");
+    fixture.end(2);
+    fixture.request(3).expect("nothing waits any more");
+    fixture.transmit();
+    fixture.start_revocation();
+    assert_eq!(fixture.supply.0.iter().map(|request| request.id.read).collect::<Vec<_>>(), [3]);
+    fixture.load();
+    fixture.transmit();
+    assert_eq!(fixture.grants(), [3]);
+    fixture.end(3);
+    fixture.request(4).expect("it waits");
+    fixture.end(4);
+    fixture.transmit();
+    fixture.start_revocation();
+    assert!(fixture.supply.0.is_empty(), "nobody wants anything: {:?}", fixture.supply.0);
+    assert_eq!(fixture.pool.counters().in_use, 0);
 }
 
 #[test]
-fn what_the_device_does_not_take_back_in_time_ends_the_path_and_is_kept() {
-    let mut bench = Bench::new(Lending::Windows);
-    bench.lent(1);
-    bench.now += OPTIONS.lease;
-    assert_eq!(bench.provider.next_timeout(), Some(bench.now));
-    assert_eq!(bench.provider.handle_timeout(bench.now, &mut bench.counters), Ok(()));
+fn a_late_revocation_closes_the_path_and_keeps_the_buffer() {
+    let mut fixture = Fixture::new(Lending::Windows);
+    fixture.leased(1);
+    fixture.now += OPTIONS.lease;
+    assert_eq!(fixture.provider.next_timeout(), Some(fixture.now));
+    assert_eq!(fixture.provider.handle_timeout(fixture.now, &mut fixture.counters), Ok(()));
     // The device accepts the revocation and never reports it.
-    bench.transmit();
-    let end = bench.now + OPTIONS.stall_timeout;
-    assert_eq!(bench.provider.next_timeout(), Some(end));
+    fixture.transmit();
+    let end = fixture.now + OPTIONS.stall_timeout;
+    assert_eq!(fixture.provider.next_timeout(), Some(end));
     let just_before = end - Duration::from_nanos(1);
-    assert_eq!(bench.provider.handle_timeout(just_before, &mut bench.counters), Ok(()));
-    bench.now = end;
-    assert!(bench.provider.handle_timeout(end, &mut bench.counters).is_err());
-    assert_eq!((bench.counters.leases_expired, bench.counters.revocations_late), (1, 1));
+    assert_eq!(fixture.provider.handle_timeout(just_before, &mut fixture.counters), Ok(()));
+    fixture.now = end;
+    assert!(fixture.provider.handle_timeout(end, &mut fixture.counters).is_err());
+    assert_eq!((fixture.counters.leases_expired, fixture.counters.revocations_late), (1, 1));
     // The memory stays leased after the path closes, until the queue pair is destroyed.
-    bench.with(|provider, now, desk| provider.close(now, desk));
-    assert_eq!(bench.pool.counters().in_use, 1);
-    bench.with(|provider, now, desk| provider.gone(now, false, desk));
-    assert_eq!(bench.pool.counters().in_use, 0);
+    fixture.with(|provider, now, context| provider.close(now, context));
+    assert_eq!(fixture.pool.counters().in_use, 1);
+    fixture.with(|provider, now, context| provider.gone(now, false, context));
+    assert_eq!(fixture.pool.counters().in_use, 0);
 }
 
 #[test]
-fn what_a_queue_pair_that_is_not_destroyed_has_lent_is_never_used_again() {
+fn leased_buffers_are_leaked_if_a_queue_pair_cannot_be_destroyed() {
     for being_taken_back in [false, true] {
-        let mut bench = Bench::new(Lending::Windows);
-        bench.lent(1);
+        let mut fixture = Fixture::new(Lending::Windows);
+        fixture.leased(1);
         if being_taken_back {
-            bench.end(1);
-            bench.transmit();
+            fixture.end(1);
+            fixture.transmit();
         }
-        bench.with(|provider, now, desk| provider.close(now, desk));
-        bench.with(|provider, now, desk| provider.gone(now, true, desk));
-        assert_eq!(bench.pool.counters().in_use, 1);
-        assert_eq!(std::iter::from_fn(|| bench.pool.take()).collect::<Vec<_>>().len(), 3);
+        fixture.with(|provider, now, context| provider.close(now, context));
+        fixture.with(|provider, now, context| provider.gone(now, true, context));
+        assert_eq!(fixture.pool.counters().in_use, 1);
+        assert_eq!(std::iter::from_fn(|| fixture.pool.take()).collect::<Vec<_>>().len(), 3);
     }
 }
 
 #[test]
-fn a_queue_pair_without_room_to_take_something_back_is_late_too() {
-    let mut bench = Bench::new(Lending::Windows);
-    bench.lent(1);
-    while bench.device.send(QP, &[0]) {}
-    bench.end(1);
-    bench.transmit();
-    bench.now += OPTIONS.stall_timeout;
-    assert!(bench.provider.handle_timeout(bench.now, &mut bench.counters).is_err());
-    assert_eq!(bench.counters.revocations_late, 1);
+fn a_revocation_times_out_if_the_send_queue_is_full() {
+    let mut fixture = Fixture::new(Lending::Windows);
+    fixture.leased(1);
+    while fixture.device.send(QP, &[0]) {}
+    fixture.end(1);
+    fixture.transmit();
+    fixture.now += OPTIONS.stall_timeout;
+    assert!(fixture.provider.handle_timeout(fixture.now, &mut fixture.counters).is_err());
+    assert_eq!(fixture.counters.revocations_late, 1);
 }

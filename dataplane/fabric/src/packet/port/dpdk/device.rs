@@ -70,8 +70,9 @@ pub enum Device {
     /// Any other virtual device, in the syntax of `--vdev`: `net_ring0` or `net_memif0,role=client,…`.
     Virtual {
         /// Its name and arguments.
-        words: String,
-        /// Whether it may take all traffic of an interface that the host uses: `exclusive:net_af_xdp0,iface=eth0`.
+        vdev: String,
+        /// Whether it may take all traffic of an interface that the host uses:
+        /// `exclusive:net_af_xdp0,iface=eth0`.
         exclusive: bool,
     },
 }
@@ -81,8 +82,8 @@ impl Device {
     pub fn lossless(&self) -> bool {
         match self {
             Self::Memif { .. } | Self::VirtioUser { .. } | Self::Vhost { .. } => true,
-            Self::Virtual { words, .. } => {
-                ["net_memif", "net_virtio_user", "net_vhost"].iter().any(|driver| words.starts_with(driver))
+            Self::Virtual { vdev, .. } => {
+                ["net_memif", "net_virtio_user", "net_vhost"].iter().any(|driver| vdev.starts_with(driver))
             }
             _ => false,
         }
@@ -92,8 +93,8 @@ impl Device {
     pub(super) fn single_file(&self) -> bool {
         match self {
             Self::VirtioUser { .. } | Self::Memif { zero_copy: true, .. } => true,
-            Self::Virtual { words, .. } => {
-                words.starts_with("net_virtio_user") || words.contains("zero-copy=yes")
+            Self::Virtual { vdev, .. } => {
+                vdev.starts_with("net_virtio_user") || vdev.contains("zero-copy=yes")
             }
             _ => false,
         }
@@ -103,15 +104,15 @@ impl Device {
     pub(super) fn needs_huge_pages(&self) -> bool {
         match self {
             Self::Pci { .. } | Self::VirtioUser { .. } | Self::AfXdp { .. } => true,
-            Self::Virtual { words, .. } => {
-                ["net_virtio_user", "net_af_xdp"].iter().any(|driver| words.starts_with(driver))
+            Self::Virtual { vdev, .. } => {
+                ["net_virtio_user", "net_af_xdp"].iter().any(|driver| vdev.starts_with(driver))
             }
             _ => false,
         }
     }
 
     /// Returns the socket that this process creates, if any.
-    pub(super) fn makes_socket(&self) -> Option<&PathBuf> {
+    pub(super) fn listening_socket(&self) -> Option<&PathBuf> {
         match self {
             Self::Memif { role: Role::Server, socket, .. } | Self::Vhost { socket } => Some(socket),
             _ => None,
@@ -127,10 +128,10 @@ impl Device {
     }
 
     /// Returns the host interfaces whose traffic the device would capture without `exclusive:`.
-    pub(super) fn takes(&self) -> Vec<&str> {
+    pub(super) fn captured_interfaces(&self) -> Vec<&str> {
         match self {
             Self::AfXdp { interface, exclusive: false } => vec![interface],
-            Self::Virtual { words, exclusive: false } => taken_by(words),
+            Self::Virtual { vdev, exclusive: false } => captured_by(vdev),
             _ => Vec::new(),
         }
     }
@@ -145,12 +146,12 @@ impl Device {
             Self::VirtioUser { .. } => format!("net_virtio_user{index}"),
             Self::Vhost { .. } => format!("net_vhost{index}"),
             Self::Tap { .. } => format!("net_tap{index}"),
-            Self::Virtual { words, .. } => words.split(',').next().unwrap_or_default().into(),
+            Self::Virtual { vdev, .. } => vdev.split(',').next().unwrap_or_default().into(),
         }
     }
 
     /// Returns the required data size of an mbuf.
-    pub(super) fn room_bytes(&self, sizes: &Sizes) -> u32 {
+    pub(super) fn data_bytes(&self, sizes: &Sizes) -> u32 {
         match self {
             // An mbuf must hold a slot of the kernel's ring, including its header.
             Self::AfPacket { .. } => (sizes.frame_max_bytes + 128).next_power_of_two().clamp(2_048, 32_768),
@@ -166,7 +167,7 @@ impl Device {
         let queues = sizes.queues;
         let kind = match self {
             Self::Pci { address, .. } => return ["-a".into(), address.clone()],
-            Self::Virtual { words, .. } => return ["--vdev".into(), words.clone()],
+            Self::Virtual { vdev, .. } => return ["--vdev".into(), vdev.clone()],
             Self::Memif { role, socket, zero_copy } => {
                 let role = if *role == Role::Server { "server" } else { "client" };
                 let zero_copy = if *zero_copy { ",zero-copy=yes" } else { "" };
@@ -179,7 +180,7 @@ impl Device {
             }
             Self::AfPacket { interface } => {
                 // The block size must be a multiple of both the frame size and the page size.
-                let (frame, count) = (self.room_bytes(sizes), sizes.descriptors);
+                let (frame, count) = (self.data_bytes(sizes), sizes.descriptors);
                 let block = frame.max(4_096);
                 format!(
                     "iface={interface},qpairs={queues},qdisc_bypass=1,blocksz={block},framesz={frame},framecnt={count}"
@@ -228,7 +229,7 @@ impl fmt::Display for Device {
             Self::VirtioUser { socket } => write!(f, "virtio_user:{}", socket.display()),
             Self::Vhost { socket } => write!(f, "vhost:{}", socket.display()),
             Self::Tap { interface } => write!(f, "tap:{interface}"),
-            Self::Virtual { words, .. } => f.write_str(words),
+            Self::Virtual { vdev, .. } => f.write_str(vdev),
         }
     }
 }
@@ -250,7 +251,7 @@ impl FromStr for Device {
         };
         let (text, exclusive) = text.strip_prefix(EXCLUSIVE).map_or((text, false), |device| (device, true));
         if text.starts_with("net_") && !text.contains([' ', '\0', '\n']) {
-            return Ok(Self::Virtual { words: text.into(), exclusive });
+            return Ok(Self::Virtual { vdev: text.into(), exclusive });
         }
         // EAL treats commas as separators.
         if text.is_empty() || text.contains([',', ' ', '\0', '\n']) {
@@ -290,16 +291,19 @@ const EXCLUSIVE: &str = "exclusive:";
 
 /// Drivers whose `iface` argument takes no traffic from the host: they copy the traffic, or create the
 /// interface or socket themselves.
-const HARMLESS: [&str; 5] = ["net_af_packet", "net_pcap", "net_tap", "net_vhost", "net_virtio_user"];
+const NON_CAPTURING_DRIVERS: [&str; 5] =
+    ["net_af_packet", "net_pcap", "net_tap", "net_vhost", "net_virtio_user"];
 
 /// Returns the host interfaces that a `--vdev` string captures. Devices can be nested:
 /// `net_failsafe0,dev(net_af_xdp0,iface=eth0)`.
-fn taken_by(words: &str) -> Vec<&str> {
+fn captured_by(vdev: &str) -> Vec<&str> {
     let (mut driver, mut taken) = ("", Vec::new());
-    for word in words.split([',', '(', ')']) {
+    for word in vdev.split([',', '(', ')']) {
         match word.split_once('=') {
             None if word.starts_with("net_") => driver = word,
-            Some(("iface", interface)) if !HARMLESS.iter().any(|harmless| driver.starts_with(harmless)) => {
+            Some(("iface", interface))
+                if !NON_CAPTURING_DRIVERS.iter().any(|harmless| driver.starts_with(harmless)) =>
+            {
                 taken.push(interface);
             }
             // The incoming traffic of a `remote` interface is redirected to the TAP.
@@ -325,7 +329,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_written_is_read() {
+    fn formatting_and_parsing_round_trip() {
         for text in [
             "0000:17:00.0",
             "exclusive:0000:17:00.0",
@@ -346,7 +350,7 @@ mod tests {
     }
 
     #[test]
-    fn what_has_no_sense_is_refused() {
+    fn invalid_devices_are_refused() {
         for text in [
             "",
             "eth0",
@@ -380,7 +384,7 @@ mod tests {
             ("net_vhost0,iface=/run/vhost.sock", &[]),
             ("net_ring0", &[]),
         ] {
-            assert_eq!(text.parse::<Device>().unwrap().takes(), taken, "{text}");
+            assert_eq!(text.parse::<Device>().unwrap().captured_interfaces(), taken, "{text}");
         }
     }
 

@@ -24,14 +24,14 @@ pub enum DpdkError {
         free_mb: u64,
     },
     /// A prerequisite is not met: the device is missing, unbound or inaccessible.
-    #[error("{device}: {}: {why}; {advice}", .path.display())]
+    #[error("{device}: {}: {reason}; {advice}", .path.display())]
     Prerequisite {
         /// The device, as configured.
         device: String,
         /// The file or interface that was checked.
         path: PathBuf,
         /// The error of the check.
-        why: io::Error,
+        reason: io::Error,
         /// The remedy.
         advice: &'static str,
     },
@@ -39,10 +39,10 @@ pub enum DpdkError {
     #[error("DPDK can start only once in a process: restart velod to change its devices")]
     StartedBefore,
     /// EAL did not start.
-    #[error("DPDK did not start: {why} (its arguments: {arguments}){}", logged(.log))]
+    #[error("DPDK did not start: {reason} (its arguments: {arguments}){}", logged(.log))]
     Eal {
         /// The error.
-        why: io::Error,
+        reason: io::Error,
         /// The arguments of EAL.
         arguments: String,
         /// The last lines of DPDK's log.
@@ -57,14 +57,14 @@ pub enum DpdkError {
         devices: usize,
     },
     /// A device could not be opened.
-    #[error("the DPDK device {device} could not be opened: {stage}: {why}{}", logged(.log))]
+    #[error("the DPDK device {device} could not be opened: {stage}: {reason}{}", logged(.log))]
     Device {
         /// The device, as configured.
         device: String,
         /// The step that failed.
         stage: &'static str,
         /// The error.
-        why: io::Error,
+        reason: io::Error,
         /// The last lines of DPDK's log.
         log: Vec<String>,
     },
@@ -83,7 +83,7 @@ pub enum DpdkError {
 impl DpdkError {
     /// Whether another process is using the device.
     pub fn is_busy(&self) -> bool {
-        matches!(self, Self::Prerequisite { why, .. } if why.kind() == io::ErrorKind::ResourceBusy)
+        matches!(self, Self::Prerequisite { reason, .. } if reason.kind() == io::ErrorKind::ResourceBusy)
     }
 }
 

@@ -11,7 +11,7 @@ use crate::packet::port::ether::Mac;
 use crate::packet::port::ether::netlink::{Link, Netlink};
 
 /// Documentation addresses (RFC 5737, RFC 3849). A lookup of one of them finds the default route.
-const ELSEWHERE: [IpAddr; 2] =
+const REMOTE_ADDRESSES: [IpAddr; 2] =
     [IpAddr::V4(Ipv4Addr::new(192, 0, 2, 1)), IpAddr::V6(Ipv6Addr::new(0x2001, 0xdb8, 0, 0, 0, 0, 0, 1))];
 
 /// A network interface of the kernel that belongs to a device.
@@ -57,14 +57,14 @@ impl HostInterface {
     pub(super) fn read(netlink: &mut Netlink, name: &str) -> io::Result<Self> {
         let own = netlink.link(name)?;
         let links = netlink.links()?;
-        let mut ways_out = Vec::new();
-        for elsewhere in ELSEWHERE {
-            ways_out.extend(netlink.route(None, elsewhere)?.and_then(|route| route.interface));
+        let mut default_interfaces = Vec::new();
+        for remote in REMOTE_ADDRESSES {
+            default_interfaces.extend(netlink.route(None, remote)?.and_then(|route| route.interface));
         }
         let Link { index, mac, mtu, is_up, master, .. } = own;
         let card = Card { index, mac: mac.unwrap_or_default(), mtu, is_up, master };
         let mut uses = Vec::new();
-        for link in std::iter::once(&own).chain(above(&links, own.index)) {
+        for link in std::iter::once(&own).chain(stacked_on(&links, own.index)) {
             // A master that is down counts too: Open vSwitch forwards traffic in that state.
             if let Some(master) = link.master {
                 let master = links.iter().find(|link| link.index == master);
@@ -77,24 +77,24 @@ impl HostInterface {
             }
             let addresses = netlink.all_addresses(link.index)?;
             uses.extend(addresses.iter().map(|address| format!("{address} on {}", link.name)));
-            if ways_out.contains(&link.index) {
+            if default_interfaces.contains(&link.index) {
                 uses.push(format!("the default route by {}", link.name));
             }
         }
-        let (mut face, mut addresses) = (&own, netlink.all_addresses(own.index)?);
+        let (mut addressed, mut addresses) = (&own, netlink.all_addresses(own.index)?);
         for link in masters(&links, &own) {
-            let theirs = netlink.all_addresses(link.index)?;
-            if !theirs.is_empty() {
-                (face, addresses) = (link, theirs);
+            let master_addresses = netlink.all_addresses(link.index)?;
+            if !master_addresses.is_empty() {
+                (addressed, addresses) = (link, master_addresses);
             }
         }
-        let Link { index, ref name, mac, .. } = *face;
+        let Link { index, ref name, mac, .. } = *addressed;
         Ok(Self { name: name.clone(), index, mac: mac.unwrap_or_default(), addresses, card, uses })
     }
 }
 
 /// Returns all interfaces that are stacked on the interface `lowest`, without duplicates.
-fn above(links: &[Link], lowest: u32) -> Vec<&Link> {
+fn stacked_on(links: &[Link], lowest: u32) -> Vec<&Link> {
     let mut found: Vec<&Link> = Vec::new();
     let mut below = vec![lowest];
     while let Some(lower) = below.pop() {
@@ -153,17 +153,17 @@ mod tests {
             link(8, "eth2", None, None),
             link(9, "eth2.7", Some(8), None),
         ];
-        assert_eq!(names(above(&links, 2)), ["bond0", "bond0.7", "br0", "macvlan0"]);
-        assert_eq!(names(above(&links, 8)), ["eth2.7"]);
-        assert!(above(&links, 1).is_empty());
+        assert_eq!(names(stacked_on(&links, 2)), ["bond0", "bond0.7", "br0", "macvlan0"]);
+        assert_eq!(names(stacked_on(&links, 8)), ["eth2.7"]);
+        assert!(stacked_on(&links, 1).is_empty());
         // Interfaces above a VLAN use tagged frames.
         assert_eq!(names(masters(&links, &links[1])), ["bond0"]);
     }
 
     #[test]
-    fn a_circle_ends() {
+    fn cyclic_interfaces_terminate() {
         let links = [link(1, "a", Some(2), Some(2)), link(2, "b", Some(1), Some(1))];
-        assert_eq!(names(above(&links, 1)), ["b"]);
+        assert_eq!(names(stacked_on(&links, 1)), ["b"]);
         assert_eq!(names(masters(&links, &links[0])), ["a", "b"]);
     }
 

@@ -7,15 +7,15 @@ use std::ffi::c_char;
 use parking_lot::Mutex;
 
 /// Number of lines kept for error messages.
-const KEPT: usize = 8;
+const MAX_LINES: usize = 8;
 /// Lines are truncated to this many bytes.
 const LINE_MAX: usize = 400;
 
-static LAST: Mutex<VecDeque<String>> = Mutex::new(VecDeque::new());
+static RECENT_LINES: Mutex<VecDeque<String>> = Mutex::new(VecDeque::new());
 
 /// Returns the most recent warnings and errors.
 pub(super) fn last() -> Vec<String> {
-    LAST.lock().iter().cloned().collect()
+    RECENT_LINES.lock().iter().cloned().collect()
 }
 
 /// Receives DPDK's log output as a [`LogFn`](super::table::LogFn).
@@ -26,7 +26,7 @@ pub(super) unsafe extern "C" fn take(level: u32, text: *const c_char, len: usize
     if text.is_null() {
         return;
     }
-    // SAFETY: the caller's promise.
+    // SAFETY: guaranteed by the caller.
     let text = unsafe { std::slice::from_raw_parts(text.cast::<u8>(), len) };
     for line in text.split(|&byte| byte == b'\n').filter(|line| !line.is_empty()) {
         let line = String::from_utf8_lossy(&line[..line.len().min(LINE_MAX)]).into_owned();
@@ -37,8 +37,8 @@ pub(super) unsafe extern "C" fn take(level: u32, text: *const c_char, len: usize
             _ => tracing::debug!(target: "dpdk", "{line}"),
         }
         if level <= 5 {
-            let mut last = LAST.lock();
-            if last.len() == KEPT {
+            let mut last = RECENT_LINES.lock();
+            if last.len() == MAX_LINES {
                 last.pop_front();
             }
             last.push_back(line);

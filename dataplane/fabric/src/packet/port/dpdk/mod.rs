@@ -1,8 +1,9 @@
-//! DPDK: network devices that this process drives itself. The plugin `velo-fabric-dpdk` is opened at run time, so that velod also runs where
-//! DPDK is not installed.
+//! DPDK: network devices that this process drives itself. The plugin `velo-fabric-dpdk` is opened at run
+//! time, so that velod also runs where DPDK is not installed.
 //!
-//! Call [`Dpdk::start`] once in a process and [`Dpdk::open`] for each device, and give each [`DpdkPort`] (one queue) to its worker. Dropping
-//! the last port of a device closes the device. DPDK itself runs until the process ends.
+//! Call [`Dpdk::start`] once in a process and [`Dpdk::open`] for each device, and give each [`DpdkPort`] (one
+//! queue) to its worker. Dropping the last port of a device closes the device. DPDK itself runs until the
+//! process ends.
 
 mod device;
 mod error;

@@ -5,7 +5,7 @@ use std::fmt;
 
 use super::device::Device;
 use super::table::{
-    LinkAnswer, OFFLOAD_FILLS, PortAnswer, PortHandle, STEERING_FLOW, STEERING_HASH, Statistics, Table,
+    LinkInfo, OFFLOAD_TX_CHECKSUM, PortHandle, PortInfo, STEERING_FLOW, STEERING_HASH, Statistics, Table,
 };
 use crate::packet::port::ether::Mac;
 
@@ -32,7 +32,7 @@ pub struct Link {
 /// An open device. It is closed when its last port is dropped.
 pub struct OpenedDevice {
     pub(super) port: *mut PortHandle,
-    pub(super) answer: PortAnswer,
+    pub(super) info: PortInfo,
     pub(super) device: Device,
     pub(super) frame_max_bytes: usize,
     pub(super) interface: Option<u32>,
@@ -46,7 +46,7 @@ unsafe impl Sync for OpenedDevice {}
 
 impl fmt::Debug for OpenedDevice {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("OpenedDevice").field("device", &self.device).field("answer", &self.answer).finish()
+        f.debug_struct("OpenedDevice").field("device", &self.device).field("answer", &self.info).finish()
     }
 }
 
@@ -58,7 +58,7 @@ impl OpenedDevice {
 
     /// Its hardware address.
     pub fn mac(&self) -> Mac {
-        Mac(self.answer.mac)
+        Mac(self.info.mac)
     }
 
     /// The largest frame.
@@ -72,13 +72,13 @@ impl OpenedDevice {
     }
 
     /// Whether transmit checksum offload is enabled.
-    pub fn fills_checksums(&self) -> bool {
-        self.answer.offloads & OFFLOAD_FILLS != 0
+    pub fn offloads_checksums(&self) -> bool {
+        self.info.offloads & OFFLOAD_TX_CHECKSUM != 0
     }
 
     /// Returns the method that distributes received frames to queues.
     pub fn steering(&self) -> Steering {
-        match self.answer.steering {
+        match self.info.steering {
             STEERING_FLOW => Steering::Flow,
             STEERING_HASH => Steering::Hash,
             _ => Steering::Paired,
@@ -87,32 +87,33 @@ impl OpenedDevice {
 
     /// Returns the NUMA node, if known.
     pub fn numa_node(&self) -> Option<u32> {
-        u32::try_from(self.answer.numa_node).ok()
+        u32::try_from(self.info.numa_node).ok()
     }
 
     /// Returns the current link state.
     pub fn link(&self) -> Link {
-        let mut answer = LinkAnswer::default();
+        let mut info = LinkInfo::default();
         // SAFETY: the port is open.
-        unsafe { (self.table.link)(self.port, &mut answer) };
+        unsafe { (self.table.link)(self.port, &mut info) };
         // The speed that virtual devices report is meaningless.
-        let known = matches!(self.device, Device::Pci { .. }) && answer.megabits_per_s != 0;
-        let rate_bytes_per_s = known.then(|| u64::from(answer.megabits_per_s) * 1_000_000 / 8);
-        Link { up: answer.up != 0, rate_bytes_per_s }
+        let known = matches!(self.device, Device::Pci { .. }) && info.megabits_per_s != 0;
+        let rate_bytes_per_s = known.then(|| u64::from(info.megabits_per_s) * 1_000_000 / 8);
+        Link { up: info.up != 0, rate_bytes_per_s }
     }
 
     /// Returns the device's counters.
     pub fn statistics(&self) -> Statistics {
-        let mut answer = Statistics::default();
+        let mut info = Statistics::default();
         // SAFETY: the port is open.
-        unsafe { (self.table.statistics)(self.port, &mut answer) };
-        answer
+        unsafe { (self.table.statistics)(self.port, &mut info) };
+        info
     }
 }
 
 impl Drop for OpenedDevice {
     fn drop(&mut self) {
-        // SAFETY: made by `open`; every queue's owner holds this value, and has given its mbufs back.
+        // SAFETY: the handle came from `open`; every queue's owner holds this value, and has given its mbufs
+        // back.
         unsafe { (self.table.close)(self.port) };
     }
 }

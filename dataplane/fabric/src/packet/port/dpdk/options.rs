@@ -72,7 +72,7 @@ impl DpdkOptions {
         Self { devices: vec![device], ..Self::default() }
     }
 
-    pub(super) fn checked(&self) -> Result<(), DpdkError> {
+    pub(super) fn validate(&self) -> Result<(), DpdkError> {
         let within = |option, value: usize, range: std::ops::RangeInclusive<usize>| {
             if range.contains(&value) {
                 return Ok(());
@@ -112,9 +112,9 @@ impl DpdkOptions {
         let wanted = self.frame_max_bytes;
         match (device, device.interface()) {
             (_, Some(interface)) => {
-                let carries = interface_mtu(interface).unwrap_or(1_500) as usize + 14;
+                let link_limit = interface_mtu(interface).unwrap_or(1_500) as usize + 14;
                 // A slot of the kernel's ring is limited to 32 KiB, including headers.
-                wanted.map_or(carries, |wanted| wanted.min(carries)).clamp(FRAME_MIN_BYTES, 32_000)
+                wanted.map_or(link_limit, |wanted| wanted.min(link_limit)).clamp(FRAME_MIN_BYTES, 32_000)
             }
             (Device::Pci { .. }, _) => wanted.unwrap_or(9_014),
             (Device::Tap { .. }, _) => wanted.unwrap_or(1_514),
@@ -146,8 +146,8 @@ impl DpdkOptions {
     pub(super) fn memory_mb(&self) -> u64 {
         let of_device = |device: &Device| {
             let sizes = self.sizes(device);
-            let room = u64::from(device.room_bytes(&sizes).next_multiple_of(64)) + MBUF_OVERHEAD_BYTES;
-            u64::from(self.mbufs(&sizes)) * room * u64::from(sizes.queues)
+            let mbuf_bytes = u64::from(device.data_bytes(&sizes).next_multiple_of(64)) + MBUF_OVERHEAD_BYTES;
+            u64::from(self.mbufs(&sizes)) * mbuf_bytes * u64::from(sizes.queues)
         };
         let needed = self.devices.iter().map(of_device).sum::<u64>() + OVERHEAD_BYTES;
         self.memory_mb.unwrap_or(needed.div_ceil(1 << 20))
@@ -156,7 +156,8 @@ impl DpdkOptions {
     /// Returns EAL's arguments. `cpus` is the set on which EAL's threads may run.
     pub(super) fn eal_arguments(&self, huge: bool, cpus: &str) -> Vec<String> {
         let prefix = self.file_prefix.clone().unwrap_or_else(|| format!("velo-{}", std::process::id()));
-        // One logical core over all CPUs: neither the calling thread nor any that is spawned later gets pinned.
+        // One logical core over all CPUs: neither the calling thread nor any that is spawned later gets
+        // pinned.
         let mut arguments: Vec<String> =
             ["velo", "--lcores", &format!("0@({cpus})"), "--file-prefix", &prefix, "--no-telemetry"]
                 .map(String::from)
@@ -210,15 +211,15 @@ mod tests {
     }
 
     #[test]
-    fn options_without_sense_are_refused_by_name() {
-        let refused = |options: DpdkOptions| options.checked().unwrap_err().to_string();
+    fn invalid_options_are_refused_by_name() {
+        let refused = |options: DpdkOptions| options.validate().unwrap_err().to_string();
         assert!(refused(DpdkOptions::default()).contains("number of devices"));
         assert!(refused(DpdkOptions { frame_max_bytes: Some(70_000), ..memif() }).contains("largest frame"));
         assert!(refused(DpdkOptions { descriptors: Some(100), ..memif() }).contains("power of two"));
         assert!(refused(DpdkOptions { queues: 65, ..memif() }).contains("queues"));
         assert!(refused(DpdkOptions { udp_port: Some(65_535), queues: 2, ..memif() }).contains("UDP port"));
         assert!(refused(DpdkOptions { arguments: vec!["a\0b".into()], ..memif() }).contains("argument"));
-        memif().checked().unwrap();
+        memif().validate().unwrap();
     }
 
     #[test]

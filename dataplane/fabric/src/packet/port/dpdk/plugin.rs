@@ -5,9 +5,9 @@ use std::ffi::CStr;
 use std::path::Path;
 
 use super::table::{ABI, SYMBOL, Table};
-use crate::plugin::{PluginError, PluginNames, open};
+use crate::plugin::{PluginError, PluginSpec, open};
 
-const NAMES: PluginNames = PluginNames {
+const SPEC: PluginSpec = PluginSpec {
     library: "DPDK",
     file: "libvelo_fabric_dpdk.so",
     variable: "VELO_DPDK_PLUGIN",
@@ -25,8 +25,9 @@ pub(super) struct Plugin {
 
 impl Plugin {
     pub(super) fn open(path: Option<&Path>) -> Result<Self, PluginError> {
-        // SAFETY: the symbol is a `Table`, and DPDK's initialisers register drivers and touch nothing of ours.
-        Ok(Self { table: unsafe { open(&NAMES, path) }? })
+        // SAFETY: the symbol is a `Table`, and DPDK's initialisers register drivers and have no effect on
+        // Rust state.
+        Ok(Self { table: unsafe { open(&SPEC, path) }? })
     }
 
     /// DPDK's version.

@@ -1,4 +1,5 @@
-//! Checks what DPDK and its devices need before DPDK starts, because DPDK ends the process if something is missing.
+//! Checks what DPDK and its devices need before DPDK starts, because DPDK ends the process if something is
+//! missing.
 
 use std::fs::{self, OpenOptions};
 use std::io;
@@ -46,35 +47,39 @@ pub(super) fn huge_pages(options: &DpdkOptions) -> Result<bool, DpdkError> {
 /// Checks that the device exists and is usable. Removes a stale socket at the path where this process will
 /// listen.
 pub(super) fn prerequisites(device: &Device) -> Result<(), DpdkError> {
-    let lacks = |path: PathBuf, reason, advice| {
-        Err(DpdkError::Prerequisite { device: device.to_string(), path, why: reason, advice })
+    let failed = |path: PathBuf, reason, advice| {
+        Err(DpdkError::Prerequisite { device: device.to_string(), path, reason, advice })
     };
     if let Some(interface) = device.interface()
         && let Err(reason) = interface_mtu(interface)
     {
-        return lacks(interface.into(), reason, "name an interface that `ip link` shows");
+        return failed(interface.into(), reason, "name an interface that `ip link` shows");
     }
-    if let Some(socket) = device.makes_socket()
+    if let Some(socket) = device.listening_socket()
         && let Err(reason) = remove_stale(socket)
     {
-        return lacks(socket.clone(), reason, "name an unused socket in a directory that velod can write to");
+        return failed(
+            socket.clone(),
+            reason,
+            "name an unused socket in a directory that velod can write to",
+        );
     }
     match device {
         Device::Tap { .. } => {
             let path = PathBuf::from("/dev/net/tun");
             match OpenOptions::new().read(true).write(true).open(&path) {
                 Ok(_) => Ok(()),
-                Err(reason) => lacks(path, reason, "load the module tun, and let velod's user open it"),
+                Err(reason) => failed(path, reason, "load the module tun, and let velod's user open it"),
             }
         }
         Device::VirtioUser { socket } => match UnixStream::connect(socket) {
             Ok(_) => Ok(()),
-            Err(reason) => lacks(socket.clone(), reason, "start the vhost end of it first"),
+            Err(reason) => failed(socket.clone(), reason, "start the vhost end of it first"),
         },
         // Do not connect: the server would accept the check as its client.
         Device::Memif { role: Role::Client, socket, .. } => match fs::metadata(socket) {
             Ok(_) => Ok(()),
-            Err(reason) => lacks(socket.clone(), reason, "start the server's end of it first"),
+            Err(reason) => failed(socket.clone(), reason, "start the server's end of it first"),
         },
         _ => Ok(()),
     }
@@ -124,7 +129,7 @@ mod tests {
     }
 
     #[test]
-    fn what_a_device_lacks_is_said() {
+    fn missing_prerequisites_are_reported() {
         for (device, word) in [
             ("af_packet:velo-none", "ip link"),
             ("af_xdp:velo-none", "ip link"),
@@ -136,12 +141,12 @@ mod tests {
     }
 
     #[test]
-    fn huge_pages_are_asked_for_in_vain() {
+    fn missing_huge_pages_are_reported() {
         let device: Device = "memif:client:/tmp/m".parse().unwrap();
-        let lacking = free_huge_mb() + 1;
+        let too_much_mb = free_huge_mb() + 1;
         let options = |huge_pages, device: &Device| DpdkOptions {
             huge_pages,
-            memory_mb: Some(lacking),
+            memory_mb: Some(too_much_mb),
             ..DpdkOptions::device(device.clone())
         };
         assert!(!huge_pages(&options(HugePages::Auto, &device)).unwrap());

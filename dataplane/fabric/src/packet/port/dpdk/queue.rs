@@ -17,7 +17,7 @@ use super::table::{
 };
 use crate::packet::port::PortCounters;
 use crate::packet::port::ether::{
-    ChecksumRequest, FrameArrival, FrameCaps, FrameDeparture, FramePort, Verdict,
+    ChecksumRequest, ChecksumStatus, FrameCaps, FrameDeparture, FramePort, RxFrame,
 };
 
 /// Target size of a burst. Software drivers copy it, so it should fit into the L2 cache.
@@ -31,10 +31,10 @@ pub struct DpdkPort {
     queue: *mut QueueHandle,
     /// The transmit mbufs. The first `waiting` are filled and wait for space in the device; the others are
     /// empty.
-    departing: Batch,
+    tx_batch: Batch,
     waiting: usize,
     /// Number of frames that the next receive burst requests.
-    expected: usize,
+    rx_burst_size: usize,
     counters: PortCounters,
     caps: FrameCaps,
     device: Arc<OpenedDevice>,
@@ -50,13 +50,13 @@ struct Batch {
 }
 
 /// Frees received mbufs on drop, so that a panic does not leak them.
-struct Arrived<'a> {
+struct RxGuard<'a> {
     table: &'static Table,
     queue: *mut QueueHandle,
     frames: &'a mut [Frame],
 }
 
-impl Drop for Arrived<'_> {
+impl Drop for RxGuard<'_> {
     fn drop(&mut self) {
         // SAFETY: the frames came from this queue and have no other owner.
         unsafe { (self.table.free)(self.queue, self.frames.as_mut_ptr(), self.frames.len() as u32) };
@@ -77,16 +77,16 @@ impl DpdkPort {
             lossless: device.device().lossless(),
             line_rate_bytes_per_s: device.link().rate_bytes_per_s,
             wakes: false,
-            checksums: device.fills_checksums(),
+            checksums: device.offloads_checksums(),
             interface: device.interface(),
         };
-        let departing = Batch { frames: [Frame::NONE; BURST], len: 0 };
+        let tx_batch = Batch { frames: [Frame::NONE; BURST], len: 0 };
         Self {
             table,
             queue,
-            departing,
+            tx_batch,
             waiting: 0,
-            expected: BURST,
+            rx_burst_size: BURST,
             counters: PortCounters::default(),
             caps,
             device,
@@ -103,14 +103,14 @@ impl DpdkPort {
         if self.waiting == 0 {
             return;
         }
-        let frames = &mut self.departing.frames;
+        let frames = &mut self.tx_batch.frames;
         // SAFETY: the first `waiting` frames are ours.
         let sent =
             unsafe { (self.table.tx_burst)(self.queue, frames.as_mut_ptr(), self.waiting as u32) } as usize;
         self.counters.tx_datagrams += sent as u64;
         self.counters.tx_bytes += frames[..sent].iter().map(|frame| u64::from(frame.len)).sum::<u64>();
-        frames.copy_within(sent..self.departing.len, 0);
-        self.departing.len -= sent;
+        frames.copy_within(sent..self.tx_batch.len, 0);
+        self.tx_batch.len -= sent;
         self.waiting -= sent;
     }
 }
@@ -133,28 +133,29 @@ impl FramePort for DpdkPort {
         self.caps
     }
 
-    fn rx_burst(&mut self, each: &mut dyn FnMut(FrameArrival<'_>)) -> io::Result<usize> {
+    fn rx_burst(&mut self, callback: &mut dyn FnMut(RxFrame<'_>)) -> io::Result<usize> {
         let mut frames = [Frame::NONE; BURST];
         // SAFETY: `frames` has `BURST` entries, and the requested count is at most `BURST`.
         let count =
-            unsafe { (self.table.rx_burst)(self.queue, frames.as_mut_ptr(), self.expected as u32) } as usize;
+            unsafe { (self.table.rx_burst)(self.queue, frames.as_mut_ptr(), self.rx_burst_size as u32) }
+                as usize;
         if count == 0 {
             return Ok(0);
         }
         let bytes: usize = frames[..count].iter().map(|frame| frame.len as usize).sum();
-        self.expected = (BURST_BYTES * count / bytes.max(1)).clamp(BURST_MIN, BURST);
-        let arrived = Arrived { table: self.table, queue: self.queue, frames: &mut frames[..count] };
+        self.rx_burst_size = (BURST_BYTES * count / bytes.max(1)).clamp(BURST_MIN, BURST);
+        let arrived = RxGuard { table: self.table, queue: self.queue, frames: &mut frames[..count] };
         for frame in &mut *arrived.frames {
             self.counters.rx_datagrams += 1;
             self.counters.rx_bytes += u64::from(frame.len);
             let checksum = match frame.flags {
-                ARRIVED_GOOD => Verdict::Good,
-                ARRIVED_BAD => Verdict::Bad,
-                _ => Verdict::Unknown,
+                ARRIVED_GOOD => ChecksumStatus::Good,
+                ARRIVED_BAD => ChecksumStatus::Bad,
+                _ => ChecksumStatus::Unknown,
             };
             // SAFETY: this port owns the mbuf, which has `len` initialised bytes.
             let frame = unsafe { slice::from_raw_parts_mut(frame.data, frame.len as usize) };
-            each(FrameArrival { frame, checksum });
+            callback(RxFrame { frame, checksum });
         }
         drop(arrived);
         Ok(count)
@@ -168,23 +169,26 @@ impl FramePort for DpdkPort {
         }
         let (mut filled, mut bytes) = (0, 0);
         while filled < BURST_MIN || bytes < BURST_BYTES {
-            if self.waiting == self.departing.len {
+            if self.waiting == self.tx_batch.len {
                 if self.waiting == BURST {
                     break;
                 }
-                let room = &mut self.departing.frames[self.waiting..];
+                let empty = &mut self.tx_batch.frames[self.waiting..];
                 // SAFETY: the pointer and the count describe one slice.
-                let got = unsafe { (self.table.alloc)(self.queue, room.as_mut_ptr(), room.len() as u32) };
-                if got == 0 {
+                let allocated =
+                    unsafe { (self.table.alloc)(self.queue, empty.as_mut_ptr(), empty.len() as u32) };
+                if allocated == 0 {
                     self.counters.tx_full += 1;
                     break;
                 }
                 debug_assert!(
-                    room[..got as usize].iter().all(|frame| frame.len as usize >= self.caps.frame_max_bytes)
+                    empty[..allocated as usize]
+                        .iter()
+                        .all(|frame| frame.len as usize >= self.caps.frame_max_bytes)
                 );
-                self.departing.len += got as usize;
+                self.tx_batch.len += allocated as usize;
             }
-            let frame = &mut self.departing.frames[self.waiting];
+            let frame = &mut self.tx_batch.frames[self.waiting];
             // SAFETY: this port owns the mbuf, which holds a frame of maximum size. EAL has zeroed the
             // memory.
             let space = unsafe { slice::from_raw_parts_mut(frame.data, self.caps.frame_max_bytes) };
@@ -219,7 +223,7 @@ impl FramePort for DpdkPort {
 
 impl Drop for DpdkPort {
     fn drop(&mut self) {
-        let Batch { frames, len } = &mut self.departing;
+        let Batch { frames, len } = &mut self.tx_batch;
         // SAFETY: the first `len` frames are ours.
         unsafe { (self.table.free)(self.queue, frames.as_mut_ptr(), *len as u32) };
     }

@@ -11,7 +11,8 @@
 //! host uses is opened in isolated mode, or refused. The prefix `exclusive:` in the configuration overrides
 //! this.
 //!
-//! Sources: the sections "Bifurcated Driver" and "Flow isolated mode" of DPDK's guides, and its pages on MLX5, MANA and AF_XDP.
+//! Sources: the sections "Bifurcated Driver" and "Flow isolated mode" of DPDK's guides, and its pages on
+//! MLX5, MANA and AF_XDP.
 
 use std::fs;
 use std::io;
@@ -47,15 +48,18 @@ impl Sharing {
             }
             _ => {
                 // An argument that names no interface is harmless to the host. DPDK validates its own syntax.
-                let may_lack = matches!(device, Device::Virtual { .. });
-                let free = device.takes().into_iter().try_for_each(|name| is_free(name, may_lack));
+                let allow_missing = matches!(device, Device::Virtual { .. });
+                let free = device
+                    .captured_interfaces()
+                    .into_iter()
+                    .try_for_each(|name| check_unused(name, allow_missing));
                 free.map(|()| Self::Exclusive { port: None })
             }
         };
         found.map_err(|(path, reason, advice)| DpdkError::Prerequisite {
             device: device.to_string(),
             path,
-            why: reason,
+            reason,
             advice,
         })
     }
@@ -78,10 +82,11 @@ impl Sharing {
 }
 
 /// A failed prerequisite: the path, the error and the remedy.
-type Lack = (PathBuf, io::Error, &'static str);
+type Unmet = (PathBuf, io::Error, &'static str);
 
-/// Checks that DPDK may take all traffic of the interface `name`. `may_lack` accepts a missing interface.
-fn is_free(name: &str, may_lack: bool) -> Result<(), Lack> {
+/// Checks that DPDK may take all traffic of the interface `name`. `allow_missing` accepts a missing
+/// interface.
+fn check_unused(name: &str, allow_missing: bool) -> Result<(), Unmet> {
     match Netlink::open().and_then(|mut netlink| HostInterface::read(&mut netlink, name)) {
         Ok(interface) if interface.is_used() => {
             let uses = interface.uses.join(", ");
@@ -91,18 +96,20 @@ fn is_free(name: &str, may_lack: bool) -> Result<(), Lack> {
         }
         Ok(_) => Ok(()),
         // `ERANGE` means that the name is too long for an interface.
-        Err(reason) if may_lack && matches!(reason.raw_os_error(), Some(libc::ENODEV | libc::ERANGE)) => {
+        Err(reason)
+            if allow_missing && matches!(reason.raw_os_error(), Some(libc::ENODEV | libc::ERANGE)) =>
+        {
             Ok(())
         }
         Err(reason) => {
-            let advice = unread(&reason, "name an interface that `ip link` shows");
+            let advice = netlink_advice(&reason, "name an interface that `ip link` shows");
             Err((name.into(), reason, advice))
         }
     }
 }
 
 /// Returns the remedy for a failed netlink query.
-fn unread(reason: &io::Error, otherwise: &'static str) -> &'static str {
+fn netlink_advice(reason: &io::Error, otherwise: &'static str) -> &'static str {
     match reason.raw_os_error() {
         Some(libc::EAFNOSUPPORT) => {
             "let velod use rtnetlink: the drop-in velod-dpdk.conf allows it in systemd"
@@ -112,7 +119,7 @@ fn unread(reason: &io::Error, otherwise: &'static str) -> &'static str {
 }
 
 /// Decides about a PCI device. `devices` is the sysfs directory of PCI devices.
-fn of_pci(devices: &Path, address: &str, exclusive: bool) -> Result<Sharing, Lack> {
+fn of_pci(devices: &Path, address: &str, exclusive: bool) -> Result<Sharing, Unmet> {
     let path = devices.join(address);
     if let Err(reason) = fs::metadata(&path) {
         return Err((path, reason, "name a device that `lspci -D` shows"));
@@ -120,7 +127,7 @@ fn of_pci(devices: &Path, address: &str, exclusive: bool) -> Result<Sharing, Lac
     let driver = fs::read_link(path.join("driver")).ok();
     let driver = driver.as_deref().and_then(Path::file_name).and_then(|name| name.to_str());
     let Some(driver @ ("mlx4_core" | "mlx5_core" | "mana")) = driver else {
-        return bound_to(&path, driver).map(|()| Sharing::Exclusive { port: None });
+        return check_driver(&path, driver).map(|()| Sharing::Exclusive { port: None });
     };
     let interfaces = Netlink::open().and_then(|mut netlink| {
         interface_names(&path.join("net"))
@@ -131,7 +138,7 @@ fn of_pci(devices: &Path, address: &str, exclusive: bool) -> Result<Sharing, Lac
     let interfaces: Vec<_> = match interfaces {
         Ok(interfaces) => interfaces,
         Err(reason) => {
-            let advice = unread(&reason, "check its interface with `ip link`");
+            let advice = netlink_advice(&reason, "check its interface with `ip link`");
             return Err((path.join("net"), reason, advice));
         }
     };
@@ -140,13 +147,13 @@ fn of_pci(devices: &Path, address: &str, exclusive: bool) -> Result<Sharing, Lac
 
 /// Returns the interfaces of a device, without the representors of its virtual functions.
 fn interface_names(folder: &Path) -> Vec<String> {
-    let stands_for_another = |name: &String| {
+    let is_representor = |name: &String| {
         let port = fs::read_to_string(folder.join(name).join("phys_port_name")).unwrap_or_default();
         port.contains("vf") || port.contains("sf")
     };
     let names = fs::read_dir(folder).into_iter().flatten().flatten();
     let mut names: Vec<_> = names.filter_map(|entry| entry.file_name().into_string().ok()).collect();
-    names.retain(|name| !stands_for_another(name));
+    names.retain(|name| !is_representor(name));
     names.sort_unstable();
     names
 }
@@ -182,7 +189,7 @@ fn decide(
 }
 
 /// Checks that the device is bound to a driver for user-space access.
-fn bound_to(path: &Path, driver: Option<&str>) -> Result<(), Lack> {
+fn check_driver(path: &Path, driver: Option<&str>) -> Result<(), Unmet> {
     match driver {
         Some("vfio-pci") => {
             let group = fs::read_link(path.join("iommu_group")).ok();
@@ -293,8 +300,8 @@ mod tests {
     }
 
     #[test]
-    fn a_service_that_may_not_ask_the_kernel_is_told_of_its_drop_in() {
-        let advice = unread(&io::Error::from_raw_os_error(libc::EAFNOSUPPORT), "");
+    fn a_netlink_error_names_the_systemd_drop_in() {
+        let advice = netlink_advice(&io::Error::from_raw_os_error(libc::EAFNOSUPPORT), "");
         let name = advice.split(' ').find(|word| word.ends_with(".conf")).unwrap();
         let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../deploy/systemd");
         let text = fs::read_to_string(folder.join(name)).unwrap();

@@ -17,7 +17,7 @@ use super::plugin::Plugin;
 use super::prerequisites;
 use super::queue::DpdkPort;
 use super::sharing::Sharing;
-use super::table::{PortAnswer, PortRequest, STAGES};
+use super::table::{PortInfo, PortRequest, STAGES};
 
 /// A shared handle to the running DPDK environment.
 #[derive(Clone)]
@@ -56,7 +56,7 @@ impl Dpdk {
     /// [`DpdkError::Plugin`].
     pub fn start(options: DpdkOptions) -> Result<Self, DpdkError> {
         static STARTED: AtomicBool = AtomicBool::new(false);
-        options.checked()?;
+        options.validate()?;
         let plugin = Plugin::open(options.plugin.as_deref())?;
         let huge = prerequisites::huge_pages(&options)?;
         for device in &options.devices {
@@ -68,9 +68,9 @@ impl Dpdk {
         }
         let arguments = options.eal_arguments(huge, &allowed_cpus());
         // EAL registers the calling thread and changes its affinity, so it gets a thread of its own.
-        let words = arguments.clone();
+        let eal_arguments = arguments.clone();
         let started =
-            thread::Builder::new().name("dpdk-start".into()).spawn(move || start_eal(plugin, &words));
+            thread::Builder::new().name("dpdk-start".into()).spawn(move || start_eal(plugin, &eal_arguments));
         let code = match started.map(thread::JoinHandle::join) {
             Ok(Ok(code)) => code,
             Ok(Err(_)) => -libc::EINVAL,
@@ -83,7 +83,7 @@ impl Dpdk {
         }
         if code < 0 {
             let (reason, arguments) = (io::Error::from_raw_os_error(-code), arguments.join(" "));
-            return Err(DpdkError::Eal { why: reason, arguments, log: log::last() });
+            return Err(DpdkError::Eal { reason, arguments, log: log::last() });
         }
         let opened = options.devices.iter().map(|_| AtomicBool::new(false)).collect();
         Ok(Self(Arc::new(Running { plugin, options, huge, sharing, opened })))
@@ -107,17 +107,13 @@ impl Dpdk {
         let options = &self.0.options;
         let missing = || DpdkError::DeviceMissing { index, devices: options.devices.len() };
         let device = options.devices.get(index).ok_or_else(missing)?.clone();
-        let failed = |stage, reason| DpdkError::Device {
-            device: device.to_string(),
-            stage,
-            why: reason,
-            log: log::last(),
-        };
+        let failed =
+            |stage, reason| DpdkError::Device { device: device.to_string(), stage, reason, log: log::last() };
         if self.0.opened[index].swap(true, Ordering::SeqCst) {
             return Err(failed("opening it", io::ErrorKind::AlreadyExists.into()));
         }
         let mut sizes = options.sizes(&device);
-        let (room_bytes, sharing) = (device.room_bytes(&sizes), &self.0.sharing[index]);
+        let (data_bytes, sharing) = (device.data_bytes(&sizes), &self.0.sharing[index]);
         let mut mtu = 0;
         if let Some(interface) = sharing.shared() {
             // Drivers also apply their MTU to the kernel's interface, so keep the current value.
@@ -130,7 +126,7 @@ impl Dpdk {
         let card = sharing.port().unwrap_or_default();
         let request = PortRequest {
             queues: sizes.queues,
-            room_bytes,
+            data_bytes,
             mtu,
             descriptors: sizes.descriptors,
             mbufs: options.mbufs(&sizes),
@@ -142,22 +138,22 @@ impl Dpdk {
             host_mac: sharing.shared().map(|interface| interface.mac.0).unwrap_or_default(),
         };
         let name = CString::new(device.dpdk_name(index)).map_err(|_| missing())?;
-        let mut answer = PortAnswer::default();
+        let mut info = PortInfo::default();
         let table = self.0.plugin.table;
         // SAFETY: EAL is running, `name` is a C string, and both structs match the table's ABI.
-        let port = unsafe { (table.open)(name.as_ptr(), &request, &mut answer) };
+        let port = unsafe { (table.open)(name.as_ptr(), &request, &mut info) };
         if port.is_null() {
-            let stage = STAGES.get(answer.stage as usize).copied().unwrap_or("opening it");
-            return Err(failed(stage, io::Error::from_raw_os_error(-answer.error)));
+            let stage = STAGES.get(info.stage as usize).copied().unwrap_or("opening it");
+            return Err(failed(stage, io::Error::from_raw_os_error(-info.error)));
         }
         let frame_max_bytes = match &device {
-            Device::Pci { .. } => u32::from(answer.mtu) + 14,
-            Device::AfXdp { .. } => sizes.frame_max_bytes.min(answer.frame_max_bytes),
+            Device::Pci { .. } => u32::from(info.mtu) + 14,
+            Device::AfXdp { .. } => sizes.frame_max_bytes.min(info.frame_max_bytes),
             _ => sizes.frame_max_bytes,
         };
         let frame_max_bytes = frame_max_bytes.min(sizes.frame_max_bytes) as usize;
         let interface = sharing.shared().map(|interface| interface.index);
-        let opened = Arc::new(OpenedDevice { port, answer, device, frame_max_bytes, interface, table });
+        let opened = Arc::new(OpenedDevice { port, info, device, frame_max_bytes, interface, table });
         (0..sizes.queues)
             .map(|queue| {
                 // SAFETY: the port is open, and `opened` keeps it so.
@@ -168,7 +164,7 @@ impl Dpdk {
                     return Err(DpdkError::Device {
                         device,
                         stage: "the number of queues",
-                        why: reason,
+                        reason,
                         log: log::last(),
                     });
                 }
@@ -178,16 +174,17 @@ impl Dpdk {
     }
 }
 
-fn start_eal(plugin: Plugin, words: &[String]) -> i32 {
-    let Ok(words) = words.iter().map(|word| CString::new(word.as_str())).collect::<Result<Vec<_>, _>>()
+fn start_eal(plugin: Plugin, eal_arguments: &[String]) -> i32 {
+    let Ok(eal_arguments) =
+        eal_arguments.iter().map(|word| CString::new(word.as_str())).collect::<Result<Vec<_>, _>>()
     else {
         return -libc::EINVAL;
     };
-    let pointers: Vec<*const c_char> = words.iter().map(|word| word.as_ptr()).collect();
+    let pointers: Vec<*const c_char> = eal_arguments.iter().map(|word| word.as_ptr()).collect();
     // SAFETY: the count matches `pointers`, whose entries are C strings. The log callback is static.
     let code = unsafe { (plugin.table.start)(pointers.len() as i32, pointers.as_ptr(), log::take) };
     // EAL keeps pointers to its arguments (the file prefix is one). It is started once in a process.
-    std::mem::forget(words);
+    std::mem::forget(eal_arguments);
     code
 }
 

@@ -1,5 +1,6 @@
-//! The table of C functions between velod and the plugin `velo-fabric-dpdk`. Nothing else crosses the boundary between them. Both sides
-//! compile this file, so that [`ABI`] and [`Table::size`] reveal a plugin of another build.
+//! The table of C functions between velod and the plugin `velo-fabric-dpdk`. Nothing else crosses the
+//! boundary between them. Both sides compile this file, so that [`ABI`] and [`Table::size`] reveal a plugin
+//! of another build.
 
 use std::ffi::{c_char, c_int, c_void};
 
@@ -24,16 +25,16 @@ pub const LINK_BYTES_SHIFT: u32 = 8;
 /// Position of the IP header length (16 bits) in [`Frame::flags`].
 pub const NETWORK_BYTES_SHIFT: u32 = 16;
 
-/// [`PortAnswer::offloads`]: the device computes checksums on transmit.
-pub const OFFLOAD_FILLS: u32 = 1;
-/// [`PortAnswer::offloads`]: the device verifies checksums on receive.
-pub const OFFLOAD_CHECKS: u32 = 2;
+/// [`PortInfo::offloads`]: the device computes checksums on transmit.
+pub const OFFLOAD_TX_CHECKSUM: u32 = 1;
+/// [`PortInfo::offloads`]: the device verifies checksums on receive.
+pub const OFFLOAD_RX_CHECKSUM: u32 = 2;
 
-/// [`PortAnswer::steering`]: one queue, or the device itself pairs its queues with the peer's.
+/// [`PortInfo::steering`]: one queue, or the device itself pairs its queues with the peer's.
 pub const STEERING_NONE: u32 = 0;
-/// [`PortAnswer::steering`]: queue k gets UDP's port `udp_port_first` + k by a flow rule.
+/// [`PortInfo::steering`]: queue k gets UDP's port `udp_port_first` + k by a flow rule.
 pub const STEERING_FLOW: u32 = 1;
-/// [`PortAnswer::steering`]: queues get flows by a hash of addresses and ports (RSS).
+/// [`PortInfo::steering`]: queues get flows by a hash of addresses and ports (RSS).
 pub const STEERING_HASH: u32 = 2;
 
 /// One frame in one mbuf.
@@ -74,7 +75,7 @@ pub struct PortRequest {
     /// Queues in each direction.
     pub queues: u32,
     /// Data size of an mbuf.
-    pub room_bytes: u32,
+    pub data_bytes: u32,
     /// The requested MTU, which is clamped to the device's range. 0 keeps the current one.
     pub mtu: u32,
     /// Descriptors of each queue and direction.
@@ -100,7 +101,7 @@ pub struct PortRequest {
 /// The result of opening a device.
 #[repr(C)]
 #[derive(Debug, Clone, Copy, Default)]
-pub struct PortAnswer {
+pub struct PortInfo {
     /// 0, or DPDK's negative error number.
     pub error: i32,
     /// The step that failed, as an index into [`STAGES`].
@@ -123,7 +124,7 @@ pub struct PortAnswer {
     pub numa_node: i32,
 }
 
-/// The steps of opening a device, by [`PortAnswer::stage`].
+/// The steps of opening a device, by [`PortInfo::stage`].
 pub const STAGES: [&str; 11] = [
     "finding the device",
     "querying its capabilities",
@@ -141,7 +142,7 @@ pub const STAGES: [&str; 11] = [
 /// A device's link.
 #[repr(C)]
 #[derive(Debug, Clone, Copy, Default)]
-pub struct LinkAnswer {
+pub struct LinkInfo {
     /// Whether it is up.
     pub up: u32,
     /// Megabits per second; 0 unknown.
@@ -188,14 +189,13 @@ pub struct Table {
     pub start: unsafe extern "C" fn(argc: c_int, argv: *const *const c_char, log: LogFn) -> c_int,
     /// Configures and starts the named device. On failure it returns null, and the last argument has the
     /// error.
-    pub open:
-        unsafe extern "C" fn(*const c_char, *const PortRequest, answer: *mut PortAnswer) -> *mut PortHandle,
+    pub open: unsafe extern "C" fn(*const c_char, *const PortRequest, info: *mut PortInfo) -> *mut PortHandle,
     /// Stops and closes a device and frees its mempool. All its mbufs must have been freed.
     pub close: unsafe extern "C" fn(*mut PortHandle),
     /// Returns a queue, or null if `index` is out of range.
     pub queue: unsafe extern "C" fn(*mut PortHandle, index: u32) -> *mut QueueHandle,
     /// Reads the link state.
-    pub link: unsafe extern "C" fn(*mut PortHandle, *mut LinkAnswer),
+    pub link: unsafe extern "C" fn(*mut PortHandle, *mut LinkInfo),
     /// Reads the counters.
     pub statistics: unsafe extern "C" fn(*mut PortHandle, *mut Statistics),
     /// Receives up to `count` frames. The caller owns them until [`free`](Self::free).

@@ -84,7 +84,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn it_agrees_with_the_naive_one(bytes in prop::collection::vec(any::<u8>(), 0..3000), cut in 0usize..3000, word: u16) {
+        fn the_sum_matches_the_reference(bytes in prop::collection::vec(any::<u8>(), 0..3000), cut in 0usize..3000, word: u16) {
             let cut = cut.min(bytes.len()) & !1;
             let sum = Sum::default().add(&bytes[..cut]).add(&bytes[cut..]);
             prop_assert_eq!(sum.folded(), naive(&bytes));
@@ -94,7 +94,7 @@ mod tests {
         }
 
         #[test]
-        fn what_it_completes_sums_to_ones(mut bytes in prop::collection::vec(any::<u8>(), 2..2000)) {
+        fn checksummed_data_sums_to_ones(mut bytes in prop::collection::vec(any::<u8>(), 2..2000)) {
             bytes[..2].fill(0);
             let checksum = Sum::default().add(&bytes).checksum();
             bytes[..2].copy_from_slice(&checksum.to_be_bytes());

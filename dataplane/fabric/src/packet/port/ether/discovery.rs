@@ -68,12 +68,12 @@ const NEIGHBOUR_FIXED_BYTES: usize = size_of::<Neighbour>() - size_of::<LinkOpti
 
 /// An outgoing ARP or neighbour discovery frame.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct Short {
+pub(super) struct DiscoveryFrame {
     bytes: [u8; FRAME_MAX_BYTES],
     len: usize,
 }
 
-impl Short {
+impl DiscoveryFrame {
     fn new() -> Self {
         Self { bytes: [0; FRAME_MAX_BYTES], len: 0 }
     }
@@ -85,15 +85,15 @@ impl Short {
 
 /// The result of handling an ARP or neighbour discovery message.
 #[derive(Debug, Clone, Copy, Default)]
-pub(super) struct Heard {
+pub(super) struct Outcome {
     /// An address mapping, and whether it overrides an existing entry.
     pub(super) learned: Option<(IpAddr, Mac, bool)>,
     /// The reply, if the message requested the local address.
-    pub(super) answer: Option<Short>,
+    pub(super) response: Option<DiscoveryFrame>,
 }
 
 /// Builds a request for the MAC address of `hop`.
-pub(super) fn ask(headers: &Headers, hop: IpAddr) -> Option<Short> {
+pub(super) fn request(headers: &Headers, hop: IpAddr) -> Option<DiscoveryFrame> {
     match (headers.local.ip(), hop) {
         (IpAddr::V4(local), IpAddr::V4(hop)) => {
             arp(headers, Mac::BROADCAST, ARP_REQUEST, (local, headers.mac), (hop, Mac::default()))
@@ -108,7 +108,7 @@ pub(super) fn ask(headers: &Headers, hop: IpAddr) -> Option<Short> {
 }
 
 /// Handles an ARP packet.
-pub(super) fn handle_arp(headers: &Headers, packet: &[u8]) -> Option<Heard> {
+pub(super) fn handle_arp(headers: &Headers, packet: &[u8]) -> Option<Outcome> {
     let IpAddr::V4(local) = headers.local.ip() else { return None };
     let (arp_packet, _) = Arp::ref_from_prefix(packet).ok()?;
     let (sender, mac) = (Ipv4Addr::from(arp_packet.sender), Mac(arp_packet.sender_mac));
@@ -116,7 +116,7 @@ pub(super) fn handle_arp(headers: &Headers, packet: &[u8]) -> Option<Heard> {
         || arp_packet.protocol.get() != super::header::TYPE_IPV4
         || arp_packet.hardware_bytes != 6
         || arp_packet.protocol_bytes != 4
-        || !is_station(mac)
+        || !is_unicast(mac)
         || sender == local
     {
         return None;
@@ -125,47 +125,48 @@ pub(super) fn handle_arp(headers: &Headers, packet: &[u8]) -> Option<Heard> {
     let learned = (!sender.is_unspecified()).then_some((IpAddr::V4(sender), mac, true));
     match arp_packet.operation.get() {
         ARP_REQUEST if arp_packet.target == local.octets() => {
-            let answer = arp(headers, mac, ARP_REPLY, (local, headers.mac), (sender, mac));
-            Some(Heard { learned, answer })
+            let response = arp(headers, mac, ARP_REPLY, (local, headers.mac), (sender, mac));
+            Some(Outcome { learned, response })
         }
-        ARP_REQUEST | ARP_REPLY => Some(Heard { learned, answer: None }),
+        ARP_REQUEST | ARP_REPLY => Some(Outcome { learned, response: None }),
         _ => None,
     }
 }
 
 /// Handles an ICMPv6 message from `source`. The caller has checked its checksum and hop limit.
-pub(super) fn handle_icmpv6(headers: &Headers, source: Ipv6Addr, message: &[u8]) -> Option<Heard> {
+pub(super) fn handle_icmpv6(headers: &Headers, source: Ipv6Addr, message: &[u8]) -> Option<Outcome> {
     let IpAddr::V6(local) = headers.local.ip() else { return None };
     // The option may be missing, so parse the fixed part with zeros in its place.
-    let mut whole = [0; size_of::<Neighbour>()];
+    let mut padded = [0; size_of::<Neighbour>()];
     let fixed = message.get(..NEIGHBOUR_FIXED_BYTES)?;
-    whole[..NEIGHBOUR_FIXED_BYTES].copy_from_slice(fixed);
-    let message_is = Neighbour::read_from_bytes(&whole).ok()?;
-    let target = Ipv6Addr::from(message_is.target);
-    if message_is.code != 0 || target.is_multicast() {
+    padded[..NEIGHBOUR_FIXED_BYTES].copy_from_slice(fixed);
+    let parsed = Neighbour::read_from_bytes(&padded).ok()?;
+    let target = Ipv6Addr::from(parsed.target);
+    if parsed.code != 0 || target.is_multicast() {
         return None;
     }
     let options = &message[NEIGHBOUR_FIXED_BYTES..];
-    match message_is.kind {
+    match parsed.kind {
         SOLICITATION if target == local => {
-            let asker = link_option(options, OPTION_SOURCE)?;
+            let requester = link_option(options, OPTION_SOURCE)?;
             if source.is_unspecified() {
                 // Duplicate address detection: reply to all nodes.
                 let all = Ipv6Addr::new(0xff02, 0, 0, 0, 0, 0, 0, 1);
                 let to = (multicast_mac(all), all);
-                let answer = neighbour(headers, to, (ADVERTISEMENT, OVERRIDE, OPTION_TARGET), (local, local));
-                return asker.is_none().then_some(Heard { learned: None, answer });
+                let response =
+                    neighbour(headers, to, (ADVERTISEMENT, OVERRIDE, OPTION_TARGET), (local, local));
+                return requester.is_none().then_some(Outcome { learned: None, response });
             }
-            let mac = asker?;
+            let mac = requester?;
             let flags = SOLICITED | OVERRIDE;
-            let answer =
+            let response =
                 neighbour(headers, (mac, source), (ADVERTISEMENT, flags, OPTION_TARGET), (local, local));
-            Some(Heard { learned: Some((source.into(), mac, true)), answer })
+            Some(Outcome { learned: Some((source.into(), mac, true)), response })
         }
         ADVERTISEMENT if target != local => {
             let mac = link_option(options, OPTION_TARGET)??;
-            let replace = message_is.flags.get() & OVERRIDE != 0;
-            Some(Heard { learned: Some((target.into(), mac, replace)), answer: None })
+            let replace = parsed.flags.get() & OVERRIDE != 0;
+            Some(Outcome { learned: Some((target.into(), mac, replace)), response: None })
         }
         _ => None,
     }
@@ -179,14 +180,14 @@ fn link_option(mut options: &[u8], kind: u8) -> Option<Option<Mac>> {
         let option = options.get(..len).filter(|option| !option.is_empty())?;
         if option[0] == kind {
             let mac = Mac(LinkOption::ref_from_bytes(option).ok()?.mac);
-            found = Some(mac).filter(|mac| is_station(*mac));
+            found = Some(mac).filter(|mac| is_unicast(*mac));
         }
         options = &options[len..];
     }
     Some(found)
 }
 
-fn is_station(mac: Mac) -> bool {
+fn is_unicast(mac: Mac) -> bool {
     !mac.is_multicast() && mac != Mac::default()
 }
 
@@ -196,7 +197,7 @@ fn arp(
     operation: u16,
     sender: (Ipv4Addr, Mac),
     target: (Ipv4Addr, Mac),
-) -> Option<Short> {
+) -> Option<DiscoveryFrame> {
     let packet = Arp {
         hardware: ARP_ETHERNET.into(),
         protocol: super::header::TYPE_IPV4.into(),
@@ -208,11 +209,11 @@ fn arp(
         target_mac: target.1.0,
         target: target.0.octets(),
     };
-    let mut short = Short::new();
-    let at = headers.write_link(&mut short.bytes, to, TYPE_ARP)?;
-    packet.write_to_prefix(&mut short.bytes[at..]).ok()?;
-    short.len = at + size_of::<Arp>();
-    Some(short)
+    let mut discovery_frame = DiscoveryFrame::new();
+    let at = headers.write_link(&mut discovery_frame.bytes, to, TYPE_ARP)?;
+    packet.write_to_prefix(&mut discovery_frame.bytes[at..]).ok()?;
+    discovery_frame.len = at + size_of::<Arp>();
+    Some(discovery_frame)
 }
 
 /// Builds a neighbour solicitation or advertisement about `target`.
@@ -221,7 +222,7 @@ fn neighbour(
     to: (Mac, Ipv6Addr),
     (kind, flags, option): (u8, u32, u8),
     (local, target): (Ipv6Addr, Ipv6Addr),
-) -> Option<Short> {
+) -> Option<DiscoveryFrame> {
     const BYTES: u16 = size_of::<Neighbour>() as u16;
     let mut message = Neighbour {
         kind,
@@ -233,14 +234,14 @@ fn neighbour(
     };
     let sum = pseudo(&local.octets(), &to.1.octets(), PROTOCOL_ICMPV6, BYTES).add(message.as_bytes());
     message.checksum = sum.checksum().into();
-    let mut short = Short::new();
-    let at = headers.write_link(&mut short.bytes, to.0, TYPE_IPV6)?;
-    let packet = &mut short.bytes[at..];
+    let mut discovery_frame = DiscoveryFrame::new();
+    let at = headers.write_link(&mut discovery_frame.bytes, to.0, TYPE_IPV6)?;
+    let packet = &mut discovery_frame.bytes[at..];
     write_ipv6(packet, (local, to.1), PROTOCOL_ICMPV6, (NEIGHBOUR_HOP_LIMIT, Ecn::NotCapable), BYTES)?;
     let body: Range<usize> = IPV6_BYTES..IPV6_BYTES + size_of::<Neighbour>();
     packet[body.clone()].copy_from_slice(message.as_bytes());
-    short.len = at + body.end;
-    Some(short)
+    discovery_frame.len = at + body.end;
+    Some(discovery_frame)
 }
 
 /// Returns the solicited-node multicast address of `address` (RFC 4291, 2.7.1).
@@ -259,8 +260,8 @@ fn multicast_mac(group: Ipv6Addr) -> Mac {
 mod tests {
     use proptest::prelude::*;
 
-    use super::super::Verdict;
-    use super::super::header::Meaning;
+    use super::super::ChecksumStatus;
+    use super::super::header::ParsedFrame;
     use super::*;
 
     fn headers(local: &str, mac: u8, vlan: Option<u16>) -> Headers {
@@ -273,11 +274,11 @@ mod tests {
         }
     }
 
-    fn hear(headers: &Headers, frame: &[u8]) -> Option<Heard> {
-        match headers.read(frame, Verdict::Unknown)? {
-            Meaning::Arp { packet } => handle_arp(headers, &frame[packet]),
-            Meaning::Icmpv6 { source, message } => handle_icmpv6(headers, source, &frame[message]),
-            Meaning::Datagram { .. } => None,
+    fn receive(headers: &Headers, frame: &[u8]) -> Option<Outcome> {
+        match headers.read(frame, ChecksumStatus::Unknown)? {
+            ParsedFrame::Arp { packet } => handle_arp(headers, &frame[packet]),
+            ParsedFrame::Icmpv6 { source, message } => handle_icmpv6(headers, source, &frame[message]),
+            ParsedFrame::Datagram { .. } => None,
         }
     }
 
@@ -286,48 +287,50 @@ mod tests {
         for (a, b) in [("10.0.0.1:1", "10.0.0.2:2"), ("[fd00::1]:1", "[fd00::2:3]:2")] {
             for vlan in [None, Some(7)] {
                 let (a, b) = (headers(a, 1, vlan), headers(b, 2, vlan));
-                let question = ask(&a, b.local.ip()).unwrap();
-                let heard = hear(&b, question.as_bytes()).unwrap();
-                assert_eq!(heard.learned.unwrap(), (a.local.ip(), a.mac, true));
-                let answer = heard.answer.unwrap();
-                let heard = hear(&a, answer.as_bytes()).unwrap();
-                assert_eq!(heard.learned.unwrap(), (b.local.ip(), b.mac, true));
-                assert!(heard.answer.is_none());
+                let solicitation = request(&a, b.local.ip()).unwrap();
+                let outcome = receive(&b, solicitation.as_bytes()).unwrap();
+                assert_eq!(outcome.learned.unwrap(), (a.local.ip(), a.mac, true));
+                let response = outcome.response.unwrap();
+                let outcome = receive(&a, response.as_bytes()).unwrap();
+                assert_eq!(outcome.learned.unwrap(), (b.local.ip(), b.mac, true));
+                assert!(outcome.response.is_none());
                 let third = headers(if a.local.is_ipv4() { "10.0.0.9:1" } else { "[fd00::9]:1" }, 9, vlan);
-                assert!(hear(&third, question.as_bytes()).is_none_or(|heard| heard.answer.is_none()));
+                assert!(
+                    receive(&third, solicitation.as_bytes()).is_none_or(|outcome| outcome.response.is_none())
+                );
             }
         }
     }
 
     #[test]
-    fn the_bytes_of_a_question() {
-        let question = ask(&headers("10.0.0.1:1", 1, None), "10.0.0.2".parse().unwrap()).unwrap();
+    fn the_bytes_of_a_request() {
+        let solicitation = request(&headers("10.0.0.1:1", 1, None), "10.0.0.2".parse().unwrap()).unwrap();
         let expected =
             hex("ffffffffffff0200000000010806 0001080006040001 020000000001 0a000001 000000000000 0a000002");
-        assert_eq!(question.as_bytes(), expected);
+        assert_eq!(solicitation.as_bytes(), expected);
         // The checksum (bytes 56..58) is not compared here.
-        let question = ask(&headers("[fd00::1]:1", 1, None), "fd00::2:3".parse().unwrap()).unwrap();
-        assert_eq!(question.as_bytes()[..14], hex("3333ff020003 020000000001 86dd"));
-        assert_eq!(question.as_bytes()[14..22], hex("60000000 0020 3aff"));
-        assert_eq!(question.as_bytes()[38..54], hex("ff020000000000000000 0001ff020003"));
-        assert_eq!(question.as_bytes()[54..56], [135, 0]);
+        let solicitation = request(&headers("[fd00::1]:1", 1, None), "fd00::2:3".parse().unwrap()).unwrap();
+        assert_eq!(solicitation.as_bytes()[..14], hex("3333ff020003 020000000001 86dd"));
+        assert_eq!(solicitation.as_bytes()[14..22], hex("60000000 0020 3aff"));
+        assert_eq!(solicitation.as_bytes()[38..54], hex("ff020000000000000000 0001ff020003"));
+        assert_eq!(solicitation.as_bytes()[54..56], [135, 0]);
         assert_eq!(
-            question.as_bytes()[58..],
+            solicitation.as_bytes()[58..],
             hex("00000000 fd000000000000000000000000020003 0101 020000000001")
         );
     }
 
     #[test]
-    fn a_probe_for_a_free_address_is_answered_to_all() {
+    fn duplicate_address_detection_gets_a_multicast_reply() {
         let ours = headers("[fd00::1]:1", 1, None);
         let mut message =
-            ask(&headers("[fd00::2]:1", 2, None), ours.local.ip()).unwrap().as_bytes()[54..].to_vec();
+            request(&headers("[fd00::2]:1", 2, None), ours.local.ip()).unwrap().as_bytes()[54..].to_vec();
         let unspecified = Ipv6Addr::UNSPECIFIED;
         assert!(handle_icmpv6(&ours, unspecified, &message).is_none(), "a probe may name no station");
         message.truncate(NEIGHBOUR_FIXED_BYTES);
-        let heard = handle_icmpv6(&ours, unspecified, &message).unwrap();
-        assert!(heard.learned.is_none());
-        assert_eq!(heard.answer.unwrap().as_bytes()[..6], [0x33, 0x33, 0, 0, 0, 1]);
+        let outcome = handle_icmpv6(&ours, unspecified, &message).unwrap();
+        assert!(outcome.learned.is_none());
+        assert_eq!(outcome.response.unwrap().as_bytes()[..6], [0x33, 0x33, 0, 0, 0, 1]);
     }
 
     fn hex(text: &str) -> Vec<u8> {
@@ -340,22 +343,22 @@ mod tests {
 
     proptest! {
         #[test]
-        fn hostile_messages_neither_panic_nor_name_groups(
+        fn malformed_messages_cause_no_panic_and_no_multicast_entry(
             message in prop::collection::vec(any::<u8>(), 0..80),
             kind in prop::sample::select(vec![SOLICITATION, ADVERTISEMENT, 0, 200]),
             ours in any::<bool>(),
         ) {
             let mut message = message;
-            let six = headers("[fd00::1]:1", 1, None);
+            let ipv6 = headers("[fd00::1]:1", 1, None);
             if message.len() >= NEIGHBOUR_FIXED_BYTES {
                 (message[0], message[1]) = (kind, 0);
                 if ours { message[8..24].copy_from_slice(&"fd00::1".parse::<Ipv6Addr>().unwrap().octets()); }
             }
-            for heard in [
-                handle_icmpv6(&six, "fe80::7".parse().unwrap(), &message),
+            for outcome in [
+                handle_icmpv6(&ipv6, "fe80::7".parse().unwrap(), &message),
                 handle_arp(&headers("10.0.0.1:1", 1, None), &message),
             ].into_iter().flatten() {
-                if let Some((_, mac, _)) = heard.learned { prop_assert!(is_station(mac)); }
+                if let Some((_, mac, _)) = outcome.learned { prop_assert!(is_unicast(mac)); }
             }
         }
     }

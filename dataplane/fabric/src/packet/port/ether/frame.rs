@@ -49,7 +49,7 @@ pub struct FrameCaps {
 
 /// The result of receive checksum offload.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub enum Verdict {
+pub enum ChecksumStatus {
     /// The device did not verify the checksums.
     #[default]
     Unknown,
@@ -61,11 +61,11 @@ pub enum Verdict {
 
 /// A received frame. It borrows the port's memory until the callback returns.
 #[derive(Debug)]
-pub struct FrameArrival<'a> {
+pub struct RxFrame<'a> {
     /// The frame, without its check sequence.
     pub frame: &'a mut [u8],
     /// The result of checksum offload.
-    pub checksum: Verdict,
+    pub checksum: ChecksumStatus,
 }
 
 /// A frame that has been written into the port's memory.
@@ -102,7 +102,7 @@ pub trait FramePort: Send {
     ///
     /// # Errors
     /// Fails only if the port is permanently unusable, for example because its device was removed.
-    fn rx_burst(&mut self, each: &mut dyn FnMut(FrameArrival<'_>)) -> io::Result<usize>;
+    fn rx_burst(&mut self, callback: &mut dyn FnMut(RxFrame<'_>)) -> io::Result<usize>;
 
     /// Sends one burst in order, and returns the number of frames.
     ///

@@ -7,7 +7,7 @@ use zerocopy::byteorder::network_endian::{U16, U32};
 use zerocopy::{FromBytes, Immutable, IntoBytes, KnownLayout, Unaligned};
 
 use super::checksum::Sum;
-use super::{ChecksumRequest, FrameDeparture, Mac, Verdict};
+use super::{ChecksumRequest, ChecksumStatus, FrameDeparture, Mac};
 use crate::packet::port::{Departure, Ecn};
 
 pub(super) const ETHERNET_BYTES: usize = size_of::<Ethernet>();
@@ -81,7 +81,7 @@ struct Udp {
 
 /// A valid frame for this port. Ranges are offsets into the frame.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) enum Meaning {
+pub(super) enum ParsedFrame {
     /// A datagram for our port.
     Datagram { from: SocketAddr, payload: Range<usize>, ecn: Ecn },
     /// An ARP packet.
@@ -191,8 +191,8 @@ impl Headers {
     }
 
     /// Parses a frame. Returns `None` if it is malformed, fragmented or not addressed to this port.
-    pub(super) fn read(&self, frame: &[u8], verdict: Verdict) -> Option<Meaning> {
-        if verdict == Verdict::Bad {
+    pub(super) fn read(&self, frame: &[u8], verdict: ChecksumStatus) -> Option<ParsedFrame> {
+        if verdict == ChecksumStatus::Bad {
             return None;
         }
         let (ethernet, rest) = Ethernet::ref_from_prefix(frame).ok()?;
@@ -215,7 +215,7 @@ impl Headers {
         }
         let packet = frame.get(at..)?;
         match (kind, self.local.ip()) {
-            (TYPE_ARP, IpAddr::V4(_)) => Some(Meaning::Arp { packet: at..frame.len() }),
+            (TYPE_ARP, IpAddr::V4(_)) => Some(ParsedFrame::Arp { packet: at..frame.len() }),
             (TYPE_IPV4, IpAddr::V4(local)) if destination == self.mac => {
                 self.read_ipv4(packet, at, local, verdict)
             }
@@ -226,7 +226,13 @@ impl Headers {
         }
     }
 
-    fn read_ipv4(&self, packet: &[u8], at: usize, local: Ipv4Addr, verdict: Verdict) -> Option<Meaning> {
+    fn read_ipv4(
+        &self,
+        packet: &[u8],
+        at: usize,
+        local: Ipv4Addr,
+        verdict: ChecksumStatus,
+    ) -> Option<ParsedFrame> {
         let (header, _) = Ipv4::ref_from_prefix(packet).ok()?;
         let header_bytes = usize::from(header.version_and_words & 0xf) * 4;
         let packet = packet.get(..usize::from(header.total_bytes.get()))?;
@@ -243,12 +249,14 @@ impl Headers {
         {
             return None;
         }
-        if verdict == Verdict::Unknown && Sum::default().add(&packet[..header_bytes]).folded() != 0xffff {
+        if verdict == ChecksumStatus::Unknown
+            && Sum::default().add(&packet[..header_bytes]).folded() != 0xffff
+        {
             return None;
         }
         let sum = |bytes| pseudo(&header.source, &header.destination, PROTOCOL_UDP, bytes);
         let (port, payload) = self.read_udp(segment, sum, true, verdict)?;
-        Some(Meaning::Datagram {
+        Some(ParsedFrame::Datagram {
             from: SocketAddr::new(source.into(), port),
             payload: payload.start + at + header_bytes..payload.end + at + header_bytes,
             ecn: ecn_of(header.service),
@@ -261,8 +269,8 @@ impl Headers {
         at: usize,
         local: Ipv6Addr,
         unicast: bool,
-        verdict: Verdict,
-    ) -> Option<Meaning> {
+        verdict: ChecksumStatus,
+    ) -> Option<ParsedFrame> {
         let (header, rest) = Ipv6::ref_from_prefix(packet).ok()?;
         let payload = rest.get(..usize::from(header.payload_bytes.get()))?;
         let source = Ipv6Addr::from(header.source);
@@ -278,7 +286,7 @@ impl Headers {
                 }
                 let sum = |bytes| pseudo(&header.source, &header.destination, PROTOCOL_UDP, bytes);
                 let (port, range) = self.read_udp(payload, sum, false, verdict)?;
-                Some(Meaning::Datagram {
+                Some(ParsedFrame::Datagram {
                     from: SocketAddr::new(source.into(), port),
                     payload: range.start + at..range.end + at,
                     ecn: ecn_of((header.version_class_flow.get() >> 20) as u8),
@@ -288,7 +296,7 @@ impl Headers {
                 let bytes = header.payload_bytes.get();
                 let sum = pseudo(&header.source, &header.destination, PROTOCOL_ICMPV6, bytes).add(payload);
                 (header.hop_limit == 255 && sum.folded() == 0xffff)
-                    .then_some(Meaning::Icmpv6 { source, message: at..at + payload.len() })
+                    .then_some(ParsedFrame::Icmpv6 { source, message: at..at + payload.len() })
             }
             _ => None,
         }
@@ -299,8 +307,8 @@ impl Headers {
         &self,
         segment: &[u8],
         pseudo: impl Fn(u16) -> Sum,
-        may_lack_checksum: bool,
-        verdict: Verdict,
+        checksum_optional: bool,
+        verdict: ChecksumStatus,
     ) -> Option<(u16, Range<usize>)> {
         let (udp, _) = Udp::ref_from_prefix(segment).ok()?;
         let bytes = udp.bytes.get();
@@ -309,10 +317,10 @@ impl Headers {
             return None;
         }
         let checksum = udp.checksum.get();
-        if checksum == 0 && !may_lack_checksum {
+        if checksum == 0 && !checksum_optional {
             return None;
         }
-        if checksum != 0 && verdict == Verdict::Unknown {
+        if checksum != 0 && verdict == ChecksumStatus::Unknown {
             let pseudo = pseudo(bytes);
             // Also accept the bare pseudo-header sum: on a veth, no device completes an offloaded checksum.
             if checksum != pseudo.folded() && pseudo.add(segment).folded() != 0xffff {

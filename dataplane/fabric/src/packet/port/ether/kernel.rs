@@ -19,21 +19,21 @@ use super::netlink::{Netlink, Notifications};
 use crate::packet::limits;
 
 /// Time for which a destination is monitored after the last request.
-const FOLLOWED: Duration = Duration::from_millis(2 * STALE_MS);
+const WATCH_DURATION: Duration = Duration::from_millis(2 * STALE_MS);
 /// Minimum interval between two refreshes of all monitored destinations.
-const PAUSE: Duration = Duration::from_millis(5);
+const REFRESH_INTERVAL: Duration = Duration::from_millis(5);
 
 /// The MAC address of the next hop to a destination, or `None` if it is unknown or unreachable.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) struct Answer {
+pub(super) struct NextHop {
     pub(super) destination: IpAddr,
     pub(super) mac: Option<Mac>,
 }
 
 /// The worker's handle to the resolver thread.
 pub(super) struct Kernel {
-    questions: Producer<IpAddr>,
-    answers: Consumer<Answer>,
+    requests: Producer<IpAddr>,
+    responses: Consumer<NextHop>,
     wake: Arc<OwnedFd>,
     stop: Arc<AtomicBool>,
     thread: Option<JoinHandle<()>>,
@@ -42,37 +42,37 @@ pub(super) struct Kernel {
 impl Kernel {
     /// Starts a resolver for traffic from `source` through `interface`, in the calling thread's network
     /// namespace.
-    pub(super) fn follow(interface: u32, source: IpAddr) -> io::Result<Self> {
-        let (questions, asked) = RingBuffer::new(limits::NEIGHBOURS);
-        let (told, answers) = RingBuffer::new(2 * limits::NEIGHBOURS);
+    pub(super) fn start(interface: u32, source: IpAddr) -> io::Result<Self> {
+        let (requests, request_consumer) = RingBuffer::new(limits::NEIGHBOURS);
+        let (response_producer, responses) = RingBuffer::new(2 * limits::NEIGHBOURS);
         let wake = Arc::new(eventfd(0, EventfdFlags::CLOEXEC | EventfdFlags::NONBLOCK)?);
         let stop = Arc::new(AtomicBool::new(false));
-        let follower = Follower {
+        let resolver = ResolverThread {
             interface,
             source,
             netlink: Netlink::open()?,
             notifications: Notifications::open()?,
-            asked,
-            told,
+            requests: request_consumer,
+            responses: response_producer,
             wake: wake.clone(),
             stop: stop.clone(),
-            followed: HashMap::new(),
+            watched: HashMap::new(),
         };
-        let thread = thread::Builder::new().name("velo-neighbours".into()).spawn(move || follower.run())?;
-        Ok(Self { questions, answers, wake, stop, thread: Some(thread) })
+        let thread = thread::Builder::new().name("velo-neighbours".into()).spawn(move || resolver.run())?;
+        Ok(Self { requests, responses, wake, stop, thread: Some(thread) })
     }
 
     /// Requests the next hop to `destination`. If the ring is full, the request is dropped and later repeated
     /// by the caller.
-    pub(super) fn ask(&mut self, destination: IpAddr) {
-        if self.questions.push(destination).is_ok() {
+    pub(super) fn request(&mut self, destination: IpAddr) {
+        if self.requests.push(destination).is_ok() {
             self.wake();
         }
     }
 
     /// Returns the next response, if any.
-    pub(super) fn answer(&mut self) -> Option<Answer> {
-        self.answers.pop().ok()
+    pub(super) fn response(&mut self) -> Option<NextHop> {
+        self.responses.pop().ok()
     }
 
     fn wake(&self) {
@@ -92,38 +92,38 @@ impl Drop for Kernel {
 }
 
 #[derive(Debug, Clone, Copy)]
-struct Followed {
-    asked: Instant,
-    told: Option<Mac>,
+struct Watch {
+    requested: Instant,
+    reported: Option<Mac>,
 }
 
-struct Follower {
+struct ResolverThread {
     interface: u32,
     source: IpAddr,
     netlink: Netlink,
     notifications: Notifications,
-    asked: Consumer<IpAddr>,
-    told: Producer<Answer>,
+    requests: Consumer<IpAddr>,
+    responses: Producer<NextHop>,
     wake: Arc<OwnedFd>,
     stop: Arc<AtomicBool>,
-    followed: HashMap<IpAddr, Followed>,
+    watched: HashMap<IpAddr, Watch>,
 }
 
-impl Follower {
+impl ResolverThread {
     fn run(mut self) {
         while !self.stop.load(Ordering::Acquire) {
             let changed = self.wait();
-            while let Ok(destination) = self.asked.pop() {
-                self.answer(destination, true);
+            while let Ok(destination) = self.requests.pop() {
+                self.update(destination, true);
             }
             if changed {
                 self.notifications.drain();
-                self.followed.retain(|_, followed| followed.asked.elapsed() < FOLLOWED);
-                let all: Vec<_> = self.followed.keys().copied().collect();
+                self.watched.retain(|_, watched| watched.requested.elapsed() < WATCH_DURATION);
+                let all: Vec<_> = self.watched.keys().copied().collect();
                 for destination in all {
-                    self.answer(destination, false);
+                    self.update(destination, false);
                 }
-                thread::sleep(PAUSE);
+                thread::sleep(REFRESH_INTERVAL);
             }
         }
     }
@@ -145,29 +145,29 @@ impl Follower {
     }
 
     /// Resolves `destination`, and notifies the worker if the result was requested or has changed.
-    fn answer(&mut self, destination: IpAddr, asked: bool) {
-        let mac = self.resolve(destination, asked).unwrap_or(None);
-        if !self.followed.contains_key(&destination) && self.followed.len() >= 2 * limits::NEIGHBOURS {
-            self.followed.retain(|_, followed| followed.asked.elapsed() < FOLLOWED);
+    fn update(&mut self, destination: IpAddr, requested: bool) {
+        let mac = self.resolve(destination, requested).unwrap_or(None);
+        if !self.watched.contains_key(&destination) && self.watched.len() >= 2 * limits::NEIGHBOURS {
+            self.watched.retain(|_, watched| watched.requested.elapsed() < WATCH_DURATION);
         }
         let now = Instant::now();
-        let followed = self.followed.entry(destination).or_insert(Followed { asked: now, told: None });
-        if asked {
-            followed.asked = now;
+        let watched = self.watched.entry(destination).or_insert(Watch { requested: now, reported: None });
+        if requested {
+            watched.requested = now;
         }
-        if (asked && mac.is_some()) || followed.told != mac {
+        if (requested && mac.is_some()) || watched.reported != mac {
             // If the ring is full, the worker is not polling. It repeats its request when it resumes.
-            let pushed = self.told.push(Answer { destination, mac }).is_ok();
-            followed.told = if pushed { mac } else { None };
+            let pushed = self.responses.push(NextHop { destination, mac }).is_ok();
+            watched.reported = if pushed { mac } else { None };
         }
     }
 
-    fn resolve(&mut self, destination: IpAddr, asked: bool) -> io::Result<Option<Mac>> {
+    fn resolve(&mut self, destination: IpAddr, requested: bool) -> io::Result<Option<Mac>> {
         let Some(hop) = self.netlink.next_hop(self.interface, self.source, destination)? else {
             return Ok(None);
         };
         let state = self.netlink.neighbour(self.interface, hop)?;
-        if asked && !state.confirmed {
+        if requested && !state.confirmed {
             // This fails without privileges. The entry then appears when the kernel itself sends to the
             // neighbour.
             let _ = self.netlink.use_neighbour(self.interface, hop);

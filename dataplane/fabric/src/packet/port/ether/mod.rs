@@ -1,5 +1,5 @@
-//! Datagrams in Ethernet frames. [`Ether`] adds headers, address resolution and checks to a [`FramePort`], so that a device only moves
-//! frames.
+//! Datagrams in Ethernet frames. [`Ether`] adds headers, address resolution and checks to a [`FramePort`], so
+//! that a device only moves frames.
 
 pub(super) mod checksum;
 mod discovery;
@@ -17,10 +17,10 @@ use std::net::{IpAddr, SocketAddr};
 use std::os::fd::BorrowedFd;
 use std::time::Instant;
 
-pub use frame::{ChecksumRequest, FrameArrival, FrameCaps, FrameDeparture, FramePort, Mac, Verdict};
+pub use frame::{ChecksumRequest, ChecksumStatus, FrameCaps, FrameDeparture, FramePort, Mac, RxFrame};
 
-use self::discovery::Short;
-use self::header::{Headers, Meaning};
+use self::discovery::DiscoveryFrame;
+use self::header::{Headers, ParsedFrame};
 use self::kernel::Kernel;
 use self::neighbours::Neighbours;
 use self::netlink::Netlink;
@@ -28,9 +28,9 @@ use super::{Arrival, Departure, Port, PortCaps, PortCounters};
 use crate::packet::limits;
 
 /// Maximum number of queued discovery frames. Further requests get no reply.
-const SHORTS: usize = 16;
+const MAX_DISCOVERY_FRAMES: usize = 16;
 /// Maximum number of undeliverable datagrams in one burst.
-const LOST_PER_BURST: u32 = 64;
+const MAX_DROPS_PER_BURST: u32 = 64;
 
 /// The method of address resolution.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -126,8 +126,8 @@ pub struct Ether<F> {
     datagram_max_bytes: usize,
     resolver: Resolver,
     neighbours: Neighbours,
-    shorts: VecDeque<Short>,
-    began: Instant,
+    discovery_queue: VecDeque<DiscoveryFrame>,
+    started: Instant,
     counters: PortCounters,
 }
 
@@ -166,7 +166,7 @@ impl<F: FramePort> Ether<F> {
         };
         let resolver = match neighbourhood {
             Neighbourhood::Kernel { interface } => {
-                Resolver::Kernel(Kernel::follow(interface, local.ip()).map_err(EtherError::Kernel)?)
+                Resolver::Kernel(Kernel::start(interface, local.ip()).map_err(EtherError::Kernel)?)
             }
             Neighbourhood::Own { prefix_bits, gateway } => {
                 let longest = if local.is_ipv4() { 32 } else { 128 };
@@ -185,8 +185,8 @@ impl<F: FramePort> Ether<F> {
             datagram_max_bytes,
             resolver,
             neighbours: Neighbours::new(),
-            shorts: VecDeque::with_capacity(SHORTS),
-            began: Instant::now(),
+            discovery_queue: VecDeque::with_capacity(MAX_DISCOVERY_FRAMES),
+            started: Instant::now(),
             counters: PortCounters::default(),
         })
     }
@@ -202,18 +202,20 @@ impl<F: FramePort> Ether<F> {
     }
 
     /// Sends as many queued discovery frames as the device accepts.
-    fn send_shorts(&mut self) -> io::Result<()> {
-        let shorts = &mut self.shorts;
-        self.frames.tx_burst(&mut |space| shorts.pop_front().map(|short| place(space, &short)))?;
+    fn flush_discovery(&mut self) -> io::Result<()> {
+        let discovery_queue = &mut self.discovery_queue;
+        self.frames.tx_burst(&mut |space| {
+            discovery_queue.pop_front().map(|discovery_frame| write_discovery(space, &discovery_frame))
+        })?;
         Ok(())
     }
 
-    fn take_answers(&mut self, now_ms: u64) {
+    fn poll_resolver(&mut self, now_ms: u64) {
         if let Resolver::Kernel(kernel) = &mut self.resolver {
-            while let Some(answer) = kernel.answer() {
-                match answer.mac {
-                    Some(mac) => self.neighbours.learn(now_ms, answer.destination, mac, true),
-                    None => self.neighbours.lose(answer.destination),
+            while let Some(response) = kernel.response() {
+                match response.mac {
+                    Some(mac) => self.neighbours.learn(now_ms, response.destination, mac, true),
+                    None => self.neighbours.invalidate(response.destination),
                 }
             }
         }
@@ -243,62 +245,65 @@ impl<F: FramePort> Port for Ether<F> {
         self.headers.local
     }
 
-    fn rx_burst(&mut self, each: &mut dyn FnMut(Arrival<'_>)) -> io::Result<usize> {
-        let Self { frames, headers, resolver, neighbours, shorts, began, counters, .. } = self;
+    fn rx_burst(&mut self, callback: &mut dyn FnMut(Arrival<'_>)) -> io::Result<usize> {
+        let Self { frames, headers, resolver, neighbours, discovery_queue, started, counters, .. } = self;
         let own = matches!(resolver, Resolver::Own { .. });
         let taken = frames.rx_burst(&mut |arrival| {
-            let FrameArrival { frame, checksum } = arrival;
-            let heard = match headers.read(frame, checksum) {
-                Some(Meaning::Datagram { from, payload, ecn }) => {
+            let RxFrame { frame, checksum } = arrival;
+            let outcome = match headers.read(frame, checksum) {
+                Some(ParsedFrame::Datagram { from, payload, ecn }) => {
                     counters.rx_datagrams += 1;
                     counters.rx_bytes += payload.len() as u64;
-                    each(Arrival { from, datagram: &mut frame[payload], ecn });
+                    callback(Arrival { from, datagram: &mut frame[payload], ecn });
                     return;
                 }
-                Some(Meaning::Arp { packet }) if own => discovery::handle_arp(headers, &frame[packet]),
-                Some(Meaning::Icmpv6 { source, message }) if own => {
+                Some(ParsedFrame::Arp { packet }) if own => discovery::handle_arp(headers, &frame[packet]),
+                Some(ParsedFrame::Icmpv6 { source, message }) if own => {
                     discovery::handle_icmpv6(headers, source, &frame[message])
                 }
                 _ => None,
             };
-            let Some(heard) = heard else {
+            let Some(outcome) = outcome else {
                 counters.rx_dropped += 1;
                 return;
             };
-            if let Some((address, mac, replace)) = heard.learned {
-                neighbours.learn(began.elapsed().as_millis() as u64, address, mac, replace);
+            if let Some((address, mac, replace)) = outcome.learned {
+                neighbours.learn(started.elapsed().as_millis() as u64, address, mac, replace);
             }
-            if let Some(answer) = heard.answer {
-                if shorts.len() < SHORTS {
-                    shorts.push_back(answer);
+            if let Some(response) = outcome.response {
+                if discovery_queue.len() < MAX_DISCOVERY_FRAMES {
+                    discovery_queue.push_back(response);
                 } else {
                     counters.rx_dropped += 1;
                 }
             }
         })?;
-        if !self.shorts.is_empty() {
-            self.send_shorts()?;
+        if !self.discovery_queue.is_empty() {
+            self.flush_discovery()?;
         }
         Ok(taken)
     }
 
     fn tx_burst(&mut self, fill: &mut dyn FnMut(&mut [u8]) -> Option<Departure>) -> io::Result<usize> {
-        let now_ms = self.began.elapsed().as_millis() as u64;
-        self.take_answers(now_ms);
-        let Self { frames, headers, resolver, neighbours, shorts, counters, datagram_max_bytes, .. } = self;
-        let room = headers.bytes()..headers.bytes() + *datagram_max_bytes;
+        let now_ms = self.started.elapsed().as_millis() as u64;
+        self.poll_resolver(now_ms);
+        let Self {
+            frames, headers, resolver, neighbours, discovery_queue, counters, datagram_max_bytes, ..
+        } = self;
+        let payload_range = headers.bytes()..headers.bytes() + *datagram_max_bytes;
         let (mut datagrams, mut lost) = (0, 0);
         frames.tx_burst(&mut |space| {
             loop {
-                if let Some(short) = shorts.pop_front() {
-                    return Some(place(space, &short));
+                if let Some(discovery_frame) = discovery_queue.pop_front() {
+                    return Some(write_discovery(space, &discovery_frame));
                 }
-                if lost >= LOST_PER_BURST {
+                if lost >= MAX_DROPS_PER_BURST {
                     return None;
                 }
-                let departure = fill(&mut space[room.clone()])?;
-                let sent = station(resolver, neighbours, headers, shorts, now_ms, departure.to.ip())
-                    .and_then(|mac| headers.write(space, mac, &departure));
+                let departure = fill(&mut space[payload_range.clone()])?;
+                let sent =
+                    next_hop_mac(resolver, neighbours, headers, discovery_queue, now_ms, departure.to.ip())
+                        .and_then(|mac| headers.write(space, mac, &departure));
                 if let Some(sent) = sent {
                     datagrams += 1;
                     counters.tx_datagrams += 1;
@@ -313,8 +318,8 @@ impl<F: FramePort> Port for Ether<F> {
     }
 
     fn arm(&mut self) -> io::Result<bool> {
-        if !self.shorts.is_empty() {
-            self.send_shorts()?;
+        if !self.discovery_queue.is_empty() {
+            self.flush_discovery()?;
         }
         self.frames.arm()
     }
@@ -336,11 +341,11 @@ impl<F: FramePort> Port for Ether<F> {
 }
 
 /// Returns the MAC address of the next hop to `destination`, and starts a resolution if one is due.
-fn station(
+fn next_hop_mac(
     resolver: &mut Resolver,
     neighbours: &mut Neighbours,
     headers: &Headers,
-    shorts: &mut VecDeque<Short>,
+    discovery_queue: &mut VecDeque<DiscoveryFrame>,
     now_ms: u64,
     destination: IpAddr,
 ) -> Option<Mac> {
@@ -352,11 +357,11 @@ fn station(
     }
     match resolver {
         Resolver::Kernel(kernel) => {
-            let known = neighbours.find(now_ms, destination);
-            if known.ask {
-                kernel.ask(destination);
+            let cached = neighbours.find(now_ms, destination);
+            if cached.needs_request {
+                kernel.request(destination);
             }
-            known.mac
+            cached.mac
         }
         Resolver::Own { prefix_bits, gateway } => {
             let hop = if is_on_link(headers.local.ip(), *prefix_bits, destination) {
@@ -364,20 +369,20 @@ fn station(
             } else {
                 (*gateway)?
             };
-            let known = neighbours.find(now_ms, hop);
-            if known.ask
-                && shorts.len() < SHORTS
-                && let Some(question) = discovery::ask(headers, hop)
+            let cached = neighbours.find(now_ms, hop);
+            if cached.needs_request
+                && discovery_queue.len() < MAX_DISCOVERY_FRAMES
+                && let Some(solicitation) = discovery::request(headers, hop)
             {
-                shorts.push_back(question);
+                discovery_queue.push_back(solicitation);
             }
-            known.mac
+            cached.mac
         }
     }
 }
 
-fn place(space: &mut [u8], short: &Short) -> FrameDeparture {
-    let bytes = short.as_bytes();
+fn write_discovery(space: &mut [u8], discovery_frame: &DiscoveryFrame) -> FrameDeparture {
+    let bytes = discovery_frame.as_bytes();
     space[..bytes.len()].copy_from_slice(bytes);
     FrameDeparture { len: bytes.len(), checksum: None }
 }

@@ -11,24 +11,24 @@ pub(super) const FRESH_MS: u64 = 20_000;
 /// Age at which an entry expires.
 pub(super) const STALE_MS: u64 = 30_000;
 /// Minimum interval between two requests for the same neighbour.
-const ASK_EVERY_MS: u64 = 250;
+const RETRY_INTERVAL_MS: u64 = 250;
 
-const _: () = assert!(FRESH_MS + 4 * ASK_EVERY_MS < STALE_MS);
+const _: () = assert!(FRESH_MS + 4 * RETRY_INTERVAL_MS < STALE_MS);
 
 #[derive(Debug, Clone, Copy)]
 struct Entry {
     mac: Option<Mac>,
     confirmed_ms: u64,
-    asked_ms: u64,
+    requested_ms: u64,
     used_ms: u64,
 }
 
 /// The result of a lookup.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) struct Known {
+pub(super) struct Lookup {
     pub(super) mac: Option<Mac>,
     /// Whether the caller should send a request now.
-    pub(super) ask: bool,
+    pub(super) needs_request: bool,
 }
 
 /// The neighbour cache. It does not allocate after construction.
@@ -44,12 +44,12 @@ impl Neighbours {
     }
 
     /// Looks up `address`. If a request is due, it is recorded as sent.
-    pub(super) fn find(&mut self, now_ms: u64, address: IpAddr) -> Known {
+    pub(super) fn find(&mut self, now_ms: u64, address: IpAddr) -> Lookup {
         if let Some((last, mac, until_ms)) = self.last
             && last == address
             && now_ms < until_ms
         {
-            return Known { mac: Some(mac), ask: false };
+            return Lookup { mac: Some(mac), needs_request: false };
         }
         if let Some(entry) = self.entries.get_mut(&address) {
             entry.used_ms = now_ms;
@@ -57,15 +57,15 @@ impl Neighbours {
                 entry.mac = None;
             }
             let fresh = entry.mac.is_some() && now_ms.saturating_sub(entry.confirmed_ms) < FRESH_MS;
-            let ask = !fresh && now_ms.saturating_sub(entry.asked_ms) >= ASK_EVERY_MS;
-            if ask {
-                entry.asked_ms = now_ms;
+            let needs_request = !fresh && now_ms.saturating_sub(entry.requested_ms) >= RETRY_INTERVAL_MS;
+            if needs_request {
+                entry.requested_ms = now_ms;
             }
             self.last = entry
                 .mac
                 .filter(|_| fresh)
-                .map(|mac| (address, mac, (now_ms + ASK_EVERY_MS).min(entry.confirmed_ms + FRESH_MS)));
-            return Known { mac: entry.mac, ask };
+                .map(|mac| (address, mac, (now_ms + RETRY_INTERVAL_MS).min(entry.confirmed_ms + FRESH_MS)));
+            return Lookup { mac: entry.mac, needs_request };
         }
         if self.entries.len() >= limits::NEIGHBOURS
             && let Some(oldest) =
@@ -73,16 +73,16 @@ impl Neighbours {
         {
             self.entries.remove(&oldest);
         }
-        let entry = Entry { mac: None, confirmed_ms: 0, asked_ms: now_ms, used_ms: now_ms };
+        let entry = Entry { mac: None, confirmed_ms: 0, requested_ms: now_ms, used_ms: now_ms };
         self.entries.insert(address, entry);
-        Known { mac: None, ask: true }
+        Lookup { mac: None, needs_request: true }
     }
 
     /// Updates an existing entry. Unsolicited messages create no entries. A different MAC address only
     /// overrides a known one if `replace` is set.
     pub(super) fn learn(&mut self, now_ms: u64, address: IpAddr, mac: Mac, replace: bool) {
         if let Some(entry) = self.entries.get_mut(&address)
-            && (replace || entry.mac.is_none_or(|known| known == mac))
+            && (replace || entry.mac.is_none_or(|cached| cached == mac))
         {
             entry.mac = Some(mac);
             entry.confirmed_ms = now_ms;
@@ -91,7 +91,7 @@ impl Neighbours {
     }
 
     /// Clears the MAC address of an unreachable neighbour.
-    pub(super) fn lose(&mut self, address: IpAddr) {
+    pub(super) fn invalidate(&mut self, address: IpAddr) {
         if let Some(entry) = self.entries.get_mut(&address) {
             entry.mac = None;
             self.last = None;
@@ -112,22 +112,22 @@ mod tests {
     }
 
     #[test]
-    fn it_asks_once_in_a_while_until_it_knows() {
+    fn requests_are_rate_limited_and_entries_expire() {
         let mut table = Neighbours::new();
-        assert_eq!(table.find(5, address(1)), Known { mac: None, ask: true });
-        assert_eq!(table.find(6, address(1)), Known { mac: None, ask: false });
-        assert_eq!(table.find(5 + ASK_EVERY_MS, address(1)), Known { mac: None, ask: true });
+        assert_eq!(table.find(5, address(1)), Lookup { mac: None, needs_request: true });
+        assert_eq!(table.find(6, address(1)), Lookup { mac: None, needs_request: false });
+        assert_eq!(table.find(5 + RETRY_INTERVAL_MS, address(1)), Lookup { mac: None, needs_request: true });
         table.learn(300, address(1), MAC, false);
         for now in [300, 301, 300 + FRESH_MS - 1] {
-            assert_eq!(table.find(now, address(1)), Known { mac: Some(MAC), ask: false });
+            assert_eq!(table.find(now, address(1)), Lookup { mac: Some(MAC), needs_request: false });
         }
-        assert_eq!(table.find(300 + FRESH_MS, address(1)), Known { mac: Some(MAC), ask: true });
-        assert_eq!(table.find(301 + FRESH_MS, address(1)), Known { mac: Some(MAC), ask: false });
-        assert_eq!(table.find(300 + STALE_MS, address(1)), Known { mac: None, ask: true });
+        assert_eq!(table.find(300 + FRESH_MS, address(1)), Lookup { mac: Some(MAC), needs_request: true });
+        assert_eq!(table.find(301 + FRESH_MS, address(1)), Lookup { mac: Some(MAC), needs_request: false });
+        assert_eq!(table.find(300 + STALE_MS, address(1)), Lookup { mac: None, needs_request: true });
     }
 
     #[test]
-    fn strangers_make_no_entry_and_move_nobody_without_leave() {
+    fn unsolicited_replies_create_no_entry_and_need_the_override_flag() {
         let mut table = Neighbours::new();
         table.learn(1, address(1), MAC, true);
         assert_eq!(table.find(2, address(1)).mac, None);
@@ -137,12 +137,12 @@ mod tests {
         assert_eq!(table.find(5, address(1)).mac, Some(MAC));
         table.learn(6, address(1), other, true);
         assert_eq!(table.find(7, address(1)).mac, Some(other));
-        table.lose(address(1));
+        table.invalidate(address(1));
         assert_eq!(table.find(8, address(1)).mac, None);
     }
 
     #[test]
-    fn it_is_bounded_and_forgets_who_was_unused_longest() {
+    fn the_least_recently_used_entry_is_evicted() {
         let mut table = Neighbours::new();
         let capacity = table.entries.capacity();
         for i in 0..limits::NEIGHBOURS as u32 {

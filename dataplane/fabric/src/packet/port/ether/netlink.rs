@@ -148,7 +148,8 @@ impl Netlink {
         )
     }
 
-    /// Returns all addresses of an interface that are valid beyond its link, even temporary or tentative ones.
+    /// Returns all addresses of an interface that are valid beyond its link, even temporary or tentative
+    /// ones.
     pub(crate) fn all_addresses(&mut self, interface: u32) -> io::Result<Vec<IpAddr>> {
         self.addresses_without(interface, AddressHeaderFlags::empty())
     }

@@ -18,8 +18,8 @@ fn headers(local: &str, mac: Mac, vlan: Option<u16>) -> Headers {
 }
 
 /// Both ends of the same family.
-fn ends(six: bool, vlan: Option<u16>) -> (Headers, Headers) {
-    let (a, b) = if six { ("[fd00::1]:4000", "[fd00::2]:4001") } else { ("10.0.0.1:4000", "10.0.0.2:4001") };
+fn ends(ipv6: bool, vlan: Option<u16>) -> (Headers, Headers) {
+    let (a, b) = if ipv6 { ("[fd00::1]:4000", "[fd00::2]:4001") } else { ("10.0.0.1:4000", "10.0.0.2:4001") };
     (headers(a, LOCAL_MAC, vlan), headers(b, OTHER_MAC, vlan))
 }
 
@@ -75,49 +75,49 @@ fn the_bytes_of_a_datagram_over_ipv6_with_a_tag() {
 }
 
 #[test]
-fn a_device_is_asked_for_what_it_can_do() {
-    for six in [false, true] {
-        let (mut a, b) = ends(six, None);
+fn checksums_are_offloaded_to_the_device() {
+    for ipv6 in [false, true] {
+        let (mut a, b) = ends(ipv6, None);
         a.device_checksums = true;
         let mut frame = vec![7; a.bytes() + 5];
         let departure = Departure { to: b.local, len: 5, ecn: Ecn::NotCapable, probe: false };
         let sent = a.write(&mut frame, b.mac, &departure).unwrap();
-        let network_bytes = if six { 40 } else { 20 };
-        assert_eq!(sent.checksum, Some(ChecksumRequest { ipv4: !six, link_bytes: 14, network_bytes }));
-        if !six {
+        let network_bytes = if ipv6 { 40 } else { 20 };
+        assert_eq!(sent.checksum, Some(ChecksumRequest { ipv4: !ipv6, link_bytes: 14, network_bytes }));
+        if !ipv6 {
             assert_eq!(frame[24..26], [0, 0], "the device fills this in");
             // Emulate the device.
             let sum = !naive_sum(&[&frame[14..34]]);
             frame[24..26].copy_from_slice(&sum.to_be_bytes());
         }
         // The frame is accepted both before and after the device completes the checksum.
-        assert!(b.read(&frame, Verdict::Unknown).is_some());
+        assert!(b.read(&frame, ChecksumStatus::Unknown).is_some());
         let udp = 14 + usize::from(network_bytes);
         let sum = !naive_sum(&[&frame[udp..]]);
         frame[udp + 6..udp + 8].copy_from_slice(&sum.to_be_bytes());
-        assert!(b.read(&frame, Verdict::Unknown).is_some());
+        assert!(b.read(&frame, ChecksumStatus::Unknown).is_some());
         frame[udp + 9] ^= 1;
-        assert!(b.read(&frame, Verdict::Unknown).is_none());
-        assert!(b.read(&frame, Verdict::Good).is_some());
-        assert!(b.read(&frame, Verdict::Bad).is_none());
+        assert!(b.read(&frame, ChecksumStatus::Unknown).is_none());
+        assert!(b.read(&frame, ChecksumStatus::Good).is_some());
+        assert!(b.read(&frame, ChecksumStatus::Bad).is_none());
     }
 }
 
 #[test]
 fn fragments_options_and_extensions() {
     let (a, b) = ends(false, None);
-    let whole = frame(&a, &b, b"velo", Ecn::NotCapable);
+    let intact = frame(&a, &b, b"velo", Ecn::NotCapable);
     let with = |change: &dyn Fn(&mut Vec<u8>)| {
-        let mut frame = whole.clone();
+        let mut frame = intact.clone();
         change(&mut frame);
         frame[24..26].fill(0);
         let header = 14 + usize::from(frame[14] & 0xf) * 4;
         let sum = !naive_sum(&[&frame[14..header.clamp(26, frame.len())]]);
         frame[24..26].copy_from_slice(&sum.to_be_bytes());
-        b.read(&frame, Verdict::Unknown)
+        b.read(&frame, ChecksumStatus::Unknown)
     };
-    let Some(Meaning::Datagram { payload, .. }) = with(&|_| {}) else { panic!("it is whole") };
-    assert_eq!(&whole[payload], b"velo");
+    let Some(ParsedFrame::Datagram { payload, .. }) = with(&|_| {}) else { panic!("it is whole") };
+    assert_eq!(&intact[payload], b"velo");
     assert_eq!(with(&|f| f[20] = 0x20), None, "the first of several fragments");
     assert_eq!(with(&|f| f[21] = 1), None, "a later fragment");
     assert_eq!(with(&|f| f[23] = 6), None, "TCP");
@@ -129,60 +129,60 @@ fn fragments_options_and_extensions() {
         f.splice(34..34, [1, 1, 1, 1]);
         (f[14], f[17]) = (0x46, f[17] + 4);
     });
-    assert!(matches!(options, Some(Meaning::Datagram { payload, .. }) if payload == (46..50)), "options");
+    assert!(matches!(options, Some(ParsedFrame::Datagram { payload, .. }) if payload == (46..50)), "options");
 
     let (a, b) = ends(true, None);
-    let mut whole = frame(&a, &b, b"velo", Ecn::NotCapable);
-    assert!(b.read(&whole, Verdict::Good).is_some());
-    whole[20] = 44;
-    assert_eq!(b.read(&whole, Verdict::Good), None, "a fragment over IPv6");
-    whole[20] = 17;
-    whole[60..62].fill(0);
-    assert_eq!(b.read(&whole, Verdict::Good), None, "UDP over IPv6 has a checksum");
+    let mut intact = frame(&a, &b, b"velo", Ecn::NotCapable);
+    assert!(b.read(&intact, ChecksumStatus::Good).is_some());
+    intact[20] = 44;
+    assert_eq!(b.read(&intact, ChecksumStatus::Good), None, "a fragment over IPv6");
+    intact[20] = 17;
+    intact[60..62].fill(0);
+    assert_eq!(b.read(&intact, ChecksumStatus::Good), None, "UDP over IPv6 has a checksum");
 }
 
 proptest! {
     #[test]
-    fn what_is_written_is_read(
+    fn formatting_and_parsing_round_trip(
         payload in prop::collection::vec(any::<u8>(), 0..2000),
-        six: bool, tagged: bool, checksum: bool, padding in 0usize..60, ecn in ecns(),
+        ipv6: bool, tagged: bool, checksum: bool, padding in 0usize..60, ecn in ecns(),
     ) {
-        let (mut a, b) = ends(six, tagged.then_some(5));
+        let (mut a, b) = ends(ipv6, tagged.then_some(5));
         a.ipv4_checksum = checksum;
         let mut frame = frame(&a, &b, &payload, ecn);
         frame.resize(frame.len() + padding, 0);
-        let meaning = b.read(&frame, Verdict::Unknown);
+        let parsed = b.read(&frame, ChecksumStatus::Unknown);
         let start = a.bytes();
-        prop_assert_eq!(meaning, Some(Meaning::Datagram { from: a.local, payload: start..start + payload.len(), ecn }));
+        prop_assert_eq!(parsed, Some(ParsedFrame::Datagram { from: a.local, payload: start..start + payload.len(), ecn }));
         prop_assert_eq!(&frame[start..start + payload.len()], &payload[..]);
         // Verify the IPv4 and UDP checksums with the reference implementation.
-        let ip = start - 8 - if six { 40 } else { 20 };
+        let ip = start - 8 - if ipv6 { 40 } else { 20 };
         let udp_bytes = ((8 + payload.len()) as u32).to_be_bytes();
         let segment = &frame[start - 8..start + payload.len()];
-        if !six { prop_assert_eq!(naive_sum(&[&frame[ip..start - 8]]), 0xffff); }
-        if six || checksum {
-            let addresses = if six { ip + 8..ip + 40 } else { ip + 12..ip + 20 };
+        if !ipv6 { prop_assert_eq!(naive_sum(&[&frame[ip..start - 8]]), 0xffff); }
+        if ipv6 || checksum {
+            let addresses = if ipv6 { ip + 8..ip + 40 } else { ip + 12..ip + 20 };
             prop_assert_eq!(naive_sum(&[&frame[addresses], &udp_bytes, &[0, 17], segment]), 0xffff);
         } else {
             prop_assert_eq!(&segment[6..8], &[0, 0]);
         }
         // Receivers with another MAC address, VLAN, port or IP address reject the frame.
-        for stranger in [
+        for other in [
             Headers { mac: LOCAL_MAC, ..b },
             Headers { vlan: Some(6), ..b },
             Headers { local: SocketAddr::new(b.local.ip(), 1), ..b },
             Headers { local: SocketAddr::new(a.local.ip(), b.local.port()), ..b },
         ] {
-            prop_assert_eq!(stranger.read(&frame, Verdict::Unknown), None);
+            prop_assert_eq!(other.read(&frame, ChecksumStatus::Unknown), None);
         }
         for cut in (0..start + payload.len()).rev().take(200).chain(0..start) {
-            prop_assert_eq!(b.read(&frame[..cut], Verdict::Unknown), None);
+            prop_assert_eq!(b.read(&frame[..cut], ChecksumStatus::Unknown), None);
         }
     }
 
     #[test]
-    fn one_flipped_bit_is_noticed(payload in prop::collection::vec(any::<u8>(), 1..300), six: bool, bit: prop::sample::Index) {
-        let (a, b) = ends(six, None);
+    fn one_flipped_bit_is_noticed(payload in prop::collection::vec(any::<u8>(), 1..300), ipv6: bool, bit: prop::sample::Index) {
+        let (a, b) = ends(ipv6, None);
         let good = frame(&a, &b, &payload, Ecn::Capable);
         let bit = bit.index(good.len() * 8);
         let mut bad = good.clone();
@@ -190,15 +190,15 @@ proptest! {
         // One in 65,536 frames looks like one with an offloaded checksum. The protocol has its own check for
         // those.
         let start = b.bytes();
-        let addresses = if six { start - 40..start - 8 } else { start - 16..start - 8 };
+        let addresses = if ipv6 { start - 40..start - 8 } else { start - 16..start - 8 };
         let udp_bytes = u32::from(u16::from_be_bytes([bad[start - 4], bad[start - 3]])).to_be_bytes();
         let partial = naive_sum(&[&bad[addresses], &udp_bytes, &[0, 17]]);
         prop_assume!(bad[start - 2..start] != partial.to_be_bytes());
-        let read = b.read(&bad, Verdict::Unknown);
+        let read = b.read(&bad, ChecksumStatus::Unknown);
         // No checksum covers the source MAC address, or the traffic class, flow label and hop limit of IPv6.
-        let uncovered = (6..12).contains(&(bit / 8)) || (six && (14..18).contains(&(bit / 8)) && bit / 4 != 28 + 1) || (six && bit / 8 == 21);
+        let uncovered = (6..12).contains(&(bit / 8)) || (ipv6 && (14..18).contains(&(bit / 8)) && bit / 4 != 28 + 1) || (ipv6 && bit / 8 == 21);
         if uncovered {
-            let from_a = matches!(read, Some(Meaning::Datagram { from, .. }) if from == a.local);
+            let from_a = matches!(read, Some(ParsedFrame::Datagram { from, .. }) if from == a.local);
             prop_assert!(from_a);
         } else {
             prop_assert_eq!(read, None);
@@ -209,18 +209,18 @@ proptest! {
     fn hostile_frames(
         noise in prop::collection::vec(any::<u8>(), 0..200),
         edits in prop::collection::vec((any::<prop::sample::Index>(), any::<u8>()), 0..8),
-        six: bool, tagged: bool, cut: prop::sample::Index,
+        ipv6: bool, tagged: bool, cut: prop::sample::Index,
     ) {
-        let (a, b) = ends(six, tagged.then_some(5));
+        let (a, b) = ends(ipv6, tagged.then_some(5));
         let mut mutated = frame(&a, &b, &noise, Ecn::NotCapable);
         for (at, byte) in edits { let at = at.index(mutated.len()); mutated[at] = byte; }
         mutated.truncate(cut.index(mutated.len() + 1));
         for frame in [&noise, &mutated] {
-            for verdict in [Verdict::Unknown, Verdict::Good] {
+            for verdict in [ChecksumStatus::Unknown, ChecksumStatus::Good] {
                 match b.read(frame, verdict) {
-                    Some(Meaning::Datagram { payload, .. }) => prop_assert!(payload.end <= frame.len() && payload.start <= payload.end),
-                    Some(Meaning::Arp { packet }) => prop_assert!(packet.end <= frame.len()),
-                    Some(Meaning::Icmpv6 { message, .. }) => prop_assert!(message.end <= frame.len()),
+                    Some(ParsedFrame::Datagram { payload, .. }) => prop_assert!(payload.end <= frame.len() && payload.start <= payload.end),
+                    Some(ParsedFrame::Arp { packet }) => prop_assert!(packet.end <= frame.len()),
+                    Some(ParsedFrame::Icmpv6 { message, .. }) => prop_assert!(message.end <= frame.len()),
                     None => {}
                 }
             }
@@ -229,23 +229,23 @@ proptest! {
 }
 
 /// The frames in flight in one direction.
-type Lane = Arc<Mutex<VecDeque<Vec<u8>>>>;
+type FrameQueue = Arc<Mutex<VecDeque<Vec<u8>>>>;
 
 /// One end of a wire in memory.
 struct Wire {
     mac: Mac,
     /// The kernel interface that the port reports as shared.
     interface: Option<u32>,
-    heard: Lane,
-    said: Lane,
+    rx: FrameQueue,
+    tx: FrameQueue,
 }
 
 impl Wire {
     fn pair() -> (Self, Self) {
-        let (a, b) = (Lane::default(), Lane::default());
+        let (a, b) = (FrameQueue::default(), FrameQueue::default());
         (
-            Self { mac: LOCAL_MAC, interface: None, heard: a.clone(), said: b.clone() },
-            Self { mac: OTHER_MAC, interface: None, heard: b, said: a },
+            Self { mac: LOCAL_MAC, interface: None, rx: a.clone(), tx: b.clone() },
+            Self { mac: OTHER_MAC, interface: None, rx: b, tx: a },
         )
     }
 }
@@ -265,11 +265,11 @@ impl FramePort for Wire {
             interface: self.interface,
         }
     }
-    fn rx_burst(&mut self, each: &mut dyn FnMut(FrameArrival<'_>)) -> io::Result<usize> {
-        let heard: Vec<_> = self.heard.lock().drain(..).collect();
-        let count = heard.len();
-        for mut frame in heard {
-            each(FrameArrival { frame: &mut frame, checksum: Verdict::Unknown });
+    fn rx_burst(&mut self, callback: &mut dyn FnMut(RxFrame<'_>)) -> io::Result<usize> {
+        let rx: Vec<_> = self.rx.lock().drain(..).collect();
+        let count = rx.len();
+        for mut frame in rx {
+            callback(RxFrame { frame: &mut frame, checksum: ChecksumStatus::Unknown });
         }
         Ok(count)
     }
@@ -279,13 +279,13 @@ impl FramePort for Wire {
             let mut space = vec![0xdd; 1514];
             let Some(sent) = fill(&mut space) else { break };
             space.truncate(sent.len);
-            self.said.lock().push_back(space);
+            self.tx.lock().push_back(space);
             count += 1;
         }
         Ok(count)
     }
     fn arm(&mut self) -> io::Result<bool> {
-        Ok(self.heard.lock().is_empty())
+        Ok(self.rx.lock().is_empty())
     }
     fn descriptor(&self) -> Option<BorrowedFd<'_>> {
         None
@@ -325,7 +325,7 @@ fn receive(port: &mut impl Port) -> Vec<(SocketAddr, Vec<u8>)> {
 }
 
 #[test]
-fn strangers_become_neighbours() {
+fn ports_resolve_each_other() {
     for (a, b) in [("10.0.0.1:4000", "10.0.0.2:4001"), ("[fd00::1]:4000", "[fd00::2]:4001")] {
         let (wire_a, wire_b) = Wire::pair();
         let mut a = Ether::new(wire_a, own(a, None)).unwrap();
@@ -347,12 +347,12 @@ fn strangers_become_neighbours() {
 }
 
 #[test]
-fn what_goes_farther_goes_to_the_gateway() {
+fn remote_destinations_use_the_gateway() {
     let far: SocketAddr = "192.168.7.7:9".parse().unwrap();
     let (wire, other) = Wire::pair();
     let mut alone = Ether::new(wire, own("10.0.0.1:4000", None)).unwrap();
     assert!(!send(&mut alone, far, b"x"));
-    assert!(other.heard.lock().is_empty(), "there is nobody to ask for");
+    assert!(other.rx.lock().is_empty(), "there is nobody to ask for");
 
     let (wire, other) = Wire::pair();
     let mut port = Ether::new(wire, own("10.0.0.1:4000", Some("10.0.0.2"))).unwrap();
@@ -361,7 +361,7 @@ fn what_goes_farther_goes_to_the_gateway() {
     receive(&mut gateway);
     receive(&mut port);
     assert!(send(&mut port, far, b"x"));
-    let frame = gateway.frames.heard.lock().pop_front().unwrap();
+    let frame = gateway.frames.rx.lock().pop_front().unwrap();
     assert_eq!(frame[..6], OTHER_MAC.0);
     assert_eq!(frame[30..34], [192, 168, 7, 7]);
     assert!(!send(&mut port, "[fd00::2]:1".parse().unwrap(), b"x"), "another family");
@@ -376,22 +376,22 @@ fn a_shared_device_needs_an_address_of_the_host() {
 }
 
 #[test]
-fn a_flood_of_questions_is_answered_within_bounds() {
+fn replies_to_an_arp_flood_are_bounded() {
     let (wire, other) = Wire::pair();
     let mut port = Ether::new(wire, own("10.0.0.1:4000", None)).unwrap();
-    let asker = headers("10.0.0.2:1", OTHER_MAC, None);
-    let question = discovery::ask(&asker, "10.0.0.1".parse().unwrap()).unwrap();
+    let requester = headers("10.0.0.2:1", OTHER_MAC, None);
+    let solicitation = discovery::request(&requester, "10.0.0.1".parse().unwrap()).unwrap();
     for _ in 0..1000 {
-        other.said.lock().push_back(question.as_bytes().to_vec());
+        other.tx.lock().push_back(solicitation.as_bytes().to_vec());
     }
     receive(&mut port);
-    assert_eq!(port.shorts.len(), 0);
-    assert_eq!(other.heard.lock().len(), SHORTS);
-    assert_eq!(port.counters().rx_dropped, 1000 - SHORTS as u64);
+    assert_eq!(port.discovery_queue.len(), 0);
+    assert_eq!(other.rx.lock().len(), MAX_DISCOVERY_FRAMES);
+    assert_eq!(port.counters().rx_dropped, 1000 - MAX_DISCOVERY_FRAMES as u64);
 }
 
 #[test]
-fn what_cannot_be_is_said() {
+fn invalid_options_are_reported() {
     let make = |options| Ether::new(Wire::pair().0, options).map(|_| ()).unwrap_err().to_string();
     assert!(make(own("0.0.0.0:4000", None)).starts_with("0.0.0.0:4000 cannot be the address"));
     assert!(make(own("10.0.0.1:0", None)).contains("10.0.0.1:0"));

@@ -1,24 +1,25 @@
-//! Destinations for which the kernel refuses segmentation offload (GSO), for example because IPsec protects the route.
+//! Destinations for which the kernel refuses segmentation offload (GSO), for example because IPsec protects
+//! the route.
 
 use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 
 /// Time after which GSO is tried again, because routes and policies change.
-const AGAIN: Duration = Duration::from_secs(60);
+const RETRY_AFTER: Duration = Duration::from_secs(60);
 /// Maximum number of entries. An evicted entry only costs one failed system call.
-const MOST: usize = 256;
+const MAX_ENTRIES: usize = 256;
 
 #[derive(Debug, Default)]
-pub(super) struct Uncut(Vec<(SocketAddr, Instant)>);
+pub(super) struct GsoDenylist(Vec<(SocketAddr, Instant)>);
 
-impl Uncut {
+impl GsoDenylist {
     /// Records that GSO failed for `to`.
     pub(super) fn add(&mut self, now: Instant, to: SocketAddr) {
         self.0.retain(|(other, until)| *other != to && now < *until);
-        if self.0.len() == MOST {
+        if self.0.len() == MAX_ENTRIES {
             self.0.remove(0);
         }
-        self.0.push((to, now + AGAIN));
+        self.0.push((to, now + RETRY_AFTER));
     }
 
     pub(super) fn is_empty(&self) -> bool {
@@ -35,16 +36,22 @@ mod tests {
     use super::*;
 
     #[test]
-    fn each_is_tried_again_and_the_oldest_are_forgotten() {
-        let (mut uncut, now) = (Uncut::default(), Instant::now());
+    fn entries_expire_and_the_oldest_is_evicted() {
+        let (mut gso_denied, now) = (GsoDenylist::default(), Instant::now());
         let to = |port: usize| SocketAddr::from(([10, 0, 0, 1], port as u16));
-        uncut.add(now, to(1));
-        assert!(uncut.has(now, &to(1)) && !uncut.has(now, &to(2)) && !uncut.has(now + AGAIN, &to(1)));
-        for port in 2..=MOST + 1 {
-            uncut.add(now, to(port));
+        gso_denied.add(now, to(1));
+        assert!(
+            gso_denied.has(now, &to(1))
+                && !gso_denied.has(now, &to(2))
+                && !gso_denied.has(now + RETRY_AFTER, &to(1))
+        );
+        for port in 2..=MAX_ENTRIES + 1 {
+            gso_denied.add(now, to(port));
         }
-        assert!(!uncut.has(now, &to(1)) && uncut.has(now, &to(2)) && uncut.0.len() == MOST);
-        uncut.add(now + AGAIN, to(3));
-        assert_eq!(uncut.0.len(), 1);
+        assert!(
+            !gso_denied.has(now, &to(1)) && gso_denied.has(now, &to(2)) && gso_denied.0.len() == MAX_ENTRIES
+        );
+        gso_denied.add(now + RETRY_AFTER, to(3));
+        assert_eq!(gso_denied.0.len(), 1);
     }
 }

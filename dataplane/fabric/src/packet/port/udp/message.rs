@@ -10,7 +10,7 @@ use std::ops::Range;
 use std::os::fd::{AsRawFd, BorrowedFd};
 use std::ptr;
 
-use crate::packet::port::{Departures, Ecn, Landing, Tail};
+use crate::packet::port::{DatagramSource, Ecn, PayloadRef, ScatterTarget};
 
 /// Maximum messages received in one call.
 const RX_MESSAGES: usize = 32;
@@ -19,17 +19,17 @@ const RX_BYTES: usize = 256 << 10;
 /// Maximum messages sent in one call.
 pub(super) const TX_MESSAGES: usize = 32;
 /// Maximum gathered payloads in one call: enough for a full burst of the smallest ones.
-pub(super) const TAILS_MAX: usize = 256;
+pub(super) const MAX_GATHERED: usize = 256;
 /// Maximum iovecs in one send call: a header and a payload for each gathered datagram, and a remainder for
 /// each message.
-const TX_PIECES: usize = TX_MESSAGES + 2 * TAILS_MAX;
+const TX_IOVECS: usize = TX_MESSAGES + 2 * MAX_GATHERED;
 /// Maximum GSO segments in a message: `UDP_MAX_SEGMENTS` of the oldest kernels with GSO.
 pub(super) const SEGMENTS_MAX: usize = 64;
 /// Maximum payloads of one message that are received directly at their destination.
-const LANDED_MAX: usize = SEGMENTS_MAX;
+const MAX_SCATTERED: usize = SEGMENTS_MAX;
 /// Maximum iovecs in one receive call: headers, payloads and a remainder, or one for each message.
-const RX_PIECES: usize = 2 * LANDED_MAX + 1;
-const _: () = assert!(RX_MESSAGES <= RX_PIECES);
+const RX_IOVECS: usize = 2 * MAX_SCATTERED + 1;
+const _: () = assert!(RX_MESSAGES <= RX_IOVECS);
 /// Buffer size for the largest message.
 const RX_SPACE_BYTES: usize = 65_536;
 /// Distance between receive buffers. It is not a power of two, so that their starts map to different cache
@@ -73,8 +73,8 @@ impl RxSlab {
 }
 
 /// Returns the number of payloads of one message that can be received directly at their destination.
-pub(super) fn landed_max(head_bytes: usize, payload_bytes: usize) -> usize {
-    LANDED_MAX.min(RX_SPACE_BYTES / (head_bytes + payload_bytes))
+pub(super) fn max_scattered(head_bytes: usize, payload_bytes: usize) -> usize {
+    MAX_SCATTERED.min(RX_SPACE_BYTES / (head_bytes + payload_bytes))
 }
 
 /// Receives about [`RX_BYTES`] into `slab` without blocking. With a scatter target it receives one message,
@@ -83,19 +83,19 @@ pub(super) fn landed_max(head_bytes: usize, payload_bytes: usize) -> usize {
 pub(super) fn receive(
     socket: BorrowedFd<'_>,
     slab: &mut RxSlab,
-    mut landing: Option<Landing<'_>>,
-    mut each: impl FnMut(&mut RxSlab, Option<Received>),
+    mut scatter_target: Option<ScatterTarget<'_>>,
+    mut callback: impl FnMut(&mut RxSlab, Option<Received>),
 ) -> io::Result<usize> {
     // Only the entries in use are initialised. Initialising all takes longer than an empty system call.
     let mut headers = [const { MaybeUninit::<libc::mmsghdr>::uninit() }; RX_MESSAGES];
     let mut names = [const { MaybeUninit::<libc::sockaddr_in6>::uninit() }; RX_MESSAGES];
-    let mut vectors = [const { MaybeUninit::<libc::iovec>::uninit() }; RX_PIECES];
+    let mut vectors = [const { MaybeUninit::<libc::iovec>::uninit() }; RX_IOVECS];
     let mut controls = [const { MaybeUninit::<Control>::uninit() }; RX_MESSAGES];
-    let messages = if landing.is_some() { 1 } else { slab.messages };
+    let messages = if scatter_target.is_some() { 1 } else { slab.messages };
     let spaces = slab.bytes.chunks_exact_mut(RX_STRIDE_BYTES);
     for (i, space) in spaces.take(messages).enumerate() {
         vectors[i].write(libc::iovec { iov_base: space.as_mut_ptr().cast(), iov_len: RX_SPACE_BYTES });
-        // SAFETY: these are C structures of integers and pointers, for which zeros are a value.
+        // SAFETY: these are C structures of integers and pointers, for which zeros are a valid value.
         let (header, name) = unsafe { (headers[i].write(mem::zeroed()), names[i].write(mem::zeroed())) };
         let header = &mut header.msg_hdr;
         header.msg_name = ptr::from_mut(name).cast();
@@ -105,21 +105,21 @@ pub(super) fn receive(
         header.msg_control = controls[i].as_mut_ptr().cast();
         header.msg_controllen = CONTROL_BYTES as _;
     }
-    if let Some(Landing { head_bytes, payload_bytes, space }) = &mut landing {
-        let (mut pieces, mut rest) = (0, &mut slab.bytes[..RX_SPACE_BYTES]);
-        let mut piece = |bytes: &mut [u8]| {
-            vectors[pieces].write(libc::iovec { iov_base: bytes.as_mut_ptr().cast(), iov_len: bytes.len() });
-            pieces += 1;
+    if let Some(ScatterTarget { head_bytes, payload_bytes, space }) = &mut scatter_target {
+        let (mut iovecs, mut rest) = (0, &mut slab.bytes[..RX_SPACE_BYTES]);
+        let mut push_iovec = |bytes: &mut [u8]| {
+            vectors[iovecs].write(libc::iovec { iov_base: bytes.as_mut_ptr().cast(), iov_len: bytes.len() });
+            iovecs += 1;
         };
-        for payload in space.chunks_mut(*payload_bytes).take(landed_max(*head_bytes, *payload_bytes)) {
-            let (whole, after) = mem::take(&mut rest).split_at_mut(*head_bytes + payload.len());
-            piece(&mut whole[..*head_bytes]);
-            piece(payload);
+        for payload in space.chunks_mut(*payload_bytes).take(max_scattered(*head_bytes, *payload_bytes)) {
+            let (complete, after) = mem::take(&mut rest).split_at_mut(*head_bytes + payload.len());
+            push_iovec(&mut complete[..*head_bytes]);
+            push_iovec(payload);
             rest = after;
         }
-        piece(rest);
+        push_iovec(rest);
         // SAFETY: the loop above initialised the first header.
-        unsafe { headers[0].assume_init_mut() }.msg_hdr.msg_iovlen = pieces as _;
+        unsafe { headers[0].assume_init_mut() }.msg_hdr.msg_iovlen = iovecs as _;
     }
     let count = loop {
         // SAFETY: the first `messages` headers are initialised. They point to this stack frame, the slab and
@@ -150,16 +150,16 @@ pub(super) fn receive(
         bytes += header.msg_len as usize;
         let len = (header.msg_len as usize).min(RX_SPACE_BYTES);
         let (segment, ecn) = parse_control(&header.msg_hdr);
-        let whole = header.msg_hdr.msg_flags & libc::MSG_TRUNC == 0;
-        let message = address_of(name).filter(|_| whole).map(|from| Received {
+        let complete = header.msg_hdr.msg_flags & libc::MSG_TRUNC == 0;
+        let message = address_of(name).filter(|_| complete).map(|from| Received {
             from,
             range: i * RX_STRIDE_BYTES..i * RX_STRIDE_BYTES + len,
             segment: segment.filter(|&size| size > 0).unwrap_or(len),
             ecn,
         });
-        each(slab, message);
+        callback(slab, message);
     }
-    if landing.is_none() {
+    if scatter_target.is_none() {
         slab.messages = (RX_BYTES * count).checked_div(bytes).unwrap_or(RX_MESSAGES).clamp(2, RX_MESSAGES);
     }
     Ok(count)
@@ -219,23 +219,28 @@ pub(super) struct Gaps {
     pub at: usize,
     /// Length of each header.
     pub head_bytes: usize,
-    pub tail: Tail,
+    pub payload_ref: PayloadRef,
 }
 
 impl Gaps {
     /// Returns the offset after the last datagram.
     pub fn end(&self) -> usize {
-        self.at + self.tail.datagrams() * self.head_bytes + self.tail.len as usize
+        self.at + self.payload_ref.datagrams() * self.head_bytes + self.payload_ref.len as usize
     }
 
     /// Passes the gap offset and the payload of each datagram from offset `from` to the callback, until it
     /// returns false.
-    pub fn each(&self, departures: &dyn Departures, from: usize, mut each: impl FnMut(usize, &[u8]) -> bool) {
-        let size = self.tail.each as usize;
+    pub fn for_each(
+        &self,
+        source: &dyn DatagramSource,
+        from: usize,
+        mut callback: impl FnMut(usize, &[u8]) -> bool,
+    ) {
+        let size = self.payload_ref.stride as usize;
         let skipped = (from.saturating_sub(self.at)).div_ceil(self.head_bytes + size);
         let mut at = self.at + skipped * (self.head_bytes + size) + self.head_bytes;
-        for bytes in departures.tail(&self.tail).chunks(size).skip(skipped) {
-            if !each(at, bytes) {
+        for bytes in source.payload_ref(&self.payload_ref).chunks(size).skip(skipped) {
+            if !callback(at, bytes) {
                 return;
             }
             at += bytes.len() + self.head_bytes;
@@ -247,28 +252,28 @@ impl Gaps {
 pub(super) struct Gather<'a> {
     pub slab: &'a [u8],
     /// Sorted by offset.
-    pub tails: &'a [Gaps],
-    pub departures: &'a dyn Departures,
+    pub payload_refs: &'a [Gaps],
+    pub source: &'a dyn DatagramSource,
 }
 
 impl Gather<'_> {
     /// Passes the slices that make up `range` to the callback, in order.
-    fn pieces(&self, range: &Range<usize>, mut each: impl FnMut(&[u8])) {
+    fn iovecs(&self, range: &Range<usize>, mut callback: impl FnMut(&[u8])) {
         let mut at = range.start;
-        let first = self.tails.partition_point(|gaps| gaps.end() <= range.start);
-        for gaps in self.tails[first..].iter().take_while(|gaps| gaps.at < range.end) {
-            gaps.each(self.departures, range.start, |gap, bytes| {
+        let first = self.payload_refs.partition_point(|gaps| gaps.end() <= range.start);
+        for gaps in self.payload_refs[first..].iter().take_while(|gaps| gaps.at < range.end) {
+            gaps.for_each(self.source, range.start, |gap, bytes| {
                 if gap >= range.end {
                     return false;
                 }
-                each(&self.slab[at..gap]);
-                each(bytes);
+                callback(&self.slab[at..gap]);
+                callback(bytes);
                 at = gap + bytes.len();
                 true
             });
         }
         if at < range.end {
-            each(&self.slab[at..range.end]);
+            callback(&self.slab[at..range.end]);
         }
     }
 }
@@ -282,24 +287,24 @@ pub(super) fn send(
     mapped: bool,
 ) -> io::Result<usize> {
     let messages = &messages[..messages.len().min(TX_MESSAGES)];
-    // SAFETY: these are C structures of integers and pointers, for which zeros are a value.
+    // SAFETY: these are C structures of integers and pointers, for which zeros are a valid value.
     let mut headers: [libc::mmsghdr; TX_MESSAGES] = unsafe { mem::zeroed() };
     // SAFETY: as above.
     let mut names: [libc::sockaddr_in6; TX_MESSAGES] = unsafe { mem::zeroed() };
-    let mut vectors = [MaybeUninit::<libc::iovec>::uninit(); TX_PIECES];
-    let (mut pieces, mut firsts) = (0, [0; TX_MESSAGES]);
+    let mut vectors = [MaybeUninit::<libc::iovec>::uninit(); TX_IOVECS];
+    let (mut iovecs, mut firsts) = (0, [0; TX_MESSAGES]);
     let mut controls = [EMPTY_CONTROL; TX_MESSAGES];
     for (i, message) in messages.iter().enumerate() {
-        firsts[i] = pieces;
-        gather.pieces(&message.range, |bytes| {
-            vectors[pieces]
+        firsts[i] = iovecs;
+        gather.iovecs(&message.range, |bytes| {
+            vectors[iovecs]
                 .write(libc::iovec { iov_base: bytes.as_ptr().cast_mut().cast(), iov_len: bytes.len() });
-            pieces += 1;
+            iovecs += 1;
         });
         let header = &mut headers[i].msg_hdr;
         header.msg_namelen = write_address(&mut names[i], message.to, mapped);
         header.msg_name = ptr::from_mut(&mut names[i]).cast();
-        header.msg_iovlen = (pieces - firsts[i]) as _;
+        header.msg_iovlen = (iovecs - firsts[i]) as _;
         header.msg_controllen = write_control(&mut controls[i], message) as _;
         header.msg_control = controls[i].0.as_mut_ptr().cast();
     }
@@ -348,7 +353,7 @@ fn put_control<T: Copy>(control: &mut Control, len: &mut usize, level: c_int, ki
     let size = HEADER_BYTES + size_of::<T>();
     let space = size.next_multiple_of(align_of::<libc::cmsghdr>());
     assert!(*len + space <= CONTROL_BYTES);
-    // SAFETY: zeros are a value of this C structure of integers.
+    // SAFETY: zeros are a valid value of this C structure of integers.
     let mut header: libc::cmsghdr = unsafe { mem::zeroed() };
     header.cmsg_len = size as _;
     header.cmsg_level = level;
@@ -404,12 +409,13 @@ fn write_address(name: &mut libc::sockaddr_in6, address: SocketAddr, mapped: boo
         SocketAddr::V4(v4) if mapped => SocketAddrV6::new(v4.ip().to_ipv6_mapped(), v4.port(), 0, 0),
         SocketAddr::V4(v4) => {
             let mut value = MaybeUninit::<libc::sockaddr_in>::zeroed();
-            // SAFETY: zeros are a value of this C structure of integers.
+            // SAFETY: zeros are a valid value of this C structure of integers.
             let value = unsafe { value.assume_init_mut() };
             value.sin_family = libc::AF_INET as _;
             value.sin_port = v4.port().to_be();
             value.sin_addr.s_addr = u32::from_ne_bytes(v4.ip().octets());
-            // SAFETY: an IPv4 address is smaller than the space for an IPv6 one, and no more strictly aligned.
+            // SAFETY: an IPv4 address is smaller than the space for an IPv6 one, and no more strictly
+            // aligned.
             unsafe { ptr::from_mut(name).cast::<libc::sockaddr_in>().write(*value) };
             return size_of::<libc::sockaddr_in>() as _;
         }

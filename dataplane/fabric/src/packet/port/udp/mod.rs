@@ -23,24 +23,26 @@ use rustix::event::epoll;
 use rustix::io::Errno;
 use socket2::Socket;
 
-use self::gso_denylist::Uncut;
-use self::message::{Gaps, Gather, Outgoing, Received, RxSlab, SEGMENTS_MAX, TAILS_MAX, TX_MESSAGES};
-use self::scatter::Places;
-use super::{Arrival, Arrivals, Departure, Departures, Landing, Port, PortCaps, PortCounters, Tail};
+use self::gso_denylist::GsoDenylist;
+use self::message::{Gaps, Gather, MAX_GATHERED, Outgoing, Received, RxSlab, SEGMENTS_MAX, TX_MESSAGES};
+use self::scatter::ScatterLayout;
+use super::{
+    Arrival, DatagramSink, DatagramSource, Departure, PayloadRef, Port, PortCaps, PortCounters, ScatterTarget,
+};
 use crate::packet::limits::DATAGRAM_MAX_BYTES;
 
 /// Size of a send batch, which should fit into the L2 cache.
 const TX_SLAB_BYTES: usize = 4 * DATAGRAM_MAX_BYTES;
 /// Minimum payload for scatter receive. For shorter payloads, the kernel's work for each iovec costs more
 /// than a copy.
-const LANDING_MIN_BYTES: usize = 4 << 10;
+const SCATTER_MIN_PAYLOAD_BYTES: usize = 4 << 10;
 /// Minimum message size for scatter receive, which needs one system call for each message.
-const LANDINGS_MIN_BYTES: usize = 32 << 10;
+const SCATTER_MIN_MESSAGE_BYTES: usize = 32 << 10;
 /// Scatter receive pauses after this many consecutive calls with only short messages. A single short message
 /// is just the end of a read.
-const PATIENCE: u32 = 4;
+const MAX_SHORT_RECEIVES: u32 = 4;
 /// Maximum scatter receives in one burst, which then has about the size of a normal burst.
-const LANDINGS_MAX: usize = 4;
+const SCATTER_CALLS_PER_BURST: usize = 4;
 /// Maximum payload that is prefetched. Longer ones gain nothing, and prefetching them costs the sender 5 % of
 /// its time.
 const PREFETCHED_MAX_BYTES: u32 = 4 << 10;
@@ -89,12 +91,12 @@ pub enum UdpError {
         error: io::Error,
     },
     /// The socket cannot be created or configured.
-    #[error("the UDP socket for {address} {what}: {error}")]
+    #[error("the UDP socket for {address} {step}: {error}")]
     Option {
         /// The local address.
         address: SocketAddr,
         /// A description of the step that failed.
-        what: &'static str,
+        step: &'static str,
         /// The OS error.
         error: io::Error,
     },
@@ -104,27 +106,27 @@ pub enum UdpError {
 }
 
 /// Adapts a callback that writes complete datagrams.
-struct Whole<'a>(&'a mut dyn FnMut(&mut [u8]) -> Option<Departure>);
+struct CallbackSource<'a>(&'a mut dyn FnMut(&mut [u8]) -> Option<Departure>);
 
-impl Departures for Whole<'_> {
-    fn next(&mut self, space: &mut [u8], _: usize) -> Option<(Departure, Option<Tail>)> {
+impl DatagramSource for CallbackSource<'_> {
+    fn next(&mut self, space: &mut [u8], _: usize) -> Option<(Departure, Option<PayloadRef>)> {
         (self.0)(space).map(|departure| (departure, None))
     }
 
-    fn tail(&self, _: &Tail) -> &[u8] {
+    fn payload_ref(&self, _: &PayloadRef) -> &[u8] {
         &[]
     }
 }
 
 /// An empty source, for flushing datagrams that are completely in the slab.
-struct Written;
+struct EmptySource;
 
-impl Departures for Written {
-    fn next(&mut self, _: &mut [u8], _: usize) -> Option<(Departure, Option<Tail>)> {
+impl DatagramSource for EmptySource {
+    fn next(&mut self, _: &mut [u8], _: usize) -> Option<(Departure, Option<PayloadRef>)> {
         None
     }
 
-    fn tail(&self, _: &Tail) -> &[u8] {
+    fn payload_ref(&self, _: &PayloadRef) -> &[u8] {
         &[]
     }
 }
@@ -135,23 +137,23 @@ pub struct Udp {
     /// Readable when there is input, or when a full send buffer has space again.
     epoll: OwnedFd,
     /// The registered epoll events. `None` while the thread is busy: see the module header.
-    listens: Option<epoll::EventFlags>,
+    epoll_events: Option<epoll::EventFlags>,
     /// Successful receive calls since the last `arm`.
     busy_calls: u32,
     local: SocketAddr,
     /// Whether IPv4 addresses are written as mapped ones.
     mapped: bool,
-    segments: bool,
+    gso: bool,
     /// Destinations for which GSO failed.
-    uncut: Uncut,
+    gso_denied: GsoDenylist,
     rx: RxSlab,
     /// Remaining calls with only short messages before scatter receive pauses.
-    patience: u32,
+    short_receives_left: u32,
     tx: Box<[u8]>,
     /// The messages in `tx`. Those from index `sent` are not sent yet.
     outgoing: Vec<Outgoing>,
     /// The gathered payloads of those messages. Empty between bursts.
-    tails: Vec<Gaps>,
+    payload_refs: Vec<Gaps>,
     sent: usize,
     counters: PortCounters,
 }
@@ -181,7 +183,7 @@ impl Udp {
         let address = first.local;
         socket::steer(&first.socket).map_err(|error| UdpError::Option {
             address,
-            what: "cannot steer",
+            step: "cannot steer",
             error,
         })?;
         let mut group = vec![first];
@@ -192,7 +194,7 @@ impl Udp {
     }
 
     fn new(address: SocketAddr, options: &UdpOptions, shared: bool) -> Result<Self, UdpError> {
-        let failed = |what| move |error| UdpError::Option { address, what, error };
+        let failed = |step| move |error| UdpError::Option { address, step, error };
         let (socket, offload) = socket::make(address, options, shared)?;
         let local = socket.local_addr().map_err(failed("has no address"))?;
         let local = local.as_socket().unwrap_or(address);
@@ -201,17 +203,17 @@ impl Udp {
         let port = Self {
             socket,
             epoll,
-            listens: None,
+            epoll_events: None,
             busy_calls: 0,
             local,
             mapped: local.is_ipv6(),
-            segments: offload.segments,
-            uncut: Uncut::default(),
+            gso: offload.gso,
+            gso_denied: GsoDenylist::default(),
             rx: RxSlab::new(),
-            patience: PATIENCE,
+            short_receives_left: MAX_SHORT_RECEIVES,
             tx: vec![0; TX_SLAB_BYTES].into_boxed_slice(),
             outgoing: Vec::with_capacity(TX_MESSAGES),
-            tails: Vec::with_capacity(TAILS_MAX),
+            payload_refs: Vec::with_capacity(MAX_GATHERED),
             sent: 0,
             counters: PortCounters::default(),
         };
@@ -236,26 +238,26 @@ impl Udp {
     }
 
     /// Whether GSO is available.
-    pub fn segments(&self) -> bool {
-        self.segments
+    pub fn gso(&self) -> bool {
+        self.gso
     }
 
     /// Queues the datagrams at `at..end` of the slab, and merges them into the last message if possible. All
     /// but the last have the given length.
     fn append(&mut self, departure: Departure, path: u8, mut at: usize, end: usize) {
         let Departure { to, len, ecn, probe } = departure;
-        if self.segments
+        if self.gso
             && !probe
             && let Some(last) = self.outgoing.last_mut()
         {
             let open = last.range.len() == last.count * last.segment && last.range.end == at;
             // A GSO message may arrive unsegmented, and is then steered by its first datagram.
-            let alike = last.to == to && last.ecn == ecn && last.path == path;
+            let same_flow = last.to == to && last.ecn == ecn && last.path == path;
             // A shorter datagram must be the last of its message.
             let fits = (DATAGRAM_MAX_BYTES - last.range.len().min(DATAGRAM_MAX_BYTES)) / len.max(1);
             let fits = fits.min(SEGMENTS_MAX - last.count.min(SEGMENTS_MAX));
             let fits = if len == last.segment { fits } else { fits.min(1) };
-            if open && alike && (1..=last.segment).contains(&len) && !last.probe {
+            if open && same_flow && (1..=last.segment).contains(&len) && !last.probe {
                 let joined = (end - at).min(fits * len);
                 last.range.end += joined;
                 last.count += joined.div_ceil(len);
@@ -269,41 +271,45 @@ impl Udp {
     }
 
     /// Builds and sends one burst.
-    fn burst(&mut self, departures: &mut dyn Departures) -> io::Result<usize> {
-        if self.sent < self.outgoing.len() && self.flush(&Written)? {
+    fn burst(&mut self, source: &mut dyn DatagramSource) -> io::Result<usize> {
+        if self.sent < self.outgoing.len() && self.flush(&EmptySource)? {
             return Ok(0);
         }
-        let (mut at, mut datagrams, mut tails) = (0, 0, 0);
-        let most = if self.segments { SEGMENTS_MAX } else { 1 };
+        let (mut at, mut datagrams, mut payload_refs) = (0, 0, 0);
+        let max = if self.gso { SEGMENTS_MAX } else { 1 };
         while self.outgoing.len() < TX_MESSAGES
-            && tails + most <= TAILS_MAX
+            && payload_refs + max <= MAX_GATHERED
             && let Some(space) = self.tx.get_mut(at..at + DATAGRAM_MAX_BYTES)
-            && let Some((departure, tail)) = departures.next(space, most)
+            && let Some((departure, payload_ref)) = source.next(space, max)
         {
             let len = departure.len.min(DATAGRAM_MAX_BYTES);
             let path = self.tx[at..at + len].get(socket::PATH_OFFSET).copied().unwrap_or(0);
             let (mut end, mut count) = (at + len, 1);
-            if let Some(tail) = tail {
-                if tail.each <= PREFETCHED_MAX_BYTES {
-                    velo_simd::prefetch(departures.tail(&tail));
+            if let Some(payload_ref) = payload_ref {
+                if payload_ref.stride <= PREFETCHED_MAX_BYTES {
+                    velo_simd::prefetch(source.payload_ref(&payload_ref));
                 }
-                let gaps = Gaps { at, head_bytes: len - tail.each.min(tail.len) as usize, tail };
-                (end, count) = (gaps.end(), tail.datagrams());
-                self.tails.push(gaps);
-                tails += count;
+                let gaps = Gaps {
+                    at,
+                    head_bytes: len - payload_ref.stride.min(payload_ref.len) as usize,
+                    payload_ref,
+                };
+                (end, count) = (gaps.end(), payload_ref.datagrams());
+                self.payload_refs.push(gaps);
+                payload_refs += count;
             }
             self.append(Departure { len, ..departure }, path, at, end);
             at = end;
             datagrams += count;
         }
-        self.flush(departures)?;
+        self.flush(source)?;
         Ok(datagrams)
     }
 
     /// Copies the gathered payloads into the slab, because their references expire after this burst.
-    fn write_tails(&mut self, departures: &dyn Departures) {
-        for gaps in self.tails.drain(..) {
-            gaps.each(departures, gaps.at, |at, bytes| {
+    fn copy_payloads(&mut self, source: &dyn DatagramSource) {
+        for gaps in self.payload_refs.drain(..) {
+            gaps.for_each(source, gaps.at, |at, bytes| {
                 self.tx[at..at + bytes.len()].copy_from_slice(bytes);
                 true
             });
@@ -311,16 +317,17 @@ impl Udp {
     }
 
     /// Sends the queued messages. Returns true if the send buffer became full.
-    fn flush(&mut self, departures: &dyn Departures) -> io::Result<bool> {
+    fn flush(&mut self, source: &dyn DatagramSource) -> io::Result<bool> {
         while self.sent < self.outgoing.len() {
             let mut end = self.outgoing.len();
-            if !self.uncut.is_empty() {
+            if !self.gso_denied.is_empty() {
                 let now = Instant::now();
-                let uncut = |message: &Outgoing| message.count > 1 && self.uncut.has(now, &message.to);
-                let next = self.outgoing[self.sent..].iter().position(uncut);
+                let gso_denied =
+                    |message: &Outgoing| message.count > 1 && self.gso_denied.has(now, &message.to);
+                let next = self.outgoing[self.sent..].iter().position(gso_denied);
                 if next == Some(0) {
-                    self.write_tails(departures);
-                    if self.split()? {
+                    self.copy_payloads(source);
+                    if self.send_without_gso()? {
                         return Ok(true);
                     }
                     continue;
@@ -329,7 +336,7 @@ impl Udp {
             }
             self.counters.calls += 1;
             let messages = &self.outgoing[self.sent..end];
-            let gather = Gather { slab: &self.tx, tails: &self.tails, departures };
+            let gather = Gather { slab: &self.tx, payload_refs: &self.payload_refs, source };
             match message::send(self.socket.as_fd(), &gather, messages, self.mapped) {
                 Ok(count) => {
                     for message in &messages[..count] {
@@ -339,21 +346,21 @@ impl Udp {
                     self.sent += count;
                 }
                 Err(error) => {
-                    self.write_tails(departures);
-                    if self.refused(error)? {
+                    self.copy_payloads(source);
+                    if self.handle_send_error(error)? {
                         return Ok(true);
                     }
                 }
             }
         }
-        self.tails.clear();
+        self.payload_refs.clear();
         self.outgoing.clear();
         self.sent = 0;
         Ok(false)
     }
 
     /// Handles a send error for the next message. Returns true if it must be retried later.
-    fn refused(&mut self, error: io::Error) -> io::Result<bool> {
+    fn handle_send_error(&mut self, error: io::Error) -> io::Result<bool> {
         let message = &self.outgoing[self.sent];
         match Errno::from_io_error(&error) {
             Some(Errno::AGAIN) => {
@@ -365,9 +372,9 @@ impl Udp {
                 // work.
                 self.counters.gso_refused += 1;
                 if Errno::from_io_error(&error) != Some(Errno::MSGSIZE) {
-                    self.uncut.add(Instant::now(), message.to);
+                    self.gso_denied.add(Instant::now(), message.to);
                 }
-                return self.split();
+                return self.send_without_gso();
             }
             Some(Errno::BADF | Errno::NOTSOCK) => return Err(error),
             // `EMSGSIZE`, `ENOBUFS`, no route, or a firewall rule: treat it as packet loss.
@@ -381,7 +388,7 @@ impl Udp {
 
     /// Sends the next message without GSO. It must be completely in the slab. Returns true if the send buffer
     /// became full.
-    fn split(&mut self) -> io::Result<bool> {
+    fn send_without_gso(&mut self) -> io::Result<bool> {
         let Outgoing { ref range, segment, .. } = self.outgoing[self.sent];
         let single = |at: usize| {
             let range = at..(at + segment).min(range.end);
@@ -392,7 +399,7 @@ impl Udp {
         while done < singles.len() {
             self.counters.calls += 1;
             let next = &singles[done..singles.len().min(done + TX_MESSAGES)];
-            let gather = Gather { slab: &self.tx, tails: &[], departures: &Written };
+            let gather = Gather { slab: &self.tx, payload_refs: &[], source: &EmptySource };
             match message::send(self.socket.as_fd(), &gather, next, self.mapped) {
                 Ok(count) => {
                     self.counters.tx_datagrams += count as u64;
@@ -423,27 +430,29 @@ impl Udp {
     /// the total, including dropped datagrams.
     fn receive(
         &mut self,
-        landing: Option<Landing<'_>>,
-        each: &mut dyn FnMut(&mut RxSlab, Received) -> usize,
+        scatter_target: Option<ScatterTarget<'_>>,
+        callback: &mut dyn FnMut(&mut RxSlab, Received) -> usize,
     ) -> io::Result<usize> {
         self.counters.calls += 1;
         let counters = &mut self.counters;
         let (mut datagrams, mut dropped, mut longest) = (0, 0, 0);
-        let received = message::receive(self.socket.as_fd(), &mut self.rx, landing, |slab, received| {
-            // The protocol has no empty datagrams.
-            let Some(received) = received.filter(|received| !received.range.is_empty()) else {
-                dropped += 1;
-                return;
-            };
-            counters.rx_bytes += received.range.len() as u64;
-            longest = longest.max(received.range.len());
-            datagrams += each(slab, received);
-        });
+        let received =
+            message::receive(self.socket.as_fd(), &mut self.rx, scatter_target, |slab, received| {
+                // The protocol has no empty datagrams.
+                let Some(received) = received.filter(|received| !received.range.is_empty()) else {
+                    dropped += 1;
+                    return;
+                };
+                counters.rx_bytes += received.range.len() as u64;
+                longest = longest.max(received.range.len());
+                datagrams += callback(slab, received);
+            });
         counters.rx_datagrams += datagrams as u64;
         counters.rx_dropped += dropped as u64;
         if longest > 0 {
-            let long = longest >= LANDINGS_MIN_BYTES;
-            self.patience = if long { PATIENCE } else { self.patience.saturating_sub(1) };
+            let long = longest >= SCATTER_MIN_MESSAGE_BYTES;
+            self.short_receives_left =
+                if long { MAX_SHORT_RECEIVES } else { self.short_receives_left.saturating_sub(1) };
             self.stop_listening()?;
         }
         match received {
@@ -457,53 +466,58 @@ impl Udp {
     }
 
     /// Receives one batch of messages into the slab.
-    fn receive_many(&mut self, arrivals: &mut dyn Arrivals) -> io::Result<usize> {
+    fn receive_many(&mut self, sink: &mut dyn DatagramSink) -> io::Result<usize> {
         self.receive(None, &mut |slab, received| {
             let Received { from, range, segment, ecn } = received;
             let datagram = slab.space(range);
             let count = datagram.len().div_ceil(segment);
-            arrivals.arrive(Arrival { from, datagram, ecn }, segment, 0);
+            sink.arrive(Arrival { from, datagram, ecn }, segment, 0);
             count
         })
     }
 
     /// Delivers a message from a scatter receive. Returns its number of datagrams.
-    fn land(&mut self, received: &Received, places: &Places, arrivals: &mut dyn Arrivals) -> usize {
+    fn deliver_scattered(
+        &mut self,
+        received: &Received,
+        layout: &ScatterLayout,
+        sink: &mut dyn DatagramSink,
+    ) -> usize {
         let Received { from, ref range, segment, ecn } = *received;
-        let whole = self.rx.space(range.clone());
-        let expected = places.expected(whole, segment, arrivals);
+        let message = self.rx.space(range.clone());
+        let expected = layout.expected(message, segment, sink);
         // Copy the bytes of unexpected datagrams back into their gaps in the slab.
         let mut nth = expected;
-        while let Some(gap) = places.gap(nth, whole.len())
-            && let Some(landing) = arrivals.landing()
+        while let Some(gap) = layout.gap(nth, message.len())
+            && let Some(scatter_target) = sink.scatter_target()
         {
-            let from = &landing.space[nth * places.payload_bytes..][..gap.len()];
-            whole[gap].copy_from_slice(from);
+            let from = &scatter_target.space[nth * layout.payload_bytes..][..gap.len()];
+            message[gap].copy_from_slice(from);
             nth += 1;
         }
-        let count = whole.len().div_ceil(segment);
-        arrivals.arrive(Arrival { from, datagram: whole, ecn }, segment, expected);
+        let count = message.len().div_ceil(segment);
+        sink.arrive(Arrival { from, datagram: message, ecn }, segment, expected);
         count
     }
 
     fn listen(&mut self, events: epoll::EventFlags) -> rustix::io::Result<()> {
         let data = epoll::EventData::new_u64(0);
-        match self.listens {
+        match self.epoll_events {
             None => epoll::add(&self.epoll, &self.socket, data, events)?,
             Some(before) if before != events => epoll::modify(&self.epoll, &self.socket, data, events)?,
             Some(_) => {}
         }
-        (self.listens, self.busy_calls) = (Some(events), 0);
+        (self.epoll_events, self.busy_calls) = (Some(events), 0);
         Ok(())
     }
 
     /// Removes the socket from the epoll set once the thread counts as busy.
     fn stop_listening(&mut self) -> io::Result<()> {
-        if self.listens.is_some() {
+        if self.epoll_events.is_some() {
             self.busy_calls += 1;
             if self.busy_calls == BUSY_CALLS {
                 epoll::delete(&self.epoll, &self.socket)?;
-                self.listens = None;
+                self.epoll_events = None;
             }
         }
         Ok(())
@@ -511,10 +525,10 @@ impl Udp {
 }
 
 /// Passes each datagram of a message to the callback, and returns their number.
-fn deliver(slab: &mut RxSlab, received: &Received, each: &mut dyn FnMut(Arrival<'_>)) -> usize {
+fn deliver(slab: &mut RxSlab, received: &Received, callback: &mut dyn FnMut(Arrival<'_>)) -> usize {
     let Received { from, ref range, segment, ecn } = *received;
     let datagrams = slab.space(range.clone()).chunks_mut(segment);
-    datagrams.map(|datagram| each(Arrival { from, datagram, ecn })).count()
+    datagrams.map(|datagram| callback(Arrival { from, datagram, ecn })).count()
 }
 
 impl Port for Udp {
@@ -537,28 +551,29 @@ impl Port for Udp {
         self.local
     }
 
-    fn rx_burst(&mut self, each: &mut dyn FnMut(Arrival<'_>)) -> io::Result<usize> {
-        self.receive(None, &mut |slab, received| deliver(slab, &received, each))
+    fn rx_burst(&mut self, callback: &mut dyn FnMut(Arrival<'_>)) -> io::Result<usize> {
+        self.receive(None, &mut |slab, received| deliver(slab, &received, callback))
     }
 
-    fn rx_scatter(&mut self, arrivals: &mut dyn Arrivals) -> io::Result<usize> {
+    fn rx_scatter(&mut self, sink: &mut dyn DatagramSink) -> io::Result<usize> {
         let mut taken = 0;
-        for _ in 0..LANDINGS_MAX {
-            let patient = self.patience > 0;
-            let Some(landing) =
-                arrivals.landing().filter(|to| patient && to.payload_bytes >= LANDING_MIN_BYTES)
+        for _ in 0..SCATTER_CALLS_PER_BURST {
+            let scatter_enabled = self.short_receives_left > 0;
+            let Some(scatter_target) = sink
+                .scatter_target()
+                .filter(|to| scatter_enabled && to.payload_bytes >= SCATTER_MIN_PAYLOAD_BYTES)
             else {
-                return Ok(taken + self.receive_many(arrivals)?);
+                return Ok(taken + self.receive_many(sink)?);
             };
-            let places = Places::of(&landing);
+            let layout = ScatterLayout::of(&scatter_target);
             let mut message = None;
-            let dropped = self.receive(Some(landing), &mut |_, received| {
+            let dropped = self.receive(Some(scatter_target), &mut |_, received| {
                 message = Some(received);
                 0
             })?;
             taken += dropped;
             if let Some(received) = message {
-                let count = self.land(&received, &places, arrivals);
+                let count = self.deliver_scattered(&received, &layout, sink);
                 self.counters.rx_datagrams += count as u64;
                 taken += count;
             } else if dropped == 0 {
@@ -569,18 +584,18 @@ impl Port for Udp {
     }
 
     fn tx_burst(&mut self, fill: &mut dyn FnMut(&mut [u8]) -> Option<Departure>) -> io::Result<usize> {
-        self.burst(&mut Whole(fill))
+        self.burst(&mut CallbackSource(fill))
     }
 
-    fn tx_gather(&mut self, departures: &mut dyn Departures) -> io::Result<usize> {
-        self.burst(departures)
+    fn tx_gather(&mut self, source: &mut dyn DatagramSource) -> io::Result<usize> {
+        self.burst(source)
     }
 
     fn arm(&mut self) -> io::Result<bool> {
         // Epoll is level-triggered, so it also reports datagrams that are already queued.
-        let room =
+        let writable =
             if self.sent < self.outgoing.len() { epoll::EventFlags::OUT } else { epoll::EventFlags::empty() };
-        match self.listen(epoll::EventFlags::IN | room) {
+        match self.listen(epoll::EventFlags::IN | writable) {
             Ok(()) => Ok(true),
             // Epoll is out of resources. Keep polling instead of failing the port.
             Err(Errno::NOMEM | Errno::NOSPC) => Ok(false),

@@ -7,20 +7,20 @@
 use std::ops::Range;
 
 use super::message;
-use crate::packet::port::{Arrivals, Landing};
+use crate::packet::port::{DatagramSink, ScatterTarget};
 
-/// The dimensions of a [`Landing`], without a borrow of its memory.
-pub(super) struct Places {
+/// The dimensions of a [`ScatterTarget`], without a borrow of its memory.
+pub(super) struct ScatterLayout {
     head_bytes: usize,
     pub(super) payload_bytes: usize,
     space_bytes: usize,
 }
 
-impl Places {
-    pub(super) fn of(landing: &Landing<'_>) -> Self {
-        let Landing { head_bytes, payload_bytes, ref space } = *landing;
-        let most = message::landed_max(head_bytes, payload_bytes) * payload_bytes;
-        Self { head_bytes, payload_bytes, space_bytes: space.len().min(most) }
+impl ScatterLayout {
+    pub(super) fn of(scatter_target: &ScatterTarget<'_>) -> Self {
+        let ScatterTarget { head_bytes, payload_bytes, ref space } = *scatter_target;
+        let max = message::max_scattered(head_bytes, payload_bytes) * payload_bytes;
+        Self { head_bytes, payload_bytes, space_bytes: space.len().min(max) }
     }
 
     /// Returns the gap that the `nth` payload left in a message of `len` bytes, if the message is that long.
@@ -33,16 +33,16 @@ impl Places {
 
     /// Returns the number of leading datagrams that match the prediction, and whose payloads are therefore at
     /// their destination.
-    pub(super) fn expected(&self, whole: &[u8], segment: usize, arrivals: &dyn Arrivals) -> usize {
+    pub(super) fn expected(&self, message: &[u8], segment: usize, sink: &dyn DatagramSink) -> usize {
         let stride = self.head_bytes + self.payload_bytes;
-        if segment != stride && (segment != whole.len() || segment > stride) {
+        if segment != stride && (segment != message.len() || segment > stride) {
             return 0;
         }
         let is_expected = |(nth, datagram): &(usize, &[u8])| {
             let end = nth * stride + datagram.len();
-            self.gap(*nth, whole.len()).is_some_and(|gap| gap.end == end)
-                && arrivals.is_expected(*nth, &datagram[..self.head_bytes])
+            self.gap(*nth, message.len()).is_some_and(|gap| gap.end == end)
+                && sink.is_expected(*nth, &datagram[..self.head_bytes])
         };
-        whole.chunks(stride).enumerate().take_while(is_expected).count()
+        message.chunks(stride).enumerate().take_while(is_expected).count()
     }
 }

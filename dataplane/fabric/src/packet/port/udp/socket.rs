@@ -18,9 +18,9 @@ pub(super) const PATH_OFFSET: usize = 4;
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct Offload {
     /// Generic segmentation offload.
-    pub segments: bool,
+    pub gso: bool,
     /// Generic receive offload.
-    pub joins: bool,
+    pub gro: bool,
 }
 
 /// Creates a bound, nonblocking socket. `shared` sets `SO_REUSEPORT`.
@@ -29,9 +29,9 @@ pub(super) fn make(
     options: &UdpOptions,
     shared: bool,
 ) -> Result<(Socket, Offload), UdpError> {
-    let failed = |what| move |error| UdpError::Option { address, what, error };
+    let failed = |step| move |error| UdpError::Option { address, step, error };
     let socket = Socket::new(Domain::for_address(address), Type::DGRAM.cloexec(), Some(Protocol::UDP))
-        .map_err(failed("cannot be made"))?;
+        .map_err(failed("cannot be created"))?;
     socket.set_nonblocking(true).map_err(failed("cannot be made nonblocking"))?;
     if shared {
         socket.set_reuse_port(true).map_err(failed("cannot share its port"))?;
@@ -45,7 +45,7 @@ pub(super) fn make(
         let wanted = c_int::try_from(wanted).unwrap_or(c_int::MAX);
         // The forced option needs CAP_NET_ADMIN. The normal one is silently capped by a sysctl.
         if set(&socket, libc::SOL_SOCKET, forced, &wanted).is_err() {
-            set(&socket, libc::SOL_SOCKET, which, &wanted).map_err(failed("cannot have buffers"))?;
+            set(&socket, libc::SOL_SOCKET, which, &wanted).map_err(failed("cannot set its buffer sizes"))?;
         }
     }
     if let Some(us) = options.busy_poll_us {
@@ -58,11 +58,9 @@ pub(super) fn make(
     }
     // GSO needs Linux 4.18 and GRO 5.0. Without them, each message is one datagram.
     let offload = Offload {
-        segments: options.offload && set(&socket, libc::SOL_UDP, libc::UDP_SEGMENT, &(0 as c_int)).is_ok(),
+        gso: options.offload && set(&socket, libc::SOL_UDP, libc::UDP_SEGMENT, &(0 as c_int)).is_ok(),
         // GRO would merge datagrams for different sockets of a group, because their IP and UDP headers match.
-        joins: options.offload
-            && !shared
-            && set(&socket, libc::SOL_UDP, libc::UDP_GRO, &(1 as c_int)).is_ok(),
+        gro: options.offload && !shared && set(&socket, libc::SOL_UDP, libc::UDP_GRO, &(1 as c_int)).is_ok(),
     };
     socket.bind(&address.into()).map_err(|error| UdpError::Bind { address, error })?;
     Ok((socket, offload))

@@ -1,5 +1,5 @@
-//! The parts of bpf(2) that AF_XDP needs: a map of sockets, a program, and the link that attaches the program to an interface. The kernel
-//! removes the link when the process ends, however it ends.
+//! The parts of bpf(2) that AF_XDP needs: a map of sockets, a program, and the link that attaches the program
+//! to an interface. The kernel removes the link when the process ends, however it ends.
 
 #![allow(unsafe_code)]
 
@@ -93,7 +93,7 @@ struct ObjectInfo {
 struct ProgramInfo {
     kind: u32,
     id: u32,
-    not_of_interest: [u64; 7],
+    unused: [u64; 7],
     name: [u8; NAME_BYTES],
 }
 

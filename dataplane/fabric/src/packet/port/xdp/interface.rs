@@ -16,7 +16,7 @@ const GET_LINK_SETTINGS: u32 = 0x4c;
 /// Drivers that receive through member interfaces: bonds, teams, and the failover devices of virtual machines
 /// (Hyper-V, Azure). They attach a native XDP program to the members, whose queues the sockets are not bound
 /// to.
-const RECEIVING_THROUGH_OTHERS: [&str; 4] = ["bonding", "team", "hv_netvsc", "net_failover"];
+const AGGREGATE_DRIVERS: [&str; 4] = ["bonding", "team", "hv_netvsc", "net_failover"];
 /// Kinds of interfaces that report a meaningless speed.
 const WITHOUT_SPEED: [&str; 4] = ["veth", "tun", "dummy", "bridge"];
 
@@ -43,12 +43,12 @@ impl Interface {
         let socket =
             rustix::net::socket_with(AddressFamily::INET, SocketType::DGRAM, SocketFlags::CLOEXEC, None)?;
         let driver = driver(&socket, &link.name).unwrap_or_default();
-        let through_others = RECEIVING_THROUGH_OTHERS.contains(&driver.as_str());
+        let through_others = AGGREGATE_DRIVERS.contains(&driver.as_str());
         // Without ethtool channels, assume one queue. Aggregates, and `veth` (which reports no channels on
         // Linux 5.10), have the number that they were created with.
         let counts = through_others || link.kind.as_deref() == Some("veth");
-        let made_with = if counts { link.receive_queues } else { None };
-        let queues = channels(&socket, &link.name).ok().or(made_with).unwrap_or(1).max(1);
+        let created_with = if counts { link.receive_queues } else { None };
+        let queues = channels(&socket, &link.name).ok().or(created_with).unwrap_or(1).max(1);
         let has_speed = link.kind.as_deref().is_none_or(|kind| !WITHOUT_SPEED.contains(&kind));
         let rate_bytes_per_s =
             if has_speed { megabits_per_s(&socket, &link.name).ok().flatten() } else { None }
@@ -71,7 +71,7 @@ impl Interface {
 struct Driver {
     command: u32,
     name: [u8; 32],
-    not_of_interest: [u8; 160],
+    unused: [u8; 160],
 }
 
 const _: () = assert!(size_of::<Driver>() == 196);
@@ -93,7 +93,7 @@ struct Channels {
 struct LinkSettings {
     command: u32,
     megabits_per_s: u32,
-    not_of_interest: [u8; 6],
+    unused: [u8; 6],
     eth_tp_mdix_ctrl: u8,
     mask_words: i8,
     rest: [u32; 8],
@@ -101,7 +101,7 @@ struct LinkSettings {
 }
 
 fn driver(socket: &OwnedFd, name: &str) -> io::Result<String> {
-    let mut driver = Driver { command: GET_DRIVER, name: [0; 32], not_of_interest: [0; 160] };
+    let mut driver = Driver { command: GET_DRIVER, name: [0; 32], unused: [0; 160] };
     // SAFETY: the struct matches its command.
     unsafe { ethtool(socket, name, &mut driver) }?;
     let name = driver.name.split(|byte| *byte == 0).next().unwrap_or_default();
@@ -120,7 +120,7 @@ fn megabits_per_s(socket: &OwnedFd, name: &str) -> io::Result<Option<u32>> {
     let mut settings = LinkSettings {
         command: GET_LINK_SETTINGS,
         megabits_per_s: 0,
-        not_of_interest: [0; 6],
+        unused: [0; 6],
         eth_tp_mdix_ctrl: 0,
         mask_words: 0,
         rest: [0; 8],

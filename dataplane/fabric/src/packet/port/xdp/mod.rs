@@ -1,7 +1,8 @@
-//! AF_XDP: frames move directly between the queues of a network device and this process. The kernel keeps the interface and all other
-//! traffic.
+//! AF_XDP: frames move directly between the queues of a network device and this process. The kernel keeps the
+//! interface and all other traffic.
 //!
-//! An XDP program selects UDP for one address and port. The kernel removes the program when the process ends, also after `kill -9`.
+//! An XDP program selects UDP for one address and port. The kernel removes the program when the process ends,
+//! also after `kill -9`.
 //!
 //! One worker serves all queues of an interface. Receive-side scaling picks the queue, so a worker for each
 //! queue would lose the frames that arrive at another.
@@ -35,21 +36,21 @@ use self::queue::{Queue, QueueSize};
 use self::umem::{CHUNK_BYTES, HEADROOM_BYTES};
 use super::PortCounters;
 use super::ether::netlink::Netlink;
-use super::ether::{FrameArrival, FrameCaps, FrameDeparture, FramePort, Mac};
+use super::ether::{FrameCaps, FrameDeparture, FramePort, Mac, RxFrame};
 use crate::packet::limits;
 
 const ETHERNET_BYTES: usize = 14;
 /// Maximum size of a single-buffer frame: a page minus the headroom and the kernel's metadata.
-const ONE_PIECE_MAX_BYTES: usize = 3520;
+const SINGLE_BUFFER_MAX_BYTES: usize = 3520;
 /// Maximum size of a multi-buffer frame: 16 chunks. The kernel allows 17, and an IP packet needs no more.
 const FRAME_MAX_BYTES: usize = 16 * CHUNK_BYTES;
 /// Minimum receive chunks of a queue.
 const RECEIVE_CHUNKS_MIN: u32 = 64;
 /// Time to wait for the program and sockets of a killed process, which the kernel releases asynchronously.
-const PATIENCE: Duration = Duration::from_secs(2);
-const RETRY_EVERY: Duration = Duration::from_millis(20);
+const BUSY_TIMEOUT: Duration = Duration::from_secs(2);
+const RETRY_INTERVAL: Duration = Duration::from_millis(20);
 
-const _: () = assert!(ONE_PIECE_MAX_BYTES <= CHUNK_BYTES - HEADROOM_BYTES);
+const _: () = assert!(SINGLE_BUFFER_MAX_BYTES <= CHUNK_BYTES - HEADROOM_BYTES);
 
 /// Options of an [`Xdp`] port.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -93,10 +94,10 @@ pub struct XdpMode {
 
 impl fmt::Display for XdpMode {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let place = if self.generic { "generic" } else { "native" };
+        let mode = if self.generic { "generic" } else { "native" };
         let copies = if self.zero_copy { "zero-copy" } else { "copying" };
         let pages = if self.huge_pages { "huge pages" } else { "ordinary pages" };
-        write!(f, "{place}, {copies}, {pages}, queues: {}", self.queues)?;
+        write!(f, "{mode}, {copies}, {pages}, queues: {}", self.queues)?;
         match self.shortened_to {
             Some(bytes) => write!(f, ", frames of at most {bytes} bytes: longer ones need Linux 6.6"),
             None => Ok(()),
@@ -192,7 +193,7 @@ pub enum XdpError {
 }
 
 impl XdpError {
-    fn of_call(call: &'static str, error: io::Error) -> Self {
+    fn from_call(call: &'static str, error: io::Error) -> Self {
         match error.raw_os_error() {
             Some(libc::EPERM | libc::EACCES) => Self::Privilege { call },
             _ => Self::Unsupported { call, error },
@@ -235,14 +236,14 @@ impl Xdp {
             return Err(XdpError::Down { interface: name() });
         }
         let frame_max_bytes = (interface.mtu + ETHERNET_BYTES).min(FRAME_MAX_BYTES);
-        if frame_max_bytes > ONE_PIECE_MAX_BYTES {
+        if frame_max_bytes > SINGLE_BUFFER_MAX_BYTES {
             match Self::open_for(options, &interface, mac, frame_max_bytes) {
                 // Multi-buffer frames need Linux 6.6 for sockets, and 5.18 for programs.
                 Err(XdpError::Unsupported { .. }) => {}
                 opened => return opened,
             }
         }
-        Self::open_for(options, &interface, mac, frame_max_bytes.min(ONE_PIECE_MAX_BYTES))
+        Self::open_for(options, &interface, mac, frame_max_bytes.min(SINGLE_BUFFER_MAX_BYTES))
     }
 
     /// Opens it for frames of at most `frame_max_bytes`.
@@ -253,7 +254,7 @@ impl Xdp {
         frame_max_bytes: usize,
     ) -> Result<Self, XdpError> {
         let XdpOptions { local, vlan, receive_chunks, send_frames, .. } = *options;
-        let fragments = frame_max_bytes > ONE_PIECE_MAX_BYTES;
+        let fragments = frame_max_bytes > SINGLE_BUFFER_MAX_BYTES;
         let count = interface.queues.min(limits::XDP_QUEUES);
         let receive_chunks = receive_chunks.min(chunks_per_queue(count));
         // Only the first queue sends.
@@ -263,16 +264,16 @@ impl Xdp {
         };
 
         let mut queues = (0..count).map(|queue| Queue::new(size(queue))).collect::<Result<Vec<_>, _>>()?;
-        let map = SocketMap::new(count).map_err(|error| XdpError::of_call("a map of sockets", error))?;
+        let map = SocketMap::new(count).map_err(|error| XdpError::from_call("a map of sockets", error))?;
         let verdict = program::Verdict::ToSocket { map: map.descriptor() };
         let instructions = program::steer(local, vlan, verdict);
         let shortened = !fragments && interface.mtu + ETHERNET_BYTES > frame_max_bytes;
-        let in_driver = if shortened { attach_for_longer(&instructions, interface) } else { None };
+        let in_driver = if shortened { attach_multi_buffer(&instructions, interface) } else { None };
         let (link, generic) = match in_driver {
             Some(link) => (link, false),
             None => {
                 let program = Program::load(&instructions, fragments)
-                    .map_err(|error| XdpError::of_call("an XDP program", error))?;
+                    .map_err(|error| XdpError::from_call("an XDP program", error))?;
                 attach(&program, options, interface)?
             }
         };
@@ -286,9 +287,10 @@ impl Xdp {
                 }
                 Ok(ready)
             })
-            .map_err(|error| XdpError::of_call("waiting on sockets", error.into()))?;
+            .map_err(|error| XdpError::from_call("waiting on sockets", error.into()))?;
         for (i, queue) in queues.iter().enumerate() {
-            map.set(i as u32, queue.as_fd()).map_err(|error| XdpError::of_call("a map of sockets", error))?;
+            map.set(i as u32, queue.as_fd())
+                .map_err(|error| XdpError::from_call("a map of sockets", error))?;
         }
         let zero_copy = queues.iter().all(|queue| queue.socket().is_zero_copy().unwrap_or(false));
         let mode = XdpMode {
@@ -339,11 +341,11 @@ impl FramePort for Xdp {
         self.caps
     }
 
-    fn rx_burst(&mut self, each: &mut dyn FnMut(FrameArrival<'_>)) -> io::Result<usize> {
+    fn rx_burst(&mut self, callback: &mut dyn FnMut(RxFrame<'_>)) -> io::Result<usize> {
         let mut frames = 0;
         let count = self.queues.len();
         for i in 0..count {
-            frames += self.queues[(self.next + i) % count].receive(each)?;
+            frames += self.queues[(self.next + i) % count].receive(callback)?;
         }
         self.next = (self.next + 1) % count;
         Ok(frames)
@@ -362,7 +364,7 @@ impl FramePort for Xdp {
         self.queues[0].flush()?;
         if self.full {
             // Transmit completions cause no wake-up, so keep polling.
-            self.full = !self.queues[0].has_room();
+            self.full = !self.queues[0].has_space();
             return Ok(false);
         }
         Ok(!self.queues.iter_mut().any(Queue::has_arrivals))
@@ -398,7 +400,7 @@ fn chunks_per_queue(queues: u32) -> u32 {
 
 /// Attaches the program in native mode when the MTU exceeds the socket's frame size. Drivers then require a
 /// multi-buffer program. Single-buffer frames still reach the socket, and the kernel's traffic is unaffected.
-fn attach_for_longer(instructions: &[Instruction], interface: &Interface) -> Option<Link> {
+fn attach_multi_buffer(instructions: &[Instruction], interface: &Interface) -> Option<Link> {
     if interface.through_others {
         return None;
     }
@@ -407,7 +409,7 @@ fn attach_for_longer(instructions: &[Instruction], interface: &Interface) -> Opt
 
 /// Attaches the program in native mode, or else in generic mode. The flag is true for generic mode.
 fn attach(program: &Program, options: &XdpOptions, interface: &Interface) -> Result<(Link, bool), XdpError> {
-    let began = Instant::now();
+    let started = Instant::now();
     loop {
         let native = if interface.through_others {
             Err(io::ErrorKind::Unsupported.into())
@@ -424,9 +426,9 @@ fn attach(program: &Program, options: &XdpOptions, interface: &Interface) -> Res
             },
         };
         if !busy(&error) {
-            return Err(XdpError::of_call("attaching an XDP program", error));
+            return Err(XdpError::from_call("attaching an XDP program", error));
         }
-        if began.elapsed() > PATIENCE {
+        if started.elapsed() > BUSY_TIMEOUT {
             let id = Interface::find(&options.interface).ok().and_then(|interface| interface.program);
             let program = match id.map(|id| (id, Program::name_of(id))) {
                 Some((id, Some(name))) => format!("`{name}`, id {id}"),
@@ -435,7 +437,7 @@ fn attach(program: &Program, options: &XdpOptions, interface: &Interface) -> Res
             };
             return Err(XdpError::Occupied { interface: options.interface.clone(), program });
         }
-        thread::sleep(RETRY_EVERY);
+        thread::sleep(RETRY_INTERVAL);
     }
 }
 
@@ -446,16 +448,16 @@ fn bind(
     number: u32,
     fragments: bool,
 ) -> Result<(), XdpError> {
-    let began = Instant::now();
+    let started = Instant::now();
     loop {
         let Err(error) = queue.socket().bind(interface.index, number, fragments) else { return Ok(()) };
         match error.raw_os_error() {
-            Some(libc::EBUSY) if began.elapsed() > PATIENCE => {
+            Some(libc::EBUSY) if started.elapsed() > BUSY_TIMEOUT => {
                 return Err(XdpError::QueueInUse { interface: options.interface.clone(), queue: number });
             }
-            Some(libc::EBUSY) => thread::sleep(RETRY_EVERY),
+            Some(libc::EBUSY) => thread::sleep(RETRY_INTERVAL),
             Some(libc::ENETDOWN) => return Err(XdpError::Down { interface: options.interface.clone() }),
-            _ => return Err(XdpError::of_call("binding an AF_XDP socket", error)),
+            _ => return Err(XdpError::from_call("binding an AF_XDP socket", error)),
         }
     }
 }

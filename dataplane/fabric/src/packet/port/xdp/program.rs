@@ -1,5 +1,6 @@
-//! The XDP program. It gives UDP packets for one address and port to the socket of the queue on which they arrived, and all others to the
-//! kernel. It is written as raw instructions, so that neither building nor running Velo needs a BPF compiler or library.
+//! The XDP program. It gives UDP packets for one address and port to the socket of the queue on which they
+//! arrived, and all others to the kernel. It is written as raw instructions, so that neither building nor
+//! running Velo needs a BPF compiler or library.
 
 use std::net::{IpAddr, SocketAddr};
 
@@ -74,7 +75,7 @@ impl Writer {
     }
 
     /// Passes the frame unless the byte at `offset`, masked, is `wanted`.
-    fn want_byte(&mut self, offset: i16, mask: u8, wanted: u8) {
+    fn match_byte(&mut self, offset: i16, mask: u8, wanted: u8) {
         self.put(LOAD_BYTE, 5, 2, offset, 0);
         if mask != 0xff {
             self.put(AND_IMMEDIATE, 5, 0, 0, i32::from(mask));
@@ -83,7 +84,7 @@ impl Writer {
     }
 
     /// Passes the frame unless the big-endian 16-bit field at `offset`, masked, is `wanted`.
-    fn want_half(&mut self, offset: i16, mask: u16, wanted: u16) {
+    fn match_half(&mut self, offset: i16, mask: u16, wanted: u16) {
         self.put(LOAD_HALF, 5, 2, offset, 0);
         if mask != 0xffff {
             self.put(AND_IMMEDIATE, 5, 0, 0, i32::from(mask.to_be()));
@@ -91,7 +92,7 @@ impl Writer {
         self.pass_if(JUMP_NOT_EQUAL_32, 5, 0, i32::from(wanted.to_be()));
     }
 
-    fn want_bytes(&mut self, offset: i16, wanted: &[u8]) {
+    fn match_bytes(&mut self, offset: i16, wanted: &[u8]) {
         for (i, word) in wanted.as_chunks::<4>().0.iter().enumerate() {
             self.put(LOAD_WORD, 5, 2, offset + 4 * i as i16, 0);
             self.pass_if(JUMP_NOT_EQUAL_32, 5, 0, i32::from_ne_bytes(*word));
@@ -112,26 +113,26 @@ pub(super) fn steer(local: SocketAddr, vlan: Option<u16>, verdict: Verdict) -> V
     program.put(ADD_IMMEDIATE, 4, 0, 0, i32::from(udp + UDP_BYTES));
     program.pass_if(JUMP_GREATER, 4, 3, 0);
     if let Some(id) = vlan {
-        program.want_half(ETHERNET_TYPE, 0xffff, 0x8100);
-        program.want_half(ETHERNET_BYTES, 0x0fff, id);
+        program.match_half(ETHERNET_TYPE, 0xffff, 0x8100);
+        program.match_half(ETHERNET_BYTES, 0x0fff, id);
     }
-    program.want_half(link_bytes - 2, 0xffff, kind);
+    program.match_half(link_bytes - 2, 0xffff, kind);
     match local.ip() {
         IpAddr::V4(address) => {
             // Packets with options, fragments and other protocols go to the kernel.
-            program.want_byte(link_bytes, 0xff, 0x45);
-            program.want_half(link_bytes + 6, 0x3fff, 0);
-            program.want_byte(link_bytes + 9, 0xff, 17);
-            program.want_bytes(link_bytes + 16, &address.octets());
+            program.match_byte(link_bytes, 0xff, 0x45);
+            program.match_half(link_bytes + 6, 0x3fff, 0);
+            program.match_byte(link_bytes + 9, 0xff, 17);
+            program.match_bytes(link_bytes + 16, &address.octets());
         }
         IpAddr::V6(address) => {
             // Packets with extension headers go to the kernel.
-            program.want_byte(link_bytes, 0xf0, 0x60);
-            program.want_byte(link_bytes + 6, 0xff, 17);
-            program.want_bytes(link_bytes + 24, &address.octets());
+            program.match_byte(link_bytes, 0xf0, 0x60);
+            program.match_byte(link_bytes + 6, 0xff, 17);
+            program.match_bytes(link_bytes + 24, &address.octets());
         }
     }
-    program.want_half(udp + UDP_DESTINATION, 0xffff, local.port());
+    program.match_half(udp + UDP_DESTINATION, 0xffff, local.port());
     match verdict {
         Verdict::ToSocket { map } => {
             program.put(LOAD_WORD, 2, 6, CONTEXT_QUEUE, 0);

@@ -1,7 +1,9 @@
 //! One queue of an interface: a socket, its rings and its memory. This file alone decides who owns a chunk:
 //!
-//! - The kernel owns a chunk for receiving from the moment it is in the fill ring until it comes back in the receive ring.
-//! - The kernel owns a group for sending from the moment it is in the send ring until all its chunks are in the completion ring.
+//! - The kernel owns a chunk for receiving from the moment it is in the fill ring until it comes back in the
+//!   receive ring.
+//! - The kernel owns a group for sending from the moment it is in the send ring until all its chunks are in
+//!   the completion ring.
 
 use std::io;
 use std::os::fd::{AsFd, BorrowedFd};
@@ -11,7 +13,7 @@ use super::ring::{CONTINUED, Descriptor};
 use super::socket::{Rings, Socket};
 use super::umem::{CHUNK_BYTES, Umem};
 use crate::packet::port::PortCounters;
-use crate::packet::port::ether::{FrameArrival, FrameDeparture, Verdict};
+use crate::packet::port::ether::{ChecksumStatus, FrameDeparture, RxFrame};
 
 /// Frames in one burst.
 const BURST: u32 = 64;
@@ -47,9 +49,9 @@ pub(super) struct Queue {
     /// Unused transmit groups.
     free: Vec<u32>,
     /// Number of descriptors in flight for each group.
-    on_the_way: Box<[u32]>,
+    in_flight: Box<[u32]>,
     frame_max_bytes: usize,
-    joining: Joining,
+    reassembly: Reassembly,
     pub(super) counters: PortCounters,
 }
 
@@ -57,7 +59,7 @@ impl Queue {
     /// A queue that is not bound yet.
     pub(super) fn new(size: QueueSize) -> Result<Self, XdpError> {
         let QueueSize { receive_chunks, send_frames, frame_max_bytes, fragments } = size;
-        let socket = Socket::new().map_err(|error| XdpError::of_call("socket", error))?;
+        let socket = Socket::new().map_err(|error| XdpError::from_call("socket", error))?;
         let chunks = receive_chunks as usize + send_frames as usize * frame_max_bytes.div_ceil(CHUNK_BYTES);
         let umem = Umem::new(receive_chunks, send_frames, frame_max_bytes)
             .map_err(|error| XdpError::Memory { bytes: chunks * CHUNK_BYTES, error })?;
@@ -68,7 +70,7 @@ impl Queue {
         let descriptors = (send_frames * umem.chunks_per_group()).next_power_of_two();
         let mut rings = socket
             .rings(receive_chunks, descriptors)
-            .map_err(|error| XdpError::of_call("setting up its rings", error))?;
+            .map_err(|error| XdpError::from_call("setting up its rings", error))?;
         for chunk in umem.receive_chunks() {
             rings.fill.push(chunk);
         }
@@ -78,9 +80,9 @@ impl Queue {
             socket,
             umem,
             free: (0..send_frames).rev().collect(),
-            on_the_way: vec![0; send_frames as usize].into(),
+            in_flight: vec![0; send_frames as usize].into(),
             frame_max_bytes,
-            joining: Joining::new(if fragments { frame_max_bytes } else { 0 }),
+            reassembly: Reassembly::new(if fragments { frame_max_bytes } else { 0 }),
             counters: PortCounters::default(),
         })
     }
@@ -95,35 +97,35 @@ impl Queue {
 
     /// Whether the receive ring has entries.
     pub(super) fn has_arrivals(&mut self) -> bool {
-        self.rings.receive.look() > 0
+        self.rings.receive.refresh() > 0
     }
 
-    pub(super) fn receive(&mut self, each: &mut dyn FnMut(FrameArrival<'_>)) -> io::Result<usize> {
+    pub(super) fn receive(&mut self, callback: &mut dyn FnMut(RxFrame<'_>)) -> io::Result<usize> {
         let available = self.rings.receive.available();
         if available == 0 {
             return Ok(0);
         }
         let (taken, mut frames) = (available.min(BURST), 0);
         for ahead in 0..taken {
-            let piece = self.rings.receive.peek(ahead);
-            let goes_on = piece.options & CONTINUED != 0;
-            let bytes = self.umem.bytes_mut(piece.address, piece.len as usize);
-            let frame = if goes_on || self.joining.has_begun() {
-                self.joining.add(bytes.as_deref(), goes_on)
+            let fragment = self.rings.receive.peek(ahead);
+            let continued = fragment.options & CONTINUED != 0;
+            let bytes = self.umem.bytes_mut(fragment.address, fragment.len as usize);
+            let frame = if continued || self.reassembly.in_progress() {
+                self.reassembly.add(bytes.as_deref(), continued)
             } else {
-                bytes.map_or(Joined::Damaged, Joined::Whole)
+                bytes.map_or(Reassembled::Damaged, Reassembled::Complete)
             };
             match frame {
-                Joined::Begun => {}
-                Joined::Whole(frame) => {
+                Reassembled::Partial => {}
+                Reassembled::Complete(frame) => {
                     self.counters.rx_datagrams += 1;
                     self.counters.rx_bytes += frame.len() as u64;
-                    each(FrameArrival { frame, checksum: Verdict::Unknown });
+                    callback(RxFrame { frame, checksum: ChecksumStatus::Unknown });
                     frames += 1;
                 }
-                Joined::Damaged => self.counters.rx_dropped += 1,
+                Reassembled::Damaged => self.counters.rx_dropped += 1,
             }
-            if let Some(chunk) = self.umem.receive_chunk_of(piece.address) {
+            if let Some(chunk) = self.umem.receive_chunk_of(fragment.address) {
                 // The fill ring can hold all chunks: see `Socket::rings`.
                 self.rings.fill.push(chunk);
             }
@@ -147,7 +149,7 @@ impl Queue {
                 self.counters.tx_full += 1;
                 break;
             };
-            if !self.rings.send.has_room(self.umem.chunks_per_group()) {
+            if !self.rings.send.has_space(self.umem.chunks_per_group()) {
                 self.counters.tx_full += 1;
                 break;
             }
@@ -159,7 +161,7 @@ impl Queue {
                 continue;
             }
             self.free.pop();
-            self.on_the_way[group as usize] = self.push(start, departure.len);
+            self.in_flight[group as usize] = self.push(start, departure.len);
             self.counters.tx_datagrams += 1;
             self.counters.tx_bytes += departure.len as u64;
             frames += 1;
@@ -171,16 +173,16 @@ impl Queue {
 
     /// Adds one descriptor for each chunk of a frame to the send ring, and returns their number.
     fn push(&mut self, start: u64, len: usize) -> u32 {
-        let pieces = len.div_ceil(CHUNK_BYTES);
-        for piece in 0..pieces {
-            let done = piece * CHUNK_BYTES;
+        let fragment_count = len.div_ceil(CHUNK_BYTES);
+        for fragment in 0..fragment_count {
+            let done = fragment * CHUNK_BYTES;
             self.rings.send.push(Descriptor {
                 address: start + done as u64,
                 len: (len - done).min(CHUNK_BYTES) as u32,
-                options: if piece + 1 < pieces { CONTINUED } else { 0 },
+                options: if fragment + 1 < fragment_count { CONTINUED } else { 0 },
             });
         }
-        pieces as u32
+        fragment_count as u32
     }
 
     /// Wakes the kernel if it needs that to process the send ring.
@@ -203,15 +205,15 @@ impl Queue {
 
     /// Reclaims the groups whose transmission has completed.
     fn reap(&mut self) {
-        let done = self.rings.completion.look();
+        let done = self.rings.completion.refresh();
         for i in 0..done {
             let address = self.rings.completion.peek(i);
             if let Some(group) = self.umem.group_of(address)
-                && let Some(pieces) = self.on_the_way.get_mut(group as usize)
-                && *pieces > 0
+                && let Some(fragment_count) = self.in_flight.get_mut(group as usize)
+                && *fragment_count > 0
             {
-                *pieces -= 1;
-                if *pieces == 0 {
+                *fragment_count -= 1;
+                if *fragment_count == 0 {
                     self.free.push(group);
                 }
             }
@@ -222,7 +224,7 @@ impl Queue {
     }
 
     /// Whether a transmit group is free.
-    pub(super) fn has_room(&mut self) -> bool {
+    pub(super) fn has_space(&mut self) -> bool {
         self.reap();
         !self.free.is_empty()
     }
@@ -236,7 +238,7 @@ impl AsFd for Queue {
 
 /// Reassembles multi-buffer frames incrementally. If the ring is full, a driver may deliver only the first
 /// buffers of a frame, so reception must never wait for the rest.
-struct Joining {
+struct Reassembly {
     bytes: Box<[u8]>,
     /// Length of the partial frame, if there is one.
     len: Option<usize>,
@@ -246,40 +248,41 @@ struct Joining {
 
 /// The state of a frame after adding a buffer.
 #[derive(Debug, PartialEq, Eq)]
-enum Joined<'a> {
-    Begun,
-    Whole(&'a mut [u8]),
+enum Reassembled<'a> {
+    Partial,
+    Complete(&'a mut [u8]),
     Damaged,
 }
 
-impl Joining {
+impl Reassembly {
     fn new(frame_max_bytes: usize) -> Self {
         Self { bytes: vec![0; frame_max_bytes].into(), len: None, damaged: false }
     }
 
-    fn has_begun(&self) -> bool {
+    fn in_progress(&self) -> bool {
         self.len.is_some()
     }
 
     /// Adds the next buffer. `None` stands for an invalid descriptor.
-    fn add(&mut self, piece: Option<&[u8]>, goes_on: bool) -> Joined<'_> {
+    fn add(&mut self, fragment: Option<&[u8]>, continued: bool) -> Reassembled<'_> {
         let start = self.len.unwrap_or(0);
-        let space = piece.and_then(|piece| Some((piece, self.bytes.get_mut(start..start + piece.len())?)));
+        let space = fragment
+            .and_then(|fragment| Some((fragment, self.bytes.get_mut(start..start + fragment.len())?)));
         match space {
-            Some((piece, space)) => {
-                space.copy_from_slice(piece);
-                self.len = Some(start + piece.len());
+            Some((fragment, space)) => {
+                space.copy_from_slice(fragment);
+                self.len = Some(start + fragment.len());
             }
             None => (self.len, self.damaged) = (Some(start), true),
         }
-        if goes_on {
-            return Joined::Begun;
+        if continued {
+            return Reassembled::Partial;
         }
         let len = self.len.take().unwrap_or(0);
         if std::mem::take(&mut self.damaged) {
-            Joined::Damaged
+            Reassembled::Damaged
         } else {
-            Joined::Whole(&mut self.bytes[..len])
+            Reassembled::Complete(&mut self.bytes[..len])
         }
     }
 }
@@ -289,28 +292,31 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_frame_is_joined_whenever_its_pieces_come() {
-        let mut joining = Joining::new(10);
+    fn multi_buffer_frames_are_reassembled() {
+        let mut reassembly = Reassembly::new(10);
         for _ in 0..2 {
-            assert_eq!(joining.add(Some(&[1; 4]), true), Joined::Begun);
-            assert!(joining.has_begun());
-            assert_eq!(joining.add(Some(&[2; 4]), true), Joined::Begun);
-            assert_eq!(joining.add(Some(&[3; 2]), false), Joined::Whole(&mut [1, 1, 1, 1, 2, 2, 2, 2, 3, 3]));
-            assert!(!joining.has_begun());
+            assert_eq!(reassembly.add(Some(&[1; 4]), true), Reassembled::Partial);
+            assert!(reassembly.in_progress());
+            assert_eq!(reassembly.add(Some(&[2; 4]), true), Reassembled::Partial);
+            assert_eq!(
+                reassembly.add(Some(&[3; 2]), false),
+                Reassembled::Complete(&mut [1, 1, 1, 1, 2, 2, 2, 2, 3, 3])
+            );
+            assert!(!reassembly.in_progress());
         }
     }
 
     #[test]
-    fn a_frame_without_its_end_costs_the_next_one_and_no_more() {
-        let mut joining = Joining::new(10);
-        assert_eq!(joining.add(Some(&[1; 4]), true), Joined::Begun);
+    fn a_truncated_frame_damages_only_the_next_one() {
+        let mut reassembly = Reassembly::new(10);
+        assert_eq!(reassembly.add(Some(&[1; 4]), true), Reassembled::Partial);
         // The rest of the first frame never arrives.
-        assert_eq!(joining.add(Some(&[2; 4]), true), Joined::Begun);
-        assert_eq!(joining.add(Some(&[2; 4]), false), Joined::Damaged);
-        assert_eq!(joining.add(Some(&[3; 4]), true), Joined::Begun);
-        assert_eq!(joining.add(None, true), Joined::Begun);
-        assert_eq!(joining.add(Some(&[3; 4]), false), Joined::Damaged);
-        assert_eq!(joining.add(Some(&[4; 3]), true), Joined::Begun);
-        assert_eq!(joining.add(Some(&[4; 3]), false), Joined::Whole(&mut [4; 6]));
+        assert_eq!(reassembly.add(Some(&[2; 4]), true), Reassembled::Partial);
+        assert_eq!(reassembly.add(Some(&[2; 4]), false), Reassembled::Damaged);
+        assert_eq!(reassembly.add(Some(&[3; 4]), true), Reassembled::Partial);
+        assert_eq!(reassembly.add(None, true), Reassembled::Partial);
+        assert_eq!(reassembly.add(Some(&[3; 4]), false), Reassembled::Damaged);
+        assert_eq!(reassembly.add(Some(&[4; 3]), true), Reassembled::Partial);
+        assert_eq!(reassembly.add(Some(&[4; 3]), false), Reassembled::Complete(&mut [4; 6]));
     }
 }

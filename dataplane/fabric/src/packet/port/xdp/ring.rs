@@ -1,7 +1,8 @@
-//! The four rings that an AF_XDP socket shares with the kernel. Each has one producer and one consumer; this process is one of them.
+//! The four rings that an AF_XDP socket shares with the kernel. Each has one producer and one consumer; this
+//! process is one of them.
 //!
-//! Layout and memory order follow the kernel's `net/xdp/xsk_queue.h`: the producer writes the entries and then releases its index; the
-//! consumer acquires that index, reads the entries, and then releases its own.
+//! Layout and memory order follow the kernel's `net/xdp/xsk_queue.h`: the producer writes the entries and
+//! then releases its index; the consumer acquires that index, reads the entries, and then releases its own.
 
 #![allow(unsafe_code)]
 
@@ -74,7 +75,8 @@ impl<T: Entry> Ring<T> {
     }
 
     fn producer(&self) -> &AtomicU32 {
-        // SAFETY: it lies in the mapping (see `map`), which lives as long as `self`; the kernel also changes it atomically.
+        // SAFETY: it lies in the mapping (see `map`), which lives as long as `self`; the kernel also changes
+        // it atomically.
         unsafe { self.producer.as_ref() }
     }
 
@@ -103,16 +105,16 @@ impl<T> Drop for Ring<T> {
 }
 
 /// A ring with this process as the producer: the fill ring or the send ring.
-pub(super) struct Producing<T> {
+pub(super) struct ProducerRing<T> {
     ring: Ring<T>,
     /// Index of the next entry. The kernel sees the entries before `submitted`.
     next: u32,
-    told: u32,
+    submitted: u32,
     /// The cached consumer index.
     taken: u32,
 }
 
-impl<T: Entry> Producing<T> {
+impl<T: Entry> ProducerRing<T> {
     pub(super) fn map(
         socket: BorrowedFd<'_>,
         page: u64,
@@ -122,11 +124,11 @@ impl<T: Entry> Producing<T> {
         let ring = Ring::map(socket, page, at, entries)?;
         let next = ring.producer().load(Ordering::Relaxed);
         let taken = ring.consumer().load(Ordering::Acquire);
-        Ok(Self { ring, next, told: next, taken })
+        Ok(Self { ring, next, submitted: next, taken })
     }
 
     /// Whether `count` entries fit.
-    pub(super) fn has_room(&mut self, count: u32) -> bool {
+    pub(super) fn has_space(&mut self, count: u32) -> bool {
         let size = self.ring.mask + 1;
         if size - self.next.wrapping_sub(self.taken) >= count {
             return true;
@@ -140,7 +142,7 @@ impl<T: Entry> Producing<T> {
     /// # Panics
     /// If the ring is full.
     pub(super) fn push(&mut self, entry: T) {
-        assert!(self.has_room(1), "a ring is asked for room first");
+        assert!(self.has_space(1), "the ring is full");
         // SAFETY: the entry is within the ring. The kernel has consumed its old value, and does not access it
         // before the next `submit`.
         unsafe { self.ring.entry(self.next).write(entry) };
@@ -149,9 +151,9 @@ impl<T: Entry> Producing<T> {
 
     /// Publishes the pushed entries to the kernel. Returns whether there were any.
     pub(super) fn submit(&mut self) -> bool {
-        let any = self.next != self.told;
+        let any = self.next != self.submitted;
         if any {
-            self.told = self.next;
+            self.submitted = self.next;
             self.ring.producer().store(self.next, Ordering::Release);
         }
         any
@@ -160,7 +162,7 @@ impl<T: Entry> Producing<T> {
     /// Returns the number of submitted entries that the kernel has not consumed.
     pub(super) fn waiting(&mut self) -> u32 {
         self.taken = self.ring.consumer().load(Ordering::Acquire);
-        self.told.wrapping_sub(self.taken)
+        self.submitted.wrapping_sub(self.taken)
     }
 
     /// Whether the kernel needs a system call to process the ring.
@@ -170,14 +172,14 @@ impl<T: Entry> Producing<T> {
 }
 
 /// A ring with this process as the consumer: the receive ring or the completion ring.
-pub(super) struct Consuming<T> {
+pub(super) struct ConsumerRing<T> {
     ring: Ring<T>,
     next: u32,
     /// The cached producer index.
     known: u32,
 }
 
-impl<T: Entry> Consuming<T> {
+impl<T: Entry> ConsumerRing<T> {
     pub(super) fn map(
         socket: BorrowedFd<'_>,
         page: u64,
@@ -199,7 +201,7 @@ impl<T: Entry> Consuming<T> {
     }
 
     /// Reloads the producer index and returns the number of available entries.
-    pub(super) fn look(&mut self) -> u32 {
+    pub(super) fn refresh(&mut self) -> u32 {
         self.known = self.ring.producer().load(Ordering::Acquire);
         self.known.wrapping_sub(self.next)
     }
@@ -209,14 +211,15 @@ impl<T: Entry> Consuming<T> {
     /// # Panics
     /// If that entry is not available.
     pub(super) fn peek(&self, ahead: u32) -> T {
-        assert!(ahead < self.known.wrapping_sub(self.next), "a ring is asked what it has first");
-        // SAFETY: the entry lies in the ring, the kernel has released it to us, and it writes there only after we give it back.
+        assert!(ahead < self.known.wrapping_sub(self.next), "the entry is not available");
+        // SAFETY: the entry lies in the ring, the kernel has released it to us, and it writes there only
+        // after we give it back.
         unsafe { self.ring.entry(self.next.wrapping_add(ahead)).read() }
     }
 
     /// Releases the first `count` entries to the kernel.
     pub(super) fn release(&mut self, count: u32) {
-        assert!(count <= self.known.wrapping_sub(self.next), "only what was there is given back");
+        assert!(count <= self.known.wrapping_sub(self.next), "more entries released than available");
         self.next = self.next.wrapping_add(count);
         self.ring.consumer().store(self.next, Ordering::Release);
     }

@@ -16,7 +16,7 @@ use rustix::net::xdp::{
 };
 use rustix::net::{AddressFamily, RecvFlags, SendFlags, SocketFlags, SocketType};
 
-use super::ring::{Consuming, Descriptor, Producing};
+use super::ring::{ConsumerRing, Descriptor, ProducerRing};
 
 /// In copy mode, frames in flight count against the send buffer, whose default holds only three of the
 /// largest frames.
@@ -24,10 +24,10 @@ const SEND_BUFFER_BYTES: usize = 16 << 20;
 
 /// The four rings of a socket.
 pub(super) struct Rings {
-    pub(super) fill: Producing<u64>,
-    pub(super) completion: Consuming<u64>,
-    pub(super) receive: Consuming<Descriptor>,
-    pub(super) send: Producing<Descriptor>,
+    pub(super) fill: ProducerRing<u64>,
+    pub(super) completion: ConsumerRing<u64>,
+    pub(super) receive: ConsumerRing<Descriptor>,
+    pub(super) send: ProducerRing<Descriptor>,
 }
 
 pub(super) struct Socket(OwnedFd);
@@ -54,10 +54,10 @@ impl Socket {
         let offsets = xdp_mmap_offsets(&self.0)?;
         let socket = self.0.as_fd();
         Ok(Rings {
-            fill: Producing::map(socket, XDP_UMEM_PGOFF_FILL_RING, &offsets.fr, 2 * receive)?,
-            completion: Consuming::map(socket, XDP_UMEM_PGOFF_COMPLETION_RING, &offsets.cr, send)?,
-            receive: Consuming::map(socket, XDP_PGOFF_RX_RING, &offsets.rx, receive)?,
-            send: Producing::map(socket, XDP_PGOFF_TX_RING, &offsets.tx, send)?,
+            fill: ProducerRing::map(socket, XDP_UMEM_PGOFF_FILL_RING, &offsets.fr, 2 * receive)?,
+            completion: ConsumerRing::map(socket, XDP_UMEM_PGOFF_COMPLETION_RING, &offsets.cr, send)?,
+            receive: ConsumerRing::map(socket, XDP_PGOFF_RX_RING, &offsets.rx, receive)?,
+            send: ProducerRing::map(socket, XDP_PGOFF_TX_RING, &offsets.tx, send)?,
         })
     }
 
@@ -91,7 +91,7 @@ impl Socket {
     /// Makes the kernel process the fill ring.
     pub(super) fn wake_receiver(&self) -> io::Result<()> {
         let received = rustix::net::recv(&self.0, &mut [0u8; 0][..], RecvFlags::DONTWAIT).map(|_| ());
-        answered(or_poll(received, || {
+        ignore_transient(or_poll(received, || {
             let now = Timespec { tv_sec: 0, tv_nsec: 0 };
             poll(&mut [PollFd::new(&self.0, PollFlags::IN)], Some(&now)).map(|_| ())
         }))
@@ -99,7 +99,7 @@ impl Socket {
 
     /// Makes the kernel process the send ring, or a part of it.
     pub(super) fn wake_sender(&self) -> io::Result<()> {
-        answered(rustix::net::send(&self.0, &[], SendFlags::DONTWAIT).map(|_| ()))
+        ignore_transient(rustix::net::send(&self.0, &[], SendFlags::DONTWAIT).map(|_| ()))
     }
 }
 
@@ -118,7 +118,7 @@ fn or_poll(
 }
 
 /// Ignores transient errors, such as partial progress or a link that is down. The ring is processed later.
-fn answered(result: rustix::io::Result<()>) -> io::Result<()> {
+fn ignore_transient(result: rustix::io::Result<()>) -> io::Result<()> {
     match result {
         Ok(()) | Err(Errno::AGAIN | Errno::BUSY | Errno::NOBUFS | Errno::NETDOWN | Errno::INTR) => Ok(()),
         Err(error) => Err(error.into()),
@@ -133,7 +133,7 @@ mod tests {
     fn a_kernel_whose_sockets_cannot_receive_is_polled() {
         let polled = |received| {
             let mut polled = false;
-            let result = answered(or_poll(received, || {
+            let result = ignore_transient(or_poll(received, || {
                 polled = true;
                 Ok(())
             }));
@@ -143,6 +143,6 @@ mod tests {
         // The error of `sock_no_recvmsg`, which these sockets used before Linux 5.11.
         assert!(polled(Err(Errno::OPNOTSUPP)));
         assert!(!polled(Ok(())) && !polled(Err(Errno::AGAIN)));
-        assert!(answered(or_poll(Err(Errno::BADF), || Ok(()))).is_err());
+        assert!(ignore_transient(or_poll(Err(Errno::BADF), || Ok(()))).is_err());
     }
 }

@@ -3,7 +3,9 @@
 
 use super::interface::Interface;
 use super::queue::pinned_bytes;
-use super::{ETHERNET_BYTES, FRAME_MAX_BYTES, ONE_PIECE_MAX_BYTES, XdpError, XdpOptions, chunks_per_queue};
+use super::{
+    ETHERNET_BYTES, FRAME_MAX_BYTES, SINGLE_BUFFER_MAX_BYTES, XdpError, XdpOptions, chunks_per_queue,
+};
 use crate::packet::limits;
 
 /// The first Linux version with BPF links for XDP.
@@ -35,21 +37,21 @@ pub struct XdpOutlook {
 pub fn outlook(name: &str) -> Result<XdpOutlook, XdpError> {
     let interface =
         Interface::find(name).map_err(|error| XdpError::Interface { interface: name.to_owned(), error })?;
-    Ok(judge(&rustix::system::uname().release().to_string_lossy(), &interface))
+    Ok(predict(&rustix::system::uname().release().to_string_lossy(), &interface))
 }
 
-fn judge(release: &str, interface: &Interface) -> XdpOutlook {
+fn predict(release: &str, interface: &Interface) -> XdpOutlook {
     let mut numbers = release.split(|c: char| !c.is_ascii_digit()).map_while(|number| number.parse().ok());
     let version: (u32, u32) = (numbers.next().unwrap_or(0), numbers.next().unwrap_or(0));
     let frame = interface.mtu + ETHERNET_BYTES;
-    let short = frame > ONE_PIECE_MAX_BYTES && version < LONG_FRAMES_LINUX;
+    let short = frame > SINGLE_BUFFER_MAX_BYTES && version < LONG_FRAMES_LINUX;
     let queues = interface.queues.min(limits::XDP_QUEUES);
     let XdpOptions { receive_chunks, send_frames, .. } = XdpOptions::new("", ([0, 0, 0, 0], 0).into());
-    let frame_max_bytes = if short { ONE_PIECE_MAX_BYTES } else { frame.min(FRAME_MAX_BYTES) };
+    let frame_max_bytes = if short { SINGLE_BUFFER_MAX_BYTES } else { frame.min(FRAME_MAX_BYTES) };
     XdpOutlook {
         release: release.to_owned(),
         too_old: version < FIRST_LINUX,
-        shortened_to: short.then_some(ONE_PIECE_MAX_BYTES),
+        shortened_to: short.then_some(SINGLE_BUFFER_MAX_BYTES),
         through_others: interface.through_others,
         queues,
         pinned_bytes: pinned_bytes(
@@ -72,18 +74,18 @@ mod tests {
 
     #[test]
     fn old_kernels_take_short_frames() {
-        let shortened = |release, mtu| judge(release, &interface(mtu, 1, false)).shortened_to;
+        let shortened = |release, mtu| predict(release, &interface(mtu, 1, false)).shortened_to;
         assert_eq!(shortened("6.1.0-28-amd64", 9_000), Some(3_520));
         assert_eq!(shortened("6.1.0-28-amd64", 1_500), None);
         assert_eq!(shortened("6.6.1", 9_000), None);
         assert_eq!(shortened("6.12.0", 9_000), None);
-        assert!(judge("5.4.0", &interface(1_500, 1, false)).too_old);
-        assert!(!judge("5.10.0", &interface(1_500, 1, false)).too_old);
+        assert!(predict("5.4.0", &interface(1_500, 1, false)).too_old);
+        assert!(!predict("5.10.0", &interface(1_500, 1, false)).too_old);
     }
 
     #[test]
     fn the_memory_of_many_queues_is_bounded() {
-        let pinned = |queues| judge("6.12.0", &interface(1_500, queues, true)).pinned_bytes >> 20;
+        let pinned = |queues| predict("6.12.0", &interface(1_500, queues, true)).pinned_bytes >> 20;
         assert_eq!((pinned(1), pinned(32), pinned(128), pinned(300)), (10, 258, 258, 258));
     }
 }

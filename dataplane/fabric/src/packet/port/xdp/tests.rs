@@ -87,7 +87,7 @@ fn locals() -> [SocketAddr; 2] {
 }
 
 #[test]
-fn the_kernel_takes_the_program_and_it_takes_what_is_ours() {
+fn the_program_loads_and_matches_local_datagrams() {
     for local in locals() {
         for vlan in [None, Some(5), Some(4094)] {
             for fragments in [false, true] {
@@ -105,7 +105,7 @@ fn the_kernel_takes_the_program_and_it_takes_what_is_ours() {
 }
 
 #[test]
-fn it_decides_as_it_should_whatever_comes() {
+fn the_program_matches_the_reference_filter() {
     let mut taken = 0;
     for local in locals() {
         for vlan in [None, Some(5)] {

@@ -1,5 +1,5 @@
-//! The memory that an AF_XDP socket shares with the kernel (UMEM), in chunks of one page. Some chunks are for receiving. The others form
-//! groups, each large enough for one frame to send.
+//! The memory that an AF_XDP socket shares with the kernel (UMEM), in chunks of one page. Some chunks are for
+//! receiving. The others form groups, each large enough for one frame to send.
 
 #![allow(unsafe_code)]
 
@@ -27,7 +27,8 @@ pub(super) struct Umem {
 }
 
 impl Umem {
-    /// Memory for `receive_chunks` chunks to receive into, and `groups` frames of `frame_max_bytes` to send from.
+    /// Memory for `receive_chunks` chunks to receive into, and `groups` frames of `frame_max_bytes` to send
+    /// from.
     pub(super) fn new(receive_chunks: u32, groups: u32, frame_max_bytes: usize) -> io::Result<Self> {
         let chunks_per_group =
             u32::try_from(frame_max_bytes.div_ceil(CHUNK_BYTES)).map_err(|_| io::ErrorKind::InvalidInput)?;
@@ -130,7 +131,7 @@ mod tests {
     }
 
     #[test]
-    fn nothing_outside_is_lent() {
+    fn out_of_bounds_access_is_refused() {
         let mut umem = Umem::new(2, 1, 100).unwrap();
         assert_eq!(umem.bytes_mut(2 * 4096, 4096).map(|bytes| bytes.len()), Some(4096));
         assert!(umem.bytes_mut(2 * 4096, 4097).is_none());

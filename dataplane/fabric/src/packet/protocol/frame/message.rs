@@ -24,11 +24,11 @@ pub const MESSAGE_MAX_BYTES: usize = size_of::<ReadBytes>();
 ///
 /// | type | bytes | fields |
 /// |---|---|---|
-/// | 1 READ | 56 | 1 what (0 content, 1 outboard), 2..4 slot, 4..8 read, 8..40 blob, 40..48 offset, 48..52 len, 52..54 segment_bytes, 54 unsummed, 55 zero |
+/// | 1 READ | 56 | 1 kind (0 content, 1 outboard, 2 compressed), 2..4 slot, 4..8 read, 8..40 blob, 40..48 offset, 48..52 len, 52..54 segment_bytes, 54 unsummed, 55 zero |
 /// | 2 CREDIT | 28 | 1 zero, 2..4 slot, 4..8 read, 8..12 number, 12..16 stamp, 16..18 first, 18..20 zero, 20..28 mask |
 /// | 3 END | 8 | 1 zero, 2..4 slot, 4..8 read |
-/// | 4 REFUSE | 8 | 1 why (0 not here, 1 refused, 3 busy), 2..4 slot, 4..8 read |
-/// | 5 CLOSE | 8 | 1 why (0 done, 1 stalled, 2 protocol, 3 source), 2..8 zero |
+/// | 4 REFUSE | 8 | 1 reason (0 not here, 1 refused, 3 busy), 2..4 slot, 4..8 read |
+/// | 5 CLOSE | 8 | 1 reason (0 done, 1 stalled, 2 protocol, 3 source), 2..8 zero |
 /// | 6 PING | 8 | 1..4 zero, 4..8 stamp |
 /// | 7 PONG | 8 | 1..4 zero, 4..8 stamp |
 /// | 8 READY | 8 | 1 zero, 2..4 slot, 4..8 read |
@@ -52,12 +52,12 @@ pub enum Message {
         /// The number of the read in it.
         read: u32,
         /// The reason.
-        why: Refusal,
+        reason: Refusal,
     },
     /// The path is being closed.
     Close {
         /// The reason.
-        why: CloseReason,
+        reason: CloseReason,
     },
     /// Requests a PONG with the same timestamp.
     Ping {
@@ -96,7 +96,7 @@ pub struct ReadRequest {
     /// The payload of every DATA frame but the last: [`SEGMENT_MIN_BYTES`] to [`SEGMENT_MAX_BYTES`].
     pub segment_bytes: u16,
     /// Whether plain DATA frames may omit the payload checksum.
-    pub unsummed: bool,
+    pub omit_checksum: bool,
 }
 
 /// A grant of segments, which the sender transmits in order.
@@ -140,7 +140,7 @@ struct ReadBytes {
     offset_bytes: U64,
     len: U32,
     segment_bytes: U16,
-    unsummed: u8,
+    omit_checksum: u8,
     zero: u8,
 }
 
@@ -201,8 +201,8 @@ impl Message {
             Self::Read(read) => return to.copy_from_slice(ReadBytes::from(read).as_bytes()),
             Self::Credit(credit) => return to.copy_from_slice(CreditBytes::from(credit).as_bytes()),
             Self::End { slot, read } => short(END, 0, slot, read),
-            Self::Refuse { slot, read, why: reason } => short(REFUSE, reason.number(), slot, read),
-            Self::Close { why: reason } => short(CLOSE, reason as u8, 0, 0),
+            Self::Refuse { slot, read, reason } => short(REFUSE, reason.to_wire(), slot, read),
+            Self::Close { reason } => short(CLOSE, reason as u8, 0, 0),
             Self::Ping { stamp } => short(PING, 0, 0, stamp),
             Self::Pong { stamp } => short(PONG, 0, 0, stamp),
             Self::Ready { slot, read } => short(READY, 0, slot, read),
@@ -215,14 +215,14 @@ impl From<ReadRequest> for ReadBytes {
     fn from(read: ReadRequest) -> Self {
         Self {
             kind: READ,
-            what: read.what.number(),
+            what: read.what.to_wire(),
             slot: read.slot.into(),
             read: read.read.into(),
             blob: *read.blob.as_bytes(),
             offset_bytes: read.offset_bytes.into(),
             len: read.len.into(),
             segment_bytes: read.segment_bytes.into(),
-            unsummed: read.unsummed.into(),
+            omit_checksum: read.omit_checksum.into(),
             zero: 0,
         }
     }
@@ -232,7 +232,7 @@ impl ReadBytes {
     fn decode(bytes: &[u8]) -> Result<Message, ProtocolError> {
         let bad = |field| ProtocolError::Field { frame: "read", field };
         let (bytes, _) = Self::ref_from_prefix(bytes).map_err(|_| bad("length"))?;
-        let what = What::numbered(bytes.what).ok_or_else(|| bad("what"))?;
+        let read_kind = What::from_wire(bytes.what).ok_or_else(|| bad("kind"))?;
         let (len, segment_bytes) = (bytes.len.get(), bytes.segment_bytes.get());
         if usize::from(bytes.slot.get()) >= READS_PER_PATH {
             return Err(bad("slot"));
@@ -246,7 +246,7 @@ impl ReadBytes {
         if !(SEGMENT_MIN_BYTES..=SEGMENT_MAX_BYTES).contains(&usize::from(segment_bytes)) {
             return Err(bad("segment_bytes"));
         }
-        if bytes.unsummed > 1 {
+        if bytes.omit_checksum > 1 {
             return Err(bad("unsummed"));
         }
         if bytes.zero != 0 {
@@ -256,11 +256,11 @@ impl ReadBytes {
             slot: bytes.slot.get(),
             read: bytes.read.get(),
             blob: BlobId::from_bytes(bytes.blob),
-            what,
+            what: read_kind,
             offset_bytes: bytes.offset_bytes.get(),
             len,
             segment_bytes,
-            unsummed: bytes.unsummed == 1,
+            omit_checksum: bytes.omit_checksum == 1,
         }))
     }
 }
@@ -314,9 +314,9 @@ impl ShortBytes {
         match bytes.kind {
             END | REFUSE | READY if usize::from(slot) >= READS_PER_PATH => Err(bad("slot")),
             END if detail == 0 => Ok(Message::End { slot, read: word }),
-            REFUSE => match Refusal::numbered(detail) {
-                Some(reason) => Ok(Message::Refuse { slot, read: word, why: reason }),
-                None => Err(bad("why")),
+            REFUSE => match Refusal::from_wire(detail) {
+                Some(reason) => Ok(Message::Refuse { slot, read: word, reason }),
+                None => Err(bad("reason")),
             },
             CLOSE if slot == 0 && word == 0 => {
                 let reason = match detail {
@@ -324,9 +324,9 @@ impl ShortBytes {
                     1 => CloseReason::Stalled,
                     2 => CloseReason::Protocol,
                     3 => CloseReason::Source,
-                    _ => return Err(bad("why")),
+                    _ => return Err(bad("reason")),
                 };
-                Ok(Message::Close { why: reason })
+                Ok(Message::Close { reason })
             }
             PING if detail == 0 && slot == 0 => Ok(Message::Ping { stamp: word }),
             PONG if detail == 0 && slot == 0 => Ok(Message::Pong { stamp: word }),
@@ -401,7 +401,7 @@ impl<'a> Body<'a> {
     }
 
     /// Returns the number of free bytes.
-    pub fn room(&self) -> usize {
+    pub fn remaining(&self) -> usize {
         self.space.len() - self.len
     }
 }

@@ -73,7 +73,7 @@ const SEALED: u8 = 2;
 #[non_exhaustive]
 pub enum Reject {
     /// Shorter or longer than any frame of its kind.
-    #[error("no frame is that long")]
+    #[error("invalid length")]
     Length,
     /// Another version.
     #[error("another version")]
@@ -82,7 +82,7 @@ pub enum Reject {
     #[error("no such kind")]
     Kind,
     /// A reserved bit is set, or a flag does not match the path.
-    #[error("a flag that must not be set, or is not")]
+    #[error("invalid flags")]
     Flags,
     /// The packet number is 0, or its key is not available.
     #[error("a packet number out of range")]
@@ -143,16 +143,16 @@ impl Header {
     /// # Errors
     /// A [`Reject`].
     pub fn parse(datagram: &[u8]) -> Result<Self, Reject> {
-        Self::parse_of(datagram, datagram.len())
+        Self::parse_prefix(datagram, datagram.len())
     }
 
     /// As [`parse`](Self::parse), for a datagram of `len` bytes that begins with `head`.
-    pub(super) fn parse_of(head: &[u8], len: usize) -> Result<Self, Reject> {
+    pub(super) fn parse_prefix(head: &[u8], len: usize) -> Result<Self, Reject> {
         let (bytes, _) = HeaderBytes::ref_from_prefix(head).map_err(|_| Reject::Length)?;
         if bytes.version_kind >> 4 != VERSION {
             return Err(Reject::Version);
         }
-        let (kind, least) = match bytes.version_kind & 15 {
+        let (kind, min) = match bytes.version_kind & 15 {
             1 => (Kind::Data, DATA_OVERHEAD_BYTES + 1),
             2 => (Kind::Control, CONTROL_OVERHEAD_BYTES + 1),
             3 => (Kind::Probe, PROBE_MIN_BYTES),
@@ -165,7 +165,7 @@ impl Header {
         if bytes.number == U64::ZERO {
             return Err(Reject::Number);
         }
-        if !(least..=DATAGRAM_MAX_BYTES).contains(&len) {
+        if !(min..=DATAGRAM_MAX_BYTES).contains(&len) {
             return Err(Reject::Length);
         }
         Ok(Self {

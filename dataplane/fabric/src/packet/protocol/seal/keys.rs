@@ -16,7 +16,7 @@ use aws_lc_rs::aead::{AES_128_GCM, Aad, CHACHA20_POLY1305, LessSafeKey, Nonce, U
 use aws_lc_rs::hkdf::{HKDF_SHA256, KeyType, Prk};
 use subtle::ConstantTimeEq;
 
-use super::Guard;
+use super::DirectionKeys;
 use crate::packet::protocol::frame::TAG_BYTES;
 
 /// The secret of a path, known to its two ends: exported from their session.
@@ -73,7 +73,7 @@ pub(super) fn derive(
     name: &PathName<'_>,
     role: Role,
     protection: Protection,
-) -> (Guard, Guard) {
+) -> (DirectionKeys, DirectionKeys) {
     let root = Prk::new_less_safe(HKDF_SHA256, &secret.0);
     let direction = |from: Role| {
         let label: &[u8] = match from {
@@ -92,8 +92,8 @@ pub(super) fn derive(
         };
         let secret = info.expand(&root);
         match protection {
-            Protection::Sealed(cipher) => Guard::Sealed(Box::new(Generation::new(cipher, 0, secret))),
-            Protection::Trusted => Guard::Trusted(Trusted::new(&secret)),
+            Protection::Sealed(cipher) => DirectionKeys::Sealed(Box::new(Generation::new(cipher, 0, secret))),
+            Protection::Trusted => DirectionKeys::Trusted(Trusted::new(&secret)),
         }
     };
     match role {

@@ -66,7 +66,7 @@ impl std::fmt::Debug for PathKeys {
 }
 
 /// The keys of one direction.
-enum Guard {
+enum DirectionKeys {
     Sealed(Box<Generation>),
     Trusted(Trusted),
 }
@@ -76,12 +76,12 @@ pub struct Sealer {
     path: u32,
     /// The number of the last packet.
     number: u64,
-    guard: Guard,
+    keys: DirectionKeys,
 }
 
 impl Sealer {
-    fn new(path: u32, guard: Guard) -> Self {
-        Self { path, number: 0, guard }
+    fn new(path: u32, keys: DirectionKeys) -> Self {
+        Self { path, number: 0, keys }
     }
 
     /// The number of the last packet; 0 before the first.
@@ -91,7 +91,7 @@ impl Sealer {
 
     /// Whether payloads are encrypted.
     pub fn is_sealed(&self) -> bool {
-        matches!(self.guard, Guard::Sealed(_))
+        matches!(self.keys, DirectionKeys::Sealed(_))
     }
 
     /// Writes a DATA frame to `space` and returns its length, which is the payload plus
@@ -104,13 +104,13 @@ impl Sealer {
         let frame = &mut space[..len];
         self.begin(Kind::Data, frame)?;
         data.emit(frame);
-        match &self.guard {
-            Guard::Sealed(generation) => {
+        match &self.keys {
+            DirectionKeys::Sealed(generation) => {
                 let end = len - TAG_BYTES;
                 frame[DATA_HEADER_BYTES..end].copy_from_slice(payload);
                 generation.seal(self.number, frame, DATA_HEADER_BYTES);
             }
-            Guard::Trusted(trusted) => {
+            DirectionKeys::Trusted(trusted) => {
                 let (head, to) = frame.split_at_mut(DATA_OVERHEAD_BYTES);
                 trusted.finish_head(head, velo_simd::copy_crc32c(to, payload));
             }
@@ -128,7 +128,7 @@ impl Sealer {
         let head = space.get_mut(..DATA_OVERHEAD_BYTES)?;
         self.begin(Kind::Data, head)?;
         data.emit(head);
-        if let Guard::Trusted(trusted) = &self.guard {
+        if let DirectionKeys::Trusted(trusted) = &self.keys {
             trusted.finish_head(head, if sum { velo_simd::crc32c(payload) } else { 0 });
         }
         Some(len)
@@ -137,8 +137,8 @@ impl Sealer {
     /// Writes a CONTROL frame with the messages that `fill` pushes, and returns its length. Returns `None` if
     /// there are no messages.
     pub fn control(&mut self, space: &mut [u8], fill: impl FnOnce(&mut Body<'_>)) -> Option<usize> {
-        let most = space.len().min(DATAGRAM_MAX_BYTES);
-        let mut body = Body::new(space.get_mut(HEADER_BYTES..most.saturating_sub(TAG_BYTES))?);
+        let max = space.len().min(DATAGRAM_MAX_BYTES);
+        let mut body = Body::new(space.get_mut(HEADER_BYTES..max.saturating_sub(TAG_BYTES))?);
         fill(&mut body);
         if body.is_empty() {
             return None;
@@ -171,7 +171,7 @@ impl Sealer {
     fn begin(&mut self, kind: Kind, frame: &mut [u8]) -> Option<()> {
         let number = self.number.checked_add(1)?;
         let mut phase = false;
-        if let Guard::Sealed(generation) = &mut self.guard {
+        if let DirectionKeys::Sealed(generation) = &mut self.keys {
             if generation.index() != number / KEY_UPDATE_PACKETS {
                 **generation = generation.next();
             }
@@ -185,9 +185,9 @@ impl Sealer {
     /// Writes the header and the tag or MAC.
     fn finish(&mut self, kind: Kind, frame: &mut [u8]) -> Option<usize> {
         self.begin(kind, frame)?;
-        match &self.guard {
-            Guard::Sealed(generation) => generation.seal(self.number, frame, HEADER_BYTES),
-            Guard::Trusted(trusted) => {
+        match &self.keys {
+            DirectionKeys::Sealed(generation) => generation.seal(self.number, frame, HEADER_BYTES),
+            DirectionKeys::Trusted(trusted) => {
                 let (bytes, mac) = frame.split_at_mut(frame.len() - TAG_BYTES);
                 mac.copy_from_slice(&trusted.mac(bytes));
             }

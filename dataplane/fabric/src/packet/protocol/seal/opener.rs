@@ -3,7 +3,7 @@
 use zerocopy::FromBytes;
 use zerocopy::little_endian::U64;
 
-use super::Guard;
+use super::DirectionKeys;
 use super::keys::{Generation, Trusted};
 use super::replay::Replay;
 use crate::ProtocolError;
@@ -73,14 +73,14 @@ pub enum Frame<'a> {
 pub struct Payload<'a> {
     bytes: &'a [u8],
     /// The length of a payload that was received at its destination. `bytes` is then empty.
-    landed: usize,
+    scattered: usize,
     crc: Option<u32>,
 }
 
 impl Payload<'_> {
     /// Returns the length in bytes.
     pub fn len(&self) -> usize {
-        self.bytes.len() + self.landed
+        self.bytes.len() + self.scattered
     }
 
     /// Copies the payload to `to` unless it was received there, and verifies its checksum if it has one.
@@ -92,12 +92,12 @@ impl Payload<'_> {
     /// If `to` has another length than the payload.
     pub fn copy_to(&self, to: &mut [u8]) -> Result<(), Reject> {
         let sum = match self.crc {
-            None if self.landed == 0 => {
+            None if self.scattered == 0 => {
                 fill(to, self.bytes);
                 return Ok(());
             }
             None => return Ok(()),
-            Some(_) if self.landed == 0 => velo_simd::copy_crc32c(to, self.bytes),
+            Some(_) if self.scattered == 0 => velo_simd::copy_crc32c(to, self.bytes),
             Some(_) => velo_simd::crc32c(to),
         };
         if self.crc == Some(sum) { Ok(()) } else { Err(Reject::Forged) }
@@ -105,13 +105,13 @@ impl Payload<'_> {
 }
 
 /// The three key generations that incoming packets may use.
-struct Ring {
+struct KeyRing {
     previous: Option<Generation>,
     current: Generation,
     next: Generation,
 }
 
-impl Ring {
+impl KeyRing {
     fn new(current: Generation) -> Self {
         Self { previous: None, next: current.next(), current }
     }
@@ -131,28 +131,28 @@ impl Ring {
     }
 }
 
-enum Receives {
-    Sealed(Box<Ring>),
+enum ReceiveKeys {
+    Sealed(Box<KeyRing>),
     Trusted(Trusted),
 }
 
 /// Authenticates incoming frames and rejects replays.
 pub struct Opener {
     path: u32,
-    guard: Receives,
+    keys: ReceiveKeys,
     replay: Replay,
     forgeries: u64,
     /// Whether payloads may come without a checksum.
-    unsummed: bool,
+    omit_checksum: bool,
 }
 
 impl Opener {
-    pub(super) fn new(path: u32, guard: Guard) -> Self {
-        let guard = match guard {
-            Guard::Sealed(generation) => Receives::Sealed(Box::new(Ring::new(*generation))),
-            Guard::Trusted(trusted) => Receives::Trusted(trusted),
+    pub(super) fn new(path: u32, keys: DirectionKeys) -> Self {
+        let keys = match keys {
+            DirectionKeys::Sealed(generation) => ReceiveKeys::Sealed(Box::new(KeyRing::new(*generation))),
+            DirectionKeys::Trusted(trusted) => ReceiveKeys::Trusted(trusted),
         };
-        Self { path, guard, replay: Replay::default(), forgeries: 0, unsummed: false }
+        Self { path, keys, replay: Replay::default(), forgeries: 0, omit_checksum: false }
     }
 
     /// Returns the local wire number of the path.
@@ -166,8 +166,8 @@ impl Opener {
     }
 
     /// Accepts plain payloads without a checksum, for ports that have their own.
-    pub fn allow_unsummed(&mut self) {
-        self.unsummed = true;
+    pub fn allow_omitted_checksum(&mut self) {
+        self.omit_checksum = true;
     }
 
     #[cfg(test)]
@@ -181,24 +181,24 @@ impl Opener {
     /// [`OpenError::Rejected`] if it is not authentic, and [`OpenError::Protocol`] if it is authentic but
     /// invalid.
     pub fn open<'a>(&mut self, datagram: &'a mut [u8]) -> Result<Opened<'a>, OpenError> {
-        self.open_landed(datagram, 0)
+        self.open_scattered(datagram, 0)
     }
 
     /// Like [`open`](Self::open). If `scattered` is not 0, `datagram` is only the header of a plain DATA
     /// frame, whose payload of that length is already at its destination.
-    pub(in crate::packet::protocol) fn open_landed<'a>(
+    pub(in crate::packet::protocol) fn open_scattered<'a>(
         &mut self,
         datagram: &'a mut [u8],
-        landed: usize,
+        scattered: usize,
     ) -> Result<Opened<'a>, OpenError> {
-        let header = Header::parse_of(datagram, datagram.len() + landed)?;
+        let header = Header::parse_prefix(datagram, datagram.len() + scattered)?;
         if header.path != self.path {
             return Err(Reject::Path.into());
         }
-        let apart = header.kind == Kind::Data
-            && matches!(self.guard, Receives::Trusted(_))
+        let can_scatter = header.kind == Kind::Data
+            && matches!(self.keys, ReceiveKeys::Trusted(_))
             && datagram.len() == DATA_OVERHEAD_BYTES;
-        if landed != 0 && !apart {
+        if scattered != 0 && !can_scatter {
             return Err(Reject::Length.into());
         }
         // Beyond the integrity limit, reject everything. The path then stalls, and its reads move to another
@@ -206,9 +206,9 @@ impl Opener {
         if self.forgeries >= FORGERIES_MAX {
             return Err(Reject::Forged.into());
         }
-        let authenticated = match &self.guard {
-            Receives::Sealed(ring) => unseal(ring, &header, datagram),
-            Receives::Trusted(trusted) => verify(trusted, &header, datagram),
+        let authenticated = match &self.keys {
+            ReceiveKeys::Sealed(ring) => unseal(ring, &header, datagram),
+            ReceiveKeys::Trusted(trusted) => verify(trusted, &header, datagram),
         };
         if matches!(authenticated, Err(Reject::Forged)) {
             self.forgeries += 1;
@@ -218,15 +218,15 @@ impl Opener {
         if !self.replay.accept(header.number) {
             return Err(Reject::Replayed.into());
         }
-        if let Receives::Sealed(ring) = &mut self.guard
+        if let ReceiveKeys::Sealed(ring) = &mut self.keys
             && ring.current.index() < header.number / KEY_UPDATE_PACKETS
         {
             ring.update();
         }
         let proof = if crc.is_some() { Proof::Token } else { Proof::Strong };
-        let crc = crc.filter(|crc| *crc != 0 || !self.unsummed);
+        let crc = crc.filter(|crc| *crc != 0 || !self.omit_checksum);
         let frame = match header.kind {
-            Kind::Data => Frame::Data(Data::parse(clear)?, Payload { bytes, landed, crc }),
+            Kind::Data => Frame::Data(Data::parse(clear)?, Payload { bytes, scattered, crc }),
             Kind::Control => Frame::Control(Messages::parse(bytes)?),
             Kind::Probe => Frame::Probe { nonce: nonce(bytes)? },
             Kind::Probed => Frame::Probed { nonce: nonce(bytes)? },
@@ -245,7 +245,7 @@ struct Authentic<'a> {
     crc: Option<u32>,
 }
 
-fn unseal<'a>(ring: &Ring, header: &Header, datagram: &'a mut [u8]) -> Result<Authentic<'a>, Reject> {
+fn unseal<'a>(ring: &KeyRing, header: &Header, datagram: &'a mut [u8]) -> Result<Authentic<'a>, Reject> {
     let generation = ring.get(header.number / KEY_UPDATE_PACKETS).ok_or(Reject::Number)?;
     if !header.sealed || header.phase != generation.phase() {
         return Err(Reject::Flags);

@@ -1,4 +1,5 @@
-//! Detects repeated packets by a sliding bit window as in RFC 6479, which moves by whole words without shifting bits.
+//! Detects repeated packets by a sliding bit window as in RFC 6479, which moves by whole words without
+//! shifting bits.
 
 use crate::packet::limits::REPLAY_WINDOW_PACKETS;
 
@@ -58,7 +59,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn each_number_counts_once_and_the_old_ones_never() {
+    fn duplicate_and_old_numbers_are_rejected() {
         let mut replay = Replay::default();
         assert!(!replay.accept(0));
         assert!(replay.accept(1) && !replay.accept(1));
@@ -73,7 +74,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn it_is_a_set_of_numbers_with_a_lower_end(steps in prop::collection::vec((any::<bool>(), 0..6_000u64, 0..6_000u64), 1..400)) {
+        fn the_window_matches_a_reference_set(steps in prop::collection::vec((any::<bool>(), 0..6_000u64, 0..6_000u64), 1..400)) {
             let (mut replay, mut seen, mut newest) = (Replay::default(), HashSet::from([0]), 0u64);
             for (ahead, near, far) in steps {
                 let number = if ahead { newest + near % 100 * (far % 100) } else { newest.saturating_sub(far) };

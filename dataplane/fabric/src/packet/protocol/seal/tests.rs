@@ -97,7 +97,7 @@ fn a_forgery_updates_no_key() {
 }
 
 #[test]
-fn after_too_many_forgeries_nothing_is_believed() {
+fn all_frames_are_rejected_beyond_the_integrity_limit() {
     for protection in [Protection::Sealed(Cipher::ChaCha20Poly1305), Protection::Trusted] {
         let (mut sealer, mut opener) = pair(protection);
         opener.set_forgeries(FORGERIES_MAX - 1);
@@ -110,7 +110,7 @@ fn after_too_many_forgeries_nothing_is_believed() {
 }
 
 #[test]
-fn the_last_number_is_the_last() {
+fn packet_numbers_do_not_wrap() {
     for protection in [Protection::Sealed(Cipher::Aes128Gcm), Protection::Trusted] {
         let (mut sealer, _) = pair(protection);
         sealer.number = u64::MAX;
@@ -130,19 +130,21 @@ fn a_checksum_is_left_out_only_where_it_may_be() {
     {
         let (mut sealer, mut opener) = pair(Protection::Trusted);
         if allowed {
-            opener.allow_unsummed();
+            opener.allow_omitted_checksum();
         }
         let mut frame = vec![0; DATA_OVERHEAD_BYTES];
         assert_eq!(sealer.data_head(&mut frame, &data, &payload, sum), Some(frame.len() + payload.len()));
         // First with the payload in the datagram, then with the payload at its destination.
-        let mut whole = [&frame[..], &payload[..]].concat();
-        whole[DATA_OVERHEAD_BYTES] ^= u8::from(damaged);
-        let mut there = whole[DATA_OVERHEAD_BYTES..].to_vec();
+        let mut datagram = [&frame[..], &payload[..]].concat();
+        datagram[DATA_OVERHEAD_BYTES] ^= u8::from(damaged);
+        let mut there = datagram[DATA_OVERHEAD_BYTES..].to_vec();
         let right = !damaged && (sum || allowed);
-        let Frame::Data(_, arrived) = opener.open(&mut whole).unwrap().frame else { panic!("another frame") };
+        let Frame::Data(_, arrived) = opener.open(&mut datagram).unwrap().frame else {
+            panic!("another frame")
+        };
         assert_eq!(arrived.copy_to(&mut [0; 2_000]).is_ok(), right, "{allowed} {sum} {damaged}");
         sealer.data_head(&mut frame, &data, &payload, sum).unwrap();
-        let opened = opener.open_landed(&mut frame, there.len()).unwrap();
+        let opened = opener.open_scattered(&mut frame, there.len()).unwrap();
         assert_eq!(opened.proof, Proof::Token);
         let Frame::Data(_, arrived) = opened.frame else { panic!("another frame") };
         assert_eq!((arrived.len(), arrived.copy_to(&mut there).is_ok()), (2_000, right));
@@ -151,9 +153,9 @@ fn a_checksum_is_left_out_only_where_it_may_be() {
 
 /// Only plain DATA frames support scatter receive.
 #[test]
-fn nothing_else_lies_elsewhere() {
+fn only_plain_data_frames_can_be_scattered() {
     for protection in [Protection::Trusted, Protection::Sealed(Cipher::Aes128Gcm)] {
         let (mut sealer, mut opener) = pair(protection);
-        assert_eq!(opener.open_landed(&mut frame(&mut sealer), 5).unwrap_err(), Reject::Length.into());
+        assert_eq!(opener.open_scattered(&mut frame(&mut sealer), 5).unwrap_err(), Reject::Length.into());
     }
 }
