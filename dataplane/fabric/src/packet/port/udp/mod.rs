@@ -9,6 +9,7 @@
 
 mod gso_denylist;
 mod message;
+mod options;
 mod scatter;
 mod socket;
 #[cfg(test)]
@@ -25,6 +26,7 @@ use socket2::Socket;
 
 use self::gso_denylist::GsoDenylist;
 use self::message::{Gaps, Gather, MAX_GATHERED, Outgoing, Received, RxSlab, SEGMENTS_MAX, TX_MESSAGES};
+pub use self::options::{UdpError, UdpOptions};
 use self::scatter::ScatterLayout;
 use super::{
     Arrival, DatagramSink, DatagramSource, Departure, PayloadRef, Port, PortCaps, PortCounters, ScatterTarget,
@@ -50,60 +52,6 @@ const PREFETCHED_MAX_BYTES: u32 = 4 << 10;
 const BUSY_CALLS: u32 = 16;
 /// Maximum sockets in a group, because one byte selects the socket.
 const GROUP_MAX: usize = 256;
-
-/// Options of a [`Udp`] port.
-#[derive(Debug, Clone, Copy)]
-pub struct UdpOptions {
-    /// The requested size of the kernel's receive buffer.
-    pub receive_buffer_bytes: usize,
-    /// The requested size of the kernel's send buffer.
-    pub send_buffer_bytes: usize,
-    /// Whether to use GSO and GRO if available.
-    pub offload: bool,
-    /// The kernel's busy-polling time (`SO_BUSY_POLL`).
-    pub busy_poll_us: Option<u32>,
-    /// The kernel's pacing rate (`SO_MAX_PACING_RATE`). Needs the `fq` queueing discipline.
-    pub pacing_rate_bytes_per_s: Option<u64>,
-}
-
-impl Default for UdpOptions {
-    fn default() -> Self {
-        Self {
-            receive_buffer_bytes: 16 << 20,
-            send_buffer_bytes: 4 << 20,
-            offload: true,
-            busy_poll_us: None,
-            pacing_rate_bytes_per_s: None,
-        }
-    }
-}
-
-/// An error while opening a UDP port.
-#[derive(Debug, thiserror::Error)]
-#[non_exhaustive]
-pub enum UdpError {
-    /// The address cannot be bound.
-    #[error("cannot bind UDP {address}: {error}; is another process using the port?")]
-    Bind {
-        /// The local address.
-        address: SocketAddr,
-        /// The OS error.
-        error: io::Error,
-    },
-    /// The socket cannot be created or configured.
-    #[error("the UDP socket for {address} {step}: {error}")]
-    Option {
-        /// The local address.
-        address: SocketAddr,
-        /// A description of the step that failed.
-        step: &'static str,
-        /// The OS error.
-        error: io::Error,
-    },
-    /// The size of a group is out of range.
-    #[error("{0} workers cannot share a UDP port: use 1 to 256")]
-    Workers(usize),
-}
 
 /// Adapts a callback that writes complete datagrams.
 struct CallbackSource<'a>(&'a mut dyn FnMut(&mut [u8]) -> Option<Departure>);
