@@ -6,9 +6,9 @@ use std::io;
 use std::os::fd::BorrowedFd;
 
 use velo_fabric::packet::port::ether::{
-    Ether, EtherOptions, RxFrame, FrameCaps, FrameDeparture, FramePort, Mac, Neighbourhood, ChecksumStatus,
+    ChecksumStatus, Ether, EtherOptions, FrameCaps, FramePort, Mac, Resolution, RxFrame, TxFrame,
 };
-use velo_fabric::packet::port::{Departure, Ecn, Port, PortCounters};
+use velo_fabric::packet::port::{Ecn, Port, PortCounters, TxDatagram};
 
 struct Frames(Vec<Vec<u8>>);
 
@@ -34,7 +34,7 @@ impl FramePort for Frames {
         }
         Ok(count)
     }
-    fn tx_burst(&mut self, fill: &mut dyn FnMut(&mut [u8]) -> Option<FrameDeparture>) -> io::Result<usize> {
+    fn tx_burst(&mut self, fill: &mut dyn FnMut(&mut [u8]) -> Option<TxFrame>) -> io::Result<usize> {
         let mut space = [0; 1514];
         let mut sent = 0;
         while sent < 32
@@ -66,7 +66,7 @@ libfuzzer_sys::fuzz_target!(|input: &[u8]| {
     let options = EtherOptions {
         local: local.parse().unwrap(),
         vlan: (choice & 2 != 0).then_some(5),
-        neighbourhood: Neighbourhood::Own { prefix_bits: 24, gateway: None },
+        resolution: Resolution::Own { prefix_bits: 24, gateway: None },
         ipv4_checksum: false,
     };
     let mut port = Ether::new(Frames(Vec::new()), options).unwrap();
@@ -79,7 +79,7 @@ libfuzzer_sys::fuzz_target!(|input: &[u8]| {
     }
     let frames = burst.len() as u64;
     // Create a neighbour entry, so that replies about the peer are processed.
-    port.tx_burst(&mut |_| Some(Departure { to, len: 1, ecn: Ecn::NotCapable, probe: false })).unwrap();
+    port.tx_burst(&mut |_| Some(TxDatagram { to, len: 1, ecn: Ecn::NotCapable, probe: false })).unwrap();
     port.frames_mut().0 = burst;
     let mut datagrams = 0;
     let taken = port.rx_burst(&mut |arrival| {

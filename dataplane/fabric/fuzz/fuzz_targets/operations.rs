@@ -34,10 +34,10 @@ fn operation(world: &mut World, input: &mut Input<'_>) {
             world.stations[which].post(now, offset, len);
         }
         4 => world.stations[which].endpoint.cancel(Timestamp(now), PATH, input.byte().into()),
-        5 | 6 => world.stations[which].answer(now, input.byte().into(), input.byte()),
+        5 | 6 => world.stations[which].respond(now, input.byte().into(), input.byte()),
         7 | 8 => {
             while !world.stations[which].requests.is_empty() {
-                world.stations[which].answer(now, 0, 0);
+                world.stations[which].respond(now, 0, 0);
             }
         }
         9 => world.readdress(which),
@@ -83,7 +83,7 @@ fn end(world: &mut World) {
         let now = world.now();
         for station in &mut world.stations {
             while !station.requests.is_empty() {
-                station.answer(now, 0, 0);
+                station.respond(now, 0, 0);
             }
         }
         if world.stations.iter().all(|station| station.outstanding.is_empty()) {

@@ -4,13 +4,13 @@
 
 use std::net::SocketAddr;
 
-use velo_fabric::packet::port::{Arrival, Ecn};
+use velo_fabric::packet::port::{Ecn, RxDatagram};
 use velo_fabric::packet::protocol::Timestamp;
 use velo_fabric::packet::protocol::frame::{
     Body, CloseReason, Credit, Data, Header, Message, Messages, ReadRequest,
 };
 use velo_fabric::packet::protocol::seal::{Frame, Protection, Role};
-use velo_fabric::{Refusal, What};
+use velo_fabric::{ReadKind, Refusal};
 use velo_fabric_fuzz::station::{PATH, Station, keys};
 use velo_fabric_fuzz::{Input, PROTECTIONS};
 use velo_object::BlobId;
@@ -62,7 +62,7 @@ fn unauthenticated(protection: Protection, mut input: Input<'_>) {
             datagram[4..8].copy_from_slice(&0x0100u32.to_le_bytes());
         }
         let before = station.endpoint.counters();
-        let arrival = Arrival { from: remote(), datagram: &mut datagram, ecn: Ecn::Capable };
+        let arrival = RxDatagram { from: remote(), datagram: &mut datagram, ecn: Ecn::Capable };
         station.endpoint.handle_datagram(now, arrival);
         let after = station.endpoint.counters();
         assert_eq!(after.unknown + after.rejected, before.unknown + before.rejected + 1);
@@ -133,7 +133,7 @@ fn peer(protection: Protection, lossless: bool, mut input: Input<'_>) {
             5 | 6 => now += input.number(2) * 10_000,
             7 => station.post(now, input.number(8), input.number(3) as u32 % (1 << 20) + 1),
             8 => station.endpoint.cancel(Timestamp(now), PATH, input.byte().into()),
-            9 => station.answer(now, input.byte().into(), input.byte()),
+            9 => station.respond(now, input.byte().into(), input.byte()),
             10 => {
                 if input.byte() == 0 {
                     station.endpoint.close(Timestamp(now), PATH);
@@ -143,7 +143,7 @@ fn peer(protection: Protection, lossless: bool, mut input: Input<'_>) {
         }
         if let Some(len) = sent {
             let from = if input.byte() & 15 == 0 { SocketAddr::from(([10, 0, 0, 3], 3)) } else { remote() };
-            let arrival = Arrival { from, datagram: &mut space[..len], ecn: Ecn::Capable };
+            let arrival = RxDatagram { from, datagram: &mut space[..len], ecn: Ecn::Capable };
             station.endpoint.handle_datagram(Timestamp(now), arrival);
         }
         station.events();
@@ -188,7 +188,7 @@ fn message(input: &mut Input<'_>, wanted: (u16, u32)) -> Message {
             slot,
             read: input.number(1) as u32,
             blob: BlobId::from_bytes([input.byte(); 32]),
-            what: if kind & 0x40 == 0 { What::Blob } else { What::Outboard },
+            read_kind: if kind & 0x40 == 0 { ReadKind::Blob } else { ReadKind::Outboard },
             offset_bytes: input.number(8),
             len: input.number(3) as u32,
             segment_bytes: input.number(2) as u16,

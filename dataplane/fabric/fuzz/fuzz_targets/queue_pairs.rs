@@ -4,11 +4,11 @@
 
 use std::time::Duration;
 
-use velo_fabric::rdma::message::{ReadRequest, Grant, Message};
-use velo_fabric::rdma::verbs::{Event, Lending, QueuePair, Span, Verbs as _};
+use velo_fabric::rdma::message::{Grant, Message, ReadRequest};
+use velo_fabric::rdma::verbs::{Event, LeaseMode, QueuePair, Span, Verbs as _};
 use velo_fabric::rdma::{NewPath, Rdma, RdmaOptions};
-use velo_fabric::supply::{Answer, Ask, Loaded, LoadedBytes, RequestId, Supply};
-use velo_fabric::{Completion, Fabric as _, PathId, Read, Refusal, What};
+use velo_fabric::source::{DataSource, LoadRequest, LoadResponse, Loaded, LoadedBytes, RequestId};
+use velo_fabric::{Completion, Fabric as _, PathId, Read, ReadKind, Refusal};
 use velo_fabric_fuzz::{Input, pool};
 use velo_object::{BlobId, NodeId};
 use velo_simulation::rdma::{Device, Faults, Network};
@@ -25,20 +25,23 @@ libfuzzer_sys::fuzz_target!(|bytes: &[u8]| {
 
 /// A data source that serves every request in the next poll.
 #[derive(Default)]
-struct TestSource(Vec<Ask>);
+struct TestSource(Vec<LoadRequest>);
 
-impl Supply for TestSource {
-    fn request(&mut self, request: Ask) -> Result<(), Ask> {
+impl DataSource for TestSource {
+    fn request(&mut self, request: LoadRequest) -> Result<(), LoadRequest> {
         assert!(self.0.iter().all(|other| other.id != request.id), "it is asked twice for {:?}", request.id);
         self.0.push(request);
         Ok(())
     }
 
-    fn poll(&mut self, callback: &mut dyn FnMut(Answer)) -> usize {
+    fn poll(&mut self, callback: &mut dyn FnMut(LoadResponse)) -> usize {
         let requests = std::mem::take(&mut self.0);
         requests.iter().for_each(|request| {
             let bytes = LoadedBytes::Buffer(pool().take().expect("what one peer can ask for is bounded"));
-            callback(Answer { id: request.id, result: Ok(Loaded { bytes, len: request.len, lease: Box::new(()) }) });
+            callback(LoadResponse {
+                id: request.id,
+                result: Ok(Loaded { bytes, len: request.len, lease: Box::new(()) }),
+            });
         });
         requests.len()
     }
@@ -79,7 +82,7 @@ impl Station {
         self.theirs.poll(&mut |_, event| {
             if let Event::Received { bytes, .. } = event {
                 match Message::decode(bytes).expect("whatever it is told, it says what is right") {
-                    Message::Ask(request) => *requested = (request.slot, request.read),
+                    Message::Request(request) => *requested = (request.slot, request.read),
                     Message::Grant(grant) => *leased = grant.span,
                     _ => {}
                 }
@@ -94,16 +97,17 @@ impl Station {
 
 fn hostile(mut input: Input<'_>) {
     let network = Network::new(1, 1_000);
-    let lending = if input.byte() & 1 == 0 { Lending::Windows } else { Lending::Slabs };
+    let lease_mode = if input.byte() & 1 == 0 { LeaseMode::Windows } else { LeaseMode::WholePool };
     let (ours, theirs) =
-        (network.device(lending, Faults::default()), network.device(lending, Faults::default()));
+        (network.device(lease_mode, Faults::default()), network.device(lease_mode, Faults::default()));
     let (to_peer, qp) = network.connect(&ours, &theirs);
     let options = RdmaOptions { lease: Duration::from_millis(20), ..RdmaOptions::default() };
     let mut ours = Rdma::new(ours, Box::<TestSource>::default(), options).expect("descriptors");
-    let path = NewPath { id: PATH, peer: NodeId::from_bytes([2; 32]), qp: to_peer, begins: true };
+    let path = NewPath { id: PATH, peer: NodeId::from_bytes([2; 32]), qp: to_peer, is_initiator: true };
     ours.add_path(ours.verbs().clock(), path).expect("the first");
     let leased = Span { address: 0, rkey: 0, len: 1 };
-    let mut station = Station { network, at_ns: 0, ours, outstanding: 0, theirs, qp, requested: (0, 0), leased };
+    let mut station =
+        Station { network, at_ns: 0, ours, outstanding: 0, theirs, qp, requested: (0, 0), leased };
     if input.byte() & 7 != 0 {
         station.send(&Message::Hello);
         station.send(&Message::Welcome);
@@ -119,9 +123,16 @@ fn hostile(mut input: Input<'_>) {
         let len = (input.number(3) as u32 % (1 << 20)).max(1);
         match kind % 12 {
             0 | 1 => {
-                let read_kind = if kind & 0x40 == 0 { What::Blob } else { What::Outboard };
+                let read_kind = if kind & 0x40 == 0 { ReadKind::Blob } else { ReadKind::Outboard };
                 let (offset_bytes, blob) = (input.number(4), BLOB);
-                station.send(&Message::Ask(ReadRequest { slot, read, blob, what: read_kind, offset_bytes, len }));
+                station.send(&Message::Request(ReadRequest {
+                    slot,
+                    read,
+                    blob,
+                    read_kind,
+                    offset_bytes,
+                    len,
+                }));
             }
             2 | 3 => {
                 // The memory may be invalid, and the lease may have expired.
@@ -144,7 +155,7 @@ fn hostile(mut input: Input<'_>) {
             }
             8 => {
                 let (tag, buffer) = (input.byte().into(), pool().take().expect("there is enough"));
-                let read = Read { tag, blob: BLOB, what: What::Blob, offset_bytes: 0, len, buffer };
+                let read = Read { tag, blob: BLOB, read_kind: ReadKind::Blob, offset_bytes: 0, len, buffer };
                 station.outstanding += u64::from(station.ours.post_read(PATH, read).is_ok());
             }
             9 => station.ours.cancel(PATH, input.byte().into()),

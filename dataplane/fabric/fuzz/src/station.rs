@@ -8,8 +8,8 @@ use std::time::Duration;
 use velo_fabric::packet::limits::READS_PER_PATH;
 use velo_fabric::packet::protocol::seal::{PathKeys, PathName, PathSecret, Protection, Role};
 use velo_fabric::packet::protocol::{Endpoint, EndpointOptions, Event, NewPath, Timestamp};
-use velo_fabric::supply::{Answer, Ask, Loaded, LoadedBytes, RequestId};
-use velo_fabric::{Completion, Read, Refusal, What};
+use velo_fabric::source::{LoadRequest, LoadResponse, Loaded, LoadedBytes, RequestId};
+use velo_fabric::{Completion, Read, ReadKind, Refusal};
 use velo_object::{BlobId, NodeId};
 
 use crate::{content, pool};
@@ -30,7 +30,7 @@ pub struct Station {
     /// The offset and length of each outstanding read.
     pub outstanding: HashMap<u64, (u64, u32)>,
     /// The peer's requests that have no response yet.
-    pub requests: Vec<Ask>,
+    pub requests: Vec<LoadRequest>,
     requested: HashSet<RequestId>,
     next_tag: u64,
     /// Whether the path has ended.
@@ -73,8 +73,14 @@ impl Station {
     pub fn post(&mut self, now: u64, offset_bytes: u64, len: u32) {
         let Some(buffer) = pool().take() else { return };
         let tag = self.next_tag;
-        let read =
-            Read { tag, blob: BlobId::from_bytes([1; 32]), what: What::Blob, offset_bytes, len, buffer };
+        let read = Read {
+            tag,
+            blob: BlobId::from_bytes([1; 32]),
+            read_kind: ReadKind::Blob,
+            offset_bytes,
+            len,
+            buffer,
+        };
         match self.endpoint.post_read(Timestamp(now), PATH, read) {
             Ok(()) => {
                 self.next_tag += 1;
@@ -94,11 +100,12 @@ impl Station {
     }
 
     /// Responds to the request at `index`. An odd `selector` refuses it.
-    pub fn answer(&mut self, now: u64, index: usize, selector: u8) {
+    pub fn respond(&mut self, now: u64, index: usize, selector: u8) {
         if self.requests.is_empty() {
             return;
         }
-        let Ask { id, offset_bytes, len, .. } = self.requests.swap_remove(index % self.requests.len());
+        let LoadRequest { id, offset_bytes, len, .. } =
+            self.requests.swap_remove(index % self.requests.len());
         let result = if selector & 1 == 1 {
             Err(if selector & 2 == 0 { Refusal::NotHere } else { Refusal::Refused })
         } else {
@@ -107,14 +114,14 @@ impl Station {
             let bytes = LoadedBytes::Shared(content(offset_bytes & 0xffff_ffff, len).into());
             Ok(Loaded { bytes, len, lease: Box::new(()) })
         };
-        self.endpoint.answer(Timestamp(now), Answer { id, result });
+        self.endpoint.respond(Timestamp(now), LoadResponse { id, result });
     }
 
     /// Handles and checks all events.
     pub fn events(&mut self) {
         while let Some(event) = self.endpoint.poll_event() {
             match event {
-                Event::Ask(request) => {
+                Event::Request(request) => {
                     assert!(request.id.path == PATH && request.len > 0 && !self.closed);
                     assert!(self.requested.insert(request.id), "asked twice");
                     // Releases of abandoned requests may still be in the event queue.
@@ -127,7 +134,9 @@ impl Station {
                 }
                 Event::Proven { path } => assert_eq!(path, PATH),
                 Event::Completion(Completion::Read { tag, buffer, result, .. }) => {
-                    let Some((offset, requested)) = self.outstanding.remove(&tag) else { panic!("ended twice") };
+                    let Some((offset, requested)) = self.outstanding.remove(&tag) else {
+                        panic!("ended twice")
+                    };
                     let Ok(len) = result else { continue };
                     assert!(len > 0 && len <= requested && buffer.len() == len as usize);
                     if self.honest {
