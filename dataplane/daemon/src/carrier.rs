@@ -1,4 +1,4 @@
-//! A fabric as a worker drives it: [`Carrier`], for TCP streams, for every port of the packet fabric, and for RDMA.
+//! [`Carrier`]: the interface through which a worker drives TCP streams, a packet port or an RDMA port.
 
 use std::fmt;
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
@@ -13,16 +13,13 @@ use velo_fabric::tcp::{Tcp, TcpPath};
 use velo_fabric::{Completion, Fabric, FabricCounters, PathError, PathId, Read, rdma};
 use velo_object::NodeId;
 
-use crate::numbers::PortFacts;
+use crate::numbers::PortInfo;
 
-/// A path for some fabric.
+/// A new path of any fabric.
 #[derive(Debug)]
 pub(crate) enum AnyPath {
-    /// A stream.
     Tcp(Box<TcpPath>),
-    /// Packets.
     Packet(Box<NewPath>),
-    /// A queue pair.
     Rdma(Box<RdmaPath>),
 }
 
@@ -31,8 +28,8 @@ pub(crate) struct RdmaPath {
     pub(crate) id: PathId,
     pub(crate) peer: NodeId,
     pub(crate) prepared: Prepared,
-    /// Whether this side greets first.
-    pub(crate) begins: bool,
+    /// Whether this side sends the first greeting.
+    pub(crate) initiator: bool,
 }
 
 impl fmt::Debug for RdmaPath {
@@ -42,8 +39,7 @@ impl fmt::Debug for RdmaPath {
 }
 
 impl AnyPath {
-    /// Its number, and who is at the other end.
-    pub(crate) fn names(&self) -> (PathId, NodeId) {
+    pub(crate) fn id_and_peer(&self) -> (PathId, NodeId) {
         match self {
             Self::Tcp(path) => (path.id, path.peer),
             Self::Packet(path) => (path.id, path.peer),
@@ -52,57 +48,58 @@ impl AnyPath {
     }
 }
 
-/// A fabric in the place of one whose device had failed.
-pub(crate) struct Renewed {
+/// The carrier of a newly opened or reopened RDMA port.
+pub(crate) struct PortCarrier {
     pub(crate) carrier: Box<dyn Carrier>,
-    /// What the status says of it.
-    pub(crate) words: String,
-    pub(crate) facts: PortFacts,
+    /// Shown in the status.
+    pub(crate) description: String,
+    pub(crate) info: PortInfo,
 }
 
-impl fmt::Debug for Renewed {
+impl fmt::Debug for PortCarrier {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Renewed").field("words", &self.words).finish_non_exhaustive()
+        f.debug_struct("Renewed").field("words", &self.description).finish_non_exhaustive()
     }
 }
 
-/// How a path does.
+/// Quality measurements of a path.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct PathHealth {
-    /// The smoothed round trip.
+    /// Smoothed round-trip time.
     pub(crate) rtt_us: u64,
-    /// Of what this side reads.
+    /// Segments are counted in the receive direction.
     pub(crate) segments_arrived: u64,
     pub(crate) segments_lost: u64,
 }
 
-/// A fabric that takes paths of its kind.
+/// A [`Fabric`] with path setup, failure detection and statistics.
 pub(crate) trait Carrier: Fabric {
-    /// Takes a path.
+    /// Takes ownership of a path.
     ///
     /// # Errors
-    /// Why it cannot.
-    fn take(&mut self, path: AnyPath) -> Result<(), PathError>;
+    /// If the path belongs to another fabric, or the fabric rejects it.
+    fn adopt_path(&mut self, path: AnyPath) -> Result<(), PathError>;
 
-    /// How a path does, where the fabric knows.
+    /// Returns a path's measurements, if the fabric has any.
     fn health(&self, path: PathId) -> Option<PathHealth> {
         let _ = path;
         None
     }
 
-    /// Why its device is of no further use, where it is.
+    /// Returns the reason if the device has failed.
     fn failure(&self) -> Option<String> {
         None
     }
 
-    /// Whether its device has failed and nothing of it is in use any more: it is best [dropped](FailedFabric::of).
+    /// Returns whether the device has failed and none of its resources are in use. It should then be replaced
+    /// by a [`FailedFabric`].
     fn is_released(&self) -> bool {
         false
     }
 
-    /// Counters of this kind of fabric alone, by name; always the same names in the same order.
-    fn own_counters(&self, each: &mut dyn FnMut(&'static str, u64)) {
-        let _ = each;
+    /// Visits the fabric-specific counters, always with the same names in the same order.
+    fn extra_counters(&self, visit: &mut dyn FnMut(&'static str, u64)) {
+        let _ = visit;
     }
 }
 
@@ -110,28 +107,28 @@ fn refused(error: impl Into<Box<dyn std::error::Error + Send + Sync>>) -> PathEr
     PathError::Io(std::io::Error::other(error))
 }
 
-/// The error for a path of another kind, which nobody gives a worker.
-fn other_kind() -> PathError {
+/// The engine never sends a worker a path of another fabric.
+fn wrong_fabric() -> PathError {
     refused("a path of another fabric")
 }
 
 impl Carrier for Tcp {
-    fn take(&mut self, path: AnyPath) -> Result<(), PathError> {
+    fn adopt_path(&mut self, path: AnyPath) -> Result<(), PathError> {
         match path {
             AnyPath::Tcp(path) => self.add_path(*path).map_err(refused),
-            AnyPath::Packet(_) | AnyPath::Rdma(_) => Err(other_kind()),
+            AnyPath::Packet(_) | AnyPath::Rdma(_) => Err(wrong_fabric()),
         }
     }
 }
 
 impl<P: Port> Carrier for Packet<P> {
-    fn take(&mut self, path: AnyPath) -> Result<(), PathError> {
+    fn adopt_path(&mut self, path: AnyPath) -> Result<(), PathError> {
         match path {
             AnyPath::Packet(path) => self.add_path(*path).map_err(|error| match error {
                 PacketPathError::PortFailed(_) => PathError::Port(std::io::Error::other(error)),
                 error => refused(error),
             }),
-            AnyPath::Tcp(_) | AnyPath::Rdma(_) => Err(other_kind()),
+            AnyPath::Tcp(_) | AnyPath::Rdma(_) => Err(wrong_fabric()),
         }
     }
 
@@ -144,22 +141,24 @@ impl<P: Port> Carrier for Packet<P> {
         })
     }
 
-    fn own_counters(&self, each: &mut dyn FnMut(&'static str, u64)) {
-        self.endpoint_counters().named().for_each(|(name, value)| each(name, value));
-        self.port_counters().named().for_each(|(name, value)| each(name, value));
+    fn extra_counters(&self, visit: &mut dyn FnMut(&'static str, u64)) {
+        self.endpoint_counters().named().for_each(|(name, value)| visit(name, value));
+        self.port_counters().named().for_each(|(name, value)| visit(name, value));
     }
 }
 
 impl Carrier for Rdma<Completions> {
-    fn take(&mut self, path: AnyPath) -> Result<(), PathError> {
-        let AnyPath::Rdma(path) = path else { return Err(other_kind()) };
-        let RdmaPath { id, peer, prepared, begins } = *path;
+    fn adopt_path(&mut self, path: AnyPath) -> Result<(), PathError> {
+        let AnyPath::Rdma(path) = path else { return Err(wrong_fabric()) };
+        let RdmaPath { id, peer, prepared, initiator } = *path;
         let adopted = self.verbs_mut().adopt(prepared);
         let qp = adopted
             .ok_or_else(|| refused("another queue pair with the same number is still being destroyed"))?;
-        self.add_path(Instant::now(), rdma::NewPath { id, peer, qp, begins }).map_err(|error| match error {
-            AddPathError::DeviceFailed => PathError::Port(std::io::Error::other(error)),
-            error => refused(error),
+        self.add_path(Instant::now(), rdma::NewPath { id, peer, qp, begins: initiator }).map_err(|error| {
+            match error {
+                AddPathError::DeviceFailed => PathError::Port(std::io::Error::other(error)),
+                error => refused(error),
+            }
         })
     }
 
@@ -171,26 +170,26 @@ impl Carrier for Rdma<Completions> {
         Rdma::is_released(self)
     }
 
-    fn own_counters(&self, each: &mut dyn FnMut(&'static str, u64)) {
-        self.rdma_counters().named().for_each(|(name, value)| each(name, value));
+    fn extra_counters(&self, visit: &mut dyn FnMut(&'static str, u64)) {
+        self.rdma_counters().named().for_each(|(name, value)| visit(name, value));
     }
 }
 
-/// What remains of a fabric whose device has failed: its name and its counters.
+/// Placeholder for a fabric whose device has failed. It keeps the name and the counters.
 pub(crate) struct FailedFabric {
     name: &'static str,
     counters: FabricCounters,
-    own: Vec<(&'static str, u64)>,
-    /// Never readable.
-    nothing: Option<OwnedFd>,
+    extra_counters: Vec<(&'static str, u64)>,
+    /// Never becomes readable, but lets the worker sleep.
+    idle_fd: Option<OwnedFd>,
 }
 
 impl FailedFabric {
-    pub(crate) fn of(fabric: &dyn Carrier) -> Self {
-        let mut own = Vec::new();
-        fabric.own_counters(&mut |name, value| own.push((name, value)));
-        let nothing = rustix::event::eventfd(0, rustix::event::EventfdFlags::CLOEXEC).ok();
-        Self { name: fabric.name(), counters: fabric.counters(), own, nothing }
+    pub(crate) fn replacing(fabric: &dyn Carrier) -> Self {
+        let mut extra_counters = Vec::new();
+        fabric.extra_counters(&mut |name, value| extra_counters.push((name, value)));
+        let idle_fd = rustix::event::eventfd(0, rustix::event::EventfdFlags::CLOEXEC).ok();
+        Self { name: fabric.name(), counters: fabric.counters(), extra_counters, idle_fd }
     }
 }
 
@@ -216,7 +215,7 @@ impl Fabric for FailedFabric {
     fn close(&mut self, _: PathId) {}
 
     fn descriptor(&self) -> Option<BorrowedFd<'_>> {
-        self.nothing.as_ref().map(AsFd::as_fd)
+        self.idle_fd.as_ref().map(AsFd::as_fd)
     }
 
     fn next_deadline(&self) -> Option<Instant> {
@@ -229,13 +228,13 @@ impl Fabric for FailedFabric {
 }
 
 impl Carrier for FailedFabric {
-    fn take(&mut self, path: AnyPath) -> Result<(), PathError> {
-        // To destroy a queue pair may take a device its time.
+    fn adopt_path(&mut self, path: AnyPath) -> Result<(), PathError> {
+        // Destroying a queue pair can block.
         std::thread::spawn(move || drop(path));
         Err(PathError::Port(std::io::Error::other("its device has failed")))
     }
 
-    fn own_counters(&self, each: &mut dyn FnMut(&'static str, u64)) {
-        self.own.iter().for_each(|(name, value)| each(name, *value));
+    fn extra_counters(&self, visit: &mut dyn FnMut(&'static str, u64)) {
+        self.extra_counters.iter().for_each(|(name, value)| visit(name, *value));
     }
 }

@@ -1,9 +1,9 @@
-//! How long things take: a histogram that any thread adds to, in the words of Prometheus.
+//! A lock-free histogram of durations, exported in the Prometheus format.
 
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::time::Duration;
 
-/// Upper bounds in milliseconds, and as they stand in the metrics.
+/// Upper bounds of the buckets in milliseconds, with their `le` labels.
 const BOUNDS: [(u64, &str); 12] = [
     (10, "0.01"),
     (50, "0.05"),
@@ -19,27 +19,25 @@ const BOUNDS: [(u64, &str); 12] = [
     (u64::MAX, "+Inf"),
 ];
 
-/// Durations, counted by how long they were.
 #[derive(Debug, Default)]
-pub(crate) struct Durations {
+pub(crate) struct DurationHistogram {
     counts: [AtomicU64; BOUNDS.len()],
     sum_ms: AtomicU64,
 }
 
-impl Durations {
-    /// Counts one.
-    pub(crate) fn add(&self, took: Duration) {
-        let ms = u64::try_from(took.as_millis()).unwrap_or(u64::MAX - 1);
-        let at = BOUNDS.iter().position(|(bound, _)| ms <= *bound).unwrap_or(BOUNDS.len() - 1);
-        self.counts[at].fetch_add(1, Relaxed);
+impl DurationHistogram {
+    pub(crate) fn record(&self, duration: Duration) {
+        let ms = u64::try_from(duration.as_millis()).unwrap_or(u64::MAX - 1);
+        let bucket = BOUNDS.iter().position(|(bound, _)| ms <= *bound).unwrap_or(BOUNDS.len() - 1);
+        self.counts[bucket].fetch_add(1, Relaxed);
         self.sum_ms.fetch_add(ms, Relaxed);
     }
 
-    /// The samples of the histogram `NAME_milliseconds`; its bounds are in seconds, as Prometheus has them.
+    /// Appends the samples of `NAME_milliseconds`. The bounds are labelled in seconds, as Prometheus expects.
     pub(crate) fn samples(&self, name: &str, counters: &mut Vec<(String, u64)>) {
         let mut count = 0;
-        for ((_, bound), own) in BOUNDS.iter().zip(&self.counts) {
-            count += own.load(Relaxed);
+        for ((_, bound), entry) in BOUNDS.iter().zip(&self.counts) {
+            count += entry.load(Relaxed);
             counters.push((format!("{name}_milliseconds_bucket{{le=\"{bound}\"}}"), count));
         }
         counters.push((format!("{name}_milliseconds_sum"), self.sum_ms.load(Relaxed)));
@@ -52,14 +50,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn buckets_hold_all_that_is_shorter() {
-        let durations = Durations::default();
+    fn buckets_are_cumulative() {
+        let durations = DurationHistogram::default();
         for ms in [10, 11, 1_000, 99_999_999] {
-            durations.add(Duration::from_millis(ms));
+            durations.record(Duration::from_millis(ms));
         }
         let mut samples = Vec::new();
         durations.samples("x", &mut samples);
-        let value = |name: &str| samples.iter().find(|(own, _)| own == name).map(|(_, value)| *value);
+        let value = |name: &str| samples.iter().find(|(entry, _)| entry == name).map(|(_, value)| *value);
         assert_eq!(value("x_milliseconds_bucket{le=\"0.01\"}"), Some(1));
         assert_eq!(value("x_milliseconds_bucket{le=\"0.05\"}"), Some(2));
         assert_eq!(value("x_milliseconds_bucket{le=\"14400\"}"), Some(3));

@@ -1,9 +1,9 @@
-//! Errors of the store in the words of the local socket.
+//! Conversion of store errors to errors of the local socket.
 
 use velo_socket::{Error, ErrorCode};
 use velo_store::StoreError;
 
-/// What the store says, as the local socket tells it.
+/// Maps a store error to the local socket's error code and message.
 pub fn store_error(error: &StoreError) -> Error {
     let code = match error {
         StoreError::NotFound(_) | StoreError::NotHere { .. } | StoreError::Missing { .. } => {
@@ -43,7 +43,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_full_disk_and_a_quota_are_told_from_a_broken_disk() {
+    fn full_disk_and_quota_errors_differ_from_io_errors() {
         for (number, code) in
             [(libc::ENOSPC, ErrorCode::Full), (libc::EDQUOT, ErrorCode::Full), (libc::EIO, ErrorCode::Io)]
         {

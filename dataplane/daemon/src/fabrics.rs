@@ -1,6 +1,6 @@
-//! The fabrics besides TCP that a configuration names: their ports are opened here, each to be driven by a worker of its own.
+//! Opens the ports of the configured fabrics other than TCP. Each port gets its own worker.
 //!
-//! What cannot be opened is left out and said: TCP carries everything without it.
+//! A fabric that cannot be opened is skipped with a note to the operator, and TCP carries its traffic.
 
 use std::fs;
 use std::io;
@@ -22,19 +22,19 @@ use crate::carrier::Carrier;
 use crate::session::paths::PacketKind;
 use crate::topology;
 
-/// Which fabrics a data plane uses, best first, and what each is told.
+/// The enabled fabrics and their settings.
 #[derive(Debug, Clone)]
-pub struct FabricChoice {
-    /// Best first; TCP among them.
+pub struct FabricOptions {
+    /// Order of preference, best first. Includes TCP.
     pub order: Vec<Fabric>,
-    /// What each is told.
+    /// Settings of each fabric.
     pub settings: Fabrics,
-    /// The rate at which this node receives at most over a packet fabric; none for that of the device.
+    /// Maximum receive rate over a packet fabric. `None` uses the rate of the device.
     pub line_rate_bytes_per_s: Option<u64>,
 }
 
-impl FabricChoice {
-    /// What a configuration says.
+impl FabricOptions {
+    /// Extracts the fabric options from the configuration.
     pub fn from_config(config: &Config) -> Self {
         Self {
             order: config.fabrics_with_device().collect(),
@@ -44,17 +44,17 @@ impl FabricChoice {
     }
 }
 
-/// Makes a fabric of a port, with what answers its peers.
-pub(crate) type MakeCarrier =
+/// Builds the carrier of a port, given the data source that serves its peers.
+pub(crate) type CarrierFactory =
     Box<dyn FnOnce(Box<dyn Supply>, EndpointOptions) -> io::Result<Box<dyn Carrier>>>;
 
 /// A port for one worker.
 pub(crate) struct OpenPort {
-    pub(crate) make: MakeCarrier,
-    /// Where peers are told to send.
+    pub(crate) make: CarrierFactory,
+    /// The address advertised to peers.
     pub(crate) address: SocketAddr,
-    /// What the status says of it.
-    pub(crate) words: String,
+    /// Shown in the status.
+    pub(crate) description: String,
     /// The NUMA node of its device, if it has one.
     pub(crate) numa: Option<usize>,
 }
@@ -62,22 +62,22 @@ pub(crate) struct OpenPort {
 /// A packet fabric with its ports.
 pub(crate) struct OpenFabric {
     pub(crate) kind: PacketKind,
-    /// Its place in the order of preference.
+    /// Position in the order of preference.
     pub(crate) rank: u8,
     pub(crate) datagram_max_bytes: u32,
     pub(crate) ports: Vec<OpenPort>,
 }
 
-/// What could be opened.
+/// The fabrics that were opened successfully.
 #[derive(Default)]
-pub(crate) struct Opened {
+pub(crate) struct OpenFabrics {
     pub(crate) packets: Vec<OpenFabric>,
     pub(crate) rdma: Option<OpenRdma>,
 }
 
 /// Ports of RDMA devices.
 pub(crate) struct OpenRdma {
-    /// Its place in the order of preference.
+    /// Position in the order of preference.
     pub(crate) rank: u8,
     pub(crate) ports: Vec<OpenDevice>,
 }
@@ -86,28 +86,28 @@ pub(crate) struct OpenRdma {
 pub(crate) struct OpenDevice {
     pub(crate) plugin: rdma::Plugin,
     pub(crate) device: rdma::Device,
-    /// What the status says of it.
-    pub(crate) words: String,
+    /// Shown in the status.
+    pub(crate) description: String,
     pub(crate) numa: Option<usize>,
 }
 
-/// Opens the ports of all fabrics that are chosen; `note` hears what cannot be.
-pub(crate) fn open(choice: &FabricChoice, cores: usize, note: impl Fn(String)) -> Opened {
-    let mut opened = Opened::default();
-    for (rank, fabric) in (0..).zip(&choice.order) {
+/// Opens the ports of all enabled fabrics, and reports failures to `note`.
+pub(crate) fn open(config: &FabricOptions, cores: usize, note: impl Fn(String)) -> OpenFabrics {
+    let mut opened = OpenFabrics::default();
+    for (rank, fabric) in (0..).zip(&config.order) {
         let ports = match fabric {
             Fabric::Tcp => continue,
             Fabric::Rdma => {
-                match open_rdma(choice, &note) {
+                match open_rdma(config, &note) {
                     Ok(ports) if ports.is_empty() => {}
                     Ok(ports) => opened.rdma = Some(OpenRdma { rank, ports }),
                     Err(reason) => note(format!("the fabric {fabric} is off: {reason}")),
                 }
                 continue;
             }
-            Fabric::Udp => open_udp(choice, cores).map(|ports| (PacketKind::Udp, ports)),
-            Fabric::Xdp => open_xdp(choice).map(|ports| (PacketKind::Xdp, ports)),
-            Fabric::Dpdk => open_dpdk(choice).map(|ports| (PacketKind::Dpdk, ports)),
+            Fabric::Udp => open_udp(config, cores).map(|ports| (PacketKind::Udp, ports)),
+            Fabric::Xdp => open_xdp(config).map(|ports| (PacketKind::Xdp, ports)),
+            Fabric::Dpdk => open_dpdk(config).map(|ports| (PacketKind::Dpdk, ports)),
         };
         match ports {
             Ok((kind, (datagram_max_bytes, ports))) => {
@@ -121,9 +121,10 @@ pub(crate) fn open(choice: &FabricChoice, cores: usize, note: impl Fn(String)) -
 
 type Ports = (u32, Vec<OpenPort>);
 
-/// Each worker has a port of its own, since the kernel joins packets only then: the first that is configured, and those after it.
-fn open_udp(choice: &FabricChoice, cores: usize) -> Result<Ports, String> {
-    let udp = &choice.settings.udp;
+/// Binds one UDP port per worker, counting up from the configured one. The kernel coalesces packets only if
+/// workers do not share a port.
+fn open_udp(config: &FabricOptions, cores: usize) -> Result<Ports, String> {
+    let udp = &config.settings.udp;
     let workers = udp.workers.fixed().unwrap_or_else(|| topology::auto_workers(cores));
     let options = UdpOptions {
         offload: udp.gso,
@@ -131,19 +132,26 @@ fn open_udp(choice: &FabricChoice, cores: usize) -> Result<Ports, String> {
         ..UdpOptions::default()
     };
     let (mut ports, mut datagram_max_bytes) = (Vec::new(), u32::MAX);
-    for at in 0..workers {
-        let port = Udp::bind(nth(udp.listen, at)?, &options).map_err(|error| error.to_string())?;
+    for index in 0..workers {
+        let port =
+            Udp::bind(worker_address(udp.listen, index)?, &options).map_err(|error| error.to_string())?;
         let (local, caps) = (port.local(), port.caps());
         datagram_max_bytes = datagram_max_bytes.min(caps.datagram_max_bytes as u32);
-        let address = udp.advertise.map_or(Ok(local), |advertised| nth(advertised, at))?;
-        ports.push(OpenPort { make: carrier_of(port), address, words: format!("at {local}"), numa: None });
+        let address = udp.advertise.map_or(Ok(local), |advertised| worker_address(advertised, index))?;
+        ports.push(OpenPort {
+            make: carrier_factory(port),
+            address,
+            description: format!("at {local}"),
+            numa: None,
+        });
     }
     Ok((datagram_max_bytes, ports))
 }
 
-/// One worker has all queues of the interface: by which of them a peer's packets come is the device's choice.
-fn open_xdp(choice: &FabricChoice) -> Result<Ports, String> {
-    let xdp = &choice.settings.xdp;
+/// Gives all queues of the interface to one worker, because the device chooses the queue for a peer's
+/// packets.
+fn open_xdp(config: &FabricOptions) -> Result<Ports, String> {
+    let xdp = &config.settings.xdp;
     let interface = xdp.interface.as_str();
     let addresses = Xdp::addresses(interface).map_err(|error| error.to_string())?;
     let address =
@@ -158,13 +166,16 @@ fn open_xdp(choice: &FabricChoice) -> Result<Ports, String> {
     let datagram_max_bytes = port.caps().datagram_max_bytes as u32;
     let node = fs::read_to_string(format!("/sys/class/net/{interface}/device/numa_node"));
     let numa = node.ok().and_then(|node| node.trim().parse().ok());
-    let words = format!("at {local} on {interface}: {mode}");
-    Ok((datagram_max_bytes, vec![OpenPort { make: carrier_of(port), address: local, words, numa }]))
+    let description = format!("at {local} on {interface}: {mode}");
+    Ok((
+        datagram_max_bytes,
+        vec![OpenPort { make: carrier_factory(port), address: local, description: description, numa }],
+    ))
 }
 
-/// Each worker has a queue of the device and a port of its own, by which the device sorts.
-fn open_dpdk(choice: &FabricChoice) -> Result<Ports, String> {
-    let dpdk = &choice.settings.dpdk;
+/// Gives each worker a device queue and its own UDP port, by which the device steers packets.
+fn open_dpdk(config: &FabricOptions) -> Result<Ports, String> {
+    let dpdk = &config.settings.dpdk;
     let subnet = dpdk.address.ok_or("`fabric.dpdk.address` is empty")?;
     let device: Device = dpdk.device.parse().map_err(|error: DpdkError| error.to_string())?;
     let options = DpdkOptions {
@@ -177,25 +188,25 @@ fn open_dpdk(choice: &FabricChoice) -> Result<Ports, String> {
     let queues =
         Dpdk::start(options).and_then(|running| running.open(0)).map_err(|error| error.to_string())?;
     let (count, mut ports, mut datagram_max_bytes) = (queues.len(), Vec::new(), u32::MAX);
-    for (at, queue) in queues.into_iter().enumerate() {
+    for (index, queue) in queues.into_iter().enumerate() {
         let device = queue.device().clone();
         if count > 1 && device.steering() == Steering::Hash {
             return Err("the device cannot steer packets by port: set `fabric.dpdk.queues = 1`".to_owned());
         }
-        let local = nth(SocketAddr::new(subnet.address, dpdk.port), at)?;
+        let local = worker_address(SocketAddr::new(subnet.address, dpdk.port), index)?;
         let neighbourhood = Neighbourhood::Own { prefix_bits: subnet.prefix_bits, gateway: dpdk.gateway };
         let options = EtherOptions { local, vlan: None, neighbourhood, ipv4_checksum: false };
         let port = Ether::new(queue, options).map_err(|error| error.to_string())?;
         datagram_max_bytes = datagram_max_bytes.min(port.caps().datagram_max_bytes as u32);
-        let words = format!("at {local}, queue {at} of {}", device.device());
+        let description = format!("at {local}, queue {index} of {}", device.device());
         let numa = device.numa_node().map(|node| node as usize);
-        ports.push(OpenPort { make: carrier_of(port), address: local, words, numa });
+        ports.push(OpenPort { make: carrier_factory(port), address: local, description, numa });
     }
     Ok((datagram_max_bytes, ports))
 }
 
-/// Which ports are to be used of those that have these addresses: all, or those that are named. Without a word of trust none, which is
-/// said where there are any.
+/// Selects the configured RDMA ports, or all if none are named. If the network is not declared trusted,
+/// having such ports is an error.
 fn choose_rdma(
     settings: &velo_config::Rdma,
     addresses: &[rdma::Address],
@@ -232,9 +243,9 @@ fn choose_rdma(
     Ok(chosen_ports)
 }
 
-/// Opens the ports of RDMA devices that are to be used, as far as they are up.
-fn open_rdma(choice: &FabricChoice, note: impl Fn(String)) -> Result<Vec<OpenDevice>, String> {
-    let settings = &choice.settings.rdma;
+/// Opens the selected RDMA ports that are up.
+fn open_rdma(config: &FabricOptions, note: impl Fn(String)) -> Result<Vec<OpenDevice>, String> {
+    let settings = &config.settings.rdma;
     let chosen_ports = choose_rdma(settings, &rdma::addresses())?;
     if chosen_ports.is_empty() {
         return Ok(Vec::new());
@@ -270,22 +281,27 @@ pub(crate) fn open_device(
         Some(rate) => format!("{:.1} Gbit/s", rate as f64 * 8.0 / 1e9),
         None => "rate not known".to_owned(),
     };
-    let at = rdma::addresses_of(device_port).first().map(|address| address.ip);
-    let at = at.map_or_else(String::new, |ip| format!(" at {ip}"));
-    Ok(OpenDevice { plugin, device, words: format!("{device_port}{at}, {rate}, {lending}"), numa })
+    let location = rdma::addresses_of(device_port).first().map(|address| address.ip);
+    let location = location.map_or_else(String::new, |ip| format!(" at {ip}"));
+    Ok(OpenDevice {
+        plugin,
+        device,
+        description: format!("{device_port}{location}, {rate}, {lending}"),
+        numa,
+    })
 }
 
-/// The address for worker `at`: the port that many higher, where it is not any free one.
-fn nth(address: SocketAddr, at: usize) -> Result<SocketAddr, String> {
+/// Adds the worker index to the port number. Port 0 (any free port) is left unchanged.
+fn worker_address(address: SocketAddr, index: usize) -> Result<SocketAddr, String> {
     if address.port() == 0 {
         return Ok(address);
     }
-    let port = usize::from(address.port()) + at;
-    let port = u16::try_from(port).map_err(|_| format!("there is no port {port} for worker {at}"))?;
+    let port = usize::from(address.port()) + index;
+    let port = u16::try_from(port).map_err(|_| format!("there is no port {port} for worker {index}"))?;
     Ok(SocketAddr::new(address.ip(), port))
 }
 
-fn carrier_of<P: Port + 'static>(port: P) -> MakeCarrier {
+fn carrier_factory<P: Port + 'static>(port: P) -> CarrierFactory {
     Box::new(move |supply, options| Ok(Box::new(Packet::new(port, supply, options)?)))
 }
 
@@ -305,12 +321,13 @@ mod tests {
     }
 
     #[test]
-    fn devices_are_used_where_their_network_is_trusted_and_they_are_named() {
-        let there = [address("mlx5_0", 1), address("mlx5_0", 1), address("mlx5_0", 2), address("mlx5_1", 1)];
+    fn rdma_devices_must_be_trusted_and_selected() {
+        let addresses =
+            [address("mlx5_0", 1), address("mlx5_0", 1), address("mlx5_0", 2), address("mlx5_1", 1)];
         let chosen = |trusted, devices: &[&str]| {
             let devices = devices.iter().map(|name| (*name).to_owned()).collect();
             let settings = velo_config::Rdma { trusted, devices, ..velo_config::Rdma::default() };
-            choose_rdma(&settings, &there)
+            choose_rdma(&settings, &addresses)
                 .map(|chosen_ports| chosen_ports.iter().map(ToString::to_string).collect::<Vec<_>>())
         };
         let refused = chosen(false, &[]).expect_err("its network is not trusted");
@@ -320,9 +337,9 @@ mod tests {
         assert!(
             chosen(true, &["mlx5_7"]).is_err_and(|reason| reason.contains("names none of mlx5_0, mlx5_1"))
         );
-        // Where there is none there is nothing to say, unless it is asked for.
+        // A host without devices is an error only if RDMA was enabled.
         assert_eq!(choose_rdma(&velo_config::Rdma::default(), &[]), Ok(Vec::new()));
-        let asked = velo_config::Rdma { trusted: true, ..velo_config::Rdma::default() };
-        assert!(choose_rdma(&asked, &[]).is_err_and(|reason| reason.contains("no RDMA device")));
+        let enabled = velo_config::Rdma { trusted: true, ..velo_config::Rdma::default() };
+        assert!(choose_rdma(&enabled, &[]).is_err_and(|reason| reason.contains("no RDMA device")));
     }
 }

@@ -1,7 +1,8 @@
-//! Who this node is and whom it believes: key, certificate and authority from disk, TLS configurations, and the revoked nodes.
+//! This node's identity and trust: its key, certificate and authority, the TLS configurations, and the
+//! revoked nodes.
 //!
-//! Certificates are checked by rustls' own WebPki verifiers against the cluster's authority alone; what is added here is that a revoked node
-//! fails at the handshake, and that nothing outlives a handshake: no tickets, no resumption, no early data.
+//! rustls' WebPKI verifiers check certificates against the cluster's authority only. In addition, a revoked
+//! node fails the handshake, and no state outlives a handshake: no tickets, no resumption, no early data.
 
 use std::collections::HashSet;
 use std::fmt;
@@ -30,13 +31,13 @@ use velo_object::NodeId;
 pub const SESSION_ALPN: &[u8] = b"velo-session/1";
 /// ALPN of a data stream.
 pub const DATA_ALPN: &[u8] = b"velo-data/1";
-/// ALPN of a connection that asks to join.
+/// ALPN of a join request.
 pub const JOIN_ALPN: &[u8] = b"velo-join/1";
 
-/// The largest file of an identity, in bytes.
-const FILE_BYTES: u64 = 1 << 20;
+/// Maximum size of an identity file.
+const MAX_FILE_BYTES: u64 = 1 << 20;
 
-/// Why the identity of this node cannot be used.
+/// An error loading this node's identity.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum IdentityError {
@@ -46,22 +47,22 @@ pub enum IdentityError {
     /// A file cannot be read.
     #[error("{}: {error}", path.display())]
     Io {
-        /// Which.
+        /// The file.
         path: PathBuf,
-        /// What the system said.
+        /// The I/O error.
         error: std::io::Error,
     },
-    /// A file is not what it should be.
+    /// A file has invalid content.
     #[error("{} cannot be used: {reason}", path.display())]
     Malformed {
-        /// Which.
+        /// The file.
         path: PathBuf,
-        /// Why not.
+        /// Description of the defect.
         reason: String,
     },
 }
 
-/// The nodes that may not take part any more. Clones share one set.
+/// The set of revoked nodes. Clones share one set.
 #[derive(Debug, Clone, Default)]
 pub struct RevokedNodes(Arc<ArcSwap<HashSet<NodeId>>>);
 
@@ -76,24 +77,24 @@ impl RevokedNodes {
         self.0.load().contains(node)
     }
 
-    /// The set as it is now.
+    /// Returns a snapshot of the set.
     pub fn nodes(&self) -> Vec<NodeId> {
         self.0.load().iter().copied().collect()
     }
 }
 
-/// What a certificate says that matters here.
+/// The fields of a certificate that Velo uses.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct CertificateFacts {
-    /// Whose it is: its ed25519 key.
+    /// The subject's ed25519 key.
     pub node: NodeId,
-    /// When it ends.
+    /// End of the validity period.
     pub expires: SystemTime,
-    /// When it begins.
+    /// Start of the validity period.
     pub begins: SystemTime,
 }
 
-/// Reads the key and the end of a certificate (DER); none where its key is not ed25519.
+/// Parses a DER certificate. Returns `None` if it is malformed or its key is not ed25519.
 pub fn certificate_facts(der: &[u8]) -> Option<CertificateFacts> {
     let (_, certificate) = x509_parser::parse_x509_certificate(der).ok()?;
     let key = &certificate.tbs_certificate.subject_pki;
@@ -108,20 +109,20 @@ pub fn certificate_facts(der: &[u8]) -> Option<CertificateFacts> {
     Some(CertificateFacts { node, expires: time(validity.not_after), begins: time(validity.not_before) })
 }
 
-/// The cluster that an authority's certificate (DER) stands for: BLAKE3 of its SubjectPublicKeyInfo.
+/// Returns the cluster id for an authority's DER certificate: the BLAKE3 hash of its SubjectPublicKeyInfo.
 pub fn cluster_of(authority: &[u8]) -> Option<[u8; 32]> {
     let (_, certificate) = x509_parser::parse_x509_certificate(authority).ok()?;
     Some(*velo_object::BlobId::of(certificate.tbs_certificate.subject_pki.raw).as_bytes())
 }
 
-/// The name in a node's certificate, by which TLS checks whom we dialled.
+/// Returns the DNS name in a node's certificate, which TLS checks against the dialled node.
 pub fn server_name(node: &NodeId) -> ServerName<'static> {
     let digits = node.to_hex();
     let name = format!("{}.{}.velo", &digits[..32], &digits[32..]);
     ServerName::try_from(name).expect("hexadecimal digits make a DNS name")
 }
 
-/// Ciphers of Velo: TLS 1.3 by ring, AES-128-GCM first.
+/// Returns the TLS 1.3 cipher suites of aws-lc-rs that Velo uses, AES-128-GCM first.
 pub(crate) fn crypto_provider() -> Arc<CryptoProvider> {
     Arc::new(CryptoProvider {
         cipher_suites: vec![
@@ -132,12 +133,12 @@ pub(crate) fn crypto_provider() -> Arc<CryptoProvider> {
     })
 }
 
-/// The identity of a node, with the TLS configurations that follow from it.
+/// The identity of a node and the TLS configurations derived from it.
 pub struct Identity {
     node: NodeId,
     cluster: [u8; 32],
     expires: SystemTime,
-    begins: SystemTime,
+    valid_from: SystemTime,
     revoked: RevokedNodes,
     session_server: Arc<ServerConfig>,
     data_server: Arc<ServerConfig>,
@@ -161,7 +162,7 @@ fn read(path: &Path) -> Result<Vec<u8>, IdentityError> {
         std::io::ErrorKind::NotFound => IdentityError::Absent(path.to_owned()),
         _ => IdentityError::Io { path: path.to_owned(), error },
     };
-    if std::fs::metadata(path).map_err(io)?.len() > FILE_BYTES {
+    if std::fs::metadata(path).map_err(io)?.len() > MAX_FILE_BYTES {
         return Err(malformed(path, "the file is too large"));
     }
     std::fs::read(path).map_err(io)
@@ -172,10 +173,11 @@ fn malformed(path: &Path, reason: impl ToString) -> IdentityError {
 }
 
 impl Identity {
-    /// Reads `identity/`, the list of revoked nodes among it. Nodes in `revoked` before stay there.
+    /// Loads `identity/`, and adds its revocation list to `revoked`.
     ///
     /// # Errors
-    /// [`IdentityError`]; also where the list of revoked nodes is there and cannot be believed, since going on would let them in.
+    /// [`IdentityError`]. An invalid revocation list is an error too, because ignoring it would admit revoked
+    /// nodes.
     pub fn load(paths: &Paths, revoked: &RevokedNodes) -> Result<Self, IdentityError> {
         let (key_path, own_path, ca_path) =
             (paths.node_key(), paths.node_certificate(), paths.ca_certificate());
@@ -186,17 +188,17 @@ impl Identity {
         let own = certificate(&own_path)?;
         let authority = certificate(&ca_path)?;
         let key = PrivateKeyDer::from_pem_slice(&key).map_err(|error| malformed(&key_path, error))?;
-        let facts = certificate_facts(&own)
+        let info = certificate_facts(&own)
             .ok_or_else(|| malformed(&own_path, "it is not a certificate of an ed25519 key"))?;
         let listed = read_revoked(&paths.revoked(), &authority)?;
         if !listed.is_empty() {
             revoked.set(revoked.nodes().into_iter().chain(listed));
         }
-        Self::new(facts, own, key, &authority, revoked.clone()).map_err(|reason| malformed(&own_path, reason))
+        Self::new(info, own, key, &authority, revoked.clone()).map_err(|reason| malformed(&own_path, reason))
     }
 
     fn new(
-        facts: CertificateFacts,
+        info: CertificateFacts,
         own: CertificateDer<'static>,
         key: PrivateKeyDer<'static>,
         authority: &CertificateDer<'static>,
@@ -231,12 +233,12 @@ impl Identity {
             config.session_storage = Arc::new(NoServerSessionStorage {});
             Ok(config)
         };
-        let client = |alpn: &[u8], shows: bool| -> Result<ClientConfig, rustls::Error> {
+        let client = |alpn: &[u8], client_auth: bool| -> Result<ClientConfig, rustls::Error> {
             let builder = ClientConfig::builder_with_provider(crypto.clone())
                 .with_protocol_versions(&[&rustls::version::TLS13])?
                 .dangerous()
                 .with_custom_certificate_verifier(servers.clone());
-            let mut config = if shows {
+            let mut config = if client_auth {
                 builder.with_client_auth_cert(chain.clone(), key.clone_key())?
             } else {
                 builder.with_no_client_auth()
@@ -250,10 +252,10 @@ impl Identity {
             velo_fabric::tcp::prepare_server(&mut data_server);
             velo_fabric::tcp::prepare_client(&mut data_client);
             Ok::<_, rustls::Error>(Self {
-                node: facts.node,
+                node: info.node,
                 cluster,
-                expires: facts.expires,
-                begins: facts.begins,
+                expires: info.expires,
+                valid_from: info.begins,
                 revoked,
                 session_server: Arc::new(server(SESSION_ALPN, true)?),
                 data_server: Arc::new(data_server),
@@ -276,14 +278,14 @@ impl Identity {
         self.cluster
     }
 
-    /// When this node's certificate ends.
+    /// Expiry time of this node's certificate.
     pub fn expires(&self) -> SystemTime {
         self.expires
     }
 
-    /// Whether the certificate has begun, by the clock of this node.
-    pub fn has_begun(&self) -> bool {
-        self.begins <= SystemTime::now()
+    /// Whether the certificate's validity period has started, by the local clock.
+    pub fn validity_has_started(&self) -> bool {
+        self.valid_from <= SystemTime::now()
     }
 
     /// The nodes that are refused at every handshake.
@@ -306,7 +308,7 @@ impl Identity {
     pub(crate) fn data_client(&self) -> Arc<ClientConfig> {
         self.data_client.clone()
     }
-    /// Shows no certificate, and takes none but a member's.
+    /// Sends no client certificate, and accepts only a member as the server.
     pub(crate) fn join_client(&self) -> Arc<ClientConfig> {
         self.join_client.clone()
     }
@@ -352,7 +354,7 @@ fn parse_revoked(bytes: &[u8], authority: &[u8]) -> Option<Vec<NodeId>> {
     (list.cluster == cluster_of(authority)?).then(|| list.revoked.into_iter().map(|(node, _)| node).collect())
 }
 
-/// WebPki's verdict, and then that the node is not revoked.
+/// Adds the revocation check to a WebPKI verifier.
 #[derive(Debug)]
 struct NotRevoked<V: ?Sized> {
     revoked: RevokedNodes,
@@ -361,8 +363,8 @@ struct NotRevoked<V: ?Sized> {
 
 impl<V: ?Sized> NotRevoked<V> {
     fn check(&self, certificate: &CertificateDer<'_>) -> Result<(), rustls::Error> {
-        let facts = certificate_facts(certificate).ok_or(CertificateError::BadEncoding)?;
-        if self.revoked.contains(&facts.node) {
+        let info = certificate_facts(certificate).ok_or(CertificateError::BadEncoding)?;
+        if self.revoked.contains(&info.node) {
             return Err(CertificateError::Revoked.into());
         }
         Ok(())
@@ -406,7 +408,7 @@ impl ServerCertVerifier for NotRevoked<WebPkiServerVerifier> {
 
 impl ClientCertVerifier for NotRevoked<dyn ClientCertVerifier> {
     fn root_hint_subjects(&self) -> &[DistinguishedName] {
-        // A stranger need not learn the authority's name.
+        // Do not reveal the authority's name to an unauthenticated peer.
         &[]
     }
     fn verify_client_cert(

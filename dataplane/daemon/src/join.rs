@@ -1,8 +1,10 @@
-//! Joining a cluster: from a token to the identity files of this node. Blocking; used by the CLI before velod starts.
+//! Joins a cluster: exchanges a token for this node's identity files. Blocking; the CLI calls it before velod
+//! starts.
 //!
-//! The secret leaves only after the server has proven that its certificate comes from the authority whose fingerprint stands in the token. The
-//! key is written before the request leaves and used again by a later attempt, so that an answer that was lost costs no second use of
-//! the token; the certificate is written last, so that a node that has one has all.
+//! The secret is sent only after the server has shown a certificate from the authority whose fingerprint is
+//! in the token. The key is written before the request and reused by later attempts, so a lost response does
+//! not cost a second use of the token. The certificate is written last, so its presence means that the
+//! identity is complete.
 
 use std::fs;
 use std::io::{self, Read, Write};
@@ -27,70 +29,70 @@ use velo_socket::join::{JOIN_VERSION, JoinRequest, Joined, MAX_JOIN_BYTES, SEEDS
 
 use crate::identity::{self, JOIN_ALPN, certificate_facts, cluster_of, server_name};
 
-/// How long one address may take to accept a connection.
+/// Connect timeout for each address.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
-/// How long the other side may say nothing: the authority works on it for at most 20 s.
-const SILENCE: Duration = Duration::from_secs(30);
-/// What stands around an answer.
+/// Read and write timeout. The authority takes at most 20 s to respond.
+const IO_TIMEOUT: Duration = Duration::from_secs(30);
+/// Allowance for the framing of a response.
 const ENVELOPE_BYTES: usize = 1024;
 
-/// Why this node did not join.
+/// An error joining a cluster.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum JoinError {
-    /// It is a member already.
+    /// This node is a member already.
     #[error("{} exists: this node belongs to a cluster already", .0.display())]
     Member(PathBuf),
     /// The token has expired.
     #[error("the token has expired: make another with `velo cluster token` (and compare the clocks)")]
     Expired,
-    /// Nobody answers there.
+    /// The server cannot be reached.
     #[error("cannot reach {address}: {error}")]
     Unreachable {
-        /// What was given.
+        /// The server's address as given.
         address: String,
-        /// Why not.
+        /// The I/O error.
         error: io::Error,
     },
-    /// The other side is not of the cluster that made the token.
+    /// The server does not belong to the cluster that issued the token.
     #[error("{address} does not belong to the cluster that issued the token: {error}")]
-    Stranger {
-        /// What was given.
+    WrongCluster {
+        /// The server's address as given.
         address: String,
-        /// What TLS says.
+        /// The TLS error.
         error: String,
     },
-    /// The cluster said no.
+    /// The cluster refused the request.
     #[error("{address}: {reason}")]
     Refused {
-        /// What was given.
+        /// The server's address as given.
         address: String,
-        /// Its words.
+        /// The server's message.
         reason: String,
     },
-    /// The answer is not what it should be.
+    /// The response is invalid.
     #[error("{address} sent an invalid answer: {reason}")]
-    Answer {
-        /// What was given.
+    InvalidResponse {
+        /// The server's address as given.
         address: String,
-        /// Why not.
+        /// Description of the defect.
         reason: String,
     },
     /// A file cannot be written.
     #[error("{}: {error}", path.display())]
     Io {
-        /// Which.
+        /// The file.
         path: PathBuf,
-        /// What the system said.
+        /// The I/O error.
         error: io::Error,
     },
-    /// A key or a request for a certificate cannot be made.
+    /// Generating the key or the certificate signing request failed.
     #[error("making a key: {0}")]
     Key(#[from] rcgen::Error),
 }
 
-/// Joins the cluster that made the token, by any node at `address` (`HOST:PORT`) that has its authority, and writes `identity/`.
-/// Gives this node's id.
+/// Joins the cluster that issued the token, writes `identity/`, and returns this node's id. `address`
+/// (`HOST:PORT`) is any node that holds the authority.
 ///
 /// # Errors
 /// [`JoinError`].
@@ -103,23 +105,25 @@ pub fn join(data_dir: &Path, address: &str, token: &Token) -> Result<NodeId, Joi
     if token.expires_s <= now_s {
         return Err(JoinError::Expired);
     }
-    let key = own_key(&paths)?;
+    let key = load_or_create_key(&paths)?;
     let mut params = rcgen::CertificateParams::default();
     params.distinguished_name = rcgen::DistinguishedName::new();
     let request = params.serialize_request(&key)?.der().to_vec();
     let request = JoinRequest { version: JOIN_VERSION, secret: token.secret, request };
-    let joined = ask(address, token, &request)?;
-    let answer = |reason: &str| JoinError::Answer { address: address.to_owned(), reason: reason.to_owned() };
-    let node = check(&joined, token, &key).map_err(|reason| answer(&reason))?;
-    let members = postcard::to_stdvec(&joined.members).map_err(|_| answer("its list of members"))?;
-    write(&paths.identity_dir().join(SEEDS_FILE), &members, 0o644)?;
-    write(&paths.ca_certificate(), pem(&joined.authority).as_bytes(), 0o644)?;
-    write(&paths.node_certificate(), pem(&joined.certificate).as_bytes(), 0o644)?;
+    let joined = send_request(address, token, &request)?;
+    let invalid_response =
+        |reason: &str| JoinError::InvalidResponse { address: address.to_owned(), reason: reason.to_owned() };
+    let node = verify_certificate(&joined, token, &key).map_err(|reason| invalid_response(&reason))?;
+    let members =
+        postcard::to_stdvec(&joined.members).map_err(|_| invalid_response("its list of members"))?;
+    write_atomically(&paths.identity_dir().join(SEEDS_FILE), &members, 0o644)?;
+    write_atomically(&paths.ca_certificate(), encode_pem(&joined.authority).as_bytes(), 0o644)?;
+    write_atomically(&paths.node_certificate(), encode_pem(&joined.certificate).as_bytes(), 0o644)?;
     Ok(node)
 }
 
-/// The key of an attempt that was cut short, or a new one.
-fn own_key(paths: &Paths) -> Result<rcgen::KeyPair, JoinError> {
+/// Loads the key of an interrupted attempt, or generates one.
+fn load_or_create_key(paths: &Paths) -> Result<rcgen::KeyPair, JoinError> {
     let path = paths.node_key();
     match fs::read_to_string(&path) {
         Ok(text) => return Ok(rcgen::KeyPair::from_pem(&text)?),
@@ -127,32 +131,32 @@ fn own_key(paths: &Paths) -> Result<rcgen::KeyPair, JoinError> {
         Err(error) => return Err(JoinError::Io { path, error }),
     }
     let dir = paths.identity_dir();
-    // Others may pass through the one above it: the socket for those who may use this node is there.
+    // Other users must be able to traverse the parent directory to reach the local socket.
     let make = |path: &Path, mode| fs::DirBuilder::new().recursive(true).mode(mode).create(path);
-    let above = dir.parent().map_or(Ok(()), |parent| make(parent, 0o711));
-    let made = above.and_then(|()| make(&dir, 0o700));
-    made.map_err(|error| JoinError::Io { path: dir, error })?;
+    let parent_created = dir.parent().map_or(Ok(()), |parent| make(parent, 0o711));
+    let created = parent_created.and_then(|()| make(&dir, 0o700));
+    created.map_err(|error| JoinError::Io { path: dir, error })?;
     let key = rcgen::KeyPair::generate_for(&rcgen::PKCS_ED25519)?;
-    write(&path, key.serialize_pem().as_bytes(), 0o600)?;
+    write_atomically(&path, key.serialize_pem().as_bytes(), 0o600)?;
     Ok(key)
 }
 
-/// Writes a file beside its place, syncs it and moves it there.
-fn write(path: &Path, bytes: &[u8], mode: u32) -> Result<(), JoinError> {
-    let beside = path.with_extension("new");
+/// Writes a temporary file, syncs it and renames it to `path`.
+fn write_atomically(path: &Path, bytes: &[u8], mode: u32) -> Result<(), JoinError> {
+    let temporary = path.with_extension("new");
     let written = (|| {
-        let _ = fs::remove_file(&beside);
-        let mut file = fs::OpenOptions::new().write(true).create_new(true).mode(mode).open(&beside)?;
+        let _ = fs::remove_file(&temporary);
+        let mut file = fs::OpenOptions::new().write(true).create_new(true).mode(mode).open(&temporary)?;
         file.write_all(bytes)?;
         file.sync_all()?;
-        fs::rename(&beside, path)?;
+        fs::rename(&temporary, path)?;
         fs::File::open(path.parent().unwrap_or(Path::new(".")))?.sync_all()
     })();
     written.map_err(|error| JoinError::Io { path: path.to_owned(), error })
 }
 
-/// A certificate as text: RFC 7468.
-fn pem(der: &[u8]) -> String {
+/// Encodes a certificate as PEM (RFC 7468).
+fn encode_pem(der: &[u8]) -> String {
     const DIGITS: &[u8; 64] = b"ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789+/";
     let mut text = String::from("-----BEGIN CERTIFICATE-----\n");
     // 48 bytes make a line of 64 letters.
@@ -170,22 +174,22 @@ fn pem(der: &[u8]) -> String {
     text + "-----END CERTIFICATE-----\n"
 }
 
-/// Checks what was granted as others will check it.
-fn check(joined: &Joined, token: &Token, key: &rcgen::KeyPair) -> Result<NodeId, String> {
+/// Verifies the issued certificate in the same way as peers will.
+fn verify_certificate(joined: &Joined, token: &Token, key: &rcgen::KeyPair) -> Result<NodeId, String> {
     let (own, authority) =
         (CertificateDer::from(joined.certificate.clone()), CertificateDer::from(joined.authority.clone()));
     if cluster_of(&authority) != Some(token.cluster) {
         return Err("the authority's certificate does not match".to_owned());
     }
-    let facts = certificate_facts(&own).ok_or("its certificate cannot be read")?;
-    if facts.node.as_bytes()[..] != *key.public_key_raw() {
+    let info = certificate_facts(&own).ok_or("its certificate cannot be read")?;
+    if info.node.as_bytes()[..] != *key.public_key_raw() {
         return Err("it certifies another key".to_owned());
     }
     let roots = roots(&authority).map_err(|error| error.to_string())?;
     let verifier = WebPkiClientVerifier::builder_with_provider(roots, identity::crypto_provider());
     let verifier = verifier.build().map_err(|error| error.to_string())?;
     verifier.verify_client_cert(&own, &[], UnixTime::now()).map_err(|error| error.to_string())?;
-    Ok(facts.node)
+    Ok(info.node)
 }
 
 fn roots(authority: &CertificateDer<'_>) -> Result<Arc<RootCertStore>, rustls::Error> {
@@ -200,8 +204,8 @@ fn connect(address: &str) -> io::Result<TcpStream> {
     for address in addresses {
         match TcpStream::connect_timeout(&address, CONNECT_TIMEOUT) {
             Ok(stream) => {
-                stream.set_read_timeout(Some(SILENCE))?;
-                stream.set_write_timeout(Some(SILENCE))?;
+                stream.set_read_timeout(Some(IO_TIMEOUT))?;
+                stream.set_write_timeout(Some(IO_TIMEOUT))?;
                 return Ok(stream);
             }
             Err(error) => failure = error,
@@ -210,30 +214,31 @@ fn connect(address: &str) -> io::Result<TcpStream> {
     Err(failure)
 }
 
-fn ask(address: &str, token: &Token, request: &JoinRequest) -> Result<Joined, JoinError> {
+fn send_request(address: &str, token: &Token, request: &JoinRequest) -> Result<Joined, JoinError> {
     let unreachable = |error| JoinError::Unreachable { address: address.to_owned(), error };
-    let answer = |reason: String| JoinError::Answer { address: address.to_owned(), reason };
-    let stranger = |error: &dyn std::fmt::Display| JoinError::Stranger {
+    let invalid_response =
+        |reason: String| JoinError::InvalidResponse { address: address.to_owned(), reason };
+    let wrong_cluster = |error: &dyn std::fmt::Display| JoinError::WrongCluster {
         address: address.to_owned(),
         error: error.to_string(),
     };
     let mut tcp = connect(address).map_err(unreachable)?;
     let name = ServerName::try_from("join.velo").expect("a DNS name");
-    let config = client_config(token.cluster).map_err(|error| answer(error.to_string()))?;
-    let mut tls = ClientConnection::new(config, name).map_err(|error| answer(error.to_string()))?;
+    let config = client_config(token.cluster).map_err(|error| invalid_response(error.to_string()))?;
+    let mut tls = ClientConnection::new(config, name).map_err(|error| invalid_response(error.to_string()))?;
     while tls.is_handshaking() {
-        let of_tls = |error: &io::Error| error.get_ref().and_then(|inner| inner.downcast_ref().cloned());
-        tls.complete_io(&mut tcp).map_err(|error| match of_tls(&error) {
-            Some(rustls::Error::InvalidCertificate(_)) => stranger(&error),
+        let tls_error = |error: &io::Error| error.get_ref().and_then(|inner| inner.downcast_ref().cloned());
+        tls.complete_io(&mut tcp).map_err(|error| match tls_error(&error) {
+            Some(rustls::Error::InvalidCertificate(_)) => wrong_cluster(&error),
             Some(error) => {
-                answer(format!("{error}; give the address on which a velod listens (`net.listen`)"))
+                invalid_response(format!("{error}; give the address on which a velod listens (`net.listen`)"))
             }
             None => unreachable(error),
         })?;
     }
     let mut stream = StreamOwned::new(tls, tcp);
-    let bytes = postcard::to_stdvec(request).map_err(|error| answer(error.to_string()))?;
-    let replied = (|| {
+    let bytes = postcard::to_stdvec(request).map_err(|error| invalid_response(error.to_string()))?;
+    let response = (|| {
         stream.write_all(&(bytes.len() as u32).to_le_bytes())?;
         stream.write_all(&bytes)?;
         stream.flush()?;
@@ -247,15 +252,15 @@ fn ask(address: &str, token: &Token, request: &JoinRequest) -> Result<Joined, Jo
         stream.read_exact(&mut bytes)?;
         Ok(bytes)
     })();
-    let reply: Result<Vec<u8>, String> = postcard::from_bytes(&replied.map_err(unreachable)?)
-        .map_err(|_| answer("it is malformed".to_owned()))?;
+    let reply: Result<Vec<u8>, String> = postcard::from_bytes(&response.map_err(unreachable)?)
+        .map_err(|_| invalid_response("it is malformed".to_owned()))?;
     let joined = reply.map_err(|reason| JoinError::Refused { address: address.to_owned(), reason })?;
-    postcard::from_bytes(&joined).map_err(|_| answer("it speaks another version".to_owned()))
+    postcard::from_bytes(&joined).map_err(|_| invalid_response("it speaks another version".to_owned()))
 }
 
 fn client_config(cluster: [u8; 32]) -> Result<Arc<ClientConfig>, rustls::Error> {
     let provider = identity::crypto_provider();
-    let verifier = Arc::new(ByFingerprint { cluster, provider: provider.clone() });
+    let verifier = Arc::new(FingerprintVerifier { cluster, provider: provider.clone() });
     let mut config = ClientConfig::builder_with_provider(provider)
         .with_protocol_versions(&[&rustls::version::TLS13])?
         .dangerous()
@@ -266,14 +271,15 @@ fn client_config(cluster: [u8; 32]) -> Result<Arc<ClientConfig>, rustls::Error> 
     Ok(Arc::new(config))
 }
 
-/// Believes a server whose chain brings the authority with the token's fingerprint, and whose own certificate that authority has issued.
+/// Accepts a server whose certificate was issued by an authority in its chain that has the token's
+/// fingerprint.
 #[derive(Debug)]
-struct ByFingerprint {
+struct FingerprintVerifier {
     cluster: [u8; 32],
     provider: Arc<CryptoProvider>,
 }
 
-impl ServerCertVerifier for ByFingerprint {
+impl ServerCertVerifier for FingerprintVerifier {
     fn verify_server_cert(
         &self,
         end_entity: &CertificateDer<'_>,
@@ -285,12 +291,12 @@ impl ServerCertVerifier for ByFingerprint {
         let authority =
             intermediates.iter().find(|certificate| cluster_of(certificate) == Some(self.cluster));
         let authority = authority.ok_or(CertificateError::UnknownIssuer)?;
-        let facts = certificate_facts(end_entity).ok_or(CertificateError::BadEncoding)?;
-        // Whose certificate it is does not matter here, but it must be one of a node, under its own name.
+        let info = certificate_facts(end_entity).ok_or(CertificateError::BadEncoding)?;
+        // Any node is acceptable, but the name in the certificate must match its key.
         WebPkiServerVerifier::builder_with_provider(roots(authority)?, self.provider.clone())
             .build()
             .map_err(|error| rustls::Error::General(error.to_string()))?
-            .verify_server_cert(end_entity, &[], &server_name(&facts.node), ocsp_response, now)
+            .verify_server_cert(end_entity, &[], &server_name(&info.node), ocsp_response, now)
     }
 
     fn verify_tls12_signature(
@@ -328,16 +334,16 @@ mod tests {
     use super::*;
 
     #[test]
-    fn certificates_as_text_read_back() {
+    fn pem_round_trips() {
         for len in 0..200u8 {
             let der: Vec<u8> = (0..len).map(|byte| byte.wrapping_mul(37)).collect();
-            let back = CertificateDer::from_pem_slice(pem(&der).as_bytes()).expect("well-formed");
-            assert_eq!(back.as_ref(), der);
+            let decoded = CertificateDer::from_pem_slice(encode_pem(&der).as_bytes()).expect("well-formed");
+            assert_eq!(decoded.as_ref(), der);
         }
     }
 
     #[test]
-    fn a_token_that_has_expired_or_a_node_that_is_a_member_asks_nobody() {
+    fn an_expired_token_or_existing_membership_fails_before_connecting() {
         let dir = tempfile::tempdir().expect("a directory");
         let expired = Token { cluster: [1; 32], secret: [2; 16], expires_s: 1 };
         assert!(matches!(join(dir.path(), "127.0.0.1:9", &expired), Err(JoinError::Expired)));

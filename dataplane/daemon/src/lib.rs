@@ -1,5 +1,5 @@
-//! The data plane: workers that move bytes, verifiers that check them, the engine that decides which, and the local
-//! socket through which other programs ask for them.
+//! velod, the data plane. Workers move bytes, verifiers check and store them, and the [`engine`] schedules
+//! both. [`session`] connects to other nodes, and [`local`] serves programs on this host.
 #![forbid(unsafe_code)]
 
 mod carrier;
@@ -8,7 +8,7 @@ pub mod engine;
 mod error;
 mod fabrics;
 pub mod host {
-    //! What this host's kernel and network devices can do for the fabrics and the store.
+    //! Capabilities of this host's kernel and network devices that the fabrics and the store use.
 
     pub use velo_fabric::packet::port::dpdk::{Device, HostInterface, Sharing};
     pub use velo_fabric::packet::port::xdp::{XdpOutlook, outlook as xdp_outlook};
@@ -22,7 +22,7 @@ mod metrics;
 mod numbers;
 mod packing;
 pub mod rdma {
-    //! The addresses of this host's RDMA devices, and whom they reach.
+    //! Addresses and reachability of this host's RDMA devices.
 
     pub use velo_fabric::rdma::device::{Address, AddressKind, addresses, is_active, reaching};
 }
@@ -38,7 +38,7 @@ mod verify;
 mod worker;
 
 pub use error::store_error;
-pub use fabrics::FabricChoice;
+pub use fabrics::FabricOptions;
 pub use join::{JoinError, join};
 pub use run::run;
 pub use uploads::UploadLimits;

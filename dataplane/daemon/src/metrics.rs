@@ -1,4 +1,4 @@
-//! Counters that any thread adds to and [`crate::engine::EngineHandle::report`] reads.
+//! velod's metrics. Any thread updates them, and [`Metrics::report`] takes a snapshot.
 
 use std::collections::HashMap;
 use std::sync::atomic::{AtomicU8, AtomicU64, Ordering};
@@ -12,14 +12,14 @@ use velo_object::NodeId;
 use velo_socket::Quarantined;
 
 use crate::carrier::PathHealth;
-use crate::durations::Durations;
+use crate::durations::DurationHistogram;
 use crate::engine::{PeerTraffic, Report, Waited};
-use crate::numbers::{self, WorkerNumbers};
-use crate::verify::Busy;
+use crate::numbers::{self, WorkerStats};
+use crate::verify::BusyTime;
 
 macro_rules! numbers {
     ($name:ident: $($(#[$doc:meta])* $field:ident,)*) => {
-        /// Numbers of the whole process, by their metric's name.
+        /// Process-wide values. A field's name is the name of its metric.
         #[derive(Debug, Default)]
         pub(crate) struct $name {
             $($(#[$doc])* pub(crate) $field: AtomicU64,)*
@@ -38,35 +38,32 @@ numbers! { Counters:
     pieces_received_total,
     /// Pieces that matched their hash, holes included.
     pieces_verified_total,
-    /// Pieces that did not.
+    /// Pieces that did not match their hash.
     pieces_bad_total,
-    /// Verified pieces that came though they were here already.
+    /// Verified pieces that were stored already.
     pieces_refetched_total,
-    /// Pieces that an earlier run had left and that were not asked for again.
+    /// Pieces left by an earlier run and not fetched again.
     pieces_resumed_total,
     /// Pieces found to be holes and never sent.
     pieces_holes_total,
-    /// Outboards that were false or could not be proven.
+    /// Outboards that were invalid or could not be confirmed.
     outboards_bad_total,
     /// Bytes written to the store after they were verified.
     stored_bytes_total,
     /// Blobs that became complete by a pull.
     blobs_completed_total,
-    /// Jobs begun.
     jobs_started_total,
-    /// Jobs that brought all.
     jobs_completed_total,
-    /// Jobs that could not go on.
     jobs_failed_total,
     /// Reads that ended without bytes.
     reads_failed_total,
-    /// Reads of peers that were refused or not there.
+    /// Reads by peers that were refused or named missing content.
     serve_refused_total,
-    /// Reads of peers that were put off because this node had sent as much as it may.
+    /// Reads by peers that were deferred by an upload limit.
     serve_put_off_total,
-    /// Pieces that peers asked for and that were in memory.
+    /// Pieces served from the piece cache.
     hot_hits_total,
-    /// Pieces that they asked for and that were not.
+    /// Requested pieces that were not in the piece cache.
     hot_misses_total,
     /// Bytes that were not sent to other zones because pieces were compressed.
     packed_saved_bytes_total,
@@ -75,41 +72,38 @@ numbers! { Counters:
 }
 
 numbers! { Gauges:
-    /// Jobs that go on.
     jobs_running,
-    /// Blobs that jobs still miss.
+    /// Blobs that jobs still need.
     blobs_missing,
     /// Blobs that are being received now.
     blobs_active,
-    /// Reads outstanding.
     reads_in_flight,
     /// The measured rate of UDP within the zone; 0 until it is known.
     calibration_udp_bytes_per_second,
-    /// That of TCP.
+    /// The measured rate of TCP within the zone; 0 until it is known.
     calibration_tcp_bytes_per_second,
     /// 1 if TCP is used because it is faster.
     calibration_prefers_tcp,
     /// Peers that can be read from.
     sources,
-    /// Bytes of the pieces that are kept in memory.
+    /// Size of the pieces in the piece cache.
     hot_bytes,
 }
 
-/// Adds to a counter.
 pub(crate) fn add(counter: &AtomicU64, amount: u64) {
     counter.fetch_add(amount, Ordering::Relaxed);
 }
 
-/// Why another fabric gave way to streams.
+/// Reason for falling back from another fabric to TCP.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum FallBack {
-    /// The peer said nothing of an offer.
+pub(crate) enum FallbackReason {
+    /// The peer did not respond to an offer.
     Unanswered,
-    /// Nothing has come back on new paths.
+    /// New paths got no reply to their probes.
     Unproven,
-    /// Paths stood still.
+    /// The paths stopped delivering.
     Stalled,
-    /// The peer ended them.
+    /// The peer closed the paths.
     Closed,
     /// The peer broke the protocol.
     Protocol,
@@ -117,12 +111,11 @@ pub(crate) enum FallBack {
     Device,
 }
 
-impl FallBack {
+impl FallbackReason {
     const ALL: [Self; 6] =
         [Self::Unanswered, Self::Unproven, Self::Stalled, Self::Closed, Self::Protocol, Self::Device];
 
-    /// What the end of a path means.
-    pub(crate) fn of(error: &PathError) -> Self {
+    pub(crate) fn from_error(error: &PathError) -> Self {
         match error {
             PathError::Peer => Self::Closed,
             PathError::Stalled { .. } | PathError::NotReading { .. } => Self::Stalled,
@@ -143,8 +136,7 @@ impl FallBack {
         }
     }
 
-    /// For people.
-    pub(crate) fn words(self) -> &'static str {
+    pub(crate) fn description(self) -> &'static str {
         match self {
             Self::Unanswered => "it does not answer offers",
             Self::Unproven => "no reply arrived",
@@ -155,7 +147,7 @@ impl FallBack {
         }
     }
 
-    /// What to do.
+    /// Returns a suggested fix for the operator.
     pub(crate) fn advice(self, fabric: Fabric) -> String {
         match (self, fabric) {
             (Self::Unproven | Self::Stalled, Fabric::Udp) => {
@@ -174,37 +166,36 @@ impl FallBack {
     }
 }
 
-/// The fabrics besides TCP, for counters of each.
-const BETTER: [Fabric; 4] = [Fabric::Udp, Fabric::Xdp, Fabric::Dpdk, Fabric::Rdma];
-/// All fabrics.
-const CARRIERS: [Fabric; 5] = [Fabric::Tcp, Fabric::Udp, Fabric::Xdp, Fabric::Dpdk, Fabric::Rdma];
+const NON_TCP_FABRICS: [Fabric; 4] = [Fabric::Udp, Fabric::Xdp, Fabric::Dpdk, Fabric::Rdma];
+const ALL_FABRICS: [Fabric; 5] = [Fabric::Tcp, Fabric::Udp, Fabric::Xdp, Fabric::Dpdk, Fabric::Rdma];
 
-/// Bytes exchanged with one peer, and how.
+/// Live traffic counters of one peer.
 #[derive(Debug, Default)]
 pub(crate) struct PeerCounters {
     pub(crate) received_bytes: AtomicU64,
     pub(crate) sent_bytes: AtomicU64,
     pub(crate) bad_pieces: AtomicU64,
-    /// One more than the place of a fabric in [`BETTER`]; 0 for streams.
+    /// Index into [`NON_TCP_FABRICS`] plus one, or 0 for TCP.
     fabric: AtomicU8,
     rtt_us: AtomicU64,
     loss_ppm: AtomicU64,
 }
 
 impl PeerCounters {
-    /// Says what carries what is read from the peer.
     pub(crate) fn set_fabric(&self, fabric: Fabric) {
-        let place = BETTER.iter().position(|better| *better == fabric).map_or(0, |at| at as u8 + 1);
-        self.fabric.store(place, Ordering::Relaxed);
+        let index = NON_TCP_FABRICS
+            .iter()
+            .position(|other| *other == fabric)
+            .map_or(0, |position| position as u8 + 1);
+        self.fabric.store(index, Ordering::Relaxed);
     }
 
-    /// What carries what is read from the peer.
+    /// Returns the fabric used for reads from the peer.
     pub(crate) fn fabric(&self) -> Fabric {
-        let place = usize::from(self.fabric.load(Ordering::Relaxed));
-        BETTER.get(place.wrapping_sub(1)).copied().unwrap_or(Fabric::Tcp)
+        let index = usize::from(self.fabric.load(Ordering::Relaxed));
+        NON_TCP_FABRICS.get(index.wrapping_sub(1)).copied().unwrap_or(Fabric::Tcp)
     }
 
-    /// Says how a path to the peer does.
     pub(crate) fn set_health(&self, health: PathHealth) {
         self.rtt_us.store(health.rtt_us, Ordering::Relaxed);
         let sent = health.segments_arrived + health.segments_lost;
@@ -215,7 +206,7 @@ impl PeerCounters {
     fn traffic(&self) -> PeerTraffic {
         let get = |value: &AtomicU64| value.load(Ordering::Relaxed);
         let fabric = self.fabric();
-        // A device keeps that to itself, and so does the kernel.
+        // Only packet fabrics report round-trip time and loss.
         let packets = Some(fabric).filter(|fabric| !matches!(fabric, Fabric::Rdma | Fabric::Tcp));
         PeerTraffic {
             received_bytes: get(&self.received_bytes),
@@ -228,97 +219,91 @@ impl PeerCounters {
     }
 }
 
-fn count(reasons: &Reasons, fabric: Fabric, why: FallBack) {
-    let fabric = BETTER.iter().position(|better| *better == fabric);
-    let why = FallBack::ALL.iter().position(|reason| *reason == why);
-    if let (Some(fabric), Some(why)) = (fabric, why) {
-        add(&reasons[fabric][why], 1);
+fn count(reasons: &FailureCounters, fabric: Fabric, cause: FallbackReason) {
+    let fabric = NON_TCP_FABRICS.iter().position(|other| *other == fabric);
+    let cause = FallbackReason::ALL.iter().position(|reason| *reason == cause);
+    if let (Some(fabric), Some(cause)) = (fabric, cause) {
+        add(&reasons[fabric][cause], 1);
     }
 }
 
-/// Counts of each fabric besides TCP, by reason.
-type Reasons = [[AtomicU64; FallBack::ALL.len()]; BETTER.len()];
+/// Counters indexed by non-TCP fabric and by reason.
+type FailureCounters = [[AtomicU64; FallbackReason::ALL.len()]; NON_TCP_FABRICS.len()];
 
-/// All numbers of the process.
+/// All metrics of the process.
 #[derive(Debug, Default)]
 pub(crate) struct Metrics {
     pub(crate) counters: Counters,
     pub(crate) gauges: Gauges,
     pub(crate) planner: Mutex<velo_swarm::Counters>,
-    pub(crate) workers: RwLock<Vec<Arc<WorkerNumbers>>>,
-    pub(crate) verifiers: RwLock<Vec<Arc<Busy>>>,
-    /// What the time of transfers went for.
-    pub(crate) waited: Waited,
+    pub(crate) workers: RwLock<Vec<Arc<WorkerStats>>>,
+    pub(crate) verifiers: RwLock<Vec<Arc<BusyTime>>>,
+    pub(crate) wait_times: Waited,
     pub(crate) pool: Mutex<Option<Pool>>,
-    /// How often each of the others gave way to streams, for each reason.
-    fall_backs: Reasons,
-    /// How long jobs took that brought all.
-    pub(crate) job_durations: Durations,
-    /// Peers that a fabric does not reach though both sides have it, by that fabric and by what carries instead.
-    degraded: [[AtomicU64; CARRIERS.len()]; BETTER.len()],
-    /// How often one path failed and others of its fabric to that peer carried on, likewise.
-    paths_lost: Reasons,
+    fallbacks: FailureCounters,
+    /// Durations of completed jobs.
+    pub(crate) job_durations: DurationHistogram,
+    /// Number of peers for which a common fabric has failed, indexed by that fabric and by the one in use.
+    degraded: [[AtomicU64; ALL_FABRICS.len()]; NON_TCP_FABRICS.len()],
+    /// Failures of single paths, while other paths of the fabric to the same peer continued.
+    paths_lost: FailureCounters,
     notes: Mutex<Vec<String>>,
-    quarantined: Mutex<Vec<Out>>,
+    quarantined: Mutex<Vec<QuarantinedPeer>>,
     peers: RwLock<HashMap<NodeId, Arc<PeerCounters>>>,
 }
 
-/// A peer from which nothing is read for a while.
 #[derive(Debug)]
-pub(crate) struct Out {
+pub(crate) struct QuarantinedPeer {
     pub(crate) node: NodeId,
     pub(crate) reason: String,
     pub(crate) until: Instant,
     pub(crate) times: u32,
 }
 
-/// Peers whose numbers are remembered.
-const PEERS_MAX: usize = 8192;
-const NOTES_MAX: usize = 64;
+/// Maximum number of peers with counters.
+const MAX_PEERS: usize = 8192;
+const MAX_NOTES: usize = 64;
 
 impl Metrics {
-    /// The counters of a peer, made where there are none yet.
+    /// Returns a peer's counters, creating them if needed.
     pub(crate) fn peer(&self, node: &NodeId) -> Arc<PeerCounters> {
         if let Some(peer) = self.peers.read().unwrap_or_else(PoisonError::into_inner).get(node) {
             return peer.clone();
         }
         let mut peers = self.peers.write().unwrap_or_else(PoisonError::into_inner);
-        if peers.len() >= PEERS_MAX && !peers.contains_key(node) {
+        if peers.len() >= MAX_PEERS && !peers.contains_key(node) {
             return Arc::default();
         }
         peers.entry(*node).or_default().clone()
     }
 
-    /// Replaces what is known of peers from which nothing is read.
-    pub(crate) fn set_quarantined(&self, out: Vec<Out>) {
-        *self.quarantined.lock().unwrap_or_else(PoisonError::into_inner) = out;
+    pub(crate) fn set_quarantined(&self, peers: Vec<QuarantinedPeer>) {
+        *self.quarantined.lock().unwrap_or_else(PoisonError::into_inner) = peers;
     }
 
     fn quarantined(&self) -> Vec<Quarantined> {
-        let out = self.quarantined.lock().unwrap_or_else(PoisonError::into_inner);
-        let told = |Out { node, reason, until, times }: &Out| {
+        let peers = self.quarantined.lock().unwrap_or_else(PoisonError::into_inner);
+        let to_status = |QuarantinedPeer { node, reason, until, times }: &QuarantinedPeer| {
             let left_ms = until.saturating_duration_since(Instant::now()).as_millis() as u64;
             Quarantined { node: *node, reason: reason.clone(), left_ms, times: *times }
         };
-        out.iter().map(told).collect()
+        peers.iter().map(to_status).collect()
     }
 
-    /// A fabric gave way to streams.
-    pub(crate) fn fell_back(&self, fabric: Fabric, reason: FallBack) {
-        count(&self.fall_backs, fabric, reason);
+    pub(crate) fn record_fallback(&self, fabric: Fabric, reason: FallbackReason) {
+        count(&self.fallbacks, fabric, reason);
     }
 
-    /// A path has failed; others of its fabric to that peer carry on.
-    pub(crate) fn path_lost(&self, fabric: Fabric, reason: FallBack) {
+    pub(crate) fn record_lost_path(&self, fabric: Fabric, reason: FallbackReason) {
         count(&self.paths_lost, fabric, reason);
     }
 
-    /// Replaces what is known of fabrics that do not reach peers: the one that should, and the one that carries.
+    /// Sets the `fabric_degraded` gauges from pairs of (failed fabric, fabric in use).
     pub(crate) fn set_degraded(&self, pairs: impl Iterator<Item = (Fabric, Fabric)>) {
-        let mut counts = [[0; CARRIERS.len()]; BETTER.len()];
+        let mut counts = [[0; ALL_FABRICS.len()]; NON_TCP_FABRICS.len()];
         for (wanted, actual) in pairs {
-            let wanted = BETTER.iter().position(|fabric| *fabric == wanted);
-            let actual = CARRIERS.iter().position(|fabric| *fabric == actual);
+            let wanted = NON_TCP_FABRICS.iter().position(|fabric| *fabric == wanted);
+            let actual = ALL_FABRICS.iter().position(|fabric| *fabric == actual);
             if let (Some(wanted), Some(actual)) = (wanted, actual) {
                 counts[wanted][actual] += 1;
             }
@@ -334,7 +319,7 @@ impl Metrics {
         workers.iter().any(|worker| worker.fabric() == fabric.name())
     }
 
-    /// Something that the operator should know; said once.
+    /// Logs a warning and adds it to the status, unless it is listed already.
     pub(crate) fn note(&self, note: impl Into<String>) {
         let note = note.into();
         let mut notes = self.notes.lock().unwrap_or_else(PoisonError::into_inner);
@@ -342,34 +327,34 @@ impl Metrics {
             return;
         }
         tracing::warn!("{note}");
-        if notes.len() == NOTES_MAX {
+        if notes.len() == MAX_NOTES {
             notes.remove(0);
         }
         notes.push(note);
     }
 
-    /// All of it, for [`velo_socket::Status`].
+    /// Takes a snapshot for [`velo_socket::Status`].
     pub(crate) fn report(&self) -> Report {
         let mut counters = self.counters.named();
         let mut gauges = self.gauges.named();
         let workers = self.workers.read().unwrap_or_else(PoisonError::into_inner).clone();
-        numbers::sums(&workers, &mut counters);
-        for (at, worker) in workers.iter().enumerate() {
-            worker.port_numbers(&mut counters, &mut gauges);
-            counters.push(worker.idle(at));
+        numbers::fabric_samples(&workers, &mut counters);
+        for (position, worker) in workers.iter().enumerate() {
+            worker.port_samples(&mut counters, &mut gauges);
+            counters.push(worker.idle_sample(position));
         }
-        for (what, of_fabrics) in [("fallbacks", &self.fall_backs), ("paths_lost", &self.paths_lost)] {
-            for (fabric, reasons) in BETTER.iter().zip(of_fabrics) {
-                for (reason, count) in FallBack::ALL.iter().zip(reasons) {
+        for (event, by_fabric) in [("fallbacks", &self.fallbacks), ("paths_lost", &self.paths_lost)] {
+            for (fabric, reasons) in NON_TCP_FABRICS.iter().zip(by_fabric) {
+                for (reason, count) in FallbackReason::ALL.iter().zip(reasons) {
                     let labels = format!("{{fabric=\"{fabric}\",reason=\"{}\"}}", reason.name());
-                    counters.push((format!("fabric_{what}_total{labels}"), count.load(Ordering::Relaxed)));
+                    counters.push((format!("fabric_{event}_total{labels}"), count.load(Ordering::Relaxed)));
                 }
             }
         }
-        for (wanted, gauge_of) in BETTER.iter().zip(&self.degraded) {
-            for (actual, gauge) in CARRIERS.iter().zip(gauge_of).filter(|(actual, _)| *actual != wanted) {
+        for (wanted, by_actual) in NON_TCP_FABRICS.iter().zip(&self.degraded) {
+            for (actual, gauge) in ALL_FABRICS.iter().zip(by_actual).filter(|(actual, _)| *actual != wanted) {
                 let count = gauge.load(Ordering::Relaxed);
-                // One sample that is always there for each, so that an alert can tell 0 from nothing.
+                // Always export one sample per fabric, so that an alert can distinguish 0 from no data.
                 if count > 0 || *actual == Fabric::Tcp {
                     gauges
                         .push((format!("fabric_degraded{{wanted=\"{wanted}\",actual=\"{actual}\"}}"), count));
@@ -377,9 +362,9 @@ impl Metrics {
             }
         }
         let verifiers = self.verifiers.read().unwrap_or_else(PoisonError::into_inner).clone();
-        Busy::samples(&verifiers, &mut counters);
+        BusyTime::samples(&verifiers, &mut counters);
         gauges.push(("verifiers".into(), verifiers.len() as u64));
-        self.waited.samples(&mut counters);
+        self.wait_times.samples(&mut counters);
         self.job_durations.samples("job_duration", &mut counters);
         let planner = *self.planner.lock().unwrap_or_else(PoisonError::into_inner);
         counters.extend(
@@ -405,7 +390,7 @@ impl Metrics {
         Report {
             counters,
             gauges,
-            workers: workers.iter().map(|worker| worker.line(&workers)).collect(),
+            workers: workers.iter().map(|worker| worker.status_line(&workers)).collect(),
             notes: self.notes.lock().unwrap_or_else(PoisonError::into_inner).clone(),
             peers: peers.iter().map(|(node, peer)| (*node, peer.traffic())).collect(),
             quarantined: self.quarantined(),

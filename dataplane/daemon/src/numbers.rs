@@ -1,4 +1,4 @@
-//! What one worker publishes: the line that the status shows of it, its fabric's counters, and of a port what it has reached.
+//! Statistics of one worker: its status line, its fabric's counters and the peak rates of its port.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
@@ -9,14 +9,14 @@ use velo_fabric::FabricCounters;
 
 use crate::carrier::Carrier;
 
-/// A rate is that of at least so long, and of at most so long: a pause is no rate.
-const WINDOW_US: u64 = 200_000;
-const PAUSE_US: u64 = 2_000_000;
+/// Bounds of the window for a rate sample. A longer window means that the worker was idle.
+const MIN_WINDOW_US: u64 = 200_000;
+const MAX_WINDOW_US: u64 = 2_000_000;
 
-/// What is known of a port that one worker has to itself and that has a name.
+/// Static properties of an RDMA port.
 #[derive(Debug, Clone)]
-pub(crate) struct PortFacts {
-    /// As it stands in the metrics.
+pub(crate) struct PortInfo {
+    /// The `port` label in the metrics.
     pub(crate) name: String,
     pub(crate) rate_bytes_per_s: Option<u64>,
     /// Memory that is registered with its device, and how long that took.
@@ -24,97 +24,96 @@ pub(crate) struct PortFacts {
     pub(crate) registered_us: u64,
 }
 
-/// The best rate that a counter has grown by.
+/// Tracks the peak rate of a byte counter.
 #[derive(Debug, Default)]
-struct Meter {
-    /// When it was looked at last, from the worker's first moment on, and what the counter was.
-    looked_us: AtomicU64,
+struct PeakRate {
+    /// Time of the last sample, relative to the worker's start.
+    sampled_us: AtomicU64,
     bytes: AtomicU64,
-    best_bytes_per_s: AtomicU64,
+    peak_bytes_per_s: AtomicU64,
 }
 
-impl Meter {
-    fn look(&self, now_us: u64, bytes: u64) {
-        let took_us = now_us.saturating_sub(self.looked_us.load(Relaxed));
-        if took_us < WINDOW_US {
+impl PeakRate {
+    fn sample(&self, now_us: u64, bytes: u64) {
+        let elapsed_us = now_us.saturating_sub(self.sampled_us.load(Relaxed));
+        if elapsed_us < MIN_WINDOW_US {
             return;
         }
-        if took_us < PAUSE_US {
-            let rate = (bytes - self.bytes.load(Relaxed).min(bytes)) * 1_000_000 / took_us;
-            self.best_bytes_per_s.fetch_max(rate, Relaxed);
+        if elapsed_us < MAX_WINDOW_US {
+            let rate = (bytes - self.bytes.load(Relaxed).min(bytes)) * 1_000_000 / elapsed_us;
+            self.peak_bytes_per_s.fetch_max(rate, Relaxed);
         }
-        self.looked_us.store(now_us, Relaxed);
+        self.sampled_us.store(now_us, Relaxed);
         self.bytes.store(bytes, Relaxed);
     }
 }
 
-/// A worker's port, as it is now.
 #[derive(Debug)]
 struct Port {
-    facts: PortFacts,
-    /// Why it is of no use just now.
-    failed: Option<String>,
+    info: PortInfo,
+    /// The reason, while the port is unusable.
+    failure: Option<String>,
 }
 
-/// What one worker publishes: its line and its fabric's counters.
+/// Statistics that one worker writes and any thread reads.
 #[derive(Debug)]
-pub(crate) struct WorkerNumbers {
-    /// What it drives, and where it runs.
-    words: Mutex<String>,
-    pub(crate) runs: OnceLock<String>,
+pub(crate) struct WorkerStats {
+    description: Mutex<String>,
+    pub(crate) placement: OnceLock<String>,
     port: Mutex<Option<Port>>,
     fabric: &'static str,
     names: Vec<&'static str>,
     values: Vec<AtomicU64>,
-    /// What its fabrics before this one had counted.
-    before: Vec<AtomicU64>,
-    began: Instant,
-    /// How long it had nothing to do, in microseconds, until the present pause and with it.
+    /// Totals of the worker's previous carriers.
+    base: Vec<AtomicU64>,
+    started: Instant,
+    /// Total idle time, excluding and including the current idle period.
     idle_before_us: AtomicU64,
     idle_us: AtomicU64,
-    received: Meter,
-    sent: Meter,
+    received: PeakRate,
+    sent: PeakRate,
 }
 
-impl WorkerNumbers {
-    pub(crate) fn new(carrier: &dyn Carrier, words: String, port: Option<PortFacts>) -> Self {
-        let mut names: Vec<_> = FabricCounters::default().named().map(|(name, _)| published(name)).collect();
-        carrier.own_counters(&mut |name, _| names.push(name));
+impl WorkerStats {
+    pub(crate) fn new(carrier: &dyn Carrier, description: String, port: Option<PortInfo>) -> Self {
+        let mut names: Vec<_> =
+            FabricCounters::default().named().map(|(name, _)| metric_name(name)).collect();
+        carrier.extra_counters(&mut |name, _| names.push(name));
         let zeros = || names.iter().map(|_| AtomicU64::new(0)).collect();
-        let (values, before) = (zeros(), zeros());
+        let (values, base) = (zeros(), zeros());
         Self {
-            words: Mutex::new(words),
-            runs: OnceLock::new(),
-            port: Mutex::new(port.map(|facts| Port { facts, failed: None })),
+            description: Mutex::new(description),
+            placement: OnceLock::new(),
+            port: Mutex::new(port.map(|info| Port { info, failure: None })),
             fabric: carrier.name(),
             names,
             values,
-            before,
-            began: Instant::now(),
+            base,
+            started: Instant::now(),
             idle_before_us: AtomicU64::new(0),
             idle_us: AtomicU64::new(0),
-            received: Meter::default(),
-            sent: Meter::default(),
+            received: PeakRate::default(),
+            sent: PeakRate::default(),
         }
     }
 
-    /// Copies the fabric's counters out; the only writer is the worker.
+    /// Copies the carrier's counters. Only the worker calls this.
     pub(crate) fn publish(&self, carrier: &dyn Carrier, now: Instant) {
-        let mut slots = self.values.iter().zip(&self.before);
+        let mut slots = self.values.iter().zip(&self.base);
         let mut store = |_: &'static str, value| {
-            if let Some((slot, before)) = slots.next() {
-                slot.store(before.load(Relaxed) + value, Relaxed);
+            if let Some((slot, base)) = slots.next() {
+                slot.store(base.load(Relaxed) + value, Relaxed);
             }
         };
         carrier.counters().named().for_each(|(name, value)| store(name, value));
-        carrier.own_counters(&mut store);
-        let now_us = now.saturating_duration_since(self.began).as_micros() as u64;
-        self.received.look(now_us, self.value("received_bytes"));
-        self.sent.look(now_us, self.value("sent_bytes"));
+        carrier.extra_counters(&mut store);
+        let now_us = now.saturating_duration_since(self.started).as_micros() as u64;
+        self.received.sample(now_us, self.value("received_bytes"));
+        self.sent.sample(now_us, self.value("sent_bytes"));
     }
 
-    /// The worker, which alone calls this, has had nothing to do for so long; `ended`, and has now.
-    pub(crate) fn pauses(&self, pause: Duration, ended: bool) {
+    /// Records the length of the current idle period, and whether it has ended. Only the worker calls this.
+    pub(crate) fn record_idle(&self, pause: Duration, ended: bool) {
         let idle = self.idle_before_us.load(Relaxed) + pause.as_micros() as u64;
         self.idle_us.store(idle, Relaxed);
         if ended {
@@ -122,31 +121,28 @@ impl WorkerNumbers {
         }
     }
 
-    /// How long it had nothing to do, as a sample.
-    pub(crate) fn idle(&self, at: usize) -> (String, u64) {
+    pub(crate) fn idle_sample(&self, at: usize) -> (String, u64) {
         let labels = format!("{{fabric=\"{}\",worker=\"{at}\"}}", self.fabric);
         (format!("worker_idle_microseconds_total{labels}"), self.idle_us.load(Relaxed))
     }
 
-    /// What it drives.
     pub(crate) fn fabric(&self) -> &'static str {
         self.fabric
     }
 
-    /// The worker's device is of no use.
-    pub(crate) fn failed(&self, reason: &str) {
+    pub(crate) fn set_failed(&self, reason: &str) {
         if let Some(port) = &mut *self.port.lock().unwrap_or_else(PoisonError::into_inner) {
-            port.failed = Some(reason.to_owned());
+            port.failure = Some(reason.to_owned());
         }
     }
 
-    /// The worker has another fabric of the same kind, which counts from nothing.
-    pub(crate) fn renewed(&self, words: String, facts: PortFacts) {
-        for (value, before) in self.values.iter().zip(&self.before) {
-            before.store(value.load(Relaxed), Relaxed);
+    /// Accounts for a replacement carrier, whose counters start at zero.
+    pub(crate) fn carrier_replaced(&self, description: String, info: PortInfo) {
+        for (value, base) in self.values.iter().zip(&self.base) {
+            base.store(value.load(Relaxed), Relaxed);
         }
-        *self.words.lock().unwrap_or_else(PoisonError::into_inner) = words;
-        *self.port.lock().unwrap_or_else(PoisonError::into_inner) = Some(Port { facts, failed: None });
+        *self.description.lock().unwrap_or_else(PoisonError::into_inner) = description;
+        *self.port.lock().unwrap_or_else(PoisonError::into_inner) = Some(Port { info, failure: None });
     }
 
     fn value(&self, name: &str) -> u64 {
@@ -154,50 +150,50 @@ impl WorkerNumbers {
         at.map_or(0, |at| self.values[at].load(Relaxed))
     }
 
-    /// What the status says of it: also, of a port, what it has reached of its rate, and its share of what its fabric has moved.
-    pub(crate) fn line(&self, all: &[Arc<Self>]) -> String {
-        let words = self.words.lock().unwrap_or_else(PoisonError::into_inner).clone();
-        let mut line = format!("{words}: {}", self.runs.get().map_or("starting", String::as_str));
+    /// Formats the status line. For a port it includes the peak rates and the share of the fabric's traffic.
+    pub(crate) fn status_line(&self, all: &[Arc<Self>]) -> String {
+        let description = self.description.lock().unwrap_or_else(PoisonError::into_inner).clone();
+        let mut line = format!("{description}: {}", self.placement.get().map_or("starting", String::as_str));
         let port = self.port.lock().unwrap_or_else(PoisonError::into_inner);
         let Some(port) = &*port else { return line };
-        let rate = port.facts.rate_bytes_per_s;
-        for (what, name, meter) in
+        let rate = port.info.rate_bytes_per_s;
+        for (direction, name, meter) in
             [("received", "received_bytes", &self.received), ("sent", "sent_bytes", &self.sent)]
         {
-            let (own, best) = (self.value(name), meter.best_bytes_per_s.load(Relaxed));
-            let whole: u64 =
+            let (own, peak) = (self.value(name), meter.peak_bytes_per_s.load(Relaxed));
+            let total: u64 =
                 all.iter().filter(|other| other.fabric == self.fabric).map(|other| other.value(name)).sum();
             if own == 0 {
                 continue;
             }
-            let share = own as f64 * 100.0 / whole.max(own) as f64;
-            line += &format!("; {what} up to {:.2} Gbit/s", best as f64 * 8.0 / 1e9);
+            let share = own as f64 * 100.0 / total.max(own) as f64;
+            line += &format!("; {direction} up to {:.2} Gbit/s", peak as f64 * 8.0 / 1e9);
             if let Some(rate) = rate.filter(|rate| *rate > 0) {
-                line += &format!(" ({:.1} % of its rate)", best as f64 * 100.0 / rate as f64);
+                line += &format!(" ({:.1} % of its rate)", peak as f64 * 100.0 / rate as f64);
             }
-            line += &format!(", {share:.0} % of what {} has {what}", self.fabric);
+            line += &format!(", {share:.0} % of what {} has {direction}", self.fabric);
         }
-        if let Some(reason) = &port.failed {
+        if let Some(reason) = &port.failure {
             line += &format!("; currently unusable: {reason}");
         }
         line
     }
 
-    /// Of a port its own counters and what is known of it.
-    pub(crate) fn port_numbers(&self, counters: &mut Vec<(String, u64)>, gauges: &mut Vec<(String, u64)>) {
+    /// Appends the per-port metrics, if the worker has a port.
+    pub(crate) fn port_samples(&self, counters: &mut Vec<(String, u64)>, gauges: &mut Vec<(String, u64)>) {
         let port = self.port.lock().unwrap_or_else(PoisonError::into_inner);
-        let Some(Port { facts, failed }) = &*port else { return };
-        let labels = format!("{{fabric=\"{}\",port=\"{}\"}}", self.fabric, facts.name);
+        let Some(Port { info, failure: failed }) = &*port else { return };
+        let labels = format!("{{fabric=\"{}\",port=\"{}\"}}", self.fabric, info.name);
         for name in ["received_bytes", "sent_bytes"] {
             counters.push((format!("fabric_port_{name}_total{labels}"), self.value(name)));
         }
-        let best = |meter: &Meter| Some(meter.best_bytes_per_s.load(Relaxed));
+        let peak = |meter: &PeakRate| Some(meter.peak_bytes_per_s.load(Relaxed));
         for (name, value) in [
-            ("rate_bytes_per_second", facts.rate_bytes_per_s),
-            ("best_received_bytes_per_second", best(&self.received)),
-            ("best_sent_bytes_per_second", best(&self.sent)),
-            ("registered_bytes", Some(facts.registered_bytes)),
-            ("registration_microseconds", Some(facts.registered_us)),
+            ("rate_bytes_per_second", info.rate_bytes_per_s),
+            ("best_received_bytes_per_second", peak(&self.received)),
+            ("best_sent_bytes_per_second", peak(&self.sent)),
+            ("registered_bytes", Some(info.registered_bytes)),
+            ("registration_microseconds", Some(info.registered_us)),
             ("usable", Some(u64::from(failed.is_none()))),
         ] {
             gauges.extend(value.map(|value| (format!("fabric_port_{name}{labels}"), value)));
@@ -205,8 +201,8 @@ impl WorkerNumbers {
     }
 }
 
-/// The counters of each fabric, of all its workers together.
-pub(crate) fn sums(workers: &[Arc<WorkerNumbers>], counters: &mut Vec<(String, u64)>) {
+/// Appends the counters of each fabric, summed over its workers.
+pub(crate) fn fabric_samples(workers: &[Arc<WorkerStats>], counters: &mut Vec<(String, u64)>) {
     let mut sums: BTreeMap<(&str, &str), u64> = BTreeMap::new();
     for worker in workers {
         for (name, value) in worker.names.iter().zip(&worker.values) {
@@ -220,7 +216,7 @@ pub(crate) fn sums(workers: &[Arc<WorkerNumbers>], counters: &mut Vec<(String, u
 }
 
 /// The name of a fabric's counter in the metrics.
-fn published(name: &'static str) -> &'static str {
+fn metric_name(name: &'static str) -> &'static str {
     match name {
         "payload_bytes_in" => "received_bytes",
         "payload_bytes_out" => "sent_bytes",
@@ -237,10 +233,10 @@ mod tests {
     use super::*;
     use crate::carrier::AnyPath;
 
-    /// A fabric that has received and sent so much.
-    struct Moved(u64, u64);
+    /// A fake fabric with fixed counts of received and sent bytes.
+    struct FakeFabric(u64, u64);
 
-    impl Fabric for Moved {
+    impl Fabric for FakeFabric {
         fn name(&self) -> &'static str {
             "rdma"
         }
@@ -268,48 +264,48 @@ mod tests {
         }
     }
 
-    impl Carrier for Moved {
-        fn take(&mut self, _: AnyPath) -> Result<(), PathError> {
+    impl Carrier for FakeFabric {
+        fn adopt_path(&mut self, _: AnyPath) -> Result<(), PathError> {
             Err(PathError::Local)
         }
     }
 
-    fn facts(name: &str) -> PortFacts {
+    fn info(name: &str) -> PortInfo {
         let name = name.to_owned();
-        PortFacts { name, rate_bytes_per_s: Some(1_000_000_000), registered_bytes: 1, registered_us: 1 }
+        PortInfo { name, rate_bytes_per_s: Some(1_000_000_000), registered_bytes: 1, registered_us: 1 }
     }
 
     #[test]
     fn a_ports_rate_and_share_are_shown_and_outlive_its_device() {
-        let numbers =
-            |name| Arc::new(WorkerNumbers::new(&Moved(0, 0), "a port".to_owned(), Some(facts(name))));
-        let (one, other) = (numbers("rxe0:1"), numbers("rxe1:1"));
+        let stats =
+            |name| Arc::new(WorkerStats::new(&FakeFabric(0, 0), "a port".to_owned(), Some(info(name))));
+        let (one, other) = (stats("rxe0:1"), stats("rxe1:1"));
         let all = [one.clone(), other.clone()];
-        let at = |ms| one.began.max(other.began) + Duration::from_millis(ms);
+        let at = |ms| one.started.max(other.started) + Duration::from_millis(ms);
         for (ms, bytes) in [(300, 0), (800, 50_000_000), (900, 51_000_000), (1_300, 100_000_000)] {
-            one.publish(&Moved(bytes, 0), at(ms));
+            one.publish(&FakeFabric(bytes, 0), at(ms));
         }
-        other.publish(&Moved(300_000_000, 0), at(1_000));
-        let line = one.line(&all);
+        other.publish(&FakeFabric(300_000_000, 0), at(1_000));
+        let line = one.status_line(&all);
         assert!(
             line.contains("received up to 0.80 Gbit/s (10.0 % of its rate), 25 % of what rdma"),
             "{line}"
         );
         assert!(!line.contains("sent"), "{line}");
-        one.failed("its port is down");
-        assert!(one.line(&all).ends_with("currently unusable: its port is down"));
-        one.renewed("the port again".to_owned(), facts("rxe0:1"));
-        // A pause is no rate.
-        one.publish(&Moved(7, 0), at(9_000));
+        one.set_failed("its port is down");
+        assert!(one.status_line(&all).ends_with("currently unusable: its port is down"));
+        one.carrier_replaced("the port again".to_owned(), info("rxe0:1"));
+        // A long gap between samples does not affect the peak rate.
+        one.publish(&FakeFabric(7, 0), at(9_000));
         let (mut counters, mut gauges) = (Vec::new(), Vec::new());
-        one.port_numbers(&mut counters, &mut gauges);
+        one.port_samples(&mut counters, &mut gauges);
         let labels = "{fabric=\"rdma\",port=\"rxe0:1\"}";
         assert!(counters.contains(&(format!("fabric_port_received_bytes_total{labels}"), 100_000_007)));
-        let best = format!("fabric_port_best_received_bytes_per_second{labels}");
+        let peak = format!("fabric_port_best_received_bytes_per_second{labels}");
         assert!(
-            gauges.iter().any(|(name, value)| *name == best && (99_000_000..=100_100_000).contains(value))
+            gauges.iter().any(|(name, value)| *name == peak && (99_000_000..=100_100_000).contains(value))
         );
-        let line = one.line(&all);
+        let line = one.status_line(&all);
         assert!(line.starts_with("the port again") && !line.contains("currently unusable"), "{line}");
     }
 }

@@ -1,27 +1,27 @@
-//! Pieces that cross zones, compressed where that pays. One that is sent with fewer bytes than it has is one block of LZ4.
+//! Compression of pieces that cross zones. A response shorter than its piece is one LZ4 block.
 
 use std::os::unix::fs::FileExt as _;
 
 use velo_fabric::ServedContent;
 
-/// A part from the middle is tried first: most of what is large does not compress.
+/// Size of a sample from the middle that is tried first, because most large content is incompressible.
 const SAMPLE_BYTES: usize = 32 << 10;
 
-/// Faster than this, in bytes per second, the link is less narrow than the compression.
-pub(crate) const FAST: u64 = 250_000_000;
+/// Above this link rate in bytes per second, compression would be the bottleneck.
+pub(crate) const MAX_LINK_RATE: u64 = 250_000_000;
 
-/// The block, if it saves an eighth at least.
-pub(crate) fn pack(content: &ServedContent, len: u32) -> Option<Vec<u8>> {
+/// Returns the compressed piece if that saves more than an eighth.
+pub(crate) fn compress(content: &ServedContent, len: u32) -> Option<Vec<u8>> {
     let len = len as usize;
     let mut piece = vec![0; len.min(SAMPLE_BYTES)];
     read(content, (len - piece.len()) / 2, &mut piece)?;
-    let mut packed = shorter(&piece)?;
+    let mut compressed = compress_if_smaller(&piece)?;
     if piece.len() < len {
         piece = vec![0; len];
         read(content, 0, &mut piece)?;
-        packed = shorter(&piece)?;
+        compressed = compress_if_smaller(&piece)?;
     }
-    Some(packed)
+    Some(compressed)
 }
 
 fn read(content: &ServedContent, from: usize, to: &mut [u8]) -> Option<()> {
@@ -34,44 +34,47 @@ fn read(content: &ServedContent, from: usize, to: &mut [u8]) -> Option<()> {
     Some(())
 }
 
-fn shorter(bytes: &[u8]) -> Option<Vec<u8>> {
-    let packed = lz4_flex::block::compress(bytes);
-    (packed.len() < bytes.len() - bytes.len() / 8).then_some(packed)
+fn compress_if_smaller(bytes: &[u8]) -> Option<Vec<u8>> {
+    let compressed = lz4_flex::block::compress(bytes);
+    (compressed.len() < bytes.len() - bytes.len() / 8).then_some(compressed)
 }
 
-/// Fills `piece` with what a block holds. False where it holds anything else.
-pub(crate) fn unpack(packed: &[u8], piece: &mut [u8]) -> bool {
-    lz4_flex::block::decompress_into(packed, piece).is_ok_and(|len| len == piece.len())
+/// Decompresses a block into `piece`. Returns false if it is invalid or has another length.
+pub(crate) fn decompress(compressed: &[u8], piece: &mut [u8]) -> bool {
+    lz4_flex::block::decompress_into(compressed, piece).is_ok_and(|len| len == piece.len())
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    fn of(bytes: &[u8]) -> Option<Vec<u8>> {
-        pack(&ServedContent::Bytes(bytes.to_vec().into()), bytes.len() as u32)
+    fn compress_bytes(bytes: &[u8]) -> Option<Vec<u8>> {
+        compress(&ServedContent::Bytes(bytes.to_vec().into()), bytes.len() as u32)
     }
 
     #[test]
-    fn what_compresses_comes_back_and_what_does_not_is_left_alone() {
+    fn round_trips_and_skips_incompressible_data() {
         let text: Vec<u8> = (0..100_000u32).flat_map(|at| (at / 7).to_le_bytes()).collect();
         for len in [1, 100, SAMPLE_BYTES, SAMPLE_BYTES + 1, text.len()] {
-            let Some(packed) = of(&text[..len]) else {
+            let Some(compressed) = compress_bytes(&text[..len]) else {
                 assert!(len < 100, "{len} bytes do not compress");
                 continue;
             };
-            assert!(packed.len() < len);
-            let mut back = vec![0; len];
-            assert!(unpack(&packed, &mut back) && back == text[..len]);
-            assert!(!unpack(&packed, &mut vec![0; len + 1]) && !unpack(&packed, &mut vec![0; len - 1]));
-            assert!(!unpack(&packed[..packed.len() - 1], &mut back));
+            assert!(compressed.len() < len);
+            let mut restored = vec![0; len];
+            assert!(decompress(&compressed, &mut restored) && restored == text[..len]);
+            assert!(
+                !decompress(&compressed, &mut vec![0; len + 1])
+                    && !decompress(&compressed, &mut vec![0; len - 1])
+            );
+            assert!(!decompress(&compressed[..compressed.len() - 1], &mut restored));
         }
         let mut noise = vec![0; 1 << 20];
         blake3::Hasher::new().finalize_xof().fill(&mut noise);
-        assert!(of(&noise).is_none());
+        assert!(compress_bytes(&noise).is_none());
         // Only its middle compresses.
         noise[(1 << 19) - SAMPLE_BYTES..(1 << 19) + SAMPLE_BYTES].fill(7);
-        assert!(of(&noise).is_none());
-        assert!(!unpack(&noise[..5000], &mut vec![0; 1 << 20]), "garbage does no harm");
+        assert!(compress_bytes(&noise).is_none());
+        assert!(!decompress(&noise[..5000], &mut vec![0; 1 << 20]), "garbage does no harm");
     }
 }

@@ -1,4 +1,4 @@
-//! velod from its configuration to its end: [`run`].
+//! Startup and shutdown of velod.
 
 use std::fs;
 use std::num::NonZeroU64;
@@ -22,11 +22,11 @@ use crate::session::{SessionOptions, Sessions};
 /// Runs velod until SIGTERM or SIGINT.
 ///
 /// # Errors
-/// What keeps it from starting, and what to do about it.
+/// If velod cannot start, or cannot close the store.
 pub fn run(config: Config) -> anyhow::Result<()> {
     velo_config::logging::start("velod", &config.log).map_err(anyhow::Error::msg)?;
     velo_files::memory::keep_little(std::thread::available_parallelism().map_or(1, usize::from));
-    // From here on the signals are ours: one that comes while velod starts ends it in order, too.
+    // Install the handlers first, so that a signal during startup also causes a clean shutdown.
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     let signals = {
         let _inside = runtime.enter();
@@ -34,7 +34,7 @@ pub fn run(config: Config) -> anyhow::Result<()> {
     };
 
     let paths = config.paths();
-    // Before anything in the directory is changed.
+    // Check the format before modifying the directory.
     paths.check_format()?;
     let node = Identity::load(&paths, &RevokedNodes::default())?.node();
     paths.mark_format()?;
@@ -56,18 +56,18 @@ pub fn run(config: Config) -> anyhow::Result<()> {
     let listen = sessions.listen_addresses();
     let ready = ReadyFile::write(&paths.velod_ready(), &node, &listen)?;
     tracing::info!(%node, ?listen, "velod is ready");
-    service::say(NotifyState::Ready);
+    service::notify(NotifyState::Ready);
 
     let (mut terminate, mut interrupt) = signals;
     runtime.block_on(async {
         tokio::select! {
             _ = terminate.recv() => {}
             _ = interrupt.recv() => {}
-            () = service::feed_watchdog(&engine) => {}
+            () = service::run_watchdog(&engine) => {}
         }
     });
     tracing::info!("velod is stopping");
-    service::say(NotifyState::Stopping);
+    service::notify(NotifyState::Stopping);
     drop(ready);
     drop(local);
     drop(maintenance);

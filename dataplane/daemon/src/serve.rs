@@ -1,4 +1,4 @@
-//! Serves what the store holds to members; fabrics ask it from their workers.
+//! Serves stored content to members. The fabrics call this module for each read request.
 
 use std::io::ErrorKind;
 use std::ops::Range;
@@ -9,17 +9,17 @@ use velo_fabric::{Bytes, Refusal, Serve, Served, ServedContent, What};
 use velo_object::{BlobId, NodeId};
 use velo_store::{Store, StoreError};
 
-use crate::hot::Hot;
+use crate::hot::PieceCache;
 use crate::metrics::{Metrics, add};
 use crate::packing;
-use crate::uploads::Uploads;
+use crate::uploads::UploadLimiter;
 
-/// The store, as peers see it. Only authenticated members have a path on which they could ask.
+/// Peers' view of the store. It checks no permissions, because only authenticated members have a path.
 pub(crate) struct StoreServe {
     pub(crate) store: Store,
     pub(crate) metrics: Arc<Metrics>,
-    pub(crate) uploads: Uploads,
-    pub(crate) hot: Hot,
+    pub(crate) uploads: UploadLimiter,
+    pub(crate) cache: PieceCache,
 }
 
 impl Serve for StoreServe {
@@ -28,7 +28,8 @@ impl Serve for StoreServe {
             What::Blob | What::Packed => velo_store::What::Blob,
             What::Outboard => velo_store::What::Outboard,
         };
-        // Only what is here is worth asking for again.
+        // Look up the content before applying limits: "busy" invites a retry, which is useless for missing
+        // content.
         let (start, bytes) = (range.start, range.end - range.start);
         let served = self.store.serve(blob, wanted, range).map_err(|error| {
             add(&self.metrics.counters.serve_refused_total, 1);
@@ -36,26 +37,27 @@ impl Serve for StoreServe {
                 StoreError::NotFound(_) | StoreError::NotHere { .. } => Refusal::NotHere,
                 error => {
                     tracing::warn!(%blob, peer = peer.short(), "cannot serve: {error}");
-                    // A file that has gone will not be back: whoever asks is to look elsewhere, and to tell others.
+                    // A deleted file will not return. `NotHere` makes the requester use other sources and
+                    // report this one.
                     let gone =
                         matches!(&error, StoreError::Io { error, .. } if error.kind() == ErrorKind::NotFound);
                     if gone { Refusal::NotHere } else { Refusal::Refused }
                 }
             }
         })?;
-        // An outboard comes in parts, and with one of them missing it is read anew.
+        // Outboards are exempt: deferring one part would restart the whole outboard.
         if !self.uploads.admit(peer, bytes, what == What::Outboard) {
             add(&self.metrics.counters.serve_put_off_total, 1);
             return Err(Refusal::Busy);
         }
         let len = served.len_bytes as u32;
         let content = match served.content {
-            // What is kept in memory must be what it was.
+            // Do not cache a caller's file, which may have changed.
             velo_store::ServedContent::File { file, offset_bytes } if served.foreign => {
                 ServedContent::File { file, offset_bytes }
             }
             velo_store::ServedContent::File { file, offset_bytes } => {
-                match self.hot.get((*blob, start), &file, offset_bytes, len as usize) {
+                match self.cache.get((*blob, start), &file, offset_bytes, len as usize) {
                     Some(piece) => ServedContent::Bytes(piece),
                     None => ServedContent::File { file, offset_bytes },
                 }
@@ -63,11 +65,11 @@ impl Serve for StoreServe {
             velo_store::ServedContent::Bytes(bytes) => ServedContent::Bytes(Bytes::from_owner(bytes)),
         };
         if what == What::Packed
-            && let Some(packed) = packing::pack(&content, len)
+            && let Some(compressed) = packing::compress(&content, len)
         {
-            let saved = u64::from(len) - packed.len() as u64;
+            let saved = u64::from(len) - compressed.len() as u64;
             add(&self.metrics.counters.packed_saved_bytes_total, saved);
-            let (len, content) = (packed.len() as u32, ServedContent::Bytes(packed.into()));
+            let (len, content) = (compressed.len() as u32, ServedContent::Bytes(compressed.into()));
             return Ok(Served { content, len, lease: Box::new(()) });
         }
         Ok(Served { content, len, lease: Box::new(served.lease) })

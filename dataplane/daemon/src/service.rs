@@ -1,26 +1,27 @@
-//! What systemd hears of velod, where it has started it: that it is ready, that it lives, that it stops.
+//! Notifications to systemd: readiness, watchdog and shutdown.
 
 use sd_notify::NotifyState;
 
 use crate::engine::EngineHandle;
 
-/// Says it; nobody listens where something else started velod.
-pub(crate) fn say(state: NotifyState<'_>) {
+/// Does nothing if velod was not started by systemd.
+pub(crate) fn notify(state: NotifyState<'_>) {
     let _ = sd_notify::notify(&[state]);
 }
 
-/// Feeds the watchdog for as long as the engine takes its turns: one that stands still is started again. Never ends.
-pub(crate) async fn feed_watchdog(engine: &EngineHandle) {
+/// Pings the watchdog while the engine's loop is running, so that systemd restarts a stuck engine. Never
+/// returns.
+pub(crate) async fn run_watchdog(engine: &EngineHandle) {
     let Some(timeout) = sd_notify::watchdog_enabled() else { return std::future::pending().await };
-    let mut seen = None;
+    let mut last_ticks = None;
     loop {
         let ticks = engine.ticks();
-        if seen == Some(ticks) {
+        if last_ticks == Some(ticks) {
             tracing::error!("the engine has stalled");
         } else {
-            say(NotifyState::Watchdog);
+            notify(NotifyState::Watchdog);
         }
-        seen = Some(ticks);
+        last_ticks = Some(ticks);
         tokio::time::sleep(timeout / 3).await;
     }
 }

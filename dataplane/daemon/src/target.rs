@@ -1,4 +1,4 @@
-//! A blob that is being received: what its pieces are checked against and where they are written.
+//! The destination of a blob being received: the expected hashes of its pieces, and its staging area.
 
 use std::fs::File;
 use std::sync::{Arc, Mutex, PoisonError};
@@ -10,7 +10,7 @@ use velo_store::{StageKind, Staging, Store, StoreError};
 
 use crate::error::store_error;
 
-/// Shared by the engine and all reads of one blob that are on their way.
+/// Shared by the engine and all outstanding reads of one blob.
 #[derive(Debug)]
 pub(crate) struct Target {
     blob: BlobId,
@@ -20,25 +20,25 @@ pub(crate) struct Target {
 
 #[derive(Debug)]
 enum StagingState {
-    /// The staging begins when the only piece has verified: before that the size of the blob is not known.
+    /// Staging starts once the only piece is verified, because the size is unknown until then.
     Pending {
         store: Store,
         kind: StageKind,
         sink: Option<File>,
     },
     Staged(Arc<Staging>),
-    /// Its sink is its owner's again.
-    Ended,
+    /// The sink has been released to its owner.
+    Released,
 }
 
 impl Target {
     /// A blob of at most one piece.
-    pub(crate) fn whole(store: Store, blob: BlobId, kind: StageKind, sink: Option<File>) -> Self {
+    pub(crate) fn single_piece(store: Store, blob: BlobId, kind: StageKind, sink: Option<File>) -> Self {
         Self { blob, outboard: None, state: Mutex::new(StagingState::Pending { store, kind, sink }) }
     }
 
     /// A blob of more than one piece, staged under this outboard.
-    pub(crate) fn pieces(outboard: Outboard, staging: Arc<Staging>) -> Self {
+    pub(crate) fn with_outboard(outboard: Outboard, staging: Arc<Staging>) -> Self {
         Self {
             blob: outboard.id(),
             outboard: Some(outboard),
@@ -46,8 +46,7 @@ impl Target {
         }
     }
 
-    /// Whether it is a blob of one piece.
-    pub(crate) fn is_whole(&self) -> bool {
+    pub(crate) fn is_single_piece(&self) -> bool {
         self.outboard.is_none()
     }
 
@@ -55,7 +54,7 @@ impl Target {
         self.blob
     }
 
-    /// What piece `index` is checked against.
+    /// Returns the expected hash of piece `index`.
     pub(crate) fn expected(&self, index: u64) -> Expected<'_> {
         match &self.outboard {
             Some(outboard) => Expected::Piece(outboard, index),
@@ -63,30 +62,29 @@ impl Target {
         }
     }
 
-    /// Where its pieces are, once they are staged.
     pub(crate) fn staging(&self) -> Option<Arc<Staging>> {
         match &*self.state.lock().unwrap_or_else(PoisonError::into_inner) {
             StagingState::Staged(staging) => Some(staging.clone()),
-            StagingState::Pending { .. } | StagingState::Ended => None,
+            StagingState::Pending { .. } | StagingState::Released => None,
         }
     }
 
-    /// Nobody wants it any more: what goes into a sink goes there no longer, so that another transfer may. What goes into the store
-    /// is left for the next job.
-    pub(crate) fn let_go(&self) {
+    /// Stops writing to a sink, so that another transfer can use it. Data staged in the store is kept for the
+    /// next job.
+    pub(crate) fn release_sink(&self) {
         let mut state = self.state.lock().unwrap_or_else(PoisonError::into_inner);
         match &*state {
             StagingState::Pending { sink: Some(_), .. } => {}
             StagingState::Staged(staging) if staging.is_sink() => {
-                // It deletes nothing of a sink, so nothing can fail.
+                // Abandoning a sink deletes nothing, so it cannot fail.
                 let _ = staging.abandon();
             }
             _ => return,
         }
-        *state = StagingState::Ended;
+        *state = StagingState::Released;
     }
 
-    /// Stores a piece. False where it was there already.
+    /// Stores a piece. Returns false if it was stored already.
     pub(crate) fn write(&self, verified: &Verified<Buffer>) -> Result<bool, Error> {
         let staging = self.begin_staging(verified.len() as u64)?;
         staging.write(verified).map_err(|error| store_error(&error))
@@ -102,7 +100,7 @@ impl Target {
         }
         match &*state {
             StagingState::Staged(staging) => Ok(staging.clone()),
-            StagingState::Pending { .. } | StagingState::Ended => {
+            StagingState::Pending { .. } | StagingState::Released => {
                 Err(store_error(&StoreError::Ended(self.blob)))
             }
         }

@@ -1,4 +1,4 @@
-//! Which core each worker is pinned to.
+//! CPU pinning and NUMA placement of workers.
 
 mod cores;
 
@@ -7,21 +7,21 @@ use velo_config::Pin;
 
 pub(crate) use self::cores::{Core, cores, online_processors};
 
-/// Below this many allowed cores pinning does more harm than good: the other threads need room to move.
-const CORES_FOR_PINNING: usize = 4;
+/// With fewer cores, pinning does more harm than good, because the other threads need free cores.
+const MIN_CORES_FOR_PINNING: usize = 4;
 
-/// How many of these cores this process can keep busy at once: a control group may allow less time than they have.
+/// Returns the number of cores that this process can keep busy. A cgroup quota may lower it.
 pub(crate) fn usable(cores: &[Core]) -> usize {
     std::thread::available_parallelism().map_or(cores.len(), |quota| quota.get().min(cores.len()))
 }
 
-/// How many workers a machine of so many cores gets: one for up to four, then one for each four, at most eight.
+/// Returns the default number of workers: one per four cores, between one and eight.
 pub(crate) fn auto_workers(cores: usize) -> usize {
     (cores / 4).clamp(1, 8)
 }
 
-/// Which core each worker is pinned to, or why none is. A worker whose device has a NUMA node gets a core of that node, if one is free. `usable`: see
-/// [`usable`].
+/// Assigns a core to each worker, or returns the reason for not pinning. `workers` has the NUMA node of each
+/// worker's device; a free core of that node is preferred. `usable` is the result of [`usable`].
 pub(crate) fn plan(
     pin: Pin,
     workers: &[Option<usize>],
@@ -30,8 +30,8 @@ pub(crate) fn plan(
 ) -> Result<Vec<Core>, String> {
     match pin {
         Pin::Off => Err("pinning is off: `dataplane.pin` disables it".into()),
-        Pin::Auto if cores.len() < CORES_FOR_PINNING => Err(format!(
-            "pinning is off: this process can use {} cores, but pinning needs {CORES_FOR_PINNING}; set `dataplane.pin = \"on\"` to force it",
+        Pin::Auto if cores.len() < MIN_CORES_FOR_PINNING => Err(format!(
+            "pinning is off: this process can use {} cores, but pinning needs {MIN_CORES_FOR_PINNING}; set `dataplane.pin = \"on\"` to force it",
             cores.len()
         )),
         // Every other container of this host would pin to the same first cores.
@@ -53,15 +53,16 @@ pub(crate) fn plan(
     }
 }
 
-/// Does something on the cores of one NUMA node: threads that it starts stay there, and what they touch first lies there.
-pub(crate) fn near<T>(numa: Option<usize>, cores: &[Core], work: impl FnOnce() -> T) -> T {
+/// Runs `work` on the cores of one NUMA node. Threads that it spawns inherit the affinity, so the memory that
+/// they touch first is allocated on that node.
+pub(crate) fn on_numa_node<T>(numa: Option<usize>, cores: &[Core], work: impl FnOnce() -> T) -> T {
     let mut set = CpuSet::new();
     cores.iter().filter(|core| numa.is_none_or(|numa| core.numa == numa)).for_each(|core| set.set(core.cpu));
     let before = sched_getaffinity(None).ok().filter(|_| set.count() > 0 && set.count() < cores.len() as u32);
     let moved = before.filter(|_| sched_setaffinity(None, &set).is_ok());
     let done = work();
     if let Some(before) = moved {
-        // It was allowed before, so it is again.
+        // The previous affinity was allowed, so restoring it succeeds.
         let _ = sched_setaffinity(None, &before);
     }
     done

@@ -12,85 +12,89 @@ use velo_socket::Error;
 use crate::packing;
 use crate::target::Target;
 
-const SLEEP_MAX: Duration = Duration::from_secs(1);
+const MAX_SLEEP: Duration = Duration::from_secs(1);
 
-/// What a verifier is given.
+/// A command to a verifier.
 #[derive(Debug)]
 pub(crate) enum Check {
-    /// A buffer with a piece.
-    Filled(Filled),
-    /// Whether a piece is all zeros.
-    Hole { tag: u64, target: Arc<Target>, index: u64, len: u32 },
-    /// End the thread.
+    /// Verify and store a received piece.
+    Piece(ReceivedPiece),
+    /// Check whether a piece is all zeros.
+    Hole {
+        tag: u64,
+        target: Arc<Target>,
+        index: u64,
+        len: u32,
+    },
     Stop,
 }
 
 /// A buffer with unverified bytes.
 #[derive(Debug)]
-pub(crate) struct Filled {
+pub(crate) struct ReceivedPiece {
     pub(crate) tag: u64,
     pub(crate) target: Arc<Target>,
     pub(crate) index: u64,
     pub(crate) buffer: Buffer,
     pub(crate) len: usize,
-    /// How long the piece is. Where less has come, it is compressed.
-    pub(crate) unpacked_len: usize,
+    /// Length of the piece. If `len` is smaller, the buffer is compressed.
+    pub(crate) piece_len: usize,
 }
 
-/// What a verifier tells the engine.
+/// The result of a check, sent to the engine.
 #[derive(Debug)]
 pub(crate) enum Verdict {
-    /// The piece is verified and stored; not `fresh` where it was there already.
-    Good { tag: u64, target: Arc<Target>, index: u64, bytes: u32, hole: bool, fresh: bool },
-    /// It does not match its hash.
+    /// The piece is verified and stored. `is_new` is false for a duplicate.
+    Good { tag: u64, target: Arc<Target>, index: u64, bytes: u32, hole: bool, is_new: bool },
+    /// The piece does not match its hash.
     Bad { tag: u64 },
-    /// It matches but could not be stored.
+    /// The piece is valid but could not be stored.
     NotStored { tag: u64, target: Arc<Target>, error: Error },
 }
 
-/// What one verifier has spent its time on, in nanoseconds. Only its thread writes, to a cache line of its own.
+/// Busy time of one verifier in nanoseconds. It has a single writer and its own cache line.
 #[derive(Debug, Default)]
 #[repr(align(64))]
-pub(crate) struct Busy {
+pub(crate) struct BusyTime {
     hashing: AtomicU64,
     writing: AtomicU64,
 }
 
-impl Busy {
+impl BusyTime {
     fn add(counter: &AtomicU64, spent: Duration) {
         counter.store(counter.load(Relaxed) + spent.as_nanos() as u64, Relaxed);
     }
 
-    /// The sums over all verifiers, for the status.
+    /// Appends the sums over all verifiers.
     pub(crate) fn samples(all: &[Arc<Self>], counters: &mut Vec<(String, u64)>) {
-        let sum =
-            |of: fn(&Self) -> &AtomicU64| all.iter().map(|one| of(one).load(Relaxed)).sum::<u64>() / 1000;
+        let sum = |field: fn(&Self) -> &AtomicU64| {
+            all.iter().map(|times| field(times).load(Relaxed)).sum::<u64>() / 1000
+        };
         counters.push(("verifier_hash_microseconds_total".to_owned(), sum(|busy| &busy.hashing)));
         counters.push(("verifier_write_microseconds_total".to_owned(), sum(|busy| &busy.writing)));
     }
 }
 
-/// What a verifier is made of.
 #[derive(Debug)]
 pub(crate) struct Verifier {
     /// From the engine and from each worker.
     pub(crate) inputs: Vec<Consumer<Check>>,
     pub(crate) verdicts: Producer<Verdict>,
     pub(crate) sleeper: Sleeper,
-    pub(crate) busy: Arc<Busy>,
+    pub(crate) busy: Arc<BusyTime>,
 }
 
 impl Verifier {
-    /// Runs until it is told to stop or all who feed it are gone. What an operator should know goes to `note`.
+    /// Runs until it is stopped or all producers are gone. Warnings for the operator go to `note`.
     pub(crate) fn run(mut self, note: impl Fn(String)) {
-        let mut packed = Vec::new();
+        let mut scratch = Vec::new();
         loop {
             let mut work = false;
             for at in 0..self.inputs.len() {
                 if let Some(check) = self.inputs[at].pop() {
                     work = true;
-                    let Some(verdict) = judge(check, &mut packed, &self.busy) else { return };
-                    self.tell(verdict);
+                    let Some(verdict) = run_check(check, &mut scratch, &self.busy) else { return };
+                    self.send(verdict);
                 }
             }
             if work {
@@ -100,38 +104,38 @@ impl Verifier {
                 return;
             }
             let has_work = || self.inputs.iter().any(|input| !input.is_empty());
-            // It must not end: those who feed it would wait for ever.
-            if let Err(error) = self.sleeper.sleep_unless(has_work, &[], Some(SLEEP_MAX)) {
+            // Keep running after an error, or the producers would wait forever.
+            if let Err(error) = self.sleeper.sleep_unless(has_work, &[], Some(MAX_SLEEP)) {
                 note(format!("a verifier cannot wait ({error}): it looks for work every millisecond"));
             }
         }
     }
 
-    /// The engine always drains its rings, so waiting for room ends.
-    fn tell(&mut self, mut verdict: Verdict) {
-        while let Err(back) = self.verdicts.push(verdict) {
+    /// Spins while the ring is full. This terminates because the engine always drains its rings.
+    fn send(&mut self, mut verdict: Verdict) {
+        while let Err(rejected) = self.verdicts.push(verdict) {
             if self.verdicts.is_abandoned() {
                 return;
             }
-            verdict = back;
+            verdict = rejected;
             std::thread::yield_now();
         }
     }
 }
 
-fn judge(check: Check, packed: &mut Vec<u8>, busy: &Busy) -> Option<Verdict> {
-    let began = Instant::now();
+fn run_check(check: Check, scratch: &mut Vec<u8>, busy: &BusyTime) -> Option<Verdict> {
+    let started = Instant::now();
     let (tag, target, verified) = match check {
-        Check::Filled(Filled { tag, target, index, mut buffer, len, unpacked_len }) => {
-            if len < unpacked_len {
-                packed.clear();
-                packed.extend_from_slice(&buffer.as_ref()[..len]);
-                buffer.set_len(unpacked_len);
-                if !packing::unpack(packed, buffer.as_mut()) {
+        Check::Piece(ReceivedPiece { tag, target, index, mut buffer, len, piece_len }) => {
+            if len < piece_len {
+                scratch.clear();
+                scratch.extend_from_slice(&buffer.as_ref()[..len]);
+                buffer.set_len(piece_len);
+                if !packing::decompress(scratch, buffer.as_mut()) {
                     return Some(Verdict::Bad { tag });
                 }
             }
-            let verified = Verified::check(buffer, unpacked_len, target.expected(index)).ok();
+            let verified = Verified::check(buffer, piece_len, target.expected(index)).ok();
             (tag, target, verified)
         }
         Check::Hole { tag, target, index, len } => {
@@ -141,17 +145,17 @@ fn judge(check: Check, packed: &mut Vec<u8>, busy: &Busy) -> Option<Verdict> {
         Check::Stop => return None,
     };
     let hashed = Instant::now();
-    Busy::add(&busy.hashing, hashed - began);
+    BusyTime::add(&busy.hashing, hashed - started);
     let Some(verified) = verified else { return Some(Verdict::Bad { tag }) };
     let verdict = store(tag, target, &verified);
-    Busy::add(&busy.writing, hashed.elapsed());
+    BusyTime::add(&busy.writing, hashed.elapsed());
     Some(verdict)
 }
 
 fn store(tag: u64, target: Arc<Target>, verified: &Verified<Buffer>) -> Verdict {
     let (index, bytes, hole) = (verified.index(), verified.len() as u32, verified.is_hole());
     match target.write(verified) {
-        Ok(fresh) => Verdict::Good { tag, target, index, bytes, hole, fresh },
+        Ok(is_new) => Verdict::Good { tag, target, index, bytes, hole, is_new },
         Err(error) => Verdict::NotStored { tag, target, error },
     }
 }

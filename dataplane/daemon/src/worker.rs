@@ -1,6 +1,7 @@
 //! A worker: one thread that owns a fabric, posts the engine's reads on it and hands filled buffers to verifiers.
 //!
-//! It shares nothing, and sleeps only when its fabric and its commands have nothing for it.
+//! It shares no mutable state except its statistics, and sleeps only when it has neither completions nor
+//! commands.
 
 use std::collections::HashMap;
 use std::io;
@@ -13,99 +14,117 @@ use velo_fabric::ring::{Consumer, Producer, Sleeper};
 use velo_fabric::{Completion, PathError, PathId, Read, ReadError};
 use velo_object::NodeId;
 
-use crate::carrier::{AnyPath, Carrier, FailedFabric, Renewed};
+use crate::carrier::{AnyPath, Carrier, FailedFabric, PortCarrier};
 use crate::metrics::PeerCounters;
-use crate::numbers::WorkerNumbers;
+use crate::numbers::WorkerStats;
 use crate::target::Target;
-use crate::verify::{Check, Filled};
+use crate::verify::{Check, ReceivedPiece};
 
-/// Commands taken in one turn.
-const COMMANDS_PER_TURN: usize = 64;
-/// A busy worker's counters are copied out after so many turns.
-const PUBLISH_TURNS: u32 = 64;
-/// How often it is told how paths do.
-const HEALTH: Duration = Duration::from_millis(500);
+const COMMAND_BATCH: usize = 64;
+/// A busy worker publishes its counters after this many iterations.
+const PUBLISH_ITERATIONS: u32 = 64;
+/// Interval for publishing the health of paths.
+const HEALTH_INTERVAL: Duration = Duration::from_millis(500);
 /// The longest sleep, so that counters are published and a stop is seen.
-const SLEEP_MAX: Duration = Duration::from_millis(500);
-/// How long an idle worker spins before it sleeps, where it has a core to itself. Whoever sends to a sleeping one pays for waking it: in a
-/// virtual machine some microseconds each time.
+const MAX_SLEEP: Duration = Duration::from_millis(500);
+/// Time that an idle worker spins before sleeping, if it has its own core. Waking a sleeping worker costs the
+/// sender several microseconds in a virtual machine.
 const SPIN: Duration = Duration::from_micros(200);
 
-/// What the engine tells a worker.
+/// A command from the engine to a worker.
 #[derive(Debug)]
 pub(crate) enum Command {
-    /// A path to a peer is this worker's from now on; how it does is written there.
+    /// Take over a path, and publish its health to these counters.
     AddPath(AnyPath, Arc<PeerCounters>),
-    /// Post a read.
-    Read(PathId, Read, Then),
-    /// End a read.
+    Read(PathId, Read, OnComplete),
+    /// Cancel the read with this tag.
     Cancel(PathId, u64),
-    /// Close a path.
     Close(PathId),
-    /// Its device is back.
-    Renew(Box<Renewed>),
-    /// End the thread.
+    /// Continue with a reopened port after a device failure.
+    ReplaceCarrier(Box<PortCarrier>),
     Stop,
 }
 
-/// What becomes of a filled buffer.
+/// The destination of a read's buffer.
 #[derive(Debug)]
-pub(crate) enum Then {
-    /// It holds piece `1` of the target: a verifier checks and stores it. Where that has length `2` and less comes, it is compressed.
+pub(crate) enum OnComplete {
+    /// A verifier. The fields are the target, the piece index and, if the response may be compressed, the
+    /// piece length.
     Verify(Arc<Target>, u64, Option<u32>),
-    /// It goes back to the engine as it is.
+    /// The engine. Used for parts of outboards.
     Collect,
 }
 
-/// What a worker tells the engine.
+/// An event from a worker to the engine.
 #[derive(Debug)]
 pub(crate) enum WorkerEvent {
-    /// The bytes of a piece have come and are on their way to a verifier.
-    Arrived { path: PathId, tag: u64, bytes: u32 },
-    /// The bytes of a read that was to be collected.
-    Collected { path: PathId, tag: u64, buffer: Buffer },
-    /// A read brought nothing.
-    Failed { path: PathId, tag: u64, error: ReadError },
-    /// Packets have come through on a path.
-    PathProven { path: PathId },
-    /// The device of a worker, given by its place in the engine, is of no further use.
-    PortFailed { worker: usize, reason: String },
-    /// And nothing of it is in use any more.
-    PortReleased { worker: usize },
-    /// A path is gone.
-    PathClosed { path: PathId, peer: NodeId, error: PathError },
+    /// A piece has arrived and is being passed to a verifier.
+    Arrived {
+        path: PathId,
+        tag: u64,
+        bytes: u32,
+    },
+    /// A read with [`OnComplete::Collect`] has completed.
+    Collected {
+        path: PathId,
+        tag: u64,
+        buffer: Buffer,
+    },
+    /// A read has failed.
+    Failed {
+        path: PathId,
+        tag: u64,
+        error: ReadError,
+    },
+    /// Traffic has passed over a new path in both directions.
+    PathProven {
+        path: PathId,
+    },
+    /// The device of the worker with this index has failed.
+    PortFailed {
+        worker: usize,
+        reason: String,
+    },
+    /// The worker has released all resources of its failed device.
+    PortReleased {
+        worker: usize,
+    },
+    PathClosed {
+        path: PathId,
+        peer: NodeId,
+        error: PathError,
+    },
 }
 
-/// Where it is written how each path does.
+/// The counters that receive each path's health.
 type Paths = HashMap<PathId, Arc<PeerCounters>>;
 
-/// What a worker is made of.
 pub(crate) struct Worker {
-    /// Its place in the engine.
-    pub(crate) at: usize,
+    /// Index in the engine's list of workers.
+    pub(crate) index: usize,
     pub(crate) fabric: Box<dyn Carrier>,
     pub(crate) commands: Consumer<Command>,
     pub(crate) events: Producer<WorkerEvent>,
     pub(crate) verifiers: Vec<Producer<Check>>,
     pub(crate) sleeper: Sleeper,
     pub(crate) poll: Poll,
-    /// Whether an idle worker may spin: only where other threads have cores of their own.
+    /// Whether to spin when idle. Set only if the other threads have their own cores.
     pub(crate) spin: bool,
-    pub(crate) numbers: Arc<WorkerNumbers>,
+    pub(crate) stats: Arc<WorkerStats>,
 }
 
 impl Worker {
-    /// Runs until it is told to stop or the engine is gone. What an operator should know goes to `note`.
+    /// Runs until it is stopped or the engine is gone. Warnings for the operator go to `note`.
     pub(crate) fn run(mut self, note: impl Fn(String)) {
-        let mut pending: HashMap<u64, Then> = HashMap::with_capacity(1024);
-        let mut commands = Vec::with_capacity(COMMANDS_PER_TURN);
+        let mut pending: HashMap<u64, OnComplete> = HashMap::with_capacity(1024);
+        let mut commands = Vec::with_capacity(COMMAND_BATCH);
         let mut completions = Vec::with_capacity(256);
         let mut idle_since: Option<Instant> = None;
-        let mut turns = 0u32;
+        let mut iterations = 0u32;
         let mut paths = HashMap::new();
-        let (mut told, mut failed) = (Instant::now(), false);
+        let (mut health_published_at, mut failed) = (Instant::now(), false);
         loop {
-            let mut work = self.commands.pop_batch(&mut commands, COMMANDS_PER_TURN);
+            let mut work = self.commands.pop_batch(&mut commands, COMMAND_BATCH);
             for command in commands.drain(..) {
                 if !self.handle_command(command, &mut pending, &mut paths) {
                     return;
@@ -116,18 +135,18 @@ impl Worker {
             for completion in completions.drain(..) {
                 self.complete(completion, &mut pending, &mut paths);
             }
-            failed = self.look_at_port(failed);
-            turns = turns.wrapping_add(1);
-            if turns.is_multiple_of(PUBLISH_TURNS) {
-                self.numbers.publish(&*self.fabric, now);
-                if now.duration_since(told) >= HEALTH {
-                    told = now;
-                    self.tell_health(&paths);
+            failed = self.check_port(failed);
+            iterations = iterations.wrapping_add(1);
+            if iterations.is_multiple_of(PUBLISH_ITERATIONS) {
+                self.stats.publish(&*self.fabric, now);
+                if now.duration_since(health_published_at) >= HEALTH_INTERVAL {
+                    health_published_at = now;
+                    self.publish_health(&paths);
                 }
             }
             if work > 0 {
                 if let Some(since) = idle_since.take() {
-                    self.numbers.pauses(now.duration_since(since), true);
+                    self.stats.record_idle(now.duration_since(since), true);
                 }
                 continue;
             }
@@ -135,39 +154,39 @@ impl Worker {
                 return;
             }
             let since = *idle_since.get_or_insert_with(|| {
-                self.numbers.publish(&*self.fabric, now);
+                self.stats.publish(&*self.fabric, now);
                 now
             });
-            self.numbers.pauses(now.duration_since(since), false);
+            self.stats.record_idle(now.duration_since(since), false);
             if self.poll == Poll::Busy || (self.spin && now.duration_since(since) < SPIN) {
                 std::hint::spin_loop();
                 continue;
             }
             if self.fabric.descriptor().is_none() {
-                // A device that wakes nobody.
+                // The device has no descriptor to wait on.
                 std::thread::yield_now();
                 continue;
             }
-            // It must not end: the engine would go on sending it reads.
+            // Keep running after an error, because the engine would still send reads.
             if let Err(error) = self.sleep(now) {
                 note(format!(
                     "worker {} cannot wait for its descriptors ({error}): it polls every millisecond",
-                    self.at
+                    self.index
                 ));
             }
         }
     }
 
-    /// Says once that the device has failed, and lets go of it when nothing of it is in use. Gives whether it has.
-    fn look_at_port(&mut self, known: bool) -> bool {
+    /// Reports a device failure once, and drops the device when it is unused. Returns whether it has failed.
+    fn check_port(&mut self, reported: bool) -> bool {
         let Some(reason) = self.fabric.failure() else { return false };
-        if !known {
-            self.numbers.failed(&reason);
-            self.tell(WorkerEvent::PortFailed { worker: self.at, reason });
+        if !reported {
+            self.stats.set_failed(&reason);
+            self.send(WorkerEvent::PortFailed { worker: self.index, reason });
         }
         if self.fabric.is_released() {
-            self.fabric = Box::new(FailedFabric::of(&*self.fabric));
-            self.tell(WorkerEvent::PortReleased { worker: self.at });
+            self.fabric = Box::new(FailedFabric::replacing(&*self.fabric));
+            self.send(WorkerEvent::PortReleased { worker: self.index });
         }
         true
     }
@@ -176,16 +195,16 @@ impl Worker {
         if !self.fabric.arm(now) {
             return Ok(());
         }
-        let until = self.fabric.next_deadline().map_or(SLEEP_MAX, |at| at.saturating_duration_since(now));
+        let until = self.fabric.next_deadline().map_or(MAX_SLEEP, |at| at.saturating_duration_since(now));
         let descriptor = self.fabric.descriptor();
         self.sleeper.sleep_unless(
             || !self.commands.is_empty() || self.commands.is_abandoned(),
             descriptor.as_slice(),
-            Some(until.min(SLEEP_MAX)),
+            Some(until.min(MAX_SLEEP)),
         )
     }
 
-    fn tell_health(&self, paths: &Paths) {
+    fn publish_health(&self, paths: &Paths) {
         for (path, counters) in paths {
             if let Some(health) = self.fabric.health(*path) {
                 counters.set_health(health);
@@ -193,36 +212,36 @@ impl Worker {
         }
     }
 
-    /// False where it is to stop.
+    /// Returns false if the worker must stop.
     fn handle_command(
         &mut self,
         command: Command,
-        pending: &mut HashMap<u64, Then>,
+        pending: &mut HashMap<u64, OnComplete>,
         paths: &mut Paths,
     ) -> bool {
         match command {
             Command::AddPath(path, counters) => {
-                let (id, peer) = path.names();
-                match self.fabric.take(path) {
+                let (id, peer) = path.id_and_peer();
+                match self.fabric.adopt_path(path) {
                     Ok(()) => drop(paths.insert(id, counters)),
-                    Err(error) => self.tell(WorkerEvent::PathClosed { path: id, peer, error }),
+                    Err(error) => self.send(WorkerEvent::PathClosed { path: id, peer, error }),
                 }
             }
-            Command::Read(path, read, then) => {
+            Command::Read(path, read, on_complete) => {
                 let tag = read.tag;
                 match self.fabric.post_read(path, read) {
                     Ok(()) => {
-                        pending.insert(tag, then);
+                        pending.insert(tag, on_complete);
                     }
-                    Err(_) => self.tell(WorkerEvent::Failed { path, tag, error: ReadError::PathClosed }),
+                    Err(_) => self.send(WorkerEvent::Failed { path, tag, error: ReadError::PathClosed }),
                 }
             }
             Command::Cancel(path, tag) => self.fabric.cancel(path, tag),
             Command::Close(path) => self.fabric.close(path),
-            Command::Renew(renewed) => {
-                let Renewed { carrier, words, facts } = *renewed;
-                self.numbers.publish(&*self.fabric, Instant::now());
-                self.numbers.renewed(words, facts);
+            Command::ReplaceCarrier(port) => {
+                let PortCarrier { carrier, description, info } = *port;
+                self.stats.publish(&*self.fabric, Instant::now());
+                self.stats.carrier_replaced(description, info);
                 self.fabric = carrier;
             }
             Command::Stop => return false,
@@ -230,52 +249,57 @@ impl Worker {
         true
     }
 
-    fn complete(&mut self, completion: Completion, pending: &mut HashMap<u64, Then>, paths: &mut Paths) {
+    fn complete(
+        &mut self,
+        completion: Completion,
+        pending: &mut HashMap<u64, OnComplete>,
+        paths: &mut Paths,
+    ) {
         match completion {
             Completion::Read { path, tag, buffer, result } => match (pending.remove(&tag), result) {
-                (Some(Then::Verify(target, index, packed)), Ok(bytes)) => {
-                    // The engine must know that it came before it can know that it verified.
-                    self.tell(WorkerEvent::Arrived { path, tag, bytes });
-                    let (len, unpacked_len) = (bytes as usize, packed.unwrap_or(bytes) as usize);
-                    self.verify(Check::Filled(Filled { tag, target, index, buffer, len, unpacked_len }));
+                (Some(OnComplete::Verify(target, index, expected_len)), Ok(bytes)) => {
+                    // The engine must see the arrival before the verdict.
+                    self.send(WorkerEvent::Arrived { path, tag, bytes });
+                    let (len, piece_len) = (bytes as usize, expected_len.unwrap_or(bytes) as usize);
+                    self.verify(Check::Piece(ReceivedPiece { tag, target, index, buffer, len, piece_len }));
                 }
-                (Some(Then::Collect), Ok(_)) => self.tell(WorkerEvent::Collected { path, tag, buffer }),
+                (Some(OnComplete::Collect), Ok(_)) => self.send(WorkerEvent::Collected { path, tag, buffer }),
                 (_, Err(error)) => {
                     drop(buffer);
-                    self.tell(WorkerEvent::Failed { path, tag, error });
+                    self.send(WorkerEvent::Failed { path, tag, error });
                 }
                 (None, Ok(_)) => {}
             },
-            // Streams are proven by their handshake.
-            Completion::PathProven { path } => self.tell(WorkerEvent::PathProven { path }),
+            // TCP streams never report this: their handshake proves them.
+            Completion::PathProven { path } => self.send(WorkerEvent::PathProven { path }),
             Completion::PathClosed { path, peer, error } => {
                 paths.remove(&path);
-                self.tell(WorkerEvent::PathClosed { path, peer, error });
+                self.send(WorkerEvent::PathClosed { path, peer, error });
             }
         }
     }
 
-    /// The engine always drains its rings, so waiting for room ends.
-    fn tell(&mut self, mut event: WorkerEvent) {
-        while let Err(back) = self.events.push(event) {
+    /// Spins while the ring is full. This terminates because the engine always drains its rings.
+    fn send(&mut self, mut event: WorkerEvent) {
+        while let Err(rejected) = self.events.push(event) {
             if self.events.is_abandoned() {
                 return;
             }
-            event = back;
+            event = rejected;
             std::thread::yield_now();
         }
     }
 
-    /// Gives a buffer to the verifier with the shortest queue. Each ring holds as many as there are buffers.
+    /// Passes a buffer to the verifier with the shortest queue. Each ring can hold all buffers of the pool.
     fn verify(&mut self, mut check: Check) {
         let Some(verifier) = self.verifiers.iter_mut().max_by_key(|verifier| verifier.slots()) else {
             return;
         };
-        while let Err(back) = verifier.push(check) {
+        while let Err(rejected) = verifier.push(check) {
             if verifier.is_abandoned() {
                 return;
             }
-            check = back;
+            check = rejected;
             std::thread::yield_now();
         }
     }
@@ -297,9 +321,9 @@ mod tests {
 
     const CHILD: &str = "VELOD_TEST_CANNOT_WAIT";
 
-    struct Nothing;
+    struct EmptyStore;
 
-    impl Serve for Nothing {
+    impl Serve for EmptyStore {
         fn serve(&self, _: NodeId, _: &BlobId, _: What, _: std::ops::Range<u64>) -> Result<Served, Refusal> {
             Err(Refusal::NotHere)
         }
@@ -307,16 +331,16 @@ mod tests {
         fn sent(&self, _: NodeId, _: u64) {}
     }
 
-    /// A worker that may not wait for its descriptors answers all the same.
+    /// Checks that a worker still handles commands when poll(2) fails.
     fn works_without_waiting() {
         let (own, engine) = (Sleeper::new().expect("descriptors"), Sleeper::new().expect("descriptors"));
         let (mut commands, received) = ring(8, own.waker());
-        let (events, mut heard) = ring(8, engine.waker());
-        let fabric = Box::new(Tcp::new(TcpOptions::default(), Arc::new(Nothing)).expect("descriptors"));
-        let numbers = Arc::new(WorkerNumbers::new(&*fabric, String::new(), None));
+        let (events, mut consumer) = ring(8, engine.waker());
+        let fabric = Box::new(Tcp::new(TcpOptions::default(), Arc::new(EmptyStore)).expect("descriptors"));
+        let stats = Arc::new(WorkerStats::new(&*fabric, String::new(), None));
         let (verifiers, poll) = (Vec::new(), Poll::Adaptive);
         let worker = Worker {
-            at: 3,
+            index: 3,
             fabric,
             commands: received,
             events,
@@ -324,19 +348,19 @@ mod tests {
             sleeper: own,
             poll,
             spin: false,
-            numbers,
+            stats,
         };
         let buffer = Pool::new(1 << 20).expect("memory").take().expect("a buffer");
-        // With this poll(2) refuses to look at two descriptors.
+        // With this limit, poll(2) rejects two descriptors.
         let limit = rustix::process::Rlimit { current: Some(1), ..getrlimit(Resource::Nofile) };
         setrlimit(Resource::Nofile, limit).expect("lower is allowed");
-        let (tell, noted) = mpsc::channel();
-        let thread = std::thread::spawn(move || worker.run(move |note| drop(tell.send(note))));
-        assert!(noted.recv().expect("it says so").contains("worker 3"));
+        let (sender, notes) = mpsc::channel();
+        let thread = std::thread::spawn(move || worker.run(move |note| drop(sender.send(note))));
+        assert!(notes.recv().expect("it says so").contains("worker 3"));
         let read = Read { tag: 7, blob: BlobId::of(b""), what: What::Blob, offset_bytes: 0, len: 1, buffer };
-        commands.push(Command::Read(1, read, Then::Collect)).expect("room");
+        commands.push(Command::Read(1, read, OnComplete::Collect)).expect("room");
         let event = loop {
-            if let Some(event) = heard.pop() {
+            if let Some(event) = consumer.pop() {
                 break event;
             }
             std::thread::yield_now();
@@ -351,7 +375,7 @@ mod tests {
         if std::env::var_os(CHILD).is_some() {
             return works_without_waiting();
         }
-        // The limit is the process's own.
+        // The limit is process-wide, so the test runs in a child process.
         let mut child = Process::new(std::env::current_exe().expect("this test"));
         child.args(["--exact", "worker::tests::one_that_cannot_wait_goes_on"]);
         let output = child.env(CHILD, "1").output().expect("run");

@@ -4,31 +4,32 @@ use velo_object::{BlobId, NodeId, PieceSet};
 
 use crate::Rates;
 
-/// Names one read (or one trial of a hole) between its action and its end. Never used twice.
+/// Identifies one read or hole check. Tags are never reused.
 pub type Tag = u64;
 
 /// Bounds of a [`Planner`](crate::Planner). Times are in microseconds.
 #[derive(Debug, Clone)]
 pub struct Limits {
-    /// The most reads outstanding at one source. The planner begins with fewer and goes by what the source delivers.
+    /// Maximum number of outstanding reads per source. The actual window starts smaller and follows the
+    /// source's rate.
     pub reads_per_source: u32,
-    /// The most bytes asked for and not yet verified, over all sources. At least one piece is always allowed.
+    /// Maximum bytes requested but not yet verified, over all sources. One piece is always allowed.
     pub bytes_in_flight: u64,
-    /// A source that has reads outstanding and completes none for this long has them taken away and is left alone for
-    /// a while. The fabric sees each byte and cuts a stalled path sooner; this is the net below it.
+    /// A source that completes none of its reads for this long loses them and is backed off. This is a safety
+    /// net: the fabric sees each byte and closes a stalled path sooner.
     pub stall_us: u64,
-    /// How long to wait for pieces that another puller is to get first, before taking them from a complete holder after
-    /// all. Grows by itself where the complete holders are slow.
+    /// Time to wait for pieces assigned to another puller before reading them from a seed. It grows
+    /// automatically if seeds are slow.
     pub patience_us: u64,
-    /// How much content to keep asked for at one source, as the time that it needs to deliver it.
+    /// Request window of a source, as the time that the source needs to deliver it.
     pub pipeline_us: u64,
-    /// The most sources; further ones are refused.
+    /// Maximum number of sources.
     pub sources: usize,
-    /// The most blobs at a time; further ones are refused.
+    /// Maximum number of blobs.
     pub blobs: usize,
-    /// The most 8-byte words of have-maps kept for one source; complete and empty maps cost none.
+    /// Maximum 8-byte words of have-maps per source. Full and empty maps need none.
     pub map_words_per_source: usize,
-    /// How much is asked for in a second at most.
+    /// Download rate limits.
     pub rates: Rates,
 }
 
@@ -48,218 +49,220 @@ impl Default for Limits {
     }
 }
 
-/// What is known of a blob when it is added.
+/// Prior knowledge of a blob when it is added.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Known {
     /// Only its id.
     Nothing,
     /// Its size, from a verified tree or another proof.
     Size(u64),
-    /// Its confirmed outboard is here. An outboard that was still provisional when an earlier run ended is not
-    /// this: throw it away and say [`Known::Nothing`] or [`Known::Size`].
+    /// Its size, and its confirmed outboard is stored. A provisional outboard from an earlier run does not
+    /// qualify: discard it and pass [`Known::Nothing`] or [`Known::Size`].
     Outboard(u64),
 }
 
-/// A blob that is wanted.
+/// A blob to fetch.
 #[derive(Debug, Clone)]
 pub struct BlobSpec {
-    /// Which.
+    /// The blob's id.
     pub blob: BlobId,
-    /// What is known of it.
+    /// Prior knowledge of its size and outboard.
     pub known: Known,
-    /// The pieces that are here and verified, where an earlier run left some. Ignored unless its length fits the known size.
+    /// Verified pieces left by an earlier run. Ignored unless the length matches the known size.
     pub have: Option<PieceSet>,
     /// Higher goes first.
     pub priority: u8,
 }
 
-/// What is known of a source when it is added.
+/// Properties of a source.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct SourceInfo {
-    /// 0: the same host; 1: the same zone; 2 and more: other zones. Of complete holders only the nearest are asked while they
-    /// deliver; pullers divide pieces only with those at distance 0 and 1.
+    /// 0: same host; 1: same zone; 2 or more: another zone. Only the nearest seeds are used while they
+    /// deliver. Pullers divide pieces only with nodes at distance 0 or 1.
     pub distance: u8,
 }
 
-/// What a source says it has of one blob.
+/// A source's announced have-map of one blob.
 #[derive(Debug, Clone, Default)]
 pub struct Have {
-    /// The size, if it knows it; nobody need believe it. An honest node states only a proven one.
+    /// The size, if the source knows it. Untrusted.
     pub size_bytes: Option<u64>,
-    /// The pieces it serves, holes included. Length 0 where it does not know the size.
+    /// Available pieces, including holes. Has length 0 if the size is unknown.
     pub have: PieceSet,
-    /// Those of them that are holes.
+    /// Pieces that are holes.
     pub holes: PieceSet,
 }
 
-/// What the owner of the planner is to do.
+/// An instruction to the planner's owner.
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Action {
-    /// Read the whole encoded outboard, in as many reads as it takes, decode it against the id and check that it states
-    /// `size_bytes`; otherwise it is bad.
+    /// Read the encoded outboard, in as many parts as needed. Verify it against the id, and check that it
+    /// states `size_bytes`.
     ReadOutboard {
-        /// Name of this read.
+        /// Identifies this read.
         tag: Tag,
-        /// From whom.
+        /// The source.
         node: NodeId,
-        /// Of which blob.
+        /// The blob.
         blob: BlobId,
-        /// The size that it must state.
+        /// The blob size that the outboard must state.
         size_bytes: u64,
-        /// Its length when encoded.
+        /// Encoded length of the outboard.
         bytes: u64,
     },
-    /// Read one piece (for a blob of at most 1 MiB that is all of it) and verify it.
+    /// Read and verify one piece. A blob of at most 1 MiB is a single piece.
     ReadPiece {
-        /// Name of this read.
+        /// Identifies this read.
         tag: Tag,
-        /// From whom.
+        /// The source.
         node: NodeId,
-        /// Of which blob.
+        /// The blob.
         blob: BlobId,
-        /// Which piece; it begins at `index * PIECE_BYTES`.
+        /// Piece index. The piece starts at `index * PIECE_BYTES`.
         index: u64,
         /// Its length in bytes.
         len: u32,
     },
-    /// Check whether this piece is all zeros; nothing is read. Also the one piece of an empty blob.
+    /// Check by its hash whether a piece is all zeros, without reading it. Also used for the empty blob.
     TryHole {
-        /// Name of this trial.
+        /// Identifies this check.
         tag: Tag,
-        /// Of which blob.
+        /// The blob.
         blob: BlobId,
-        /// Which piece.
+        /// Piece index.
         index: u64,
         /// Its length in bytes.
         len: u32,
     },
-    /// Cancel a read; its tag is dead.
+    /// Cancel a read. Later reports for its tag are ignored.
     Cancel {
-        /// Name of the read.
+        /// Identifies the read.
         tag: Tag,
-        /// From whom it was to come.
+        /// The source.
         node: NodeId,
     },
     /// The last piece has verified under a provisional outboard: confirm it.
     SizeConfirmed {
-        /// Of which blob.
+        /// The blob.
         blob: BlobId,
         /// The proven size.
         size_bytes: u64,
     },
-    /// The provisional outboard was refuted or its sender cannot prove it: throw it and the staging made under it away.
+    /// The provisional outboard is wrong, or its sender cannot prove it. Discard it and the data staged under
+    /// it.
     OutboardDropped {
-        /// Of which blob.
+        /// The blob.
         blob: BlobId,
     },
     /// All pieces are verified and stored: commit. The blob stays known to the planner until `remove_blob`.
     BlobReady {
-        /// Which.
+        /// The blob.
         blob: BlobId,
     },
-    /// This source is asked for this blob no more.
+    /// The planner has stopped using a source for a blob.
     Drop {
         /// The source.
         node: NodeId,
         /// The blob.
         blob: BlobId,
-        /// Why.
+        /// The reason.
         why: DropReason,
     },
 }
 
-/// Why a source is not asked for a blob any more.
+/// The reason for dropping a source of a blob.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum DropReason {
-    /// It sent many pieces that did not verify, or claimed a hole that is none.
+    /// The source sent many corrupt pieces, or announced a false hole.
     BadPiece,
-    /// It sent an outboard that is none, or whose last piece is not what it says, and many damaged pieces.
+    /// The source sent an invalid or unprovable outboard, after many corrupt pieces.
     BadOutboard,
-    /// It stated a size that is proven wrong, or maps that do not fit the size.
+    /// The source announced a wrong size, or have-maps that do not match the size.
     WrongSize,
-    /// It stated a size that nobody has proven and that cannot be received here.
+    /// The source announced an unproven size that exceeds this node's limit.
     TooLarge,
-    /// It refuses to serve it, or said that it had what it has not, again and again.
+    /// The source refuses to serve the blob, or lacks pieces that it announced.
     Refused,
 }
 
-/// What to do with the bytes of a read that has completed.
+/// Instruction for the bytes of a completed read.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Arrival {
     /// Verify and store them, then call `handle_verified` or `handle_bad_piece`.
     Check,
-    /// The piece came from elsewhere meanwhile: give the buffer back, report nothing.
+    /// The piece is no longer needed. Release the buffer and report nothing.
     Discard,
 }
 
-/// Who is to blame for bytes that did not verify.
+/// Attributes invalid data to a source.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Blame {
-    /// The node to name, count and show.
+    /// The responsible node.
     pub node: NodeId,
     /// The blob.
     pub blob: BlobId,
-    /// What it did.
+    /// The invalid item.
     pub accusation: Accusation,
 }
 
-/// What a source did.
+/// The kind of invalid data that a source sent.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Accusation {
-    /// It sent a piece that does not match the confirmed hash.
+    /// A piece that does not match its confirmed hash.
     Piece {
-        /// Which.
+        /// Piece index.
         index: u64,
     },
-    /// It sent a false outboard.
+    /// An invalid outboard.
     Outboard,
-    /// It called a piece a hole that is none.
+    /// An announced hole that is not all zeros.
     Hole {
-        /// Which.
+        /// Piece index.
         index: u64,
     },
 }
 
-/// Why a read brought nothing, without anybody having lied.
+/// The reason why a read returned no data.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Failure {
-    /// The source does not have it (any more).
+    /// The source does not have the content.
     NotHere,
-    /// The source does not want to serve it.
+    /// The source refuses to serve the content.
     Refused,
-    /// The source has sent as much as it may for now: it is asked again in a moment.
+    /// The source has reached an upload limit. The read is retried shortly.
     Busy,
-    /// The path stood still.
+    /// The path stopped delivering.
     Stalled,
     /// The path is gone; `remove_source` follows if it was the last.
     PathClosed,
-    /// Something on this side (no buffer, the disk, the read could not be posted): asked again later, nobody is charged.
+    /// A local problem with buffers, the disk or posting the read. The read is retried, and the source is not
+    /// penalised.
     Local,
 }
 
-/// Where one blob stands.
+/// Progress of one blob.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct Progress {
     /// Its size, once proven or stated by an outboard that merges to its id.
     pub size_bytes: Option<u64>,
-    /// How many pieces it has; 0 while the size is not known.
+    /// Number of pieces, or 0 while the size is unknown.
     pub pieces: u64,
-    /// How many are verified.
+    /// Number of verified pieces.
     pub verified: u64,
     /// Reads outstanding for it.
     pub in_flight: u32,
-    /// Sources that said they have something of it that is missing here, are not barred from it, and have not sent all of that damaged. 0
-    /// means that it cannot go on until somebody is found.
+    /// Number of usable sources that announce missing pieces, excluding sources that sent all of those
+    /// corrupt. 0 means that the blob needs a new source.
     pub sources: u32,
     /// Whether the outboard waits for the last piece to prove the size.
     pub provisional: bool,
 }
 
-/// Where one source stands.
+/// Statistics of one source.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct SourceStatus {
     /// The node.
@@ -268,48 +271,48 @@ pub struct SourceStatus {
     pub distance: u8,
     /// Reads outstanding.
     pub in_flight: u32,
-    /// What it delivers, smoothed.
+    /// Smoothed delivery rate.
     pub bytes_per_s: u64,
-    /// All it has delivered.
+    /// Total bytes delivered.
     pub delivered_bytes: u64,
-    /// How often it was charged.
+    /// Number of times that the source was blamed for invalid data.
     pub accusations: u32,
 }
 
-/// What a planner keeps because of what others have and were asked for, to be held against its [`Limits`].
+/// The planner's resource usage, for comparison with its [`Limits`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct Held {
-    /// Bytes asked for and not yet verified.
+    /// Bytes requested but not yet verified.
     pub bytes_in_flight: u64,
-    /// Reads outstanding at the source that has the most.
+    /// Largest number of outstanding reads at one source.
     pub reads_per_source: u32,
-    /// Sources.
+    /// Number of sources.
     pub sources: usize,
-    /// 8-byte words of have-maps of the source that has the most.
+    /// Largest number of 8-byte have-map words for one source.
     pub map_words_per_source: usize,
 }
 
-/// Counts since the planner was made.
+/// Cumulative counters of a planner.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct Counters {
     /// Pieces verified, holes included.
     pub verified: u64,
-    /// Of them, holes that were never sent.
+    /// Verified holes, which were never transferred.
     pub holes: u64,
     /// Pieces whose bytes arrived although they were verified or being verified already.
     pub duplicates: u64,
-    /// Bytes of those.
+    /// Bytes of the duplicate pieces.
     pub duplicate_bytes: u64,
-    /// Reads asked again after a failure, a stall or a bad piece.
+    /// Reads retried after a failure, a stall or a corrupt piece.
     pub retries: u64,
     /// Second reads for a piece that was late at its first source.
     pub end_game: u64,
-    /// Times that a source was charged.
+    /// Times that a source was blamed for invalid data.
     pub accusations: u64,
     /// Times that a source was found stalled.
     pub stalls: u64,
-    /// Reads that a source put off because it had reached a limit.
+    /// Reads that a source deferred because of an upload limit.
     pub put_off: u64,
-    /// Pieces taken from a complete holder because the puller that was to get them first did not.
+    /// Pieces read from a seed because their assigned puller did not fetch them in time.
     pub impatient: u64,
 }

@@ -12,14 +12,15 @@ pub(crate) enum Bits {
 pub(crate) struct Big {
     len: u64,
     count: u64,
-    /// Level 0 has a bit for each index; a bit of level `k + 1` says that a word of level `k` is not zero.
+    /// Level 0 has a bit for each index. A bit of level `k + 1` is set if the corresponding word of level `k`
+    /// is not zero.
     levels: [Vec<u64>; 3],
 }
 
-/// Words that are looked at together.
-const AT_ONCE: usize = 16;
+/// Number of words scanned per branch.
+const BLOCK_WORDS: usize = 16;
 
-const fn low(bits: u64) -> u64 {
+const fn low_mask(bits: u64) -> u64 {
     if bits >= 64 { u64::MAX } else { (1 << bits) - 1 }
 }
 
@@ -36,13 +37,13 @@ impl Bits {
     /// Bits past `len` are cut off; missing words are zero.
     pub(crate) fn from_words(len: u64, words: &[u64]) -> Self {
         if len <= 64 {
-            return Self::Small { len: len as u8, word: words.first().copied().unwrap_or(0) & low(len) };
+            return Self::Small { len: len as u8, word: words.first().copied().unwrap_or(0) & low_mask(len) };
         }
         let mut level0 = vec![0; len.div_ceil(64) as usize];
         let used = words.len().min(level0.len());
         level0[..used].copy_from_slice(&words[..used]);
         if !len.is_multiple_of(64) {
-            *level0.last_mut().expect("more than 64 bits") &= low(len % 64);
+            *level0.last_mut().expect("more than 64 bits") &= low_mask(len % 64);
         }
         let summary = |below: &[u64]| -> Vec<u64> {
             let group = |words: &[u64]| {
@@ -97,7 +98,7 @@ impl Bits {
         index < self.len() && self.words()[(index / 64) as usize] >> (index % 64) & 1 == 1
     }
 
-    /// Puts `index` in; false if it was there or is past the end.
+    /// Returns false if `index` was present already or is out of range.
     pub(crate) fn insert(&mut self, index: u64) -> bool {
         if index >= self.len() || self.contains(index) {
             return false;
@@ -116,7 +117,7 @@ impl Bits {
         true
     }
 
-    /// Takes `index` out; false if it was not there.
+    /// Returns false if `index` was absent.
     pub(crate) fn remove(&mut self, index: u64) -> bool {
         if !self.contains(index) {
             return false;
@@ -153,8 +154,8 @@ impl Bits {
         }
     }
 
-    /// The first member at or after `from`, and else the first of all.
-    pub(crate) fn next_around(&self, from: u64) -> Option<u64> {
+    /// Returns the first member at or after `from`, wrapping around at the end.
+    pub(crate) fn next_wrapping(&self, from: u64) -> Option<u64> {
         self.next(from).or_else(|| self.next(0))
     }
 
@@ -171,11 +172,11 @@ impl Bits {
         if first != 0 {
             return Some(found(begin, first));
         }
-        // Several words at once first: mostly there is nothing in them, and that is found out without a branch for each.
+        // Most blocks have no match, so test a whole block with a single branch first.
         let (one, another) = (&self.words()[..end], &other.words()[..end]);
         let mut from = begin + 1;
         while from < end {
-            let to = (from + AT_ONCE).min(end);
+            let to = (from + BLOCK_WORDS).min(end);
             let any = one[from..to].iter().zip(&another[from..to]).fold(0, |sum, (a, b)| sum | a & b);
             if any != 0
                 && let Some(at) = (from..to).find(|&at| both(at) != 0)
@@ -187,7 +188,7 @@ impl Bits {
         None
     }
 
-    /// The members of both.
+    /// Returns the intersection.
     pub(crate) fn and(&self, other: &Self) -> Self {
         let words: Vec<u64> = self.words().iter().zip(other.words()).map(|(a, b)| a & b).collect();
         Self::from_words(self.len(), &words)
@@ -207,7 +208,7 @@ impl Big {
             }
             at = at / 64 + 1;
             if level == 2 {
-                // Above the last level, walk: it has one word for 2^18 indexes.
+                // Scan the top level linearly. Each of its words covers 2^18 indexes.
                 let top = &self.levels[2];
                 let start = at as usize;
                 let offset = top.get(start..)?.iter().position(|&word| word != 0)?;

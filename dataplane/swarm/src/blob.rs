@@ -7,46 +7,45 @@ use crate::doubt::Doubt;
 use crate::neighbours::Front;
 use crate::rendezvous;
 
-/// How far a blob has come.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Phase {
-    /// Its size is not known.
+    /// The size is unknown.
     Unsized,
-    /// Its size is proven; its outboard is missing.
-    Bare,
-    /// The outboard of this node waits for the last piece.
+    /// The size is proven, but the outboard is missing.
+    NeedsOutboard,
+    /// This node sent an outboard, whose size the last piece must still prove.
     Provisional(NodeId),
-    /// Any piece may be asked for.
+    /// Any piece may be requested.
     Open,
-    /// All pieces are there.
+    /// All pieces are verified.
     Done,
 }
 
-/// What a source has of a blob.
+/// The pieces that a source has of a blob.
 #[derive(Debug, Clone)]
-pub(crate) enum Map {
+pub(crate) enum HaveMap {
     Empty,
     Full,
-    Some(Bits),
+    Partial(Bits),
 }
 
-/// A source's part in a blob.
+/// The state of one source for one blob.
 #[derive(Debug)]
 pub(crate) struct Holder {
     pub(crate) source: u32,
-    /// The size it states.
+    /// The announced size.
     pub(crate) size: Option<u64>,
-    pub(crate) map: Map,
-    /// It was seen without all pieces: it pulls the blob too, or did.
-    pub(crate) peer: bool,
-    /// Holes that it claims and nobody has tried.
+    pub(crate) map: HaveMap,
+    /// Whether the source ever announced an incomplete map. Otherwise it is a seed.
+    pub(crate) is_puller: bool,
+    /// Announced holes that have not been checked.
     pub(crate) holes: Option<Box<Bits>>,
     pub(crate) hole_queued: bool,
-    /// Announced before the size was known.
+    /// Pieces announced before the size was known.
     pub(crate) early: Vec<(u64, bool)>,
-    /// Whether it is in its source's ready set.
+    /// Whether the blob is in the source's ready set.
     pub(crate) ready: bool,
-    pub(crate) strikes: u8,
+    pub(crate) failures: u8,
     pub(crate) not_before_us: u64,
     pub(crate) outboard_not_before_us: u64,
 }
@@ -56,13 +55,13 @@ impl Holder {
         Self {
             source,
             size: None,
-            map: Map::Empty,
-            peer: false,
+            map: HaveMap::Empty,
+            is_puller: false,
             holes: None,
             hole_queued: false,
             early: Vec::new(),
             ready: false,
-            strikes: 0,
+            failures: 0,
             not_before_us: 0,
             outboard_not_before_us: 0,
         }
@@ -70,9 +69,9 @@ impl Holder {
 
     pub(crate) fn has(&self, index: u64) -> bool {
         match &self.map {
-            Map::Empty => false,
-            Map::Full => true,
-            Map::Some(bits) => bits.contains(index),
+            HaveMap::Empty => false,
+            HaveMap::Full => true,
+            HaveMap::Partial(bits) => bits.contains(index),
         }
     }
 
@@ -81,12 +80,12 @@ impl Holder {
     }
 
     pub(crate) fn heap_words(&self) -> usize {
-        let map = if let Map::Some(bits) = &self.map { bits.heap_words() } else { 0 };
+        let map = if let HaveMap::Partial(bits) = &self.map { bits.heap_words() } else { 0 };
         map + self.holes.as_ref().map_or(0, |holes| holes.heap_words())
     }
 
-    /// Whether its map is one of a blob of this size.
-    pub(crate) fn fits(&self, size: Option<u64>) -> bool {
+    /// Returns whether the have-map applies to a blob of this size.
+    pub(crate) fn matches_size(&self, size: Option<u64>) -> bool {
         size.is_some() && (self.size == size || self.size.is_none())
     }
 }
@@ -96,34 +95,34 @@ impl Holder {
 pub(crate) struct Blob {
     pub(crate) id: BlobId,
     pub(crate) key: u64,
-    pub(crate) order: u64,
-    pub(crate) front: Front,
+    pub(crate) sort_key: u64,
+    pub(crate) gateways: Front,
     pub(crate) phase: Phase,
     pub(crate) size: Option<u64>,
-    pub(crate) proven: bool,
+    pub(crate) size_proven: bool,
     pub(crate) verified: Bits,
-    /// Neither verified nor asked for.
-    pub(crate) open: Bits,
-    /// Open, and not known to be left to another puller: what complete holders may be asked for.
+    /// Pieces that are neither verified nor requested.
+    pub(crate) unrequested: Bits,
+    /// Unrequested pieces that may be read from seeds, because they are not known to be assigned to another
+    /// puller.
     pub(crate) from_seeds: Bits,
-    /// The state of the pullers for which `from_seeds` was made.
+    /// The epoch of the pullers for which `from_seeds` was computed.
     pub(crate) epoch: u64,
-    /// Holes that somebody claims and nobody has tried.
+    /// Union of the holders' unchecked holes.
     pub(crate) holes: Option<Box<Bits>>,
     /// Sorted by source.
     pub(crate) holders: Vec<Holder>,
     pub(crate) banned: Vec<NodeId>,
-    /// Who sent something damaged of it.
-    pub(crate) doubts: Vec<Doubt>,
-    pub(crate) flights: u32,
-    /// The outboard, or the one piece of a blob of unknown size, is asked for.
-    pub(crate) asked: bool,
-    /// How many others of the front may come before this node for a piece that it takes all the same.
-    pub(crate) turns: u32,
-    /// When that last became one more.
-    pub(crate) turned_us: u64,
-    /// Pieces that may be taken from a complete holder although another puller was to get them.
-    pub(crate) impatient: u32,
+    pub(crate) corruption: Vec<Doubt>,
+    pub(crate) in_flight: u32,
+    /// Whether the outboard, or the only piece of a blob of unknown size, is being read.
+    pub(crate) first_read_pending: bool,
+    /// This node takes a piece from a seed even if this many other gateways rank higher for it.
+    pub(crate) takeover_rank: u32,
+    /// Time of the last increase of `takeover_rank`.
+    pub(crate) takeover_us: u64,
+    /// Number of pieces that may be read from a seed regardless of their assignment.
+    pub(crate) fallback_quota: u32,
     pub(crate) cursor: u64,
 }
 
@@ -132,29 +131,30 @@ impl Blob {
         Self {
             id,
             key: rendezvous::blob_key(&id),
-            order,
-            front: Front::ALL,
+            sort_key: order,
+            gateways: Front::ALL,
             phase: Phase::Unsized,
             size: None,
-            proven: false,
+            size_proven: false,
             verified: Bits::new(0),
-            open: Bits::new(0),
+            unrequested: Bits::new(0),
             from_seeds: Bits::new(0),
             epoch: 0,
             holes: None,
             holders: Vec::new(),
             banned: Vec::new(),
-            doubts: Vec::new(),
-            flights: 0,
-            asked: false,
-            turns: 0,
-            turned_us: 0,
-            impatient: 0,
+            corruption: Vec::new(),
+            in_flight: 0,
+            first_read_pending: false,
+            takeover_rank: 0,
+            takeover_us: 0,
+            fallback_quota: 0,
             cursor,
         }
     }
 
-    /// Takes a size, proven or stated by a checked outboard, with what is here of it.
+    /// Sets the size, which is proven or stated by a checked outboard, and the pieces that are stored
+    /// already.
     pub(crate) fn set_size(&mut self, size: u64, have: Option<&PieceSet>) {
         let count = Pieces::new(size).count();
         self.size = Some(size);
@@ -163,17 +163,17 @@ impl Blob {
             None => Bits::new(count),
         };
         let open: Vec<u64> = self.verified.words().iter().map(|word| !word).collect();
-        self.open = Bits::from_words(count, &open);
-        self.from_seeds = self.open.clone();
+        self.unrequested = Bits::from_words(count, &open);
+        self.from_seeds = self.unrequested.clone();
         self.holes = None;
         self.cursor %= count;
     }
 
-    pub(crate) fn forget_size(&mut self) {
+    pub(crate) fn clear_size(&mut self) {
         self.size = None;
         self.phase = Phase::Unsized;
         self.verified = Bits::new(0);
-        self.open = Bits::new(0);
+        self.unrequested = Bits::new(0);
         self.from_seeds = Bits::new(0);
         self.holes = None;
     }
@@ -182,7 +182,7 @@ impl Blob {
         Pieces::new(self.size.unwrap_or(0))
     }
 
-    pub(crate) fn small(size: u64) -> bool {
+    pub(crate) fn is_single_piece(size: u64) -> bool {
         size <= PIECE_BYTES
     }
 
@@ -190,22 +190,22 @@ impl Blob {
         self.holders.binary_search_by_key(&source, |holder| holder.source)
     }
 
-    pub(crate) fn holder(&mut self, source: u32) -> Option<&mut Holder> {
-        let at = self.position(source).ok()?;
-        Some(&mut self.holders[at])
+    pub(crate) fn holder_mut(&mut self, source: u32) -> Option<&mut Holder> {
+        let position = self.position(source).ok()?;
+        Some(&mut self.holders[position])
     }
 
-    /// Brings what a holder said into the geometry of the blob, once that is known.
-    pub(crate) fn fit(&mut self, at: usize) {
-        let (count, open) = (self.pieces().count(), &self.open);
-        let holder = &mut self.holders[at];
-        if !holder.fits(self.size) {
+    /// Applies a holder's early announcements once the blob's size is known.
+    pub(crate) fn apply_size(&mut self, position: usize) {
+        let (count, open) = (self.pieces().count(), &self.unrequested);
+        let holder = &mut self.holders[position];
+        if !holder.matches_size(self.size) {
             return;
         }
         let early = std::mem::take(&mut holder.early);
-        if !early.is_empty() && !matches!(holder.map, Map::Full) {
+        if !early.is_empty() && !matches!(holder.map, HaveMap::Full) {
             let mut bits = match &holder.map {
-                Map::Some(bits) => bits.clone(),
+                HaveMap::Partial(bits) => bits.clone(),
                 _ => Bits::new(count),
             };
             for (index, hole) in early {
@@ -214,7 +214,7 @@ impl Blob {
                     holder.holes.get_or_insert_with(|| Box::new(Bits::new(count))).insert(index);
                 }
             }
-            holder.map = if bits.is_full() { Map::Full } else { Map::Some(bits) };
+            holder.map = if bits.is_full() { HaveMap::Full } else { HaveMap::Partial(bits) };
         }
         if let Some(holes) = &mut holder.holes {
             **holes = holes.and(open);
@@ -222,13 +222,15 @@ impl Blob {
                 holder.holes = None;
             }
         }
-        self.gather_holes();
+        self.merge_holes();
     }
 
-    /// Joins what the holders claim as holes.
-    pub(crate) fn gather_holes(&mut self) {
+    /// Recomputes `holes` from the holders.
+    pub(crate) fn merge_holes(&mut self) {
         let mut words: Vec<u64> = Vec::new();
-        for holes in self.holders.iter().filter(|h| h.fits(self.size)).filter_map(|h| h.holes.as_ref()) {
+        for holes in
+            self.holders.iter().filter(|h| h.matches_size(self.size)).filter_map(|h| h.holes.as_ref())
+        {
             words.resize(words.len().max(holes.words().len()), 0);
             words.iter_mut().zip(holes.words()).for_each(|(all, one)| *all |= one);
         }
@@ -239,9 +241,9 @@ impl Blob {
         self.holes.as_ref().is_some_and(|holes| holes.contains(index))
     }
 
-    /// Begins again with what complete holders may be asked for, because the pullers have changed.
-    pub(crate) fn reset(&mut self, epoch: u64) {
+    /// Recomputes `from_seeds` after the set of pullers has changed.
+    pub(crate) fn reassign(&mut self, epoch: u64) {
         self.epoch = epoch;
-        self.from_seeds = self.open.clone();
+        self.from_seeds = self.unrequested.clone();
     }
 }

@@ -40,11 +40,11 @@ impl Blob {
     /// A source has sent something damaged.
     pub(crate) fn doubt(&mut self, now: u64, node: NodeId, what: u64) -> Offence {
         let whole = self.verified.count();
-        let at = self.doubts.iter().position(|doubt| doubt.node == node).unwrap_or_else(|| {
-            self.doubts.push(Doubt { node, damaged: Vec::new(), repeated: 0, until_us: 0 });
-            self.doubts.len() - 1
+        let at = self.corruption.iter().position(|doubt| doubt.node == node).unwrap_or_else(|| {
+            self.corruption.push(Doubt { node, damaged: Vec::new(), repeated: 0, until_us: 0 });
+            self.corruption.len() - 1
         });
-        let doubt = &mut self.doubts[at];
+        let doubt = &mut self.corruption[at];
         let repeated = doubt.damaged.contains(&what);
         if repeated {
             doubt.repeated += 1;
@@ -63,21 +63,21 @@ impl Blob {
 
     /// Until when a source rests; 0 for most.
     pub(crate) fn rests_until(&self, node: &NodeId) -> u64 {
-        self.doubts.iter().find(|doubt| doubt.node == *node).map_or(0, |doubt| doubt.until_us)
+        self.corruption.iter().find(|doubt| doubt.node == *node).map_or(0, |doubt| doubt.until_us)
     }
 
     /// Whether this came damaged from there.
     pub(crate) fn has_sent_damaged(&self, node: &NodeId, what: u64) -> bool {
-        self.doubts.iter().any(|doubt| doubt.node == *node && doubt.damaged.contains(&what))
+        self.corruption.iter().any(|doubt| doubt.node == *node && doubt.damaged.contains(&what))
     }
 
     /// Whether all that is missing came damaged from there.
     pub(crate) fn has_only_damaged(&self, node: &NodeId) -> bool {
-        let Some(doubt) = self.doubts.iter().find(|doubt| doubt.node == *node) else { return false };
+        let Some(doubt) = self.corruption.iter().find(|doubt| doubt.node == *node) else { return false };
         match self.phase {
             Phase::Open => {
-                let open = doubt.damaged.iter().filter(|index| self.open.contains(**index)).count();
-                open as u64 == self.open.count()
+                let open = doubt.damaged.iter().filter(|index| self.unrequested.contains(**index)).count();
+                open as u64 == self.unrequested.count()
             }
             _ => true,
         }
@@ -85,11 +85,11 @@ impl Blob {
 
     /// Takes what came damaged from a source out of what it may be asked for. Gives it, to be [put back](Self::put_back).
     pub(crate) fn set_aside(&mut self, node: &NodeId) -> Vec<u64> {
-        let Some(doubt) = self.doubts.iter().find(|doubt| doubt.node == *node) else { return Vec::new() };
-        let aside = |index: &u64| *index != OUTBOARD && self.open.contains(*index);
+        let Some(doubt) = self.corruption.iter().find(|doubt| doubt.node == *node) else { return Vec::new() };
+        let aside = |index: &u64| *index != OUTBOARD && self.unrequested.contains(*index);
         let aside: Vec<u64> = doubt.damaged.iter().copied().filter(aside).collect();
         for index in &aside {
-            self.open.remove(*index);
+            self.unrequested.remove(*index);
             self.from_seeds.remove(*index);
         }
         aside
@@ -97,7 +97,7 @@ impl Blob {
 
     pub(crate) fn put_back(&mut self, aside: &[u64]) {
         for index in aside {
-            self.open.insert(*index);
+            self.unrequested.insert(*index);
             self.from_seeds.insert(*index);
         }
     }

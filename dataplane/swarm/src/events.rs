@@ -4,7 +4,7 @@ use velo_object::{BlobId, NodeId, Pieces};
 
 use crate::action::*;
 use crate::bits::Bits;
-use crate::blob::{Blob, Holder, Map, Phase};
+use crate::blob::{Blob, HaveMap, Holder, Phase};
 use crate::flight::{Flight, FlightKind};
 use crate::planner::Planner;
 
@@ -30,13 +30,13 @@ impl Planner {
         if state.phase == Phase::Done || state.banned.contains(node) {
             return;
         }
-        if state.proven && have.size_bytes != state.size && have.have.is_empty() {
+        if state.size_proven && have.size_bytes != state.size && have.have.is_empty() {
             // A puller that somebody has told a wrong size, and that has not found out yet.
             have = Have::default();
         }
         let count = have.size_bytes.map_or(0, |size| Pieces::new(size.min(MAX_BLOB_BYTES)).count());
         let fits = have.have.len() == count && (have.holes.len() == count || have.holes.is_empty());
-        let size_fits = !state.proven || have.size_bytes.is_none() || have.size_bytes == state.size;
+        let size_fits = !state.size_proven || have.size_bytes.is_none() || have.size_bytes == state.size;
         if !fits || !size_fits || have.size_bytes.is_some_and(|size| size > MAX_BLOB_BYTES) {
             self.ban(now, slot, at, DropReason::WrongSize);
             return;
@@ -54,29 +54,29 @@ impl Planner {
         holder.not_before_us = holder.not_before_us.max(rests_until_us);
         source.map_words = source.map_words.saturating_sub(holder.heap_words());
         holder.size = have.size_bytes;
-        holder.peer |= !full;
+        holder.is_puller |= !full;
         holder.early.clear();
-        holder.strikes = 0;
+        holder.failures = 0;
         holder.outboard_not_before_us = 0;
         holder.holes = None;
         // A map costs up to two sets (what it has, and holes); beyond its share a source has nothing, or counts as one that has all
         // and never pulled it.
         let room = source.map_words + 4 * count.div_ceil(64) as usize <= self.limits.map_words_per_source;
-        holder.peer &= room || !full;
+        holder.is_puller &= room || !full;
         holder.map = match (full, have.have.is_empty() || !room) {
-            (true, _) => Map::Full,
-            (_, true) => Map::Empty,
-            _ => Map::Some(Bits::from_words(count, &have.have.words())),
+            (true, _) => HaveMap::Full,
+            (_, true) => HaveMap::Empty,
+            _ => HaveMap::Partial(Bits::from_words(count, &have.have.words())),
         };
         if !have.holes.is_empty() && room {
             holder.holes = Some(Box::new(Bits::from_words(count, &have.holes.words())));
         }
-        source.holder |= full && !holder.peer;
-        if holder.peer {
-            source.last_news_us = now;
+        source.is_seed |= full && !holder.is_puller;
+        if holder.is_puller {
+            source.last_announcement_us = now;
             source.active = true;
         }
-        state.fit(position);
+        state.apply_size(position);
         source.map_words += state.holders[position].heap_words();
         self.queue_holes(slot, position);
         self.wake(now, slot, position);
@@ -103,40 +103,40 @@ impl Planner {
             Ok(position) => position,
             Err(position) => {
                 let mut holder = Holder::new(at);
-                (holder.peer, holder.not_before_us) = (true, state.rests_until(node));
+                (holder.is_puller, holder.not_before_us) = (true, state.rests_until(node));
                 state.holders.insert(position, holder);
                 position
             }
         };
         let holder = &mut state.holders[position];
-        source.last_news_us = now;
+        source.last_announcement_us = now;
         source.active = true;
         holder.outboard_not_before_us = 0;
         let sized = if holder.size.is_some() { holder.size } else { state.size };
-        let Some(size) = sized.filter(|_| state.size.is_none() || holder.fits(state.size)) else {
+        let Some(size) = sized.filter(|_| state.size.is_none() || holder.matches_size(state.size)) else {
             let room = EARLY - holder.early.len().min(EARLY);
             holder.early.extend(pieces.iter().take(room));
             return;
         };
         let (count, before) = (Pieces::new(size).count(), holder.heap_words());
-        if matches!(holder.map, Map::Empty) {
+        if matches!(holder.map, HaveMap::Empty) {
             if source.map_words + 4 * count.div_ceil(64) as usize > self.limits.map_words_per_source {
                 return;
             }
-            holder.map = Map::Some(Bits::new(count));
+            holder.map = HaveMap::Partial(Bits::new(count));
         }
         source.map_words = source.map_words.saturating_sub(before);
         let (mut holes, mut useful) = (false, state.phase != Phase::Open);
-        if let Map::Some(bits) = &mut holder.map {
+        if let HaveMap::Partial(bits) = &mut holder.map {
             for &(index, hole) in pieces {
                 if !bits.insert(index) {
                     continue;
                 }
-                source.gained += 1;
+                source.recent_pieces += 1;
                 if state.verified.contains(index) {
                     continue;
                 }
-                let open = state.open.contains(index);
+                let open = state.unrequested.contains(index);
                 useful |= open;
                 if hole && (state.size.is_none() || open) {
                     holes = true;
@@ -144,12 +144,12 @@ impl Planner {
                 }
             }
             if bits.is_full() {
-                holder.map = Map::Full;
+                holder.map = HaveMap::Full;
             }
         }
         source.map_words += holder.heap_words();
         if holes {
-            state.gather_holes();
+            state.merge_holes();
             self.queue_holes(slot, position);
         }
         if useful {
@@ -161,9 +161,9 @@ impl Planner {
     pub fn handle_outboard(&mut self, now: u64, tag: Tag) {
         let Some(flight) = self.land(now, tag, true) else { return };
         let Some(blob) = self.blobs.get_mut(flight.slot) else { return };
-        blob.asked = false;
+        blob.first_read_pending = false;
         match blob.phase {
-            Phase::Bare => blob.phase = Phase::Open,
+            Phase::NeedsOutboard => blob.phase = Phase::Open,
             Phase::Unsized => {
                 blob.set_size(flight.size, None);
                 blob.phase = Phase::Provisional(flight.node);
@@ -189,8 +189,8 @@ impl Planner {
         flight.checking = true;
         let flight = flight.clone();
         if let Some(source) = self.sources.get_mut(flight.source) {
-            source.end(now, flight.bytes);
-            source.deliver(now, flight.began_us, flight.bytes);
+            source.end_read(now, flight.bytes);
+            source.record_delivery(now, flight.began_us, flight.bytes);
         }
         self.touch(flight.source, now);
     }
@@ -200,7 +200,7 @@ impl Planner {
     pub fn handle_bad_outboard(&mut self, now: u64, tag: Tag) -> Option<Blame> {
         let flight = self.land(now, tag, true)?;
         self.counters.retries += 1;
-        self.blobs.get_mut(flight.slot)?.asked = false;
+        self.blobs.get_mut(flight.slot)?.first_read_pending = false;
         self.charge(now, &flight, flight.node, Accusation::Outboard)
     }
 
@@ -210,7 +210,7 @@ impl Planner {
         let Some(flight) = self.land(now, tag, true) else { return };
         self.counters.retries += 1;
         if let Some(blob) = self.blobs.get_mut(flight.slot) {
-            blob.asked = false;
+            blob.first_read_pending = false;
         }
         self.ban(now, flight.slot, flight.source, DropReason::TooLarge);
         self.wake_all(now, flight.slot);
@@ -234,10 +234,10 @@ impl Planner {
         // It may have come compressed.
         self.came_bytes += flight.bytes;
         if let Some(source) = self.sources.get_mut(flight.source) {
-            source.end(now, flight.bytes);
-            source.deliver(now, flight.began_us, flight.bytes);
+            source.end_read(now, flight.bytes);
+            source.record_delivery(now, flight.began_us, flight.bytes);
         }
-        let seed = |blob: &mut Blob| blob.holder(flight.source).is_some_and(|holder| !holder.peer);
+        let seed = |blob: &mut Blob| blob.holder_mut(flight.source).is_some_and(|holder| !holder.is_puller);
         if self.blobs.get_mut(flight.slot).is_some_and(seed) {
             let took_us = now.saturating_sub(flight.began_us);
             let before_us = if self.seed_latency_us == 0 { took_us } else { self.seed_latency_us };
@@ -268,10 +268,12 @@ impl Planner {
         let Some(state) = self.blobs.get_mut(slot) else { return false };
         if state.phase == Phase::Unsized {
             // The one piece of a small blob has proven the size that it was asked under.
-            let Some(size) = size.filter(|&size| index == 0 && Blob::small(size)) else { return false };
+            let Some(size) = size.filter(|&size| index == 0 && Blob::is_single_piece(size)) else {
+                return false;
+            };
             state.set_size(size, None);
-            state.proven = true;
-            state.asked = false;
+            state.size_proven = true;
+            state.first_read_pending = false;
             state.phase = Phase::Open;
         }
         if !state.verified.insert(index) {
@@ -279,21 +281,21 @@ impl Planner {
         }
         self.counters.verified += 1;
         self.gained += 1;
-        state.open.remove(index);
+        state.unrequested.remove(index);
         state.from_seeds.remove(index);
         if let Some(holes) = &mut state.holes {
             holes.remove(index);
         }
         if matches!(state.phase, Phase::Provisional(_)) && index == state.pieces().last() {
             let size_bytes = state.pieces().size_bytes();
-            state.proven = true;
+            state.size_proven = true;
             state.phase = Phase::Open;
             let mut liars = Vec::new();
             for holder in &mut state.holders {
                 match holder.map {
                     _ if holder.size.is_none_or(|size| size == size_bytes) => {}
-                    Map::Empty => holder.size = None,
-                    Map::Full | Map::Some(_) => liars.push(holder.source),
+                    HaveMap::Empty => holder.size = None,
+                    HaveMap::Full | HaveMap::Partial(_) => liars.push(holder.source),
                 }
             }
             self.out.push_back(Action::SizeConfirmed { blob: *blob, size_bytes });
@@ -346,7 +348,7 @@ impl Planner {
             Failure::Busy => {
                 self.counters.put_off += 1;
                 if let Some(source) = self.sources.get_mut(flight.source) {
-                    source.busy(now);
+                    source.mark_busy(now);
                 }
                 self.touch(flight.source, now);
                 self.wake_all(now, slot);
@@ -355,7 +357,7 @@ impl Planner {
             Failure::Stalled | Failure::PathClosed => {
                 if let Some(source) = self.sources.get_mut(flight.source) {
                     // One lost path or one stall takes many reads with it: it counts once.
-                    if source.usable(now) {
+                    if source.is_usable(now) {
                         self.counters.stalls += u64::from(failure == Failure::Stalled);
                         source.back_off(now);
                         self.epoch += 1;
@@ -376,7 +378,7 @@ impl Planner {
         if !provisional && flight.kind != FlightKind::Outboard {
             return;
         }
-        if let Some(holder) = blob.holder(flight.source) {
+        if let Some(holder) = blob.holder_mut(flight.source) {
             holder.outboard_not_before_us = now + OUTBOARD_AGAIN_US;
             self.waiting.insert(flight.slot);
         }
@@ -386,14 +388,15 @@ impl Planner {
     }
 
     fn strike(&mut self, now: u64, flight: &Flight, failure: Failure) {
-        let Some(holder) = self.blobs.get_mut(flight.slot).and_then(|blob| blob.holder(flight.source)) else {
+        let Some(holder) = self.blobs.get_mut(flight.slot).and_then(|blob| blob.holder_mut(flight.source))
+        else {
             return;
         };
-        holder.strikes = holder.strikes.saturating_add(1);
-        let gone = holder.strikes >= STRIKES
+        holder.failures = holder.failures.saturating_add(1);
+        let gone = holder.failures >= STRIKES
             || (failure == Failure::NotHere
                 && flight.kind == FlightKind::Piece
-                && !matches!(holder.map, Map::Some(_)));
+                && !matches!(holder.map, HaveMap::Partial(_)));
         if gone {
             self.forget_holder(now, flight.slot, flight.source);
             if let Some(blob) = self.blobs.get(flight.slot) {
@@ -402,9 +405,9 @@ impl Planner {
             }
             self.epoch += 1;
         } else if failure == Failure::Refused {
-            holder.not_before_us = now + (REFUSED_AGAIN_US << holder.strikes.min(6));
+            holder.not_before_us = now + (REFUSED_AGAIN_US << holder.failures.min(6));
             self.waiting.insert(flight.slot);
-        } else if let (Map::Some(bits), FlightKind::Piece) = (&mut holder.map, flight.kind) {
+        } else if let (HaveMap::Partial(bits), FlightKind::Piece) = (&mut holder.map, flight.kind) {
             bits.remove(flight.index);
         }
     }

@@ -63,12 +63,12 @@ impl Planner {
         let others = self.by_piece.contains_key(&(slot, flight.index));
         let Some(blob) = self.blobs.get_mut(slot) else { return };
         if flight.kind == FlightKind::Outboard || blob.phase == Phase::Unsized {
-            blob.asked = others;
+            blob.first_read_pending = others;
             self.wake_all(now, slot);
             return;
         }
         let index = flight.index;
-        if others || blob.verified.contains(index) || !blob.open.insert(index) {
+        if others || blob.verified.contains(index) || !blob.unrequested.insert(index) {
             return;
         }
         blob.from_seeds.insert(index);
@@ -108,17 +108,17 @@ impl Planner {
         self.by_piece.entry((slot, index)).or_default().push(tag);
         self.idle_since_us = u64::MAX;
         if let Some(blob) = self.blobs.get_mut(slot) {
-            blob.flights += 1;
-            blob.open.remove(index);
+            blob.in_flight += 1;
+            blob.unrequested.remove(index);
             blob.from_seeds.remove(index);
-            self.paces.spend(blob.order, bytes);
+            self.paces.spend(blob.sort_key, bytes);
         }
         if kind == FlightKind::Hole {
             self.trials += 1;
         } else {
             self.bytes_in_flight += bytes;
             if let Some(source) = self.sources.get_mut(at) {
-                source.begin(now, bytes, &self.limits);
+                source.start_read(now, bytes, &self.limits);
             }
             self.touch(at, now);
         }
@@ -135,9 +135,9 @@ impl Planner {
             }
         }
         if let Some(blob) = self.blobs.get_mut(flight.slot) {
-            blob.flights -= 1;
+            blob.in_flight -= 1;
             if !delivered && !flight.checking {
-                self.paces.give_back(blob.order, flight.bytes);
+                self.paces.refund(blob.sort_key, flight.bytes);
             }
         }
         if flight.kind == FlightKind::Hole {
@@ -147,9 +147,9 @@ impl Planner {
             if !flight.checking
                 && let Some(source) = self.sources.get_mut(flight.source)
             {
-                source.end(now, flight.bytes);
+                source.end_read(now, flight.bytes);
                 if delivered {
-                    source.deliver(now, flight.began_us, flight.bytes);
+                    source.record_delivery(now, flight.began_us, flight.bytes);
                 }
             }
             self.touch(flight.source, now);

@@ -22,19 +22,19 @@ impl Planner {
         // Nothing is wanted from its holders any more.
         for holder in std::mem::take(&mut blob.holders) {
             if let Some(source) = self.sources.get_mut(holder.source) {
-                source.ready.remove(&(blob.order, slot));
+                source.ready.remove(&(blob.sort_key, slot));
                 source.map_words = source.map_words.saturating_sub(holder.heap_words());
             }
         }
-        blob.open = Bits::new(blob.verified.len().min(64));
-        blob.from_seeds = blob.open.clone();
+        blob.unrequested = Bits::new(blob.verified.len().min(64));
+        blob.from_seeds = blob.unrequested.clone();
     }
 
     pub(crate) fn fit_all(&mut self, now: u64, slot: u32) {
         let Some(blob) = self.blobs.get_mut(slot) else { return };
         for at in 0..blob.holders.len() {
             let before = blob.holders[at].heap_words();
-            blob.fit(at);
+            blob.apply_size(at);
             if let Some(source) = self.sources.get_mut(blob.holders[at].source) {
                 source.map_words = (source.map_words + blob.holders[at].heap_words()).saturating_sub(before);
             }
@@ -48,7 +48,7 @@ impl Planner {
     pub(crate) fn queue_holes(&mut self, slot: u32, position: usize) {
         let Some(blob) = self.blobs.get_mut(slot) else { return };
         let holder = &mut blob.holders[position];
-        if holder.holes.is_some() && holder.fits(blob.size) && !holder.hole_queued {
+        if holder.holes.is_some() && holder.matches_size(blob.size) && !holder.hole_queued {
             holder.hole_queued = true;
             self.hole_claims.push_back((slot, holder.source));
         }
@@ -61,11 +61,11 @@ impl Planner {
         let sender = matches!(blob.phase, Phase::Provisional(sender)
             if self.sources.get(at).is_some_and(|source| source.node == sender));
         if holder.holes.is_some() {
-            blob.gather_holes();
-            blob.reset(self.epoch);
+            blob.merge_holes();
+            blob.reassign(self.epoch);
         }
         if let Some(source) = self.sources.get_mut(at) {
-            source.ready.remove(&(blob.order, slot));
+            source.ready.remove(&(blob.sort_key, slot));
             source.map_words = source.map_words.saturating_sub(holder.heap_words());
         }
         if holder.hole_queued {
@@ -90,8 +90,8 @@ impl Planner {
             self.flights.iter().filter(|(_, flight)| flight.slot == slot).map(|(&tag, _)| tag).collect();
         tags.into_iter().for_each(|tag| self.cancel(now, tag));
         if let Some(blob) = self.blobs.get_mut(slot) {
-            blob.forget_size();
-            blob.asked = false;
+            blob.clear_size();
+            blob.first_read_pending = false;
         }
         self.wake_all(now, slot);
     }
@@ -144,7 +144,7 @@ impl Planner {
         self.take_back(now, slot, at);
         let (Some(blob), Some(source)) = (self.blobs.get_mut(slot), self.sources.get(at)) else { return };
         let until_us = blob.rests_until(&source.node);
-        if let Some(holder) = blob.holder(at) {
+        if let Some(holder) = blob.holder_mut(at) {
             holder.not_before_us = holder.not_before_us.max(until_us);
         }
         self.waiting.insert(slot);
@@ -191,7 +191,7 @@ impl Planner {
         if !holder.ready {
             holder.ready = true;
             if let Some(source) = self.sources.get_mut(holder.source) {
-                source.ready.insert((blob.order, slot));
+                source.ready.insert((blob.sort_key, slot));
             }
         }
         let at = holder.source;
@@ -206,7 +206,7 @@ impl Planner {
 
     /// A new word may end another holder's wait: of two that could give the outboard the better is asked.
     pub(crate) fn wake_starved(&mut self, now: u64, slot: u32) {
-        if self.blobs.get(slot).is_some_and(|blob| blob.flights == 0 && blob.phase != Phase::Open) {
+        if self.blobs.get(slot).is_some_and(|blob| blob.in_flight == 0 && blob.phase != Phase::Open) {
             self.wake_all(now, slot);
         }
     }
@@ -214,10 +214,10 @@ impl Planner {
     /// Brings `runnable` up to date for one source.
     pub(crate) fn touch(&mut self, at: u32, now: u64) {
         let Some(source) = self.sources.get(at) else { return };
-        let may = source.usable(now) && !source.is_busy(now);
-        if !source.ready.is_empty() && may && source.has_room(&self.limits) {
+        let may = source.is_usable(now) && !source.is_busy(now);
+        if !source.ready.is_empty() && may && source.has_capacity(&self.limits) {
             self.runnable.insert(at);
-            if source.comes_first() {
+            if source.is_preferred() {
                 self.scarce.insert(at);
             } else {
                 self.scarce.remove(&at);

@@ -13,12 +13,12 @@ const LAGS: u64 = 4;
 
 impl Planner {
     pub(crate) fn find_laggards(&mut self) {
-        let pulls = |source: &crate::source::Source| source.near() && source.active && !source.holder;
+        let pulls = |source: &crate::source::Source| source.is_near() && source.active && !source.is_seed;
         let mut gained: Vec<u64> = self
             .sources
             .iter()
             .filter(|(_, source)| pulls(source))
-            .map(|(_, source)| source.gained)
+            .map(|(_, source)| source.recent_pieces)
             .collect();
         gained.push(self.gained);
         let middle = (gained.len() - 1) / 2;
@@ -29,7 +29,7 @@ impl Planner {
         let lags = |gained: u64, lagged: bool| gained * LAGS < median * (1 + u64::from(lagged));
         let mut changed = false;
         let own = (true, &mut self.lags, &mut self.gained);
-        let others = self.sources.iter_mut().map(|(_, s)| (pulls(s), &mut s.lags, &mut s.gained));
+        let others = self.sources.iter_mut().map(|(_, s)| (pulls(s), &mut s.lagging, &mut s.recent_pieces));
         for (pulls, lagged, gained) in others.chain([own]) {
             let now = pulls && lags(*gained, *lagged);
             changed |= std::mem::replace(lagged, now) != now;

@@ -1,28 +1,48 @@
-//! The planner of transfers: who has which pieces, how fast they are, and what to read next from whom.
+//! The transfer planner. It tracks which sources have which pieces and how fast they are, and chooses the
+//! next read.
 //!
-//! Sans-IO: [`Planner`] takes events (`handle_*`) with the time in microseconds of any monotonic clock and gives
-//! out [`Action`]s; it opens no socket, reads no clock, and the same events with the same seed give the same actions.
-//! One thread owns it.
+//! Sans-IO: [`Planner`] takes events (`handle_*`) with a monotonic time in microseconds, and returns
+//! [`Action`]s. The same events and random seed give the same actions, so velod and the simulator run the
+//! same code.
 //!
-//! # Who calls what, when
+//! # Terms
 //!
-//! 1. [`Planner::add_source`] when a node can be read from (a session is up and streams to it are open or will be);
-//!    [`Planner::remove_source`] when it cannot any more. Its outstanding reads go elsewhere by themselves.
-//! 2. [`Planner::add_blob`] for each blob that is wanted. A node that holds it, or is pulling it too, says so by a message:
-//!    [`Planner::handle_have`] with all it has, then [`Planner::handle_have_more`] for what it gets, or
-//!    [`Planner::handle_have_not`]. Whoever pulls the same blob must be announced too, with an empty set if it has nothing yet:
-//!    that is how concurrent pullers come to divide the pieces among them.
-//!    [`Planner::urge`] names pieces for which a reader waits.
-//! 3. After each batch of events call [`Planner::poll`] until it gives `None`; call it again at [`Planner::next_deadline`].
-//! 4. Each tag ends in exactly one of these calls:
-//!    - `ReadOutboard`: [`Planner::handle_outboard`] (decoded and checked by the caller), [`Planner::handle_bad_outboard`]
-//!      (it does not decode or has another root) or [`Planner::handle_failed`].
-//!    - `ReadPiece`: [`Planner::handle_piece_read`] when its bytes are in the buffer; where that says [`Arrival::Check`],
-//!      then [`Planner::handle_verified`] when the piece is stored, or [`Planner::handle_bad_piece`] when it does not verify. Or
+//! - A *source* is a node that can be read from. A *holder* is a source that has announced a given blob.
+//! - A *seed* is a holder that had the complete blob from the start. A *puller* is, or was, fetching it too.
+//! - A zone's *gateways* are the pullers that read from seeds and other zones; see [`neighbours()`].
+//!
+//! # Strategy
+//!
+//! - Pieces that no puller in the zone has are divided among the gateways by rendezvous hashing. So about one
+//!   copy leaves a seed, and one crosses into each zone. Pullers exchange the other pieces, rarest first.
+//! - Seeds get reads first, but only enough to keep their uplinks busy. Among other sources, the shortest
+//!   expected wait wins.
+//! - Outstanding bytes are bounded in total and per source. They queue at every uplink, so more of them would
+//!   slow down short transfers.
+//! - If a seed is idle, this node takes over pieces assigned to slower pullers. A puller far slower than the
+//!   zone's median is assigned none.
+//! - Each source serves higher priorities first, and pieces that a reader is blocked on before everything
+//!   else.
+//! - End game: when nothing else is left, an unusually late piece is also requested from the fastest other
+//!   source.
+//!
+//! # Order of calls
+//!
+//! 1. [`Planner::add_source`] when a node can be read from, and [`Planner::remove_source`] when that ends.
+//!    Its outstanding reads move to other sources automatically.
+//! 2. [`Planner::add_blob`] for each wanted blob. Pass on announcements with [`Planner::handle_have`],
+//!    [`Planner::handle_have_more`] and [`Planner::handle_have_not`]. Include pullers that have nothing yet,
+//!    so that they get a share of the pieces. [`Planner::urge`] marks pieces that a reader is blocked on.
+//! 3. After each batch of events, and at [`Planner::next_deadline`], call [`Planner::poll`] until it returns
+//!    `None`.
+//! 4. Report the outcome of each tag:
+//!    - `ReadOutboard`: [`Planner::handle_outboard`], [`Planner::handle_bad_outboard`] or
 //!      [`Planner::handle_failed`].
-//!    - `TryHole`: [`Planner::handle_verified`], or [`Planner::handle_bad_piece`] where the piece is no hole.
+//!    - `ReadPiece`: [`Planner::handle_failed`] or [`Planner::handle_piece_read`]. If the latter returns
+//!      [`Arrival::Check`], follow with [`Planner::handle_verified`] or [`Planner::handle_bad_piece`].
+//!    - `TryHole`: [`Planner::handle_verified`] or [`Planner::handle_bad_piece`].
 //!
-//!    After [`Action::Cancel`], and after `remove_source` or `remove_blob`, a tag is dead: what is reported for it is ignored.
+//! Reports for a tag are ignored after [`Action::Cancel`], `remove_source` or `remove_blob`.
 #![forbid(unsafe_code)]
 
 mod action;

@@ -1,81 +1,82 @@
-//! Chooses the nodes to talk to, if more nodes have or fetch the same content than one can talk to.
+//! Chooses a bounded set of neighbours when many nodes hold or fetch the same content.
 //!
-//! A few nodes of each zone are its *front*. Only they read from complete holders and from other zones, and they divide the pieces among
-//! themselves. So about one copy leaves a holder for each zone, however many nodes there are. Rendezvous hashing chooses the front: all nodes that
-//! know the same candidates choose the same ones. In addition each node talks to some random nodes of its zone, which change over time. Pieces
-//! spread among them, the rarest first.
+//! A few nodes of each zone are its *gateways*. Only they read from seeds and other zones, and they divide
+//! the pieces among themselves. So a seed sends about one copy per zone, however many nodes there are.
+//! Rendezvous hashing chooses the gateways, so all nodes with the same candidates agree. Each node also
+//! connects to some random nodes of its zone. Pieces spread over these connections, rarest first.
 
 use std::collections::BTreeSet;
 
 use velo_object::rendezvous::{blob_number, mix, node_key, weight};
 use velo_object::{BlobId, NodeId};
 
-/// Up to so many candidates everybody talks to everybody, and all are the front.
+/// Up to this many candidates, all nodes are neighbours and gateways.
 const ALL: usize = 40;
-/// Nodes of a zone's front.
-const FRONT: usize = 16;
-/// Nodes of its zone that a node looks for at random. About as many others find it.
-const RANDOM: usize = 16;
-/// Complete holders, and nodes of the fronts of all other zones together, that one of the front talks to.
-const BEYOND: usize = 16;
+const GATEWAYS_PER_ZONE: usize = 16;
+/// Number of random neighbours that a node chooses in its zone. About as many choose it in turn.
+const RANDOM_NEIGHBOURS: usize = 16;
+/// A gateway connects to this many seeds, and to this many gateways of other zones.
+const UPSTREAM_NEIGHBOURS: usize = 16;
 
-/// Somebody who has some of the content, or pulls it.
+/// A node that holds or fetches the content.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Candidate {
-    /// Who.
+    /// The node's id.
     pub node: NodeId,
     /// As in [`SourceInfo`](crate::SourceInfo).
     pub distance: u8,
-    /// Whether it has all of it, as far as is known.
+    /// Whether the node is believed to have all of the content.
     pub full: bool,
 }
 
-/// Who reads from complete holders and from other zones.
+/// The gateways of a zone: the nodes whose rendezvous weight reaches a threshold.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct Front {
     topic: u64,
-    least: u64,
+    min_weight: u64,
 }
 
 impl Front {
-    /// Everybody.
-    pub const ALL: Self = Self { topic: 0, least: 0 };
+    /// Every node is a gateway.
+    pub const ALL: Self = Self { topic: 0, min_weight: 0 };
 
-    pub(crate) fn has(self, key: u64) -> bool {
-        self.least == 0 || weight(self.topic, key) >= self.least
+    pub(crate) fn contains(self, key: u64) -> bool {
+        self.min_weight == 0 || weight(self.topic, key) >= self.min_weight
     }
 }
 
-/// Chooses whom the node `me` talks to about `topic`, which is the id of what is pulled: the front of its zone, and the nodes that it is
-/// to have sessions with. Those who choose it come on top. The random ones are others with each `turn`.
-pub fn neighbours(me: &NodeId, topic: &BlobId, candidates: &[Candidate], turn: u64) -> (Front, Vec<NodeId>) {
+/// Returns the gateways of the zone and the neighbours of node `me` for the content `topic`. Nodes that
+/// choose `me` become additional neighbours. Each `round` gives other random neighbours.
+pub fn neighbours(me: &NodeId, topic: &BlobId, candidates: &[Candidate], round: u64) -> (Front, Vec<NodeId>) {
     let full = candidates.iter().filter(|candidate| candidate.full).count();
     if candidates.len() <= ALL {
         return (Front::ALL, candidates.iter().map(|candidate| candidate.node).collect());
     }
-    // As the directory weighs them: its index names the heaviest to everybody.
+    // The directory uses the same weights, and returns the highest-ranked nodes to every requester.
     let (topic, own) = (blob_number(topic), node_key(me));
-    let best = |of: &mut dyn Iterator<Item = &Candidate>, most: usize, salt: u64| -> Vec<(u64, NodeId)> {
+    let best = |of: &mut dyn Iterator<Item = &Candidate>, count: usize, salt: u64| -> Vec<(u64, NodeId)> {
         let mut scored: Vec<_> = of.map(|of| (weight(salt, node_key(&of.node)), of.node)).collect();
         scored.sort_unstable_by(|a, b| b.cmp(a));
-        scored.truncate(most);
+        scored.truncate(count);
         scored
     };
     let near = |candidate: &&Candidate| candidate.distance <= 1;
-    let mut front = best(&mut candidates.iter().filter(near).filter(|c| !c.full), FRONT, topic);
-    let random = best(&mut candidates.iter().filter(near), RANDOM, mix(own ^ mix(turn)));
-    // Where many have all of it nobody need spare them.
-    let all = full * 4 >= candidates.len() || front.len() < FRONT;
-    let (mine, last) = (weight(topic, own), front.last().map_or(0, |last| last.0));
-    if !all && mine < last {
-        return (Front { topic, least: last }, random.into_iter().map(|(_, node)| node).collect());
+    let mut gateways =
+        best(&mut candidates.iter().filter(near).filter(|c| !c.full), GATEWAYS_PER_ZONE, topic);
+    let random = best(&mut candidates.iter().filter(near), RANDOM_NEIGHBOURS, mix(own ^ mix(round)));
+    // If there are many seeds, their load need not be limited.
+    let all_are_gateways = full * 4 >= candidates.len() || gateways.len() < GATEWAYS_PER_ZONE;
+    let (own_weight, last) = (weight(topic, own), gateways.last().map_or(0, |last| last.0));
+    if !all_are_gateways && own_weight < last {
+        return (Front { topic, min_weight: last }, random.into_iter().map(|(_, node)| node).collect());
     }
-    // The last of them is none where this node is one.
-    front.truncate(FRONT - 1);
-    let least = if all { 0 } else { front.last().map_or(mine, |last| last.0.min(mine)) };
-    let holders = best(&mut candidates.iter().filter(|c| c.full), BEYOND, own);
-    let others = best(&mut candidates.iter().filter(|c| !near(c) && !c.full), BEYOND, topic);
-    let chosen = random.into_iter().chain(front).chain(holders).chain(others);
+    // This node is a gateway, so it displaces the last one.
+    gateways.truncate(GATEWAYS_PER_ZONE - 1);
+    let min_weight =
+        if all_are_gateways { 0 } else { gateways.last().map_or(own_weight, |last| last.0.min(own_weight)) };
+    let holders = best(&mut candidates.iter().filter(|c| c.full), UPSTREAM_NEIGHBOURS, own);
+    let others = best(&mut candidates.iter().filter(|c| !near(c) && !c.full), UPSTREAM_NEIGHBOURS, topic);
+    let chosen = random.into_iter().chain(gateways).chain(holders).chain(others);
     let nodes: BTreeSet<NodeId> = chosen.map(|(_, node)| node).collect();
-    (Front { topic, least }, nodes.into_iter().collect())
+    (Front { topic, min_weight }, nodes.into_iter().collect())
 }

@@ -1,40 +1,41 @@
 //! Limits the requested bytes per second, in total and for each priority.
 //!
-//! Each limit is a bucket that fills at its rate. A request empties it, also below zero. Then nothing is requested until it has filled again.
+//! Each limit is a token bucket. A request may overdraw it. Then nothing is requested until its level is
+//! positive again.
 
 use velo_object::PIECE_BYTES;
 
-/// Buckets hold what comes in this time, but a piece at least.
+/// Bucket capacity as a time at the full rate. A bucket holds at least one piece.
 const BURST_US: u64 = 100_000;
 
-/// The most that is asked for, in bytes per second; 0 for no limit.
+/// Download limits in bytes per second. 0 means unlimited.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct Rates {
-    /// In all.
+    /// Total limit.
     pub all: u64,
-    /// Of blobs with priority 0, with 1, and with a higher one.
+    /// Limits for priority 0, priority 1, and all higher priorities.
     pub by_priority: [u64; 3],
 }
 
-/// What a bucket counts: bytes are too coarse for a slow rate that is looked at often.
-const PER_BYTE: i128 = 1_000_000;
+/// Whole bytes would be too coarse for frequent refills at a low rate.
+const TOKENS_PER_BYTE: i128 = 1_000_000;
 
 #[derive(Debug)]
-struct Pace {
+struct TokenBucket {
     rate: u64,
     level: i128,
     filled_us: u64,
 }
 
-impl Pace {
+impl TokenBucket {
     fn new(rate: u64) -> Self {
-        Self { rate, level: i128::from(PIECE_BYTES) * PER_BYTE, filled_us: 0 }
+        Self { rate, level: i128::from(PIECE_BYTES) * TOKENS_PER_BYTE, filled_us: 0 }
     }
 
-    fn fill(&mut self, now: u64) {
+    fn refill(&mut self, now: u64) {
         let in_us = |us: u64| i128::from(self.rate) * i128::from(us);
-        let most = in_us(BURST_US).max(i128::from(PIECE_BYTES) * PER_BYTE);
-        self.level = (self.level + in_us(now.saturating_sub(self.filled_us))).min(most);
+        let capacity = in_us(BURST_US).max(i128::from(PIECE_BYTES) * TOKENS_PER_BYTE);
+        self.level = (self.level + in_us(now.saturating_sub(self.filled_us))).min(capacity);
         self.filled_us = self.filled_us.max(now);
     }
 
@@ -43,45 +44,44 @@ impl Pace {
     }
 }
 
-/// The buckets.
 #[derive(Debug)]
-pub(crate) struct Paces {
-    all: Pace,
-    by_priority: [Pace; 3],
+pub(crate) struct RateLimiter {
+    all: TokenBucket,
+    by_priority: [TokenBucket; 3],
 }
 
-/// The place of a blob's priority, which stands inverted in the highest byte of its order.
-fn place(order: u64) -> usize {
+/// Extracts the priority, which is stored inverted in the highest byte of a blob's sort key.
+fn priority_index(order: u64) -> usize {
     usize::from(u8::MAX - (order >> 56) as u8).min(2)
 }
 
-impl Paces {
+impl RateLimiter {
     pub(crate) fn new(rates: Rates) -> Self {
-        Self { all: Pace::new(rates.all), by_priority: rates.by_priority.map(Pace::new) }
+        Self { all: TokenBucket::new(rates.all), by_priority: rates.by_priority.map(TokenBucket::new) }
     }
 
-    pub(crate) fn fill(&mut self, now: u64) {
-        self.by_priority.iter_mut().chain([&mut self.all]).for_each(|pace| pace.fill(now));
+    pub(crate) fn refill(&mut self, now: u64) {
+        self.by_priority.iter_mut().chain([&mut self.all]).for_each(|bucket| bucket.refill(now));
     }
 
-    /// Whether a blob of this order may be asked for.
-    pub(crate) fn allow(&self, order: u64) -> bool {
-        self.all.allows() && self.by_priority[place(order)].allows()
+    /// Returns whether a blob with this sort key may be requested now.
+    pub(crate) fn allows(&self, order: u64) -> bool {
+        self.all.allows() && self.by_priority[priority_index(order)].allows()
     }
 
     pub(crate) fn spend(&mut self, order: u64, bytes: u64) {
         self.change(order, -i128::from(bytes));
     }
 
-    /// What was asked for did not come.
-    pub(crate) fn give_back(&mut self, order: u64, bytes: u64) {
+    /// Returns the tokens of a request that delivered nothing.
+    pub(crate) fn refund(&mut self, order: u64, bytes: u64) {
         self.change(order, bytes.into());
     }
 
     fn change(&mut self, order: u64, bytes: i128) {
-        for pace in [&mut self.all, &mut self.by_priority[place(order)]] {
-            if pace.rate > 0 {
-                pace.level += bytes * PER_BYTE;
+        for bucket in [&mut self.all, &mut self.by_priority[priority_index(order)]] {
+            if bucket.rate > 0 {
+                bucket.level += bytes * TOKENS_PER_BYTE;
             }
         }
     }
@@ -92,22 +92,22 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_rate_holds_however_often_it_is_looked_at() {
+    fn the_rate_holds_at_any_refill_interval() {
         for step_us in [7, 1_000, 25_000, 400_000] {
             let rate = 10 * PIECE_BYTES;
-            let mut paces = Paces::new(Rates { all: 0, by_priority: [rate, 0, 0] });
+            let mut limiter = RateLimiter::new(Rates { all: 0, by_priority: [rate, 0, 0] });
             let (background, normal) = (255 << 56, 254 << 56);
-            let mut asked = 0;
+            let mut requested = 0;
             for now in (0..=10_000_000).step_by(step_us) {
-                paces.fill(now);
-                assert!(paces.allow(normal));
-                while paces.allow(background) {
-                    paces.spend(background, PIECE_BYTES);
-                    asked += 1;
+                limiter.refill(now);
+                assert!(limiter.allows(normal));
+                while limiter.allows(background) {
+                    limiter.spend(background, PIECE_BYTES);
+                    requested += 1;
                 }
             }
-            let least = if step_us > BURST_US as usize { 25 } else { 99 };
-            assert!((least..=102).contains(&asked), "{asked} in steps of {step_us} us");
+            let min = if step_us > BURST_US as usize { 25 } else { 99 };
+            assert!((min..=102).contains(&requested), "{requested} in steps of {step_us} us");
         }
     }
 }

@@ -6,7 +6,7 @@ use velo_object::{Outboard, PIECE_BYTES, Pieces};
 
 use crate::Planner;
 use crate::action::Action;
-use crate::blob::{Blob, Map, Phase};
+use crate::blob::{Blob, HaveMap, Phase};
 use crate::flight::{FlightKind, OUTBOARD};
 use crate::rendezvous::{mix, piece_key, score};
 
@@ -41,7 +41,7 @@ impl Planner {
             return None;
         }
         self.paused_until_us = 0;
-        self.paces.fill(now);
+        self.paces.refill(now);
         if let Some(action) = self.next_hole(now) {
             return Some(action);
         }
@@ -66,7 +66,8 @@ impl Planner {
             return Some(at);
         }
         let in_turn = self.runnable.range(self.last_picked + 1..).chain(self.runnable.iter());
-        let wait_us = |at: &&u32| self.sources.get(**at).map_or(u64::MAX, |source| source.wait_us(now));
+        let wait_us =
+            |at: &&u32| self.sources.get(**at).map_or(u64::MAX, |source| source.expected_wait_us(now));
         in_turn.take(COMPARED.min(self.runnable.len())).min_by_key(wait_us).copied()
     }
 
@@ -82,13 +83,13 @@ impl Planner {
             let (id, node) = (blob.id, self.sources.get(at)?.node);
             match pick {
                 Some(Pick::Outboard { size }) => {
-                    blob.asked = true;
+                    blob.first_read_pending = true;
                     let bytes = Outboard::encoded_bytes(size);
                     let tag = self.launch(now, slot, at, FlightKind::Outboard, OUTBOARD, size, bytes);
                     return Some(Action::ReadOutboard { tag, node, blob: id, size_bytes: size, bytes });
                 }
                 Some(Pick::Piece { index, size }) => {
-                    blob.asked |= blob.phase == Phase::Unsized;
+                    blob.first_read_pending |= blob.phase == Phase::Unsized;
                     let len = Self::piece_len(size, index);
                     let tag = self.launch(now, slot, at, FlightKind::Piece, index, size, u64::from(len));
                     return Some(Action::ReadPiece { tag, node, blob: id, index, len });
@@ -100,10 +101,12 @@ impl Planner {
                     return Some(Action::TryHole { tag, blob: id, index, len });
                 }
                 None => {
-                    if let Some(holder) = blob.holder(at) {
+                    if let Some(holder) = blob.holder_mut(at) {
                         holder.ready = false;
                     }
-                    if !matches!(blob.phase, Phase::Done) && (!blob.open.is_empty() || blob.size.is_none()) {
+                    if !matches!(blob.phase, Phase::Done)
+                        && (!blob.unrequested.is_empty() || blob.size.is_none())
+                    {
                         self.waiting.insert(slot);
                     }
                     self.sources.get_mut(at)?.ready.remove(&(order, slot));
@@ -122,7 +125,7 @@ impl Planner {
         let ready = &self.sources.get(at)?.ready;
         let mut next = ready.first();
         while let Some(&(order, slot)) = next {
-            if self.paces.allow(order) {
+            if self.paces.allows(order) {
                 return Some((order, slot));
             }
             next = ready.range((order | u64::MAX >> 8, u32::MAX)..).next();
@@ -141,7 +144,7 @@ impl Planner {
                     let mut found = None;
                     while let Some(index) = holder.holes.as_ref().and_then(|holes| holes.next(0)) {
                         holder.holes.as_mut().map(|holes| holes.remove(index));
-                        if blob.open.contains(index) {
+                        if blob.unrequested.contains(index) {
                             found = Some(index);
                             break;
                         }
@@ -153,7 +156,7 @@ impl Planner {
             let Some(index) = found else {
                 // Without a confirmed outboard the claims wait; they are queued again when there is one.
                 self.hole_claims.pop_front();
-                if let Some(holder) = blob.holder(at) {
+                if let Some(holder) = blob.holder_mut(at) {
                     holder.hole_queued = false;
                 }
                 continue;
@@ -173,9 +176,9 @@ impl Planner {
         match blob.phase {
             Phase::Done => None,
             Phase::Unsized => {
-                let size = holder.size.filter(|_| !blob.asked)?;
-                if Blob::small(size) {
-                    let free = holder.peer || blob.impatient > 0 || self.mine(now, blob, 0);
+                let size = holder.size.filter(|_| !blob.first_read_pending)?;
+                if Blob::is_single_piece(size) {
+                    let free = holder.is_puller || blob.fallback_quota > 0 || self.mine(now, blob, 0);
                     if !free || !holder.has(0) {
                         return None;
                     }
@@ -186,14 +189,14 @@ impl Planner {
                 let proves = holder.has(Pieces::new(size).last());
                 (proves && now >= holder.outboard_not_before_us).then_some(Pick::Outboard { size })
             }
-            Phase::Bare => {
-                let able = holder.size == blob.size && !matches!(holder.map, Map::Empty);
-                let ask = able && !blob.asked && now >= holder.outboard_not_before_us;
+            Phase::NeedsOutboard => {
+                let able = holder.size == blob.size && !matches!(holder.map, HaveMap::Empty);
+                let ask = able && !blob.first_read_pending && now >= holder.outboard_not_before_us;
                 ask.then(|| Pick::Outboard { size: blob.pieces().size_bytes() })
             }
             Phase::Provisional(sender) => {
                 let last = blob.pieces().last();
-                let may = self.sources.get(at)?.node == sender && blob.open.contains(last);
+                let may = self.sources.get(at)?.node == sender && blob.unrequested.contains(last);
                 if !may {
                     return None;
                 }
@@ -203,7 +206,7 @@ impl Planner {
                 Some(Pick::Piece { index: last, size: blob.pieces().size_bytes() })
             }
             Phase::Open => {
-                if !holder.fits(blob.size) {
+                if !holder.matches_size(blob.size) {
                     return None;
                 }
                 let size = blob.pieces().size_bytes();
@@ -223,17 +226,17 @@ impl Planner {
     fn open_piece_of(&mut self, now: u64, slot: u32, at: u32) -> Option<u64> {
         let blob = self.blobs.get(slot)?;
         let holder = &blob.holders[blob.position(at).ok()?];
-        if holder.peer && self.sources.get(at)?.near() {
+        if holder.is_puller && self.sources.get(at)?.is_near() {
             return self.peer_piece(slot, at);
         }
         self.far_piece(now, slot, at).or_else(|| {
             // Pullers may have come and gone since the pieces were divided.
             let epoch = self.epoch;
             let blob = self.blobs.get_mut(slot)?;
-            if blob.epoch == epoch || blob.open.is_empty() {
+            if blob.epoch == epoch || blob.unrequested.is_empty() {
                 return None;
             }
-            blob.reset(epoch);
+            blob.reassign(epoch);
             self.far_piece(now, slot, at)
         })
     }
@@ -242,11 +245,11 @@ impl Planner {
     fn peer_piece(&mut self, slot: u32, at: u32) -> Option<u64> {
         let blob = self.blobs.get_mut(slot)?;
         let has = match &blob.holders[blob.position(at).ok()?].map {
-            Map::Empty => return None,
-            Map::Full => &blob.open,
-            Map::Some(bits) => bits,
+            HaveMap::Empty => return None,
+            HaveMap::Full => &blob.unrequested,
+            HaveMap::Partial(bits) => bits,
         };
-        let next = |from| has.next_common(&blob.open, blob.holes.as_deref(), from);
+        let next = |from| has.next_common(&blob.unrequested, blob.holes.as_deref(), from);
         let mut sample = [0; SAMPLE];
         let mut found = 0;
         let mut from = blob.cursor;
@@ -261,7 +264,7 @@ impl Planner {
         }
         let rarity = |index: &u64| blob.holders.iter().filter(|holder| holder.has(*index)).count();
         let index = *sample[..found].iter().min_by_key(|index| rarity(index))?;
-        blob.cursor = mix(blob.cursor ^ self.seed ^ index) % blob.open.len();
+        blob.cursor = mix(blob.cursor ^ self.seed ^ index) % blob.unrequested.len();
         Some(index)
     }
 
@@ -270,36 +273,36 @@ impl Planner {
     fn far_piece(&mut self, now: u64, slot: u32, at: u32) -> Option<u64> {
         let blob = self.blobs.get(slot)?;
         let distance = self.sources.get(at)?.info.distance.max(1);
-        let impatient = blob.impatient > 0;
+        let impatient = blob.fallback_quota > 0;
         let nearer = |holder: &crate::blob::Holder| {
-            matches!(holder.map, Map::Full)
-                && holder.fits(blob.size)
+            matches!(holder.map, HaveMap::Full)
+                && holder.matches_size(blob.size)
                 && now >= holder.not_before_us
                 && self
                     .sources
                     .get(holder.source)
-                    .is_some_and(|s| s.info.distance.max(1) < distance && s.usable(now))
+                    .is_some_and(|s| s.info.distance.max(1) < distance && s.is_usable(now))
         };
         if !impatient && blob.holders.iter().any(nearer) {
             return None;
         }
         if impatient {
-            let start = mix(self.seed ^ self.me_key ^ blob.key ^ now) % blob.open.len();
+            let start = mix(self.seed ^ self.me_key ^ blob.key ^ now) % blob.unrequested.len();
             let index = self.open_piece(slot, at, start)?;
             self.spend_impatience(slot, at);
             return Some(index);
         }
-        if !blob.front.has(self.me_key) {
+        if !blob.gateways.contains(self.me_key) {
             return None;
         }
         let mut from = blob.cursor;
-        let peers = blob.holders.iter().any(|holder| holder.peer);
+        let peers = blob.holders.iter().any(|holder| holder.is_puller);
         let mut skipped = 0;
         loop {
             let blob = self.blobs.get(slot)?;
-            let index = match blob.open.len() {
+            let index = match blob.unrequested.len() {
                 ..=MOST_COMPARED => self.own_piece(blob, at)?,
-                _ => blob.from_seeds.next_around(from)?,
+                _ => blob.from_seeds.next_wrapping(from)?,
             };
             let holder = &blob.holders[blob.position(at).ok()?];
             if !holder.has(index) {
@@ -317,9 +320,9 @@ impl Planner {
             blob.from_seeds.remove(index);
             from = index + 1;
             if free {
-                blob.cursor = from % blob.open.len();
+                blob.cursor = from % blob.unrequested.len();
                 if let Some(source) = self.sources.get_mut(at) {
-                    source.burst = 1;
+                    source.fallback_burst = 1;
                 }
                 return Some(index);
             }
@@ -331,7 +334,7 @@ impl Planner {
     fn own_piece(&self, blob: &Blob, at: u32) -> Option<u64> {
         let holder = &blob.holders[blob.position(at).ok()?];
         let own = |index: &u64| score(piece_key(blob.key, *index), self.me_key);
-        let first = blob.from_seeds.next_around(0);
+        let first = blob.from_seeds.next_wrapping(0);
         let all = std::iter::successors(first, |last| blob.from_seeds.next(*last + 1));
         all.filter(|index| holder.has(*index)).max_by_key(own)
     }
@@ -342,7 +345,7 @@ impl Planner {
         let holder = &blob.holders[blob.position(at).ok()?];
         let mut from = start;
         for _ in 0..64 {
-            let index = blob.open.next_around(from)?;
+            let index = blob.unrequested.next_wrapping(from)?;
             if holder.has(index) && !blob.maybe_hole(index) {
                 return Some(index);
             }
@@ -353,8 +356,8 @@ impl Planner {
 
     fn spend_impatience(&mut self, slot: u32, at: u32) {
         let Some(blob) = self.blobs.get_mut(slot) else { return };
-        if blob.impatient > 0 && blob.holder(at).is_some_and(|holder| !holder.peer) {
-            blob.impatient -= 1;
+        if blob.fallback_quota > 0 && blob.holder_mut(at).is_some_and(|holder| !holder.is_puller) {
+            blob.fallback_quota -= 1;
             self.counters.impatient += 1;
         }
     }
@@ -363,11 +366,13 @@ impl Planner {
         blob.holders.iter().any(|holder| {
             // Who lags passes on late what nobody else has, unless it has all and gets no more.
             let soon = |source: &crate::source::Source| {
-                source.near() && source.answers(now) && (!source.lags || matches!(holder.map, Map::Full))
+                source.is_near()
+                    && source.is_responsive(now)
+                    && (!source.lagging || matches!(holder.map, HaveMap::Full))
             };
-            holder.peer
+            holder.is_puller
                 && holder.has(index)
-                && holder.fits(blob.size)
+                && holder.matches_size(blob.size)
                 && now >= holder.not_before_us
                 && self.sources.get(holder.source).is_some_and(soon)
         })
@@ -379,15 +384,16 @@ impl Planner {
         let piece = piece_key(blob.key, index);
         let own = score(piece, self.me_key);
         let before = blob.holders.iter().filter(|holder| {
-            holder.peer
-                && !matches!(holder.map, Map::Full)
-                && self.sources.get(holder.source).is_some_and(|source| blob.front.has(source.key))
+            holder.is_puller
+                && !matches!(holder.map, HaveMap::Full)
+                && self.sources.get(holder.source).is_some_and(|source| blob.gateways.contains(source.key))
                 && (holder.size.is_none() || blob.size.is_none() || holder.size == blob.size)
                 && self.sources.get(holder.source).is_some_and(|source| {
                     let first = self.lags || score(piece, source.key) > own;
-                    source.near() && source.active && source.answers(now) && !source.lags && first
+                    source.is_near() && source.active && source.is_responsive(now) && !source.lagging && first
                 })
         });
-        blob.front.has(self.me_key) && before.take(blob.turns as usize + 1).count() <= blob.turns as usize
+        blob.gateways.contains(self.me_key)
+            && before.take(blob.takeover_rank as usize + 1).count() <= blob.takeover_rank as usize
     }
 }

@@ -5,10 +5,10 @@ use std::collections::{BTreeMap, BTreeSet, HashMap, VecDeque};
 use velo_object::{BlobId, NodeId, PIECE_BYTES};
 
 use crate::action::*;
-use crate::blob::{Blob, Holder, Map, Phase};
+use crate::blob::{Blob, HaveMap, Holder, Phase};
 use crate::flight::{Flight, FlightKind};
 use crate::neighbours::Front;
-use crate::pace::Paces;
+use crate::pace::RateLimiter;
 use crate::rendezvous::{mix, node_key};
 use crate::slab::Slab;
 use crate::source::Source;
@@ -50,7 +50,7 @@ pub struct Planner {
     pub(crate) trials: u32,
     pub(crate) out: VecDeque<Action>,
     pub(crate) bytes_in_flight: u64,
-    pub(crate) paces: Paces,
+    pub(crate) paces: RateLimiter,
     /// What came since the last look, when that was, and the rate, smoothed.
     pub(crate) came_bytes: u64,
     pub(crate) looked_us: u64,
@@ -81,7 +81,7 @@ impl Planner {
             me,
             me_key: node_key(&me),
             seed,
-            paces: Paces::new(limits.rates),
+            paces: RateLimiter::new(limits.rates),
             blobs: Slab::new(),
             by_id: HashMap::new(),
             sources: Slab::new(),
@@ -140,9 +140,9 @@ impl Planner {
         blob.epoch = self.epoch;
         if let Known::Size(size) | Known::Outboard(size) = spec.known {
             blob.set_size(size, spec.have.as_ref());
-            blob.proven = true;
-            let open = matches!(spec.known, Known::Outboard(_)) || Blob::small(size);
-            blob.phase = if open { Phase::Open } else { Phase::Bare };
+            blob.size_proven = true;
+            let open = matches!(spec.known, Known::Outboard(_)) || Blob::is_single_piece(size);
+            blob.phase = if open { Phase::Open } else { Phase::NeedsOutboard };
         }
         self.unfinished += 1;
         let slot = self.blobs.insert(blob);
@@ -152,7 +152,7 @@ impl Planner {
         }
         if spec.known == Known::Size(0) || spec.known == Known::Outboard(0) {
             // Nothing to read: its one piece is empty.
-            if self.blobs.get(slot).is_some_and(|blob| !blob.open.is_empty()) {
+            if self.blobs.get(slot).is_some_and(|blob| !blob.unrequested.is_empty()) {
                 let tag = self.launch(now, slot, u32::MAX, FlightKind::Hole, 0, 0, 0);
                 self.out.push_back(Action::TryHole { tag, blob: spec.blob, index: 0, len: 0 });
             }
@@ -164,15 +164,15 @@ impl Planner {
     fn raise(&mut self, slot: u32, priority: u8) {
         let Some(blob) = self.blobs.get_mut(slot) else { return };
         let high = u64::from(u8::MAX - priority) << 56;
-        if high >= blob.order & 0xff << 56 {
+        if high >= blob.sort_key & 0xff << 56 {
             return;
         }
-        let old = blob.order;
-        blob.order = high | old & !(0xff << 56);
+        let old = blob.sort_key;
+        blob.sort_key = high | old & !(0xff << 56);
         for holder in blob.holders.iter().filter(|holder| holder.ready) {
             if let Some(source) = self.sources.get_mut(holder.source) {
                 source.ready.remove(&(old, slot));
-                source.ready.insert((blob.order, slot));
+                source.ready.insert((blob.sort_key, slot));
             }
         }
     }
@@ -181,8 +181,8 @@ impl Planner {
     pub fn set_front(&mut self, now: u64, blob: &BlobId, front: Front) {
         let Some(&slot) = self.by_id.get(blob) else { return };
         let Some(state) = self.blobs.get_mut(slot) else { return };
-        if state.front != front {
-            state.front = front;
+        if state.gateways != front {
+            state.gateways = front;
             self.epoch += 1;
             self.wake_all(now, slot);
         }
@@ -202,7 +202,7 @@ impl Planner {
         self.hole_claims.retain(|claim| claim.0 != slot);
         for holder in &blob.holders {
             if let Some(source) = self.sources.get_mut(holder.source) {
-                source.ready.remove(&(blob.order, slot));
+                source.ready.remove(&(blob.sort_key, slot));
                 source.map_words = source.map_words.saturating_sub(holder.heap_words());
             }
             self.touch(holder.source, now);
@@ -256,18 +256,18 @@ impl Planner {
         };
         // A puller that has no more than this node gives nothing, unless it is the outboard that is missing.
         let gives = |holder: &Holder| match &holder.map {
-            Map::Empty => false,
-            Map::Some(bits) if state.phase == Phase::Open && state.flights == 0 => {
-                state.open.is_empty() || state.open.next_common(bits, None, 0).is_some()
+            HaveMap::Empty => false,
+            HaveMap::Partial(bits) if state.phase == Phase::Open && state.in_flight == 0 => {
+                state.unrequested.is_empty() || state.unrequested.next_common(bits, None, 0).is_some()
             }
-            Map::Some(_) | Map::Full => true,
+            HaveMap::Partial(_) | HaveMap::Full => true,
         };
-        let has = |holder: &&Holder| gives(holder) && (state.doubts.is_empty() || !damaged(holder));
+        let has = |holder: &&Holder| gives(holder) && (state.corruption.is_empty() || !damaged(holder));
         Some(Progress {
             size_bytes: state.size,
             pieces: state.verified.len(),
             verified: state.verified.count(),
-            in_flight: state.flights,
+            in_flight: state.in_flight,
             sources: state.holders.iter().filter(has).count() as u32,
             provisional: matches!(state.phase, Phase::Provisional(_)),
         })

@@ -9,7 +9,7 @@ pub(crate) fn blob_key(blob: &BlobId) -> u64 {
     xxh3_64(blob.as_bytes())
 }
 
-/// What all pullers' scores for one piece have in common.
+/// Returns the per-piece input of [`score`].
 pub(crate) const fn piece_key(blob_key: u64, index: u64) -> u64 {
     mix(blob_key.wrapping_add(index.wrapping_mul(0x9e37_79b9_7f4a_7c15)))
 }

@@ -6,18 +6,18 @@ use velo_object::{NodeId, PIECE_BYTES};
 
 use crate::action::{Limits, SourceInfo};
 
-/// Reads asked of a source that has delivered nothing yet: few, because the other pullers may not be known yet.
-const FIRST_WINDOW_BYTES: u64 = 2 * PIECE_BYTES;
-/// What is asked of a complete holder before others are asked for anything.
-const FIRST_BYTES: u64 = 3 * PIECE_BYTES;
-/// What a source that has stalled is taken to need for a piece, until it has shown otherwise.
-const STALLED_US: u64 = 1_000_000;
-/// The shortest time over which a rate is taken.
-const METER_US: u64 = 20_000;
-/// A measured delay is forgotten after this many times its length without a read.
-const FADES: u64 = 2;
+/// Initial and minimum request window. It is small because the other pullers may not be known yet.
+const MIN_WINDOW_BYTES: u64 = 2 * PIECE_BYTES;
+/// Bytes to keep outstanding at a seed before other sources get reads.
+const SEED_PIPELINE_BYTES: u64 = 3 * PIECE_BYTES;
+/// Assumed latency of a source after a stall.
+const STALLED_LATENCY_US: u64 = 1_000_000;
+/// Minimum duration of a rate sample.
+const MIN_SAMPLE_US: u64 = 20_000;
+/// A measured latency decays to zero after this many times its length without a read.
+const DECAY_FACTOR: u64 = 2;
 const BACKOFF_US: u64 = 100_000;
-/// How long a source that has reached a limit of its own is not asked: twice as long each time, up to 16 times.
+/// Initial delay after a source responds "busy". It doubles each time, up to a factor of 16.
 const BUSY_US: u64 = 20_000;
 
 #[derive(Debug)]
@@ -25,34 +25,35 @@ pub(crate) struct Source {
     pub(crate) node: NodeId,
     pub(crate) key: u64,
     pub(crate) info: SourceInfo,
-    /// It was seen with all of something that it had not pulled.
-    pub(crate) holder: bool,
-    /// (order, slot) of blobs that it may have something for. What is not here is not looked at.
+    /// Whether the source has been a seed for any blob.
+    pub(crate) is_seed: bool,
+    /// (sort key, blob slot) of the blobs for which the source may have a useful piece. Only these are
+    /// searched.
     pub(crate) ready: BTreeSet<(u64, u32)>,
     pub(crate) reads: u32,
     pub(crate) bytes: u64,
     pub(crate) delivered: u64,
     pub(crate) rate: u64,
-    /// The shortest time that a read has taken, and the smoothed one.
-    pub(crate) shortest_us: u64,
+    /// Minimum and smoothed latency of a read.
+    pub(crate) min_latency_us: u64,
     pub(crate) latency_us: u64,
-    /// The last delivery, or when it got a read after having none.
+    /// Time of the last delivery, or of the first read after being idle.
     pub(crate) last_delivery_us: u64,
-    /// When its last read ended; `u64::MAX` while it has any.
+    /// End of the last read, or `u64::MAX` while reads are outstanding.
     pub(crate) idle_since_us: u64,
-    /// When it last announced something new, and whether that is recent enough to count on it as a puller.
-    pub(crate) last_news_us: u64,
+    /// Time of the last announcement, and whether it is recent enough to assign pieces to this puller.
+    pub(crate) last_announcement_us: u64,
     pub(crate) active: bool,
-    /// Pieces that it has announced lately, and whether those are far fewer than others get.
-    pub(crate) gained: u64,
-    pub(crate) lags: bool,
+    /// Number of recently announced pieces, and whether it is far below that of other pullers.
+    pub(crate) recent_pieces: u64,
+    pub(crate) lagging: bool,
     pub(crate) backoff_until_us: u64,
     backoff_level: u32,
     busy_until_us: u64,
     busy_level: u32,
-    pub(crate) burst: u32,
+    pub(crate) fallback_burst: u32,
     pub(crate) accusations: u32,
-    /// Heap words of the maps kept for it.
+    /// Heap words used by the source's have-maps.
     pub(crate) map_words: usize,
     meter_start_us: u64,
     meter_bytes: u64,
@@ -65,25 +66,25 @@ impl Source {
             node,
             key: crate::rendezvous::node_key(&node),
             info,
-            holder: false,
+            is_seed: false,
             ready: BTreeSet::new(),
             reads: 0,
             bytes: 0,
             delivered: 0,
             rate: 0,
-            shortest_us: 0,
+            min_latency_us: 0,
             latency_us: 0,
             last_delivery_us: now,
             idle_since_us: now,
-            last_news_us: now,
+            last_announcement_us: now,
             active: true,
-            gained: 0,
-            lags: false,
+            recent_pieces: 0,
+            lagging: false,
             backoff_until_us: 0,
             backoff_level: 0,
             busy_until_us: 0,
             busy_level: 0,
-            burst: 1,
+            fallback_burst: 1,
             accusations: 0,
             map_words: 0,
             meter_start_us: now,
@@ -92,66 +93,66 @@ impl Source {
         }
     }
 
-    /// Whether it is in this zone.
-    pub(crate) fn near(&self) -> bool {
+    /// Returns whether the source is in this zone.
+    pub(crate) fn is_near(&self) -> bool {
         self.info.distance <= 1
     }
 
-    /// Whether it is asked before others: what it has and nobody near can only come through it, so it should never be idle. For that few
-    /// reads suffice; more would only wait there, and take room from what others could send meanwhile.
-    pub(crate) fn comes_first(&self) -> bool {
-        let across = u128::from(self.rate) * u128::from(2 * self.shortest_us) / 1_000_000;
-        let enough = FIRST_BYTES.max(if self.near() { 0 } else { across as u64 });
-        (self.holder || !self.near()) && self.bytes < enough
+    /// Returns whether the source gets reads before others. New pieces enter the zone only through seeds and
+    /// remote sources, so they should never be idle. A few reads suffice; more would only queue and use up
+    /// the total budget.
+    pub(crate) fn is_preferred(&self) -> bool {
+        let round_trip_bytes = u128::from(self.rate) * u128::from(2 * self.min_latency_us) / 1_000_000;
+        let target_bytes = SEED_PIPELINE_BYTES.max(if self.is_near() { 0 } else { round_trip_bytes as u64 });
+        (self.is_seed || !self.is_near()) && self.bytes < target_bytes
     }
 
-    pub(crate) fn usable(&self, now: u64) -> bool {
+    pub(crate) fn is_usable(&self, now: u64) -> bool {
         now >= self.backoff_until_us
     }
 
-    /// Whether it has delivered since it last stood still.
-    pub(crate) fn answers(&self, now: u64) -> bool {
-        self.usable(now) && self.backoff_level == 0
+    /// Returns whether the source has delivered since its last stall.
+    pub(crate) fn is_responsive(&self, now: u64) -> bool {
+        self.is_usable(now) && self.backoff_level == 0
     }
 
     /// The expected time for one more read. The estimate fades while the source gets no reads, because only a read can correct it. Otherwise all
     /// nodes would avoid a source that was busy once, and the pieces that only this source has would not spread.
-    pub(crate) fn wait_us(&self, now: u64) -> u64 {
+    pub(crate) fn expected_wait_us(&self, now: u64) -> u64 {
         let idle_us = now.saturating_sub(self.idle_since_us);
-        (self.latency_us * u64::from(self.reads + 1)).saturating_sub(idle_us / FADES)
+        (self.latency_us * u64::from(self.reads + 1)).saturating_sub(idle_us / DECAY_FACTOR)
     }
 
-    /// Whether it has said that it sends no more for now.
     pub(crate) fn is_busy(&self, now: u64) -> bool {
         now < self.busy_until_us
     }
 
-    /// It has reached a limit of its own. What it said to several reads at once counts once.
-    pub(crate) fn busy(&mut self, now: u64) {
+    /// Handles a "busy" response. Responses to concurrent reads count once.
+    pub(crate) fn mark_busy(&mut self, now: u64) {
         if !self.is_busy(now) {
             self.busy_until_us = now + (BUSY_US << self.busy_level);
             self.busy_level = (self.busy_level + 1).min(4);
         }
     }
 
-    /// Bytes that may be outstanding: what it delivers in the pipeline's time and two of its shortest round trips, so that
-    /// the window grows until the rate does not.
+    /// Returns the request window: the bytes delivered in the pipeline time plus two minimum round trips. So
+    /// the window grows until the rate stops growing.
     fn window_bytes(&self, limits: &Limits) -> u64 {
         if self.rate == 0 {
-            return FIRST_WINDOW_BYTES;
+            return MIN_WINDOW_BYTES;
         }
-        let time_us = limits.pipeline_us + 2 * self.shortest_us;
+        let time_us = limits.pipeline_us + 2 * self.min_latency_us;
         let bytes = u128::from(self.rate) * u128::from(time_us) / 1_000_000;
-        (bytes as u64).max(FIRST_WINDOW_BYTES)
+        (bytes as u64).max(MIN_WINDOW_BYTES)
     }
 
-    pub(crate) fn has_room(&self, limits: &Limits) -> bool {
+    pub(crate) fn has_capacity(&self, limits: &Limits) -> bool {
         let proven = self.backoff_level == 0;
         self.reads < limits.reads_per_source
             && (self.reads == 0 || (proven && self.bytes < self.window_bytes(limits)))
     }
 
-    pub(crate) fn begin(&mut self, now: u64, bytes: u64, limits: &Limits) {
+    pub(crate) fn start_read(&mut self, now: u64, bytes: u64, limits: &Limits) {
         if self.reads == 0 {
             self.meter_start_us = now;
             self.meter_bytes = 0;
@@ -161,11 +162,11 @@ impl Source {
         }
         self.reads += 1;
         self.bytes += bytes;
-        self.window_filled |= !self.has_room(limits);
+        self.window_filled |= !self.has_capacity(limits);
     }
 
-    /// A read has ended, well or not.
-    pub(crate) fn end(&mut self, now: u64, bytes: u64) {
+    /// Records the end of a read, successful or not.
+    pub(crate) fn end_read(&mut self, now: u64, bytes: u64) {
         self.reads -= 1;
         self.bytes -= bytes;
         if self.reads == 0 {
@@ -173,21 +174,26 @@ impl Source {
         }
     }
 
-    /// Bytes have come. `began_us` is when they were asked for.
-    pub(crate) fn deliver(&mut self, now: u64, began_us: u64, bytes: u64) {
-        let took_us = now.saturating_sub(began_us).max(1);
-        self.shortest_us = if self.shortest_us == 0 { took_us } else { self.shortest_us.min(took_us) };
-        self.latency_us =
-            if self.latency_us == 0 { took_us } else { self.latency_us - self.latency_us / 8 + took_us / 8 };
+    /// Updates the latency and the rate for a read that was requested at `started_us`.
+    pub(crate) fn record_delivery(&mut self, now: u64, started_us: u64, bytes: u64) {
+        let latency_us = now.saturating_sub(started_us).max(1);
+        self.min_latency_us =
+            if self.min_latency_us == 0 { latency_us } else { self.min_latency_us.min(latency_us) };
+        self.latency_us = if self.latency_us == 0 {
+            latency_us
+        } else {
+            self.latency_us - self.latency_us / 8 + latency_us / 8
+        };
         self.last_delivery_us = now;
         self.delivered += bytes;
         self.backoff_level = 0;
         self.busy_level = 0;
         self.meter_bytes += bytes;
         let elapsed_us = now.saturating_sub(self.meter_start_us);
-        if elapsed_us >= METER_US || self.rate == 0 {
+        if elapsed_us >= MIN_SAMPLE_US || self.rate == 0 {
             let sample = (u128::from(self.meter_bytes) * 1_000_000 / u128::from(elapsed_us.max(1))) as u64;
-            // A source that was not asked for more than it could deliver says nothing about how slow it is.
+            // Lower the estimate only if the window was full. Otherwise the source may just have lacked
+            // requests.
             if self.rate == 0 {
                 self.rate = sample.max(1);
             } else if sample > self.rate || self.window_filled {
@@ -199,11 +205,11 @@ impl Source {
         }
     }
 
-    /// Leaves it alone for a while, twice as long each time until it delivers again; until then it gets one read at a time.
+    /// Pauses the source with exponential backoff. It then gets one read at a time until it delivers again.
     pub(crate) fn back_off(&mut self, now: u64) {
         self.backoff_until_us = now + (BACKOFF_US << self.backoff_level);
         self.backoff_level = (self.backoff_level + 1).min(7);
         self.rate /= 2;
-        self.latency_us = self.latency_us.max(STALLED_US);
+        self.latency_us = self.latency_us.max(STALLED_LATENCY_US);
     }
 }

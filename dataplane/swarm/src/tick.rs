@@ -2,7 +2,7 @@
 
 use crate::Planner;
 use crate::action::{Action, Tag};
-use crate::blob::{Map, Phase};
+use crate::blob::{HaveMap, Phase};
 use crate::flight::FlightKind;
 
 /// The time over which what comes is measured.
@@ -110,7 +110,9 @@ impl Planner {
         let from_seed = |flight: &&crate::flight::Flight| {
             let blob = self.blobs.get(flight.slot);
             let holder = blob.and_then(|blob| Some(&blob.holders[blob.position(flight.source).ok()?]));
-            flight.kind == FlightKind::Piece && !flight.checking && holder.is_some_and(|holder| !holder.peer)
+            flight.kind == FlightKind::Piece
+                && !flight.checking
+                && holder.is_some_and(|holder| !holder.is_puller)
         };
         let oldest_us =
             self.flights.values().find(from_seed).map_or(0, |flight| now.saturating_sub(flight.began_us));
@@ -119,7 +121,7 @@ impl Planner {
 
     fn find_inactive(&mut self, now: u64, patience_us: u64) {
         for (_, source) in self.sources.iter_mut() {
-            if source.active && now.saturating_sub(source.last_news_us) > patience_us {
+            if source.active && now.saturating_sub(source.last_announcement_us) > patience_us {
                 source.active = false;
                 self.epoch += 1;
             }
@@ -138,7 +140,7 @@ impl Planner {
             .collect();
         for &slot in &again {
             if let Some(blob) = self.blobs.get_mut(slot) {
-                blob.reset(epoch);
+                blob.reassign(epoch);
             }
         }
         if again.is_empty() {
@@ -146,7 +148,11 @@ impl Planner {
         }
         let mut expects_more = false;
         for slot in again {
-            match self.blobs.get(slot).map(|blob| (blob.phase, blob.open.is_empty() && blob.size.is_some())) {
+            match self
+                .blobs
+                .get(slot)
+                .map(|blob| (blob.phase, blob.unrequested.is_empty() && blob.size.is_some()))
+            {
                 None | Some((Phase::Done, _) | (_, true)) => {
                     self.waiting.remove(&slot);
                 }
@@ -165,11 +171,11 @@ impl Planner {
             let holder = &blob.holders[position];
             let useless = blob.phase == Phase::Open
                 && self.urgent.is_empty()
-                && matches!(&holder.map, Map::Some(bits) if bits.next_common(&blob.open, None, 0).is_none());
+                && matches!(&holder.map, HaveMap::Partial(bits) if bits.next_common(&blob.unrequested, None, 0).is_none());
             if useless {
                 has_room = has_room
                     || self.sources.get(holder.source).is_some_and(|source| {
-                        source.usable(now) && !source.is_busy(now) && source.has_room(&self.limits)
+                        source.is_usable(now) && !source.is_busy(now) && source.has_capacity(&self.limits)
                     });
             } else {
                 self.wake(now, slot, position);
@@ -192,25 +198,25 @@ impl Planner {
         for slot in self.waiting_in_turn() {
             let Some(blob) = self.blobs.get_mut(slot) else { continue };
             // Who lags gets enough to do from the others.
-            let may = blob.front.has(self.me_key) && self.paces.allow(blob.order);
+            let may = blob.gateways.contains(self.me_key) && self.paces.allows(blob.sort_key);
             let may = may && !(self.lags && self.bytes_in_flight > 0);
-            if blob.phase != Phase::Open || blob.open.is_empty() || !may {
+            if blob.phase != Phase::Open || blob.unrequested.is_empty() || !may {
                 continue;
             }
             let idle = |holder: &crate::blob::Holder| {
                 let source = self.sources.get(holder.source);
                 let rests = source.is_some_and(|source| {
                     source.reads == 0
-                        && source.usable(now)
+                        && source.is_usable(now)
                         && !source.is_busy(now)
-                        && now.saturating_sub(source.idle_since_us.max(blob.turned_us)) >= after_us
+                        && now.saturating_sub(source.idle_since_us.max(blob.takeover_us)) >= after_us
                 });
-                matches!(holder.map, Map::Full) && !holder.peer && rests
+                matches!(holder.map, HaveMap::Full) && !holder.is_puller && rests
             };
             if blob.holders.iter().any(idle) {
-                blob.turns += 1;
-                blob.turned_us = now;
-                blob.from_seeds = blob.open.clone();
+                blob.takeover_rank += 1;
+                blob.takeover_us = now;
+                blob.from_seeds = blob.unrequested.clone();
                 self.wake_all(now, slot);
             }
         }
@@ -233,22 +239,25 @@ impl Planner {
         for at in 0..self.sources.end() {
             let Some(source) = self.sources.get(at) else { continue };
             let idle = source.reads == 0 && now.saturating_sub(source.idle_since_us) >= patience_us;
-            if !idle || !source.usable(now) || source.is_busy(now) || at_work > source.rate / 4 {
+            if !idle || !source.is_usable(now) || source.is_busy(now) || at_work > source.rate / 4 {
                 continue;
             }
-            let (mut left, is_fed) = (source.burst, lately > source.rate / 4);
+            let (mut left, is_fed) = (source.fallback_burst, lately > source.rate / 4);
             let mut lent = Vec::new();
             for slot in self.waiting_in_turn() {
                 let Some(blob) = self.blobs.get_mut(slot) else { continue };
                 let Ok(position) = blob.position(at) else { continue };
-                let open = matches!(blob.phase, Phase::Open) && !blob.open.is_empty();
-                let seed = matches!(blob.holders[position].map, Map::Full) && !blob.holders[position].peer;
+                let open = matches!(blob.phase, Phase::Open) && !blob.unrequested.is_empty();
+                let seed =
+                    matches!(blob.holders[position].map, HaveMap::Full) && !blob.holders[position].is_puller;
                 // Peers that are faster than the holder are often idle. A node outside the front would then read what the front has asked for.
-                let may =
-                    left > 0 && self.paces.allow(blob.order) && (blob.front.has(self.me_key) || !is_fed);
-                if may && seed && (open || (blob.phase == Phase::Unsized && !blob.asked)) {
-                    blob.impatient = u32::try_from(blob.open.count().max(1)).unwrap_or(left).min(left);
-                    left -= blob.impatient;
+                let may = left > 0
+                    && self.paces.allows(blob.sort_key)
+                    && (blob.gateways.contains(self.me_key) || !is_fed);
+                if may && seed && (open || (blob.phase == Phase::Unsized && !blob.first_read_pending)) {
+                    blob.fallback_quota =
+                        u32::try_from(blob.unrequested.count().max(1)).unwrap_or(left).min(left);
+                    left -= blob.fallback_quota;
                     lent.push((slot, position));
                 }
             }
@@ -256,7 +265,7 @@ impl Planner {
                 continue;
             }
             if let Some(source) = self.sources.get_mut(at) {
-                source.burst = (source.burst * 2).min(BURST);
+                source.fallback_burst = (source.fallback_burst * 2).min(BURST);
                 source.idle_since_us = now;
             }
             lent.into_iter().for_each(|(slot, position)| self.wake(now, slot, position));
@@ -280,7 +289,7 @@ impl Planner {
             .filter(|(_, flight)| flight.kind == FlightKind::Piece && !flight.checking)
             .filter(|(_, flight)| {
                 // All ask a complete holder: that it takes long there is no wonder.
-                let holder = self.sources.get(flight.source).filter(|source| source.holder);
+                let holder = self.sources.get(flight.source).filter(|source| source.is_seed);
                 let own_us = holder.map_or(0, |source| TIMES_LATE * source.latency_us);
                 now.saturating_sub(flight.began_us) > late_us.max(own_us)
             })
@@ -302,12 +311,12 @@ impl Planner {
             let able = |holder: &&crate::blob::Holder| {
                 holder.source != flight.source
                     && holder.has(flight.index)
-                    && holder.fits(blob.size)
+                    && holder.matches_size(blob.size)
                     && now >= holder.not_before_us
             };
             let soon = |source: &&crate::source::Source| {
-                source.answers(now)
-                    && source.has_room(&self.limits)
+                source.is_responsive(now)
+                    && source.has_capacity(&self.limits)
                     && TIMES_LATE * source.latency_us < waited_us
             };
             let others = blob.holders.iter().filter(able);

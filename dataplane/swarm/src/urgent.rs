@@ -100,7 +100,7 @@ impl Planner {
             return if done || waited_us > REMEMBERED_US { Turn::Never } else { Turn::Later };
         };
         let index = urgent.index;
-        if !blob.open.contains(index) {
+        if !blob.unrequested.contains(index) {
             return Turn::Never;
         }
         let (Ok(position), Some(source)) = (blob.position(at), self.sources.get(at)) else {
@@ -108,15 +108,15 @@ impl Planner {
         };
         let holder: &Holder = &blob.holders[position];
         let gives = holder.has(index)
-            && holder.fits(blob.size)
+            && holder.matches_size(blob.size)
             && now >= holder.not_before_us
             && !blob.maybe_hole(index)
             && !blob.has_sent_damaged(&source.node, index)
-            && self.paces.allow(blob.order);
-        let pulled_near = blob.holders.iter().any(|holder| holder.peer);
+            && self.paces.allows(blob.sort_key);
+        let pulled_near = blob.holders.iter().any(|holder| holder.is_puller);
         let left_to_others = pulled_near
             && waited_us < LEFT_US
-            && !(holder.peer && source.near())
+            && !(holder.is_puller && source.is_near())
             && (self.at_near_peer(now, blob, index) || !self.mine(now, blob, index));
         // The wait for a faster peer ends when this source would have delivered.
         let too_slow = || waited_us < source.latency_us && self.at_faster_peer(now, blob, index, source);
@@ -130,11 +130,11 @@ impl Planner {
     fn at_faster_peer(&self, now: u64, blob: &Blob, index: u64, slow: &Source) -> bool {
         let faster = |source: &Source| {
             let measured = source.latency_us > 0 && source.latency_us * FASTER < slow.latency_us;
-            measured && source.near() && source.answers(now) && !source.is_busy(now)
+            measured && source.is_near() && source.is_responsive(now) && !source.is_busy(now)
         };
         blob.holders.iter().any(|holder| {
-            let gives = holder.has(index) && holder.fits(blob.size) && now >= holder.not_before_us;
-            holder.peer && gives && self.sources.get(holder.source).is_some_and(faster)
+            let gives = holder.has(index) && holder.matches_size(blob.size) && now >= holder.not_before_us;
+            holder.is_puller && gives && self.sources.get(holder.source).is_some_and(faster)
         })
     }
 }

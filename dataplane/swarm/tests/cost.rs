@@ -1,5 +1,5 @@
-//! That choosing is cheap: actions for 50,000 blobs, and for one blob of two million pieces. The times are printed, never judged;
-//! what is judged is that nothing is left out.
+//! Planning at scale: 50,000 blobs, and one blob of two million pieces. The tests assert completeness and
+//! only print the times.
 
 use std::time::Instant;
 
@@ -14,7 +14,7 @@ fn blob(number: u64) -> BlobId {
     BlobId::of(&(number << 32).to_le_bytes())
 }
 
-fn whole(pieces: u64) -> Have {
+fn full_map(pieces: u64) -> Have {
     Have {
         size_bytes: Some(pieces * PIECE_BYTES),
         have: PieceSet::full(pieces),
@@ -44,7 +44,7 @@ fn drain(planner: &mut Planner, now: &mut u64) -> (u64, u64) {
 fn fifty_thousand_blobs() {
     let mut planner = Planner::new(node(0), Limits::default(), 1);
     let mut now = 1;
-    let began = Instant::now();
+    let started = Instant::now();
     for source in 1..=8 {
         assert!(planner.add_source(now, node(source), SourceInfo { distance: 1 }));
     }
@@ -52,14 +52,14 @@ fn fifty_thousand_blobs() {
         let spec = BlobSpec { blob: blob(number), known: Known::Size(PIECE_BYTES), have: None, priority: 0 };
         assert!(planner.add_blob(now, spec));
         for source in 1..=8 {
-            planner.handle_have(now, &node(source), &blob(number), whole(1));
+            planner.handle_have(now, &node(source), &blob(number), full_map(1));
         }
     }
     let added = Instant::now();
     let (actions, ready) = drain(&mut planner, &mut now);
     println!(
         "50,000 blobs at 8 sources: added in {:?}, {actions} actions in {:?}",
-        added - began,
+        added - started,
         added.elapsed()
     );
     assert_eq!(ready, 50_000);
@@ -76,9 +76,9 @@ fn two_million_pieces() {
     assert!(planner.add_blob(now, spec));
     for source in 1..=4 {
         assert!(planner.add_source(now, node(source), SourceInfo { distance: 1 }));
-        let mut have = whole(pieces);
+        let mut have = full_map(pieces);
         if source > 2 {
-            // Two that pull it too and have every third piece.
+            // Two pullers that have every third piece.
             have.have = PieceSet::new(pieces);
             (source..pieces).step_by(3).for_each(|index| {
                 have.have.insert(index);
@@ -86,15 +86,15 @@ fn two_million_pieces() {
         }
         planner.handle_have(now, &node(source), &blob(1), have);
     }
-    let began = Instant::now();
+    let started = Instant::now();
     let (mut actions, mut ready) = (0, 0);
     while ready == 0 {
         let (more, done) = drain(&mut planner, &mut now);
         actions += more;
         ready += done;
-        // What the other pullers were to get first and never announce is taken after a while.
+        // Pieces assigned to the other pullers are taken over after a timeout.
         now = now.max(planner.next_deadline().unwrap_or(now));
     }
-    println!("2,000,000 pieces: {actions} actions in {:?}", began.elapsed());
+    println!("2,000,000 pieces: {actions} actions in {:?}", started.elapsed());
     assert_eq!(planner.counters().verified, pieces);
 }

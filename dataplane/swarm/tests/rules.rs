@@ -1,4 +1,4 @@
-//! Single rules of the planner, with events by hand.
+//! Tests of individual planner rules with scripted events.
 
 use std::ops::Range;
 
@@ -36,7 +36,7 @@ fn drain(planner: &mut Planner, now: u64) -> Vec<Action> {
 }
 
 #[test]
-fn what_an_earlier_run_left_is_not_asked_for() {
+fn resumed_pieces_are_not_requested() {
     let mut planner = planner();
     let mut have = PieceSet::full(10);
     have.remove(4);
@@ -47,14 +47,14 @@ fn what_an_earlier_run_left_is_not_asked_for() {
     let actions = drain(&mut planner, 0);
     assert!(matches!(actions[..], [Action::ReadPiece { index: 4, .. }]), "{actions:?}");
     planner.handle_verified(1, &blob("a"), 4);
-    // The piece came another way: its read is cancelled.
+    // The piece was verified without this read, so the read is cancelled.
     let actions = drain(&mut planner, 1);
     assert!(matches!(actions[..], [Action::Cancel { .. }, Action::BlobReady { .. }]), "{actions:?}");
     assert_eq!(planner.next_deadline(), None, "nothing is left to do");
 }
 
 #[test]
-fn all_that_is_there_already_is_ready_at_once() {
+fn a_fully_stored_blob_is_ready_immediately() {
     let mut planner = planner();
     let size = 3 * PIECE_BYTES;
     let spec = BlobSpec {
@@ -65,7 +65,7 @@ fn all_that_is_there_already_is_ready_at_once() {
     };
     assert!(planner.add_blob(0, spec));
     assert_eq!(drain(&mut planner, 0), [Action::BlobReady { blob: blob("a") }]);
-    // Without its outboard, that comes first.
+    // A missing outboard is read first.
     let spec =
         BlobSpec { blob: blob("b"), known: Known::Size(size), have: Some(PieceSet::full(3)), priority: 0 };
     assert!(planner.add_blob(0, spec));
@@ -77,7 +77,7 @@ fn all_that_is_there_already_is_ready_at_once() {
 }
 
 #[test]
-fn the_empty_blob_is_read_from_nobody() {
+fn the_empty_blob_needs_no_read() {
     let mut planner = planner();
     let id = want(&mut planner, "", Known::Size(0), 0);
     let actions = drain(&mut planner, 0);
@@ -96,10 +96,10 @@ fn an_unknown_size_is_proven_by_the_last_piece_before_anything_else_is_asked() {
     let [Action::ReadOutboard { tag, node: sender, .. }] = actions[..] else { panic!("{actions:?}") };
     planner.handle_outboard(1, tag);
     let actions = drain(&mut planner, 1);
-    let [Action::ReadPiece { tag, node: asked, index: 5, len: 9, .. }] = actions[..] else {
+    let [Action::ReadPiece { tag, node: requested, index: 5, len: 9, .. }] = actions[..] else {
         panic!("{actions:?}")
     };
-    assert_eq!(asked, sender, "who sent the outboard also proves it");
+    assert_eq!(requested, sender, "who sent the outboard also proves it");
     assert_eq!(planner.handle_piece_read(2, tag, 9), Arrival::Check);
     planner.handle_verified(3, &id, 5);
     let actions = drain(&mut planner, 3);
@@ -108,7 +108,7 @@ fn an_unknown_size_is_proven_by_the_last_piece_before_anything_else_is_asked() {
 }
 
 #[test]
-fn what_does_not_fit_is_refused_for_good() {
+fn a_wrong_size_bans_the_source() {
     let mut planner = planner();
     let id = want(&mut planner, "a", Known::Size(5 * PIECE_BYTES), 0);
     planner.handle_have(0, &node(1), &id, all_of(4 * PIECE_BYTES));
@@ -119,7 +119,7 @@ fn what_does_not_fit_is_refused_for_good() {
     assert_eq!(drain(&mut planner, 0), drops);
     planner.handle_have(1, &node(1), &id, all_of(5 * PIECE_BYTES));
     assert_eq!(drain(&mut planner, 1), []);
-    // Indexes past the end are nobody's.
+    // Indexes out of range are ignored.
     planner.handle_have_more(1, &node(2), &id, &[(u64::MAX, true), (5, false)]);
     assert_eq!(drain(&mut planner, 1), []);
 }
@@ -154,14 +154,14 @@ fn the_higher_priority_goes_first_and_can_be_raised() {
     }
     let again = BlobSpec { blob: blob("a"), known: Known::Size(10), have: None, priority: 7 };
     assert!(!planner.add_blob(0, again));
-    let asked: Vec<BlobId> = drain(&mut planner, 0)
+    let requested: Vec<BlobId> = drain(&mut planner, 0)
         .into_iter()
         .map(|action| match action {
             Action::ReadPiece { blob, .. } => blob,
             other => panic!("{other:?}"),
         })
         .collect();
-    assert_eq!(asked, [blob("b"), blob("a"), blob("c")]);
+    assert_eq!(requested, [blob("b"), blob("a"), blob("c")]);
 }
 
 #[test]
@@ -220,7 +220,7 @@ fn the_same_events_give_the_same_actions() {
 }
 
 #[test]
-fn an_outboard_that_is_here_may_be_checked_for_long() {
+fn checking_an_outboard_has_no_timeout() {
     let mut planner = planner();
     let id = want(&mut planner, "a", Known::Nothing, 0);
     planner.handle_have(0, &node(1), &id, all_of(5 * PIECE_BYTES));
@@ -236,7 +236,7 @@ fn an_outboard_that_is_here_may_be_checked_for_long() {
 }
 
 #[test]
-fn an_outboard_whose_sender_goes_during_the_check_is_asked_elsewhere() {
+fn an_outboard_is_refetched_if_its_sender_leaves_during_the_check() {
     let mut planner = planner();
     let id = want(&mut planner, "a", Known::Nothing, 0);
     planner.handle_have(0, &node(1), &id, all_of(5 * PIECE_BYTES));
@@ -263,7 +263,7 @@ fn some_of(pieces: u64, which: impl IntoIterator<Item = u64>) -> Have {
 }
 
 #[test]
-fn what_waits_at_a_slow_source_is_asked_of_one_that_has_got_it_too() {
+fn a_late_piece_is_requested_from_a_second_source() {
     let mut planner = planner();
     let id = want(&mut planner, "a", Known::Outboard(3 * PIECE_BYTES), 0);
     planner.handle_have(0, &node(1), &id, some_of(3, [0]));
@@ -287,7 +287,7 @@ fn what_waits_at_a_slow_source_is_asked_of_one_that_has_got_it_too() {
     assert!(matches!(actions[..], [Action::Cancel { node: slow, .. }] if slow == node(1)), "{actions:?}");
 }
 
-/// How long node 1 needs for a piece in [`read_one`]. The others need a hundredth of that.
+/// Latency of node 1 in [`read_one`]. The other nodes are a hundred times faster.
 const SLOW_US: u64 = 100_000;
 
 /// A planner that reads one piece at a time from three peers, each of which has these of 3,000 pieces.
@@ -318,14 +318,17 @@ fn read_one(planner: &mut Planner, now: &mut u64) -> Option<u64> {
 #[test]
 fn a_peer_that_was_slow_once_is_asked_again() {
     let (mut planner, _) = three_peers([0..1000, 1000..2000, 2000..3000]);
-    let (mut now, mut came_us) = (0, Vec::new());
+    let (mut now, mut arrivals_us) = (0, Vec::new());
     while now < 6 * SLOW_US {
         if read_one(&mut planner, &mut now).is_some() {
-            came_us.push(now);
+            arrivals_us.push(now);
         }
     }
-    assert!(came_us.len() >= 2, "{came_us:?}");
-    assert!(came_us[1] - came_us[0] > 2 * SLOW_US, "the faster peers get most of the time: {came_us:?}");
+    assert!(arrivals_us.len() >= 2, "{arrivals_us:?}");
+    assert!(
+        arrivals_us[1] - arrivals_us[0] > 2 * SLOW_US,
+        "the faster peers get most of the time: {arrivals_us:?}"
+    );
 }
 
 #[test]
@@ -346,26 +349,26 @@ fn a_slow_peer_gets_no_piece_for_which_a_reader_waits() {
 }
 
 #[test]
-fn who_gets_on_far_more_slowly_than_others_leaves_the_complete_holder_to_them() {
+fn a_lagging_node_does_not_read_from_the_seed() {
     for (each, lags) in [(10, false), (40, true)] {
         let mut planner = planner();
         let id = want(&mut planner, "a", Known::Outboard(1000 * PIECE_BYTES), 0);
         for at in [1, 2] {
             planner.handle_have(0, &node(at), &id, some_of(1000, []));
             let from = u64::from(at) * 100;
-            let news: Vec<_> = (from..from + each).map(|index| (index, false)).collect();
-            planner.handle_have_more(0, &node(at), &id, &news);
+            let updates: Vec<_> = (from..from + each).map(|index| (index, false)).collect();
+            planner.handle_have_more(0, &node(at), &id, &updates);
         }
         planner.handle_have(0, &node(3), &id, all_of(1000 * PIECE_BYTES));
-        let asks =
+        let reads_from_seed =
             |action: &Action| matches!(action, Action::ReadPiece { node: from, .. } if *from == node(3));
         let actions = drain(&mut planner, 0);
         assert!(!actions.is_empty());
-        assert_eq!(actions.iter().any(asks), !lags, "{each} pieces each: {actions:?}");
+        assert_eq!(actions.iter().any(reads_from_seed), !lags, "{each} pieces each: {actions:?}");
     }
 }
 
-/// Reads what the planner asks for until `end`; piece 2 comes damaged. Gives the pieces in their order.
+/// Performs the planner's reads until `end`, with piece 2 corrupt. Returns the piece indexes in order.
 fn read_damaged(planner: &mut Planner, from: u64, end: u64, blames: &mut Vec<Blame>) -> Vec<u64> {
     let mut read = Vec::new();
     for now in (from..end).step_by(10_000) {
@@ -384,7 +387,7 @@ fn read_damaged(planner: &mut Planner, from: u64, end: u64, blames: &mut Vec<Bla
 }
 
 #[test]
-fn the_only_holder_gives_the_rest_after_a_damaged_piece_and_then_that_piece_again() {
+fn a_corrupt_piece_of_the_only_holder_is_retried_last() {
     let mut planner = planner();
     let id = want(&mut planner, "a", Known::Outboard(50 * PIECE_BYTES), 0);
     planner.handle_have(0, &node(1), &id, all_of(50 * PIECE_BYTES));
@@ -396,12 +399,12 @@ fn the_only_holder_gives_the_rest_after_a_damaged_piece_and_then_that_piece_agai
     assert!(matches!(blames[..], [Blame { accusation: Accusation::Piece { index: 2 }, .. }]), "{blames:?}");
     let again = read.iter().filter(|index| **index == 2).count();
     assert!((3..=6).contains(&again), "asked for {again} times in 20 s");
-    // Its session ends and comes back: it is not asked at once.
+    // The backoff survives a reconnect.
     planner.remove_source(20_000_000, &node(1));
     planner.add_source(20_000_000, node(1), SourceInfo { distance: 1 });
     planner.handle_have(20_000_000, &node(1), &id, all_of(50 * PIECE_BYTES));
     assert_eq!(read_damaged(&mut planner, 20_000_000, 20_500_000, &mut blames), []);
-    // Another one has it.
+    // Another source has the piece.
     planner.handle_have(20_500_000, &node(2), &id, all_of(50 * PIECE_BYTES));
     assert_eq!(sources(&planner), 1);
     let actions = drain(&mut planner, 20_500_000);
@@ -436,13 +439,13 @@ fn pieces_for_which_a_reader_waits_come_first() {
     };
     let mut planner = planner();
     let id = blob("a");
-    // Said before the blob is known, as by a reader who begins the transfer.
+    // A reader that starts the transfer marks its pieces before the blob is added.
     planner.urge(0, &id, 1234..1235);
     want(&mut planner, "a", Known::Outboard(size), 0);
     planner.handle_have(0, &node(1), &id, all_of(size));
     let first = indexes(&drain(&mut planner, 0));
     assert_eq!(first.first(), Some(&1234), "{first:?}");
-    // It comes first among other blobs, too, and is asked for once.
+    // An urgent piece also precedes other blobs, and is requested once.
     want(&mut planner, "b", Known::Outboard(size), 9);
     planner.handle_have(1, &node(2), &blob("b"), all_of(size));
     planner.handle_have(1, &node(2), &id, all_of(size));
@@ -455,7 +458,7 @@ fn pieces_for_which_a_reader_waits_come_first() {
 }
 
 #[test]
-fn little_waits_at_a_source_while_there_are_readers() {
+fn the_window_shrinks_while_readers_are_active() {
     const PIECE_US: u64 = 1_000;
     let size = 20_000 * PIECE_BYTES;
     let mut planner = Planner::new(node(0), Limits::default(), 7);
@@ -463,7 +466,7 @@ fn little_waits_at_a_source_while_there_are_readers() {
     let id = want(&mut planner, "a", Known::Outboard(size), 0);
     planner.handle_have(0, &node(1), &id, all_of(size));
     let (mut outstanding, mut now) = (std::collections::VecDeque::new(), 0);
-    // The source sends a piece each millisecond. How long a new wish would wait there.
+    // The source sends one piece per millisecond. Returns the queueing delay for a new request, and the time.
     let mut wait = |planner: &mut Planner, pieces: u64| {
         for _ in 0..pieces {
             outstanding.extend(drain(planner, now).into_iter().filter_map(|action| match action {
@@ -488,7 +491,7 @@ fn little_waits_at_a_source_while_there_are_readers() {
 }
 
 #[test]
-fn a_piece_that_a_peer_is_to_get_is_left_to_it_for_a_moment() {
+fn an_urgent_piece_is_read_from_a_puller_rather_than_the_seed() {
     let size = 2000 * PIECE_BYTES;
     let mut planner = planner();
     let id = want(&mut planner, "a", Known::Outboard(size), 0);
@@ -500,15 +503,15 @@ fn a_piece_that_a_peer_is_to_get_is_left_to_it_for_a_moment() {
     assert!(planner.add_source(0, node(2), SourceInfo { distance: 0 }));
     planner.handle_have(0, &node(2), &id, peer);
     planner.urge(0, &id, 42..43);
-    let asked = drain(&mut planner, 0).into_iter().find_map(|action| match action {
+    let requested = drain(&mut planner, 0).into_iter().find_map(|action| match action {
         Action::ReadPiece { node, index: 42, .. } => Some(node),
         _ => None,
     });
-    assert_eq!(asked, Some(node(2)), "the holder is spared");
+    assert_eq!(requested, Some(node(2)), "the holder is spared");
 }
 
 #[test]
-fn a_node_outside_the_front_leaves_the_holder_alone_while_peers_deliver() {
+fn a_non_gateway_avoids_the_seed_while_pullers_deliver() {
     const PIECES: u64 = 1000;
     const STEP_US: u64 = 50_000;
     let (mut planner, size) = (planner(), PIECES * PIECE_BYTES);

@@ -1,10 +1,10 @@
-//! Whole swarms in simulation: that all ends, with the right pieces, each fetched once, and only liars charged.
+//! Simulated swarms: transfers finish, each piece is fetched once, and only faulty nodes are blamed.
 
 mod sim;
 
 use rand::rngs::StdRng;
 use rand::{RngExt as _, SeedableRng};
-use sim::{Conduct, Node, Sim, truth};
+use sim::{Behaviour, Node, Sim, truth};
 use velo_object::PIECE_BYTES;
 use velo_swarm::{Accusation, Limits};
 
@@ -67,7 +67,7 @@ fn the_seed_sends_each_piece_about_once() {
     }
 }
 
-/// Pullers that begin one after the other while a small blob is on its way do not ask for what is asked for already.
+/// Pullers that start one after another rarely request the same piece from the seed.
 #[test]
 fn a_small_blob_leaves_the_seed_about_once_though_pullers_come_late() {
     let mut all = Vec::new();
@@ -106,10 +106,10 @@ fn many_small_blobs_leave_the_seed_about_once() {
     }
 }
 
-/// Everything at random: sizes, rates, known and unknown sizes, holes, and a few nodes that die, stall or lie. Whoever is left
-/// ends, nobody fetches a verified piece twice, nobody honest is charged.
+/// Randomises sizes, rates, holes and faulty nodes. All surviving pullers finish, no verified piece is
+/// fetched twice, and no honest node is blamed.
 #[test]
-fn random_swarms_end_and_charge_only_liars() {
+fn random_swarms_finish_and_blame_only_faulty_nodes() {
     let mut retries = 0;
     for seed in 0..200 {
         let mut random = StdRng::seed_from_u64(seed);
@@ -122,22 +122,22 @@ fn random_swarms_end_and_charge_only_liars() {
             node.distance = if random.random_bool(0.2) { 2 } else { 1 };
         }
         for _ in 0..random.random_range(0..4) {
-            let conduct = match random.random_range(0..7) {
-                0 => Conduct::BadPieces,
-                1 => Conduct::Halved,
-                2 => Conduct::BadOutboard,
-                3 => Conduct::FalseHoles,
-                4 => Conduct::StallsAt(random.random_range(0..SECOND)),
-                5 => Conduct::DiesAt(random.random_range(0..SECOND)),
-                _ => Conduct::Empty,
+            let behaviour = match random.random_range(0..7) {
+                0 => Behaviour::BadPieces,
+                1 => Behaviour::Halved,
+                2 => Behaviour::BadOutboard,
+                3 => Behaviour::FalseHoles,
+                4 => Behaviour::StallsAt(random.random_range(0..SECOND)),
+                5 => Behaviour::DiesAt(random.random_range(0..SECOND)),
+                _ => Behaviour::Empty,
             };
-            nodes.push(Node { conduct, ..seed_node(1 << 30) });
+            nodes.push(Node { behaviour, ..seed_node(1 << 30) });
         }
         if random.random_bool(0.5) {
             // A puller is lost or stops serving as well.
             let when = random.random_range(300_000..SECOND);
-            nodes[1].conduct =
-                if random.random_bool(0.5) { Conduct::DiesAt(when) } else { Conduct::StallsAt(when) };
+            nodes[1].behaviour =
+                if random.random_bool(0.5) { Behaviour::DiesAt(when) } else { Behaviour::StallsAt(when) };
         }
         let mut blobs = Vec::new();
         for at in 0..random.random_range(1..6) {
@@ -162,58 +162,58 @@ fn random_swarms_end_and_charge_only_liars() {
         }
         assert!(ended.is_some(), "seed {seed}");
         for (accuser, accused, accusation) in &sim.blames {
-            let conduct = sim.nodes[*accused].conduct;
-            let liar = matches!(
-                conduct,
-                Conduct::BadPieces | Conduct::Halved | Conduct::BadOutboard | Conduct::FalseHoles
+            let behaviour = sim.nodes[*accused].behaviour;
+            let faulty = matches!(
+                behaviour,
+                Behaviour::BadPieces | Behaviour::Halved | Behaviour::BadOutboard | Behaviour::FalseHoles
             );
-            assert!(liar, "seed {seed}: {accuser} charged {accused} ({conduct:?}) with {accusation:?}");
+            assert!(faulty, "seed {seed}: {accuser} charged {accused} ({behaviour:?}) with {accusation:?}");
         }
     }
     assert!(retries > 100, "the simulation has hardly tested anything: {retries} retries");
 }
 
 #[test]
-fn a_halved_outboard_is_charged_to_its_sender_alone() {
-    let mut charged = 0;
+fn a_halved_outboard_is_blamed_only_on_its_sender() {
+    let mut blamed = 0;
     for seed in 0..20 {
         let mut random = StdRng::seed_from_u64(seed);
         let mut nodes = vec![seed_node(1 << 30)];
-        // The liar is nearer, so that it is asked first.
-        nodes.push(Node { conduct: Conduct::Halved, latency_us: 10, ..seed_node(1 << 30) });
+        // The faulty node has the lower latency, so it is used first.
+        nodes.push(Node { behaviour: Behaviour::Halved, latency_us: 10, ..seed_node(1 << 30) });
         nodes.extend(pullers(3, &mut random, 1 << 30));
         let mut sim = Sim::new(seed, nodes, vec![truth("big", 64 * PIECE_BYTES, false)], &Limits::default());
         assert!(sim.run(60 * SECOND).is_some(), "seed {seed}: {}", sim.stuck(2));
         assert!(sim.blames.iter().all(|(_, accused, what)| *accused == 1 && *what == Accusation::Outboard));
         assert!(sim.drops.iter().all(|(_, node, _)| *node == 1), "seed {seed}: {:?}", sim.drops);
-        charged += sim.blames.len();
+        blamed += sim.blames.len();
     }
-    assert!(charged >= 20, "the liar was asked by hardly anybody: {charged}");
+    assert!(blamed >= 20, "the liar was asked by hardly anybody: {blamed}");
 }
 
 #[test]
 fn dead_and_stalled_peers_do_not_block() {
-    for (conduct, limit_s) in [(Conduct::DiesAt(400_000), 6), (Conduct::StallsAt(400_000), 14)] {
+    for (behaviour, limit_s) in [(Behaviour::DiesAt(400_000), 6), (Behaviour::StallsAt(400_000), 14)] {
         for seed in 0..10 {
             let mut random = StdRng::seed_from_u64(seed);
             let mut nodes = vec![seed_node(200 << 20)];
             nodes.extend(pullers(4, &mut random, 200 << 20));
-            nodes[2].conduct = conduct;
+            nodes[2].behaviour = behaviour;
             let mut sim =
                 Sim::new(seed, nodes, vec![truth("big", 256 * PIECE_BYTES, true)], &Limits::default());
             let ended = sim.run(limit_s * SECOND);
-            assert!(ended.is_some(), "{conduct:?}, seed {seed}: {}", sim.stuck(1));
+            assert!(ended.is_some(), "{behaviour:?}, seed {seed}: {}", sim.stuck(1));
             assert!(sim.blames.is_empty());
         }
     }
 }
 
 #[test]
-fn a_piece_that_is_bad_comes_from_elsewhere_and_its_sender_rests() {
+fn a_corrupt_piece_is_refetched_and_its_sender_backed_off() {
     for seed in 0..10 {
         let nodes = vec![
             seed_node(1 << 30),
-            Node { conduct: Conduct::BadPieces, ..seed_node(1 << 30) },
+            Node { behaviour: Behaviour::BadPieces, ..seed_node(1 << 30) },
             Node { starts_us: 1, ..Node::default() },
         ];
         let mut sim = Sim::new(seed, nodes, vec![truth("big", 100 * PIECE_BYTES, true)], &Limits::default());

@@ -1,4 +1,5 @@
-//! Where the engine writes the state of its jobs, and everybody reads it without asking the engine.
+//! Published job statuses. The engine writes them, and any thread can read them without waiting for the
+//! engine.
 
 use std::collections::BTreeMap;
 use std::sync::{Condvar, Mutex, MutexGuard};
@@ -8,60 +9,59 @@ use velo_socket::{JobId, JobState, JobStatus};
 
 /// The last published state of each job.
 #[derive(Debug, Default)]
-pub(crate) struct Board {
-    jobs: Mutex<BTreeMap<JobId, Posted>>,
+pub(crate) struct StatusBoard {
+    jobs: Mutex<BTreeMap<JobId, Entry>>,
     changed: Condvar,
 }
 
 #[derive(Debug)]
-struct Posted {
+struct Entry {
     status: JobStatus,
     version: u64,
 }
 
-impl Board {
-    fn jobs(&self) -> MutexGuard<'_, BTreeMap<JobId, Posted>> {
+impl StatusBoard {
+    fn jobs(&self) -> MutexGuard<'_, BTreeMap<JobId, Entry>> {
         self.jobs.lock().unwrap_or_else(std::sync::PoisonError::into_inner)
     }
 
-    /// Publishes a job's state.
-    pub(crate) fn post(&self, status: JobStatus) {
+    pub(crate) fn publish(&self, status: JobStatus) {
         let mut jobs = self.jobs();
-        let version = jobs.get(&status.job).map_or(1, |posted| posted.version + 1);
-        jobs.insert(status.job, Posted { status, version });
+        let version = jobs.get(&status.job).map_or(1, |entry| entry.version + 1);
+        jobs.insert(status.job, Entry { status, version });
         drop(jobs);
         self.changed.notify_all();
     }
 
-    /// Forgets a job.
     pub(crate) fn remove(&self, job: JobId) {
         self.jobs().remove(&job);
         self.changed.notify_all();
     }
 
-    /// A job's state.
     pub(crate) fn get(&self, job: JobId) -> Option<JobStatus> {
-        self.jobs().get(&job).map(|posted| posted.status.clone())
+        self.jobs().get(&job).map(|entry| entry.status.clone())
     }
 
-    /// All jobs, oldest first.
+    /// Returns all jobs, oldest first.
     pub(crate) fn all(&self) -> Vec<JobStatus> {
-        self.jobs().values().map(|posted| posted.status.clone()).collect()
+        self.jobs().values().map(|entry| entry.status.clone()).collect()
     }
 
-    /// Waits until the state is newer than `seen`, the job has ended, or the time is over.
-    pub(crate) fn wait(&self, job: JobId, seen: u64, timeout: Duration) -> Option<(u64, JobStatus)> {
+    /// Waits until the status is newer than version `seen_version`, the job has ended, or the timeout expires.
+    pub(crate) fn wait(&self, job: JobId, seen_version: u64, timeout: Duration) -> Option<(u64, JobStatus)> {
         let deadline = Instant::now() + timeout;
         let mut jobs = self.jobs();
         loop {
-            let posted = jobs.get(&job)?;
-            let left = deadline.saturating_duration_since(Instant::now());
-            let going_on = matches!(posted.status.state, JobState::Running | JobState::Waiting);
-            if posted.version > seen || !going_on || left.is_zero() {
-                return Some((posted.version, posted.status.clone()));
+            let entry = jobs.get(&job)?;
+            let remaining = deadline.saturating_duration_since(Instant::now());
+            let running = matches!(entry.status.state, JobState::Running | JobState::Waiting);
+            if entry.version > seen_version || !running || remaining.is_zero() {
+                return Some((entry.version, entry.status.clone()));
             }
-            jobs =
-                self.changed.wait_timeout(jobs, left).map_or_else(|e| e.into_inner().0, |(guard, _)| guard);
+            jobs = self
+                .changed
+                .wait_timeout(jobs, remaining)
+                .map_or_else(|e| e.into_inner().0, |(guard, _)| guard);
         }
     }
 }

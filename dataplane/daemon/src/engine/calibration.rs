@@ -1,25 +1,27 @@
-//! Finds out during the first large transfers whether UDP or TCP is faster within the zone. No I/O and no clock.
+//! Measures during the first large transfers whether UDP or TCP is faster within the zone. No I/O and no
+//! clock.
 //!
-//! Networks differ: some limit the rate of UDP, and some cards segment only TCP. So both take turns, in pairs of short slices. A slice counts only if
-//! reads were outstanding all the time. UDP stays unless TCP is clearly faster.
+//! Networks differ: some limit the rate of UDP, and some cards offload segmentation only for TCP. So the two
+//! alternate, in pairs of short time slices. A slice counts only if reads were outstanding throughout. UDP is
+//! kept unless TCP is clearly faster.
 
 use velo_config::Fabric;
 use velo_object::PIECE_BYTES;
 
 /// Bytes that a node receives before it measures. A node with few transfers has nothing to gain.
-const FIRST_BYTES: u64 = 256 << 20;
-/// After a change, the time in which reads over the other fabric end.
+const WARMUP_BYTES: u64 = 256 << 20;
+/// Time after a switch for the reads on the previous fabric to finish.
 const SETTLE_US: u64 = 250_000;
-/// The least that one slice lasts, and that arrives in it.
+/// Minimum duration and volume of a slice.
 const SLICE_US: u64 = 250_000;
 const SLICE_BYTES: u64 = 32 * PIECE_BYTES;
 const PAIRS: usize = 5;
-/// Slices in a row that the other fabric carried. Then the peers lack one of the two, and measuring ends.
-const MISSES: u32 = 8;
+/// Measuring stops after this many consecutive slices on the wrong fabric: the peers lack one of the two.
+const MAX_MISSES: u32 = 8;
 /// TCP is used if its rate is at least this percentage of UDP's.
 const TCP_PERCENT: u64 = 110;
 
-/// What was measured, in bytes per second.
+/// Measured throughput in bytes per second.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Rates {
     pub(crate) udp: u64,
@@ -27,13 +29,12 @@ pub(crate) struct Rates {
 }
 
 impl Rates {
-    /// The fabric that is used.
-    pub(crate) fn choice(self) -> Fabric {
+    pub(crate) fn preferred_fabric(self) -> Fabric {
         if self.tcp / TCP_PERCENT > self.udp / 100 { Fabric::Tcp } else { Fabric::Udp }
     }
 }
 
-/// Where the measurement stands.
+/// State of the measurement.
 #[derive(Debug)]
 pub(super) enum Calibration {
     Off,
@@ -41,7 +42,7 @@ pub(super) enum Calibration {
     Done(Rates),
 }
 
-/// A measurement that is under way. It continues from one transfer to the next.
+/// A measurement in progress. It continues from one transfer to the next.
 #[derive(Debug, Default)]
 pub(super) struct Trial {
     received_bytes: u64,
@@ -61,17 +62,17 @@ struct Slice {
 }
 
 impl Calibration {
-    /// The fabric that reads within the zone are to use now.
-    pub(super) fn choice(&self) -> Fabric {
+    /// Returns the fabric that reads within the zone should use now.
+    pub(super) fn preferred_fabric(&self) -> Fabric {
         match self {
             Self::Measuring(Trial { slice: Some(slice), .. }) => slice.fabric,
-            Self::Done(rates) => rates.choice(),
+            Self::Done(rates) => rates.preferred_fabric(),
             Self::Off | Self::Measuring(_) => Fabric::Udp,
         }
     }
 
-    /// Content has arrived from a node of the zone.
-    pub(super) fn received(&mut self, now: u64, fabric: Fabric, bytes: u64) {
+    /// Records bytes received from a node in this zone.
+    pub(super) fn record(&mut self, now: u64, fabric: Fabric, bytes: u64) {
         let Self::Measuring(trial) = self else { return };
         trial.received_bytes += bytes;
         if let Some(slice) = trial.slice.as_mut().filter(|slice| now > slice.from_us) {
@@ -82,23 +83,23 @@ impl Calibration {
     /// Called several times a second. `busy`: reads are outstanding. Returns the result once.
     pub(super) fn tick(&mut self, now: u64, busy: bool) -> Option<Rates> {
         let Self::Measuring(trial) = self else { return None };
-        if !busy || trial.received_bytes < FIRST_BYTES {
+        if !busy || trial.received_bytes < WARMUP_BYTES {
             trial.slice = None;
             return None;
         }
         if let Some(Slice { from_us, bytes, other_bytes, .. }) = trial.slice {
-            let all = bytes + other_bytes;
-            if now < from_us + SLICE_US || all < SLICE_BYTES {
+            let total_bytes = bytes + other_bytes;
+            if now < from_us + SLICE_US || total_bytes < SLICE_BYTES {
                 return None;
             }
-            if other_bytes * 5 <= all {
-                trial.rates.push(all * 1_000_000 / (now - from_us));
+            if other_bytes * 5 <= total_bytes {
+                trial.rates.push(total_bytes * 1_000_000 / (now - from_us));
                 trial.misses = 0;
             } else {
                 trial.misses += 1;
             }
         }
-        if trial.misses == MISSES {
+        if trial.misses == MAX_MISSES {
             *self = Self::Off;
             return None;
         }
@@ -119,13 +120,14 @@ impl Calibration {
 mod tests {
     use super::*;
 
-    /// A minute of transfers. `network` gets the tick and the chosen fabric, and says what carries how many MB/s.
+    /// Simulates a minute of transfers. `network` maps the tick and the chosen fabric to the actual fabric
+    /// and its MB/s.
     fn run(network: impl Fn(u64, Fabric) -> (Fabric, u64)) -> Calibration {
         let mut calibration = Calibration::Measuring(Trial::default());
         for tick in 1..=600 {
-            let (fabric, rate) = network(tick, calibration.choice());
+            let (fabric, rate) = network(tick, calibration.preferred_fabric());
             for step in 0..10 {
-                calibration.received((tick - 1) * 100_000 + (step + 1) * 10_000, fabric, rate * 10_000);
+                calibration.record((tick - 1) * 100_000 + (step + 1) * 10_000, fabric, rate * 10_000);
             }
             calibration.tick(tick * 100_000, rate > 0);
         }
@@ -146,7 +148,7 @@ mod tests {
         ] {
             let Calibration::Done(rates) = run(steady(udp, tcp)) else { panic!("no result") };
             assert_eq!(
-                (rates, rates.choice()),
+                (rates, rates.preferred_fabric()),
                 (Rates { udp: udp * 1_000_000, tcp: tcp * 1_000_000 }, choice)
             );
         }
@@ -158,7 +160,7 @@ mod tests {
         assert!(matches!(paused, Calibration::Done(Rates { udp: 1_000_000_000, tcp: 1_000_000_000 })));
         let disturbed =
             run(|tick, fabric| (fabric, if tick < 10 && fabric == Fabric::Udp { 500 } else { 1000 }));
-        assert!(matches!(disturbed, Calibration::Done(rates) if rates.choice() == Fabric::Udp));
+        assert!(matches!(disturbed, Calibration::Done(rates) if rates.preferred_fabric() == Fabric::Udp));
     }
 
     #[test]

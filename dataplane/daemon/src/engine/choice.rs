@@ -12,7 +12,7 @@ use velo_store::Store;
 
 use super::calibration::{Calibration, Rates, Trial};
 use super::core::Engine;
-use super::task::Task;
+use super::task::StoreTask;
 
 const TABLE: &str = "calibration";
 /// Networks change. An older result is measured again.
@@ -62,7 +62,7 @@ impl Engine {
     /// Content has arrived.
     pub(super) fn measure(&mut self, now: u64, node: &NodeId, fabric: Fabric, bytes: u64) {
         if matches!(self.choice.calibration, Calibration::Measuring(_)) && self.sessions.distance(node) <= 1 {
-            self.choice.calibration.received(now, fabric, bytes);
+            self.choice.calibration.record(now, fabric, bytes);
         }
     }
 
@@ -73,18 +73,18 @@ impl Engine {
             choice.calibration = Calibration::Measuring(Trial::default());
         }
         if let Some(rates) = choice.calibration.tick(now, !self.asks.is_empty()) {
-            tracing::info!(udp = rates.udp, tcp = rates.tcp, fabric = %rates.choice(), "measured the bytes per second within the zone");
+            tracing::info!(udp = rates.udp, tcp = rates.tcp, fabric = %rates.preferred_fabric(), "measured the bytes per second within the zone");
             choice.measured = today();
-            self.tasks.push(Task::KeepRates { key: choice.key, rates });
+            self.tasks.push(StoreTask::KeepRates { key: choice.key, rates });
         }
         let rates =
             if let Calibration::Done(rates) = choice.calibration { rates } else { Rates { udp: 0, tcp: 0 } };
         let gauges = &self.shared.metrics.gauges;
         gauges.calibration_udp_bytes_per_second.store(rates.udp, Relaxed);
         gauges.calibration_tcp_bytes_per_second.store(rates.tcp, Relaxed);
-        gauges.calibration_prefers_tcp.store(u64::from(rates.choice() == Fabric::Tcp), Relaxed);
+        gauges.calibration_prefers_tcp.store(u64::from(rates.preferred_fabric() == Fabric::Tcp), Relaxed);
 
-        let streams = (choice.calibration.choice() == Fabric::Tcp).then_some(self.tcp_rank);
+        let streams = (choice.calibration.preferred_fabric() == Fabric::Tcp).then_some(self.tcp_rank);
         let concerned =
             self.peers.iter().filter(|(_, peer)| peer.up && (streams.is_some() || peer.prefers.is_some()));
         for node in concerned.map(|(node, _)| *node).collect::<Vec<_>>() {

@@ -320,11 +320,11 @@ impl Engine {
                     self.add_sources(now, job, &sources, complete);
                 }
                 Some(Input::Cancel(job)) => self.cancel_job(now, job),
-                Some(Input::Urge(blob, pieces)) => self.planner.urge(now, &blob, pieces),
-                Some(Input::ReadOver(node, fabric)) => self.read_over(now, node, fabric),
+                Some(Input::Prioritize(blob, pieces)) => self.planner.urge(now, &blob, pieces),
+                Some(Input::ForceFabric(node, fabric)) => self.read_over(now, node, fabric),
                 Some(Input::Stored(blob, size_bytes)) => self.stored(now, blob, size_bytes),
                 Some(Input::Session(event)) => self.session_event(now, *event),
-                Some(Input::Done(done)) => self.task_done(now, *done),
+                Some(Input::StoreResult(done)) => self.task_done(now, *done),
                 Some(Input::Stop) => return false,
             }
         }
@@ -385,9 +385,9 @@ impl Engine {
 
     fn write_board(&mut self, now: u64) {
         self.board_behind = false;
-        for job in self.jobs.values_mut().filter(|job| job.changed) {
-            job.changed = false;
-            self.shared.board.post(job.status(now));
+        for job in self.jobs.values_mut().filter(|job| job.dirty) {
+            job.dirty = false;
+            self.shared.board.publish(job.status(now));
         }
     }
 }

@@ -12,7 +12,7 @@ use super::core::Engine;
 use super::job::Job;
 use super::peers::Peer;
 use super::quarantine::Fault;
-use crate::metrics::Out;
+use crate::metrics::QuarantinedPeer;
 
 /// Candidates that a job knows at most.
 const CANDIDATES_MAX: usize = 4096;
@@ -30,7 +30,7 @@ const TRIED_LISTED: usize = 64;
 
 /// Whom a job talks to, and of whom it knows.
 #[derive(Debug, Default)]
-pub(super) struct Crowd {
+pub(super) struct Neighbourhood {
     /// All that may have something, and whether they have all.
     candidates: BTreeMap<NodeId, bool>,
     pub(super) neighbours: BTreeSet<NodeId>,
@@ -42,7 +42,7 @@ pub(super) struct Crowd {
     look_at: u64,
 }
 
-impl Crowd {
+impl Neighbourhood {
     /// Takes candidates in. Whether that is news.
     pub(super) fn add(&mut self, nodes: &[NodeId], complete: bool) -> bool {
         let mut news = false;
@@ -67,7 +67,7 @@ impl Crowd {
     }
 
     /// Something comes: the next look is for the neighbours that it should have, so that not all end at the holders.
-    pub(super) fn gets_on(&mut self) {
+    pub(super) fn record_progress(&mut self) {
         self.turn = 0;
     }
 
@@ -92,30 +92,30 @@ impl Crowd {
 impl Engine {
     /// Chooses anew whom a job talks to, and asks those who are new.
     pub(super) fn choose_neighbours(&mut self, now: u64, id: JobId) {
-        let Some(job) = self.jobs.get_mut(&id).filter(|job| job.goes_on()) else { return };
-        job.crowd.look_at = now + LOOK_US;
+        let Some(job) = self.jobs.get_mut(&id).filter(|job| job.is_running()) else { return };
+        job.neighbourhood.look_at = now + LOOK_US;
         let candidate = |(node, full): (&NodeId, &bool)| Candidate {
             node: *node,
             distance: self.sessions.distance(node),
             full: *full,
         };
-        let mut candidates: Vec<Candidate> = job.crowd.candidates.iter().map(candidate).collect();
+        let mut candidates: Vec<Candidate> = job.neighbourhood.candidates.iter().map(candidate).collect();
         let Some(topic) = job.roots.first().map(|root| root.blob) else { return };
-        let (mut front, mut chosen) = job.crowd.choose(&self.shared.node, &topic, candidates.clone());
+        let (mut front, mut chosen) = job.neighbourhood.choose(&self.shared.node, &topic, candidates.clone());
         if chosen.len() < candidates.len() {
             let gone = |peer: &Peer| {
                 !peer.up && peer.failures >= ATTEMPTS && peer.dialled_at.is_none_or(|at| now < at + AGAIN_US)
             };
             candidates.retain(|candidate| {
                 !self.peers.get(&candidate.node).is_some_and(gone)
-                    && self.quarantine.of(&candidate.node).is_none()
+                    && self.quarantine.get(&candidate.node).is_none()
             });
-            (front, chosen) = job.crowd.choose(&self.shared.node, &topic, candidates);
+            (front, chosen) = job.neighbourhood.choose(&self.shared.node, &topic, candidates);
         }
-        let before = std::mem::replace(&mut job.crowd.neighbours, chosen.clone());
+        let before = std::mem::replace(&mut job.neighbourhood.neighbours, chosen.clone());
         let blobs: Vec<BlobId> =
             self.active.iter().filter(|blob| job.missing.contains(*blob)).copied().collect();
-        if std::mem::replace(&mut job.crowd.front, front) != front {
+        if std::mem::replace(&mut job.neighbourhood.front, front) != front {
             blobs.iter().for_each(|blob| self.planner.set_front(now, blob, front));
         }
         for node in before.difference(&chosen) {
@@ -129,7 +129,7 @@ impl Engine {
 
     /// Somebody else has taken a node's place. Who chose this one stays.
     fn leave(&mut self, now: u64, node: NodeId, blobs: &[BlobId]) {
-        let others = |job: &&Job| job.goes_on() && job.crowd.neighbours.contains(&node);
+        let others = |job: &&Job| job.is_running() && job.neighbourhood.neighbours.contains(&node);
         let needed: HashSet<BlobId> =
             self.jobs.values().filter(others).flat_map(|job| job.missing.iter().copied()).collect();
         let Some(peer) = self.peers.get_mut(&node) else { return };
@@ -148,8 +148,8 @@ impl Engine {
     /// Looks whether jobs with many candidates talk to the right ones.
     pub(super) fn look_after_crowds(&mut self, now: u64) {
         let due = |job: &&Job| {
-            let crowd = &job.crowd;
-            job.goes_on() && now >= crowd.look_at && crowd.candidates.len() > crowd.neighbours.len()
+            let crowd = &job.neighbourhood;
+            job.is_running() && now >= crowd.look_at && crowd.candidates.len() > crowd.neighbours.len()
         };
         let due: Vec<JobId> = self.jobs.values().filter(due).map(|job| job.id).collect();
         due.into_iter().for_each(|id| self.choose_neighbours(now, id));
@@ -157,10 +157,10 @@ impl Engine {
 
     /// A node did something that may put it out for a while.
     pub(super) fn suspect(&mut self, now: u64, node: NodeId, fault: Fault, reason: String) {
-        if !self.quarantine.note(now, node, fault, reason) {
+        if !self.quarantine.record_fault(now, node, fault, reason) {
             return;
         }
-        let reason = self.quarantine.of(&node).map(|record| record.reason.clone()).unwrap_or_default();
+        let reason = self.quarantine.get(&node).map(|record| record.reason.clone()).unwrap_or_default();
         tracing::warn!(peer = %node, reason, "a peer is temporarily quarantined");
         // What is on its way is cancelled by actions.
         self.planner.recall_source(now, &node);
@@ -179,7 +179,7 @@ impl Engine {
 
     /// Asks those again whose time is over.
     pub(super) fn let_back(&mut self, now: u64) {
-        let back = self.quarantine.let_back(now);
+        let back = self.quarantine.release_expired(now);
         if back.is_empty() {
             return;
         }
@@ -190,7 +190,7 @@ impl Engine {
     }
 
     fn publish_quarantine(&self) {
-        let out = self.quarantine.all().map(|(node, record)| Out {
+        let out = self.quarantine.all().map(|(node, record)| QuarantinedPeer {
             node: *node,
             reason: record.reason.clone(),
             until: self.epoch + Duration::from_micros(record.until),
@@ -201,19 +201,20 @@ impl Engine {
 
     /// What has come of the sources of a job that gets nothing.
     pub(super) fn outcomes(&self, job: &Job) -> Vec<Tried> {
-        let others = job.crowd.candidates.keys().filter(|node| !job.crowd.neighbours.contains(*node));
-        let all = job.crowd.neighbours.iter().chain(others).take(TRIED_LISTED);
+        let others =
+            job.neighbourhood.candidates.keys().filter(|node| !job.neighbourhood.neighbours.contains(*node));
+        let all = job.neighbourhood.neighbours.iter().chain(others).take(TRIED_LISTED);
         all.map(|node| Tried { node: *node, outcome: self.outcome(job, node) }).collect()
     }
 
     fn outcome(&self, job: &Job, node: &NodeId) -> String {
-        if let Some(record) = self.quarantine.of(node) {
+        if let Some(record) = self.quarantine.get(node) {
             return format!("is temporarily quarantined: {}", record.reason);
         }
         let Some(peer) = self.peers.get(node) else {
             return "was not asked: other sources were chosen".to_owned();
         };
-        if let Some(reason) = job.dropped.get(node) {
+        if let Some(reason) = job.drop_reasons.get(node) {
             return (*reason).to_owned();
         }
         match &peer.lost {

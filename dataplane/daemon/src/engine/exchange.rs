@@ -12,7 +12,7 @@ use super::job::Job;
 use super::peers::{PathPlace, Peer, PeerPath, SessionFacts};
 use super::pulls::ASKED_UNASKED;
 use super::quarantine::Fault;
-use super::task::{HaveMap, Task};
+use super::task::{HaveMap, StoreTask};
 use super::want::Stage;
 use crate::carrier::AnyPath;
 use crate::metrics::add;
@@ -73,7 +73,7 @@ impl Engine {
                 self.peer(node).fabrics.session = Some(facts);
             }
             SessionEvent::Down { node, reason } => self.session_down(now, node, reason),
-            SessionEvent::OtherVersion { words } => self.shared.metrics.note(words),
+            SessionEvent::VersionMismatch { message: words } => self.shared.metrics.note(words),
             SessionEvent::Message { node, message } => self.message(now, node, message),
             SessionEvent::Stream { node, stream } => {
                 if !self.peers.get(&node).is_some_and(|peer| peer.up) {
@@ -130,7 +130,7 @@ impl Engine {
     /// Asks a peer about what is being received, if it may have it.
     pub(super) fn ask_about_all(&mut self, node: NodeId) {
         let few = self.peers.values().filter(|peer| peer.up).count() <= ASKED_UNASKED;
-        let of_job = |id| self.jobs.get(id).is_some_and(|job| job.crowd.neighbours.contains(&node));
+        let of_job = |id| self.jobs.get(id).is_some_and(|job| job.neighbourhood.neighbours.contains(&node));
         let asked =
             |blob: &&BlobId| few || self.wants.get(*blob).is_some_and(|want| want.jobs.iter().any(of_job));
         let blobs: Vec<_> = self.active.iter().filter(asked).copied().collect();
@@ -164,7 +164,7 @@ impl Engine {
             self.suspect(
                 now,
                 node,
-                Fault::Failed,
+                Fault::Disconnected,
                 format!("it disconnected repeatedly during reads: {reason}"),
             );
         }
@@ -183,8 +183,8 @@ impl Engine {
 
     /// Makes sessions with the sources of running jobs.
     pub(super) fn dial(&mut self, now: u64) {
-        let jobs = self.jobs.values().filter(|job| job.goes_on());
-        let nodes: BTreeSet<_> = jobs.flat_map(|job| job.crowd.neighbours.iter()).copied().collect();
+        let jobs = self.jobs.values().filter(|job| job.is_running());
+        let nodes: BTreeSet<_> = jobs.flat_map(|job| job.neighbourhood.neighbours.iter()).copied().collect();
         for node in nodes {
             let peer = self.peer(node);
             let pause = (REDIAL_US << peer.failures.min(8)).min(REDIAL_MAX_US);
@@ -254,11 +254,11 @@ impl Engine {
     /// begun. Later, one that still has nothing would keep each blob of many waiting.
     fn may_begin(&self, now: u64, node: &NodeId, blob: &BlobId) -> bool {
         let jobs = self.wants.get(blob).map(|want| want.jobs.as_slice()).unwrap_or_default();
-        let is_new = |job: &&Job| now < job.began + HOLD_US[1];
+        let is_new = |job: &&Job| now < job.started_at + HOLD_US[1];
         jobs.iter()
             .filter_map(|id| self.jobs.get(id))
             .filter(is_new)
-            .any(|job| job.crowd.neighbours.contains(node))
+            .any(|job| job.neighbourhood.neighbours.contains(node))
     }
 
     /// Tells the planner what peers have. That somebody has all of a blob it hears only when the others that were asked have
@@ -328,7 +328,7 @@ impl Engine {
         }
         if !others.is_empty() {
             self.peer(node).lookups += others.len();
-            self.tasks.push(Task::Haves { node, blobs: others });
+            self.tasks.push(StoreTask::LookUpHaves { node, blobs: others });
         }
     }
 
@@ -356,7 +356,7 @@ impl Engine {
     /// Tells all who are interested in a blob what the store has of it.
     pub(super) fn announce_stored(&mut self, blob: BlobId) {
         for node in self.interested.get(&blob).into_iter().flatten() {
-            self.tasks.push(Task::Haves { node: *node, blobs: vec![blob] });
+            self.tasks.push(StoreTask::LookUpHaves { node: *node, blobs: vec![blob] });
         }
     }
 
@@ -388,7 +388,7 @@ impl Engine {
         if self.wants.get(&blob).is_none_or(|want| want.stage != Stage::Active) {
             return;
         }
-        if self.quarantine.of(&node).is_some() {
+        if self.quarantine.get(&node).is_some() {
             return;
         }
         let peer = self.peer(node);

@@ -1,6 +1,6 @@
-//! Threads without which velod moves nothing: a panic in one ends the process, so that whoever supervises it starts it anew.
+//! Aborts the process if an essential thread panics, so that its supervisor restarts it.
 //!
-//! Alive without them it would take sessions and jobs and do nothing about them.
+//! Otherwise velod would keep accepting sessions and jobs without making progress.
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -8,7 +8,7 @@ use std::sync::Arc;
 use velo_fabric::{Refusal, Serve, Served, What};
 use velo_object::{BlobId, NodeId};
 
-/// Held by such a thread; ends the process where the thread panics. The panic's own message has been printed by then.
+/// Guard that aborts the process if its thread panics. The panic message has been printed by then.
 pub(crate) struct EndsProcess;
 
 impl Drop for EndsProcess {
@@ -19,18 +19,18 @@ impl Drop for EndsProcess {
                 thread = thread.name(),
                 "velod is exiting because a thread panicked: report this"
             );
-            // Not `exit`: what that runs may wait for the threads that are broken.
+            // Not `exit`: exit handlers could wait for the broken threads.
             std::process::abort();
         }
     }
 }
 
-/// What threads of a fabric serve from; a panic in it ends the process, too.
-pub(super) struct EndsWith(pub(super) Arc<dyn Serve>);
+/// Wraps a [`Serve`] so that a panic on a fabric's own threads also aborts the process.
+pub(super) struct AbortingServe(pub(super) Arc<dyn Serve>);
 
-impl Serve for EndsWith {
+impl Serve for AbortingServe {
     fn serve(&self, peer: NodeId, blob: &BlobId, what: What, range: Range<u64>) -> Result<Served, Refusal> {
-        let _end = EndsProcess;
+        let _guard = EndsProcess;
         self.0.serve(peer, blob, what, range)
     }
 
@@ -51,14 +51,14 @@ mod tests {
     fn a_panic_ends_the_process_and_a_return_does_not() {
         let run = |name: &str, panics: bool| {
             let guarded = move || {
-                let _end = EndsProcess;
+                let _guard = EndsProcess;
                 assert!(!panics, "as the test wants it");
             };
             std::thread::Builder::new().name(name.to_owned()).spawn(guarded).expect("a thread").join()
         };
         if std::env::var_os(CHILD).is_some() {
             let _ = run("broken", true);
-            // Reached only where the panic ended nothing but its thread.
+            // Reached only if the panic did not abort the process.
             return;
         }
         run("sound", false).expect("no panic");

@@ -1,4 +1,4 @@
-//! [`EngineHandle`]: how the local socket, the sessions and the tests speak to the engine.
+//! [`EngineHandle`]: the engine's thread-safe interface for the local socket, the sessions and tests.
 
 use std::fs::File;
 use std::ops::Range;
@@ -11,42 +11,42 @@ use velo_fabric::ring::Waker;
 use velo_object::{BlobId, NodeId, ObjectId};
 use velo_socket::{Error, ErrorCode, JobId, JobState, JobStatus, Priority, Quarantined};
 
-use super::board::Board;
+use super::board::StatusBoard;
 use super::inbox::{Inbox, Input};
 use crate::metrics::Metrics;
 use crate::session::SessionEvent;
 
-/// What a job is to get.
+/// Description of a new job.
 #[derive(Debug, Default)]
 pub struct PullRequest {
-    /// Roots: blobs, or trees with all they name.
+    /// Blobs, or trees including everything that they reference.
     pub roots: Vec<ObjectId>,
-    /// Only the tables of the trees, not what they name.
+    /// Fetch only the tables of the trees, not their contents.
     pub tables_only: bool,
-    /// Nodes that may have them.
+    /// Nodes that may have the content.
     pub sources: Vec<NodeId>,
-    /// How urgent it is.
+    /// Priority relative to other jobs.
     pub priority: Priority,
-    /// Blobs that are received straight into these files and not kept.
+    /// Blobs to receive directly into these files instead of the store.
     pub sinks: Vec<(BlobId, File)>,
-    /// Sizes of `roots` where a verified tree or a ref states them; may be shorter than `roots`.
+    /// Sizes of `roots`, if known from a verified tree or a ref. May be shorter than `roots`.
     pub sizes: Vec<Option<u64>>,
 }
 
-/// Content bytes exchanged with one peer, and how.
+/// Traffic statistics of one peer.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct PeerTraffic {
-    /// Content bytes received from it.
+    /// Content bytes received.
     pub received_bytes: u64,
-    /// Content bytes sent to it.
+    /// Content bytes sent.
     pub sent_bytes: u64,
-    /// Pieces from it that did not verify.
+    /// Received pieces that failed verification.
     pub bad_pieces: u64,
-    /// What carries what is read from it.
+    /// The fabric used for reads from the peer.
     pub fabric: Fabric,
-    /// The round trip on a path to it, where packets carry it.
+    /// Round-trip time. Packet fabrics only.
     pub rtt_us: Option<u64>,
-    /// How many of a million segments were lost there.
+    /// Lost segments per million. Packet fabrics only.
     pub loss_ppm: Option<u64>,
 }
 
@@ -57,39 +57,38 @@ impl Default for PeerTraffic {
     }
 }
 
-/// What engine, workers and verifiers have to say for [`velo_socket::Status`].
+/// Snapshot of the engine, workers and verifiers for [`velo_socket::Status`].
 #[derive(Debug, Clone, Default)]
 pub struct Report {
     /// Monotonic counters, named as in [`velo_socket::Status::counters`].
     pub counters: Vec<(String, u64)>,
-    /// Values that go up and down, named likewise.
+    /// Gauges, named like the counters.
     pub gauges: Vec<(String, u64)>,
     /// One line for each worker.
     pub workers: Vec<String>,
-    /// What the operator should know.
+    /// Warnings for the operator.
     pub notes: Vec<String>,
-    /// Traffic of each peer that has a session, or had one lately.
+    /// Traffic of each peer with a current or recent session.
     pub peers: Vec<(NodeId, PeerTraffic)>,
-    /// Nodes from which nothing is read for a while.
+    /// Peers that are temporarily not read from.
     pub quarantined: Vec<Quarantined>,
 }
 
-/// The most roots, sources and running jobs that are taken.
-const ROOTS_MAX: usize = 65_536;
-const SOURCES_MAX: usize = 4096;
-const JOBS_MAX: usize = 1024;
+const MAX_ROOTS: usize = 65_536;
+const MAX_SOURCES: usize = 4096;
+const MAX_JOBS: usize = 1024;
 
-/// What the engine shares with those who hold a handle.
+/// State shared between the engine and its handles.
 #[derive(Debug)]
 pub(crate) struct Shared {
     pub(crate) node: NodeId,
     pub(crate) inbox: Inbox,
-    pub(crate) board: Board,
+    pub(crate) board: StatusBoard,
     pub(crate) metrics: Arc<Metrics>,
-    /// Jobs that go on.
+    /// Number of running jobs.
     pub(crate) running: AtomicUsize,
     next_job: AtomicU64,
-    /// Grows while the engine's loop turns, at least once a second or so.
+    /// Heartbeat of the event loop. Increases about once a second or faster.
     pub(crate) ticks: AtomicU64,
 }
 
@@ -98,7 +97,7 @@ impl Shared {
         Self {
             node,
             inbox: Inbox::new(waker),
-            board: Board::default(),
+            board: StatusBoard::default(),
             metrics,
             running: AtomicUsize::new(0),
             next_job: AtomicU64::new(0),
@@ -106,18 +105,18 @@ impl Shared {
         }
     }
 
-    /// The number of a new job: the time at which it begins, in milliseconds, or the next that is free. So it tells when that was, and means the
-    /// same job for who remembers it over a restart.
-    fn number_job(&self) -> JobId {
+    /// Allocates a job id: the start time in milliseconds, or the next free number. So an id shows when its
+    /// job started, and is not reused after a restart.
+    fn next_job_id(&self) -> JobId {
         let since = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
         let now = since.as_millis() as u64;
-        let taken = |next: u64| Some(next.max(now) + 1);
-        let next = self.next_job.fetch_update(Ordering::Relaxed, Ordering::Relaxed, taken);
+        let advance = |next: u64| Some(next.max(now) + 1);
+        let next = self.next_job.fetch_update(Ordering::Relaxed, Ordering::Relaxed, advance);
         next.unwrap_or_else(|next| next).max(now)
     }
 }
 
-/// Speaks to the engine from any thread.
+/// Sends requests to the engine from any thread.
 #[derive(Debug, Clone)]
 pub struct EngineHandle {
     shared: Arc<Shared>,
@@ -138,7 +137,7 @@ impl EngineHandle {
 
     /// Returns an unused id for [`Self::pull_as`].
     pub(crate) fn reserve_job_id(&self) -> JobId {
-        self.shared.number_job()
+        self.shared.next_job_id()
     }
 
     /// Starts a job under a reserved id.
@@ -146,20 +145,20 @@ impl EngineHandle {
         if request.roots.is_empty() {
             return Err(error(ErrorCode::Invalid, "a job needs at least one root: name a blob or a tree"));
         }
-        if request.roots.len() > ROOTS_MAX || request.sources.len() > SOURCES_MAX {
+        if request.roots.len() > MAX_ROOTS || request.sources.len() > MAX_SOURCES {
             let message = format!(
-                "a job takes at most {ROOTS_MAX} roots and {SOURCES_MAX} sources: split it into several jobs"
+                "a job takes at most {MAX_ROOTS} roots and {MAX_SOURCES} sources: split it into several jobs"
             );
             return Err(error(ErrorCode::Limit, message));
         }
-        if self.shared.running.fetch_add(1, Ordering::Relaxed) >= JOBS_MAX {
+        if self.shared.running.fetch_add(1, Ordering::Relaxed) >= MAX_JOBS {
             self.shared.running.fetch_sub(1, Ordering::Relaxed);
-            let message = format!("{JOBS_MAX} jobs are already running: wait for one, or cancel one");
+            let message = format!("{MAX_JOBS} jobs are already running: wait for one, or cancel one");
             return Err(error(ErrorCode::Limit, message));
         }
         let missing = request.roots.iter().take(64).map(|root| root.blob).collect();
         let status = JobStatus::begun(job, request.roots.clone(), JobState::Running, missing);
-        self.shared.board.post(status);
+        self.shared.board.publish(status);
         if !self.shared.inbox.push(Input::Pull(job, Box::new(request))) {
             self.shared.board.remove(job);
             return Err(stopping());
@@ -167,49 +166,49 @@ impl EngineHandle {
         Ok(job)
     }
 
-    /// More places to get a job's content from.
+    /// Adds nodes that may have a job's content.
     ///
     /// # Errors
-    /// [`ErrorCode::NotFound`] where the job does not run.
+    /// [`ErrorCode::NotFound`] if the job is not running.
     pub fn add_sources(&self, job: JobId, sources: Vec<NodeId>) -> Result<(), Error> {
         self.add(job, sources, false)
     }
 
-    /// The same for nodes that have all of it, as far as is known.
+    /// Adds nodes that are believed to have all of a job's content.
     ///
     /// # Errors
-    /// As there.
+    /// [`ErrorCode::NotFound`] if the job is not running.
     pub fn add_holders(&self, job: JobId, sources: Vec<NodeId>) -> Result<(), Error> {
         self.add(job, sources, true)
     }
 
     fn add(&self, job: JobId, sources: Vec<NodeId>, complete: bool) -> Result<(), Error> {
-        self.runs(job)?;
-        if sources.len() > SOURCES_MAX {
-            let message = format!("at most {SOURCES_MAX} sources at a time");
+        self.ensure_running(job)?;
+        if sources.len() > MAX_SOURCES {
+            let message = format!("at most {MAX_SOURCES} sources at a time");
             return Err(error(ErrorCode::Limit, message));
         }
         self.shared.inbox.push(Input::AddSources(job, sources, complete)).then_some(()).ok_or_else(stopping)
     }
 
-    /// Ends a job; what has arrived stays.
+    /// Cancels a job. Received data is kept.
     ///
     /// # Errors
-    /// [`ErrorCode::NotFound`] where the job does not run.
+    /// [`ErrorCode::NotFound`] if the job is not running.
     pub fn cancel(&self, job: JobId) -> Result<(), Error> {
-        self.runs(job)?;
+        self.ensure_running(job)?;
         self.shared.inbox.push(Input::Cancel(job)).then_some(()).ok_or_else(stopping)
     }
 
-    /// Has these pieces of a blob that a job gets, or will get, received before everything else.
+    /// Fetches these pieces before all others. The job for the blob may start later.
     pub fn urge(&self, blob: BlobId, pieces: Range<u64>) {
-        self.shared.inbox.push(Input::Urge(blob, pieces));
+        self.shared.inbox.push(Input::Prioritize(blob, pieces));
     }
 
-    /// Has content of a node read over one fabric alone, or over whichever is best again.
+    /// Restricts reads from a node to one fabric. `None` lifts the restriction.
     ///
     /// # Errors
-    /// [`ErrorCode::Invalid`] where this node does not have the fabric.
+    /// [`ErrorCode::Invalid`] if this node does not have the fabric.
     pub fn read_over(&self, node: NodeId, fabric: Option<Fabric>) -> Result<(), Error> {
         if let Some(fabric) = fabric.filter(|fabric| !self.shared.metrics.has_fabric(*fabric)) {
             let message = format!(
@@ -217,10 +216,10 @@ impl EngineHandle {
             );
             return Err(error(ErrorCode::Invalid, message));
         }
-        self.shared.inbox.push(Input::ReadOver(node, fabric)).then_some(()).ok_or_else(stopping)
+        self.shared.inbox.push(Input::ForceFabric(node, fabric)).then_some(()).ok_or_else(stopping)
     }
 
-    fn runs(&self, job: JobId) -> Result<(), Error> {
+    fn ensure_running(&self, job: JobId) -> Result<(), Error> {
         match self.status(job).map(|status| status.state) {
             Some(JobState::Running | JobState::Waiting) => Ok(()),
             Some(_) => Err(error(ErrorCode::NotFound, format!("job {job} has ended"))),
@@ -230,35 +229,35 @@ impl EngineHandle {
         }
     }
 
-    /// The store has a blob, complete, that did not come from a peer (it was put, or read from an origin): jobs that miss it
-    /// go on without, and peers that are interested hear of it.
+    /// Reports a complete blob that entered the store by a put or from an origin. Jobs stop fetching it, and
+    /// interested peers are notified.
     pub fn stored(&self, blob: BlobId, size_bytes: u64) {
         self.shared.inbox.push(Input::Stored(blob, size_bytes));
     }
 
-    /// A job that runs, or ended lately.
+    /// Returns the status of a running or recently ended job.
     pub fn status(&self, job: JobId) -> Option<JobStatus> {
         self.shared.board.get(job)
     }
 
-    /// All running jobs and those that ended lately, oldest first.
+    /// Returns all running and recently ended jobs, oldest first.
     pub fn jobs(&self) -> Vec<JobStatus> {
         self.shared.board.all()
     }
 
-    /// Waits until the job's state is newer than version `seen` (0: any), the job has ended, or `timeout` is over.
-    /// None where the job is unknown.
-    pub fn wait_change(&self, job: JobId, seen: u64, timeout: Duration) -> Option<(u64, JobStatus)> {
-        self.shared.board.wait(job, seen, timeout)
+    /// Waits until the job's status is newer than version `seen_version` (0: any), the job has ended, or `timeout`
+    /// expires. Returns `None` for an unknown job.
+    pub fn wait_change(&self, job: JobId, seen_version: u64, timeout: Duration) -> Option<(u64, JobStatus)> {
+        self.shared.board.wait(job, seen_version, timeout)
     }
 
-    /// An event of the sessions. Waits while the engine has too many of them: what it waits for never waits for
-    /// the sessions.
+    /// Delivers a session event. Blocks while the inbox is full. This cannot deadlock, because the engine
+    /// never waits for the sessions.
     pub fn session_event(&self, event: SessionEvent) {
         self.shared.inbox.push(Input::Session(Box::new(event)));
     }
 
-    /// Grows at least every few seconds, unless the engine stands still.
+    /// Returns a counter that increases at least every few seconds unless the engine is stuck.
     pub(crate) fn ticks(&self) -> u64 {
         self.shared.ticks.load(Ordering::Relaxed)
     }
@@ -278,7 +277,7 @@ impl EngineHandle {
         self.shared.metrics.note(note);
     }
 
-    /// Ends the engine; running jobs fail with [`ErrorCode::Cancelled`].
+    /// Stops the engine. Running jobs fail with [`ErrorCode::Cancelled`].
     pub(crate) fn stop(&self) {
         self.shared.inbox.push(Input::Stop);
     }

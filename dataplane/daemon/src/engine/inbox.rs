@@ -1,4 +1,4 @@
-//! The engine's many-to-one queue: jobs, session events and ended tasks, bounded.
+//! The engine's bounded multi-producer queue for requests, session events and task results.
 
 use std::ops::Range;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -11,36 +11,31 @@ use velo_object::{BlobId, NodeId};
 use velo_socket::JobId;
 
 use super::handle::PullRequest;
-use super::task::Done;
+use super::task::StoreResult;
 use crate::session::SessionEvent;
 
-/// How many inputs wait at most; whoever brings more waits too.
+/// Maximum number of queued inputs. Further senders block.
 const CAPACITY: usize = 1024;
 
-/// What the engine is told by threads that have no ring to it.
+/// A message from a thread that has no ring to the engine.
 #[derive(Debug)]
 pub(crate) enum Input {
     /// A new job.
     Pull(JobId, Box<PullRequest>),
-    /// More sources for one, and whether they have all of it.
+    /// More sources for a job, and whether they have all of its content.
     AddSources(JobId, Vec<NodeId>, bool),
-    /// End it.
     Cancel(JobId),
     /// A reader waits for these pieces.
-    Urge(BlobId, Range<u64>),
-    /// Read what comes from a node over this fabric alone, or over the best.
-    ReadOver(NodeId, Option<Fabric>),
-    /// The store has all of a blob that did not come from a peer.
+    Prioritize(BlobId, Range<u64>),
+    /// Restricts reads from a node to one fabric, or lifts the restriction.
+    ForceFabric(NodeId, Option<Fabric>),
+    /// A complete blob of this size entered the store without a transfer from peers.
     Stored(BlobId, u64),
-    /// From the sessions.
     Session(Box<SessionEvent>),
-    /// A task on a blocking thread has ended.
-    Done(Box<Done>),
-    /// End the engine.
+    StoreResult(Box<StoreResult>),
     Stop,
 }
 
-/// The queue.
 #[derive(Debug)]
 pub(crate) struct Inbox {
     queue: ArrayQueue<Input>,
@@ -53,7 +48,7 @@ impl Inbox {
         Self { queue: ArrayQueue::new(CAPACITY), waker, closed: AtomicBool::new(false) }
     }
 
-    /// Puts an input in, waiting for room. False where the engine has ended.
+    /// Enqueues an input, blocking while the queue is full. Returns false if the engine has stopped.
     pub(crate) fn push(&self, mut input: Input) -> bool {
         loop {
             if self.closed.load(Ordering::Acquire) {
@@ -64,7 +59,7 @@ impl Inbox {
                     self.waker.wake();
                     return true;
                 }
-                Err(back) => input = back,
+                Err(rejected) => input = rejected,
             }
             std::thread::sleep(Duration::from_millis(1));
         }
@@ -78,7 +73,7 @@ impl Inbox {
         self.queue.is_empty()
     }
 
-    /// No more inputs; those who wait for room give up.
+    /// Discards queued inputs, rejects new ones, and releases blocked senders.
     pub(crate) fn close(&self) {
         self.closed.store(true, Ordering::Release);
         while self.queue.pop().is_some() {}

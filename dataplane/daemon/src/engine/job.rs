@@ -1,4 +1,4 @@
-//! A job's books: what it still misses, what came from whom.
+//! The state of one job: its missing blobs, its progress and its sources.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::time::Duration;
@@ -7,31 +7,31 @@ use velo_object::{BlobId, NodeId, ObjectId};
 use velo_socket::{JobId, JobState, JobStatus, Priority, Tried};
 use velo_store::Hold;
 
-use super::crowd::Crowd;
+use super::crowd::Neighbourhood;
 
-/// Blobs that a status lists at most.
-const MISSING_LISTED: usize = 64;
-/// Sources that a job remembers as lacking something, at most.
-const LACKING_LISTED: usize = 64;
+/// Maximum number of missing blobs in a status.
+const MAX_LISTED_MISSING: usize = 64;
+/// Maximum length of [`Job::failed_holders`].
+const MAX_FAILED_HOLDERS: usize = 64;
 
-/// A job that runs or has ended lately.
+/// A running or recently ended job.
 #[derive(Debug)]
 pub(super) struct Job {
     pub(super) id: JobId,
     pub(super) roots: Vec<ObjectId>,
     pub(super) tables_only: bool,
-    pub(super) crowd: Crowd,
+    pub(super) neighbourhood: Neighbourhood,
     pub(super) priority: Priority,
     pub(super) state: JobState,
     /// In microseconds of the engine's clock.
-    pub(super) began: u64,
-    pub(super) ended: Option<u64>,
-    /// When something last came of it.
-    pub(super) progressed: u64,
+    pub(super) started_at: u64,
+    pub(super) ended_at: Option<u64>,
+    /// Time of the last progress.
+    pub(super) progress_at: u64,
     pub(super) missing: BTreeSet<BlobId>,
-    /// What it needs stays until it ends, also what came first.
+    /// Protects the job's blobs from eviction until it ends.
     pub(super) hold: Hold,
-    /// Tables that are here and still to be read.
+    /// Number of tree tables that are stored but not parsed yet.
     pub(super) tables_to_read: usize,
     pub(super) total_bytes: u64,
     pub(super) done_bytes: u64,
@@ -39,16 +39,16 @@ pub(super) struct Job {
     pub(super) bad_pieces: u64,
     pub(super) duplicate_pieces: u64,
     pub(super) by_source: BTreeMap<NodeId, u64>,
-    /// Who turned out not to have what it said.
-    pub(super) lacking: BTreeSet<(NodeId, BlobId)>,
-    /// Why sources are asked for something no more, for people.
-    pub(super) dropped: HashMap<NodeId, &'static str>,
-    /// What has come of its sources, where it waits or ended so.
-    pub(super) tried: Vec<Tried>,
-    /// How often each blob has begun again on another disk.
-    pub(super) moved: HashMap<BlobId, usize>,
-    /// Whether the board is behind.
-    pub(super) changed: bool,
+    /// Sources that failed to deliver a blob that they had announced.
+    pub(super) failed_holders: BTreeSet<(NodeId, BlobId)>,
+    /// Human-readable reasons for which sources were dropped.
+    pub(super) drop_reasons: HashMap<NodeId, &'static str>,
+    /// Outcome for each source. Set if the job is waiting, or ended while waiting.
+    pub(super) source_outcomes: Vec<Tried>,
+    /// Number of restarts of each blob on another disk.
+    pub(super) disk_moves: HashMap<BlobId, usize>,
+    /// Whether the published status is out of date.
+    pub(super) dirty: bool,
 }
 
 impl Job {
@@ -57,12 +57,12 @@ impl Job {
             id,
             roots,
             tables_only: false,
-            crowd: Crowd::default(),
+            neighbourhood: Neighbourhood::default(),
             priority: Priority::Normal,
             state: JobState::Running,
-            began: now,
-            ended: None,
-            progressed: now,
+            started_at: now,
+            ended_at: None,
+            progress_at: now,
             missing: BTreeSet::new(),
             hold,
             tables_to_read: 0,
@@ -72,50 +72,48 @@ impl Job {
             bad_pieces: 0,
             duplicate_pieces: 0,
             by_source: BTreeMap::new(),
-            lacking: BTreeSet::new(),
-            dropped: HashMap::new(),
-            tried: Vec::new(),
-            moved: HashMap::new(),
-            changed: true,
+            failed_holders: BTreeSet::new(),
+            drop_reasons: HashMap::new(),
+            source_outcomes: Vec::new(),
+            disk_moves: HashMap::new(),
+            dirty: true,
         }
     }
 
-    /// Whether it goes on.
-    pub(super) fn goes_on(&self) -> bool {
-        self.ended.is_none()
+    pub(super) fn is_running(&self) -> bool {
+        self.ended_at.is_none()
     }
 
-    /// Whether nothing is missing.
-    pub(super) fn has_all(&self) -> bool {
+    pub(super) fn is_complete(&self) -> bool {
         self.missing.is_empty() && self.tables_to_read == 0
     }
 
-    /// A verified piece has come.
-    pub(super) fn account(&mut self, node: Option<NodeId>, bytes: u64, now: u64) {
+    /// Records verified bytes. `node` is their sender, if they came from a peer.
+    pub(super) fn add_progress(&mut self, node: Option<NodeId>, bytes: u64, now: u64) {
         self.done_bytes += bytes;
         if let Some(node) = node {
             self.received_bytes += bytes;
             *self.by_source.entry(node).or_default() += bytes;
         }
-        self.progressed = now;
-        self.crowd.gets_on();
-        self.changed = true;
+        self.progress_at = now;
+        self.neighbourhood.record_progress();
+        self.dirty = true;
         if self.state == JobState::Waiting {
             self.state = JobState::Running;
-            self.tried.clear();
+            self.source_outcomes.clear();
         }
     }
 
-    /// A read of this from a source has failed because that has it not, or not as it should be.
-    pub(super) fn lacks(&mut self, node: NodeId, blob: BlobId) {
-        if self.lacking.len() < LACKING_LISTED {
-            self.changed |= self.lacking.insert((node, blob));
+    /// Records that a source lacks a blob or has a damaged copy.
+    pub(super) fn add_failed_holder(&mut self, node: NodeId, blob: BlobId) {
+        if self.failed_holders.len() < MAX_FAILED_HOLDERS {
+            self.dirty |= self.failed_holders.insert((node, blob));
         }
     }
 
-    /// One line for each transfer, with its numbers.
-    pub(super) fn log_end(&self, took: Duration) {
-        let seconds = took.as_secs_f64();
+    /// Logs a one-line summary of the transfer.
+    pub(super) fn log_end(&self, duration: Duration) {
+        let seconds = duration.as_secs_f64();
         tracing::info!(
             job = self.id,
             root = self.roots.first().map(tracing::field::display),
@@ -141,11 +139,11 @@ impl Job {
             received_bytes: self.received_bytes,
             bad_pieces: self.bad_pieces,
             duplicate_pieces: self.duplicate_pieces,
-            elapsed_ms: (self.ended.unwrap_or(now) - self.began) / 1000,
+            elapsed_ms: (self.ended_at.unwrap_or(now) - self.started_at) / 1000,
             sources: self.by_source.iter().map(|(node, bytes)| (*node, *bytes)).collect(),
-            missing: self.missing.iter().take(MISSING_LISTED).copied().collect(),
-            lacking: self.lacking.iter().copied().collect(),
-            tried: self.tried.clone(),
+            missing: self.missing.iter().take(MAX_LISTED_MISSING).copied().collect(),
+            lacking: self.failed_holders.iter().copied().collect(),
+            tried: self.source_outcomes.clone(),
         }
     }
 }

@@ -1,4 +1,9 @@
-//! The packet fabrics of this node as the engine sees them: their workers, the ends of new paths, and what protects frames.
+//! This node's packet fabrics (UDP, XDP, DPDK): allocation of path endpoints, and the choice of cipher and
+//! keys.
+//!
+//! Path keys derive from a secret exported by the session's TLS connection, the fabric's name and both sides'
+//! path numbers. So a path number must never repeat within a session. Frames are unencrypted only if both
+//! sides declare their network trusted.
 
 use std::net::SocketAddr;
 
@@ -10,7 +15,7 @@ use velo_object::NodeId;
 use super::peers::SessionFacts;
 use crate::session::paths::{ENDS_MAX, OfferedPackets, PacketKind, PathEnd, PathProtection};
 
-/// The worker's share of a path's number, and how many numbers that leaves.
+/// The low bits of a path number identify the worker. The remaining bits are a serial number.
 const WORKER_BITS: u32 = 8;
 const SERIALS: u64 = 1 << (u32::BITS - WORKER_BITS);
 
@@ -18,15 +23,15 @@ const SERIALS: u64 = 1 << (u32::BITS - WORKER_BITS);
 #[derive(Debug)]
 pub(super) struct PacketFabric {
     pub(super) kind: PacketKind,
-    /// Its place in the order of preference: lower is better.
+    /// Position in the order of preference. Lower is better.
     pub(super) rank: u8,
-    /// Its workers: each one's index in the engine, and where packets for it go.
-    pub(super) ends: Vec<(usize, SocketAddr)>,
+    /// The worker index and the advertised address of each port.
+    pub(super) ports: Vec<(usize, SocketAddr)>,
     /// The largest datagram that its ports carry.
     pub(super) datagram_max_bytes: u32,
-    /// The worker that gets the first path of the next peer.
-    pub(super) next_end: usize,
-    /// A bit for each of its workers whose port has failed; they get no more paths.
+    /// The port that gets the next path (round robin).
+    pub(super) next_port: usize,
+    /// Bit mask of failed ports. They get no more paths.
     pub(super) failed: u64,
 }
 
@@ -35,43 +40,48 @@ impl PacketFabric {
         self.failed >> end & 1 == 0
     }
 
-    /// How many paths a peer is offered.
-    pub(super) fn count(&self) -> usize {
-        (0..self.ends.len()).filter(|&end| self.is_alive(end)).count().min(ENDS_MAX)
+    /// Returns the number of paths to offer to a peer.
+    pub(super) fn path_count(&self) -> usize {
+        (0..self.ports.len()).filter(|&end| self.is_alive(end)).count().min(ENDS_MAX)
     }
 
-    /// Whether its packets can go to a peer of that session: an unspecified address stands for the one of the session.
+    /// Returns whether the address family suits this session. An unspecified address means the session's
+    /// address.
     pub(super) fn reaches(&self, session: &SessionFacts) -> bool {
-        let (_, address) = self.ends[0];
+        let (_, address) = self.ports[0];
         !address.ip().is_unspecified() || address.is_ipv4() == session.address.is_ipv4()
     }
 
-    pub(super) fn takes(&self, theirs: &OfferedPackets, session: &SessionFacts) -> bool {
-        let (_, own) = self.ends[0];
-        let fits = |end: &PathEnd| remote(end, session).is_ipv4() == family(own, session);
-        self.kind == theirs.kind && self.count() > 0 && self.reaches(session) && theirs.ends.iter().all(fits)
+    pub(super) fn can_accept(&self, offered: &OfferedPackets, session: &SessionFacts) -> bool {
+        let (_, own) = self.ports[0];
+        let fits = |end: &PathEnd| remote_address(end, session).is_ipv4() == uses_ipv4(own, session);
+        self.kind == offered.kind
+            && self.path_count() > 0
+            && self.reaches(session)
+            && offered.ends.iter().all(fits)
     }
 
-    /// Numbers for new paths: `count` of them, but no more than an offer may have. None where the session, which began at the serial
-    /// number `since`, has to be made anew first: no number may come twice in one.
-    pub(super) fn new_ends(
+    /// Allocates `count` path endpoints, up to the limit of one offer, each with its worker index. `first_serial` is
+    /// the value of `serial` when the session started. Returns `None` if all ports have failed or the session
+    /// has used up its numbers.
+    pub(super) fn allocate_endpoints(
         &mut self,
         serial: &mut u64,
-        since: u64,
+        first_serial: u64,
         count: usize,
     ) -> Option<Vec<(usize, PathEnd)>> {
         let ends = (0..count.min(ENDS_MAX)).map(|_| {
-            let mut following = (0..self.ends.len()).map(|end| (self.next_end + end) % self.ends.len());
-            let at = following.find(|&end| self.is_alive(end))?;
-            self.next_end = at + 1;
+            let mut following = (0..self.ports.len()).map(|end| (self.next_port + end) % self.ports.len());
+            let index = following.find(|&end| self.is_alive(end))?;
+            self.next_port = index + 1;
             *serial += 1;
-            if *serial - since >= SERIALS {
+            if *serial - first_serial >= SERIALS {
                 return None;
             }
-            let (worker, address) = self.ends[at];
+            let (worker, address) = self.ports[index];
             Some((
                 worker,
-                PathEnd { number: ((*serial % SERIALS) as u32) << WORKER_BITS | at as u32, address },
+                PathEnd { number: ((*serial % SERIALS) as u32) << WORKER_BITS | index as u32, address },
             ))
         });
         ends.collect()
@@ -79,30 +89,30 @@ impl PacketFabric {
 }
 
 impl PacketFabric {
-    /// A worker's port is of no further use. Gives its address and how many are left, the first time.
+    /// Marks a worker's port as failed. On the first call, returns its address and the number of remaining
+    /// ports.
     pub(super) fn port_failed(&mut self, worker: usize) -> Option<(String, usize)> {
-        let at = self.ends.iter().position(|(other, _)| *other == worker)?;
-        if !self.is_alive(at) {
+        let index = self.ports.iter().position(|(other, _)| *other == worker)?;
+        if !self.is_alive(index) {
             return None;
         }
-        self.failed |= 1 << at;
-        Some((self.ends[at].1.to_string(), self.count()))
+        self.failed |= 1 << index;
+        Some((self.ports[index].1.to_string(), self.path_count()))
     }
 }
 
-/// Where packets for the other side's end go.
-fn remote(end: &PathEnd, session: &SessionFacts) -> SocketAddr {
+/// Returns the destination address for a peer's endpoint.
+fn remote_address(end: &PathEnd, session: &SessionFacts) -> SocketAddr {
     let ip =
         if end.address.ip().is_unspecified() { session.address } else { end.address.ip().to_canonical() };
     SocketAddr::new(ip, end.address.port())
 }
 
-/// Whether this side's packets go over IPv4.
-fn family(own: SocketAddr, session: &SessionFacts) -> bool {
+fn uses_ipv4(own: SocketAddr, session: &SessionFacts) -> bool {
     if own.ip().is_unspecified() { session.address.is_ipv4() } else { own.is_ipv4() }
 }
 
-/// How this side would protect frames, best first.
+/// Returns the frame protections that this node supports, best first.
 pub(super) fn protections(trusted: bool) -> Vec<PathProtection> {
     #[cfg(target_arch = "x86_64")]
     let aes = std::arch::is_x86_feature_detected!("aes") && std::arch::is_x86_feature_detected!("pclmulqdq");
@@ -118,8 +128,12 @@ pub(super) fn protections(trusted: bool) -> Vec<PathProtection> {
     trusted.then_some(PathProtection::Trusted).into_iter().chain(ciphers).collect()
 }
 
-/// What both sides can: in the clear where both sides trust the network, AES where both have it in hardware.
-pub(super) fn agree(own: &[PathProtection], offered: &[PathProtection]) -> Option<PathProtection> {
+/// Chooses a protection: plaintext if both sides trust the network, AES if both have it in hardware,
+/// otherwise ChaCha20.
+pub(super) fn choose_protection(
+    own: &[PathProtection],
+    offered: &[PathProtection],
+) -> Option<PathProtection> {
     if own.first() == offered.first() {
         return own.first().copied();
     }
@@ -127,24 +141,24 @@ pub(super) fn agree(own: &[PathProtection], offered: &[PathProtection]) -> Optio
     [PathProtection::ChaCha20Poly1305, PathProtection::Aes128Gcm].into_iter().find(both)
 }
 
-/// One new path: both ends of it, and what protects it.
+/// Builds a path between two endpoints and derives its keys.
 pub(super) fn new_path(
     id: PathId,
     peer: NodeId,
     session: &SessionFacts,
     (kind, protection, datagram_max_bytes): (PacketKind, PathProtection, u32),
-    (own, theirs): (PathEnd, PathEnd),
+    (own, remote_end): (PathEnd, PathEnd),
 ) -> NewPath {
     let (role, dialler, accepter) = if session.dialled {
-        (Role::Dialler, own.number, theirs.number)
+        (Role::Dialler, own.number, remote_end.number)
     } else {
-        (Role::Accepter, theirs.number, own.number)
+        (Role::Accepter, remote_end.number, own.number)
     };
     let name = PathName { fabric: kind.fabric().name(), dialler, accepter };
     NewPath {
         id,
         peer,
-        remote: remote(&theirs, session),
+        remote: remote_address(&remote_end, session),
         keys: PathKeys::derive(&session.keying.secret, &name, role, protection.into()),
         datagram_max_bytes: datagram_max_bytes as usize,
     }
@@ -155,40 +169,47 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_protects_is_what_both_sides_can() {
+    fn chooses_a_protection_that_both_sides_support() {
         use PathProtection::{Aes128Gcm, ChaCha20Poly1305, Trusted};
         let (with, without) = ([Aes128Gcm, ChaCha20Poly1305], [ChaCha20Poly1305, Aes128Gcm]);
-        assert_eq!(agree(&with, &with), Some(Aes128Gcm));
-        assert_eq!(agree(&with, &without), Some(ChaCha20Poly1305));
-        assert_eq!(agree(&without, &without), Some(ChaCha20Poly1305));
+        assert_eq!(choose_protection(&with, &with), Some(Aes128Gcm));
+        assert_eq!(choose_protection(&with, &without), Some(ChaCha20Poly1305));
+        assert_eq!(choose_protection(&without, &without), Some(ChaCha20Poly1305));
         let trusting = [Trusted, Aes128Gcm, ChaCha20Poly1305];
-        assert_eq!(agree(&trusting, &trusting), Some(Trusted));
-        assert_eq!(agree(&with, &trusting), Some(ChaCha20Poly1305), "only one side trusts the network");
-        assert_eq!(agree(&with, &[Trusted]), None);
+        assert_eq!(choose_protection(&trusting, &trusting), Some(Trusted));
+        assert_eq!(
+            choose_protection(&with, &trusting),
+            Some(ChaCha20Poly1305),
+            "only one side trusts the network"
+        );
+        assert_eq!(choose_protection(&with, &[Trusted]), None);
         assert!(protections(true).starts_with(&[Trusted]) && !protections(false).contains(&Trusted));
     }
 
     #[test]
-    fn no_number_comes_twice_in_a_session() {
+    fn path_numbers_are_unique_within_a_session() {
         let address = SocketAddr::from(([127, 0, 0, 1], 7442));
         let ends = vec![(3, address), (4, address)];
         let mut fabric = PacketFabric {
             kind: PacketKind::Udp,
             rank: 0,
-            ends,
+            ports: ends,
             datagram_max_bytes: 1472,
-            next_end: 0,
+            next_port: 0,
             failed: 0,
         };
         let mut serial = 0;
-        let ends = fabric.new_ends(&mut serial, 0, 3).expect("numbers");
+        let ends = fabric.allocate_endpoints(&mut serial, 0, 3).expect("numbers");
         let numbers: Vec<_> = ends.iter().map(|(worker, end)| (*worker, end.number)).collect();
         assert_eq!(numbers, [(3, 0x100), (4, 0x201), (3, 0x300)]);
-        assert_eq!(fabric.new_ends(&mut serial, 0, 100).map(|ends| ends.len()), Some(ENDS_MAX));
+        assert_eq!(fabric.allocate_endpoints(&mut serial, 0, 100).map(|ends| ends.len()), Some(ENDS_MAX));
         serial = SERIALS - 2;
-        assert!(fabric.new_ends(&mut serial, 0, 1).is_some());
-        assert_eq!(fabric.new_ends(&mut serial, 0, 1), None);
-        assert!(fabric.new_ends(&mut serial, SERIALS, 2).is_some(), "a new session may begin again");
+        assert!(fabric.allocate_endpoints(&mut serial, 0, 1).is_some());
+        assert_eq!(fabric.allocate_endpoints(&mut serial, 0, 1), None);
+        assert!(
+            fabric.allocate_endpoints(&mut serial, SERIALS, 2).is_some(),
+            "a new session may begin again"
+        );
     }
 
     #[test]
@@ -196,13 +217,19 @@ mod tests {
         let address = SocketAddr::from(([127, 0, 0, 1], 7442));
         let ends = vec![(3, address), (4, address), (5, address)];
         let kind = PacketKind::Udp;
-        let mut fabric =
-            PacketFabric { kind, rank: 0, ends, datagram_max_bytes: 1472, next_end: 0, failed: 0b010 };
-        assert_eq!(fabric.count(), 2);
-        let ends = fabric.new_ends(&mut 0, 0, 4).expect("numbers");
+        let mut fabric = PacketFabric {
+            kind,
+            rank: 0,
+            ports: ends,
+            datagram_max_bytes: 1472,
+            next_port: 0,
+            failed: 0b010,
+        };
+        assert_eq!(fabric.path_count(), 2);
+        let ends = fabric.allocate_endpoints(&mut 0, 0, 4).expect("numbers");
         let workers: Vec<_> = ends.iter().map(|(worker, end)| (*worker, end.number & 0xff)).collect();
         assert_eq!(workers, [(3, 0), (5, 2), (3, 0), (5, 2)]);
         fabric.failed = 0b111;
-        assert_eq!((fabric.count(), fabric.new_ends(&mut 0, 0, 1)), (0, None));
+        assert_eq!((fabric.path_count(), fabric.allocate_endpoints(&mut 0, 0, 1)), (0, None));
     }
 }

@@ -17,9 +17,9 @@ use velo_object::NodeId;
 use super::core::Engine;
 use super::peers::PathSet;
 use super::ports::{PortParts, RdmaPort};
-use super::task::{Task, TaskQueue};
+use super::task::{StoreTask, TaskQueue};
 use crate::carrier::{AnyPath, RdmaPath};
-use crate::metrics::FallBack;
+use crate::metrics::FallbackReason;
 use crate::session::PeerMessage;
 use crate::session::paths::{
     ADDRESSES_MAX, AcceptedFabric, AcceptedPair, ENDS_MAX, Gid, OfferedFabric, OfferedPair, PairEnd,
@@ -310,7 +310,7 @@ pub(super) fn discard(tasks: &TaskQueue, rdma: &mut Option<RdmaFabric>, pairs: V
         pairs.iter().for_each(|pair| rdma.leave(pair.port));
     }
     if !pairs.is_empty() {
-        tasks.push(Task::Pairs(PairTask::Destroy(pairs)));
+        tasks.push(StoreTask::Pairs(PairTask::Destroy(pairs)));
     }
 }
 
@@ -359,7 +359,7 @@ impl Engine {
         }
         peer.fabrics.making = Some(Making::Offer);
         peer.fabrics.begin(now);
-        self.pair_tasks.push(Task::Pairs(PairTask::Prepare { of, slots }));
+        self.pair_tasks.push(StoreTask::Pairs(PairTask::Prepare { of, slots }));
         true
     }
 
@@ -374,7 +374,7 @@ impl Engine {
             return false;
         }
         peer.fabrics.making = Some(Making::Answer);
-        self.pair_tasks.push(Task::Pairs(PairTask::Answer { of, slots, offer: offer.clone() }));
+        self.pair_tasks.push(StoreTask::Pairs(PairTask::Answer { of, slots, offer: offer.clone() }));
         true
     }
 
@@ -404,7 +404,7 @@ impl Engine {
             return false;
         }
         peer.fabrics.making = Some(Making::Connection);
-        self.pair_tasks.push(Task::Pairs(PairTask::Connect { of, pairs: connected }));
+        self.pair_tasks.push(StoreTask::Pairs(PairTask::Connect { of, pairs: connected }));
         true
     }
 
@@ -438,7 +438,7 @@ impl Engine {
             Made::Offer => {
                 if pairs.is_empty() {
                     self.peer(node).fabrics.failed(now, Fabric::Rdma);
-                    self.shared.metrics.fell_back(Fabric::Rdma, FallBack::Device);
+                    self.shared.metrics.record_fallback(Fabric::Rdma, FallbackReason::Device);
                     self.shared.metrics.note(format!("RDMA cannot be offered to other nodes: {fault}"));
                 }
                 self.offer(now, node, pairs);
@@ -452,7 +452,7 @@ impl Engine {
                 self.sessions.send(node, PeerMessage::Paths(PathMessage::Accept(accept)));
             }
             Made::Connection if pairs.is_empty() => {
-                self.attempt_failed(now, node, Fabric::Rdma, FallBack::Device, &fault);
+                self.attempt_failed(now, node, Fabric::Rdma, FallbackReason::Device, &fault);
             }
             Made::Connection => self.add_pairs(now, node, pairs, true),
         }
@@ -464,7 +464,7 @@ impl Engine {
         now: u64,
         node: NodeId,
         (id, worker): (PathId, usize),
-        reason: FallBack,
+        reason: FallbackReason,
         detail: &str,
     ) {
         let peer = self.peer(node);
@@ -478,7 +478,7 @@ impl Engine {
         let of_fabric = |set: &&PathSet| set.fabric == Fabric::Rdma;
         let left: usize = peer.fabrics.sets.iter().filter(of_fabric).map(|set| set.paths.len()).sum();
         self.workers[worker].send(Command::Close(id));
-        self.shared.metrics.path_lost(Fabric::Rdma, reason);
+        self.shared.metrics.record_lost_path(Fabric::Rdma, reason);
         let port = self.rdma.iter().flat_map(|rdma| &rdma.ports).find(|port| port.worker == worker);
         let device_port = port.map_or_else(String::new, |port| format!(" at {}", port.device_port));
         self.shared.metrics.note(format!(
@@ -492,7 +492,8 @@ impl Engine {
     fn add_pairs(&mut self, now: u64, node: NodeId, pairs: Vec<MadePair>, begins: bool) {
         let Some(rdma) = &self.rdma else { return };
         let paths = pairs.into_iter().map(|MadePair { port, prepared, .. }| {
-            let path = move |id| AnyPath::Rdma(Box::new(RdmaPath { id, peer: node, prepared, begins }));
+            let path =
+                move |id| AnyPath::Rdma(Box::new(RdmaPath { id, peer: node, prepared, initiator: begins }));
             (rdma.ports[port].worker, path)
         });
         let paths = paths.collect();

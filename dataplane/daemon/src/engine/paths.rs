@@ -10,11 +10,11 @@ use velo_fabric::{PathError, PathId, rdma};
 use velo_object::NodeId;
 
 use super::core::Engine;
-use super::packets::{agree, new_path, protections};
+use super::packets::{choose_protection, new_path, protections};
 use super::pairs::{MadePair, Making, discard};
 use super::peers::{Offered, OfferedEnds, PathPlace, PathSet, Peer, PeerPath};
 use crate::carrier::AnyPath;
-use crate::metrics::FallBack;
+use crate::metrics::FallbackReason;
 use crate::session::PeerMessage;
 use crate::session::paths::{
     AcceptedFabric, AcceptedPackets, OfferedFabric, OfferedPackets, PacketKind, PathAccept, PathEnd,
@@ -60,11 +60,12 @@ impl Engine {
                 None => fabric.rank < best,
             };
             let may = wanted && peer.fabrics.may_try(now, kind);
-            let (due, count) = (may && fabric.reaches(session), fabric.count());
+            let (due, count) = (may && fabric.reaches(session), fabric.path_count());
             if !due || count == 0 || self.packet_paths + count > self.packet_paths_max {
                 continue;
             }
-            let Some(ends) = fabric.new_ends(&mut self.path_serial, session.first_serial, count) else {
+            let Some(ends) = fabric.allocate_endpoints(&mut self.path_serial, session.first_serial, count)
+            else {
                 continue;
             };
             let offered = OfferedFabric::Packets(OfferedPackets {
@@ -151,10 +152,11 @@ impl Engine {
         for theirs in &offer.fabrics {
             match theirs {
                 OfferedFabric::Packets(theirs) => {
-                    let Some(at) = self.packets.iter().position(|own| own.takes(theirs, &session)) else {
+                    let Some(at) = self.packets.iter().position(|own| own.can_accept(theirs, &session))
+                    else {
                         continue;
                     };
-                    let Some(protection) = agree(&own, &theirs.protections) else { continue };
+                    let Some(protection) = choose_protection(&own, &theirs.protections) else { continue };
                     return self.accept_packets(now, node, offer.offer, (at, protection), theirs);
                 }
                 OfferedFabric::Rdma(theirs) => {
@@ -183,7 +185,7 @@ impl Engine {
         }
         let since = self.peer(node).fabrics.session.as_ref().map_or(0, |session| session.first_serial);
         let fabric = &mut self.packets[at];
-        let Some(ends) = fabric.new_ends(&mut self.path_serial, since, theirs.ends.len()) else {
+        let Some(ends) = fabric.allocate_endpoints(&mut self.path_serial, since, theirs.ends.len()) else {
             return self.refuse(node, offer, PathRefusal::Full);
         };
         let accepted = AcceptedFabric::Packets(AcceptedPackets {
@@ -230,7 +232,7 @@ impl Engine {
         };
         if !accepted {
             let reason = "its answer does not match the offer";
-            self.attempt_failed(now, node, fabric, FallBack::Protocol, reason);
+            self.attempt_failed(now, node, fabric, FallbackReason::Protocol, reason);
         }
     }
 
@@ -379,9 +381,15 @@ impl Engine {
             return self.carry_on(now, node);
         }
         if fabric == Fabric::Rdma && (others || beside) {
-            return self.lose_path(now, node, (id, worker), FallBack::of(error), &error.to_string());
+            return self.lose_path(
+                now,
+                node,
+                (id, worker),
+                FallbackReason::from_error(error),
+                &error.to_string(),
+            );
         }
-        self.fabric_failed(now, node, fabric, FallBack::of(error), &error.to_string());
+        self.fabric_failed(now, node, fabric, FallbackReason::from_error(error), &error.to_string());
     }
 
     /// An offer came to nothing: the fabric does not carry to a peer, unless it was for more than what carries already.
@@ -390,12 +398,12 @@ impl Engine {
         now: u64,
         node: NodeId,
         fabric: Fabric,
-        why: FallBack,
+        why: FallbackReason,
         detail: &str,
     ) {
         if self.peer(node).fabrics.sets.iter().any(|set| set.fabric == fabric && set.proven) {
             tracing::info!(peer = node.short(), %fabric, reason = why.name(), detail, "a failed path has not recovered");
-            return self.shared.metrics.path_lost(fabric, why);
+            return self.shared.metrics.record_lost_path(fabric, why);
         }
         self.fabric_failed(now, node, fabric, why, detail);
     }
@@ -406,7 +414,7 @@ impl Engine {
         now: u64,
         node: NodeId,
         fabric: Fabric,
-        why: FallBack,
+        why: FallbackReason,
         detail: &str,
     ) {
         self.peer(node).fabrics.forgive(now, fabric);
@@ -417,14 +425,14 @@ impl Engine {
             self.peer(node).fabrics.none_is_lost();
         }
         self.tell_fabric(node);
-        self.shared.metrics.fell_back(fabric, why);
+        self.shared.metrics.record_fallback(fabric, why);
         tracing::info!(peer = node.short(), %fabric, reason = why.name(), detail, "transfers from this peer no longer use this fabric");
         // Where the other side ended it, the reason is its own, and told there.
-        if why != FallBack::Closed {
+        if why != FallbackReason::Closed {
             self.shared.metrics.note(format!(
                 "{fabric} to node {} has failed ({}): TCP is used until it works again; {}",
                 node.short(),
-                why.words(),
+                why.description(),
                 why.advice(fabric),
             ));
         }
@@ -491,7 +499,7 @@ impl Engine {
                 self.forget_offer(Some(offered));
                 for fabric in unanswered {
                     let detail = "the offer was not answered";
-                    self.attempt_failed(now, node, fabric, FallBack::Unanswered, detail);
+                    self.attempt_failed(now, node, fabric, FallbackReason::Unanswered, detail);
                 }
             }
             self.end_unproven(now, node);
@@ -520,11 +528,11 @@ impl Engine {
             }
         }
         for fabric in fabrics {
-            self.fabric_failed(now, node, fabric, FallBack::Unproven, WHY);
+            self.fabric_failed(now, node, fabric, FallbackReason::Unproven, WHY);
         }
         for id in paths {
             let Some(worker) = self.paths.get(&id).map(|place| place.worker) else { continue };
-            self.lose_path(now, node, (id, worker), FallBack::Unproven, WHY);
+            self.lose_path(now, node, (id, worker), FallbackReason::Unproven, WHY);
         }
     }
 

@@ -16,14 +16,14 @@ use velo_fabric::rdma::{Rdma, RdmaOptions, limits};
 use velo_fabric::supply::Threads;
 
 use super::core::Engine;
-use super::fatal::EndsWith;
+use super::fatal::AbortingServe;
 use super::pairs::{PairTask, RdmaFabric};
 use super::paths::{retry_at, was_good};
 use super::start::DataPlaneOptions;
-use super::task::{Task, TaskQueue};
-use crate::carrier::Renewed;
+use super::task::{StoreTask, TaskQueue};
+use crate::carrier::PortCarrier;
 use crate::fabrics::{OpenDevice, open_device};
-use crate::numbers::PortFacts;
+use crate::numbers::PortInfo;
 use crate::serve::StoreServe;
 use crate::topology::{self, Core};
 use crate::worker::Command;
@@ -68,7 +68,7 @@ pub(super) struct PortParts {
 pub(super) struct MadePort {
     pub(super) carrier: Rdma<Completions>,
     pub(super) words: String,
-    pub(super) facts: PortFacts,
+    pub(super) facts: PortInfo,
     plugin: Plugin,
     device: Device,
     queue: Arc<Queue>,
@@ -124,8 +124,8 @@ impl PortParts {
 
     /// Registers memory with a port and makes what its worker drives. What is lent lies near the device.
     pub(super) fn make(&self, port: OpenDevice) -> anyhow::Result<MadePort> {
-        topology::near(port.numa, &self.cores, || {
-            let OpenDevice { plugin, device, words, .. } = port;
+        topology::on_numa_node(port.numa, &self.cores, || {
+            let OpenDevice { plugin, device, description: words, .. } = port;
             device.means_to_lock(self.locked_bytes);
             let lent = Pool::new(self.lent_bytes)?;
             let filled = device.register(&self.pool, Purpose::Filled)?;
@@ -133,9 +133,10 @@ impl PortParts {
             let pairs_max = device.pairs_max().min(self.pairs_max);
             let completions = device.completions(pairs_max)?;
             let queue = completions.queue().clone();
-            let supply = Threads::into_buffers(Arc::new(EndsWith(self.serve.clone())), lent, self.readers)?;
+            let supply =
+                Threads::into_buffers(Arc::new(AbortingServe(self.serve.clone())), lent, self.readers)?;
             let carrier = Rdma::new(completions, Box::new(supply), self.options)?;
-            let facts = PortFacts {
+            let facts = PortInfo {
                 name: format!("{}:{}", device.port().device, device.port().number),
                 rate_bytes_per_s: device.rate_bytes_per_s(),
                 registered_bytes: filled.bytes + tier.bytes,
@@ -154,13 +155,13 @@ impl PortParts {
 
 impl RdmaPort {
     /// The port, and its worker's part of it.
-    pub(super) fn new(worker: usize, made: MadePort) -> (Self, Renewed) {
+    pub(super) fn new(worker: usize, made: MadePort) -> (Self, PortCarrier) {
         let MadePort { carrier, words, facts, plugin, device, queue, pairs_max } = made;
         let device_port = device.port().clone();
         let opened = Some((device, queue));
         let (pairs, failures, since, look_at) = (0, 0, 0, None);
         let port = Self { worker, device_port, plugin, opened, pairs, pairs_max, failures, since, look_at };
-        (port, Renewed { carrier: Box::new(carrier), words, facts })
+        (port, PortCarrier { carrier: Box::new(carrier), description: words, info: facts })
     }
 }
 
@@ -180,7 +181,7 @@ impl RdmaFabric {
     pub(super) fn port_failed(&mut self, tasks: &TaskQueue, worker: usize) -> Option<(String, usize)> {
         let port = self.ports.iter_mut().find(|port| port.worker == worker)?;
         let (device, queue) = port.opened.take()?;
-        tasks.push(Task::Pairs(PairTask::Close(device, queue)));
+        tasks.push(StoreTask::Pairs(PairTask::Close(device, queue)));
         let name = port.device_port.to_string();
         Some((name, self.ports.iter().filter(|port| port.opened.is_some()).count()))
     }
@@ -226,7 +227,7 @@ impl Engine {
             if port.look_at.take_if(|look_at| now >= *look_at).is_some() {
                 let (plugin, device_port, parts) =
                     (port.plugin, port.device_port.clone(), rdma.parts.clone());
-                self.pair_tasks.push(Task::Renew { port: at, plugin, device_port, parts });
+                self.pair_tasks.push(StoreTask::Renew { port: at, plugin, device_port, parts });
             }
         }
     }
@@ -240,7 +241,7 @@ impl Engine {
                 let (new, renewed) = RdmaPort::new(worker, *made);
                 *port = RdmaPort { pairs, failures, since: now, ..new };
                 let note = format!("rdma at {} is back and is used again", port.device_port);
-                self.workers[worker].send(Command::Renew(Box::new(renewed)));
+                self.workers[worker].send(Command::ReplaceCarrier(Box::new(renewed)));
                 self.shared.metrics.note(note);
                 // Whoever was left for want of it.
                 self.peers.values_mut().for_each(|peer| peer.fabrics.may_try_again(now, Fabric::Rdma));

@@ -12,7 +12,7 @@ use velo_swarm::{BlobSpec, Known};
 use super::core::Engine;
 use super::handle::PullRequest;
 use super::job::Job;
-use super::task::{Done, Named, Opened, Sink, Task};
+use super::task::{Opened, Sink, StoreResult, StoreTask, TreeChild};
 use super::want::{Later, Stage, Want};
 use crate::metrics::add;
 use crate::target::Target;
@@ -87,10 +87,10 @@ impl Engine {
             want.jobs.push(id);
             job.total_bytes += want.size_bytes.unwrap_or(0);
             job.done_bytes += want.done_bytes;
-            job.changed = true;
+            job.dirty = true;
         }
         if !queued {
-            for node in job.crowd.neighbours.clone() {
+            for node in job.neighbourhood.neighbours.clone() {
                 self.ask_about(node, blob);
             }
         }
@@ -107,7 +107,7 @@ impl Engine {
         want.copied = Arc::default();
         let (serial, kind, trusted_bytes) = (want.serial, want.kind, want.trusted_bytes);
         let sink = sink.map(|file| Sink { file, copied: Arc::downgrade(&want.copied) });
-        tasks.push(Task::Open { serial, blob: *blob, kind, trusted_bytes, sink });
+        tasks.push(StoreTask::Open { serial, blob: *blob, kind, trusted_bytes, sink });
     }
 
     /// Jobs show how far the copies into their files are.
@@ -122,17 +122,17 @@ impl Engine {
         }
     }
 
-    pub(super) fn task_done(&mut self, now: u64, done: Done) {
+    pub(super) fn task_done(&mut self, now: u64, done: StoreResult) {
         match done {
-            Done::Opened { serial, blob, opened } => {
+            StoreResult::Opened { serial, blob, opened } => {
                 self.opened(now, serial, blob, opened);
                 self.give_way_to_readers(now, blob);
             }
-            Done::Outboard { tag, blob, result } => {
+            StoreResult::Outboard { tag, blob, result } => {
                 self.outboard_done(now, tag, blob, result);
                 self.give_way_to_readers(now, blob);
             }
-            Done::Committed { serial, blob, result } => {
+            StoreResult::Committed { serial, blob, result } => {
                 if self.wants.get(&blob).is_none_or(|want| want.serial != serial) {
                     return;
                 }
@@ -141,10 +141,10 @@ impl Engine {
                     Err(error) => self.not_stored(now, blob, error),
                 }
             }
-            Done::Table { jobs, result } => self.table_read(now, jobs, result),
-            Done::Haves { node, haves } => self.haves_found(node, haves),
-            Done::Pairs(done) => self.pairs_done(now, done),
-            Done::Port(done) => self.port_done(now, done),
+            StoreResult::Table { jobs, result } => self.table_read(now, jobs, result),
+            StoreResult::Haves { node, haves } => self.haves_found(node, haves),
+            StoreResult::Pairs(done) => self.pairs_done(now, done),
+            StoreResult::Port(done) => self.port_done(now, done),
         }
     }
 
@@ -190,10 +190,10 @@ impl Engine {
                 self.account(now, blob, None, bytes);
             }
             // It was stored just now, before anybody could be told.
-            Ok(Opened::Nothing { .. }) if want.sink.is_some() && self.store.has(&blob).unwrap_or(false) => {
+            Ok(Opened::Absent { .. }) if want.sink.is_some() && self.store.has(&blob).unwrap_or(false) => {
                 return self.open(&blob);
             }
-            Ok(Opened::Nothing { target }) => {
+            Ok(Opened::Absent { target }) => {
                 want.target.clone_from(&target);
                 want.whole = target;
                 if let Some(size_bytes) = want.trusted_bytes {
@@ -208,8 +208,8 @@ impl Engine {
             let message = "too many blobs are being received: try again when other jobs have ended".into();
             return self.fail_want(now, blob, Error { code: ErrorCode::Limit, message });
         }
-        let of_want = |job: &&Job| job.missing.contains(&blob) && job.goes_on();
-        if let Some(front) = self.jobs.values().find(of_want).map(|job| job.crowd.front) {
+        let of_want = |job: &&Job| job.missing.contains(&blob) && job.is_running();
+        if let Some(front) = self.jobs.values().find(of_want).map(|job| job.neighbourhood.front) {
             self.planner.set_front(now, &blob, front);
         }
         for node in self.sources_of(&blob) {
@@ -222,8 +222,11 @@ impl Engine {
     /// session.
     fn sources_of(&self, blob: &BlobId) -> Vec<NodeId> {
         let Some(want) = self.wants.get(blob) else { return Vec::new() };
-        let of_jobs =
-            want.jobs.iter().filter_map(|id| self.jobs.get(id)).flat_map(|job| job.crowd.neighbours.iter());
+        let of_jobs = want
+            .jobs
+            .iter()
+            .filter_map(|id| self.jobs.get(id))
+            .flat_map(|job| job.neighbourhood.neighbours.iter());
         let interested = self.interested.get(blob).into_iter().flatten();
         let up = self.peers.iter().filter(|(_, peer)| peer.up).map(|(node, _)| node).take(ASKED_UNASKED);
         of_jobs
@@ -237,10 +240,10 @@ impl Engine {
 
     pub(super) fn add_sources(&mut self, now: u64, id: JobId, sources: &[NodeId], complete: bool) {
         let me = self.shared.node;
-        let Some(job) = self.jobs.get_mut(&id).filter(|job| job.goes_on()) else { return };
-        job.progressed = now;
+        let Some(job) = self.jobs.get_mut(&id).filter(|job| job.is_running()) else { return };
+        job.progress_at = now;
         let others: Vec<NodeId> = sources.iter().copied().filter(|node| *node != me).collect();
-        if job.crowd.add(&others, complete) {
+        if job.neighbourhood.add(&others, complete) {
             self.choose_neighbours(now, id);
         }
         self.dial(now);
@@ -257,7 +260,7 @@ impl Engine {
         for id in &want.jobs {
             if let Some(job) = self.jobs.get_mut(id) {
                 job.total_bytes = job.total_bytes - before + size_bytes.unwrap_or(0);
-                job.changed = true;
+                job.dirty = true;
             }
         }
         self.board_behind = true;
@@ -269,7 +272,7 @@ impl Engine {
         want.done_bytes += bytes;
         for id in &want.jobs {
             if let Some(job) = self.jobs.get_mut(id) {
-                job.account(node, bytes, now);
+                job.add_progress(node, bytes, now);
             }
         }
         self.board_behind = true;
@@ -283,7 +286,7 @@ impl Engine {
             && !self.store.has_pack(&blob).unwrap_or(false)
         {
             want.stage = Stage::Committing;
-            return self.tasks.push(Task::Pack { serial: want.serial, blob });
+            return self.tasks.push(StoreTask::IndexPack { serial: want.serial, blob });
         }
         self.blob_here(now, blob);
     }
@@ -303,7 +306,7 @@ impl Engine {
             let Some(job) = self.jobs.get_mut(id) else { continue };
             job.missing.remove(&blob);
             job.done_bytes += want.size_bytes.unwrap_or(0).saturating_sub(want.done_bytes);
-            job.changed = true;
+            job.dirty = true;
         }
         self.board_behind = true;
         let readers: Vec<_> = want
@@ -318,7 +321,7 @@ impl Engine {
             }
         }
         if !readers.is_empty() {
-            self.tasks.push(Task::Table { blob, jobs: readers });
+            self.tasks.push(StoreTask::ReadTable { blob, jobs: readers });
         }
         self.want_again(blob, want.kind, want.size_bytes, want.later);
         if let Some(next) = self.wants.get_mut(&blob) {
@@ -357,7 +360,7 @@ impl Engine {
             return;
         }
         // It is opened once more, which copies it.
-        want.target.iter().chain(&want.whole).for_each(|target| target.let_go());
+        want.target.iter().chain(&want.whole).for_each(|target| target.release_sink());
         self.planner.remove_blob(now, &blob);
         self.begin_again(now, blob);
         if let Some(want) = self.wants.get_mut(&blob) {
@@ -377,8 +380,8 @@ impl Engine {
         for id in jobs {
             if let Some(job) = self.jobs.get_mut(&id) {
                 job.done_bytes -= lost;
-                job.progressed = now;
-                job.changed = true;
+                job.progress_at = now;
+                job.dirty = true;
             }
         }
     }
@@ -400,7 +403,7 @@ impl Engine {
         }
     }
 
-    fn table_read(&mut self, now: u64, jobs: Vec<JobId>, result: Result<Vec<Named>, Error>) {
+    fn table_read(&mut self, now: u64, jobs: Vec<JobId>, result: Result<Vec<TreeChild>, Error>) {
         for id in &jobs {
             if let Some(job) = self.jobs.get_mut(id) {
                 job.tables_to_read -= 1;
@@ -409,10 +412,10 @@ impl Engine {
         match result {
             Ok(contents) => {
                 for id in jobs {
-                    if !self.jobs.get(&id).is_some_and(Job::goes_on) {
+                    if !self.jobs.get(&id).is_some_and(Job::is_running) {
                         continue;
                     }
-                    for Named { blob, size_bytes, kind } in &contents {
+                    for TreeChild { blob, size_bytes, kind } in &contents {
                         self.want(id, *blob, *kind, Some(*size_bytes), false);
                     }
                     self.end_if_complete(now, id);
@@ -440,7 +443,7 @@ impl Engine {
             .jobs
             .first()
             .and_then(|id| self.jobs.get_mut(id))
-            .map(|job| job.moved.entry(blob).or_default());
+            .map(|job| job.disk_moves.entry(blob).or_default());
         match staging.filter(|staging| staging.is_stranded()).zip(moved) {
             Some((staging, moved)) if *moved < MOVES_MAX && staging.abandon().is_ok() => *moved += 1,
             _ => return self.fail_want(now, blob, error),
@@ -455,7 +458,7 @@ impl Engine {
         self.resize(blob, None);
         self.drop_blob(now, blob);
         let Some(mut want) = self.wants.remove(&blob) else { return };
-        want.target.iter().chain(&want.whole).for_each(|target| target.let_go());
+        want.target.iter().chain(&want.whole).for_each(|target| target.release_sink());
         let mut jobs: Vec<Later> = first.map(|at| want.later.remove(at)).into_iter().collect();
         let own =
             |job: &JobId| Later { job: *job, sink: want.sink.take(), table: want.table_of.contains(job) };
@@ -468,13 +471,13 @@ impl Engine {
     }
 
     fn end_if_complete(&mut self, now: u64, id: JobId) {
-        if self.jobs.get(&id).is_some_and(|job| job.goes_on() && job.has_all()) {
+        if self.jobs.get(&id).is_some_and(|job| job.is_running() && job.is_complete()) {
             self.end_job(now, id, JobState::Complete);
         }
     }
 
     fn end_job(&mut self, now: u64, id: JobId, state: JobState) {
-        let Some(job) = self.jobs.get_mut(&id).filter(|job| job.goes_on()) else { return };
+        let Some(job) = self.jobs.get_mut(&id).filter(|job| job.is_running()) else { return };
         let counters = &self.shared.metrics.counters;
         match &state {
             JobState::Complete => add(&counters.jobs_completed_total, 1),
@@ -485,16 +488,16 @@ impl Engine {
             _ => {}
         }
         job.state = state;
-        job.ended = Some(now);
-        let took = Duration::from_micros(now - job.began);
+        job.ended_at = Some(now);
+        let took = Duration::from_micros(now - job.started_at);
         if job.state == JobState::Complete {
-            self.shared.metrics.job_durations.add(took);
+            self.shared.metrics.job_durations.record(took);
         }
         job.log_end(took);
         job.hold.release();
         let missing: Vec<_> = job.missing.iter().copied().collect();
-        self.shared.board.post(job.status(now));
-        job.changed = false;
+        self.shared.board.publish(job.status(now));
+        job.dirty = false;
         self.shared.running.fetch_sub(1, Ordering::Relaxed);
         self.ended.push_back(id);
         self.turns.leave(job.priority, id);
@@ -508,7 +511,7 @@ impl Engine {
                 && let Some(want) = self.wants.remove(&blob)
             {
                 self.drop_blob(now, blob);
-                want.target.iter().chain(&want.whole).for_each(|target| target.let_go());
+                want.target.iter().chain(&want.whole).for_each(|target| target.release_sink());
                 self.want_again(blob, want.kind, want.trusted_bytes, want.later);
             }
         }
@@ -518,13 +521,14 @@ impl Engine {
         let now = self.now();
         let message = "velod is stopping: received data is kept; try again when it runs".to_owned();
         let error = Error { code: ErrorCode::Cancelled, message };
-        let running: Vec<_> = self.jobs.values().filter(|job| job.goes_on()).map(|job| job.id).collect();
+        let running: Vec<_> = self.jobs.values().filter(|job| job.is_running()).map(|job| job.id).collect();
         running.into_iter().for_each(|id| self.end_job(now, id, JobState::Failed(error.clone())));
     }
 
     pub(super) fn forget_old_jobs(&mut self, now: u64) {
         while let Some(id) = self.ended.front().copied() {
-            let old = self.jobs.get(&id).and_then(|job| job.ended).is_none_or(|ended| ended + ENDED_US < now);
+            let old =
+                self.jobs.get(&id).and_then(|job| job.ended_at).is_none_or(|ended| ended + ENDED_US < now);
             if self.ended.len() <= ENDED_MAX && !old {
                 return;
             }
@@ -543,18 +547,22 @@ impl Engine {
                 || planner.progress(blob).is_some_and(|at| at.in_flight > 0 || at.sources > 0)
         };
         let moves = self.active.iter().any(blob_goes_on);
-        for job in self.jobs.values_mut().filter(|job| job.goes_on()) {
+        for job in self.jobs.values_mut().filter(|job| job.is_running()) {
             let mut active = self.active.iter().filter(|blob| job.missing.contains(*blob)).peekable();
             // It stands behind others, who get on.
             let queued = active.peek().is_none() && !job.missing.is_empty() && moves;
             let asked = |node: &NodeId| self.peers.get(node).is_some_and(|peer| peer.may_answer(now));
-            let goes_on = now < job.progressed + WAITING_US
+            let goes_on = now < job.progress_at + WAITING_US
                 || job.tables_to_read > 0
                 || queued
                 || active.any(blob_goes_on)
-                || job.crowd.neighbours.iter().any(asked);
-            let all_up =
-                || job.crowd.neighbours.iter().all(|node| self.peers.get(node).is_some_and(|peer| peer.up));
+                || job.neighbourhood.neighbours.iter().any(asked);
+            let all_up = || {
+                job.neighbourhood
+                    .neighbours
+                    .iter()
+                    .all(|node| self.peers.get(node).is_some_and(|peer| peer.up))
+            };
             let missing = if goes_on { None } else { Some(&job.missing) };
             let error = missing
                 .into_iter()
@@ -568,18 +576,18 @@ impl Engine {
             let state = if goes_on { JobState::Running } else { JobState::Waiting };
             if job.state != state {
                 job.state = state;
-                job.changed = true;
+                job.dirty = true;
                 self.board_behind = true;
             }
             if !goes_on {
-                job.crowd.try_others(now, job.progressed);
+                job.neighbourhood.try_others(now, job.progress_at);
                 waiting.push(job.id);
             }
         }
         for id in waiting {
             let tried = self.jobs.get(&id).map(|job| self.outcomes(job)).unwrap_or_default();
-            if let Some(job) = self.jobs.get_mut(&id).filter(|job| job.tried != tried) {
-                (job.tried, job.changed) = (tried, true);
+            if let Some(job) = self.jobs.get_mut(&id).filter(|job| job.source_outcomes != tried) {
+                (job.source_outcomes, job.dirty) = (tried, true);
                 self.board_behind = true;
             }
         }

@@ -11,13 +11,13 @@ use velo_swarm::{Accusation, Action, Arrival, Blame, DropReason, Failure};
 
 use super::core::Engine;
 use super::quarantine::Fault;
-use super::task::{Arrived, OutboardFault, SentOutboard, Task};
+use super::task::{OutboardError, PendingCommit, StoreTask, UncheckedOutboard};
 use super::want::{Ask, AskTag, Asked, Stage, Want};
 use crate::metrics::add;
 use crate::packing;
 use crate::target::Target;
 use crate::verify::{Check, Verdict};
-use crate::worker::{Command, Then, WorkerEvent};
+use crate::worker::{Command, OnComplete, WorkerEvent};
 
 /// The largest outboard that is taken into memory: that of a blob of 2 TiB.
 const OUTBOARD_BYTES_MAX: u64 = 64 << 20;
@@ -74,7 +74,12 @@ impl Engine {
                         add(&self.shared.metrics.counters.outboards_bad_total, 1);
                         let note = format!("node {} reported a wrong size for {blob}", node.short());
                         self.shared.metrics.note(note);
-                        self.suspect(now, node, Fault::Lied, format!("it reported a wrong size for {blob}"));
+                        self.suspect(
+                            now,
+                            node,
+                            Fault::InvalidData,
+                            format!("it reported a wrong size for {blob}"),
+                        );
                     }
                 }
                 other => tracing::debug!(?other, "the planner requested an unknown action"),
@@ -86,7 +91,7 @@ impl Engine {
     fn tell_jobs(&mut self, node: NodeId, blob: BlobId, reason: DropReason) {
         for id in self.wants.get(&blob).into_iter().flat_map(|want| &want.jobs) {
             if let Some(job) = self.jobs.get_mut(id) {
-                job.dropped.insert(node, words(reason));
+                job.drop_reasons.insert(node, words(reason));
             }
         }
     }
@@ -95,7 +100,7 @@ impl Engine {
     fn source_lacks(&mut self, node: NodeId, blob: BlobId) {
         for id in self.wants.get(&blob).into_iter().flat_map(|want| &want.jobs) {
             if let Some(job) = self.jobs.get_mut(id) {
-                job.lacks(node, blob);
+                job.add_failed_holder(node, blob);
             }
         }
     }
@@ -197,15 +202,16 @@ impl Engine {
                     return self.planner.handle_failed(now, tag, Failure::Local);
                 };
                 // Links between zones are narrow.
-                let packs =
-                    self.settings.compress && self.sessions.distance(&place.node) > 1 && rate < packing::FAST;
+                let packs = self.settings.compress
+                    && self.sessions.distance(&place.node) > 1
+                    && rate < packing::MAX_LINK_RATE;
                 let what = if packs { What::Packed } else { What::Blob };
-                let then = Then::Verify(target, *index, packs.then_some(*len));
+                let then = OnComplete::Verify(target, *index, packs.then_some(*len));
                 (what, index * PIECE_BYTES, *len, then)
             }
             Asked::Outboard { bytes, collected, .. } => {
                 let at = collected.len() as u64;
-                (What::Outboard, at, (bytes - at).min(PIECE_BYTES) as u32, Then::Collect)
+                (What::Outboard, at, (bytes - at).min(PIECE_BYTES) as u32, OnComplete::Collect)
             }
         };
         let read = Read { tag, blob: ask.blob, what, offset_bytes, len, buffer };
@@ -340,8 +346,8 @@ impl Engine {
         let Some(want) = self.wants.get_mut(&blob) else { return };
         let (kind, trusted_bytes) = (want.kind, want.trusted_bytes);
         let sink = want.sink.as_ref().and_then(|sink| sink.try_clone().ok());
-        let outboard = SentOutboard { blob, bytes, size_bytes, trusted_bytes, kind, sink };
-        self.tasks.push(Task::Outboard { tag, outboard });
+        let outboard = UncheckedOutboard { blob, bytes, size_bytes, trusted_bytes, kind, sink };
+        self.tasks.push(StoreTask::CheckOutboard { tag, outboard });
     }
 
     pub(super) fn outboard_done(
@@ -349,7 +355,7 @@ impl Engine {
         now: u64,
         tag: AskTag,
         blob: BlobId,
-        result: Result<Arc<Target>, OutboardFault>,
+        result: Result<Arc<Target>, OutboardError>,
     ) {
         let serial = match self.asks.remove(&tag) {
             Some(Ask { what: Asked::Outboard { serial, .. }, .. }) => Some(serial),
@@ -358,7 +364,7 @@ impl Engine {
         let active = |want: &Want| Some(want.serial) == serial && want.stage == Stage::Active;
         if !self.wants.get(&blob).is_some_and(active) {
             // Nobody waits for it: a sink must be free for the next transfer.
-            result.into_iter().for_each(|target| target.let_go());
+            result.into_iter().for_each(|target| target.release_sink());
             return;
         }
         match result {
@@ -375,11 +381,11 @@ impl Engine {
                 self.resume(now, blob, &target);
                 self.announce(&blob);
             }
-            Err(OutboardFault::Bad) => {
+            Err(OutboardError::Invalid) => {
                 let blame = self.planner.handle_bad_outboard(now, tag);
                 self.blame(now, blame);
             }
-            Err(OutboardFault::Store(error)) => {
+            Err(OutboardError::Store(error)) => {
                 self.planner.handle_failed(now, tag, Failure::Local);
                 self.fail_want(now, blob, error);
             }
@@ -402,7 +408,7 @@ impl Engine {
     pub(super) fn verdict(&mut self, now: u64, verdict: Verdict) {
         self.waiting.checks = self.waiting.checks.saturating_sub(1);
         match verdict {
-            Verdict::Good { tag, target, index, bytes, hole, fresh } => {
+            Verdict::Good { tag, target, index, bytes, hole, is_new: fresh } => {
                 let blob = target.blob();
                 let ask = self.asks.remove(&tag);
                 let node = ask.and_then(|ask| ask.node);
@@ -418,7 +424,7 @@ impl Engine {
                     return;
                 };
                 if fresh {
-                    let small = want.target.as_ref().is_some_and(|target| target.is_whole());
+                    let small = want.target.as_ref().is_some_and(|target| target.is_single_piece());
                     want.news.push((index, hole));
                     self.with_news.insert(blob);
                     if small {
@@ -469,7 +475,7 @@ impl Engine {
             if let Some(blamed) = &mut blamed {
                 blamed.push(node);
             }
-            self.suspect(now, node, Fault::Lied, reason);
+            self.suspect(now, node, Fault::InvalidData, reason);
         }
         let why = match accusation {
             Accusation::Outboard => DropReason::BadOutboard,
@@ -490,7 +496,7 @@ impl Engine {
                 for id in self.wants.get(&blob).map(|want| want.jobs.clone()).unwrap_or_default() {
                     if let Some(job) = self.jobs.get_mut(&id) {
                         job.bad_pieces += 1;
-                        job.changed = true;
+                        job.dirty = true;
                     }
                 }
                 self.board_behind = true;
@@ -511,7 +517,11 @@ impl Engine {
         match want.target.as_ref().and_then(|target| target.staging()) {
             Some(staging) => {
                 want.stage = Stage::Committing;
-                self.tasks.push(Task::Commit(vec![Arrived { serial: want.serial, blob, staging }]));
+                self.tasks.push(StoreTask::Commit(vec![PendingCommit {
+                    serial: want.serial,
+                    blob,
+                    staging,
+                }]));
             }
             None => {
                 let message = format!("{blob} is marked as complete but is missing: report this");

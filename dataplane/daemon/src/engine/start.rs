@@ -1,4 +1,9 @@
-//! [`DataPlane`]: workers, verifiers, tasks and the engine, made and connected.
+//! [`DataPlane`]: creates and connects the workers, verifiers, task pools and the engine, and divides
+//! `dataplane.memory` among them.
+//!
+//! Each port of a fabric other than TCP has its own worker. Threads next to that worker read requested pieces
+//! from the store into a separate serve pool. No path may take more than its share of that pool, so a stalled
+//! reader cannot starve the others. Memory held by devices and sockets is not counted.
 
 use std::collections::VecDeque;
 use std::io;
@@ -18,90 +23,91 @@ use velo_swarm::{Limits, Planner, Rates};
 
 use super::choice::Choice;
 use super::core::{Engine, Parts, Settings, VerifierPort, WorkerPort};
-use super::fatal::{EndsProcess, EndsWith};
+use super::fatal::{AbortingServe, EndsProcess};
 use super::handle::{EngineHandle, Shared};
 use super::packets::PacketFabric;
 use super::pairs::RdmaFabric;
 use super::peers::Peers;
 use super::ports::{PortParts, RdmaPort};
 use super::task::TaskQueue;
-use crate::carrier::{Carrier, Renewed};
-use crate::fabrics::{self, FabricChoice};
-use crate::hot::Hot;
+use crate::carrier::{Carrier, PortCarrier};
+use crate::fabrics::{self, FabricOptions};
+use crate::hot::PieceCache;
 use crate::metrics::Metrics;
-use crate::numbers::{PortFacts, WorkerNumbers};
+use crate::numbers::{PortInfo, WorkerStats};
 use crate::serve::StoreServe;
 use crate::topology::{self, Core};
-use crate::uploads::{UploadLimits, Uploads};
-use crate::verify::{Busy, Verifier};
+use crate::uploads::{UploadLimiter, UploadLimits};
+use crate::verify::{BusyTime, Verifier};
 use crate::worker::Worker;
 
-/// Commands and events of one worker that wait at most.
-const RING: usize = 4096;
-/// The most memory for buffers: more helps no transfer.
-const POOL_MAX_BYTES: u64 = 4 << 30;
-/// The part of the configured memory that buffers get. The rest is for what TLS has to send, for have-maps, outboards
-/// and the store's index.
+/// Capacity of the rings for commands, events and verdicts.
+const RING_CAPACITY: usize = 4096;
+/// Maximum size of the receive pool. More does not speed up a transfer.
+const MAX_POOL_BYTES: u64 = 4 << 30;
+/// The receive pool gets 1/n of the configured memory. The remainder is for TLS send buffers, have-maps,
+/// outboards and the store's index.
 const POOL_SHARE: u64 = 2;
-/// The part that all workers of TCP together have for encrypted bytes that peers have not taken.
+/// All TCP workers together get 1/n for encrypted bytes that peers have not read yet.
 const SEND_SHARE: u64 = 8;
-/// The part that all workers besides those of TCP together have for what peers ask for, and the part for the state of their paths.
+/// All other workers together get 1/n for their serve pools, and 1/n for the state of their paths.
 const SERVE_SHARE: u64 = 8;
 const PATHS_SHARE: u64 = 16;
 /// Memory of one packet path.
 const PATH_BYTES: usize = 64 << 10;
-/// The least that one of them has for what peers ask for.
-const SERVE_MIN_BYTES: u64 = 4 * PIECE_BYTES;
+/// Minimum size of one worker's serve pool.
+const MIN_SERVE_BYTES: u64 = 4 * PIECE_BYTES;
 /// Threads that copy blobs of this node into callers' files. Each copy uses all cores.
-const COPY_TASKS: usize = 2;
-/// Threads that make and destroy queue pairs, which is not to hold up what the store does.
-const PAIR_TASKS: usize = 2;
-/// Threads that read what peers ask of one of them, where there are cores for them.
-const READERS: usize = 2;
+const COPY_THREADS: usize = 2;
+/// Threads that create and destroy queue pairs. They are separate so that a slow device does not delay the
+/// store.
+const DEVICE_THREADS: usize = 2;
+/// Threads that fill one worker's serve pool, if the host has enough cores.
+const SERVE_THREADS: usize = 2;
 
-/// What a [`DataPlane`] is made with.
+/// Configuration of a [`DataPlane`].
 #[derive(Debug, Clone)]
 pub struct DataPlaneOptions {
     /// This node.
     pub node: NodeId,
-    /// Worker threads; none for what suits the machine.
+    /// Number of TCP worker threads. `None` chooses by the number of cores.
     pub workers: Option<usize>,
-    /// Verifier threads; none for what suits the machine.
+    /// Number of verifier threads. `None` chooses by the number of cores.
     pub verifiers: Option<usize>,
-    /// What idle workers do.
+    /// Polling mode of idle workers.
     pub poll: Poll,
     /// Whether workers are pinned.
     pub pin: Pin,
-    /// The bound on this process's own memory.
+    /// Memory limit of this process.
     pub memory_bytes: u64,
-    /// Memory for pieces that peers ask for again and again; 0 for none.
+    /// Size of the cache for frequently requested pieces. 0 disables it.
     pub hot_bytes: u64,
     /// Data streams to one peer.
     pub streams_per_peer: usize,
     /// A peer that sends nothing for this long with reads outstanding is dropped.
     pub stall_timeout: Duration,
-    /// What moves pieces, best first.
-    pub fabrics: FabricChoice,
+    /// Enabled fabrics, best first.
+    pub fabrics: FabricOptions,
     /// Whether TCP replaces UDP if it turns out to be faster.
     pub calibrate: bool,
-    /// Whether content may travel in the clear.
+    /// Whether content may be sent unencrypted.
     pub trusted: bool,
     /// Whether pieces that cross zones may be compressed.
     pub compress: bool,
-    /// How much is sent.
+    /// Upload limits.
     pub uploads: UploadLimits,
-    /// How much is read in a second.
+    /// Download rate limits.
     pub rates: Rates,
 }
 
 impl DataPlaneOptions {
-    /// What the default configuration says, for `node`.
+    /// Returns the default options for `node`.
     pub fn new(node: NodeId) -> Self {
         let config = velo_config::Config::default();
         Self::from_config(&config, node)
     }
 
-    /// What `config` says, for `node`.
+    /// Returns the configured options for `node`.
     pub fn from_config(config: &velo_config::Config, node: NodeId) -> Self {
         let limits = &config.net.limits;
         Self {
@@ -114,7 +120,7 @@ impl DataPlaneOptions {
             hot_bytes: config.store.hot_memory.0,
             streams_per_peer: config.net.streams_per_peer.into(),
             stall_timeout: Duration::from_millis(config.net.stall_timeout_ms),
-            fabrics: FabricChoice::from_config(config),
+            fabrics: FabricOptions::from_config(config),
             calibrate: config.net.fabrics == velo_config::Config::default().net.fabrics,
             trusted: config.net.trusted,
             compress: config.net.compress,
@@ -127,7 +133,8 @@ impl DataPlaneOptions {
     }
 }
 
-/// The threads that move bytes. Made in two steps: the handle is needed to make the sessions that the engine needs.
+/// A data plane that has not started yet. Construction has two steps because the sessions need the engine's
+/// handle, and the engine needs the sessions.
 pub struct DataPlane {
     options: DataPlaneOptions,
     store: Store,
@@ -137,17 +144,17 @@ pub struct DataPlane {
 }
 
 impl DataPlane {
-    /// Makes the handle; nothing runs yet, and what is asked waits.
+    /// Creates the handle. Requests are queued until [`Self::start`].
     ///
     /// # Errors
-    /// Where the process may open no more descriptors.
+    /// If the process is out of file descriptors.
     pub fn new(options: DataPlaneOptions, store: Store) -> io::Result<Self> {
         let sleeper = Sleeper::new()?;
         let shared = Arc::new(Shared::new(options.node, sleeper.waker(), Arc::new(Metrics::default())));
         Ok(Self { options, store, shared, sleeper, threads: Vec::new() })
     }
 
-    /// Speaks to the engine.
+    /// Returns a handle to the engine.
     pub fn handle(&self) -> EngineHandle {
         EngineHandle::new(self.shared.clone())
     }
@@ -155,7 +162,7 @@ impl DataPlane {
     /// Starts all threads.
     ///
     /// # Errors
-    /// Where the system gives no memory, descriptors or threads.
+    /// If the system is out of memory, file descriptors or threads.
     pub fn start(self, sessions: Box<dyn Peers>) -> anyhow::Result<RunningDataPlane> {
         let Self { options, store, shared, sleeper, mut threads } = self;
         let metrics = shared.metrics.clone();
@@ -163,73 +170,73 @@ impl DataPlane {
         let usable = topology::usable(&cores);
         let worker_count = options.workers.unwrap_or_else(|| topology::auto_workers(usable)).max(1);
         let verifier_count = options.verifiers.unwrap_or(usable.min(8)).max(1);
-        let pool = Pool::new((options.memory_bytes / POOL_SHARE).clamp(8 * PIECE_BYTES, POOL_MAX_BYTES))?;
+        let pool = Pool::new((options.memory_bytes / POOL_SHARE).clamp(8 * PIECE_BYTES, MAX_POOL_BYTES))?;
         let buffers = pool.capacity();
         *metrics.pool.lock().unwrap_or_else(PoisonError::into_inner) = Some(pool.clone());
         let mut verifier_ports = Vec::new();
         let mut verifiers: Vec<_> = Vec::new();
         for _ in 0..verifier_count {
-            let own = Sleeper::new()?;
-            let (checks, input) = ring(buffers + 64, own.waker());
-            let (verdicts, heard) = ring(RING, sleeper.waker());
-            verifier_ports.push(VerifierPort { checks, late: VecDeque::new(), verdicts: heard });
-            let busy = Arc::<Busy>::default();
+            let thread_sleeper = Sleeper::new()?;
+            let (checks, input) = ring(buffers + 64, thread_sleeper.waker());
+            let (verdicts, consumer) = ring(RING_CAPACITY, sleeper.waker());
+            verifier_ports.push(VerifierPort { checks, late: VecDeque::new(), verdicts: consumer });
+            let busy = Arc::<BusyTime>::default();
             metrics.verifiers.write().unwrap_or_else(PoisonError::into_inner).push(busy.clone());
-            verifiers.push(Verifier { inputs: vec![input], verdicts, sleeper: own, busy });
+            verifiers.push(Verifier { inputs: vec![input], verdicts, sleeper: thread_sleeper, busy });
         }
         let serve = Arc::new(StoreServe {
             store: store.clone(),
             metrics: metrics.clone(),
-            uploads: Uploads::new(options.uploads),
-            hot: Hot::new(options.hot_bytes, metrics.clone()),
+            uploads: UploadLimiter::new(options.uploads),
+            cache: PieceCache::new(options.hot_bytes, metrics.clone()),
         });
         let planned = plan_workers(&options, worker_count, &cores, (&serve, &pool), &metrics)?;
-        let Planned { carriers, packets, rdma, tcp_rank } = planned;
-        let near: Vec<_> = carriers.iter().map(|worker| worker.numa).collect();
-        let pins = topology::plan(options.pin, &near, &cores, usable);
+        let WorkerPlan { carriers, packets, rdma, tcp_rank } = planned;
+        let numa_nodes: Vec<_> = carriers.iter().map(|worker| worker.numa).collect();
+        let pins = topology::plan(options.pin, &numa_nodes, &cores, usable);
         if let Err(reason) = &pins {
             tracing::info!("{reason}");
         }
         let spin = usable >= 2 * (carriers.len() + 1);
         let mut worker_ports = Vec::new();
-        for (at, PlannedWorker { fabric, words, port, .. }) in carriers.into_iter().enumerate() {
-            let own = Sleeper::new()?;
-            let (commands, received) = ring(RING, own.waker());
-            let (events, heard) = ring(RING, sleeper.waker());
+        for (index, PlannedWorker { fabric, description, port, .. }) in carriers.into_iter().enumerate() {
+            let thread_sleeper = Sleeper::new()?;
+            let (commands, command_consumer) = ring(RING_CAPACITY, thread_sleeper.waker());
+            let (events, consumer) = ring(RING_CAPACITY, sleeper.waker());
             let mut to_verifiers = Vec::new();
             for verifier in &mut verifiers {
                 let (push, pop) = ring(buffers + 64, verifier.sleeper.waker());
                 verifier.inputs.push(pop);
                 to_verifiers.push(push);
             }
-            let numbers = Arc::new(WorkerNumbers::new(&*fabric, words, port));
-            metrics.workers.write().unwrap_or_else(PoisonError::into_inner).push(numbers.clone());
+            let stats = Arc::new(WorkerStats::new(&*fabric, description, port));
+            metrics.workers.write().unwrap_or_else(PoisonError::into_inner).push(stats.clone());
             let worker = Worker {
-                at,
+                index,
                 fabric,
-                commands: received,
+                commands: command_consumer,
                 events,
                 verifiers: to_verifiers,
-                sleeper: own,
+                sleeper: thread_sleeper,
                 poll: options.poll,
                 spin,
-                numbers,
+                stats,
             };
-            let core = pins.as_ref().ok().map(|pins| pins[at]);
-            worker_ports.push(WorkerPort { commands, late: VecDeque::new(), events: heard });
+            let core = pins.as_ref().ok().map(|pins| pins[index]);
+            worker_ports.push(WorkerPort { commands, late: VecDeque::new(), events: consumer });
             let (metrics, poll) = (metrics.clone(), options.poll);
-            threads.push(Builder::new().name(format!("velod-worker-{at}")).spawn(move || {
-                let _end = EndsProcess;
-                let line = pinned(core, &metrics);
+            threads.push(Builder::new().name(format!("velod-worker-{index}")).spawn(move || {
+                let _guard = EndsProcess;
+                let line = pin_and_describe(core, &metrics);
                 let poll = if poll == Poll::Busy { "busy" } else { "adaptive" };
-                let _ = worker.numbers.runs.set(format!("{line}, poll {poll}"));
+                let _ = worker.stats.placement.set(format!("{line}, poll {poll}"));
                 worker.run(|note| metrics.note(note));
             })?);
         }
-        for (at, verifier) in verifiers.into_iter().enumerate() {
+        for (index, verifier) in verifiers.into_iter().enumerate() {
             let metrics = metrics.clone();
-            threads.push(Builder::new().name(format!("velod-verify-{at}")).spawn(move || {
-                let _end = EndsProcess;
+            threads.push(Builder::new().name(format!("velod-verify-{index}")).spawn(move || {
+                let _guard = EndsProcess;
                 verifier.run(|note| metrics.note(note));
             })?);
         }
@@ -243,9 +250,10 @@ impl DataPlane {
         let mut seed = [0; 8];
         getrandom::fill(&mut seed).map_err(|error| io::Error::other(error.to_string()))?;
         let tasks = TaskQueue::start(usable.clamp(2, 4), &store, &shared)?;
-        let copy_tasks = TaskQueue::start(COPY_TASKS, &store, &shared)?;
-        let pair_tasks = TaskQueue::start(if rdma.is_some() { PAIR_TASKS } else { 0 }, &store, &shared)?;
-        let has_only_udp = rdma.is_none() && packets.iter().map(|own| own.kind.fabric()).eq([Fabric::Udp]);
+        let copy_tasks = TaskQueue::start(COPY_THREADS, &store, &shared)?;
+        let pair_tasks = TaskQueue::start(if rdma.is_some() { DEVICE_THREADS } else { 0 }, &store, &shared)?;
+        let has_only_udp = rdma.is_none()
+            && packets.iter().map(|thread_sleeper| thread_sleeper.kind.fabric()).eq([Fabric::Udp]);
         let calibrates = options.calibrate && has_only_udp;
         let choice = if calibrates { Choice::load(&store, options.trusted) } else { Choice::off() };
         let handle = EngineHandle::new(shared.clone());
@@ -267,28 +275,28 @@ impl DataPlane {
             choice,
             verifiers: verifier_ports,
             sleeper,
-            packet_paths_max: packet_paths_max(&options),
+            packet_paths_max: max_negotiated_paths(&options),
         });
         threads.push(Builder::new().name("velod-engine".into()).spawn(move || {
-            let _end = EndsProcess;
+            let _guard = EndsProcess;
             engine.run()
         })?);
         Ok(RunningDataPlane { handle, threads })
     }
 }
 
-/// A worker to be.
+/// A worker whose thread has not started yet.
 struct PlannedWorker {
     fabric: Box<dyn Carrier>,
     /// The NUMA node of its device.
     numa: Option<usize>,
-    /// Its name in the status.
-    words: String,
-    port: Option<PortFacts>,
+    /// Shown in the status.
+    description: String,
+    port: Option<PortInfo>,
 }
 
-/// The workers, those of TCP first, and the fabrics that the others drive.
-struct Planned {
+/// All workers, TCP first, and the fabrics of the non-TCP workers.
+struct WorkerPlan {
     carriers: Vec<PlannedWorker>,
     packets: Vec<PacketFabric>,
     rdma: Option<RdmaFabric>,
@@ -301,49 +309,49 @@ fn plan_workers(
     cores: &[Core],
     (serve, pool): (&Arc<StoreServe>, &Pool),
     metrics: &Metrics,
-) -> anyhow::Result<Planned> {
+) -> anyhow::Result<WorkerPlan> {
     let mut carriers: Vec<PlannedWorker> = Vec::new();
     let mut tcp = TcpOptions { stall_timeout: options.stall_timeout, ..TcpOptions::default() };
     let send_share = options.memory_bytes / SEND_SHARE / tcp_workers as u64;
     tcp.send_memory_bytes = tcp.send_memory_bytes.min(send_share as usize);
-    for at in 0..tcp_workers {
+    for index in 0..tcp_workers {
         let fabric = Box::new(Tcp::new(tcp, serve.clone())?);
-        carriers.push(PlannedWorker { fabric, numa: None, words: format!("tcp {at}"), port: None });
+        carriers.push(PlannedWorker { fabric, numa: None, description: format!("tcp {index}"), port: None });
     }
     let choice = &options.fabrics;
     let opened = fabrics::open(choice, topology::usable(cores), |note| metrics.note(note));
     let packet_workers: usize = opened.packets.iter().map(|fabric| fabric.ports.len()).sum();
     let rdma_workers = opened.rdma.as_ref().map_or(0, |rdma| rdma.ports.len());
     let serve_share = options.memory_bytes / SERVE_SHARE / (packet_workers + rdma_workers).max(1) as u64;
-    let serve_share = serve_share.max(SERVE_MIN_BYTES);
-    let readers = if topology::usable(cores) < 4 { 1 } else { READERS };
+    let serve_share = serve_share.max(MIN_SERVE_BYTES);
+    let readers = if topology::usable(cores) < 4 { 1 } else { SERVE_THREADS };
     let mut packets = Vec::new();
     for fabric in opened.packets {
         let (kind, count) = (fabric.kind, fabric.ports.len());
         let mut ends = Vec::new();
-        for (at, port) in fabric.ports.into_iter().enumerate() {
+        for (index, port) in fabric.ports.into_iter().enumerate() {
             let endpoint = EndpointOptions {
                 stall_timeout: options.stall_timeout,
                 line_rate_bytes_per_s: choice.line_rate_bytes_per_s,
                 line_shares: count as u32,
                 ..EndpointOptions::default()
             };
-            let carrier = topology::near(port.numa, cores, || -> anyhow::Result<_> {
+            let carrier = topology::on_numa_node(port.numa, cores, || -> anyhow::Result<_> {
                 let pool = Pool::new(serve_share)?;
-                // Into buffers, so that compressed pieces take none of the memory of others.
-                let supply = Threads::into_buffers(Arc::new(EndsWith(serve.clone())), pool, readers)?;
+                // Read into pool buffers, so that compressed pieces stay within this worker's memory.
+                let supply = Threads::into_buffers(Arc::new(AbortingServe(serve.clone())), pool, readers)?;
                 Ok((port.make)(Box::new(supply), endpoint)?)
             })?;
             ends.push((carriers.len(), port.address));
-            let words = format!("{} {at} {}", kind.fabric(), port.words);
-            carriers.push(PlannedWorker { fabric: carrier, numa: port.numa, words, port: None });
+            let description = format!("{} {index} {}", kind.fabric(), port.description);
+            carriers.push(PlannedWorker { fabric: carrier, numa: port.numa, description, port: None });
         }
         let (rank, datagram_max_bytes) = (fabric.rank, fabric.datagram_max_bytes);
-        packets.push(PacketFabric { kind, rank, ends, datagram_max_bytes, next_end: 0, failed: 0 });
+        packets.push(PacketFabric { kind, rank, ports: ends, datagram_max_bytes, next_port: 0, failed: 0 });
     }
     let shares = (serve_share, readers);
     let parts =
-        PortParts::new(options, (serve, pool), shares, cores, rdma_workers, packet_paths_max(options));
+        PortParts::new(options, (serve, pool), shares, cores, rdma_workers, max_negotiated_paths(options));
     let mut rdma = RdmaFabric { rank: 0, ports: Vec::new(), parts: Arc::new(parts) };
     for port in opened.rdma.into_iter().flat_map(|opened| {
         rdma.rank = opened.rank;
@@ -351,25 +359,26 @@ fn plan_workers(
     }) {
         let (device_port, numa) = (port.device.port().clone(), port.numa);
         match rdma.parts.make(port) {
-            Ok(made) => {
-                let (port, Renewed { carrier: fabric, words, facts }) = RdmaPort::new(carriers.len(), made);
+            Ok(registered) => {
+                let (port, PortCarrier { carrier: fabric, description, info }) =
+                    RdmaPort::new(carriers.len(), registered);
                 rdma.ports.push(port);
-                carriers.push(PlannedWorker { fabric, numa, words, port: Some(facts) });
+                carriers.push(PlannedWorker { fabric, numa, description, port: Some(info) });
             }
             Err(error) => metrics.note(format!("the fabric rdma skips {device_port}: {error}")),
         }
     }
     let rdma = Some(rdma).filter(|rdma| !rdma.ports.is_empty());
     let tcp_rank = choice.order.iter().position(|fabric| *fabric == Fabric::Tcp);
-    Ok(Planned { carriers, packets, rdma, tcp_rank: tcp_rank.unwrap_or(choice.order.len()) as u8 })
+    Ok(WorkerPlan { carriers, packets, rdma, tcp_rank: tcp_rank.unwrap_or(choice.order.len()) as u8 })
 }
 
-/// How many paths besides streams there may be.
-fn packet_paths_max(options: &DataPlaneOptions) -> usize {
+/// Returns the limit on non-TCP paths.
+fn max_negotiated_paths(options: &DataPlaneOptions) -> usize {
     (options.memory_bytes / PATHS_SHARE) as usize / PATH_BYTES
 }
 
-fn pinned(core: Option<Core>, metrics: &Metrics) -> String {
+fn pin_and_describe(core: Option<Core>, metrics: &Metrics) -> String {
     let Some(core) = core else { return "not pinned".into() };
     match topology::pin_this_thread(core) {
         Ok(()) => format!("core {}, NUMA node {}", core.cpu, core.numa),
@@ -380,7 +389,7 @@ fn pinned(core: Option<Core>, metrics: &Metrics) -> String {
     }
 }
 
-/// A data plane that runs; ends on drop.
+/// A running data plane. Dropping it stops all threads.
 #[derive(Debug)]
 pub struct RunningDataPlane {
     handle: EngineHandle,
@@ -388,7 +397,7 @@ pub struct RunningDataPlane {
 }
 
 impl RunningDataPlane {
-    /// Speaks to the engine.
+    /// Returns the handle to the engine.
     pub fn handle(&self) -> &EngineHandle {
         &self.handle
     }

@@ -1,4 +1,5 @@
-//! What the engine has done on threads that may block: asking and changing the store, reading tables, making queue pairs.
+//! Store operations that may block. They run on a task pool, and their results return through the engine's
+//! inbox.
 
 use std::collections::VecDeque;
 use std::fs::File;
@@ -19,56 +20,78 @@ use super::ports::{PortDone, PortParts};
 use crate::error::store_error;
 use crate::target::Target;
 
-/// Have-maps that are told in one go.
-const HAVES_PER_ANSWER: usize = 256;
+/// Maximum number of have-maps in one result.
+const MAX_HAVES_PER_RESULT: usize = 256;
 
-/// Blobs that are committed in one go.
-const COMMITS_AT_ONCE: usize = 256;
+/// Maximum number of blobs in one group commit.
+const MAX_GROUP_COMMIT_BLOBS: usize = 256;
 
-/// Larger ones are committed each by itself: flushing them takes long, and nobody is to wait for it who need not.
-const COMMITTED_TOGETHER_BYTES: u64 = 8 << 20;
+/// Larger blobs are committed alone, so that other blobs do not wait for their long flush.
+const MAX_GROUPED_BLOB_BYTES: u64 = 8 << 20;
 
-/// Something to be done.
 #[derive(Debug)]
-pub(super) enum Task {
-    /// What is here of a blob.
-    Open { serial: u64, blob: BlobId, kind: StageKind, trusted_bytes: Option<u64>, sink: Option<Sink> },
+pub(super) enum StoreTask {
+    /// Find out how much of a blob is stored already.
+    Open {
+        serial: u64,
+        blob: BlobId,
+        kind: StageKind,
+        trusted_bytes: Option<u64>,
+        sink: Option<Sink>,
+    },
     /// Check an outboard and stage the blob under it.
-    Outboard { tag: u64, outboard: SentOutboard },
+    CheckOutboard {
+        tag: u64,
+        outboard: UncheckedOutboard,
+    },
     /// Make blobs durable and visible.
-    Commit(Vec<Arrived>),
-    /// Have the contents of a pack found that is here as any blob.
-    Pack { serial: u64, blob: BlobId },
+    Commit(Vec<PendingCommit>),
+    /// Index the contents of a pack that was stored as a plain blob.
+    IndexPack {
+        serial: u64,
+        blob: BlobId,
+    },
     /// Read a tree's table.
-    Table { blob: BlobId, jobs: Vec<JobId> },
-    /// What is here of blobs that a peer is interested in.
-    Haves { node: NodeId, blobs: Vec<BlobId> },
-    /// Write the rates of UDP and TCP into the book.
-    KeepRates { key: &'static str, rates: Rates },
-    /// Make, connect or destroy queue pairs.
+    ReadTable {
+        blob: BlobId,
+        jobs: Vec<JobId>,
+    },
+    /// Look up the have-maps of blobs that a peer is interested in.
+    LookUpHaves {
+        node: NodeId,
+        blobs: Vec<BlobId>,
+    },
+    KeepRates {
+        key: &'static str,
+        rates: Rates,
+    },
     Pairs(PairTask),
-    /// Open a port that had failed, if it is up.
-    Renew { port: usize, plugin: Plugin, device_port: DevicePort, parts: Arc<PortParts> },
+    Renew {
+        port: usize,
+        plugin: Plugin,
+        device_port: DevicePort,
+        parts: Arc<PortParts>,
+    },
 }
 
-/// A caller's file, and the counter of the bytes that were copied into it. The counter is gone if nobody waits for the file any more.
+/// A caller's file and the count of bytes copied into it. The copy stops when the counter is dropped.
 #[derive(Debug)]
 pub(super) struct Sink {
     pub(super) file: File,
     pub(super) copied: Weak<AtomicU64>,
 }
 
-/// A blob whose pieces are all here.
+/// A fully received blob that awaits its commit.
 #[derive(Debug)]
-pub(super) struct Arrived {
+pub(super) struct PendingCommit {
     pub(super) serial: u64,
     pub(super) blob: BlobId,
     pub(super) staging: Arc<Staging>,
 }
 
-/// An outboard as a peer sent it, and what it must say.
+/// An unchecked outboard from a peer, with the size that it must state.
 #[derive(Debug)]
-pub(super) struct SentOutboard {
+pub(super) struct UncheckedOutboard {
     pub(super) blob: BlobId,
     pub(super) bytes: Vec<u8>,
     pub(super) size_bytes: u64,
@@ -77,47 +100,51 @@ pub(super) struct SentOutboard {
     pub(super) sink: Option<File>,
 }
 
-/// What came of it.
 #[derive(Debug)]
-pub(crate) enum Done {
+pub(crate) enum StoreResult {
     Opened { serial: u64, blob: BlobId, opened: Result<Opened, Error> },
-    Outboard { tag: u64, blob: BlobId, result: Result<Arc<Target>, OutboardFault> },
+    Outboard { tag: u64, blob: BlobId, result: Result<Arc<Target>, OutboardError> },
     Committed { serial: u64, blob: BlobId, result: Result<(), Error> },
-    Table { jobs: Vec<JobId>, result: Result<Vec<Named>, Error> },
+    Table { jobs: Vec<JobId>, result: Result<Vec<TreeChild>, Error> },
     Haves { node: NodeId, haves: Vec<(BlobId, Option<HaveMap>)> },
     Pairs(PairsDone),
     Port(PortDone),
 }
 
-/// What is here of a blob.
+/// The stored part of a blob.
 #[derive(Debug)]
 pub(crate) enum Opened {
-    /// All.
-    Complete { size_bytes: u64 },
-    /// Some, under a confirmed outboard.
-    Partial { target: Arc<Target>, staging: Arc<Staging> },
-    /// Nothing. The target is there where the blob has only one piece.
-    Nothing { target: Option<Arc<Target>> },
+    Complete {
+        size_bytes: u64,
+    },
+    /// The blob is staged under a confirmed outboard.
+    Partial {
+        target: Arc<Target>,
+        staging: Arc<Staging>,
+    },
+    /// Nothing is stored. There is a target if the blob may consist of a single piece.
+    Absent {
+        target: Option<Arc<Target>>,
+    },
 }
 
-/// Why there is no target for an outboard.
 #[derive(Debug)]
-pub(crate) enum OutboardFault {
-    /// It is none, of another blob, or states another size.
-    Bad,
-    /// The store does not take the blob.
+pub(crate) enum OutboardError {
+    /// The outboard is malformed, belongs to another blob, or states another size.
+    Invalid,
+    /// The store cannot stage the blob.
     Store(Error),
 }
 
-/// What a tree names.
+/// A blob or pack that a tree references.
 #[derive(Debug)]
-pub(crate) struct Named {
+pub(crate) struct TreeChild {
     pub(super) blob: BlobId,
     pub(super) size_bytes: u64,
     pub(super) kind: StageKind,
 }
 
-/// What is here of a blob, to be told to a peer.
+/// The stored pieces of a blob, to be announced to a peer.
 #[derive(Debug)]
 pub(crate) struct HaveMap {
     pub(super) size_bytes: u64,
@@ -127,7 +154,7 @@ pub(crate) struct HaveMap {
 
 #[derive(Debug, Default)]
 struct Queue {
-    tasks: VecDeque<Task>,
+    tasks: VecDeque<StoreTask>,
     closed: bool,
 }
 
@@ -149,8 +176,9 @@ impl TaskQueue {
                 std::thread::Builder::new().name(format!("velod-task-{at}")).spawn(move || {
                     let _end = super::fatal::EndsProcess;
                     while let Some(task) = next(&queue) {
-                        let fed =
-                            perform(&store, task, &mut |done| shared.inbox.push(Input::Done(Box::new(done))));
+                        let fed = run(&store, task, &mut |done| {
+                            shared.inbox.push(Input::StoreResult(Box::new(done)))
+                        });
                         if !fed {
                             return;
                         }
@@ -161,7 +189,7 @@ impl TaskQueue {
         Ok(Self { queue, threads })
     }
 
-    pub(super) fn push(&self, task: Task) {
+    pub(super) fn push(&self, task: StoreTask) {
         let (queue, waiting) = &*self.queue;
         queue.lock().unwrap_or_else(PoisonError::into_inner).tasks.push_back(task);
         waiting.notify_one();
@@ -178,7 +206,7 @@ impl TaskQueue {
     }
 }
 
-fn next(queue: &(Mutex<Queue>, Condvar)) -> Option<Task> {
+fn next(queue: &(Mutex<Queue>, Condvar)) -> Option<StoreTask> {
     let (queue, waiting) = queue;
     let mut queue = queue.lock().unwrap_or_else(PoisonError::into_inner);
     loop {
@@ -186,7 +214,9 @@ fn next(queue: &(Mutex<Queue>, Condvar)) -> Option<Task> {
             return None;
         }
         match queue.tasks.pop_front() {
-            Some(Task::Commit(arrived)) => return Some(Task::Commit(gather(arrived, &mut queue.tasks))),
+            Some(StoreTask::Commit(batch)) => {
+                return Some(StoreTask::Commit(group_commits(batch, &mut queue.tasks)));
+            }
             Some(task) => return Some(task),
             None => {}
         }
@@ -194,62 +224,69 @@ fn next(queue: &(Mutex<Queue>, Condvar)) -> Option<Task> {
     }
 }
 
-/// Takes other small blobs that wait to be committed: many at once need hardly more flushing than one.
-fn gather(mut arrived: Vec<Arrived>, tasks: &mut VecDeque<Task>) -> Vec<Arrived> {
-    let small =
-        |some: &[Arrived]| some.iter().all(|one| one.staging.size_bytes() <= COMMITTED_TOGETHER_BYTES);
-    if !small(&arrived) {
-        return arrived;
+/// Merges queued commits of small blobs into one group commit, which needs hardly more flushing than a single
+/// one.
+fn group_commits(mut batch: Vec<PendingCommit>, tasks: &mut VecDeque<StoreTask>) -> Vec<PendingCommit> {
+    let small = |commits: &[PendingCommit]| {
+        commits.iter().all(|commit| commit.staging.size_bytes() <= MAX_GROUPED_BLOB_BYTES)
+    };
+    if !small(&batch) {
+        return batch;
     }
     for task in std::mem::take(tasks) {
         match task {
-            Task::Commit(more) if arrived.len() + more.len() <= COMMITS_AT_ONCE && small(&more) => {
-                arrived.extend(more);
+            StoreTask::Commit(more) if batch.len() + more.len() <= MAX_GROUP_COMMIT_BLOBS && small(&more) => {
+                batch.extend(more);
             }
             other => tasks.push_back(other),
         }
     }
-    arrived
+    batch
 }
 
-/// Does a task. False where the engine has ended.
-fn perform(store: &Store, task: Task, tell: &mut dyn FnMut(Done) -> bool) -> bool {
+/// Runs a task. Returns false if the engine has stopped.
+fn run(store: &Store, task: StoreTask, send: &mut dyn FnMut(StoreResult) -> bool) -> bool {
     match task {
-        Task::Open { serial, blob, kind, trusted_bytes, sink } => {
+        StoreTask::Open { serial, blob, kind, trusted_bytes, sink } => {
             let opened = open(store, blob, kind, trusted_bytes, sink);
-            tell(Done::Opened { serial, blob, opened })
+            send(StoreResult::Opened { serial, blob, opened })
         }
-        Task::Outboard { tag, outboard } => {
+        StoreTask::CheckOutboard { tag, outboard } => {
             let blob = outboard.blob;
-            let result = under_outboard(store, outboard);
-            tell(Done::Outboard { tag, blob, result })
+            let result = stage_with_outboard(store, outboard);
+            send(StoreResult::Outboard { tag, blob, result })
         }
-        Task::Commit(arrived) => {
-            let stagings: Vec<Arc<Staging>> = arrived.iter().map(|one| one.staging.clone()).collect();
+        StoreTask::Commit(batch) => {
+            let stagings: Vec<Arc<Staging>> = batch.iter().map(|commit| commit.staging.clone()).collect();
             let results = store.commit_all(&stagings);
-            arrived.into_iter().zip(results).all(|(Arrived { serial, blob, .. }, result)| {
+            batch.into_iter().zip(results).all(|(PendingCommit { serial, blob, .. }, result)| {
                 let result = result.map_err(|error| store_error(&error));
-                tell(Done::Committed { serial, blob, result })
+                send(StoreResult::Committed { serial, blob, result })
             })
         }
-        Task::Pack { serial, blob } => {
+        StoreTask::IndexPack { serial, blob } => {
             let indexed = store.index_pack(&blob);
-            let here = indexed.and_then(|here| if here { Ok(()) } else { Err(StoreError::NotFound(blob)) });
-            tell(Done::Committed { serial, blob, result: here.map_err(|error| store_error(&error)) })
+            let stored =
+                indexed.and_then(|stored| if stored { Ok(()) } else { Err(StoreError::NotFound(blob)) });
+            send(StoreResult::Committed { serial, blob, result: stored.map_err(|error| store_error(&error)) })
         }
-        Task::KeepRates { key, rates } => {
+        StoreTask::KeepRates { key, rates } => {
             super::choice::keep(store, key, rates);
             true
         }
-        Task::Pairs(pairs) => super::pairs::perform(pairs).is_none_or(|done| tell(Done::Pairs(done))),
-        Task::Renew { port, plugin, device_port, parts } => {
-            tell(Done::Port(super::ports::renew(port, plugin, &device_port, &parts)))
+        StoreTask::Pairs(pairs) => {
+            super::pairs::perform(pairs).is_none_or(|done| send(StoreResult::Pairs(done)))
         }
-        Task::Table { blob, jobs } => tell(Done::Table { jobs, result: table(store, blob) }),
-        Task::Haves { node, blobs } => {
-            for blobs in blobs.chunks(HAVES_PER_ANSWER) {
+        StoreTask::Renew { port, plugin, device_port, parts } => {
+            send(StoreResult::Port(super::ports::renew(port, plugin, &device_port, &parts)))
+        }
+        StoreTask::ReadTable { blob, jobs } => {
+            send(StoreResult::Table { jobs, result: read_table(store, blob) })
+        }
+        StoreTask::LookUpHaves { node, blobs } => {
+            for blobs in blobs.chunks(MAX_HAVES_PER_RESULT) {
                 let haves = blobs.iter().map(|blob| (*blob, have(store, blob))).collect();
-                if !tell(Done::Haves { node, haves }) {
+                if !send(StoreResult::Haves { node, haves }) {
                     return false;
                 }
             }
@@ -265,35 +302,35 @@ fn open(
     trusted_bytes: Option<u64>,
     sink: Option<Sink>,
 ) -> Result<Opened, Error> {
-    let of_store = |error| store_error(&error);
-    store.confirm(&blob).map_err(of_store)?;
-    let here = match &sink {
-        // What is here already goes into a sink by a copy.
-        Some(Sink { file, copied }) if store.can_copy(&blob).map_err(of_store)? => {
+    let convert = |error| store_error(&error);
+    store.confirm(&blob).map_err(convert)?;
+    let stored = match &sink {
+        // A blob that is stored already is copied into the sink.
+        Some(Sink { file, copied }) if store.can_copy(&blob).map_err(convert)? => {
             let step = |bytes| copied.upgrade().map(|copied| copied.fetch_add(bytes, Relaxed)).is_some();
             let copied =
                 if step(0) { store.copy_to(&blob, file, &step) } else { Err(StoreError::Ended(blob)) };
             match copied {
-                // It has gone just now.
+                // The blob was removed in the meantime.
                 Err(StoreError::NotFound(_)) => None,
-                copied => Some(copied.map_err(of_store)?),
+                copied => Some(copied.map_err(convert)?),
             }
         }
         Some(_) => None,
         None => {
-            let here = if kind == StageKind::Pack { store.has_file(&blob) } else { store.has(&blob) };
-            // Another job may just have received it into a file of its caller's.
-            let here = here.and_then(|here| if here { Ok(true) } else { store.keep_received(&blob) });
-            let stat = if here.map_err(of_store)? { store.stat(&blob).map_err(of_store)? } else { None };
+            let stored = if kind == StageKind::Pack { store.has_file(&blob) } else { store.has(&blob) };
+            // Another job may just have received the blob into its caller's file.
+            let stored = stored.and_then(|stored| if stored { Ok(true) } else { store.keep_received(&blob) });
+            let stat = if stored.map_err(convert)? { store.stat(&blob).map_err(convert)? } else { None };
             stat.map(|stat| stat.size_bytes)
         }
     };
-    if let Some(size_bytes) = here {
+    if let Some(size_bytes) = stored {
         return Ok(Opened::Complete { size_bytes });
     }
     let sink = sink.map(|sink| sink.file);
-    let sunk = sink.is_some();
-    if let Some(staging) = store.staging(&blob).filter(|_| !sunk) {
+    let has_sink = sink.is_some();
+    if let Some(staging) = store.staging(&blob).filter(|_| !has_sink) {
         let outboard = staging.outboard();
         let have = staging.have();
         if let Some(mut outboard) = outboard {
@@ -303,42 +340,43 @@ fn open(
                 outboard.confirm();
             }
             if outboard.is_confirmed() {
-                let target = Arc::new(Target::pieces(outboard, staging.clone()));
+                let target = Arc::new(Target::with_outboard(outboard, staging.clone()));
                 return Ok(Opened::Partial { target, staging });
             }
-            staging.abandon().map_err(of_store)?;
+            staging.abandon().map_err(convert)?;
         } else if staging.remaining() == 0 && staging.kind() == kind {
-            // An earlier process ended between its only piece and the commit.
-            staging.commit().map_err(of_store)?;
+            // An earlier process stopped after writing the only piece, before the commit.
+            staging.commit().map_err(convert)?;
             return Ok(Opened::Complete { size_bytes: staging.size_bytes() });
         }
     }
     let one_piece = trusted_bytes.is_some_and(|size_bytes| size_bytes <= PIECE_BYTES);
     let unknown = trusted_bytes.is_none();
-    let target = (one_piece || unknown).then(|| Arc::new(Target::whole(store.clone(), blob, kind, sink)));
-    Ok(Opened::Nothing { target })
+    let target =
+        (one_piece || unknown).then(|| Arc::new(Target::single_piece(store.clone(), blob, kind, sink)));
+    Ok(Opened::Absent { target })
 }
 
 /// Checks an outboard that a peer sent and stages the blob under it.
-fn under_outboard(store: &Store, outboard: SentOutboard) -> Result<Arc<Target>, OutboardFault> {
-    let SentOutboard { blob, bytes, size_bytes, trusted_bytes, kind, sink } = outboard;
-    let mut outboard = Outboard::decode(blob, &bytes).map_err(|_| OutboardFault::Bad)?;
+fn stage_with_outboard(store: &Store, outboard: UncheckedOutboard) -> Result<Arc<Target>, OutboardError> {
+    let UncheckedOutboard { blob, bytes, size_bytes, trusted_bytes, kind, sink } = outboard;
+    let mut outboard = Outboard::decode(blob, &bytes).map_err(|_| OutboardError::Invalid)?;
     if outboard.size_bytes() != size_bytes {
-        return Err(OutboardFault::Bad);
+        return Err(OutboardError::Invalid);
     }
     if trusted_bytes == Some(size_bytes) {
         outboard.confirm();
     }
     let staging = store
         .stage(blob, size_bytes, Some(outboard.clone()), sink, kind)
-        .map_err(|error| OutboardFault::Store(store_error(&error)))?;
-    Ok(Arc::new(Target::pieces(outboard, staging)))
+        .map_err(|error| OutboardError::Store(store_error(&error)))?;
+    Ok(Arc::new(Target::with_outboard(outboard, staging)))
 }
 
-fn table(store: &Store, blob: BlobId) -> Result<Vec<Named>, Error> {
+fn read_table(store: &Store, blob: BlobId) -> Result<Vec<TreeChild>, Error> {
     let tree = store.tree(&blob).map_err(|error| store_error(&error))?;
     let named =
-        |named: velo_object::Named, kind| Named { blob: named.blob, size_bytes: named.size_bytes, kind };
+        |named: velo_object::Named, kind| TreeChild { blob: named.blob, size_bytes: named.size_bytes, kind };
     let packs = tree.packs().map(|pack| named(pack, StageKind::Pack));
     Ok(packs.chain(tree.blobs().map(|blob| named(blob, StageKind::Blob))).collect())
 }
@@ -396,7 +434,7 @@ mod tests {
             (0..3).for_each(|index| builder.set(index, chaining_value(index, bytes_of(index))));
             let bytes = builder.finish().encode();
             {
-                let sent = SentOutboard {
+                let unchecked = UncheckedOutboard {
                     blob,
                     bytes,
                     size_bytes,
@@ -404,7 +442,7 @@ mod tests {
                     kind: StageKind::Blob,
                     sink: None,
                 };
-                let target = under_outboard(&store_in(&dir), sent).expect("room");
+                let target = stage_with_outboard(&store_in(&dir), unchecked).expect("room");
                 let staging = target.staging().expect("just made");
                 let expected = target.expected(0);
                 staging
@@ -413,7 +451,7 @@ mod tests {
             }
             match opened(&store_in(&dir), blob, None) {
                 Opened::Partial { staging, .. } => assert!(trusted && staging.has(0)),
-                Opened::Nothing { .. } => assert!(!trusted, "what had arrived was thrown away"),
+                Opened::Absent { .. } => assert!(!trusted, "what had arrived was thrown away"),
                 Opened::Complete { .. } => panic!("two pieces are missing"),
             }
         }

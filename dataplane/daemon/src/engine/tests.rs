@@ -1,4 +1,4 @@
-//! The engine with workers that a test plays.
+//! Unit tests of the engine with fake workers and sessions.
 
 use std::collections::VecDeque;
 use std::sync::{Arc, Mutex};
@@ -29,9 +29,9 @@ const PEER: NodeId = NodeId::from_bytes([2; 32]);
 const RDMA: u8 = 0;
 const TCP: u8 = 1;
 
-/// Sessions that exist in what is asked of them.
+/// Fake sessions that record the engine's calls.
 #[derive(Clone, Default)]
-struct Asked(Arc<Mutex<Recorded>>);
+struct FakeSessions(Arc<Mutex<Recorded>>);
 
 #[derive(Default)]
 struct Recorded {
@@ -41,7 +41,7 @@ struct Recorded {
     pieces: Vec<u64>,
 }
 
-impl Peers for Asked {
+impl Peers for FakeSessions {
     fn connect(&self, _: NodeId) {}
 
     fn send(&self, _: NodeId, message: PeerMessage) {
@@ -58,44 +58,44 @@ impl Peers for Asked {
 }
 
 /// The worker's end of its rings.
-struct Played {
+struct FakeWorker {
     commands: Consumer<Command>,
     events: Producer<WorkerEvent>,
 }
 
-struct Bench {
+struct Fixture {
     engine: Engine,
     handle: EngineHandle,
-    workers: Vec<Played>,
-    asked: Asked,
+    workers: Vec<FakeWorker>,
+    recorded: FakeSessions,
     _dir: TempDir,
 }
 
-impl Drop for Bench {
+impl Drop for Fixture {
     fn drop(&mut self) {
         self.engine.tasks.close();
     }
 }
 
-impl Bench {
+impl Fixture {
     fn new(workers: usize) -> Self {
         let dir = tempfile::tempdir().expect("a directory");
         let (store, _) = Store::open(StoreOptions::new(dir.path())).expect("opens");
         let sleeper = Sleeper::new().expect("descriptors");
         let me = NodeId::from_bytes([1; 32]);
         let shared = Arc::new(Shared::new(me, sleeper.waker(), Arc::new(Metrics::default())));
-        let played = (0..workers).map(|_| {
+        let fakes = (0..workers).map(|_| {
             let own = Sleeper::new().expect("descriptors");
             let (commands, received) = ring(64, own.waker());
-            let (events, heard) = ring(64, sleeper.waker());
-            let port = WorkerPort { commands, late: VecDeque::new(), events: heard };
-            (port, Played { commands: received, events })
+            let (events, consumer) = ring(64, sleeper.waker());
+            let port = WorkerPort { commands, late: VecDeque::new(), events: consumer };
+            (port, FakeWorker { commands: received, events })
         });
-        let (ports, workers) = played.unzip();
-        let asked = Asked::default();
+        let (ports, workers) = fakes.unzip();
+        let recorded = FakeSessions::default();
         let engine = Engine::new(Parts {
             settings: Settings { streams_per_peer: 2, compress: false },
-            sessions: Box::new(asked.clone()),
+            sessions: Box::new(recorded.clone()),
             planner: Planner::new(me, Limits::default(), 1),
             pool: Pool::new(16 << 20).expect("memory"),
             tasks: TaskQueue::start(1, &store, &shared).expect("a thread"),
@@ -113,7 +113,7 @@ impl Bench {
             sleeper,
             shared: shared.clone(),
         });
-        Self { engine, handle: EngineHandle::new(shared), workers, asked, _dir: dir }
+        Self { engine, handle: EngineHandle::new(shared), workers, recorded, _dir: dir }
     }
 
     /// Reports a session with the peer.
@@ -123,23 +123,23 @@ impl Bench {
         self.handle.session_event(SessionEvent::Up { node: PEER, address, incoming: false, keying });
     }
 
-    /// Turns until something is so.
-    fn until<T>(&mut self, what: &str, mut so: impl FnMut(&mut Self) -> Option<T>) -> T {
+    /// Steps the engine until `condition` returns a value.
+    fn until<T>(&mut self, description: &str, mut condition: impl FnMut(&mut Self) -> Option<T>) -> T {
         let end = Instant::now() + Duration::from_secs(30);
         loop {
             assert!(self.engine.turn(), "it has ended");
-            if let Some(found) = so(self) {
+            if let Some(found) = condition(self) {
                 return found;
             }
-            assert!(Instant::now() < end, "never: {what}");
+            assert!(Instant::now() < end, "never: {description}");
             std::thread::yield_now();
         }
     }
 
-    /// The next read that a worker is given; what else it is told goes into the second.
+    /// Returns the next read sent to a worker. Other commands are appended to `others`.
     fn read(&mut self, worker: usize, others: &mut Vec<Command>) -> (PathId, u64) {
-        self.until("a read", |bench| {
-            while let Some(command) = bench.workers[worker].commands.pop() {
+        self.until("a read", |fixture| {
+            while let Some(command) = fixture.workers[worker].commands.pop() {
                 match command {
                     Command::Read(path, read, _) => return Some((path, read.tag)),
                     other => others.push(other),
@@ -149,7 +149,7 @@ impl Bench {
         })
     }
 
-    /// A path to the peer that carries already.
+    /// Adds a usable path to the peer.
     fn add_path(&mut self, id: PathId, worker: usize, fabric: Fabric) {
         self.engine.paths.insert(id, PathPlace { worker, node: PEER, fabric });
         let rank = if fabric == Fabric::Rdma { RDMA } else { TCP };
@@ -166,14 +166,14 @@ impl Bench {
         self.workers[worker].events.push(event).expect("room");
     }
 
-    /// Has a small blob asked for that the peer has.
+    /// Starts a job for a small blob, and lets the peer announce it.
     fn want(&mut self, content: &[u8]) {
         let (blob, size) = (BlobId::of(content), Some(content.len() as u64));
         let roots = vec![ObjectId { kind: ObjectKind::Blob, blob }];
         let request = PullRequest { roots, sizes: vec![size], sources: vec![PEER], ..PullRequest::default() };
         self.handle.pull(request).expect("a job");
-        self.until("the peer is asked", |bench| {
-            bench.asked.0.lock().expect("no panic").blobs.contains(&blob).then_some(())
+        self.until("the peer is asked", |fixture| {
+            fixture.recorded.0.lock().expect("no panic").blobs.contains(&blob).then_some(())
         });
         let message =
             PeerMessage::Have { blob, size_bytes: size, have: PieceSet::full(1), holes: PieceSet::new(1) };
@@ -183,111 +183,117 @@ impl Bench {
 
 #[test]
 fn a_queue_pair_that_refuses_a_read_gets_no_more_and_the_peer_is_not_blamed() {
-    let mut bench = Bench::new(3);
-    bench.connect();
-    bench.until("the session is up", |bench| bench.engine.peer(PEER).up.then_some(()));
+    let mut fixture = Fixture::new(3);
+    fixture.connect();
+    fixture.until("the session is up", |fixture| fixture.engine.peer(PEER).up.then_some(()));
     let (first, second, stream) = (101, 102, 103);
-    bench.add_path(first, 1, Fabric::Rdma);
-    bench.add_path(second, 2, Fabric::Rdma);
+    fixture.add_path(first, 1, Fabric::Rdma);
+    fixture.add_path(second, 2, Fabric::Rdma);
 
-    let (mut told, mut others) = (Vec::new(), Vec::new());
-    bench.want(b"one");
-    let (path, tag) = bench.read(1, &mut told);
+    let (mut commands, mut others) = (Vec::new(), Vec::new());
+    fixture.want(b"one");
+    let (path, tag) = fixture.read(1, &mut commands);
     assert_eq!(path, first);
-    // Its queue pair has failed, and takes its time to be destroyed: `PathClosed` does not come.
-    bench.refuse(1, path, tag);
-    assert_eq!(bench.read(2, &mut others), (second, tag), "the same read goes over the other");
-    bench.want(b"two");
-    let (path, next) = bench.read(2, &mut others);
+    // The queue pair has failed but is slow to be destroyed, so no `PathClosed` arrives.
+    fixture.refuse(1, path, tag);
+    assert_eq!(fixture.read(2, &mut others), (second, tag), "the same read goes over the other");
+    fixture.want(b"two");
+    let (path, next) = fixture.read(2, &mut others);
     assert_eq!(path, second, "with nothing outstanding the first would come first");
-    bench.until("it is closed", |bench| {
-        told.extend(std::iter::from_fn(|| bench.workers[1].commands.pop()));
-        (!told.is_empty()).then_some(())
+    fixture.until("it is closed", |fixture| {
+        commands.extend(std::iter::from_fn(|| fixture.workers[1].commands.pop()));
+        (!commands.is_empty()).then_some(())
     });
-    assert!(matches!(told[..], [Command::Close(101)]), "{told:?}");
+    assert!(matches!(commands[..], [Command::Close(101)]), "{commands:?}");
 
-    // The last one goes: streams are asked for at once, and carry both.
-    bench.refuse(2, second, tag);
-    bench.refuse(2, second, next);
-    bench.until("streams", |bench| (bench.asked.0.lock().expect("no panic").streams == 2).then_some(()));
-    bench.add_path(stream, 0, Fabric::Tcp);
-    let mut tags = [bench.read(0, &mut others).1, bench.read(0, &mut others).1];
+    // The last queue pair fails. Streams are requested immediately and carry both reads.
+    fixture.refuse(2, second, tag);
+    fixture.refuse(2, second, next);
+    fixture.until("streams", |fixture| {
+        (fixture.recorded.0.lock().expect("no panic").streams == 2).then_some(())
+    });
+    fixture.add_path(stream, 0, Fabric::Tcp);
+    let mut tags = [fixture.read(0, &mut others).1, fixture.read(0, &mut others).1];
     tags.sort_unstable();
     assert_eq!(tags, [tag, next]);
-    let counters = bench.engine.planner.counters();
+    let counters = fixture.engine.planner.counters();
     assert_eq!((counters.retries, counters.stalls), (0, 0), "the planner leaves a healthy peer alone");
 }
 
 #[test]
-fn a_peer_hears_of_a_stored_blob_that_a_job_has_not_opened_yet() {
-    let mut bench = Bench::new(1);
-    bench.connect();
-    let blob = bench.engine.store.ingest_sized(&mut &b"here"[..], 4).expect("room").blob;
-    // The engine takes both in one turn, so the question comes before the store is asked.
+fn a_stored_blob_is_announced_even_if_its_job_has_not_opened_it() {
+    let mut fixture = Fixture::new(1);
+    fixture.connect();
+    let blob = fixture.engine.store.ingest_sized(&mut &b"here"[..], 4).expect("room").blob;
+    // The engine handles both inputs in one iteration, so the interest arrives before the store lookup.
     let roots = vec![ObjectId { kind: ObjectKind::Blob, blob }];
-    bench.handle.pull(PullRequest { roots, ..PullRequest::default() }).expect("a job");
+    fixture.handle.pull(PullRequest { roots, ..PullRequest::default() }).expect("a job");
     let message = PeerMessage::Interest { blobs: vec![blob] };
-    bench.handle.session_event(SessionEvent::Message { node: PEER, message });
-    bench.until("the peer hears of its piece", |bench| {
-        (bench.asked.0.lock().expect("no panic").pieces.last() == Some(&1)).then_some(())
+    fixture.handle.session_event(SessionEvent::Message { node: PEER, message });
+    fixture.until("the peer hears of its piece", |fixture| {
+        (fixture.recorded.0.lock().expect("no panic").pieces.last() == Some(&1)).then_some(())
     });
 }
 
 #[test]
-fn what_nobody_has_is_looked_for_in_turns_and_keeps_nobody_waiting() {
-    let mut bench = Bench::new(1);
-    bench.connect();
+fn unavailable_blobs_rotate_and_do_not_block_other_jobs() {
+    let mut fixture = Fixture::new(1);
+    fixture.connect();
     let blob = |number: u32| BlobId::of(&number.to_le_bytes());
-    let roots = |of: std::ops::Range<u32>| {
-        of.map(|number| ObjectId { kind: ObjectKind::Blob, blob: blob(number) }).collect()
+    let roots = |range: std::ops::Range<u32>| {
+        range.map(|number| ObjectId { kind: ObjectKind::Blob, blob: blob(number) }).collect()
     };
-    // More than are looked for at a time.
-    const LOST: u32 = 1_500;
+    // More than the limit of blobs without a source.
+    const UNAVAILABLE: u32 = 1_500;
     let request = |roots| PullRequest { roots, sources: vec![PEER], ..PullRequest::default() };
-    bench.handle.pull(request(roots(0..LOST))).expect("a job");
-    // The engine's time goes on faster than that of the test.
+    fixture.handle.pull(request(roots(0..UNAVAILABLE))).expect("a job");
+    // The engine's time runs faster than real time.
     let mut later_us = 0;
-    let mut turns_until = |bench: &mut Bench, what: &str, asked: &dyn Fn(&[BlobId]) -> bool| {
-        bench.until(what, |bench| {
-            let now = bench.engine.now() + later_us;
-            if !bench.engine.active.iter().any(|blob| bench.engine.wants[blob].stage == Stage::Opening) {
+    let mut rotate_until = |fixture: &mut Fixture,
+                            description: &str,
+                            recorded: &dyn Fn(&[BlobId]) -> bool| {
+        fixture.until(description, |fixture| {
+            let now = fixture.engine.now() + later_us;
+            if !fixture.engine.active.iter().any(|blob| fixture.engine.wants[blob].stage == Stage::Opening) {
                 later_us += 600_000;
-                bench.engine.look_at_turns(now);
-                bench.engine.activate(now);
+                fixture.engine.look_at_turns(now);
+                fixture.engine.activate(now);
             }
-            asked(&bench.asked.0.lock().expect("no panic").blobs).then_some(())
+            recorded(&fixture.recorded.0.lock().expect("no panic").blobs).then_some(())
         });
     };
-    turns_until(&mut bench, "as many are looked for as may be", &|asked| asked.len() >= 1_024);
-    // Another job comes: its first turn is the next one.
-    bench.handle.pull(request(roots(LOST..LOST + 1))).expect("a job");
-    let before = bench.asked.0.lock().expect("no panic").blobs.len();
-    turns_until(&mut bench, "the other job's blob is asked for", &|asked| asked.contains(&blob(LOST)));
-    let asked = bench.asked.0.lock().expect("no panic").blobs.len();
-    assert!(asked <= before + 3 * 128, "{asked} blobs were asked for before it, {before} when it came");
-    turns_until(&mut bench, "each has its turn", &|asked| {
-        asked.iter().collect::<std::collections::HashSet<_>>().len() > LOST as usize
+    rotate_until(&mut fixture, "as many are looked for as may be", &|recorded| recorded.len() >= 1_024);
+    // A new job is admitted in the next round.
+    fixture.handle.pull(request(roots(UNAVAILABLE..UNAVAILABLE + 1))).expect("a job");
+    let before = fixture.recorded.0.lock().expect("no panic").blobs.len();
+    rotate_until(&mut fixture, "the other job's blob is asked for", &|recorded| {
+        recorded.contains(&blob(UNAVAILABLE))
+    });
+    let recorded = fixture.recorded.0.lock().expect("no panic").blobs.len();
+    assert!(recorded <= before + 3 * 128, "{recorded} blobs were asked for before it, {before} when it came");
+    rotate_until(&mut fixture, "each has its turn", &|recorded| {
+        recorded.iter().collect::<std::collections::HashSet<_>>().len() > UNAVAILABLE as usize
     });
 }
 
 #[test]
-fn one_damaged_file_does_not_put_its_holder_out() {
-    let mut bench = Bench::new(1);
-    bench.connect();
+fn one_damaged_file_does_not_quarantine_its_holder() {
+    let mut fixture = Fixture::new(1);
+    fixture.connect();
     let damaged = |content: &[u8], index| Blame {
         node: PEER,
         blob: BlobId::of(content),
         accusation: Accusation::Piece { index },
     };
-    let is_out = |bench: &Bench| bench.engine.quarantine.of(&PEER).is_some();
-    bench.want(b"one");
+    let is_quarantined = |fixture: &Fixture| fixture.engine.quarantine.get(&PEER).is_some();
+    fixture.want(b"one");
     for index in 0..10 {
-        bench.engine.blame(1, Some(damaged(b"one", index)));
+        fixture.engine.blame(1, Some(damaged(b"one", index)));
     }
-    assert!(!is_out(&bench));
+    assert!(!is_quarantined(&fixture));
     for content in [&b"two"[..], b"three"] {
-        bench.want(content);
-        bench.engine.blame(1, Some(damaged(content, 0)));
+        fixture.want(content);
+        fixture.engine.blame(1, Some(damaged(content, 0)));
     }
-    assert!(is_out(&bench), "three damaged files are too many");
+    assert!(is_quarantined(&fixture), "three damaged files are too many");
 }

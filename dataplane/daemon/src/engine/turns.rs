@@ -149,7 +149,7 @@ impl Engine {
         let Some(want) = self.wants.get_mut(&blob) else { return };
         want.stage = Stage::Queued;
         for target in want.target.take().into_iter().chain(want.whole.take()) {
-            target.let_go();
+            target.release_sink();
         }
         let trusted_bytes = want.trusted_bytes;
         for id in &want.jobs {

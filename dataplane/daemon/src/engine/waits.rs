@@ -61,7 +61,7 @@ impl Engine {
     /// Counts the time since the last turn for what was waited for then.
     pub(super) fn count_wait(&mut self, now: u64) {
         if let Some(wait) = self.waiting.now {
-            add(&self.shared.metrics.waited.0[wait as usize], now - self.waiting.since);
+            add(&self.shared.metrics.wait_times.0[wait as usize], now - self.waiting.since);
         }
         self.waiting.since = now;
     }

@@ -1,4 +1,4 @@
-//! The listening side: limits on strangers, and who gets which handshake.
+//! Accepts connections, limits unauthenticated peers, and selects the handshake for each connection.
 
 use std::collections::HashMap;
 use std::net::{IpAddr, SocketAddr};
@@ -19,22 +19,21 @@ use velo_socket::join::MAX_JOIN_BYTES;
 use velo_socket::{Caller, set_tcp_options};
 
 use super::dial::HANDSHAKE_TIMEOUT;
-use super::live::{self, Authenticated, NoSession};
+use super::live::{self, Authenticated, EstablishError};
 use super::registry::lock;
 use super::wire::{read_bytes, write_bytes};
 use super::{CallReply, DataStream, SessionError, Shared};
 use crate::identity::{DATA_ALPN, JOIN_ALPN, SESSION_ALPN};
 
-/// Connections whose peer is not known yet.
-const HALF_OPEN: usize = 512;
-/// Of these, from one address.
-const HALF_OPEN_PER_ADDRESS: u32 = 128;
-/// Requests to join that are worked on at a time.
-const JOINS: usize = 8;
-/// Requests to join that may come at once, and how many more come to be allowed each second.
+/// Maximum number of connections that are not authenticated yet.
+const MAX_HALF_OPEN: usize = 512;
+const MAX_HALF_OPEN_PER_ADDRESS: u32 = 128;
+/// Maximum number of join requests in progress.
+const MAX_JOINS: usize = 8;
+/// Token bucket for join requests.
 const JOIN_BURST: f64 = 20.0;
 const JOINS_PER_S: f64 = 5.0;
-/// How long velo-control may take over a request to join.
+/// Time that velo-control has to handle a join request.
 const JOIN_TIMEOUT: Duration = Duration::from_secs(20);
 /// The first byte of a TLS record with a handshake.
 const TLS_HANDSHAKE: u8 = 0x16;
@@ -60,34 +59,34 @@ pub(super) fn listen(addresses: &[SocketAddr]) -> Result<Vec<TcpListener>, Sessi
     addresses.iter().map(bind).collect()
 }
 
-/// What bounds those whom nobody knows yet.
-struct Door {
+/// Limits on unauthenticated connections.
+struct AcceptLimits {
     half_open: Arc<Semaphore>,
     by_address: Mutex<HashMap<IpAddr, u32>>,
     joins: Semaphore,
     join_tokens: Mutex<(f64, Instant)>,
 }
 
-/// The right to one of the half-open connections.
+/// Counts one half-open connection until it is dropped.
 struct HalfOpenPermit {
-    door: Arc<Door>,
+    limits: Arc<AcceptLimits>,
     address: IpAddr,
     _permit: tokio::sync::OwnedSemaphorePermit,
 }
 
-impl Door {
+impl AcceptLimits {
     fn permit(self: &Arc<Self>, address: IpAddr) -> Option<HalfOpenPermit> {
         let permit = self.half_open.clone().try_acquire_owned().ok()?;
         let mut by_address = lock(&self.by_address);
         let count = by_address.entry(address).or_default();
-        if *count >= HALF_OPEN_PER_ADDRESS {
+        if *count >= MAX_HALF_OPEN_PER_ADDRESS {
             return None;
         }
         *count += 1;
-        Some(HalfOpenPermit { door: self.clone(), address, _permit: permit })
+        Some(HalfOpenPermit { limits: self.clone(), address, _permit: permit })
     }
 
-    /// A token bucket.
+    /// Takes a token for a join request, if one is left.
     fn may_join(&self) -> bool {
         let mut tokens = lock(&self.join_tokens);
         let now = Instant::now();
@@ -103,7 +102,7 @@ impl Door {
 
 impl Drop for HalfOpenPermit {
     fn drop(&mut self) {
-        let mut by_address = lock(&self.door.by_address);
+        let mut by_address = lock(&self.limits.by_address);
         if let Some(count) = by_address.get_mut(&self.address) {
             *count -= 1;
             if *count == 0 {
@@ -115,37 +114,37 @@ impl Drop for HalfOpenPermit {
 
 /// Accepts on all listeners until the runtime ends.
 pub(super) fn start(shared: &Arc<Shared>, listeners: Vec<TcpListener>) {
-    let door = Arc::new(Door {
-        half_open: Arc::new(Semaphore::new(HALF_OPEN)),
+    let limits = Arc::new(AcceptLimits {
+        half_open: Arc::new(Semaphore::new(MAX_HALF_OPEN)),
         by_address: Mutex::default(),
-        joins: Semaphore::new(JOINS),
+        joins: Semaphore::new(MAX_JOINS),
         join_tokens: Mutex::new((JOIN_BURST, Instant::now())),
     });
     for listener in listeners {
-        shared.runtime.spawn(accept_all(shared.clone(), door.clone(), listener));
+        shared.runtime.spawn(accept_all(shared.clone(), limits.clone(), listener));
     }
 }
 
-async fn accept_all(shared: Arc<Shared>, door: Arc<Door>, listener: TcpListener) {
+async fn accept_all(shared: Arc<Shared>, limits: Arc<AcceptLimits>, listener: TcpListener) {
     while !shared.stopping() {
         let (stream, address) = match listener.accept().await {
             Ok(accepted) => accepted,
             Err(error) => {
-                // Too many open files, for instance: others may close theirs.
+                // The error may be temporary, such as running out of file descriptors.
                 tracing::warn!(%error, "cannot accept a connection");
                 tokio::time::sleep(Duration::from_millis(100)).await;
                 continue;
             }
         };
         shared.counters.accepted.fetch_add(1, Ordering::Relaxed);
-        let Some(permit) = door.permit(address.ip()) else {
+        let Some(permit) = limits.permit(address.ip()) else {
             shared.counters.crowded.fetch_add(1, Ordering::Relaxed);
             continue;
         };
-        let (shared, door) = (shared.clone(), door.clone());
+        let (shared, limits) = (shared.clone(), limits.clone());
         tokio::spawn(async move {
             set_tcp_options(&stream);
-            if let Err(reason) = greet(&shared, &door, stream, address, permit).await {
+            if let Err(reason) = handle_connection(&shared, &limits, stream, address, permit).await {
                 shared.counters.refused.fetch_add(1, Ordering::Relaxed);
                 tracing::debug!(%address, %reason, "connection refused");
             }
@@ -154,65 +153,65 @@ async fn accept_all(shared: Arc<Shared>, door: Arc<Door>, listener: TcpListener)
 }
 
 /// A connection after its handshake.
-enum Greeted {
-    /// Somebody looked whether the port is open, as `velo doctor` does.
-    Nothing,
+enum Incoming {
+    /// The peer only checked that the port is open, as `velo doctor` does.
+    PortCheck,
     Session(Box<Authenticated>),
     Data(Box<Authenticated>),
     Join(Box<tokio_rustls::server::TlsStream<TcpStream>>),
     Plain(TcpStream, Box<[u8; PREAMBLE_BYTES]>),
 }
 
-async fn greet(
+async fn handle_connection(
     shared: &Arc<Shared>,
-    door: &Door,
+    limits: &AcceptLimits,
     stream: TcpStream,
     address: SocketAddr,
     permit: HalfOpenPermit,
 ) -> Result<(), String> {
-    let greeted = timeout(HANDSHAKE_TIMEOUT, handshake(shared, stream, address))
+    let connection = timeout(HANDSHAKE_TIMEOUT, handshake(shared, stream, address))
         .await
         .map_err(|_| "the handshake took too long".to_owned())??;
-    match greeted {
-        Greeted::Nothing => Ok(()),
-        Greeted::Session(peer) => {
-            // The first frame is still waited for under this permit, but within its own time.
-            let begun = live::begin_accepted(shared, *peer).await;
+    match connection {
+        Incoming::PortCheck => Ok(()),
+        Incoming::Session(peer) => {
+            // The permit also covers the wait for the hello, which has its own timeout.
+            let started = live::establish_incoming(shared, *peer).await;
             drop(permit);
-            match begun {
+            match started {
                 Ok(()) => Ok(()),
-                Err(NoSession::Duplicate) => Ok(()),
-                Err(NoSession::Failed(reason)) => Err(reason),
+                Err(EstablishError::Duplicate) => Ok(()),
+                Err(EstablishError::Failed(reason)) => Err(reason),
             }
         }
-        Greeted::Data(peer) => {
+        Incoming::Data(peer) => {
             drop(permit);
             accept_data(shared, *peer)
         }
-        Greeted::Join(stream) => {
-            let joined = accept_join(shared, door, *stream, address).await;
+        Incoming::Join(stream) => {
+            let joined = accept_join(shared, limits, *stream, address).await;
             drop(permit);
             joined
         }
-        Greeted::Plain(stream, preamble) => {
+        Incoming::Plain(stream, preamble) => {
             drop(permit);
             accept_plain(shared, stream, &preamble)
         }
     }
 }
 
-async fn handshake(shared: &Shared, mut stream: TcpStream, address: SocketAddr) -> Result<Greeted, String> {
+async fn handshake(shared: &Shared, mut stream: TcpStream, address: SocketAddr) -> Result<Incoming, String> {
     let text = |error: std::io::Error| error.to_string();
     let mut first = [0];
     if stream.peek(&mut first).await.map_err(text)? == 0 {
-        return Ok(Greeted::Nothing);
+        return Ok(Incoming::PortCheck);
     }
     match first[0] {
         TLS_HANDSHAKE => {}
         b'V' => {
             let mut preamble = Box::new([0; PREAMBLE_BYTES]);
             stream.read_exact(&mut preamble[..]).await.map_err(text)?;
-            return Ok(Greeted::Plain(stream, preamble));
+            return Ok(Incoming::Plain(stream, preamble));
         }
         other => return Err(format!("its first byte is {other:#04x}")),
     }
@@ -224,20 +223,20 @@ async fn handshake(shared: &Shared, mut stream: TcpStream, address: SocketAddr) 
     if offers(SESSION_ALPN) {
         let stream = start.into_stream(identity.session_server()).await.map_err(text)?;
         let peer = Authenticated::new(TlsStream::Server(stream), address)?;
-        Ok(Greeted::Session(Box::new(peer)))
+        Ok(Incoming::Session(Box::new(peer)))
     } else if offers(DATA_ALPN) {
         let stream = start.into_stream(identity.data_server()).await.map_err(text)?;
         let peer = Authenticated::new(TlsStream::Server(stream), address)?;
-        Ok(Greeted::Data(Box::new(peer)))
+        Ok(Incoming::Data(Box::new(peer)))
     } else if offers(JOIN_ALPN) {
         let stream = start.into_stream(identity.join_server()).await.map_err(text)?;
-        Ok(Greeted::Join(Box::new(stream)))
+        Ok(Incoming::Join(Box::new(stream)))
     } else {
         Err("it does not use a Velo protocol".to_owned())
     }
 }
 
-/// A data stream belongs to a session that is up.
+/// Accepts a TLS data stream if its peer has a session.
 fn accept_data(shared: &Shared, peer: Authenticated) -> Result<(), String> {
     let session = shared.registry.get(&peer.node).ok_or("a data stream without a session")?;
     let TlsStream::Server(stream) = peer.stream else { return Err("not a server's stream".to_owned()) };
@@ -248,7 +247,8 @@ fn accept_data(shared: &Shared, peer: Authenticated) -> Result<(), String> {
     Ok(shared.stream_ready(&session, stream)?)
 }
 
-/// A plain data stream: only where both sides said trusted, and proven by the session's key. Nothing is answered otherwise.
+/// Accepts a plaintext data stream if both sides trust the network and the session's key authenticates the
+/// preamble. Sends nothing on failure.
 fn accept_plain(shared: &Shared, stream: TcpStream, bytes: &[u8; PREAMBLE_BYTES]) -> Result<(), String> {
     let preamble = Preamble::decode(bytes).map_err(|error| error.to_string())?;
     let session = shared.registry.get(&preamble.node).filter(|session| session.id == preamble.session);
@@ -262,10 +262,10 @@ fn accept_plain(shared: &Shared, stream: TcpStream, bytes: &[u8; PREAMBLE_BYTES]
     Ok(shared.stream_ready(&session, stream)?)
 }
 
-/// One request to join, handed to velo-control as it is; one answer.
+/// Forwards one join request to velo-control and sends back its response.
 async fn accept_join(
     shared: &Shared,
-    door: &Door,
+    limits: &AcceptLimits,
     mut stream: tokio_rustls::server::TlsStream<TcpStream>,
     address: SocketAddr,
 ) -> Result<(), String> {
@@ -274,8 +274,8 @@ async fn accept_join(
         .await
         .map_err(|_| "the request to join took too long".to_owned())?
         .map_err(text)?;
-    let reply: CallReply = match door.joins.try_acquire() {
-        Ok(_permit) if door.may_join() => {
+    let reply: CallReply = match limits.joins.try_acquire() {
+        Ok(_permit) if limits.may_join() => {
             timeout(JOIN_TIMEOUT, shared.handle_call(Caller::Stranger(address), request))
                 .await
                 .unwrap_or_else(|_| Err("the authority did not answer in time: try again".to_owned()))
@@ -286,11 +286,11 @@ async fn accept_join(
         }
     };
     let bytes = postcard::to_stdvec(&reply).map_err(|error| error.to_string())?;
-    let answer = async {
+    let response = async {
         write_bytes(&mut stream, &bytes).await?;
         stream.shutdown().await
     };
-    timeout(HANDSHAKE_TIMEOUT, answer)
+    timeout(HANDSHAKE_TIMEOUT, response)
         .await
         .map_err(|_| "it did not take the answer".to_owned())?
         .map_err(text)

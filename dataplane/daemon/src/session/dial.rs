@@ -1,4 +1,4 @@
-//! Dialling members, opening data streams, and calls.
+//! Outgoing connections: dials members, opens data streams and makes calls.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -16,19 +16,18 @@ use velo_fabric::tcp::plain::Preamble;
 use velo_object::NodeId;
 use velo_socket::{Caller, Error, ErrorCode, set_tcp_options};
 
-use super::live::{self, Authenticated, NoSession};
+use super::live::{self, Authenticated, EstablishError};
 use super::registry::{Session, lock};
 use super::wire::{Frame, MAX_FRAME_BYTES};
-use super::{DIALS, DataStream, SessionEvent, Shared, stranger};
+use super::{DataStream, MAX_DIALS, SessionEvent, Shared, stranger};
 use crate::identity::server_name;
 
-/// How long one address may take to accept a connection.
+/// Connect timeout for each address.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
-/// How long a handshake may take.
 pub(super) const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
-/// Addresses of one member that are tried.
-pub(super) const ADDRESSES: usize = 16;
-/// How long the other of two simultaneous connections may take to become the session.
+/// Maximum number of addresses tried for one member.
+pub(super) const MAX_ADDRESSES: usize = 16;
+/// Time for the peer's connection to become the session, after both sides dialled simultaneously.
 const DUPLICATE_GRACE: Duration = Duration::from_secs(6);
 
 /// Dials a member, unless it is being dialled or has a session.
@@ -42,10 +41,11 @@ pub(super) fn connect(shared: &Arc<Shared>, node: NodeId) {
         if dialling.contains_key(&node) {
             return;
         }
-        if dialling.len() >= DIALS {
+        if dialling.len() >= MAX_DIALS {
             drop(dialling);
-            let reason = format!("{DIALS} nodes are being dialled already");
-            // Not from here: who asks may be the one who hears.
+            let reason = format!("{MAX_DIALS} nodes are being dialled already");
+            // Send the event from another thread: the caller may be its consumer, and must not block on
+            // itself.
             let shared = shared.clone();
             shared.runtime.clone().spawn(async move { shared.event(SessionEvent::Down { node, reason }) });
             return;
@@ -59,13 +59,13 @@ pub(super) fn connect(shared: &Arc<Shared>, node: NodeId) {
         drop(ended);
         let reason = match dialled {
             Ok(()) => return,
-            Err(NoSession::Duplicate) => {
-                if comes_up(&shared, node).await {
+            Err(EstablishError::Duplicate) => {
+                if wait_for_incoming(&shared, node).await {
                     return;
                 }
                 "it refused this connection in favour of another one, which never arrived".to_owned()
             }
-            Err(NoSession::Failed(reason)) => reason,
+            Err(EstablishError::Failed(reason)) => reason,
         };
         let _order = lock(&shared.registry.order);
         if shared.registry.get(&node).is_none() {
@@ -75,8 +75,8 @@ pub(super) fn connect(shared: &Arc<Shared>, node: NodeId) {
     });
 }
 
-/// Waits a little for a session that the other side makes.
-async fn comes_up(shared: &Shared, node: NodeId) -> bool {
+/// Waits briefly for a session that the peer establishes.
+async fn wait_for_incoming(shared: &Shared, node: NodeId) -> bool {
     let up = async {
         while shared.registry.get(&node).is_none() {
             tokio::time::sleep(Duration::from_millis(20)).await;
@@ -85,29 +85,29 @@ async fn comes_up(shared: &Shared, node: NodeId) -> bool {
     timeout(DUPLICATE_GRACE, up).await.is_ok()
 }
 
-async fn dial_member(shared: &Arc<Shared>, node: NodeId) -> Result<(), NoSession> {
+async fn dial_member(shared: &Arc<Shared>, node: NodeId) -> Result<(), EstablishError> {
     if node == shared.node() {
-        return Err(NoSession::Failed("it is this node itself".to_owned()));
+        return Err(EstablishError::Failed("it is this node itself".to_owned()));
     }
     if shared.revoked.contains(&node) {
-        return Err(NoSession::Failed("its certificate is revoked".to_owned()));
+        return Err(EstablishError::Failed("its certificate is revoked".to_owned()));
     }
     let addresses = lock(&shared.members).get(&node).map(|member| member.addresses.clone());
     let Some(addresses) = addresses.filter(|addresses| !addresses.is_empty()) else {
-        return Err(NoSession::Failed("its address is unknown".to_owned()));
+        return Err(EstablishError::Failed("its address is unknown".to_owned()));
     };
     let mut reasons = Vec::new();
-    for address in addresses.into_iter().take(ADDRESSES) {
+    for address in addresses.into_iter().take(MAX_ADDRESSES) {
         if shared.registry.get(&node).is_some() {
             // Meanwhile the other side has dialled.
             return Ok(());
         }
         match dial_address(shared, node, address).await {
-            Err(NoSession::Failed(reason)) => reasons.push(format!("{address}: {reason}")),
+            Err(EstablishError::Failed(reason)) => reasons.push(format!("{address}: {reason}")),
             other => return other,
         }
     }
-    Err(NoSession::Failed(reasons.join("; ")))
+    Err(EstablishError::Failed(reasons.join("; ")))
 }
 
 pub(super) async fn connect_tcp(address: SocketAddr) -> Result<TcpStream, String> {
@@ -119,17 +119,17 @@ pub(super) async fn connect_tcp(address: SocketAddr) -> Result<TcpStream, String
     Ok(stream)
 }
 
-async fn dial_address(shared: &Arc<Shared>, node: NodeId, address: SocketAddr) -> Result<(), NoSession> {
-    let stream = connect_tcp(address).await.map_err(NoSession::Failed)?;
+async fn dial_address(shared: &Arc<Shared>, node: NodeId, address: SocketAddr) -> Result<(), EstablishError> {
+    let stream = connect_tcp(address).await.map_err(EstablishError::Failed)?;
     let connector = TlsConnector::from(shared.identity().session_client());
     let stream = timeout(HANDSHAKE_TIMEOUT, connector.connect(server_name(&node), stream))
         .await
-        .map_err(|_| NoSession::Failed("the handshake took too long".to_owned()))??;
-    let peer = Authenticated::new(TlsStream::Client(stream), address).map_err(NoSession::Failed)?;
-    live::begin_dialled(shared, peer).await
+        .map_err(|_| EstablishError::Failed("the handshake took too long".to_owned()))??;
+    let peer = Authenticated::new(TlsStream::Client(stream), address).map_err(EstablishError::Failed)?;
+    live::establish_outgoing(shared, peer).await
 }
 
-/// Asks the control service of a node.
+/// Calls the control service of a node.
 pub(super) async fn call(shared: &Arc<Shared>, node: NodeId, payload: Vec<u8>) -> Result<Vec<u8>, Error> {
     let error = |code, message| Err(Error { code, message });
     if payload.len() > MAX_FRAME_BYTES - 1024 {
@@ -138,13 +138,14 @@ pub(super) async fn call(shared: &Arc<Shared>, node: NodeId, payload: Vec<u8>) -
     let reply = if node == shared.node() {
         shared.handle_call(Caller::Member(node), payload).await
     } else if shared.registry.get(&node).is_none() && shared.identity().expires() <= SystemTime::now() {
-        ask_as_stranger(shared, node, &payload).await?
+        call_anonymously(shared, node, &payload).await?
     } else {
         let session = match session_with(shared, node).await {
             Ok(session) => session,
-            // The certificate may be good for the other node, if it is this clock that is wrong. So a session is tried first.
-            Err(_) if !shared.identity().has_begun() => {
-                let reply = ask_as_stranger(shared, node, &payload).await?;
+            // If the local clock is wrong, the peer may consider the certificate valid. So a session is tried
+            // first.
+            Err(_) if !shared.identity().validity_has_started() => {
+                let reply = call_anonymously(shared, node, &payload).await?;
                 return reply.map_err(|message| Error { code: ErrorCode::Denied, message });
             }
             Err(reason) => {
@@ -168,18 +169,18 @@ pub(super) async fn call(shared: &Arc<Shared>, node: NodeId, payload: Vec<u8>) -
     reply.map_err(|message| Error { code: ErrorCode::Denied, message })
 }
 
-/// Asks without a certificate, as a node does that joins. Only requests for a certificate are answered.
-async fn ask_as_stranger(
+/// Calls without a client certificate, like a joining node. The peer handles only certificate requests.
+async fn call_anonymously(
     shared: &Arc<Shared>,
     node: NodeId,
     payload: &[u8],
 ) -> Result<Result<Vec<u8>, String>, Error> {
     let unreachable =
         |reason| Error { code: ErrorCode::Unreachable, message: format!("{}: {reason}", node.short()) };
-    stranger::ask(shared, node, payload).await.map_err(unreachable)
+    stranger::call(shared, node, payload).await.map_err(unreachable)
 }
 
-/// The session with a node, made if there is none.
+/// Returns the session with a node, dialling if there is none.
 async fn session_with(shared: &Arc<Shared>, node: NodeId) -> Result<Arc<Session>, String> {
     if let Some(session) = shared.registry.get(&node) {
         return Ok(session);
@@ -197,17 +198,22 @@ async fn session_with(shared: &Arc<Shared>, node: NodeId) -> Result<Arc<Session>
 }
 
 impl Shared {
-    /// Opens data streams. Where the peer cannot be reached and `may_ask` is set, asks it to open them.
-    pub(super) fn open_streams(self: &Arc<Self>, node: NodeId, count: u8, may_ask: bool) {
+    /// Opens data streams. If that fails and `may_reverse` is set, requests that the peer opens them.
+    pub(super) fn open_streams(self: &Arc<Self>, node: NodeId, count: u8, may_reverse: bool) {
         let Some(session) = self.registry.get(&node) else { return };
         for _ in 0..count {
-            self.open_one(&session, may_ask, None);
+            self.open_one(&session, may_reverse, None);
         }
     }
 
-    /// Opens data streams that the peer asks for, as many as `opening` has permits: what is asked beyond that is dropped, since
-    /// each costs a socket here, to an address that the peer chose.
-    pub(super) fn open_asked(self: &Arc<Self>, session: &Arc<Session>, count: u8, opening: &Arc<Semaphore>) {
+    /// Opens data streams at the peer's request, limited by the permits of `opening`. The excess is ignored,
+    /// because each stream costs a local socket to an address that the peer chose.
+    pub(super) fn open_requested_streams(
+        self: &Arc<Self>,
+        session: &Arc<Session>,
+        count: u8,
+        opening: &Arc<Semaphore>,
+    ) {
         for _ in 0..count {
             let Ok(permit) = opening.clone().try_acquire_owned() else { return };
             self.open_one(session, false, Some(permit));
@@ -217,7 +223,7 @@ impl Shared {
     fn open_one(
         self: &Arc<Self>,
         session: &Arc<Session>,
-        may_ask: bool,
+        may_reverse: bool,
         permit: Option<OwnedSemaphorePermit>,
     ) {
         let (shared, session) = (self.clone(), session.clone());
@@ -232,7 +238,7 @@ impl Shared {
                 }
                 Err(reason) => {
                     tracing::debug!(%peer, %reason, "no data stream");
-                    if may_ask && let Err(reason) = session.send(&Frame::OpenStreams(1)) {
+                    if may_reverse && let Err(reason) = session.send(&Frame::OpenStreams(1)) {
                         session.close(reason);
                     }
                 }
@@ -240,7 +246,8 @@ impl Shared {
         });
     }
 
-    /// Gives out a data stream of `session`, unless that has ended during the handshake: nobody would close it.
+    /// Passes a data stream to the engine. Drops it if `session` ended during the handshake, because nothing
+    /// would close it later.
     pub(super) fn stream_ready(
         &self,
         session: &Arc<Session>,
@@ -258,8 +265,8 @@ impl Shared {
 async fn open_stream(shared: &Shared, session: &Session) -> Result<DataStream, String> {
     let mut reasons = Vec::new();
     let known = lock(&shared.members).get(&session.node).map(|member| member.addresses.clone());
-    let mut targets = session.targets.clone();
-    for address in known.unwrap_or_default().into_iter().take(ADDRESSES) {
+    let mut targets = session.stream_addresses.clone();
+    for address in known.unwrap_or_default().into_iter().take(MAX_ADDRESSES) {
         if !targets.contains(&address) {
             targets.push(address);
         }

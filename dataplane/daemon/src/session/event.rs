@@ -1,4 +1,4 @@
-//! What passes between the sessions and the engine.
+//! Events and messages that the sessions exchange with the engine.
 
 use std::net::{SocketAddr, TcpStream};
 
@@ -9,55 +9,55 @@ use velo_object::{BlobId, NodeId, PieceSet};
 
 use super::paths::PathMessage;
 
-/// What happens on sessions. For one node they come in order: up, messages and streams, down. A new [`SessionEvent::Up`] while one is up
-/// means that another connection took its place.
+/// A session event. The order for each peer is: up, messages and streams, down. A second [`SessionEvent::Up`]
+/// means that a new connection replaced the session.
 #[derive(Debug)]
 pub enum SessionEvent {
     /// A session is up.
     Up {
-        /// With whom.
+        /// The peer.
         node: NodeId,
-        /// Their address.
+        /// The peer's address.
         address: SocketAddr,
-        /// Whether they dialled.
+        /// Whether the peer dialled.
         incoming: bool,
-        /// What paths of packet fabrics are made of.
+        /// Key material for packet paths.
         keying: PathKeying,
     },
-    /// A session has ended, or could not be made.
+    /// A session has ended or could not be established.
     Down {
-        /// With whom.
+        /// The peer.
         node: NodeId,
-        /// Why, for people.
+        /// Human-readable reason.
         reason: String,
     },
-    /// They say something.
+    /// A message has arrived.
     Message {
-        /// Who.
+        /// The sender.
         node: NodeId,
-        /// What.
+        /// The message.
         message: PeerMessage,
     },
-    /// There is no session with a member because its release does not fit this one's: the operator should know.
-    OtherVersion {
-        /// Both versions, for people.
-        words: String,
+    /// A member was rejected because of an incompatible protocol version.
+    VersionMismatch {
+        /// Message for the operator, with both versions.
+        message: String,
     },
     /// A data stream is ready for the fabric.
     Stream {
-        /// To whom.
+        /// The peer.
         node: NodeId,
         /// The stream.
         stream: DataStream,
     },
 }
 
-/// What the two ends of a session, and nobody else, know of their paths.
+/// Key material for packet paths, known only to the two ends of a session.
 #[derive(Debug, Clone)]
 pub struct PathKeying {
-    /// All keys come from it.
+    /// The secret from which all path keys derive.
     pub secret: PathSecret,
-    /// Whether both sides declare their network trusted: only then may frames go in the clear.
+    /// Whether both sides declare their network trusted. Only then may frames be unencrypted.
     pub trusted: bool,
 }
 
@@ -66,46 +66,46 @@ pub struct PathKeying {
 pub struct DataStream {
     /// The socket; nonblocking.
     pub tcp: TcpStream,
-    /// Its keys; none where both sides declare their network trusted.
+    /// TLS keys, or `None` if both sides declare their network trusted.
     pub tls: Option<TlsKeys>,
 }
 
-/// What nodes tell each other about content and the ways to it.
+/// A message between engines about the availability of content, or about paths.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum PeerMessage {
-    /// I want to know who has these, and hear of what is added.
+    /// Subscribes to the receiver's have-maps of these blobs and their updates.
     Interest {
-        /// Which.
+        /// The blobs.
         blobs: Vec<BlobId>,
     },
-    /// I have this much of it.
+    /// The sender's have-map of a blob.
     Have {
-        /// Which blob.
+        /// The blob.
         blob: BlobId,
         /// Its size, if known.
         size_bytes: Option<u64>,
-        /// Pieces that are here, holes among them.
+        /// Available pieces, including holes.
         have: PieceSet,
-        /// Those that are holes.
+        /// Pieces that are holes.
         holes: PieceSet,
     },
-    /// I have nothing of it.
+    /// The sender has no part of a blob.
     HaveNot {
-        /// Which blob.
+        /// The blob.
         blob: BlobId,
     },
-    /// These have been added.
+    /// The sender has received more pieces.
     HaveMore {
-        /// Which blob.
+        /// The blob.
         blob: BlobId,
         /// Pieces, and whether each is a hole.
         pieces: Vec<(u64, bool)>,
     },
-    /// I am no longer interested in these.
+    /// Ends the subscriptions to these blobs.
     Done {
-        /// Which.
+        /// The blobs.
         blobs: Vec<BlobId>,
     },
-    /// About paths of packet fabrics.
+    /// Negotiation of non-TCP paths.
     Paths(PathMessage),
 }

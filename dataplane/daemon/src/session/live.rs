@@ -1,4 +1,4 @@
-//! One session from its first frame to its end.
+//! The connection of one session: the hello exchange, registration, and the send and receive loops.
 
 use std::net::{IpAddr, SocketAddr};
 use std::sync::atomic::Ordering;
@@ -14,31 +14,30 @@ use velo_fabric::packet::protocol::seal::PathSecret;
 use velo_object::NodeId;
 use velo_socket::Caller;
 
-use super::registry::{QUEUE_FRAMES, Session, lock};
+use super::registry::{MAX_QUEUED_FRAMES, Session, lock};
 use super::wire::{
     Frame, Hello, MAX_FRAME_BYTES, MAX_HELLO_BYTES, Refusal, VERSION, read_frame, write_frame,
 };
 use super::{PathKeying, PeerMessage, SessionEvent, Shared};
 use crate::identity::certificate_facts;
 
-/// How long the first frames may take.
 pub(super) const HELLO_TIMEOUT: Duration = Duration::from_secs(5);
-/// How long the larger id's connection waits for the smaller id's own attempt.
-const OWN_DIAL_FIRST: Duration = Duration::from_secs(2);
+/// Time for which the node with the smaller id delays an incoming connection in favour of its own dial.
+const OWN_DIAL_GRACE: Duration = Duration::from_secs(2);
 /// A session on which nothing is sent for this long gets a ping.
 const PING_AFTER: Duration = Duration::from_secs(5);
-/// A peer that says nothing for this long is gone.
-const SILENCE: Duration = Duration::from_secs(20);
-/// How long the peer's kernel may take no byte.
+/// The session ends if nothing is received for this long.
+const IDLE_TIMEOUT: Duration = Duration::from_secs(20);
+/// Timeout for writing one frame, and for reading the remainder of one.
 const WRITE_TIMEOUT: Duration = Duration::from_secs(30);
-/// Calls of one peer that are worked on at a time.
-const CALLS_SERVED: usize = 64;
-/// Data streams that are being opened at a time because a peer asks for them.
-const STREAMS_ASKED: usize = 16;
+/// Maximum number of concurrent calls from one peer.
+const MAX_INCOMING_CALLS: usize = 64;
+/// Maximum number of data streams being opened at one peer's request.
+const MAX_REQUESTED_STREAMS: usize = 16;
 
 type Tls = TlsStream<TcpStream>;
 
-/// A connection whose peer is known, before the session is up.
+/// An authenticated connection that is not a session yet.
 pub(super) struct Authenticated {
     pub(super) stream: Tls,
     pub(super) address: SocketAddr,
@@ -47,95 +46,102 @@ pub(super) struct Authenticated {
 }
 
 impl Authenticated {
-    /// After a mutual handshake: who it is.
+    /// Identifies the peer after a mutual TLS handshake.
     pub(super) fn new(stream: Tls, address: SocketAddr) -> Result<Self, String> {
         let certificates = stream.get_ref().1.peer_certificates();
-        let facts = certificates.and_then(|chain| certificate_facts(chain.first()?));
-        let facts = facts.ok_or("it has no certificate of an ed25519 key")?;
-        Ok(Self { stream, address, node: facts.node, expires: facts.expires })
+        let info = certificates.and_then(|chain| certificate_facts(chain.first()?));
+        let info = info.ok_or("it has no certificate of an ed25519 key")?;
+        Ok(Self { stream, address, node: info.node, expires: info.expires })
     }
 }
 
-/// Why there is no session.
+/// The reason why a connection did not become a session.
 #[derive(Debug)]
-pub(super) enum NoSession {
+pub(super) enum EstablishError {
     /// Another connection is or becomes the session.
     Duplicate,
-    /// It failed.
     Failed(String),
 }
 
-impl From<std::io::Error> for NoSession {
+impl From<std::io::Error> for EstablishError {
     fn from(error: std::io::Error) -> Self {
         Self::Failed(error.to_string())
     }
 }
 
-/// The dialling side: says hello, waits for the answer, and registers the session.
-pub(super) async fn begin_dialled(shared: &Arc<Shared>, mut peer: Authenticated) -> Result<(), NoSession> {
+/// Sends the hello, waits for the peer's hello, and registers the session.
+pub(super) async fn establish_outgoing(
+    shared: &Arc<Shared>,
+    mut peer: Authenticated,
+) -> Result<(), EstablishError> {
     let hello = Frame::Hello(shared.hello());
-    let answer = timeout(HELLO_TIMEOUT, async {
+    let response = timeout(HELLO_TIMEOUT, async {
         write_frame(&mut peer.stream, &hello).await?;
         read_frame(&mut peer.stream, MAX_HELLO_BYTES).await
     })
     .await
-    .map_err(|_| NoSession::Failed("it did not say hello in time".to_owned()))??;
-    match answer {
+    .map_err(|_| EstablishError::Failed("it did not say hello in time".to_owned()))??;
+    match response {
         Frame::Hello(hello) => {
             check_hello(shared, &peer, &hello)?;
-            register(shared, peer, hello, true).map(|begun| begun.run(shared)).map_err(
-                |refused| match refused.0 {
-                    Refusal::Duplicate => NoSession::Duplicate,
-                    other => NoSession::Failed(words(other)),
-                },
-            )
+            register(shared, peer, hello, true).map(|started| started.run(shared)).map_err(|refused| {
+                match refused.0 {
+                    Refusal::Duplicate => EstablishError::Duplicate,
+                    other => EstablishError::Failed(describe_refusal(other)),
+                }
+            })
         }
-        Frame::Refuse(Refusal::Duplicate) => Err(NoSession::Duplicate),
-        Frame::Refuse(refusal) => Err(NoSession::Failed(words(refusal))),
-        _ => Err(NoSession::Failed("its first message was not a hello".to_owned())),
+        Frame::Refuse(Refusal::Duplicate) => Err(EstablishError::Duplicate),
+        Frame::Refuse(refusal) => Err(EstablishError::Failed(describe_refusal(refusal))),
+        _ => Err(EstablishError::Failed("its first message was not a hello".to_owned())),
     }
 }
 
-/// The side that was dialled: hears the hello, registers the session, and answers, so that the other side may use it at once.
-pub(super) async fn begin_accepted(shared: &Arc<Shared>, mut peer: Authenticated) -> Result<(), NoSession> {
+/// Receives the hello, registers the session, and only then responds, so that the peer can use the session
+/// immediately.
+pub(super) async fn establish_incoming(
+    shared: &Arc<Shared>,
+    mut peer: Authenticated,
+) -> Result<(), EstablishError> {
     let frame = timeout(HELLO_TIMEOUT, read_frame(&mut peer.stream, MAX_HELLO_BYTES))
         .await
-        .map_err(|_| NoSession::Failed("it did not say hello in time".to_owned()))??;
+        .map_err(|_| EstablishError::Failed("it did not say hello in time".to_owned()))??;
     let Frame::Hello(hello) = frame else {
-        return Err(NoSession::Failed("its first message was not a hello".to_owned()));
+        return Err(EstablishError::Failed("its first message was not a hello".to_owned()));
     };
     if hello.version != VERSION {
-        // Our own hello says more than a refusal: it reads alike in all versions.
-        say_last(&mut peer.stream, Frame::Hello(shared.hello())).await;
+        // Respond with a hello instead of a refusal: every version can decode it, and it names this node's
+        // version.
+        send_final_frame(&mut peer.stream, Frame::Hello(shared.hello())).await;
     }
     check_hello(shared, &peer, &hello)?;
     if shared.node() < peer.node {
-        // Our own attempt goes first, if there is one; but one that hangs keeps nobody out.
-        let _ = timeout(OWN_DIAL_FIRST, shared.dial_ended(peer.node)).await;
+        // This node's own dial has precedence, but must not block the peer if it hangs.
+        let _ = timeout(OWN_DIAL_GRACE, shared.dial_ended(peer.node)).await;
     }
     match register(shared, peer, hello, false) {
-        Ok(begun) => {
-            // First in the queue, hence first on the wire.
-            begun.run(shared);
+        Ok(started) => {
+            // `register` has queued the hello.
+            started.run(shared);
             Ok(())
         }
         Err(refused) => {
             let (refusal, mut peer) = *refused;
-            say_last(&mut peer.stream, Frame::Refuse(refusal)).await;
-            Err(NoSession::Failed(words(refusal)))
+            send_final_frame(&mut peer.stream, Frame::Refuse(refusal)).await;
+            Err(EstablishError::Failed(describe_refusal(refusal)))
         }
     }
 }
 
-async fn say_last(stream: &mut Tls, frame: Frame) {
-    let farewell = async {
+async fn send_final_frame(stream: &mut Tls, frame: Frame) {
+    let send_and_close = async {
         write_frame(stream, &frame).await?;
         stream.shutdown().await
     };
-    let _ = timeout(HELLO_TIMEOUT, farewell).await;
+    let _ = timeout(HELLO_TIMEOUT, send_and_close).await;
 }
 
-fn words(refusal: Refusal) -> String {
+fn describe_refusal(refusal: Refusal) -> String {
     match refusal {
         Refusal::Duplicate => "there is another session with it",
         Refusal::Full => "the session limit is reached (net.max_sessions)",
@@ -144,14 +150,14 @@ fn words(refusal: Refusal) -> String {
     .to_owned()
 }
 
-fn check_hello(shared: &Shared, peer: &Authenticated, hello: &Hello) -> Result<(), NoSession> {
+fn check_hello(shared: &Shared, peer: &Authenticated, hello: &Hello) -> Result<(), EstablishError> {
     let reason = if hello.version != VERSION {
         let reason = format!(
             "it speaks version {} of the session protocol, and this node version {VERSION}: run the same or consecutive releases on both",
             hello.version
         );
-        shared.event(SessionEvent::OtherVersion {
-            words: format!("no session with node {}: {reason}", peer.node.short()),
+        shared.event(SessionEvent::VersionMismatch {
+            message: format!("no session with node {}: {reason}", peer.node.short()),
         });
         reason
     } else if hello.cluster != shared.identity().cluster() {
@@ -163,19 +169,19 @@ fn check_hello(shared: &Shared, peer: &Authenticated, hello: &Hello) -> Result<(
     } else {
         return Ok(());
     };
-    Err(NoSession::Failed(reason))
+    Err(EstablishError::Failed(reason))
 }
 
-/// A registered session that has to be run.
-struct Begun {
+/// A registered session whose loops have not started yet.
+struct PendingSession {
     session: Arc<Session>,
     stream: Tls,
     queue: mpsc::Receiver<Vec<u8>>,
     closing: watch::Receiver<Option<String>>,
 }
 
-/// Where the peer takes data streams: where we reached it, then what it says of itself.
-fn targets(peer: SocketAddr, dialled: bool, listen: &[SocketAddr]) -> Vec<SocketAddr> {
+/// Returns the addresses for data streams to a peer: the dialled address first, then the advertised ones.
+fn stream_addresses(peer: SocketAddr, dialled: bool, listen: &[SocketAddr]) -> Vec<SocketAddr> {
     let mut targets = Vec::new();
     if dialled {
         targets.push(peer);
@@ -199,9 +205,11 @@ fn register(
     peer: Authenticated,
     hello: Hello,
     dialled: bool,
-) -> Result<Begun, Box<(Refusal, Authenticated)>> {
-    let Ok(exported) = Exported::of(&peer.stream) else { return Err(Box::new((Refusal::Version, peer))) };
-    let (queue, receiver) = mpsc::channel(QUEUE_FRAMES);
+) -> Result<PendingSession, Box<(Refusal, Authenticated)>> {
+    let Ok(exported) = SessionSecrets::export(&peer.stream) else {
+        return Err(Box::new((Refusal::Version, peer)));
+    };
+    let (queue, receiver) = mpsc::channel(MAX_QUEUED_FRAMES);
     let (closing, closed) = watch::channel(None);
     let session = Arc::new(Session {
         node: peer.node,
@@ -210,7 +218,7 @@ fn register(
         address: peer.address,
         dialled,
         boot: hello.boot,
-        targets: targets(peer.address, dialled, &hello.listen),
+        stream_addresses: stream_addresses(peer.address, dialled, &hello.listen),
         plain: hello.trusted && shared.options.trusted,
         since: Instant::now(),
         expires: peer.expires,
@@ -240,11 +248,11 @@ fn register(
     }
     let keying = PathKeying { secret: PathSecret(exported.path_secret), trusted: session.plain };
     shared.event(SessionEvent::Up { node: peer.node, address: peer.address, incoming: !dialled, keying });
-    Ok(Begun { session, stream: peer.stream, queue: receiver, closing: closed })
+    Ok(PendingSession { session, stream: peer.stream, queue: receiver, closing: closed })
 }
 
-/// What only the two ends of a connection can know.
-struct Exported {
+/// Secrets from the TLS exporter, known only to the two ends of the connection.
+struct SessionSecrets {
     /// The session's id.
     id: [u8; 16],
     /// The key of its plain data streams.
@@ -253,8 +261,8 @@ struct Exported {
     path_secret: [u8; 32],
 }
 
-impl Exported {
-    fn of(stream: &Tls) -> Result<Self, rustls::Error> {
+impl SessionSecrets {
+    fn export(stream: &Tls) -> Result<Self, rustls::Error> {
         fn export<const N: usize>(stream: &Tls, label: &[u8]) -> Result<[u8; N], rustls::Error> {
             match stream {
                 TlsStream::Client(stream) => stream.get_ref().1.export_keying_material([0; N], label, None),
@@ -269,19 +277,19 @@ impl Exported {
     }
 }
 
-impl Begun {
+impl PendingSession {
     fn run(self, shared: &Arc<Shared>) {
         let shared = shared.clone();
         tokio::spawn(async move {
             let Self { session, stream, queue, mut closing } = self;
             let (reader, writer) = tokio::io::split(stream);
-            let left = session.expires.duration_since(SystemTime::now()).unwrap_or_default();
+            let remaining = session.expires.duration_since(SystemTime::now()).unwrap_or_default();
             let reason = tokio::select! {
                 reason = receive(&shared, &session, reader) => reason,
                 reason = transmit(&session, writer, queue) => reason,
                 reason = closed(&mut closing) => reason,
-                // Slices, because the clock may be set and sleeps of months are not worth trusting.
-                () = sleep_in_slices(left, session.expires) => "its certificate has expired".to_owned(),
+                // Sleep in slices, because the wall clock may change during a sleep of months.
+                () = sleep_in_slices(remaining, session.expires) => "its certificate has expired".to_owned(),
             };
             session.close(reason.clone());
             lock(&session.calls).clear();
@@ -294,21 +302,21 @@ impl Begun {
     }
 }
 
-/// Waits until somebody has given a reason to close.
+/// Waits for [`Session::close`] and returns its reason.
 async fn closed(closing: &mut watch::Receiver<Option<String>>) -> String {
     let reason = closing.wait_for(Option::is_some).await;
     reason.ok().and_then(|reason| reason.clone()).unwrap_or_default()
 }
 
-async fn sleep_in_slices(left: Duration, until: SystemTime) {
-    let mut left = left;
-    while !left.is_zero() {
-        tokio::time::sleep(left.min(Duration::from_secs(60))).await;
-        left = until.duration_since(SystemTime::now()).unwrap_or_default();
+async fn sleep_in_slices(remaining: Duration, until: SystemTime) {
+    let mut remaining = remaining;
+    while !remaining.is_zero() {
+        tokio::time::sleep(remaining.min(Duration::from_secs(60))).await;
+        remaining = until.duration_since(SystemTime::now()).unwrap_or_default();
     }
 }
 
-/// Sends what is queued, and pings. Gives the reason why it ended.
+/// Sends queued frames and pings. Returns the reason for ending the session.
 async fn transmit(
     session: &Session,
     mut writer: WriteHalf<Tls>,
@@ -334,14 +342,13 @@ async fn transmit(
         });
         match written.await {
             Ok(Ok(())) => {}
-            Ok(Err(error)) => return failed(&error),
+            Ok(Err(error)) => return describe_io_error(&error),
             Err(_) => return "it does not read from the connection".to_owned(),
         }
     }
 }
 
-/// What an error of the connection means.
-fn failed(error: &std::io::Error) -> String {
+fn describe_io_error(error: &std::io::Error) -> String {
     use std::io::ErrorKind;
     match error.kind() {
         ErrorKind::UnexpectedEof | ErrorKind::ConnectionReset | ErrorKind::BrokenPipe => {
@@ -351,21 +358,21 @@ fn failed(error: &std::io::Error) -> String {
     }
 }
 
-/// Handles what the peer says. Gives the reason why it ended.
+/// Handles incoming frames. Returns the reason for ending the session.
 async fn receive(shared: &Arc<Shared>, session: &Arc<Session>, reader: ReadHalf<Tls>) -> String {
     let mut reader = BufReader::with_capacity(16 << 10, reader);
-    let served = Arc::new(Semaphore::new(CALLS_SERVED));
-    let opening = Arc::new(Semaphore::new(STREAMS_ASKED));
+    let served = Arc::new(Semaphore::new(MAX_INCOMING_CALLS));
+    let opening = Arc::new(Semaphore::new(MAX_REQUESTED_STREAMS));
     loop {
-        match timeout(SILENCE, reader.fill_buf()).await {
+        match timeout(IDLE_TIMEOUT, reader.fill_buf()).await {
             Ok(Ok([])) => return "it closed the connection".to_owned(),
             Ok(Ok(_)) => {}
-            Ok(Err(error)) => return failed(&error),
-            Err(_) => return format!("it sent nothing for {} s", SILENCE.as_secs()),
+            Ok(Err(error)) => return describe_io_error(&error),
+            Err(_) => return format!("it sent nothing for {} s", IDLE_TIMEOUT.as_secs()),
         }
         let frame = match timeout(WRITE_TIMEOUT, read_frame(&mut reader, MAX_FRAME_BYTES)).await {
             Ok(Ok(frame)) => frame,
-            Ok(Err(error)) => return failed(&error),
+            Ok(Err(error)) => return describe_io_error(&error),
             Err(_) => return "it stopped in the middle of a message".to_owned(),
         };
         let sent = match frame {
@@ -373,7 +380,7 @@ async fn receive(shared: &Arc<Shared>, session: &Arc<Session>, reader: ReadHalf<
                 let checked = if let PeerMessage::Paths(paths) = &message { paths.check() } else { Ok(()) };
                 checked
                     .map(|()| shared.event(SessionEvent::Message { node: session.node, message }))
-                    .map_err(|why| format!("it broke the protocol: {why}"))
+                    .map_err(|violation| format!("it broke the protocol: {violation}"))
             }
             Frame::Call { seq, payload } => serve_call(shared, session, &served, seq, payload),
             Frame::Reply { seq, reply } => {
@@ -383,7 +390,7 @@ async fn receive(shared: &Arc<Shared>, session: &Arc<Session>, reader: ReadHalf<
                 Ok(())
             }
             Frame::OpenStreams(count) => {
-                shared.open_asked(session, count, &opening);
+                shared.open_requested_streams(session, count, &opening);
                 Ok(())
             }
             Frame::Ping => session.send(&Frame::Pong),
@@ -404,7 +411,7 @@ fn serve_call(
     payload: Vec<u8>,
 ) -> Result<(), String> {
     let Ok(permit) = served.clone().try_acquire_owned() else {
-        let reply = Err(format!("{CALLS_SERVED} calls of this node are being served: try again"));
+        let reply = Err(format!("{MAX_INCOMING_CALLS} calls of this node are being served: try again"));
         return session.send(&Frame::Reply { seq, reply });
     };
     let reply = shared.handle_call(Caller::Member(session.node), payload);

@@ -1,9 +1,11 @@
-//! Sessions: authenticated relations between nodes, kept over one TLS connection each.
+//! Sessions: one mutually authenticated TLS connection for each pair of communicating nodes.
 //!
-//! One TCP port takes everything: its first byte tells TLS from the preamble of a plain data stream, and ALPN tells sessions, data
-//! streams and requests to join apart. All of it runs on a small runtime of its own; what happens is told through [`SessionEvent`]s.
+//! All connections use one TCP port. The first byte distinguishes TLS from the preamble of a plaintext data
+//! stream. ALPN distinguishes sessions, data streams and join requests. Sessions run on their own small
+//! runtime and report [`SessionEvent`]s.
 //!
-//! **Architecture invariant:** before the peer's certificate has been verified nothing but the handshake is sent to it.
+//! **Architecture invariant:** a peer receives nothing but the handshake until its certificate is verified.
+//! The response to a join request is the only exception.
 
 mod accept;
 mod dial;
@@ -35,28 +37,28 @@ use crate::identity::{Identity, IdentityError, RevokedNodes};
 use registry::{Registry, lock};
 use wire::{Frame, Hello};
 
-/// Nodes that are being dialled at one time.
-const DIALS: usize = 1024;
+/// Maximum number of concurrent dials.
+const MAX_DIALS: usize = 1024;
 
-/// How sessions are made.
+/// Configuration of [`Sessions`].
 #[derive(Debug, Clone)]
 pub struct SessionOptions {
-    /// Where the identity lies.
+    /// Location of the identity files.
     pub paths: Paths,
-    /// Addresses to listen on; port 0 takes any.
+    /// Addresses to listen on. Port 0 selects a free port.
     pub listen: Vec<SocketAddr>,
-    /// Addresses by which others reach this node, where these are not the ones it listens on.
+    /// Addresses at which peers reach this node, if they differ from `listen`.
     pub advertise: Vec<SocketAddr>,
-    /// Whether data streams may go in plain text to peers that say the same.
+    /// Whether data streams may be unencrypted if the peer allows it too.
     pub trusted: bool,
-    /// The most sessions.
+    /// Maximum number of sessions.
     pub max_sessions: usize,
     /// The zone of this node.
     pub zone: String,
 }
 
 impl SessionOptions {
-    /// What a configuration says.
+    /// Extracts the session options from the configuration.
     pub fn from_config(config: &velo_config::Config) -> Self {
         Self {
             paths: Paths::new(config.node.data_dir.clone()),
@@ -69,19 +71,19 @@ impl SessionOptions {
     }
 }
 
-/// Why sessions cannot begin.
+/// An error starting [`Sessions`].
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum SessionError {
-    /// The identity.
+    /// The identity cannot be loaded.
     #[error(transparent)]
     Identity(#[from] IdentityError),
-    /// An address cannot be listened on.
+    /// Binding an address failed.
     #[error("cannot listen on {address}: {error}; choose another with net.listen")]
     Listen {
-        /// Which.
+        /// The address.
         address: SocketAddr,
-        /// What the system said.
+        /// The I/O error.
         error: std::io::Error,
     },
     /// The runtime cannot start.
@@ -89,21 +91,22 @@ pub enum SessionError {
     Runtime(std::io::Error),
 }
 
-/// The answer to a call: bytes, or why there are none.
+/// The response to a call, or an error message.
 pub type CallReply = Result<Vec<u8>, String>;
-/// Answers calls: is given who asks, what, and where the answer goes. It must not block.
+/// Handler for incoming calls. It receives the caller, the payload and a channel for the response, and must
+/// not block.
 pub type CallHandler = Arc<dyn Fn(Caller, Vec<u8>, oneshot::Sender<CallReply>) + Send + Sync>;
 
-/// A session, for the status.
+/// Status of one session.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct SessionInfo {
-    /// With whom.
+    /// The peer.
     pub node: NodeId,
-    /// Their address.
+    /// The peer's address.
     pub address: SocketAddr,
-    /// How long it has been up.
+    /// Age of the session.
     pub up: Duration,
-    /// Whether data streams go in plain text.
+    /// Whether data streams are unencrypted.
     pub plain: bool,
 }
 
@@ -112,13 +115,13 @@ pub struct SessionInfo {
 pub struct SessionCounters {
     /// Connections accepted.
     pub accepted: AtomicU64,
-    /// Connections closed at once because too many handshakes were under way.
+    /// Connections closed immediately because too many handshakes were in progress.
     pub crowded: AtomicU64,
-    /// Handshakes that failed (strangers, foreign, expired and revoked certificates among them).
+    /// Failed handshakes, including missing, foreign, expired and revoked certificates.
     pub refused: AtomicU64,
-    /// Sessions begun.
+    /// Sessions established.
     pub begun: AtomicU64,
-    /// Requests to join that were turned away by the rate limit.
+    /// Join requests rejected by the rate limit.
     pub joins_limited: AtomicU64,
 }
 
@@ -130,7 +133,7 @@ struct Shared {
     listening: Vec<SocketAddr>,
     registry: Registry,
     members: Mutex<HashMap<NodeId, Member>>,
-    /// Nodes that are being dialled; the sender's end is the dial's end.
+    /// Dials in progress. A channel closes when its dial ends.
     dialling: Mutex<HashMap<NodeId, watch::Receiver<()>>>,
     events: Box<dyn Fn(SessionEvent) + Send + Sync>,
     handler: RwLock<Option<CallHandler>>,
@@ -173,7 +176,7 @@ impl Shared {
         }
     }
 
-    /// Waits until no dial of this node is under way.
+    /// Waits until no dial to `node` is in progress.
     async fn dial_ended(&self, node: NodeId) {
         let dial = lock(&self.dialling).get(&node).cloned();
         if let Some(mut dial) = dial {
@@ -209,7 +212,8 @@ impl fmt::Debug for Sessions {
 }
 
 impl Sessions {
-    /// Reads the identity, listens, and begins to accept. `events` may wait, but for nothing that waits for a session.
+    /// Loads the identity and starts listening. `events` may block, but not on anything that waits for a
+    /// session.
     ///
     /// # Errors
     /// [`SessionError`].
@@ -258,25 +262,25 @@ impl Sessions {
         self.shared.node()
     }
 
-    /// Where it listens, with the real ports.
+    /// Returns the bound addresses, with their actual ports.
     pub fn listen_addresses(&self) -> Vec<SocketAddr> {
         self.shared.listening.clone()
     }
 
-    /// Says who is in the cluster and how to reach them. Replaces what was said before; sessions stay.
+    /// Replaces the list of members and their addresses. Existing sessions stay up.
     pub fn set_members(&self, members: Vec<Member>) {
         *lock(&self.shared.members) = members.into_iter().map(|member| (member.node, member)).collect();
     }
 
-    /// The members, as they were last said.
+    /// Returns the current list of members.
     pub fn members(&self) -> Vec<Member> {
         lock(&self.shared.members).values().cloned().collect()
     }
 
-    /// Says which nodes are revoked: their sessions end now, and no new ones begin.
+    /// Replaces the set of revoked nodes. Their sessions end, and new ones are refused.
     pub fn set_revoked(&self, nodes: Vec<NodeId>) {
         self.shared.revoked.set(nodes);
-        // Whoever registers from here on sees the new set; whoever is registered is closed.
+        // Barrier: later registrations see the new set, and earlier ones are closed below.
         drop(lock(&self.shared.registry.order));
         self.close_revoked();
     }
@@ -292,7 +296,7 @@ impl Sessions {
     /// Reads the identity again. Handshakes from now on use the new certificate; sessions stay.
     ///
     /// # Errors
-    /// [`IdentityError`]; the old one stays in use then. Also where the files are those of another node.
+    /// [`IdentityError`], also if the files belong to another node. The old identity then stays in use.
     pub fn reload_identity(&self) -> Result<(), IdentityError> {
         let identity = Identity::load(&self.shared.options.paths, &self.shared.revoked)?;
         if identity.node() != self.node() {
@@ -306,7 +310,7 @@ impl Sessions {
         Ok(())
     }
 
-    /// Makes a session with a member, if there is none; [`SessionEvent::Up`] or [`SessionEvent::Down`] follows.
+    /// Dials a member unless it has a session. [`SessionEvent::Up`] or [`SessionEvent::Down`] follows.
     pub fn connect(&self, node: NodeId) {
         dial::connect(&self.shared, node);
     }
@@ -316,7 +320,8 @@ impl Sessions {
         self.shared.registry.get(node).is_some()
     }
 
-    /// Sends a message; lost if there is no session. A peer that does not read what it is sent is dropped.
+    /// Sends a message, or drops it if there is no session. A peer that does not read its messages is
+    /// disconnected.
     pub fn send(&self, node: NodeId, message: PeerMessage) {
         if let Some(session) = self.shared.registry.get(&node)
             && let Err(reason) = session.send(&Frame::Message(message))
@@ -338,16 +343,17 @@ impl Sessions {
         }
     }
 
-    /// Asks the control service of a node (or of this one), making a session if there is none. Blocks; not for the sessions' own threads.
+    /// Calls the control service of any node, including this one, and dials if needed. Blocks, so it must not
+    /// run on the sessions' runtime.
     ///
     /// # Errors
-    /// `Unreachable`, `TimedOut`, or `Denied` with what the other service says.
+    /// `Unreachable`, `TimedOut`, or `Denied` with the message of the called service.
     pub fn call(&self, node: NodeId, payload: Vec<u8>, timeout: Duration) -> Result<Vec<u8>, Error> {
         let (sender, receiver) = std::sync::mpsc::sync_channel(1);
         let shared = self.shared.clone();
         self.shared.runtime.spawn(async move {
-            let answer = tokio::time::timeout(timeout, dial::call(&shared, node, payload)).await;
-            let _ = sender.send(answer.unwrap_or_else(|_| {
+            let response = tokio::time::timeout(timeout, dial::call(&shared, node, payload)).await;
+            let _ = sender.send(response.unwrap_or_else(|_| {
                 let message = format!("{} did not answer within {} ms", node.short(), timeout.as_millis());
                 Err(Error { code: ErrorCode::TimedOut, message })
             }));
@@ -357,7 +363,7 @@ impl Sessions {
         })
     }
 
-    /// Sets (or takes away) who answers the calls of other nodes and requests to join.
+    /// Sets or clears the handler for incoming calls and join requests.
     pub fn set_call_handler(&self, handler: Option<CallHandler>) {
         *self.shared.handler.write().unwrap_or_else(std::sync::PoisonError::into_inner) = handler;
     }
@@ -378,7 +384,7 @@ impl Sessions {
         &self.shared.counters
     }
 
-    /// Ends all sessions and the listening. Does not wait longer than a second.
+    /// Ends all sessions and stops listening. Waits at most a second.
     pub fn stop(&self) {
         self.shared.stopping.store(true, Ordering::Release);
         for session in self.shared.registry.all() {
@@ -405,8 +411,8 @@ impl crate::engine::Peers for Sessions {
 
     fn distance(&self, node: &NodeId) -> u8 {
         let members = lock(&self.shared.members);
-        let elsewhere = members.get(node).is_some_and(|member| member.zone != self.shared.options.zone);
-        if elsewhere { 2 } else { 1 }
+        let remote = members.get(node).is_some_and(|member| member.zone != self.shared.options.zone);
+        if remote { 2 } else { 1 }
     }
 }
 

@@ -1,9 +1,9 @@
-//! What two nodes say to get paths that are no streams: an offer, and its acceptance or refusal.
+//! Messages that negotiate non-TCP paths: an offer, and its acceptance or refusal.
 //!
-//! Either side may offer, once it has a session, the fabrics that it has; the other accepts one or says why none. Then both add the same
-//! paths to their workers and probe them: those of a packet fabric with keys that only the two ends of the session can derive, those of
-//! RDMA over queue pairs that take nothing but what comes from the other. Whatever a peer says here costs at most [`ENDS_MAX`] paths and
-//! the probes of them.
+//! Either side of a session may offer its fabrics. The other accepts one or refuses with a reason. Then both
+//! add the same paths to their workers and probe them. Packet paths use keys that only the two ends of the
+//! session can derive. An RDMA queue pair accepts traffic only from its connected peer. An offer costs the
+//! receiver at most [`ENDS_MAX`] paths and their probes.
 
 use std::net::{IpAddr, SocketAddr};
 
@@ -11,44 +11,44 @@ use serde::{Deserialize, Serialize};
 use velo_fabric::packet::limits::{DATAGRAM_MAX_BYTES, DATAGRAM_MIN_BYTES};
 use velo_fabric::packet::protocol::seal;
 
-/// The most fabrics of an offer.
+/// Maximum number of fabrics in an offer.
 pub const OFFERED_MAX: usize = 4;
-/// The most kinds of protection of an offered fabric.
+/// Maximum number of protections for an offered fabric.
 pub const PROTECTIONS_MAX: usize = 4;
-/// The most paths that one offer makes.
+/// Maximum number of paths created by one offer.
 pub const ENDS_MAX: usize = 8;
-/// The most addresses of a port of an RDMA device.
+/// Maximum number of addresses of an RDMA port.
 pub const ADDRESSES_MAX: usize = 16;
 
-/// What is said about paths.
+/// A path negotiation message.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum PathMessage {
-    /// I have these fabrics: let us use one.
+    /// Proposes fabrics.
     Offer(PathOffer),
-    /// This one, so.
+    /// Accepts one of the offered fabrics.
     Accept(PathAccept),
-    /// None of them.
+    /// Refuses all offered fabrics.
     Refuse {
         /// The number of the offer.
         offer: u32,
-        /// Why.
+        /// The reason.
         why: PathRefusal,
     },
 }
 
-/// Fabrics that a node has.
+/// The fabrics that a node proposes.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PathOffer {
-    /// Names it in its answer.
+    /// Number that the response refers to.
     pub offer: u32,
     /// Best first: 1 to [`OFFERED_MAX`], no two of one kind.
     pub fabrics: Vec<OfferedFabric>,
 }
 
-/// One of them.
+/// One fabric in an offer.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum OfferedFabric {
-    /// Packets.
+    /// A packet fabric.
     Packets(OfferedPackets),
     /// One queue pair of each port of an RDMA device: 1 to [`ENDS_MAX`].
     Rdma(Vec<OfferedPair>),
@@ -57,29 +57,29 @@ pub enum OfferedFabric {
 /// A packet fabric that is offered.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct OfferedPackets {
-    /// Which.
+    /// The kind of packet fabric.
     pub kind: PacketKind,
     /// The largest datagram that it carries, without the headers of IP and UDP.
     pub datagram_max_bytes: u32,
-    /// How frames may be protected, best first: 1 to [`PROTECTIONS_MAX`].
+    /// Supported frame protections, best first: 1 to [`PROTECTIONS_MAX`].
     pub protections: Vec<PathProtection>,
-    /// This side's ends of the paths: 1 to [`ENDS_MAX`].
+    /// The sender's path endpoints: 1 to [`ENDS_MAX`].
     pub ends: Vec<PathEnd>,
 }
 
-/// The answer to an offer.
+/// The acceptance of an offer.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PathAccept {
     /// The number of the offer.
     pub offer: u32,
-    /// Which of the offered fabrics, and this side of it.
+    /// The chosen fabric and the sender's endpoints.
     pub fabric: AcceptedFabric,
 }
 
-/// Which fabric is accepted.
+/// The fabric chosen from an offer.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum AcceptedFabric {
-    /// Packets.
+    /// A packet fabric.
     Packets(AcceptedPackets),
     /// RDMA, over these pairs: 1 to as many as were offered, none of them twice.
     Rdma(Vec<AcceptedPair>),
@@ -88,22 +88,22 @@ pub enum AcceptedFabric {
 /// A packet fabric that is accepted.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct AcceptedPackets {
-    /// Which of the offered fabrics.
+    /// The kind of packet fabric.
     pub kind: PacketKind,
-    /// The largest datagram that this side carries.
+    /// The largest datagram that the sender supports.
     pub datagram_max_bytes: u32,
-    /// Which of the offered kinds of protection.
+    /// The chosen protection.
     pub protection: PathProtection,
-    /// This side's ends: the first belongs to the first that was offered, and so on. 1 to as many as were offered.
+    /// The sender's endpoints, paired with the offered ones by position: 1 to as many as were offered.
     pub ends: Vec<PathEnd>,
 }
 
-/// One end of a path.
+/// One endpoint of a packet path.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PathEnd {
-    /// This side's number of the path: its low byte is the worker's. Never the same twice in one session.
+    /// The sender's path number, unique within the session. Its low byte identifies the worker.
     pub number: u32,
-    /// Where packets go; an unspecified address stands for the one from which the session comes.
+    /// Destination for packets. An unspecified address means the session's address.
     pub address: SocketAddr,
 }
 
@@ -112,35 +112,35 @@ pub struct PathEnd {
 pub struct PairEnd {
     /// The queue pair's number: 24 bits.
     pub number: u32,
-    /// The number of the first packet that it sends: 24 bits.
+    /// Initial packet sequence number: 24 bits.
     pub sequence: u32,
-    /// The largest packet of its port, as verbs number it: 1 (256 bytes) to 5 (4096).
+    /// The port's MTU in verbs encoding: 1 (256 bytes) to 5 (4096).
     pub mtu: u8,
-    /// The port's LID; 0 where it has none.
+    /// The port's LID, or 0 if it has none.
     pub lid: u16,
-    /// READs that it answers at once; at least 1.
+    /// Maximum number of concurrent incoming READs; at least 1.
     pub reads_in: u8,
 }
 
-/// A queue pair that waits for a partner.
+/// An offered queue pair that is not connected yet.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct OfferedPair {
-    /// It.
+    /// Connection parameters.
     pub end: PairEnd,
     /// The addresses (GIDs) of its port, best first: 1 to [`ADDRESSES_MAX`].
     pub addresses: Vec<Gid>,
 }
 
-/// A queue pair and the one that it is connected with.
+/// A queue pair that the sender has connected to an offered one.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct AcceptedPair {
-    /// The place of the other in the offer.
+    /// Index of the offered queue pair.
     pub of: u8,
-    /// By which of its addresses.
+    /// The chosen address of the offered queue pair.
     pub to: Gid,
-    /// This side's.
+    /// The sender's connection parameters.
     pub end: PairEnd,
-    /// By which address of its own.
+    /// The sender's address.
     pub from: Gid,
 }
 
@@ -158,10 +158,10 @@ pub enum PacketKind {
     Dpdk,
 }
 
-/// How the frames of a path are protected.
+/// Protection of a path's frames.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub enum PathProtection {
-    /// In the clear, authenticated: only where both sides declare their network trusted.
+    /// Authenticated but unencrypted. Allowed only if both sides declare their network trusted.
     Trusted,
     /// AES-128-GCM.
     Aes128Gcm,
@@ -169,24 +169,24 @@ pub enum PathProtection {
     ChaCha20Poly1305,
 }
 
-/// Why an offer is refused.
+/// The reason for refusing an offer.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum PathRefusal {
-    /// None of these fabrics is here, or none that reaches the other side.
+    /// The sender has none of the fabrics, or cannot reach the peer over them.
     NoneInCommon,
-    /// An offer of this side crossed it and goes first.
+    /// Both sides made an offer simultaneously, and the sender's has precedence.
     Crossed,
-    /// The last one is too short ago.
+    /// The previous offer is too recent.
     TooSoon,
-    /// No more paths.
+    /// The sender cannot create more paths.
     Full,
 }
 
 impl PathMessage {
-    /// Whether every number of it is within its limits.
+    /// Validates all fields against their limits.
     ///
     /// # Errors
-    /// What is not.
+    /// A description of the first violation.
     pub fn check(&self) -> Result<(), &'static str> {
         match self {
             Self::Offer(offer) => {
@@ -211,7 +211,7 @@ impl PathMessage {
 }
 
 impl OfferedFabric {
-    /// The fabric of the configuration.
+    /// Returns the corresponding fabric in the configuration.
     pub fn fabric(&self) -> velo_config::Fabric {
         match self {
             Self::Packets(packets) => packets.kind.fabric(),
@@ -228,7 +228,7 @@ impl OfferedFabric {
                 check_ends(packets.datagram_max_bytes, &packets.ends)
             }
             Self::Rdma(pairs) => {
-                // Those of different devices may have the same number.
+                // Queue pairs of different devices may have the same number.
                 if !(1..=ENDS_MAX).contains(&pairs.len()) {
                     return Err("an offer of no or too many queue pairs");
                 }
@@ -243,7 +243,7 @@ impl OfferedFabric {
 }
 
 impl AcceptedFabric {
-    /// The fabric of the configuration.
+    /// Returns the corresponding fabric in the configuration.
     pub fn fabric(&self) -> velo_config::Fabric {
         match self {
             Self::Packets(packets) => packets.kind.fabric(),
@@ -255,8 +255,8 @@ impl AcceptedFabric {
 impl PairEnd {
     fn check(&self) -> Result<(), &'static str> {
         let numbers = self.number.max(self.sequence) < 1 << 24;
-        let sound = numbers && (1..=5).contains(&self.mtu) && self.reads_in > 0;
-        if sound { Ok(()) } else { Err("a queue pair that cannot be") }
+        let valid = numbers && (1..=5).contains(&self.mtu) && self.reads_in > 0;
+        if valid { Ok(()) } else { Err("a queue pair that cannot be") }
     }
 }
 
@@ -283,12 +283,13 @@ fn distinct<T: PartialEq>(
     if !count.contains(&items.len()) {
         return Err(reason);
     }
-    let twice = items.clone().enumerate().any(|(at, item)| items.clone().take(at).any(|other| other == item));
-    if twice { Err(reason) } else { Ok(()) }
+    let duplicate =
+        items.clone().enumerate().any(|(at, item)| items.clone().take(at).any(|other| other == item));
+    if duplicate { Err(reason) } else { Ok(()) }
 }
 
 impl PacketKind {
-    /// The fabric of the configuration.
+    /// Returns the corresponding fabric in the configuration.
     pub fn fabric(self) -> velo_config::Fabric {
         match self {
             Self::Udp => velo_config::Fabric::Udp,
@@ -325,7 +326,6 @@ mod tests {
         PathMessage::Offer(offer)
     }
 
-    /// The packets of the offer above.
     fn packets(offer: &mut PathOffer) -> &mut OfferedPackets {
         match &mut offer.fabrics[0] {
             OfferedFabric::Packets(packets) => packets,
@@ -375,12 +375,12 @@ mod tests {
     #[test]
     fn offers_within_the_limits_pass_and_all_others_do_not() {
         assert_eq!(offer(|_| {}).check(), Ok(()));
-        let most = offer(|offer| {
+        let max = offer(|offer| {
             packets(offer).ends = (0..ENDS_MAX as u32).map(|n| end(n, "[2001:db8::1]:1")).collect();
             let dpdk = OfferedPackets { kind: PacketKind::Dpdk, ..packets(offer).clone() };
             offer.fabrics.push(OfferedFabric::Packets(dpdk));
         });
-        assert_eq!(most.check(), Ok(()));
+        assert_eq!(max.check(), Ok(()));
         type Change = fn(&mut PathOffer);
         let bad: [Change; 15] = [
             |offer| offer.fabrics.clear(),

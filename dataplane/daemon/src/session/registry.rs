@@ -1,4 +1,4 @@
-//! The sessions that are up, and the rule which of two connections with one node stays.
+//! The table of established sessions, and the tie-break between two connections to the same node.
 
 use std::collections::{BTreeMap, HashMap};
 use std::net::SocketAddr;
@@ -13,12 +13,11 @@ use velo_object::NodeId;
 use super::CallReply;
 use super::wire::{Frame, Refusal};
 
-/// Frames that wait to be sent to one peer.
-pub(super) const QUEUE_FRAMES: usize = 4096;
-/// Bytes that wait to be sent to one peer.
-const QUEUE_BYTES: usize = 32 << 20;
-/// Calls to one peer that wait for their reply.
-const CALLS_WAITING: usize = 256;
+/// Limits of the send queue of one session.
+pub(super) const MAX_QUEUED_FRAMES: usize = 4096;
+const MAX_QUEUED_BYTES: usize = 32 << 20;
+/// Maximum number of outstanding calls to one peer.
+const MAX_OUTGOING_CALLS: usize = 256;
 
 pub(super) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
@@ -35,14 +34,14 @@ pub(super) struct Session {
     pub(super) address: SocketAddr,
     /// Whether this node dialled.
     pub(super) dialled: bool,
-    /// The peer's process.
+    /// Random id of the peer's process.
     pub(super) boot: u64,
-    /// Where the peer takes data streams, best first.
-    pub(super) targets: Vec<SocketAddr>,
+    /// The peer's addresses for data streams, best first.
+    pub(super) stream_addresses: Vec<SocketAddr>,
     /// Whether both sides declare their network trusted.
     pub(super) plain: bool,
     pub(super) since: Instant,
-    /// When the peer's certificate ends.
+    /// Expiry time of the peer's certificate.
     pub(super) expires: SystemTime,
     pub(super) queue: mpsc::Sender<Vec<u8>>,
     pub(super) queued_bytes: AtomicUsize,
@@ -54,27 +53,27 @@ pub(super) struct Session {
 }
 
 impl Session {
-    /// Queues a frame. A peer that does not read is dropped: its queue is bounded.
+    /// Queues a frame. Closes the session if the queue is full.
     pub(super) fn send(&self, frame: &Frame) -> Result<(), String> {
         let bytes = frame.encode().map_err(|error| error.to_string())?;
         let len = bytes.len();
-        if self.queued_bytes.fetch_add(len, Ordering::Relaxed) + len > QUEUE_BYTES {
-            return Err(self.give_up());
+        if self.queued_bytes.fetch_add(len, Ordering::Relaxed) + len > MAX_QUEUED_BYTES {
+            return Err(self.close_on_overflow());
         }
         match self.queue.try_send(bytes) {
             Ok(()) => Ok(()),
-            Err(mpsc::error::TrySendError::Full(_)) => Err(self.give_up()),
+            Err(mpsc::error::TrySendError::Full(_)) => Err(self.close_on_overflow()),
             Err(mpsc::error::TrySendError::Closed(_)) => Err("the session has ended".to_owned()),
         }
     }
 
-    fn give_up(&self) -> String {
+    fn close_on_overflow(&self) -> String {
         let reason = "it does not read from the connection".to_owned();
         self.close(reason.clone());
         reason
     }
 
-    /// Ends the session; the first reason stands.
+    /// Ends the session. Only the first reason is kept.
     pub(super) fn close(&self, reason: String) {
         self.closing.send_if_modified(|closing| {
             let first = closing.is_none();
@@ -83,12 +82,12 @@ impl Session {
         });
     }
 
-    /// Remembers a call that waits for its reply.
+    /// Allocates a sequence number and a reply channel for a call.
     pub(super) fn register_call(&self) -> Result<(u64, oneshot::Receiver<CallReply>), String> {
         let mut calls = lock(&self.calls);
         calls.retain(|_, reply| !reply.is_closed());
-        if calls.len() >= CALLS_WAITING {
-            return Err(format!("{CALLS_WAITING} calls to {} are already waiting", self.node.short()));
+        if calls.len() >= MAX_OUTGOING_CALLS {
+            return Err(format!("{MAX_OUTGOING_CALLS} calls to {} are already waiting", self.node.short()));
         }
         let seq = self.next_call.fetch_add(1, Ordering::Relaxed);
         let (reply, receiver) = oneshot::channel();
@@ -101,7 +100,7 @@ impl Session {
 #[derive(Debug, Default)]
 pub(super) struct Registry {
     sessions: Mutex<BTreeMap<NodeId, Arc<Session>>>,
-    /// Held while a session comes or goes and the event of it is given out, so that these never cross.
+    /// Held while a session is added or removed and its event is sent, so that events stay in order.
     pub(super) order: Mutex<()>,
 }
 
@@ -114,19 +113,19 @@ impl Registry {
         lock(&self.sessions).values().cloned().collect()
     }
 
-    /// Takes a session in, or says why not. Gives the session whose place it took.
+    /// Adds a session and returns the one that it replaces.
     ///
-    /// Of two connections with the same process the one that the smaller id dialled stays; a newer one that the same side dialled, or that
-    /// comes from a process that has started anew, replaces the older one.
+    /// Of two connections to the same process, the one dialled by the smaller node id wins. A newer
+    /// connection also wins if the same side dialled both, or if the peer has restarted.
     pub(super) fn admit(
         &self,
         own: NodeId,
         session: &Arc<Session>,
-        most: usize,
+        max: usize,
     ) -> Result<Option<Arc<Session>>, Refusal> {
         let mut sessions = lock(&self.sessions);
         match sessions.get(&session.node) {
-            None if sessions.len() >= most => return Err(Refusal::Full),
+            None if sessions.len() >= max => return Err(Refusal::Full),
             None => {}
             Some(old) => {
                 let dialled_by_smaller = session.dialled == (own < session.node);
@@ -139,12 +138,12 @@ impl Registry {
         Ok(sessions.insert(session.node, session.clone()))
     }
 
-    /// Whether this very session is up: neither ended, nor replaced.
+    /// Returns whether this session has neither ended nor been replaced.
     pub(super) fn is_up(&self, session: &Arc<Session>) -> bool {
         lock(&self.sessions).get(&session.node).is_some_and(|present| Arc::ptr_eq(present, session))
     }
 
-    /// Takes a session out; false where another has taken its place.
+    /// Removes a session. Returns false if it was replaced already.
     pub(super) fn remove(&self, session: &Arc<Session>) -> bool {
         let mut sessions = lock(&self.sessions);
         let present = sessions.get(&session.node).is_some_and(|present| Arc::ptr_eq(present, session));

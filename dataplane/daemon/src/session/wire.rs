@@ -1,7 +1,9 @@
 //! The session protocol: frames over TLS, each a little-endian u32 length and that many bytes of postcard.
 //!
-//! The side that dialled sends [`Frame::Hello`]; the other answers with its own, or with [`Frame::Refuse`] and closes. After that both send
-//! what they like.
+//! The dialling side sends [`Frame::Hello`]. The other side responds with its own hello, or with
+//! [`Frame::Refuse`] and closes. After that either side may send other frames at any time. Every version can
+//! decode a hello, so a version mismatch is reported with both numbers. `golden/` has the bytes of each
+//! frame.
 
 use std::io;
 use std::net::SocketAddr;
@@ -14,45 +16,45 @@ use super::PeerMessage;
 
 /// Version of the session protocol.
 pub(super) const VERSION: u32 = 4;
-/// The largest frame: a call of 4 MiB and what stands around it.
+/// Maximum frame size: a call of 4 MiB plus its framing.
 pub(super) const MAX_FRAME_BYTES: usize = (4 << 20) + (64 << 10);
 /// The largest first frame of a session.
 pub(super) const MAX_HELLO_BYTES: usize = 4 << 10;
-/// A frame is received in steps of at most this, so that a length alone makes nobody allocate.
+/// The receive buffer grows in steps of this size, so that a length prefix alone cannot cause a large
+/// allocation.
 const STEP_BYTES: usize = 256 << 10;
 
-/// Who speaks, and how to reach it.
+/// The sender's identity and addresses.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Hello {
     pub(super) version: u32,
     pub(super) cluster: [u8; 32],
     pub(super) node: NodeId,
-    /// Drawn at random when velod starts: another one means that it has started anew.
+    /// Chosen at random when velod starts. A new value indicates a restart.
     pub(super) boot: u64,
-    /// Where it listens; an unspecified address stands for the one that it is seen from.
+    /// Listen addresses. An unspecified address means the source address of the connection.
     pub(super) listen: Vec<SocketAddr>,
-    /// Whether it declares its network trusted: plain data streams only if both do.
+    /// Whether the sender declares its network trusted. Data streams are unencrypted only if both sides do.
     pub(super) trusted: bool,
 }
 
-/// Why a session is refused.
+/// The reason for refusing a session.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) enum Refusal {
-    /// There is one already, or the other side's own attempt goes first.
+    /// A session exists already, or the sender's own dial has precedence.
     Duplicate,
-    /// No more sessions.
+    /// The session limit is reached.
     Full,
     /// Another version of the protocol.
     Version,
 }
 
-/// What is said on a session.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) enum Frame {
     Hello(Hello),
     Refuse(Refusal),
     Message(PeerMessage),
-    /// To the control service there.
+    /// A request to the receiver's control service.
     Call {
         seq: u64,
         #[serde(with = "serde_bytes")]
@@ -63,14 +65,14 @@ pub(super) enum Frame {
         #[serde(with = "velo_socket::bulk::reply")]
         reply: Result<Vec<u8>, String>,
     },
-    /// Please open this many data streams to me: I cannot reach you.
+    /// Requests that the receiver opens this many data streams, because the sender cannot connect to it.
     OpenStreams(u8),
     Ping,
     Pong,
 }
 
 impl Frame {
-    /// The frame with its length before it.
+    /// Encodes the frame with its length prefix.
     pub(super) fn encode(&self) -> Result<Vec<u8>, io::Error> {
         let mut bytes = postcard::to_io(self, vec![0; 4]).map_err(io::Error::other)?;
         let len = bytes.len() - 4;
@@ -87,10 +89,10 @@ impl Frame {
 /// Reads a length and that many bytes.
 pub(super) async fn read_bytes(
     from: &mut (impl AsyncRead + Unpin),
-    most: usize,
+    max: usize,
 ) -> Result<Vec<u8>, io::Error> {
     let len = from.read_u32_le().await? as usize;
-    if len > most {
+    if len > max {
         return Err(io::Error::new(io::ErrorKind::InvalidData, format!("a message of {len} bytes")));
     }
     let mut bytes = Vec::new();
@@ -110,9 +112,9 @@ pub(super) async fn write_bytes(to: &mut (impl AsyncWrite + Unpin), bytes: &[u8]
     to.flush().await
 }
 
-/// Reads a frame of at most `most` bytes.
-pub(super) async fn read_frame(from: &mut (impl AsyncRead + Unpin), most: usize) -> Result<Frame, io::Error> {
-    let bytes = read_bytes(from, most).await?;
+/// Reads a frame of at most `max` bytes.
+pub(super) async fn read_frame(from: &mut (impl AsyncRead + Unpin), max: usize) -> Result<Frame, io::Error> {
+    let bytes = read_bytes(from, max).await?;
     match postcard::take_from_bytes(&bytes) {
         Ok((frame, [])) => Ok(frame),
         Ok(_) => Err(io::Error::new(io::ErrorKind::InvalidData, "bytes after the end of a message")),
@@ -120,7 +122,7 @@ pub(super) async fn read_frame(from: &mut (impl AsyncRead + Unpin), most: usize)
     }
 }
 
-/// Writes a frame at once.
+/// Writes and flushes a frame.
 pub(super) async fn write_frame(to: &mut (impl AsyncWrite + Unpin), frame: &Frame) -> Result<(), io::Error> {
     to.write_all(&frame.encode()?).await?;
     to.flush().await
@@ -138,7 +140,7 @@ mod tests {
     }
 
     #[test]
-    fn frames_survive_the_way() {
+    fn frames_round_trip() {
         let blob = BlobId::of(b"x");
         let messages = [
             PeerMessage::Interest { blobs: vec![blob; 3] },
@@ -177,9 +179,9 @@ mod tests {
         std::path::Path::new(env!("CARGO_MANIFEST_DIR")).join(name)
     }
 
-    /// A node of version 1 hears in words of version 1 why it is refused, and its hello is understood well enough for that.
+    /// The hello and the refusals of version 1 stay compatible, so that such a node learns why it is refused.
     #[test]
-    fn version_1_is_refused_in_its_own_words() {
+    fn hello_and_refusals_are_compatible_with_version_1() {
         let lines = std::fs::read_to_string(golden(1)).expect("the golden file");
         let line = |at: usize| {
             let line = lines.lines().nth(at).expect("a line");
@@ -261,20 +263,21 @@ mod tests {
             refuse(PathRefusal::TooSoon),
             refuse(PathRefusal::Full),
         ];
-        let made: String = frames
+        let encoded: String = frames
             .iter()
             .map(|frame| frame.encode().expect("small").iter().map(|byte| format!("{byte:02x}")).collect())
             .map(|line: String| line + "\n")
             .collect();
         let path = golden(4);
-        if std::env::var_os("VELO_GOLDEN").is_some_and(|what| what == "write") && !path.exists() {
-            std::fs::write(&path, &made).expect("the folder can be written");
+        if std::env::var_os("VELO_GOLDEN").is_some_and(|description| description == "write") && !path.exists()
+        {
+            std::fs::write(&path, &encoded).expect("the folder can be written");
         }
         let golden = std::fs::read_to_string(&path).expect("the golden file");
-        for ((made, golden), frame) in made.lines().zip(golden.lines()).zip(&frames) {
-            assert_eq!(made, golden, "other bytes than in version 4: {frame:?}");
+        for ((encoded, golden), frame) in encoded.lines().zip(golden.lines()).zip(&frames) {
+            assert_eq!(encoded, golden, "other bytes than in version 4: {frame:?}");
         }
-        assert_eq!(made, golden, "a frame was added: add its line to the file");
+        assert_eq!(encoded, golden, "a frame was added: add its line to the file");
     }
 
     #[test]
@@ -290,7 +293,7 @@ mod tests {
             for _ in 0..20_000 {
                 let len = next() % 40;
                 let mut wire = len.to_le_bytes().to_vec();
-                // Mostly small numbers: those are the ones that mean something.
+                // Prefer small bytes, which are valid tags and lengths.
                 wire.extend((0..len).map(|_| if next() % 3 == 0 { next() as u8 } else { next() as u8 % 12 }));
                 let _ = read_frame(&mut &wire[..], 64).await;
             }

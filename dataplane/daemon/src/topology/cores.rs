@@ -4,12 +4,12 @@ use std::fs;
 
 use rustix::thread::{CpuSet, sched_getaffinity};
 
-/// One core as far as it matters here.
+/// A logical processor.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Core {
     /// The kernel's number.
     pub cpu: usize,
-    /// Its NUMA node, 0 where the machine does not say.
+    /// The NUMA node, or 0 if unknown.
     pub numa: usize,
     /// Whether it is the second or later hyper-thread of a physical core.
     pub sibling: bool,
@@ -31,7 +31,7 @@ pub fn cores() -> Vec<Core> {
     cores
 }
 
-/// How many processors the host has, including those that this process may not use.
+/// Returns the number of the host's processors, including those that this process may not use.
 pub fn online_processors() -> Option<usize> {
     count(&fs::read_to_string("/sys/devices/system/cpu/online").ok()?)
 }
@@ -45,7 +45,7 @@ fn count(list: &str) -> Option<usize> {
     lengths.sum()
 }
 
-/// The same cores as hwloc sees them; none where it does not know them all.
+/// Describes the cores with hwloc. Returns `None` unless it knows all of them.
 #[cfg(feature = "hwloc")]
 fn describe_by_hwloc(cores: &[Core]) -> Option<Vec<Core>> {
     use hwloc2::{ObjectType, Topology};
@@ -95,7 +95,6 @@ mod tests {
         assert_eq!(cores.iter().map(|core| core.cpu).collect::<Vec<_>>(), [2, 0, 1, 3]);
     }
 
-    /// Two sources of the same facts.
     #[cfg(feature = "hwloc")]
     #[test]
     fn hwloc_and_sysfs_agree() {

@@ -1,4 +1,4 @@
-//! One engine among thousands of nodes that have or get the same.
+//! Neighbour selection among thousands of nodes that hold or fetch the same content.
 
 use std::collections::BTreeSet;
 use std::sync::{Arc, Mutex};
@@ -11,7 +11,7 @@ use velo_store::{Store, StoreOptions};
 use velod::engine::{DataPlane, DataPlaneOptions, Peers, PullRequest};
 use velod::session::{PathKeying, PeerMessage, SessionEvent};
 
-/// Notes who was dialled and who was asked.
+/// Records the nodes that were dialled and the nodes that were sent an `Interest`.
 #[derive(Clone, Default)]
 struct Dialled(Arc<Mutex<(BTreeSet<NodeId>, BTreeSet<NodeId>)>>);
 
@@ -33,16 +33,16 @@ fn member(number: u32) -> NodeId {
     NodeId::from_bytes(*blake3::hash(&number.to_le_bytes()).as_bytes())
 }
 
-fn until(what: &str, mut is_so: impl FnMut() -> bool) {
+fn until(description: &str, mut condition: impl FnMut() -> bool) {
     let end = Instant::now() + Duration::from_secs(60);
-    while !is_so() {
-        assert!(Instant::now() < end, "{what}");
+    while !condition() {
+        assert!(Instant::now() < end, "{description}");
         std::thread::sleep(Duration::from_millis(10));
     }
 }
 
 #[test]
-fn a_job_talks_to_a_few_of_two_thousand_and_to_others_when_those_have_gone() {
+fn a_job_dials_few_of_two_thousand_nodes_and_replaces_unreachable_ones() {
     let dir = TempDir::new().expect("a folder");
     let (store, _) = Store::open(StoreOptions::new(dir.path())).expect("a store");
     let mut options = DataPlaneOptions::new(member(u32::MAX));
@@ -59,12 +59,12 @@ fn a_job_talks_to_a_few_of_two_thousand_and_to_others_when_those_have_gone() {
     handle.add_sources(job, (20..2000).map(member).collect()).expect("it runs");
     let known = || dialled.0.lock().expect("no panic").clone();
     until("somebody is dialled", || known().0.len() > 16);
-    // Long enough for another look.
+    // Allow time for further dials.
     std::thread::sleep(Duration::from_millis(300));
     let first = known().0;
     assert!(first.len() <= 80, "{} of 2000 were dialled", first.len());
 
-    // Half of them answer and are asked; the others cannot be reached.
+    // Half of the nodes connect. The others are unreachable.
     let gone: Vec<NodeId> = first.iter().copied().step_by(2).collect();
     let keying = PathKeying { secret: PathSecret([7; 32]), trusted: false };
     let address = "127.0.0.1:7440".parse().expect("an address");
@@ -78,8 +78,12 @@ fn a_job_talks_to_a_few_of_two_thousand_and_to_others_when_those_have_gone() {
         }
         known().0.len() >= first.len() + gone.len() / 2
     });
-    let (all, asked) = known();
+    let (all, requested) = known();
     assert!(all.len() <= 3 * first.len(), "{} of 2000 were dialled", all.len());
-    assert!(asked.is_subset(&first) && asked.len() >= first.len() / 2 - 1, "{} were asked", asked.len());
+    assert!(
+        requested.is_subset(&first) && requested.len() >= first.len() / 2 - 1,
+        "{} were asked",
+        requested.len()
+    );
     drop(running);
 }

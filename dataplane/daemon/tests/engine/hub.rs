@@ -1,5 +1,5 @@
-//! Nodes of one process that reach each other without sessions: events and messages are handed over directly, data
-//! streams are plain TCP over loopback.
+//! An in-process network without real sessions. Events and messages are delivered directly, and data streams
+//! are plain TCP over loopback.
 
 use std::collections::{HashMap, HashSet};
 use std::net::{SocketAddr, TcpListener, TcpStream};
@@ -14,7 +14,7 @@ use velo_store::{Durability, Store, StoreOptions};
 use velod::engine::{DataPlane, DataPlaneOptions, EngineHandle, Peers, PullRequest, RunningDataPlane};
 use velod::session::{DataStream, PathKeying, PeerMessage, SessionEvent};
 
-/// Where a node's events go.
+/// Receiver of a node's session events.
 pub type Events = Arc<dyn Fn(SessionEvent) + Send + Sync>;
 
 #[derive(Default)]
@@ -25,11 +25,11 @@ struct State {
 
 /// All nodes.
 #[derive(Clone, Default)]
-pub struct Hub {
+pub struct Network {
     state: Arc<Mutex<State>>,
 }
 
-impl Hub {
+impl Network {
     pub fn join(&self, node: NodeId, events: Events) {
         self.state.lock().expect("no panic").nodes.insert(node, events);
     }
@@ -56,22 +56,22 @@ fn address() -> SocketAddr {
     SocketAddr::from(([127, 0, 0, 1], 7440))
 }
 
-/// One node's way to the others.
-pub struct HubPeers {
-    pub hub: Hub,
+/// One node's fake sessions.
+pub struct FakeSessions {
+    pub network: Network,
     pub node: NodeId,
 }
 
-impl Peers for HubPeers {
+impl Peers for FakeSessions {
     fn connect(&self, node: NodeId) {
-        let (hub, me) = (self.hub.clone(), self.node);
+        let (network, me) = (self.network.clone(), self.node);
         std::thread::spawn(move || {
-            let Some(own) = hub.events(&me) else { return };
-            let Some(other) = hub.events(&node) else {
+            let Some(own) = network.events(&me) else { return };
+            let Some(other) = network.events(&node) else {
                 return own(SessionEvent::Down { node, reason: "there is no such node".into() });
             };
-            // Nobody sends before both know that the session is up.
-            let mut state = hub.state.lock().expect("no panic");
+            // The lock delays messages until both sides know that the session is up.
+            let mut state = network.state.lock().expect("no panic");
             if state.sessions.insert((node, me)) | state.sessions.insert((me, node)) {
                 let keying = PathKeying { secret: PathSecret([7; 32]), trusted: false };
                 let up = |node, incoming| SessionEvent::Up {
@@ -87,7 +87,7 @@ impl Peers for HubPeers {
     }
 
     fn send(&self, node: NodeId, message: PeerMessage) {
-        let state = self.hub.state.lock().expect("no panic");
+        let state = self.network.state.lock().expect("no panic");
         if !state.sessions.contains(&(self.node, node)) {
             return;
         }
@@ -103,9 +103,9 @@ impl Peers for HubPeers {
     }
 
     fn open_streams(&self, node: NodeId, count: usize) {
-        let (hub, me) = (self.hub.clone(), self.node);
+        let (network, me) = (self.network.clone(), self.node);
         std::thread::spawn(move || {
-            let (Some(own), Some(other)) = (hub.events(&me), hub.events(&node)) else { return };
+            let (Some(own), Some(other)) = (network.events(&me), network.events(&node)) else { return };
             for _ in 0..count {
                 let listener = TcpListener::bind("127.0.0.1:0").expect("a port");
                 let ours = TcpStream::connect(listener.local_addr().expect("bound")).expect("loopback");
@@ -117,14 +117,14 @@ impl Peers for HubPeers {
     }
 }
 
-/// What the store of a node takes.
+/// Capacity of each node's store.
 pub const CAPACITY_BYTES: u64 = 2 << 30;
 
-/// A whole node but for its sessions.
+/// A complete data plane with fake sessions.
 pub struct Node {
     pub id: NodeId,
     pub store: Store,
-    pub hub: Hub,
+    pub network: Network,
     running: Option<RunningDataPlane>,
     dir: Arc<TempDir>,
 }
@@ -134,17 +134,17 @@ pub fn node_id(number: u8) -> NodeId {
 }
 
 impl Node {
-    pub fn start(hub: &Hub, number: u8) -> Self {
-        Self::start_with(hub, number, |_| {})
+    pub fn start(network: &Network, number: u8) -> Self {
+        Self::start_with(network, number, |_| {})
     }
 
-    /// One with other options.
-    pub fn start_with(hub: &Hub, number: u8, change: impl FnOnce(&mut DataPlaneOptions)) -> Self {
-        Self::start_in(hub, number, Arc::new(TempDir::new().expect("a folder")), change)
+    /// Starts a node with modified options.
+    pub fn start_with(network: &Network, number: u8, change: impl FnOnce(&mut DataPlaneOptions)) -> Self {
+        Self::start_in(network, number, Arc::new(TempDir::new().expect("a folder")), change)
     }
 
     fn start_in(
-        hub: &Hub,
+        network: &Network,
         number: u8,
         dir: Arc<TempDir>,
         change: impl FnOnce(&mut DataPlaneOptions),
@@ -167,26 +167,27 @@ impl Node {
         change(&mut options);
         let plane = DataPlane::new(options, store.clone()).expect("descriptors");
         let handle = plane.handle();
-        hub.join(id, Arc::new(move |event| handle.session_event(event)));
-        let running = plane.start(Box::new(HubPeers { hub: hub.clone(), node: id })).expect("threads");
-        Self { id, store, hub: hub.clone(), running: Some(running), dir }
+        network.join(id, Arc::new(move |event| handle.session_event(event)));
+        let running =
+            plane.start(Box::new(FakeSessions { network: network.clone(), node: id })).expect("threads");
+        Self { id, store, network: network.clone(), running: Some(running), dir }
     }
 
     /// Stops and starts again on the same folder.
     pub fn restart(mut self) -> Self {
-        self.hub.leave(self.id);
-        let (hub, number, dir) = (self.hub.clone(), self.id.as_bytes()[0], self.dir.clone());
+        self.network.leave(self.id);
+        let (network, number, dir) = (self.network.clone(), self.id.as_bytes()[0], self.dir.clone());
         self.running = None;
         self.store.close().expect("closed");
         drop(self);
-        Self::start_in(&hub, number, dir, |_| {})
+        Self::start_in(&network, number, dir, |_| {})
     }
 
     pub fn handle(&self) -> &EngineHandle {
         self.running.as_ref().expect("it runs").handle()
     }
 
-    /// Puts one blob here.
+    /// Stores one blob.
     pub fn put(&self, content: &[u8]) -> BlobId {
         let mut put = self.store.begin_put().expect("begun");
         let file = tempfile::tempfile().expect("a file");
@@ -197,7 +198,7 @@ impl Node {
         blob
     }
 
-    /// Puts a directory here; the paths must be in the order of trees.
+    /// Stores a directory. The paths must be in tree order.
     pub fn put_tree(&self, files: &[(String, Vec<u8>)]) -> ObjectId {
         let mut put = self.store.begin_put().expect("begun");
         let mut builder = TreeBuilder::new();
@@ -231,7 +232,7 @@ impl Node {
         self.pull(&[ObjectId { kind: ObjectKind::Blob, blob }], sources)
     }
 
-    /// Waits until the job has come to an end or to this state.
+    /// Waits until the status satisfies `state`. Panics if the job ends first.
     pub fn wait_for(&self, job: JobId, state: impl Fn(&JobStatus) -> bool) -> JobStatus {
         let deadline = Instant::now() + Duration::from_secs(120);
         let mut seen = 0;
@@ -254,7 +255,7 @@ impl Node {
         self.wait_for(job, |status| status.state == JobState::Complete)
     }
 
-    /// The content of a blob that is here.
+    /// Reads a stored blob.
     pub fn read(&self, blob: &BlobId) -> Vec<u8> {
         let open = self.store.open_blob(blob, false).expect("it is here");
         assert!(open.complete);
@@ -283,7 +284,7 @@ impl Node {
         }
     }
 
-    /// Content bytes that it sent to all.
+    /// Returns the content bytes sent to all peers.
     pub fn sent(&self) -> u64 {
         self.handle().report().peers.iter().map(|(_, traffic)| traffic.sent_bytes).sum()
     }
@@ -291,7 +292,7 @@ impl Node {
 
 impl Drop for Node {
     fn drop(&mut self) {
-        self.hub.leave(self.id);
+        self.network.leave(self.id);
     }
 }
 

@@ -1,4 +1,4 @@
-//! A node that serves one blob and is slow or false in one way: its own fabric, no store.
+//! A faulty peer that serves one blob slowly or incorrectly. It has a TCP fabric but no store.
 
 use std::ops::Range;
 use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
@@ -12,32 +12,31 @@ use velo_object::{BlobId, NodeId, Outboard, OutboardBuilder, PIECE_BYTES, PieceS
 use velod::engine::Peers;
 use velod::session::{PeerMessage, SessionEvent};
 
-use crate::hub::{Hub, HubPeers, node_id};
+use crate::hub::{FakeSessions, Network, node_id};
 
-/// What is wrong with it.
-pub enum Lie {
-    /// It serves a piece only every so often.
+pub enum Fault {
+    /// Pauses between pieces.
     Slow(Duration),
-    /// It refuses all after so many pieces.
-    Few(u32),
-    /// It serves other bytes.
+    /// Refuses all reads after this many pieces.
+    RefuseAfter(u32),
+    /// Serves these bytes instead of the blob.
     Content(Vec<u8>),
-    /// It says the blob has half its size, with an outboard of every two values merged.
+    /// Claims half the size, with an outboard in which each pair of chaining values is merged.
     HalfOutboard,
-    /// It says the blob is 1024 times as large, with an outboard of the values of chunks of 1 KiB.
+    /// Claims 1024 times the size, with an outboard of the chaining values of 1 KiB chunks.
     ChunksOutboard,
-    /// It says the blob has so many bytes.
+    /// Claims this size.
     Size(u64),
 }
 
-pub struct Liar {
+pub struct FaultyPeer {
     pub id: NodeId,
-    hub: Hub,
+    network: Network,
     stop: Arc<AtomicBool>,
     thread: Option<JoinHandle<()>>,
 }
 
-struct LiarServe {
+struct FaultyServe {
     blob: BlobId,
     content: Vec<u8>,
     outboard: Vec<u8>,
@@ -46,19 +45,25 @@ struct LiarServe {
     left: AtomicU32,
 }
 
-impl Serve for LiarServe {
-    fn serve(&self, _: NodeId, blob: &BlobId, what: What, range: Range<u64>) -> Result<Served, Refusal> {
+impl Serve for FaultyServe {
+    fn serve(
+        &self,
+        _: NodeId,
+        blob: &BlobId,
+        description: What,
+        range: Range<u64>,
+    ) -> Result<Served, Refusal> {
         if *blob != self.blob {
             return Err(Refusal::NotHere);
         }
-        let from = match what {
+        let from = match description {
             What::Blob | What::Packed => &self.content,
             What::Outboard => &self.outboard,
         };
         let end = (range.end as usize).min(from.len());
         let bytes =
             from.get(range.start as usize..end).filter(|bytes| !bytes.is_empty()).ok_or(Refusal::NotHere)?;
-        if what == What::Blob
+        if description == What::Blob
             && self
                 .left
                 .fetch_update(Ordering::Relaxed, Ordering::Relaxed, |left| left.checked_sub(1))
@@ -66,11 +71,11 @@ impl Serve for LiarServe {
         {
             return Err(Refusal::Refused);
         }
-        if let (Some(pause), What::Blob) = (self.pause, what) {
+        if let (Some(pause), What::Blob) = (self.pause, description) {
             let mut next = self.next.lock().expect("no panic");
             let now = Instant::now();
             if now < *next {
-                // A long pause is a stall: nothing at all comes.
+                // A long pause stalls the whole fabric.
                 std::thread::sleep((*next - now).min(Duration::from_secs(2)));
             }
             *next = Instant::now() + pause;
@@ -92,7 +97,7 @@ fn outboard_of(content: &[u8]) -> Outboard {
     builder.finish()
 }
 
-/// The outboard of half the size whose values are those of every two pieces: it merges to the same root.
+/// Forges an outboard for half the size by merging pairs of chaining values. It has the same root.
 fn half(outboard: &Outboard) -> Outboard {
     use blake3::hazmat::{Mode, merge_subtrees_non_root};
     let values = outboard.values().chunks_exact(2);
@@ -100,7 +105,7 @@ fn half(outboard: &Outboard) -> Outboard {
     Outboard::from_values(outboard.id(), outboard.size_bytes() / 2, merged).expect("it merges to the root")
 }
 
-/// The outboard of 1024 times the size whose values are those of the chunks of 1 KiB: it merges to the same root.
+/// Forges an outboard for 1024 times the size from the chaining values of 1 KiB chunks. It has the same root.
 fn chunks(id: BlobId, content: &[u8]) -> Outboard {
     use blake3::hazmat::HasherExt;
     let value = |(at, chunk): (usize, &[u8])| {
@@ -110,29 +115,29 @@ fn chunks(id: BlobId, content: &[u8]) -> Outboard {
     Outboard::from_values(id, content.len() as u64 * 1024, values).expect("it merges to the root")
 }
 
-impl Liar {
-    pub fn start(hub: &Hub, number: u8, content: &[u8], lie: Lie) -> Self {
+impl FaultyPeer {
+    pub fn start(network: &Network, number: u8, content: &[u8], fault: Fault) -> Self {
         let id = node_id(number);
         let mut outboard = outboard_of(content);
         let blob = outboard.id();
         let mut content = content.to_vec();
         let mut pause = None;
         let mut left = AtomicU32::new(u32::MAX);
-        match &lie {
-            Lie::Few(pieces) => left = AtomicU32::new(*pieces),
-            Lie::Slow(every) => pause = Some(*every),
-            Lie::Content(bent) => content.clone_from(bent),
-            Lie::HalfOutboard => outboard = half(&outboard),
-            Lie::ChunksOutboard => outboard = chunks(blob, &content),
-            Lie::Size(_) => {}
+        match &fault {
+            Fault::RefuseAfter(pieces) => left = AtomicU32::new(*pieces),
+            Fault::Slow(every) => pause = Some(*every),
+            Fault::Content(corrupt) => content.clone_from(corrupt),
+            Fault::HalfOutboard => outboard = half(&outboard),
+            Fault::ChunksOutboard => outboard = chunks(blob, &content),
+            Fault::Size(_) => {}
         }
-        let size_bytes = if let Lie::Size(stated) = lie { stated } else { outboard.size_bytes() };
+        let size_bytes = if let Fault::Size(stated) = fault { stated } else { outboard.size_bytes() };
         let next = Mutex::new(Instant::now());
-        let serve = LiarServe { blob, content, outboard: outboard.encode(), pause, next, left };
+        let serve = FaultyServe { blob, content, outboard: outboard.encode(), pause, next, left };
         let (events, inbox) = mpsc::channel();
-        hub.join(id, Arc::new(move |event| drop(events.send(event))));
+        network.join(id, Arc::new(move |event| drop(events.send(event))));
         let stop = Arc::new(AtomicBool::new(false));
-        let (stopped, peers) = (stop.clone(), HubPeers { hub: hub.clone(), node: id });
+        let (stopped, peers) = (stop.clone(), FakeSessions { network: network.clone(), node: id });
         let thread = std::thread::spawn(move || {
             let mut fabric = Tcp::new(TcpOptions::default(), Arc::new(serve)).expect("descriptors");
             let mut completions = Vec::new();
@@ -146,13 +151,13 @@ impl Liar {
                             fabric.add_path(path).expect("a good stream");
                         }
                         SessionEvent::Message { node, message: PeerMessage::Interest { blobs } } => {
-                            for asked in blobs {
-                                let message = if asked == blob {
+                            for requested in blobs {
+                                let message = if requested == blob {
                                     let count = size_bytes.div_ceil(PIECE_BYTES);
                                     let (have, holes) = (PieceSet::full(count), PieceSet::new(count));
                                     PeerMessage::Have { blob, size_bytes: Some(size_bytes), have, holes }
                                 } else {
-                                    PeerMessage::HaveNot { blob: asked }
+                                    PeerMessage::HaveNot { blob: requested }
                                 };
                                 peers.send(node, message);
                             }
@@ -165,13 +170,13 @@ impl Liar {
                 }
             }
         });
-        Self { id, hub: hub.clone(), stop, thread: Some(thread) }
+        Self { id, network: network.clone(), stop, thread: Some(thread) }
     }
 }
 
-impl Drop for Liar {
+impl Drop for FaultyPeer {
     fn drop(&mut self) {
-        self.hub.leave(self.id);
+        self.network.leave(self.id);
         self.stop.store(true, Ordering::Relaxed);
         if let Some(thread) = self.thread.take() {
             let _ = thread.join();

@@ -1,4 +1,4 @@
-//! How much is sent and read, and what goes first. Times are only ever too short, never too long: a slow machine breaks nothing.
+//! Rate limits and priorities. The tests assert only minimum durations, so a slow machine cannot fail them.
 
 use std::time::{Duration, Instant};
 
@@ -9,7 +9,7 @@ use velod::UploadLimits;
 use velod::engine::PullRequest;
 
 use crate::MIB;
-use crate::hub::{Hub, Node, content};
+use crate::hub::{Network, Node, content};
 
 fn pull(node: &Node, blob: BlobId, source: NodeId, priority: Priority) -> JobId {
     let roots = vec![ObjectId { kind: ObjectKind::Blob, blob }];
@@ -17,32 +17,32 @@ fn pull(node: &Node, blob: BlobId, source: NodeId, priority: Priority) -> JobId 
     node.handle().pull(request).expect("a job")
 }
 
-/// What a limit lets through at once, generously.
-const AT_ONCE: usize = 6 * MIB;
+/// A generous upper bound on the burst that a limit allows.
+const MAX_BURST: usize = 6 * MIB;
 
 #[test]
 fn a_limit_of_one_priority_holds_and_leaves_the_others_alone() {
-    let hub = Hub::default();
+    let network = Network::default();
     let rate = 10 * MIB as u64;
-    let a = Node::start(&hub, 1);
-    let b = Node::start_with(&hub, 2, |options| {
+    let a = Node::start(&network, 1);
+    let b = Node::start_with(&network, 2, |options| {
         options.rates = Rates { all: 0, by_priority: [rate, 0, 0] };
     });
     let (slow, fast) = (content(1, 16 * MIB), content(2, 16 * MIB));
     let (slow, fast) = (a.put(&slow), a.put(&fast));
-    let began = Instant::now();
+    let started = Instant::now();
     let background = pull(&b, slow, a.id, Priority::Background);
     b.complete(pull(&b, fast, a.id, Priority::Normal));
     b.complete(background);
-    let least = Duration::from_secs_f64((16 * MIB - AT_ONCE) as f64 / rate as f64);
-    assert!(began.elapsed() >= least, "16 MiB in {:?}", began.elapsed());
+    let min_duration = Duration::from_secs_f64((16 * MIB - MAX_BURST) as f64 / rate as f64);
+    assert!(started.elapsed() >= min_duration, "16 MiB in {:?}", started.elapsed());
 }
 
 #[test]
-fn what_is_urgent_overtakes_what_is_not() {
-    let hub = Hub::default();
-    let a = Node::start(&hub, 1);
-    let b = Node::start_with(&hub, 2, |options| {
+fn an_interactive_job_overtakes_a_background_job() {
+    let network = Network::default();
+    let a = Node::start(&network, 1);
+    let b = Node::start_with(&network, 2, |options| {
         options.rates = Rates { all: 16 * MIB as u64, by_priority: [0; 3] };
     });
     let (large, small) = (a.put(&content(3, 64 * MIB)), a.put(&content(4, 8 * MIB)));
@@ -52,29 +52,29 @@ fn what_is_urgent_overtakes_what_is_not() {
     b.complete(pull(&b, small, a.id, Priority::Interactive));
     let status = b.handle().status(background).expect("it runs");
     assert_eq!(status.state, JobState::Running);
-    // With equal shares it would have got as much as the other. What was on its way may still come.
+    // With equal shares both jobs would have received the same amount. Outstanding reads may still complete.
     let meanwhile = status.done_bytes - before;
     assert!(meanwhile <= 4 * MIB as u64, "{meanwhile} bytes came for the background");
     b.handle().cancel(background).expect("it runs");
 }
 
 #[test]
-fn no_more_is_sent_than_the_limits_say() {
-    let hub = Hub::default();
+fn upload_limits_are_enforced() {
+    let network = Network::default();
     let rate = 8 * MIB as u64;
-    let a = Node::start_with(&hub, 1, |options| {
-        options.uploads = UploadLimits { all: 0, per_peer: rate, slots: 1 };
+    let a = Node::start_with(&network, 1, |options| {
+        options.uploads = UploadLimits { total: 0, per_peer: rate, slots: 1 };
     });
-    let (b, c) = (Node::start(&hub, 2), Node::start(&hub, 3));
+    let (b, c) = (Node::start(&network, 2), Node::start(&network, 3));
     let (first, second) = (a.put(&content(5, 14 * MIB)), a.put(&content(6, 3 * MIB)));
-    let began = Instant::now();
+    let started = Instant::now();
     let one = pull(&b, first, a.id, Priority::Normal);
     b.wait_for(one, |status| status.done_bytes > 0);
     // There is one slot, and it is taken.
     let other = pull(&c, second, a.id, Priority::Normal);
     b.complete(one);
-    let least = Duration::from_secs_f64((14 * MIB - AT_ONCE) as f64 / rate as f64);
-    assert!(began.elapsed() >= least, "14 MiB in {:?}", began.elapsed());
+    let min_duration = Duration::from_secs_f64((14 * MIB - MAX_BURST) as f64 / rate as f64);
+    assert!(started.elapsed() >= min_duration, "14 MiB in {:?}", started.elapsed());
     assert_eq!(c.handle().status(other).expect("it runs").done_bytes, 0, "the slot was taken");
     c.complete(other);
     assert!(a.counter("serve_put_off_total") > 0);
@@ -83,9 +83,9 @@ fn no_more_is_sent_than_the_limits_say() {
 }
 
 #[test]
-fn what_crosses_zones_is_compressed_where_that_pays() {
-    let hub = Hub::default();
-    let (here, near, far) = (Node::start(&hub, 1), Node::start(&hub, 2), Node::start(&hub, 100));
+fn compressible_pieces_are_compressed_between_zones() {
+    let network = Network::default();
+    let (here, near, far) = (Node::start(&network, 1), Node::start(&network, 2), Node::start(&network, 100));
     let noise = content(7, 3 * MIB + 5);
     let text: Vec<u8> = (0..MIB as u32 + 100).flat_map(|at| (at / 3).to_le_bytes()).collect();
     let blobs = [here.put(&noise), here.put(&text)];

@@ -9,8 +9,8 @@ mod turns;
 
 use std::time::Duration;
 
-use hub::{Hub, Node, content, node_id};
-use liar::{Liar, Lie};
+use hub::{Network, Node, content, node_id};
+use liar::{Fault, FaultyPeer};
 use velo_fabric::packet::protocol::seal::PathSecret;
 use velo_object::{BlobId, ObjectId, ObjectKind};
 use velo_socket::{ErrorCode, JobState};
@@ -21,8 +21,8 @@ const MIB: usize = 1 << 20;
 
 #[test]
 fn blobs_of_all_sizes_around_piece_boundaries() {
-    let hub = Hub::default();
-    let (a, b) = (Node::start(&hub, 1), Node::start(&hub, 2));
+    let network = Network::default();
+    let (a, b) = (Node::start(&network, 1), Node::start(&network, 2));
     let sizes =
         [0, 1, 1023, 1024, 1025, 131_072, 131_073, MIB - 1, MIB, MIB + 1, 2 * MIB, 2 * MIB + 1, 9 * MIB + 17];
     let blobs: Vec<_> = sizes.iter().map(|&size| (content(size as u64, size), size)).collect();
@@ -39,7 +39,7 @@ fn blobs_of_all_sizes_around_piece_boundaries() {
     assert_eq!(b.counter("pieces_refetched_total"), 0);
     assert_eq!(b.counter("pieces_bad_total"), 0);
 
-    // What is here already costs nothing.
+    // Stored content is not transferred again.
     let before = a.sent();
     let status = b.complete(b.pull(&roots, &[a.id]));
     assert_eq!((status.received_bytes, status.done_bytes), (0, total as u64));
@@ -48,8 +48,8 @@ fn blobs_of_all_sizes_around_piece_boundaries() {
 
 #[test]
 fn holes_are_not_sent() {
-    let hub = Hub::default();
-    let (a, b) = (Node::start(&hub, 1), Node::start(&hub, 2));
+    let network = Network::default();
+    let (a, b) = (Node::start(&network, 1), Node::start(&network, 2));
     let mut sparse = vec![0; 12 * MIB + 5];
     sparse[5 * MIB + 3..5 * MIB + 4000].copy_from_slice(&content(5, 3997));
     let blob = a.put(&sparse);
@@ -71,9 +71,9 @@ fn files(count: usize) -> Vec<(String, Vec<u8>)> {
 }
 
 #[test]
-fn a_tree_brings_packs_and_large_blobs() {
-    let hub = Hub::default();
-    let (a, b) = (Node::start(&hub, 1), Node::start(&hub, 2));
+fn a_tree_job_fetches_packs_and_large_blobs() {
+    let network = Network::default();
+    let (a, b) = (Node::start(&network, 1), Node::start(&network, 2));
     let files = files(60);
     let root = a.put_tree(&files);
     let status = b.complete(b.pull(&[root], &[a.id]));
@@ -86,9 +86,9 @@ fn a_tree_brings_packs_and_large_blobs() {
 }
 
 #[test]
-fn a_pack_that_came_as_any_blob_is_a_pack_for_its_tree() {
-    let hub = Hub::default();
-    let (a, b) = (Node::start(&hub, 1), Node::start(&hub, 2));
+fn a_pack_stored_as_a_plain_blob_is_indexed_for_its_tree() {
+    let network = Network::default();
+    let (a, b) = (Node::start(&network, 1), Node::start(&network, 2));
     let files = files(60);
     let root = a.put_tree(&files);
     let packs: Vec<_> = a.store.tree(&root.blob).expect("put").packs().map(|pack| pack.blob).collect();
@@ -101,8 +101,8 @@ fn a_pack_that_came_as_any_blob_is_a_pack_for_its_tree() {
         assert_eq!(&b.read(&BlobId::of(content)), content);
     }
     assert_eq!(b.counter("pieces_refetched_total"), 0);
-    // The same where it stands there when the tree is put.
-    let c = Node::start(&hub, 3);
+    // The same holds if the pack is stored already when the tree is put.
+    let c = Node::start(&network, 3);
     for pack in &packs {
         c.put(&a.read(pack));
     }
@@ -113,15 +113,16 @@ fn a_pack_that_came_as_any_blob_is_a_pack_for_its_tree() {
 }
 
 #[test]
-fn what_comes_another_way_while_it_is_wanted_ends_the_wait() {
-    let hub = Hub::default();
-    let (a, b) = (Node::start(&hub, 1), Node::start(&hub, 2));
+fn locally_stored_blobs_complete_waiting_jobs() {
+    let network = Network::default();
+    let (a, b) = (Node::start(&network, 1), Node::start(&network, 2));
     let files = files(60);
     let root = a.put_tree(&files);
     let named = |tree: &velo_object::Tree<Vec<u8>>| tree.packs().chain(tree.blobs()).collect::<Vec<_>>();
     let rest = named(&a.store.tree(&root.blob).expect("put"));
     assert!(rest.len() > 2);
-    // Nobody has it; then it is read from elsewhere: first the table, then packs and large files, as any blobs.
+    // No peer has the tree. It is then ingested locally as plain blobs: first the table, then packs and large
+    // files.
     let job = b.pull(&[root], &[]);
     let sink = tempfile::tempfile().expect("a file");
     let into = b.handle().pull(PullRequest {
@@ -147,9 +148,9 @@ fn what_comes_another_way_while_it_is_wanted_ends_the_wait() {
 }
 
 #[test]
-fn only_tables_where_no_more_is_asked_for() {
-    let hub = Hub::default();
-    let (a, b) = (Node::start(&hub, 1), Node::start(&hub, 2));
+fn tables_only_skips_the_contents() {
+    let network = Network::default();
+    let (a, b) = (Node::start(&network, 1), Node::start(&network, 2));
     let files = files(12);
     let root = a.put_tree(&files);
     let request =
@@ -162,8 +163,8 @@ fn only_tables_where_no_more_is_asked_for() {
 
 #[test]
 fn a_blob_that_is_no_tree_fails_the_job() {
-    let hub = Hub::default();
-    let (a, b) = (Node::start(&hub, 1), Node::start(&hub, 2));
+    let network = Network::default();
+    let (a, b) = (Node::start(&network, 1), Node::start(&network, 2));
     let blob = a.put(&content(3, 300_000));
     let job = b.pull(&[ObjectId { kind: ObjectKind::Tree, blob }], &[a.id]);
     let status = b.wait_for(job, |status| matches!(status.state, JobState::Failed(_)));
@@ -171,9 +172,9 @@ fn a_blob_that_is_no_tree_fails_the_job() {
 }
 
 #[test]
-fn a_job_waits_for_a_source_and_goes_on() {
-    let hub = Hub::default();
-    let (a, b) = (Node::start(&hub, 1), Node::start(&hub, 2));
+fn a_waiting_job_continues_with_a_new_source() {
+    let network = Network::default();
+    let (a, b) = (Node::start(&network, 1), Node::start(&network, 2));
     let blob = a.put(&content(4, 3 * MIB));
     let job = b.pull_blob(blob, &[node_id(77)]);
     b.wait_for(job, |status| status.state == JobState::Waiting);
@@ -185,18 +186,18 @@ fn a_job_waits_for_a_source_and_goes_on() {
 }
 
 #[test]
-fn a_job_can_be_cancelled_and_another_goes_on_from_there() {
-    let hub = Hub::default();
-    let (a, b) = (Node::start(&hub, 1), Node::start(&hub, 2));
+fn a_new_job_resumes_a_cancelled_one() {
+    let network = Network::default();
+    let (a, b) = (Node::start(&network, 1), Node::start(&network, 2));
     let bytes = content(6, 40 * MIB + 9);
     let blob = a.put(&bytes);
-    let few = Liar::start(&hub, 9, &bytes, Lie::Few(12));
+    let few = FaultyPeer::start(&network, 9, &bytes, Fault::RefuseAfter(12));
     let job = b.pull_blob(blob, &[few.id]);
     b.wait_for(job, |status| status.done_bytes > 3 * MIB as u64);
     b.handle().cancel(job).expect("it runs");
     b.wait_for(job, |status| status.state == JobState::Cancelled);
     assert_eq!(b.handle().cancel(job).expect_err("it has ended").code, ErrorCode::NotFound);
-    // What has arrived is still being checked and stored: who asks again before that is over may get it twice.
+    // Wait until all received pieces are stored, or the next job could fetch them again.
     b.wait_for_gauge("pool_buffers_in_use", 0);
     let status = b.complete(b.pull_blob(blob, &[a.id]));
     assert!(status.received_bytes < bytes.len() as u64 - 2 * MIB as u64, "{status:?}");
@@ -207,11 +208,11 @@ fn a_job_can_be_cancelled_and_another_goes_on_from_there() {
 
 #[test]
 fn resumes_after_a_restart_without_fetching_a_piece_twice() {
-    let hub = Hub::default();
-    let (a, b) = (Node::start(&hub, 1), Node::start(&hub, 2));
+    let network = Network::default();
+    let (a, b) = (Node::start(&network, 1), Node::start(&network, 2));
     let bytes = content(7, 40 * MIB + 9);
     let blob = a.put(&bytes);
-    let few = Liar::start(&hub, 9, &bytes, Lie::Few(12));
+    let few = FaultyPeer::start(&network, 9, &bytes, Fault::RefuseAfter(12));
     let job = b.pull_blob(blob, &[few.id]);
     b.wait_for(job, |status| status.done_bytes > 5 * MIB as u64);
     let b = b.restart();
@@ -226,11 +227,11 @@ fn resumes_after_a_restart_without_fetching_a_piece_twice() {
 
 #[test]
 fn a_source_dies_and_another_finishes() {
-    let hub = Hub::default();
-    let (a, c) = (Node::start(&hub, 1), Node::start(&hub, 3));
+    let network = Network::default();
+    let (a, c) = (Node::start(&network, 1), Node::start(&network, 3));
     let bytes = content(8, 60 * MIB + 1);
     let blob = a.put(&bytes);
-    let dying = Liar::start(&hub, 9, &bytes, Lie::Slow(Duration::from_millis(5)));
+    let dying = FaultyPeer::start(&network, 9, &bytes, Fault::Slow(Duration::from_millis(5)));
     let job = c.pull_blob(blob, &[dying.id, a.id]);
     c.wait_for(job, |status| status.done_bytes > 4 * MIB as u64);
     drop(dying);
@@ -240,12 +241,12 @@ fn a_source_dies_and_another_finishes() {
 }
 
 #[test]
-fn a_source_that_stalls_is_left() {
-    let hub = Hub::default();
-    let (a, b) = (Node::start(&hub, 1), Node::start(&hub, 2));
+fn a_stalled_source_is_replaced() {
+    let network = Network::default();
+    let (a, b) = (Node::start(&network, 1), Node::start(&network, 2));
     let bytes = content(9, 20 * MIB);
     let blob = a.put(&bytes);
-    let stalling = Liar::start(&hub, 9, &bytes, Lie::Slow(Duration::from_secs(3600)));
+    let stalling = FaultyPeer::start(&network, 9, &bytes, Fault::Slow(Duration::from_secs(3600)));
     let job = b.pull_blob(blob, &[stalling.id, a.id]);
     b.complete(job);
     assert_eq!(b.read(&blob), bytes);
@@ -253,41 +254,41 @@ fn a_source_that_stalls_is_left() {
 
 #[test]
 fn a_flipped_byte_is_rejected_named_counted_and_fetched_elsewhere() {
-    let hub = Hub::default();
-    let (a, b) = (Node::start(&hub, 1), Node::start(&hub, 2));
+    let network = Network::default();
+    let (a, b) = (Node::start(&network, 1), Node::start(&network, 2));
     let bytes = content(10, 16 * MIB + 100);
     let blob = a.put(&bytes);
-    let mut bent = bytes.clone();
-    bent[7 * MIB + 55] ^= 1;
-    let liar = Liar::start(&hub, 9, &bytes, Lie::Content(bent));
-    let job = b.pull_blob(blob, &[liar.id]);
+    let mut corrupt = bytes.clone();
+    corrupt[7 * MIB + 55] ^= 1;
+    let faulty = FaultyPeer::start(&network, 9, &bytes, Fault::Content(corrupt));
+    let job = b.pull_blob(blob, &[faulty.id]);
     b.wait_for(job, |status| status.bad_pieces > 0);
     b.handle().add_sources(job, vec![a.id]).expect("it runs");
     let status = b.complete(job);
     assert_eq!(status.bad_pieces, 1);
     assert_eq!(b.counter("pieces_bad_total"), 1);
     let report = b.handle().report();
-    let (_, traffic) = report.peers.iter().find(|(node, _)| *node == liar.id).expect("it is known");
+    let (_, traffic) = report.peers.iter().find(|(node, _)| *node == faulty.id).expect("it is known");
     assert_eq!(traffic.bad_pieces, 1);
-    assert!(report.notes.iter().any(|note| note.contains(&liar.id.short())), "{:?}", report.notes);
+    assert!(report.notes.iter().any(|note| note.contains(&faulty.id.short())), "{:?}", report.notes);
     assert_eq!(b.read(&blob), bytes);
 }
 
 #[test]
 fn half_an_outboard_is_refused_and_no_honest_peer_is_blamed() {
-    let hub = Hub::default();
-    let (a, b) = (Node::start(&hub, 1), Node::start(&hub, 2));
+    let network = Network::default();
+    let (a, b) = (Node::start(&network, 1), Node::start(&network, 2));
     let bytes = content(11, 16 * MIB);
     let blob = a.put(&bytes);
-    let liar = Liar::start(&hub, 9, &bytes, Lie::HalfOutboard);
-    let job = b.pull_blob(blob, &[liar.id]);
+    let faulty = FaultyPeer::start(&network, 9, &bytes, Fault::HalfOutboard);
+    let job = b.pull_blob(blob, &[faulty.id]);
     std::thread::sleep(Duration::from_millis(300));
     b.handle().add_sources(job, vec![a.id]).expect("it runs");
     let status = b.complete(job);
     assert_eq!(status.bad_pieces, 0, "{status:?}");
     assert_eq!(b.counter("outboards_bad_total"), 1);
     let report = b.handle().report();
-    assert!(report.notes.iter().any(|note| note.contains(&liar.id.short())), "{:?}", report.notes);
+    assert!(report.notes.iter().any(|note| note.contains(&faulty.id.short())), "{:?}", report.notes);
     assert!(!report.notes.iter().any(|note| note.contains(&a.id.short())), "{:?}", report.notes);
     let honest = report.peers.iter().find(|(node, _)| *node == a.id).expect("it is known");
     assert_eq!(honest.1.bad_pieces, 0);
@@ -296,19 +297,19 @@ fn half_an_outboard_is_refused_and_no_honest_peer_is_blamed() {
 }
 
 #[test]
-fn a_stated_size_that_does_not_fit_here_is_no_reason_to_give_up() {
-    for lie in [Lie::Size((2 << 40) + 1), Lie::ChunksOutboard] {
-        let hub = Hub::default();
-        let (a, b) = (Node::start(&hub, 1), Node::start(&hub, 2));
+fn an_oversized_claim_does_not_fail_a_job_with_other_sources() {
+    for fault in [Fault::Size((2 << 40) + 1), Fault::ChunksOutboard] {
+        let network = Network::default();
+        let (a, b) = (Node::start(&network, 1), Node::start(&network, 2));
         let bytes = content(12, 4 * MIB);
         let blob = a.put(&bytes);
-        // What is here and not pinned is not given up for it.
+        // The false size must not evict unpinned content.
         let cached = b.put(&content(13, 3 * MIB));
         b.store.unpin(ObjectId { kind: ObjectKind::Blob, blob: cached }).expect("the store works");
-        let stated = matches!(lie, Lie::Size(_));
-        let liar = Liar::start(&hub, 9, &bytes, lie);
+        let stated = matches!(fault, Fault::Size(_));
+        let faulty = FaultyPeer::start(&network, 9, &bytes, fault);
         let unreachable = node_id(77);
-        let job = b.pull_blob(blob, &[liar.id, unreachable]);
+        let job = b.pull_blob(blob, &[faulty.id, unreachable]);
         b.wait_for(job, |status| status.state == JobState::Waiting);
         b.handle().add_sources(job, vec![a.id]).expect("it runs");
         let status = b.complete(job);
@@ -317,11 +318,11 @@ fn a_stated_size_that_does_not_fit_here_is_no_reason_to_give_up() {
         assert!(b.store.has(&cached).expect("the store works"));
 
         if stated {
-            // Where nobody says anything else, it is the reason.
-            let c = Node::start(&hub, 3);
-            hub.leave(a.id);
-            hub.leave(b.id);
-            let job = c.pull_blob(blob, &[liar.id]);
+            // If no source reports another size, the job fails with the size error.
+            let c = Node::start(&network, 3);
+            network.leave(a.id);
+            network.leave(b.id);
+            let job = c.pull_blob(blob, &[faulty.id]);
             let status = c.wait_for(job, |status| matches!(status.state, JobState::Failed(_)));
             let JobState::Failed(error) = status.state else { unreachable!() };
             assert_eq!(error.code, ErrorCode::Limit, "{error:?}");
@@ -330,9 +331,9 @@ fn a_stated_size_that_does_not_fit_here_is_no_reason_to_give_up() {
 }
 
 #[test]
-fn four_nodes_at_once_feed_each_other() {
-    let hub = Hub::default();
-    let nodes: Vec<_> = (1..=4).map(|number| Node::start(&hub, number)).collect();
+fn concurrent_pullers_exchange_pieces() {
+    let network = Network::default();
+    let nodes: Vec<_> = (1..=4).map(|number| Node::start(&network, number)).collect();
     let ids: Vec<_> = nodes.iter().map(|node| node.id).collect();
     let files = files(100);
     let root = nodes[0].put_tree(&files);
@@ -350,14 +351,14 @@ fn four_nodes_at_once_feed_each_other() {
 }
 
 #[test]
-fn who_is_about_to_begin_is_waited_for() {
+fn pullers_that_start_slightly_later_get_a_share() {
     const LATER: Duration = Duration::from_millis(20);
-    let hub = Hub::default();
-    let seed = Node::start(&hub, 1);
-    let pullers: Vec<Node> = (2..5).map(|number| Node::start(&hub, number)).collect();
-    // A machine that is busy lets some begin later than they would.
-    let once = (0..10).any(|turn| {
-        let wanted = content(100 + turn, 24 << 20);
+    let network = Network::default();
+    let seed = Node::start(&network, 1);
+    let pullers: Vec<Node> = (2..5).map(|number| Node::start(&network, number)).collect();
+    // Retry, because a busy machine can delay the start of a job.
+    let once = (0..10).any(|round| {
+        let wanted = content(100 + round, 24 << 20);
         let blob = seed.put(&wanted);
         let before = seed.sent();
         let jobs: Vec<_> = pullers
@@ -375,26 +376,26 @@ fn who_is_about_to_begin_is_waited_for() {
             })
             .collect();
         pullers.iter().zip(jobs).for_each(|(puller, job)| drop(puller.complete(job)));
-        // Those who are still being dialled are waited for anyway.
-        turn > 0 && seed.sent() - before < wanted.len() as u64 * 6 / 5
+        // The first round proves nothing: the engine waits for peers being dialled in any case.
+        round > 0 && seed.sent() - before < wanted.len() as u64 * 6 / 5
     });
     assert!(once, "who came first asked the holder for all of it");
 }
 
 #[test]
-fn a_rude_peer_changes_nothing_for_others() {
+fn a_misbehaving_peer_does_not_affect_other_sources() {
     use velo_object::PieceSet;
     use velod::engine::Peers;
     use velod::session::PeerMessage;
-    let hub = Hub::default();
-    let (a, b) = (Node::start(&hub, 1), Node::start(&hub, 2));
+    let network = Network::default();
+    let (a, b) = (Node::start(&network, 1), Node::start(&network, 2));
     let bytes = content(14, 6 * MIB + 1);
     let blob = a.put(&bytes);
-    let rude = hub::HubPeers { hub: hub.clone(), node: node_id(66) };
-    hub.join(rude.node, std::sync::Arc::new(|_| {}));
-    rude.connect(b.id);
-    // It is asked as soon as the job runs; whatever it answers, the other source brings all.
-    let job = b.pull_blob(blob, &[rude.node]);
+    let misbehaving = hub::FakeSessions { network: network.clone(), node: node_id(66) };
+    network.join(misbehaving.node, std::sync::Arc::new(|_| {}));
+    misbehaving.connect(b.id);
+    // The job subscribes to this peer first. Whatever it responds, the other source completes the job.
+    let job = b.pull_blob(blob, &[misbehaving.node]);
     std::thread::sleep(Duration::from_millis(200));
     let set = |len| PieceSet::full(len);
     let messages = [
@@ -408,9 +409,9 @@ fn a_rude_peer_changes_nothing_for_others() {
         PeerMessage::Interest { blobs: (0..40_000u32).map(|at| BlobId::of(&at.to_le_bytes())).collect() },
     ];
     for message in messages {
-        rude.send(b.id, message);
+        misbehaving.send(b.id, message);
     }
-    rude.open_streams(b.id, 100);
+    misbehaving.open_streams(b.id, 100);
     b.handle().add_sources(job, vec![a.id]).expect("it runs");
     let status = b.complete(job);
     assert_eq!((b.read(&blob), status.received_bytes), (bytes, 6 * MIB as u64 + 1));
@@ -418,9 +419,9 @@ fn a_rude_peer_changes_nothing_for_others() {
 }
 
 #[test]
-fn requests_that_make_no_sense_are_refused() {
-    let hub = Hub::default();
-    let a = Node::start(&hub, 1);
+fn invalid_requests_are_refused() {
+    let network = Network::default();
+    let a = Node::start(&network, 1);
     let empty = a.handle().pull(velod::engine::PullRequest::default()).expect_err("nothing to get");
     assert_eq!(empty.code, ErrorCode::Invalid);
     assert_eq!(a.handle().cancel(1).expect_err("no such job").code, ErrorCode::NotFound);
@@ -429,8 +430,8 @@ fn requests_that_make_no_sense_are_refused() {
 
 #[test]
 fn a_blob_goes_straight_into_a_sink_and_is_not_kept() {
-    let hub = Hub::default();
-    let (a, b) = (Node::start(&hub, 1), Node::start(&hub, 2));
+    let network = Network::default();
+    let (a, b) = (Node::start(&network, 1), Node::start(&network, 2));
     let bytes = content(12, 5 * MIB + 3);
     let blob = a.put(&bytes);
     let small = content(13, 777);
@@ -456,12 +457,12 @@ fn a_blob_goes_straight_into_a_sink_and_is_not_kept() {
 }
 
 #[test]
-fn a_sink_that_is_let_go_is_filled_by_the_next_job_without_fetching_a_piece_twice() {
-    let hub = Hub::default();
-    let (a, b) = (Node::start(&hub, 1), Node::start(&hub, 2));
+fn a_released_sink_is_resumed_without_refetching() {
+    let network = Network::default();
+    let (a, b) = (Node::start(&network, 1), Node::start(&network, 2));
     let bytes = content(14, 40 * MIB + 9);
     let blob = a.put(&bytes);
-    let few = Liar::start(&hub, 9, &bytes, Lie::Few(12));
+    let few = FaultyPeer::start(&network, 9, &bytes, Fault::RefuseAfter(12));
     let file = tempfile::tempfile().expect("a file");
     let pull = |source: &velo_object::NodeId| {
         let request = PullRequest {
@@ -489,8 +490,8 @@ fn a_sink_that_is_let_go_is_filled_by_the_next_job_without_fetching_a_piece_twic
 
 #[test]
 fn a_data_stream_of_a_peer_without_a_session_is_closed() {
-    let hub = Hub::default();
-    let node = Node::start(&hub, 1);
+    let network = Network::default();
+    let node = Node::start(&network, 1);
     let peer = node_id(2);
     let listener = std::net::TcpListener::bind("127.0.0.1:0").expect("a port");
     let address = listener.local_addr().expect("bound");

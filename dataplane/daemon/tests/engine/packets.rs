@@ -1,4 +1,4 @@
-//! Packets carry what is read where they come through, and streams where they do not: also when that changes in mid-transfer.
+//! Reads use UDP if it works and TCP otherwise, also if that changes during a transfer.
 
 use std::net::{SocketAddr, UdpSocket};
 use std::sync::Arc;
@@ -13,7 +13,7 @@ use velod::engine::PeerTraffic;
 use velod::session::SessionEvent;
 
 use crate::MIB;
-use crate::hub::{Hub, Node, content};
+use crate::hub::{Network, Node, content};
 
 /// Content bytes that came over a fabric. Workers publish this counter at intervals, so it may lag behind a job.
 fn received(node: &Node, fabric: &str) -> u64 {
@@ -29,35 +29,37 @@ fn traffic(node: &Node, peer: NodeId) -> PeerTraffic {
     report.peers.iter().find(|(found, _)| *found == peer).map(|(_, traffic)| *traffic).expect("a peer")
 }
 
-fn eventually(what: &str, mut condition: impl FnMut() -> bool) {
-    let began = Instant::now();
+fn eventually(description: &str, mut condition: impl FnMut() -> bool) {
+    let started = Instant::now();
     while !condition() {
-        assert!(began.elapsed() < Duration::from_secs(120), "{what}");
+        assert!(started.elapsed() < Duration::from_secs(120), "{description}");
         std::thread::sleep(Duration::from_millis(10));
     }
 }
 
-/// Two nodes that only reach each other's UDP port through this, which can be cut.
-struct Wire {
+/// A UDP relay between two nodes, which can be cut.
+struct Relay {
     cut: Arc<AtomicBool>,
     stop: Arc<AtomicBool>,
     ends: [UdpSocket; 2],
     threads: Vec<JoinHandle<()>>,
 }
 
-impl Wire {
+impl Relay {
     fn new() -> Self {
         let end = || UdpSocket::bind("127.0.0.1:0").expect("a port");
         Self { cut: Arc::default(), stop: Arc::default(), ends: [end(), end()], threads: Vec::new() }
     }
 
-    /// A node whose packets come and go here.
-    fn node(&self, hub: &Hub, number: usize) -> Node {
+    /// Starts a node that advertises the relay's address.
+    fn node(&self, network: &Network, number: usize) -> Node {
         let end = self.ends[number].local_addr().expect("bound");
-        Node::start_with(hub, number as u8 + 1, |options| options.fabrics.settings.udp.advertise = Some(end))
+        Node::start_with(network, number as u8 + 1, |options| {
+            options.fabrics.settings.udp.advertise = Some(end)
+        })
     }
 
-    /// Begins to pass on what comes.
+    /// Starts forwarding.
     fn connect(&mut self, nodes: [&Node; 2]) {
         for (from, node) in nodes.into_iter().enumerate() {
             let worker = || {
@@ -86,7 +88,7 @@ impl Wire {
     }
 }
 
-impl Drop for Wire {
+impl Drop for Relay {
     fn drop(&mut self) {
         self.stop.store(true, Ordering::Relaxed);
         for thread in self.threads.drain(..) {
@@ -96,9 +98,9 @@ impl Drop for Wire {
 }
 
 #[test]
-fn packets_carry_what_is_read_in_both_directions() {
-    let hub = Hub::default();
-    let (a, b) = (Node::start(&hub, 1), Node::start(&hub, 2));
+fn udp_carries_reads_in_both_directions() {
+    let network = Network::default();
+    let (a, b) = (Node::start(&network, 1), Node::start(&network, 2));
     let (first, second) = (content(1, 24 * MIB), content(2, 24 * MIB));
     let (first_id, second_id) = (a.put(&first), b.put(&second));
     b.complete(b.pull_blob(first_id, &[a.id]));
@@ -115,15 +117,15 @@ fn packets_carry_what_is_read_in_both_directions() {
 
 #[test]
 fn the_end_of_a_session_ends_its_paths() {
-    let hub = Hub::default();
-    let (a, b) = (Node::start(&hub, 1), Node::start(&hub, 2));
+    let network = Network::default();
+    let (a, b) = (Node::start(&network, 1), Node::start(&network, 2));
     let id = a.put(&content(1, 4 * MIB));
     b.complete(b.pull_blob(id, &[a.id]));
     let (opened, closed) =
         ("fabric_paths_opened_total{fabric=\"udp\"}", "fabric_paths_closed_total{fabric=\"udp\"}");
     eventually("packets come through", || traffic(&a, b.id).fabric == Fabric::Udp);
     assert_eq!((a.counter(opened), a.counter(closed)), (1, 0));
-    // As it is told of a peer that is revoked.
+    // The sessions report this event for a revoked peer.
     a.handle().session_event(SessionEvent::Down { node: b.id, reason: "it is revoked".into() });
     eventually("the path is closed on one side", || a.counter(closed) == 1);
     eventually("and on the other", || b.counter(closed) == 1);
@@ -136,19 +138,19 @@ fn the_end_of_a_session_ends_its_paths() {
 
 #[test]
 fn streams_are_used_where_a_node_prefers_them() {
-    let hub = Hub::default();
+    let network = Network::default();
     let streams = |options: &mut velod::engine::DataPlaneOptions| options.fabrics.order = vec![Fabric::Tcp];
-    let (a, b) = (Node::start(&hub, 1), Node::start_with(&hub, 2, streams));
+    let (a, b) = (Node::start(&network, 1), Node::start_with(&network, 2, streams));
     let content = content(1, 4 * MIB);
     let id = a.put(&content);
     b.complete(b.pull_blob(id, &[a.id]));
     assert_eq!(traffic(&b, a.id).fabric, Fabric::Tcp);
     eventually("all is counted for TCP", || received(&b, "tcp") >= 4 * MIB as u64);
-    // One that only serves over packets, and one that would read over them.
+    // This node prefers TCP for its own reads, but serves over UDP to a node that prefers UDP.
     let both = |options: &mut velod::engine::DataPlaneOptions| {
         options.fabrics.order = vec![Fabric::Tcp, Fabric::Udp];
     };
-    let c = Node::start_with(&hub, 3, both);
+    let c = Node::start_with(&network, 3, both);
     c.complete(c.pull_blob(id, &[a.id]));
     assert_eq!((traffic(&c, a.id).fabric, received(&c, "udp")), (Fabric::Tcp, 0));
     let other = self::content(2, 4 * MIB);
@@ -158,26 +160,26 @@ fn streams_are_used_where_a_node_prefers_them() {
 }
 
 #[test]
-fn what_cannot_be_proven_is_not_used() {
-    let hub = Hub::default();
-    let mut wire = Wire::new();
+fn an_unproven_path_is_not_used() {
+    let network = Network::default();
+    let mut wire = Relay::new();
     wire.cut.store(true, Ordering::Relaxed);
-    let (a, b) = (wire.node(&hub, 0), wire.node(&hub, 1));
+    let (a, b) = (wire.node(&network, 0), wire.node(&network, 1));
     wire.connect([&a, &b]);
     let id = a.put(&content(1, 8 * MIB));
     b.complete(b.pull_blob(id, &[a.id]));
     assert_eq!((traffic(&b, a.id).fabric, received(&b, "udp")), (Fabric::Tcp, 0));
-    // An attempt that nothing is read for any more is ended and counted all the same.
+    // The attempt times out and is counted even though the job has ended.
     eventually("the attempt ends", || fallbacks(&b, "unproven") == 1);
     let notes = b.handle().report().notes;
     assert!(notes.iter().any(|note| note.contains("udp to node") && note.contains("TCP")), "{notes:?}");
 }
 
 #[test]
-fn packets_that_cease_give_way_to_streams_and_come_back() {
-    let hub = Hub::default();
-    let mut wire = Wire::new();
-    let (a, b) = (wire.node(&hub, 0), wire.node(&hub, 1));
+fn reads_fall_back_to_tcp_and_return_to_udp() {
+    let network = Network::default();
+    let mut wire = Relay::new();
+    let (a, b) = (wire.node(&network, 0), wire.node(&network, 1));
     wire.connect([&a, &b]);
     let bytes = content(1, 160 * MIB);
     let id = a.put(&bytes);

@@ -1,5 +1,5 @@
-//! A discrete-event simulation of a swarm: nodes with rates and latencies, one planner each, driven by a seed.
-//! Reads queue at the uplink of who serves and then at the downlink of who asked; messages take only the latency.
+//! A seeded discrete-event simulation of a swarm, with one planner per node. Reads queue at the sender's
+//! uplink and then at the receiver's downlink. Messages incur only latency.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet, BinaryHeap, HashMap};
@@ -13,7 +13,7 @@ const ANNOUNCE_US: u64 = 50_000;
 const VERIFY_US: u64 = 300;
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Conduct {
+pub enum Behaviour {
     Honest,
     /// Sends pieces that do not verify.
     BadPieces,
@@ -21,13 +21,13 @@ pub enum Conduct {
     Halved,
     /// Sends outboards that do not decode.
     BadOutboard,
-    /// Says that it has holes where there are none.
+    /// Announces false holes.
     FalseHoles,
     /// Takes requests and answers none, from this time on.
     StallsAt(u64),
-    /// Is lost at this time: the others learn of it by the session's end.
+    /// Crashes at this time, which ends its sessions.
     DiesAt(u64),
-    /// Has nothing of what it says.
+    /// Announces pieces that it does not have.
     Empty,
 }
 
@@ -38,7 +38,7 @@ pub struct Node {
     pub latency_us: u64,
     pub starts_us: u64,
     pub seeds: bool,
-    pub conduct: Conduct,
+    pub behaviour: Behaviour,
     pub distance: u8,
 }
 
@@ -50,7 +50,7 @@ impl Default for Node {
             latency_us: 200,
             starts_us: 0,
             seeds: false,
-            conduct: Conduct::Honest,
+            behaviour: Behaviour::Honest,
             distance: 1,
         }
     }
@@ -72,8 +72,8 @@ enum Event {
     More { from: usize, to: usize, pieces: Vec<(usize, u64, bool)> },
     Down { node: usize, lost: usize },
     Request { from: usize, to: usize, tag: Tag, blob: usize, index: Option<u64>, bytes: u64, size: u64 },
-    Downlink { from: usize, to: usize, tag: Tag, blob: usize, index: Option<u64>, bytes: u64, what: Reply },
-    Reply { from: usize, to: usize, tag: Tag, blob: usize, index: Option<u64>, bytes: u64, what: Reply },
+    Downlink { from: usize, to: usize, tag: Tag, blob: usize, index: Option<u64>, bytes: u64, outcome: Reply },
+    Reply { from: usize, to: usize, tag: Tag, blob: usize, index: Option<u64>, bytes: u64, outcome: Reply },
     Checked { node: usize, tag: Tag, blob: usize, index: u64, good: bool },
     Announce(usize),
     Poll(usize),
@@ -89,12 +89,12 @@ enum Reply {
 struct State {
     planner: Planner,
     have: Vec<PieceSet>,
-    /// The size that it states, if it knows one.
-    knows: Vec<bool>,
+    /// Whether the node knows the size of each blob.
+    knows_size: Vec<bool>,
     outboards: BTreeSet<usize>,
     cancelled: BTreeSet<Tag>,
     interested: BTreeSet<usize>,
-    news: Vec<(usize, u64, bool)>,
+    updates: Vec<(usize, u64, bool)>,
     up_free_us: u64,
     down_free_us: u64,
     dead: bool,
@@ -146,11 +146,11 @@ impl Sim {
                         if node.seeds { PieceSet::full(pieces) } else { PieceSet::new(pieces) }
                     })
                     .collect(),
-                knows: blobs.iter().map(|blob| node.seeds || blob.trusted).collect(),
+                knows_size: blobs.iter().map(|blob| node.seeds || blob.trusted).collect(),
                 outboards: BTreeSet::new(),
                 cancelled: BTreeSet::new(),
                 interested: BTreeSet::new(),
-                news: Vec::new(),
+                updates: Vec::new(),
                 up_free_us: 0,
                 down_free_us: 0,
                 dead: false,
@@ -176,20 +176,20 @@ impl Sim {
         };
         for at in 0..count {
             if !sim.nodes[at].seeds {
-                sim.at(sim.nodes[at].starts_us, Event::Start(at));
+                sim.schedule(sim.nodes[at].starts_us, Event::Start(at));
             }
-            if let Conduct::DiesAt(when) = sim.nodes[at].conduct {
+            if let Behaviour::DiesAt(when) = sim.nodes[at].behaviour {
                 for other in (0..count).filter(|&other| other != at) {
                     let latency = sim.latency(at, other);
-                    sim.at(when + latency, Event::Down { node: other, lost: at });
+                    sim.schedule(when + latency, Event::Down { node: other, lost: at });
                 }
-                sim.at(when, Event::Down { node: at, lost: at });
+                sim.schedule(when, Event::Down { node: at, lost: at });
             }
         }
         sim
     }
 
-    fn at(&mut self, when: u64, event: Event) {
+    fn schedule(&mut self, when: u64, event: Event) {
         self.order += 1;
         self.queue.push(Reverse((when.max(self.now), self.order)));
         self.events.insert(self.order, event);
@@ -200,7 +200,7 @@ impl Sim {
         base + self.random.random_range(0..=base / 4)
     }
 
-    /// Runs until all pullers that live are done. Gives the time, or `None` if `limit_us` came first.
+    /// Runs until all live pullers are done. Returns the time, or `None` if `limit_us` is reached first.
     pub fn run(&mut self, limit_us: u64) -> Option<u64> {
         while let Some(Reverse((when, order))) = self.queue.pop() {
             self.now = when;
@@ -248,13 +248,13 @@ impl Sim {
     fn have_of(&self, from: usize, blob: usize) -> Have {
         let truth = &self.blobs[blob];
         let state = &self.states[from];
-        match self.nodes[from].conduct {
-            Conduct::Halved => {
+        match self.nodes[from].behaviour {
+            Behaviour::Halved => {
                 let size = truth.size / 2;
                 let pieces = Pieces::new(size).count();
                 Have { size_bytes: Some(size), have: PieceSet::full(pieces), holes: PieceSet::new(pieces) }
             }
-            Conduct::FalseHoles => {
+            Behaviour::FalseHoles => {
                 let pieces = Pieces::new(truth.size).count();
                 Have {
                     size_bytes: Some(truth.size),
@@ -262,7 +262,7 @@ impl Sim {
                     holes: PieceSet::full(pieces),
                 }
             }
-            Conduct::Empty => {
+            Behaviour::Empty => {
                 let pieces = Pieces::new(truth.size).count();
                 Have {
                     size_bytes: Some(truth.size),
@@ -270,7 +270,7 @@ impl Sim {
                     holes: PieceSet::new(pieces),
                 }
             }
-            _ if state.knows[blob] => {
+            _ if state.knows_size[blob] => {
                 let mut holes = truth.holes.clone();
                 truth.holes.iter().filter(|&index| !state.have[blob].contains(index)).for_each(|index| {
                     holes.remove(index);
@@ -292,10 +292,10 @@ impl Sim {
                 let blobs: Vec<usize> = (0..self.blobs.len()).collect();
                 if self.nodes[to].seeds || self.nodes[to].starts_us <= self.now {
                     let latency = self.latency(from, to);
-                    self.at(self.now + latency, Event::Haves { from: to, to: from, blobs });
+                    self.schedule(self.now + latency, Event::Haves { from: to, to: from, blobs });
                     if fresh && !self.nodes[to].seeds {
                         let latency = self.latency(from, to);
-                        self.at(self.now + latency, Event::Interest { from: to, to: from });
+                        self.schedule(self.now + latency, Event::Interest { from: to, to: from });
                     }
                 }
             }
@@ -329,22 +329,22 @@ impl Sim {
             Event::Request { from, to, tag, blob, index, bytes, size } => {
                 self.serve(from, to, tag, blob, index, bytes, size);
             }
-            Event::Downlink { from, to, tag, blob, index, bytes, what } => {
-                let on_wire = if what == Reply::NotHere { 0 } else { bytes };
+            Event::Downlink { from, to, tag, blob, index, bytes, outcome } => {
+                let on_wire = if outcome == Reply::NotHere { 0 } else { bytes };
                 let down = on_wire * 1_000_000 / self.nodes[to].down_bytes_per_s;
                 let arrived = self.now.max(self.states[to].down_free_us + down);
                 self.states[to].down_free_us = arrived;
-                self.at(arrived, Event::Reply { from, to, tag, blob, index, bytes, what });
+                self.schedule(arrived, Event::Reply { from, to, tag, blob, index, bytes, outcome });
             }
-            Event::Reply { from, to, tag, blob, index, bytes, what } => {
-                self.reply(from, to, tag, blob, index, bytes, what);
+            Event::Reply { from, to, tag, blob, index, bytes, outcome } => {
+                self.reply(from, to, tag, blob, index, bytes, outcome);
             }
             Event::Checked { node, tag, blob, index, good } => self.checked(node, tag, blob, index, good),
             Event::Announce(at) => {
-                let news = std::mem::take(&mut self.states[at].news);
+                let updates = std::mem::take(&mut self.states[at].updates);
                 for to in self.states[at].interested.clone() {
                     let latency = self.latency(at, to);
-                    self.at(self.now + latency, Event::More { from: at, to, pieces: news.clone() });
+                    self.schedule(self.now + latency, Event::More { from: at, to, pieces: updates.clone() });
                 }
             }
             Event::Poll(at) => {
@@ -362,7 +362,7 @@ impl Sim {
             let info = SourceInfo { distance: self.nodes[at].distance.max(self.nodes[other].distance) };
             self.states[at].planner.add_source(now, node_id(other), info);
             let latency = self.latency(at, other);
-            self.at(now + latency, Event::Interest { from: at, to: other });
+            self.schedule(now + latency, Event::Interest { from: at, to: other });
         }
         for blob in &self.blobs {
             let known = if blob.trusted { Known::Size(blob.size) } else { Known::Nothing };
@@ -383,31 +383,31 @@ impl Sim {
         bytes: u64,
         size: u64,
     ) {
-        let stalled = matches!(self.nodes[from].conduct, Conduct::StallsAt(when) if self.now >= when);
+        let stalled = matches!(self.nodes[from].behaviour, Behaviour::StallsAt(when) if self.now >= when);
         if self.states[from].dead || stalled || self.states[to].cancelled.contains(&tag) {
             return;
         }
         let state = &self.states[from];
         let honest_has = match index {
             Some(index) => state.have[blob].contains(index),
-            None => state.knows[blob] && (self.nodes[from].seeds || !state.have[blob].is_empty()),
+            None => state.knows_size[blob] && (self.nodes[from].seeds || !state.have[blob].is_empty()),
         };
-        let what = match (self.nodes[from].conduct, index) {
-            (Conduct::BadPieces, Some(_)) | (Conduct::BadOutboard, None) => Reply::Bad,
-            (Conduct::Halved, None) => Reply::Good,
-            (Conduct::Halved, Some(_)) => Reply::Bad,
-            (Conduct::Empty, _) => Reply::NotHere,
+        let outcome = match (self.nodes[from].behaviour, index) {
+            (Behaviour::BadPieces, Some(_)) | (Behaviour::BadOutboard, None) => Reply::Bad,
+            (Behaviour::Halved, None) => Reply::Good,
+            (Behaviour::Halved, Some(_)) => Reply::Bad,
+            (Behaviour::Empty, _) => Reply::NotHere,
             _ if honest_has && size == self.blobs[blob].size => Reply::Good,
             _ if honest_has => Reply::Bad,
             _ => Reply::NotHere,
         };
-        let on_wire = if what == Reply::NotHere { 0 } else { bytes };
+        let on_wire = if outcome == Reply::NotHere { 0 } else { bytes };
         self.sent[from] += on_wire;
         let up = on_wire * 1_000_000 / self.nodes[from].up_bytes_per_s;
         let done = self.states[from].up_free_us.max(self.now) + up;
         self.states[from].up_free_us = done;
-        let there = done + self.latency(from, to);
-        self.at(there, Event::Downlink { from, to, tag, blob, index, bytes, what });
+        let arrival = done + self.latency(from, to);
+        self.schedule(arrival, Event::Downlink { from, to, tag, blob, index, bytes, outcome });
     }
 
     #[expect(clippy::too_many_arguments)]
@@ -419,14 +419,14 @@ impl Sim {
         blob: usize,
         index: Option<u64>,
         bytes: u64,
-        what: Reply,
+        outcome: Reply,
     ) {
         if self.states[at].dead || self.states[from].dead {
             return;
         }
         let now = self.now;
         let planner = &mut self.states[at].planner;
-        match (index, what) {
+        match (index, outcome) {
             (_, Reply::NotHere) => planner.handle_failed(now, tag, Failure::NotHere),
             (None, Reply::Good) => {
                 planner.handle_outboard(now, tag);
@@ -436,10 +436,10 @@ impl Sim {
                 let blame = planner.handle_bad_outboard(now, tag);
                 self.blame(at, blame);
             }
-            (Some(index), what) => {
+            (Some(index), outcome) => {
                 if planner.handle_piece_read(now, tag, bytes as u32) == Arrival::Check {
-                    let good = what == Reply::Good;
-                    self.at(now + VERIFY_US, Event::Checked { node: at, tag, blob, index, good });
+                    let good = outcome == Reply::Good;
+                    self.schedule(now + VERIFY_US, Event::Checked { node: at, tag, blob, index, good });
                 }
             }
         }
@@ -464,18 +464,19 @@ impl Sim {
             assert!(first, "piece {index} of blob {blob} was verified twice at node {at}");
             let state = &mut self.states[at];
             state.planner.handle_verified(now, &id, index);
-            let size_news = !state.knows[blob] && state.planner.progress(&id).is_some_and(|p| !p.provisional);
-            if size_news {
-                state.knows[blob] = true;
+            let learned_size =
+                !state.knows_size[blob] && state.planner.progress(&id).is_some_and(|p| !p.provisional);
+            if learned_size {
+                state.knows_size[blob] = true;
                 for to in state.interested.clone() {
                     let latency = self.latency(at, to);
-                    self.at(now + latency, Event::Haves { from: at, to, blobs: vec![blob] });
+                    self.schedule(now + latency, Event::Haves { from: at, to, blobs: vec![blob] });
                 }
             } else {
-                if state.news.is_empty() {
-                    self.at(now + ANNOUNCE_US, Event::Announce(at));
+                if state.updates.is_empty() {
+                    self.schedule(now + ANNOUNCE_US, Event::Announce(at));
                 }
-                self.states[at].news.push((blob, index, hole));
+                self.states[at].updates.push((blob, index, hole));
             }
         } else {
             let blame = self.states[at].planner.handle_bad_piece(now, tag);
@@ -497,7 +498,7 @@ impl Sim {
                 Action::ReadPiece { tag, node, blob, index, len } => {
                     let stated = self.states[at].planner.progress(&blob).and_then(|p| p.size_bytes);
                     let truth = self.blob(&blob);
-                    // Of a small blob the size is what the source states.
+                    // For a small blob, the source states the size.
                     let size = stated.unwrap_or(u64::from(len));
                     let good_len = u64::from(len) == Pieces::new(size).len(index);
                     assert!(good_len, "the length of a piece is that of its blob");
@@ -512,7 +513,7 @@ impl Sim {
                         self.blobs[blob].size <= PIECE_BYTES || self.states[at].outboards.contains(&blob);
                     assert!(checkable, "a hole cannot be tried without the outboard");
                     let good = self.blobs[blob].size == 0 || self.blobs[blob].holes.contains(index);
-                    self.at(now + VERIFY_US, Event::Checked { node: at, tag, blob, index, good });
+                    self.schedule(now + VERIFY_US, Event::Checked { node: at, tag, blob, index, good });
                 }
                 Action::Cancel { tag, .. } => {
                     self.states[at].cancelled.insert(tag);
@@ -545,7 +546,7 @@ impl Sim {
             assert!(when > now, "a deadline in the past: {when} at {now}");
             if when < self.states[at].next_poll_us {
                 self.states[at].next_poll_us = when;
-                self.at(when, Event::Poll(at));
+                self.schedule(when, Event::Poll(at));
             }
         }
     }
@@ -568,6 +569,6 @@ impl Sim {
         let to = self.by_node[node];
         let blob = self.blob(blob);
         let latency = self.latency(at, to);
-        self.at(self.now + latency, Event::Request { from: to, to: at, tag, blob, index, bytes, size });
+        self.schedule(self.now + latency, Event::Request { from: to, to: at, tag, blob, index, bytes, size });
     }
 }

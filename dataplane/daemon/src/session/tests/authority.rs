@@ -47,24 +47,29 @@ impl Authority {
         cluster_of(self.certificate.der()).expect("a certificate")
     }
 
-    /// A certificate that began `begun_s` ago and ends `ends_s` from now.
-    pub(crate) fn issue(&self, key: &impl PublicKeyData, begun_s: i64, ends_s: i64) -> rcgen::Certificate {
+    /// Issues a certificate that is valid from `age_s` seconds ago until `expires_in_s` seconds from now.
+    pub(crate) fn issue(
+        &self,
+        key: &impl PublicKeyData,
+        age_s: i64,
+        expires_in_s: i64,
+    ) -> rcgen::Certificate {
         let name = server_name(&node_of(key)).to_str().into_owned();
         let mut params = CertificateParams::new(vec![name]).expect("params");
         params.extended_key_usages =
             vec![ExtendedKeyUsagePurpose::ServerAuth, ExtendedKeyUsagePurpose::ClientAuth];
         let now = OffsetDateTime::now_utc();
-        params.not_before = now - Duration::seconds(begun_s);
-        params.not_after = now + Duration::seconds(ends_s);
+        params.not_before = now - Duration::seconds(age_s);
+        params.not_after = now + Duration::seconds(expires_in_s);
         params.signed_by(key, &self.issuer).expect("signed")
     }
 
     /// Writes the identity of a node below a data directory.
-    pub(crate) fn write(&self, data_dir: &Path, key: &KeyPair, ends_s: i64) -> NodeId {
+    pub(crate) fn write(&self, data_dir: &Path, key: &KeyPair, expires_in_s: i64) -> NodeId {
         let paths = Paths::new(data_dir.to_owned());
         fs::create_dir_all(paths.identity_dir()).expect("a folder");
         fs::write(paths.node_key(), key.serialize_pem()).expect("written");
-        fs::write(paths.node_certificate(), self.issue(key, 60, ends_s).pem()).expect("written");
+        fs::write(paths.node_certificate(), self.issue(key, 60, expires_in_s).pem()).expect("written");
         fs::write(paths.ca_certificate(), self.certificate.pem()).expect("written");
         node_of(key)
     }
@@ -92,14 +97,14 @@ impl Authority {
         postcard::to_stdvec(&Signed { signer, body, signature }).expect("plain data")
     }
 
-    /// What a rustls client needs to show a certificate.
+    /// Returns a certificate chain and key for a rustls client.
     pub(crate) fn chain(
         &self,
         key: &KeyPair,
-        begun_s: i64,
-        ends_s: i64,
+        age_s: i64,
+        expires_in_s: i64,
     ) -> (Vec<rustls_pki_types::CertificateDer<'static>>, PrivatePkcs8KeyDer<'static>) {
-        let own = self.issue(key, begun_s, ends_s);
+        let own = self.issue(key, age_s, expires_in_s);
         (
             vec![own.der().clone(), self.certificate.der().clone()],
             PrivatePkcs8KeyDer::from(key.serialize_der()),

@@ -1,4 +1,4 @@
-//! Nodes that trust each other: messages, streams, calls, and which connection stays.
+//! Sessions between members: messages, streams, calls and simultaneous dials.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -7,7 +7,7 @@ use velo_object::{BlobId, PieceSet};
 use velo_socket::{Caller, ErrorCode};
 
 use super::authority::{Authority, key};
-use super::{LONG, Node, connected, eventually};
+use super::{Node, TIMEOUT, connected, eventually};
 use crate::session::{DataStream, PeerMessage, SessionEvent};
 
 fn have(number: u8) -> PeerMessage {
@@ -65,7 +65,7 @@ fn data_streams_are_sealed_unless_both_trust_the_network() {
         let trusting = |trusted| Node::with(&authority, key(), 3600, |options| options.trusted = trusted);
         let (a, b) = (trusting(a_trusts), trusting(b_trusts));
         connected(&a, &b);
-        // Also the side that was dialled opens streams: it knows where the other listens.
+        // The accepting side can open streams too, because the hello has the peer's addresses.
         for (opener, other) in [(&a, &b), (&b, &a)] {
             opener.sessions.open_streams(other.node, 3);
             for _ in 0..3 {
@@ -78,7 +78,7 @@ fn data_streams_are_sealed_unless_both_trust_the_network() {
 }
 
 #[test]
-fn who_cannot_be_dialled_is_asked_to_open_the_streams() {
+fn an_unreachable_peer_opens_the_streams_itself() {
     let authority = Authority::new();
     let nowhere = "127.0.0.1:1".parse().expect("an address");
     let hidden = Node::with(&authority, key(), 3600, |options| options.advertise = vec![nowhere]);
@@ -98,11 +98,11 @@ fn calls_are_answered_refused_or_time_out() {
     let authority = Authority::new();
     let (a, b) = (Node::new(&authority), Node::new(&authority));
     a.sessions.set_members(vec![b.member()]);
-    let who = a.node;
-    let unanswered = a.sessions.call(b.node, vec![1], LONG).expect_err("nobody serves there");
+    let identity = a.node;
+    let unanswered = a.sessions.call(b.node, vec![1], TIMEOUT).expect_err("nobody serves there");
     assert_eq!(unanswered.code, ErrorCode::Denied, "{unanswered}");
     b.sessions.set_call_handler(Some(Arc::new(move |from, payload, reply| {
-        assert_eq!(from, Caller::Member(who));
+        assert_eq!(from, Caller::Member(identity));
         match payload.first() {
             Some(0) => drop(reply.send(Err("no".to_owned()))),
             // Never answered.
@@ -111,27 +111,27 @@ fn calls_are_answered_refused_or_time_out() {
         }
     })));
     let large: Vec<u8> = (0..4 << 20).map(|at| (at % 251) as u8 | 2).collect();
-    assert_eq!(a.sessions.call(b.node, large.clone(), LONG).expect("an answer"), large);
-    let refused = a.sessions.call(b.node, vec![0], LONG).expect_err("refused");
+    assert_eq!(a.sessions.call(b.node, large.clone(), TIMEOUT).expect("an answer"), large);
+    let refused = a.sessions.call(b.node, vec![0], TIMEOUT).expect_err("refused");
     assert_eq!((refused.code, refused.message.as_str()), (ErrorCode::Denied, "no"));
-    let begun = Instant::now();
+    let started = Instant::now();
     let late = a.sessions.call(b.node, vec![1], Duration::from_millis(100)).expect_err("never answered");
     assert_eq!(late.code, ErrorCode::TimedOut);
-    assert!(begun.elapsed() < LONG);
-    let too_large = a.sessions.call(b.node, vec![2; 5 << 20], LONG).expect_err("too large");
+    assert!(started.elapsed() < TIMEOUT);
+    let too_large = a.sessions.call(b.node, vec![2; 5 << 20], TIMEOUT).expect_err("too large");
     assert_eq!(too_large.code, ErrorCode::Limit);
     assert!(a.sessions.is_up(&b.node), "the session stands");
 
     let nobody = super::authority::node_of(&key());
-    assert_eq!(a.sessions.call(nobody, vec![], LONG).expect_err("unknown").code, ErrorCode::Unreachable);
+    assert_eq!(a.sessions.call(nobody, vec![], TIMEOUT).expect_err("unknown").code, ErrorCode::Unreachable);
 
     a.sessions.set_call_handler(Some(Arc::new(|_, payload, reply| drop(reply.send(Ok(payload))))));
-    assert_eq!(a.sessions.call(a.node, vec![9], LONG).expect("to itself"), [9]);
+    assert_eq!(a.sessions.call(a.node, vec![9], TIMEOUT).expect("to itself"), [9]);
 
-    // A call that waits when the session ends is told.
+    // An outstanding call fails when the session ends.
     std::thread::scope(|scope| {
         let (sessions, node) = (&a.sessions, b.node);
-        let waiting = scope.spawn(move || sessions.call(node, vec![1], LONG));
+        let waiting = scope.spawn(move || sessions.call(node, vec![1], TIMEOUT));
         std::thread::sleep(Duration::from_millis(200));
         b.sessions.close(a.node, "test");
         let ended = waiting.join().expect("no panic").expect_err("ended");
@@ -152,7 +152,7 @@ fn of_two_simultaneous_dials_the_smaller_ids_wins() {
             scope.spawn(move || small.0.connect(large.1));
             scope.spawn(move || large.0.connect(small.1));
         });
-        // Whoever came first, in the end there is one session, the same on both sides.
+        // In any order, both sides end up with the same single session.
         eventually("both up", || small.sessions.is_up(&large.node) && large.sessions.is_up(&small.node));
         eventually("the same connection", || {
             let ids = [small, large].map(|node| {
@@ -175,11 +175,11 @@ fn of_two_simultaneous_dials_the_smaller_ids_wins() {
 }
 
 #[test]
-fn a_dial_that_hangs_keeps_the_other_side_out_for_a_moment_only() {
+fn a_hanging_dial_only_delays_an_incoming_connection() {
     let authority = Authority::new();
     let (a, b) = (Node::new(&authority), Node::new(&authority));
     let (small, large) = if a.node < b.node { (&a, &b) } else { (&b, &a) };
-    // The smaller one's dial hangs at addresses that accept and say nothing; the last one is good.
+    // The smaller id's dial hangs at addresses that accept but never respond. Only the last address works.
     let silent = std::net::TcpListener::bind("127.0.0.1:0").expect("a listener");
     let mut member = large.member();
     for _ in 0..4 {
@@ -199,7 +199,7 @@ fn a_dial_that_hangs_keeps_the_other_side_out_for_a_moment_only() {
 }
 
 #[test]
-fn a_peer_that_starts_anew_replaces_its_old_session() {
+fn a_restarted_peer_replaces_its_old_session() {
     let authority = Authority::new();
     let (a, b) = (Node::new(&authority), Node::new(&authority));
     connected(&a, &b);
@@ -232,7 +232,7 @@ fn no_more_sessions_than_configured() {
 }
 
 #[test]
-fn nobody_there() {
+fn a_failed_dial_reports_its_reason() {
     let authority = Authority::new();
     let a = Node::new(&authority);
     let mut gone = Node::new(&authority).member();
@@ -248,7 +248,7 @@ fn nobody_there() {
 }
 
 #[test]
-fn both_families_and_an_address_that_is_taken() {
+fn listens_on_ipv4_and_ipv6_and_reports_a_busy_port() {
     let authority = Authority::new();
     let dual = Node::with(&authority, key(), 3600, |options| {
         options.listen = vec!["127.0.0.1:0".parse().expect("v4"), "[::1]:0".parse().expect("v6")];

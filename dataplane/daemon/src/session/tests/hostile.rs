@@ -1,4 +1,4 @@
-//! Members that break the protocol: they are dropped, and cost nobody anything else.
+//! Members that violate the protocol are disconnected and use only bounded resources.
 
 use std::io::{Read, Write};
 use std::net::{SocketAddr, TcpListener, TcpStream};
@@ -17,13 +17,13 @@ use crate::session::{DataStream, PeerMessage, SessionEvent};
 
 type Tls = StreamOwned<ClientConnection, TcpStream>;
 
-/// A member that speaks the protocol by hand.
-fn begin(authority: &Authority, target: &Node) -> (NodeId, Tls) {
-    begin_at(authority, target, Vec::new())
+/// Opens a session on which the test writes raw frames.
+fn raw_session(authority: &Authority, target: &Node) -> (NodeId, Tls) {
+    raw_session_advertising(authority, target, Vec::new())
 }
 
-/// One that says where it listens.
-fn begin_at(authority: &Authority, target: &Node, listen: Vec<SocketAddr>) -> (NodeId, Tls) {
+/// Opens a raw session that advertises these addresses.
+fn raw_session_advertising(authority: &Authority, target: &Node, listen: Vec<SocketAddr>) -> (NodeId, Tls) {
     let key = key();
     let node = node_of(&key);
     let config = client(SESSION_ALPN, Some((authority, &key, 60, 3600)));
@@ -57,7 +57,7 @@ fn bad_frames_end_the_session() {
     let paths = |message| Frame::Message(PeerMessage::Paths(message)).encode().expect("small");
     let no_paths = paths(PathMessage::Offer(PathOffer { offer: 1, fabrics: Vec::new() }));
     for bad in [too_large, unknown, trailing, again, no_paths, vec![0; 4]] {
-        let (node, mut stream) = begin(&authority, &target);
+        let (node, mut stream) = raw_session(&authority, &target);
         stream.write_all(&bad).expect("sent");
         target.wait_down(node);
         assert!(matches!(stream.read(&mut [0; 1]), Ok(0) | Err(_)));
@@ -91,14 +91,14 @@ fn a_hello_that_does_not_fit_the_certificate_is_refused() {
         stream.write_all(&Frame::Hello(hello.clone()).encode().expect("small")).expect("sent");
         let mut received = Vec::new();
         let _ = stream.read_to_end(&mut received);
-        // Another version is told so; the others hear nothing.
+        // Only a version mismatch gets a response.
         assert_eq!(received.is_empty(), hello.version == VERSION);
         if hello.version != VERSION {
-            let SessionEvent::OtherVersion { words } = target.next() else { panic!("nobody is told") };
+            let SessionEvent::VersionMismatch { message } = target.next() else { panic!("nobody is told") };
             let both = [hello.version, VERSION].map(|version| format!("version {version}"));
-            assert!(both.iter().all(|version| words.contains(version)), "{words}");
-            let said: Frame = postcard::from_bytes(&received[4..]).expect("a frame");
-            assert!(matches!(said, Frame::Hello(own) if own.version == VERSION), "it can say both, too");
+            assert!(both.iter().all(|version| message.contains(version)), "{message}");
+            let frame: Frame = postcard::from_bytes(&received[4..]).expect("a frame");
+            assert!(matches!(frame, Frame::Hello(own) if own.version == VERSION), "it can say both, too");
         }
     }
     assert!(target.quiet_for(Duration::from_millis(50)));
@@ -111,33 +111,34 @@ fn streams_that_a_peer_asks_for_are_bounded() {
     let target = Node::new(&authority);
     let listener = TcpListener::bind("127.0.0.1:0").expect("a port");
     listener.set_nonblocking(true).expect("possible");
-    let (_, mut stream) = begin_at(&authority, &target, vec![listener.local_addr().expect("bound")]);
+    let (_, mut stream) =
+        raw_session_advertising(&authority, &target, vec![listener.local_addr().expect("bound")]);
     for _ in 0..50 {
         stream.write_all(&Frame::OpenStreams(16).encode().expect("small")).expect("sent");
     }
-    // Nobody answers their handshakes, so that none of them ends.
+    // The listener never completes a handshake, so all attempts stay pending.
     let (began, mut first) = (std::time::Instant::now(), None);
-    let mut came = Vec::new();
-    // However long the first takes; more than are allowed would come soon after it.
+    let mut connections = Vec::new();
+    // Wait as long as needed for the first connection. Excess connections would follow shortly.
     while first.map_or(began.elapsed() < Duration::from_secs(60), |at: std::time::Instant| {
         at.elapsed() < Duration::from_millis(500)
     }) {
-        came.extend(listener.accept().ok());
-        if !came.is_empty() && first.is_none() {
+        connections.extend(listener.accept().ok());
+        if !connections.is_empty() && first.is_none() {
             first = Some(std::time::Instant::now());
         }
         std::thread::sleep(Duration::from_millis(1));
     }
-    assert!((1..=16).contains(&came.len()), "{} connections for one peer", came.len());
+    assert!((1..=16).contains(&connections.len()), "{} connections for one peer", connections.len());
 }
 
 #[test]
 fn a_peer_that_does_not_read_is_dropped() {
     let authority = Authority::new();
     let target = Node::new(&authority);
-    let (node, _stream) = begin(&authority, &target);
+    let (node, _stream) = raw_session(&authority, &target);
     let session = target.sessions.shared.registry.get(&node).expect("a session");
-    // Text, because postcard copies it whole: this must be over before the peer's silence is noticed.
+    // postcard copies a string in one step. The queue must overflow before the idle timeout.
     let reply = Frame::Reply { seq: 0, reply: Err("x".repeat(1 << 20)) };
     let sent = (0..).take_while(|_| session.send(&reply).is_ok()).count();
     assert!((32..200).contains(&sent), "{sent} MiB are taken for a peer that reads nothing");
@@ -149,11 +150,11 @@ fn a_peer_that_does_not_read_is_dropped() {
 fn pings_are_answered_and_stray_replies_ignored() {
     let authority = Authority::new();
     let target = Node::new(&authority);
-    let (node, mut stream) = begin(&authority, &target);
+    let (node, mut stream) = raw_session(&authority, &target);
     stream.write_all(&Frame::Reply { seq: 77, reply: Ok(vec![1]) }.encode().expect("small")).expect("sent");
     stream.write_all(&Frame::Ping.encode().expect("small")).expect("sent");
     assert_eq!(read(&mut stream), Frame::Pong);
-    // More calls at a time than are served: all are answered. None ends before one is refused.
+    // Exceed the limit of concurrent calls. Each gets a reply, and handlers block until one call is refused.
     let gate = std::sync::Arc::new(std::sync::RwLock::new(()));
     let mut closed = Some(gate.write().expect("a lock"));
     let passed = gate.clone();
@@ -188,7 +189,7 @@ fn pings_are_answered_and_stray_replies_ignored() {
 fn a_data_stream_that_is_ready_after_its_session_is_dropped() {
     let authority = Authority::new();
     let target = Node::new(&authority);
-    let (node, stream) = begin(&authority, &target);
+    let (node, stream) = raw_session(&authority, &target);
     let shared = &target.sessions.shared;
     let session = shared.registry.get(&node).expect("a session");
     let listener = TcpListener::bind("127.0.0.1:0").expect("a port");

@@ -1,4 +1,4 @@
-//! Joining by a token, against a node whose authority is this test.
+//! Joining with a token. The test plays the server's authority.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -16,15 +16,15 @@ use crate::{JoinError, join};
 
 const SECRET: [u8; 16] = [5; 16];
 
-/// Answers requests to join as velo-control would. Counts them.
+/// Handles join requests like velo-control, and returns their count.
 fn admit(server: &Node, authority: &Arc<Authority>) -> Arc<AtomicUsize> {
-    let asked = Arc::new(AtomicUsize::new(0));
-    let (count, authority, member) = (asked.clone(), authority.clone(), server.member());
+    let requests = Arc::new(AtomicUsize::new(0));
+    let (count, authority, member) = (requests.clone(), authority.clone(), server.member());
     server.sessions.set_call_handler(Some(Arc::new(move |from, payload, reply| {
         count.fetch_add(1, Ordering::Relaxed);
         assert!(matches!(from, Caller::Stranger(address) if address.ip().is_loopback()));
         let request: JoinRequest = postcard::from_bytes(&payload).expect("a request");
-        let answer = if request.secret == SECRET {
+        let response = if request.secret == SECRET {
             let der = CertificateSigningRequestDer::from(&request.request[..]);
             let csr = CertificateSigningRequestParams::from_der(&der).expect("a signing request");
             let joined = Joined {
@@ -36,16 +36,16 @@ fn admit(server: &Node, authority: &Arc<Authority>) -> Arc<AtomicUsize> {
         } else {
             Err("the token is not one of this cluster".to_owned())
         };
-        let _ = reply.send(answer);
+        let _ = reply.send(response);
     })));
-    asked
+    requests
 }
 
 #[test]
 fn a_token_makes_a_member() {
     let authority = Arc::new(Authority::new());
     let server = Node::new(&authority);
-    let asked = admit(&server, &authority);
+    let requests = admit(&server, &authority);
     let address = server.address().to_string();
     let dir = tempfile::tempdir().expect("a directory");
     let token = Token { cluster: authority.cluster(), secret: SECRET, expires_s: u64::MAX };
@@ -66,9 +66,9 @@ fn a_token_makes_a_member() {
     let seeds: Vec<velo_socket::Member> = postcard::from_bytes(&seeds).expect("members");
     assert_eq!(seeds, [server.member()]);
     assert!(matches!(join(dir.path(), &address, &token), Err(JoinError::Member(_))));
-    assert_eq!(asked.load(Ordering::Relaxed), 2);
+    assert_eq!(requests.load(Ordering::Relaxed), 2);
 
-    // The new identity is good for a session.
+    // The new identity can establish a session.
     let sessions = Sessions::start(options(&dir), |_| {}).expect("sessions");
     assert_eq!(sessions.node(), node);
     sessions.set_members(seeds);
@@ -81,22 +81,23 @@ fn a_token_makes_a_member() {
 fn another_cluster_never_learns_the_secret() {
     let (authority, foreign) = (Arc::new(Authority::new()), Arc::new(Authority::new()));
     let server = Node::new(&foreign);
-    let asked = admit(&server, &foreign);
+    let requests = admit(&server, &foreign);
     let dir = tempfile::tempdir().expect("a directory");
     let token = Token { cluster: authority.cluster(), secret: SECRET, expires_s: u64::MAX };
     let error = join(dir.path(), &server.address().to_string(), &token).expect_err("another cluster");
-    assert!(matches!(error, JoinError::Stranger { .. }), "{error}");
-    assert_eq!(asked.load(Ordering::Relaxed), 0);
+    assert!(matches!(error, JoinError::WrongCluster { .. }), "{error}");
+    assert_eq!(requests.load(Ordering::Relaxed), 0);
 
-    // Nor does somebody who shows the right authority's certificate beside one that it has not issued.
+    // The secret is also withheld from a server that sends the right authority's certificate but was not
+    // certified by it.
     let impostor = Node::new(&foreign);
-    let asked = admit(&impostor, &authority);
+    let requests = admit(&impostor, &authority);
     let paths = Paths::new(impostor.dir.path().to_owned());
     std::fs::write(paths.ca_certificate(), authority.certificate.pem()).expect("written");
     impostor.sessions.reload_identity().expect("it believes what it likes");
     let error = join(dir.path(), &impostor.address().to_string(), &token).expect_err("an impostor");
-    assert!(matches!(error, JoinError::Stranger { .. }), "{error}");
-    assert_eq!(asked.load(Ordering::Relaxed), 0);
+    assert!(matches!(error, JoinError::WrongCluster { .. }), "{error}");
+    assert_eq!(requests.load(Ordering::Relaxed), 0);
     let nobody = join(dir.path(), "127.0.0.1:1", &token).expect_err("nobody");
     assert!(matches!(nobody, JoinError::Unreachable { .. }), "{nobody}");
 }
@@ -110,12 +111,12 @@ fn joins_are_limited_and_need_velo_control() {
     let address = server.address().to_string();
     let error = join(dir.path(), &address, &token).expect_err("no velo-control");
     assert!(error.to_string().contains("velo-control"), "{error}");
-    let asked = admit(&server, &authority);
+    let requests = admit(&server, &authority);
     let mut limited = 0;
     for _ in 0..60 {
         let error = join(dir.path(), &address, &token).expect_err("refused");
         limited += usize::from(error.to_string().contains("too many"));
     }
     assert!(limited > 0, "{limited}");
-    assert_eq!(asked.load(Ordering::Relaxed) + limited, 60);
+    assert_eq!(requests.load(Ordering::Relaxed) + limited, 60);
 }

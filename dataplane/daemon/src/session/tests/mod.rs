@@ -20,7 +20,7 @@ use super::{SessionEvent, SessionOptions, Sessions};
 use authority::Authority;
 
 /// Longer than anything here takes on a busy machine.
-pub(crate) const LONG: Duration = Duration::from_secs(60);
+pub(crate) const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// A node that only has sessions.
 pub(crate) struct Node {
@@ -50,11 +50,11 @@ impl Node {
     pub(crate) fn with(
         authority: &Authority,
         key: KeyPair,
-        ends_s: i64,
+        expires_in_s: i64,
         change: impl FnOnce(&mut SessionOptions),
     ) -> Self {
         let dir = tempfile::tempdir().expect("a directory");
-        let node = authority.write(dir.path(), &key, ends_s);
+        let node = authority.write(dir.path(), &key, expires_in_s);
         let mut options = options(&dir);
         change(&mut options);
         let (sender, events) = channel();
@@ -76,19 +76,19 @@ impl Node {
     }
 
     pub(crate) fn next(&self) -> SessionEvent {
-        self.events.recv_timeout(LONG).expect("an event")
+        self.events.recv_timeout(TIMEOUT).expect("an event")
     }
 
     fn quiet_for(&self, time: Duration) -> bool {
         matches!(self.events.recv_timeout(time), Err(RecvTimeoutError::Timeout))
     }
 
-    /// The first event of which `pick` makes something.
+    /// Waits for the first event for which `pick` returns a value.
     pub(crate) fn wait<T>(&self, mut pick: impl FnMut(SessionEvent) -> Option<T>) -> T {
-        let deadline = Instant::now() + LONG;
+        let deadline = Instant::now() + TIMEOUT;
         loop {
-            let left = deadline.saturating_duration_since(Instant::now());
-            let event = self.events.recv_timeout(left).expect("the event in time");
+            let remaining = deadline.saturating_duration_since(Instant::now());
+            let event = self.events.recv_timeout(remaining).expect("the event in time");
             if let Some(picked) = pick(event) {
                 return picked;
             }
@@ -116,11 +116,11 @@ impl Drop for Node {
     }
 }
 
-/// Waits until something holds.
-pub(crate) fn eventually(what: &str, mut holds: impl FnMut() -> bool) {
-    let deadline = Instant::now() + LONG;
+/// Polls until the condition holds.
+pub(crate) fn eventually(description: &str, mut holds: impl FnMut() -> bool) {
+    let deadline = Instant::now() + TIMEOUT;
     while !holds() {
-        assert!(Instant::now() < deadline, "{what}");
+        assert!(Instant::now() < deadline, "{description}");
         std::thread::sleep(Duration::from_millis(10));
     }
 }

@@ -1,4 +1,4 @@
-//! Who must get nothing gets nothing: the bytes that they are sent are counted.
+//! Unauthenticated peers must receive no application data. These tests count the bytes sent to them.
 
 use std::io::{Read, Write};
 use std::net::{SocketAddr, TcpStream};
@@ -12,15 +12,14 @@ use velo_socket::join::MAX_JOIN_BYTES;
 use velo_socket::{Caller, ErrorCode};
 
 use super::authority::{Authority, key, node_of};
-use super::{LONG, Node, connected, eventually};
+use super::{Node, TIMEOUT, connected, eventually};
 use crate::identity::{DATA_ALPN, SESSION_ALPN, crypto_provider, server_name};
 use crate::session::wire::{Frame, Hello, VERSION};
 
-/// Trusts whatever server there is: a stranger is not choosy.
 #[derive(Debug)]
-struct Credulous;
+struct AcceptAnyServer;
 
-impl rustls::client::danger::ServerCertVerifier for Credulous {
+impl rustls::client::danger::ServerCertVerifier for AcceptAnyServer {
     fn verify_server_cert(
         &self,
         _: &rustls_pki_types::CertificateDer<'_>,
@@ -53,15 +52,15 @@ impl rustls::client::danger::ServerCertVerifier for Credulous {
 }
 
 /// A client with this certificate, or with none.
-pub(super) fn client(alpn: &[u8], who: Option<(&Authority, &KeyPair, i64, i64)>) -> Arc<ClientConfig> {
+pub(super) fn client(alpn: &[u8], identity: Option<(&Authority, &KeyPair, i64, i64)>) -> Arc<ClientConfig> {
     let builder = ClientConfig::builder_with_provider(crypto_provider())
         .with_protocol_versions(&[&rustls::version::TLS13])
         .expect("TLS 1.3")
         .dangerous()
-        .with_custom_certificate_verifier(Arc::new(Credulous));
-    let mut config = match who {
-        Some((authority, key, begun_s, ends_s)) => {
-            let (chain, key) = authority.chain(key, begun_s, ends_s);
+        .with_custom_certificate_verifier(Arc::new(AcceptAnyServer));
+    let mut config = match identity {
+        Some((authority, key, age_s, expires_in_s)) => {
+            let (chain, key) = authority.chain(key, age_s, expires_in_s);
             builder.with_client_auth_cert(chain, key.into()).expect("a key")
         }
         None => builder.with_no_client_auth(),
@@ -72,20 +71,20 @@ pub(super) fn client(alpn: &[u8], who: Option<(&Authority, &KeyPair, i64, i64)>)
 
 pub(super) fn dial(address: SocketAddr) -> TcpStream {
     let stream = TcpStream::connect(address).expect("it listens");
-    stream.set_read_timeout(Some(LONG)).expect("a timeout");
+    stream.set_read_timeout(Some(TIMEOUT)).expect("a timeout");
     stream
 }
 
-/// Goes through the handshake, says `say`, and counts the application bytes that come until the connection ends.
-fn application_bytes(address: SocketAddr, config: Arc<ClientConfig>, say: &[u8]) -> usize {
+/// Performs the handshake, sends `payload`, and counts the application bytes received until the connection ends.
+fn application_bytes(address: SocketAddr, config: Arc<ClientConfig>, payload: &[u8]) -> usize {
     let mut tcp = dial(address);
     let node = node_of(&key());
     let mut tls = ClientConnection::new(config, server_name(&node)).expect("a client");
-    let _ = tls.writer().write_all(say);
+    let _ = tls.writer().write_all(payload);
     let mut received = 0;
-    let begun = Instant::now();
+    let started = Instant::now();
     loop {
-        assert!(begun.elapsed() < LONG, "it is not let go");
+        assert!(started.elapsed() < TIMEOUT, "it is not let go");
         while tls.wants_write() {
             if tls.write_tls(&mut tcp).is_err() {
                 break;
@@ -114,41 +113,44 @@ fn hello(authority: &Authority, node: NodeId, version: u32) -> Vec<u8> {
 }
 
 #[test]
-fn strangers_are_sent_not_one_byte() {
+fn unauthenticated_peers_receive_no_data() {
     let (authority, foreign) = (Authority::new(), Authority::new());
     let target = Node::new(&authority);
-    let (known, stranger, revoked) = (key(), key(), key());
+    let (known, outsider, revoked) = (key(), key(), key());
     target.sessions.set_revoked(vec![node_of(&revoked)]);
     type Case<'a> = (&'a str, Option<(&'a Authority, &'a KeyPair, i64, i64)>, NodeId);
     let cases: [Case<'_>; 5] = [
-        ("no certificate", None, node_of(&stranger)),
-        ("another cluster", Some((&foreign, &stranger, 60, 3600)), node_of(&stranger)),
-        ("expired", Some((&authority, &stranger, 60, -10)), node_of(&stranger)),
-        ("not yet good", Some((&authority, &stranger, -600, 3600)), node_of(&stranger)),
+        ("no certificate", None, node_of(&outsider)),
+        ("another cluster", Some((&foreign, &outsider, 60, 3600)), node_of(&outsider)),
+        ("expired", Some((&authority, &outsider, 60, -10)), node_of(&outsider)),
+        ("not yet good", Some((&authority, &outsider, -600, 3600)), node_of(&outsider)),
         ("revoked", Some((&authority, &revoked, 60, 3600)), node_of(&revoked)),
     ];
-    for (what, who, node) in cases {
+    for (description, identity, node) in cases {
         for alpn in [SESSION_ALPN, DATA_ALPN] {
-            let bytes =
-                application_bytes(target.address(), client(alpn, who), &hello(&authority, node, VERSION));
-            assert_eq!(bytes, 0, "{what}");
+            let bytes = application_bytes(
+                target.address(),
+                client(alpn, identity),
+                &hello(&authority, node, VERSION),
+            );
+            assert_eq!(bytes, 0, "{description}");
         }
     }
     assert!(target.sessions.status().is_empty());
     assert!(target.quiet_for(Duration::from_millis(50)), "nothing was told to the engine");
 
-    // The same client with a good certificate does get bytes: the count counts.
-    let who = Some((&authority, &known, 60, 3600));
-    let say = hello(&authority, node_of(&known), VERSION + 1);
-    assert!(application_bytes(target.address(), client(SESSION_ALPN, who), &say) > 0);
-    // But no data stream without a session.
-    assert_eq!(application_bytes(target.address(), client(DATA_ALPN, who), b"x"), 0);
-    // And no protocol that is not Velo's.
-    assert_eq!(application_bytes(target.address(), client(b"h2", who), b"x"), 0);
+    // Positive control: with a valid certificate the same client does receive bytes.
+    let identity = Some((&authority, &known, 60, 3600));
+    let payload = hello(&authority, node_of(&known), VERSION + 1);
+    assert!(application_bytes(target.address(), client(SESSION_ALPN, identity), &payload) > 0);
+    // A data stream still needs a session.
+    assert_eq!(application_bytes(target.address(), client(DATA_ALPN, identity), b"x"), 0);
+    // Other protocols are refused.
+    assert_eq!(application_bytes(target.address(), client(b"h2", identity), b"x"), 0);
 }
 
 #[test]
-fn what_is_not_tls_is_sent_nothing_at_all() {
+fn non_tls_connections_receive_no_data() {
     let authority = Authority::new();
     let target = Node::with(&authority, key(), 3600, |options| options.trusted = true);
     let preamble =
@@ -156,13 +158,13 @@ fn what_is_not_tls_is_sent_nothing_at_all() {
     let forged = preamble.encode(&[0; 32]);
     let cases: [&[u8]; 4] =
         [b"GET / HTTP/1.1\r\n\r\n", &forged, &[b'V'; 112], &[0x16, 3, 1, 0, 5, 1, 2, 3, 4, 5]];
-    for say in cases {
+    for payload in cases {
         let mut stream = dial(target.address());
-        stream.write_all(say).expect("sent");
+        stream.write_all(payload).expect("sent");
         let mut received = Vec::new();
         let _ = stream.read_to_end(&mut received);
-        // A TLS alert is the only thing that bytes which look like TLS may get.
-        assert!(received.is_empty() || (say[0] == 0x16 && received[0] == 21), "{received:?}");
+        // Input that looks like TLS may get an alert, but nothing else.
+        assert!(received.is_empty() || (payload[0] == 0x16 && received[0] == 21), "{received:?}");
     }
 }
 
@@ -195,14 +197,14 @@ fn a_preamble_must_come_from_its_session_and_only_once() {
 }
 
 #[test]
-fn a_server_of_another_cluster_hears_nothing_from_us() {
+fn a_server_of_another_cluster_gets_no_session() {
     let (authority, foreign) = (Authority::new(), Authority::new());
     let (a, b) = (Node::new(&authority), Node::new(&foreign));
     a.sessions.set_members(vec![b.member()]);
     a.sessions.connect(b.node);
     a.wait_down(b.node);
     assert!(b.quiet_for(Duration::from_millis(50)));
-    // Nor does a member that is not the one we dialled.
+    // A member other than the dialled one receives nothing either.
     let c = Node::new(&authority);
     a.sessions.set_members(vec![velo_socket::Member { addresses: vec![c.address()], ..b.member() }]);
     a.sessions.connect(b.node);
@@ -223,7 +225,7 @@ fn revocation_ends_live_sessions_and_survives_a_restart() {
     a.sessions.connect(b.node);
     assert!(a.wait_down(b.node).contains("revoked"));
 
-    // From the signed list on disk, before velo-control has said anything.
+    // The signed list on disk applies before velo-control has sent one.
     let c = Node::new(&authority);
     let path = velo_config::Paths::new(c.dir.path().to_owned()).revoked();
     std::fs::write(&path, authority.revoke(&[b.node])).expect("written");
@@ -232,7 +234,7 @@ fn revocation_ends_live_sessions_and_survives_a_restart() {
     b.sessions.connect(c.node);
     b.wait_down(c.node);
     assert!(c.quiet_for(Duration::from_millis(50)));
-    // A list that cannot be believed is an error, not an empty list.
+    // An invalid list is an error, not an empty list.
     for bad in [Authority::new().revoke(&[]), b"garbage".to_vec(), Vec::new()] {
         std::fs::write(&path, bad).expect("written");
         assert!(c.sessions.reload_identity().is_err());
@@ -240,7 +242,7 @@ fn revocation_ends_live_sessions_and_survives_a_restart() {
 }
 
 #[test]
-fn a_session_ends_when_the_peers_certificate_does_and_a_new_one_is_taken_up() {
+fn a_session_ends_on_certificate_expiry_and_resumes_after_renewal() {
     let authority = Authority::new();
     let a = Node::new(&authority);
     let b = Node::with(&authority, key(), 3, |_| {});
@@ -254,7 +256,7 @@ fn a_session_ends_when_the_peers_certificate_does_and_a_new_one_is_taken_up() {
     b.sessions.connect(a.node);
     b.wait_up(a.node);
     a.wait_up(b.node);
-    // Files of another node are not taken up.
+    // The identity files of another node are rejected.
     authority.write(b.dir.path(), &key(), 3600);
     assert!(b.sessions.reload_identity().is_err());
     assert!(b.sessions.is_up(&a.node));
@@ -268,7 +270,7 @@ fn too_many_half_open_connections_are_closed_and_slow_ones_too() {
     eventually("some are turned away", || {
         target.sessions.counters().crowded.load(std::sync::atomic::Ordering::Relaxed) >= 60
     });
-    // They are let go when the handshake has taken too long, and then others get in.
+    // The handshake timeout closes them, and then other nodes can connect.
     for mut stream in idle {
         match stream.read(&mut [0; 1]) {
             Ok(read) => assert_eq!(read, 0),
@@ -280,25 +282,25 @@ fn too_many_half_open_connections_are_closed_and_slow_ones_too() {
 }
 
 #[test]
-fn a_node_whose_certificate_has_ended_can_ask_members_for_a_new_one_and_nobody_else() {
+fn an_expired_node_requests_renewal_only_from_members() {
     let (authority, foreign) = (Authority::new(), Authority::new());
     let late = Node::with(&authority, key(), -10, |_| {});
-    let (member, stranger) = (Node::new(&authority), Node::new(&foreign));
-    for node in [&member, &stranger] {
+    let (member, outsider) = (Node::new(&authority), Node::new(&foreign));
+    for node in [&member, &outsider] {
         node.sessions.set_call_handler(Some(Arc::new(|from, payload, reply| {
             assert!(matches!(from, Caller::Stranger(_)), "{from:?}");
             let _ =
                 reply.send(if payload == b"renew" { Ok(b"renewed".to_vec()) } else { Err("what?".into()) });
         })));
     }
-    late.sessions.set_members(vec![member.member(), stranger.member()]);
-    let ask = |node: &Node, what: &[u8]| late.sessions.call(node.node, what.to_vec(), LONG);
-    assert_eq!(ask(&member, b"renew").expect("an answer"), b"renewed");
-    assert_eq!(ask(&member, b"else").expect_err("refused").code, ErrorCode::Denied);
-    let large = ask(&member, &[0; MAX_JOIN_BYTES + 1]).expect_err("too large").message;
+    late.sessions.set_members(vec![member.member(), outsider.member()]);
+    let call = |node: &Node, description: &[u8]| late.sessions.call(node.node, description.to_vec(), TIMEOUT);
+    assert_eq!(call(&member, b"renew").expect("an answer"), b"renewed");
+    assert_eq!(call(&member, b"else").expect_err("refused").code, ErrorCode::Denied);
+    let large = call(&member, &[0; MAX_JOIN_BYTES + 1]).expect_err("too large").message;
     assert!(large.contains("has expired"), "{large}");
-    // Who is of another cluster, or revoked, hears nothing.
-    assert_eq!(ask(&stranger, b"renew").expect_err("another cluster").code, ErrorCode::Unreachable);
+    // Foreign and revoked nodes do not receive the request.
+    assert_eq!(call(&outsider, b"renew").expect_err("another cluster").code, ErrorCode::Unreachable);
     late.sessions.set_revoked(vec![member.node]);
-    assert_eq!(ask(&member, b"renew").expect_err("revoked").code, ErrorCode::Unreachable);
+    assert_eq!(call(&member, b"renew").expect_err("revoked").code, ErrorCode::Unreachable);
 }
