@@ -2,7 +2,7 @@
 
 use velo_object::{BlobId, NodeId, PieceSet};
 
-use crate::Rates;
+use crate::rate_limit::Rates;
 
 /// Identifies one read or hole check. Tags are never reused.
 pub type Tag = u64;

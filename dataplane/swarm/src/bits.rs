@@ -1,5 +1,5 @@
-//! A set of piece indexes that finds its next member quickly, also in sparse sets. Up to 64 pieces fit into one word; larger sets have two
-//! levels of summaries.
+//! A set of piece indexes that finds its next member quickly, also in sparse sets. Up to 64 pieces fit into
+//! one word; larger sets have two levels of summaries.
 
 /// A set over `0..len`.
 #[derive(Debug, Clone)]
@@ -256,7 +256,7 @@ mod tests {
         }
 
         #[test]
-        fn finds_what_is_in_two_sets_and_not_in_a_third(
+        fn next_common_matches_a_linear_search(
             len in 1u64..5000,
             sets in prop::collection::vec(prop::collection::vec(0u64..5000, 0..200), 3),
             from in 0u64..5100,

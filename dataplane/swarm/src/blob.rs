@@ -3,9 +3,13 @@
 use velo_object::{BlobId, NodeId, PIECE_BYTES, PieceSet, Pieces};
 
 use crate::bits::Bits;
-use crate::doubt::Doubt;
+use crate::corruption::CorruptionLog;
 use crate::neighbours::Front;
 use crate::rendezvous;
+use crate::source::SourceSlot;
+
+/// Index into the table of blobs.
+pub(crate) type BlobSlot = u32;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Phase {
@@ -13,7 +17,7 @@ pub(crate) enum Phase {
     Unsized,
     /// The size is proven, but the outboard is missing.
     NeedsOutboard,
-    /// This node sent an outboard, whose size the last piece must still prove.
+    /// The given source sent an outboard, whose size the last piece must still prove.
     Provisional(NodeId),
     /// Any piece may be requested.
     Open,
@@ -32,7 +36,7 @@ pub(crate) enum HaveMap {
 /// The state of one source for one blob.
 #[derive(Debug)]
 pub(crate) struct Holder {
-    pub(crate) source: u32,
+    pub(crate) source: SourceSlot,
     /// The announced size.
     pub(crate) size: Option<u64>,
     pub(crate) map: HaveMap,
@@ -51,7 +55,7 @@ pub(crate) struct Holder {
 }
 
 impl Holder {
-    pub(crate) fn new(source: u32) -> Self {
+    pub(crate) fn new(source: SourceSlot) -> Self {
         Self {
             source,
             size: None,
@@ -75,6 +79,19 @@ impl Holder {
         }
     }
 
+    pub(crate) fn is_complete(&self) -> bool {
+        matches!(self.map, HaveMap::Full)
+    }
+
+    /// Returns whether the holder agrees on the blob's size and is not paused.
+    pub(crate) fn is_eligible(&self, now: u64, size: Option<u64>) -> bool {
+        self.matches_size(size) && now >= self.not_before_us
+    }
+
+    pub(crate) fn can_serve(&self, now: u64, size: Option<u64>, index: u64) -> bool {
+        self.has(index) && self.is_eligible(now, size)
+    }
+
     pub(crate) fn claims_hole(&self, index: u64) -> bool {
         self.holes.as_ref().is_some_and(|holes| holes.contains(index))
     }
@@ -95,6 +112,7 @@ impl Holder {
 pub(crate) struct Blob {
     pub(crate) id: BlobId,
     pub(crate) key: u64,
+    /// Lower goes first: 8 bits of inverted priority, 24 bits of group number, and 32 random bits.
     pub(crate) sort_key: u64,
     pub(crate) gateways: Front,
     pub(crate) phase: Phase,
@@ -113,7 +131,7 @@ pub(crate) struct Blob {
     /// Sorted by source.
     pub(crate) holders: Vec<Holder>,
     pub(crate) banned: Vec<NodeId>,
-    pub(crate) corruption: Vec<Doubt>,
+    pub(crate) corruption: CorruptionLog,
     pub(crate) in_flight: u32,
     /// Whether the outboard, or the only piece of a blob of unknown size, is being read.
     pub(crate) first_read_pending: bool,
@@ -123,15 +141,16 @@ pub(crate) struct Blob {
     pub(crate) takeover_us: u64,
     /// Number of pieces that may be read from a seed regardless of their assignment.
     pub(crate) fallback_quota: u32,
+    /// Piece index at which the next search starts.
     pub(crate) cursor: u64,
 }
 
 impl Blob {
-    pub(crate) fn new(id: BlobId, order: u64, cursor: u64) -> Self {
+    pub(crate) fn new(id: BlobId, sort_key: u64, cursor: u64) -> Self {
         Self {
             id,
             key: rendezvous::blob_key(&id),
-            sort_key: order,
+            sort_key,
             gateways: Front::ALL,
             phase: Phase::Unsized,
             size: None,
@@ -143,7 +162,7 @@ impl Blob {
             holes: None,
             holders: Vec::new(),
             banned: Vec::new(),
-            corruption: Vec::new(),
+            corruption: CorruptionLog::default(),
             in_flight: 0,
             first_read_pending: false,
             takeover_rank: 0,
@@ -162,8 +181,8 @@ impl Blob {
             Some(have) => Bits::from_words(count, &have.words()),
             None => Bits::new(count),
         };
-        let open: Vec<u64> = self.verified.words().iter().map(|word| !word).collect();
-        self.unrequested = Bits::from_words(count, &open);
+        let unrequested: Vec<u64> = self.verified.words().iter().map(|word| !word).collect();
+        self.unrequested = Bits::from_words(count, &unrequested);
         self.from_seeds = self.unrequested.clone();
         self.holes = None;
         self.cursor %= count;
@@ -186,18 +205,57 @@ impl Blob {
         size <= PIECE_BYTES
     }
 
-    pub(crate) fn position(&self, source: u32) -> Result<usize, usize> {
+    pub(crate) fn is_provisional(&self) -> bool {
+        matches!(self.phase, Phase::Provisional(_))
+    }
+
+    pub(crate) fn needs_reads(&self) -> bool {
+        self.phase != Phase::Done && (!self.unrequested.is_empty() || self.size.is_none())
+    }
+
+    pub(crate) fn has_pullers(&self) -> bool {
+        self.holders.iter().any(|holder| holder.is_puller)
+    }
+
+    /// Makes a piece unavailable to the picker.
+    pub(crate) fn take_piece(&mut self, index: u64) {
+        self.unrequested.remove(index);
+        self.from_seeds.remove(index);
+    }
+
+    pub(crate) fn return_piece(&mut self, index: u64) {
+        self.unrequested.insert(index);
+        self.from_seeds.insert(index);
+    }
+
+    /// Returns the unrequested pieces of which `node` has sent a corrupt copy.
+    pub(crate) fn corrupt_unrequested(&self, node: &NodeId) -> impl Iterator<Item = u64> {
+        self.corruption.items(node).iter().copied().filter(|index| self.unrequested.contains(*index))
+    }
+
+    /// Returns whether `node` has sent corrupt copies of everything that can be requested now.
+    pub(crate) fn has_only_corrupt(&self, node: &NodeId) -> bool {
+        !self.corruption.items(node).is_empty()
+            && (self.phase != Phase::Open
+                || self.corrupt_unrequested(node).count() as u64 == self.unrequested.count())
+    }
+
+    pub(crate) fn position(&self, source: SourceSlot) -> Result<usize, usize> {
         self.holders.binary_search_by_key(&source, |holder| holder.source)
     }
 
-    pub(crate) fn holder_mut(&mut self, source: u32) -> Option<&mut Holder> {
+    pub(crate) fn holder(&self, source: SourceSlot) -> Option<&Holder> {
+        Some(&self.holders[self.position(source).ok()?])
+    }
+
+    pub(crate) fn holder_mut(&mut self, source: SourceSlot) -> Option<&mut Holder> {
         let position = self.position(source).ok()?;
         Some(&mut self.holders[position])
     }
 
     /// Applies a holder's early announcements once the blob's size is known.
     pub(crate) fn apply_size(&mut self, position: usize) {
-        let (count, open) = (self.pieces().count(), &self.unrequested);
+        let (count, unrequested) = (self.pieces().count(), &self.unrequested);
         let holder = &mut self.holders[position];
         if !holder.matches_size(self.size) {
             return;
@@ -217,7 +275,7 @@ impl Blob {
             holder.map = if bits.is_full() { HaveMap::Full } else { HaveMap::Partial(bits) };
         }
         if let Some(holes) = &mut holder.holes {
-            **holes = holes.and(open);
+            **holes = holes.and(unrequested);
             if holes.is_empty() {
                 holder.holes = None;
             }

@@ -1,40 +1,55 @@
-//! Detects nodes that receive pieces much more slowly than others of their zone. Pieces that a complete holder sends to such a node reach the
-//! others late. So a slow node reads from the others instead, and the others do not rely on it. All nodes see the same announcements and come
-//! to the same result.
+//! Detects pullers that are much slower than the median of their zone.
+//!
+//! A piece that a seed sends to such a node would reach the others late. So a lagging node is assigned no
+//! pieces, and reads from the other pullers. All nodes see the same announcements and reach the same result.
 
-use crate::Planner;
+use crate::source::Source;
+use crate::source_table::SourceTable;
 
-/// Pieces that the median node has got when what all have got is halved: older ones count less and less.
-const COUNTED: u64 = 64;
-/// From so many on nodes are compared.
-const ENOUGH: u64 = 16;
-/// Who gets less than this part of the median lags; who gets twice as much does not any more.
-const LAGS: u64 = 4;
+/// All counts are halved when the median reaches this value, so that old pieces weigh less.
+const DECAY_AT: u64 = 64;
+/// Nodes are compared only from this median on.
+const MIN_MEDIAN: u64 = 16;
+/// A node starts lagging below 1/n of the median, and stops at 2/n.
+const LAG_RATIO: u64 = 4;
 
-impl Planner {
-    pub(crate) fn find_laggards(&mut self) {
-        let pulls = |source: &crate::source::Source| source.is_near() && source.active && !source.is_seed;
-        let mut gained: Vec<u64> = self
-            .sources
-            .iter()
-            .filter(|(_, source)| pulls(source))
-            .map(|(_, source)| source.recent_pieces)
-            .collect();
-        gained.push(self.gained);
-        let middle = (gained.len() - 1) / 2;
-        let median = *gained.select_nth_unstable(middle).1;
-        if median < ENOUGH {
-            return;
+/// This node's own count and state. Those of the other pullers are in their [`Source`].
+#[derive(Debug, Default)]
+pub(crate) struct LagDetector {
+    recent_pieces: u64,
+    lagging: bool,
+}
+
+impl LagDetector {
+    pub(crate) fn record_piece(&mut self) {
+        self.recent_pieces += 1;
+    }
+
+    pub(crate) fn is_lagging(&self) -> bool {
+        self.lagging
+    }
+
+    /// Classifies this node and all sources. Returns whether any result changed.
+    pub(crate) fn update(&mut self, sources: &mut SourceTable) -> bool {
+        let is_puller = |source: &Source| source.is_near() && source.active && !source.is_seed;
+        let pullers = sources.iter().filter(|source| is_puller(source));
+        let mut counts: Vec<u64> =
+            pullers.map(|source| source.recent_pieces).chain([self.recent_pieces]).collect();
+        let middle = (counts.len() - 1) / 2;
+        let median = *counts.select_nth_unstable(middle).1;
+        if median < MIN_MEDIAN {
+            return false;
         }
-        let lags = |gained: u64, lagged: bool| gained * LAGS < median * (1 + u64::from(lagged));
         let mut changed = false;
-        let own = (true, &mut self.lags, &mut self.gained);
-        let others = self.sources.iter_mut().map(|(_, s)| (pulls(s), &mut s.lagging, &mut s.recent_pieces));
-        for (pulls, lagged, gained) in others.chain([own]) {
-            let now = pulls && lags(*gained, *lagged);
-            changed |= std::mem::replace(lagged, now) != now;
-            *gained >>= u64::from(median >= COUNTED);
+        let own = (true, &mut self.lagging, &mut self.recent_pieces);
+        let others = sources
+            .iter_mut()
+            .map(|source| (is_puller(source), &mut source.lagging, &mut source.recent_pieces));
+        for (is_puller, lagging, count) in others.chain([own]) {
+            let lags = is_puller && *count * LAG_RATIO < median * (1 + u64::from(*lagging));
+            changed |= std::mem::replace(lagging, lags) != lags;
+            *count >>= u64::from(median >= DECAY_AT);
         }
-        self.epoch += u64::from(changed);
+        changed
     }
 }

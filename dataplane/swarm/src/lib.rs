@@ -48,19 +48,18 @@
 mod action;
 mod bits;
 mod blob;
-mod doubt;
-mod events;
-mod flight;
-mod holders;
+mod blob_table;
+mod corruption;
 mod lag;
 mod neighbours;
-mod pace;
-mod pick;
+mod picker;
 mod planner;
+mod rate_limit;
 mod rendezvous;
-mod slab;
+mod requests;
 mod source;
-mod tick;
+mod source_table;
+mod throughput;
 mod urgent;
 
 pub use action::{
@@ -68,5 +67,5 @@ pub use action::{
     Progress, SourceInfo, SourceStatus, Tag,
 };
 pub use neighbours::{Candidate, Front, neighbours};
-pub use pace::Rates;
 pub use planner::Planner;
+pub use rate_limit::Rates;

@@ -11,7 +11,7 @@ use velo_object::rendezvous::{blob_number, mix, node_key, weight};
 use velo_object::{BlobId, NodeId};
 
 /// Up to this many candidates, all nodes are neighbours and gateways.
-const ALL: usize = 40;
+const MAX_FULL_MESH: usize = 40;
 const GATEWAYS_PER_ZONE: usize = 16;
 /// Number of random neighbours that a node chooses in its zone. About as many choose it in turn.
 const RANDOM_NEIGHBOURS: usize = 16;
@@ -49,13 +49,14 @@ impl Front {
 /// choose `me` become additional neighbours. Each `round` gives other random neighbours.
 pub fn neighbours(me: &NodeId, topic: &BlobId, candidates: &[Candidate], round: u64) -> (Front, Vec<NodeId>) {
     let full = candidates.iter().filter(|candidate| candidate.full).count();
-    if candidates.len() <= ALL {
+    if candidates.len() <= MAX_FULL_MESH {
         return (Front::ALL, candidates.iter().map(|candidate| candidate.node).collect());
     }
     // The directory uses the same weights, and returns the highest-ranked nodes to every requester.
     let (topic, own) = (blob_number(topic), node_key(me));
-    let best = |of: &mut dyn Iterator<Item = &Candidate>, count: usize, salt: u64| -> Vec<(u64, NodeId)> {
-        let mut scored: Vec<_> = of.map(|of| (weight(salt, node_key(&of.node)), of.node)).collect();
+    let best = |pool: &mut dyn Iterator<Item = &Candidate>, count: usize, salt: u64| -> Vec<(u64, NodeId)> {
+        let mut scored: Vec<_> =
+            pool.map(|candidate| (weight(salt, node_key(&candidate.node)), candidate.node)).collect();
         scored.sort_unstable_by(|a, b| b.cmp(a));
         scored.truncate(count);
         scored

@@ -51,8 +51,8 @@ pub(crate) struct RateLimiter {
 }
 
 /// Extracts the priority, which is stored inverted in the highest byte of a blob's sort key.
-fn priority_index(order: u64) -> usize {
-    usize::from(u8::MAX - (order >> 56) as u8).min(2)
+fn priority_index(sort_key: u64) -> usize {
+    usize::from(u8::MAX - (sort_key >> 56) as u8).min(2)
 }
 
 impl RateLimiter {
@@ -65,21 +65,21 @@ impl RateLimiter {
     }
 
     /// Returns whether a blob with this sort key may be requested now.
-    pub(crate) fn allows(&self, order: u64) -> bool {
-        self.all.allows() && self.by_priority[priority_index(order)].allows()
+    pub(crate) fn allows(&self, sort_key: u64) -> bool {
+        self.all.allows() && self.by_priority[priority_index(sort_key)].allows()
     }
 
-    pub(crate) fn spend(&mut self, order: u64, bytes: u64) {
-        self.change(order, -i128::from(bytes));
+    pub(crate) fn spend(&mut self, sort_key: u64, bytes: u64) {
+        self.change(sort_key, -i128::from(bytes));
     }
 
     /// Returns the tokens of a request that delivered nothing.
-    pub(crate) fn refund(&mut self, order: u64, bytes: u64) {
-        self.change(order, bytes.into());
+    pub(crate) fn refund(&mut self, sort_key: u64, bytes: u64) {
+        self.change(sort_key, bytes.into());
     }
 
-    fn change(&mut self, order: u64, bytes: i128) {
-        for bucket in [&mut self.all, &mut self.by_priority[priority_index(order)]] {
+    fn change(&mut self, sort_key: u64, bytes: i128) {
+        for bucket in [&mut self.all, &mut self.by_priority[priority_index(sort_key)]] {
             if bucket.rate > 0 {
                 bucket.level += bytes * TOKENS_PER_BYTE;
             }

@@ -1,5 +1,5 @@
-//! Rendezvous hashing: decides which of several nodes fetches a piece first. All of them compute the same answer.
-//! Source: Thaler and Ravishankar, "Using Name-Based Mappings to Increase Hit Rates", 1998.
+//! Rendezvous hashing: decides which of several nodes fetches a piece first. All of them compute the same
+//! answer. Source: Thaler and Ravishankar, "Using Name-Based Mappings to Increase Hit Rates", 1998.
 
 use velo_object::BlobId;
 pub(crate) use velo_object::rendezvous::{mix, node_key};

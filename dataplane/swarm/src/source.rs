@@ -4,7 +4,8 @@ use std::collections::BTreeSet;
 
 use velo_object::{NodeId, PIECE_BYTES};
 
-use crate::action::{Limits, SourceInfo};
+use crate::action::SourceInfo;
+use crate::rate_limit::RateLimiter;
 
 /// Initial and minimum request window. It is small because the other pullers may not be known yet.
 const MIN_WINDOW_BYTES: u64 = 2 * PIECE_BYTES;
@@ -19,6 +20,16 @@ const DECAY_FACTOR: u64 = 2;
 const BACKOFF_US: u64 = 100_000;
 /// Initial delay after a source responds "busy". It doubles each time, up to a factor of 16.
 const BUSY_US: u64 = 20_000;
+
+/// Index into the table of sources.
+pub(crate) type SourceSlot = u32;
+
+/// The current limits of each source's request window. See [`Limits`](crate::Limits).
+#[derive(Debug)]
+pub(crate) struct WindowLimits {
+    pub(crate) reads_per_source: u32,
+    pub(crate) pipeline_us: u64,
+}
 
 #[derive(Debug)]
 pub(crate) struct Source {
@@ -51,6 +62,7 @@ pub(crate) struct Source {
     backoff_level: u32,
     busy_until_us: u64,
     busy_level: u32,
+    /// Size of the next fallback quota for this seed.
     pub(crate) fallback_burst: u32,
     pub(crate) accusations: u32,
     /// Heap words used by the source's have-maps.
@@ -107,6 +119,27 @@ impl Source {
         (self.is_seed || !self.is_near()) && self.bytes < target_bytes
     }
 
+    /// Returns the slot of the first ready blob whose priority is not rate limited.
+    pub(crate) fn first_ready(&self, limiter: &RateLimiter) -> Option<u32> {
+        let mut next = self.ready.first();
+        while let Some(&(sort_key, slot)) = next {
+            if limiter.allows(sort_key) {
+                return Some(slot);
+            }
+            // Skip to the next priority.
+            next = self.ready.range((sort_key | u64::MAX >> 8, u32::MAX)..).next();
+        }
+        None
+    }
+
+    /// Returns whether the source is available but has had no reads for `duration_us`.
+    pub(crate) fn is_idle_for(&self, now: u64, duration_us: u64) -> bool {
+        self.reads == 0
+            && self.is_usable(now)
+            && !self.is_busy(now)
+            && now.saturating_sub(self.idle_since_us) >= duration_us
+    }
+
     pub(crate) fn is_usable(&self, now: u64) -> bool {
         now >= self.backoff_until_us
     }
@@ -116,8 +149,9 @@ impl Source {
         self.is_usable(now) && self.backoff_level == 0
     }
 
-    /// The expected time for one more read. The estimate fades while the source gets no reads, because only a read can correct it. Otherwise all
-    /// nodes would avoid a source that was busy once, and the pieces that only this source has would not spread.
+    /// The expected time for one more read. The estimate fades while the source gets no reads, because only a
+    /// read can correct it. Otherwise all nodes would avoid a source that was busy once, and the pieces that
+    /// only this source has would not spread.
     pub(crate) fn expected_wait_us(&self, now: u64) -> u64 {
         let idle_us = now.saturating_sub(self.idle_since_us);
         (self.latency_us * u64::from(self.reads + 1)).saturating_sub(idle_us / DECAY_FACTOR)
@@ -137,7 +171,7 @@ impl Source {
 
     /// Returns the request window: the bytes delivered in the pipeline time plus two minimum round trips. So
     /// the window grows until the rate stops growing.
-    fn window_bytes(&self, limits: &Limits) -> u64 {
+    fn window_bytes(&self, limits: &WindowLimits) -> u64 {
         if self.rate == 0 {
             return MIN_WINDOW_BYTES;
         }
@@ -146,13 +180,13 @@ impl Source {
         (bytes as u64).max(MIN_WINDOW_BYTES)
     }
 
-    pub(crate) fn has_capacity(&self, limits: &Limits) -> bool {
+    pub(crate) fn has_capacity(&self, limits: &WindowLimits) -> bool {
         let proven = self.backoff_level == 0;
         self.reads < limits.reads_per_source
             && (self.reads == 0 || (proven && self.bytes < self.window_bytes(limits)))
     }
 
-    pub(crate) fn start_read(&mut self, now: u64, bytes: u64, limits: &Limits) {
+    pub(crate) fn start_read(&mut self, now: u64, bytes: u64, limits: &WindowLimits) {
         if self.reads == 0 {
             self.meter_start_us = now;
             self.meter_bytes = 0;

@@ -1,281 +1,190 @@
-//! The planner's state: its blobs and sources. `events.rs` handles reports, `pick.rs` chooses the next read, and `tick.rs` handles time.
+//! [`Planner`]: coordinates the tables of blobs, sources and requests.
+//!
+//! This file adds and removes blobs and sources, and starts and ends requests. `events` handles announcements
+//! and results, `recovery` handles failures, and `timers` has the periodic work.
 
-use std::collections::{BTreeMap, BTreeSet, HashMap, VecDeque};
+mod events;
+mod recovery;
+mod timers;
 
-use velo_object::{BlobId, NodeId, PIECE_BYTES};
+use std::collections::VecDeque;
+use std::ops::Range;
 
-use crate::action::*;
-use crate::blob::{Blob, HaveMap, Holder, Phase};
-use crate::flight::{Flight, FlightKind};
+use velo_object::{BlobId, NodeId, Outboard, PIECE_BYTES};
+
+use crate::action::{
+    Action, BlobSpec, Counters, Held, Known, Limits, Progress, SourceInfo, SourceStatus, Tag,
+};
+use crate::blob::{BlobSlot, HaveMap, Holder, Phase};
+use crate::blob_table::BlobTable;
 use crate::neighbours::Front;
-use crate::pace::RateLimiter;
-use crate::rendezvous::{mix, node_key};
-use crate::slab::Slab;
-use crate::source::Source;
-use crate::urgent::Urgent;
+use crate::picker::{Pick, Picker};
+use crate::rate_limit::RateLimiter;
+use crate::requests::{NO_SOURCE, Request, RequestKind, Requests};
+use crate::source::{Source, SourceSlot, WindowLimits};
+use crate::source_table::SourceTable;
+use crate::throughput::Throughput;
+use crate::urgent::UrgentPieces;
 
-/// Blobs added one after another are asked for in order of such groups, and inside one in an order of this node's own, so that
-/// nodes that begin at the same time do not begin with the same ones.
-const GROUP: u64 = 1024;
+const MAX_HOLE_CHECKS: u32 = 32;
 
-/// Decides what to read next from whom. See the crate's page for who calls what when.
+/// Decides which piece to read next from which source. The crate documentation has the order of calls.
 #[derive(Debug)]
 pub struct Planner {
-    pub(crate) me: NodeId,
-    pub(crate) me_key: u64,
-    pub(crate) seed: u64,
-    pub(crate) limits: Limits,
-    pub(crate) blobs: Slab<Blob>,
-    pub(crate) by_id: HashMap<BlobId, u32>,
-    pub(crate) sources: Slab<Source>,
-    pub(crate) by_node: HashMap<NodeId, u32>,
-    /// Sources with room and something to look at.
-    pub(crate) runnable: BTreeSet<u32>,
-    pub(crate) last_picked: u32,
-    /// Those of them that are complete holders or in other zones.
-    pub(crate) scarce: BTreeSet<u32>,
-    /// By tag, so the oldest comes first.
-    pub(crate) flights: BTreeMap<Tag, Flight>,
-    pub(crate) by_piece: HashMap<(u32, u64), Vec<Tag>>,
-    pub(crate) next_tag: Tag,
-    pub(crate) dead: VecDeque<Tag>,
-    /// Pieces for which readers wait, the oldest first.
-    pub(crate) urgent: VecDeque<Urgent>,
-    /// When a reader last waited for something, if that was lately.
-    pub(crate) urged_us: Option<u64>,
-    /// [`Limits::pipeline_us`] where there are no readers.
-    pub(crate) pipeline_us: u64,
-    /// (slot, source) of claims of holes.
-    pub(crate) hole_claims: VecDeque<(u32, u32)>,
-    pub(crate) trials: u32,
-    pub(crate) out: VecDeque<Action>,
-    pub(crate) bytes_in_flight: u64,
-    pub(crate) paces: RateLimiter,
-    /// What came since the last look, when that was, and the rate, smoothed.
-    pub(crate) came_bytes: u64,
-    pub(crate) looked_us: u64,
-    pub(crate) rate: u64,
-    /// Pieces verified lately, and whether those are far fewer than others get.
-    pub(crate) gained: u64,
-    pub(crate) lags: bool,
-    /// Blobs of which something is open that nobody may be asked for now.
-    pub(crate) waiting: BTreeSet<u32>,
-    pub(crate) waiting_cursor: u32,
-    /// Changes whenever the set of pullers that can be counted on does.
-    pub(crate) epoch: u64,
-    pub(crate) unfinished: usize,
-    added: u64,
-    pub(crate) next_tick_us: u64,
-    pub(crate) paused_until_us: u64,
-    /// Since when nothing is in flight; `u64::MAX` while something is.
-    pub(crate) idle_since_us: u64,
-    /// How long a piece from a complete holder takes, smoothed.
-    pub(crate) seed_latency_us: u64,
-    pub(crate) counters: Counters,
+    me: NodeId,
+    limits: Limits,
+    blobs: BlobTable,
+    sources: SourceTable,
+    requests: Requests,
+    picker: Picker,
+    urgent: UrgentPieces,
+    limiter: RateLimiter,
+    throughput: Throughput,
+    /// Actions caused by events and timers. [`Self::poll`] returns them before any new read.
+    actions: VecDeque<Action>,
+    next_tick_us: u64,
+    /// End of the pause after a local failure, or 0.
+    paused_until_us: u64,
+    counters: Counters,
 }
 
 impl Planner {
-    /// A planner for the node `me`. `seed` breaks ties.
+    /// Creates a planner for the node `me`. `seed` determines its random choices.
     pub fn new(me: NodeId, limits: Limits, seed: u64) -> Self {
+        let window =
+            WindowLimits { reads_per_source: limits.reads_per_source, pipeline_us: limits.pipeline_us };
         Self {
             me,
-            me_key: node_key(&me),
-            seed,
-            paces: RateLimiter::new(limits.rates),
-            blobs: Slab::new(),
-            by_id: HashMap::new(),
-            sources: Slab::new(),
-            by_node: HashMap::new(),
-            runnable: BTreeSet::new(),
-            last_picked: 0,
-            scarce: BTreeSet::new(),
-            flights: BTreeMap::new(),
-            by_piece: HashMap::new(),
-            next_tag: 1,
-            dead: VecDeque::new(),
-            urgent: VecDeque::new(),
-            urged_us: None,
-            pipeline_us: limits.pipeline_us,
-            hole_claims: VecDeque::new(),
-            trials: 0,
-            out: VecDeque::new(),
-            bytes_in_flight: 0,
-            came_bytes: 0,
-            looked_us: 0,
-            rate: 0,
-            gained: 0,
-            lags: false,
-            limits,
-            waiting: BTreeSet::new(),
-            waiting_cursor: 0,
-            epoch: 1,
-            unfinished: 0,
-            added: 0,
+            blobs: BlobTable::default(),
+            sources: SourceTable::new(window),
+            requests: Requests::default(),
+            picker: Picker::new(&me, seed),
+            urgent: UrgentPieces::default(),
+            limiter: RateLimiter::new(limits.rates),
+            throughput: Throughput::default(),
+            actions: VecDeque::new(),
             next_tick_us: 0,
             paused_until_us: 0,
-            idle_since_us: 0,
-            seed_latency_us: 0,
             counters: Counters::default(),
+            limits,
         }
     }
 
-    /// A blob is wanted. False if it was known already (then its priority may rise) or [`Limits::blobs`] are.
+    /// Adds a wanted blob. Returns false if [`Limits::blobs`] is reached, or if the blob is known already. A
+    /// known blob's priority is raised to that of `spec`.
     ///
-    /// What sources said of a blob before it was added was ignored: ask them again (send them Interest) after this.
+    /// Earlier announcements for the blob were ignored, so request the have-maps after this call.
     pub fn add_blob(&mut self, now: u64, spec: BlobSpec) -> bool {
-        if let Some(&slot) = self.by_id.get(&spec.blob) {
-            self.raise(slot, spec.priority);
+        if let Some(slot) = self.blobs.slot_of(&spec.blob) {
+            self.blobs.raise_priority(slot, spec.priority, &mut self.sources);
             return false;
         }
         if self.blobs.len() >= self.limits.blobs {
             return false;
         }
-        let key = crate::rendezvous::blob_key(&spec.blob);
-        let random = mix(self.seed ^ self.me_key ^ key);
-        let order = u64::from(u8::MAX - spec.priority) << 56
-            | ((self.added / GROUP) & 0xff_ffff) << 32
-            | (random & 0xffff_ffff);
-        self.added += 1;
-        let mut blob = Blob::new(spec.blob, order, random);
-        blob.epoch = self.epoch;
-        if let Known::Size(size) | Known::Outboard(size) = spec.known {
-            blob.set_size(size, spec.have.as_ref());
-            blob.size_proven = true;
-            let open = matches!(spec.known, Known::Outboard(_)) || Blob::is_single_piece(size);
-            blob.phase = if open { Phase::Open } else { Phase::NeedsOutboard };
-        }
-        self.unfinished += 1;
-        let slot = self.blobs.insert(blob);
-        self.by_id.insert(spec.blob, slot);
-        if self.unfinished == 1 {
+        let slot = self.blobs.insert(&spec, self.picker.random_for(&spec.blob), self.picker.epoch());
+        if self.blobs.unfinished() == 1 {
             self.next_tick_us = now;
         }
-        if spec.known == Known::Size(0) || spec.known == Known::Outboard(0) {
-            // Nothing to read: its one piece is empty.
-            if self.blobs.get(slot).is_some_and(|blob| !blob.unrequested.is_empty()) {
-                let tag = self.launch(now, slot, u32::MAX, FlightKind::Hole, 0, 0, 0);
-                self.out.push_back(Action::TryHole { tag, blob: spec.blob, index: 0, len: 0 });
-            }
+        // The empty blob needs no source.
+        let is_empty = matches!(spec.known, Known::Size(0) | Known::Outboard(0));
+        if is_empty && self.blobs.get(slot).is_some_and(|blob| !blob.unrequested.is_empty()) {
+            let action = self.start_request(now, slot, NO_SOURCE, Pick::hole(0, 0));
+            self.actions.extend(action);
         }
-        self.finish_if_full(slot);
+        self.finish_if_complete(slot);
         true
     }
 
-    fn raise(&mut self, slot: u32, priority: u8) {
-        let Some(blob) = self.blobs.get_mut(slot) else { return };
-        let high = u64::from(u8::MAX - priority) << 56;
-        if high >= blob.sort_key & 0xff << 56 {
-            return;
-        }
-        let old = blob.sort_key;
-        blob.sort_key = high | old & !(0xff << 56);
-        for holder in blob.holders.iter().filter(|holder| holder.ready) {
-            if let Some(source) = self.sources.get_mut(holder.source) {
-                source.ready.remove(&(old, slot));
-                source.ready.insert((blob.sort_key, slot));
-            }
+    /// Sets the zone's gateways for a blob. By default every node is one.
+    pub fn set_front(&mut self, now: u64, blob: &BlobId, gateways: Front) {
+        let Some(slot) = self.blobs.slot_of(blob) else { return };
+        if let Some(blob) = self.blobs.get_mut(slot).filter(|blob| blob.gateways != gateways) {
+            blob.gateways = gateways;
+            self.picker.pullers_changed();
+            self.wake_holders(now, slot);
         }
     }
 
-    /// Who of this zone reads a wanted blob from complete holders and from other zones: all, where this was never said.
-    pub fn set_front(&mut self, now: u64, blob: &BlobId, front: Front) {
-        let Some(&slot) = self.by_id.get(blob) else { return };
-        let Some(state) = self.blobs.get_mut(slot) else { return };
-        if state.gateways != front {
-            state.gateways = front;
-            self.epoch += 1;
-            self.wake_all(now, slot);
+    /// Marks pieces that a reader is blocked on. The blob may be added later.
+    pub fn urge(&mut self, now: u64, blob: &BlobId, pieces: Range<u64>) {
+        self.urgent.add(now, blob, pieces);
+        self.sources.window.pipeline_us = self.urgent.pipeline_us(self.limits.pipeline_us);
+        if let Some(slot) = self.blobs.slot_of(blob) {
+            self.wake_holders(now, slot);
         }
     }
 
-    /// A blob is not wanted any more, or is committed. Its outstanding reads are cancelled by actions.
+    /// Removes a blob that is committed or no longer wanted, and cancels its reads.
     pub fn remove_blob(&mut self, now: u64, blob: &BlobId) {
-        let Some(slot) = self.by_id.remove(blob) else { return };
-        let tags: Vec<Tag> =
-            self.flights.iter().filter(|(_, flight)| flight.slot == slot).map(|(&tag, _)| tag).collect();
-        tags.into_iter().for_each(|tag| self.cancel(now, tag));
-        let Some(blob) = self.blobs.remove(slot) else { return };
-        if blob.phase != Phase::Done {
-            self.unfinished -= 1;
-        }
-        self.waiting.remove(&slot);
-        self.hole_claims.retain(|claim| claim.0 != slot);
-        for holder in &blob.holders {
-            if let Some(source) = self.sources.get_mut(holder.source) {
-                source.ready.remove(&(blob.sort_key, slot));
-                source.map_words = source.map_words.saturating_sub(holder.heap_words());
-            }
-            self.touch(holder.source, now);
+        if let Some(slot) = self.blobs.slot_of(blob) {
+            self.cancel_blob_requests(now, slot);
+            self.blobs.remove(now, slot, &mut self.sources);
         }
     }
 
-    /// A node can be read from. False if [`Limits::sources`] are there. A known one only gets the new `info`.
+    /// Adds a source, or updates its `info`. Returns false for this node itself, or if [`Limits::sources`] is
+    /// reached.
     pub fn add_source(&mut self, now: u64, node: NodeId, info: SourceInfo) -> bool {
-        if let Some(source) = self.by_node.get(&node).and_then(|&at| self.sources.get_mut(at)) {
+        if let Some(source) = self.sources.slot_of(&node).and_then(|slot| self.sources.get_mut(slot)) {
             source.info = info;
-            self.epoch += 1;
+            self.picker.pullers_changed();
             return true;
         }
         if self.sources.len() >= self.limits.sources || node == self.me {
             return false;
         }
-        let at = self.sources.insert(Source::new(now, node, info));
-        self.by_node.insert(node, at);
+        self.sources.insert(Source::new(now, node, info));
         true
     }
 
-    /// Takes all reads of a source away whose bytes have not come, with actions that cancel them.
+    /// Cancels a source's reads whose data has not arrived. They are planned again.
     pub fn recall_source(&mut self, now: u64, node: &NodeId) {
-        if let Some(&at) = self.by_node.get(node) {
-            self.recall(now, at, true);
+        if let Some(source) = self.sources.slot_of(node) {
+            self.retry_reads_of(now, source, true);
         }
     }
 
-    /// A node cannot be read from any more: reads whose bytes have not come are dead and will be asked elsewhere, and what it
-    /// said is forgotten.
+    /// Removes a source and its have-maps. Its pending reads are planned again, without [`Action::Cancel`].
     pub fn remove_source(&mut self, now: u64, node: &NodeId) {
-        let Some(at) = self.by_node.remove(node) else { return };
-        self.recall(now, at, false);
-        for slot in 0..self.blobs.end() {
-            self.forget_holder(now, slot, at);
+        let Some(source) = self.sources.start_removal(node) else { return };
+        self.retry_reads_of(now, source, false);
+        for slot in self.blobs.slots() {
+            self.remove_holder(now, slot, source);
         }
-        self.sources.remove(at);
-        self.runnable.remove(&at);
-        self.scarce.remove(&at);
-        self.epoch += 1;
-        // The slot may get another source: what is still being checked must not count for that one.
-        self.flights.values_mut().filter(|flight| flight.source == at).for_each(|f| f.source = u32::MAX);
+        self.sources.remove(source);
+        self.picker.pullers_changed();
+        self.requests.detach_source(source);
     }
 
-    /// Where a blob stands; `None` if it is not known. Counts the holders.
+    /// Returns a blob's progress, or `None` for an unknown blob. Takes time proportional to its holders.
     pub fn progress(&self, blob: &BlobId) -> Option<Progress> {
-        let state = self.blobs.get(*self.by_id.get(blob)?)?;
-        let damaged = |holder: &Holder| {
-            let source = self.sources.get(holder.source);
-            source.is_some_and(|source| state.has_only_damaged(&source.node))
+        let blob = self.blobs.get(self.blobs.slot_of(blob)?)?;
+        let only_corrupt = |holder: &Holder| {
+            self.sources.get(holder.source).is_some_and(|source| blob.has_only_corrupt(&source.node))
         };
-        // A puller that has no more than this node gives nothing, unless it is the outboard that is missing.
-        let gives = |holder: &Holder| match &holder.map {
+        // A puller with no more pieces than this node is useless, unless the outboard is missing.
+        let is_useful = |holder: &Holder| match &holder.map {
             HaveMap::Empty => false,
-            HaveMap::Partial(bits) if state.phase == Phase::Open && state.in_flight == 0 => {
-                state.unrequested.is_empty() || state.unrequested.next_common(bits, None, 0).is_some()
+            HaveMap::Partial(bits) if blob.phase == Phase::Open && blob.in_flight == 0 => {
+                blob.unrequested.is_empty() || blob.unrequested.next_common(bits, None, 0).is_some()
             }
             HaveMap::Partial(_) | HaveMap::Full => true,
         };
-        let has = |holder: &&Holder| gives(holder) && (state.corruption.is_empty() || !damaged(holder));
         Some(Progress {
-            size_bytes: state.size,
-            pieces: state.verified.len(),
-            verified: state.verified.count(),
-            in_flight: state.in_flight,
-            sources: state.holders.iter().filter(has).count() as u32,
-            provisional: matches!(state.phase, Phase::Provisional(_)),
+            size_bytes: blob.size,
+            pieces: blob.verified.len(),
+            verified: blob.verified.count(),
+            in_flight: blob.in_flight,
+            sources: blob.holders.iter().filter(|holder| is_useful(holder) && !only_corrupt(holder)).count()
+                as u32,
+            provisional: blob.is_provisional(),
         })
     }
 
-    /// Where the sources stand.
+    /// Returns the statistics of all sources.
     pub fn sources(&self) -> impl Iterator<Item = SourceStatus> + '_ {
-        self.sources.iter().map(|(_, source)| SourceStatus {
+        self.sources.iter().map(|source| SourceStatus {
             node: source.node,
             distance: source.info.distance,
             in_flight: source.reads,
@@ -285,43 +194,171 @@ impl Planner {
         })
     }
 
-    /// What a source delivers, smoothed, in bytes per second; 0 where that is not known.
+    /// Returns a source's smoothed rate in bytes per second, or 0 if it is unknown.
     pub fn rate_of(&self, node: &NodeId) -> u64 {
-        self.by_node.get(node).and_then(|at| self.sources.get(*at)).map_or(0, |source| source.rate)
+        self.sources.slot_of(node).and_then(|slot| self.sources.get(slot)).map_or(0, |source| source.rate)
     }
 
-    /// What is kept at the moment. Walks over all that sources have said.
+    /// Returns the current resource usage. Visits all have-maps.
     pub fn held(&self) -> Held {
-        let mut words = vec![0; self.sources.end() as usize];
-        for holder in self.blobs.iter().flat_map(|(_, blob)| &blob.holders) {
+        let mut words = vec![0; self.sources.slots().len()];
+        for holder in self.blobs.iter().flat_map(|blob| &blob.holders) {
             words[holder.source as usize] += holder.heap_words();
         }
         Held {
-            bytes_in_flight: self.bytes_in_flight,
-            reads_per_source: self.sources.iter().map(|(_, source)| source.reads).max().unwrap_or(0),
+            bytes_in_flight: self.requests.bytes(),
+            reads_per_source: self.sources.iter().map(|source| source.reads).max().unwrap_or(0),
             sources: self.sources.len(),
             map_words_per_source: words.into_iter().max().unwrap_or(0),
         }
     }
 
-    /// Counts since the beginning.
+    /// Returns the cumulative counters.
     pub fn counters(&self) -> Counters {
-        self.counters
+        Counters { impatient: self.picker.fallback_reads(), ..self.counters }
     }
 
-    /// When to poll again even if nothing happens; `None` if never.
+    /// Returns the time at which to poll even without an event, or `None` if the planner is idle.
     pub fn next_deadline(&self) -> Option<u64> {
-        let busy = self.unfinished > 0 || !self.flights.is_empty();
-        let paused = if self.paused_until_us > 0 { self.paused_until_us } else { u64::MAX };
-        busy.then(|| self.next_tick_us.min(paused))
+        let busy = self.blobs.unfinished() > 0 || !self.requests.is_empty();
+        let resume_at = if self.paused_until_us > 0 { self.paused_until_us } else { u64::MAX };
+        busy.then(|| self.next_tick_us.min(resume_at))
     }
 
-    pub(crate) fn locate(&self, node: &NodeId, blob: &BlobId) -> Option<(u32, u32)> {
-        Some((*self.by_id.get(blob)?, *self.by_node.get(node)?))
+    /// Returns the next action, or `None` if there is none before the next event or
+    /// [`Planner::next_deadline`].
+    pub fn poll(&mut self, now: u64) -> Option<Action> {
+        if self.actions.is_empty() && now >= self.next_tick_us {
+            self.tick(now);
+        }
+        if let Some(action) = self.actions.pop_front() {
+            return Some(action);
+        }
+        if now < self.paused_until_us {
+            return None;
+        }
+        self.paused_until_us = 0;
+        self.limiter.refill(now);
+        if self.requests.hole_checks() < MAX_HOLE_CHECKS
+            && let Some((slot, source, index)) = self.blobs.next_hole()
+        {
+            let size = self.blobs.get(slot)?.pieces().size_bytes();
+            return self.start_request(now, slot, source, Pick::hole(index, size));
+        }
+        let budget = self.throughput.budget_bytes(self.urgent.has_readers()).min(self.limits.bytes_in_flight);
+        if self.requests.bytes() > 0 && self.requests.bytes() + PIECE_BYTES > budget {
+            return None;
+        }
+        loop {
+            let source = self.sources.pick(now)?;
+            if let Some((slot, pick)) = self.pick_for(now, source) {
+                return self.start_request(now, slot, source, pick);
+            }
+            // Any blobs left in its ready set are rate limited. The next tick reschedules the source.
+            self.sources.unschedule(source);
+        }
     }
 
-    /// The bytes of piece `index` of a blob of `size` bytes.
-    pub(crate) fn piece_len(size: u64, index: u64) -> u32 {
-        (size - index * PIECE_BYTES).min(PIECE_BYTES) as u32
+    fn pick_for(&mut self, now: u64, source: SourceSlot) -> Option<(BlobSlot, Pick)> {
+        let Self { blobs, sources, picker, urgent, limiter, .. } = self;
+        if let Some(picked) = urgent.pick(now, source, blobs, sources, picker, limiter) {
+            return Some(picked);
+        }
+        loop {
+            let slot = sources.get(source)?.first_ready(limiter)?;
+            match picker.pick(now, blobs.get_mut(slot)?, source, sources) {
+                Some(pick) => return Some((slot, pick)),
+                None => blobs.park(now, slot, source, sources),
+            }
+        }
+    }
+
+    /// Records a request in all tables, and returns its action.
+    fn start_request(
+        &mut self,
+        now: u64,
+        slot: BlobSlot,
+        source: SourceSlot,
+        Pick { kind, index, size }: Pick,
+    ) -> Option<Action> {
+        let blob = self.blobs.get_mut(slot)?;
+        let node = self.sources.get(source).map_or(self.me, |source| source.node);
+        let piece_len = || (size - index * PIECE_BYTES).min(PIECE_BYTES) as u32;
+        let bytes = match kind {
+            RequestKind::Outboard => Outboard::encoded_bytes(size),
+            RequestKind::Piece => u64::from(piece_len()),
+            RequestKind::Hole => 0,
+        };
+        let request =
+            Request { slot, index, source, node, kind, size, bytes, started_us: now, arrived: false };
+        let tag = self.requests.insert(request);
+        blob.first_read_pending |= kind == RequestKind::Outboard || blob.phase == Phase::Unsized;
+        blob.in_flight += 1;
+        blob.take_piece(index);
+        self.limiter.spend(blob.sort_key, bytes);
+        if kind != RequestKind::Hole {
+            self.sources.start_read(now, source, bytes);
+        }
+        let blob = blob.id;
+        Some(match kind {
+            RequestKind::Outboard => Action::ReadOutboard { tag, node, blob, size_bytes: size, bytes },
+            RequestKind::Piece => Action::ReadPiece { tag, node, blob, index, len: piece_len() },
+            RequestKind::Hole => Action::TryHole { tag, blob, index, len: piece_len() },
+        })
+    }
+
+    /// Removes a request from all tables. `delivered` means that its data has arrived, even if that was not
+    /// reported before.
+    fn end_request(&mut self, now: u64, tag: Tag, delivered: bool) -> Option<Request> {
+        let request = self.requests.remove(tag)?;
+        if let Some(blob) = self.blobs.get_mut(request.slot) {
+            blob.in_flight -= 1;
+            if !delivered && !request.arrived {
+                self.limiter.refund(blob.sort_key, request.bytes);
+            }
+        }
+        if request.awaits_data() {
+            self.release_source(now, &request, delivered);
+        } else if request.kind != RequestKind::Hole {
+            self.sources.reschedule(now, request.source);
+        }
+        Some(request)
+    }
+
+    /// Frees a read's share of its source's window.
+    fn release_source(&mut self, now: u64, request: &Request, delivered: bool) {
+        if let Some(source) = self.sources.get_mut(request.source) {
+            source.end_read(now, request.bytes);
+            if delivered {
+                source.record_delivery(now, request.started_us, request.bytes);
+            }
+        }
+        self.sources.reschedule(now, request.source);
+    }
+
+    /// Ends a request, with an [`Action::Cancel`] if its data has not arrived.
+    fn cancel(&mut self, now: u64, tag: Tag) -> Option<Request> {
+        let request = self.end_request(now, tag, false)?;
+        if request.awaits_data() {
+            self.actions.push_back(Action::Cancel { tag, node: request.node });
+            self.requests.remember_cancelled(tag);
+        }
+        Some(request)
+    }
+
+    fn cancel_blob_requests(&mut self, now: u64, slot: BlobSlot) {
+        for tag in self.requests.tags_where(|request| request.slot == slot) {
+            self.cancel(now, tag);
+        }
+    }
+
+    fn wake_holders(&mut self, now: u64, slot: BlobSlot) {
+        self.blobs.wake_all(now, slot, &mut self.sources);
+    }
+
+    fn finish_if_complete(&mut self, slot: BlobSlot) {
+        if let Some(blob) = self.blobs.finish_if_complete(slot, &mut self.sources) {
+            self.actions.push_back(Action::BlobReady { blob });
+        }
     }
 }

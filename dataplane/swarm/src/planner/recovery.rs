@@ -1,230 +1,258 @@
-//! The sources of one blob: which are in use, charged, excluded or forgotten, and when a blob is complete.
+//! Handles failed reads and invalid data: retries pieces, and backs off from or bans sources.
 
 use velo_object::NodeId;
 
-use crate::action::*;
-use crate::bits::Bits;
-use crate::blob::Phase;
-use crate::doubt::Offence;
-use crate::flight::{Flight, FlightKind, OUTBOARD};
-use crate::planner::Planner;
+use super::Planner;
+use crate::action::{Accusation, Action, Blame, DropReason, Failure, Tag};
+use crate::blob::{BlobSlot, HaveMap, Phase};
+use crate::corruption::Severity;
+use crate::requests::{NO_SOURCE, OUTBOARD, Request, RequestKind};
+use crate::source::SourceSlot;
+
+/// Number of refused or missing reads after which a holder is dropped.
+const MAX_FAILURES: u8 = 8;
+/// Delay before an outboard is requested from the same source again.
+const OUTBOARD_RETRY_US: u64 = 1_000_000;
+const REFUSED_RETRY_US: u64 = 100_000;
+const LOCAL_RETRY_US: u64 = 10_000;
 
 impl Planner {
-    pub(crate) fn finish_if_full(&mut self, slot: u32) {
-        let Some(blob) = self.blobs.get_mut(slot) else { return };
-        if blob.phase != Phase::Open || !blob.verified.is_full() {
-            return;
+    /// Reports an outboard that is malformed, or has the wrong root or size. Returns `None` for an unknown
+    /// tag or a repeat of the same fault.
+    pub fn handle_bad_outboard(&mut self, now: u64, tag: Tag) -> Option<Blame> {
+        let request = self.end_request(now, tag, true)?;
+        self.counters.retries += 1;
+        self.blobs.get_mut(request.slot)?.first_read_pending = false;
+        self.blame(now, request.slot, request.node, Accusation::Outboard)
+    }
+
+    /// Reports that the unproven size of an outboard read exceeds this node's limit. Other sources are tried.
+    pub fn handle_too_large(&mut self, now: u64, tag: Tag) {
+        let Some(request) = self.end_request(now, tag, true) else { return };
+        self.counters.retries += 1;
+        if let Some(blob) = self.blobs.get_mut(request.slot) {
+            blob.first_read_pending = false;
         }
-        blob.phase = Phase::Done;
-        self.unfinished -= 1;
-        self.waiting.remove(&slot);
-        self.out.push_back(Action::BlobReady { blob: blob.id });
-        // Nothing is wanted from its holders any more.
-        for holder in std::mem::take(&mut blob.holders) {
-            if let Some(source) = self.sources.get_mut(holder.source) {
-                source.ready.remove(&(blob.sort_key, slot));
-                source.map_words = source.map_words.saturating_sub(holder.heap_words());
+        self.ban(now, request.slot, request.source, DropReason::TooLarge);
+        self.wake_holders(now, request.slot);
+    }
+
+    /// Reports a piece or a hole that failed verification. Returns `None` for an unknown tag, a repeat of the
+    /// same fault, or a false hole of a source that is already banned or removed.
+    pub fn handle_bad_piece(&mut self, now: u64, tag: Tag) -> Option<Blame> {
+        let request = self.end_request(now, tag, false)?;
+        let Request { slot, node, index, .. } = request;
+        self.counters.retries += 1;
+        let blob = self.blobs.get(slot)?;
+        let phase = blob.phase;
+        let dropped = blob.banned.contains(&node) || request.source == NO_SOURCE;
+        self.requeue(now, &request);
+        match (request.kind, phase) {
+            (RequestKind::Hole, _) if dropped => None,
+            (_, Phase::Provisional(sender)) => {
+                self.drop_outboard(now, slot);
+                self.blame(now, slot, sender, Accusation::Outboard)
+            }
+            (RequestKind::Hole, _) => self.blame(now, slot, node, Accusation::Hole { index }),
+            _ => self.blame(now, slot, node, Accusation::Piece { index }),
+        }
+    }
+
+    /// Reports a read that returned no data. It is retried, at another source if possible.
+    pub fn handle_failed(&mut self, now: u64, tag: Tag, failure: Failure) {
+        if let Some(request) = self.end_request(now, tag, false) {
+            self.retry(now, &request, failure);
+        }
+    }
+
+    /// Requeues a failed request, and penalises its source according to the failure.
+    pub(super) fn retry(&mut self, now: u64, request: &Request, failure: Failure) {
+        self.counters.retries += 1;
+        self.requeue(now, request);
+        match failure {
+            Failure::Local => self.paused_until_us = now + LOCAL_RETRY_US,
+            Failure::Busy => {
+                self.counters.put_off += 1;
+                if let Some(source) = self.sources.get_mut(request.source) {
+                    source.mark_busy(now);
+                }
+                self.sources.reschedule(now, request.source);
+            }
+            Failure::Stalled | Failure::PathClosed => {
+                // One lost path or stall fails many reads, but counts once.
+                if let Some(source) =
+                    self.sources.get_mut(request.source).filter(|source| source.is_usable(now))
+                {
+                    self.counters.stalls += u64::from(failure == Failure::Stalled);
+                    source.back_off(now);
+                    self.picker.pullers_changed();
+                }
+                self.sources.reschedule(now, request.source);
+                self.try_other_outboard(now, request);
+            }
+            Failure::NotHere | Failure::Refused => {
+                self.count_refusal(now, request, failure);
+                self.try_other_outboard(now, request);
             }
         }
-        blob.unrequested = Bits::new(blob.verified.len().min(64));
-        blob.from_seeds = blob.unrequested.clone();
+        self.wake_holders(now, request.slot);
     }
 
-    pub(crate) fn fit_all(&mut self, now: u64, slot: u32) {
+    /// Requeues all reads of a source whose data has not arrived. `cancel` emits actions that cancel them.
+    pub(super) fn retry_reads_of(&mut self, now: u64, source: SourceSlot, cancel: bool) {
+        for tag in self.requests.tags_where(|request| request.source == source && request.awaits_data()) {
+            let ended = if cancel { self.cancel(now, tag) } else { self.end_request(now, tag, false) };
+            let Some(request) = ended else { continue };
+            self.counters.retries += 1;
+            self.requeue(now, &request);
+            self.try_other_outboard(now, &request);
+        }
+    }
+
+    /// Makes the item of an ended request available again, unless another request covers it.
+    fn requeue(&mut self, now: u64, &Request { slot, index, kind, .. }: &Request) {
+        let covered = !self.requests.tags_of_piece(slot, index).is_empty();
         let Some(blob) = self.blobs.get_mut(slot) else { return };
-        for at in 0..blob.holders.len() {
-            let before = blob.holders[at].heap_words();
-            blob.apply_size(at);
-            if let Some(source) = self.sources.get_mut(blob.holders[at].source) {
-                source.map_words = (source.map_words + blob.holders[at].heap_words()).saturating_sub(before);
-            }
+        if kind == RequestKind::Outboard || blob.phase == Phase::Unsized {
+            blob.first_read_pending = covered;
+            return self.wake_holders(now, slot);
         }
-        for at in 0..self.blobs.get(slot).map_or(0, |blob| blob.holders.len()) {
-            self.queue_holes(slot, at);
-        }
-        self.wake_all(now, slot);
-    }
-
-    pub(crate) fn queue_holes(&mut self, slot: u32, position: usize) {
-        let Some(blob) = self.blobs.get_mut(slot) else { return };
-        let holder = &mut blob.holders[position];
-        if holder.holes.is_some() && holder.matches_size(blob.size) && !holder.hole_queued {
-            holder.hole_queued = true;
-            self.hole_claims.push_back((slot, holder.source));
-        }
-    }
-
-    pub(crate) fn forget_holder(&mut self, now: u64, slot: u32, at: u32) {
-        let Some(blob) = self.blobs.get_mut(slot) else { return };
-        let Ok(position) = blob.position(at) else { return };
-        let holder = blob.holders.remove(position);
-        let sender = matches!(blob.phase, Phase::Provisional(sender)
-            if self.sources.get(at).is_some_and(|source| source.node == sender));
-        if holder.holes.is_some() {
-            blob.merge_holes();
-            blob.reassign(self.epoch);
-        }
-        if let Some(source) = self.sources.get_mut(at) {
-            source.ready.remove(&(blob.sort_key, slot));
-            source.map_words = source.map_words.saturating_sub(holder.heap_words());
-        }
-        if holder.hole_queued {
-            self.hole_claims.retain(|claim| *claim != (slot, at));
-        }
-        // Where the last piece is being verified, that decides.
-        if sender && !self.flights.values().any(|flight| flight.slot == slot && flight.checking) {
-            self.drop_outboard(now, slot);
-        }
-        self.touch(at, now);
-        self.waiting.insert(slot);
-    }
-
-    /// The provisional outboard cannot be proven: begin again without it.
-    pub(crate) fn drop_outboard(&mut self, now: u64, slot: u32) {
-        let Some(blob) = self.blobs.get(slot) else { return };
-        if !matches!(blob.phase, Phase::Provisional(_)) {
+        if covered || blob.verified.contains(index) || !blob.unrequested.insert(index) {
             return;
         }
-        self.out.push_back(Action::OutboardDropped { blob: blob.id });
-        let tags: Vec<Tag> =
-            self.flights.iter().filter(|(_, flight)| flight.slot == slot).map(|(&tag, _)| tag).collect();
-        tags.into_iter().for_each(|tag| self.cancel(now, tag));
+        blob.from_seeds.insert(index);
+        if matches!(blob.phase, Phase::Provisional(sender) if self.sources.slot_of(&sender).is_none()) {
+            return self.drop_outboard(now, slot);
+        }
+        if let (RequestKind::Hole, Some(holes)) = (kind, &mut blob.holes) {
+            holes.remove(index);
+        }
+        self.wake_holders(now, slot);
+    }
+
+    /// Lets other sources go first if a request for an outboard, or for the piece that proves it, has failed.
+    fn try_other_outboard(&mut self, now: u64, request: &Request) {
+        let Some(blob) = self.blobs.get_mut(request.slot) else { return };
+        if !blob.is_provisional() && request.kind != RequestKind::Outboard {
+            return;
+        }
+        if let Some(holder) = blob.holder_mut(request.source) {
+            holder.outboard_not_before_us = now + OUTBOARD_RETRY_US;
+            self.blobs.mark_blocked(request.slot);
+        }
+        self.drop_outboard(now, request.slot);
+    }
+
+    /// Restarts a blob without its outboard, if that is provisional.
+    pub(super) fn drop_outboard(&mut self, now: u64, slot: BlobSlot) {
+        let Some(blob) = self.blobs.get(slot).filter(|blob| blob.is_provisional()) else { return };
+        self.actions.push_back(Action::OutboardDropped { blob: blob.id });
+        self.cancel_blob_requests(now, slot);
         if let Some(blob) = self.blobs.get_mut(slot) {
             blob.clear_size();
             blob.first_read_pending = false;
         }
-        self.wake_all(now, slot);
+        self.wake_holders(now, slot);
     }
 
-    /// Charges a source with something false. It rests; who did it often, or claimed a hole that is none, is asked for the blob no more. `None`
-    /// where it was charged with the same before.
-    pub(crate) fn charge(
-        &mut self,
-        now: u64,
-        flight: &Flight,
-        node: NodeId,
-        accusation: Accusation,
-    ) -> Option<Blame> {
-        let slot = flight.slot;
-        let state = self.blobs.get_mut(slot)?;
-        let (offence, reason) = match accusation {
-            Accusation::Piece { index } => (state.doubt(now, node, index), DropReason::BadPiece),
-            Accusation::Outboard => (state.doubt(now, node, OUTBOARD), DropReason::BadOutboard),
-            // No disk and no network makes a hole of a piece.
-            Accusation::Hole { .. } => (Offence::TooMany, DropReason::BadPiece),
+    fn count_refusal(&mut self, now: u64, request: &Request, failure: Failure) {
+        let Some(blob) = self.blobs.get_mut(request.slot) else { return };
+        let id = blob.id;
+        let Some(holder) = blob.holder_mut(request.source) else { return };
+        holder.failures = holder.failures.saturating_add(1);
+        let lacks_piece = failure == Failure::NotHere && request.kind == RequestKind::Piece;
+        if holder.failures >= MAX_FAILURES || (lacks_piece && !matches!(holder.map, HaveMap::Partial(_))) {
+            self.remove_holder(now, request.slot, request.source);
+            self.actions.push_back(Action::Drop { node: request.node, blob: id, why: DropReason::Refused });
+            self.picker.pullers_changed();
+        } else if failure == Failure::Refused {
+            holder.not_before_us = now + (REFUSED_RETRY_US << holder.failures.min(6));
+            self.blobs.mark_blocked(request.slot);
+        } else if lacks_piece && let HaveMap::Partial(bits) = &mut holder.map {
+            bits.remove(request.index);
+        }
+    }
+
+    pub(super) fn remove_holder(&mut self, now: u64, slot: BlobSlot, source: SourceSlot) {
+        let Some(phase) = self.blobs.remove_holder(slot, source, self.picker.epoch(), &mut self.sources)
+        else {
+            return;
         };
-        let blob = state.id;
-        let at = self.by_node.get(&node).copied();
-        if offence != Offence::Repeated {
+        let sent_outboard =
+            self.sources.get(source).is_some_and(|source| phase == Phase::Provisional(source.node));
+        // If the last piece has arrived, its verification decides about the outboard.
+        if sent_outboard && !self.requests.iter().any(|request| request.slot == slot && request.arrived) {
+            self.drop_outboard(now, slot);
+        }
+        self.sources.reschedule(now, source);
+    }
+
+    /// Pauses or bans a source that sent invalid data. Returns `None` for a repeat of the same fault.
+    fn blame(&mut self, now: u64, slot: BlobSlot, node: NodeId, accusation: Accusation) -> Option<Blame> {
+        let blob = self.blobs.get_mut(slot)?;
+        let (id, verified) = (blob.id, blob.verified.count());
+        let (severity, reason) = match accusation {
+            Accusation::Piece { index } => {
+                (blob.corruption.record(now, node, index, verified), DropReason::BadPiece)
+            }
+            Accusation::Outboard => {
+                (blob.corruption.record(now, node, OUTBOARD, verified), DropReason::BadOutboard)
+            }
+            // No disk or network fault explains a false hole.
+            Accusation::Hole { .. } => (Severity::Ban, DropReason::BadPiece),
+        };
+        let source = self.sources.slot_of(&node);
+        if severity != Severity::Repeated {
             self.counters.accusations += 1;
-            if let Some(source) = at.and_then(|at| self.sources.get_mut(at)) {
+            if let Some(source) = source.and_then(|source| self.sources.get_mut(source)) {
                 source.accusations += 1;
             }
         }
-        match (offence, at) {
-            (Offence::TooMany, Some(at)) => self.ban(now, slot, at, reason),
-            (Offence::TooMany, None) => {
-                // It has left meanwhile; it shall not come back for this blob.
-                if let Some(state) = self.blobs.get_mut(slot)
-                    && !state.banned.contains(&node)
-                {
-                    state.banned.push(node);
+        match (severity, source) {
+            (Severity::Ban, Some(source)) => self.ban(now, slot, source, reason),
+            (Severity::Ban, None) => {
+                // The source has been removed. The ban applies if it returns.
+                if !blob.banned.contains(&node) {
+                    blob.banned.push(node);
                 }
-                self.out.push_back(Action::Drop { node, blob, why: reason });
+                self.actions.push_back(Action::Drop { node, blob: id, why: reason });
             }
-            (_, Some(at)) => self.rest(now, slot, at),
+            (_, Some(source)) => {
+                let until_us = blob.corruption.backoff_until(&node);
+                if let Some(holder) = blob.holder_mut(source) {
+                    holder.not_before_us = holder.not_before_us.max(until_us);
+                }
+                self.cancel_holder_reads(now, slot, source);
+                self.blobs.mark_blocked(slot);
+                self.picker.pullers_changed();
+            }
             (_, None) => {}
         }
-        self.wake_all(now, slot);
-        (offence != Offence::Repeated).then_some(Blame { node, blob, accusation })
+        self.wake_holders(now, slot);
+        (severity != Severity::Repeated).then_some(Blame { node, blob: id, accusation })
     }
 
-    /// Leaves a source alone that sent something damaged of a blob, for as long as that calls for.
-    fn rest(&mut self, now: u64, slot: u32, at: u32) {
-        self.take_back(now, slot, at);
-        let (Some(blob), Some(source)) = (self.blobs.get_mut(slot), self.sources.get(at)) else { return };
-        let until_us = blob.rests_until(&source.node);
-        if let Some(holder) = blob.holder_mut(at) {
-            holder.not_before_us = holder.not_before_us.max(until_us);
+    /// Stops using a source for a blob, whatever it announces later.
+    pub(super) fn ban(&mut self, now: u64, slot: BlobSlot, source: SourceSlot, reason: DropReason) {
+        let Some(node) = self.sources.get(source).map(|source| source.node) else { return };
+        let Some(blob) = self.blobs.get_mut(slot).filter(|blob| !blob.banned.contains(&node)) else { return };
+        blob.banned.push(node);
+        // A wrong size in an outboard has been reported already.
+        if reason != DropReason::WrongSize || !blob.corruption.items(&node).contains(&OUTBOARD) {
+            self.actions.push_back(Action::Drop { node, blob: blob.id, why: reason });
         }
-        self.waiting.insert(slot);
-        self.epoch += 1;
+        self.cancel_holder_reads(now, slot, source);
+        self.remove_holder(now, slot, source);
+        self.picker.pullers_changed();
     }
 
-    /// Takes the reads of a blob away from a source whose bytes have not come.
-    fn take_back(&mut self, now: u64, slot: u32, at: u32) {
-        let tags: Vec<Tag> = self
-            .flights
-            .iter()
-            .filter(|(_, flight)| flight.slot == slot && flight.source == at && !flight.checking)
-            .filter(|(_, flight)| flight.kind != FlightKind::Hole)
-            .map(|(&tag, _)| tag)
-            .collect();
-        for tag in tags {
-            if let Some(flight) = self.flights.get(&tag).cloned() {
-                self.cancel(now, tag);
-                self.reopen(now, &flight);
+    fn cancel_holder_reads(&mut self, now: u64, slot: BlobSlot, source: SourceSlot) {
+        let matches =
+            |request: &Request| request.slot == slot && request.source == source && request.awaits_data();
+        for tag in self.requests.tags_where(matches) {
+            if let Some(request) = self.cancel(now, tag) {
+                self.requeue(now, &request);
             }
-        }
-    }
-
-    /// Asks a source for a blob no more, whatever it says.
-    pub(crate) fn ban(&mut self, now: u64, slot: u32, at: u32, reason: DropReason) {
-        let (Some(blob), Some(source)) = (self.blobs.get_mut(slot), self.sources.get(at)) else { return };
-        if blob.banned.contains(&source.node) {
-            return;
-        }
-        blob.banned.push(source.node);
-        // Who stated the wrong size in an outboard was charged with that.
-        if reason != DropReason::WrongSize || !blob.has_sent_damaged(&source.node, OUTBOARD) {
-            self.out.push_back(Action::Drop { node: source.node, blob: blob.id, why: reason });
-        }
-        self.take_back(now, slot, at);
-        self.forget_holder(now, slot, at);
-        self.epoch += 1;
-    }
-
-    /// Has a holder looked at when its source is next asked.
-    pub(crate) fn wake(&mut self, now: u64, slot: u32, position: usize) {
-        let Some(blob) = self.blobs.get_mut(slot) else { return };
-        let holder = &mut blob.holders[position];
-        if !holder.ready {
-            holder.ready = true;
-            if let Some(source) = self.sources.get_mut(holder.source) {
-                source.ready.insert((blob.sort_key, slot));
-            }
-        }
-        let at = holder.source;
-        self.touch(at, now);
-    }
-
-    pub(crate) fn wake_all(&mut self, now: u64, slot: u32) {
-        for position in 0..self.blobs.get(slot).map_or(0, |blob| blob.holders.len()) {
-            self.wake(now, slot, position);
-        }
-    }
-
-    /// A new word may end another holder's wait: of two that could give the outboard the better is asked.
-    pub(crate) fn wake_starved(&mut self, now: u64, slot: u32) {
-        if self.blobs.get(slot).is_some_and(|blob| blob.in_flight == 0 && blob.phase != Phase::Open) {
-            self.wake_all(now, slot);
-        }
-    }
-
-    /// Brings `runnable` up to date for one source.
-    pub(crate) fn touch(&mut self, at: u32, now: u64) {
-        let Some(source) = self.sources.get(at) else { return };
-        let may = source.is_usable(now) && !source.is_busy(now);
-        if !source.ready.is_empty() && may && source.has_capacity(&self.limits) {
-            self.runnable.insert(at);
-            if source.is_preferred() {
-                self.scarce.insert(at);
-            } else {
-                self.scarce.remove(&at);
-            }
-        } else {
-            self.runnable.remove(&at);
-            self.scarce.remove(&at);
         }
     }
 }

@@ -1,0 +1,54 @@
+//! Estimates this node's total download rate and the latency of seeds, and derives the budget for outstanding
+//! bytes.
+
+const SAMPLE_US: u64 = 250_000;
+/// The budget as a time at the current rate, and its minimum. More would only queue at uplinks that other
+/// nodes need.
+const BUDGET_S: u64 = 2;
+const MIN_BUDGET_BYTES: u64 = 16 << 20;
+/// The budget while readers are active. It is small because an urgent piece is verified and written after all
+/// earlier arrivals.
+const READER_BUDGET_MS: u64 = 20;
+const MIN_READER_BUDGET_BYTES: u64 = 8 << 20;
+
+#[derive(Debug, Default)]
+pub(crate) struct Throughput {
+    sample_bytes: u64,
+    sample_start_us: u64,
+    /// Bytes per second. Rises immediately and falls gradually.
+    rate: u64,
+    seed_latency_us: u64,
+}
+
+impl Throughput {
+    pub(crate) fn record_bytes(&mut self, bytes: u64) {
+        self.sample_bytes += bytes;
+    }
+
+    pub(crate) fn record_seed_latency(&mut self, latency_us: u64) {
+        let previous = if self.seed_latency_us == 0 { latency_us } else { self.seed_latency_us };
+        self.seed_latency_us = previous - previous / 4 + latency_us / 4;
+    }
+
+    /// Returns the smoothed time for reading a piece from a seed.
+    pub(crate) fn seed_latency_us(&self) -> u64 {
+        self.seed_latency_us
+    }
+
+    pub(crate) fn tick(&mut self, now: u64) {
+        let elapsed_us = now.saturating_sub(self.sample_start_us);
+        if elapsed_us >= SAMPLE_US {
+            let sample = (u128::from(self.sample_bytes) * 1_000_000 / u128::from(elapsed_us)) as u64;
+            self.rate = sample.max(self.rate - self.rate / 4 + sample / 4);
+            (self.sample_bytes, self.sample_start_us) = (0, now);
+        }
+    }
+
+    pub(crate) fn budget_bytes(&self, has_readers: bool) -> u64 {
+        if has_readers {
+            (self.rate / 1_000 * READER_BUDGET_MS).max(MIN_READER_BUDGET_BYTES)
+        } else {
+            (self.rate * BUDGET_S).max(MIN_BUDGET_BYTES)
+        }
+    }
+}
