@@ -13,8 +13,6 @@ use velo_fabric::tcp::{Tcp, TcpPath};
 use velo_fabric::{Completion, Fabric, FabricCounters, PathError, PathId, Read, rdma};
 use velo_object::NodeId;
 
-use crate::numbers::PortInfo;
-
 /// A new path of any fabric.
 #[derive(Debug)]
 pub(crate) enum AnyPath {
@@ -48,6 +46,17 @@ impl AnyPath {
     }
 }
 
+/// Static properties of an RDMA port.
+#[derive(Debug, Clone)]
+pub(crate) struct PortInfo {
+    /// The `port` label in the metrics.
+    pub(crate) name: String,
+    pub(crate) rate_bytes_per_s: Option<u64>,
+    /// Memory that is registered with its device, and how long that took.
+    pub(crate) registered_bytes: u64,
+    pub(crate) registered_us: u64,
+}
+
 /// The carrier of a newly opened or reopened RDMA port.
 pub(crate) struct PortCarrier {
     pub(crate) carrier: Box<dyn Carrier>,
@@ -58,7 +67,7 @@ pub(crate) struct PortCarrier {
 
 impl fmt::Debug for PortCarrier {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Renewed").field("words", &self.description).finish_non_exhaustive()
+        f.debug_struct("PortCarrier").field("description", &self.description).finish_non_exhaustive()
     }
 }
 

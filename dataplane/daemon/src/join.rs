@@ -157,21 +157,8 @@ fn write_atomically(path: &Path, bytes: &[u8], mode: u32) -> Result<(), JoinErro
 
 /// Encodes a certificate as PEM (RFC 7468).
 fn encode_pem(der: &[u8]) -> String {
-    const DIGITS: &[u8; 64] = b"ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789+/";
-    let mut text = String::from("-----BEGIN CERTIFICATE-----\n");
-    // 48 bytes make a line of 64 letters.
-    for line in der.chunks(48) {
-        for group in line.chunks(3) {
-            let bits =
-                group.iter().fold(0, |bits, byte| bits << 8 | u32::from(*byte)) << (8 * (3 - group.len()));
-            for at in 0..4 {
-                let digit = DIGITS[(bits >> (18 - 6 * at) & 63) as usize];
-                text.push(if at <= group.len() { char::from(digit) } else { '=' });
-            }
-        }
-        text.push('\n');
-    }
-    text + "-----END CERTIFICATE-----\n"
+    let config = pem::EncodeConfig::new().set_line_ending(pem::LineEnding::LF);
+    pem::encode_config(&pem::Pem::new("CERTIFICATE", der), config)
 }
 
 /// Verifies the issued certificate in the same way as peers will.

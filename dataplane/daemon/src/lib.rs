@@ -3,10 +3,35 @@
 #![forbid(unsafe_code)]
 
 mod carrier;
-mod durations;
+mod compression;
 pub mod engine;
 mod error;
 mod fabrics;
+mod histogram;
+pub mod identity;
+mod join;
+pub mod local;
+mod metrics;
+mod piece_cache;
+mod ready;
+mod run;
+mod serve;
+pub mod session;
+mod systemd;
+mod target;
+mod topology;
+mod uploads;
+mod verify;
+mod wait_times;
+mod worker;
+mod worker_stats;
+
+pub use error::store_error;
+pub use fabrics::FabricOptions;
+pub use join::{JoinError, join};
+pub use run::run;
+pub use uploads::UploadLimits;
+
 pub mod host {
     //! Capabilities of this host's kernel and network devices that the fabrics and the store use.
 
@@ -14,31 +39,9 @@ pub mod host {
     pub use velo_fabric::packet::port::xdp::{XdpOutlook, outlook as xdp_outlook};
     pub use velo_store::reports_lost_writes;
 }
-mod hot;
-pub mod identity;
-mod join;
-pub mod local;
-mod metrics;
-mod numbers;
-mod packing;
+
 pub mod rdma {
     //! Addresses and reachability of this host's RDMA devices.
 
     pub use velo_fabric::rdma::device::{Address, AddressKind, addresses, is_active, reaching};
 }
-mod ready;
-mod run;
-mod serve;
-mod service;
-pub mod session;
-mod target;
-mod topology;
-mod uploads;
-mod verify;
-mod worker;
-
-pub use error::store_error;
-pub use fabrics::FabricOptions;
-pub use join::{JoinError, join};
-pub use run::run;
-pub use uploads::UploadLimits;

@@ -1,10 +1,11 @@
 //! velod's metrics. Any thread updates them, and [`Metrics::report`] takes a snapshot.
 
 use std::collections::HashMap;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU8, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, PoisonError, RwLock};
 use std::time::Instant;
 
+use parking_lot::{Mutex, RwLock};
 use velo_config::Fabric;
 use velo_fabric::PathError;
 use velo_fabric::pool::Pool;
@@ -12,12 +13,12 @@ use velo_object::NodeId;
 use velo_socket::Quarantined;
 
 use crate::carrier::PathHealth;
-use crate::durations::DurationHistogram;
-use crate::engine::{PeerTraffic, Report, Waited};
-use crate::numbers::{self, WorkerStats};
+use crate::histogram::DurationHistogram;
 use crate::verify::BusyTime;
+use crate::wait_times::WaitTimes;
+use crate::worker_stats::{self, WorkerStats};
 
-macro_rules! numbers {
+macro_rules! metric_group {
     ($name:ident: $($(#[$doc:meta])* $field:ident,)*) => {
         /// Process-wide values. A field's name is the name of its metric.
         #[derive(Debug, Default)]
@@ -33,7 +34,7 @@ macro_rules! numbers {
     };
 }
 
-numbers! { Counters:
+metric_group! { Counters:
     /// Pieces whose bytes came from a peer.
     pieces_received_total,
     /// Pieces that matched their hash, holes included.
@@ -71,7 +72,7 @@ numbers! { Counters:
     peer_limit_total,
 }
 
-numbers! { Gauges:
+metric_group! { Gauges:
     jobs_running,
     /// Blobs that jobs still need.
     blobs_missing,
@@ -169,6 +170,47 @@ impl FallbackReason {
 const NON_TCP_FABRICS: [Fabric; 4] = [Fabric::Udp, Fabric::Xdp, Fabric::Dpdk, Fabric::Rdma];
 const ALL_FABRICS: [Fabric; 5] = [Fabric::Tcp, Fabric::Udp, Fabric::Xdp, Fabric::Dpdk, Fabric::Rdma];
 
+/// Traffic statistics of one peer.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct PeerTraffic {
+    /// Content bytes received.
+    pub received_bytes: u64,
+    /// Content bytes sent.
+    pub sent_bytes: u64,
+    /// Received pieces that failed verification.
+    pub bad_pieces: u64,
+    /// The fabric used for reads from the peer.
+    pub fabric: Fabric,
+    /// Round-trip time. Packet fabrics only.
+    pub rtt_us: Option<u64>,
+    /// Lost segments per million. Packet fabrics only.
+    pub loss_ppm: Option<u64>,
+}
+
+impl Default for PeerTraffic {
+    fn default() -> Self {
+        let fabric = Fabric::Tcp;
+        Self { received_bytes: 0, sent_bytes: 0, bad_pieces: 0, fabric, rtt_us: None, loss_ppm: None }
+    }
+}
+
+/// Snapshot of the engine, workers and verifiers for [`velo_socket::Status`].
+#[derive(Debug, Clone, Default)]
+pub struct Report {
+    /// Monotonic counters, named as in [`velo_socket::Status::counters`].
+    pub counters: Vec<(String, u64)>,
+    /// Gauges, named like the counters.
+    pub gauges: Vec<(String, u64)>,
+    /// One line for each worker.
+    pub workers: Vec<String>,
+    /// Warnings for the operator.
+    pub notes: Vec<String>,
+    /// Traffic of each peer with a current or recent session.
+    pub peers: Vec<(NodeId, PeerTraffic)>,
+    /// Peers that are temporarily not read from.
+    pub quarantined: Vec<Quarantined>,
+}
+
 /// Live traffic counters of one peer.
 #[derive(Debug, Default)]
 pub(crate) struct PeerCounters {
@@ -238,7 +280,7 @@ pub(crate) struct Metrics {
     pub(crate) planner: Mutex<velo_swarm::Counters>,
     pub(crate) workers: RwLock<Vec<Arc<WorkerStats>>>,
     pub(crate) verifiers: RwLock<Vec<Arc<BusyTime>>>,
-    pub(crate) wait_times: Waited,
+    pub(crate) wait_times: WaitTimes,
     pub(crate) pool: Mutex<Option<Pool>>,
     fallbacks: FailureCounters,
     /// Durations of completed jobs.
@@ -267,10 +309,10 @@ const MAX_NOTES: usize = 64;
 impl Metrics {
     /// Returns a peer's counters, creating them if needed.
     pub(crate) fn peer(&self, node: &NodeId) -> Arc<PeerCounters> {
-        if let Some(peer) = self.peers.read().unwrap_or_else(PoisonError::into_inner).get(node) {
+        if let Some(peer) = self.peers.read().get(node) {
             return peer.clone();
         }
-        let mut peers = self.peers.write().unwrap_or_else(PoisonError::into_inner);
+        let mut peers = self.peers.write();
         if peers.len() >= MAX_PEERS && !peers.contains_key(node) {
             return Arc::default();
         }
@@ -278,11 +320,11 @@ impl Metrics {
     }
 
     pub(crate) fn set_quarantined(&self, peers: Vec<QuarantinedPeer>) {
-        *self.quarantined.lock().unwrap_or_else(PoisonError::into_inner) = peers;
+        *self.quarantined.lock() = peers;
     }
 
     fn quarantined(&self) -> Vec<Quarantined> {
-        let peers = self.quarantined.lock().unwrap_or_else(PoisonError::into_inner);
+        let peers = self.quarantined.lock();
         let to_status = |QuarantinedPeer { node, reason, until, times }: &QuarantinedPeer| {
             let left_ms = until.saturating_duration_since(Instant::now()).as_millis() as u64;
             Quarantined { node: *node, reason: reason.clone(), left_ms, times: *times }
@@ -315,14 +357,14 @@ impl Metrics {
 
     /// Whether a worker drives this fabric.
     pub(crate) fn has_fabric(&self, fabric: Fabric) -> bool {
-        let workers = self.workers.read().unwrap_or_else(PoisonError::into_inner);
+        let workers = self.workers.read();
         workers.iter().any(|worker| worker.fabric() == fabric.name())
     }
 
     /// Logs a warning and adds it to the status, unless it is listed already.
     pub(crate) fn note(&self, note: impl Into<String>) {
         let note = note.into();
-        let mut notes = self.notes.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut notes = self.notes.lock();
         if notes.contains(&note) {
             return;
         }
@@ -337,8 +379,8 @@ impl Metrics {
     pub(crate) fn report(&self) -> Report {
         let mut counters = self.counters.named();
         let mut gauges = self.gauges.named();
-        let workers = self.workers.read().unwrap_or_else(PoisonError::into_inner).clone();
-        numbers::fabric_samples(&workers, &mut counters);
+        let workers = self.workers.read().clone();
+        worker_stats::fabric_samples(&workers, &mut counters);
         for (position, worker) in workers.iter().enumerate() {
             worker.port_samples(&mut counters, &mut gauges);
             counters.push(worker.idle_sample(position));
@@ -361,12 +403,12 @@ impl Metrics {
                 }
             }
         }
-        let verifiers = self.verifiers.read().unwrap_or_else(PoisonError::into_inner).clone();
+        let verifiers = self.verifiers.read().clone();
         BusyTime::samples(&verifiers, &mut counters);
         gauges.push(("verifiers".into(), verifiers.len() as u64));
         self.wait_times.samples(&mut counters);
         self.job_durations.samples("job_duration", &mut counters);
-        let planner = *self.planner.lock().unwrap_or_else(PoisonError::into_inner);
+        let planner = *self.planner.lock();
         counters.extend(
             [
                 ("swarm_duplicates_total", planner.duplicates),
@@ -380,18 +422,18 @@ impl Metrics {
             ]
             .map(|(name, value)| (name.to_owned(), value)),
         );
-        if let Some(pool) = &*self.pool.lock().unwrap_or_else(PoisonError::into_inner) {
+        if let Some(pool) = &*self.pool.lock() {
             let pool = pool.counters();
             gauges.push(("pool_buffers".into(), pool.capacity));
             gauges.push(("pool_buffers_in_use".into(), pool.in_use));
             counters.push(("pool_misses_total".into(), pool.misses));
         }
-        let peers = self.peers.read().unwrap_or_else(PoisonError::into_inner);
+        let peers = self.peers.read();
         Report {
             counters,
             gauges,
             workers: workers.iter().map(|worker| worker.status_line(&workers)).collect(),
-            notes: self.notes.lock().unwrap_or_else(PoisonError::into_inner).clone(),
+            notes: self.notes.lock().clone(),
             peers: peers.iter().map(|(node, peer)| (*node, peer.traffic())).collect(),
             quarantined: self.quarantined(),
         }

@@ -2,15 +2,16 @@
 //! everything else on the host, and its pages are copied for each peer that does not use plain TCP.
 //!
 //! The cache is off unless `store.hot_memory` is set. It is ordinary memory: RDMA copies a piece into
-//! registered memory for each loan.
+//! registered memory for each read.
 
 use std::fs::File;
 use std::num::NonZeroUsize;
 use std::os::unix::fs::{FileExt as _, MetadataExt as _};
+use std::sync::Arc;
 use std::sync::atomic::Ordering;
-use std::sync::{Arc, Mutex, PoisonError};
 
 use lru::LruCache;
+use parking_lot::Mutex;
 use velo_fabric::Bytes;
 use velo_object::BlobId;
 
@@ -61,7 +62,7 @@ impl PieceCache {
         }
         let key = (key, file.metadata().ok()?.ino());
         let counters = &self.metrics.counters;
-        let entry = self.lock().pieces.get(&key).cloned();
+        let entry = self.state.lock().pieces.get(&key).cloned();
         if let Some(piece) = entry.iter().flatten().find(|piece| piece.len() >= len) {
             add(&counters.hot_hits_total, 1);
             return Some(piece.slice(..len));
@@ -82,7 +83,7 @@ impl PieceCache {
 
     fn insert(&self, key: CacheKey, piece: Option<Bytes>) {
         let bytes = |piece: Option<Bytes>| piece.map_or(0, |piece| piece.len() as u64);
-        let mut state = self.lock();
+        let mut state = self.state.lock();
         state.bytes += bytes(piece.clone());
         let replaced = state.pieces.push(key, piece);
         state.bytes -= replaced.map_or(0, |(_, piece)| bytes(piece));
@@ -92,10 +93,6 @@ impl PieceCache {
             state.bytes -= bytes(piece);
         }
         self.metrics.gauges.hot_bytes.store(state.bytes, Ordering::Relaxed);
-    }
-
-    fn lock(&self) -> std::sync::MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 

@@ -16,8 +16,8 @@ use crate::engine::{DataPlane, DataPlaneOptions};
 use crate::identity::{Identity, RevokedNodes};
 use crate::local::LocalSocket;
 use crate::ready::ReadyFile;
-use crate::service;
 use crate::session::{SessionOptions, Sessions};
+use crate::systemd;
 
 /// Runs velod until SIGTERM or SIGINT.
 ///
@@ -56,18 +56,18 @@ pub fn run(config: Config) -> anyhow::Result<()> {
     let listen = sessions.listen_addresses();
     let ready = ReadyFile::write(&paths.velod_ready(), &node, &listen)?;
     tracing::info!(%node, ?listen, "velod is ready");
-    service::notify(NotifyState::Ready);
+    systemd::notify(NotifyState::Ready);
 
     let (mut terminate, mut interrupt) = signals;
     runtime.block_on(async {
         tokio::select! {
             _ = terminate.recv() => {}
             _ = interrupt.recv() => {}
-            () = service::run_watchdog(&engine) => {}
+            () = systemd::run_watchdog(&engine) => {}
         }
     });
     tracing::info!("velod is stopping");
-    service::notify(NotifyState::Stopping);
+    systemd::notify(NotifyState::Stopping);
     drop(ready);
     drop(local);
     drop(maintenance);
@@ -86,7 +86,8 @@ fn make_run_dir(dir: &Path) -> anyhow::Result<()> {
         .with_context(|| format!("cannot create {}: choose another `node.data_dir`", dir.display()))
 }
 
-/// On a small host, filling the page cache takes processors that a transfer needs. Larger hosts keep received files in memory for their next reader.
+/// On a small host, filling the page cache takes processors that a transfer needs. Larger hosts keep received
+/// files in memory for their next reader.
 fn direct_io(setting: DirectIo, processors: Option<usize>) -> velo_files::DirectIo {
     match (setting, processors) {
         (DirectIo::On, _) => velo_files::DirectIo::Always,

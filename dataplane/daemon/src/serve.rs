@@ -9,9 +9,9 @@ use velo_fabric::{Bytes, Refusal, Serve, Served, ServedContent, What};
 use velo_object::{BlobId, NodeId};
 use velo_store::{Store, StoreError};
 
-use crate::hot::PieceCache;
+use crate::compression;
 use crate::metrics::{Metrics, add};
-use crate::packing;
+use crate::piece_cache::PieceCache;
 use crate::uploads::UploadLimiter;
 
 /// Peers' view of the store. It checks no permissions, because only authenticated members have a path.
@@ -65,7 +65,7 @@ impl Serve for StoreServe {
             velo_store::ServedContent::Bytes(bytes) => ServedContent::Bytes(Bytes::from_owner(bytes)),
         };
         if what == What::Packed
-            && let Some(compressed) = packing::compress(&content, len)
+            && let Some(compressed) = compression::compress(&content, len)
         {
             let saved = u64::from(len) - compressed.len() as u64;
             add(&self.metrics.counters.packed_saved_bytes_total, saved);

@@ -1,8 +1,9 @@
 //! The destination of a blob being received: the expected hashes of its pieces, and its staging area.
 
 use std::fs::File;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 
+use parking_lot::Mutex;
 use velo_fabric::pool::Buffer;
 use velo_object::{BlobId, Expected, Outboard, Verified};
 use velo_socket::Error;
@@ -63,7 +64,7 @@ impl Target {
     }
 
     pub(crate) fn staging(&self) -> Option<Arc<Staging>> {
-        match &*self.state.lock().unwrap_or_else(PoisonError::into_inner) {
+        match &*self.state.lock() {
             StagingState::Staged(staging) => Some(staging.clone()),
             StagingState::Pending { .. } | StagingState::Released => None,
         }
@@ -72,7 +73,7 @@ impl Target {
     /// Stops writing to a sink, so that another transfer can use it. Data staged in the store is kept for the
     /// next job.
     pub(crate) fn release_sink(&self) {
-        let mut state = self.state.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut state = self.state.lock();
         match &*state {
             StagingState::Pending { sink: Some(_), .. } => {}
             StagingState::Staged(staging) if staging.is_sink() => {
@@ -91,7 +92,7 @@ impl Target {
     }
 
     fn begin_staging(&self, size_bytes: u64) -> Result<Arc<Staging>, Error> {
-        let mut state = self.state.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut state = self.state.lock();
         if let StagingState::Pending { store, kind, sink } = &mut *state {
             let staging = store
                 .stage(self.blob, size_bytes, None, sink.take(), *kind)

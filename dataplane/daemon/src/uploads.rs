@@ -2,9 +2,9 @@
 //! limit is refused with [`velo_fabric::Refusal::Busy`], and the requester retries shortly.
 
 use std::collections::HashMap;
-use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
+use parking_lot::Mutex;
 use velo_object::{NodeId, PIECE_BYTES};
 
 /// Reads up to this size, such as the table of a small tree, are never deferred.
@@ -157,13 +157,13 @@ impl UploadLimiter {
     /// Decides whether to serve a read now, and charges it if so. An `exempt` read is always served.
     pub(crate) fn admit(&self, peer: NodeId, bytes: u64, exempt: bool) -> bool {
         let Some(readers) = &self.0 else { return true };
-        readers.lock().unwrap_or_else(PoisonError::into_inner).admit(Instant::now(), peer, bytes, exempt)
+        readers.lock().admit(Instant::now(), peer, bytes, exempt)
     }
 
     /// Records sending progress, so that a peer on a slow link keeps its slot.
     pub(crate) fn sent(&self, peer: NodeId) {
         let Some(readers) = &self.0 else { return };
-        if let Some(reader) = readers.lock().unwrap_or_else(PoisonError::into_inner).peers.get_mut(&peer) {
+        if let Some(reader) = readers.lock().peers.get_mut(&peer) {
             reader.last_active = Instant::now();
         }
     }

@@ -9,7 +9,7 @@ use velo_fabric::ring::{Consumer, Producer, Sleeper};
 use velo_object::Verified;
 use velo_socket::Error;
 
-use crate::packing;
+use crate::compression;
 use crate::target::Target;
 
 const MAX_SLEEP: Duration = Duration::from_secs(1);
@@ -131,7 +131,7 @@ fn run_check(check: Check, scratch: &mut Vec<u8>, busy: &BusyTime) -> Option<Ver
                 scratch.clear();
                 scratch.extend_from_slice(&buffer.as_ref()[..len]);
                 buffer.set_len(piece_len);
-                if !packing::decompress(scratch, buffer.as_mut()) {
+                if !compression::decompress(scratch, buffer.as_mut()) {
                     return Some(Verdict::Bad { tag });
                 }
             }

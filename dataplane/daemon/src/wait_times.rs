@@ -1,29 +1,26 @@
-//! Where the time of transfers goes: while any goes on, every moment is counted for the one thing that they wait for.
+//! Breakdown of transfer time for `velo get --explain`. While any job runs, each moment is attributed to
+//! exactly one cause, so the parts add up to the elapsed time.
 
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 
-use super::core::Engine;
-use super::want::Stage;
-use crate::metrics::add;
-
-/// What transfers wait for, the first that holds: what runs beside an earlier one costs no time.
+/// The cause of a wait. The first variant that applies counts, because later stages overlap with earlier
+/// ones.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Wait {
-    /// Bytes that a peer was asked for.
+    /// Reads are outstanding.
     Wire,
-    /// Pieces that are here, to be hashed and written.
+    /// Received pieces are being hashed and written.
     Verify,
-    /// The store, which looks what is there, makes blobs durable or reads tables.
+    /// The store is opening or committing blobs, or reading tree tables.
     Disk,
-    /// Somebody who has what is missing, and a way to him.
+    /// No source or path is available.
     Peers,
 }
 
 impl Wait {
     const ALL: [Self; 4] = [Self::Wire, Self::Verify, Self::Disk, Self::Peers];
 
-    /// The label of the metric.
-    fn name(self) -> &'static str {
+    fn label(self) -> &'static str {
         match self {
             Self::Wire => "wire",
             Self::Verify => "verify",
@@ -33,52 +30,18 @@ impl Wait {
     }
 }
 
-/// Microseconds that were spent waiting, by [`Wait`].
+/// Total microseconds for each [`Wait`].
 #[derive(Debug, Default)]
-pub(crate) struct Waited([AtomicU64; Wait::ALL.len()]);
+pub(crate) struct WaitTimes([AtomicU64; Wait::ALL.len()]);
 
-impl Waited {
-    /// The samples for the status.
+impl WaitTimes {
+    pub(crate) fn add(&self, wait: Wait, duration_us: u64) {
+        self.0[wait as usize].fetch_add(duration_us, Relaxed);
+    }
+
     pub(crate) fn samples(&self, counters: &mut Vec<(String, u64)>) {
         counters.extend(Wait::ALL.iter().zip(&self.0).map(|(wait, us)| {
-            (format!("transfer_microseconds_total{{waiting_for=\"{}\"}}", wait.name()), us.load(Relaxed))
+            (format!("transfer_microseconds_total{{waiting_for=\"{}\"}}", wait.label()), us.load(Relaxed))
         }));
-    }
-}
-
-/// What is under way, and since when the engine has waited for what.
-#[derive(Debug, Default)]
-pub(super) struct Waiting {
-    /// Reads that workers have and that have not ended.
-    pub(super) reads: usize,
-    /// Pieces that verifiers have.
-    pub(super) checks: usize,
-    now: Option<Wait>,
-    since: u64,
-}
-
-impl Engine {
-    /// Counts the time since the last turn for what was waited for then.
-    pub(super) fn count_wait(&mut self, now: u64) {
-        if let Some(wait) = self.waiting.now {
-            add(&self.shared.metrics.wait_times.0[wait as usize], now - self.waiting.since);
-        }
-        self.waiting.since = now;
-    }
-
-    /// At the end of a turn: what comes next is waited for.
-    pub(super) fn begin_wait(&mut self) {
-        self.waiting.now = (self.shared.running.load(Relaxed) > 0).then(|| match &self.waiting {
-            waiting if waiting.reads > 0 => Wait::Wire,
-            waiting if waiting.checks > 0 => Wait::Verify,
-            _ if self.store_is_busy() => Wait::Disk,
-            _ => Wait::Peers,
-        });
-    }
-
-    fn store_is_busy(&self) -> bool {
-        let stages = self.active.iter().filter_map(|blob| self.wants.get(blob)).map(|want| want.stage);
-        stages.into_iter().any(|stage| matches!(stage, Stage::Opening | Stage::Committing))
-            || self.jobs.values().any(|job| job.tables_to_read > 0)
     }
 }

@@ -1,4 +1,5 @@
-//! A worker: one thread that owns a fabric, posts the engine's reads on it and hands filled buffers to verifiers.
+//! A worker: one thread that owns a fabric, posts the engine's reads on it and hands filled buffers to
+//! verifiers.
 //!
 //! It shares no mutable state except its statistics, and sleeps only when it has neither completions nor
 //! commands.
@@ -16,9 +17,9 @@ use velo_object::NodeId;
 
 use crate::carrier::{AnyPath, Carrier, FailedFabric, PortCarrier};
 use crate::metrics::PeerCounters;
-use crate::numbers::WorkerStats;
 use crate::target::Target;
 use crate::verify::{Check, ReceivedPiece};
+use crate::worker_stats::WorkerStats;
 
 const COMMAND_BATCH: usize = 64;
 /// A busy worker publishes its counters after this many iterations.
@@ -371,13 +372,13 @@ mod tests {
     }
 
     #[test]
-    fn one_that_cannot_wait_goes_on() {
+    fn a_worker_keeps_running_if_poll_fails() {
         if std::env::var_os(CHILD).is_some() {
             return works_without_waiting();
         }
         // The limit is process-wide, so the test runs in a child process.
         let mut child = Process::new(std::env::current_exe().expect("this test"));
-        child.args(["--exact", "worker::tests::one_that_cannot_wait_goes_on"]);
+        child.args(["--exact", "worker::tests::a_worker_keeps_running_if_poll_fails"]);
         let output = child.env(CHILD, "1").output().expect("run");
         assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stdout));
     }

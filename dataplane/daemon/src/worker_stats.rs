@@ -2,27 +2,17 @@
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
-use std::sync::{Arc, Mutex, OnceLock, PoisonError};
+use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
+use parking_lot::Mutex;
 use velo_fabric::FabricCounters;
 
-use crate::carrier::Carrier;
+use crate::carrier::{Carrier, PortInfo};
 
 /// Bounds of the window for a rate sample. A longer window means that the worker was idle.
 const MIN_WINDOW_US: u64 = 200_000;
 const MAX_WINDOW_US: u64 = 2_000_000;
-
-/// Static properties of an RDMA port.
-#[derive(Debug, Clone)]
-pub(crate) struct PortInfo {
-    /// The `port` label in the metrics.
-    pub(crate) name: String,
-    pub(crate) rate_bytes_per_s: Option<u64>,
-    /// Memory that is registered with its device, and how long that took.
-    pub(crate) registered_bytes: u64,
-    pub(crate) registered_us: u64,
-}
 
 /// Tracks the peak rate of a byte counter.
 #[derive(Debug, Default)]
@@ -59,6 +49,7 @@ struct Port {
 #[derive(Debug)]
 pub(crate) struct WorkerStats {
     description: Mutex<String>,
+    /// The core and the polling mode, set when the thread starts.
     pub(crate) placement: OnceLock<String>,
     port: Mutex<Option<Port>>,
     fabric: &'static str,
@@ -131,7 +122,7 @@ impl WorkerStats {
     }
 
     pub(crate) fn set_failed(&self, reason: &str) {
-        if let Some(port) = &mut *self.port.lock().unwrap_or_else(PoisonError::into_inner) {
+        if let Some(port) = &mut *self.port.lock() {
             port.failure = Some(reason.to_owned());
         }
     }
@@ -141,8 +132,8 @@ impl WorkerStats {
         for (value, base) in self.values.iter().zip(&self.base) {
             base.store(value.load(Relaxed), Relaxed);
         }
-        *self.description.lock().unwrap_or_else(PoisonError::into_inner) = description;
-        *self.port.lock().unwrap_or_else(PoisonError::into_inner) = Some(Port { info, failure: None });
+        *self.description.lock() = description;
+        *self.port.lock() = Some(Port { info, failure: None });
     }
 
     fn value(&self, name: &str) -> u64 {
@@ -152,9 +143,9 @@ impl WorkerStats {
 
     /// Formats the status line. For a port it includes the peak rates and the share of the fabric's traffic.
     pub(crate) fn status_line(&self, all: &[Arc<Self>]) -> String {
-        let description = self.description.lock().unwrap_or_else(PoisonError::into_inner).clone();
+        let description = self.description.lock().clone();
         let mut line = format!("{description}: {}", self.placement.get().map_or("starting", String::as_str));
-        let port = self.port.lock().unwrap_or_else(PoisonError::into_inner);
+        let port = self.port.lock();
         let Some(port) = &*port else { return line };
         let rate = port.info.rate_bytes_per_s;
         for (direction, name, meter) in
@@ -181,7 +172,7 @@ impl WorkerStats {
 
     /// Appends the per-port metrics, if the worker has a port.
     pub(crate) fn port_samples(&self, counters: &mut Vec<(String, u64)>, gauges: &mut Vec<(String, u64)>) {
-        let port = self.port.lock().unwrap_or_else(PoisonError::into_inner);
+        let port = self.port.lock();
         let Some(Port { info, failure: failed }) = &*port else { return };
         let labels = format!("{{fabric=\"{}\",port=\"{}\"}}", self.fabric, info.name);
         for name in ["received_bytes", "sent_bytes"] {

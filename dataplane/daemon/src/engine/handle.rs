@@ -1,6 +1,5 @@
 //! [`EngineHandle`]: the engine's thread-safe interface for the local socket, the sessions and tests.
 
-use std::fs::File;
 use std::ops::Range;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
@@ -8,71 +7,15 @@ use std::time::{Duration, SystemTime};
 
 use velo_config::Fabric;
 use velo_fabric::ring::Waker;
-use velo_object::{BlobId, NodeId, ObjectId};
-use velo_socket::{Error, ErrorCode, JobId, JobState, JobStatus, Priority, Quarantined};
+use velo_object::{BlobId, NodeId};
+use velo_socket::{Error, ErrorCode, JobId, JobState, JobStatus};
 
-use super::board::StatusBoard;
+use super::clock::Clock;
 use super::inbox::{Inbox, Input};
-use crate::metrics::Metrics;
+use super::job::PullRequest;
+use super::status_board::StatusBoard;
+use crate::metrics::{Metrics, Report};
 use crate::session::SessionEvent;
-
-/// Description of a new job.
-#[derive(Debug, Default)]
-pub struct PullRequest {
-    /// Blobs, or trees including everything that they reference.
-    pub roots: Vec<ObjectId>,
-    /// Fetch only the tables of the trees, not their contents.
-    pub tables_only: bool,
-    /// Nodes that may have the content.
-    pub sources: Vec<NodeId>,
-    /// Priority relative to other jobs.
-    pub priority: Priority,
-    /// Blobs to receive directly into these files instead of the store.
-    pub sinks: Vec<(BlobId, File)>,
-    /// Sizes of `roots`, if known from a verified tree or a ref. May be shorter than `roots`.
-    pub sizes: Vec<Option<u64>>,
-}
-
-/// Traffic statistics of one peer.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct PeerTraffic {
-    /// Content bytes received.
-    pub received_bytes: u64,
-    /// Content bytes sent.
-    pub sent_bytes: u64,
-    /// Received pieces that failed verification.
-    pub bad_pieces: u64,
-    /// The fabric used for reads from the peer.
-    pub fabric: Fabric,
-    /// Round-trip time. Packet fabrics only.
-    pub rtt_us: Option<u64>,
-    /// Lost segments per million. Packet fabrics only.
-    pub loss_ppm: Option<u64>,
-}
-
-impl Default for PeerTraffic {
-    fn default() -> Self {
-        let fabric = Fabric::Tcp;
-        Self { received_bytes: 0, sent_bytes: 0, bad_pieces: 0, fabric, rtt_us: None, loss_ppm: None }
-    }
-}
-
-/// Snapshot of the engine, workers and verifiers for [`velo_socket::Status`].
-#[derive(Debug, Clone, Default)]
-pub struct Report {
-    /// Monotonic counters, named as in [`velo_socket::Status::counters`].
-    pub counters: Vec<(String, u64)>,
-    /// Gauges, named like the counters.
-    pub gauges: Vec<(String, u64)>,
-    /// One line for each worker.
-    pub workers: Vec<String>,
-    /// Warnings for the operator.
-    pub notes: Vec<String>,
-    /// Traffic of each peer with a current or recent session.
-    pub peers: Vec<(NodeId, PeerTraffic)>,
-    /// Peers that are temporarily not read from.
-    pub quarantined: Vec<Quarantined>,
-}
 
 const MAX_ROOTS: usize = 65_536;
 const MAX_SOURCES: usize = 4096;
@@ -82,6 +25,7 @@ const MAX_JOBS: usize = 1024;
 #[derive(Debug)]
 pub(crate) struct Shared {
     pub(crate) node: NodeId,
+    pub(super) clock: Clock,
     pub(crate) inbox: Inbox,
     pub(crate) board: StatusBoard,
     pub(crate) metrics: Arc<Metrics>,
@@ -96,6 +40,7 @@ impl Shared {
     pub(crate) fn new(node: NodeId, waker: Waker, metrics: Arc<Metrics>) -> Self {
         Self {
             node,
+            clock: Clock::start(),
             inbox: Inbox::new(waker),
             board: StatusBoard::default(),
             metrics,
@@ -245,8 +190,8 @@ impl EngineHandle {
         self.shared.board.all()
     }
 
-    /// Waits until the job's status is newer than version `seen_version` (0: any), the job has ended, or `timeout`
-    /// expires. Returns `None` for an unknown job.
+    /// Waits until the job's status is newer than version `seen_version` (0: any), the job has ended, or
+    /// `timeout` expires. Returns `None` for an unknown job.
     pub fn wait_change(&self, job: JobId, seen_version: u64, timeout: Duration) -> Option<(u64, JobStatus)> {
         self.shared.board.wait(job, seen_version, timeout)
     }

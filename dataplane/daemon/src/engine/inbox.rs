@@ -10,8 +10,9 @@ use velo_fabric::ring::Waker;
 use velo_object::{BlobId, NodeId};
 use velo_socket::JobId;
 
-use super::handle::PullRequest;
-use super::task::StoreResult;
+use super::job::PullRequest;
+use super::store_tasks::StoreResult;
+use super::transport::DeviceResult;
 use crate::session::SessionEvent;
 
 /// Maximum number of queued inputs. Further senders block.
@@ -33,6 +34,7 @@ pub(crate) enum Input {
     Stored(BlobId, u64),
     Session(Box<SessionEvent>),
     StoreResult(Box<StoreResult>),
+    DeviceResult(Box<DeviceResult>),
     Stop,
 }
 

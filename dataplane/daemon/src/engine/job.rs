@@ -1,18 +1,36 @@
 //! The state of one job: its missing blobs, its progress and its sources.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::fs::File;
 use std::time::Duration;
 
 use velo_object::{BlobId, NodeId, ObjectId};
 use velo_socket::{JobId, JobState, JobStatus, Priority, Tried};
 use velo_store::Hold;
 
-use super::crowd::Neighbourhood;
+use super::neighbourhood::Neighbourhood;
 
 /// Maximum number of missing blobs in a status.
 const MAX_LISTED_MISSING: usize = 64;
 /// Maximum length of [`Job::failed_holders`].
 const MAX_FAILED_HOLDERS: usize = 64;
+
+/// Description of a new job.
+#[derive(Debug, Default)]
+pub struct PullRequest {
+    /// Blobs, or trees including everything that they reference.
+    pub roots: Vec<ObjectId>,
+    /// Fetch only the tables of the trees, not their contents.
+    pub tables_only: bool,
+    /// Nodes that may have the content.
+    pub sources: Vec<NodeId>,
+    /// Priority relative to other jobs.
+    pub priority: Priority,
+    /// Blobs to receive directly into these files instead of the store.
+    pub sinks: Vec<(BlobId, File)>,
+    /// Sizes of `roots`, if known from a verified tree or a ref. May be shorter than `roots`.
+    pub sizes: Vec<Option<u64>>,
+}
 
 /// A running or recently ended job.
 #[derive(Debug)]
@@ -78,6 +96,10 @@ impl Job {
             disk_moves: HashMap::new(),
             dirty: true,
         }
+    }
+
+    pub(super) fn neighbours(&self) -> &BTreeSet<NodeId> {
+        self.neighbourhood.neighbours()
     }
 
     pub(super) fn is_running(&self) -> bool {

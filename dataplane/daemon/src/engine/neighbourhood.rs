@@ -1,74 +1,112 @@
-//! Whom a job talks to. Of a few nodes that have or get the same content all; of many those that `velo_swarm::neighbours` names, and
-//! others in the place of those that have gone.
+//! A job's candidate sources, and the subset that it connects to: its *neighbours*.
+//!
+//! With few candidates, all are neighbours. Otherwise [`velo_swarm::neighbours`] selects them. Unreachable
+//! neighbours are replaced, and the selection rotates while the job makes no progress.
 
-use std::collections::{BTreeMap, BTreeSet, HashSet};
-use std::time::Duration;
+use std::collections::{BTreeMap, BTreeSet};
 
 use velo_object::{BlobId, NodeId};
-use velo_socket::{JobId, Tried};
 use velo_swarm::{Candidate, Front, neighbours};
 
-use super::core::Engine;
-use super::job::Job;
-use super::peers::Peer;
-use super::quarantine::Fault;
-use crate::metrics::QuarantinedPeer;
+const MAX_CANDIDATES: usize = 4096;
+/// Interval between selections, if there are more candidates than neighbours.
+const RESELECT_US: u64 = 5_000_000;
+/// Time without progress before the selection rotates. It is long because many nodes have nothing at first.
+const ROTATE_US: u64 = 8_000_000;
+/// Number of complete holders added to a rotated selection.
+const EXTRA_HOLDERS: usize = 4;
 
-/// Candidates that a job knows at most.
-const CANDIDATES_MAX: usize = 4096;
-/// After so many attempts in vain others take a node's place, until it is tried again.
-const ATTEMPTS: u32 = 3;
-const AGAIN_US: u64 = 60_000_000;
-/// How often a job with more candidates than neighbours looks whether they still are the right ones.
-const LOOK_US: u64 = 5_000_000;
-/// How long nothing must have come until others are tried. At first many have nothing yet.
-const OTHERS_US: u64 = 8_000_000;
-/// Complete holders that a job talks to besides when nothing comes.
-const HOLDERS: usize = 4;
-/// Sources whose outcome a job tells at most.
-const TRIED_LISTED: usize = 64;
-
-/// Whom a job talks to, and of whom it knows.
 #[derive(Debug, Default)]
 pub(super) struct Neighbourhood {
-    /// All that may have something, and whether they have all.
+    /// Nodes that may have content, and whether each has all of it.
     candidates: BTreeMap<NodeId, bool>,
-    pub(super) neighbours: BTreeSet<NodeId>,
-    /// Who reads from complete holders.
-    pub(super) front: Front,
-    /// How often nothing came from the neighbours.
-    turn: u64,
-    turned_at: u64,
-    look_at: u64,
+    neighbours: BTreeSet<NodeId>,
+    gateways: Front,
+    /// Number of rotations since the last progress.
+    rotation: u64,
+    rotated_at: u64,
+    reselect_at: u64,
+}
+
+/// The difference between two selections.
+pub(super) struct SelectionChange {
+    pub(super) added: Vec<NodeId>,
+    pub(super) removed: Vec<NodeId>,
+    /// The new zone gateways, if they changed.
+    pub(super) gateways: Option<Front>,
 }
 
 impl Neighbourhood {
-    /// Takes candidates in. Whether that is news.
+    pub(super) fn neighbours(&self) -> &BTreeSet<NodeId> {
+        &self.neighbours
+    }
+
+    pub(super) fn gateways(&self) -> Front {
+        self.gateways
+    }
+
+    /// Returns all candidates, neighbours first.
+    pub(super) fn candidates(&self) -> impl Iterator<Item = &NodeId> {
+        self.neighbours.iter().chain(self.candidates.keys().filter(|node| !self.neighbours.contains(*node)))
+    }
+
+    /// Adds candidates. Returns whether anything changed.
     pub(super) fn add(&mut self, nodes: &[NodeId], complete: bool) -> bool {
-        let mut news = false;
+        let mut changed = false;
         for node in nodes {
-            let room = self.candidates.len() < CANDIDATES_MAX;
+            let has_capacity = self.candidates.len() < MAX_CANDIDATES;
             match self.candidates.get_mut(node) {
-                Some(known) => news |= complete && !std::mem::replace(known, complete),
-                None if room => news |= self.candidates.insert(*node, complete).is_none(),
+                Some(known) => changed |= complete && !std::mem::replace(known, complete),
+                None if has_capacity => changed |= self.candidates.insert(*node, complete).is_none(),
                 None => {}
             }
         }
-        news
+        changed
     }
 
-    /// Nothing comes from the neighbours: others are tried, and some who have all.
-    pub(super) fn try_others(&mut self, now: u64, progressed: u64) {
-        let long = now >= progressed.max(self.turned_at) + OTHERS_US;
-        if self.candidates.len() > self.neighbours.len() && long {
-            self.turn += 1;
-            (self.turned_at, self.look_at) = (now, now);
+    pub(super) fn is_selection_due(&self, now: u64) -> bool {
+        now >= self.reselect_at && self.candidates.len() > self.neighbours.len()
+    }
+
+    /// Schedules a selection of other neighbours if the job has made no progress for a long time.
+    pub(super) fn rotate_if_stalled(&mut self, now: u64, progress_at: u64) {
+        let stalled = now >= progress_at.max(self.rotated_at) + ROTATE_US;
+        if self.candidates.len() > self.neighbours.len() && stalled {
+            self.rotation += 1;
+            (self.rotated_at, self.reselect_at) = (now, now);
         }
     }
 
-    /// Something comes: the next look is for the neighbours that it should have, so that not all end at the holders.
+    /// Returns to the regular selection next time, so that not all nodes end up at the complete holders.
     pub(super) fn record_progress(&mut self) {
-        self.turn = 0;
+        self.rotation = 0;
+    }
+
+    /// Selects the neighbours. Unavailable nodes are excluded only if there are spare candidates.
+    pub(super) fn select(
+        &mut self,
+        now: u64,
+        me: &NodeId,
+        topic: &BlobId,
+        distance: impl Fn(&NodeId) -> u8,
+        is_available: impl Fn(&NodeId) -> bool,
+    ) -> SelectionChange {
+        self.reselect_at = now + RESELECT_US;
+        let candidate =
+            |(node, full): (&NodeId, &bool)| Candidate { node: *node, distance: distance(node), full: *full };
+        let mut candidates: Vec<Candidate> = self.candidates.iter().map(candidate).collect();
+        let (mut gateways, mut chosen) = self.choose(me, topic, candidates.clone());
+        if chosen.len() < candidates.len() {
+            candidates.retain(|candidate| is_available(&candidate.node));
+            (gateways, chosen) = self.choose(me, topic, candidates);
+        }
+        let change = SelectionChange {
+            added: chosen.difference(&self.neighbours).copied().collect(),
+            removed: self.neighbours.difference(&chosen).copied().collect(),
+            gateways: (gateways != self.gateways).then_some(gateways),
+        };
+        (self.neighbours, self.gateways) = (chosen, gateways);
+        change
     }
 
     fn choose(
@@ -77,151 +115,13 @@ impl Neighbourhood {
         topic: &BlobId,
         mut candidates: Vec<Candidate>,
     ) -> (Front, BTreeSet<NodeId>) {
-        let all = candidates.len();
-        let (front, chosen) = neighbours(me, topic, &candidates, self.turn);
-        if self.turn == 0 || chosen.len() == all {
-            return (front, chosen.into_iter().collect());
+        let (gateways, chosen) = neighbours(me, topic, &candidates, self.rotation);
+        if self.rotation == 0 || chosen.len() == candidates.len() {
+            return (gateways, chosen.into_iter().collect());
         }
         candidates.retain(|candidate| candidate.full);
-        let holders = candidates.iter().cycle().skip(HOLDERS * self.turn as usize % candidates.len().max(1));
-        let holders = holders.take(HOLDERS).map(|holder| holder.node);
+        let offset = EXTRA_HOLDERS * self.rotation as usize % candidates.len().max(1);
+        let holders = candidates.iter().cycle().skip(offset).take(EXTRA_HOLDERS).map(|holder| holder.node);
         (Front::ALL, chosen.into_iter().chain(holders).collect())
-    }
-}
-
-impl Engine {
-    /// Chooses anew whom a job talks to, and asks those who are new.
-    pub(super) fn choose_neighbours(&mut self, now: u64, id: JobId) {
-        let Some(job) = self.jobs.get_mut(&id).filter(|job| job.is_running()) else { return };
-        job.neighbourhood.look_at = now + LOOK_US;
-        let candidate = |(node, full): (&NodeId, &bool)| Candidate {
-            node: *node,
-            distance: self.sessions.distance(node),
-            full: *full,
-        };
-        let mut candidates: Vec<Candidate> = job.neighbourhood.candidates.iter().map(candidate).collect();
-        let Some(topic) = job.roots.first().map(|root| root.blob) else { return };
-        let (mut front, mut chosen) = job.neighbourhood.choose(&self.shared.node, &topic, candidates.clone());
-        if chosen.len() < candidates.len() {
-            let gone = |peer: &Peer| {
-                !peer.up && peer.failures >= ATTEMPTS && peer.dialled_at.is_none_or(|at| now < at + AGAIN_US)
-            };
-            candidates.retain(|candidate| {
-                !self.peers.get(&candidate.node).is_some_and(gone)
-                    && self.quarantine.get(&candidate.node).is_none()
-            });
-            (front, chosen) = job.neighbourhood.choose(&self.shared.node, &topic, candidates);
-        }
-        let before = std::mem::replace(&mut job.neighbourhood.neighbours, chosen.clone());
-        let blobs: Vec<BlobId> =
-            self.active.iter().filter(|blob| job.missing.contains(*blob)).copied().collect();
-        if std::mem::replace(&mut job.neighbourhood.front, front) != front {
-            blobs.iter().for_each(|blob| self.planner.set_front(now, blob, front));
-        }
-        for node in before.difference(&chosen) {
-            self.leave(now, *node, &blobs);
-        }
-        for node in chosen.difference(&before) {
-            self.peer(*node).failures = 0;
-            blobs.iter().for_each(|blob| self.ask_about(*node, *blob));
-        }
-    }
-
-    /// Somebody else has taken a node's place. Who chose this one stays.
-    fn leave(&mut self, now: u64, node: NodeId, blobs: &[BlobId]) {
-        let others = |job: &&Job| job.is_running() && job.neighbourhood.neighbours.contains(&node);
-        let needed: HashSet<BlobId> =
-            self.jobs.values().filter(others).flat_map(|job| job.missing.iter().copied()).collect();
-        let Some(peer) = self.peers.get_mut(&node) else { return };
-        for blob in blobs.iter().filter(|blob| !needed.contains(*blob) && !peer.interested.contains(*blob)) {
-            peer.to_ask.remove(blob);
-            peer.unanswered.remove(blob);
-            peer.expected.remove(blob);
-            if peer.told.remove(blob) {
-                peer.to_end.insert(*blob);
-                self.to_tell.insert(node);
-                self.planner.handle_have_not(now, &node, blob);
-            }
-        }
-    }
-
-    /// Looks whether jobs with many candidates talk to the right ones.
-    pub(super) fn look_after_crowds(&mut self, now: u64) {
-        let due = |job: &&Job| {
-            let crowd = &job.neighbourhood;
-            job.is_running() && now >= crowd.look_at && crowd.candidates.len() > crowd.neighbours.len()
-        };
-        let due: Vec<JobId> = self.jobs.values().filter(due).map(|job| job.id).collect();
-        due.into_iter().for_each(|id| self.choose_neighbours(now, id));
-    }
-
-    /// A node did something that may put it out for a while.
-    pub(super) fn suspect(&mut self, now: u64, node: NodeId, fault: Fault, reason: String) {
-        if !self.quarantine.record_fault(now, node, fault, reason) {
-            return;
-        }
-        let reason = self.quarantine.get(&node).map(|record| record.reason.clone()).unwrap_or_default();
-        tracing::warn!(peer = %node, reason, "a peer is temporarily quarantined");
-        // What is on its way is cancelled by actions.
-        self.planner.recall_source(now, &node);
-        self.planner.remove_source(now, &node);
-        self.held.retain(|held| held.node != node);
-        let peer = self.peer(node);
-        peer.source = false;
-        peer.to_ask.clear();
-        peer.unanswered.clear();
-        peer.expected.clear();
-        let told = std::mem::take(&mut peer.told);
-        peer.to_end.extend(told);
-        self.to_tell.insert(node);
-        self.publish_quarantine();
-    }
-
-    /// Asks those again whose time is over.
-    pub(super) fn let_back(&mut self, now: u64) {
-        let back = self.quarantine.release_expired(now);
-        if back.is_empty() {
-            return;
-        }
-        for node in back {
-            self.ask_about_all(node);
-        }
-        self.publish_quarantine();
-    }
-
-    fn publish_quarantine(&self) {
-        let out = self.quarantine.all().map(|(node, record)| QuarantinedPeer {
-            node: *node,
-            reason: record.reason.clone(),
-            until: self.epoch + Duration::from_micros(record.until),
-            times: record.times,
-        });
-        self.shared.metrics.set_quarantined(out.collect());
-    }
-
-    /// What has come of the sources of a job that gets nothing.
-    pub(super) fn outcomes(&self, job: &Job) -> Vec<Tried> {
-        let others =
-            job.neighbourhood.candidates.keys().filter(|node| !job.neighbourhood.neighbours.contains(*node));
-        let all = job.neighbourhood.neighbours.iter().chain(others).take(TRIED_LISTED);
-        all.map(|node| Tried { node: *node, outcome: self.outcome(job, node) }).collect()
-    }
-
-    fn outcome(&self, job: &Job, node: &NodeId) -> String {
-        if let Some(record) = self.quarantine.get(node) {
-            return format!("is temporarily quarantined: {}", record.reason);
-        }
-        let Some(peer) = self.peers.get(node) else {
-            return "was not asked: other sources were chosen".to_owned();
-        };
-        if let Some(reason) = job.drop_reasons.get(node) {
-            return (*reason).to_owned();
-        }
-        match &peer.lost {
-            _ if peer.up && !peer.unanswered.is_empty() => "has not reported its content".to_owned(),
-            _ if peer.up => "has none of the missing content".to_owned(),
-            Some(reason) => format!("cannot be reached, tried {} times: {reason}", peer.failures.max(1)),
-            None => "has not answered yet".to_owned(),
-        }
     }
 }

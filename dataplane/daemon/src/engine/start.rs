@@ -5,15 +5,15 @@
 //! from the store into a separate serve pool. No path may take more than its share of that pool, so a stalled
 //! reader cannot starve the others. Memory held by devices and sockets is not counted.
 
-use std::collections::VecDeque;
 use std::io;
-use std::sync::{Arc, PoisonError};
+use std::sync::Arc;
 use std::thread::{Builder, JoinHandle};
 use std::time::Duration;
 
 use velo_config::{Fabric, Pin, Poll};
 use velo_fabric::packet::protocol::EndpointOptions;
 use velo_fabric::pool::Pool;
+use velo_fabric::rdma::RdmaOptions;
 use velo_fabric::ring::{Sleeper, ring};
 use velo_fabric::supply::Threads;
 use velo_fabric::tcp::{Tcp, TcpOptions};
@@ -21,25 +21,28 @@ use velo_object::{NodeId, PIECE_BYTES};
 use velo_store::Store;
 use velo_swarm::{Limits, Planner, Rates};
 
-use super::choice::Choice;
-use super::core::{Engine, Parts, Settings, VerifierPort, WorkerPort};
+use super::calibration::Calibrator;
+use super::channel::Channel;
+use super::event_loop::{Engine, Timers};
 use super::fatal::{AbortingServe, EndsProcess};
 use super::handle::{EngineHandle, Shared};
-use super::packets::PacketFabric;
-use super::pairs::RdmaFabric;
+use super::inbox::Input;
 use super::peers::Peers;
-use super::ports::{PortParts, RdmaPort};
-use super::task::TaskQueue;
-use crate::carrier::{Carrier, PortCarrier};
+use super::store_tasks;
+use super::swarm::Swarm;
+use super::transfers::Transfers;
+use super::transport::{LocalFabrics, PacketFabric, RdmaFabric, RdmaSetup, Transport, Workers};
+use super::verifiers::Verifiers;
+use crate::carrier::{Carrier, PortCarrier, PortInfo};
 use crate::fabrics::{self, FabricOptions};
-use crate::hot::PieceCache;
 use crate::metrics::Metrics;
-use crate::numbers::{PortInfo, WorkerStats};
+use crate::piece_cache::PieceCache;
 use crate::serve::StoreServe;
 use crate::topology::{self, Core};
 use crate::uploads::{UploadLimiter, UploadLimits};
 use crate::verify::{BusyTime, Verifier};
 use crate::worker::Worker;
+use crate::worker_stats::WorkerStats;
 
 /// Capacity of the rings for commands, events and verdicts.
 const RING_CAPACITY: usize = 4096;
@@ -172,16 +175,16 @@ impl DataPlane {
         let verifier_count = options.verifiers.unwrap_or(usable.min(8)).max(1);
         let pool = Pool::new((options.memory_bytes / POOL_SHARE).clamp(8 * PIECE_BYTES, MAX_POOL_BYTES))?;
         let buffers = pool.capacity();
-        *metrics.pool.lock().unwrap_or_else(PoisonError::into_inner) = Some(pool.clone());
-        let mut verifier_ports = Vec::new();
+        *metrics.pool.lock() = Some(pool.clone());
+        let mut verifier_channels = Vec::new();
         let mut verifiers: Vec<_> = Vec::new();
         for _ in 0..verifier_count {
             let thread_sleeper = Sleeper::new()?;
             let (checks, input) = ring(buffers + 64, thread_sleeper.waker());
             let (verdicts, consumer) = ring(RING_CAPACITY, sleeper.waker());
-            verifier_ports.push(VerifierPort { checks, late: VecDeque::new(), verdicts: consumer });
+            verifier_channels.push(Channel::new(checks, consumer));
             let busy = Arc::<BusyTime>::default();
-            metrics.verifiers.write().unwrap_or_else(PoisonError::into_inner).push(busy.clone());
+            metrics.verifiers.write().push(busy.clone());
             verifiers.push(Verifier { inputs: vec![input], verdicts, sleeper: thread_sleeper, busy });
         }
         let serve = Arc::new(StoreServe {
@@ -190,15 +193,14 @@ impl DataPlane {
             uploads: UploadLimiter::new(options.uploads),
             cache: PieceCache::new(options.hot_bytes, metrics.clone()),
         });
-        let planned = plan_workers(&options, worker_count, &cores, (&serve, &pool), &metrics)?;
-        let WorkerPlan { carriers, packets, rdma, tcp_rank } = planned;
+        let (carriers, fabrics) = plan_workers(&options, worker_count, &cores, (&serve, &pool), &metrics)?;
         let numa_nodes: Vec<_> = carriers.iter().map(|worker| worker.numa).collect();
         let pins = topology::plan(options.pin, &numa_nodes, &cores, usable);
         if let Err(reason) = &pins {
             tracing::info!("{reason}");
         }
         let spin = usable >= 2 * (carriers.len() + 1);
-        let mut worker_ports = Vec::new();
+        let mut worker_channels = Vec::new();
         for (index, PlannedWorker { fabric, description, port, .. }) in carriers.into_iter().enumerate() {
             let thread_sleeper = Sleeper::new()?;
             let (commands, command_consumer) = ring(RING_CAPACITY, thread_sleeper.waker());
@@ -210,7 +212,7 @@ impl DataPlane {
                 to_verifiers.push(push);
             }
             let stats = Arc::new(WorkerStats::new(&*fabric, description, port));
-            metrics.workers.write().unwrap_or_else(PoisonError::into_inner).push(stats.clone());
+            metrics.workers.write().push(stats.clone());
             let worker = Worker {
                 index,
                 fabric,
@@ -223,7 +225,7 @@ impl DataPlane {
                 stats,
             };
             let core = pins.as_ref().ok().map(|pins| pins[index]);
-            worker_ports.push(WorkerPort { commands, late: VecDeque::new(), events: consumer });
+            worker_channels.push(Channel::new(commands, consumer));
             let (metrics, poll) = (metrics.clone(), options.poll);
             threads.push(Builder::new().name(format!("velod-worker-{index}")).spawn(move || {
                 let _guard = EndsProcess;
@@ -241,7 +243,6 @@ impl DataPlane {
             })?);
         }
 
-        let streams = options.streams_per_peer.min(2 * worker_count).max(1);
         let limits = Limits {
             bytes_in_flight: buffers as u64 * PIECE_BYTES,
             rates: options.rates,
@@ -249,34 +250,38 @@ impl DataPlane {
         };
         let mut seed = [0; 8];
         getrandom::fill(&mut seed).map_err(|error| io::Error::other(error.to_string()))?;
-        let tasks = TaskQueue::start(usable.clamp(2, 4), &store, &shared)?;
-        let copy_tasks = TaskQueue::start(COPY_THREADS, &store, &shared)?;
-        let pair_tasks = TaskQueue::start(if rdma.is_some() { DEVICE_THREADS } else { 0 }, &store, &shared)?;
-        let has_only_udp = rdma.is_none()
-            && packets.iter().map(|thread_sleeper| thread_sleeper.kind.fabric()).eq([Fabric::Udp]);
-        let calibrates = options.calibrate && has_only_udp;
-        let choice = if calibrates { Choice::load(&store, options.trusted) } else { Choice::off() };
+        let planner = Planner::new(options.node, limits, u64::from_le_bytes(seed));
+
+        let send = {
+            let shared = shared.clone();
+            move |result| shared.inbox.push(Input::StoreResult(Box::new(result)))
+        };
+        let tasks = store_tasks::start(usable.clamp(2, 4), &store, send.clone())?;
+        let copy_tasks = store_tasks::start(COPY_THREADS, &store, send)?;
+        if let Some(rdma) = &fabrics.rdma {
+            let shared = shared.clone();
+            rdma.start_tasks(DEVICE_THREADS, move |result| {
+                shared.inbox.push(Input::DeviceResult(Box::new(result)))
+            })?;
+        }
+
+        let calibrates = options.calibrate && fabrics.has_only_udp_and_tcp();
+        let calibrator =
+            if calibrates { Calibrator::load(&store, options.trusted) } else { Calibrator::disabled() };
+        let workers = Workers::new(worker_channels, worker_count, max_negotiated_paths(&options));
+        let sessions: Arc<dyn Peers> = sessions.into();
         let handle = EngineHandle::new(shared.clone());
-        let engine = Engine::new(Parts {
-            settings: Settings { streams_per_peer: streams, compress: options.compress },
-            planner: Planner::new(options.node, limits, u64::from_le_bytes(seed)),
-            shared,
-            sessions,
-            pool,
-            store,
+        let engine = Engine {
+            transfers: Transfers::new(store, tasks.clone(), copy_tasks, shared.clone()),
+            swarm: Swarm::new(planner, sessions.clone(), tasks.clone(), shared.clone()),
+            transport: Transport::new(workers, fabrics, calibrator, pool, sessions, metrics),
+            verifiers: Verifiers::new(verifier_channels),
             tasks,
-            copy_tasks,
-            pair_tasks,
-            workers: worker_ports,
-            tcp_workers: worker_count,
-            packets,
-            rdma,
-            tcp_rank,
-            choice,
-            verifiers: verifier_ports,
+            shared,
             sleeper,
-            packet_paths_max: max_negotiated_paths(&options),
-        });
+            compress: options.compress,
+            timers: Timers::default(),
+        };
         threads.push(Builder::new().name("velod-engine".into()).spawn(move || {
             let _guard = EndsProcess;
             engine.run()
@@ -295,21 +300,14 @@ struct PlannedWorker {
     port: Option<PortInfo>,
 }
 
-/// All workers, TCP first, and the fabrics of the non-TCP workers.
-struct WorkerPlan {
-    carriers: Vec<PlannedWorker>,
-    packets: Vec<PacketFabric>,
-    rdma: Option<RdmaFabric>,
-    tcp_rank: u8,
-}
-
+/// Opens the fabrics and builds the carriers of all workers, TCP first.
 fn plan_workers(
     options: &DataPlaneOptions,
     tcp_workers: usize,
     cores: &[Core],
     (serve, pool): (&Arc<StoreServe>, &Pool),
     metrics: &Metrics,
-) -> anyhow::Result<WorkerPlan> {
+) -> anyhow::Result<(Vec<PlannedWorker>, LocalFabrics)> {
     let mut carriers: Vec<PlannedWorker> = Vec::new();
     let mut tcp = TcpOptions { stall_timeout: options.stall_timeout, ..TcpOptions::default() };
     let send_share = options.memory_bytes / SEND_SHARE / tcp_workers as u64;
@@ -318,13 +316,13 @@ fn plan_workers(
         let fabric = Box::new(Tcp::new(tcp, serve.clone())?);
         carriers.push(PlannedWorker { fabric, numa: None, description: format!("tcp {index}"), port: None });
     }
-    let choice = &options.fabrics;
-    let opened = fabrics::open(choice, topology::usable(cores), |note| metrics.note(note));
+    let config = &options.fabrics;
+    let opened = fabrics::open(config, topology::usable(cores), |note| metrics.note(note));
     let packet_workers: usize = opened.packets.iter().map(|fabric| fabric.ports.len()).sum();
     let rdma_workers = opened.rdma.as_ref().map_or(0, |rdma| rdma.ports.len());
     let serve_share = options.memory_bytes / SERVE_SHARE / (packet_workers + rdma_workers).max(1) as u64;
     let serve_share = serve_share.max(MIN_SERVE_BYTES);
-    let readers = if topology::usable(cores) < 4 { 1 } else { SERVE_THREADS };
+    let serve_threads = if topology::usable(cores) < 4 { 1 } else { SERVE_THREADS };
     let mut packets = Vec::new();
     for fabric in opened.packets {
         let (kind, count) = (fabric.kind, fabric.ports.len());
@@ -332,45 +330,59 @@ fn plan_workers(
         for (index, port) in fabric.ports.into_iter().enumerate() {
             let endpoint = EndpointOptions {
                 stall_timeout: options.stall_timeout,
-                line_rate_bytes_per_s: choice.line_rate_bytes_per_s,
+                line_rate_bytes_per_s: config.line_rate_bytes_per_s,
                 line_shares: count as u32,
                 ..EndpointOptions::default()
             };
             let carrier = topology::on_numa_node(port.numa, cores, || -> anyhow::Result<_> {
                 let pool = Pool::new(serve_share)?;
                 // Read into pool buffers, so that compressed pieces stay within this worker's memory.
-                let supply = Threads::into_buffers(Arc::new(AbortingServe(serve.clone())), pool, readers)?;
-                Ok((port.make)(Box::new(supply), endpoint)?)
+                let source =
+                    Threads::into_buffers(Arc::new(AbortingServe(serve.clone())), pool, serve_threads)?;
+                Ok((port.make)(Box::new(source), endpoint)?)
             })?;
             ends.push((carriers.len(), port.address));
             let description = format!("{} {index} {}", kind.fabric(), port.description);
             carriers.push(PlannedWorker { fabric: carrier, numa: port.numa, description, port: None });
         }
-        let (rank, datagram_max_bytes) = (fabric.rank, fabric.datagram_max_bytes);
-        packets.push(PacketFabric { kind, rank, ports: ends, datagram_max_bytes, next_port: 0, failed: 0 });
+        packets.push(PacketFabric::new(kind, fabric.rank, ends, fabric.datagram_max_bytes));
     }
-    let shares = (serve_share, readers);
-    let parts =
-        PortParts::new(options, (serve, pool), shares, cores, rdma_workers, max_negotiated_paths(options));
-    let mut rdma = RdmaFabric { rank: 0, ports: Vec::new(), parts: Arc::new(parts) };
-    for port in opened.rdma.into_iter().flat_map(|opened| {
-        rdma.rank = opened.rank;
-        opened.ports
-    }) {
-        let (device_port, numa) = (port.device.port().clone(), port.numa);
-        match rdma.parts.make(port) {
-            Ok(registered) => {
-                let (port, PortCarrier { carrier: fabric, description, info }) =
-                    RdmaPort::new(carriers.len(), registered);
-                rdma.ports.push(port);
-                carriers.push(PlannedWorker { fabric, numa, description, port: Some(info) });
+    let rdma = opened.rdma.map(|opened| {
+        let settings = &config.settings.rdma;
+        let setup = RdmaSetup {
+            serve: serve.clone(),
+            receive_pool: pool.clone(),
+            serve_pool_bytes: serve_share,
+            serve_threads,
+            cores: cores.to_vec(),
+            options: RdmaOptions {
+                stall_timeout: options.stall_timeout,
+                lease: Duration::from_millis(settings.lease_ms),
+                lent_max_bytes: settings.lent_per_peer.0,
+            },
+            port_count: rdma_workers,
+            max_paths: max_negotiated_paths(options),
+        };
+        let mut rdma = RdmaFabric::new(opened.rank, setup);
+        for port in opened.ports {
+            let (device_port, numa) = (port.device.port().clone(), port.numa);
+            match rdma.add_port(carriers.len(), port) {
+                Ok(PortCarrier { carrier, description, info }) => {
+                    carriers.push(PlannedWorker { fabric: carrier, numa, description, port: Some(info) });
+                }
+                Err(error) => metrics.note(format!("the fabric rdma skips {device_port}: {error}")),
             }
-            Err(error) => metrics.note(format!("the fabric rdma skips {device_port}: {error}")),
         }
-    }
-    let rdma = Some(rdma).filter(|rdma| !rdma.ports.is_empty());
-    let tcp_rank = choice.order.iter().position(|fabric| *fabric == Fabric::Tcp);
-    Ok(WorkerPlan { carriers, packets, rdma, tcp_rank: tcp_rank.unwrap_or(choice.order.len()) as u8 })
+        rdma
+    });
+    let tcp_rank = config.order.iter().position(|fabric| *fabric == Fabric::Tcp);
+    let fabrics = LocalFabrics {
+        packets,
+        rdma: rdma.filter(RdmaFabric::has_ports),
+        tcp_rank: tcp_rank.unwrap_or(config.order.len()) as u8,
+        streams_per_peer: options.streams_per_peer.min(2 * tcp_workers).max(1),
+    };
+    Ok((carriers, fabrics))
 }
 
 /// Returns the limit on non-TCP paths.

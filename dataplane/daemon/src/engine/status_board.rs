@@ -2,9 +2,9 @@
 //! engine.
 
 use std::collections::BTreeMap;
-use std::sync::{Condvar, Mutex, MutexGuard};
 use std::time::{Duration, Instant};
 
+use parking_lot::{Condvar, Mutex};
 use velo_socket::{JobId, JobState, JobStatus};
 
 /// The last published state of each job.
@@ -21,12 +21,8 @@ struct Entry {
 }
 
 impl StatusBoard {
-    fn jobs(&self) -> MutexGuard<'_, BTreeMap<JobId, Entry>> {
-        self.jobs.lock().unwrap_or_else(std::sync::PoisonError::into_inner)
-    }
-
     pub(crate) fn publish(&self, status: JobStatus) {
-        let mut jobs = self.jobs();
+        let mut jobs = self.jobs.lock();
         let version = jobs.get(&status.job).map_or(1, |entry| entry.version + 1);
         jobs.insert(status.job, Entry { status, version });
         drop(jobs);
@@ -34,23 +30,24 @@ impl StatusBoard {
     }
 
     pub(crate) fn remove(&self, job: JobId) {
-        self.jobs().remove(&job);
+        self.jobs.lock().remove(&job);
         self.changed.notify_all();
     }
 
     pub(crate) fn get(&self, job: JobId) -> Option<JobStatus> {
-        self.jobs().get(&job).map(|entry| entry.status.clone())
+        self.jobs.lock().get(&job).map(|entry| entry.status.clone())
     }
 
     /// Returns all jobs, oldest first.
     pub(crate) fn all(&self) -> Vec<JobStatus> {
-        self.jobs().values().map(|entry| entry.status.clone()).collect()
+        self.jobs.lock().values().map(|entry| entry.status.clone()).collect()
     }
 
-    /// Waits until the status is newer than version `seen_version`, the job has ended, or the timeout expires.
+    /// Waits until the status is newer than version `seen_version`, the job has ended, or the timeout
+    /// expires.
     pub(crate) fn wait(&self, job: JobId, seen_version: u64, timeout: Duration) -> Option<(u64, JobStatus)> {
         let deadline = Instant::now() + timeout;
-        let mut jobs = self.jobs();
+        let mut jobs = self.jobs.lock();
         loop {
             let entry = jobs.get(&job)?;
             let remaining = deadline.saturating_duration_since(Instant::now());
@@ -58,10 +55,7 @@ impl StatusBoard {
             if entry.version > seen_version || !running || remaining.is_zero() {
                 return Some((entry.version, entry.status.clone()));
             }
-            jobs = self
-                .changed
-                .wait_timeout(jobs, remaining)
-                .map_or_else(|e| e.into_inner().0, |(guard, _)| guard);
+            self.changed.wait_for(&mut jobs, remaining);
         }
     }
 }

@@ -4,19 +4,14 @@
 use std::collections::VecDeque;
 use std::fs::File;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
-use std::sync::{Arc, Condvar, Mutex, PoisonError, Weak};
-use std::thread::JoinHandle;
+use std::sync::{Arc, Weak};
 
-use velo_fabric::rdma::device::{DevicePort, Plugin};
 use velo_object::{BlobId, NodeId, Outboard, PIECE_BYTES, PieceSet};
 use velo_socket::{Error, JobId};
 use velo_store::{Have, StageKind, Staging, Store, StoreError};
 
-use super::calibration::Rates;
-use super::handle::Shared;
-use super::inbox::Input;
-use super::pairs::{PairTask, PairsDone};
-use super::ports::{PortDone, PortParts};
+use super::calibration::CalibrationResult;
+use super::task_queue::TaskQueue;
 use crate::error::store_error;
 use crate::target::Target;
 
@@ -32,46 +27,19 @@ const MAX_GROUPED_BLOB_BYTES: u64 = 8 << 20;
 #[derive(Debug)]
 pub(super) enum StoreTask {
     /// Find out how much of a blob is stored already.
-    Open {
-        serial: u64,
-        blob: BlobId,
-        kind: StageKind,
-        trusted_bytes: Option<u64>,
-        sink: Option<Sink>,
-    },
+    Open { serial: u64, blob: BlobId, kind: StageKind, trusted_bytes: Option<u64>, sink: Option<Sink> },
     /// Check an outboard and stage the blob under it.
-    CheckOutboard {
-        tag: u64,
-        outboard: UncheckedOutboard,
-    },
+    CheckOutboard { tag: u64, outboard: UncheckedOutboard },
     /// Make blobs durable and visible.
     Commit(Vec<PendingCommit>),
     /// Index the contents of a pack that was stored as a plain blob.
-    IndexPack {
-        serial: u64,
-        blob: BlobId,
-    },
+    IndexPack { serial: u64, blob: BlobId },
     /// Read a tree's table.
-    ReadTable {
-        blob: BlobId,
-        jobs: Vec<JobId>,
-    },
+    ReadTable { blob: BlobId, jobs: Vec<JobId> },
     /// Look up the have-maps of blobs that a peer is interested in.
-    LookUpHaves {
-        node: NodeId,
-        blobs: Vec<BlobId>,
-    },
-    KeepRates {
-        key: &'static str,
-        rates: Rates,
-    },
-    Pairs(PairTask),
-    Renew {
-        port: usize,
-        plugin: Plugin,
-        device_port: DevicePort,
-        parts: Arc<PortParts>,
-    },
+    LookUpHaves { node: NodeId, blobs: Vec<BlobId> },
+    /// Write the calibration to the metadata database.
+    SaveCalibration(CalibrationResult),
 }
 
 /// A caller's file and the count of bytes copied into it. The copy stops when the counter is dropped.
@@ -107,8 +75,6 @@ pub(crate) enum StoreResult {
     Committed { serial: u64, blob: BlobId, result: Result<(), Error> },
     Table { jobs: Vec<JobId>, result: Result<Vec<TreeChild>, Error> },
     Haves { node: NodeId, haves: Vec<(BlobId, Option<HaveMap>)> },
-    Pairs(PairsDone),
-    Port(PortDone),
 }
 
 /// The stored part of a blob.
@@ -152,76 +118,22 @@ pub(crate) struct HaveMap {
     pub(super) holes: PieceSet,
 }
 
-#[derive(Debug, Default)]
-struct Queue {
-    tasks: VecDeque<StoreTask>,
-    closed: bool,
+/// Starts a queue with its threads. `send` delivers a result, and returns false if the engine has stopped.
+pub(super) fn start(
+    threads: usize,
+    store: &Store,
+    send: impl Fn(StoreResult) -> bool + Clone + Send + 'static,
+) -> std::io::Result<Arc<TaskQueue<StoreTask>>> {
+    let (queue, store) = (TaskQueue::new(dequeue), store.clone());
+    queue.spawn(threads, move |task| run(&store, task, &send))?;
+    Ok(queue)
 }
 
-/// The tasks that wait, and the threads that do them. The engine bounds their number: each blob that it receives has at
-/// most a few, and each peer's interests come in bounded messages.
-#[derive(Debug)]
-pub(super) struct TaskQueue {
-    queue: Arc<(Mutex<Queue>, Condvar)>,
-    threads: Vec<JoinHandle<()>>,
-}
-
-impl TaskQueue {
-    /// Starts `threads` threads.
-    pub(super) fn start(threads: usize, store: &Store, shared: &Arc<Shared>) -> std::io::Result<Self> {
-        let queue: Arc<(Mutex<Queue>, Condvar)> = Arc::default();
-        let threads = (0..threads)
-            .map(|at| {
-                let (queue, store, shared) = (queue.clone(), store.clone(), shared.clone());
-                std::thread::Builder::new().name(format!("velod-task-{at}")).spawn(move || {
-                    let _end = super::fatal::EndsProcess;
-                    while let Some(task) = next(&queue) {
-                        let fed = run(&store, task, &mut |done| {
-                            shared.inbox.push(Input::StoreResult(Box::new(done)))
-                        });
-                        if !fed {
-                            return;
-                        }
-                    }
-                })
-            })
-            .collect::<std::io::Result<_>>()?;
-        Ok(Self { queue, threads })
-    }
-
-    pub(super) fn push(&self, task: StoreTask) {
-        let (queue, waiting) = &*self.queue;
-        queue.lock().unwrap_or_else(PoisonError::into_inner).tasks.push_back(task);
-        waiting.notify_one();
-    }
-
-    /// Ends the threads after what they do now.
-    pub(super) fn close(&mut self) {
-        let (queue, waiting) = &*self.queue;
-        queue.lock().unwrap_or_else(PoisonError::into_inner).closed = true;
-        waiting.notify_all();
-        for thread in self.threads.drain(..) {
-            let _ = thread.join();
-        }
-    }
-}
-
-fn next(queue: &(Mutex<Queue>, Condvar)) -> Option<StoreTask> {
-    let (queue, waiting) = queue;
-    let mut queue = queue.lock().unwrap_or_else(PoisonError::into_inner);
-    loop {
-        if queue.closed {
-            return None;
-        }
-        match queue.tasks.pop_front() {
-            Some(StoreTask::Commit(batch)) => {
-                return Some(StoreTask::Commit(group_commits(batch, &mut queue.tasks)));
-            }
-            Some(task) => return Some(task),
-            None => {}
-        }
-        queue = waiting.wait(queue).unwrap_or_else(PoisonError::into_inner);
-    }
+fn dequeue(tasks: &mut VecDeque<StoreTask>) -> Option<StoreTask> {
+    Some(match tasks.pop_front()? {
+        StoreTask::Commit(batch) => StoreTask::Commit(group_commits(batch, tasks)),
+        task => task,
+    })
 }
 
 /// Merges queued commits of small blobs into one group commit, which needs hardly more flushing than a single
@@ -245,7 +157,7 @@ fn group_commits(mut batch: Vec<PendingCommit>, tasks: &mut VecDeque<StoreTask>)
 }
 
 /// Runs a task. Returns false if the engine has stopped.
-fn run(store: &Store, task: StoreTask, send: &mut dyn FnMut(StoreResult) -> bool) -> bool {
+fn run(store: &Store, task: StoreTask, send: &dyn Fn(StoreResult) -> bool) -> bool {
     match task {
         StoreTask::Open { serial, blob, kind, trusted_bytes, sink } => {
             let opened = open(store, blob, kind, trusted_bytes, sink);
@@ -270,15 +182,9 @@ fn run(store: &Store, task: StoreTask, send: &mut dyn FnMut(StoreResult) -> bool
                 indexed.and_then(|stored| if stored { Ok(()) } else { Err(StoreError::NotFound(blob)) });
             send(StoreResult::Committed { serial, blob, result: stored.map_err(|error| store_error(&error)) })
         }
-        StoreTask::KeepRates { key, rates } => {
-            super::choice::keep(store, key, rates);
+        StoreTask::SaveCalibration(result) => {
+            result.save(store);
             true
-        }
-        StoreTask::Pairs(pairs) => {
-            super::pairs::perform(pairs).is_none_or(|done| send(StoreResult::Pairs(done)))
-        }
-        StoreTask::Renew { port, plugin, device_port, parts } => {
-            send(StoreResult::Port(super::ports::renew(port, plugin, &device_port, &parts)))
         }
         StoreTask::ReadTable { blob, jobs } => {
             send(StoreResult::Table { jobs, result: read_table(store, blob) })

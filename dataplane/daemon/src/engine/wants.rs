@@ -1,143 +1,188 @@
-//! A blob that some job misses.
+//! The want list: one entry for each blob that at least one job still needs.
 
+use std::collections::{HashMap, HashSet};
 use std::fs::File;
 use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
 
-use velo_config::Fabric;
 use velo_object::{BlobId, NodeId};
 use velo_socket::{Error, JobId, Priority};
-use velo_store::StageKind;
-use velo_swarm::Tag;
+use velo_store::{StageKind, Staging};
 
 use crate::target::Target;
 
-/// How far it is.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Stage {
-    /// It waits until others are done.
+    /// Waiting for admission.
     Queued,
-    /// The store is asked what is here of it.
+    /// A task checks how much is stored already, or copies the stored blob into the sink.
     Opening,
-    /// The planner has it.
+    /// The planner is fetching the pieces.
     Active,
-    /// All pieces are here; the store makes it durable.
+    /// All pieces are stored, and a task makes the blob durable.
     Committing,
 }
 
-/// A blob that some job misses.
+/// The transfer of one blob to one destination.
 #[derive(Debug)]
 pub(super) struct Want {
-    /// Tells it from earlier wants of the same blob, for which answers may still come.
+    /// Distinguishes this want from earlier ones for the same blob, whose task results may still arrive.
     pub(super) serial: u64,
     pub(super) kind: StageKind,
     pub(super) stage: Stage,
     pub(super) priority: Priority,
-    /// When it last had its turn.
-    pub(super) active_since: u64,
-    /// A size that a verified tree or the caller stated.
+    pub(super) admitted_at: u64,
+    /// The size according to a verified tree or the caller.
     pub(super) trusted_bytes: Option<u64>,
-    /// The size that the jobs' totals count.
+    /// The size included in the jobs' totals.
     pub(super) size_bytes: Option<u64>,
-    /// Verified bytes that the jobs count as done.
+    /// Verified bytes included in the jobs' progress.
     pub(super) done_bytes: u64,
-    /// Where it goes instead of the store; then only one job can have it.
+    /// A caller's file that receives the blob instead of the store. Such a want has only one job.
     pub(super) sink: Option<File>,
-    /// The bytes that a task has copied into the sink. The task ends when this is dropped.
+    /// Bytes that a task has copied into the sink. Dropping the counter stops the copy.
     pub(super) copied: Arc<AtomicU64>,
-    /// Whether another job has brought it into the store, where it is to stay.
-    pub(super) stays: bool,
-    /// Jobs that want it at another place, when this is done.
-    pub(super) later: Vec<Later>,
+    /// Whether an earlier job fetched the blob into the store, where it must remain.
+    pub(super) keep_in_store: bool,
     pub(super) jobs: Vec<JobId>,
-    /// Those of them for which it is the table of a tree.
+    /// The subset of `jobs` for which the blob is the table of a tree.
     pub(super) table_of: Vec<JobId>,
+    /// Jobs that need the blob at another destination, after this transfer.
+    pub(super) deferred: Vec<Demand>,
     pub(super) target: Option<Arc<Target>>,
-    /// The target for the case that it has only one piece.
-    pub(super) whole: Option<Arc<Target>>,
-    /// Why nothing that was said of it so far can be received, and since when: it fails where nobody says anything else.
-    pub(super) refused: Option<(u64, Error)>,
-    /// Who sent something damaged of it.
+    /// The target to use if the blob turns out to have a single piece.
+    pub(super) single_piece_target: Option<Arc<Target>>,
+    /// The time at which an announced size was rejected, and the error. The jobs fail with it unless another
+    /// source announces an acceptable size.
+    pub(super) size_error: Option<(u64, Error)>,
+    /// Peers that sent invalid data for this blob.
     pub(super) blamed: Vec<NodeId>,
-    /// Pieces that those who are interested have not been told of.
-    pub(super) news: Vec<(u64, bool)>,
+    /// Verified pieces that have not been announced yet, and whether each is a hole.
+    pub(super) unannounced: Vec<(u64, bool)>,
 }
 
-/// A job that has to wait for another's transfer of the same blob.
+/// One job's need for a blob.
 #[derive(Debug)]
-pub(super) struct Later {
+pub(super) struct Demand {
     pub(super) job: JobId,
     pub(super) sink: Option<File>,
-    pub(super) table: bool,
+    pub(super) is_table: bool,
 }
 
 impl Want {
-    pub(super) fn new(serial: u64, kind: StageKind, trusted_bytes: Option<u64>, priority: Priority) -> Self {
-        Self {
-            serial,
+    pub(super) fn staging(&self) -> Option<Arc<Staging>> {
+        self.target.as_ref()?.staging()
+    }
+
+    pub(super) fn clone_sink(&self) -> Option<File> {
+        self.sink.as_ref()?.try_clone().ok()
+    }
+
+    /// Returns false for a stale target: the blob is complete, or was restarted under another outboard.
+    pub(super) fn receives_into(&self, target: &Arc<Target>) -> bool {
+        let is_same = |own: &Arc<Target>| match (own.staging(), target.staging()) {
+            (Some(own), Some(other)) => Arc::ptr_eq(&own, &other),
+            _ => Arc::ptr_eq(own, target),
+        };
+        self.stage == Stage::Active && self.target.as_ref().is_some_and(is_same)
+    }
+
+    /// Drops the targets, so that outstanding reads no longer write to the sink.
+    pub(super) fn release_targets(&mut self) {
+        for target in self.target.take().into_iter().chain(self.single_piece_target.take()) {
+            target.release_sink();
+        }
+    }
+}
+
+#[derive(Debug, Default)]
+pub(super) struct Wants {
+    wants: HashMap<BlobId, Want>,
+    /// Wants that are opening, active or committing.
+    admitted: HashSet<BlobId>,
+    last_serial: u64,
+}
+
+impl Wants {
+    pub(super) fn len(&self) -> usize {
+        self.wants.len()
+    }
+
+    pub(super) fn is_empty(&self) -> bool {
+        self.wants.is_empty()
+    }
+
+    pub(super) fn get(&self, blob: &BlobId) -> Option<&Want> {
+        self.wants.get(blob)
+    }
+
+    pub(super) fn get_mut(&mut self, blob: &BlobId) -> Option<&mut Want> {
+        self.wants.get_mut(blob)
+    }
+
+    pub(super) fn stage(&self, blob: &BlobId) -> Option<Stage> {
+        self.get(blob).map(|want| want.stage)
+    }
+
+    pub(super) fn target(&self, blob: &BlobId) -> Option<Arc<Target>> {
+        self.get(blob)?.target.clone()
+    }
+
+    /// Returns the jobs that the current transfer of a blob serves.
+    pub(super) fn jobs_of(&self, blob: &BlobId) -> &[JobId] {
+        self.get(blob).map_or(&[], |want| &want.jobs)
+    }
+
+    /// Returns the want for a blob, and whether it is new.
+    pub(super) fn get_or_insert(
+        &mut self,
+        blob: BlobId,
+        kind: StageKind,
+        trusted_bytes: Option<u64>,
+        priority: Priority,
+    ) -> (&mut Want, bool) {
+        let is_new = !self.wants.contains_key(&blob);
+        self.last_serial += u64::from(is_new);
+        let want = self.wants.entry(blob).or_insert_with(|| Want {
+            serial: self.last_serial,
             kind,
             stage: Stage::Queued,
             priority,
-            active_since: 0,
+            admitted_at: 0,
             trusted_bytes,
             size_bytes: trusted_bytes,
             done_bytes: 0,
             sink: None,
             copied: Arc::default(),
-            stays: false,
-            later: Vec::new(),
+            keep_in_store: false,
             jobs: Vec::new(),
             table_of: Vec::new(),
+            deferred: Vec::new(),
             target: None,
-            whole: None,
-            refused: None,
+            single_piece_target: None,
+            size_error: None,
             blamed: Vec::new(),
-            news: Vec::new(),
+            unannounced: Vec::new(),
+        });
+        (want, is_new)
+    }
+
+    pub(super) fn remove(&mut self, blob: &BlobId) -> Option<Want> {
+        self.wants.remove(blob)
+    }
+
+    pub(super) fn admitted(&self) -> impl ExactSizeIterator<Item = &BlobId> {
+        self.admitted.iter()
+    }
+
+    pub(super) fn admit(&mut self, now: u64, blob: BlobId) {
+        self.admitted.insert(blob);
+        if let Some(want) = self.wants.get_mut(&blob) {
+            want.admitted_at = now;
         }
     }
 
-    /// Whether its pieces go there: not where it is complete, or goes on under another outboard.
-    pub(super) fn receives_into(&self, target: &Arc<Target>) -> bool {
-        let same_place = |own: &Arc<Target>| match (own.staging(), target.staging()) {
-            (Some(own), Some(its)) => Arc::ptr_eq(&own, &its),
-            _ => Arc::ptr_eq(own, target),
-        };
-        self.stage == Stage::Active && self.target.as_ref().is_some_and(same_place)
+    pub(super) fn revoke_admission(&mut self, blob: &BlobId) {
+        self.admitted.remove(blob);
     }
 }
-
-/// A read (or a trial of a hole) that the planner asked for and that has not ended.
-#[derive(Debug)]
-pub(super) struct Ask {
-    pub(super) node: Option<NodeId>,
-    pub(super) blob: BlobId,
-    pub(super) what: Asked,
-    /// What carries it, since a worker has it.
-    pub(super) over: Option<Fabric>,
-}
-
-/// What is asked for.
-#[derive(Debug)]
-pub(super) enum Asked {
-    /// A piece or a hole.
-    Piece {
-        /// Which.
-        index: u64,
-        /// Its length.
-        len: u32,
-    },
-    /// An encoded outboard, read in parts.
-    Outboard {
-        /// For which want.
-        serial: u64,
-        /// What it must state.
-        size_bytes: u64,
-        /// Its length.
-        bytes: u64,
-        /// What has come of it.
-        collected: Vec<u8>,
-    },
-}
-
-/// Names an [`Ask`].
-pub(super) type AskTag = Tag;

@@ -2,10 +2,11 @@
 
 use std::collections::HashMap;
 use std::net::{IpAddr, SocketAddr};
+use std::sync::Arc;
 use std::sync::atomic::Ordering;
-use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
+use parking_lot::Mutex;
 use rustls::Connection;
 use rustls::server::Acceptor;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
@@ -18,9 +19,8 @@ use velo_fabric::tcp::plain::{PREAMBLE_BYTES, Preamble};
 use velo_socket::join::MAX_JOIN_BYTES;
 use velo_socket::{Caller, set_tcp_options};
 
-use super::dial::HANDSHAKE_TIMEOUT;
-use super::live::{self, Authenticated, EstablishError};
-use super::registry::lock;
+use super::connection::{self, Authenticated, EstablishError};
+use super::tcp::HANDSHAKE_TIMEOUT;
 use super::wire::{read_bytes, write_bytes};
 use super::{CallReply, DataStream, SessionError, Shared};
 use crate::identity::{DATA_ALPN, JOIN_ALPN, SESSION_ALPN};
@@ -77,7 +77,7 @@ struct HalfOpenPermit {
 impl AcceptLimits {
     fn permit(self: &Arc<Self>, address: IpAddr) -> Option<HalfOpenPermit> {
         let permit = self.half_open.clone().try_acquire_owned().ok()?;
-        let mut by_address = lock(&self.by_address);
+        let mut by_address = self.by_address.lock();
         let count = by_address.entry(address).or_default();
         if *count >= MAX_HALF_OPEN_PER_ADDRESS {
             return None;
@@ -88,7 +88,7 @@ impl AcceptLimits {
 
     /// Takes a token for a join request, if one is left.
     fn may_join(&self) -> bool {
-        let mut tokens = lock(&self.join_tokens);
+        let mut tokens = self.join_tokens.lock();
         let now = Instant::now();
         let gained = now.duration_since(tokens.1).as_secs_f64() * JOINS_PER_S;
         *tokens = ((tokens.0 + gained).min(JOIN_BURST), now);
@@ -102,7 +102,7 @@ impl AcceptLimits {
 
 impl Drop for HalfOpenPermit {
     fn drop(&mut self) {
-        let mut by_address = lock(&self.limits.by_address);
+        let mut by_address = self.limits.by_address.lock();
         if let Some(count) = by_address.get_mut(&self.address) {
             *count -= 1;
             if *count == 0 {
@@ -176,7 +176,7 @@ async fn handle_connection(
         Incoming::PortCheck => Ok(()),
         Incoming::Session(peer) => {
             // The permit also covers the wait for the hello, which has its own timeout.
-            let started = live::establish_incoming(shared, *peer).await;
+            let started = connection::establish_incoming(shared, *peer).await;
             drop(permit);
             match started {
                 Ok(()) => Ok(()),
@@ -256,7 +256,7 @@ fn accept_plain(shared: &Shared, stream: TcpStream, bytes: &[u8; PREAMBLE_BYTES]
     if !session.plain {
         return Err("a plain data stream where the network is not declared trusted".to_owned());
     }
-    Preamble::check(bytes, &session.stream_key, &mut lock(&session.seen_streams))
+    Preamble::check(bytes, &session.stream_key, &mut session.seen_streams.lock())
         .map_err(|error| error.to_string())?;
     let stream = DataStream { tcp: stream.into_std().map_err(|error| error.to_string())?, tls: None };
     Ok(shared.stream_ready(&session, stream)?)

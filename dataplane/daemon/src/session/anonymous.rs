@@ -10,8 +10,7 @@ use tokio_rustls::TlsConnector;
 use velo_object::NodeId;
 use velo_socket::join::MAX_JOIN_BYTES;
 
-use super::dial::{HANDSHAKE_TIMEOUT, MAX_ADDRESSES, connect_tcp};
-use super::registry::lock;
+use super::tcp::{HANDSHAKE_TIMEOUT, MAX_ADDRESSES, connect_tcp};
 use super::wire::{read_bytes, write_bytes};
 use super::{CallReply, Shared};
 use crate::identity::server_name;
@@ -29,7 +28,7 @@ pub(super) async fn call(shared: &Shared, node: NodeId, payload: &[u8]) -> Resul
             payload.len()
         ));
     }
-    let addresses = lock(&shared.members).get(&node).map(|member| member.addresses.clone());
+    let addresses = shared.members.lock().get(&node).map(|member| member.addresses.clone());
     let mut reasons = Vec::new();
     for address in addresses.unwrap_or_default().into_iter().take(MAX_ADDRESSES) {
         match call_address(shared, node, address, payload).await {

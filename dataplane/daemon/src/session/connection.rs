@@ -1,10 +1,11 @@
 //! The connection of one session: the hello exchange, registration, and the send and receive loops.
 
 use std::net::{IpAddr, SocketAddr};
+use std::sync::Arc;
 use std::sync::atomic::Ordering;
-use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant, SystemTime};
 
+use parking_lot::Mutex;
 use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader, ReadHalf, WriteHalf};
 use tokio::net::TcpStream;
 use tokio::sync::{Semaphore, mpsc, watch};
@@ -14,7 +15,7 @@ use velo_fabric::packet::protocol::seal::PathSecret;
 use velo_object::NodeId;
 use velo_socket::Caller;
 
-use super::registry::{MAX_QUEUED_FRAMES, Session, lock};
+use super::registry::{MAX_QUEUED_FRAMES, Session};
 use super::wire::{
     Frame, Hello, MAX_FRAME_BYTES, MAX_HELLO_BYTES, Refusal, VERSION, read_frame, write_frame,
 };
@@ -234,7 +235,7 @@ fn register(
         // First in the queue, hence first on the wire.
         let _ = session.send(&Frame::Hello(shared.hello()));
     }
-    let _order = lock(&shared.registry.order);
+    let _order = shared.registry.order.lock();
     // Between the handshake and here the list of revoked nodes may have changed.
     if shared.identity().revoked().contains(&peer.node) || shared.stopping() {
         return Err(Box::new((Refusal::Full, peer)));
@@ -292,8 +293,8 @@ impl PendingSession {
                 () = sleep_in_slices(remaining, session.expires) => "its certificate has expired".to_owned(),
             };
             session.close(reason.clone());
-            lock(&session.calls).clear();
-            let _order = lock(&shared.registry.order);
+            session.calls.lock().clear();
+            let _order = shared.registry.order.lock();
             if shared.registry.remove(&session) {
                 tracing::info!(peer = %session.node.short(), %reason, "session ended");
                 shared.event(SessionEvent::Down { node: session.node, reason });
@@ -384,7 +385,7 @@ async fn receive(shared: &Arc<Shared>, session: &Arc<Session>, reader: ReadHalf<
             }
             Frame::Call { seq, payload } => serve_call(shared, session, &served, seq, payload),
             Frame::Reply { seq, reply } => {
-                if let Some(waiting) = lock(&session.calls).remove(&seq) {
+                if let Some(waiting) = session.calls.lock().remove(&seq) {
                     let _ = waiting.send(reply);
                 }
                 Ok(())

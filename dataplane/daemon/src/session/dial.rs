@@ -7,26 +7,21 @@ use std::time::{Duration, SystemTime};
 
 use rustls::Connection;
 use tokio::io::AsyncWriteExt;
-use tokio::net::TcpStream;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
 use tokio::time::timeout;
 use tokio_rustls::{TlsConnector, TlsStream};
 use velo_fabric::tcp::TlsKeys;
 use velo_fabric::tcp::plain::Preamble;
 use velo_object::NodeId;
-use velo_socket::{Caller, Error, ErrorCode, set_tcp_options};
+use velo_socket::{Caller, Error, ErrorCode};
 
-use super::live::{self, Authenticated, EstablishError};
-use super::registry::{Session, lock};
+use super::connection::{self, Authenticated, EstablishError};
+use super::registry::Session;
+use super::tcp::{HANDSHAKE_TIMEOUT, MAX_ADDRESSES, connect_tcp};
 use super::wire::{Frame, MAX_FRAME_BYTES};
-use super::{DataStream, MAX_DIALS, SessionEvent, Shared, stranger};
+use super::{DataStream, MAX_DIALS, SessionEvent, Shared, anonymous};
 use crate::identity::server_name;
 
-/// Connect timeout for each address.
-const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
-pub(super) const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
-/// Maximum number of addresses tried for one member.
-pub(super) const MAX_ADDRESSES: usize = 16;
 /// Time for the peer's connection to become the session, after both sides dialled simultaneously.
 const DUPLICATE_GRACE: Duration = Duration::from_secs(6);
 
@@ -37,7 +32,7 @@ pub(super) fn connect(shared: &Arc<Shared>, node: NodeId) {
     }
     let (ended, dial) = watch::channel(());
     {
-        let mut dialling = lock(&shared.dialling);
+        let mut dialling = shared.dialling.lock();
         if dialling.contains_key(&node) {
             return;
         }
@@ -55,7 +50,7 @@ pub(super) fn connect(shared: &Arc<Shared>, node: NodeId) {
     let shared = shared.clone();
     shared.runtime.clone().spawn(async move {
         let dialled = dial_member(&shared, node).await;
-        lock(&shared.dialling).remove(&node);
+        shared.dialling.lock().remove(&node);
         drop(ended);
         let reason = match dialled {
             Ok(()) => return,
@@ -67,7 +62,7 @@ pub(super) fn connect(shared: &Arc<Shared>, node: NodeId) {
             }
             Err(EstablishError::Failed(reason)) => reason,
         };
-        let _order = lock(&shared.registry.order);
+        let _order = shared.registry.order.lock();
         if shared.registry.get(&node).is_none() {
             tracing::debug!(peer = %node.short(), %reason, "no session");
             shared.event(SessionEvent::Down { node, reason });
@@ -92,7 +87,7 @@ async fn dial_member(shared: &Arc<Shared>, node: NodeId) -> Result<(), Establish
     if shared.revoked.contains(&node) {
         return Err(EstablishError::Failed("its certificate is revoked".to_owned()));
     }
-    let addresses = lock(&shared.members).get(&node).map(|member| member.addresses.clone());
+    let addresses = shared.members.lock().get(&node).map(|member| member.addresses.clone());
     let Some(addresses) = addresses.filter(|addresses| !addresses.is_empty()) else {
         return Err(EstablishError::Failed("its address is unknown".to_owned()));
     };
@@ -110,15 +105,6 @@ async fn dial_member(shared: &Arc<Shared>, node: NodeId) -> Result<(), Establish
     Err(EstablishError::Failed(reasons.join("; ")))
 }
 
-pub(super) async fn connect_tcp(address: SocketAddr) -> Result<TcpStream, String> {
-    let stream = timeout(CONNECT_TIMEOUT, TcpStream::connect(address))
-        .await
-        .map_err(|_| "it does not answer".to_owned())?
-        .map_err(|error| error.to_string())?;
-    set_tcp_options(&stream);
-    Ok(stream)
-}
-
 async fn dial_address(shared: &Arc<Shared>, node: NodeId, address: SocketAddr) -> Result<(), EstablishError> {
     let stream = connect_tcp(address).await.map_err(EstablishError::Failed)?;
     let connector = TlsConnector::from(shared.identity().session_client());
@@ -126,7 +112,7 @@ async fn dial_address(shared: &Arc<Shared>, node: NodeId, address: SocketAddr) -
         .await
         .map_err(|_| EstablishError::Failed("the handshake took too long".to_owned()))??;
     let peer = Authenticated::new(TlsStream::Client(stream), address).map_err(EstablishError::Failed)?;
-    live::establish_outgoing(shared, peer).await
+    connection::establish_outgoing(shared, peer).await
 }
 
 /// Calls the control service of a node.
@@ -177,7 +163,7 @@ async fn call_anonymously(
 ) -> Result<Result<Vec<u8>, String>, Error> {
     let unreachable =
         |reason| Error { code: ErrorCode::Unreachable, message: format!("{}: {reason}", node.short()) };
-    stranger::call(shared, node, payload).await.map_err(unreachable)
+    anonymous::call(shared, node, payload).await.map_err(unreachable)
 }
 
 /// Returns the session with a node, dialling if there is none.
@@ -253,7 +239,7 @@ impl Shared {
         session: &Arc<Session>,
         stream: DataStream,
     ) -> Result<(), &'static str> {
-        let _order = lock(&self.registry.order);
+        let _order = self.registry.order.lock();
         if !self.registry.is_up(session) {
             return Err("its session has ended");
         }
@@ -264,7 +250,7 @@ impl Shared {
 
 async fn open_stream(shared: &Shared, session: &Session) -> Result<DataStream, String> {
     let mut reasons = Vec::new();
-    let known = lock(&shared.members).get(&session.node).map(|member| member.addresses.clone());
+    let known = shared.members.lock().get(&session.node).map(|member| member.addresses.clone());
     let mut targets = session.stream_addresses.clone();
     for address in known.unwrap_or_default().into_iter().take(MAX_ADDRESSES) {
         if !targets.contains(&address) {

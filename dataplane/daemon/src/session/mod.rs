@@ -8,23 +8,25 @@
 //! The response to a join request is the only exception.
 
 mod accept;
+mod anonymous;
+mod connection;
 mod dial;
 mod event;
-mod live;
 pub mod paths;
 mod registry;
-mod stranger;
+mod tcp;
 mod wire;
 
 use std::collections::HashMap;
 use std::fmt;
 use std::future::Future;
 use std::net::SocketAddr;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, RwLock};
 use std::time::Duration;
 
 use arc_swap::ArcSwap;
+use parking_lot::{Mutex, RwLock};
 use tokio::runtime::{Handle, Runtime};
 use tokio::sync::{oneshot, watch};
 use velo_config::Paths;
@@ -34,7 +36,7 @@ use velo_socket::{Caller, Error, ErrorCode, Member};
 pub use event::{DataStream, PathKeying, PeerMessage, SessionEvent};
 
 use crate::identity::{Identity, IdentityError, RevokedNodes};
-use registry::{Registry, lock};
+use registry::Registry;
 use wire::{Frame, Hello};
 
 /// Maximum number of concurrent dials.
@@ -178,7 +180,7 @@ impl Shared {
 
     /// Waits until no dial to `node` is in progress.
     async fn dial_ended(&self, node: NodeId) {
-        let dial = lock(&self.dialling).get(&node).cloned();
+        let dial = self.dialling.lock().get(&node).cloned();
         if let Some(mut dial) = dial {
             while dial.changed().await.is_ok() {}
         }
@@ -186,7 +188,7 @@ impl Shared {
 
     fn handle_call(&self, from: Caller, payload: Vec<u8>) -> impl Future<Output = CallReply> + Send + use<> {
         let (sender, receiver) = oneshot::channel();
-        let handler = self.handler.read().unwrap_or_else(std::sync::PoisonError::into_inner).clone();
+        let handler = self.handler.read().clone();
         if let Some(handler) = handler {
             handler(from, payload, sender);
         }
@@ -269,19 +271,19 @@ impl Sessions {
 
     /// Replaces the list of members and their addresses. Existing sessions stay up.
     pub fn set_members(&self, members: Vec<Member>) {
-        *lock(&self.shared.members) = members.into_iter().map(|member| (member.node, member)).collect();
+        *self.shared.members.lock() = members.into_iter().map(|member| (member.node, member)).collect();
     }
 
-    /// Returns the current list of members.
-    pub fn members(&self) -> Vec<Member> {
-        lock(&self.shared.members).values().cloned().collect()
+    /// Returns whether a node is known to be a member in another zone.
+    pub(crate) fn is_in_other_zone(&self, node: &NodeId) -> bool {
+        self.shared.members.lock().get(node).is_some_and(|member| member.zone != self.shared.options.zone)
     }
 
     /// Replaces the set of revoked nodes. Their sessions end, and new ones are refused.
     pub fn set_revoked(&self, nodes: Vec<NodeId>) {
         self.shared.revoked.set(nodes);
         // Barrier: later registrations see the new set, and earlier ones are closed below.
-        drop(lock(&self.shared.registry.order));
+        drop(self.shared.registry.order.lock());
         self.close_revoked();
     }
 
@@ -330,7 +332,8 @@ impl Sessions {
         }
     }
 
-    /// Opens data streams to a peer with a session; [`SessionEvent::Stream`] follows for each that could be opened, on either side.
+    /// Opens data streams to a peer with a session; [`SessionEvent::Stream`] follows for each that could be
+    /// opened, on either side.
     pub fn open_streams(&self, node: NodeId, count: usize) {
         let count = u8::try_from(count).unwrap_or(u8::MAX);
         self.shared.open_streams(node, count, true);
@@ -365,7 +368,7 @@ impl Sessions {
 
     /// Sets or clears the handler for incoming calls and join requests.
     pub fn set_call_handler(&self, handler: Option<CallHandler>) {
-        *self.shared.handler.write().unwrap_or_else(std::sync::PoisonError::into_inner) = handler;
+        *self.shared.handler.write() = handler;
     }
 
     /// The sessions that are up.
@@ -390,29 +393,9 @@ impl Sessions {
         for session in self.shared.registry.all() {
             session.close("velod is stopping".to_owned());
         }
-        if let Some(runtime) = lock(&self.runtime).take() {
+        if let Some(runtime) = self.runtime.lock().take() {
             runtime.shutdown_timeout(Duration::from_secs(1));
         }
-    }
-}
-
-impl crate::engine::Peers for Sessions {
-    fn connect(&self, node: NodeId) {
-        Self::connect(self, node);
-    }
-
-    fn send(&self, node: NodeId, message: PeerMessage) {
-        Self::send(self, node, message);
-    }
-
-    fn open_streams(&self, node: NodeId, count: usize) {
-        Self::open_streams(self, node, count);
-    }
-
-    fn distance(&self, node: &NodeId) -> u8 {
-        let members = lock(&self.shared.members);
-        let remote = members.get(node).is_some_and(|member| member.zone != self.shared.options.zone);
-        if remote { 2 } else { 1 }
     }
 }
 

@@ -2,10 +2,11 @@
 
 use std::collections::{BTreeMap, HashMap};
 use std::net::SocketAddr;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Instant, SystemTime};
 
+use parking_lot::Mutex;
 use tokio::sync::{mpsc, oneshot, watch};
 use velo_fabric::tcp::plain::StreamNumbers;
 use velo_object::NodeId;
@@ -18,10 +19,6 @@ pub(super) const MAX_QUEUED_FRAMES: usize = 4096;
 const MAX_QUEUED_BYTES: usize = 32 << 20;
 /// Maximum number of outstanding calls to one peer.
 const MAX_OUTGOING_CALLS: usize = 256;
-
-pub(super) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
-}
 
 /// A session that is up.
 #[derive(Debug)]
@@ -84,7 +81,7 @@ impl Session {
 
     /// Allocates a sequence number and a reply channel for a call.
     pub(super) fn register_call(&self) -> Result<(u64, oneshot::Receiver<CallReply>), String> {
-        let mut calls = lock(&self.calls);
+        let mut calls = self.calls.lock();
         calls.retain(|_, reply| !reply.is_closed());
         if calls.len() >= MAX_OUTGOING_CALLS {
             return Err(format!("{MAX_OUTGOING_CALLS} calls to {} are already waiting", self.node.short()));
@@ -106,11 +103,11 @@ pub(super) struct Registry {
 
 impl Registry {
     pub(super) fn get(&self, node: &NodeId) -> Option<Arc<Session>> {
-        lock(&self.sessions).get(node).cloned()
+        self.sessions.lock().get(node).cloned()
     }
 
     pub(super) fn all(&self) -> Vec<Arc<Session>> {
-        lock(&self.sessions).values().cloned().collect()
+        self.sessions.lock().values().cloned().collect()
     }
 
     /// Adds a session and returns the one that it replaces.
@@ -123,7 +120,7 @@ impl Registry {
         session: &Arc<Session>,
         max: usize,
     ) -> Result<Option<Arc<Session>>, Refusal> {
-        let mut sessions = lock(&self.sessions);
+        let mut sessions = self.sessions.lock();
         match sessions.get(&session.node) {
             None if sessions.len() >= max => return Err(Refusal::Full),
             None => {}
@@ -140,12 +137,12 @@ impl Registry {
 
     /// Returns whether this session has neither ended nor been replaced.
     pub(super) fn is_up(&self, session: &Arc<Session>) -> bool {
-        lock(&self.sessions).get(&session.node).is_some_and(|present| Arc::ptr_eq(present, session))
+        self.sessions.lock().get(&session.node).is_some_and(|present| Arc::ptr_eq(present, session))
     }
 
     /// Removes a session. Returns false if it was replaced already.
     pub(super) fn remove(&self, session: &Arc<Session>) -> bool {
-        let mut sessions = lock(&self.sessions);
+        let mut sessions = self.sessions.lock();
         let present = sessions.get(&session.node).is_some_and(|present| Arc::ptr_eq(present, session));
         if present {
             sessions.remove(&session.node);

@@ -197,7 +197,8 @@ mod tests {
         }
     }
 
-    /// Version 4 of every frame, byte by byte: `golden/session.v4` never changes. `VELO_GOLDEN=write` writes it if it is missing.
+    /// Version 4 of every frame, byte by byte: `golden/session.v4` never changes. `VELO_GOLDEN=write` writes
+    /// it if it is missing.
     #[test]
     fn every_frame_has_the_bytes_of_version_4() {
         let (blob, node) = (BlobId::of(b"golden"), NodeId::from_bytes([0xa5; 32]));

@@ -15,7 +15,8 @@ pub struct Core {
     pub sibling: bool,
 }
 
-/// The cores that this process may use, best for a worker first: one of each physical core, core 0 and siblings last.
+/// The cores that this process may use, best for a worker first: one of each physical core, core 0 and
+/// siblings last.
 pub fn cores() -> Vec<Core> {
     let Ok(set) = sched_getaffinity(None) else {
         let count = std::thread::available_parallelism().map_or(1, usize::from);

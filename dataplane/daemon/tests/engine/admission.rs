@@ -4,7 +4,7 @@ use velo_object::{BlobId, ObjectId, ObjectKind};
 use velo_socket::JobState;
 use velod::engine::PullRequest;
 
-use crate::hub::{Network, Node, content};
+use crate::network::{Network, Node, content};
 
 /// Returns more unavailable blobs than the engine receives concurrently.
 fn unavailable_blobs() -> impl Iterator<Item = ObjectId> {

@@ -2,17 +2,18 @@
 
 use std::ops::Range;
 use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
-use std::sync::{Arc, Mutex, mpsc};
+use std::sync::{Arc, mpsc};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
+use parking_lot::Mutex;
 use velo_fabric::tcp::{Tcp, TcpOptions, TcpPath};
 use velo_fabric::{Fabric, Refusal, Serve, Served, ServedContent, What};
 use velo_object::{BlobId, NodeId, Outboard, OutboardBuilder, PIECE_BYTES, PieceSet, Pieces, chaining_value};
 use velod::engine::Peers;
 use velod::session::{PeerMessage, SessionEvent};
 
-use crate::hub::{FakeSessions, Network, node_id};
+use crate::network::{FakeSessions, Network, node_id};
 
 pub enum Fault {
     /// Pauses between pieces.
@@ -72,7 +73,7 @@ impl Serve for FaultyServe {
             return Err(Refusal::Refused);
         }
         if let (Some(pause), What::Blob) = (self.pause, description) {
-            let mut next = self.next.lock().expect("no panic");
+            let mut next = self.next.lock();
             let now = Instant::now();
             if now < *next {
                 // A long pause stalls the whole fabric.

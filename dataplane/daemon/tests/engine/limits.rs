@@ -9,7 +9,7 @@ use velod::UploadLimits;
 use velod::engine::PullRequest;
 
 use crate::MIB;
-use crate::hub::{Network, Node, content};
+use crate::network::{Network, Node, content};
 
 fn pull(node: &Node, blob: BlobId, source: NodeId, priority: Priority) -> JobId {
     let roots = vec![ObjectId { kind: ObjectKind::Blob, blob }];

@@ -1,16 +1,16 @@
 //! Several engines in one process, with their stores, workers and verifiers, over loopback.
 
-mod crowd;
-mod hub;
-mod liar;
+mod admission;
+mod faulty_peer;
 mod limits;
+mod neighbours;
+mod network;
 mod packets;
-mod turns;
 
 use std::time::Duration;
 
-use hub::{Network, Node, content, node_id};
-use liar::{Fault, FaultyPeer};
+use faulty_peer::{Fault, FaultyPeer};
+use network::{Network, Node, content, node_id};
 use velo_fabric::packet::protocol::seal::PathSecret;
 use velo_object::{BlobId, ObjectId, ObjectKind};
 use velo_socket::{ErrorCode, JobState};
@@ -391,7 +391,7 @@ fn a_misbehaving_peer_does_not_affect_other_sources() {
     let (a, b) = (Node::start(&network, 1), Node::start(&network, 2));
     let bytes = content(14, 6 * MIB + 1);
     let blob = a.put(&bytes);
-    let misbehaving = hub::FakeSessions { network: network.clone(), node: node_id(66) };
+    let misbehaving = network::FakeSessions { network: network.clone(), node: node_id(66) };
     network.join(misbehaving.node, std::sync::Arc::new(|_| {}));
     misbehaving.connect(b.id);
     // The job subscribes to this peer first. Whatever it responds, the other source completes the job.

@@ -1,9 +1,10 @@
 //! Neighbour selection among thousands of nodes that hold or fetch the same content.
 
 use std::collections::BTreeSet;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use parking_lot::Mutex;
 use tempfile::TempDir;
 use velo_fabric::packet::protocol::seal::PathSecret;
 use velo_object::{BlobId, NodeId, ObjectId, ObjectKind};
@@ -17,12 +18,12 @@ struct Dialled(Arc<Mutex<(BTreeSet<NodeId>, BTreeSet<NodeId>)>>);
 
 impl Peers for Dialled {
     fn connect(&self, node: NodeId) {
-        self.0.lock().expect("no panic").0.insert(node);
+        self.0.lock().0.insert(node);
     }
 
     fn send(&self, node: NodeId, message: PeerMessage) {
         if matches!(message, PeerMessage::Interest { .. }) {
-            self.0.lock().expect("no panic").1.insert(node);
+            self.0.lock().1.insert(node);
         }
     }
 
@@ -57,7 +58,7 @@ fn a_job_dials_few_of_two_thousand_nodes_and_replaces_unreachable_ones() {
     let job = handle.pull(PullRequest { roots, ..PullRequest::default() }).expect("a job");
     handle.add_holders(job, (0..20).map(member).collect()).expect("it runs");
     handle.add_sources(job, (20..2000).map(member).collect()).expect("it runs");
-    let known = || dialled.0.lock().expect("no panic").clone();
+    let known = || dialled.0.lock().clone();
     until("somebody is dialled", || known().0.len() > 16);
     // Allow time for further dials.
     std::thread::sleep(Duration::from_millis(300));

@@ -3,9 +3,10 @@
 
 use std::collections::{HashMap, HashSet};
 use std::net::{SocketAddr, TcpListener, TcpStream};
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use parking_lot::Mutex;
 use tempfile::TempDir;
 use velo_fabric::packet::protocol::seal::PathSecret;
 use velo_object::{BlobId, EntryKind, Named, NodeId, ObjectId, ObjectKind, PACKED_FILE_BYTES, TreeBuilder};
@@ -31,12 +32,12 @@ pub struct Network {
 
 impl Network {
     pub fn join(&self, node: NodeId, events: Events) {
-        self.state.lock().expect("no panic").nodes.insert(node, events);
+        self.state.lock().nodes.insert(node, events);
     }
 
     /// A node dies: all its sessions go down.
     pub fn leave(&self, node: NodeId) {
-        let mut state = self.state.lock().expect("no panic");
+        let mut state = self.state.lock();
         state.nodes.remove(&node);
         let peers: Vec<_> = state.sessions.iter().filter(|(a, _)| *a == node).map(|(_, b)| *b).collect();
         state.sessions.retain(|(a, b)| *a != node && *b != node);
@@ -48,7 +49,7 @@ impl Network {
     }
 
     fn events(&self, node: &NodeId) -> Option<Events> {
-        self.state.lock().expect("no panic").nodes.get(node).cloned()
+        self.state.lock().nodes.get(node).cloned()
     }
 }
 
@@ -71,7 +72,7 @@ impl Peers for FakeSessions {
                 return own(SessionEvent::Down { node, reason: "there is no such node".into() });
             };
             // The lock delays messages until both sides know that the session is up.
-            let mut state = network.state.lock().expect("no panic");
+            let mut state = network.state.lock();
             if state.sessions.insert((node, me)) | state.sessions.insert((me, node)) {
                 let keying = PathKeying { secret: PathSecret([7; 32]), trusted: false };
                 let up = |node, incoming| SessionEvent::Up {
@@ -87,7 +88,7 @@ impl Peers for FakeSessions {
     }
 
     fn send(&self, node: NodeId, message: PeerMessage) {
-        let state = self.network.state.lock().expect("no panic");
+        let state = self.network.state.lock();
         if !state.sessions.contains(&(self.node, node)) {
             return;
         }

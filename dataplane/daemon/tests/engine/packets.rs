@@ -13,9 +13,10 @@ use velod::engine::PeerTraffic;
 use velod::session::SessionEvent;
 
 use crate::MIB;
-use crate::hub::{Network, Node, content};
+use crate::network::{Network, Node, content};
 
-/// Content bytes that came over a fabric. Workers publish this counter at intervals, so it may lag behind a job.
+/// Content bytes that came over a fabric. Workers publish this counter at intervals, so it may lag behind a
+/// job.
 fn received(node: &Node, fabric: &str) -> u64 {
     node.counter(&format!("fabric_received_bytes_total{{fabric=\"{fabric}\"}}"))
 }

@@ -1,100 +1,107 @@
-//! Applies the [`Calibration`] to the peers of the zone, and keeps its result across restarts.
+//! Chooses between UDP and TCP for reads within the zone, and persists the result. Active only with the
+//! default `net.fabrics`.
 //!
-//! The book has it in the table `calibration`, under `sealed` or `trusted`: the seconds since 1970, the rate of UDP and that of TCP, as three
-//! little-endian `u64`.
+//! The result is in the metadata table `calibration`, under the key `sealed` or `trusted`. It consists of
+//! three little-endian `u64`: the Unix time in seconds, the rate of UDP and the rate of TCP.
+
+mod measurement;
 
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::{Duration, UNIX_EPOCH};
 
 use velo_config::Fabric;
-use velo_object::NodeId;
 use velo_store::Store;
 
-use super::calibration::{Calibration, Rates, Trial};
-use super::core::Engine;
-use super::task::StoreTask;
+use self::measurement::{Calibration, Rates, Trial};
+use crate::metrics::Gauges;
 
 const TABLE: &str = "calibration";
-/// Networks change. An older result is measured again.
-const VALID: Duration = Duration::from_secs(7 * 86_400);
+/// Networks change, so an older result is measured again.
+const MAX_AGE: Duration = Duration::from_secs(7 * 86_400);
 
-/// The measurement of this node.
+/// Runs the measurement, and repeats it when its result expires.
 #[derive(Debug)]
-pub(super) struct Choice {
+pub(super) struct Calibrator {
     calibration: Calibration,
     key: &'static str,
-    /// When the result was measured, since 1970.
-    measured: Duration,
+    /// Unix time of the result.
+    measured_at: Duration,
 }
 
-fn today() -> Duration {
-    UNIX_EPOCH.elapsed().unwrap_or_default()
-}
-
-impl Choice {
-    /// The configured order holds.
-    pub(super) fn off() -> Self {
-        Self { calibration: Calibration::Off, key: "", measured: Duration::ZERO }
+impl Calibrator {
+    pub(super) fn disabled() -> Self {
+        Self { calibration: Calibration::Off, key: "", measured_at: Duration::ZERO }
     }
 
-    /// With the result of an earlier run, if there is one.
+    /// Loads the result of an earlier run, or starts a measurement.
     pub(super) fn load(store: &Store, trusted: bool) -> Self {
         let key = if trusted { "trusted" } else { "sealed" };
-        let kept = store.metadata().get(TABLE, key.as_bytes()).ok().flatten().unwrap_or_default();
-        let numbers: Vec<u64> = kept.as_chunks().0.iter().map(|bytes| u64::from_le_bytes(*bytes)).collect();
-        let (calibration, measured) = match numbers[..] {
+        let value = store.metadata().get(TABLE, key.as_bytes()).ok().flatten().unwrap_or_default();
+        let numbers: Vec<u64> = value.as_chunks().0.iter().map(|bytes| u64::from_le_bytes(*bytes)).collect();
+        let (calibration, measured_at) = match numbers[..] {
             [seconds, udp, tcp] => (Calibration::Done(Rates { udp, tcp }), Duration::from_secs(seconds)),
             _ => (Calibration::Measuring(Trial::default()), Duration::ZERO),
         };
-        Self { calibration, key, measured }
-    }
-}
-
-/// Writes a result into the book.
-pub(super) fn keep(store: &Store, key: &str, Rates { udp, tcp }: Rates) {
-    let value = [today().as_secs(), udp, tcp].map(u64::to_le_bytes).concat();
-    if let Err(error) = store.metadata().put_if(TABLE, key.as_bytes(), Some(&value), None) {
-        tracing::warn!(%error, "cannot keep the rates of UDP and TCP: they are measured again after a restart");
-    }
-}
-
-impl Engine {
-    /// Content has arrived.
-    pub(super) fn measure(&mut self, now: u64, node: &NodeId, fabric: Fabric, bytes: u64) {
-        if matches!(self.choice.calibration, Calibration::Measuring(_)) && self.sessions.distance(node) <= 1 {
-            self.choice.calibration.record(now, fabric, bytes);
-        }
+        Self { calibration, key, measured_at }
     }
 
-    /// Advances the measurement, and tells the peers of the zone which fabric to read over.
-    pub(super) fn look_after_choice(&mut self, now: u64) {
-        let choice = &mut self.choice;
-        if matches!(choice.calibration, Calibration::Done(_)) && today().abs_diff(choice.measured) > VALID {
-            choice.calibration = Calibration::Measuring(Trial::default());
+    pub(super) fn is_measuring(&self) -> bool {
+        matches!(self.calibration, Calibration::Measuring(_))
+    }
+
+    pub(super) fn prefers_tcp(&self) -> bool {
+        self.calibration.preferred_fabric() == Fabric::Tcp
+    }
+
+    /// Records bytes received from a node in this zone.
+    pub(super) fn record(&mut self, now: u64, fabric: Fabric, bytes: u64) {
+        self.calibration.record(now, fabric, bytes);
+    }
+
+    /// Advances the measurement and updates the gauges. `busy` means that reads are outstanding. Returns each
+    /// new result once.
+    pub(super) fn tick(&mut self, now: u64, busy: bool, gauges: &Gauges) -> Option<CalibrationResult> {
+        if matches!(self.calibration, Calibration::Done(_))
+            && unix_time().abs_diff(self.measured_at) > MAX_AGE
+        {
+            self.calibration = Calibration::Measuring(Trial::default());
         }
-        if let Some(rates) = choice.calibration.tick(now, !self.asks.is_empty()) {
-            tracing::info!(udp = rates.udp, tcp = rates.tcp, fabric = %rates.preferred_fabric(), "measured the bytes per second within the zone");
-            choice.measured = today();
-            self.tasks.push(StoreTask::KeepRates { key: choice.key, rates });
-        }
+        let result = self.calibration.tick(now, busy).map(|rates| {
+            tracing::info!(
+                udp = rates.udp,
+                tcp = rates.tcp,
+                fabric = %rates.preferred_fabric(),
+                "measured the bytes per second within the zone"
+            );
+            self.measured_at = unix_time();
+            CalibrationResult { key: self.key, rates }
+        });
         let rates =
-            if let Calibration::Done(rates) = choice.calibration { rates } else { Rates { udp: 0, tcp: 0 } };
-        let gauges = &self.shared.metrics.gauges;
+            if let Calibration::Done(rates) = self.calibration { rates } else { Rates { udp: 0, tcp: 0 } };
         gauges.calibration_udp_bytes_per_second.store(rates.udp, Relaxed);
         gauges.calibration_tcp_bytes_per_second.store(rates.tcp, Relaxed);
         gauges.calibration_prefers_tcp.store(u64::from(rates.preferred_fabric() == Fabric::Tcp), Relaxed);
+        result
+    }
+}
 
-        let streams = (choice.calibration.preferred_fabric() == Fabric::Tcp).then_some(self.tcp_rank);
-        let concerned =
-            self.peers.iter().filter(|(_, peer)| peer.up && (streams.is_some() || peer.prefers.is_some()));
-        for node in concerned.map(|(node, _)| *node).collect::<Vec<_>>() {
-            let prefers = streams.filter(|_| self.sessions.distance(&node) <= 1);
-            let peer = self.peer(node);
-            peer.prefers = prefers;
-            if prefers.is_some() && peer.paths.iter().any(|path| path.reads > 0) {
-                self.open_streams(now, node);
-            }
-            self.tell_fabric(node);
+/// A finished measurement that has not been saved yet.
+#[derive(Debug)]
+pub(super) struct CalibrationResult {
+    key: &'static str,
+    rates: Rates,
+}
+
+impl CalibrationResult {
+    /// Writes the result to the metadata database. May block.
+    pub(super) fn save(self, store: &Store) {
+        let value = [unix_time().as_secs(), self.rates.udp, self.rates.tcp].map(u64::to_le_bytes).concat();
+        if let Err(error) = store.metadata().put_if(TABLE, self.key.as_bytes(), Some(&value), None) {
+            tracing::warn!(%error, "cannot save the rates of UDP and TCP: they are measured again after a restart");
         }
     }
+}
+
+fn unix_time() -> Duration {
+    UNIX_EPOCH.elapsed().unwrap_or_default()
 }

@@ -1,9 +1,9 @@
 //! Unit tests of the engine with fake workers and sessions.
 
-use std::collections::VecDeque;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use parking_lot::Mutex;
 use tempfile::TempDir;
 use velo_config::Fabric;
 use velo_fabric::packet::protocol::seal::PathSecret;
@@ -14,11 +14,19 @@ use velo_object::{BlobId, NodeId, ObjectId, ObjectKind, PieceSet};
 use velo_store::{Store, StoreOptions};
 use velo_swarm::{Accusation, Blame, Limits, Planner};
 
-use super::core::{Engine, Parts, Settings, WorkerPort};
-use super::handle::{EngineHandle, PullRequest, Shared};
-use super::peers::{PathPlace, PathSet, PeerPath, Peers};
-use super::task::TaskQueue;
-use super::want::Stage;
+use super::{Engine, Timers};
+use crate::engine::calibration::Calibrator;
+use crate::engine::channel::Channel;
+use crate::engine::handle::{EngineHandle, Shared};
+use crate::engine::inbox::Input;
+use crate::engine::job::PullRequest;
+use crate::engine::peers::Peers;
+use crate::engine::store_tasks;
+use crate::engine::swarm::Swarm;
+use crate::engine::transfers::Transfers;
+use crate::engine::transport::{LocalFabrics, Transport, Workers};
+use crate::engine::verifiers::Verifiers;
+use crate::engine::wants::Stage;
 use crate::metrics::Metrics;
 use crate::session::{PathKeying, PeerMessage, SessionEvent};
 use crate::worker::{Command, WorkerEvent};
@@ -46,14 +54,14 @@ impl Peers for FakeSessions {
 
     fn send(&self, _: NodeId, message: PeerMessage) {
         match message {
-            PeerMessage::Interest { blobs } => self.0.lock().expect("no panic").blobs.extend(blobs),
-            PeerMessage::Have { have, .. } => self.0.lock().expect("no panic").pieces.push(have.count()),
+            PeerMessage::Interest { blobs } => self.0.lock().blobs.extend(blobs),
+            PeerMessage::Have { have, .. } => self.0.lock().pieces.push(have.count()),
             _ => {}
         }
     }
 
     fn open_streams(&self, _: NodeId, count: usize) {
-        self.0.lock().expect("no panic").streams += count;
+        self.0.lock().streams += count;
     }
 }
 
@@ -68,6 +76,7 @@ struct Fixture {
     handle: EngineHandle,
     workers: Vec<FakeWorker>,
     recorded: FakeSessions,
+    store: Store,
     _dir: TempDir,
 }
 
@@ -88,32 +97,38 @@ impl Fixture {
             let own = Sleeper::new().expect("descriptors");
             let (commands, received) = ring(64, own.waker());
             let (events, consumer) = ring(64, sleeper.waker());
-            let port = WorkerPort { commands, late: VecDeque::new(), events: consumer };
+            let port = Channel::new(commands, consumer);
             (port, FakeWorker { commands: received, events })
         });
         let (ports, workers) = fakes.unzip();
         let recorded = FakeSessions::default();
-        let engine = Engine::new(Parts {
-            settings: Settings { streams_per_peer: 2, compress: false },
-            sessions: Box::new(recorded.clone()),
-            planner: Planner::new(me, Limits::default(), 1),
-            pool: Pool::new(16 << 20).expect("memory"),
-            tasks: TaskQueue::start(1, &store, &shared).expect("a thread"),
-            copy_tasks: TaskQueue::start(0, &store, &shared).expect("no thread"),
-            pair_tasks: TaskQueue::start(0, &store, &shared).expect("no thread"),
-            workers: ports,
-            tcp_workers: 1,
-            packets: Vec::new(),
-            rdma: None,
-            tcp_rank: TCP,
-            choice: super::choice::Choice::off(),
-            verifiers: Vec::new(),
-            packet_paths_max: 8,
-            store,
-            sleeper,
+        let sessions = Arc::new(recorded.clone());
+        let send = {
+            let shared = shared.clone();
+            move |result| shared.inbox.push(Input::StoreResult(Box::new(result)))
+        };
+        let tasks = store_tasks::start(1, &store, send.clone()).expect("a thread");
+        let copy_tasks = store_tasks::start(0, &store, send).expect("no thread");
+        let planner = Planner::new(me, Limits::default(), 1);
+        let engine = Engine {
+            transfers: Transfers::new(store.clone(), tasks.clone(), copy_tasks, shared.clone()),
+            swarm: Swarm::new(planner, sessions.clone(), tasks.clone(), shared.clone()),
+            transport: Transport::new(
+                Workers::new(ports, 1, 8),
+                LocalFabrics { packets: Vec::new(), rdma: None, tcp_rank: TCP, streams_per_peer: 2 },
+                Calibrator::disabled(),
+                Pool::new(16 << 20).expect("memory"),
+                sessions,
+                shared.metrics.clone(),
+            ),
+            verifiers: Verifiers::new(Vec::new()),
+            tasks,
             shared: shared.clone(),
-        });
-        Self { engine, handle: EngineHandle::new(shared), workers, recorded, _dir: dir }
+            sleeper,
+            compress: false,
+            timers: Timers::default(),
+        };
+        Self { engine, handle: EngineHandle::new(shared), workers, recorded, store, _dir: dir }
     }
 
     /// Reports a session with the peer.
@@ -127,7 +142,7 @@ impl Fixture {
     fn until<T>(&mut self, description: &str, mut condition: impl FnMut(&mut Self) -> Option<T>) -> T {
         let end = Instant::now() + Duration::from_secs(30);
         loop {
-            assert!(self.engine.turn(), "it has ended");
+            assert!(self.engine.step(), "it has ended");
             if let Some(found) = condition(self) {
                 return found;
             }
@@ -150,15 +165,9 @@ impl Fixture {
     }
 
     /// Adds a usable path to the peer.
-    fn add_path(&mut self, id: PathId, worker: usize, fabric: Fabric) {
-        self.engine.paths.insert(id, PathPlace { worker, node: PEER, fabric });
+    fn add_path(&mut self, worker: usize, fabric: Fabric) -> PathId {
         let rank = if fabric == Fabric::Rdma { RDMA } else { TCP };
-        let peer = self.engine.peer(PEER);
-        let (usable, refuses) = (true, false);
-        peer.paths.push(PeerPath { id, reads: 0, most: 64, rank, usable, refuses, since: 0 });
-        if fabric == Fabric::Rdma {
-            peer.fabrics.sets.push(PathSet { fabric, rank, paths: vec![id], since: 0, proven: true });
-        }
+        self.engine.transport.add_fake_path(PEER, worker, fabric, rank)
     }
 
     fn refuse(&mut self, worker: usize, path: PathId, tag: u64) {
@@ -173,7 +182,7 @@ impl Fixture {
         let request = PullRequest { roots, sizes: vec![size], sources: vec![PEER], ..PullRequest::default() };
         self.handle.pull(request).expect("a job");
         self.until("the peer is asked", |fixture| {
-            fixture.recorded.0.lock().expect("no panic").blobs.contains(&blob).then_some(())
+            fixture.recorded.0.lock().blobs.contains(&blob).then_some(())
         });
         let message =
             PeerMessage::Have { blob, size_bytes: size, have: PieceSet::full(1), holes: PieceSet::new(1) };
@@ -185,10 +194,9 @@ impl Fixture {
 fn a_queue_pair_that_refuses_a_read_gets_no_more_and_the_peer_is_not_blamed() {
     let mut fixture = Fixture::new(3);
     fixture.connect();
-    fixture.until("the session is up", |fixture| fixture.engine.peer(PEER).up.then_some(()));
-    let (first, second, stream) = (101, 102, 103);
-    fixture.add_path(first, 1, Fabric::Rdma);
-    fixture.add_path(second, 2, Fabric::Rdma);
+    fixture.until("the session is up", |fixture| fixture.engine.swarm.is_up(&PEER).then_some(()));
+    let first = fixture.add_path(1, Fabric::Rdma);
+    let second = fixture.add_path(2, Fabric::Rdma);
 
     let (mut commands, mut others) = (Vec::new(), Vec::new());
     fixture.want(b"one");
@@ -204,19 +212,17 @@ fn a_queue_pair_that_refuses_a_read_gets_no_more_and_the_peer_is_not_blamed() {
         commands.extend(std::iter::from_fn(|| fixture.workers[1].commands.pop()));
         (!commands.is_empty()).then_some(())
     });
-    assert!(matches!(commands[..], [Command::Close(101)]), "{commands:?}");
+    assert!(matches!(commands[..], [Command::Close(closed)] if closed == first), "{commands:?}");
 
     // The last queue pair fails. Streams are requested immediately and carry both reads.
     fixture.refuse(2, second, tag);
     fixture.refuse(2, second, next);
-    fixture.until("streams", |fixture| {
-        (fixture.recorded.0.lock().expect("no panic").streams == 2).then_some(())
-    });
-    fixture.add_path(stream, 0, Fabric::Tcp);
+    fixture.until("streams", |fixture| (fixture.recorded.0.lock().streams == 2).then_some(()));
+    fixture.add_path(0, Fabric::Tcp);
     let mut tags = [fixture.read(0, &mut others).1, fixture.read(0, &mut others).1];
     tags.sort_unstable();
     assert_eq!(tags, [tag, next]);
-    let counters = fixture.engine.planner.counters();
+    let counters = fixture.engine.swarm.planner.counters();
     assert_eq!((counters.retries, counters.stalls), (0, 0), "the planner leaves a healthy peer alone");
 }
 
@@ -224,14 +230,14 @@ fn a_queue_pair_that_refuses_a_read_gets_no_more_and_the_peer_is_not_blamed() {
 fn a_stored_blob_is_announced_even_if_its_job_has_not_opened_it() {
     let mut fixture = Fixture::new(1);
     fixture.connect();
-    let blob = fixture.engine.store.ingest_sized(&mut &b"here"[..], 4).expect("room").blob;
+    let blob = fixture.store.ingest_sized(&mut &b"here"[..], 4).expect("room").blob;
     // The engine handles both inputs in one iteration, so the interest arrives before the store lookup.
     let roots = vec![ObjectId { kind: ObjectKind::Blob, blob }];
     fixture.handle.pull(PullRequest { roots, ..PullRequest::default() }).expect("a job");
     let message = PeerMessage::Interest { blobs: vec![blob] };
     fixture.handle.session_event(SessionEvent::Message { node: PEER, message });
-    fixture.until("the peer hears of its piece", |fixture| {
-        (fixture.recorded.0.lock().expect("no panic").pieces.last() == Some(&1)).then_some(())
+    fixture.until("the piece is announced", |fixture| {
+        (fixture.recorded.0.lock().pieces.last() == Some(&1)).then_some(())
     });
 }
 
@@ -253,25 +259,27 @@ fn unavailable_blobs_rotate_and_do_not_block_other_jobs() {
                             description: &str,
                             recorded: &dyn Fn(&[BlobId]) -> bool| {
         fixture.until(description, |fixture| {
-            let now = fixture.engine.now() + later_us;
-            if !fixture.engine.active.iter().any(|blob| fixture.engine.wants[blob].stage == Stage::Opening) {
+            let now = fixture.engine.shared.clock.now() + later_us;
+            let Engine { transfers, swarm, .. } = &mut fixture.engine;
+            if !transfers.wants().admitted().any(|blob| transfers.wants().stage(blob) == Some(Stage::Opening))
+            {
                 later_us += 600_000;
-                fixture.engine.look_at_turns(now);
-                fixture.engine.activate(now);
+                transfers.find_sourceless(now, swarm);
+                transfers.admit_queued(now, swarm);
             }
-            recorded(&fixture.recorded.0.lock().expect("no panic").blobs).then_some(())
+            recorded(&fixture.recorded.0.lock().blobs).then_some(())
         });
     };
-    rotate_until(&mut fixture, "as many are looked for as may be", &|recorded| recorded.len() >= 1_024);
+    rotate_until(&mut fixture, "the sourceless limit is reached", &|recorded| recorded.len() >= 1_024);
     // A new job is admitted in the next round.
     fixture.handle.pull(request(roots(UNAVAILABLE..UNAVAILABLE + 1))).expect("a job");
-    let before = fixture.recorded.0.lock().expect("no panic").blobs.len();
+    let before = fixture.recorded.0.lock().blobs.len();
     rotate_until(&mut fixture, "the other job's blob is asked for", &|recorded| {
         recorded.contains(&blob(UNAVAILABLE))
     });
-    let recorded = fixture.recorded.0.lock().expect("no panic").blobs.len();
+    let recorded = fixture.recorded.0.lock().blobs.len();
     assert!(recorded <= before + 3 * 128, "{recorded} blobs were asked for before it, {before} when it came");
-    rotate_until(&mut fixture, "each has its turn", &|recorded| {
+    rotate_until(&mut fixture, "every blob was admitted", &|recorded| {
         recorded.iter().collect::<std::collections::HashSet<_>>().len() > UNAVAILABLE as usize
     });
 }
@@ -285,15 +293,15 @@ fn one_damaged_file_does_not_quarantine_its_holder() {
         blob: BlobId::of(content),
         accusation: Accusation::Piece { index },
     };
-    let is_quarantined = |fixture: &Fixture| fixture.engine.quarantine.get(&PEER).is_some();
+    let is_quarantined = |fixture: &Fixture| fixture.engine.swarm.is_quarantined(&PEER);
     fixture.want(b"one");
     for index in 0..10 {
-        fixture.engine.blame(1, Some(damaged(b"one", index)));
+        fixture.engine.transfers.blame(1, &mut fixture.engine.swarm, damaged(b"one", index));
     }
     assert!(!is_quarantined(&fixture));
     for content in [&b"two"[..], b"three"] {
         fixture.want(content);
-        fixture.engine.blame(1, Some(damaged(content, 0)));
+        fixture.engine.transfers.blame(1, &mut fixture.engine.swarm, damaged(content, 0));
     }
     assert!(is_quarantined(&fixture), "three damaged files are too many");
 }

@@ -13,7 +13,7 @@ const THRESHOLD_POINTS: u32 = 5;
 const MAX_RECORDS: usize = 4096;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Fault {
+pub(crate) enum Fault {
     /// The peer sent invalid data. A single case may just be a damaged disk.
     InvalidData,
     /// The session ended during a read.
@@ -118,8 +118,8 @@ mod tests {
         let mut record_fault = |now, fault| quarantine.record_fault(now, NODE, fault, format!("at {now}"));
         assert!(!record_fault(1, Fault::InvalidData) && !record_fault(2, Fault::InvalidData));
         assert!(record_fault(3, Fault::InvalidData));
-        assert!(!record_fault(4, Fault::InvalidData), "it is out already");
-        let record = quarantine.get(&NODE).expect("it is out").clone();
+        assert!(!record_fault(4, Fault::InvalidData), "it is quarantined already");
+        let record = quarantine.get(&NODE).expect("it is quarantined").clone();
         assert_eq!((record.reason.as_str(), record.until, record.times), ("at 3", 60_000_003, 1));
         assert_eq!(quarantine.release_expired(60_000_002), []);
         assert_eq!((quarantine.release_expired(60_000_003), quarantine.all().count()), (vec![NODE], 0));

@@ -1,162 +1,136 @@
-//! Whose turn it is: which of the missing blobs are received at the same time.
+//! Admission control: limits the number of blobs that are received concurrently.
 //!
-//! A blob that nobody has takes no room from one that somebody has. Such blobs are looked for beside the others, a bounded number at a time
-//! and in turns, so that each is found once somebody has it.
+//! A blob without a source does not count towards that limit, so it cannot block available blobs. Such
+//! *sourceless* blobs have a separate limit and rotate, so that each is found once a peer has it.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, HashMap, HashSet, VecDeque};
 
 use velo_object::BlobId;
 use velo_socket::{JobId, Priority};
+use velo_swarm::Planner;
 
-use super::core::Engine;
-use super::want::Stage;
+use crate::engine::wants::{Stage, Wants};
 
-/// Blobs that are received at the same time.
-const RECEIVED_MAX: usize = 128;
-/// Blobs that are looked for besides, about.
-const SOUGHT_MAX: usize = 1024;
-/// How long peers have to say that they have a blob before it counts as one that nobody has.
-const ANSWERS_US: u64 = 500_000;
-/// How long such a blob is looked for before others that are not found either take its place.
-const TURN_US: u64 = 5_000_000;
-/// Where there was no room, so many must have ended until it is looked again: that costs more than a small blob.
-const ENDED_MIN: usize = RECEIVED_MAX / 8;
+const MAX_RECEIVING: usize = 128;
+/// Soft limit on admitted blobs without a source.
+const MAX_SOURCELESS: usize = 1024;
+/// Time that peers have to announce a blob before it counts as sourceless.
+const DISCOVERY_US: u64 = 500_000;
+/// Time for which a sourceless blob stays admitted before another probably sourceless one may replace it.
+const ROTATION_US: u64 = 5_000_000;
+/// When all slots are taken, the next round waits for this many free ones. A round costs more than a small
+/// blob.
+const MIN_FREED: usize = MAX_RECEIVING / 8;
 
-/// What waits for its turn.
 #[derive(Debug, Default)]
-pub(super) struct Turns {
-    /// By falling priority; of one priority the job that began first goes first.
-    lines: BTreeMap<(Reverse<Priority>, JobId), VecDeque<BlobId>>,
-    /// Active blobs that nobody has, and since when they are active.
-    sought: HashMap<BlobId, u64>,
-    /// Whether it may be somebody's turn.
-    due: bool,
-    /// Whether there was no room when it was last looked, and how many have ended since.
+pub(super) struct Admission {
+    /// The queued blobs of each job, by descending priority and then by age.
+    queues: BTreeMap<(Reverse<Priority>, JobId), VecDeque<BlobId>>,
+    /// Admitted blobs without a source, and the time of their admission.
+    sourceless: HashMap<BlobId, u64>,
+    round_due: bool,
+    /// Whether the last round used all slots, and the number freed since.
     full: bool,
-    ended: usize,
+    freed: usize,
 }
 
-impl Turns {
-    /// A blob that a job misses waits.
-    pub(super) fn wait(&mut self, priority: Priority, job: JobId, blob: BlobId) {
-        self.lines.entry((Reverse(priority), job)).or_default().push_back(blob);
-        self.due = true;
-    }
+/// A job with queued blobs. The field order is the order of admission.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct QueuedJob {
+    priority: Reverse<Priority>,
+    /// If so, the job's queued blobs probably have no source either.
+    pub(super) has_sourceless: bool,
+    id: JobId,
+}
 
-    /// A job misses nothing any more.
-    pub(super) fn leave(&mut self, priority: Priority, job: JobId) {
-        self.lines.remove(&(Reverse(priority), job));
-    }
+/// Sourceless blobs without received data, and their admission times. The oldest is last.
+pub(super) struct Evictable(Vec<(u64, BlobId)>);
 
-    /// A blob is not active any more.
-    pub(super) fn ended(&mut self, blob: &BlobId) {
-        self.sought.remove(blob);
-        self.ended += 1;
-        self.due |= !self.full || self.ended >= ENDED_MIN;
+impl Evictable {
+    /// Takes the oldest blob, if `job` may replace it.
+    pub(super) fn pop_for(&mut self, now: u64, job: QueuedJob) -> Option<BlobId> {
+        self.0.pop_if(|(since, _)| !job.has_sourceless || now >= *since + ROTATION_US).map(|(_, blob)| blob)
     }
 }
 
-impl Engine {
-    /// Finds out which of the active blobs nobody has.
-    pub(super) fn look_at_turns(&mut self, now: u64) {
-        let nobody_has = |blob: &BlobId| {
-            let want = self.wants.get(blob).filter(|want| want.stage == Stage::Active)?;
-            let at = self.planner.progress(blob)?;
-            let nobody = at.in_flight == 0 && at.sources == 0 && now >= want.active_since + ANSWERS_US;
-            nobody.then_some((*blob, want.active_since))
+impl Admission {
+    pub(super) fn enqueue(&mut self, priority: Priority, job: JobId, blob: BlobId) {
+        self.queues.entry((Reverse(priority), job)).or_default().push_back(blob);
+        self.round_due = true;
+    }
+
+    pub(super) fn remove_job(&mut self, priority: Priority, job: JobId) {
+        self.queues.remove(&(Reverse(priority), job));
+    }
+
+    /// Frees the slot of a blob.
+    pub(super) fn release(&mut self, blob: &BlobId) {
+        self.sourceless.remove(blob);
+        self.freed += 1;
+        self.round_due |= !self.full || self.freed >= MIN_FREED;
+    }
+
+    pub(super) fn find_sourceless(&mut self, now: u64, wants: &Wants, planner: &Planner) {
+        let sourceless = wants.admitted().filter_map(|blob| {
+            let want = wants.get(blob).filter(|want| want.stage == Stage::Active)?;
+            let progress = planner.progress(blob)?;
+            let no_source = progress.in_flight == 0 && progress.sources == 0;
+            (no_source && now >= want.admitted_at + DISCOVERY_US).then_some((*blob, want.admitted_at))
+        });
+        self.sourceless = sourceless.collect();
+        self.round_due = true;
+    }
+
+    /// Starts an admission round if one is due. Returns the jobs in the order of admission.
+    pub(super) fn start_round(&mut self, wants: &Wants) -> Option<(Vec<QueuedJob>, Evictable)> {
+        if !std::mem::take(&mut self.round_due) || self.queues.is_empty() {
+            return None;
+        }
+        (self.full, self.freed) = (false, 0);
+        let with_sourceless: HashSet<&JobId> =
+            self.sourceless.keys().flat_map(|blob| wants.jobs_of(blob)).collect();
+        let queued =
+            |&(priority, id)| QueuedJob { priority, has_sourceless: with_sourceless.contains(&id), id };
+        let mut jobs: Vec<_> = self.queues.keys().map(queued).collect();
+        jobs.sort();
+
+        let mut evictable = Vec::new();
+        if self.is_sourceless_limit_reached() {
+            let is_empty = |blob: &BlobId| wants.get(blob).is_some_and(|want| want.done_bytes == 0);
+            let empty = self.sourceless.iter().filter(|(blob, _)| is_empty(blob));
+            evictable.extend(empty.map(|(blob, since)| (*since, *blob)));
+            evictable.sort_by(|a, b| b.cmp(a));
+        }
+        Some((jobs, Evictable(evictable)))
+    }
+
+    pub(super) fn is_sourceless_limit_reached(&self) -> bool {
+        self.sourceless.len() >= MAX_SOURCELESS
+    }
+
+    /// Returns the number of slots available to a job. Blobs of lower priority do not count against it.
+    pub(super) fn free_slots(&self, job: QueuedJob, wants: &Wants) -> usize {
+        let competes = |blob: &&BlobId| {
+            wants.get(blob).is_some_and(|want| want.priority >= job.priority.0)
+                && !self.sourceless.contains_key(*blob)
         };
-        let sought = self.active.iter().filter_map(nobody_has).collect();
-        self.turns.sought = sought;
-        self.turns.due = true;
+        MAX_RECEIVING.saturating_sub(wants.admitted().filter(competes).count())
     }
 
-    /// Opens blobs whose turn it is.
-    pub(super) fn activate(&mut self, now: u64) {
-        if !std::mem::take(&mut self.turns.due) || self.turns.lines.is_empty() {
-            return;
-        }
-        (self.turns.full, self.turns.ended) = (false, 0);
-        let wants = self.turns.sought.keys().filter_map(|blob| self.wants.get(blob));
-        let in_vain: HashSet<JobId> = wants.flat_map(|want| want.jobs.iter().copied()).collect();
-        let order = |(priority, job): &(Reverse<Priority>, JobId)| (*priority, in_vain.contains(job), *job);
-        let mut lines: Vec<_> = self.turns.lines.keys().map(order).collect();
-        lines.sort();
-        let mut longest = self.longest_sought();
-        for (priority, in_vain, job) in lines {
-            // What is less urgent does not keep it waiting.
-            let as_urgent = |blob: &&BlobId| {
-                let urgent = self.wants.get(*blob).is_some_and(|want| want.priority >= priority.0);
-                urgent && !self.turns.sought.contains_key(*blob)
-            };
-            let mut room = RECEIVED_MAX.saturating_sub(self.active.iter().filter(as_urgent).count());
-            while room > 0 {
-                if self.turns.sought.len() >= SOUGHT_MAX {
-                    let next = longest.last().filter(|(since, _)| !in_vain || now >= since + TURN_US);
-                    match next.copied() {
-                        Some((_, blob)) => {
-                            longest.pop();
-                            self.step_back(now, blob);
-                        }
-                        None if in_vain => break,
-                        None => {}
-                    }
-                }
-                let Some(blob) = self.next_in_line(priority, job) else { break };
-                room -= 1;
-                self.active.insert(blob);
-                if let Some(want) = self.wants.get_mut(&blob) {
-                    want.active_since = now;
-                }
-                self.open(&blob);
-            }
-            if room == 0 {
-                // Nor is there any for what is less urgent.
-                self.turns.full = true;
-                return;
-            }
-        }
-    }
-
-    /// The next blob that a job waits for.
-    fn next_in_line(&mut self, priority: Reverse<Priority>, job: JobId) -> Option<BlobId> {
-        let line = self.turns.lines.get_mut(&(priority, job))?;
-        while let Some(blob) = line.pop_front() {
-            // It may have had its turn for another job.
-            if self.wants.get(&blob).is_some_and(|want| want.stage == Stage::Queued) {
+    pub(super) fn dequeue(&mut self, job: QueuedJob, wants: &Wants) -> Option<BlobId> {
+        let queue = self.queues.get_mut(&(job.priority, job.id))?;
+        while let Some(blob) = queue.pop_front() {
+            // The blob may have been admitted for another job.
+            if wants.stage(&blob) == Some(Stage::Queued) {
                 return Some(blob);
             }
         }
-        self.turns.lines.remove(&(priority, job));
+        self.queues.remove(&(job.priority, job.id));
         None
     }
 
-    /// Blobs that nobody has and nothing is here of, where there are as many as there may be: those last that have been looked for longest.
-    fn longest_sought(&self) -> Vec<(u64, BlobId)> {
-        if self.turns.sought.len() < SOUGHT_MAX {
-            return Vec::new();
-        }
-        let empty = |blob: &BlobId| self.wants.get(blob).is_some_and(|want| want.done_bytes == 0);
-        let sought = self.turns.sought.iter().filter(|(blob, _)| empty(blob));
-        let mut longest: Vec<(u64, BlobId)> = sought.map(|(blob, since)| (*since, *blob)).collect();
-        longest.sort_by(|a, b| b.cmp(a));
-        longest
-    }
-
-    /// A blob that nobody has gives its place to another one, and waits for its next turn.
-    fn step_back(&mut self, now: u64, blob: BlobId) {
-        self.drop_blob(now, blob);
-        let Some(want) = self.wants.get_mut(&blob) else { return };
-        want.stage = Stage::Queued;
-        for target in want.target.take().into_iter().chain(want.whole.take()) {
-            target.release_sink();
-        }
-        let trusted_bytes = want.trusted_bytes;
-        for id in &want.jobs {
-            if let Some(job) = self.jobs.get(id) {
-                self.turns.wait(job.priority, *id, blob);
-            }
-        }
-        self.resize(blob, trusted_bytes);
+    pub(super) fn mark_full(&mut self) {
+        self.full = true;
     }
 }

@@ -12,7 +12,7 @@ use velo_fabric::packet::protocol::NewPath;
 use velo_fabric::packet::protocol::seal::{PathKeys, PathName, Role};
 use velo_object::NodeId;
 
-use super::peers::SessionFacts;
+use super::peer_fabrics::SessionParams;
 use crate::session::paths::{ENDS_MAX, OfferedPackets, PacketKind, PathEnd, PathProtection};
 
 /// The low bits of a path number identify the worker. The remaining bits are a serial number.
@@ -21,22 +21,31 @@ const SERIALS: u64 = 1 << (u32::BITS - WORKER_BITS);
 
 /// A packet fabric that this node has.
 #[derive(Debug)]
-pub(super) struct PacketFabric {
+pub(crate) struct PacketFabric {
     pub(super) kind: PacketKind,
     /// Position in the order of preference. Lower is better.
     pub(super) rank: u8,
     /// The worker index and the advertised address of each port.
-    pub(super) ports: Vec<(usize, SocketAddr)>,
+    ports: Vec<(usize, SocketAddr)>,
     /// The largest datagram that its ports carry.
     pub(super) datagram_max_bytes: u32,
     /// The port that gets the next path (round robin).
-    pub(super) next_port: usize,
+    next_port: usize,
     /// Bit mask of failed ports. They get no more paths.
-    pub(super) failed: u64,
+    failed: u64,
 }
 
 impl PacketFabric {
-    pub(super) fn is_alive(&self, end: usize) -> bool {
+    pub(crate) fn new(
+        kind: PacketKind,
+        rank: u8,
+        ports: Vec<(usize, SocketAddr)>,
+        datagram_max_bytes: u32,
+    ) -> Self {
+        Self { kind, rank, ports, datagram_max_bytes, next_port: 0, failed: 0 }
+    }
+
+    fn is_alive(&self, end: usize) -> bool {
         self.failed >> end & 1 == 0
     }
 
@@ -47,12 +56,12 @@ impl PacketFabric {
 
     /// Returns whether the address family suits this session. An unspecified address means the session's
     /// address.
-    pub(super) fn reaches(&self, session: &SessionFacts) -> bool {
+    pub(super) fn reaches(&self, session: &SessionParams) -> bool {
         let (_, address) = self.ports[0];
         !address.ip().is_unspecified() || address.is_ipv4() == session.address.is_ipv4()
     }
 
-    pub(super) fn can_accept(&self, offered: &OfferedPackets, session: &SessionFacts) -> bool {
+    pub(super) fn can_accept(&self, offered: &OfferedPackets, session: &SessionParams) -> bool {
         let (_, own) = self.ports[0];
         let fits = |end: &PathEnd| remote_address(end, session).is_ipv4() == uses_ipv4(own, session);
         self.kind == offered.kind
@@ -61,9 +70,9 @@ impl PacketFabric {
             && offered.ends.iter().all(fits)
     }
 
-    /// Allocates `count` path endpoints, up to the limit of one offer, each with its worker index. `first_serial` is
-    /// the value of `serial` when the session started. Returns `None` if all ports have failed or the session
-    /// has used up its numbers.
+    /// Allocates `count` path endpoints, up to the limit of one offer, each with its worker index.
+    /// `first_serial` is the value of `serial` when the session started. Returns `None` if all ports have
+    /// failed or the session has used up its numbers.
     pub(super) fn allocate_endpoints(
         &mut self,
         serial: &mut u64,
@@ -86,9 +95,7 @@ impl PacketFabric {
         });
         ends.collect()
     }
-}
 
-impl PacketFabric {
     /// Marks a worker's port as failed. On the first call, returns its address and the number of remaining
     /// ports.
     pub(super) fn port_failed(&mut self, worker: usize) -> Option<(String, usize)> {
@@ -102,13 +109,13 @@ impl PacketFabric {
 }
 
 /// Returns the destination address for a peer's endpoint.
-fn remote_address(end: &PathEnd, session: &SessionFacts) -> SocketAddr {
+fn remote_address(end: &PathEnd, session: &SessionParams) -> SocketAddr {
     let ip =
         if end.address.ip().is_unspecified() { session.address } else { end.address.ip().to_canonical() };
     SocketAddr::new(ip, end.address.port())
 }
 
-fn uses_ipv4(own: SocketAddr, session: &SessionFacts) -> bool {
+fn uses_ipv4(own: SocketAddr, session: &SessionParams) -> bool {
     if own.ip().is_unspecified() { session.address.is_ipv4() } else { own.is_ipv4() }
 }
 
@@ -145,7 +152,7 @@ pub(super) fn choose_protection(
 pub(super) fn new_path(
     id: PathId,
     peer: NodeId,
-    session: &SessionFacts,
+    session: &SessionParams,
     (kind, protection, datagram_max_bytes): (PacketKind, PathProtection, u32),
     (own, remote_end): (PathEnd, PathEnd),
 ) -> NewPath {

@@ -1,258 +1,249 @@
-//! Ports of RDMA devices: what their workers drive is made here, at the start and anew when a device that failed is back.
+//! This node's RDMA ports: their queue pair budgets, their failure and their recovery.
 //!
-//! A link that went down and came up again, or a device that was taken away and made again, is used again after its rest. Nothing is
-//! asked of it meanwhile but whether the kernel says that its port is up.
+//! When a port goes down or its device is removed, both the engine and the worker drop their handles, because
+//! the removal may wait for that. After a backoff, a task polls the kernel's port state, reopens the port,
+//! and registers memory again. The worker then gets a new carrier and keeps its counters. A port that is down
+//! when velod starts is not used until the next start.
 
-use std::fmt;
+use std::collections::VecDeque;
 use std::sync::Arc;
-use std::time::Duration;
+use std::{fmt, io};
 
-use velo_config::Fabric;
-use velo_fabric::pool::{BUFFER_BYTES, Pool};
-use velo_fabric::rdma::device::{
-    Completions, Device, DevicePort, Plugin, Purpose, Queue, is_active, locked_bytes,
-};
-use velo_fabric::rdma::{Rdma, RdmaOptions, limits};
-use velo_fabric::supply::Threads;
+use velo_fabric::rdma::device::{Device, DevicePort, Plugin, Queue};
+use velo_object::NodeId;
 
-use super::core::Engine;
-use super::fatal::AbortingServe;
-use super::pairs::{PairTask, RdmaFabric};
-use super::paths::{retry_at, was_good};
-use super::start::DataPlaneOptions;
-use super::task::{StoreTask, TaskQueue};
+use super::backoff::{is_stable, retry_at};
+use super::queue_pairs::{self, PairOperation, PairResult, PairSlot, PendingPair};
+use super::rdma_setup::{RdmaSetup, RegisteredPort};
 use crate::carrier::PortCarrier;
-use crate::fabrics::{OpenDevice, open_device};
-use crate::numbers::PortInfo;
-use crate::serve::StoreServe;
-use crate::topology::{self, Core};
-use crate::worker::Command;
+use crate::engine::task_queue::TaskQueue;
+use crate::fabrics::OpenDevice;
+use crate::metrics::Metrics;
+use crate::session::paths::ENDS_MAX;
 
-/// How often it is looked whether a port that failed is up again.
-const LOOK_US: u64 = 2_000_000;
+/// Polling interval for a port that is down.
+const POLL_INTERVAL_US: u64 = 2_000_000;
 
-/// A port of an RDMA device, with its worker.
-pub(super) struct RdmaPort {
-    /// Its index in the engine.
-    pub(super) worker: usize,
-    pub(super) device_port: DevicePort,
+pub(crate) struct RdmaFabric {
+    /// Position in the order of preference. Lower is better.
+    pub(super) rank: u8,
+    ports: Vec<Port>,
+    setup: Arc<RdmaSetup>,
+    tasks: Arc<TaskQueue<DeviceTask>>,
+}
+
+struct Port {
+    worker: usize,
+    device_port: DevicePort,
     plugin: Plugin,
-    /// None where it has failed: its removal may wait until nobody has it any more.
-    pub(super) opened: Option<(Device, Arc<Queue>)>,
-    /// Queue pairs that there are or are being made, and the most.
-    pub(super) pairs: usize,
-    pub(super) pairs_max: usize,
-    /// How often it has failed lately, since when it is as it is, and when it may be opened again.
+    /// `None` after a failure.
+    handles: Option<(Device, Arc<Queue>)>,
+    /// Number of queue pairs that exist or are reserved.
+    pairs: usize,
+    max_pairs: usize,
     failures: u32,
-    since: u64,
-    look_at: Option<u64>,
+    opened_at: u64,
+    reopen_at: Option<u64>,
 }
 
-/// What the workers of all ports are made with.
-pub(super) struct PortParts {
-    pub(super) serve: Arc<StoreServe>,
-    /// Where what is read comes.
-    pub(super) pool: Pool,
-    /// What each has for what peers ask for.
-    pub(super) lent_bytes: u64,
-    /// Threads that read that.
-    pub(super) readers: usize,
-    pub(super) cores: Vec<Core>,
-    options: RdmaOptions,
-    /// Queue pairs of one port at most, and what is locked when all ports have all of them.
-    pairs_max: usize,
-    locked_bytes: u64,
-}
-
-/// A port with what its worker drives.
-pub(super) struct MadePort {
-    pub(super) carrier: Rdma<Completions>,
-    pub(super) words: String,
-    pub(super) facts: PortInfo,
-    plugin: Plugin,
-    device: Device,
-    queue: Arc<Queue>,
-    pairs_max: usize,
-}
-
-/// What came of looking at a port that had failed.
-pub(crate) struct PortDone {
-    port: usize,
-    /// Or why not; nothing where it is not up.
-    made: Result<Box<MadePort>, Option<String>>,
-}
-
-impl fmt::Debug for PortDone {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("PortDone").field("port", &self.port).finish_non_exhaustive()
+impl Port {
+    fn back_off(&mut self, now: u64) {
+        self.failures = self.failures.saturating_add(1);
+        self.reopen_at = Some(retry_at(now, self.failures));
     }
 }
 
-impl fmt::Debug for PortParts {
+/// A device operation that may block.
+enum DeviceTask {
+    Pairs {
+        node: NodeId,
+        session: u64,
+        operation: PairOperation,
+    },
+    Destroy(Vec<PendingPair>),
+    /// Drop the handles, which closes the device if they are the last ones.
+    Close(Device, Arc<Queue>),
+    Reopen {
+        port: usize,
+        plugin: Plugin,
+        device_port: DevicePort,
+    },
+}
+
+/// The result of a device task. It is opaque outside the transport.
+pub(crate) struct DeviceResult(pub(super) DeviceEvent);
+
+pub(super) enum DeviceEvent {
+    Pairs(PairResult),
+    /// `result` is `None` if the port is still down.
+    Reopened {
+        port: usize,
+        result: Option<anyhow::Result<RegisteredPort>>,
+    },
+}
+
+impl fmt::Debug for DeviceResult {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("PortParts").finish_non_exhaustive()
+        f.debug_struct("DeviceResult").finish_non_exhaustive()
     }
 }
 
-impl PortParts {
-    pub(super) fn new(
-        options: &DataPlaneOptions,
-        (serve, pool): (&Arc<StoreServe>, &Pool),
-        (lent_bytes, readers): (u64, usize),
-        cores: &[Core],
-        ports: usize,
-        paths_max: usize,
-    ) -> Self {
-        let settings = &options.fabrics.settings.rdma;
-        let pairs_max = paths_max.min(limits::PATHS);
-        let pools_bytes = (pool.capacity() * BUFFER_BYTES) as u64 + lent_bytes;
-        Self {
-            serve: serve.clone(),
-            pool: pool.clone(),
-            lent_bytes,
-            readers,
-            cores: cores.to_vec(),
-            options: RdmaOptions {
-                stall_timeout: options.stall_timeout,
-                lease: Duration::from_millis(settings.lease_ms),
-                lent_max_bytes: settings.lent_per_peer.0,
-            },
-            pairs_max,
-            locked_bytes: locked_bytes(ports, pools_bytes, pairs_max),
+impl DeviceTask {
+    fn run(self, setup: &RdmaSetup) -> Option<DeviceEvent> {
+        match self {
+            Self::Pairs { node, session, operation } => {
+                Some(DeviceEvent::Pairs(queue_pairs::run(node, session, operation)))
+            }
+            Self::Reopen { port, plugin, device_port } => {
+                Some(DeviceEvent::Reopened { port, result: setup.reopen(plugin, &device_port) })
+            }
+            Self::Destroy(pairs) => {
+                drop(pairs);
+                None
+            }
+            Self::Close(device, queue) => {
+                drop((queue, device));
+                None
+            }
         }
     }
-
-    /// Registers memory with a port and makes what its worker drives. What is lent lies near the device.
-    pub(super) fn make(&self, port: OpenDevice) -> anyhow::Result<MadePort> {
-        topology::on_numa_node(port.numa, &self.cores, || {
-            let OpenDevice { plugin, device, description: words, .. } = port;
-            device.means_to_lock(self.locked_bytes);
-            let lent = Pool::new(self.lent_bytes)?;
-            let filled = device.register(&self.pool, Purpose::Filled)?;
-            let tier = device.register(&lent, Purpose::Lent)?;
-            let pairs_max = device.pairs_max().min(self.pairs_max);
-            let completions = device.completions(pairs_max)?;
-            let queue = completions.queue().clone();
-            let supply =
-                Threads::into_buffers(Arc::new(AbortingServe(self.serve.clone())), lent, self.readers)?;
-            let carrier = Rdma::new(completions, Box::new(supply), self.options)?;
-            let facts = PortInfo {
-                name: format!("{}:{}", device.port().device, device.port().number),
-                rate_bytes_per_s: device.rate_bytes_per_s(),
-                registered_bytes: filled.bytes + tier.bytes,
-                registered_us: (filled.took + tier.took).as_micros() as u64,
-            };
-            let words = format!(
-                "rdma {words}, {} MiB registered{} in {} ms",
-                facts.registered_bytes >> 20,
-                if filled.on_demand { " on demand" } else { "" },
-                facts.registered_us / 1_000
-            );
-            Ok(MadePort { carrier, words, facts, plugin, device, queue, pairs_max })
-        })
-    }
-}
-
-impl RdmaPort {
-    /// The port, and its worker's part of it.
-    pub(super) fn new(worker: usize, made: MadePort) -> (Self, PortCarrier) {
-        let MadePort { carrier, words, facts, plugin, device, queue, pairs_max } = made;
-        let device_port = device.port().clone();
-        let opened = Some((device, queue));
-        let (pairs, failures, since, look_at) = (0, 0, 0, None);
-        let port = Self { worker, device_port, plugin, opened, pairs, pairs_max, failures, since, look_at };
-        (port, PortCarrier { carrier: Box::new(carrier), description: words, info: facts })
-    }
-}
-
-/// Looks at a port that had failed; on a thread that may block.
-pub(super) fn renew(port: usize, plugin: Plugin, device_port: &DevicePort, parts: &PortParts) -> PortDone {
-    let made = if is_active(device_port) {
-        let opened = open_device(plugin, device_port).map_err(anyhow::Error::msg);
-        opened.and_then(|port| parts.make(port)).map(Box::new).map_err(|error| Some(error.to_string()))
-    } else {
-        Err(None)
-    };
-    PortDone { port, made }
 }
 
 impl RdmaFabric {
-    /// A worker's port is of no use. Gives its name and how many are left, the first time.
-    pub(super) fn port_failed(&mut self, tasks: &TaskQueue, worker: usize) -> Option<(String, usize)> {
-        let port = self.ports.iter_mut().find(|port| port.worker == worker)?;
-        let (device, queue) = port.opened.take()?;
-        tasks.push(StoreTask::Pairs(PairTask::Close(device, queue)));
-        let name = port.device_port.to_string();
-        Some((name, self.ports.iter().filter(|port| port.opened.is_some()).count()))
+    pub(crate) fn new(rank: u8, setup: RdmaSetup) -> Self {
+        Self { rank, ports: Vec::new(), setup: Arc::new(setup), tasks: TaskQueue::new(VecDeque::pop_front) }
     }
-}
 
-impl Engine {
-    /// A worker's port is of no further use: the others carry on without it.
-    pub(super) fn port_failed(&mut self, worker: usize, fabric: Fabric, error: &str) {
-        let failed = match &mut self.rdma {
-            Some(rdma) if fabric == Fabric::Rdma => rdma.port_failed(&self.pair_tasks, worker),
-            _ => self
-                .packets
-                .iter_mut()
-                .find(|own| own.kind.fabric() == fabric)
-                .and_then(|own| own.port_failed(worker)),
-        };
-        let advice = match fabric {
-            Fabric::Rdma => "check its device; Velo uses the port again when it recovers",
-            _ => "check its device, then restart velo",
-        };
-        if let Some((name, left)) = failed {
-            self.shared.metrics.note(format!(
-                "{fabric} at {name} has failed ({error}) and is not used any more ({left} of its ports are left): {advice}",
-            ));
+    /// Registers a port at startup, and returns the carrier for its worker.
+    pub(crate) fn add_port(&mut self, worker: usize, device: OpenDevice) -> anyhow::Result<PortCarrier> {
+        let RegisteredPort { carrier, plugin, device, queue, max_pairs } = self.setup.register(device)?;
+        self.ports.push(Port {
+            worker,
+            device_port: device.port().clone(),
+            plugin,
+            handles: Some((device, queue)),
+            pairs: 0,
+            max_pairs,
+            failures: 0,
+            opened_at: 0,
+            reopen_at: None,
+        });
+        Ok(carrier)
+    }
+
+    pub(crate) fn has_ports(&self) -> bool {
+        !self.ports.is_empty()
+    }
+
+    /// Starts the task threads. `send` delivers a result, and returns false if the engine has stopped.
+    pub(crate) fn start_tasks(
+        &self,
+        threads: usize,
+        send: impl Fn(DeviceResult) -> bool + Clone + Send + 'static,
+    ) -> io::Result<()> {
+        let setup = self.setup.clone();
+        self.tasks.spawn(threads, move |task| task.run(&setup).is_none_or(|event| send(DeviceResult(event))))
+    }
+
+    pub(super) fn stop_tasks(&self) {
+        self.tasks.close();
+    }
+
+    pub(super) fn worker_of(&self, port: usize) -> usize {
+        self.ports[port].worker
+    }
+
+    pub(super) fn device_port_of(&self, worker: usize) -> Option<&DevicePort> {
+        self.ports.iter().find(|port| port.worker == worker).map(|port| &port.device_port)
+    }
+
+    pub(super) fn is_open(&self, worker: usize) -> bool {
+        self.ports.iter().any(|port| port.worker == worker && port.handles.is_some())
+    }
+
+    /// Reserves up to `count` queue pairs, at most one per port.
+    pub(super) fn reserve(&mut self, count: usize) -> Vec<PairSlot> {
+        let free = self.ports.iter_mut().enumerate().filter(|(_, port)| port.pairs < port.max_pairs);
+        let slots = free.filter_map(|(index, port)| {
+            let (device, queue) = port.handles.clone()?;
+            port.pairs += 1;
+            Some(PairSlot { port: index, device, queue })
+        });
+        slots.take(count.min(ENDS_MAX)).collect()
+    }
+
+    /// Returns one reservation to a port.
+    pub(super) fn release(&mut self, port: usize) {
+        self.ports[port].pairs = self.ports[port].pairs.saturating_sub(1);
+    }
+
+    pub(super) fn pair_closed(&mut self, worker: usize) {
+        if let Some(port) = self.ports.iter().position(|port| port.worker == worker) {
+            self.release(port);
         }
     }
 
-    /// Nothing of a port that has failed is in use any more: it may be opened again after its rest.
+    pub(super) fn submit(&self, node: NodeId, session: u64, operation: PairOperation) {
+        self.tasks.push(DeviceTask::Pairs { node, session, operation });
+    }
+
+    /// Destroys unused queue pairs on a task thread.
+    pub(super) fn discard(&mut self, pairs: Vec<PendingPair>) {
+        pairs.iter().for_each(|pair| self.release(pair.port));
+        if !pairs.is_empty() {
+            self.tasks.push(DeviceTask::Destroy(pairs));
+        }
+    }
+
+    /// Closes a worker's failed port. On the first call, returns its name and the number of remaining ports.
+    pub(super) fn port_failed(&mut self, worker: usize) -> Option<(String, usize)> {
+        let port = self.ports.iter_mut().find(|port| port.worker == worker)?;
+        let (device, queue) = port.handles.take()?;
+        self.tasks.push(DeviceTask::Close(device, queue));
+        let name = port.device_port.to_string();
+        Some((name, self.ports.iter().filter(|port| port.handles.is_some()).count()))
+    }
+
+    /// Schedules the reopening of a failed port, now that its worker has released it.
     pub(super) fn port_released(&mut self, now: u64, worker: usize) {
-        let mut ports = self.rdma.iter_mut().flat_map(|rdma| &mut rdma.ports);
-        let Some(port) = ports.find(|port| port.worker == worker) else { return };
-        if was_good(now, port.since) {
+        let Some(port) = self.ports.iter_mut().find(|port| port.worker == worker) else { return };
+        if is_stable(now, port.opened_at) {
             port.failures = 0;
         }
-        port.failures = port.failures.saturating_add(1);
-        port.look_at = Some(retry_at(now, port.failures));
+        port.back_off(now);
     }
 
-    /// Has it looked whether ports that failed are back.
-    pub(super) fn look_after_ports(&mut self, now: u64) {
-        let Some(rdma) = &mut self.rdma else { return };
-        for (at, port) in rdma.ports.iter_mut().enumerate() {
-            if port.look_at.take_if(|look_at| now >= *look_at).is_some() {
-                let (plugin, device_port, parts) =
-                    (port.plugin, port.device_port.clone(), rdma.parts.clone());
-                self.pair_tasks.push(StoreTask::Renew { port: at, plugin, device_port, parts });
+    pub(super) fn reopen_due_ports(&mut self, now: u64) {
+        for (index, port) in self.ports.iter_mut().enumerate() {
+            if port.reopen_at.take_if(|at| now >= *at).is_some() {
+                let (plugin, device_port) = (port.plugin, port.device_port.clone());
+                self.tasks.push(DeviceTask::Reopen { port: index, plugin, device_port });
             }
         }
     }
 
-    /// It was looked at a port.
-    pub(super) fn port_done(&mut self, now: u64, done: PortDone) {
-        let Some(port) = self.rdma.as_mut().and_then(|rdma| rdma.ports.get_mut(done.port)) else { return };
-        match done.made {
-            Ok(made) => {
-                let (worker, pairs, failures) = (port.worker, port.pairs, port.failures);
-                let (new, renewed) = RdmaPort::new(worker, *made);
-                *port = RdmaPort { pairs, failures, since: now, ..new };
-                let note = format!("rdma at {} is back and is used again", port.device_port);
-                self.workers[worker].send(Command::ReplaceCarrier(Box::new(renewed)));
-                self.shared.metrics.note(note);
-                // Whoever was left for want of it.
-                self.peers.values_mut().for_each(|peer| peer.fabrics.may_try_again(now, Fabric::Rdma));
+    /// Handles an attempt to reopen a port. On success, returns the port's worker and its new carrier.
+    pub(super) fn handle_reopened(
+        &mut self,
+        now: u64,
+        port: usize,
+        result: Option<anyhow::Result<RegisteredPort>>,
+        metrics: &Metrics,
+    ) -> Option<(usize, PortCarrier)> {
+        let port = self.ports.get_mut(port)?;
+        match result {
+            Some(Ok(RegisteredPort { carrier, device, queue, max_pairs, .. })) => {
+                port.handles = Some((device, queue));
+                (port.max_pairs, port.opened_at, port.reopen_at) = (max_pairs, now, None);
+                metrics.note(format!("rdma at {} is back and is used again", port.device_port));
+                return Some((port.worker, carrier));
             }
-            Err(None) => port.look_at = Some(now + LOOK_US),
-            Err(Some(reason)) => {
-                port.failures = port.failures.saturating_add(1);
-                port.look_at = Some(retry_at(now, port.failures));
-                let note = format!("rdma at {} is up again but cannot be used: {reason}", port.device_port);
-                self.shared.metrics.note(note);
+            Some(Err(error)) => {
+                port.back_off(now);
+                metrics.note(format!("rdma at {} is up again but cannot be used: {error}", port.device_port));
             }
+            None => port.reopen_at = Some(now + POLL_INTERVAL_US),
         }
+        None
     }
 }

@@ -162,7 +162,7 @@ fn of_two_simultaneous_dials_the_smaller_ids_wins() {
                 || matches!(ids, [Some((x, false)), Some((y, true))] if x == y)
         });
         eventually("no dial is left", || {
-            [small, large].iter().all(|node| node.sessions.shared.dialling.lock().expect("a lock").is_empty())
+            [small, large].iter().all(|node| node.sessions.shared.dialling.lock().is_empty())
         });
         small.sessions.send(large.node, have(round));
         large.sessions.send(small.node, have(round));
@@ -192,7 +192,7 @@ fn a_hanging_dial_only_delays_an_incoming_connection() {
     large.sessions.connect(small.node);
     assert!(!large.wait_up(small.node), "the larger one's own connection");
     assert!(small.wait_up(large.node));
-    eventually("no dial is left", || small.sessions.shared.dialling.lock().expect("a lock").is_empty());
+    eventually("no dial is left", || small.sessions.shared.dialling.lock().is_empty());
     small.sessions.send(large.node, have(1));
     assert_eq!(message(large), have(1), "and the session is still that one");
     assert!(small.quiet_for(Duration::from_millis(100)));

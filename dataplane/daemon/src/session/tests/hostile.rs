@@ -9,7 +9,7 @@ use velo_object::NodeId;
 
 use super::Node;
 use super::authority::{Authority, key, node_of};
-use super::strangers::{client, dial};
+use super::unauthenticated::{client, dial};
 use crate::identity::{SESSION_ALPN, server_name};
 use crate::session::paths::{PathMessage, PathOffer};
 use crate::session::wire::{Frame, Hello, MAX_FRAME_BYTES, VERSION};

@@ -4,7 +4,7 @@ pub(crate) mod authority;
 mod cluster;
 mod hostile;
 mod joining;
-mod strangers;
+mod unauthenticated;
 
 use std::net::SocketAddr;
 use std::sync::mpsc::{Receiver, RecvTimeoutError, channel};

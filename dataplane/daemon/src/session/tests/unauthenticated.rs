@@ -75,7 +75,8 @@ pub(super) fn dial(address: SocketAddr) -> TcpStream {
     stream
 }
 
-/// Performs the handshake, sends `payload`, and counts the application bytes received until the connection ends.
+/// Performs the handshake, sends `payload`, and counts the application bytes received until the connection
+/// ends.
 fn application_bytes(address: SocketAddr, config: Arc<ClientConfig>, payload: &[u8]) -> usize {
     let mut tcp = dial(address);
     let node = node_of(&key());

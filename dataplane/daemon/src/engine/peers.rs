@@ -1,0 +1,38 @@
+//! [`Peers`]: the engine's interface to the session layer, which tests replace with fakes.
+
+use velo_object::NodeId;
+
+use crate::session::{PeerMessage, Sessions};
+
+/// Connects to other nodes and sends them messages. No method may block.
+pub trait Peers: Send + Sync {
+    /// Dials a node unless it has a session. `SessionEvent::Up` or `Down` follows.
+    fn connect(&self, node: NodeId);
+    /// Sends a message, or drops it if there is no session.
+    fn send(&self, node: NodeId, message: PeerMessage);
+    /// Opens `count` data streams. `SessionEvent::Stream` follows for each.
+    fn open_streams(&self, node: NodeId, count: usize);
+    /// Returns 1 for a node in this zone and 2 for a node in another.
+    fn distance(&self, node: &NodeId) -> u8 {
+        let _ = node;
+        1
+    }
+}
+
+impl Peers for Sessions {
+    fn connect(&self, node: NodeId) {
+        Self::connect(self, node);
+    }
+
+    fn send(&self, node: NodeId, message: PeerMessage) {
+        Self::send(self, node, message);
+    }
+
+    fn open_streams(&self, node: NodeId, count: usize) {
+        Self::open_streams(self, node, count);
+    }
+
+    fn distance(&self, node: &NodeId) -> u8 {
+        if self.is_in_other_zone(node) { 2 } else { 1 }
+    }
+}

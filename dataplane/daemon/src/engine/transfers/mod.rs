@@ -1,0 +1,271 @@
+//! [`Transfers`]: the life cycle of jobs and of the blobs that they need.
+//!
+//! A job wants its roots first. Once the table of a tree is stored, the job adds the packs and large blobs
+//! that it references. So a started job can finish while velo-control is down.
+//!
+//! This file handles jobs. `blobs` takes a blob through its stages, and `pieces` handles the results of
+//! reads.
+
+mod admission;
+mod blobs;
+mod pieces;
+
+use std::collections::HashMap;
+use std::fs::File;
+use std::sync::Arc;
+
+use velo_object::{BlobId, NodeId, ObjectKind};
+use velo_socket::{Error, ErrorCode, JobId, JobState};
+use velo_store::{StageKind, Store};
+
+use self::admission::Admission;
+use super::handle::Shared;
+use super::job::{Job, PullRequest};
+use super::jobs::Jobs;
+use super::store_tasks::{StoreResult, StoreTask, TreeChild};
+use super::swarm::Swarm;
+use super::task_queue::TaskQueue;
+use super::wants::{Stage, Wants};
+
+/// Minimum time without progress before a job is reported as waiting.
+const WAITING_AFTER_US: u64 = 500_000;
+/// Time that unreachable sources get to announce an acceptable size, after all others announced one that is
+/// too large.
+const SIZE_ERROR_GRACE_US: u64 = 10_000_000;
+
+pub(super) struct Transfers {
+    jobs: Jobs,
+    wants: Wants,
+    admission: Admission,
+    /// Callers' files for blobs that their job does not want yet.
+    sinks: HashMap<(JobId, BlobId), File>,
+    store: Store,
+    tasks: Arc<TaskQueue<StoreTask>>,
+    /// A separate queue for copies between the store and callers' files, which can take minutes.
+    copy_tasks: Arc<TaskQueue<StoreTask>>,
+    shared: Arc<Shared>,
+}
+
+impl Transfers {
+    pub(super) fn new(
+        store: Store,
+        tasks: Arc<TaskQueue<StoreTask>>,
+        copy_tasks: Arc<TaskQueue<StoreTask>>,
+        shared: Arc<Shared>,
+    ) -> Self {
+        Self {
+            jobs: Jobs::new(shared.clone()),
+            wants: Wants::default(),
+            admission: Admission::default(),
+            sinks: HashMap::new(),
+            store,
+            tasks,
+            copy_tasks,
+            shared,
+        }
+    }
+
+    pub(super) fn jobs(&self) -> &Jobs {
+        &self.jobs
+    }
+
+    pub(super) fn wants(&self) -> &Wants {
+        &self.wants
+    }
+
+    pub(super) fn is_waiting_for_store(&self) -> bool {
+        let in_store = |blob| matches!(self.wants.stage(blob), Some(Stage::Opening | Stage::Committing));
+        self.wants.admitted().any(in_store) || self.jobs.has_unread_tables()
+    }
+
+    pub(super) fn start_job(&mut self, now: u64, swarm: &mut Swarm, id: JobId, request: PullRequest) {
+        let PullRequest { roots, tables_only, sources, priority, sinks, sizes } = request;
+        let mut job = Job::new(id, roots.clone(), self.store.hold(), now);
+        job.tables_only = tables_only;
+        job.priority = priority;
+        self.jobs.insert(job);
+        self.sinks.extend(sinks.into_iter().map(|(blob, file)| ((id, blob), file)));
+        for (index, root) in roots.iter().enumerate() {
+            let size = sizes.get(index).copied().flatten();
+            self.add_want(swarm, id, root.blob, StageKind::Blob, size, root.kind == ObjectKind::Tree);
+        }
+        self.add_sources(now, swarm, id, &sources, false);
+        self.end_if_complete(now, swarm, id);
+    }
+
+    /// Adds candidate sources to a job. `complete` means that they have all of its content.
+    pub(super) fn add_sources(
+        &mut self,
+        now: u64,
+        swarm: &mut Swarm,
+        id: JobId,
+        sources: &[NodeId],
+        complete: bool,
+    ) {
+        let Some(job) = self.jobs.get_mut(id).filter(|job| job.is_running()) else { return };
+        job.progress_at = now;
+        let peers: Vec<NodeId> = sources.iter().copied().filter(|node| *node != self.shared.node).collect();
+        if job.neighbourhood.add(&peers, complete) {
+            swarm.select_neighbours(now, id, &mut self.jobs, &self.wants);
+        }
+        swarm.dial(now, &self.jobs);
+    }
+
+    /// Ends expired quarantines, reselects neighbours where that is due, and dials them.
+    pub(super) fn refresh_sources(&mut self, now: u64, swarm: &mut Swarm) {
+        swarm.release_quarantined(now, &self.jobs, &self.wants);
+        let due = self.jobs.running().filter(|job| job.neighbourhood.is_selection_due(now));
+        for id in due.map(|job| job.id).collect::<Vec<_>>() {
+            swarm.select_neighbours(now, id, &mut self.jobs, &self.wants);
+        }
+        swarm.dial(now, &self.jobs);
+    }
+
+    pub(super) fn handle_store_result(&mut self, now: u64, swarm: &mut Swarm, result: StoreResult) {
+        match result {
+            StoreResult::Opened { serial, blob, opened } => {
+                self.handle_opened(now, swarm, serial, blob, opened);
+                self.yield_to_reader(now, swarm, blob);
+            }
+            StoreResult::Outboard { tag, blob, result } => {
+                self.handle_checked_outboard(now, swarm, tag, blob, result);
+                self.yield_to_reader(now, swarm, blob);
+            }
+            StoreResult::Committed { serial, blob, result } => {
+                if self.wants.get(&blob).is_some_and(|want| want.serial == serial) {
+                    match result {
+                        Ok(()) => self.index_or_finish(now, swarm, blob),
+                        Err(error) => self.handle_write_error(now, swarm, blob, error),
+                    }
+                }
+            }
+            StoreResult::Table { jobs, result } => self.handle_table(now, swarm, jobs, result),
+            StoreResult::Haves { node, haves } => swarm.announcer.handle_lookup(node, haves, &self.wants),
+        }
+    }
+
+    fn handle_table(
+        &mut self,
+        now: u64,
+        swarm: &mut Swarm,
+        ids: Vec<JobId>,
+        result: Result<Vec<TreeChild>, Error>,
+    ) {
+        self.jobs.modify(&ids, |job| job.tables_to_read -= 1);
+        let children = match result {
+            Ok(children) => children,
+            Err(error) => return self.fail_jobs(now, swarm, ids, &error),
+        };
+        for id in ids {
+            if self.jobs.get(id).is_some_and(Job::is_running) {
+                for TreeChild { blob, size_bytes, kind } in &children {
+                    self.add_want(swarm, id, *blob, *kind, Some(*size_bytes), false);
+                }
+                self.end_if_complete(now, swarm, id);
+            }
+        }
+    }
+
+    fn end_if_complete(&mut self, now: u64, swarm: &mut Swarm, id: JobId) {
+        if self.jobs.get(id).is_some_and(Job::is_complete) {
+            self.end_job(now, swarm, id, JobState::Complete);
+        }
+    }
+
+    fn fail_jobs(&mut self, now: u64, swarm: &mut Swarm, ids: Vec<JobId>, error: &Error) {
+        ids.into_iter().for_each(|id| self.end_job(now, swarm, id, JobState::Failed(error.clone())));
+    }
+
+    /// Ends a job if it is running, and stops the transfers that no other job shares.
+    pub(super) fn end_job(&mut self, now: u64, swarm: &mut Swarm, id: JobId, state: JobState) {
+        let Some(job) = self.jobs.end(now, id, state) else { return };
+        let missing: Vec<_> = job.missing.iter().copied().collect();
+        self.admission.remove_job(job.priority, id);
+        self.sinks.retain(|(job, _), _| *job != id);
+        for blob in missing {
+            self.remove_want(now, swarm, id, blob);
+        }
+    }
+
+    /// Fails all running jobs because velod is stopping.
+    pub(super) fn end_all_jobs(&mut self, now: u64, swarm: &mut Swarm) {
+        let message = "velod is stopping: received data is kept; try again when it runs".to_owned();
+        let running = self.jobs.running().map(|job| job.id).collect();
+        self.fail_jobs(now, swarm, running, &Error { code: ErrorCode::Cancelled, message });
+    }
+
+    pub(super) fn stop_copies(&self) {
+        self.copy_tasks.close();
+    }
+
+    pub(super) fn publish_if_due(&mut self, now: u64) {
+        self.jobs.publish_if_due(now);
+    }
+
+    pub(super) fn tick(&mut self, now: u64, swarm: &mut Swarm) {
+        self.find_sourceless(now, swarm);
+        self.update_copy_progress(now);
+        self.update_job_states(now, swarm);
+        self.jobs.remove_expired(now);
+    }
+
+    /// Marks each job as running or waiting, and fails jobs whose sources announce only unacceptable sizes.
+    fn update_job_states(&mut self, now: u64, swarm: &mut Swarm) {
+        let queue_moves = self.wants.admitted().any(|blob| self.can_blob_progress(swarm, blob));
+        let mut failed = Vec::new();
+        for id in self.jobs.running().map(|job| job.id).collect::<Vec<_>>() {
+            let Some(job) = self.jobs.get(id) else { continue };
+            if self.can_job_progress(now, swarm, job, queue_moves) {
+                if job.state != JobState::Running {
+                    self.jobs.update_status(&[id], |job| job.state = JobState::Running);
+                }
+                continue;
+            }
+            failed.extend(self.final_size_error(now, swarm, job).map(|error| (id, error.clone())));
+            let outcomes = swarm.source_outcomes(job);
+            if job.state != JobState::Waiting || job.source_outcomes != outcomes {
+                self.jobs.update_status(&[id], |job| {
+                    job.state = JobState::Waiting;
+                    job.source_outcomes.clone_from(&outcomes);
+                });
+            }
+            self.jobs.modify(&[id], |job| job.neighbourhood.rotate_if_stalled(now, job.progress_at));
+        }
+        for (id, error) in failed {
+            self.end_job(now, swarm, id, JobState::Failed(error));
+        }
+    }
+
+    fn can_blob_progress(&self, swarm: &Swarm, blob: &BlobId) -> bool {
+        self.wants.stage(blob).is_some_and(|stage| stage != Stage::Active)
+            || swarm
+                .planner
+                .progress(blob)
+                .is_some_and(|progress| progress.in_flight > 0 || progress.sources > 0)
+    }
+
+    /// `queue_moves` means that some admitted blob can progress, so a job that is queued behind it is not
+    /// stuck.
+    fn can_job_progress(&self, now: u64, swarm: &Swarm, job: &Job, queue_moves: bool) -> bool {
+        let mut admitted = self.wants.admitted().filter(|blob| job.missing.contains(*blob)).peekable();
+        let is_queued = admitted.peek().is_none() && !job.missing.is_empty();
+        now < job.progress_at + WAITING_AFTER_US
+            || job.tables_to_read > 0
+            || (is_queued && queue_moves)
+            || admitted.any(|blob| self.can_blob_progress(swarm, blob))
+            || job.neighbours().iter().any(|node| swarm.may_respond(now, node))
+    }
+
+    /// Returns a size error of one of the job's blobs, once no source is left that could contradict it.
+    fn final_size_error(&self, now: u64, swarm: &Swarm, job: &Job) -> Option<&Error> {
+        let all_connected = || job.neighbours().iter().all(|node| swarm.is_up(node));
+        job.missing
+            .iter()
+            .filter_map(|blob| self.wants.get(blob))
+            // A deferred job has another destination, to which the error may not apply.
+            .filter(|want| want.jobs.contains(&job.id))
+            .filter_map(|want| want.size_error.as_ref())
+            .find(|(since, _)| now > since + SIZE_ERROR_GRACE_US || all_connected())
+            .map(|(_, error)| error)
+    }
+}

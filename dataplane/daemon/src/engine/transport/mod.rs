@@ -1,0 +1,382 @@
+//! [`Transport`]: queues reads for each peer, and posts them on the best available path.
+//!
+//! `net.fabrics` lists the fabrics in order of preference. A fabric's position in that list is its *rank*.
+//!
+//! 1. When there is something to read from a peer, this node offers it the fabrics that rank above TCP. The
+//!    peer accepts the first one that it has too. TCP streams wait at most 150 ms for this, and only in the
+//!    first attempt of a session.
+//! 2. Both sides add the same paths. A path takes no reads until it is *proven*: traffic has passed in both
+//!    directions. From then on all reads use that fabric.
+//! 3. If the fabric fails, its reads are queued again and TCP streams take over. It is offered again after a
+//!    backoff of 2 s to 5 min, if there is something to read.
+//! 4. The end of a session closes its paths.
+//!
+//! **Architecture invariant:** TCP carries whatever no other fabric does. A failed fabric costs time, never a
+//! job.
+
+mod backoff;
+mod connector;
+mod link;
+mod packets;
+mod peer_fabrics;
+mod queue_pairs;
+mod rdma;
+mod rdma_setup;
+mod workers;
+
+use std::collections::HashSet;
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::time::Instant;
+
+use velo_config::Fabric;
+use velo_fabric::pool::{Buffer, IdleWatch, Pool};
+use velo_fabric::{PathError, PathId, Read};
+use velo_object::NodeId;
+use velo_swarm::Tag;
+
+use self::connector::Connector;
+pub(super) use self::connector::LocalFabrics;
+use self::link::Links;
+pub(super) use self::packets::PacketFabric;
+use self::rdma::DeviceEvent;
+pub(super) use self::rdma::{DeviceResult, RdmaFabric};
+pub(super) use self::rdma_setup::RdmaSetup;
+pub(super) use self::workers::Workers;
+use super::calibration::{CalibrationResult, Calibrator};
+use super::peers::Peers;
+use crate::metrics::{Metrics, add};
+use crate::session::paths::PathMessage;
+use crate::session::{DataStream, PathKeying};
+use crate::worker::{Command, OnComplete, WorkerEvent};
+
+pub(super) struct Transport {
+    links: Links,
+    /// Contains every peer whose read queue is not empty.
+    backlog: HashSet<NodeId>,
+    /// Number of reads that workers have not reported on yet.
+    posted_reads: usize,
+    connector: Connector,
+    calibrator: Calibrator,
+    /// Receive buffers.
+    pool: Pool,
+    idle_pool: IdleWatch,
+    sessions: Arc<dyn Peers>,
+    metrics: Arc<Metrics>,
+}
+
+/// The result of [`Transport::next_read`].
+pub(super) enum NextRead {
+    Ready(Reservation),
+    /// The peer's queue is empty, or it has no free path.
+    NoneForPeer,
+    NoBuffer,
+}
+
+/// A dequeued read with a buffer and a slot on a path. Follow with [`Transport::post`] or
+/// [`Transport::release_slot`].
+pub(super) struct Reservation {
+    pub(super) tag: Tag,
+    pub(super) path: PathId,
+    pub(super) buffer: Buffer,
+}
+
+/// Reads.
+impl Transport {
+    pub(super) fn new(
+        workers: Workers,
+        fabrics: LocalFabrics,
+        calibrator: Calibrator,
+        pool: Pool,
+        sessions: Arc<dyn Peers>,
+        metrics: Arc<Metrics>,
+    ) -> Self {
+        Self {
+            links: Links::new(metrics.clone()),
+            backlog: HashSet::new(),
+            posted_reads: 0,
+            connector: Connector::new(workers, fabrics, sessions.clone(), metrics.clone()),
+            calibrator,
+            pool,
+            idle_pool: IdleWatch::default(),
+            sessions,
+            metrics,
+        }
+    }
+
+    pub(super) fn enqueue(&mut self, node: NodeId, tag: Tag) {
+        self.links.get_or_insert(node).queue.push_back(tag);
+        self.backlog.insert(node);
+    }
+
+    pub(super) fn enqueue_front(&mut self, node: NodeId, tag: Tag) {
+        self.links.get_or_insert(node).queue.push_front(tag);
+        self.backlog.insert(node);
+    }
+
+    /// Queues a read again after a negotiated path rejected it, and closes that path.
+    pub(super) fn reroute(&mut self, now: u64, node: NodeId, path: PathId, tag: Tag) {
+        self.enqueue_front(node, tag);
+        self.connector.close_broken(now, self.links.get_or_insert(node), path);
+    }
+
+    pub(super) fn cancel(&mut self, node: NodeId, tag: Tag) {
+        let Some(link) = self.links.get_mut(&node) else { return };
+        if let Some(position) = link.queue.iter().position(|queued| *queued == tag) {
+            link.queue.remove(position);
+            return;
+        }
+        // Paths that do not have the read ignore the command.
+        for path in &link.paths {
+            self.connector.workers.send_for_path(path.id, Command::Cancel(path.id, tag));
+        }
+    }
+
+    /// Returns the peers that may have queued reads.
+    pub(super) fn backlog(&self) -> Vec<NodeId> {
+        self.backlog.iter().copied().collect()
+    }
+
+    /// Dequeues a peer's next read if a path and a buffer are free. Drops tags for which `is_live` is false.
+    pub(super) fn next_read(&mut self, now: u64, node: NodeId, is_live: impl Fn(Tag) -> bool) -> NextRead {
+        let Some(link) = self.links.get_mut(&node) else { return NextRead::NoneForPeer };
+        while link.queue.front().is_some_and(|tag| !is_live(*tag)) {
+            link.queue.pop_front();
+        }
+        let Some(&tag) = link.queue.front() else {
+            self.backlog.remove(&node);
+            return NextRead::NoneForPeer;
+        };
+        if !link.has_usable_path() {
+            self.connector.ensure_paths(now, link);
+            return NextRead::NoneForPeer;
+        }
+        let Some(path) = link.free_path() else { return NextRead::NoneForPeer };
+        let Some(buffer) = self.pool.take() else { return NextRead::NoBuffer };
+        path.reads += 1;
+        let path = path.id;
+        link.queue.pop_front();
+        NextRead::Ready(Reservation { tag, path, buffer })
+    }
+
+    /// Sends a read to the worker of its path. Returns the path's fabric.
+    pub(super) fn post(&mut self, path: PathId, read: Read, on_complete: OnComplete) -> Option<Fabric> {
+        let route = self.connector.workers.route(path)?;
+        self.connector.workers.send(route.worker, Command::Read(path, read, on_complete));
+        self.posted_reads += 1;
+        Some(route.fabric)
+    }
+
+    /// Frees the slot that a read occupied on a path.
+    pub(super) fn release_slot(&mut self, path: PathId) {
+        if let Some(link) =
+            self.connector.workers.route(path).and_then(|route| self.links.get_mut(&route.node))
+        {
+            link.release_slot(path);
+        }
+    }
+
+    pub(super) fn read_completed(&mut self, now: u64, path: PathId, bytes: u64) {
+        self.posted_reads = self.posted_reads.saturating_sub(1);
+        let Some(route) = self.connector.workers.route(path) else { return };
+        if self.calibrator.is_measuring() && self.sessions.distance(&route.node) <= 1 {
+            self.calibrator.record(now, route.fabric, bytes);
+        }
+        if let Some(link) = self.links.get_mut(&route.node) {
+            link.release_slot(path);
+            add(&link.counters.received_bytes, bytes);
+        }
+    }
+
+    pub(super) fn read_failed(&mut self, path: PathId) {
+        self.posted_reads = self.posted_reads.saturating_sub(1);
+        self.release_slot(path);
+    }
+
+    pub(super) fn has_posted_reads(&self) -> bool {
+        self.posted_reads > 0
+    }
+
+    /// Removes and returns the queued reads of peers to which no path opened in time.
+    pub(super) fn take_pathless_reads(&mut self, now: u64) -> Vec<Tag> {
+        let mut tags = Vec::new();
+        self.backlog.retain(|node| match self.links.get_mut(node) {
+            Some(link) if !link.has_usable_path() && link.has_stream_request_expired(now) => {
+                tags.extend(link.queue.drain(..));
+                false
+            }
+            _ => true,
+        });
+        tags
+    }
+
+    /// Returns the receive pool's memory to the system if it has been unused for a while.
+    pub(super) fn release_idle_memory(&mut self) {
+        self.idle_pool.look(&self.pool, Instant::now());
+    }
+}
+
+/// Sessions, paths and ports.
+impl Transport {
+    pub(super) fn handle_session_up(
+        &mut self,
+        node: NodeId,
+        address: SocketAddr,
+        incoming: bool,
+        keying: PathKeying,
+    ) {
+        self.connector.start_session(self.links.get_or_insert(node), address, incoming, keying);
+    }
+
+    /// Closes all paths to a peer, and returns its queued reads.
+    pub(super) fn handle_session_down(&mut self, node: NodeId) -> Vec<Tag> {
+        let Some(link) = self.links.get_mut(&node) else { return Vec::new() };
+        link.paths.iter().for_each(|path| self.connector.workers.close_path(path.id));
+        self.connector.end_session(link);
+        self.backlog.remove(&node);
+        link.queue.drain(..).collect()
+    }
+
+    pub(super) fn add_stream(&mut self, now: u64, node: NodeId, stream: DataStream) {
+        match self.links.get_mut(&node).filter(|link| link.is_up()) {
+            Some(link) => self.connector.add_stream(now, link, stream),
+            // Streams are closed when their session ends, so this one would stay open forever.
+            None => tracing::debug!(peer = node.short(), "a data stream without a session is dropped"),
+        }
+    }
+
+    /// Starts to open paths to a peer, unless it has the best ones already.
+    pub(super) fn ensure_paths(&mut self, now: u64, node: NodeId) {
+        self.connector.ensure_paths(now, self.links.get_or_insert(node));
+    }
+
+    /// Restricts reads from a peer to one fabric. `None` lifts the restriction.
+    pub(super) fn force_fabric(&mut self, now: u64, node: NodeId, fabric: Option<Fabric>) {
+        self.connector.force_fabric(now, self.links.get_or_insert(node), fabric);
+    }
+
+    pub(super) fn handle_path_message(&mut self, now: u64, node: NodeId, message: PathMessage) {
+        self.connector.handle_message(now, self.links.get_or_insert(node), message);
+    }
+
+    pub(super) fn handle_path_proven(&mut self, now: u64, path: PathId) {
+        if let Some(route) = self.connector.workers.route(path) {
+            self.connector.handle_proven(now, self.links.get_or_insert(route.node), path);
+        }
+    }
+
+    pub(super) fn handle_path_closed(&mut self, now: u64, path: PathId, node: NodeId, error: &PathError) {
+        let route = self.connector.workers.remove_route(path);
+        tracing::debug!(peer = node.short(), path, %error, "a path has ended");
+        let link = self.links.get_or_insert(node);
+        link.paths.retain(|other| other.id != path);
+        if let Some(route) = route.filter(|route| route.fabric != Fabric::Tcp) {
+            self.connector.handle_closed(now, link, path, route, error);
+        }
+    }
+
+    /// Handles the failure of an RDMA port. Packet ports report their failures through their paths.
+    pub(super) fn handle_port_failed(&mut self, worker: usize, reason: &str) {
+        self.connector.port_failed(worker, Fabric::Rdma, reason);
+    }
+
+    pub(super) fn handle_port_released(&mut self, now: u64, worker: usize) {
+        if let Some(rdma) = &mut self.connector.local.rdma {
+            rdma.port_released(now, worker);
+        }
+    }
+
+    pub(super) fn handle_device_result(&mut self, now: u64, DeviceResult(event): DeviceResult) {
+        match event {
+            DeviceEvent::Pairs(result) => {
+                self.connector.handle_pair_result(now, self.links.get_mut(&result.node), result)
+            }
+            DeviceEvent::Reopened { port, result } => {
+                let Some(rdma) = &mut self.connector.local.rdma else { return };
+                if let Some((worker, carrier)) = rdma.handle_reopened(now, port, result, &self.metrics) {
+                    self.connector.workers.send(worker, Command::ReplaceCarrier(Box::new(carrier)));
+                    // The failed port may have caused these backoffs.
+                    self.links.iter_mut().for_each(|link| link.fabrics.reset_backoff(now, Fabric::Rdma));
+                }
+            }
+        }
+    }
+
+    /// Runs the timers of ports, offers and paths.
+    pub(super) fn maintain_paths(&mut self, now: u64) {
+        if let Some(rdma) = &mut self.connector.local.rdma {
+            rdma.reopen_due_ports(now);
+        } else if self.connector.local.packets.is_empty() {
+            return;
+        }
+        for link in self.links.iter_mut().filter(|link| link.is_up()) {
+            self.connector.maintain(now, link);
+        }
+    }
+
+    /// Advances the calibration, and applies its preference to the peers in this zone. `busy` means that
+    /// reads are outstanding. Returns a new result to be saved.
+    pub(super) fn calibrate(&mut self, now: u64, busy: bool) -> Option<CalibrationResult> {
+        let result = self.calibrator.tick(now, busy, &self.metrics.gauges);
+        let tcp_rank = self.connector.local.tcp_rank;
+        let rank = self.calibrator.prefers_tcp().then_some(tcp_rank);
+        for link in self.links.iter_mut() {
+            if !link.is_up() || (rank.is_none() && link.calibrated_rank.is_none()) {
+                continue;
+            }
+            link.calibrated_rank = rank.filter(|_| self.sessions.distance(&link.node) <= 1);
+            if link.calibrated_rank.is_some() && link.has_posted_reads() {
+                self.connector.ensure_paths(now, link);
+            }
+            link.publish_fabric(tcp_rank);
+        }
+        result
+    }
+
+    /// Returns (failed fabric, fabric in use) for each failed fabric of each connected peer.
+    pub(super) fn degraded_fabrics(&self) -> impl Iterator<Item = (Fabric, Fabric)> {
+        self.links.iter().filter(|link| link.is_up()).flat_map(|link| {
+            let actual = link.counters.fabric();
+            link.fabrics.failing().filter(move |failed| *failed != actual).map(move |failed| (failed, actual))
+        })
+    }
+
+    /// Adds a usable path that exists only in the engine's tables.
+    #[cfg(test)]
+    pub(super) fn add_fake_path(&mut self, node: NodeId, worker: usize, fabric: Fabric, rank: u8) -> PathId {
+        let id = self.connector.workers.add_route(workers::Route { worker, node, fabric });
+        let link = self.links.get_or_insert(node);
+        link.paths.push(link::Path::new(0, id, fabric, rank));
+        link.set_usable(id, true);
+        if fabric != Fabric::Tcp {
+            let set = peer_fabrics::PathSet { fabric, rank, paths: vec![id], proven: true, since: 0 };
+            link.fabrics.sets.push(set);
+        }
+        id
+    }
+}
+
+/// Threads.
+impl Transport {
+    pub(super) fn has_events(&self) -> bool {
+        self.connector.workers.has_events()
+    }
+
+    pub(super) fn take_events(&mut self) -> Vec<WorkerEvent> {
+        self.connector.workers.take_events()
+    }
+
+    pub(super) fn flush(&mut self) {
+        self.connector.workers.flush();
+    }
+
+    pub(super) fn stop_workers(&mut self) {
+        self.connector.workers.stop();
+    }
+
+    pub(super) fn stop_device_tasks(&self) {
+        if let Some(rdma) = &self.connector.local.rdma {
+            rdma.stop_tasks();
+        }
+    }
+}

@@ -1,0 +1,58 @@
+//! The engine's connection to the verifier threads.
+
+use super::channel::Channel;
+use crate::verify::{Check, Verdict};
+
+pub(super) struct Verifiers {
+    channels: Vec<Channel<Check, Verdict>>,
+    /// Number of checks without a verdict, including those submitted by workers.
+    pending: usize,
+}
+
+impl Verifiers {
+    pub(super) fn new(channels: Vec<Channel<Check, Verdict>>) -> Self {
+        Self { channels, pending: 0 }
+    }
+
+    /// Sends a check to the verifier with the shortest queue.
+    pub(super) fn submit(&mut self, check: Check) {
+        if let Some(channel) = self.channels.iter_mut().min_by_key(|channel| channel.load()) {
+            channel.send(check);
+            channel.flush();
+            self.pending += 1;
+        }
+    }
+
+    /// Counts a piece that a worker has passed to a verifier.
+    pub(super) fn check_started(&mut self) {
+        self.pending += 1;
+    }
+
+    pub(super) fn check_finished(&mut self) {
+        self.pending = self.pending.saturating_sub(1);
+    }
+
+    pub(super) fn is_busy(&self) -> bool {
+        self.pending > 0
+    }
+
+    pub(super) fn has_verdicts(&self) -> bool {
+        self.channels.iter().any(Channel::has_events)
+    }
+
+    /// Takes up to `limit` verdicts from each verifier.
+    pub(super) fn take_verdicts(&mut self, limit: usize) -> Vec<Verdict> {
+        let mut verdicts = Vec::new();
+        self.channels.iter_mut().for_each(|channel| channel.receive(&mut verdicts, limit));
+        verdicts
+    }
+
+    pub(super) fn flush(&mut self) {
+        self.channels.iter_mut().for_each(Channel::flush);
+    }
+
+    pub(super) fn stop(&mut self) {
+        self.channels.iter_mut().for_each(|channel| channel.send(Check::Stop));
+        self.flush();
+    }
+}
