@@ -169,7 +169,7 @@ fn open_xdp(config: &FabricOptions) -> Result<Ports, String> {
     let description = format!("at {local} on {interface}: {mode}");
     Ok((
         datagram_max_bytes,
-        vec![OpenPort { make: carrier_factory(port), address: local, description: description, numa }],
+        vec![OpenPort { make: carrier_factory(port), address: local, description, numa }],
     ))
 }
 

@@ -359,7 +359,7 @@ mod tests {
         let thread = std::thread::spawn(move || worker.run(move |note| drop(sender.send(note))));
         assert!(notes.recv().expect("it says so").contains("worker 3"));
         let read = Read { tag: 7, blob: BlobId::of(b""), what: What::Blob, offset_bytes: 0, len: 1, buffer };
-        commands.push(Command::Read(1, read, OnComplete::Collect)).expect("room");
+        commands.push(Command::Read(1, read, OnComplete::Collect)).expect("free space");
         let event = loop {
             if let Some(event) = consumer.pop() {
                 break event;
@@ -367,7 +367,7 @@ mod tests {
             std::thread::yield_now();
         };
         assert!(matches!(event, WorkerEvent::Failed { tag: 7, .. }), "{event:?}");
-        commands.push(Command::Stop).expect("room");
+        commands.push(Command::Stop).expect("free space");
         thread.join().expect("no panic");
     }
 

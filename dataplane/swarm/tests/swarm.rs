@@ -184,7 +184,7 @@ fn a_halved_outboard_is_blamed_only_on_its_sender() {
         nodes.extend(pullers(3, &mut random, 1 << 30));
         let mut sim = Sim::new(seed, nodes, vec![truth("big", 64 * PIECE_BYTES, false)], &Limits::default());
         assert!(sim.run(60 * SECOND).is_some(), "seed {seed}: {}", sim.stuck(2));
-        assert!(sim.blames.iter().all(|(_, accused, what)| *accused == 1 && *what == Accusation::Outboard));
+        assert!(sim.blames.iter().all(|(_, accused, kind)| *accused == 1 && *kind == Accusation::Outboard));
         assert!(sim.drops.iter().all(|(_, node, _)| *node == 1), "seed {seed}: {:?}", sim.drops);
         blamed += sim.blames.len();
     }

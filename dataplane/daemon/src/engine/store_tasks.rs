@@ -291,7 +291,7 @@ fn have(store: &Store, blob: &BlobId) -> Option<HaveMap> {
     match store.have(blob) {
         Ok(have) => have.map(|Have { size_bytes, have, holes }| HaveMap { size_bytes, have, holes }),
         Err(error) => {
-            tracing::warn!("cannot tell a peer which pieces of {blob} this node has: {error}");
+            tracing::warn!("cannot look up the have-map of {blob} for a peer: {error}");
             None
         }
     }
@@ -318,9 +318,9 @@ mod tests {
         let content = vec![7; 1000];
         let blob = BlobId::of(&content);
         {
-            let staging = store_in(&dir).stage(blob, 1000, None, None, StageKind::Blob).expect("room");
+            let staging = store_in(&dir).stage(blob, 1000, None, None, StageKind::Blob).expect("free space");
             let piece = Verified::check(&content[..], 1000, Expected::Whole(blob)).expect("it is");
-            staging.write(&piece).expect("room");
+            staging.write(&piece).expect("free space");
         }
         let store = store_in(&dir);
         assert!(matches!(opened(&store, blob, None), Opened::Complete { size_bytes: 1000 }));
@@ -348,12 +348,12 @@ mod tests {
                     kind: StageKind::Blob,
                     sink: None,
                 };
-                let target = stage_with_outboard(&store_in(&dir), unchecked).expect("room");
+                let target = stage_with_outboard(&store_in(&dir), unchecked).expect("free space");
                 let staging = target.staging().expect("just made");
                 let expected = target.expected(0);
                 staging
                     .write(&Verified::check(bytes_of(0), 1 << 20, expected).expect("it is"))
-                    .expect("room");
+                    .expect("free space");
             }
             match opened(&store_in(&dir), blob, None) {
                 Opened::Partial { staging, .. } => assert!(trusted && staging.has(0)),

@@ -292,6 +292,6 @@ async fn accept_join(
     };
     timeout(HANDSHAKE_TIMEOUT, response)
         .await
-        .map_err(|_| "it did not take the answer".to_owned())?
+        .map_err(|_| "it did not read the response".to_owned())?
         .map_err(text)
 }

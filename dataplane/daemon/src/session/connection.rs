@@ -81,11 +81,11 @@ pub(super) async fn establish_outgoing(
         read_frame(&mut peer.stream, MAX_HELLO_BYTES).await
     })
     .await
-    .map_err(|_| EstablishError::Failed("it did not say hello in time".to_owned()))??;
+    .map_err(|_| EstablishError::Failed("it did not send a hello in time".to_owned()))??;
     match response {
         Frame::Hello(hello) => {
             check_hello(shared, &peer, &hello)?;
-            register(shared, peer, hello, true).map(|started| started.run(shared)).map_err(|refused| {
+            register(shared, peer, hello, true).map(|pending| pending.run(shared)).map_err(|refused| {
                 match refused.0 {
                     Refusal::Duplicate => EstablishError::Duplicate,
                     other => EstablishError::Failed(describe_refusal(other)),
@@ -106,7 +106,7 @@ pub(super) async fn establish_incoming(
 ) -> Result<(), EstablishError> {
     let frame = timeout(HELLO_TIMEOUT, read_frame(&mut peer.stream, MAX_HELLO_BYTES))
         .await
-        .map_err(|_| EstablishError::Failed("it did not say hello in time".to_owned()))??;
+        .map_err(|_| EstablishError::Failed("it did not send a hello in time".to_owned()))??;
     let Frame::Hello(hello) = frame else {
         return Err(EstablishError::Failed("its first message was not a hello".to_owned()));
     };
@@ -121,9 +121,9 @@ pub(super) async fn establish_incoming(
         let _ = timeout(OWN_DIAL_GRACE, shared.dial_ended(peer.node)).await;
     }
     match register(shared, peer, hello, false) {
-        Ok(started) => {
+        Ok(pending) => {
             // `register` has queued the hello.
-            started.run(shared);
+            pending.run(shared);
             Ok(())
         }
         Err(refused) => {

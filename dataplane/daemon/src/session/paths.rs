@@ -191,7 +191,7 @@ impl PathMessage {
         match self {
             Self::Offer(offer) => {
                 let fabrics = offer.fabrics.iter().map(OfferedFabric::fabric);
-                distinct(fabrics, 1..=OFFERED_MAX, "an offer of no, too many or the same fabrics")?;
+                distinct(fabrics, 1..=OFFERED_MAX, "invalid list of fabrics")?;
                 offer.fabrics.iter().try_for_each(OfferedFabric::check)
             }
             Self::Accept(accept) => match &accept.fabric {
@@ -200,7 +200,7 @@ impl PathMessage {
                     distinct(
                         pairs.iter().map(|pair| pair.of),
                         1..=ENDS_MAX,
-                        "no, too many or the same pairs",
+                        "invalid list of accepted queue pairs",
                     )?;
                     pairs.iter().try_for_each(|pair| pair.end.check())
                 }
@@ -223,17 +223,17 @@ impl OfferedFabric {
         match self {
             Self::Packets(packets) => {
                 let protections = packets.protections.iter().copied();
-                let reason = "an offer of no, too many or the same protections";
+                let reason = "invalid list of protections";
                 distinct(protections, 1..=PROTECTIONS_MAX, reason)?;
                 check_ends(packets.datagram_max_bytes, &packets.ends)
             }
             Self::Rdma(pairs) => {
                 // Queue pairs of different devices may have the same number.
                 if !(1..=ENDS_MAX).contains(&pairs.len()) {
-                    return Err("an offer of no or too many queue pairs");
+                    return Err("invalid number of queue pairs");
                 }
                 pairs.iter().try_for_each(|pair| {
-                    let reason = "a queue pair of no, too many or the same addresses";
+                    let reason = "invalid list of queue pair addresses";
                     distinct(pair.addresses.iter(), 1..=ADDRESSES_MAX, reason)?;
                     pair.end.check()
                 })
@@ -256,23 +256,23 @@ impl PairEnd {
     fn check(&self) -> Result<(), &'static str> {
         let numbers = self.number.max(self.sequence) < 1 << 24;
         let valid = numbers && (1..=5).contains(&self.mtu) && self.reads_in > 0;
-        if valid { Ok(()) } else { Err("a queue pair that cannot be") }
+        if valid { Ok(()) } else { Err("invalid queue pair parameters") }
     }
 }
 
 fn check_ends(datagram_max_bytes: u32, ends: &[PathEnd]) -> Result<(), &'static str> {
     if !(DATAGRAM_MIN_BYTES..=DATAGRAM_MAX_BYTES).contains(&(datagram_max_bytes as usize)) {
-        return Err("a size of datagrams that does not exist");
+        return Err("invalid datagram size");
     }
-    distinct(ends.iter().map(|end| end.number), 1..=ENDS_MAX, "no, too many or the same paths")?;
+    distinct(ends.iter().map(|end| end.number), 1..=ENDS_MAX, "invalid list of paths")?;
     let usable = |end: &PathEnd| {
-        let one = match end.address.ip() {
+        let unicast = match end.address.ip() {
             IpAddr::V4(ip) => !ip.is_multicast() && !ip.is_broadcast(),
             IpAddr::V6(ip) => !ip.is_multicast(),
         };
-        one && end.address.port() != 0
+        unicast && end.address.port() != 0
     };
-    if ends.iter().all(usable) { Ok(()) } else { Err("an address that is not that of one host") }
+    if ends.iter().all(usable) { Ok(()) } else { Err("invalid path address") }
 }
 
 fn distinct<T: PartialEq>(

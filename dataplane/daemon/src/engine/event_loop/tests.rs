@@ -172,7 +172,7 @@ impl Fixture {
 
     fn refuse(&mut self, worker: usize, path: PathId, tag: u64) {
         let event = WorkerEvent::Failed { path, tag, error: ReadError::PathClosed };
-        self.workers[worker].events.push(event).expect("room");
+        self.workers[worker].events.push(event).expect("free space");
     }
 
     /// Starts a job for a small blob, and lets the peer announce it.
@@ -230,7 +230,7 @@ fn a_queue_pair_that_refuses_a_read_gets_no_more_and_the_peer_is_not_blamed() {
 fn a_stored_blob_is_announced_even_if_its_job_has_not_opened_it() {
     let mut fixture = Fixture::new(1);
     fixture.connect();
-    let blob = fixture.store.ingest_sized(&mut &b"here"[..], 4).expect("room").blob;
+    let blob = fixture.store.ingest_sized(&mut &b"here"[..], 4).expect("free space").blob;
     // The engine handles both inputs in one iteration, so the interest arrives before the store lookup.
     let roots = vec![ObjectId { kind: ObjectKind::Blob, blob }];
     fixture.handle.pull(PullRequest { roots, ..PullRequest::default() }).expect("a job");
