@@ -13,6 +13,7 @@ use rustix::process::{Pid, Signal, kill_process, kill_process_group};
 use serde_json::Value;
 
 pub mod content;
+pub mod damage;
 pub mod disk;
 pub mod guest;
 pub mod local;

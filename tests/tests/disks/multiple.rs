@@ -3,13 +3,13 @@
 
 use std::fs::{self, File};
 use std::io::Read as _;
-use std::os::unix::fs::{FileExt as _, PermissionsExt as _};
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use velo_object::{BlobId, ObjectId};
 use velo_socket::{BlobReader, ErrorCode, JobState};
 use velo_tests::content::{assert_same, many_files, random_file, same_file};
+use velo_tests::damage::damage_silently;
 use velo_tests::local::{finish, have, pull, read};
 use velo_tests::{Cluster, Node, Settings, skip, text, wait_until};
 
@@ -186,14 +186,7 @@ fn a_reader_of_the_abandoned_file_gets_an_error_and_no_zeros() {
     let node = &cluster.nodes[1];
 
     // The provider lacks one piece, so the transfer cannot end before the disk fails.
-    let stored =
-        cluster.nodes[0].dir.join("data/store/blobs").join(&id.blob.to_hex()[..2]).join(id.blob.to_hex());
-    fs::set_permissions(&stored, fs::Permissions::from_mode(0o644)).expect("ours");
-    File::options()
-        .write(true)
-        .open(&stored)
-        .and_then(|file| file.write_all_at(b"damaged", 22 * MIB))
-        .expect("written");
+    damage_silently(&cluster.nodes[0], id.blob, 22 * MIB);
     let mut socket = node.socket();
     let job = pull(&mut socket, id, vec![provider]).expect("a job");
     let mut reader = None;

@@ -1,13 +1,12 @@
 //! Transfers complete with correct bytes although processes die or a source is corrupt.
 
-use std::fs;
-use std::os::unix::fs::{FileExt as _, PermissionsExt as _};
-use std::path::{Path, PathBuf};
+use std::path::Path;
 
 use rustix::process::{Pid, Signal, kill_process};
 use velo_object::{BlobId, NodeId, ObjectId};
 use velo_socket::JobState;
 use velo_tests::content::{random_file, same_file};
+use velo_tests::damage::damage_silently;
 use velo_tests::local::{finish, have, job as job_status, pull};
 use velo_tests::{Cluster, Node, text, wait_until};
 
@@ -136,26 +135,13 @@ fn a_killed_velod_is_restarted(fabric: &'static str) {
     assert!(same_file(&source, &dest));
 }
 
-fn stored_file(node: &Node, id: ObjectId) -> PathBuf {
-    let hex = id.blob.to_hex();
-    node.dir.join("data/store/blobs").join(&hex[..2]).join(&hex)
-}
-
-fn flip_a_byte(path: &Path, at: u64) {
-    fs::set_permissions(path, fs::Permissions::from_mode(0o644)).expect("the stored file");
-    let file = fs::OpenOptions::new().read(true).write(true).open(path).expect("the stored file");
-    let mut byte = [0];
-    file.read_exact_at(&mut byte, at).expect("a byte");
-    file.write_all_at(&[byte[0] ^ 0x40], at).expect("a byte");
-}
-
 fn a_damaged_piece_is_refused_and_its_sender_named(fabric: &'static str) {
     let mut cluster = Cluster::over(fabric, 3);
     let source = cluster.path("source");
     random_file(&source, 6, 64 << 20);
     let id = put(&cluster.nodes[0], &source);
     cluster.nodes[1].ok(&["get", &id.to_string(), text(&cluster.path("second-copy"))]);
-    flip_a_byte(&stored_file(&cluster.nodes[0], id), (17 << 20) + 12_345);
+    damage_silently(&cluster.nodes[0], id.blob, (17 << 20) + 12_345);
     let (liar, honest) = (node_id(&cluster.nodes[0]), node_id(&cluster.nodes[1]));
 
     // The honest node is stopped, because a job also uses other nodes with an open session. The damaged piece
@@ -196,7 +182,7 @@ fn a_damaged_piece_is_refused_and_its_sender_named(fabric: &'static str) {
         let small = cluster.path(&format!("small-{seed}"));
         random_file(&small, seed, 300_000);
         let id = put(&cluster.nodes[0], &small);
-        flip_a_byte(&stored_file(&cluster.nodes[0], id), 12_345);
+        damage_silently(&cluster.nodes[0], id.blob, 12_345);
         let job = pull(&mut socket, id, vec![liar]).expect("a job");
         wait_until("it is noticed", || job_status(&mut socket, job).bad_pieces > 0);
         let quarantined = socket.status().expect("velod responds").quarantined;
