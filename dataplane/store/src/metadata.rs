@@ -27,6 +27,9 @@ const STORE_TABLE_PREFIX: &str = "store.";
 /// Key-value pairs of a table.
 pub type Entries = Vec<(Vec<u8>, Vec<u8>)>;
 
+/// A table, a key, and the new value or `None` for a deletion.
+pub(crate) type Update<'a> = (&'a str, &'a [u8], Option<&'a [u8]>);
+
 type Table = Database<Bytes, Bytes>;
 
 /// Durable key-value tables. Every change is flushed before it is acknowledged.
@@ -46,6 +49,18 @@ struct Change {
     value: Option<Vec<u8>>,
     expect: Option<Option<Vec<u8>>>,
     result: Mutex<Option<Result<(), StoreError>>>,
+}
+
+impl Change {
+    fn new((table, key, value): Update<'_>, expect: Option<Option<&[u8]>>) -> Result<Arc<Self>, StoreError> {
+        Ok(Arc::new(Self {
+            table: table.to_owned(),
+            key: encode_key(table, key)?,
+            value: value.map(<[u8]>::to_vec),
+            expect: expect.map(|expected| expected.map(<[u8]>::to_vec)),
+            result: Mutex::default(),
+        }))
+    }
 }
 
 fn database_error(error: heed::Error) -> StoreError {
@@ -122,13 +137,7 @@ impl MetadataDb {
         value: Option<&[u8]>,
         expect: Option<Option<&[u8]>>,
     ) -> Result<(), StoreError> {
-        let change = Arc::new(Change {
-            table: table.to_owned(),
-            key: encode_key(table, key)?,
-            value: value.map(<[u8]>::to_vec),
-            expect: expect.map(|expected| expected.map(<[u8]>::to_vec)),
-            result: Mutex::default(),
-        });
+        let change = Change::new((table, key, value), expect)?;
         self.pending.lock().push(change.clone());
         // Group commit: the next writer commits all queued changes with one flush.
         let _writing = self.writing.lock();
@@ -137,6 +146,14 @@ impl MetadataDb {
             self.write(&changes);
         }
         change.result.lock().take().unwrap_or(Err(StoreError::Closed))
+    }
+
+    /// Updates the store's own tables durably and atomically.
+    pub(crate) fn put_all(&self, updates: &[Update<'_>]) -> Result<(), StoreError> {
+        let changes: Vec<_> =
+            updates.iter().map(|update| Change::new(*update, None)).collect::<Result<_, _>>()?;
+        let _writing = self.writing.lock();
+        self.try_write(&changes)?.into_iter().collect()
     }
 
     /// Writes changes in one transaction and stores the result in each.

@@ -3,11 +3,11 @@
 //! The pin of such a version protects its whole chain. The table `store.chains` maps the version's 32-byte id
 //! to the ids of its chain: the complete base image, then each delta followed by the version that it
 //! produces. A record is self-contained and lives as long as the pin, so releasing one version never affects
-//! another.
+//! another. The record, the file list and the pin are written in one transaction.
 
 use velo_object::{BlobId, ObjectId, ObjectKind};
 
-use super::{FILE_LISTS, key};
+use super::{FILE_LISTS, TABLE, key};
 use crate::StoreError;
 use crate::pins::set::RootFiles;
 use crate::pins::{BY_CALLER, BY_WATCH, Pins};
@@ -44,20 +44,38 @@ impl Pins {
                 return Err(StoreError::NotFound(id));
             }
         }
-        let owners = match pin {
-            ChainPin::Caller => BY_CALLER,
-            ChainPin::Watch => BY_WATCH,
-            ChainPin::Existing if self.set.lock().owners.contains_key(&version) => 0,
-            ChainPin::Existing => return Ok(()),
+        let previous_owners = self.set.lock().owners.get(&version).copied();
+        let owners = previous_owners.unwrap_or_default()
+            | match pin {
+                ChainPin::Caller => BY_CALLER,
+                ChainPin::Watch => BY_WATCH,
+                ChainPin::Existing if previous_owners.is_some() => 0,
+                ChainPin::Existing => return Ok(()),
+            };
+        let ids = std::iter::once(base).chain(steps.iter().flat_map(|(delta, target)| [*delta, *target]));
+        let record: Vec<u8> = ids.flat_map(|id| *id.as_bytes()).collect();
+        let mut root_files = self.files_in_record(version, &record)?;
+        let list: Vec<u8> = root_files.files.iter().flat_map(|id| *id.as_bytes()).collect();
+        let has_deltas = !steps.is_empty();
+        let written = self.metadata_db.put_all(&[
+            (CHAINS, version.blob.as_bytes(), has_deltas.then_some(&record)),
+            (FILE_LISTS, &key(&version), has_deltas.then_some(&list)),
+            (TABLE, &key(&version), Some(&[owners])),
+        ]);
+        let changed = {
+            let mut pins = self.set.lock();
+            if written.is_ok() {
+                pins.owners.insert(version, owners);
+            } else if previous_owners.is_some() {
+                // A commit can take effect although it reports an error. Protect both chains until the next
+                // eviction reads the record again.
+                (root_files.is_complete, root_files.unreadable) = (false, true);
+            } else {
+                return written;
+            }
+            pins.insert(version, root_files)
         };
-        if steps.is_empty() {
-            self.drop_dependencies(version)?;
-        } else {
-            let ids = std::iter::once(base).chain(steps.iter().flat_map(|(delta, target)| [*delta, *target]));
-            let record: Vec<u8> = ids.flat_map(|id| *id.as_bytes()).collect();
-            self.metadata_db.put_if(CHAINS, version.blob.as_bytes(), Some(&record), None)?;
-        }
-        self.pin(version, owners)
+        written.and(self.update_pinned_bytes(&changed))
     }
 
     /// The files of a version with a recorded chain: its complete image if that is here, its deltas from the
@@ -66,18 +84,27 @@ impl Pins {
         if root.kind != ObjectKind::Blob {
             return Ok(None);
         }
-        let record = self.metadata_db.get(CHAINS, root.blob.as_bytes())?.unwrap_or_default();
-        let Some((base, steps)) = record.as_chunks::<32>().0.split_first() else { return Ok(None) };
-        let mut files: Vec<BlobId> =
-            self.catalog.locate(&root.blob)?.map(|located| located.file).into_iter().collect();
+        let record = self.metadata_db.get(CHAINS, root.blob.as_bytes())?;
+        record
+            .filter(|record| record.len() >= 32)
+            .map(|record| self.files_in_record(root, &record))
+            .transpose()
+    }
+
+    /// Resolves a record, which contains at least the base, to the files that hold its blobs.
+    fn files_in_record(&self, root: ObjectId, record: &[u8]) -> Result<RootFiles, StoreError> {
+        let (base, steps) = record.as_chunks::<32>().0.split_at(1);
+        // Without steps, the image is the base.
+        let image = if steps.is_empty() { None } else { self.catalog.locate(&root.blob)? };
+        let mut files: Vec<BlobId> = image.map(|located| located.file).into_iter().collect();
         let (own, mut is_complete) = (files.len() + 1, true);
-        for id in steps.iter().step_by(2).rev().chain([base]).map(|id| BlobId::from_bytes(*id)) {
+        for id in steps.iter().step_by(2).rev().chain(base).map(|id| BlobId::from_bytes(*id)) {
             let located = self.catalog.locate(&id)?;
             is_complete &= located.is_some();
             files.push(located.map_or(id, |located| located.file));
         }
         let inherited = files.len() - own;
-        Ok(Some(RootFiles { files, is_complete, unreadable: false, has_table: false, inherited }))
+        Ok(RootFiles { files, is_complete, unreadable: false, has_table: false, inherited })
     }
 
     /// Deletes the chain and the file list of a root.

@@ -27,6 +27,7 @@ use velo_store::Store;
 
 const DIR: &str = "VELO_FAULTS_DIR";
 const MANY: &str = "VELO_FAULTS_MANY";
+const CHAINS: &str = "VELO_FAULTS_CHAINS";
 
 const OPENING: &[&str] = &["EIO", "EMFILE", "ENOSPC", "EDQUOT", "EINTR"];
 const WRITING: &[&str] = &["EIO", "ENOSPC", "EDQUOT", "EINTR"];
@@ -78,6 +79,7 @@ fn the_victim() {
     let Some(dir) = std::env::var_os(DIR) else { return };
     match std::env::var_os(MANY) {
         Some(_) => workload::run_many(Path::new(&dir)),
+        None if std::env::var_os(CHAINS).is_some() => workload::run_chains(Path::new(&dir)),
         None => workload::run(Path::new(&dir)),
     }
     // Exit before an injected error can hit the test harness.
@@ -324,6 +326,25 @@ fn a_store_outlives_the_failure_of_any_call() {
         tried.len()
     );
     assert!(failed > 50 && refused > 10, "the calls do not fail");
+}
+
+#[test]
+fn a_recorded_chain_is_protected_after_any_failed_database_flush() {
+    let (fixture, mut failed_pins) = (Fixture::new(), 0);
+    for at in 1.. {
+        let inject = format!("inject=fdatasync:error=EIO:when={at}");
+        let tracer = ["strace", "-f", "-qq", "--seccomp-bpf", "-e", "trace=fdatasync", "-e", &inject];
+        let run = fixture.run("store", &tracer, &[(CHAINS, "1")]);
+        if !run.errors.contains("(INJECTED)") {
+            if at == 1 {
+                return skip("failing flushes of a chain: strace is missing, or may not trace here");
+            }
+            break;
+        }
+        fixture.check(&run, &inject);
+        failed_pins += run.reports.iter().filter(|line| line.starts_with("refused pinning")).count();
+    }
+    assert_eq!(failed_pins, 2, "each chain is written with one flush");
 }
 
 /// Builds the preload library.

@@ -11,7 +11,7 @@ use std::path::Path;
 
 use rustix::fs::SeekFrom;
 use velo_object::{BlobId, EntryKind, Expected, ObjectId, ObjectKind, Outboard, TreeBuilder, Verified};
-use velo_store::{ServedContent, StageKind, Store, StoreError, StoreOptions, What};
+use velo_store::{ChainPin, ServedContent, StageKind, Store, StoreError, StoreOptions, What};
 
 use crate::fixtures::*;
 
@@ -270,4 +270,23 @@ pub fn run_many(dir: &Path) {
         print_report(&format!("pinned {}", BlobId::of(content).to_hex()));
     }
     assert!(lost <= 1, "{lost} were given up");
+}
+
+/// Replaces the chain of a pinned version. After a failure, the chain that is recorded must be protected.
+pub fn run_chains(dir: &Path) {
+    let (store, _) = retry_once("opening", || Store::open(options(dir)));
+    let version = BlobId::of(b"version");
+    for contents in [[b"base1", b"step1"], [b"base2", b"step2"]] {
+        let [base, delta] =
+            contents.map(|content| retry_once("caching", || store.ingest_sized(&mut &content[..], 5)).blob);
+        retry_once("pinning a chain", || {
+            let pinned = store.pin_chain(base, &[(delta, version)], ChainPin::Caller);
+            let record = store.metadata().get("store.chains", version.as_bytes())?.unwrap_or_default();
+            for id in record.as_chunks::<32>().0.iter().take(2) {
+                assert!(store.stat(&BlobId::from_bytes(*id))?.is_some_and(|stat| stat.pinned), "{pinned:?}");
+            }
+            pinned
+        });
+    }
+    print_report(&format!("pinned {}", BlobId::of(b"base2").to_hex()));
 }
