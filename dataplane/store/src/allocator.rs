@@ -1,5 +1,6 @@
 //! Space allocation: chooses the volume for a new file, reserves space on it, and evicts in LRU order.
 
+use std::collections::HashMap;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 
@@ -177,29 +178,39 @@ impl Allocator {
         // The slack avoids a scan of all files for every small blob.
         let slack =
             self.shared.volumes.capacity_bytes.map_or(0, |capacity| (capacity / 128).min(SLACK_BYTES));
-        let _guard = self.change_lock.acquire()?;
-        self.pins.retry_unreadable();
-        let (mut freed, mut removed_files, mut rest) = (0, Vec::new(), Vec::new());
-        let mut unindex_all = || {
-            for (id, record) in self.evictable()? {
-                if record.volume == volume && volume_bytes > 0 && freed < volume_bytes + slack {
-                    freed += self.evict_one(id, record, &mut removed_files)?;
-                } else {
-                    rest.push((id, record));
+        let with_slack = |bytes| if bytes == 0 { 0 } else { bytes + slack };
+        let (total_bytes, volume_bytes) = (with_slack(total_bytes), with_slack(volume_bytes));
+        // For each spare copy whose original was hashed: whether that is intact.
+        let mut originals: HashMap<BlobId, bool> = HashMap::new();
+        loop {
+            let guard = self.change_lock.acquire()?;
+            self.pins.retry_unreadable();
+            let mut candidates = self.evictable()?;
+            candidates.retain(|(id, _)| originals.get(id) != Some(&false));
+            let is_unproven =
+                |id: &BlobId| !originals.contains_key(id) && self.spares.has_unproven_original(id);
+
+            // A dry run finds the originals that must be hashed, which happens without the lock.
+            let mut unproven = Vec::new();
+            select_victims(&candidates, total_bytes, (volume, volume_bytes), |id, record| {
+                if !self.catalog.files.is_idle(&id) {
+                    return Ok(0);
                 }
+                unproven.extend(Some(id).filter(is_unproven));
+                Ok(record.stored_bytes)
+            })?;
+            if unproven.is_empty() {
+                let mut removed_files = Vec::new();
+                let freed = select_victims(&candidates, total_bytes, (volume, volume_bytes), |id, record| {
+                    if is_unproven(&id) { Ok(0) } else { self.evict_one(id, record, &mut removed_files) }
+                });
+                // Files that have left the index are deleted even after an error.
+                self.remover.delete_files(&removed_files)?;
+                return freed;
             }
-            for (id, record) in &rest {
-                if total_bytes == 0 || freed >= total_bytes + slack {
-                    break;
-                }
-                freed += self.evict_one(*id, *record, &mut removed_files)?;
-            }
-            Ok(())
-        };
-        let unindexed = unindex_all();
-        // Files that have left the index are deleted even after an error.
-        self.remover.delete_files(&removed_files)?;
-        unindexed.map(|()| freed)
+            drop(guard);
+            originals.extend(unproven.into_iter().map(|id| (id, self.spares.verify_original(&id))));
+        }
     }
 
     /// Removes an idle file from the index and returns its size. `removed_files` collects files for a batched
@@ -223,6 +234,31 @@ impl Allocator {
         }
         Ok(record.stored_bytes)
     }
+}
+
+/// Passes candidates to `free` until it has freed `volume_bytes` on the volume and `total_bytes` overall.
+/// Returns the sum of its results.
+fn select_victims(
+    candidates: &[(BlobId, FileRecord)],
+    total_bytes: u64,
+    (volume, volume_bytes): (u8, u64),
+    mut free: impl FnMut(BlobId, FileRecord) -> Result<u64, StoreError>,
+) -> Result<u64, StoreError> {
+    let (mut freed, mut others) = (0, Vec::new());
+    for candidate @ (id, record) in candidates {
+        if record.volume == volume && freed < volume_bytes {
+            freed += free(*id, *record)?;
+        } else {
+            others.push(candidate);
+        }
+    }
+    for (id, record) in others {
+        if freed >= total_bytes {
+            break;
+        }
+        freed += free(*id, *record)?;
+    }
+    Ok(freed)
 }
 
 #[cfg(test)]

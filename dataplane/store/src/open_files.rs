@@ -125,8 +125,7 @@ impl OpenFiles {
         unindex: impl FnOnce() -> Result<(), StoreError>,
     ) -> Result<bool, StoreError> {
         let mut table = self.table.lock();
-        let leased = table.open.get(id).is_some_and(|(file, _)| Arc::strong_count(file) > 1);
-        if leased || table.held.contains_key(id) {
+        if !table.is_idle(id) {
             return Ok(false);
         }
         unindex()?;
@@ -160,6 +159,19 @@ impl OpenFiles {
         used
     }
 
+    /// Returns the id, descriptor and expected size of the open files that were used after `time`. This takes
+    /// no lease and does not count as a use.
+    pub fn used_after(&self, time: u64) -> Vec<(BlobId, Arc<File>, u64)> {
+        let table = self.table.lock();
+        let recent = table.open.iter().filter(|(_, (_, used))| *used > time);
+        recent.map(|(id, (open, _))| (*id, open.file.clone(), open.size_bytes)).collect()
+    }
+
+    /// Whether a file is neither leased nor held.
+    pub fn is_idle(&self, id: &BlobId) -> bool {
+        self.table.lock().is_idle(id)
+    }
+
     /// Empties the cache at shutdown.
     pub fn clear(&self) {
         let mut table = self.table.lock();
@@ -169,6 +181,11 @@ impl OpenFiles {
 }
 
 impl Table {
+    fn is_idle(&self, id: &BlobId) -> bool {
+        let leased = self.open.get(id).is_some_and(|(file, _)| Arc::strong_count(file) > 1);
+        !leased && !self.held.contains_key(id)
+    }
+
     fn remove(&mut self, id: &BlobId) {
         self.removals += 1;
         self.open.remove(id);

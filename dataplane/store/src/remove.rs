@@ -1,5 +1,6 @@
 //! Removes complete files: first from the index, then durably from the disk.
 
+use std::collections::HashSet;
 use std::fs::File;
 use std::path::Path;
 use std::sync::Arc;
@@ -62,12 +63,19 @@ impl Remover {
     /// Implements [`crate::Store::forget`].
     pub fn remove_cached(&self, ids: &[BlobId]) -> Result<Removed, StoreError> {
         self.references.release_held(ids);
+        let mut verified = HashSet::new();
+        for id in ids.iter().filter(|id| self.spares.has_unproven_original(id)) {
+            if self.catalog.index.file(id)?.is_some() && self.spares.verify_original(id) {
+                verified.insert(id);
+            }
+        }
         let _guard = self.change_lock.acquire()?;
         let mut removed = Removed::default();
         let mut removed_files = Vec::new();
         let unindexed = ids.iter().try_for_each(|id| {
             let Some(record) = self.catalog.index.file(id)? else { return Ok(()) };
-            if self.spares.must_keep(id) {
+            if self.spares.must_keep(id) || (self.spares.has_unproven_original(id) && !verified.contains(id))
+            {
                 removed.kept += 1;
                 return Ok(());
             }

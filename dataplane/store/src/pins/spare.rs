@@ -2,20 +2,24 @@
 //!
 //! A spare copy is evictable while the file outside is unchanged. Otherwise it is the only copy, and the pin
 //! protects it. A pin or a put requests a permanent copy and clears the mark.
+//!
+//! On tmpfs a mapped write changes no timestamp, so an original there is hashed before its copy is deleted.
 
 use std::collections::HashSet;
 use std::sync::Arc;
 
 use parking_lot::Mutex;
-use velo_object::BlobId;
+use velo_files::stamp::is_in_memory;
+use velo_object::{BlobId, Pieces};
 
 use crate::StoreError;
 use crate::catalog::Catalog;
 use crate::catalog::index::FileRecord;
+use crate::hashing::Hasher;
 use crate::metadata::MetadataDb;
 use crate::pins::Pins;
 use crate::references::References;
-use crate::references::reference::State;
+use crate::references::reference::{Reference, State};
 
 const TABLE: &str = "store.spare";
 
@@ -25,6 +29,7 @@ pub(crate) struct Spares {
     ids: Mutex<HashSet<BlobId>>,
     references: Arc<References>,
     metadata_db: Arc<MetadataDb>,
+    hasher: Arc<Hasher>,
     catalog: Arc<Catalog>,
     pins: Arc<Pins>,
 }
@@ -33,6 +38,7 @@ impl Spares {
     pub fn new(
         references: &Arc<References>,
         metadata_db: &Arc<MetadataDb>,
+        hasher: &Arc<Hasher>,
         catalog: &Arc<Catalog>,
         pins: &Arc<Pins>,
     ) -> Arc<Self> {
@@ -40,6 +46,7 @@ impl Spares {
             ids: Mutex::default(),
             references: references.clone(),
             metadata_db: metadata_db.clone(),
+            hasher: hasher.clone(),
             catalog: catalog.clone(),
             pins: pins.clone(),
         })
@@ -83,6 +90,35 @@ impl Spares {
         is_pinned
             && !(is_listed
                 && self.references.locations(id).iter().any(|location| location.state() == State::Same))
+    }
+
+    /// Whether this is a spare copy that may be deleted only after [`Self::verify_original`].
+    pub fn has_unproven_original(&self, id: &BlobId) -> bool {
+        let is_proven = |location: &Arc<Reference>| {
+            location.state() == State::Same && location.open().is_ok_and(|file| !is_in_memory(&*file))
+        };
+        self.is_spare(id) && self.pins.protects(id) && !self.references.locations(id).iter().any(is_proven)
+    }
+
+    /// Hashes the files outside the store until one is intact, and returns whether one is. Drops the locations
+    /// of edited files. This is slow, so the caller must not hold the change lock.
+    pub fn verify_original(&self, id: &BlobId) -> bool {
+        self.references.locations(id).iter().filter(|location| location.state() == State::Same).any(
+            |location| {
+                let is_intact = self.is_intact(location);
+                if matches!(is_intact, Ok(false)) {
+                    self.references.remove(location);
+                }
+                is_intact.unwrap_or(false)
+            },
+        )
+    }
+
+    fn is_intact(&self, location: &Reference) -> Result<bool, StoreError> {
+        let (file, outboard) = (location.open()?, self.references.required_outboard(location)?);
+        let pieces = Pieces::new(location.size_bytes());
+        let all: Vec<u64> = (0..pieces.count()).collect();
+        self.hasher.pieces_match(&location.id, &file, pieces, outboard.as_ref(), &all)
     }
 
     /// The spare copies as of the last probe of their files. The volumes count them as pinned.

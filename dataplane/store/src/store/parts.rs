@@ -90,7 +90,7 @@ impl Parts {
         let hasher = Hasher::new(threads, &shared);
         let catalog = Catalog::new(index, &shared, &hasher);
         let pins = Pins::new(&shared, &metadata_db, &catalog);
-        let spares = Spares::new(&references, &metadata_db, &catalog, &pins);
+        let spares = Spares::new(&references, &metadata_db, &hasher, &catalog, &pins);
         let incomplete = IncompletePins::new(&references, &metadata_db, &catalog, &pins);
         let slots = TransferSlots::new(&shared, &catalog);
         let change_lock =

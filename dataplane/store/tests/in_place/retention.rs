@@ -2,6 +2,7 @@
 //!
 //! The store does not parse deltas, so any blob can stand for one.
 
+use rustix::mm::{MapFlags, ProtFlags, mmap, munmap};
 use velo_store::{ChainPin, StoreOptions};
 
 use super::*;
@@ -117,4 +118,38 @@ fn a_pinned_tree_keeps_its_files_without_its_table() {
     let store = open_small(&dir);
     evict_all(&store, 0);
     assert!(read(&store, &BlobId::of(&content)) == content);
+}
+
+/// Changes the first byte of a file. On tmpfs this changes no timestamp, because the page is read first.
+fn edit_through_mapping(path: &Path) {
+    let file = File::options().read(true).write(true).open(path).expect("writable");
+    let protection = ProtFlags::READ | ProtFlags::WRITE;
+    // SAFETY: the kernel chooses an unused address, the file is not empty, and no reference into it exists.
+    unsafe {
+        let start = mmap(std::ptr::null_mut(), 1, protection, MapFlags::SHARED, &file, 0).expect("mapped");
+        start.cast::<u8>().write_volatile(!start.cast::<u8>().read_volatile());
+        munmap(start, 1).expect("unmapped");
+    }
+}
+
+#[test]
+fn a_spare_copy_is_deleted_only_if_its_original_on_tmpfs_is_intact() {
+    for evicts in [false, true] {
+        let [dir, user_dir] = [(); 2].map(|()| tempfile::tempdir_in("/dev/shm").expect("a directory"));
+        let store = open_small(&dir);
+        let [edited, intact] = [1, 2].map(|seed: u64| {
+            let id = put_in_place(&store, &write(&user_dir, &seed.to_string(), &noise(2 << 20, seed)));
+            drop(store.open_blob(&id, true).expect("free space"));
+            id
+        });
+        edit_through_mapping(&user_dir.path().join("1"));
+        if evicts {
+            evict_all(&store, 0);
+        } else {
+            assert_eq!(store.forget(&[edited, intact]).expect("index").kept, 1);
+        }
+        assert!(!integrity::stored_path(&dir, &intact).exists());
+        assert!(is_pinned(&store, &edited) && read(&store, &edited) == noise(2 << 20, 1));
+        assert_eq!(store.incomplete_pins(), []);
+    }
 }
