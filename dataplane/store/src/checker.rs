@@ -1,12 +1,13 @@
 //! Checks all copies of blobs, inside and outside the store: on request, or from the check queue.
 
-use std::collections::HashSet;
+use std::collections::{HashMap, HashSet};
 use std::fs;
 use std::ops::ControlFlow;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use velo_files::stamp::Stamp;
 use velo_object::BlobId;
 
@@ -24,10 +25,14 @@ use crate::{StoreError, Verification};
 /// Minimum size of a file for which progress is reported during hashing.
 const MIN_PROGRESS_BYTES: u64 = 64 << 20;
 const PROGRESS_INTERVAL: Duration = Duration::from_millis(100);
+const MAX_UNRELIABLE_STAMPS: usize = 1 << 16;
 
 /// Dispatches stored files to the [`Verifier`] and references to [`InPlace`].
 #[derive(Debug)]
 pub(crate) struct Checker {
+    /// Stamps of intact files that the index does not record, because a write might not change them. They
+    /// suffice for peers, whose requests would otherwise each cause the file to be hashed.
+    unreliable_stamps: Mutex<HashMap<BlobId, Stamp>>,
     shared: Arc<Shared>,
     references: Arc<References>,
     catalog: Arc<Catalog>,
@@ -46,6 +51,7 @@ impl Checker {
         in_place: &Arc<InPlace>,
     ) -> Arc<Self> {
         Arc::new(Self {
+            unreliable_stamps: Mutex::default(),
             shared: shared.clone(),
             references: references.clone(),
             catalog: catalog.clone(),
@@ -76,20 +82,49 @@ impl Checker {
         Ok(())
     }
 
-    /// Checks a stored file before it is offered to a peer. A missing or truncated file would fail each read,
-    /// and a damaged one would hide an intact file outside the store. An edited file without such an
-    /// alternative is still offered: peers verify each piece, and can use the intact ones.
+    /// Checks the stamp of a stored file before it is offered to a peer, and has a changed file verified.
+    ///
+    /// Peers verify each piece, so the offer normally does not wait for the result. It waits for a small file
+    /// that was written, or that hides a file outside the store. A missing or resized file needs no hashing.
     pub fn check_for_peer(&self, id: &BlobId) -> Result<(), StoreError> {
         let Some(BlobLocation { file, record, .. }) = self.catalog.locate(id)? else { return Ok(()) };
-        let stamp = fs::metadata(self.catalog.path(&file, &record)).ok().map(|metadata| Stamp::of(&metadata));
-        if stamp.is_none_or(|stamp| stamp.size_bytes != record.size_bytes) {
-            self.verifier.verified_record(&file)?;
-        } else if self.references.is_available(id) && self.catalog.index.verified(&file)? != stamp {
-            if record.size_bytes <= MAX_EAGER_BYTES {
-                self.verifier.verified_record(&file)?;
-            } else {
-                self.shared.checks.push(file);
+        let Some(stamp) = self.stamp(&file, &record).filter(|stamp| stamp.size_bytes == record.size_bytes)
+        else {
+            return self.verify_stored(&file);
+        };
+        let verified = self.catalog.index.verified(&file)?;
+        if verified == Some(stamp) || self.unreliable_stamps.lock().get(&file) == Some(&stamp) {
+            return Ok(());
+        }
+        let is_urgent = verified.is_some_and(|verified| !verified.has_content_of(&stamp))
+            || self.references.is_available(id);
+        if is_urgent && record.size_bytes <= MAX_EAGER_BYTES {
+            return self.verify_stored(&file);
+        }
+        // After a crash no file has a recorded stamp, and hashing them all would slow the transfers. A commit
+        // ends with a rename, which sets only the ctime. A later write sets both times.
+        if is_urgent || verified.is_some() || stamp.modified == stamp.changed {
+            self.shared.checks.push(file);
+        }
+        Ok(())
+    }
+
+    fn stamp(&self, id: &BlobId, record: &FileRecord) -> Option<Stamp> {
+        fs::metadata(self.catalog.path(id, record)).ok().map(|metadata| Stamp::of(&metadata))
+    }
+
+    /// Hashes a stored file unless it has its verified stamp, and quarantines it if it is damaged.
+    fn verify_stored(&self, id: &BlobId) -> Result<(), StoreError> {
+        let before = self.catalog.index.file(id)?.and_then(|record| self.stamp(id, &record));
+        if self.verifier.verified_record(id)?.is_some()
+            && let Some(stamp) = before
+            && self.catalog.index.verified(id)? != before
+        {
+            let mut stamps = self.unreliable_stamps.lock();
+            if stamps.len() == MAX_UNRELIABLE_STAMPS {
+                stamps.clear();
             }
+            stamps.insert(*id, stamp);
         }
         Ok(())
     }
@@ -158,8 +193,8 @@ impl Checker {
     /// Processes the check queue until the maintenance ends.
     pub fn run_checks(&self, on_available: &dyn Fn(BlobId, u64)) {
         while let Some(id) = self.shared.checks.pop() {
-            match self.verifier.verified_record(&id) {
-                Ok(_) | Err(StoreError::Closed) => {}
+            match self.verify_stored(&id) {
+                Ok(()) | Err(StoreError::Closed) => {}
                 Err(error) => tracing::warn!(blob = %id, %error, "cannot verify a stored file"),
             }
             let locations = self.references.locations(&id);

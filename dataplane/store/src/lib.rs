@@ -27,9 +27,10 @@
 //! | `Spooler` | the names of temporary files |
 //! | `Copier` | the running copies of referenced blobs |
 //! | `Server` | the outboard cache for peers |
+//! | `Checker` | the stamps that suffice only for peers; it runs the queued checks |
 //!
 //! The other parts have no state. Each implements one procedure: `Publisher` (the commit protocol),
-//! `Committer`, `Ingester`, `InPlace`, `Remover`, `Lookup`, `Reader`, `Exporter`, `Checker` and `Scrubber`.
+//! `Committer`, `Ingester`, `InPlace`, `Remover`, `Lookup`, `Reader`, `Exporter` and `Scrubber`.
 //!
 //! Calls run on the caller's thread. Background threads check each additional disk, finish copies and rebuild
 //! outboards. [`Store::maintain`] adds queued checks, the file watcher and the scrub.

@@ -123,7 +123,7 @@ impl Store {
         }
         let parts = self.0.clone();
         maintenance.spawn("velo-watch", move || {
-            watcher::run(&parts.references, &parts.pins, &parts.shared.checks)
+            watcher::run(&parts.references, &parts.pins, &parts.catalog.files, &parts.shared.checks)
         })?;
         if let Some(options) = scrub {
             let scrubber = self.0.scrubber.clone();

@@ -3,6 +3,9 @@
 //! inotify reports most of them. A slow sweep over all files finds the rest: directories beyond the limit,
 //! renamed ancestors, and disks that return. Each use of a file probes it anyway, so a missed event is
 //! harmless.
+//!
+//! The same thread finds stored files that were truncated after they were offered to a peer. The peer would
+//! retry its reads for ever, and the workers that serve them check nothing.
 
 use std::collections::{HashMap, HashSet};
 use std::ffi::OsString;
@@ -15,6 +18,7 @@ use velo_object::BlobId;
 
 use crate::check_queue::CheckQueue;
 use crate::inotify::{OVERFLOW, drain_events, open_inotify};
+use crate::open_files::OpenFiles;
 use crate::pins::Pins;
 use crate::references::References;
 
@@ -90,11 +94,22 @@ impl Watches {
     }
 }
 
+/// Queues the check of each truncated file that was used after the LRU time `since`.
+fn check_truncated(files: &OpenFiles, since: u64, checks: &CheckQueue) {
+    for (id, file, size_bytes) in files.used_after(since) {
+        if file.metadata().is_ok_and(|metadata| metadata.len() < size_bytes) {
+            checks.push(id);
+        }
+    }
+}
+
 /// Runs until the maintenance ends.
-pub(crate) fn run(references: &References, pins: &Pins, checks: &CheckQueue) {
+pub(crate) fn run(references: &References, pins: &Pins, files: &OpenFiles, checks: &CheckQueue) {
     let mut watches = Watches::default();
     let (mut generation, mut next_update, mut cursor) = (None, Instant::now(), None);
+    let mut lru_time = 0;
     while checks.sleep(TICK) {
+        check_truncated(files, std::mem::replace(&mut lru_time, files.tick()), checks);
         let (mut changed, now) = (watches.changed(), Instant::now());
         if generation != Some(references.generation()) && now >= next_update {
             generation = Some(references.generation());

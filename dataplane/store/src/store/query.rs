@@ -118,7 +118,7 @@ impl Store {
     }
 
     /// Returns the available pieces of a blob, or `None` if the blob is unknown. A stored file that is
-    /// missing or truncated is removed first.
+    /// missing or truncated is removed first. An edited one is verified, usually in the background.
     ///
     /// # Errors
     /// [`StoreError::Database`], [`StoreError::Io`].

@@ -260,3 +260,56 @@ fn peers_are_not_offered_a_truncated_file_or_a_damaged_spare_copy() {
     assert_eq!(store.have(&truncated).expect("index"), None);
     assert!(store.have(&spare).expect("index").is_some() && served(&store, &spare) == Some(content));
 }
+
+#[test]
+fn a_request_of_a_peer_quarantines_the_only_copy_if_it_was_edited() {
+    for (size_bytes, restores_mtime, crashes) in
+        [(300_000, false, false), (300_000, true, false), (300_000, false, true), (17 << 20, false, false)]
+    {
+        let dir = tempdir();
+        let mut store = open(&dir);
+        let id = put_blob(&store, &vec![1; size_bytes]);
+        edit(&stored_path(&dir, &id), 5);
+        if !restores_mtime {
+            let file = File::options().write(true).open(stored_path(&dir, &id));
+            file.and_then(|file| file.write_all_at(b"again", 5)).expect("writable");
+        }
+        if crashes {
+            drop(store);
+            store = open(&dir);
+        }
+        let is_deferred = restores_mtime || crashes || size_bytes > 16 << 20;
+        assert_eq!(store.have(&id).expect("index").is_some(), is_deferred);
+        let _maintenance = store.maintain(None, |_, _| {}).expect("threads");
+        wait_until(|| store.incomplete_pins() == [blob_root(id)]);
+        assert_eq!((store.have(&id).expect("index"), store.counters().quarantined), (None, 1));
+    }
+}
+
+#[test]
+fn requests_of_peers_hash_an_intact_file_once_for_each_change() {
+    let dir = tempfile::tempdir_in("/dev/shm").expect("a directory");
+    let store = open(&dir);
+    let id = put_blob(&store, &noise(300_000, 1));
+    for changes in 0..3 {
+        assert!((0..2).all(|_| store.have(&id).expect("index").is_some()));
+        assert_eq!(store.counters().rechecked_bytes, changes * 300_000);
+        // With a hard link on tmpfs, the index records no new stamp.
+        let link = dir.path().join(changes.to_string());
+        fs::hard_link(stored_path(&dir, &id), &link).expect("a link");
+        File::open(link).and_then(|file| file.set_modified(SystemTime::UNIX_EPOCH)).expect("a time");
+    }
+}
+
+#[test]
+fn a_file_that_is_truncated_while_a_peer_reads_it_is_quarantined() {
+    let dir = tempdir();
+    let store = open(&dir);
+    let id = put_blob(&store, &noise(2 << 20, 1));
+    let _maintenance = store.maintain(None, |_, _| {}).expect("threads");
+    assert!(store.have(&id).expect("index").is_some() && served(&store, &id).is_some());
+    edit(&stored_path(&dir, &id), 5);
+    fs::write(stored_path(&dir, &id), b"short").expect("writable");
+    wait_until(|| matches!(store.serve(&id, What::Blob, 0..1 << 20), Err(StoreError::NotFound(_))));
+    wait_until(|| store.counters().quarantined == 1);
+}
