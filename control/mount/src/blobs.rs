@@ -10,6 +10,8 @@ use parking_lot::{Mutex, MutexGuard};
 use velo_object::{BlobId, Named, PieceSet, Pieces};
 use velo_socket::{Client, ClientError, ErrorCode};
 
+use crate::page_cache::SourceFile;
+
 /// Number of unused blobs that stay open. This mainly helps packs, from which many small files are read in a
 /// row.
 const MAX_RECENT: usize = 64;
@@ -24,6 +26,7 @@ pub(crate) struct Blob {
 #[derive(Debug)]
 struct OpenFile {
     file: Arc<File>,
+    source: Arc<SourceFile>,
     offset_bytes: u64,
     /// The pieces that velod has confirmed. `None` means all.
     ready: Option<PieceSet>,
@@ -39,7 +42,8 @@ fn is_staged(metadata: &Metadata) -> bool {
 }
 
 impl OpenFile {
-    /// Whether velod's verification of the file is still valid. It survives eviction, but not quarantine.
+    /// Whether velod's verification of the file is still valid. Quarantine ends it. After an eviction it
+    /// lasts until the next open: see [`Blobs::close_if_deleted`].
     fn is_current(&self) -> bool {
         let (Some(before), Ok(now)) = (&self.metadata, self.file.metadata()) else { return false };
         if self.arriving {
@@ -55,6 +59,7 @@ impl OpenFile {
 #[derive(Debug)]
 pub(crate) struct FilePosition {
     pub(crate) file: Arc<File>,
+    pub(crate) source: Arc<SourceFile>,
     pub(crate) offset_bytes: u64,
 }
 
@@ -75,6 +80,11 @@ impl Blob {
         self.current().as_ref().map(|opened| Arc::clone(&opened.file))
     }
 
+    /// Identifies the open file, if it is still valid.
+    pub(crate) fn source(&self) -> Option<Arc<SourceFile>> {
+        self.current().as_ref().map(|opened| Arc::clone(&opened.source))
+    }
+
     /// The pieces that a range touches.
     pub(crate) fn pieces(&self, range: &Range<u64>) -> Range<u64> {
         Pieces::new(self.named.size_bytes).covering(range.clone())
@@ -87,7 +97,11 @@ impl Blob {
         let here =
             opened.ready.as_ref().is_none_or(|ready| self.pieces(range).all(|index| ready.contains(index)));
         let offset_bytes = opened.offset_bytes + range.start;
-        here.then(|| FilePosition { file: Arc::clone(&opened.file), offset_bytes })
+        here.then(|| FilePosition {
+            file: Arc::clone(&opened.file),
+            source: Arc::clone(&opened.source),
+            offset_bytes,
+        })
     }
 
     /// Returns the stored file, if the blob is complete and the file contains nothing else.
@@ -132,7 +146,8 @@ impl Blob {
         };
         let metadata = file.metadata().ok();
         let arriving = !complete && metadata.as_ref().is_some_and(is_staged);
-        *opened = Some(OpenFile { file, offset_bytes, ready, metadata, arriving });
+        *opened =
+            Some(OpenFile { source: SourceFile::of(&file), file, offset_bytes, ready, metadata, arriving });
     }
 
     /// Records pieces that velod has confirmed. The confirmation applies only to `requested_file`, the file
@@ -188,6 +203,13 @@ impl Blobs {
         self.0.lock().recent.clear();
     }
 
+    /// Closes the file of a blob if it was deleted. New readers must not get it: the deletion hides an earlier
+    /// change of its ctime, and no scrub checks it any more.
+    pub(crate) fn close_if_deleted(&self, id: &BlobId) {
+        let Some(blob) = self.0.lock().all.get(id).and_then(Weak::upgrade) else { return };
+        blob.opened.lock().take_if(|opened| !opened.file.metadata().is_ok_and(|now| now.nlink() > 0));
+    }
+
     /// Returns the shared handle of a blob.
     pub(crate) fn get(&self, named: Named) -> Arc<Blob> {
         let mut known = self.0.lock();
@@ -215,6 +237,19 @@ impl Blobs {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_deleted_file_stays_in_use_until_the_next_open() {
+        let (blobs, id) = (Blobs::default(), BlobId::of(b"x"));
+        let blob = blobs.get(Named { blob: id, size_bytes: 1 });
+        let (file, path) = tempfile::NamedTempFile::new().expect("a file").into_parts();
+        blob.set_file(Arc::new(file), 0, true);
+        blobs.close_if_deleted(&id);
+        drop(path);
+        assert!(blob.is_complete());
+        blobs.close_if_deleted(&id);
+        assert!(!blob.is_complete());
+    }
 
     #[test]
     fn unused_blobs_are_dropped() {

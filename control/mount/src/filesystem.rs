@@ -206,7 +206,7 @@ impl Passthrough {
     }
 
     /// Replies to an open, with passthrough if `stored` is given and the kernel accepts it.
-    fn reply_open(&self, inode: u64, stored: Option<Arc<File>>, reply: ReplyOpen) {
+    fn reply_open(&self, inode: u64, stored: Option<Arc<File>>, keep_cache: bool, reply: ReplyOpen) {
         #[allow(unsafe_code)]
         let wrap = |number| {
             // SAFETY: `number` is a backing id that is registered for this mount and has no other owner.
@@ -246,7 +246,8 @@ impl Passthrough {
         }
         match backing {
             Some(backing) => reply.opened_passthrough(FileHandle(0), FopenFlags::empty(), &backing.id),
-            None => reply.opened(FileHandle(0), FopenFlags::FOPEN_KEEP_CACHE),
+            None if keep_cache => reply.opened(FileHandle(0), FopenFlags::FOPEN_KEEP_CACHE),
+            None => reply.opened(FileHandle(0), FopenFlags::empty()),
         }
     }
 }
@@ -311,22 +312,15 @@ impl Filesystem for TreeFilesystem {
 
     fn open(&self, _: &Request, inode: INodeNo, _: OpenFlags, _: bool, reply: ReplyOpen) {
         let passthrough = Arc::clone(&self.passthrough);
-        match self.listing.content(inode.0) {
-            // Passthrough needs a file of its own, so packed content cannot use it.
-            Some(Content::Own(named)) if passthrough.enabled.load(Ordering::Relaxed) => {
-                let reads = self.reads.clone();
-                let on_probed = move |blob: &Arc<crate::blobs::Blob>| {
-                    let stored = blob.whole_file();
-                    if stored.is_some() {
-                        reads.record_open(blob);
-                    }
-                    passthrough.reply_open(inode.0, stored, reply);
-                };
-                self.reads.probe(named, Box::new(on_probed));
-            }
-            Some(_) => passthrough.reply_open(inode.0, None, reply),
-            None => reply.error(Errno::EISDIR),
-        }
+        let (stored, wants_passthrough) = match self.listing.content(inode.0) {
+            Some(Content::Own(named)) => (named, passthrough.enabled.load(Ordering::Relaxed)),
+            // Passthrough needs a file of its own.
+            Some(Content::Packed { pack, .. }) => (pack, false),
+            None => return reply.error(Errno::EISDIR),
+        };
+        self.reads.open(inode.0, stored, wants_passthrough, move |file, keep_cache| {
+            passthrough.reply_open(inode.0, file, keep_cache, reply);
+        });
     }
 
     fn read(

@@ -10,6 +10,7 @@
 //! | `data_source` | sets up `reads` and `background` with their shared `context` |
 //! | `reads` | serves reads, with a thread pool for those that must wait |
 //! | `blobs` | caches descriptors from velod and tracks verified pieces |
+//! | `page_cache` | decides whether the kernel's cached pages are still valid |
 //! | `demands` | starts on-demand transfers |
 //! | `failures` | recognises the kernel's retries of failed reads; no I/O |
 //! | `background` | prevents eviction and fetches the rest of the tree |
@@ -36,6 +37,7 @@ mod listing;
 mod memory;
 mod open_files;
 mod overlay;
+mod page_cache;
 mod prefetch;
 mod profile;
 mod reads;

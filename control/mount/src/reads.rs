@@ -6,6 +6,7 @@
 
 use std::cell::RefCell;
 use std::collections::VecDeque;
+use std::fs::File;
 use std::io;
 use std::ops::Range;
 use std::os::unix::fs::FileExt as _;
@@ -25,6 +26,7 @@ use crate::context::Context;
 use crate::demands::Demands;
 use crate::failures::Failures;
 use crate::listing::{Content, Listing};
+use crate::page_cache::PageCache;
 use crate::profile::Recorder;
 
 /// Size limit of the pool. Each thread uses one of the 512 connections that velod accepts.
@@ -96,6 +98,7 @@ struct Shared {
     listing: Arc<Listing>,
     socket: PathBuf,
     blobs: Blobs,
+    page_cache: PageCache,
     demands: Arc<Demands>,
     recorder: Arc<Recorder>,
     timeout: Duration,
@@ -133,6 +136,7 @@ impl Reads {
             listing: Arc::clone(listing),
             socket: socket.clone(),
             blobs: Blobs::default(),
+            page_cache: PageCache::default(),
             demands: Arc::clone(demands),
             recorder: Arc::clone(recorder),
             timeout,
@@ -186,8 +190,33 @@ impl Reads {
         self.submit(Task::Probe { blob, callback, deadline: Instant::now() + RESPONSE_TIMEOUT });
     }
 
+    /// Prepares the open of a file whose content is in `stored`. `callback` gets the file for passthrough, if
+    /// that is wanted and possible, and whether the kernel may keep its cached pages.
+    pub(crate) fn open(
+        &self,
+        inode: u64,
+        stored: Named,
+        wants_passthrough: bool,
+        callback: impl FnOnce(Option<Arc<File>>, bool) + Send + 'static,
+    ) {
+        self.0.blobs.close_if_deleted(&stored.blob);
+        let is_cache_valid = self.0.page_cache.is_valid(inode);
+        if is_cache_valid && !wants_passthrough {
+            return callback(None, true);
+        }
+        let reads = self.clone();
+        let on_probed = move |blob: &Arc<Blob>| {
+            let file = if wants_passthrough { blob.whole_file() } else { None };
+            if file.is_some() {
+                reads.record_open(blob);
+            }
+            callback(file, is_cache_valid || reads.0.page_cache.revalidate(inode, blob.source()));
+        };
+        self.probe(stored, Box::new(on_probed));
+    }
+
     /// Records the start of a file in the profile, because passthrough hides the actual reads.
-    pub(crate) fn record_open(&self, blob: &Blob) {
+    fn record_open(&self, blob: &Blob) {
         if self.0.recorder.is_recording() {
             self.0
                 .recorder
@@ -441,7 +470,10 @@ impl Shared {
                 blob.invalidate();
                 return Err(unreadable(&error, &stored.blob));
             }
-            let Some(id) = check else { return complete(bytes) };
+            let Some(id) = check else {
+                self.page_cache.record_read(inode, &position.source);
+                return complete(bytes);
+            };
             if BlobId::of(bytes) != id {
                 let pack = stored.blob;
                 return Err(ReadError::Permanent(format!(

@@ -2,6 +2,9 @@
 
 use std::os::unix::fs::FileExt as _;
 
+use velo_object::BlobId;
+use velo_tests::damage::{damage_silently, stored_file};
+
 use super::*;
 
 #[test]
@@ -40,4 +43,32 @@ fn a_mount_gives_the_original_after_an_edit_through_a_link() {
     assert!(!fs::read(&mounted).is_ok_and(|bytes| bytes != original), "a new open returned the edit");
     drop(reader);
     wait_until("the file is repaired", || fs::read(&mounted).is_ok_and(|bytes| bytes == original));
+}
+
+#[test]
+fn a_new_open_gives_the_original_after_a_damaged_file_has_left_the_store() {
+    if !can_mount() {
+        return;
+    }
+    let (cluster, source, _) = cluster(|dir| random_file(&dir.join("file"), 1, 2 << 20));
+    let (node, original) = (&cluster.nodes[1], fs::read(source.join("file")).expect("the source"));
+    let blob = BlobId::of(&original);
+    for arguments in [&["tree"][..], &["--no-passthrough", "tree"]] {
+        for is_scrubbed in [true, false] {
+            let mount_point =
+                MountPoint::new(&cluster, &format!("mounted-{}-{is_scrubbed}", arguments.len()));
+            let Some(pid) = mount(node, &mount_point, arguments) else { return };
+            wait_until("the file is stored", || node.socket().open(blob, false).is_ok());
+            damage_silently(node, blob, 5);
+            let is_original = || fs::read(mount_point.0.join("file")).expect("readable") == original;
+            assert!(!is_original(), "the damage leaves no trace");
+            if is_scrubbed {
+                assert_eq!(node.run(&["verify"]).status.code(), Some(5));
+            } else {
+                fs::remove_file(stored_file(node, blob)).expect("the stored file");
+            }
+            assert!(is_original(), "{arguments:?}, scrubbed: {is_scrubbed}");
+            stop(pid, &mount_point);
+        }
+    }
 }
