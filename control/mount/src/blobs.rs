@@ -203,7 +203,7 @@ impl Blobs {
         self.0.lock().recent.clear();
     }
 
-    /// Closes the file of a blob if it was deleted. New readers must not get it: the deletion hides an earlier
+    /// Closes the file of a blob if it was deleted. New readers must not get it: deletion hides an earlier
     /// change of its ctime, and no scrub checks it any more.
     pub(crate) fn close_if_deleted(&self, id: &BlobId) {
         let Some(blob) = self.0.lock().all.get(id).and_then(Weak::upgrade) else { return };

@@ -1,6 +1,6 @@
 //! Decides whether the kernel may keep its cached pages of a mounted file at an open.
 //!
-//! A stored file can have damage that only a later scrub finds. Pages are therefore valid only while the store
+//! A stored file can have damage that only a later scrub finds. So pages are valid only while the store
 //! uses the file that they were read from. Usually one `stat` shows that, without a request to velod.
 
 use std::collections::HashMap;
@@ -80,7 +80,7 @@ impl PageCache {
         pages.is_none_or(|pages| matches!(pages, Pages::ReadFrom(source) if source.is_at_path()))
     }
 
-    /// Returns whether the pages were read from `current`, the file that velod provides now. If not, the caller
+    /// Returns whether the pages were read from `current`, which velod provides now. If not, the caller
     /// must make the kernel drop them.
     pub(crate) fn revalidate(&self, inode: u64, current: Option<Arc<SourceFile>>) -> bool {
         let mut inodes = self.0.lock();

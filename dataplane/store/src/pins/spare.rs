@@ -100,7 +100,7 @@ impl Spares {
         self.is_spare(id) && self.pins.protects(id) && !self.references.locations(id).iter().any(is_proven)
     }
 
-    /// Hashes the files outside the store until one is intact, and returns whether one is. Drops the locations
+    /// Hashes the originals until one is intact, and returns whether one is. Drops the locations
     /// of edited files. This is slow, so the caller must not hold the change lock.
     pub fn verify_original(&self, id: &BlobId) -> bool {
         self.references.locations(id).iter().filter(|location| location.state() == State::Same).any(
