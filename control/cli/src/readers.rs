@@ -1,5 +1,5 @@
-//! Who may read what was put, where no tree says it: a single file, and the top folder of a tree. An id stands for bytes alone, so the
-//! node where they were put remembers it, in velod's book.
+//! Read permissions that no tree records: those of a single file and of a tree's root directory. An id covers
+//! only content, so velod stores them on the node where the content was put.
 
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::Path;
@@ -9,12 +9,13 @@ use velo_socket::{Attribute, Client};
 
 use crate::output::Output;
 
-/// Who may read the file at a path. What is no file here, such as an export of QEMU, is taken for private.
+/// Returns the read permissions of a path. A source that is not a local file, such as a QEMU export, counts
+/// as private.
 pub fn of(path: &Path) -> Readers {
     std::fs::metadata(path).map_or(Readers::Owner, |metadata| Readers::of(metadata.permissions().mode(), 4))
 }
 
-/// Says where this is kept, if not everybody may read what was put.
+/// Notes that restricted permissions apply only on this node.
 pub fn warn(output: &Output, path: &Path, readers: Readers) {
     if readers != Readers::Everybody {
         output.note(format!(
@@ -24,7 +25,7 @@ pub fn warn(output: &Output, path: &Path, readers: Readers) {
     }
 }
 
-/// Remembers it. What everybody may read needs no entry.
+/// Stores the read permissions of an object. World-readable objects need no record.
 pub fn remember(velod: &mut Client, id: ObjectId, readers: Readers) -> anyhow::Result<()> {
     let value = match readers {
         Readers::Owner => Some("owner"),
@@ -34,7 +35,7 @@ pub fn remember(velod: &mut Client, id: ObjectId, readers: Readers) -> anyhow::R
     Ok(velod.set_attribute(Attribute::Readers, id, value)?)
 }
 
-/// Who may read it, as far as this node knows.
+/// Returns the stored read permissions of an object.
 pub fn recall(velod: &mut Client, id: ObjectId) -> anyhow::Result<Readers> {
     Ok(match velod.attribute(Attribute::Readers, id)?.as_deref() {
         None => Readers::Everybody,

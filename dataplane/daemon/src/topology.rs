@@ -4,6 +4,7 @@ mod cores;
 
 use rustix::thread::{CpuSet, sched_getaffinity, sched_setaffinity};
 use velo_config::Pin;
+use velo_object::plural;
 
 pub(crate) use self::cores::{Core, cores, online_processors};
 
@@ -31,8 +32,8 @@ pub(crate) fn plan(
     match pin {
         Pin::Off => Err("pinning is off: `dataplane.pin` disables it".into()),
         Pin::Auto if cores.len() < MIN_CORES_FOR_PINNING => Err(format!(
-            "pinning is off: this process can use {} cores, but pinning needs {MIN_CORES_FOR_PINNING}; set `dataplane.pin = \"on\"` to force it",
-            cores.len()
+            "pinning is off: this process can use {}, but pinning needs {MIN_CORES_FOR_PINNING}; set `dataplane.pin = \"on\"` to force it",
+            plural::count(cores.len() as u64, "core")
         )),
         // Every other container of this host would pin to the same first cores.
         Pin::Auto if usable < cores.len() => {

@@ -5,6 +5,7 @@ use std::time::Duration;
 use anyhow::Context as _;
 use velo_api::{ImportRequest, ImportView, LeftOut, PathFilter};
 use velo_object::ObjectId;
+use velo_object::plural;
 use velo_object::tree::path_text;
 
 use crate::control::Control;
@@ -59,7 +60,7 @@ pub fn import(
     loop {
         progress.total(view.total_bytes);
         let files = if view.files > 1 {
-            format!("{} of {} files", view.files_done, view.files)
+            format!("{} of {}", view.files_done, plural::count(view.files, "file"))
         } else {
             String::new()
         };

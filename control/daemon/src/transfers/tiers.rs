@@ -4,6 +4,7 @@ use std::collections::{BTreeSet, HashMap};
 use std::sync::Arc;
 use std::time::Instant;
 
+use velo_object::plural;
 use velo_object::{NodeId, ObjectId, ObjectKind};
 use velo_proto::messages::TreeHolding;
 
@@ -14,7 +15,8 @@ use velo_api::TierView;
 
 /// Describes a tree of which a node lacks parts.
 fn partial(tree: &TreeHolding) -> Option<String> {
-    (tree.complete < tree.total).then(|| format!("{} of {} parts", tree.complete, tree.total))
+    (tree.complete < tree.total)
+        .then(|| format!("{} of {}", tree.complete, plural::count(tree.total, "part")))
 }
 
 impl Transfers {
@@ -36,9 +38,12 @@ impl Transfers {
                 Some(detail) => view("L1", started, "part", detail),
                 None => view("L1", started, "has", "this host".to_owned()),
             },
-            Ok(Some(stat)) => {
-                view("L1", started, "part", format!("{} of {} pieces", stat.have.count(), stat.have.len()))
-            }
+            Ok(Some(stat)) => view(
+                "L1",
+                started,
+                "part",
+                format!("{} of {}", stat.have.count(), plural::count(stat.have.len(), "piece")),
+            ),
             Ok(None) => view("L1", started, "lacks", "this host".to_owned()),
             Err(error) => view("L1", started, "down", error.to_string()),
         });

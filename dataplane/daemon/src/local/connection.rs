@@ -6,6 +6,7 @@ use std::os::unix::fs::FileExt as _;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
+use velo_object::plural;
 use velo_object::{BlobId, NodeId, ObjectId, ObjectKind, Outboard, PIECE_BYTES};
 use velo_socket::{
     Attribute, BlobStat, Connection, Error, ErrorCode, FrameError, JobId, Location, PROTOCOL_VERSION,
@@ -187,8 +188,11 @@ fn answer(
         _ => 0..=0,
     };
     if !wanted.contains(&fds.len()) {
-        let message =
-            format!("{} descriptors were sent with a request that takes {}", fds.len(), wanted.end());
+        let message = format!(
+            "received {} with a request that takes {}",
+            plural::count(fds.len() as u64, "descriptor"),
+            wanted.end()
+        );
         return Err(error(ErrorCode::Invalid, message));
     }
     let response = match request {

@@ -3,6 +3,7 @@
 
 use std::collections::{BTreeSet, HashMap, HashSet};
 
+use velo_object::plural;
 use velo_object::{BlobId, NodeId};
 
 use crate::engine::peers::Peers;
@@ -151,7 +152,10 @@ impl Peer {
                 "has not reported its content".to_owned()
             }
             _ if self.up => "has none of the missing content".to_owned(),
-            Some(reason) => format!("cannot be reached, tried {} times: {reason}", self.dial_failures.max(1)),
+            Some(reason) => format!(
+                "cannot be reached, tried {}: {reason}",
+                plural::count(self.dial_failures.max(1).into(), "time")
+            ),
             None => "has not answered yet".to_owned(),
         }
     }

@@ -57,7 +57,7 @@ impl Flames {
         let name = escaped(name);
         let _ = writeln!(
             svg,
-            "<g data-x=\"{x:.6}\" data-w=\"{width:.6}\"><title>{name}: {:.2} %, {} samples</title><rect y=\"{y}\" height=\"{ROW}\" \
+            "<g data-x=\"{x:.6}\" data-w=\"{width:.6}\"><title>{name}: {:.2} %, samples: {}</title><rect y=\"{y}\" height=\"{ROW}\" \
              fill=\"hsl({hue},85%,{light}%)\"/><text y=\"{}\">{name}</text></g>",
             100.0 * width,
             self.samples,

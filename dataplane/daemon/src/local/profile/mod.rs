@@ -10,6 +10,7 @@ use std::io::Write as _;
 use std::time::{Duration, Instant};
 
 use pprof::{Frames, ProfilerGuardBuilder};
+use velo_object::plural;
 use velo_socket::{Error, ErrorCode};
 
 use super::error;
@@ -69,14 +70,18 @@ pub(super) fn write(seconds: u32, mut into: File, gone: impl Fn() -> bool) -> Re
         flames.add(std::iter::once(thread.to_owned()).chain(functions), samples);
     }
     if flames.samples() == 0 {
-        let message = format!("velod was idle for these {seconds} seconds: profile it during a transfer");
+        let message = format!("velod was idle for {seconds} s: profile it during a transfer");
         return Err(error(ErrorCode::NotFound, message));
     }
     if named == 0 {
         let message = "this velod has no symbols for function names: use a build that was not stripped";
         return Err(error(ErrorCode::Invalid, message));
     }
-    let title = format!("velod {}: {} samples in {seconds} s", env!("CARGO_PKG_VERSION"), flames.samples());
+    let title = format!(
+        "velod {}: {} in {seconds} s",
+        env!("CARGO_PKG_VERSION"),
+        plural::count(flames.samples(), "sample")
+    );
     into.write_all(flames.svg(&title).as_bytes())
         .map_err(|failure| error(ErrorCode::Io, format!("writing the profile: {failure}")))
 }

@@ -8,6 +8,7 @@
 
 use velo_config::Fabric;
 use velo_fabric::{PathError, PathId};
+use velo_object::plural;
 
 use super::Connector;
 use crate::engine::transport::link::{Link, Path};
@@ -116,8 +117,9 @@ impl Connector {
         let location = port.map_or_else(String::new, |port| format!(" at {port}"));
         self.metrics.note(format!(
             "rdma{location} to node {} has failed ({detail}): \
-             {remaining} other paths carry on without it until it works again",
+             traffic uses {} until it works again",
             link.node.short(),
+            plural::count(remaining as u64, "other path"),
         ));
         self.fall_back(now, link);
     }
