@@ -16,7 +16,7 @@ const COLOURS: [&str; 4] = ["#1b6ca8", "#c0392b", "#2e8b57", "#8e44ad"];
 #[derive(Clone, Copy)]
 pub enum Scale {
     /// Linear from 0 to 1. Larger values are clamped.
-    Share,
+    Fraction,
     /// Logarithmic, between these two powers of ten.
     Decades(i32, i32),
 }
@@ -25,16 +25,16 @@ impl Scale {
     /// Returns the position of a value on the axis, from 0 to 1.
     fn height(self, value: f64) -> f64 {
         match self {
-            Self::Share => value.clamp(0.0, 1.0),
+            Self::Fraction => value.clamp(0.0, 1.0),
             Self::Decades(first, last) => {
                 ((value.log10() - f64::from(first)) / f64::from(last - first)).clamp(0.0, 1.0)
             }
         }
     }
 
-    fn marks(self) -> Vec<(f64, String)> {
+    fn ticks(self) -> Vec<(f64, String)> {
         match self {
-            Self::Share => {
+            Self::Fraction => {
                 (0..=5).map(|step| f64::from(step) / 5.0).map(|at| (at, format!("{at:.1}"))).collect()
             }
             Self::Decades(first, last) => {
@@ -81,7 +81,7 @@ fn svg(
         "<svg xmlns=\"http://www.w3.org/2000/svg\" viewBox=\"0 0 {WIDTH} {HEIGHT}\" font-family=\"sans-serif\" font-size=\"12\">\n\
          <rect width=\"100%\" height=\"100%\" fill=\"white\"/>\n<text x=\"{LEFT}\" y=\"22\" font-size=\"15\">{title}</text>\n"
     );
-    for (value, mark) in scale.marks() {
+    for (value, mark) in scale.ticks() {
         let (at, to) = (y(value), WIDTH - RIGHT);
         writeln!(
             out,

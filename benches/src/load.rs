@@ -26,7 +26,7 @@ const MBIT: u32 = 20;
 
 /// Result of one run of one loader.
 #[derive(Deserialize)]
-struct Loaded {
+struct LoadSample {
     way: String,
     /// Seconds until the arrays are available.
     open_s: f64,
@@ -37,14 +37,14 @@ struct Loaded {
 
 /// Start and end time of publishing a version.
 #[derive(Deserialize)]
-struct Published {
+struct PublishTimes {
     began: f64,
     ended: f64,
 }
 
 /// A follower's report of a received version.
 #[derive(Deserialize)]
-struct Followed {
+struct FollowerReport {
     /// Completion time, on the same clock as the publisher's times.
     ended: f64,
     /// Number of changed tensors.
@@ -73,13 +73,13 @@ fn run<T: DeserializeOwned>(mut program: Command) -> anyhow::Result<Vec<T>> {
 }
 
 /// A child process that performs one step per input line, and then prints one line.
-struct InSteps {
+struct SteppedProcess {
     child: Child,
     to: Option<ChildStdin>,
     from: BufReader<ChildStdout>,
 }
 
-impl InSteps {
+impl SteppedProcess {
     fn start(mut program: Command) -> anyhow::Result<Self> {
         let mut child = program.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn()?;
         let from = BufReader::new(child.stdout.take().context("a pipe")?);
@@ -97,7 +97,7 @@ impl InSteps {
     }
 }
 
-impl Drop for InSteps {
+impl Drop for SteppedProcess {
     fn drop(&mut self) {
         drop(self.to.take());
         let _ = self.child.kill();
@@ -110,10 +110,10 @@ pub fn measure(report: &mut Report, quick: bool) -> anyhow::Result<()> {
         report.note(format!("the Python packages {} are missing", PACKAGES.join(", ")));
         return Ok(());
     };
-    if report.wants("load") {
+    if report.is_selected("load") {
         load(report, &python, quick)?;
     }
-    if report.wants("a new version") {
+    if report.is_selected("a new version") {
         follow(report, &python, quick)?;
     }
     Ok(())
@@ -129,7 +129,7 @@ fn load(report: &mut Report, python: &Path, quick: bool) -> anyhow::Result<()> {
     wait_until("the name is known", || second.run(&["stat", NAME]).status.success());
 
     let has_torch = !quick && add_torch(python);
-    let samples: Vec<Loaded> = run(program(python, first, None, &["warm", &folder, runs]))?;
+    let samples: Vec<LoadSample> = run(program(python, first, None, &["warm", &folder, runs]))?;
     let both = ["velo", "safetensors"];
     for (until, metric) in UNTIL {
         let [own, other] = both.map(|loader| median_of(&samples, loader, metric));
@@ -140,7 +140,7 @@ fn load(report: &mut Report, python: &Path, quick: bool) -> anyhow::Result<()> {
     let [own, other] = both.map(|loader| median_of(&samples, loader, |run| run.private_bytes) / bytes as f64);
     let name = format!("load {size} of this host, memory of its own / size");
     report.at_most(&name, own, "×", 0.01, 0.0);
-    report.stated("the same with safetensors.safe_open", other, "×");
+    report.info("the same with safetensors.safe_open", other, "×");
     if has_torch {
         for (until, metric) in UNTIL {
             let [own, other] =
@@ -151,7 +151,7 @@ fn load(report: &mut Report, python: &Path, quick: bool) -> anyhow::Result<()> {
         }
     }
 
-    let samples: Vec<Loaded> = run(program(python, second, None, &["cold", &folder, runs]))?;
+    let samples: Vec<LoadSample> = run(program(python, second, None, &["cold", &folder, runs]))?;
     for (until, metric) in UNTIL {
         let [own, other] = ["velo", "hub"].map(|loader| median_of(&samples, loader, metric));
         let name = format!("load {size} of another node, until {until}");
@@ -165,11 +165,11 @@ fn load(report: &mut Report, python: &Path, quick: bool) -> anyhow::Result<()> {
     Ok(())
 }
 
-type Figure = fn(&Loaded) -> f64;
-const UNTIL: [(&str, Figure); 2] =
+type Metric = fn(&LoadSample) -> f64;
+const UNTIL: [(&str, Metric); 2] =
     [("there are arrays", |run| run.open_s), ("all arrays were read", |run| run.read_s)];
 
-fn median_of(samples: &[Loaded], loader: &str, metric: Figure) -> f64 {
+fn median_of(samples: &[LoadSample], loader: &str, metric: Metric) -> f64 {
     median(samples.iter().filter(|run| run.way == loader).map(metric).collect())
 }
 
@@ -188,7 +188,7 @@ fn follow(report: &mut Report, python: &Path, quick: bool) -> anyhow::Result<()>
     let within = memory.is_dir().then(|| memory.to_owned());
     let cluster = Cluster::within(&hub.ends, &Settings { within, ..Settings::default() });
     let start = |at: usize, arguments: &[&str]| {
-        InSteps::start(program(python, &cluster.nodes[at], Some(&hub.ends[at]), arguments))
+        SteppedProcess::start(program(python, &cluster.nodes[at], Some(&hub.ends[at]), arguments))
     };
     #[derive(Deserialize)]
     struct First {
@@ -197,12 +197,13 @@ fn follow(report: &mut Report, python: &Path, quick: bool) -> anyhow::Result<()>
     let mut training = start(0, &["publish", &bytes.to_string()])?;
     let First { tensors } = training.end()?;
     let mut followers = (1..=FOLLOWERS).map(|at| start(at, &["follow"])).collect::<Result<Vec<_>, _>>()?;
-    let wait_for_all = |followers: &mut [InSteps]| -> anyhow::Result<Vec<Followed>> {
-        let followed = followers.iter_mut().map(InSteps::end).collect::<Result<Vec<Followed>, _>>()?;
+    let wait_for_all = |followers: &mut [SteppedProcess]| -> anyhow::Result<Vec<FollowerReport>> {
+        let followed =
+            followers.iter_mut().map(SteppedProcess::end).collect::<Result<Vec<FollowerReport>, _>>()?;
         ensure!(followed.iter().all(|version| version.tensors == tensors), "every tensor has changed");
         Ok(followed)
     };
-    followers.iter_mut().try_for_each(InSteps::begin)?;
+    followers.iter_mut().try_for_each(SteppedProcess::begin)?;
     wait_for_all(&mut followers)?;
     (0..=FOLLOWERS).try_for_each(|at| hub.limit(at, MBIT)).context("`tc … tbf`")?;
 
@@ -211,15 +212,15 @@ fn follow(report: &mut Report, python: &Path, quick: bool) -> anyhow::Result<()>
     for _ in 0..runs {
         for (count, samples) in [1, FOLLOWERS].into_iter().zip(&mut samples) {
             let (watched, others) = followers.split_at_mut(count);
-            watched.iter_mut().try_for_each(InSteps::begin)?;
+            watched.iter_mut().try_for_each(SteppedProcess::begin)?;
             training.begin()?;
-            let Published { began: started, ended } = training.end()?;
+            let PublishTimes { began: started, ended } = training.end()?;
             let followed = wait_for_all(watched)?;
             samples.push(followed.iter().map(|version| version.ended).fold(0.0, f64::max) - started);
             publishing.push(ended - started);
             received.extend(followed.iter().map(|version| version.received as f64 / bytes as f64));
             // The other followers must catch up before the next version.
-            others.iter_mut().try_for_each(InSteps::begin)?;
+            others.iter_mut().try_for_each(SteppedProcess::begin)?;
             wait_for_all(others)?;
             for node in &cluster.nodes {
                 node.ok(&["prune", "--old-versions"]);
@@ -231,7 +232,7 @@ fn follow(report: &mut Report, python: &Path, quick: bool) -> anyhow::Result<()>
     let [one, all] = samples.map(median);
     let name = format!("{name}, links of {MBIT} Mbit/s");
     report.at_most(&format!("{name}: time for {FOLLOWERS} followers / for one"), all / one, "×", 1.5, 1.2);
-    report.stated("the same: one follower has it", one, "s");
-    report.stated("the same: publishing, which is a part of that", median(publishing), "s");
+    report.info("the same: one follower has it", one, "s");
+    report.info("the same: publishing, which is a part of that", median(publishing), "s");
     Ok(())
 }

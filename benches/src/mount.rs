@@ -37,13 +37,13 @@ with open(sys.argv[1], 'rb') as file:
 ";
 
 /// A mount that is unmounted on drop.
-struct Mounted {
+struct MountGuard {
     dir: PathBuf,
     /// `/proc` entry of the serving process, which protects the content from eviction until it exits.
     process: Option<PathBuf>,
 }
 
-impl Mounted {
+impl MountGuard {
     fn begin(node: &Node, dir: &Path, options: &[&str]) -> anyhow::Result<Self> {
         fs::create_dir_all(dir)?;
         let mut arguments = vec!["mount", "--background"];
@@ -54,7 +54,7 @@ impl Mounted {
     }
 }
 
-impl Drop for Mounted {
+impl Drop for MountGuard {
     fn drop(&mut self) {
         let _ = Command::new("umount").arg("--lazy").arg(&self.dir).status();
         wait_until("it is unmounted", || {
@@ -70,13 +70,13 @@ pub fn measure(report: &mut Report, quick: bool) -> anyhow::Result<()> {
         report.note("mounting needs root and /dev/fuse");
         return Ok(());
     }
-    if report.wants("mounted") {
+    if report.is_selected("mounted") {
         read_all(report, quick)?;
     }
-    if report.wants("scattered") {
+    if report.is_selected("scattered") {
         scattered(report, quick)?;
     }
-    if report.wants("guest") {
+    if report.is_selected("guest") {
         memory::measure(report, quick)?;
     }
     Ok(())
@@ -94,7 +94,7 @@ fn cluster(count: u64, bytes: u64) -> anyhow::Result<(Cluster, PathBuf)> {
 }
 
 /// Removes the files from the second node, but keeps their profile.
-fn forget(cluster: &Cluster) {
+fn evict_files(cluster: &Cluster) {
     let node = &cluster.nodes[1];
     let mut velod = node.socket();
     wait_until("the files have gone", || {
@@ -103,7 +103,7 @@ fn forget(cluster: &Cluster) {
         for (blob, stat) in &all {
             // An incomplete blob is removed as soon as no transfer needs it.
             let root = ObjectId { kind: ObjectKind::Blob, blob: *blob };
-            let _ = if stat.complete { velod.forget(vec![*blob]) } else { velod.remove(root) };
+            let _ = if stat.complete { velod.evict(vec![*blob]) } else { velod.remove(root) };
         }
         all.is_empty()
     });
@@ -154,10 +154,10 @@ fn read_all(report: &mut Report, quick: bool) -> anyhow::Result<()> {
     let (mut get_times, mut cold, mut first, mut other) = (Vec::new(), Vec::new(), Vec::new(), Vec::new());
     for round in 0..count {
         for mounts in [round % 2 == 1, round % 2 == 0] {
-            forget(&cluster);
+            evict_files(&cluster);
             let started = Instant::now();
             if mounts {
-                let mounted = Mounted::begin(node, &dir, &["--no-profile"])?;
+                let mounted = MountGuard::begin(node, &dir, &["--no-profile"])?;
                 first.push(read_files(&mounted.dir, &source, size, round)?);
                 cold.push(started.elapsed().as_secs_f64());
             } else {
@@ -182,7 +182,7 @@ fn read_all(report: &mut Report, quick: bool) -> anyhow::Result<()> {
         50.0,
         20.0,
     );
-    report.stated("the same: median", median(first), "ms");
+    report.info("the same: median", median(first), "ms");
     let (own, plain) = (median(cold), median(get_times));
     let thresholds = Thresholds::new(1.0 / 1.1, 1.0);
     let name = format!("{name} of another node, mounted: read everything");
@@ -192,7 +192,7 @@ fn read_all(report: &mut Report, quick: bool) -> anyhow::Result<()> {
         let other = median(seconds);
         let against = format!("rclone mount of the same files behind nginx {other:.2} s");
         report.ratio("the same", (own, "s"), against, other / own, Thresholds::new(1.0, 1.5));
-        report.stated("the same: first byte with rclone mount, median", median(until_first), "ms");
+        report.info("the same: first byte with rclone mount, median", median(until_first), "ms");
     }
 
     // The baseline is the file in the store, because the read speed of a cached file depends on the size of
@@ -202,7 +202,7 @@ fn read_all(report: &mut Report, quick: bool) -> anyhow::Result<()> {
     for (options, thresholds) in
         [(&[][..], Thresholds::new(0.95, 1.0)), (&["--no-passthrough"], Thresholds::NONE)]
     {
-        let mounted = Mounted::begin(node, &dir, options)?;
+        let mounted = MountGuard::begin(node, &dir, options)?;
         let name = [&["mounted, complete"], options].concat().join(", ");
         let samples = read_warm([&mounted.dir.join("part-0"), &plain], size, 4 * count)?;
         for (method, [own, plain]) in ["read", "mmap"].into_iter().zip(samples) {
@@ -231,13 +231,13 @@ fn read_warm(files: [&Path; 2], size: u64, rounds: u64) -> anyhow::Result<[[f64;
 }
 
 /// Mounts the files of a web server with rclone.
-fn with_rclone(rclone: &Path, url: &str, dir: &Path) -> anyhow::Result<Mounted> {
+fn with_rclone(rclone: &Path, url: &str, dir: &Path) -> anyhow::Result<MountGuard> {
     let status = Command::new(rclone)
         .args(["mount", "--daemon", "--read-only", "--config", "/dev/null", "--http-url", url, ":http:"])
         .arg(dir)
         .status()?;
     ensure!(status.success(), "rclone mount: {status}");
-    Ok(Mounted { dir: dir.to_owned(), process: None })
+    Ok(MountGuard { dir: dir.to_owned(), process: None })
 }
 
 /// Measures reading 5 % of a large file in random order, with and without a profile.
@@ -250,9 +250,9 @@ fn scattered(report: &mut Report, quick: bool) -> anyhow::Result<()> {
     blocks.shuffle(&mut StdRng::seed_from_u64(1));
     blocks.truncate(blocks.len() / 20);
     let run = |options: &[&str]| -> anyhow::Result<f64> {
-        forget(&cluster);
+        evict_files(&cluster);
         let started = Instant::now();
-        let mounted = Mounted::begin(node, &dir, options)?;
+        let mounted = MountGuard::begin(node, &dir, options)?;
         let file = File::open(mounted.dir.join("part-0"))?;
         let mut buffer = vec![0; MIB as usize];
         blocks.iter().try_for_each(|block| file.read_exact_at(&mut buffer, block * MIB))?;

@@ -40,7 +40,7 @@ pub fn pull(node: &Node, blob: BlobId, sources: Vec<NodeId>) -> anyhow::Result<(
 }
 
 /// Times fetching a blob from `provider` into the receiver's store, and then removes it.
-pub fn into_the_store(receiver: &Node, id: BlobId, provider: NodeId, pids: &[i32]) -> anyhow::Result<Timing> {
+pub fn timed_pull(receiver: &Node, id: BlobId, provider: NodeId, pids: &[i32]) -> anyhow::Result<Timing> {
     let taken = timed(pids, || pull(receiver, id, vec![provider]));
     receiver.ok(&["rm", &id.to_string()]);
     taken

@@ -70,7 +70,7 @@ impl Report {
     }
 
     /// Returns whether `--only` selects this name.
-    pub fn wants(&self, name: &str) -> bool {
+    pub fn is_selected(&self, name: &str) -> bool {
         self.only.as_ref().is_none_or(|only| name.contains(only.as_str()))
     }
 
@@ -113,7 +113,7 @@ impl Report {
     }
 
     /// Adds an informational row.
-    pub fn stated(&mut self, name: &str, value: f64, unit: &'static str) {
+    pub fn info(&mut self, name: &str, value: f64, unit: &'static str) {
         let (against, ratio, bar, goal) = ("stated".to_owned(), None, None, None);
         let (name, unit) = (name.to_owned(), unit.to_owned());
         self.push(Row { name, value, unit, against, ratio, bar, goal, ok: true });

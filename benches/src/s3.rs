@@ -42,7 +42,7 @@ print(client.generate_presigned_url("get_object", Params={"Bucket": bucket, "Key
 "#;
 
 /// A file on an HTTP server.
-struct Served {
+struct HttpFile {
     address: SocketAddr,
     /// Request target: path and query.
     target: String,
@@ -53,7 +53,7 @@ struct Served {
 
 /// Measures the whole area.
 pub fn measure(report: &mut Report, quick: bool) -> anyhow::Result<()> {
-    if !report.wants(NAME) {
+    if !report.is_selected(NAME) {
         return Ok(());
     }
     let (bytes, count) = if quick { (256 << 20, 3) } else { (4 << 30, 5) };
@@ -79,11 +79,11 @@ pub fn measure(report: &mut Report, quick: bool) -> anyhow::Result<()> {
 
     let signed = |address: SocketAddr, key: &str, pids: Vec<i32>| {
         let target = sign(&python, address, key)?;
-        anyhow::Ok(Served { address, target, bytes, pids })
+        anyhow::Ok(HttpFile { address, target, bytes, pids })
     };
     let through_node = signed(endpoint, READER, vec![node.velod_pid(), node.control_pid()])?;
     let from_bucket = signed(bucket.address, S3_KEY, vec![bucket.pid()])?;
-    let by_nginx = Served {
+    let by_nginx = HttpFile {
         address: nginx.address,
         target: "/models/weights".to_owned(),
         bytes,
@@ -138,7 +138,7 @@ fn sign(python: &Path, address: SocketAddr, key: &str) -> anyhow::Result<String>
     Ok(signed.trim().strip_prefix(&url).context("a URL of this server")?.to_owned())
 }
 
-impl Served {
+impl HttpFile {
     /// Reads each range once, and compares it with the given file, if any. The CPU time covers only the
     /// server.
     fn read(&self, reference: Option<&File>) -> anyhow::Result<Timing> {

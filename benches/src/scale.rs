@@ -23,13 +23,13 @@ pub fn measure(report: &mut Report, quick: bool) -> anyhow::Result<()> {
     let scratch = tempfile::Builder::new().prefix("velo-bench-").tempdir_in("/dev/shm")?;
     let (files, names, image_bytes, rounds) =
         if quick { (100_000, 2_000, 8 << 30, 1) } else { (1_000_000, 100_000, 100 << 30, 5) };
-    if report.wants("small files") {
+    if report.is_selected("small files") {
         small_files(report, scratch.path(), files, rounds, quick)?;
     }
-    if report.wants("names") {
+    if report.is_selected("names") {
         many_names(report, names, rounds, quick)?;
     }
-    if report.wants("sparse image") {
+    if report.is_selected("sparse image") {
         sparse_image(report, image_bytes, rounds)?;
     }
     Ok(())
@@ -107,7 +107,7 @@ fn many_names(report: &mut Report, count: usize, rounds: usize, quick: bool) -> 
     let id = put(&cluster.nodes[0], &file, &[])?.to_string();
     let started = Instant::now();
     set_names(&cluster.nodes[0], count, &id)?;
-    report.stated(&format!("setting {count} names, 32 at a time"), started.elapsed().as_secs_f64(), "s");
+    report.info(&format!("setting {count} names, 32 at a time"), started.elapsed().as_secs_f64(), "s");
 
     let has_all = |node: &Node| {
         while node.json(&["status"])["status"]["refs"].as_u64().context("a number of names")? < count as u64 {

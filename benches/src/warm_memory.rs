@@ -34,12 +34,12 @@ pub fn with_warm_memory<T>(writes_bytes: u64, run: impl FnOnce() -> T) -> anyhow
     }
     pools.retain(|pool| !pool.is_huge());
     let mut reserve = Reserve::new(pools, free_bytes());
-    reserve.supply(free_bytes());
+    reserve.release(free_bytes());
     let (running, ended) = mpsc::channel::<()>();
     Ok(std::thread::scope(|scope| {
         scope.spawn(move || {
             while ended.recv_timeout(POLL_INTERVAL) == Err(RecvTimeoutError::Timeout) {
-                reserve.supply(free_bytes());
+                reserve.release(free_bytes());
             }
         });
         let _running = running;
@@ -59,7 +59,7 @@ impl<T> Reserve<T> {
     }
 
     /// Releases enough blocks to reach the target.
-    fn supply(&mut self, free_bytes: u64) {
+    fn release(&mut self, free_bytes: u64) {
         let deficit = self.target_bytes.saturating_sub(free_bytes).div_ceil(STEP_BYTES);
         self.steps.truncate(self.steps.len().saturating_sub(deficit as usize));
     }
@@ -79,7 +79,7 @@ mod tests {
         let free = 1 << 30;
         let mut reserve = Reserve::new(vec![(); 10], free);
         for (free_now, left) in [(free, 6), (free + LEAD_BYTES, 6), (free + LEAD_BYTES - 1, 5), (0, 0)] {
-            reserve.supply(free_now);
+            reserve.release(free_now);
             assert_eq!(reserve.steps.len(), left);
         }
     }

@@ -93,7 +93,7 @@ impl Disk {
     }
 
     /// Releases the space that [`fill`](Self::fill) allocated.
-    pub fn make_room(&self) {
+    pub fn release_space(&self) {
         fs::remove_file(self.dir.join(BALLAST)).expect("the disk was filled");
         self.flush();
     }

@@ -23,11 +23,11 @@ pub mod services;
 pub mod sim;
 mod watchdog;
 
-pub use velo_simulation::{namespaces, stranger};
+pub use velo_simulation::{flood, namespaces};
 pub use watchdog::Watchdog;
 
 /// Timeout for expected events. It is generous, because it only determines how soon a failure is reported.
-pub const PATIENCE: Duration = Duration::from_secs(60);
+pub const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Returns whether the long tests are enabled (`tests/run --full`).
 pub fn full() -> bool {
@@ -75,7 +75,7 @@ pub fn velo_executable() -> PathBuf {
 pub fn wait_until(description: &str, mut condition: impl FnMut() -> bool) {
     let started_at = Instant::now();
     while !condition() {
-        assert!(started_at.elapsed() < PATIENCE, "{description}: not within {PATIENCE:?}");
+        assert!(started_at.elapsed() < TIMEOUT, "{description}: not within {TIMEOUT:?}");
         std::thread::sleep(Duration::from_millis(20));
     }
 }
@@ -244,7 +244,7 @@ impl Node {
             if let Some(status) = self.up.as_mut().and_then(|(_, child)| child.try_wait().ok().flatten()) {
                 panic!("velo up ended with {status}:\n{}", self.log_tail());
             }
-            assert!(started_at.elapsed() < PATIENCE, "velo up is not ready:\n{}", self.log_tail());
+            assert!(started_at.elapsed() < TIMEOUT, "velo up is not ready:\n{}", self.log_tail());
             std::thread::sleep(Duration::from_millis(20));
         }
     }
@@ -323,7 +323,7 @@ impl Node {
             }
             let started_at = Instant::now();
             while child.try_wait().ok().flatten().is_none() {
-                assert!(started_at.elapsed() < PATIENCE, "velo up does not stop:\n{}", self.log_tail());
+                assert!(started_at.elapsed() < TIMEOUT, "velo up does not stop:\n{}", self.log_tail());
                 std::thread::sleep(Duration::from_millis(20));
             }
         }

@@ -7,7 +7,7 @@ use serde_json::Value;
 use velo_fabric::rdma::device::{Plugin, addresses};
 
 use crate::content::random_file;
-use crate::{Cluster, Node, PATIENCE, Settings, skip};
+use crate::{Cluster, Node, Settings, TIMEOUT, skip};
 
 /// Returns whether an RDMA device and the plugin are available, and reports a skip otherwise. Panics instead
 /// in the RDMA guest, which sets `VELO_RDMA_REQUIRED`.
@@ -55,7 +55,7 @@ pub fn warm_up(cluster: &Cluster, reader: usize, provider: usize) {
         }
         let (status, log) = (|| node.ok(&["status"]), || cluster.nodes[provider].log_tail());
         assert!(
-            started_at.elapsed() < PATIENCE,
+            started_at.elapsed() < TIMEOUT,
             "RDMA carries nothing:\n{}\n{}\n{}",
             status(),
             node.log_tail(),

@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
 
-use crate::{PATIENCE, Settings, has_program, skip};
+use crate::{Settings, TIMEOUT, has_program, skip};
 
 /// A server process, killed on drop.
 pub struct Service {
@@ -37,10 +37,10 @@ impl Service {
                 if TcpStream::connect_timeout(&address, Duration::from_secs(1)).is_ok() {
                     return service;
                 }
-                assert!(started_at.elapsed() < PATIENCE, "{command:?} does not listen on {address}");
+                assert!(started_at.elapsed() < TIMEOUT, "{command:?} does not listen on {address}");
                 std::thread::sleep(Duration::from_millis(20));
             }
-            assert!(started_at.elapsed() < PATIENCE, "{command:?} ends at once");
+            assert!(started_at.elapsed() < TIMEOUT, "{command:?} ends at once");
         }
     }
 
@@ -341,7 +341,7 @@ pub fn redis_at(port: u16, password: &str) -> Command {
 }
 
 /// Sends a command to Redis and returns the response.
-pub fn ask_redis(service: &Service, password: &str, words: &[&str]) -> String {
+pub fn redis_command(service: &Service, password: &str, words: &[&str]) -> String {
     let port = service.address.port().to_string();
     let command = Command::new("redis-cli")
         .args(["-p", &port, "-a", password, "--no-auth-warning"])

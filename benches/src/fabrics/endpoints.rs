@@ -3,12 +3,12 @@
 
 use std::time::Instant;
 
-use velo_fabric::packet::port::{Arrival, Ecn};
+use velo_fabric::packet::port::{Ecn, RxDatagram};
 use velo_fabric::packet::protocol::seal::{PathKeys, PathName, PathSecret, Protection, Role};
 use velo_fabric::packet::protocol::{Endpoint, EndpointOptions, Event, NewPath, Timestamp};
 use velo_fabric::pool::{BUFFER_BYTES, Pool};
-use velo_fabric::supply::{Answer, Loaded, LoadedBytes};
-use velo_fabric::{Bytes, Completion, Read, What};
+use velo_fabric::source::{LoadResponse, Loaded, LoadedBytes};
+use velo_fabric::{Bytes, Completion, Read, ReadKind};
 use velo_object::{BlobId, NodeId};
 
 use super::{median, median_ratio, packets};
@@ -22,7 +22,7 @@ struct Pair {
     frames: Vec<Vec<u8>>,
     pool: Pool,
     sources: Vec<Bytes>,
-    begun: Instant,
+    started: Instant,
     bytes: u64,
     packets: u64,
     outstanding: usize,
@@ -50,24 +50,14 @@ impl Pair {
         let frames = vec![vec![0; datagram]; BURST];
         let pool = Pool::new(128 << 20).expect("memory");
         let started = Instant::now();
-        Self {
-            endpoints,
-            frames,
-            pool,
-            sources,
-            begun: started,
-            bytes: 0,
-            packets: 0,
-            outstanding: 0,
-            next: 0,
-        }
+        Self { endpoints, frames, pool, sources, started, bytes: 0, packets: 0, outstanding: 0, next: 0 }
     }
 
     fn now(&self) -> Timestamp {
-        Timestamp(self.begun.elapsed().as_nanos() as u64 + 1)
+        Timestamp(self.started.elapsed().as_nanos() as u64 + 1)
     }
 
-    fn turn(&mut self) {
+    fn step(&mut self) {
         for from in 0..2 {
             let now = self.now();
             let mut lens = [0; BURST];
@@ -81,7 +71,7 @@ impl Pair {
             self.packets += count as u64;
             let source = ([127, 0, 0, 1], 2 - from as u16).into();
             for (frame, len) in self.frames.iter_mut().zip(lens).take(count) {
-                let arrival = Arrival { from: source, datagram: &mut frame[..len], ecn: Ecn::Capable };
+                let arrival = RxDatagram { from: source, datagram: &mut frame[..len], ecn: Ecn::Capable };
                 self.endpoints[1 - from].handle_datagram(now, arrival);
             }
             if self.endpoints[from].poll_timeout().is_some_and(|at| at <= now) {
@@ -99,7 +89,7 @@ impl Pair {
             let read = Read {
                 tag,
                 blob,
-                what: What::Blob,
+                read_kind: ReadKind::Blob,
                 offset_bytes: tag << 20,
                 len: BUFFER_BYTES as u32,
                 buffer,
@@ -110,12 +100,12 @@ impl Pair {
 
     fn event(&mut self, index: usize, event: Event) {
         match event {
-            Event::Ask(request) => {
+            Event::Request(request) => {
                 let bytes = self.sources[(request.offset_bytes >> 20) as usize % self.sources.len()].clone();
                 let loaded =
                     Loaded { bytes: LoadedBytes::Shared(bytes), len: request.len, lease: Box::new(()) };
                 let now = self.now();
-                self.endpoints[index].answer(now, Answer { id: request.id, result: Ok(loaded) });
+                self.endpoints[index].respond(now, LoadResponse { id: request.id, result: Ok(loaded) });
             }
             Event::Completion(Completion::Read { result, .. }) => {
                 self.bytes += u64::from(result.expect("nothing fails in memory"));
@@ -128,7 +118,7 @@ impl Pair {
 }
 
 /// Returns the bytes per second of only copying and checksumming data into and out of frames.
-fn copies(segment: usize, seconds: f64) -> f64 {
+fn copy_rate(segment: usize, seconds: f64) -> f64 {
     let sources: Vec<Vec<u8>> = (0..64u8).map(|fill| vec![fill; BUFFER_BYTES]).collect();
     let mut targets = vec![vec![0u8; BUFFER_BYTES]; 64];
     let mut frames = vec![vec![0u8; segment]; BURST];
@@ -162,12 +152,12 @@ fn copies(segment: usize, seconds: f64) -> f64 {
 fn rate(datagram: usize, lossless: bool, protection: Protection, seconds: f64) -> f64 {
     let mut pair = Pair::new(datagram, lossless, protection);
     while pair.bytes < 64 << 20 {
-        pair.turn();
+        pair.step();
     }
     let (bytes, started) = (pair.bytes, Instant::now());
     while started.elapsed().as_secs_f64() < seconds {
         for _ in 0..64 {
-            pair.turn();
+            pair.step();
         }
     }
     (pair.bytes - bytes) as f64 / started.elapsed().as_secs_f64()
@@ -183,14 +173,14 @@ pub(super) fn rows(report: &mut Report, rounds: usize, quick: bool) {
     let seconds = if quick { 0.2 } else { 1.0 };
     for datagram in [1_472, 8_972, 65_487] {
         let name = |kind: &str| format!("two endpoints on one core, datagrams of {datagram}, {kind}");
-        if !KINDS.iter().any(|(kind, ..)| report.wants(&name(kind))) {
+        if !KINDS.iter().any(|(kind, ..)| report.is_selected(&name(kind))) {
             continue;
         }
         let segment = (datagram - 56) & !63;
         let mut bound = Vec::new();
         let mut rates: [Vec<f64>; KINDS.len()] = Default::default();
         for _ in 0..rounds {
-            bound.push(copies(segment, seconds) * 8e-9);
+            bound.push(copy_rate(segment, seconds) * 8e-9);
             for ((_, lossless, protection), rates) in KINDS.into_iter().zip(&mut rates) {
                 rates.push(rate(datagram, lossless, protection, seconds) * 8e-9);
             }

@@ -24,7 +24,7 @@ const ENGINES: [(&str, &str, Thresholds); 3] = [
 const ROW: &str = "tcp plain, region to region, beside";
 
 pub(super) fn rows(report: &mut Report, rounds: usize, quick: bool) -> anyhow::Result<()> {
-    if quick || !report.wants(&format!("{ROW} Mooncake and NIXL")) {
+    if quick || !report.is_selected(&format!("{ROW} Mooncake and NIXL")) {
         return Ok(());
     }
     let Some(python) = python_without_dependencies("engines", &PACKAGES) else {
@@ -36,7 +36,7 @@ pub(super) fn rows(report: &mut Report, rounds: usize, quick: bool) -> anyhow::R
     let (region, mut target) = (Arc::new(Region::new(COLD)), Target::new(COLD)?);
     let (mut ours, mut theirs) = (Vec::new(), ENGINES.map(|_| Vec::new()));
     for _ in 0..rounds {
-        let (mut server, mut reader) = tcp::pair(&region, Side::here(), Side::here())?;
+        let (mut server, mut reader) = tcp::pair(&region, Side::loopback(), Side::loopback())?;
         let seconds =
             region::between_threads(&mut server, &mut reader, &[packets::PATH], bytes, &mut target)?;
         ours.push(gbit_per_s(seconds));

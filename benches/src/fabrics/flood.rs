@@ -7,7 +7,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread;
 
 use velo_fabric::packet::protocol::seal::Protection;
-use velo_tests::stranger::{Heard, Overheard, PACKETS_PER_S, Stranger};
+use velo_tests::flood::{Flooder, PACKETS_PER_S, Recording, RecordingPort};
 
 use super::region::{self, COLD, Region, Target};
 use super::sockets::Side;
@@ -19,14 +19,14 @@ const DATAGRAM_BYTES: usize = 1_472;
 
 pub(super) fn row(report: &mut Report, rounds: usize, quick: bool) -> anyhow::Result<()> {
     const NAME: &str = "udp trusted, under a flood of a stranger's packets";
-    if !report.wants(NAME) {
+    if !report.is_selected(NAME) {
         return Ok(());
     }
     let bytes: u64 = if quick { 1 << 30 } else { 4 << 30 };
     let region = Arc::new(Region::new(COLD));
     let mut target = Target::new(COLD)?;
-    let captured = Heard::default();
-    let port = || packets::udp(Side::here()).map(|port| Overheard::new(port, captured.clone()));
+    let captured = Recording::default();
+    let port = || packets::udp(Side::loopback()).map(|port| RecordingPort::new(port, captured.clone()));
     let (mut server, mut reader) =
         packets::pair(port()?, port()?, &region, Protection::Trusted, DATAGRAM_BYTES)?;
     let live = reader.local();
@@ -38,7 +38,7 @@ pub(super) fn row(report: &mut Report, rounds: usize, quick: bool) -> anyhow::Re
             while !captured.is_enough() {
                 region::read_all(&mut reader, &[packets::PATH], 64 << 20, &mut target)?;
             }
-            let mut flooder = Stranger::new(&captured);
+            let mut flooder = Flooder::new(&captured);
             let closed = UdpSocket::bind("127.0.0.1:0")?.local_addr()?;
             let mut rate_under_flood = |to| -> anyhow::Result<f64> {
                 let finished = AtomicBool::new(false);

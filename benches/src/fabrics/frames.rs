@@ -6,7 +6,7 @@ use std::net::SocketAddr;
 use std::time::Instant;
 
 use velo_fabric::packet::limits::DATA_OVERHEAD_BYTES;
-use velo_fabric::packet::port::{Departure, Ecn};
+use velo_fabric::packet::port::{Ecn, TxDatagram};
 use velo_fabric::packet::protocol::Timestamp;
 use velo_fabric::packet::protocol::frame::{Credit, Data, Message};
 use velo_fabric::packet::protocol::seal::{Cipher, Frame, PathKeys, PathName, PathSecret, Protection, Role};
@@ -27,22 +27,22 @@ pub(super) fn rows(report: &mut Report) {
     for (name, protection) in protections {
         for datagram in [1_472, 8_972, 65_487] {
             let row = |operation| format!("a data frame of {datagram}, {name}, {operation}");
-            if report.wants(&row("made")) || report.wants(&row("opened")) {
+            if report.is_selected(&row("made")) || report.is_selected(&row("opened")) {
                 let (seal, open) = data(protection, datagram);
-                report.stated(&row("made"), seal, "ns");
-                report.stated(&row("opened"), open, "ns");
+                report.info(&row("made"), seal, "ns");
+                report.info(&row("opened"), open, "ns");
             }
         }
         let row = |operation| format!("a frame with a credit, {name}, {operation}");
-        if report.wants(&row("made")) || report.wants(&row("opened")) {
+        if report.is_selected(&row("made")) || report.is_selected(&row("opened")) {
             let (seal, open) = control(protection);
-            report.stated(&row("made"), seal, "ns");
-            report.stated(&row("opened"), open, "ns");
+            report.info(&row("made"), seal, "ns");
+            report.info(&row("opened"), open, "ns");
         }
     }
     const NETWORK: &str = "a datagram through the simulated network";
-    if report.wants(NETWORK) {
-        report.stated(NETWORK, network(), "ns");
+    if report.is_selected(NETWORK) {
+        report.info(NETWORK, network(), "ns");
     }
 }
 
@@ -118,7 +118,7 @@ fn network() -> f64 {
         let now = network.writable_at(from).max(network.now());
         while network.poll(now).is_some() {}
         network.send(now, from, |_| {
-            Some(Departure { to: address(2), len: 1_472, ecn: Ecn::NotCapable, probe: false })
+            Some(TxDatagram { to: address(2), len: 1_472, ecn: Ecn::NotCapable, probe: false })
         });
     }
     while network.poll(Timestamp(u64::MAX)).is_some() {}

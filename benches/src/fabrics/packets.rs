@@ -10,7 +10,7 @@ use velo_fabric::packet::port::Port;
 use velo_fabric::packet::port::udp::{Udp, UdpError, UdpOptions};
 use velo_fabric::packet::protocol::seal::{Cipher, PathKeys, PathName, PathSecret, Protection, Role};
 use velo_fabric::packet::protocol::{EndpointOptions, NewPath};
-use velo_fabric::supply::Inline;
+use velo_fabric::source::InlineSource;
 use velo_fabric::{Completion, Fabric as _, PathId};
 use velo_object::NodeId;
 
@@ -50,7 +50,7 @@ pub(super) fn pair<P: Port>(
     let fabric = |port, seed| {
         let options =
             EndpointOptions { seed, stall_timeout: Duration::from_secs(10), ..EndpointOptions::default() };
-        Packet::new(port, Box::new(Inline::new(region.clone())), options)
+        Packet::new(port, Box::new(InlineSource::new(region.clone())), options)
     };
     let (mut serving, mut reading) = (fabric(serving, 1)?, fabric(reading, 2)?);
     let (to_serving, to_reading) = (serving.local(), reading.local());

@@ -7,7 +7,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread;
 use std::time::{Duration, Instant};
 
-use velo_fabric::packet::port::{Departure, Ecn, Port};
+use velo_fabric::packet::port::{Ecn, Port, TxDatagram};
 
 use super::region::Cold;
 
@@ -62,8 +62,8 @@ pub fn between<P: Port>(
     })
 }
 
-fn departure(to: SocketAddr, len: usize) -> Departure {
-    Departure { to, len, ecn: Ecn::NotCapable, probe: false }
+fn departure(to: SocketAddr, len: usize) -> TxDatagram {
+    TxDatagram { to, len, ecn: Ecn::NotCapable, probe: false }
 }
 
 fn send(

@@ -9,9 +9,9 @@ use std::time::{Duration, Instant};
 use anyhow::{Context as _, anyhow, ensure};
 use velo_fabric::pool::{Pool, PoolOptions};
 use velo_fabric::rdma::device::{Address, Completions, Device, Plugin, Purpose, addresses};
-use velo_fabric::rdma::table::End;
+use velo_fabric::rdma::table::ConnectionInfo;
 use velo_fabric::rdma::{NewPath, Rdma, RdmaOptions};
-use velo_fabric::supply::Threads;
+use velo_fabric::source::ThreadedSource;
 use velo_fabric::{Completion, Fabric as _, PathId};
 use velo_object::NodeId;
 use velo_tests::Cluster;
@@ -27,14 +27,14 @@ const MIB: f64 = (1 << 20) as f64;
 const GUEST_SECONDS: u32 = 1_800;
 const GUEST_MIN_BYTES: u64 = 5 << 30;
 /// Memory left for other processes, the page cache and the other measurements.
-const SPARED_BYTES: u64 = 2 << 30;
+const RESERVED_BYTES: u64 = 2 << 30;
 /// Size of the pool that the provider exposes for remote reads.
-const LENT_BYTES: u64 = 48 << 20;
+const SEND_POOL_BYTES: u64 = 48 << 20;
 /// Maximum amount of memory to register.
 const REGISTERED_MAX_BYTES: u64 = 64 << 30;
 
 /// Required Debian packages, each with a file that shows that it is installed.
-const NEEDED: [(&str, &str); 3] = [
+const REQUIRED_PACKAGES: [(&str, &str); 3] = [
     ("/usr/include/infiniband/verbs.h", "libibverbs-dev"),
     ("/usr/include/rdma/rdma_cma.h", "librdmacm-dev"),
     ("ib_read_bw", "perftest"),
@@ -45,8 +45,11 @@ pub fn measure(report: &mut Report, quick: bool) -> anyhow::Result<()> {
     let is_installed = |file: &str| {
         if file.starts_with('/') { Path::new(file).exists() } else { tools::find(file).is_some() }
     };
-    let missing: Vec<_> =
-        NEEDED.iter().filter(|(file, _)| !is_installed(file)).map(|(_, package)| *package).collect();
+    let missing: Vec<_> = REQUIRED_PACKAGES
+        .iter()
+        .filter(|(file, _)| !is_installed(file))
+        .map(|(_, package)| *package)
+        .collect();
     if !missing.is_empty() {
         let reason =
             format!("nothing was measured: the Debian packages {} are not installed", missing.join(", "));
@@ -57,13 +60,13 @@ pub fn measure(report: &mut Report, quick: bool) -> anyhow::Result<()> {
     build_plugin()?;
     match addresses().into_iter().next() {
         Some(address) => measure_here(report, quick, &address),
-        None => in_a_guest(report, quick),
+        None => measure_in_guest(report, quick),
     }
 }
 
 /// Builds the plugin into the directory of this executable.
 fn build_plugin() -> anyhow::Result<()> {
-    if beside("libvelo_fabric_rdma.so")?.exists() && !addresses().is_empty() {
+    if next_to_executable("libvelo_fabric_rdma.so")?.exists() && !addresses().is_empty() {
         return Ok(());
     }
     let mut build = crate::cargo();
@@ -76,17 +79,17 @@ fn build_plugin() -> anyhow::Result<()> {
     Ok(())
 }
 
-fn beside(name: &str) -> anyhow::Result<PathBuf> {
+fn next_to_executable(name: &str) -> anyhow::Result<PathBuf> {
     let executable = std::env::current_exe()?;
     Ok(executable.parent().context("the executable has no parent directory")?.join(name))
 }
 
 /// Runs this executable in a guest with soft-RoCE, and collects its rows.
-fn in_a_guest(report: &mut Report, quick: bool) -> anyhow::Result<()> {
+fn measure_in_guest(report: &mut Report, quick: bool) -> anyhow::Result<()> {
     let root = PathBuf::from(env!("CARGO_MANIFEST_DIR")).join("..");
     let mut guest = Command::new(root.join("tests/guest/rdma"));
-    let available = crate::machine::available_bytes().saturating_sub(SPARED_BYTES);
-    let max_bytes = REGISTERED_MAX_BYTES + 2 * SPARED_BYTES;
+    let available = crate::machine::available_bytes().saturating_sub(RESERVED_BYTES);
+    let max_bytes = REGISTERED_MAX_BYTES + 2 * RESERVED_BYTES;
     // A quick run uses little memory, because page faults are slow in an emulated machine.
     let bytes = if quick { GUEST_MIN_BYTES } else { available.clamp(GUEST_MIN_BYTES, max_bytes) };
     let memory = format!("{}M", bytes >> 20);
@@ -134,23 +137,23 @@ fn pair(
     address: &Address,
     target: &Target,
 ) -> anyhow::Result<(Rdma<Completions>, Rdma<Completions>)> {
-    device.register(target.pool(), Purpose::Filled)?;
+    device.register(target.pool(), Purpose::ReadTarget)?;
     let fabric = || -> anyhow::Result<_> {
-        let send_pool = Pool::new(LENT_BYTES)?;
-        device.register(&send_pool, Purpose::Lent)?;
-        let supply = Threads::into_buffers(Arc::new(Region::new(COLD)), send_pool, 1)?;
+        let send_pool = Pool::new(SEND_POOL_BYTES)?;
+        device.register(&send_pool, Purpose::Leased)?;
+        let supply = ThreadedSource::into_buffers(Arc::new(Region::new(COLD)), send_pool, 1)?;
         let options = RdmaOptions { stall_timeout: Duration::from_secs(10), ..RdmaOptions::default() };
         Ok(Rdma::new(device.completions(2)?, Box::new(supply), options)?)
     };
     let (mut serving, mut reading) = (fabric()?, fabric()?);
     let (ours, theirs) =
         (device.prepare(serving.verbs().queue(), 1)?, device.prepare(reading.verbs().queue(), 2)?);
-    let end = |end: &End| End { gid: address.gid, ..*end };
+    let end = |end: &ConnectionInfo| ConnectionInfo { gid: address.gid, ..*end };
     ours.connect(address.gid_index, &end(theirs.end()))?;
     theirs.connect(address.gid_index, &end(ours.end()))?;
     for (fabric, prepared, begins) in [(&mut serving, ours, false), (&mut reading, theirs, true)] {
         let qp = fabric.verbs_mut().adopt(prepared).context("duplicate queue pair number")?;
-        let path = NewPath { id: PATH, peer: NodeId::from_bytes([1; 32]), qp, begins };
+        let path = NewPath { id: PATH, peer: NodeId::from_bytes([1; 32]), qp, is_initiator: begins };
         fabric.add_path(Instant::now(), path)?;
     }
     let (mut done, mut proven, started) = (Vec::new(), 0, Instant::now());
@@ -202,7 +205,7 @@ fn region_to_region(
     address: &Address,
 ) -> anyhow::Result<()> {
     let name = "reads of 1 MiB, region to region";
-    if !report.wants(name) {
+    if !report.is_selected(name) {
         return Ok(());
     }
     let (rounds, pieces) = if quick { (1, 32) } else { (5, 96) };
@@ -228,7 +231,7 @@ fn region_to_region(
         Thresholds { floor: Some(0.8), goal: Some(1.0) },
     );
     if let Some(port) = device.rate_bytes_per_s() {
-        report.stated("what the port says of its rate", port as f64 / MIB, "MiB/s");
+        report.info("what the port says of its rate", port as f64 / MIB, "MiB/s");
     }
     Ok(())
 }
@@ -236,10 +239,10 @@ fn region_to_region(
 /// Measures the time to register the available memory.
 fn registration(report: &mut Report, plugin: Plugin, address: &Address) -> anyhow::Result<()> {
     let name = "registering 1 GiB for READs";
-    if !report.wants(name) {
+    if !report.is_selected(name) {
         return Ok(());
     }
-    let available = crate::machine::available_bytes().saturating_sub(SPARED_BYTES);
+    let available = crate::machine::available_bytes().saturating_sub(RESERVED_BYTES);
     let bytes = available.clamp(64 << 20, REGISTERED_MAX_BYTES) & !((2 << 20) - 1);
     // Reserve huge pages. This works only for root, for example in the guest.
     let pages = "/proc/sys/vm/nr_hugepages";
@@ -248,11 +251,11 @@ fn registration(report: &mut Report, plugin: Plugin, address: &Address) -> anyho
     let measured = (|| -> anyhow::Result<()> {
         let pool = Pool::with(PoolOptions { bytes, huge_pages: true, populate: true })?;
         let device = Device::open(plugin, &address.port)?;
-        let registered = device.register(&pool, Purpose::Filled)?;
+        let registered = device.register(&pool, Purpose::ReadTarget)?;
         let gib = registered.bytes as f64 / (1u64 << 30) as f64;
         let page_kind = if pool.is_huge() { "on huge pages" } else { "on small pages" };
         let name = format!("{name}, {page_kind}: {gib:.1} GiB in {} slices side by side", registered.regions);
-        report.stated(&name, registered.took.as_secs_f64() * 1e3 / gib, "ms");
+        report.info(&name, registered.took.as_secs_f64() * 1e3 / gib, "ms");
         Ok(())
     })();
     let _ = std::fs::write(pages, before.trim());
@@ -262,7 +265,7 @@ fn registration(report: &mut Report, plugin: Plugin, address: &Address) -> anyho
 /// Measures `velo get` between two nodes, including verification and storage.
 fn stored(report: &mut Report, quick: bool) -> anyhow::Result<()> {
     let name = "two nodes, verified and stored";
-    if !report.wants(name) {
+    if !report.is_selected(name) {
         return Ok(());
     }
     let mebibytes: u64 = if quick { 32 } else { 128 };
@@ -293,6 +296,6 @@ fn stored(report: &mut Report, quick: bool) -> anyhow::Result<()> {
     let before = by_rdma();
     let seconds = get(1, mebibytes << 20)?;
     ensure!(by_rdma() - before >= mebibytes << 20, "not everything went by RDMA");
-    report.stated(name, mebibytes as f64 / seconds, "MiB/s");
+    report.info(name, mebibytes as f64 / seconds, "MiB/s");
     Ok(())
 }

@@ -12,7 +12,7 @@ use std::time::{Duration, Instant};
 use anyhow::{bail, ensure};
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use velo_fabric::pool::{BUFFER_BYTES, Buffer, Pool, PoolOptions};
-use velo_fabric::{Bytes, Completion, Fabric, PathId, Read, Refusal, Serve, Served, ServedContent, What};
+use velo_fabric::{Bytes, Completion, Fabric, PathId, Read, ReadKind, Refusal, Serve, Served, ServedContent};
 use velo_object::{BlobId, NodeId};
 
 use super::pin;
@@ -97,7 +97,7 @@ fn word_at(piece: usize, at: usize) -> u64 {
 }
 
 impl Serve for Region {
-    fn serve(&self, _: NodeId, blob: &BlobId, _: What, range: Range<u64>) -> Result<Served, Refusal> {
+    fn serve(&self, _: NodeId, blob: &BlobId, _: ReadKind, range: Range<u64>) -> Result<Served, Refusal> {
         let piece = usize::try_from(range.start / BUFFER_BYTES as u64).map_err(|_| Refusal::NotHere)?;
         if *blob != REGION || !range.start.is_multiple_of(BUFFER_BYTES as u64) {
             return Err(Refusal::NotHere);
@@ -191,7 +191,7 @@ pub(super) fn read_all(
             let read = Read {
                 tag: next,
                 blob: REGION,
-                what: What::Blob,
+                read_kind: ReadKind::Blob,
                 offset_bytes: next * BUFFER_BYTES as u64,
                 len: BUFFER_BYTES as u32,
                 buffer,

@@ -12,13 +12,13 @@ use crate::report::{Report, Thresholds};
 
 pub(super) fn measure(report: &mut Report, quick: bool) -> anyhow::Result<()> {
     let seeds = if quick { 1 } else { 5 };
-    if report.wants("simulated, goodput") {
+    if report.is_selected("simulated, goodput") {
         curves(report, seeds, quick)?;
     }
-    if report.wants("simulated, 32 senders") {
+    if report.is_selected("simulated, 32 senders") {
         senders(report)?;
     }
-    if report.wants("simulated, two flows") {
+    if report.is_selected("simulated, two flows") {
         sharing(report);
     }
     Ok(())
@@ -59,7 +59,7 @@ fn curves(report: &mut Report, seeds: u64, quick: bool) -> anyhow::Result<()> {
     if !quick {
         let points: Vec<String> = LOSSES.iter().map(|loss| format!("{} %", loss * 100.0)).collect();
         let title = "Goodput under random loss, in parts of what it is without (simulated)";
-        chart::write("goodput", title, "datagrams lost, both ways", Scale::Share, &points, &drawn)?;
+        chart::write("goodput", title, "datagrams lost, both ways", Scale::Fraction, &points, &drawn)?;
     }
     Ok(())
 }

@@ -25,7 +25,7 @@ pub(super) struct Side<'a> {
 
 impl<'a> Side<'a> {
     /// On loopback.
-    pub(super) fn here() -> Self {
+    pub(super) fn loopback() -> Self {
         Self { ip: [127, 0, 0, 1].into(), end: None }
     }
 
@@ -38,7 +38,7 @@ impl<'a> Side<'a> {
     }
 
     /// Returns the address and the namespace name, for external programs.
-    fn place(self) -> (IpAddr, Option<&'a str>) {
+    fn location(self) -> (IpAddr, Option<&'a str>) {
         (self.ip, self.end.map(End::name))
     }
 }
@@ -88,11 +88,11 @@ const ON_ETHERNET: [Contender; 4] = [
 
 /// Measures on loopback and on virtual Ethernet.
 pub(super) fn rows(report: &mut Report, rounds: usize, quick: bool) -> anyhow::Result<()> {
-    place(report, "loopback", &ON_LOOPBACK, [Side::here(); 2], rounds, quick)?;
+    measure_link(report, "loopback", &ON_LOOPBACK, [Side::loopback(); 2], rounds, quick)?;
     match Link::new(1_500) {
         Ok(link) => {
             let sides = [&link.a, &link.b].map(|end| Side { ip: end.v4.into(), end: Some(end) });
-            place(report, "veth of MTU 1500", &ON_ETHERNET, sides, rounds, quick)
+            measure_link(report, "veth of MTU 1500", &ON_ETHERNET, sides, rounds, quick)
         }
         Err(missing) => {
             report.note(format!("udp and tcp over veth are not measured: {missing}"));
@@ -106,10 +106,10 @@ struct Measured {
     name: String,
     floor: Option<f64>,
     rates: Vec<f64>,
-    beside: Vec<f64>,
+    baseline: Vec<f64>,
 }
 
-fn place(
+fn measure_link(
     report: &mut Report,
     link_name: &str,
     contenders: &[Contender],
@@ -118,7 +118,8 @@ fn place(
     quick: bool,
 ) -> anyhow::Result<()> {
     let name = |contender: &Contender| format!("{}, region to region, {link_name}", contender.name);
-    let contenders: Vec<_> = contenders.iter().filter(|contender| report.wants(&name(contender))).collect();
+    let contenders: Vec<_> =
+        contenders.iter().filter(|contender| report.is_selected(&name(contender))).collect();
     if contenders.is_empty() {
         return Ok(());
     }
@@ -126,7 +127,7 @@ fn place(
     let (cold, warm) = (Arc::new(Region::new(COLD)), Arc::new(Region::new(WARM)));
     let (mut target, mut warm_target) = (Target::new(COLD)?, Target::new(WARM)?);
     // Find the write size with which iperf3 is faster here.
-    let iperf3 = |write_bytes| tools::iperf3([a.place(), b.place()], write_bytes, 1);
+    let iperf3 = |write_bytes| tools::iperf3([a.location(), b.location()], write_bytes, 1);
     let (mut small, mut large) = (Vec::new(), Vec::new());
     for _ in 0..3 {
         small.push(iperf3(None)?);
@@ -151,10 +152,10 @@ fn place(
         let mut record = |name: String, floor: Option<f64>, rate: f64| {
             let next = iperf3(write_bytes)?;
             if round == 0 {
-                all.push(Measured { name, floor, rates: Vec::new(), beside: Vec::new() });
+                all.push(Measured { name, floor, rates: Vec::new(), baseline: Vec::new() });
             }
             all[at].rates.push(rate);
-            all[at].beside.push((std::mem::replace(&mut last, next) + next) / 2.0);
+            all[at].baseline.push((std::mem::replace(&mut last, next) + next) / 2.0);
             at += 1;
             Ok::<_, anyhow::Error>(())
         };
@@ -187,7 +188,7 @@ fn place(
             record(name(contender), contender.floor, bytes as f64 * 8e-9 / seconds)?;
         }
     }
-    for Measured { name, floor, rates, beside: baseline } in all {
+    for Measured { name, floor, rates, baseline } in all {
         let ratio = median_ratio(&rates, &baseline);
         report.ratio(
             &name,

@@ -16,7 +16,7 @@ const BATCH: usize = 64;
 
 pub(super) fn measure(report: &mut Report, rounds: usize, quick: bool) -> anyhow::Result<()> {
     let items = if quick { 2_000_000 } else { 20_000_000 };
-    if report.wants("an item through a ring between two threads") {
+    if report.is_selected("an item through a ring between two threads") {
         let mut samples = Vec::new();
         for _ in 0..rounds {
             samples.push(through_a_ring(items)?);
@@ -29,7 +29,7 @@ pub(super) fn measure(report: &mut Report, rounds: usize, quick: bool) -> anyhow
             10.0,
         );
     }
-    if report.wants("a buffer from the pool") {
+    if report.is_selected("a buffer from the pool") {
         let mut samples = Vec::new();
         for _ in 0..rounds {
             samples.push(from_the_pool(items / 10)?);

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use anyhow::Context as _;
 use velo_fabric::packet::port::Port as _;
-use velo_fabric::packet::port::ether::{Ether, EtherOptions, FramePort as _, Neighbourhood};
+use velo_fabric::packet::port::ether::{Ether, EtherOptions, FramePort as _, Resolution};
 use velo_fabric::packet::port::xdp::{Xdp, XdpOptions};
 use velo_fabric::packet::protocol::seal::Protection;
 use velo_tests::namespaces::{DEVICE, End, Link};
@@ -21,14 +21,17 @@ fn open(end: &End) -> anyhow::Result<Ether<Xdp>> {
     end.run(|| {
         let frames = Xdp::open(&XdpOptions::new(DEVICE, local))?;
         let interface = frames.caps().interface.context("it has no interface of the kernel")?;
-        let neighbourhood = Neighbourhood::Kernel { interface };
-        Ok(Ether::new(frames, EtherOptions { local, vlan: None, neighbourhood, ipv4_checksum: false })?)
+        let neighbourhood = Resolution::Kernel { interface };
+        Ok(Ether::new(
+            frames,
+            EtherOptions { local, vlan: None, resolution: neighbourhood, ipv4_checksum: false },
+        )?)
     })
 }
 
 /// Measures at the Ethernet MTU, at the largest MTU that fits one buffer, and at larger ones.
 pub(super) fn rows(report: &mut Report, rounds: usize, quick: bool) -> anyhow::Result<()> {
-    if !report.wants("xdp over veth") {
+    if !report.is_selected("xdp over veth") {
         return Ok(());
     }
     let time = Duration::from_millis(if quick { 300 } else { 1_000 });

@@ -36,7 +36,7 @@ const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Protocol with which the client fetches large files.
 #[derive(Clone, Copy, PartialEq)]
-enum By {
+enum Protocol {
     Http,
     Xet,
 }
@@ -51,7 +51,7 @@ impl Client {
     fn download(
         &self,
         server: SocketAddr,
-        protocol: By,
+        protocol: Protocol,
         pids: &[i32],
         check: impl FnOnce(&Path) -> anyhow::Result<()>,
     ) -> anyhow::Result<Timing> {
@@ -61,7 +61,7 @@ impl Client {
             client.args(["-c", DOWNLOAD, MODEL]).env("HF_HOME", &self.home).env_remove("HF_TOKEN");
             client.env("HF_ENDPOINT", format!("http://{server}")).env("HF_HUB_DISABLE_PROGRESS_BARS", "1");
             client.env("HF_HUB_DISABLE_TELEMETRY", "1").env("HF_HUB_DISABLE_UPDATE_CHECK", "1");
-            client.env("HF_HUB_DISABLE_XET", if protocol == By::Http { "1" } else { "0" });
+            client.env("HF_HUB_DISABLE_XET", if protocol == Protocol::Http { "1" } else { "0" });
             let output = client.output()?;
             ensure!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
             stdout = String::from_utf8(output.stdout)?;
@@ -97,11 +97,11 @@ pub fn measure(report: &mut Report, quick: bool) -> anyhow::Result<()> {
         ensure!(same, "the download differs from the hub's files");
         Ok(())
     };
-    client.download(hub(&cluster.nodes[0])?, By::Http, &[], verify)?;
+    client.download(hub(&cluster.nodes[0])?, Protocol::Http, &[], verify)?;
     cluster.join(&settings);
     cluster.wait_for_members();
-    client.download(hub(&cluster.nodes[1])?, By::Http, &[], verify)?;
-    client.download(hub(&cluster.nodes[1])?, By::Xet, &[], verify)?;
+    client.download(hub(&cluster.nodes[1])?, Protocol::Http, &[], verify)?;
+    client.download(hub(&cluster.nodes[1])?, Protocol::Xet, &[], verify)?;
 
     downloads(report, &cluster, &files, &nginx, &client, repetitions)?;
     first_bytes(report, &cluster.nodes[1], &files[0], if quick { 3 } else { 20 })
@@ -134,18 +134,19 @@ fn downloads(
         let copies = if is_local { 1 } else { 2 };
         with_warm_memory(copies * bytes, || client.download(address, protocol, &pids, |_| Ok(())))?
     };
-    let from_nginx =
-        || with_warm_memory(bytes, || client.download(nginx.address, By::Http, &nginx.pids, |_| Ok(())))?;
+    let from_nginx = || {
+        with_warm_memory(bytes, || client.download(nginx.address, Protocol::Http, &nginx.pids, |_| Ok(())))?
+    };
     let cases = [
-        ("the node has it, plain HTTP", By::Http, true),
-        ("the node has it, Xet", By::Xet, true),
-        ("another node has it, plain HTTP", By::Http, false),
-        ("another node has it, Xet", By::Xet, false),
+        ("the node has it, plain HTTP", Protocol::Http, true),
+        ("the node has it, Xet", Protocol::Xet, true),
+        ("another node has it, plain HTTP", Protocol::Http, false),
+        ("another node has it, Xet", Protocol::Xet, false),
     ];
     let name = |case: &str| {
         format!("{} files of {} MB, {case}", files.len(), bytes / files.len() as u64 / 1_000_000)
     };
-    let cases: Vec<_> = cases.into_iter().filter(|(case, ..)| report.wants(&name(case))).collect();
+    let cases: Vec<_> = cases.into_iter().filter(|(case, ..)| report.is_selected(&name(case))).collect();
     if cases.is_empty() {
         return Ok(());
     }
@@ -199,7 +200,7 @@ fn has_all(node: &Node, file: &ModelFile) -> anyhow::Result<bool> {
 /// and for the next one.
 fn first_bytes(report: &mut Report, node: &Node, file: &ModelFile, repetitions: usize) -> anyhow::Result<()> {
     let rows = ["first byte, the request begins the transfer", "first byte, during the transfer"];
-    if !rows.iter().any(|row| report.wants(row)) {
+    if !rows.iter().any(|row| report.is_selected(row)) {
         return Ok(());
     }
     let mut waits = [Vec::new(), Vec::new()];
@@ -213,7 +214,7 @@ fn first_bytes(report: &mut Report, node: &Node, file: &ModelFile, repetitions: 
     }
     for (row, waits) in rows.into_iter().zip(waits) {
         let slowest = waits.iter().copied().fold(0.0, f64::max);
-        report.stated(&format!("{row}, median"), median(waits), "ms");
+        report.info(&format!("{row}, median"), median(waits), "ms");
         report.at_most(&format!("{row}, slowest"), slowest, "ms", 100.0, 20.0);
     }
     Ok(())

@@ -147,7 +147,7 @@ pub(super) fn measure(
     kernels: Kernels,
     buffers: &mut Buffers,
 ) -> anyhow::Result<()> {
-    if !report.wants("delta of an image of 256 MiB") {
+    if !report.is_selected("delta of an image of 256 MiB") {
         return Ok(());
     }
     let Buffers { a: old, b: new, .. } = buffers;

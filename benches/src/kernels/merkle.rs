@@ -9,10 +9,10 @@ use super::{Call, Sampling, gb_per_s};
 use crate::report::{Report, Thresholds};
 
 pub(super) fn measure(report: &mut Report, sampling: Sampling, quick: bool) -> anyhow::Result<()> {
-    if report.wants("chaining values of pieces") {
+    if report.is_selected("chaining values of pieces") {
         pieces(report, sampling);
     }
-    if report.wants("merging chaining values") {
+    if report.is_selected("merging chaining values") {
         for (name, count) in [("1 GiB", 1u64 << 10), ("2 TiB", 1 << 21)] {
             if quick && count > 1 << 10 {
                 continue;
@@ -20,7 +20,7 @@ pub(super) fn measure(report: &mut Report, sampling: Sampling, quick: bool) -> a
             merge(report, sampling, name, count)?;
         }
     }
-    if report.wants("BLAKE3 of small inputs") {
+    if report.is_selected("BLAKE3 of small inputs") {
         small_inputs(report, sampling);
     }
     Ok(())

@@ -112,7 +112,7 @@ fn every_kernel(
     size: usize,
 ) {
     let name = size_name(size);
-    if !report.wants(&name) {
+    if !report.is_selected(&name) {
         return;
     }
     let (a, b) = (&buffers.a[..size], &buffers.b[..size]);
@@ -227,7 +227,7 @@ fn every_kernel(
 
 /// Measures the time per call at 1 KiB.
 fn small_calls(report: &mut Report, sampling: Sampling, kernels: Kernels, buffers: &mut Buffers) {
-    if !report.wants("ns a call, 1 KiB") {
+    if !report.is_selected("ns a call, 1 KiB") {
         return;
     }
     let (a, b, out) = (&buffers.a[..KIB], &buffers.b[..KIB], &mut buffers.out[..KIB]);
@@ -285,7 +285,7 @@ pub(crate) fn read_both(a: &[u8], b: &[u8]) -> u64 {
 fn against_limits(report: &mut Report, sampling: Sampling, kernels: Kernels, buffers: &mut Buffers) {
     for size in [4 * KIB, 64 * KIB] {
         let row = format!("XOR with bitmap against bytes, {}", size_name(size));
-        if !report.wants(&row) {
+        if !report.is_selected(&row) {
             continue;
         }
         let (a, b) = (&buffers.a[..size], &buffers.b[..size]);
@@ -314,7 +314,7 @@ fn against_limits(report: &mut Report, sampling: Sampling, kernels: Kernels, buf
     }
     let (a, b) = (&buffers.a[..], &buffers.b[..]);
     let out = std::cell::RefCell::new(&mut buffers.out[..]);
-    if report.wants("XOR with bitmap against memory, 256 MiB") {
+    if report.is_selected("XOR with bitmap against memory, 256 MiB") {
         let mut lines = vec![0; velo_simd::line_words(LARGEST)];
         let times = sampling.race(&mut [
             (
@@ -332,7 +332,7 @@ fn against_limits(report: &mut Report, sampling: Sampling, kernels: Kernels, buf
             Thresholds::new(0.8, 1.0),
         );
     }
-    if report.wants("differing pages against memory, 256 MiB") {
+    if report.is_selected("differing pages against memory, 256 MiB") {
         let mut pages = vec![0; velo_simd::page_words(LARGEST)];
         let same = a.to_vec();
         let times = sampling.race(&mut [
@@ -361,7 +361,7 @@ fn against_limits(report: &mut Report, sampling: Sampling, kernels: Kernels, buf
 }
 
 fn checksums(report: &mut Report, sampling: Sampling, buffers: &mut Buffers) {
-    if report.wants("CRC32C against crates, 64 KiB") {
+    if report.is_selected("CRC32C against crates, 64 KiB") {
         let a = &buffers.a[..64 * KIB];
         let times = sampling.race(&mut [
             (
@@ -395,7 +395,7 @@ fn checksums(report: &mut Report, sampling: Sampling, buffers: &mut Buffers) {
     }
     for (size, max_ratio) in [(8 * KIB, 1.2), (64 * MIB, 1.25)] {
         let row = format!("copy with CRC32C, {}, seconds", size_name(size));
-        if !report.wants(&row) {
+        if !report.is_selected(&row) {
             continue;
         }
         let a = &buffers.a[..size];

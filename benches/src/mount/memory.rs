@@ -14,7 +14,7 @@ use velo_tests::content::random_file;
 use velo_tests::guest::Guest;
 use velo_tests::{Cluster, Settings, wait_until};
 
-use super::{MIB, forget};
+use super::{MIB, evict_files};
 use crate::report::Report;
 use crate::timing::median;
 
@@ -40,7 +40,7 @@ pub(super) fn measure(report: &mut Report, quick: bool) -> anyhow::Result<()> {
 
     let (mut first, mut all) = (Vec::new(), Vec::new());
     for _ in 0..count {
-        forget(&cluster);
+        evict_files(&cluster);
         let socket = node.dir.join("uffd.sock");
         let mut server = node.command(&["--quiet", "vm", "serve", NAME, "--uffd"]);
         let server = server.arg(&socket).stdout(Stdio::null()).stderr(Stdio::piped()).spawn()?;
@@ -62,7 +62,7 @@ pub(super) fn measure(report: &mut Report, quick: bool) -> anyhow::Result<()> {
     let slowest = first.iter().copied().fold(0.0, f64::max);
     let name = format!("guest of {name} whose memory another node has");
     report.at_most(&format!("{name}: runs after, slowest"), slowest, "ms", 100.0, 20.0);
-    report.stated(&format!("{name}: has the 3 % that it touches, median"), median(all), "ms");
+    report.info(&format!("{name}: has the 3 % that it touches, median"), median(all), "ms");
     Ok(())
 }
 

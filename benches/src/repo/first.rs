@@ -12,7 +12,7 @@ use velo_tests::namespaces::Hub;
 use velo_tests::repository::{Author, git, git_command, refs};
 use velo_tests::{Cluster, Node, Settings};
 
-use super::{TIMEOUT, check_all, copy, pack_bytes, text};
+use super::{TIMEOUT, check_all, pack_bytes, replica_path, text};
 use crate::report::{Report, Thresholds};
 use crate::timing::median;
 
@@ -84,7 +84,7 @@ struct Round {
 }
 
 pub(super) fn measure(report: &mut Report, quick: bool) -> anyhow::Result<()> {
-    if ![LOOPBACK, LINK, LINKS, DISK].iter().any(|name| report.wants(name)) {
+    if ![LOOPBACK, LINK, LINKS, DISK].iter().any(|name| report.is_selected(name)) {
         return Ok(());
     }
     // Use a tmpfs, because one disk shared by five nodes would be the bottleneck.
@@ -102,16 +102,16 @@ pub(super) fn measure(report: &mut Report, quick: bool) -> anyhow::Result<()> {
         Ok(Origin { pack_bytes: pack_bytes(&path)?, objects, path })
     });
     let origins: Vec<Origin> = origins.collect::<anyhow::Result<_>>()?;
-    report.stated("first copy: objects of the repository", origins[0].objects as f64, "");
-    report.stated("first copy: its packs", origins[0].pack_bytes as f64 / 1e6, "MB");
+    report.info("first copy: objects of the repository", origins[0].objects as f64, "");
+    report.info("first copy: its packs", origins[0].pack_bytes as f64 / 1e6, "MB");
 
-    if report.wants(LOOPBACK) {
+    if report.is_selected(LOOPBACK) {
         let (rounds, four_s) = loopback(memory, scratch.path(), &origins)?;
         let ratio = median_of(&rounds, |round| round.all_s / round.clone_s);
         report.at_most("first copy to 4, loopback: time / one git clone --mirror", ratio, "×", 0.3, 0.2);
         let all_s = median_of(&rounds, |round| round.all_s);
-        report.stated("the same: seconds", all_s, "s");
-        report.stated("one git clone --mirror over loopback", median_of(&rounds, |round| round.clone_s), "s");
+        report.info("the same: seconds", all_s, "s");
+        report.info("one git clone --mirror over loopback", median_of(&rounds, |round| round.clone_s), "s");
         let sent = median_of(&rounds, |round| round.sent);
         report.at_most("first copy to 4: bytes that left the source / packs", sent, "×", 1.1, 1.05);
         report.ratio(
@@ -123,17 +123,17 @@ pub(super) fn measure(report: &mut Report, quick: bool) -> anyhow::Result<()> {
         );
     }
     // The replicas reach the source through one shared link.
-    if report.wants(LINK)
+    if report.is_selected(LINK)
         && let Some(ratio) = shaped(report, memory, &origins, 1)?
     {
         report.at_most(LINK, ratio, "×", 1.2, 1.1);
     }
-    if report.wants(LINKS)
+    if report.is_selected(LINKS)
         && let Some(ratio) = shaped(report, memory, &origins, REPLICAS + 1)?
     {
-        report.stated(LINKS, ratio, "×");
+        report.info(LINKS, ratio, "×");
     }
-    if report.wants(DISK) {
+    if report.is_selected(DISK) {
         let disk = tempfile::Builder::new().prefix("velo-bench-").tempdir()?;
         let disk_dir = disk.path().join("all");
         let copied = Command::new("cp").arg("-r").arg(scratch.path()).arg(&disk_dir).status()?;
@@ -141,7 +141,7 @@ pub(super) fn measure(report: &mut Report, quick: bool) -> anyhow::Result<()> {
         let copies =
             origins.iter().map(|origin| Origin { path: disk_dir.join(file_name(&origin.path)), ..*origin });
         let (rounds, _) = loopback(disk.path(), &disk_dir, &copies.collect::<Vec<_>>())?;
-        report.stated(DISK, median_of(&rounds, |round| round.all_s / round.clone_s), "×");
+        report.info(DISK, median_of(&rounds, |round| round.all_s / round.clone_s), "×");
     }
     Ok(())
 }
@@ -206,13 +206,13 @@ fn replicate(cluster: &Cluster, origin: &Path) -> anyhow::Result<f64> {
     cluster.nodes[0].ok(&["repo", "add", text(origin)?, "--name", name]);
     // A replica's directory appears when it is complete. Running git would distort the time, so the refs are
     // checked afterwards.
-    while !cluster.nodes.iter().all(|node| copy(node, name).is_dir()) {
+    while !cluster.nodes.iter().all(|node| replica_path(node, name).is_dir()) {
         ensure!(started.elapsed() < TIMEOUT, "no replica after {TIMEOUT:?}: {}", cluster.nodes[1].log_tail());
         std::thread::sleep(Duration::from_millis(1));
     }
     let all_s = started.elapsed().as_secs_f64();
     let expected = refs(origin);
-    let differs = cluster.nodes.iter().find(|node| refs(&copy(node, name)) != expected);
+    let differs = cluster.nodes.iter().find(|node| refs(&replica_path(node, name)) != expected);
     ensure!(
         differs.is_none(),
         "a replica has other refs: {}",

@@ -27,7 +27,7 @@ fn text(path: &Path) -> anyhow::Result<&str> {
 }
 
 /// Returns the path of a repository on a node.
-fn copy(node: &Node, name: &str) -> PathBuf {
+fn replica_path(node: &Node, name: &str) -> PathBuf {
     node.dir.join(format!("data/repositories/{name}.git"))
 }
 
@@ -35,7 +35,7 @@ fn copy(node: &Node, name: &str) -> PathBuf {
 fn wait_for_all(nodes: &[Node], origin: &Path, name: &str, started: Instant) -> anyhow::Result<f64> {
     let expected = refs(origin);
     for node in nodes {
-        let replica = copy(node, name);
+        let replica = replica_path(node, name);
         while !replica.is_dir() || refs(&replica) != expected {
             ensure!(
                 started.elapsed() < TIMEOUT,
@@ -49,7 +49,7 @@ fn wait_for_all(nodes: &[Node], origin: &Path, name: &str, started: Instant) -> 
 }
 
 fn check_all(nodes: &[Node], origin: &Path, name: &str) {
-    nodes.iter().for_each(|node| assert_same_repository(origin, &copy(node, name)));
+    nodes.iter().for_each(|node| assert_same_repository(origin, &replica_path(node, name)));
 }
 
 /// Bytes of all packs.

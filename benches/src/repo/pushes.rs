@@ -21,7 +21,7 @@ const MBIT: u32 = 100;
 const DELAY: Duration = Duration::from_millis(15);
 
 pub(super) fn measure(report: &mut Report, quick: bool) -> anyhow::Result<()> {
-    if !report.wants("pushes") {
+    if !report.is_selected("pushes") {
         return Ok(());
     }
     let wan = match Wan::new(ZONES as u8, MBIT, DELAY) {
@@ -70,14 +70,14 @@ pub(super) fn measure(report: &mut Report, quick: bool) -> anyhow::Result<()> {
     let name = format!("{pushes} pushes, 3 zones: the last is everywhere after");
     report.at_most(&name, behind_s, "s", 2.0, 0.5);
     let each_ms = pushing.as_secs_f64() * 1000.0 / pushes as f64;
-    report.stated("the same: one push", each_ms, "ms");
+    report.info("the same: one push", each_ms, "ms");
     let allowed = packs as f64 * 1.05 + pushes as f64 * 4096.0;
     for (to, before) in (1..ZONES).zip(before) {
         let carried = (wan.carried(0, to) - before) as f64;
         let name = format!("the same: payload to zone {to} / (1.05 × packs + 4 KiB a push)");
         report.at_most(&name, carried / allowed, "×", 1.0, 0.8);
     }
-    report.stated("the same: thin packs", packs as f64 / 1e6, "MB");
+    report.info("the same: thin packs", packs as f64 / 1e6, "MB");
     mirrored(report, &wan, &cluster, &mut author, each_ms)
 }
 

@@ -46,7 +46,7 @@ impl Wan {
                 .map(|to| {
                     let (link, packets) = sync_channel(QUEUE);
                     let to = Arc::clone(to);
-                    std::thread::spawn(move || carry(&packets, &to, mbit, delay));
+                    std::thread::spawn(move || deliver(&packets, &to, mbit, delay));
                     link
                 })
                 .collect();
@@ -87,7 +87,7 @@ fn destination(packet: &[u8]) -> Option<(usize, u64)> {
 }
 
 /// Delivers each packet after its transmission time and the link's delay.
-fn carry(packets: &Receiver<Packet>, to: &SyncDevice, mbit: u32, delay: Duration) {
+fn deliver(packets: &Receiver<Packet>, to: &SyncDevice, mbit: u32, delay: Duration) {
     let mut idle_at = Instant::now();
     while let Ok((queued_at, packet)) = packets.recv() {
         idle_at = idle_at.max(queued_at)

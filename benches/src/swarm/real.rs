@@ -27,9 +27,9 @@ const TRACKER_PORT: u16 = 6969;
 const TORRENT_PORT: u16 = 6881;
 
 /// Child processes that are killed on drop.
-struct Running(Vec<Child>);
+struct ChildGuards(Vec<Child>);
 
-impl Drop for Running {
+impl Drop for ChildGuards {
     fn drop(&mut self) {
         for child in &mut self.0 {
             let _ = child.kill();
@@ -39,7 +39,7 @@ impl Drop for Running {
 }
 
 pub(super) fn measure(report: &mut Report, quick: bool) -> anyhow::Result<()> {
-    if !report.wants("8 real nodes") {
+    if !report.is_selected("8 real nodes") {
         return Ok(());
     }
     let hub = match Hub::new(PULLERS as u8 + 1) {
@@ -112,7 +112,7 @@ fn velo(report: &mut Report, hub: &Hub, bytes: u64, bound_s: f64, size: &str) ->
     let name = format!("8 real nodes, {size} over {MBIT} Mbit/s: time / bound");
     report.at_most(&name, all_s / bound_s, "×", 1.4, 1.15);
     let sent = cluster.nodes[0].counter("fabric_sent_bytes_total") - before;
-    report.stated("the same: copies that left the seed", sent as f64 / bytes as f64, "copies");
+    report.info("the same: copies that left the seed", sent as f64 / bytes as f64, "copies");
     cluster.nodes.iter().for_each(|node| drop(node.run(&["rm", &id])));
 
     let id = put(&cluster, 2)?;
@@ -131,7 +131,7 @@ fn velo(report: &mut Report, hub: &Hub, bytes: u64, bound_s: f64, size: &str) ->
 
 /// Waits until all children except the excluded ones have succeeded, and returns the elapsed seconds.
 fn wait(started: Instant, children: Vec<Child>, excluded: &[usize]) -> anyhow::Result<f64> {
-    let mut running = Running(children);
+    let mut running = ChildGuards(children);
     for (at, child) in running.0.iter_mut().enumerate().filter(|(at, _)| !excluded.contains(at)) {
         let status = loop {
             match child.try_wait()? {
@@ -145,7 +145,7 @@ fn wait(started: Instant, children: Vec<Child>, excluded: &[usize]) -> anyhow::R
     Ok(started.elapsed().as_secs_f64())
 }
 
-fn at(end: &End, program: &Path) -> Command {
+fn command_in(end: &End, program: &Path) -> Command {
     let mut command = Command::new("ip");
     command.args(["netns", "exec", end.name()]).arg(program);
     command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null());
@@ -164,12 +164,14 @@ fn from_nginx(scratch: &Path, hub: &Hub, bytes: u64) -> anyhow::Result<f64> {
     );
     let path = scratch.join("nginx.conf");
     fs::write(&path, config)?;
-    let _server = Running(vec![at(&hub.ends[0], &nginx).arg("-p").arg(scratch).arg("-c").arg(path).spawn()?]);
+    let _server = ChildGuards(vec![
+        command_in(&hub.ends[0], &nginx).arg("-p").arg(scratch).arg("-c").arg(path).spawn()?,
+    ]);
     std::thread::sleep(Duration::from_secs(1));
     let url = format!("http://{}:{PORT}/content", hub.ends[0].v4);
     let range = format!("0-{}", bytes - 1);
     let started = Instant::now();
-    let get = |end| at(end, &curl).args(["-sSf", "-r", &range, "-o", "/dev/null", &url]).spawn();
+    let get = |end| command_in(end, &curl).args(["-sSf", "-r", &range, "-o", "/dev/null", &url]).spawn();
     wait(started, hub.ends[1..].iter().map(get).collect::<Result<_, _>>()?, &[])
 }
 
@@ -206,7 +208,7 @@ fn by_bittorrent(scratch: &Path, hub: &Hub, file: &Path) -> anyhow::Result<f64> 
     fs::set_permissions(&done, fs::Permissions::from_mode(0o755))?;
     tracker(hub)?;
     let start = |end: &End, dir: &Path| -> anyhow::Result<Child> {
-        let mut command = at(end, &aria2);
+        let mut command = command_in(end, &aria2);
         command.args(["--no-conf", "--enable-dht=false", "--enable-dht6=false"]);
         command.args([
             "--seed-ratio=0.0",
@@ -218,7 +220,7 @@ fn by_bittorrent(scratch: &Path, hub: &Hub, file: &Path) -> anyhow::Result<f64> 
         command.arg(format!("--on-bt-download-complete={}", done.display()));
         Ok(command.arg("--dir").arg(dir).arg(&torrent).spawn()?)
     };
-    let mut running = Running(vec![start(&hub.ends[0], scratch)?]);
+    let mut running = ChildGuards(vec![start(&hub.ends[0], scratch)?]);
     // Let the seed hash its file first.
     std::thread::sleep(Duration::from_secs(10));
     let started = Instant::now();

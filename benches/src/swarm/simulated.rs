@@ -6,7 +6,7 @@ use std::thread;
 use std::time::Instant;
 
 use anyhow::Context as _;
-use velo_tests::sim::swarm::{End, GBIT, Outcome, Setting, World, chaos};
+use velo_tests::sim::swarm::{FinalState, GBIT, Outcome, Scenario, World, chaos};
 
 use crate::chart::{self, Curve, Scale};
 use crate::report::Report;
@@ -24,7 +24,7 @@ fn in_flight(unit_mib: u64) -> u64 {
 }
 
 struct Run {
-    setting: Setting,
+    setting: Scenario,
     outcome: Outcome,
     makespan_s: f64,
     bound_s: f64,
@@ -37,9 +37,9 @@ impl Run {
 }
 
 /// Runs the simulations in parallel, because each takes minutes. Sharing a core does not affect virtual time.
-fn run_all(report: &mut Report, plans: Vec<(String, Setting)>) -> anyhow::Result<Vec<(String, Run)>> {
+fn run_all(report: &mut Report, plans: Vec<(String, Scenario)>) -> anyhow::Result<Vec<(String, Run)>> {
     let outcomes: Vec<_> = thread::scope(|scope| {
-        let simulate = |setting: &Setting| {
+        let simulate = |setting: &Scenario| {
             let started = Instant::now();
             (World::new(setting.clone()).run(20.0 * setting.bound_s()), started.elapsed())
         };
@@ -64,23 +64,23 @@ pub(super) fn measure(report: &mut Report, quick: bool) -> anyhow::Result<()> {
     let swarms = if quick { &SWARMS[..2] } else { &SWARMS[..] };
     let setting = |nodes, unit: u64| {
         let unit = if quick { LARGEST_MIB } else { unit };
-        Setting::one_zone(1, BYTES, nodes, RATE).in_units_of(unit << 20, in_flight(unit))
+        Scenario::one_zone(1, BYTES, nodes, RATE).in_units_of(unit << 20, in_flight(unit))
     };
     let one_zone = |nodes| format!("simulated, {nodes} nodes in one zone: time / bound");
     let zones = "simulated, 3 zones of 8 nodes: copies over a WAN link";
     let lossy = if quick { 64 } else { 512 };
     let failures = format!("simulated, {lossy} nodes, 10 % lost, 5 % slow: time / bound");
 
-    let mut plans: Vec<(String, Setting)> =
+    let mut plans: Vec<(String, Scenario)> =
         swarms.iter().map(|&(nodes, unit)| (one_zone(nodes), setting(nodes, unit))).collect();
     plans.push((zones.to_owned(), setting(24, 1).three_zones()));
     plans.push((failures.clone(), setting(lossy, LARGEST_MIB).with_failures()));
-    plans.retain(|(name, _)| report.wants(name));
+    plans.retain(|(name, _)| report.is_selected(name));
     let mut curve = Vec::new();
     for (name, run) in run_all(report, plans)? {
         if name == zones {
             report.at_most(&name, run.outcome.wan_copies, "copies", 1.05, 1.0);
-            report.stated("the same: time / bound", run.ratio(), "×");
+            report.info("the same: time / bound", run.ratio(), "×");
         } else if name == failures {
             report.at_most(&name, run.ratio(), "×", 1.3, 1.15);
         } else {
@@ -98,14 +98,14 @@ pub(super) fn measure(report: &mut Report, quick: bool) -> anyhow::Result<()> {
 /// Injects random faults, and counts stuck nodes, accepted corrupt pieces and exceeded memory limits.
 fn faults(report: &mut Report, seeds: u64) {
     let name = format!("simulated, 16 nodes, faults of {seeds} seeds: nodes that hang");
-    if !report.wants(&name) {
+    if !report.is_selected(&name) {
         return;
     }
     let (mut stuck, mut bad, mut over_limit) = (0, 0, 0);
     for seed in 0..seeds {
         let setting = chaos(seed);
         let outcome = World::new(setting.clone()).run(600.0);
-        stuck += outcome.ends.iter().filter(|end| matches!(end, End::Stuck(_))).count();
+        stuck += outcome.ends.iter().filter(|end| matches!(end, FinalState::Stuck(_))).count();
         bad += outcome.bad_pieces;
         over_limit += u32::from(!outcome.keeps_limits(&setting));
     }

@@ -7,7 +7,7 @@ use std::path::Path;
 use velo_tests::content::random_file;
 use velo_tests::{Cluster, Settings};
 
-use crate::nodes::{into_the_store, node_id, put};
+use crate::nodes::{node_id, put, timed_pull};
 use crate::report::{Report, Thresholds};
 use crate::rounds::{gb_per_s, rounds};
 
@@ -16,7 +16,7 @@ use crate::rounds::{gb_per_s, rounds};
 pub(super) fn measure(report: &mut Report, quick: bool) -> anyhow::Result<()> {
     let name = |kind: &str| format!("between zones, fast link, {kind}: compressed / not");
     let mut kinds = vec!["noise", "text"];
-    kinds.retain(|kind| report.wants(&name(kind)));
+    kinds.retain(|kind| report.is_selected(&name(kind)));
     if kinds.is_empty() {
         return Ok(());
     }
@@ -47,8 +47,8 @@ pub(super) fn measure(report: &mut Report, quick: bool) -> anyhow::Result<()> {
             count,
             bytes,
             vec![
-                ("compressed", Box::new(|| into_the_store(compressing, id, provider, &[]))),
-                ("not compressed", Box::new(|| into_the_store(plain, id, provider, &[]))),
+                ("compressed", Box::new(|| timed_pull(compressing, id, provider, &[]))),
+                ("not compressed", Box::new(|| timed_pull(plain, id, provider, &[]))),
             ],
         )?;
         let against = format!("not compressed: {:.2} GB/s", gb_per_s(bytes, medians[1]));

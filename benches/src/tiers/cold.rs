@@ -5,7 +5,7 @@ use std::thread;
 use std::time::Instant;
 
 use anyhow::Context as _;
-use velo_tests::sim::cold::{Outcome, Setting, World};
+use velo_tests::sim::cold::{Outcome, Scenario, World};
 use velo_tests::sim::swarm::GBIT;
 
 use crate::report::Report;
@@ -19,14 +19,14 @@ const UNIT_BYTES: u64 = 32 << 20;
 pub(super) fn measure(report: &mut Report, quick: bool) -> anyhow::Result<()> {
     let nodes = if quick { 40 } else { NODES };
     let name = format!("simulated, {nodes} nodes, 140 GB from an origin of 10 Gbit/s");
-    if !report.wants(&name) {
+    if !report.is_selected(&name) {
         return Ok(());
     }
-    let healthy = Setting::new(1, BYTES, nodes, 10.0 * GBIT, 100.0 * GBIT);
-    let healthy = Setting { unit_bytes: UNIT_BYTES, ..healthy };
+    let healthy = Scenario::new(1, BYTES, nodes, 10.0 * GBIT, 100.0 * GBIT);
+    let healthy = Scenario { unit_bytes: UNIT_BYTES, ..healthy };
     let settings = [(healthy.clone(), ""), (healthy.with_crashes(), ", a tenth of them lost")];
     let outcomes: Vec<(Outcome, f64)> = thread::scope(|scope| {
-        let simulate = |setting: &Setting| {
+        let simulate = |setting: &Scenario| {
             let started = Instant::now();
             (World::new(setting.clone()).run(20.0 * setting.bound_s()), started.elapsed().as_secs_f64())
         };

@@ -6,7 +6,7 @@ use anyhow::ensure;
 use rustix::process::{Pid, Signal, kill_process};
 use velo_object::BlobId;
 use velo_tests::content::random_file;
-use velo_tests::services::{Service, ask_redis, http, nginx, redis};
+use velo_tests::services::{Service, http, nginx, redis, redis_command};
 use velo_tests::{Cluster, Node, Settings};
 
 use super::text;
@@ -37,7 +37,7 @@ fn get(node: &Node, id: BlobId) -> anyhow::Result<f64> {
 }
 
 /// Reports the median and the 99th percentile in milliseconds.
-fn state(report: &mut Report, tier: &str, paper: &str, mut seconds: Vec<f64>) {
+fn report_latency(report: &mut Report, tier: &str, paper: &str, mut seconds: Vec<f64>) {
     seconds.sort_by(f64::total_cmp);
     for (name, percentile) in [("median", 50), ("p99", 99)] {
         report.push(Row {
@@ -54,7 +54,7 @@ fn state(report: &mut Report, tier: &str, paper: &str, mut seconds: Vec<f64>) {
 }
 
 pub(super) fn measure(report: &mut Report, quick: bool) -> anyhow::Result<()> {
-    if !report.wants("that only") && !report.wants("a cache that hangs") {
+    if !report.is_selected("that only") && !report.is_selected("a cache that hangs") {
         return Ok(());
     }
     let rounds = if quick { 20 } else { 200 };
@@ -84,14 +84,14 @@ pub(super) fn measure(report: &mut Report, quick: bool) -> anyhow::Result<()> {
         times.collect()
     };
     let local = times(&|_, _, path| _ = reader.ok(&["put", path]))?;
-    state(report, "this host (L1)", "below 1 ms", local);
+    report_latency(report, "this host (L1)", "below 1 ms", local);
     let cached = times(&|id, content, _| put_into(&redis, id, content))?;
-    state(report, "the cache (L2)", "1 to 5 ms", cached);
+    report_latency(report, "the cache (L2)", "1 to 5 ms", cached);
     let peers = times(&|_, _, path| _ = holder.ok(&["put", path]))?;
     let healthy_max = peers.iter().copied().fold(0.0, f64::max);
-    state(report, "another member (L3)", "10 to 50 ms", peers);
+    report_latency(report, "another member (L3)", "10 to 50 ms", peers);
     let from_origin = times(&|_, _, path| _ = writer.nodes[0].ok(&["put", path, "--origin"]))?;
-    state(report, "the origin (L4)", "50 to 200 ms", from_origin);
+    report_latency(report, "the origin (L4)", "50 to 200 ms", from_origin);
 
     // The worst failure of a tier: the cache accepts connections but never responds.
     let pid = Pid::from_raw(redis.pid()).expect("it runs");
@@ -118,6 +118,6 @@ fn put_into(redis: &Service, id: BlobId, content: &[u8]) {
     let hex: String = content.iter().map(|byte| format!("{byte:02x}")).collect();
     let script = "return redis.call('SET', KEYS[1], (ARGV[1]:gsub('..', function(two) return string.char(tonumber(two, 16)) end)))";
     let response =
-        ask_redis(redis, PASSWORD, &["EVAL", script, "1", &format!("velo:1:{}", id.to_hex()), &hex]);
+        redis_command(redis, PASSWORD, &["EVAL", script, "1", &format!("velo:1:{}", id.to_hex()), &hex]);
     assert_eq!(response, "OK");
 }

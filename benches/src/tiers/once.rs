@@ -35,7 +35,7 @@ pub(super) fn measure(report: &mut Report, quick: bool) -> anyhow::Result<()> {
     std::fs::create_dir(&folder)?;
     let file = folder.join("weights");
     let wants = |report: &Report, origin: &str| {
-        report.wants(&format!("origin's bytes read for {NODES} nodes, {origin}"))
+        report.is_selected(&format!("origin's bytes read for {NODES} nodes, {origin}"))
     };
     random_file(&file, 1, bytes);
     if wants(report, "a bucket of S3") {
@@ -59,7 +59,7 @@ pub(super) fn measure(report: &mut Report, quick: bool) -> anyhow::Result<()> {
         }
     }
     std::fs::remove_file(&file)?;
-    if report.wants("at once on one node") {
+    if report.is_selected("at once on one node") {
         herd(report, scratch.path())?;
     }
     Ok(())
@@ -97,7 +97,7 @@ fn compare(
     ranges: bool,
 ) -> anyhow::Result<()> {
     for kill in [false, true] {
-        let Read { amplification, seconds, before_kill } = everybody(origin, file, bytes, kill)?;
+        let Read { amplification, seconds, before_kill } = fetch_on_all_nodes(origin, file, bytes, kill)?;
         let (fault, limit) = match (kill, ranges) {
             (false, _) => ("", 1.02),
             (true, true) => (", a reader killed", 1.1),
@@ -107,7 +107,7 @@ fn compare(
         let name = format!("origin's bytes read for {NODES} nodes, {}{fault}", origin.name);
         report.at_most(&name, amplification, "×", limit, 1.0);
         let name = format!("{NODES} nodes have a file of {}{fault}", origin.name);
-        report.stated(&name, seconds, "s");
+        report.info(&name, seconds, "s");
     }
     Ok(())
 }
@@ -119,7 +119,7 @@ struct Read {
     before_kill: f64,
 }
 
-fn everybody(origin: &Origin<'_>, file: &Path, bytes: u64, kill: bool) -> anyhow::Result<Read> {
+fn fetch_on_all_nodes(origin: &Origin<'_>, file: &Path, bytes: u64, kill: bool) -> anyhow::Result<Read> {
     let mut cluster = Cluster::start_with(NODES, &origin.settings);
     // Exclude the bytes of earlier runs.
     let earlier = (origin.read)(&cluster);
@@ -200,6 +200,6 @@ fn herd(report: &mut Report, scratch: &Path) -> anyhow::Result<()> {
         1.02,
         1.0,
     );
-    report.stated(&format!("{READERS} readers at once on one node have a cold file"), seconds, "s");
+    report.info(&format!("{READERS} readers at once on one node have a cold file"), seconds, "s");
     Ok(())
 }

@@ -17,18 +17,18 @@ use crate::tools;
 pub(super) fn rows(report: &mut Report, run: &Run<'_>) -> anyhow::Result<()> {
     for kind in [EXT4, XFS] {
         let name = format!("velo get onto {}", kind.name);
-        if !report.wants(&name) {
+        if !report.is_selected(&name) {
             continue;
         }
         match Volume::new(kind, 3 * run.big_bytes + (1 << 30)) {
-            Ok(volume) => on(report, run, &name, &volume)?,
+            Ok(volume) => measure_volume(report, run, &name, &volume)?,
             Err(missing) => report.note(format!("{name} is not measured: {missing:#}")),
         }
     }
     Ok(())
 }
 
-fn on(report: &mut Report, run: &Run<'_>, name: &str, volume: &Volume) -> anyhow::Result<()> {
+fn measure_volume(report: &mut Report, run: &Run<'_>, name: &str, volume: &Volume) -> anyhow::Result<()> {
     let mut cluster = cluster(volume.path(), 2, None, false);
     let extra = "[store]\ndirect_io = false\n".to_owned();
     cluster.join(&Settings { extra, fabric: None, ..Settings::default() });

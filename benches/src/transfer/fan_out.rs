@@ -15,7 +15,7 @@ pub(super) fn rows(report: &mut Report, run: &Run<'_>) -> anyhow::Result<()> {
     for (name, fabric) in
         [("1 to 4 nodes, trusted, velo get", None), ("1 to 4 nodes, tcp plain, velo get", Some("tcp"))]
     {
-        if report.wants(name) {
+        if report.is_selected(name) {
             row(report, run, name, fabric)?;
         }
     }
@@ -37,13 +37,13 @@ fn row(report: &mut Report, run: &Run<'_>, name: &str, fabric: Option<&'static s
     let (receivers, pids) = (&cluster.nodes[1..], pids(&cluster.nodes));
     let dest = |at: usize| run.scratch.join(format!("dest-{at}"));
     let by_get = || {
-        let timing = timed(&pids, || at_once(|at| get(&receivers[at], &dest(at))));
+        let timing = timed(&pids, || concurrently(|at| get(&receivers[at], &dest(at))));
         (0..RECEIVERS).for_each(|at| clear(&receivers[at], &id.to_string(), &dest(at)));
         timing
     };
     let by_curl = || {
         let curl = |at| tools::run(&mut tools::curl(&server, false, "quarter", &dest(at)));
-        let timing = timed(&server.pids, || at_once(curl));
+        let timing = timed(&server.pids, || concurrently(curl));
         (0..RECEIVERS).for_each(|at| remove(&dest(at)));
         timing
     };
@@ -61,7 +61,7 @@ fn row(report: &mut Report, run: &Run<'_>, name: &str, fabric: Option<&'static s
 }
 
 /// Runs `work` for all receivers concurrently.
-fn at_once(work: impl Fn(usize) -> anyhow::Result<()> + Sync) -> anyhow::Result<()> {
+fn concurrently(work: impl Fn(usize) -> anyhow::Result<()> + Sync) -> anyhow::Result<()> {
     let work = &work;
     std::thread::scope(|scope| {
         let threads: Vec<_> = (0..RECEIVERS).map(|at| scope.spawn(move || work(at))).collect();

@@ -76,7 +76,7 @@ fn clear(receiver: &Node, id: &str, dest: &Path) {
 }
 
 /// One run of a program that writes `output`, which is removed afterwards.
-fn writing(command: &mut Command, pids: &[i32], output: &Path) -> anyhow::Result<Timing> {
+fn timed_command(command: &mut Command, pids: &[i32], output: &Path) -> anyhow::Result<Timing> {
     let timing = timed(pids, || tools::run(command));
     remove(output);
     timing

@@ -8,8 +8,8 @@ use std::time::Instant;
 use velo_object::BlobId;
 use velo_tests::{Cluster, Node};
 
-use super::{NAME, Run, clear, cluster, cp, get, writing};
-use crate::nodes::{into_the_store, node_id, pids, put};
+use super::{NAME, Run, clear, cluster, cp, get, timed_command};
+use crate::nodes::{node_id, pids, put, timed_pull};
 use crate::report::{Report, Thresholds};
 use crate::rounds::{Contender, gb_per_s, rounds};
 use crate::timing::{Timing, median, timed};
@@ -68,7 +68,7 @@ const SETTINGS: [Setting; 4] = [
 
 pub(super) fn rows(report: &mut Report, run: &Run<'_>) -> anyhow::Result<()> {
     for setting in &SETTINGS {
-        if report.wants(setting.name) {
+        if report.is_selected(setting.name) {
             setting.rows(report, run)?;
         }
     }
@@ -97,18 +97,18 @@ impl Setting {
         };
         let mut work: Vec<Contender<'_>> = vec![
             ("velo get", Box::new(by_get)),
-            ("curl", Box::new(|| writing(&mut tools::curl(&server, tls, "big", &dest), &server.pids, &dest))),
+            (
+                "curl",
+                Box::new(|| timed_command(&mut tools::curl(&server, tls, "big", &dest), &server.pids, &dest)),
+            ),
         ];
         if let Some(Cluster { nodes, .. }) = &packets {
             put(&nodes[0], run.big, &[])?;
             let provider = node_id(&nodes[0])?;
-            work.push((
-                "into the store",
-                Box::new(move || into_the_store(&nodes[1], id.blob, provider, &[])),
-            ));
+            work.push(("into the store", Box::new(move || timed_pull(&nodes[1], id.blob, provider, &[]))));
         }
         if self.store.is_some() && self.trusted {
-            work.push(("cp", Box::new(|| writing(&mut cp(run.big, &dest), &[], &dest))));
+            work.push(("cp", Box::new(|| timed_command(&mut cp(run.big, &dest), &[], &dest))));
         }
         let medians = rounds(run.rounds, run.big_bytes, work)?;
         packets.inspect(|packets| packets.assert_carried_by("udp"));
@@ -150,13 +150,13 @@ impl Setting {
                 1.0,
             );
             drop(cluster);
-            self.beside_others(report, run, medians[0]);
+            self.compare_with_peer_to_peer(report, run, medians[0]);
         }
         Ok(())
     }
 
     /// Compares with the peer-to-peer tools, which are slow and therefore run only once.
-    fn beside_others(&self, report: &mut Report, run: &Run<'_>, ours: Timing) {
+    fn compare_with_peer_to_peer(&self, report: &mut Report, run: &Run<'_>, ours: Timing) {
         let others =
             [(Isolated::Sendme, Thresholds::new(5.0, 10.0)), (Isolated::Rqbit, Thresholds::new(3.0, 5.0))];
         for (tool, thresholds) in others.into_iter().filter(|_| !run.quick) {

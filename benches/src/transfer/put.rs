@@ -2,7 +2,7 @@
 
 use std::process::Command;
 
-use super::{Run, cluster, cp, writing};
+use super::{Run, cluster, cp, timed_command};
 use crate::nodes::{pids, put};
 use crate::report::{Report, Thresholds};
 use crate::rounds::{Contender, gb_per_s, rounds};
@@ -10,7 +10,7 @@ use crate::timing::timed;
 use crate::tools;
 
 pub(super) fn rows(report: &mut Report, run: &Run<'_>) -> anyhow::Result<()> {
-    if !report.wants("velo put") {
+    if !report.is_selected("velo put") {
         return Ok(());
     }
     let cluster = cluster(run.scratch, 1, None, false);
@@ -24,7 +24,7 @@ pub(super) fn rows(report: &mut Report, run: &Run<'_>) -> anyhow::Result<()> {
     let copy = run.scratch.join("copy");
     let mut work: Vec<Contender<'_>> = vec![
         ("velo put", Box::new(|| by_velo(&[]))),
-        ("cp", Box::new(|| writing(&mut cp(run.big, &copy), &[], &copy))),
+        ("cp", Box::new(|| timed_command(&mut cp(run.big, &copy), &[], &copy))),
     ];
     if tools::find("b3sum").is_some() {
         work.push(("velo put --in-place", Box::new(|| by_velo(&["--in-place"]))));

@@ -4,7 +4,7 @@ use std::process::Command;
 
 use velo_tests::content;
 
-use super::{NAME, Run, clear, cluster, get, writing};
+use super::{NAME, Run, clear, cluster, get, timed_command};
 use crate::nodes::{pids, put};
 use crate::report::{Report, Thresholds};
 use crate::rounds::{Contender, remove, rounds};
@@ -14,7 +14,7 @@ use crate::tools;
 pub(super) fn row(report: &mut Report, run: &Run<'_>) -> anyhow::Result<()> {
     let count = if run.quick { 2_000 } else { 20_000 };
     let name = format!("{count} small files, trusted, velo get");
-    if !report.wants(&name) {
+    if !report.is_selected(&name) {
         return Ok(());
     }
     let (source, dest) = (run.scratch.join("small"), run.scratch.join("dest"));
@@ -38,7 +38,7 @@ pub(super) fn row(report: &mut Report, run: &Run<'_>) -> anyhow::Result<()> {
     rsync.arg("-a").arg(format!("rsync://{}/files/", daemon.address)).arg(&dest);
     let work: Vec<Contender<'_>> = vec![
         ("velo get", Box::new(by_get)),
-        ("rsync", Box::new(|| writing(&mut rsync, &daemon.pids, &dest))),
+        ("rsync", Box::new(|| timed_command(&mut rsync, &daemon.pids, &dest))),
     ];
     let medians = rounds(run.rounds, count as u64 * (8 << 10), work)?;
     let (ours, theirs) = (medians[0].seconds, medians[1].seconds);

@@ -15,15 +15,15 @@ use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::time::Instant;
 
 use anyhow::ensure;
-use velo_files::cores::{Buffers, on_all_cores};
-use velo_files::{Encoding, New, Version, changed_pieces, encode};
+use velo_files::cores::{Buffers, parallel_map};
+use velo_files::{Encoding, NewVersion, Version, changed_pieces, encode};
 use velo_object::{Compression, PieceHasher};
 
 use crate::report::{Report, Thresholds};
 use crate::tools;
 use image::Pattern;
 use image_dir::ImageDir;
-use others::Pair;
+use others::DeltaCost;
 
 const MIB: usize = 1 << 20;
 const THREADS: usize = 2;
@@ -40,14 +40,14 @@ pub fn measure(report: &mut Report, quick: bool) -> anyhow::Result<()> {
     // copy shares none.
     tools::run(Command::new("cp").arg("--reflink=never").args([dir.join("base"), dir.join("apart")]))?;
     let unshared = File::open(dir.join("apart"))?;
-    let unshared = Version::stored(unshared, 0, base.named(), base.outboard().cloned())?;
+    let unshared = Version::stored(unshared, 0, base.sized_blob(), base.outboard().cloned())?;
     for percent in [1, 5, 20] {
-        if report.wants(&format!("{percent} % dirty")) {
+        if report.is_selected(&format!("{percent} % dirty")) {
             next_version(dir, bytes, percent, Pattern::Mixed)?;
             against_others(report, &images, [&base, &unshared], bytes, percent, rounds)?;
         }
     }
-    if report.wants("finding") || report.wants("incremental id") {
+    if report.is_selected("finding") || report.is_selected("incremental id") {
         let dirty = next_version(dir, bytes, 1, Pattern::Clusters)?;
         against_reading(report, dir, &unshared, bytes, &dirty, rounds)?;
     }
@@ -70,7 +70,7 @@ fn next_version(
 }
 
 /// Returns the minimum of several runs, because other load can only add time.
-fn least(rounds: usize, mut run: impl FnMut() -> anyhow::Result<f64>) -> anyhow::Result<f64> {
+fn best_of(rounds: usize, mut run: impl FnMut() -> anyhow::Result<f64>) -> anyhow::Result<f64> {
     let mut least = f64::INFINITY;
     for _ in 0..rounds {
         least = least.min(run()?);
@@ -88,8 +88,8 @@ fn seconds<T>(work: impl FnOnce() -> anyhow::Result<T>) -> anyhow::Result<f64> {
 fn encoding<'a>(base: &'a Version, new: &'a File) -> Encoding<'a> {
     Encoding {
         base,
-        new: New::File(new),
-        size_bytes: base.named().size_bytes,
+        new: NewVersion::File(new),
+        size_bytes: base.sized_blob().size_bytes,
         dirty: None,
         page_bytes: image::PAGE as u32,
         compression: Compression::Lz4,
@@ -98,17 +98,17 @@ fn encoding<'a>(base: &'a Version, new: &'a File) -> Encoding<'a> {
     }
 }
 
-fn ours(dir: &Path, base: &Version, rounds: usize) -> anyhow::Result<Pair> {
+fn measure_velo(dir: &Path, base: &Version, rounds: usize) -> anyhow::Result<DeltaCost> {
     let (new, delta, out) = (File::open(dir.join("new"))?, dir.join("delta"), dir.join("out"));
     let encoding = encoding(base, &new);
     let encode_s =
-        least(rounds, || seconds(|| Ok(encode(&encoding, &mut File::create(&delta)?, &|_| true)?)))?;
+        best_of(rounds, || seconds(|| Ok(encode(&encoding, &mut File::create(&delta)?, &|_| true)?)))?;
     let delta_bytes = delta.metadata()?.len();
-    let apply_s = least(rounds, || {
+    let apply_s = best_of(rounds, || {
         // As on a node that stores the base, the outboard exists and is checked.
         let stored = File::open(dir.join("base"))?;
         let elapsed_s = seconds(|| {
-            let mut version = Version::stored(stored, 0, base.named(), base.outboard().cloned())?;
+            let mut version = Version::stored(stored, 0, base.sized_blob(), base.outboard().cloned())?;
             version.add(File::open(&delta)?, 0, delta_bytes)?;
             Ok(version.write(
                 &File::options().read(true).write(true).create_new(true).open(&out)?,
@@ -121,7 +121,7 @@ fn ours(dir: &Path, base: &Version, rounds: usize) -> anyhow::Result<Pair> {
         Ok(elapsed_s)
     })?;
     std::fs::remove_file(&delta)?;
-    Ok(Pair { encode_s, apply_s, bytes: delta_bytes })
+    Ok(DeltaCost { encode_s, apply_s, bytes: delta_bytes })
 }
 
 fn same(a: &Path, b: &Path) -> anyhow::Result<bool> {
@@ -137,21 +137,21 @@ fn against_others(
     rounds: usize,
 ) -> anyhow::Result<()> {
     let dir = images.path();
-    let own = ours(dir, base, rounds)?;
+    let own = measure_velo(dir, base, rounds)?;
     let new = File::open(dir.join("new"))?;
     let encode_only = |encoding: &Encoding<'_>| {
         let started = Instant::now();
         let done = encode(encoding, &mut File::create(dir.join("delta"))?, &|_| true)?;
         anyhow::Ok((started.elapsed().as_secs_f64(), done.delta_bytes))
     };
-    let unshared_s = least(rounds, || Ok(encode_only(&encoding(unshared, &new))?.0))?;
+    let unshared_s = best_of(rounds, || Ok(encode_only(&encoding(unshared, &new))?.0))?;
     let (zstd_s, zstd_bytes) =
         encode_only(&Encoding { compression: Compression::Zstd, ..encoding(base, &new) })?;
     std::fs::remove_file(dir.join("delta"))?;
     let (xdelta3, zstd) = (others::xdelta3(dir, bytes as u64)?, others::zstd(dir)?);
     let (qemu_img, rsync, cp) = (others::qemu_img(dir)?, others::rsync(dir)?, others::cp(dir)?);
     let row = |what: &str| format!("{what}, {percent} % dirty");
-    let total_s = |pair: Pair| pair.encode_s + pair.apply_s;
+    let total_s = |pair: DeltaCost| pair.encode_s + pair.apply_s;
     let others = [("xdelta3 -1", xdelta3), ("zstd -3 --patch-from", zstd)];
     for (name, other) in others {
         let Some(other) = other else {
@@ -219,7 +219,7 @@ fn against_others(
         let (size, ratio) = (zstd_bytes as f64 / 1e6, smallest as f64 / zstd_bytes as f64);
         let thresholds = Thresholds { floor: (percent < 20).then_some(1.0 / 1.05), goal: None };
         report.ratio(&row("size with --compress zstd"), (size, "MB"), baseline.clone(), ratio, thresholds);
-        report.stated(&row("encode with --compress zstd"), zstd_s, "s");
+        report.info(&row("encode with --compress zstd"), zstd_s, "s");
         let floor = (percent < 20).then_some(1.0 / 1.25);
         let ratio = smallest as f64 / own.bytes as f64;
         let thresholds = Thresholds { floor, goal: floor.map(|_| 1.0) };
@@ -259,7 +259,7 @@ fn against_reading(
     let with_bitmap = Encoding { dirty: Some(dirty), ..encoding };
     let (mut reading, mut finding, mut by_bitmap) = (f64::INFINITY, f64::INFINITY, f64::INFINITY);
     for _ in 0..3 * rounds {
-        reading = reading.min(seconds(|| on_all_cores(pieces, THREADS, &Buffers::default(), &read))?);
+        reading = reading.min(seconds(|| parallel_map(pieces, THREADS, &Buffers::default(), &read))?);
         finding = finding.min(seconds(|| find(&encoding))?);
         by_bitmap = by_bitmap.min(seconds(|| find(&with_bitmap))?);
     }
@@ -284,7 +284,7 @@ fn against_reading(
         hasher.update(part);
         spent.fetch_add(started.elapsed().as_nanos() as u64, Relaxed);
     };
-    let incremental = least(rounds, || {
+    let incremental = best_of(rounds, || {
         spent.store(0, Relaxed);
         let mut values = Vec::new();
         changed_pieces(&encoding, Some(&hash), &|_| true, &mut |changed| {
@@ -300,7 +300,7 @@ fn against_reading(
         })?;
         Ok(hashing + merging)
     })?;
-    let full = least(rounds, || {
+    let full = best_of(rounds, || {
         let file = File::open(dir.join("new"))?;
         seconds(|| Ok(Version::hashed(file, THREADS, &|_| true)?))
     })?;

@@ -16,8 +16,8 @@ const MIB: usize = 1 << 20;
 const VERSIONS: u64 = 50;
 
 pub fn measure(report: &mut Report, quick: bool) -> anyhow::Result<()> {
-    let wire = report.wants("bytes handed to sockets");
-    let chain = report.wants("a chain of 50 versions");
+    let wire = report.is_selected("bytes handed to sockets");
+    let chain = report.is_selected("a chain of 50 versions");
     if !wire && !chain {
         return Ok(());
     }
@@ -88,14 +88,14 @@ fn on_the_wire(report: &mut Report, cluster: &Cluster, bytes: usize) -> anyhow::
     for (name, seconds) in
         [("velo vm put, 1 % dirty", &put["seconds"]), ("velo vm get, 1 % dirty", &got["seconds"])]
     {
-        report.stated(name, seconds.as_f64().context("seconds")?, "s");
+        report.info(name, seconds.as_f64().context("seconds")?, "s");
     }
     [path, dest].iter().try_for_each(std::fs::remove_file)?;
     Ok(())
 }
 
 /// Runs a command, and returns its peak memory in MiB and the elapsed seconds.
-fn watched(command: &mut Command) -> anyhow::Result<(f64, f64)> {
+fn peak_memory_and_time(command: &mut Command) -> anyhow::Result<(f64, f64)> {
     let started = Instant::now();
     let mut child = command.stdout(Stdio::null()).stderr(Stdio::null()).spawn()?;
     let status = format!("/proc/{}/status", child.id());
@@ -125,9 +125,9 @@ fn over_a_chain(report: &mut Report, cluster: &Cluster, bytes: usize) -> anyhow:
         image::change(&path, bytes, 1, Pattern::Mixed, version)?;
         a.ok(&["vm", "put", text(&path)?, "--base", "chain", "--name", "chain"]);
     }
-    let (peak, seconds) = watched(&mut b.command(&["vm", "get", "chain", text(&dest)?]))?;
+    let (peak, seconds) = peak_memory_and_time(&mut b.command(&["vm", "get", "chain", text(&dest)?]))?;
     ensure!(std::fs::read(&dest)? == std::fs::read(&path)?, "the last version has other bytes");
     report.at_most("a chain of 50 versions, peak memory of vm get", peak, "MiB", 256.0, 128.0);
-    report.stated("a chain of 50 versions, vm get", seconds, "s");
+    report.info("a chain of 50 versions, vm get", seconds, "s");
     Ok(())
 }

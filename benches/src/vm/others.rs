@@ -10,7 +10,7 @@ use crate::tools::{find, run};
 
 /// Times and delta size of one tool.
 #[derive(Debug, Clone, Copy)]
-pub struct Pair {
+pub struct DeltaCost {
     /// Seconds to encode the delta.
     pub encode_s: f64,
     /// Seconds to rebuild the new version from the base and the delta.
@@ -26,17 +26,22 @@ fn seconds(work: impl FnOnce() -> anyhow::Result<()>) -> anyhow::Result<f64> {
 }
 
 /// Times `encode` and `apply`, and removes their output.
-fn pair(encode: &mut Command, apply: &mut Command, delta: &Path, out: &Path) -> anyhow::Result<Pair> {
+fn encode_and_apply(
+    encode: &mut Command,
+    apply: &mut Command,
+    delta: &Path,
+    out: &Path,
+) -> anyhow::Result<DeltaCost> {
     let encode_s = seconds(|| run(encode))?;
     let bytes = delta.metadata().context("the delta")?.len();
     let apply_s = seconds(|| run(apply))?;
     std::fs::remove_file(delta)?;
     std::fs::remove_file(out)?;
-    Ok(Pair { encode_s, apply_s, bytes })
+    Ok(DeltaCost { encode_s, apply_s, bytes })
 }
 
 /// `xdelta3 -1` with a window as large as the image.
-pub fn xdelta3(dir: &Path, size: u64) -> anyhow::Result<Option<Pair>> {
+pub fn xdelta3(dir: &Path, size: u64) -> anyhow::Result<Option<DeltaCost>> {
     let Some(program) = find("xdelta3") else { return Ok(None) };
     let (base, new, delta, out) = (dir.join("base"), dir.join("new"), dir.join("d.xdelta"), dir.join("out"));
     let window = size.to_string();
@@ -44,11 +49,11 @@ pub fn xdelta3(dir: &Path, size: u64) -> anyhow::Result<Option<Pair>> {
     encode.args(["-e", "-1", "-f", "-B", &window, "-s"]).args([&base, &new, &delta]);
     let mut apply = Command::new(&program);
     apply.args(["-d", "-f", "-B", &window, "-s"]).args([&base, &delta, &out]);
-    pair(&mut encode, &mut apply, &delta, &out).map(Some)
+    encode_and_apply(&mut encode, &mut apply, &delta, &out).map(Some)
 }
 
 /// `zstd -3 --long=30 --patch-from`.
-pub fn zstd(dir: &Path) -> anyhow::Result<Option<Pair>> {
+pub fn zstd(dir: &Path) -> anyhow::Result<Option<DeltaCost>> {
     let Some(program) = find("zstd") else { return Ok(None) };
     let (new, delta, out) = (dir.join("new"), dir.join("d.zst"), dir.join("out"));
     let from = format!("--patch-from={}", dir.join("base").display());
@@ -56,11 +61,11 @@ pub fn zstd(dir: &Path) -> anyhow::Result<Option<Pair>> {
     encode.args(["-q", "-f", "-3", "--long=30", &from]).arg(&new).arg("-o").arg(&delta);
     let mut apply = Command::new(&program);
     apply.args(["-q", "-f", "-d", "--long=30", "--memory=2048MB", &from]).arg(&delta).arg("-o").arg(&out);
-    pair(&mut encode, &mut apply, &delta, &out).map(Some)
+    encode_and_apply(&mut encode, &mut apply, &delta, &out).map(Some)
 }
 
 /// `qemu-img rebase` of an overlay with clusters of 4 KiB, and `qemu-img convert` of that.
-pub fn qemu_img(dir: &Path) -> anyhow::Result<Option<Pair>> {
+pub fn qemu_img(dir: &Path) -> anyhow::Result<Option<DeltaCost>> {
     let Some(program) = find("qemu-img") else { return Ok(None) };
     let (base, new, delta, out) = (dir.join("base"), dir.join("new"), dir.join("d.qcow2"), dir.join("out"));
     let mut create = Command::new(&program);
@@ -70,7 +75,7 @@ pub fn qemu_img(dir: &Path) -> anyhow::Result<Option<Pair>> {
     encode.args(["rebase", "-f", "qcow2", "-F", "raw", "-b"]).args([&base, &delta]);
     let mut apply = Command::new(&program);
     apply.args(["convert", "-O", "raw"]).args([&delta, &out]);
-    pair(&mut encode, &mut apply, &delta, &out).map(Some)
+    encode_and_apply(&mut encode, &mut apply, &delta, &out).map(Some)
 }
 
 /// Returns the seconds of `rsync --no-whole-file --inplace` onto a copy of the base.

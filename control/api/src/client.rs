@@ -228,7 +228,7 @@ fn points_to(url: &str, address: SocketAddr) -> bool {
 }
 
 /// Percent-encodes a name or id for use in a URL path. Slashes, colons and `@` are preserved.
-pub fn path_of(text: &str) -> String {
+pub fn encode_path(text: &str) -> String {
     const RESERVED: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'.').remove(b'_').remove(b'~');
     const ENCODED: &AsciiSet = &RESERVED.remove(b'/').remove(b':').remove(b'@');
     utf8_percent_encode(text, ENCODED).to_string()
@@ -256,7 +256,7 @@ mod tests {
 
     #[test]
     fn names_are_percent_encoded() {
-        assert_eq!(super::path_of("models/llama-3:prod"), "models/llama-3:prod");
-        assert_eq!(super::path_of("a b?c#d%é"), "a%20b%3Fc%23d%25%C3%A9");
+        assert_eq!(super::encode_path("models/llama-3:prod"), "models/llama-3:prod");
+        assert_eq!(super::encode_path("a b?c#d%é"), "a%20b%3Fc%23d%25%C3%A9");
     }
 }

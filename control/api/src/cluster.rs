@@ -57,23 +57,23 @@ pub struct RevokeReply {
     pub serial: u64,
     /// Members that have confirmed the list.
     #[serde(rename = "told")]
-    pub told: Vec<String>,
+    pub confirmed: Vec<String>,
     /// Members that have not been reached yet.
     #[serde(rename = "silent")]
-    pub silent: Vec<String>,
+    pub unreached: Vec<String>,
 }
 
 /// Request of `POST /v1/cluster/authority`.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub struct HolderRequest {
+pub struct AuthorityRequest {
     /// Node id, id prefix (at least 8 digits) or unique node name.
     pub node: String,
 }
 
 /// The node that received or gave up a copy of the cluster's authority.
 #[derive(Debug, Clone, Serialize, Deserialize)]
-pub struct HolderReply {
+pub struct AuthorityReply {
     /// Node id.
     pub node: String,
     /// Node name.

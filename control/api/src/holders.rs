@@ -11,7 +11,7 @@ pub struct Holders {
     pub holders: Vec<Holder>,
     /// Members that did not respond in time.
     #[serde(rename = "silent")]
-    pub silent: Vec<String>,
+    pub unresponsive: Vec<String>,
     /// Whether the origin has the content. Absent if no origin is configured.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub origin: Option<bool>,

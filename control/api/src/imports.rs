@@ -49,7 +49,7 @@ pub struct ImportView {
     pub waiting: Option<String>,
     /// Files that are not part of `id` because they could not be read.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    pub left_out: Vec<LeftOut>,
+    pub left_out: Vec<SkippedFile>,
     /// Messages for the user about the import.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub notes: Vec<String>,
@@ -57,12 +57,12 @@ pub struct ImportView {
 
 /// A file that an import could not read.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct LeftOut {
+pub struct SkippedFile {
     /// File name at the origin.
     pub name: String,
     /// Error message of the origin.
     #[serde(rename = "why")]
-    pub why: String,
+    pub reason: String,
 }
 
 /// Request of `POST /v1/origin/put`.

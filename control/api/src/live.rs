@@ -1,7 +1,7 @@
 //! The events of `GET /v1/live`, which the live page and `velo top` show.
 //!
 //! A stream begins with one event `history` (`[`[`Sample`]`]`, the last hour). The event `members`
-//! (`[`[`MemberNow`]`]`) follows whenever the state of a member changes, and `now` ([`Moment`]) every two
+//! (`[`[`MemberSummary`]`]`) follows whenever the state of a member changes, and `now` ([`LiveSnapshot`]) every two
 //! seconds.
 
 use std::collections::BTreeMap;
@@ -28,7 +28,7 @@ pub struct Sample {
 
 /// Lookup statistics of one tier for the last 15 minutes.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct TierNow {
+pub struct TierStats {
     /// `l1` (this host), `l2` (the cache), `l3` (the members) or `l4` (the origin).
     pub tier: String,
     /// Successful lookups.
@@ -39,7 +39,7 @@ pub struct TierNow {
 
 /// Snapshot of a node's activity.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
-pub struct Moment {
+pub struct LiveSnapshot {
     /// Whether velod responded to this poll and the previous one. If not, zero rates and an empty transfer
     /// list do not mean that the node is idle.
     pub measured: bool,
@@ -59,7 +59,7 @@ pub struct Moment {
     pub version: String,
     /// Lookup statistics, nearest tier first.
     #[serde(default)]
-    pub tiers: Vec<TierNow>,
+    pub tiers: Vec<TierStats>,
     /// Number of members that are up.
     pub members_up: u64,
     /// Number of members that have not left.
@@ -127,7 +127,7 @@ pub struct Link {
 
 /// Summary of a member.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct MemberNow {
+pub struct MemberSummary {
     /// Node id.
     pub node: String,
     /// Node name.

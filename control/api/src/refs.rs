@@ -19,15 +19,15 @@ pub struct RefView {
     pub updated_ms: u64,
     /// Up to 10 versions, newest first, including the current one.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    pub history: Vec<RefPast>,
+    pub history: Vec<RefVersionView>,
     /// A concurrent creation of the same name that lost the conflict, if any.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub lost_to_this: Option<RefLost>,
+    pub lost_to_this: Option<RefConflictView>,
 }
 
 /// One version in the history of a name.
 #[derive(Debug, Clone, Serialize, Deserialize)]
-pub struct RefPast {
+pub struct RefVersionView {
     /// Target of this version.
     pub id: String,
     /// Version number.
@@ -38,7 +38,7 @@ pub struct RefPast {
 
 /// The losing side of two concurrent creations of a name.
 #[derive(Debug, Clone, Serialize, Deserialize)]
-pub struct RefLost {
+pub struct RefConflictView {
     /// Target id.
     pub id: String,
     /// Id of the creating node.

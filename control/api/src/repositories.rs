@@ -60,7 +60,7 @@ pub enum RepositoryAction {
 
 /// Result of a [`RepositoryAction`].
 #[derive(Debug, Clone, Serialize, Deserialize)]
-pub struct RepositoryDone {
+pub struct RepositoryActionReply {
     /// Problems found by [`RepositoryAction::Verify`].
     pub problems: Vec<String>,
     /// Number of objects indexed by [`RepositoryAction::Index`].

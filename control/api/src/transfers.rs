@@ -82,12 +82,12 @@ pub struct JobView {
     pub missing: Vec<String>,
     /// Outcome for each source, if the job is waiting or ended while waiting.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    pub tried: Vec<JobTried>,
+    pub tried: Vec<JobSourceOutcome>,
 }
 
 /// Outcome of trying one source.
 #[derive(Debug, Clone, Serialize, Deserialize)]
-pub struct JobTried {
+pub struct JobSourceOutcome {
     /// Node id.
     pub node: String,
     /// Node name, if known.

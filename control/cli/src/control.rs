@@ -5,7 +5,7 @@ use std::time::Duration;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use velo_api::client::Client;
-pub use velo_api::client::path_of;
+pub use velo_api::client::encode_path;
 use velo_config::Paths;
 
 /// Timeout of the `_long` requests, such as an upload to the origin. It only guards against a hung server.

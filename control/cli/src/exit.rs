@@ -52,7 +52,7 @@ impl Failure {
             .into()
     }
     /// Creates a failure from an error code of the HTTP API.
-    pub fn named(code: &str, message: impl Into<String>) -> anyhow::Error {
+    pub fn from_code(code: &str, message: impl Into<String>) -> anyhow::Error {
         Self { status: from_api_code(code), message: message.into() }.into()
     }
 }
@@ -67,19 +67,19 @@ impl std::error::Error for Failure {}
 
 /// A failure whose message has already been printed. It carries only the exit status.
 #[derive(Debug)]
-pub struct Said(pub u8);
+pub struct Reported(pub u8);
 
-impl fmt::Display for Said {
+impl fmt::Display for Reported {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "exit status {}", self.0)
     }
 }
 
-impl std::error::Error for Said {}
+impl std::error::Error for Reported {}
 
 /// Whether the error's message has already been printed.
-pub fn was_said(error: &anyhow::Error) -> bool {
-    error.downcast_ref::<Said>().is_some()
+pub fn was_reported(error: &anyhow::Error) -> bool {
+    error.downcast_ref::<Reported>().is_some()
 }
 
 /// Returns the exit status for `error`.
@@ -91,7 +91,7 @@ pub fn status(error: &anyhow::Error) -> u8 {
         if let Some(error) = cause.downcast_ref::<velo_api::client::ClientError>() {
             return error.code().map_or(FAILED, from_api_code);
         }
-        if let Some(Said(status)) = cause.downcast_ref() {
+        if let Some(Reported(status)) = cause.downcast_ref() {
             return *status;
         }
         if let Some(error) = cause.downcast_ref::<velo_socket::Error>() {

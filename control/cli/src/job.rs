@@ -5,14 +5,14 @@ use std::time::{Duration, Instant};
 
 use anyhow::bail;
 use velo_object::BlobId;
-use velo_socket::{Client, Error, JobId, JobState, JobStatus, Priority, Response, Tried};
+use velo_socket::{Client, Error, JobId, JobState, JobStatus, Priority, Response, SourceOutcome};
 
 use crate::exit::Failure;
 use crate::interrupt::Interrupt;
 
-const PROGRESS_EVERY: Duration = Duration::from_millis(100);
+const PROGRESS_INTERVAL: Duration = Duration::from_millis(100);
 /// Default time for which a job waits for a source.
-pub const PATIENCE: Duration = Duration::from_secs(30);
+pub const SOURCE_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The priority of a job, and the conditions that cancel it.
 #[derive(Debug, Clone, Copy)]
@@ -20,7 +20,7 @@ pub struct Limits<'a> {
     pub priority: Priority,
     pub interrupt: &'a Interrupt,
     /// Maximum wait for a source.
-    pub patience: Duration,
+    pub timeout: Duration,
 }
 
 /// Follows a job to its end, and passes each status to `step`. An interrupt or a timeout cancels the job;
@@ -31,10 +31,10 @@ pub fn follow(
     limits: Limits<'_>,
     mut step: impl FnMut(&JobStatus),
 ) -> anyhow::Result<JobStatus> {
-    let Limits { interrupt, patience: timeout, .. } = limits;
+    let Limits { interrupt, timeout, .. } = limits;
     let mut client = Client::connect(socket)?;
     let mut moved = Instant::now();
-    for response in client.watch(job, PROGRESS_EVERY)? {
+    for response in client.watch(job, PROGRESS_INTERVAL)? {
         let Response::Progress(status) = response? else { continue };
         step(&status);
         match status.state {
@@ -67,8 +67,11 @@ pub fn follow(
 }
 
 /// Formats one line for each tried source.
-fn outcomes(tried: &[Tried]) -> String {
-    tried.iter().map(|Tried { node, outcome }| format!("\n  node {}: {outcome}", node.short())).collect()
+fn outcomes(tried: &[SourceOutcome]) -> String {
+    tried
+        .iter()
+        .map(|SourceOutcome { node, outcome }| format!("\n  node {}: {outcome}", node.short()))
+        .collect()
 }
 
 /// Verifies the store. `step` receives the done and total bytes. Returns the blob count, the byte count and

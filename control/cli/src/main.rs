@@ -78,7 +78,7 @@ fn main() -> ExitCode {
         Ok(()) => ExitCode::from(exit::DONE),
         Err(error) => {
             let status = exit::status(&error);
-            if !exit::was_said(&error) {
+            if !exit::was_reported(&error) {
                 output.failure(&error, status);
             }
             ExitCode::from(status)

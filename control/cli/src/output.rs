@@ -9,7 +9,7 @@ use serde::Serialize;
 use serde_json::{Value, json};
 pub use velo_object::plural::{agree, count};
 
-use crate::exit::Said;
+use crate::exit::Reported;
 use crate::table;
 
 const SHORT_ID_DIGITS: usize = 12;
@@ -37,7 +37,7 @@ impl Output {
 
     /// Prints the result: `value` with `--json`, otherwise `text()`. JSON is streamed, so long lists need no
     /// buffer.
-    pub fn answer(&self, value: &impl Serialize, text: impl FnOnce() -> String) -> anyhow::Result<()> {
+    pub fn result(&self, value: &impl Serialize, text: impl FnOnce() -> String) -> anyhow::Result<()> {
         if self.json {
             return print(|out| {
                 serde_json::to_writer(&mut *out, value)?;
@@ -65,7 +65,7 @@ impl Output {
 
     /// Prints a result that may be a failure. `failed` has the exit status and message, which become the JSON
     /// keys `status` and `error`.
-    pub fn conclude(
+    pub fn result_with_status(
         &self,
         value: &impl Serialize,
         failed: Option<(u8, String)>,
@@ -73,11 +73,11 @@ impl Output {
     ) -> anyhow::Result<()> {
         let mut value = serde_json::to_value(value)?;
         value["ok"] = Value::Bool(failed.is_none());
-        let Some((status, reason)) = failed else { return self.answer(&value, text) };
+        let Some((status, reason)) = failed else { return self.result(&value, text) };
         value["status"] = status.into();
         value["error"] = reason.into();
-        self.answer(&value, text)?;
-        Err(Said(status).into())
+        self.result(&value, text)?;
+        Err(Reported(status).into())
     }
 
     /// Prints a note to standard error, except with `-q` or `--json`.
@@ -228,9 +228,9 @@ pub fn id(id: impl Display) -> String {
 }
 
 /// Serialises the iterator that a closure returns as a list, without collecting it.
-pub struct Listed<F>(pub F);
+pub struct LazyList<F>(pub F);
 
-impl<F, I> Serialize for Listed<F>
+impl<F, I> Serialize for LazyList<F>
 where
     F: Fn() -> I,
     I: IntoIterator<Item: Serialize>,

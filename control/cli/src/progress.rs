@@ -26,7 +26,7 @@ pub struct Progress {
     /// Whether the message does not fit beside the bar.
     long_message: bool,
     phase_started: Instant,
-    spent: Vec<(String, Duration)>,
+    phase_times: Vec<(String, Duration)>,
 }
 
 impl Progress {
@@ -46,7 +46,7 @@ impl Progress {
             done: 0,
             long_message: false,
             phase_started: now,
-            spent: Vec::new(),
+            phase_times: Vec::new(),
         };
         // Set the style first, because setting the prefix draws the bar.
         progress.style();
@@ -75,7 +75,7 @@ impl Progress {
     pub fn phase(&mut self, phase: &str) {
         let now = Instant::now();
         let elapsed = now - std::mem::replace(&mut self.phase_started, now);
-        self.spent.push((std::mem::replace(&mut self.phase, phase.to_owned()), elapsed));
+        self.phase_times.push((std::mem::replace(&mut self.phase, phase.to_owned()), elapsed));
         if let Some(bar) = &self.bar {
             if bar.is_finished() {
                 bar.reset();
@@ -86,9 +86,9 @@ impl Progress {
     }
 
     /// Returns the duration of each phase in order, including the current one.
-    pub fn spent(&self) -> impl Iterator<Item = (&str, Duration)> {
+    pub fn phase_times(&self) -> impl Iterator<Item = (&str, Duration)> {
         let now = (self.phase.as_str(), self.phase_started.elapsed());
-        self.spent.iter().map(|(phase, elapsed)| (phase.as_str(), *elapsed)).chain([now])
+        self.phase_times.iter().map(|(phase, elapsed)| (phase.as_str(), *elapsed)).chain([now])
     }
 
     /// Sets the total number of bytes.

@@ -9,7 +9,7 @@ use anyhow::Context;
 use velo_api::RepositoryView;
 use velo_git::RepositoryName;
 
-use crate::exit::{Failure, Said};
+use crate::exit::{Failure, Reported};
 
 /// Variables that describe the client's repository. The server process must not inherit them.
 const REPOSITORY_VARIABLES: [&str; 15] = [
@@ -86,5 +86,5 @@ fn run(service: &str, path: &Path) -> anyhow::Result<()> {
     // The repository belongs to the node's user, but any user with read access may clone it.
     command.arg("-c").arg(format!("safe.directory={}", path.display())).arg(service).arg(path);
     let status = command.status().context("cannot run git: install the package `git`")?;
-    if status.success() { Ok(()) } else { Err(Said(crate::exit::FAILED).into()) }
+    if status.success() { Ok(()) } else { Err(Reported(crate::exit::FAILED).into()) }
 }

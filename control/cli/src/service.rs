@@ -9,7 +9,7 @@ use std::process::{Command, Stdio};
 use anyhow::{Context, bail};
 use serde::de::DeserializeOwned;
 
-use crate::exit::{FAILED, Failure, Said};
+use crate::exit::{FAILED, Failure, Reported};
 use crate::node::Node;
 use crate::supervise::Ready;
 
@@ -35,7 +35,7 @@ fn run(node: &Node, arguments: &[&str], token: &str) -> anyhow::Result<()> {
     if !status.success() {
         // The child has printed its error.
         let code = status.code().and_then(|code| u8::try_from(code).ok());
-        bail!(Said(code.unwrap_or(FAILED)));
+        bail!(Reported(code.unwrap_or(FAILED)));
     }
     Ok(())
 }

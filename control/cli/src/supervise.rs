@@ -11,7 +11,7 @@ use serde::Deserialize;
 use velo_api::ControlJson;
 use velo_proto::backoff::Backoff;
 
-use crate::exit::{FAILED, Failure, Said};
+use crate::exit::{FAILED, Failure, Reported};
 use crate::interrupt::Interrupt;
 use crate::node::Node;
 
@@ -122,12 +122,12 @@ impl Daemon {
             return Ok(()); // The daemon received Ctrl-C too.
         }
         if !self.was_ready {
-            bail!(Said(failure_status(status)));
+            bail!(Reported(failure_status(status)));
         }
         if self.started.elapsed() >= self.backoff.peek() * STABLE_UPTIME_FACTOR {
             self.backoff.reset();
         }
-        let wait = self.backoff.pause();
+        let wait = self.backoff.next_delay();
         self.start_at = Instant::now() + wait;
         let wait = wait.as_secs_f64();
         node.output.warn(format!("{} stopped with {status} and will restart in {wait} s", self.name));

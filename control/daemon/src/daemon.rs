@@ -22,15 +22,15 @@ use velo_socket::Member;
 use velo_socket::join::SEEDS_FILE;
 
 use crate::cluster::Profile;
-use crate::cluster::address::{self, Reach};
+use crate::cluster::address::{self, AddressResolver};
 use crate::cluster::authority::replace;
-use crate::cluster::finder::Duplicates;
+use crate::cluster::finder::DuplicateProber;
 use crate::cluster::gossip::Gossip;
 use crate::cluster::identity::Identity;
 use crate::endpoint::{self, HostNames};
 use crate::http::{self, Addresses};
 use crate::ports::{EndpointAddresses, open_endpoints};
-use crate::remote::Places;
+use crate::remote::ObjectStores;
 use crate::services::{Services, Setup};
 use crate::transfers::cache::Cache;
 use crate::transfers::origin::Origin;
@@ -55,7 +55,7 @@ const WORKERS: usize = 2;
 /// The node has no identity, a port is in use, or the configuration is invalid.
 pub fn run(config: Config) -> anyhow::Result<()> {
     velo_config::logging::start("velo-control", &config.log).map_err(anyhow::Error::msg)?;
-    velo_files::memory::keep_little(WORKERS);
+    velo_files::memory::limit_heap_retention(WORKERS);
     let runtime = tokio::runtime::Builder::new_multi_thread()
         .worker_threads(WORKERS)
         .max_blocking_threads(32)
@@ -98,7 +98,7 @@ async fn serve(config: Config, stopped: watch::Receiver<bool>) -> anyhow::Result
     files.check_format()?;
     let identity = Identity::load(&data_dir)
         .context("this node has no identity: run `velo cluster init`, or `velo up --join` with a token")?;
-    let stores = Places::new(config.origin.clone());
+    let stores = ObjectStores::new(config.origin.clone());
     let cache = Cache::open(&config.cache)?;
     let origin = config.origin_url().map(|url| Origin::open(url, &stores)).transpose()?;
 
@@ -123,13 +123,14 @@ async fn serve(config: Config, stopped: watch::Receiver<bool>) -> anyhow::Result
     http::warn_of_exposure(http_address);
     let names = HostNames::new(&config);
 
-    let reach = Reach::new(&config.net.advertise, seeds.iter().flat_map(|seed| &seed.addresses).next());
+    let reach =
+        AddressResolver::new(&config.net.advertise, seeds.iter().flat_map(|seed| &seed.addresses).next());
     let profile = Profile {
         name: config.node_name(),
         zone: config.node.zone.clone(),
         addresses: reach.advertised(&velod_addresses),
-        gossip: config.gossip.advertise.unwrap_or_else(|| reach.at(gossip_address)),
-        reach: Some(reach),
+        gossip: config.gossip.advertise.unwrap_or_else(|| reach.resolve(gossip_address)),
+        address_resolver: Some(reach),
         fabrics: config.fabrics_with_device().map(|fabric| fabric.to_string()).collect(),
         seeds,
     };
@@ -144,9 +145,9 @@ async fn serve(config: Config, stopped: watch::Receiver<bool>) -> anyhow::Result
     let services = Services::open(setup, velod, origin, cache, stores).await?;
     let random_error = |error| anyhow::anyhow!("the system's randomness: {error}");
     let duplicates =
-        Duplicates::new(services.cluster.identity.load_full(), services.cluster.profile.gossip, started);
+        DuplicateProber::new(services.cluster.identity.load_full(), services.cluster.profile.gossip, started);
     let duplicates = Arc::new(duplicates.map_err(random_error)?);
-    services.cluster.look_for_older(Arc::clone(&duplicates)).await?;
+    services.cluster.check_for_older_duplicate(Arc::clone(&duplicates)).await?;
     services.cluster.publish(false, true).await;
 
     let options = GossipOptions {
@@ -185,9 +186,9 @@ async fn serve(config: Config, stopped: watch::Receiver<bool>) -> anyhow::Result
     tokio::spawn(Arc::clone(&services.replication).refill_loop());
     tokio::spawn(Arc::clone(&services.replication).publish_loop());
     tokio::spawn(Arc::clone(&services.repositories).repositories_loop());
-    tokio::spawn(Arc::clone(&services.transfers).try_origin());
+    tokio::spawn(Arc::clone(&services.transfers).check_origin());
     tokio::spawn(Arc::clone(&services.imports.limit_share).limit_loop());
-    tokio::spawn(Arc::clone(&services).tidy_loop());
+    tokio::spawn(Arc::clone(&services).expiry_loop());
     tokio::spawn(trim_memory_loop());
     if let Some(cache) = &services.transfers.cache {
         tokio::spawn(Arc::clone(cache).check_loop());
@@ -231,7 +232,7 @@ async fn serve(config: Config, stopped: watch::Receiver<bool>) -> anyhow::Result
     let _ = std::fs::remove_file(paths.control_ready());
     let leaving = async {
         services.cluster.publish(true, true).await;
-        services.directory.keep_stamp().await;
+        services.directory.save_stamp().await;
         gossip.leave().await;
     };
     let _ = tokio::time::timeout(SHUTDOWN_GRACE, leaving).await;
@@ -276,7 +277,7 @@ async fn wait_for_velod(
                 );
             }
             Ok(_) => {
-                if let Some(addresses) = address::listens(ready, local_node) {
+                if let Some(addresses) = address::listen_addresses(ready, local_node) {
                     return Ok(addresses);
                 }
             }
@@ -325,6 +326,6 @@ fn write_token(files: &Paths) -> anyhow::Result<String> {
 async fn trim_memory_loop() {
     loop {
         tokio::time::sleep(Duration::from_secs(20)).await;
-        velo_files::memory::give_back();
+        velo_files::memory::trim_heap();
     }
 }

@@ -35,15 +35,8 @@ mod transfers;
 mod velod;
 mod warming;
 
-use std::sync::{Mutex, MutexGuard, PoisonError};
-
 pub use cluster::{authority, identity};
 pub use daemon::run;
-
-/// Locks what no panic leaves half changed.
-pub(crate) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
-}
 
 /// Milliseconds since the Unix epoch.
 pub(crate) fn now_ms() -> u64 {

@@ -10,7 +10,7 @@
 
 use velo_object::NodeId;
 use velo_proto::membership::{CheckedMember, Roster};
-use velo_proto::refs::{Held, Refs};
+use velo_proto::refs::{RefState, Refs};
 use velo_proto::replication::{Policies, Policy};
 use velo_proto::signed::{self, Signed, Signer, Statement};
 
@@ -50,7 +50,7 @@ impl Seal {
     }
 
     /// Appends the seal to a value.
-    pub(crate) fn close(&self, table: &str, mut value: Vec<u8>) -> Vec<u8> {
+    pub(crate) fn append(&self, table: &str, mut value: Vec<u8>) -> Vec<u8> {
         let seal = self.mac(table, &value);
         value.extend_from_slice(&seal);
         value
@@ -64,23 +64,23 @@ impl Seal {
 
 /// The stored state of the cluster.
 #[derive(Debug)]
-pub(crate) struct Recalled {
+pub(crate) struct StoredState {
     pub(crate) refs: Refs,
     pub(crate) roster: Roster,
     pub(crate) policies: Policies,
 }
 
 /// Loads the stored state. Skips invalid records and revoked members.
-pub(crate) async fn recall(
+pub(crate) async fn load(
     velod: &Velod,
     seal: &Seal,
     cluster: &[u8; 32],
     revoked: impl Fn(&NodeId) -> bool,
-) -> Result<Recalled, VelodError> {
+) -> Result<StoredState, VelodError> {
     let mut refs = Refs::new(*cluster);
     let entries = velod.metadata_scan(REFS).await?;
     let values: Vec<_> = entries.iter().map(|(_, value)| (&value[..], seal.verify(REFS, value))).collect();
-    for ((key, _), state) in entries.iter().zip(Held::decode_all(&values, cluster)) {
+    for ((key, _), state) in entries.iter().zip(RefState::decode_all(&values, cluster)) {
         match state {
             Ok(state) => refs.restore(state),
             Err(error) => {
@@ -89,8 +89,9 @@ pub(crate) async fn recall(
         }
     }
     let mut roster = Roster::default();
-    let members =
-        statements(velod, seal, MEMBERS, |record, signed| CheckedMember::of(record, signed, cluster));
+    let members = statements(velod, seal, MEMBERS, |record, signed| {
+        CheckedMember::from_verified(record, signed, cluster)
+    });
     for member in members.await? {
         match member {
             Ok(member) if !revoked(&member.node()) => _ = roster.merge(&member),
@@ -99,14 +100,15 @@ pub(crate) async fn recall(
         }
     }
     let mut policies = Policies::default();
-    let stored = statements(velod, seal, POLICIES, |record, signed| Policy::of(record, signed, cluster));
+    let stored =
+        statements(velod, seal, POLICIES, |record, signed| Policy::from_verified(record, signed, cluster));
     for policy in stored.await? {
         match policy {
             Ok(policy) => policies.merge(policy),
             Err(error) => tracing::warn!(error, "skipped a stored policy"),
         }
     }
-    Ok(Recalled { refs, roster, policies })
+    Ok(StoredState { refs, roster, policies })
 }
 
 /// Loads and validates a table of signed statements.
@@ -123,7 +125,7 @@ async fn statements<T: Statement, C>(
             Err(error) => found.push(Err(error.to_string())),
         }
     }
-    found.extend(signed::recall::<T>(signed).into_iter().map(|read| {
+    found.extend(signed::open_unless_verified::<T>(signed).into_iter().map(|read| {
         let (statement, signed) = read.map_err(|error| error.to_string())?;
         of(statement, signed)
     }));
@@ -138,7 +140,7 @@ mod tests {
     #[test]
     fn only_this_nodes_seal_on_this_very_value_counts() {
         let (own, other) = (Seal::new(&signer()), Seal::new(&signer()));
-        let sealed = own.close(REFS, b"value".to_vec());
+        let sealed = own.append(REFS, b"value".to_vec());
         assert!(own.verify(REFS, &sealed) && sealed.starts_with(b"value"));
         assert!(!own.verify(MEMBERS, &sealed) && !other.verify(REFS, &sealed));
         assert!(!own.verify(REFS, b"value") && !own.verify(REFS, b""));

@@ -8,8 +8,8 @@ use async_trait::async_trait;
 use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::{Notify, OwnedRwLockWriteGuard, RwLock};
 use velo_object::{NodeId, ObjectId};
-use velo_proto::messages::{News, PeerRequest, PeerResponse};
-use velo_proto::refs::{Change, CheckedRef, Held, Merged, REPOSITORIES, RefError, RefName, Refs, Step};
+use velo_proto::messages::{PeerRequest, PeerResponse, SignedRecord};
+use velo_proto::refs::{Change, CheckedRef, Merged, REPOSITORIES, RefError, RefName, RefState, Refs, Step};
 use velo_proto::signed::Signed;
 
 use crate::cluster::Cluster;
@@ -81,7 +81,7 @@ impl Names {
     ///
     /// # Errors
     /// [`ChangeError`].
-    pub(crate) async fn change_ref(self: &Arc<Self>, change: Change) -> Result<Held, ChangeError> {
+    pub(crate) async fn change_ref(self: &Arc<Self>, change: Change) -> Result<RefState, ChangeError> {
         let writer = match self.write_ref(&change).await? {
             Ok(state) => return Ok(state),
             Err(writer) => writer,
@@ -89,9 +89,9 @@ impl Names {
         let refused = |reason: String| RefError::Writer {
             name: change.name.to_string(),
             writer: writer.to_hex(),
-            why: reason,
+            reason,
         };
-        let reply = self.peers.ask(writer, &PeerRequest::ChangeRef(change.clone()), CALL_TIMEOUT).await;
+        let reply = self.peers.request(writer, &PeerRequest::ChangeRef(change.clone()), CALL_TIMEOUT).await;
         match reply.map_err(|error| refused(error.to_string()))? {
             PeerResponse::Changed(Ok(signed)) => {
                 let record = CheckedRef::check(signed, &self.cluster.id).map_err(ChangeError::Record)?;
@@ -101,7 +101,7 @@ impl Names {
                     )));
                 }
                 self.merge_in_batches(std::slice::from_ref(&record)).await.pop().transpose()?;
-                Ok(Held { current: record, lost: None })
+                Ok(RefState { current: record, lost: None })
             }
             PeerResponse::Changed(Err(error)) => Err(error.into()),
             _ => Err(refused("it sent an unexpected answer".to_owned()).into()),
@@ -112,7 +112,7 @@ impl Names {
     pub(crate) async fn write_ref(
         self: &Arc<Self>,
         change: &Change,
-    ) -> Result<Result<Held, velo_object::NodeId>, ChangeError> {
+    ) -> Result<Result<RefState, velo_object::NodeId>, ChangeError> {
         self.write_ref_where(change, |node| self.cluster.revoked(node)).await
     }
 
@@ -125,7 +125,7 @@ impl Names {
         self: &Arc<Self>,
         change: &Change,
         is_deposed: impl Fn(&NodeId) -> bool,
-    ) -> Result<Result<Held, NodeId>, ChangeError> {
+    ) -> Result<Result<RefState, NodeId>, ChangeError> {
         drop(self.open.read().await);
         let guard = self.writes.lock().await;
         let signing = self.cluster.identity.load_full();
@@ -137,12 +137,12 @@ impl Names {
         let (_, state) = self.refs().preview(&record, now_ms());
         let state = state.ok_or(RefError::Full)?;
         let key = change.name.as_str().as_bytes();
-        self.velod.metadata_put(REFS, key, Some(self.cluster.seal.close(REFS, state.encode()))).await?;
+        self.velod.metadata_put(REFS, key, Some(self.cluster.seal.append(REFS, state.encode()))).await?;
         self.refs().restore(state.clone());
         drop(guard);
-        let (this, update) = (Arc::clone(self), News::Ref(record.signed.clone()));
+        let (this, update) = (Arc::clone(self), SignedRecord::Ref(record.signed.clone()));
         let broadcast = tokio::spawn(async move {
-            let (_, unconfirmed) = this.cluster.tell_all(vec![update]).await;
+            let (_, unconfirmed) = this.cluster.broadcast(vec![update]).await;
             if !unconfirmed.is_empty() {
                 tracing::debug!(
                     unconfirmed = unconfirmed.len(),
@@ -210,7 +210,7 @@ impl Names {
     /// Returns the length of the prefix that can be merged as one batch: distinct names that all fit into the
     /// table.
     fn mergeable_together(&self, records: &[CheckedRef]) -> usize {
-        if self.refs().room() < records.len() {
+        if self.refs().remaining_capacity() < records.len() {
             return 1;
         }
         let mut names = HashSet::new();
@@ -229,12 +229,12 @@ impl Names {
                 });
             if let Ok((_, Some(state))) = &merged {
                 let key = record.record.name.as_str().as_bytes().to_vec();
-                entries.push((key, Some(self.cluster.seal.close(REFS, state.encode()))));
+                entries.push((key, Some(self.cluster.seal.append(REFS, state.encode()))));
             }
             merges.push(merged);
         }
         let mut stored = self.velod.metadata_put_all(REFS, entries).await.into_iter();
-        let show = |(record, merged): (&CheckedRef, Result<(Merged, Option<Held>), ChangeError>)| {
+        let show = |(record, merged): (&CheckedRef, Result<(Merged, Option<RefState>), ChangeError>)| {
             let (merged, Some(state)) = merged? else { return Ok(false) };
             stored.next().unwrap_or(Err(VelodError::Unexpected("metadata")))?;
             self.make_visible(record, merged, state);
@@ -244,12 +244,12 @@ impl Names {
     }
 
     /// Makes the stored result of merging `record` visible, and reports conflicts.
-    fn make_visible(&self, record: &CheckedRef, merged: Merged, state: Held) {
+    fn make_visible(&self, record: &CheckedRef, merged: Merged, state: RefState) {
         let displaced = {
             let mut refs = self.refs();
             let own = refs.live(&record.record.name).filter(|known| known.current.writer() == self.node);
             let displaced = own.is_some_and(|known| {
-                state.current.writer() != self.node && state.current.record.life > known.current.record.life
+                state.current.writer() != self.node && state.current.record.epoch > known.current.record.epoch
             });
             refs.restore(state);
             displaced
@@ -275,13 +275,13 @@ impl Names {
     }
 
     /// Removes expired tombstones.
-    pub(crate) async fn forget_names(&self) {
+    pub(crate) async fn expire_tombstones(&self) {
         let _guard = self.writes.lock().await;
-        let expired = self.refs().forgettable(self.node, now_ms());
+        let expired = self.refs().expired_tombstones(self.node, now_ms());
         let entries = expired.iter().map(|name| (name.as_str().as_bytes().to_vec(), None)).collect();
         for (name, stored) in expired.iter().zip(self.velod.metadata_put_all(REFS, entries).await) {
             match stored {
-                Ok(()) => self.refs().forget(name),
+                Ok(()) => self.refs().remove_tombstone(name),
                 Err(error) => tracing::debug!(%error, %name, "cannot purge a deleted name; retrying later"),
             }
         }
@@ -317,10 +317,10 @@ pub(crate) trait WriteNames: Send + Sync {
     fn changed(&self) -> Arc<Notify>;
 
     /// [`Names::change_ref`].
-    async fn change_ref(&self, change: Change) -> Result<Held, ChangeError>;
+    async fn change_ref(&self, change: Change) -> Result<RefState, ChangeError>;
 
     /// [`Names::write_ref`].
-    async fn write_ref(&self, change: &Change) -> Result<Result<Held, NodeId>, ChangeError>;
+    async fn write_ref(&self, change: &Change) -> Result<Result<RefState, NodeId>, ChangeError>;
 
     /// [`Names::take_over_ref`].
     async fn take_over_ref(&self, change: &Change) -> Result<(), ChangeError>;
@@ -336,11 +336,11 @@ impl WriteNames for Arc<Names> {
         Arc::clone(&self.changed)
     }
 
-    async fn change_ref(&self, change: Change) -> Result<Held, ChangeError> {
+    async fn change_ref(&self, change: Change) -> Result<RefState, ChangeError> {
         Names::change_ref(self, change).await
     }
 
-    async fn write_ref(&self, change: &Change) -> Result<Result<Held, NodeId>, ChangeError> {
+    async fn write_ref(&self, change: &Change) -> Result<Result<RefState, NodeId>, ChangeError> {
         Names::write_ref(self, change).await
     }
 

@@ -40,7 +40,7 @@ impl Services {
                             if matches!(call.from, Caller::Member(_)) { &members } else { &unauthenticated };
                         let Ok(permit) = Arc::clone(permits).try_acquire_owned() else {
                             self.metrics.calls_refused.inc();
-                            call.answer(Err("busy: try again".to_owned())).await;
+                            call.respond(Err("busy: try again".to_owned())).await;
                             continue;
                         };
                         let this = Arc::clone(&self);
@@ -65,7 +65,7 @@ impl Services {
         let calls = self.velod.serve().await?;
         self.cluster.refresh_addresses().await;
         // Jobs of a previous control service still need sources.
-        tokio::spawn(Arc::clone(&self.transfers).feed_all());
+        tokio::spawn(Arc::clone(&self.transfers).adopt_all());
         Ok(calls)
     }
 
@@ -73,9 +73,11 @@ impl Services {
         let payload = std::mem::take(&mut call.payload);
         let result = match call.from {
             Caller::Member(node) => {
-                self.answer_member(node, &payload).await.map(|reply| messages::encode(&reply))
+                self.handle_member_request(node, &payload).await.map(|reply| messages::encode(&reply))
             }
-            Caller::Stranger(address) => self.admission.handle_unauthenticated(address, &payload).await,
+            Caller::Unauthenticated(address) => {
+                self.admission.handle_unauthenticated(address, &payload).await
+            }
         };
         match &result {
             Ok(_) => self.metrics.calls_answered.inc(),
@@ -84,10 +86,10 @@ impl Services {
                 tracing::info!(error, from = ?call.from, "a call was refused");
             }
         }
-        call.answer(result).await;
+        call.respond(result).await;
     }
 
-    pub(crate) async fn answer_member(
+    pub(crate) async fn handle_member_request(
         self: &Arc<Self>,
         node: NodeId,
         payload: &[u8],
@@ -101,18 +103,18 @@ impl Services {
         }
         match peer_request {
             PeerRequest::Sync(theirs) => {
-                let mine = self.sync.knowledge();
+                let mine = self.sync.summary();
                 if theirs.revoked_serial > mine.revoked_serial || theirs.gossip_epoch > mine.gossip_epoch {
                     self.cluster.sync_wanted.notify_one();
                 }
-                Ok(self.sync.answer_sync(&theirs))
+                Ok(self.sync.handle_sync(&theirs))
             }
             PeerRequest::Names { .. } => {
-                self.sync.answer_names(&peer_request).ok_or_else(|| "not understood".to_owned())
+                self.sync.handle_names(&peer_request).ok_or_else(|| "not understood".to_owned())
             }
             PeerRequest::Push(records) => {
                 let mut refused = Vec::new();
-                for (number, result) in (0..).zip(self.sync.apply_news(node, records).await) {
+                for (number, result) in (0..).zip(self.sync.apply_records(node, records).await) {
                     if let Err(error) = result {
                         tracing::debug!(error, from = %node.short(), "rejected an update from another node");
                         refused.push((number, error));
@@ -126,7 +128,7 @@ impl Services {
                     Ok(Err(writer)) => Err(velo_proto::refs::RefError::Writer {
                         name: change.name.to_string(),
                         writer: writer.to_hex(),
-                        why: format!("node {} is not its writer", self.node.short()),
+                        reason: format!("node {} is not its writer", self.node.short()),
                     }),
                     Err(crate::names::ChangeError::Ref(error)) => Err(error),
                     Err(error) => return Err(error.to_string()),
@@ -135,9 +137,10 @@ impl Services {
             }
             PeerRequest::Have { ids, pulling } => {
                 if pulling {
-                    self.transfers.meet_puller(node, &ids).await;
+                    self.transfers.add_fetching_peer(node, &ids).await;
                     let mut directory = self.directory.index();
-                    ids.iter().for_each(|id| directory.note_asker(velo_proto::directory::Key::of(id), node));
+                    ids.iter()
+                        .for_each(|id| directory.note_requester(velo_proto::directory::Key::of(id), node));
                 }
                 if self.cluster.drained.load(Ordering::Relaxed) {
                     return Ok(PeerResponse::Drained);
@@ -145,18 +148,18 @@ impl Services {
                 self.transfers.holdings(&ids).await.map(PeerResponse::Have).map_err(|error| error.to_string())
             }
             PeerRequest::Announce(signed) => self.directory.accept_announcement(node, signed).await,
-            PeerRequest::Find { keys, pulling, most: max } => {
-                let max = usize::from(max).min(crate::directory::EVERYBODY);
-                Ok(PeerResponse::Named(self.directory.named(node, &keys, pulling, max)))
+            PeerRequest::Find { keys, pulling, limit: max } => {
+                let max = usize::from(max).min(crate::directory::MAX_LISTED_HOLDERS);
+                Ok(PeerResponse::HolderLists(self.directory.lookup_local(node, &keys, pulling, max)))
             }
             PeerRequest::FindPrefix(first) => {
-                let mut named = messages::Named::default();
-                named.push(&self.directory.index().begin_with(std::time::Instant::now(), first));
-                Ok(PeerResponse::Named(named))
+                let mut named = messages::HolderLists::default();
+                named.push(&self.directory.index().find_prefix(std::time::Instant::now(), first));
+                Ok(PeerResponse::HolderLists(named))
             }
-            PeerRequest::Disprove { node: accused, keys } => {
+            PeerRequest::Invalidate { node: accused, keys } => {
                 let mut directory = self.directory.index();
-                keys.iter().for_each(|key| _ = directory.disprove(node, accused, *key));
+                keys.iter().for_each(|key| _ = directory.invalidate(node, accused, *key));
                 Ok(PeerResponse::Done)
             }
             PeerRequest::Policies(theirs) => {
@@ -172,7 +175,7 @@ impl Services {
                 .map(PeerResponse::Copies)
                 .map_err(|error| error.to_string()),
             PeerRequest::Keep { keep, release } => {
-                self.replication.take_order(node, &keep, &release).await;
+                self.replication.apply_order(node, &keep, &release).await;
                 Ok(PeerResponse::Done)
             }
             PeerRequest::Reports(ids) => Ok(PeerResponse::Reports(self.replication.reports(&ids))),
@@ -180,18 +183,18 @@ impl Services {
                 self.imports.accept_mapping(&signed).await.map(|()| PeerResponse::Done)
             }
             PeerRequest::Fetch { file, token } => {
-                Ok(PeerResponse::Fetching(self.imports.fetching(&file, token, false).await))
+                Ok(PeerResponse::Fetching(self.imports.handle_download(&file, token, false).await))
             }
-            PeerRequest::Second { file, token, blob, outboard } => {
-                Ok(PeerResponse::Second(self.imports.look_too(&file, token, blob, &outboard).await))
-            }
+            PeerRequest::SpotCheck { file, token, blob, outboard } => Ok(PeerResponse::SpotCheck(
+                self.imports.handle_cross_check(&file, token, blob, &outboard).await,
+            )),
             PeerRequest::Warm(WarmingRequest::Begin(_)) if self.warming.is_drained() => {
                 Ok(PeerResponse::Drained)
             }
             PeerRequest::Warm(inner) => {
-                self.warming.answer(inner).await.map(PeerResponse::Warm).map_err(|error| error.to_string())
+                self.warming.handle(inner).await.map(PeerResponse::Warm).map_err(|error| error.to_string())
             }
-            PeerRequest::Hub(inner) => Ok(PeerResponse::Hub(self.imports.answer_hub(inner).await)),
+            PeerRequest::Hub(inner) => Ok(PeerResponse::Hub(self.imports.handle_hub_request(inner).await)),
             PeerRequest::Repository(inner) => {
                 Ok(PeerResponse::Repository(self.repositories.handle_request(node, inner).await))
             }

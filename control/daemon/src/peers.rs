@@ -16,7 +16,7 @@ pub(crate) const CALL_TIMEOUT: Duration = Duration::from_secs(5);
 /// Timeout for pushing up to a thousand records.
 pub(crate) const PUSH_TIMEOUT: Duration = Duration::from_secs(30);
 /// Timeout of a query for content.
-pub(crate) const ASK_TIMEOUT: Duration = Duration::from_millis(1500);
+pub(crate) const QUERY_TIMEOUT: Duration = Duration::from_millis(1500);
 
 /// A failed request to another control service.
 #[derive(Debug, Clone, thiserror::Error)]
@@ -47,7 +47,7 @@ impl Peers {
     ///
     /// # Errors
     /// [`PeerError`].
-    pub(crate) async fn ask(
+    pub(crate) async fn request(
         &self,
         node: NodeId,
         request: &PeerRequest,

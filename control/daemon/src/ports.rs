@@ -20,8 +20,8 @@ use tokio::net::TcpListener;
 use tokio::sync::watch;
 use velo_config::Config;
 use velo_git::RepositoryName;
-use velo_object::Named;
-use velo_proto::questions::SourceFile;
+use velo_object::SizedBlob;
+use velo_proto::payloads::SourceFile;
 use velo_proto::refs::{Change, Refs};
 
 use crate::endpoint::{ContentReader, HostNames, ImportFailure, Node, guard, serve};
@@ -67,7 +67,7 @@ pub(crate) async fn open_endpoints(
     open("`http.metrics`", config.http.metrics, &http::metrics_router).await?;
 
     if let Some(address) = hub {
-        let upstream = redact_url(&services.imports.hub);
+        let upstream = redact_url(&services.imports.hub_url);
         tracing::info!(upstream, "HF_ENDPOINT=http://{address} downloads through this node");
     }
     if let Some(address) = s3 {
@@ -81,7 +81,7 @@ pub(crate) fn hub_router(services: Arc<Services>, names: HostNames) -> Router {
     let endpoint = hub::Endpoint {
         node: LocalNode::new(&services),
         client: Arc::clone(&services.imports.hub_client),
-        upstream_url: services.imports.hub.clone(),
+        upstream_url: services.imports.hub_url.clone(),
     };
     guard::open_port(hub::router(endpoint), &services.metrics, names)
 }
@@ -125,14 +125,14 @@ impl Node for LocalNode {
         self.services.cluster.identity.load().signer.secret(purpose)
     }
 
-    async fn imported(&self, file: &SourceFile) -> Option<Named> {
+    async fn imported(&self, file: &SourceFile) -> Option<SizedBlob> {
         let (mapping, _) = self.services.imports.mappings.get(&file.key()).await?;
-        Some(Named { blob: mapping.blob, size_bytes: mapping.size_bytes })
+        Some(SizedBlob { blob: mapping.blob, size_bytes: mapping.size_bytes })
     }
 
-    async fn import(&self, file: &SourceFile, token: Option<&str>) -> Result<Named, ImportFailure> {
+    async fn import(&self, file: &SourceFile, token: Option<&str>) -> Result<SizedBlob, ImportFailure> {
         match self.services.imports.in_flight.fetch(file, token, &AtomicU64::new(0)).await {
-            Ok(mapping) => Ok(Named { blob: mapping.blob, size_bytes: mapping.size_bytes }),
+            Ok(mapping) => Ok(SizedBlob { blob: mapping.blob, size_bytes: mapping.size_bytes }),
             Err(error) => Err(ImportFailure { is_transient: error.is_transient(), error: error.into() }),
         }
     }
@@ -149,14 +149,14 @@ impl S3Node for LocalNode {
     }
 
     fn bucket(&self, name: &str) -> Result<Option<Arc<Bucket>>, RemoteError> {
-        Ok(self.services.imports.sources.places.bucket(&format!("s3://{name}/"))?.0)
+        Ok(self.services.imports.sources.stores.bucket(&format!("s3://{name}/"))?.0)
     }
 
     async fn import_part(&self, object: &SourceFile, offset: u64) -> Result<Part, ImportError> {
         self.services.imports.part_at(object, offset).await
     }
 
-    async fn record_upload(&self, object: &SourceFile, content: Named) -> Result<(), VelodError> {
+    async fn record_upload(&self, object: &SourceFile, content: SizedBlob) -> Result<(), VelodError> {
         self.services.imports.mappings.record_upload(object, content).await
     }
 

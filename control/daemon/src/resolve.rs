@@ -10,8 +10,8 @@ use velo_proto::messages::{PeerRequest, PeerResponse};
 use velo_proto::refs::Refs;
 
 use crate::cluster::Cluster;
-use crate::directory::{EVERYBODY, Holders};
-use crate::peers::{ASK_TIMEOUT, Peers};
+use crate::directory::{Holders, MAX_LISTED_HOLDERS};
+use crate::peers::{Peers, QUERY_TIMEOUT};
 use crate::velod::{Velod, VelodError};
 
 /// Failure to resolve a prefix.
@@ -67,19 +67,19 @@ impl Resolver {
             }
         };
         merge(self.known_ids(prefix).await?);
-        if let Some(whole) = prefix.whole() {
+        if let Some(whole) = prefix.full_id() {
             merge(vec![(whole, prefix.kind.map(|kind| ObjectId { kind, blob: whole }))]);
         }
         let settled = |found: &BTreeMap<BlobId, Option<ObjectId>>| {
-            prefix.whole().is_some() && found.values().all(|kind| kind.is_some())
+            prefix.full_id().is_some() && found.values().all(|kind| kind.is_some())
         };
         // Query the listed holders first, and all members only if the id or its kind is still unknown.
-        let named = if settled(&found) { Vec::new() } else { self.named_for(prefix).await };
-        self.ask_ids(prefix, &named, &mut found).await;
+        let named = if settled(&found) { Vec::new() } else { self.listed_holders(prefix).await };
+        self.query_ids(prefix, &named, &mut found).await;
         if !settled(&found) && (found.is_empty() || found.values().any(Option::is_none)) {
             let mut others = self.cluster.reachable();
             others.retain(|node| !named.contains(node));
-            self.ask_ids(prefix, &others, &mut found).await;
+            self.query_ids(prefix, &others, &mut found).await;
         }
         let mut ids = found.into_iter().map(|(blob, known)| {
             let kind = prefix.kind.or(known.map(|object| object.kind)).unwrap_or(ObjectKind::Blob);
@@ -96,13 +96,14 @@ impl Resolver {
     }
 
     /// Queries `members` for matching ids.
-    async fn ask_ids(
+    async fn query_ids(
         &self,
         prefix: &IdPrefix,
         members: &[NodeId],
         found: &mut BTreeMap<BlobId, Option<ObjectId>>,
     ) {
-        for (_, reply) in self.cluster.ask_each(members.to_vec(), &PeerRequest::Resolve(prefix.clone())).await
+        for (_, reply) in
+            self.cluster.request_each(members.to_vec(), &PeerRequest::Resolve(prefix.clone())).await
         {
             if let Ok(PeerResponse::Ids(ids)) = reply {
                 for (id, kind) in ids.into_iter().filter(|(id, _)| prefix.matches(id)).take(64) {
@@ -115,12 +116,13 @@ impl Resolver {
 
     /// Returns the holders of matching ids, according to the local index and the first index holder that
     /// responds.
-    async fn named_for(&self, prefix: &IdPrefix) -> Vec<NodeId> {
+    async fn listed_holders(&self, prefix: &IdPrefix) -> Vec<NodeId> {
         let first = Key::of(&prefix.first());
-        let mut named = self.directory.begin_with(first.first());
+        let mut named = self.directory.find_prefix(first.first());
         for indexer in self.directory.indexers(first).into_iter().filter(|node| *node != self.node) {
-            let reply = self.peers.ask(indexer, &PeerRequest::FindPrefix(first.first()), ASK_TIMEOUT).await;
-            if let Ok(PeerResponse::Named(found)) = reply {
+            let reply =
+                self.peers.request(indexer, &PeerRequest::FindPrefix(first.first()), QUERY_TIMEOUT).await;
+            if let Ok(PeerResponse::HolderLists(found)) = reply {
                 named.extend(found.nodes());
                 break;
             }
@@ -130,7 +132,7 @@ impl Resolver {
         });
         named.sort();
         named.dedup();
-        named.truncate(EVERYBODY);
+        named.truncate(MAX_LISTED_HOLDERS);
         named
     }
 

@@ -9,20 +9,20 @@ use velo_object::NodeId;
 
 use crate::cluster::admission::Admission;
 use crate::cluster::authority::{Authority, AuthorityError, Tokens};
-use crate::cluster::service::UNHEARD;
+use crate::cluster::service::LIVENESS_GRACE;
 use crate::cluster::{Cluster, Profile, StartError};
 use crate::directory::DirectoryService;
 use crate::imports::Imports;
 use crate::metrics::Metrics;
 use crate::names::Names;
 use crate::observe::live::Live;
-use crate::observe::reports::Reports;
+use crate::observe::reports::ReportProblems;
 use crate::observe::speed_test::SpeedTests;
-use crate::remote::Places;
+use crate::remote::ObjectStores;
 use crate::replication::Replication;
 use crate::repositories::Repositories;
 use crate::resolve::Resolver;
-use crate::sync::{AntiEntropy, Shared};
+use crate::sync::{AntiEntropy, ReplicatedTable};
 use crate::transfers::Transfers;
 use crate::transfers::cache::Cache;
 use crate::transfers::origin::Origin;
@@ -30,9 +30,9 @@ use crate::velod::Velod;
 use crate::warming::Warming;
 
 /// Interval between expiry passes.
-const TIDY_EVERY: Duration = Duration::from_secs(3600);
+const EXPIRY_INTERVAL: Duration = Duration::from_secs(3600);
 /// Interval at which the number of deleted names is checked. Too many trigger an early pass.
-const LOOK_EVERY: Duration = Duration::from_secs(4);
+const CHECK_INTERVAL: Duration = Duration::from_secs(4);
 
 /// Startup settings of the control daemon.
 #[derive(Debug, Clone)]
@@ -81,7 +81,7 @@ impl Services {
         velod: Velod,
         origin: Option<Origin>,
         cache: Option<Arc<Cache>>,
-        places: Places,
+        places: ObjectStores,
     ) -> Result<Arc<Self>, StartError> {
         let files = Paths::new(setup.data_dir.clone());
         let authority = match Authority::open(&setup.data_dir) {
@@ -131,8 +131,8 @@ impl Services {
         );
         let sync = Arc::new(AntiEntropy::new(
             Arc::clone(&cluster),
-            Shared::new(names.table(), Arc::clone(&names)),
-            Shared::new(Arc::clone(&replication.policies), Arc::clone(&replication)),
+            ReplicatedTable::new(names.table(), Arc::clone(&names)),
+            ReplicatedTable::new(Arc::clone(&replication.policies), Arc::clone(&replication)),
         ));
         let repositories = Arc::new(Repositories::new(
             setup.repositories,
@@ -141,9 +141,9 @@ impl Services {
             Arc::clone(&names),
             Arc::clone(&sync),
         ));
-        let mut reporting: Vec<Arc<dyn Reports>> =
+        let mut reporting: Vec<Arc<dyn ReportProblems>> =
             vec![Arc::clone(&admission) as _, Arc::clone(&replication) as _, Arc::clone(&repositories) as _];
-        reporting.extend(cache.map(|cache| cache as Arc<dyn Reports>));
+        reporting.extend(cache.map(|cache| cache as Arc<dyn ReportProblems>));
         let live =
             Arc::new(Live::new(Arc::clone(&cluster), names.table(), Arc::clone(&imports.urls), reporting));
         Ok(Arc::new(Self {
@@ -167,22 +167,22 @@ impl Services {
     }
 
     /// Expires old records for as long as the node runs.
-    pub(crate) async fn tidy_loop(self: Arc<Self>) {
+    pub(crate) async fn expiry_loop(self: Arc<Self>) {
         // Absent members are known only after gossip has converged.
-        let mut pause = UNHEARD;
+        let mut pause = LIVENESS_GRACE;
         loop {
-            self.names.forget_names().await;
-            self.replication.forget_policies().await;
-            self.cluster.forget_absent_members().await;
-            self.imports.forget_mappings().await;
+            self.names.expire_tombstones().await;
+            self.replication.expire_policies().await;
+            self.cluster.expire_absent_members().await;
+            self.imports.expire_mappings().await;
             let tidied = Instant::now();
             loop {
-                tokio::time::sleep(LOOK_EVERY).await;
-                if tidied.elapsed() >= pause || self.names.refs().is_crowded() {
+                tokio::time::sleep(CHECK_INTERVAL).await;
+                if tidied.elapsed() >= pause || self.names.refs().has_excess_tombstones() {
                     break;
                 }
             }
-            pause = TIDY_EVERY;
+            pause = EXPIRY_INTERVAL;
         }
     }
 }

@@ -35,7 +35,7 @@ pub struct Applied {
     /// Number of changed refs.
     pub changed: usize,
     /// The conflict refs that were created.
-    pub kept: Vec<String>,
+    pub conflicts: Vec<String>,
 }
 
 /// Input for `git update-ref --stdin`.
@@ -131,7 +131,7 @@ impl Git {
                 let name = name.trim_start_matches("refs/");
                 let other = format!("{CONFLICTS}{}/{name}-{current}", desired.node);
                 conflicts.put(&other, *current);
-                applied.kept.push(other);
+                applied.conflicts.push(other);
             }
             let commands = if target.is_some() { &mut updates } else { &mut deletions };
             commands.set(name, *target, current.copied());
@@ -197,8 +197,7 @@ impl Git {
         let commands = [b"start\n", commands, b"prepare\n", final_value, b"\n"].concat();
         for _ in 0..MAX_LOCKS {
             match self.run(&["update-ref", "--no-deref", "--stdin"], Input::Bytes(&commands)) {
-                Err(GitError::Refused { said: message, .. })
-                    if RefLocks::new(self).unlock(&message, stale) => {}
+                Err(GitError::Failed { message, .. }) if RefLocks::new(self).unlock(&message, stale) => {}
                 Ok(_) if commit => {
                     let lines = commands.split(|byte| *byte == b'\n');
                     let names = lines.filter_map(|line| line.split(|byte| *byte == b' ').nth(1));

@@ -8,16 +8,16 @@ use std::path::{Path, PathBuf};
 pub enum GitError {
     /// Git is not installed.
     #[error("`git` is not installed: install the package `git` on this node")]
-    Missing,
+    NotInstalled,
     /// A Git command failed.
-    #[error("`git {command}` in {dir} failed: {said}", dir = dir.display())]
-    Refused {
+    #[error("`git {command}` in {dir} failed: {message}", dir = dir.display())]
+    Failed {
         /// The first arguments of the command.
         command: String,
         /// The repository.
         dir: PathBuf,
         /// The tail of stderr, or the exit status.
-        said: String,
+        message: String,
     },
     /// A file could not be used.
     #[error("{path}: {source}", path = path.display())]

@@ -49,7 +49,7 @@ impl Git {
     /// Checks the integrity and connectivity of all objects.
     ///
     /// # Errors
-    /// [`GitError::Refused`] describes the damage.
+    /// [`GitError::Failed`] describes the damage.
     pub fn fsck(&self) -> Result<(), GitError> {
         let settings: Vec<String> = IGNORED_CHECKS.iter().map(|form| format!("fsck.{form}=ignore")).collect();
         let settings = settings.iter().flat_map(|setting| ["-c", setting.as_str()]);
@@ -58,7 +58,7 @@ impl Git {
         // Git reports damaged objects on stderr, and missing ones on stdout.
         let mut output = tempfile::tempfile().map_err(io_error(&std::env::temp_dir()))?;
         match self.run_into(&arguments, Input::Nothing, Some(&output)) {
-            Err(GitError::Refused { dir, said: message, .. }) => {
+            Err(GitError::Failed { dir, message, .. }) => {
                 let mut found = Vec::new();
                 let read = output
                     .rewind()
@@ -69,7 +69,7 @@ impl Git {
                 }
                 let words = found.split_whitespace().collect::<Vec<_>>().join(" ");
                 let message = if words.is_empty() { message } else { format!("{message}; {words}") };
-                Err(GitError::Refused { command: "fsck".to_owned(), dir, said: message })
+                Err(GitError::Failed { command: "fsck".to_owned(), dir, message })
             }
             done => done.map(drop),
         }

@@ -136,7 +136,7 @@ impl Git {
         let mut command = self.command(arguments);
         command.stdin(stdin).stdout(target.map_or_else(Stdio::piped, Stdio::from)).stderr(Stdio::piped());
         let mut child = command.spawn().map_err(|error| match error.kind() {
-            io::ErrorKind::NotFound if self.dir.is_dir() => GitError::Missing,
+            io::ErrorKind::NotFound if self.dir.is_dir() => GitError::NotInstalled,
             _ => io()(error),
         })?;
         let (stdin, stdout, stderr) = (child.stdin.take(), child.stdout.take(), child.stderr.take());
@@ -171,7 +171,7 @@ impl Git {
         }
         let message = if message.is_empty() { status.to_string() } else { message };
         let command = arguments.iter().take(3).copied().collect::<Vec<_>>().join(" ");
-        Err(GitError::Refused { command, dir: self.dir.clone(), said: message })
+        Err(GitError::Failed { command, dir: self.dir.clone(), message })
     }
 
     /// Runs a command that prints one line.
@@ -212,7 +212,7 @@ impl Git {
     /// Checks that all objects reachable from refs exist. A reachability bitmap makes this fast.
     ///
     /// # Errors
-    /// [`GitError::Refused`] if an object is missing.
+    /// [`GitError::Failed`] if an object is missing.
     pub fn check_connected(&self) -> Result<(), GitError> {
         let command = ["rev-list", "--objects", "--all", "--count", "--use-bitmap-index"];
         self.run(&command, Input::Nothing).map(drop)

@@ -166,7 +166,7 @@ impl<'a> ObjectIndex<'a> {
     ///
     /// # Errors
     /// [`GitError`].
-    pub fn index(&self) -> Result<u64, GitError> {
+    pub fn enable(&self) -> Result<u64, GitError> {
         self.git.run(&["config", SETTING, "true"], Input::Nothing)?;
         self.refresh()?;
         self.pack_index().map_or(Ok(0), |index| index.count().map_err(io_error(&self.path)))

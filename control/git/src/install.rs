@@ -11,7 +11,7 @@ use parking_lot::Mutex;
 use rustix::fs::CWD;
 use tempfile::NamedTempFile;
 use velo_files::link_open_file;
-use velo_object::{BlobId, Named, OutboardBuilder, PIECE_BYTES, chaining_value};
+use velo_object::{BlobId, OutboardBuilder, PIECE_BYTES, SizedBlob, chaining_value};
 
 use crate::error::io_error;
 use crate::git::copy_range;
@@ -187,7 +187,7 @@ fn id_of(file: &File, size_bytes: u64) -> io::Result<BlobId> {
 fn put_file(
     dir: &Path,
     source: &Source,
-    content: &Named,
+    content: &SizedBlob,
     flush: impl Fn(&File) -> io::Result<()>,
 ) -> io::Result<NamedTempFile> {
     let size_bytes = content.size_bytes;
@@ -284,7 +284,7 @@ mod tests {
     use super::*;
 
     /// Creates a read-only file, like those of the store.
-    fn stored(dir: &Path, bytes: &[u8]) -> (Source, Named) {
+    fn stored(dir: &Path, bytes: &[u8]) -> (Source, SizedBlob) {
         let path = dir.join("stored");
         fs::write(&path, bytes).expect("enough space");
         fs::set_permissions(&path, fs::Permissions::from_mode(0o444)).expect("ours");
@@ -292,7 +292,7 @@ mod tests {
         // The inode may be reused from another test's file whose flush failed.
         let found = source.file.metadata().expect("open");
         FAILED_FLUSHES.lock().remove(&(found.dev(), found.ino()));
-        (source, Named { blob: BlobId::of(bytes), size_bytes: bytes.len() as u64 })
+        (source, SizedBlob { blob: BlobId::of(bytes), size_bytes: bytes.len() as u64 })
     }
 
     fn inode(file: &File) -> u64 {

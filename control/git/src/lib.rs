@@ -34,6 +34,6 @@ pub use lfs::{LfsStore, StoredFile};
 pub use lock::RefLocks;
 pub use pack::{ObjectFile, ObjectStore};
 pub use quarantine::Quarantine;
-pub use receive::{Witness, receive};
-pub use refs::{changes_in_text, is_reserved, symbolic_refs, with_symbolic};
+pub use receive::{TransactionObserver, receive};
+pub use refs::{encode_hook_input, is_reserved, symbolic_refs, with_symbolic};
 pub use velo_proto::repository::*;

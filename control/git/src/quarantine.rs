@@ -49,8 +49,8 @@ impl Quarantine {
     /// repository.
     ///
     /// # Errors
-    /// [`GitError::Refused`] if the pack is invalid.
-    pub fn take(&self, pack: &File, offset_bytes: u64, size_bytes: u64) -> Result<(), GitError> {
+    /// [`GitError::Failed`] if the pack is invalid.
+    pub fn index_pack(&self, pack: &File, offset_bytes: u64, size_bytes: u64) -> Result<(), GitError> {
         // Not `--strict`: it rejects objects from old tools that the primary has already accepted.
         let command = ["index-pack", "--stdin", "--fix-thin"];
         self.git.run(&command, Input::Range(pack, offset_bytes, size_bytes)).map(drop)
@@ -59,7 +59,7 @@ impl Quarantine {
     /// Checks that all objects reachable from `tips` are in the quarantine or the repository.
     ///
     /// # Errors
-    /// [`GitError::Refused`] if an object is missing.
+    /// [`GitError::Failed`] if an object is missing.
     pub fn check(&self, tips: &[Oid]) -> Result<(), GitError> {
         if tips.is_empty() {
             return Ok(());

@@ -26,7 +26,7 @@ const MAX_LINKS: usize = 5;
 const PLACEHOLDER_HEAD: &[u8] = b"refs/heads/.invalid";
 
 /// An observer of ref transactions. It gets the process id, and the changes as lines of `OLD NEW REF`.
-pub trait Witness {
+pub trait TransactionObserver {
     /// All refs are locked, and nothing has changed.
     ///
     /// # Errors
@@ -107,7 +107,7 @@ struct Push<'a> {
     repository: &'a Path,
     /// The folder with the hooks of the repository's owner.
     hooks: &'a Path,
-    observer: &'a mut dyn Witness,
+    observer: &'a mut dyn TransactionObserver,
     /// The last printed message.
     last_message: String,
 }
@@ -273,7 +273,7 @@ fn remove_stale_locks(repository: &Path, rules: &Rules, updates: &[RefUpdate]) {
 pub fn receive(
     repository: &Path,
     hooks: &Path,
-    observer: Option<&mut dyn Witness>,
+    observer: Option<&mut dyn TransactionObserver>,
     input: &mut impl Read,
     output: &mut impl Write,
 ) -> io::Result<()> {

@@ -114,7 +114,7 @@ pub fn with_symbolic(refs: &Refs, mut changes: Vec<RefChange>) -> Vec<RefChange>
 }
 
 /// Encodes the names in a hook's input (lines of `OLD NEW NAME`) for the log.
-pub fn changes_in_text(lines: &[u8]) -> String {
+pub fn encode_hook_input(lines: &[u8]) -> String {
     let line = |line: &[u8]| {
         let mut words = line.splitn(3, |byte| *byte == b' ');
         let (old, new, name) = (words.next(), words.next(), words.next());
@@ -273,7 +273,7 @@ mod tests {
     #[test]
     fn hook_input_is_encoded_for_the_log() {
         assert_eq!(
-            changes_in_text(b"0 1 refs/heads/main\n1 0 refs/heads/\xe9\n0 ref:refs/heads/main HEAD\n"),
+            encode_hook_input(b"0 1 refs/heads/main\n1 0 refs/heads/\xe9\n0 ref:refs/heads/main HEAD\n"),
             "0 1 refs/heads/main\n1 0 refs/velo/bytes/heads/%e9\n0 ref:refs/heads/main HEAD\n"
         );
     }

@@ -7,7 +7,7 @@ use std::os::unix::fs::MetadataExt as _;
 use std::sync::{Arc, Weak};
 
 use parking_lot::{Mutex, MutexGuard};
-use velo_object::{BlobId, Named, PieceSet, Pieces};
+use velo_object::{BlobId, PieceSet, Pieces, SizedBlob};
 use velo_socket::{Client, ClientError, ErrorCode};
 
 use crate::page_cache::SourceFile;
@@ -19,7 +19,7 @@ const MAX_RECENT: usize = 64;
 /// A blob that the mount reads from.
 #[derive(Debug)]
 pub(crate) struct Blob {
-    pub(crate) named: Named,
+    pub(crate) named: SizedBlob,
     opened: Mutex<Option<OpenFile>>,
 }
 
@@ -64,7 +64,7 @@ pub(crate) struct FilePosition {
 }
 
 impl Blob {
-    fn new(named: Named) -> Self {
+    fn new(named: SizedBlob) -> Self {
         Self { named, opened: Mutex::default() }
     }
 
@@ -119,7 +119,7 @@ impl Blob {
 
     /// Requests the file from velod. Returns false if the node has no part of the blob yet.
     pub(crate) fn open(&self, client: &mut Client) -> Result<bool, ClientError> {
-        let Named { blob, size_bytes } = self.named;
+        let SizedBlob { blob, size_bytes } = self.named;
         let (file, offset_bytes, size, complete) = match client.open(blob, true) {
             Err(error) if error.code() == Some(ErrorCode::NotFound) => return Ok(false),
             opened => opened?,
@@ -211,7 +211,7 @@ impl Blobs {
     }
 
     /// Returns the shared handle of a blob.
-    pub(crate) fn get(&self, named: Named) -> Arc<Blob> {
+    pub(crate) fn get(&self, named: SizedBlob) -> Arc<Blob> {
         let mut known = self.0.lock();
         let BlobTable { all, recent, prune_threshold: max } = &mut *known;
         if let Some(blob) = recent.iter().find(|blob| blob.named.blob == named.blob) {
@@ -241,7 +241,7 @@ mod tests {
     #[test]
     fn a_deleted_file_stays_in_use_until_the_next_open() {
         let (blobs, id) = (Blobs::default(), BlobId::of(b"x"));
-        let blob = blobs.get(Named { blob: id, size_bytes: 1 });
+        let blob = blobs.get(SizedBlob { blob: id, size_bytes: 1 });
         let (file, path) = tempfile::NamedTempFile::new().expect("a file").into_parts();
         blob.set_file(Arc::new(file), 0, true);
         blobs.close_if_deleted(&id);
@@ -254,7 +254,7 @@ mod tests {
     #[test]
     fn unused_blobs_are_dropped() {
         let blobs = Blobs::default();
-        let named = |number: u32| Named { blob: BlobId::of(&number.to_le_bytes()), size_bytes: 4 };
+        let named = |number: u32| SizedBlob { blob: BlobId::of(&number.to_le_bytes()), size_bytes: 4 };
         let in_use = blobs.get(named(0));
         for number in 1..2000 {
             drop(blobs.get(named(number)));
@@ -273,7 +273,7 @@ mod tests {
         let dir = tempfile::tempdir().expect("a directory");
         let [old, new] =
             ["old", "new"].map(|name| Arc::new(File::create(dir.path().join(name)).expect("a file")));
-        let blob = Blob::new(Named { blob: BlobId::of(b"x"), size_bytes: 3 * velo_object::PIECE_BYTES });
+        let blob = Blob::new(SizedBlob { blob: BlobId::of(b"x"), size_bytes: 3 * velo_object::PIECE_BYTES });
         assert!(!blob.confirm(&old, 0..1), "it is not open");
         blob.set_file(Arc::clone(&old), 0, false);
         assert!(blob.find(&(0..1)).is_none(), "nothing can be read before velod says so");

@@ -13,13 +13,13 @@ use crate::demands::Demands;
 use crate::listing::Listing;
 use crate::profile::Recorder;
 use crate::reads::Reads;
-use crate::{Control, Fetching};
+use crate::{Control, FetchOptions};
 
 /// The data source of a mount or of a guest's memory.
 pub(crate) struct DataSource {
     pub(crate) reads: Reads,
     context: Context,
-    fetching: Fetching,
+    fetching: FetchOptions,
 }
 
 impl DataSource {
@@ -29,7 +29,7 @@ impl DataSource {
         listing: Arc<Listing>,
         socket: PathBuf,
         control: Arc<dyn Control>,
-        fetching: Fetching,
+        fetching: FetchOptions,
     ) -> io::Result<Self> {
         let demands = Arc::new(Demands::new(&control)?);
         let recorder = Arc::new(Recorder::default());

@@ -12,7 +12,7 @@ use std::thread::Builder;
 use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
-use velo_object::{BlobId, Named, NodeId, ObjectId, ObjectKind};
+use velo_object::{BlobId, NodeId, ObjectId, ObjectKind, SizedBlob};
 use velo_socket::{Client, ClientError, JobId, JobState, JobStatus, Priority, Pull};
 
 use crate::Control;
@@ -66,7 +66,7 @@ impl Demands {
     }
 
     /// Starts a job for the blob unless one is active. Does not wait for the job.
-    pub(crate) fn ensure(&self, client: &mut Client, named: Named) -> Result<(), ClientError> {
+    pub(crate) fn ensure(&self, client: &mut Client, named: SizedBlob) -> Result<(), ClientError> {
         let known = self.jobs.lock().get(&named.blob).copied();
         if let Some(demand) = known {
             if demand.checked_at.elapsed() < POLL_INTERVAL {
@@ -135,7 +135,7 @@ fn remember(known: &Mutex<BTreeSet<NodeId>>, sources: impl IntoIterator<Item = N
 fn run_lookups(control: &dyn Control, requests: &Mutex<Receiver<JobId>>, sources: &Mutex<BTreeSet<NodeId>>) {
     loop {
         let Ok(job) = requests.lock().recv() else { return };
-        match control.feed(job) {
+        match control.add_sources(job) {
             Ok(found) => remember(sources, found),
             Err(error) => tracing::debug!(job, %error, "cannot request sources for a transfer"),
         }

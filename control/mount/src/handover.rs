@@ -30,7 +30,7 @@ const STABLE_UPTIME: Duration = Duration::from_secs(60);
 /// Maximum number of consecutive early exits after which a successor still takes over.
 const MAX_EARLY_EXITS: u32 = 5;
 /// Byte that notifies the successor of a clean unmount.
-pub const ENDED: u8 = 0;
+pub const CLEAN_EXIT: u8 = 0;
 const FUSE_KERNEL_VERSION: u32 = 7;
 const FUSE_INIT: u32 = 26;
 const FUSE_INIT_EXT: u32 = 1 << 30;
@@ -64,14 +64,14 @@ struct MountInfo {
 
 /// The state that a successor needs to take over a mount.
 #[derive(Debug)]
-pub struct Legacy {
+pub struct HandoverState {
     device: OwnedFd,
     /// The shared table of open files.
     opens: File,
     info: MountInfo,
 }
 
-impl Legacy {
+impl HandoverState {
     pub(crate) fn new(
         id: String,
         device: OwnedFd,
@@ -126,7 +126,7 @@ impl Legacy {
         if self.is_at(path) { unmount(path) } else { Ok(()) }
     }
 
-    /// Sends the state to the successor, which takes over when `to` is closed. Writing [`ENDED`] first
+    /// Sends the state to the successor, which takes over when `to` is closed. Writing [`CLEAN_EXIT`] first
     /// prevents that. Any other byte means that this process was asked to unmount.
     ///
     /// # Errors
@@ -152,7 +152,7 @@ impl Legacy {
         let mut handover = Self::receive(&from)?;
         let (started, mut was_stopping, mut byte) = (Instant::now(), false, [0]);
         while from.read(&mut byte)? > 0 {
-            if byte == [ENDED] {
+            if byte == [CLEAN_EXIT] {
                 return Ok(None);
             }
             was_stopping = true;
@@ -255,27 +255,33 @@ mod tests {
 
     use super::*;
 
-    fn test_state() -> Legacy {
+    fn test_state() -> HandoverState {
         let device = File::open("/dev/null").expect("a device").into();
         let kernel = KernelInit { minor: 45, capabilities: 1 << 39 | 5 };
-        Legacy::new("tree:00".to_owned(), device, tempfile::tempfile().expect("a file"), kernel, UNIX_EPOCH)
+        HandoverState::new(
+            "tree:00".to_owned(),
+            device,
+            tempfile::tempfile().expect("a file"),
+            kernel,
+            UNIX_EPOCH,
+        )
     }
 
     #[test]
     fn a_successor_takes_over_only_from_a_process_that_was_killed() {
         let nowhere = Path::new("/nowhere");
-        for (sent, takes_over) in [(&[][..], true), (&[ENDED], false), (b"X", false), (b"X\0", false)] {
+        for (sent, takes_over) in [(&[][..], true), (&[CLEAN_EXIT], false), (b"X", false), (b"X\0", false)] {
             let (mut ours, theirs) = UnixStream::pair().expect("sockets");
             test_state().send(&ours).expect("sent");
             ours.write_all(sent).expect("sent");
             drop(ours);
-            let left = Legacy::wait(theirs, nowhere).expect("it was sent");
+            let left = HandoverState::wait(theirs, nowhere).expect("it was sent");
             let found = left.map(|left| (left.id().to_owned(), left.info.early_exits));
             assert_eq!(found, takes_over.then(|| ("tree:00".to_owned(), 1)), "{sent:?}");
         }
         let (ours, theirs) = UnixStream::pair().expect("sockets");
         drop(ours);
-        assert!(Legacy::wait(theirs, nowhere).is_err(), "nothing was sent");
+        assert!(HandoverState::wait(theirs, nowhere).is_err(), "nothing was sent");
     }
 
     #[test]
@@ -285,7 +291,7 @@ mod tests {
             let (ours, theirs) = UnixStream::pair().expect("sockets");
             handover.send(&ours).expect("sent");
             drop(ours);
-            left = Legacy::wait(theirs, Path::new("/nowhere")).expect("it was sent");
+            left = HandoverState::wait(theirs, Path::new("/nowhere")).expect("it was sent");
             successors += u32::from(left.is_some());
         }
         assert_eq!(successors, MAX_EARLY_EXITS);

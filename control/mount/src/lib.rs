@@ -47,15 +47,15 @@ mod stale;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use velo_object::{Named, NodeId, ObjectId, Readers, Tree};
+use velo_object::{NodeId, ObjectId, Readers, SizedBlob, Tree};
 use velo_socket::JobId;
 
 pub use error::MountError;
-pub use handover::{ENDED, Legacy};
+pub use handover::{CLEAN_EXIT, HandoverState};
 pub use listing::{Attributes, Child, Content, Kind, Listing, ROOT};
 pub use memory::{Handshake, Memory, MemoryError, Progress};
-pub use session::{Mounted, mount, succeed};
-pub use stale::{mounted, replace_dead, unmount};
+pub use session::{Mounted, mount, take_over};
+pub use stale::{mounted, remove_stale, unmount};
 
 /// The operations that a mount needs from velo-control. Each may take seconds, and fails while that service
 /// is down.
@@ -70,7 +70,7 @@ pub trait Control: Send + Sync + 'static {
     ///
     /// # Errors
     /// Returns a message for the log.
-    fn feed(&self, job: JobId) -> Result<Vec<NodeId>, String>;
+    fn add_sources(&self, job: JobId) -> Result<Vec<NodeId>, String>;
 
     /// Returns the profile that any node has published for a tree, if there is one.
     ///
@@ -98,13 +98,13 @@ pub enum Subject {
         /// File name within the mount.
         name: Vec<u8>,
         /// Its content.
-        content: Named,
+        content: SizedBlob,
     },
 }
 
 /// Options for fetching missing content.
 #[derive(Debug, Clone, Copy)]
-pub struct Fetching {
+pub struct FetchOptions {
     /// Fetches content only on demand.
     pub lazy: bool,
     /// Whether to record an access profile, and to prefetch by an existing one.
@@ -119,7 +119,7 @@ pub struct Options {
     /// Source name in the mount table.
     pub source: String,
     /// Options for fetching missing content.
-    pub fetching: Fetching,
+    pub fetching: FetchOptions,
     /// Whether to use FUSE passthrough if the kernel allows it.
     pub passthrough: bool,
     /// Directory of the writable layer, or `None` for a read-only mount.

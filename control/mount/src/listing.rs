@@ -5,8 +5,8 @@
 //! represented by an index range and the length of its path. Lookups are binary searches in the table.
 
 use velo_object::{
-    Entry, EntryKind, Named, PACKED_FILE_BYTES, PackBuilder, PackStep, Place, Readers, Tree, TreeBuilder,
-    TreeError,
+    Entry, EntryKind, PACKED_FILE_BYTES, PackBuilder, PackLocation, PackStep, Readers, SizedBlob, Tree,
+    TreeBuilder, TreeError,
 };
 
 /// Inode number of the root directory.
@@ -72,15 +72,15 @@ pub struct Child<'a> {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Content {
     /// A separate blob.
-    Own(Named),
+    Own(SizedBlob),
     /// A range of a pack.
     Packed {
         /// The pack.
-        pack: Named,
+        pack: SizedBlob,
         /// Offset within the pack.
         offset_bytes: u64,
         /// Id and size of the file's content.
-        content: Named,
+        content: SizedBlob,
     },
 }
 
@@ -91,8 +91,8 @@ pub struct Listing {
     /// Sorted by first descendant, then by depth.
     directories: Vec<Directory>,
     /// Pack and offset of each entry.
-    pack_locations: Vec<Option<Place>>,
-    packs: Vec<Named>,
+    pack_locations: Vec<Option<PackLocation>>,
+    packs: Vec<SizedBlob>,
     umask: u32,
 }
 
@@ -102,7 +102,7 @@ impl Listing {
     pub fn new(tree: Tree<Vec<u8>>, umask: u32, readers: Readers) -> Self {
         let mut directories = directories(&tree);
         directories[0].readers = directories[0].readers.min(readers);
-        let places = tree.places();
+        let places = tree.pack_locations();
         let packs = tree.packs().collect();
         Self { tree, directories, pack_locations: places, packs, umask }
     }
@@ -111,7 +111,7 @@ impl Listing {
     ///
     /// # Errors
     /// Fails if `name` is not a valid file name.
-    pub fn of_file(name: &[u8], content: Named, umask: u32, readers: Readers) -> Result<Self, TreeError> {
+    pub fn of_file(name: &[u8], content: SizedBlob, umask: u32, readers: Readers) -> Result<Self, TreeError> {
         let mut tree = TreeBuilder::new();
         tree.content(name, EntryKind::File, content, 0)?;
         tree.readable_by(readers);
@@ -128,7 +128,7 @@ impl Listing {
             pack.push(content.blob, &vec![0; content.size_bytes as usize], &mut count)?;
             pack.finish(&mut count)?;
         }
-        let pack = Named { blob: content.blob, size_bytes: pack_bytes };
+        let pack = SizedBlob { blob: content.blob, size_bytes: pack_bytes };
         let tree = tree.finish(if pack_bytes > 0 { std::slice::from_ref(&pack) } else { &[] })?;
         let mut listing = Self::new(tree, umask, Readers::Everybody);
         listing.packs.clear();
@@ -152,7 +152,7 @@ impl Listing {
     }
 
     /// Returns all blobs and packs that the tree refers to.
-    pub fn named(&self) -> impl Iterator<Item = Named> + '_ {
+    pub fn named(&self) -> impl Iterator<Item = SizedBlob> + '_ {
         self.packs.iter().copied().chain(self.tree.blobs())
     }
 
@@ -250,10 +250,10 @@ impl Listing {
         if !entry.has_content() {
             return None;
         }
-        let content = Named { blob: entry.blob, size_bytes: entry.size_bytes };
+        let content = SizedBlob { blob: entry.blob, size_bytes: entry.size_bytes };
         match self.pack_locations[index] {
             None => Some(Content::Own(content)),
-            Some(Place { pack, offset_bytes }) => {
+            Some(PackLocation { pack, offset_bytes }) => {
                 let pack = *self.packs.get(pack as usize)?;
                 Some(Content::Packed { pack, offset_bytes: offset_bytes.into(), content })
             }

@@ -5,7 +5,7 @@ use std::ops::Range;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
-use velo_object::{BlobId, Named, ObjectId, PIECE_BYTES};
+use velo_object::{BlobId, ObjectId, PIECE_BYTES, SizedBlob};
 use velo_socket::{Client, ClientError, ErrorCode};
 
 use crate::Control;
@@ -87,7 +87,7 @@ impl Prefetch<'_> {
         client.set_timeout(Some(STEP_TIMEOUT));
         let sizes: HashMap<BlobId, u64> =
             self.listing.named().map(|named| (named.blob, named.size_bytes)).collect();
-        let mut in_flight: VecDeque<(Named, Range<u64>)> = VecDeque::new();
+        let mut in_flight: VecDeque<(SizedBlob, Range<u64>)> = VecDeque::new();
         let mut count = 0;
         for (named, pieces) in profile.steps(&sizes, PIECES_PER_STEP) {
             if !(self.pause)(Duration::ZERO) {

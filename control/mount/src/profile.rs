@@ -12,7 +12,7 @@ use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
-use velo_object::{BlobId, Named, PieceSet, Pieces};
+use velo_object::{BlobId, PieceSet, Pieces, SizedBlob};
 
 const VERSION: u32 = 1;
 /// Maximum number of recorded runs, which limits a profile to 4 MiB.
@@ -83,12 +83,12 @@ impl Profile {
         &'a self,
         sizes: &'a HashMap<BlobId, u64>,
         max: u64,
-    ) -> impl Iterator<Item = (Named, Range<u64>)> + 'a {
+    ) -> impl Iterator<Item = (SizedBlob, Range<u64>)> + 'a {
         self.0.iter().filter_map(|run| Some((run, *sizes.get(&run.blob)?))).flat_map(
             move |(run, size_bytes)| {
                 let end = run.pieces.end.min(Pieces::new(size_bytes).count());
                 let starts = (run.pieces.start..end).step_by(max as usize);
-                let named = Named { blob: run.blob, size_bytes };
+                let named = SizedBlob { blob: run.blob, size_bytes };
                 starts.map(move |start| (named, start..(start + max).min(end)))
             },
         )
@@ -137,7 +137,7 @@ impl Recorder {
     }
 
     /// Records a read of these pieces.
-    pub(crate) fn record(&self, named: &Named, pieces: Range<u64>) {
+    pub(crate) fn record(&self, named: &SizedBlob, pieces: Range<u64>) {
         let mut recorded = self.recorded.lock();
         let Recording { seen, runs, last, .. } = &mut *recorded;
         let set =
@@ -180,11 +180,11 @@ mod tests {
 
     const MIB: u64 = 1 << 20;
 
-    fn named(number: u8, pieces: u64) -> Named {
-        Named { blob: BlobId::of(&[number]), size_bytes: pieces * MIB }
+    fn named(number: u8, pieces: u64) -> SizedBlob {
+        SizedBlob { blob: BlobId::of(&[number]), size_bytes: pieces * MIB }
     }
 
-    fn recorded(reads: &[(Named, Range<u64>)]) -> Profile {
+    fn recorded(reads: &[(SizedBlob, Range<u64>)]) -> Profile {
         let recorder = Recorder::default();
         recorder.record_wait();
         reads.iter().for_each(|(named, pieces)| recorder.record(named, pieces.clone()));
@@ -195,7 +195,7 @@ mod tests {
     fn first_reads_are_kept_in_their_order() {
         let (a, b) = (named(1, 10), named(2, 3));
         let profile = recorded(&[(a, 4..5), (a, 5..7), (b, 0..1), (a, 4..6), (a, 7..8)]);
-        let run = |named: Named, pieces| Run { blob: named.blob, pieces };
+        let run = |named: SizedBlob, pieces| Run { blob: named.blob, pieces };
         assert_eq!(profile.0, [run(a, 4..7), run(b, 0..1), run(a, 7..8)]);
         let bytes = profile.encode().expect("it can be stored");
         assert_eq!(Profile::decode(&bytes).expect("a profile"), profile);
@@ -215,7 +215,7 @@ mod tests {
         let (a, gone) = (named(1, 10), named(2, 3));
         let profile = recorded(&[(a, 3..10), (gone, 0..1), (a, 0..1)]);
         // The tree has only the first 8 pieces of it.
-        let a = Named { size_bytes: 8 * MIB, ..a };
+        let a = SizedBlob { size_bytes: 8 * MIB, ..a };
         let sizes = HashMap::from([(a.blob, a.size_bytes)]);
         let steps: Vec<_> = profile.steps(&sizes, 4).collect();
         assert_eq!(steps, [(a, 3..7), (a, 7..8), (a, 0..1)]);

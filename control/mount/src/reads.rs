@@ -18,7 +18,7 @@ use std::time::{Duration, Instant};
 
 use parking_lot::{Condvar, Mutex};
 use velo_object::tree::path_text;
-use velo_object::{BlobId, Named, Pieces};
+use velo_object::{BlobId, Pieces, SizedBlob};
 use velo_socket::{Client, ClientError, ErrorCode};
 
 use crate::blobs::{Blob, Blobs};
@@ -182,7 +182,7 @@ impl Reads {
     }
 
     /// Checks whether a blob is complete. `callback` is always called, without waiting for content.
-    pub(crate) fn probe(&self, named: Named, callback: ProbeCallback) {
+    pub(crate) fn probe(&self, named: SizedBlob, callback: ProbeCallback) {
         let blob = self.0.blobs.get(named);
         if blob.is_complete() {
             return callback(&blob);
@@ -195,7 +195,7 @@ impl Reads {
     pub(crate) fn open(
         &self,
         inode: u64,
-        stored: Named,
+        stored: SizedBlob,
         wants_passthrough: bool,
         callback: impl FnOnce(Option<Arc<File>>, bool) + Send + 'static,
     ) {
@@ -421,8 +421,8 @@ impl Shared {
 
     /// Maps a read to a blob and a range in it. A packed file is read completely until its hash has been
     /// verified.
-    fn locate(&self, inode: u64, range: &Range<u64>) -> Option<(Named, Range<u64>)> {
-        let clamp = |named: &Named| range.start.min(named.size_bytes)..range.end.min(named.size_bytes);
+    fn locate(&self, inode: u64, range: &Range<u64>) -> Option<(SizedBlob, Range<u64>)> {
+        let clamp = |named: &SizedBlob| range.start.min(named.size_bytes)..range.end.min(named.size_bytes);
         match self.listing.content(inode)? {
             Content::Own(named) => Some((named, clamp(&named))),
             Content::Packed { pack, offset_bytes, content } => {

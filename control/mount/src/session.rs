@@ -16,11 +16,11 @@ use velo_object::{ObjectId, ObjectKind, TreeError};
 use crate::background::Background;
 use crate::data_source::DataSource;
 use crate::filesystem::{Passthrough, TreeFilesystem};
-use crate::handover::{KernelInit, Legacy};
+use crate::handover::{HandoverState, KernelInit};
 use crate::listing::Listing;
 use crate::overlay::{Changes, Overlay};
 use crate::reads::Reads;
-use crate::stale::replace_dead;
+use crate::stale::remove_stale;
 use crate::{Control, MountError, Options, Subject};
 
 /// Read-ahead size. The default of 128 KiB would cause many small requests.
@@ -40,7 +40,7 @@ pub struct Mounted {
     session: Option<JoinHandle<io::Result<()>>>,
     /// `None` if the mount was inherited from a predecessor.
     unmounter: Option<SessionUnmounter>,
-    handover: Option<Legacy>,
+    handover: Option<HandoverState>,
     reads: Reads,
     /// Must be dropped after the session.
     background: Option<Background>,
@@ -60,7 +60,7 @@ pub fn mount(
     if !Path::new("/dev/fuse").exists() {
         return Err(MountError::NoFuse);
     }
-    replace_dead(path)?;
+    remove_stale(path)?;
     let (id, listing) = list(path, subject, options)?;
     let changes = options.changes.as_ref().map(|changes| Changes::open(changes, id)).transpose()?;
     let time = default_time(id);
@@ -93,13 +93,13 @@ pub fn mount(
 ///
 /// # Errors
 /// [`MountError`].
-pub fn succeed(
+pub fn take_over(
     path: &Path,
     subject: Subject,
     paths: (&Path, &Path),
     control: Arc<dyn Control>,
     options: &Options,
-    inherited: &Legacy,
+    inherited: &HandoverState,
 ) -> Result<Mounted, MountError> {
     let (id, listing) = list(path, subject, options)?;
     let opens = inherited.opens().try_clone().map_err(MountError::Serve)?;
@@ -177,11 +177,11 @@ fn handover_state(
     session: &Session<TreeFilesystem>,
     (time, open_table): (SystemTime, File),
     kernel: &OnceLock<KernelInit>,
-) -> io::Result<Option<Legacy>> {
+) -> io::Result<Option<HandoverState>> {
     let repeats = |kernel: &&KernelInit| kernel.capabilities & InitFlags::FUSE_HAS_RESEND.bits() != 0;
     let Some(&kernel) = kernel.get().filter(repeats) else { return Ok(None) };
     let device = session.as_fd().try_clone_to_owned()?;
-    Ok(Some(Legacy::new(id.to_string(), device, open_table, kernel, time)))
+    Ok(Some(HandoverState::new(id.to_string(), device, open_table, kernel, time)))
 }
 
 fn config(options: &Options, is_root: bool) -> fuser::Config {
@@ -248,7 +248,7 @@ impl Mounted {
         path: &Path,
         session: Session<TreeFilesystem>,
         unmounter: Option<SessionUnmounter>,
-        handover: Option<Legacy>,
+        handover: Option<HandoverState>,
         source: DataSource,
     ) -> Result<Self, MountError> {
         let reads = source.reads.clone();
@@ -269,7 +269,7 @@ impl Mounted {
     }
 
     /// Returns the state for a successor, or `None` if the mount cannot be handed over.
-    pub fn legacy(&self) -> Option<&Legacy> {
+    pub fn handover_state(&self) -> Option<&HandoverState> {
         self.handover.as_ref()
     }
 

@@ -24,7 +24,7 @@ const OVERLAY_PREFIX: &[u8] = b"velo:";
 ///
 /// # Errors
 /// [`MountError`].
-pub fn replace_dead(path: &Path) -> Result<(), MountError> {
+pub fn remove_stale(path: &Path) -> Result<(), MountError> {
     let table = std::fs::read("/proc/self/mountinfo").map_err(MountError::Serve)?;
     // The last component may be the stale mount, so only its parent can be canonicalised.
     let mount_point = absolute(path)
@@ -36,7 +36,7 @@ pub fn replace_dead(path: &Path) -> Result<(), MountError> {
                 detach(&mount_point)
                     .map_err(|reason| MountError::Stale { path: mount_point.clone(), reason })?;
                 // The FUSE mount below the overlay is stale too.
-                return replace_dead(path);
+                return remove_stale(path);
             }
             Some(_) => return Err(MountError::Mounted { path: mount_point }),
             None => return Ok(()),
@@ -59,7 +59,7 @@ pub fn replace_dead(path: &Path) -> Result<(), MountError> {
 /// # Errors
 /// Fails if the path or the mount table cannot be read, or a stale mount cannot be removed.
 pub fn mounted(path: &Path) -> Result<Option<OsString>, MountError> {
-    match replace_dead(path) {
+    match remove_stale(path) {
         Err(MountError::Mounted { path }) => {
             let table = std::fs::read("/proc/self/mountinfo").map_err(MountError::Serve)?;
             Ok(topmost(&table, &path).filter(|entry| entry.kind == TYPE).map(|entry| unescape(entry.source)))
@@ -210,7 +210,7 @@ mod tests {
     #[test]
     fn a_plain_directory_is_left_alone() {
         let dir = tempfile::tempdir().expect("a directory");
-        assert!(replace_dead(dir.path()).is_ok());
+        assert!(remove_stale(dir.path()).is_ok());
         assert_eq!(unescape(b"a\\134b\\x"), OsString::from_vec(b"a\\b\\x".to_vec()));
     }
 }

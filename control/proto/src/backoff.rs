@@ -27,12 +27,12 @@ impl Backoff {
     }
 
     /// Returns the next delay and advances.
-    pub fn pause(&mut self) -> Duration {
-        self.pause_within(self.max)
+    pub fn next_delay(&mut self) -> Duration {
+        self.next_delay_within(self.max)
     }
 
-    /// Like [`Backoff::pause`], but limits this delay to `limit`.
-    pub fn pause_within(&mut self, limit: Duration) -> Duration {
+    /// Like [`Backoff::next_delay`], but limits this delay to `limit`.
+    pub fn next_delay_within(&mut self, limit: Duration) -> Duration {
         let pause = self.next.min(limit);
         self.next = (pause * 2).min(self.max);
         pause
@@ -47,13 +47,13 @@ mod tests {
     fn pauses_double_up_to_the_limit() {
         let s = Duration::from_secs;
         let mut backoff = Backoff::new(s(1), s(5));
-        assert_eq!([(); 5].map(|()| backoff.pause()), [s(1), s(2), s(4), s(5), s(5)]);
+        assert_eq!([(); 5].map(|()| backoff.next_delay()), [s(1), s(2), s(4), s(5), s(5)]);
         assert_eq!(
-            [backoff.pause_within(s(1)), backoff.pause_within(s(4)), backoff.pause()],
+            [backoff.next_delay_within(s(1)), backoff.next_delay_within(s(4)), backoff.next_delay()],
             [s(1), s(2), s(4)]
         );
         assert_eq!(backoff.peek(), s(5));
         backoff.reset();
-        assert_eq!([backoff.peek(), backoff.pause(), backoff.pause()], [s(1), s(1), s(2)]);
+        assert_eq!([backoff.peek(), backoff.next_delay(), backoff.next_delay()], [s(1), s(1), s(2)]);
     }
 }

@@ -24,7 +24,7 @@ const MAX_ENTRIES: usize = 4096;
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum HubRequest {
     /// Requests a permit to query the hub for a file.
-    Turn {
+    Permit {
         /// The hub and the token.
         account: Key,
         /// The file.
@@ -33,20 +33,20 @@ pub enum HubRequest {
         refused: Option<Key>,
     },
     /// Reports the hub's response.
-    Heard {
+    Report {
         /// The hub and the token.
         account: Key,
         /// The file.
         file: Key,
         /// The location of its content.
-        place: HubLocation,
+        location: HubLocation,
         /// The remaining requests and the milliseconds until the limit resets, if the hub reports them.
-        allows: Option<(u64, u64)>,
+        rate_limit: Option<(u64, u64)>,
     },
     /// Requests a cached response, because the hub is unreachable.
-    Known(Key),
+    GetCached(Key),
     /// Stores a response of the hub in that cache.
-    Keep(Key, #[serde(with = "serde_bytes")] Vec<u8>),
+    PutCached(Key, #[serde(with = "serde_bytes")] Vec<u8>),
 }
 
 /// The location of a file's content.
@@ -57,24 +57,24 @@ pub enum HubLocation {
     /// The hub sends them itself: each range is a request to it.
     Hub,
     /// At this temporary URL.
-    Elsewhere(String),
+    Redirect(String),
 }
 
 /// The response to a [`HubRequest`].
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum HubResponse {
     /// The caller may query the hub.
-    Go,
+    Granted,
     /// Another member is querying this file. Retry after this many milliseconds.
-    Soon(u64),
+    Pending(u64),
     /// The budget is exhausted for this many milliseconds.
-    Later(u64),
+    RateLimited(u64),
     /// The file is at this URL.
-    At(String),
+    Redirect(String),
     /// The report was recorded.
-    Noted,
+    Recorded,
     /// The cached response, if there is one.
-    Known(#[serde(with = "serde_bytes")] Option<Vec<u8>>),
+    Cached(#[serde(with = "serde_bytes")] Option<Vec<u8>>),
 }
 
 #[derive(Debug, Clone, Copy)]
@@ -111,7 +111,7 @@ pub struct Budget {
 
 impl Budget {
     /// Handles a member's request.
-    pub fn answer(&mut self, now: Instant, request: HubRequest) -> HubResponse {
+    pub fn handle(&mut self, now: Instant, request: HubRequest) -> HubResponse {
         if self.files.len() >= MAX_ENTRIES {
             self.files.retain(|_, file| file.is_current(now));
         }
@@ -119,12 +119,12 @@ impl Budget {
             self.accounts.retain(|_, account| account.until > now);
         }
         match request {
-            HubRequest::Turn { account, file, refused } => self.permit(now, account, file, refused),
-            HubRequest::Heard { account, file, place: location, allows: rate_limit } => {
+            HubRequest::Permit { account, file, refused } => self.permit(now, account, file, refused),
+            HubRequest::Report { account, file, location, rate_limit } => {
                 let state = match location {
                     HubLocation::Unknown => None,
                     HubLocation::Hub => Some(File::Hub(now)),
-                    HubLocation::Elsewhere(address) => Some(File::Redirect(now, address)),
+                    HubLocation::Redirect(address) => Some(File::Redirect(now, address)),
                 };
                 match state.filter(|_| self.files.len() < MAX_ENTRIES) {
                     Some(state) => _ = self.files.insert((account, file), state),
@@ -138,11 +138,11 @@ impl Budget {
                     *known =
                         Account { remaining: if is_same { left.min(known.remaining) } else { left }, until };
                 }
-                HubResponse::Noted
+                HubResponse::Recorded
             }
             // Cache requests do not affect the budget.
-            HubRequest::Known(_) => HubResponse::Known(None),
-            HubRequest::Keep(..) => HubResponse::Noted,
+            HubRequest::GetCached(_) => HubResponse::Cached(None),
+            HubRequest::PutCached(..) => HubResponse::Recorded,
         }
     }
 
@@ -151,16 +151,18 @@ impl Budget {
             Some(File::Redirect(_, address))
                 if refused != Some(*blake3::hash(address.as_bytes()).as_bytes()) =>
             {
-                return HubResponse::At(address.clone());
+                return HubResponse::Redirect(address.clone());
             }
-            Some(File::Requested(_)) => return HubResponse::Soon(POLL_INTERVAL.as_millis() as u64),
+            Some(File::Requested(_)) => return HubResponse::Pending(POLL_INTERVAL.as_millis() as u64),
             _ => {}
         }
         if let Some(known) = self.accounts.get_mut(&account).filter(|known| known.until > now) {
             match known.remaining.checked_sub(1) {
                 Some(left) => known.remaining = left,
                 None => {
-                    return HubResponse::Later((known.until.duration_since(now).as_millis() as u64).max(1));
+                    return HubResponse::RateLimited(
+                        (known.until.duration_since(now).as_millis() as u64).max(1),
+                    );
                 }
             }
         }
@@ -168,7 +170,7 @@ impl Budget {
         if !is_at_hub && self.files.len() < MAX_ENTRIES {
             self.files.insert((account, file), File::Requested(now));
         }
-        HubResponse::Go
+        HubResponse::Granted
     }
 }
 
@@ -179,58 +181,58 @@ mod tests {
     const ACCOUNT: Key = [1; 32];
 
     fn permit(file: u8) -> HubRequest {
-        HubRequest::Turn { account: ACCOUNT, file: [file; 32], refused: None }
+        HubRequest::Permit { account: ACCOUNT, file: [file; 32], refused: None }
     }
 
     fn report(file: u8, location: HubLocation, rate_limit: Option<(u64, u64)>) -> HubRequest {
-        HubRequest::Heard { account: ACCOUNT, file: [file; 32], place: location, allows: rate_limit }
+        HubRequest::Report { account: ACCOUNT, file: [file; 32], location, rate_limit }
     }
 
     #[test]
     fn one_member_asks_for_a_file_and_the_others_get_its_address() {
         let (mut budget, now) = (Budget::default(), Instant::now());
-        assert_eq!(budget.answer(now, permit(1)), HubResponse::Go);
-        assert_eq!(budget.answer(now, permit(1)), HubResponse::Soon(100));
+        assert_eq!(budget.handle(now, permit(1)), HubResponse::Granted);
+        assert_eq!(budget.handle(now, permit(1)), HubResponse::Pending(100));
         assert_eq!(
-            budget.answer(now + HUB_RESPONSE_TIMEOUT, permit(1)),
-            HubResponse::Go,
+            budget.handle(now + HUB_RESPONSE_TIMEOUT, permit(1)),
+            HubResponse::Granted,
             "the first has died"
         );
-        let at = |url: &str| HubLocation::Elsewhere(url.to_owned());
-        budget.answer(now, report(1, at("a"), None));
-        assert_eq!(budget.answer(now, permit(1)), HubResponse::At("a".to_owned()));
+        let at = |url: &str| HubLocation::Redirect(url.to_owned());
+        budget.handle(now, report(1, at("a"), None));
+        assert_eq!(budget.handle(now, permit(1)), HubResponse::Redirect("a".to_owned()));
         // The URL has expired. The first member to notice gets a new one, which the others reuse.
         let refused = Some(*blake3::hash(b"a").as_bytes());
-        let again = HubRequest::Turn { account: ACCOUNT, file: [1; 32], refused };
-        assert_eq!(budget.answer(now, again.clone()), HubResponse::Go);
-        budget.answer(now, report(1, at("b"), None));
-        assert_eq!(budget.answer(now, again), HubResponse::At("b".to_owned()));
-        assert_eq!(budget.answer(now + URL_LIFETIME, permit(1)), HubResponse::Go);
+        let again = HubRequest::Permit { account: ACCOUNT, file: [1; 32], refused };
+        assert_eq!(budget.handle(now, again.clone()), HubResponse::Granted);
+        budget.handle(now, report(1, at("b"), None));
+        assert_eq!(budget.handle(now, again), HubResponse::Redirect("b".to_owned()));
+        assert_eq!(budget.handle(now + URL_LIFETIME, permit(1)), HubResponse::Granted);
         // URLs are not shared between tokens.
-        let other = HubRequest::Turn { account: [2; 32], file: [1; 32], refused: None };
-        assert_eq!(budget.answer(now, other), HubResponse::Go);
+        let other = HubRequest::Permit { account: [2; 32], file: [1; 32], refused: None };
+        assert_eq!(budget.handle(now, other), HubResponse::Granted);
     }
 
     #[test]
     fn a_hub_that_sends_files_itself_is_asked_by_all_at_once() {
         let (mut budget, now) = (Budget::default(), Instant::now());
-        assert_eq!(budget.answer(now, permit(1)), HubResponse::Go);
-        budget.answer(now, report(1, HubLocation::Hub, None));
-        assert_eq!([(); 3].map(|()| budget.answer(now, permit(1))), [(); 3].map(|()| HubResponse::Go));
+        assert_eq!(budget.handle(now, permit(1)), HubResponse::Granted);
+        budget.handle(now, report(1, HubLocation::Hub, None));
+        assert_eq!([(); 3].map(|()| budget.handle(now, permit(1))), [(); 3].map(|()| HubResponse::Granted));
     }
 
     #[test]
     fn requests_stay_within_the_rate_limit() {
         let (mut budget, now) = (Budget::default(), Instant::now());
-        budget.answer(now, report(0, HubLocation::Unknown, Some((2, 5000))));
-        budget.answer(now, report(0, HubLocation::Unknown, Some((9, 5000))));
-        let responses = [1, 2, 3].map(|file| budget.answer(now, permit(file)));
-        assert_eq!(responses, [HubResponse::Go, HubResponse::Go, HubResponse::Later(5000)]);
-        assert_eq!(budget.answer(now + Duration::from_secs(5), permit(3)), HubResponse::Go);
+        budget.handle(now, report(0, HubLocation::Unknown, Some((2, 5000))));
+        budget.handle(now, report(0, HubLocation::Unknown, Some((9, 5000))));
+        let responses = [1, 2, 3].map(|file| budget.handle(now, permit(file)));
+        assert_eq!(responses, [HubResponse::Granted, HubResponse::Granted, HubResponse::RateLimited(5000)]);
+        assert_eq!(budget.handle(now + Duration::from_secs(5), permit(3)), HubResponse::Granted);
         let later = now + Duration::from_secs(9);
-        budget.answer(later, report(0, HubLocation::Unknown, Some((0, 2000))));
-        assert_eq!(budget.answer(later, permit(4)), HubResponse::Later(2000));
-        budget.answer(later + Duration::from_secs(3), report(0, HubLocation::Unknown, Some((100, 300_000))));
-        assert_eq!(budget.answer(later + Duration::from_secs(3), permit(4)), HubResponse::Go);
+        budget.handle(later, report(0, HubLocation::Unknown, Some((0, 2000))));
+        assert_eq!(budget.handle(later, permit(4)), HubResponse::RateLimited(2000));
+        budget.handle(later + Duration::from_secs(3), report(0, HubLocation::Unknown, Some((100, 300_000))));
+        assert_eq!(budget.handle(later + Duration::from_secs(3), permit(4)), HubResponse::Granted);
     }
 }

@@ -19,7 +19,7 @@
 //! | [`hub`] | the request budget for the Hugging Face hub |
 //! | [`warming`] | messages for fetching content ahead of time |
 //! | [`messages`] | the requests and responses between nodes |
-//! | [`questions`] | their parts that concern remote files and repositories |
+//! | [`payloads`] | their parts that concern remote files and repositories |
 //! | [`backoff`] | exponential backoff |
 #![forbid(unsafe_code)]
 
@@ -31,7 +31,7 @@ mod limits;
 pub mod mapping;
 pub mod membership;
 pub mod messages;
-pub mod questions;
+pub mod payloads;
 pub mod readers;
 pub mod refs;
 pub mod replication;

@@ -3,7 +3,7 @@
 use serde::{Deserialize, Serialize};
 use velo_object::{BlobId, NodeId};
 
-use crate::questions::SourceFile;
+use crate::payloads::SourceFile;
 use crate::signed::{Signed, Statement};
 
 /// Maximum number of entries in a node's table of URLs.
@@ -24,7 +24,7 @@ pub struct Mapping {
     pub read_ms: u64,
     /// Attestations of the nodes that spot-checked a file without a digest. For a segmented file, one of each
     /// node that read segments.
-    pub vouches: Vec<Signed>,
+    pub attestations: Vec<Signed>,
 }
 
 impl Statement for Mapping {
@@ -37,7 +37,7 @@ impl Statement for Mapping {
 /// A mapping is useless once its signer or an attesting node is no longer `trusted`. If more than
 /// [`MAX_MAPPINGS`] entries remain, the oldest are removed until a quarter of the table is free. Entries that
 /// are not mappings (the trees of listings) count as the oldest.
-pub fn forgettable<'a>(
+pub fn expired_keys<'a>(
     entries: impl IntoIterator<Item = (&'a [u8], &'a [u8])>,
     now_ms: u64,
     trusted: impl Fn(&NodeId) -> bool,
@@ -52,7 +52,7 @@ pub fn forgettable<'a>(
             dated.push((0, key));
             continue;
         };
-        if mapping.vouches.iter().chain([&signed]).all(|statement| trusted(&statement.signer)) {
+        if mapping.attestations.iter().chain([&signed]).all(|statement| trusted(&statement.signer)) {
             dated.push((mapping.read_ms.min(now_ms), key));
         } else {
             expired.push(key);
@@ -68,7 +68,7 @@ pub fn forgettable<'a>(
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::questions::Version;
+    use crate::payloads::Version;
     use crate::signed::Signer;
     use crate::signed::tests::signer;
 
@@ -81,7 +81,7 @@ mod tests {
             blob: BlobId::of(b"a"),
             size_bytes: 1,
             read_ms,
-            vouches: attestations,
+            attestations,
         })
     }
 
@@ -100,7 +100,7 @@ mod tests {
             ("listing", vec![7; 32]),
         ];
         let entries = entries.iter().map(|(key, value)| (key.as_bytes(), &value[..]));
-        assert_eq!(forgettable(entries, 2, |node| *node == member.public()), [&b"signer"[..], b"voucher"]);
+        assert_eq!(expired_keys(entries, 2, |node| *node == member.public()), [&b"signer"[..], b"voucher"]);
     }
 
     #[test]
@@ -112,8 +112,8 @@ mod tests {
             let recent = std::iter::repeat_n((&b"new"[..], &new[..]), MAX_MAPPINGS * 3 / 4);
             recent.chain([(&b"old"[..], &old[..])]).chain(listings)
         };
-        assert!(forgettable(table(MAX_MAPPINGS / 4 - 1), 2, |_| true).is_empty());
-        let expired = forgettable(table(MAX_MAPPINGS / 4), 2, |_| true);
+        assert!(expired_keys(table(MAX_MAPPINGS / 4 - 1), 2, |_| true).is_empty());
+        let expired = expired_keys(table(MAX_MAPPINGS / 4), 2, |_| true);
         assert_eq!((expired.len(), expired.last()), (MAX_MAPPINGS / 4 + 1, Some(&&b"old"[..])));
     }
 }

@@ -14,9 +14,9 @@ use velo_object::{BlobId, IdPrefix, NodeId, ObjectId};
 use crate::authority::AuthorityCopy;
 use crate::directory::Key;
 use crate::hub::{HubLocation, HubRequest, HubResponse};
-use crate::questions::{Fetching, RepositoryRequest, RepositoryResponse, Second, SourceFile};
+use crate::payloads::{FetchStatus, RepositoryRequest, RepositoryResponse, SourceFile, SpotCheckResult};
 use crate::refs::{Change, RefDigest, RefError, RefName};
-use crate::replication::{PARTS, Report, Seen};
+use crate::replication::{CopyState, PARTITIONS, Report};
 use crate::signed::Signed;
 use crate::warming::{WarmContent, WarmState, WarmingRequest};
 
@@ -48,7 +48,7 @@ pub const MAX_URL_BYTES: usize = 16 << 10;
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub enum PeerRequest {
     /// Starts anti-entropy with a summary of the caller's state. [`PeerResponse::Sync`].
-    Sync(Box<Knowledge>),
+    Sync(Box<SyncSummary>),
     /// One page of the names that the caller knows, after `after` (all to the end, if `last`).
     /// [`PeerResponse::Names`].
     Names {
@@ -60,7 +60,7 @@ pub enum PeerRequest {
         last: bool,
     },
     /// Delivers signed records. [`PeerResponse::Done`], or [`PeerResponse::Refused`].
-    Push(Vec<News>),
+    Push(Vec<SignedRecord>),
     /// A change of a name that the callee writes. [`PeerResponse::Changed`].
     ChangeRef(Change),
     /// Queries the callee's state of these blobs. [`PeerResponse::Have`].
@@ -89,21 +89,21 @@ pub enum PeerRequest {
         size_bytes: u64,
     },
     /// An [`Announcement`](crate::directory::Announcement) of what the caller holds. [`PeerResponse::Done`],
-    /// or [`PeerResponse::Later`].
+    /// or [`PeerResponse::RetryAfter`].
     Announce(Signed),
-    /// Looks up keys in the callee's index. [`PeerResponse::Named`].
+    /// Looks up keys in the callee's index. [`PeerResponse::HolderLists`].
     Find {
         /// The keys.
         keys: Vec<Key>,
         /// Whether to list the caller as fetching them.
         pulling: bool,
         /// Approximate limit on the members returned for each key.
-        most: u16,
+        limit: u16,
     },
-    /// Looks up a 32-bit id prefix in the callee's index. [`PeerResponse::Named`], as for one key.
+    /// Looks up a 32-bit id prefix in the callee's index. [`PeerResponse::HolderLists`], as for one key.
     FindPrefix(u32),
     /// Reports wrong index entries. [`PeerResponse::Done`].
-    Disprove {
+    Invalidate {
         /// The listed holder.
         node: NodeId,
         /// The content that it lacks.
@@ -134,8 +134,8 @@ pub enum PeerRequest {
     /// About a Git repository. [`PeerResponse::Repository`].
     Repository(RepositoryRequest),
     /// Requests a spot check of a remote file without a digest, which the caller has read.
-    /// [`PeerResponse::Second`].
-    Second {
+    /// [`PeerResponse::SpotCheck`].
+    SpotCheck {
         /// The file and its version.
         file: SourceFile,
         /// The bearer token for the origin.
@@ -156,7 +156,7 @@ pub enum PeerRequest {
 
 /// A summary of a node's replicated state.
 #[derive(Debug, Clone, Serialize, Deserialize)]
-pub struct Knowledge {
+pub struct SyncSummary {
     /// The members, and the versions of their records.
     pub members: Vec<(NodeId, u64)>,
     /// Number of the revocation list.
@@ -171,7 +171,7 @@ pub struct Knowledge {
 
 /// A signed record that is replicated to all members.
 #[derive(Debug, Clone, Serialize, Deserialize)]
-pub enum News {
+pub enum SignedRecord {
     /// A member's record.
     Member(Signed),
     /// The state of a name.
@@ -201,13 +201,13 @@ pub struct Holding {
 
 /// The result of an index lookup: a list of members for each key.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Named {
+pub struct HolderLists {
     nodes: Vec<NodeId>,
     /// For each key, indexes into `nodes`.
     lists: Vec<Vec<u16>>,
 }
 
-impl Named {
+impl HolderLists {
     /// Appends the list for the next key.
     pub fn push(&mut self, nodes: &[NodeId]) {
         let index = |node: &NodeId| {
@@ -251,7 +251,7 @@ pub enum PeerResponse {
     /// The differences from the caller's summary.
     Sync {
         /// The records that the caller lacks.
-        news: Vec<News>,
+        records: Vec<SignedRecord>,
         /// Whether the caller has newer member records, which it should push.
         want_members: bool,
         /// The callee's number of the revocation list.
@@ -290,11 +290,11 @@ pub enum PeerResponse {
     /// The created blobs.
     TestContent(Vec<BlobId>),
     /// Retry after this many milliseconds.
-    Later(u64),
+    RetryAfter(u64),
     /// The callee is drained. It may have the content, but does not serve it.
     Drained,
     /// The members that the index lists as holding or fetching the content.
-    Named(Named),
+    HolderLists(HolderLists),
     /// Policies that the caller may lack, and the callee's hashes.
     Policies {
         /// The policies for the caller to merge.
@@ -303,15 +303,15 @@ pub enum PeerResponse {
         digests: Vec<[u8; 8]>,
     },
     /// One entry for each id, or `None` if the callee has nothing of it.
-    Copies(Vec<Option<Seen>>),
+    Copies(Vec<Option<CopyState>>),
     /// One entry for each id, or `None` if the callee has not reconciled it yet.
     Reports(Vec<Option<Report>>),
     /// The progress of reading a remote file.
-    Fetching(Fetching),
+    Fetching(FetchStatus),
     /// About a Git repository.
     Repository(RepositoryResponse),
     /// The result of a spot check.
-    Second(Second),
+    SpotCheck(SpotCheckResult),
     /// About requests to the Hugging Face hub.
     Hub(HubResponse),
     /// The progress of warming, or `None` if the task is unknown.
@@ -361,17 +361,17 @@ impl PeerRequest {
             Self::Renew { request } => request.len() <= 16 << 10,
             Self::Trees(ids) => ids.len() <= MAX_TREES,
             Self::Fetch { file, .. } => file.url.len() <= MAX_URL_BYTES,
-            Self::Second { file, outboard, .. } => {
+            Self::SpotCheck { file, outboard, .. } => {
                 file.url.len() <= MAX_URL_BYTES && outboard.len() <= MAX_OUTBOARD_BYTES
             }
-            Self::Hub(HubRequest::Heard { place: HubLocation::Elsewhere(url), .. })
+            Self::Hub(HubRequest::Report { location: HubLocation::Redirect(url), .. })
             | Self::Warm(WarmingRequest::Begin(WarmContent::Url { url, .. })) => url.len() <= MAX_URL_BYTES,
             Self::TestContent { count, size_bytes } => {
                 (1..=MAX_TEST_BLOBS).contains(count)
                     && size_bytes.checked_mul(u64::from(*count)).is_some_and(|all| all <= MAX_TEST_BYTES)
             }
-            Self::Find { keys, .. } | Self::Disprove { keys, .. } => keys.len() <= MAX_IDS,
-            Self::Policies(digests) => digests.len() <= PARTS,
+            Self::Find { keys, .. } | Self::Invalidate { keys, .. } => keys.len() <= MAX_IDS,
+            Self::Policies(digests) => digests.len() <= PARTITIONS,
             Self::Copies(ids) | Self::Reports(ids) => ids.len() <= MAX_POLICY_IDS,
             Self::Keep { keep, release } => keep.len().max(release.len()) <= MAX_POLICY_IDS,
             Self::HoldAuthority(copy) => copy.within_limits(),

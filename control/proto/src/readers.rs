@@ -18,20 +18,20 @@ pub const RANGES: usize = 8;
 /// Maximum bytes in flight that a node reads for others. Further reads queue in order of arrival.
 pub const READ_BYTES: u64 = 3 * RANGES as u64 * RANGE_BYTES;
 /// Timeout of a request to a reader.
-pub const ANSWER: Duration = Duration::from_secs(3);
+pub const READER_TIMEOUT: Duration = Duration::from_secs(3);
 /// Timeout of the liveness probe before a spot check.
-pub const SIGN_OF_LIFE: Duration = Duration::from_secs(1);
+pub const LIVENESS_TIMEOUT: Duration = Duration::from_secs(1);
 /// Number of segments of one file that a node fetches concurrently, so that origin reads overlap with
 /// distribution.
-pub const AHEAD: usize = 16;
+pub const READ_AHEAD_SEGMENTS: usize = 16;
 /// Target number of segments in a file, subject to their size limits.
 const SEGMENTS: u64 = 2048;
 const SEGMENT_BYTES: std::ops::RangeInclusive<u64> = 32 << 20..=128 << 20;
 /// Idle time after which a transfer checks whether any member has the complete content. Its reader may have
 /// died.
-pub const LOOK_AGAIN: Duration = Duration::from_secs(3);
+pub const HOLDER_CHECK_DELAY: Duration = Duration::from_secs(3);
 /// Time without progress after which the next reader takes over. It exceeds an origin's time to first byte.
-pub const TAKE_OVER: Duration = Duration::from_secs(75);
+pub const READER_STALL_TIMEOUT: Duration = Duration::from_secs(75);
 /// Number of consecutive missing responses after which the next reader takes over.
 const MAX_TIMEOUTS: u32 = 2;
 /// Maximum number of readers to try.
@@ -52,7 +52,7 @@ pub fn segment_bytes(size_bytes: u64) -> u64 {
 }
 
 /// Sorts nodes by their rank as readers of `key`.
-pub fn in_order(key: &Key, mut nodes: Vec<NodeId>) -> Vec<NodeId> {
+pub fn rank_readers(key: &Key, mut nodes: Vec<NodeId>) -> Vec<NodeId> {
     let seed = u64::from_le_bytes(key[..8].try_into().expect("eight of 32 bytes"));
     nodes.sort_by_cached_key(|node| std::cmp::Reverse((weight(seed, node_key(node)), *node)));
     nodes
@@ -60,7 +60,7 @@ pub fn in_order(key: &Key, mut nodes: Vec<NodeId>) -> Vec<NodeId> {
 
 /// The state of a reader that has not finished.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Said {
+pub enum ReaderState {
     /// It has read this many bytes.
     Reading(u64),
     /// The read is queued behind others, of which this many bytes have arrived.
@@ -76,21 +76,21 @@ pub enum Said {
     /// It does not read this file as a single reader.
     Declined,
     /// It did not respond.
-    Nothing,
+    NoResponse,
 }
 
 /// The next action.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Step {
-    /// Poll [`Following::reader`] after this delay.
-    PeerRequest(Duration),
+    /// Poll [`ReaderTracker::reader`] after this delay.
+    Poll(Duration),
     /// No reader is left.
     GiveUp,
 }
 
 /// Polls the reader of a file, and fails over to the next one.
 #[derive(Debug)]
-pub struct Following {
+pub struct ReaderTracker {
     order: Vec<NodeId>,
     current: usize,
     size_bytes: u64,
@@ -108,12 +108,12 @@ pub struct Following {
     first: Option<(Instant, u64)>,
 }
 
-impl Following {
+impl ReaderTracker {
     /// Starts with the first reader, which should be polled at once. `nodes` must not be empty; `size_bytes`
     /// may be an estimate.
     pub fn new(now: Instant, key: &Key, size_bytes: u64, nodes: Vec<NodeId>) -> Self {
         Self {
-            order: in_order(key, nodes),
+            order: rank_readers(key, nodes),
             current: 0,
             size_bytes,
             requester: None,
@@ -128,7 +128,7 @@ impl Following {
     }
 
     /// Declares that the requester has access, so that it takes over early if others have none.
-    pub fn asked_by(self, own: NodeId) -> Self {
+    pub fn with_requester(self, own: NodeId) -> Self {
         Self { requester: Some(own), ..self }
     }
 
@@ -138,43 +138,43 @@ impl Following {
     }
 
     /// Handles the result of a poll.
-    pub fn heard(&mut self, now: Instant, state: Said) -> Step {
-        self.timeouts = if state == Said::Nothing { self.timeouts + 1 } else { 0 };
+    pub fn handle_state(&mut self, now: Instant, state: ReaderState) -> Step {
+        self.timeouts = if state == ReaderState::NoResponse { self.timeouts + 1 } else { 0 };
         let progress = match state {
-            Said::Reading(bytes) => Some((true, bytes)),
-            Said::Queued(bytes) => Some((false, bytes)),
-            Said::Busy | Said::Nothing => None,
-            Said::Waiting => {
+            ReaderState::Reading(bytes) => Some((true, bytes)),
+            ReaderState::Queued(bytes) => Some((false, bytes)),
+            ReaderState::Busy | ReaderState::NoResponse => None,
+            ReaderState::Waiting => {
                 self.since = now;
                 None
             }
-            Said::Refused => {
+            ReaderState::Refused => {
                 self.refusals += 1;
                 if self.refusals >= MAX_REFUSALS {
                     self.put_own_next();
                 }
                 return self.next(now);
             }
-            Said::Failed | Said::Declined => {
-                self.failures += usize::from(state == Said::Failed);
+            ReaderState::Failed | ReaderState::Declined => {
+                self.failures += usize::from(state == ReaderState::Failed);
                 return self.next(now);
             }
         };
         if progress > self.progress {
             (self.progress, self.since) = (progress, now);
         }
-        if self.timeouts >= MAX_TIMEOUTS || now.duration_since(self.since) >= TAKE_OVER {
+        if self.timeouts >= MAX_TIMEOUTS || now.duration_since(self.since) >= READER_STALL_TIMEOUT {
             return self.next(now);
         }
         if let Some(left) = self.time_remaining(now, state) {
-            return Step::PeerRequest((left / 2).clamp(POLL_INTERVALS[0], POLL_INTERVALS[1]));
+            return Step::Poll((left / 2).clamp(POLL_INTERVALS[0], POLL_INTERVALS[1]));
         }
-        Step::PeerRequest(self.backoff.pause())
+        Step::Poll(self.backoff.next_delay())
     }
 
     /// Estimates the remaining time from the reader's rate.
-    fn time_remaining(&mut self, now: Instant, state: Said) -> Option<Duration> {
-        let Said::Reading(bytes) = state else { return None };
+    fn time_remaining(&mut self, now: Instant, state: ReaderState) -> Option<Duration> {
+        let ReaderState::Reading(bytes) = state else { return None };
         let (at, before) = *self.first.get_or_insert((now, bytes));
         let rate = bytes.checked_sub(before).filter(|progress| *progress > 0)? as f64
             / now.duration_since(at).as_secs_f64();
@@ -197,18 +197,18 @@ impl Following {
         self.current += 1;
         (self.timeouts, self.progress, self.since, self.first) = (0, None, now, None);
         self.backoff.reset();
-        Step::PeerRequest(Duration::ZERO)
+        Step::Poll(Duration::ZERO)
     }
 }
 
 /// Samples ranges for spot checks: one in a hundred, at random.
 #[derive(Debug, Default)]
-pub struct SecondLook {
+pub struct SpotCheckSampler {
     /// Distance to the next sampled range, or 0 if it is not drawn yet.
     until: u64,
 }
 
-impl SecondLook {
+impl SpotCheckSampler {
     /// Returns the sampled indexes among the next `ranges` ranges.
     pub fn choose(&mut self, ranges: u64, mut random: impl FnMut() -> u64) -> Vec<u64> {
         let (mut at, mut chosen) = (0, Vec::new());
@@ -243,8 +243,8 @@ mod tests {
         let mut first = BTreeSet::new();
         for file in 0..32u8 {
             let key = *blake3::hash(&[file]).as_bytes();
-            assert_eq!(in_order(&key, nodes()), in_order(&key, backwards.clone()));
-            first.insert(in_order(&key, nodes())[0]);
+            assert_eq!(rank_readers(&key, nodes()), rank_readers(&key, backwards.clone()));
+            first.insert(rank_readers(&key, nodes())[0]);
         }
         assert_eq!(first.len(), nodes().len());
     }
@@ -252,57 +252,57 @@ mod tests {
     #[test]
     fn dead_and_stalled_readers_are_replaced_but_queued_ones_are_not() {
         let mut now = Instant::now();
-        let (key, order) = ([7; 32], in_order(&[7; 32], nodes()));
-        let mut tracker = Following::new(now, &key, 1000, nodes());
+        let (key, order) = ([7; 32], rank_readers(&[7; 32], nodes()));
+        let mut tracker = ReaderTracker::new(now, &key, 1000, nodes());
         let mut after = |seconds, state| {
             now += Duration::from_secs(seconds);
-            (tracker.heard(now, state), tracker.reader())
+            (tracker.handle_state(now, state), tracker.reader())
         };
-        assert_eq!(after(0, Said::Nothing), (Step::PeerRequest(POLL_INTERVALS[0]), order[0]));
-        assert_eq!(after(0, Said::Busy).1, order[0]);
-        assert_eq!(after(0, Said::Nothing).1, order[0], "not one after the other");
-        assert_eq!(after(0, Said::Nothing), (Step::PeerRequest(Duration::ZERO), order[1]));
+        assert_eq!(after(0, ReaderState::NoResponse), (Step::Poll(POLL_INTERVALS[0]), order[0]));
+        assert_eq!(after(0, ReaderState::Busy).1, order[0]);
+        assert_eq!(after(0, ReaderState::NoResponse).1, order[0], "not one after the other");
+        assert_eq!(after(0, ReaderState::NoResponse), (Step::Poll(Duration::ZERO), order[1]));
         for bytes in 0..10 {
-            assert_eq!(after(TAKE_OVER.as_secs() - 1, Said::Queued(bytes)).1, order[1]);
+            assert_eq!(after(READER_STALL_TIMEOUT.as_secs() - 1, ReaderState::Queued(bytes)).1, order[1]);
         }
         for bytes in 0..10 {
-            assert_eq!(after(TAKE_OVER.as_secs() - 1, Said::Reading(bytes)).1, order[1]);
+            assert_eq!(after(READER_STALL_TIMEOUT.as_secs() - 1, ReaderState::Reading(bytes)).1, order[1]);
         }
-        assert_eq!(after(TAKE_OVER.as_secs(), Said::Reading(9)).1, order[2]);
-        assert_eq!(after(0, Said::Declined).1, order[3]);
-        assert_eq!(after(0, Said::Failed).1, order[4]);
-        assert_eq!(after(0, Said::Failed), (Step::GiveUp, order[4]));
+        assert_eq!(after(READER_STALL_TIMEOUT.as_secs(), ReaderState::Reading(9)).1, order[2]);
+        assert_eq!(after(0, ReaderState::Declined).1, order[3]);
+        assert_eq!(after(0, ReaderState::Failed).1, order[4]);
+        assert_eq!(after(0, ReaderState::Failed), (Step::GiveUp, order[4]));
     }
 
     #[test]
     fn the_requester_takes_over_from_readers_without_access() {
         let now = Instant::now();
         let many: Vec<NodeId> = (0..100).map(|number| NodeId::from_bytes([number; 32])).collect();
-        let order = in_order(&[7; 32], many.clone());
+        let order = rank_readers(&[7; 32], many.clone());
         let own = order[90];
-        let mut tracker = Following::new(now, &[7; 32], 1000, many.clone()).asked_by(own);
+        let mut tracker = ReaderTracker::new(now, &[7; 32], 1000, many.clone()).with_requester(own);
         let mut polled = vec![tracker.reader()];
-        while tracker.heard(now, Said::Refused) != Step::GiveUp {
+        while tracker.handle_state(now, ReaderState::Refused) != Step::GiveUp {
             polled.push(tracker.reader());
         }
         assert_eq!(polled, [order[0], order[1], order[2], own]);
         // Failures still end the read, regardless of refusals.
-        let mut tracker = Following::new(now, &[7; 32], 1000, many).asked_by(own);
-        let state = [Said::Refused, Said::Failed, Said::Refused, Said::Failed];
+        let mut tracker = ReaderTracker::new(now, &[7; 32], 1000, many).with_requester(own);
+        let state = [ReaderState::Refused, ReaderState::Failed, ReaderState::Refused, ReaderState::Failed];
         assert_eq!(
-            state.map(|state| tracker.heard(now, state))[2..],
-            [Step::PeerRequest(Duration::ZERO), Step::GiveUp]
+            state.map(|state| tracker.handle_state(now, state))[2..],
+            [Step::Poll(Duration::ZERO), Step::GiveUp]
         );
     }
 
     #[test]
     fn a_throttled_reader_is_not_replaced() {
         let mut now = Instant::now();
-        let mut tracker = Following::new(now, &[7; 32], 1000, nodes());
+        let mut tracker = ReaderTracker::new(now, &[7; 32], 1000, nodes());
         let first = tracker.reader();
         for _ in 0..10 {
-            now += TAKE_OVER - Duration::from_secs(1);
-            assert!(matches!(tracker.heard(now, Said::Waiting), Step::PeerRequest(_)));
+            now += READER_STALL_TIMEOUT - Duration::from_secs(1);
+            assert!(matches!(tracker.handle_state(now, ReaderState::Waiting), Step::Poll(_)));
             assert_eq!(tracker.reader(), first);
         }
     }
@@ -310,17 +310,18 @@ mod tests {
     #[test]
     fn a_reader_is_asked_again_when_it_should_soon_be_done() {
         let now = Instant::now();
-        let mut tracker = Following::new(now, &[7; 32], 1000, nodes());
-        let mut after = |ms, bytes| tracker.heard(now + Duration::from_millis(ms), Said::Reading(bytes));
-        assert_eq!(after(0, 0), Step::PeerRequest(POLL_INTERVALS[0]));
-        assert_eq!(after(100, 200), Step::PeerRequest(Duration::from_millis(200)), "it needs 400 more");
-        assert_eq!(after(490, 980), Step::PeerRequest(POLL_INTERVALS[0]));
+        let mut tracker = ReaderTracker::new(now, &[7; 32], 1000, nodes());
+        let mut after =
+            |ms, bytes| tracker.handle_state(now + Duration::from_millis(ms), ReaderState::Reading(bytes));
+        assert_eq!(after(0, 0), Step::Poll(POLL_INTERVALS[0]));
+        assert_eq!(after(100, 200), Step::Poll(Duration::from_millis(200)), "it needs 400 more");
+        assert_eq!(after(490, 980), Step::Poll(POLL_INTERVALS[0]));
     }
 
     #[test]
     fn one_range_in_a_hundred_is_sampled_for_any_batch_size() {
         for parts in [1, 32, 1000] {
-            let (mut sampler, mut state, mut chosen) = (SecondLook::default(), 1u64, 0);
+            let (mut sampler, mut state, mut chosen) = (SpotCheckSampler::default(), 1u64, 0);
             for _ in 0..1_000_000 / parts {
                 let of_part = sampler.choose(parts, || {
                     state = state.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1);

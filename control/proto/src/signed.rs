@@ -98,7 +98,9 @@ pub fn open_all<T: Statement>(
 
 /// Decodes statements. Each comes with whether its signature was verified before; the others are verified in
 /// batches.
-pub fn recall<T: Statement>(statements: Vec<(Signed, bool)>) -> Vec<Result<(T, Signed), SignatureError>> {
+pub fn open_unless_verified<T: Statement>(
+    statements: Vec<(Signed, bool)>,
+) -> Vec<Result<(T, Signed), SignatureError>> {
     let unchecked: Vec<Signed> =
         statements.iter().filter(|(_, checked)| !checked).map(|(signed, _)| signed.clone()).collect();
     let mut opened = open_all::<T>(&unchecked, BATCH).into_iter();
@@ -238,8 +240,12 @@ pub(crate) mod tests {
         let signer = signer();
         let good = signer.sign(&One(1));
         let bad = Signed { body: vec![2], ..good.clone() };
-        let read =
-            recall::<One>(vec![(good.clone(), false), (bad.clone(), true), (bad, false), (good, true)]);
+        let read = open_unless_verified::<One>(vec![
+            (good.clone(), false),
+            (bad.clone(), true),
+            (bad, false),
+            (good, true),
+        ]);
         let read: Vec<Option<u32>> = read.into_iter().map(|read| Some(read.ok()?.0.0)).collect();
         assert_eq!(read, [Some(1), Some(2), None, Some(1)]);
         assert_eq!(signer.secret("a"), signer.secret("a"));

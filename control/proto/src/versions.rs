@@ -13,7 +13,7 @@ pub const CHAINS: &str = "store.chains";
 /// The maximum number of deltas in a chain.
 pub const MAX_STEPS: usize = 64;
 /// Maximum number of versions that one search visits.
-const MOST_VERSIONS: usize = 1000;
+const MAX_VERSIONS: usize = 1000;
 
 /// An edge of the graph: a delta that produces `target` from `base`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -44,7 +44,7 @@ pub enum Name {
         /// The ring's number, chosen by its writer.
         ring: u64,
         /// The index within the ring.
-        place: usize,
+        slot: usize,
     },
 }
 
@@ -59,7 +59,7 @@ impl Link {
     /// Returns the name that publishes the delta.
     pub fn name(&self) -> String {
         let suffix = match self.name {
-            Name::Ring { ring, place: slot } => return format!("{}{slot}", ring_prefix(ring)),
+            Name::Ring { ring, slot } => return format!("{}{slot}", ring_prefix(ring)),
             Name::Beside => BESIDE,
             Name::Other => &format!("{OTHER}{}", &self.delta.to_hex()[..16]),
             Name::Own => "",
@@ -76,7 +76,7 @@ impl Link {
             if [base.1 + 1, target.1 + 2] != [delta.1; 2] {
                 return None;
             }
-            let name = Name::Ring { ring: u64::from_str_radix(ring, 16).ok()?, place: slot.parse().ok()? };
+            let name = Name::Ring { ring: u64::from_str_radix(ring, 16).ok()?, slot: slot.parse().ok()? };
             return Some(Self { target: target.0, base: base.0, delta: delta.0, name });
         }
         let path = name.strip_prefix(DELTAS)?;
@@ -117,7 +117,7 @@ pub fn target_prefix(target: BlobId) -> String {
 
 /// Returns the published deltas whose names start with `prefix`.
 pub fn published<'a>(refs: &'a Refs, prefix: &'a str) -> impl Iterator<Item = Link> + 'a {
-    refs.beginning_with(prefix).filter_map(|entry| {
+    refs.with_prefix(prefix).filter_map(|entry| {
         entry.current.id()?;
         let record = &entry.current.record;
         let values = record.values.iter().filter_map(|value| Some((value.id?.blob, value.version)));
@@ -136,7 +136,7 @@ pub fn leading_to<E>(target: BlobId, list: impl Fn(&str) -> Result<Vec<Link>, E>
         let in_rings = rings.iter().filter(|link| link.target == version).copied();
         for link in list(&target_prefix(version))?.into_iter().chain(in_rings) {
             links.push(link);
-            if seen.len() < MOST_VERSIONS && seen.insert(link.base) {
+            if seen.len() < MAX_VERSIONS && seen.insert(link.base) {
                 next.push(link.base);
             }
         }
@@ -145,7 +145,7 @@ pub fn leading_to<E>(target: BlobId, list: impl Fn(&str) -> Result<Vec<Link>, E>
 }
 
 /// Returns the delta-only versions that have `blob` as their base or their delta.
-pub fn needing(links: &[Link], blob: BlobId) -> impl Iterator<Item = BlobId> {
+pub fn dependents(links: &[Link], blob: BlobId) -> impl Iterator<Item = BlobId> {
     let links = links.iter().filter(|link| link.name != Name::Beside);
     links.filter(move |link| link.base == blob || link.delta == blob).map(|link| link.target)
 }
@@ -278,14 +278,14 @@ mod tests {
         assert_eq!(Link::parse("deltas/my/own", &[(link.delta, 1)]), None);
         let beside = Link { name: Name::Beside, ..link };
         assert_eq!(Link::parse(&beside.name(), &[(link.delta, 1)]), Some(beside));
-        assert_eq!(needing(&[beside], id(1)).count(), 0, "its target is whole");
-        assert_eq!(needing(&[link], id(1)).collect::<Vec<_>>(), [id(2)]);
-        assert_eq!(needing(&[link], id(2)).count(), 0);
+        assert_eq!(dependents(&[beside], id(1)).count(), 0, "its target is whole");
+        assert_eq!(dependents(&[link], id(1)).collect::<Vec<_>>(), [id(2)]);
+        assert_eq!(dependents(&[link], id(2)).count(), 0);
     }
 
     #[test]
     fn a_name_of_a_ring_means_a_delta_when_all_of_it_is_written() {
-        let link = Link { name: Name::Ring { ring: 0xfeed, place: 31 }, ..link(1, 2) };
+        let link = Link { name: Name::Ring { ring: 0xfeed, slot: 31 }, ..link(1, 2) };
         let old = [(id(7), 3), (id(8), 2), (id(9), 1)];
         // Version 4 deleted the name's previous value.
         let new = [(link.delta, 7), (link.base, 6), (link.target, 5)];

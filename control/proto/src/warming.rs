@@ -25,7 +25,7 @@ pub enum WarmingRequest {
     /// Starts to fetch this content into the store.
     Begin(WarmContent),
     /// Queries the task with this number.
-    Look(u64),
+    Status(u64),
     /// Stops the task. Fetched data stays.
     Stop(u64),
 }
@@ -53,13 +53,13 @@ pub enum WarmEnd {
         /// Its id.
         id: ObjectId,
         /// Number of files that were omitted because they could not be read.
-        left_out: u64,
+        skipped_files: u64,
     },
     /// The task has failed.
     Failed {
         /// The kind of error.
         code: ErrorCode,
         /// The error message.
-        why: String,
+        reason: String,
     },
 }

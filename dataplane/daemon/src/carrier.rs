@@ -7,7 +7,7 @@ use std::time::Instant;
 use velo_fabric::packet::port::Port;
 use velo_fabric::packet::protocol::NewPath;
 use velo_fabric::packet::{Packet, PacketPathError};
-use velo_fabric::rdma::device::{Completions, Prepared};
+use velo_fabric::rdma::device::{Completions, PreparedPair};
 use velo_fabric::rdma::{AddPathError, Rdma};
 use velo_fabric::tcp::{Tcp, TcpPath};
 use velo_fabric::{Completion, Fabric, FabricCounters, PathError, PathId, Read, rdma};
@@ -25,7 +25,7 @@ pub(crate) enum AnyPath {
 pub(crate) struct RdmaPath {
     pub(crate) id: PathId,
     pub(crate) peer: NodeId,
-    pub(crate) prepared: Prepared,
+    pub(crate) prepared: PreparedPair,
     /// Whether this side sends the first greeting.
     pub(crate) initiator: bool,
 }
@@ -163,12 +163,12 @@ impl Carrier for Rdma<Completions> {
         let adopted = self.verbs_mut().adopt(prepared);
         let qp = adopted
             .ok_or_else(|| refused("another queue pair with the same number is still being destroyed"))?;
-        self.add_path(Instant::now(), rdma::NewPath { id, peer, qp, begins: initiator }).map_err(|error| {
-            match error {
+        self.add_path(Instant::now(), rdma::NewPath { id, peer, qp, is_initiator: initiator }).map_err(
+            |error| match error {
                 AddPathError::DeviceFailed => PathError::Port(std::io::Error::other(error)),
                 error => refused(error),
-            }
-        })
+            },
+        )
     }
 
     fn failure(&self) -> Option<String> {

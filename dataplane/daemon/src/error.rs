@@ -6,7 +6,7 @@ use velo_store::StoreError;
 /// Maps a store error to the local socket's error code and message.
 pub fn store_error(error: &StoreError) -> Error {
     let code = match error {
-        StoreError::NotFound(_) | StoreError::NotHere { .. } | StoreError::Missing { .. } => {
+        StoreError::NotFound(_) | StoreError::RangeUnavailable { .. } | StoreError::Missing { .. } => {
             ErrorCode::NotFound
         }
         StoreError::TimedOut { .. } => ErrorCode::TimedOut,
@@ -18,15 +18,15 @@ pub fn store_error(error: &StoreError) -> Error {
         StoreError::Conflict { .. } | StoreError::SizeConflict { .. } | StoreError::SourceChanged { .. } => {
             ErrorCode::Conflict
         }
-        StoreError::InUse(_) | StoreError::Kept(_) | StoreError::Locked { .. } => ErrorCode::InUse,
+        StoreError::InUse(_) | StoreError::PinnedByPolicy(_) | StoreError::Locked { .. } => ErrorCode::InUse,
         StoreError::Closed | StoreError::Ended(_) => ErrorCode::Cancelled,
         StoreError::NotAFile
         | StoreError::NotSmall(_)
-        | StoreError::Key { .. }
+        | StoreError::InvalidKey { .. }
         | StoreError::NoOutboard(_)
-        | StoreError::Stranger { .. }
+        | StoreError::ForeignPiece { .. }
         | StoreError::Incomplete { .. } => ErrorCode::Invalid,
-        StoreError::Io { error, .. } | StoreError::Lost { error, .. }
+        StoreError::Io { error, .. } | StoreError::LostWrite { error, .. }
             if matches!(error.raw_os_error(), Some(libc::ENOSPC | libc::EDQUOT)) =>
         {
             ErrorCode::Full
@@ -49,7 +49,7 @@ mod tests {
         {
             let error = || io::Error::from_raw_os_error(number);
             assert_eq!(store_error(&StoreError::Io { path: "f".into(), error: error() }).code, code);
-            assert_eq!(store_error(&StoreError::Lost { path: "f".into(), error: error() }).code, code);
+            assert_eq!(store_error(&StoreError::LostWrite { path: "f".into(), error: error() }).code, code);
         }
     }
 }

@@ -10,13 +10,13 @@ use velo_config::{Config, Fabric, Fabrics};
 use velo_fabric::packet::Packet;
 use velo_fabric::packet::port::Port;
 use velo_fabric::packet::port::dpdk::{Device, Dpdk, DpdkError, DpdkOptions, Steering};
-use velo_fabric::packet::port::ether::{Ether, EtherOptions, FramePort as _, Neighbourhood};
+use velo_fabric::packet::port::ether::{Ether, EtherOptions, FramePort as _, Resolution};
 use velo_fabric::packet::port::udp::{Udp, UdpOptions};
 use velo_fabric::packet::port::xdp::{Xdp, XdpOptions};
 use velo_fabric::packet::protocol::EndpointOptions;
 use velo_fabric::rdma::device as rdma;
-use velo_fabric::rdma::verbs::Lending;
-use velo_fabric::supply::Supply;
+use velo_fabric::rdma::verbs::LeaseMode;
+use velo_fabric::source::DataSource;
 
 use crate::carrier::Carrier;
 use crate::session::paths::PacketKind;
@@ -46,7 +46,7 @@ impl FabricOptions {
 
 /// Builds the carrier of a port, given the data source that serves its peers.
 pub(crate) type CarrierFactory =
-    Box<dyn FnOnce(Box<dyn Supply>, EndpointOptions) -> io::Result<Box<dyn Carrier>>>;
+    Box<dyn FnOnce(Box<dyn DataSource>, EndpointOptions) -> io::Result<Box<dyn Carrier>>>;
 
 /// A port for one worker.
 pub(crate) struct OpenPort {
@@ -160,8 +160,8 @@ fn open_xdp(config: &FabricOptions) -> Result<Ports, String> {
     let frames = Xdp::open(&XdpOptions::new(interface, local)).map_err(|error| error.to_string())?;
     let mode = frames.mode();
     let index = frames.caps().interface.ok_or("the kernel does not share its device")?;
-    let neighbourhood = Neighbourhood::Kernel { interface: index };
-    let options = EtherOptions { local, vlan: None, neighbourhood, ipv4_checksum: false };
+    let neighbourhood = Resolution::Kernel { interface: index };
+    let options = EtherOptions { local, vlan: None, resolution: neighbourhood, ipv4_checksum: false };
     let port = Ether::new(frames, options).map_err(|error| error.to_string())?;
     let datagram_max_bytes = port.caps().datagram_max_bytes as u32;
     let node = fs::read_to_string(format!("/sys/class/net/{interface}/device/numa_node"));
@@ -194,8 +194,8 @@ fn open_dpdk(config: &FabricOptions) -> Result<Ports, String> {
             return Err("the device cannot steer packets by port: set `fabric.dpdk.queues = 1`".to_owned());
         }
         let local = worker_address(SocketAddr::new(subnet.address, dpdk.port), index)?;
-        let neighbourhood = Neighbourhood::Own { prefix_bits: subnet.prefix_bits, gateway: dpdk.gateway };
-        let options = EtherOptions { local, vlan: None, neighbourhood, ipv4_checksum: false };
+        let neighbourhood = Resolution::Own { prefix_bits: subnet.prefix_bits, gateway: dpdk.gateway };
+        let options = EtherOptions { local, vlan: None, resolution: neighbourhood, ipv4_checksum: false };
         let port = Ether::new(queue, options).map_err(|error| error.to_string())?;
         datagram_max_bytes = datagram_max_bytes.min(port.caps().datagram_max_bytes as u32);
         let description = format!("at {local}, queue {index} of {}", device.device());
@@ -273,9 +273,9 @@ pub(crate) fn open_device(
     }
     let node = fs::read_to_string(format!("/sys/class/infiniband/{}/device/numa_node", device_port.device));
     let numa = node.ok().and_then(|node| node.trim().parse().ok());
-    let lending = match device.lending() {
-        Lending::Windows => "lends by memory windows",
-        Lending::Slabs => "lends whole slabs",
+    let lending = match device.lease_mode() {
+        LeaseMode::Windows => "lends by memory windows",
+        LeaseMode::WholePool => "lends whole slabs",
     };
     let rate = match device.rate_bytes_per_s() {
         Some(rate) => format!("{:.1} Gbit/s", rate as f64 * 8.0 / 1e9),

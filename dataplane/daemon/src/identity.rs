@@ -85,17 +85,17 @@ impl RevokedNodes {
 
 /// The fields of a certificate that Velo uses.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct CertificateFacts {
+pub struct CertificateInfo {
     /// The subject's ed25519 key.
     pub node: NodeId,
     /// End of the validity period.
     pub expires: SystemTime,
     /// Start of the validity period.
-    pub begins: SystemTime,
+    pub valid_from: SystemTime,
 }
 
 /// Parses a DER certificate. Returns `None` if it is malformed or its key is not ed25519.
-pub fn certificate_facts(der: &[u8]) -> Option<CertificateFacts> {
+pub fn certificate_info(der: &[u8]) -> Option<CertificateInfo> {
     let (_, certificate) = x509_parser::parse_x509_certificate(der).ok()?;
     let key = &certificate.tbs_certificate.subject_pki;
     if key.algorithm.algorithm.to_id_string() != "1.3.101.112" {
@@ -106,7 +106,7 @@ pub fn certificate_facts(der: &[u8]) -> Option<CertificateFacts> {
         UNIX_EPOCH + Duration::from_secs(u64::try_from(time.timestamp()).unwrap_or(0))
     };
     let validity = certificate.validity();
-    Some(CertificateFacts { node, expires: time(validity.not_after), begins: time(validity.not_before) })
+    Some(CertificateInfo { node, expires: time(validity.not_after), valid_from: time(validity.not_before) })
 }
 
 /// Returns the cluster id for an authority's DER certificate: the BLAKE3 hash of its SubjectPublicKeyInfo.
@@ -188,7 +188,7 @@ impl Identity {
         let own = certificate(&own_path)?;
         let authority = certificate(&ca_path)?;
         let key = PrivateKeyDer::from_pem_slice(&key).map_err(|error| malformed(&key_path, error))?;
-        let info = certificate_facts(&own)
+        let info = certificate_info(&own)
             .ok_or_else(|| malformed(&own_path, "it is not a certificate of an ed25519 key"))?;
         let listed = read_revoked(&paths.revoked(), &authority)?;
         if !listed.is_empty() {
@@ -198,7 +198,7 @@ impl Identity {
     }
 
     fn new(
-        info: CertificateFacts,
+        info: CertificateInfo,
         own: CertificateDer<'static>,
         key: PrivateKeyDer<'static>,
         authority: &CertificateDer<'static>,
@@ -255,7 +255,7 @@ impl Identity {
                 node: info.node,
                 cluster,
                 expires: info.expires,
-                valid_from: info.begins,
+                valid_from: info.valid_from,
                 revoked,
                 session_server: Arc::new(server(SESSION_ALPN, true)?),
                 data_server: Arc::new(data_server),
@@ -342,7 +342,7 @@ fn read_revoked(path: &Path, authority: &[u8]) -> Result<Vec<NodeId>, IdentityEr
 
 fn parse_revoked(bytes: &[u8], authority: &[u8]) -> Option<Vec<NodeId>> {
     let signed: SignedList = postcard::from_bytes(bytes).ok()?;
-    let key = certificate_facts(authority)?.node;
+    let key = certificate_info(authority)?.node;
     if signed.signer != key {
         return None;
     }
@@ -363,7 +363,7 @@ struct NotRevoked<V: ?Sized> {
 
 impl<V: ?Sized> NotRevoked<V> {
     fn check(&self, certificate: &CertificateDer<'_>) -> Result<(), rustls::Error> {
-        let info = certificate_facts(certificate).ok_or(CertificateError::BadEncoding)?;
+        let info = certificate_info(certificate).ok_or(CertificateError::BadEncoding)?;
         if self.revoked.contains(&info.node) {
             return Err(CertificateError::Revoked.into());
         }

@@ -27,7 +27,7 @@ use velo_config::Paths;
 use velo_object::NodeId;
 use velo_socket::join::{JOIN_VERSION, JoinRequest, Joined, MAX_JOIN_BYTES, SEEDS_FILE, Token};
 
-use crate::identity::{self, JOIN_ALPN, certificate_facts, cluster_of, server_name};
+use crate::identity::{self, JOIN_ALPN, certificate_info, cluster_of, server_name};
 
 /// Connect timeout for each address.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
@@ -168,7 +168,7 @@ fn verify_certificate(joined: &Joined, token: &Token, key: &rcgen::KeyPair) -> R
     if cluster_of(&authority) != Some(token.cluster) {
         return Err("the authority's certificate does not match".to_owned());
     }
-    let info = certificate_facts(&own).ok_or("its certificate cannot be read")?;
+    let info = certificate_info(&own).ok_or("its certificate cannot be read")?;
     if info.node.as_bytes()[..] != *key.public_key_raw() {
         return Err("it certifies another key".to_owned());
     }
@@ -278,7 +278,7 @@ impl ServerCertVerifier for FingerprintVerifier {
         let authority =
             intermediates.iter().find(|certificate| cluster_of(certificate) == Some(self.cluster));
         let authority = authority.ok_or(CertificateError::UnknownIssuer)?;
-        let info = certificate_facts(end_entity).ok_or(CertificateError::BadEncoding)?;
+        let info = certificate_info(end_entity).ok_or(CertificateError::BadEncoding)?;
         // Any node is acceptable, but the name in the certificate must match its key.
         WebPkiServerVerifier::builder_with_provider(roots(authority)?, self.provider.clone())
             .build()

@@ -36,12 +36,12 @@ pub mod host {
     //! Capabilities of this host's kernel and network devices that the fabrics and the store use.
 
     pub use velo_fabric::packet::port::dpdk::{Device, HostInterface, Sharing};
-    pub use velo_fabric::packet::port::xdp::{XdpOutlook, outlook as xdp_outlook};
+    pub use velo_fabric::packet::port::xdp::{XdpSupport, predict_support as xdp_outlook};
     pub use velo_store::reports_lost_writes;
 }
 
 pub mod rdma {
     //! Addresses and reachability of this host's RDMA devices.
 
-    pub use velo_fabric::rdma::device::{Address, AddressKind, addresses, is_active, reaching};
+    pub use velo_fabric::rdma::device::{Address, AddressKind, addresses, is_active, select_route};
 }

@@ -417,8 +417,8 @@ impl Metrics {
                 ("swarm_end_game_total", planner.end_game),
                 ("swarm_accusations_total", planner.accusations),
                 ("swarm_stalls_total", planner.stalls),
-                ("swarm_impatient_total", planner.impatient),
-                ("swarm_put_off_total", planner.put_off),
+                ("swarm_impatient_total", planner.fallback_reads),
+                ("swarm_put_off_total", planner.deferred),
             ]
             .map(|(name, value)| (name.to_owned(), value)),
         );

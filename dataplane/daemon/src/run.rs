@@ -25,7 +25,7 @@ use crate::systemd;
 /// If velod cannot start, or cannot close the store.
 pub fn run(config: Config) -> anyhow::Result<()> {
     velo_config::logging::start("velod", &config.log).map_err(anyhow::Error::msg)?;
-    velo_files::memory::keep_little(std::thread::available_parallelism().map_or(1, usize::from));
+    velo_files::memory::limit_heap_retention(std::thread::available_parallelism().map_or(1, usize::from));
     // Install the handlers first, so that a signal during startup also causes a clean shutdown.
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     let signals = {
@@ -51,7 +51,7 @@ pub fn run(config: Config) -> anyhow::Result<()> {
     }
     let (engine, notified) = (handle.clone(), handle.clone());
     let maintenance =
-        store.maintain(scrub_options(&config), move |blob, bytes| notified.stored(blob, bytes))?;
+        store.maintain(scrub_options(&config), move |blob, bytes| notified.notify_stored(blob, bytes))?;
     let local = LocalSocket::start(&paths.socket(), store.clone(), sessions.clone(), handle)?;
     let listen = sessions.listen_addresses();
     let ready = ReadyFile::write(&paths.velod_ready(), &node, &listen)?;

@@ -5,7 +5,7 @@ use std::ops::Range;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
-use velo_fabric::{Bytes, Refusal, Serve, Served, ServedContent, What};
+use velo_fabric::{Bytes, ReadKind, Refusal, Serve, Served, ServedContent};
 use velo_object::{BlobId, NodeId};
 use velo_store::{Store, StoreError};
 
@@ -23,10 +23,16 @@ pub(crate) struct StoreServe {
 }
 
 impl Serve for StoreServe {
-    fn serve(&self, peer: NodeId, blob: &BlobId, what: What, range: Range<u64>) -> Result<Served, Refusal> {
+    fn serve(
+        &self,
+        peer: NodeId,
+        blob: &BlobId,
+        what: ReadKind,
+        range: Range<u64>,
+    ) -> Result<Served, Refusal> {
         let wanted = match what {
-            What::Blob | What::Packed => velo_store::What::Blob,
-            What::Outboard => velo_store::What::Outboard,
+            ReadKind::Blob | ReadKind::Packed => velo_store::BlobPart::Blob,
+            ReadKind::Outboard => velo_store::BlobPart::Outboard,
         };
         // Look up the content before applying limits: "busy" invites a retry, which is useless for missing
         // content.
@@ -34,7 +40,7 @@ impl Serve for StoreServe {
         let served = self.store.serve(blob, wanted, range).map_err(|error| {
             add(&self.metrics.counters.serve_refused_total, 1);
             match error {
-                StoreError::NotFound(_) | StoreError::NotHere { .. } => Refusal::NotHere,
+                StoreError::NotFound(_) | StoreError::RangeUnavailable { .. } => Refusal::NotHere,
                 error => {
                     tracing::warn!(%blob, peer = peer.short(), "cannot serve: {error}");
                     // A deleted file will not return. `NotHere` makes the requester use other sources and
@@ -46,7 +52,7 @@ impl Serve for StoreServe {
             }
         })?;
         // Outboards are exempt: deferring one part would restart the whole outboard.
-        if !self.uploads.admit(peer, bytes, what == What::Outboard) {
+        if !self.uploads.admit(peer, bytes, what == ReadKind::Outboard) {
             add(&self.metrics.counters.serve_put_off_total, 1);
             return Err(Refusal::Busy);
         }
@@ -64,7 +70,7 @@ impl Serve for StoreServe {
             }
             velo_store::ServedContent::Bytes(bytes) => ServedContent::Bytes(Bytes::from_owner(bytes)),
         };
-        if what == What::Packed
+        if what == ReadKind::Packed
             && let Some(compressed) = compression::compress(&content, len)
         {
             let saved = u64::from(len) - compressed.len() as u64;

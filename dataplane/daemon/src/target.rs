@@ -59,7 +59,7 @@ impl Target {
     pub(crate) fn expected(&self, index: u64) -> Expected<'_> {
         match &self.outboard {
             Some(outboard) => Expected::Piece(outboard, index),
-            None => Expected::Whole(self.blob),
+            None => Expected::Blob(self.blob),
         }
     }
 

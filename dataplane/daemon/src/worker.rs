@@ -315,7 +315,7 @@ mod tests {
     use velo_fabric::pool::Pool;
     use velo_fabric::ring::ring;
     use velo_fabric::tcp::{Tcp, TcpOptions};
-    use velo_fabric::{Refusal, Serve, Served, What};
+    use velo_fabric::{ReadKind, Refusal, Serve, Served};
     use velo_object::BlobId;
 
     use super::*;
@@ -325,7 +325,13 @@ mod tests {
     struct EmptyStore;
 
     impl Serve for EmptyStore {
-        fn serve(&self, _: NodeId, _: &BlobId, _: What, _: std::ops::Range<u64>) -> Result<Served, Refusal> {
+        fn serve(
+            &self,
+            _: NodeId,
+            _: &BlobId,
+            _: ReadKind,
+            _: std::ops::Range<u64>,
+        ) -> Result<Served, Refusal> {
             Err(Refusal::NotHere)
         }
 
@@ -358,7 +364,14 @@ mod tests {
         let (sender, notes) = mpsc::channel();
         let thread = std::thread::spawn(move || worker.run(move |note| drop(sender.send(note))));
         assert!(notes.recv().expect("it says so").contains("worker 3"));
-        let read = Read { tag: 7, blob: BlobId::of(b""), what: What::Blob, offset_bytes: 0, len: 1, buffer };
+        let read = Read {
+            tag: 7,
+            blob: BlobId::of(b""),
+            read_kind: ReadKind::Blob,
+            offset_bytes: 0,
+            len: 1,
+            buffer,
+        };
         commands.push(Command::Read(1, read, OnComplete::Collect)).expect("free space");
         let event = loop {
             if let Some(event) = consumer.pop() {

@@ -4,7 +4,7 @@ use std::ffi::{CStr, c_char, c_int, c_void};
 use std::{ptr, slice};
 
 use velo_fabric::rdma::table::{
-    ABI, AsyncEvent, DeviceHandle, DeviceInfo, End, Keys, PairHandle, PairRequest, QueueHandle,
+    ABI, AsyncEvent, ConnectionInfo, DeviceHandle, DeviceInfo, Keys, PairHandle, PairRequest, QueueHandle,
     ReceiveRequest, RegionHandle, Table, WindowHandle, WorkCompletion, WorkRequest,
 };
 
@@ -128,7 +128,7 @@ unsafe extern "C" fn pair(
     device: *mut DeviceHandle,
     queue: *mut QueueHandle,
     request: *const PairRequest,
-    end: *mut End,
+    end: *mut ConnectionInfo,
     error: *mut c_int,
 ) -> *mut PairHandle {
     // SAFETY: the device is open, the queue belongs to it, and the structs are valid and not aliased.
@@ -141,8 +141,8 @@ unsafe extern "C" fn pair(
 unsafe extern "C" fn connect(
     pair: *mut PairHandle,
     gid_index: u32,
-    ours: *const End,
-    theirs: *const End,
+    ours: *const ConnectionInfo,
+    theirs: *const ConnectionInfo,
 ) -> c_int {
     // SAFETY: the handle came from `pair`, and both pointers are valid.
     unsafe { code((*pair.cast::<Pair>()).connect(gid_index, &*ours, &*theirs)) }

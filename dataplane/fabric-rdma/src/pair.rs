@@ -13,7 +13,8 @@ use rdma_sys::{
     ibv_qp_state, ibv_qp_type, ibv_recv_wr, ibv_send_flags, ibv_send_wr, ibv_sge, ibv_wr_opcode, rdma_t,
 };
 use velo_fabric::rdma::table::{
-    BATCH, End, PairRequest, ReceiveRequest, WORK_BIND, WORK_INVALIDATE, WORK_READ, WORK_SEND, WorkRequest,
+    BATCH, ConnectionInfo, PairRequest, ReceiveRequest, WORK_BIND, WORK_INVALIDATE, WORK_READ, WORK_SEND,
+    WorkRequest,
 };
 
 use crate::device::Device;
@@ -37,7 +38,12 @@ pub struct Pair {
 }
 
 impl Pair {
-    pub fn new(device: &Device, queue: &Queue, request: &PairRequest, end: &mut End) -> Result<Self, c_int> {
+    pub fn new(
+        device: &Device,
+        queue: &Queue,
+        request: &PairRequest,
+        end: &mut ConnectionInfo,
+    ) -> Result<Self, c_int> {
         // SAFETY: zeroed attributes are valid. The domain and the queue outlive the queue pair.
         let pair = unsafe {
             let mut attr: ibv_qp_init_attr = zeroed();
@@ -71,7 +77,7 @@ impl Pair {
         }
         // SAFETY: it was made above.
         let number = unsafe { (*pair.as_ptr()).qp_num };
-        *end = End {
+        *end = ConnectionInfo {
             number,
             sequence: end.sequence & 0x00ff_ffff,
             mtu: device.mtu,
@@ -87,7 +93,12 @@ impl Pair {
         check_status(unsafe { ibv_modify_qp(self.pair.as_ptr(), attr, mask.0 as c_int) })
     }
 
-    pub fn connect(&self, gid_index: u32, ours: &End, theirs: &End) -> Result<(), c_int> {
+    pub fn connect(
+        &self,
+        gid_index: u32,
+        ours: &ConnectionInfo,
+        theirs: &ConnectionInfo,
+    ) -> Result<(), c_int> {
         let gid_index = u8::try_from(gid_index).map_err(|_| -libc::EINVAL)?;
         // SAFETY: zeroed attributes are valid.
         let mut attr: ibv_qp_attr = unsafe { zeroed() };

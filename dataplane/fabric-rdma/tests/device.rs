@@ -9,12 +9,14 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use velo_fabric::pool::{BUFFER_BYTES, Buffer, Pool, PoolOptions};
-use velo_fabric::rdma::device::{Address, Completions, Device, Plugin, Prepared, Purpose, addresses};
-use velo_fabric::rdma::table::End;
-use velo_fabric::rdma::verbs::{Lending, QueuePair, Span, Verbs as _, WorkError};
+use velo_fabric::rdma::device::{Address, Completions, Device, Plugin, PreparedPair, Purpose, addresses};
+use velo_fabric::rdma::table::ConnectionInfo;
+use velo_fabric::rdma::verbs::{LeaseMode, QueuePair, Span, Verbs as _, WorkError};
 use velo_fabric::rdma::{NewPath, Rdma, RdmaOptions, verbs::Event};
-use velo_fabric::supply::Threads;
-use velo_fabric::{Completion, Fabric, PathId, Read, ReadError, Refusal, Serve, Served, ServedContent, What};
+use velo_fabric::source::ThreadedSource;
+use velo_fabric::{
+    Completion, Fabric, PathId, Read, ReadError, ReadKind, Refusal, Serve, Served, ServedContent,
+};
 use velo_object::{BlobId, Expected, NodeId, Verified};
 
 const MIB: usize = 1 << 20;
@@ -48,9 +50,9 @@ fn device() -> Option<(Device, Address)> {
 }
 
 /// Connects two queue pairs of a device.
-fn join(address: &Address, ours: &Prepared, theirs: &Prepared) {
+fn join(address: &Address, ours: &PreparedPair, theirs: &PreparedPair) {
     for (one, other) in [(ours, theirs), (theirs, ours)] {
-        let end = End { gid: address.gid, ..*other.end() };
+        let end = ConnectionInfo { gid: address.gid, ..*other.end() };
         one.connect(address.gid_index, &end).expect("it connects");
     }
 }
@@ -81,7 +83,7 @@ impl Source {
 }
 
 impl Serve for Source {
-    fn serve(&self, _: NodeId, blob: &BlobId, _: What, range: Range<u64>) -> Result<Served, Refusal> {
+    fn serve(&self, _: NodeId, blob: &BlobId, _: ReadKind, range: Range<u64>) -> Result<Served, Refusal> {
         if *blob != BLOB || range.end > SIZE as u64 {
             return Err(Refusal::NotHere);
         }
@@ -111,17 +113,18 @@ fn fixture((device, address): &(Device, Address), options: RdmaOptions) -> Fixtu
     let content = noise(1, SIZE);
     let source = Source::new(&content);
     let pool = Pool::new(24 << 20).expect("memory");
-    let filled = device.register(&pool, Purpose::Filled).expect("it registers");
+    let filled = device.register(&pool, Purpose::ReadTarget).expect("it registers");
     println!("registered {} MiB in {} regions in {:?}", filled.bytes >> 20, filled.regions, filled.took);
     let leased = Pool::new(24 << 20).expect("memory");
-    device.register(&leased, Purpose::Lent).expect("it registers");
-    let data_source = |pool: &Pool| Threads::into_buffers(source.clone(), pool.clone(), 1).expect("a thread");
+    device.register(&leased, Purpose::Leased).expect("it registers");
+    let data_source =
+        |pool: &Pool| ThreadedSource::into_buffers(source.clone(), pool.clone(), 1).expect("a thread");
     let fabric = |pool: &Pool| {
         let completions = device.completions(8).expect("a completion queue");
         Rdma::new(completions, Box::new(data_source(pool)), options).expect("descriptors")
     };
     let other = Pool::new(MIB as u64).expect("memory");
-    device.register(&other, Purpose::Lent).expect("it registers");
+    device.register(&other, Purpose::Leased).expect("it registers");
     // A fabric only sees the regions that were registered before its creation.
     let (mut reader, mut provider) = (fabric(&other), fabric(&leased));
     let prepare = |fabric: &Rdma<Completions>, sequence| {
@@ -132,7 +135,7 @@ fn fixture((device, address): &(Device, Address), options: RdmaOptions) -> Fixtu
     for (fabric, prepared, peer) in [(&mut reader, ours, 2), (&mut provider, theirs, 1)] {
         let Some(qp) = fabric.verbs_mut().adopt(prepared) else { panic!("its number is new") };
         let (peer, begins) = (NodeId::from_bytes([peer; 32]), peer == 1);
-        let path = NewPath { id: PATH, peer, qp, begins };
+        let path = NewPath { id: PATH, peer, qp, is_initiator: begins };
         fabric.add_path(Instant::now(), path).expect("the first path");
     }
     Fixture { reader, provider, pool, source, content, done: Vec::new(), theirs: Vec::new() }
@@ -159,7 +162,7 @@ impl Fixture {
     fn post(&mut self, piece: u64) {
         let buffer = self.pool.take().expect("a buffer");
         let (offset_bytes, len) = (piece * MIB as u64, BUFFER_BYTES as u32);
-        let read = Read { tag: piece, blob: BLOB, what: What::Blob, offset_bytes, len, buffer };
+        let read = Read { tag: piece, blob: BLOB, read_kind: ReadKind::Blob, offset_bytes, len, buffer };
         assert!(self.reader.post_read(PATH, read).is_ok());
     }
 
@@ -174,7 +177,12 @@ impl Fixture {
 fn pieces_are_read_from_leased_memory() {
     let Some(device) = device() else { return };
     let (of, rate) = (&device.0, device.0.rate_bytes_per_s());
-    println!("{}, lending by {:?}, {rate:?} B/s, room for {} pairs", of.port(), of.lending(), of.pairs_max());
+    println!(
+        "{}, lending by {:?}, {rate:?} B/s, room for {} pairs",
+        of.port(),
+        of.lease_mode(),
+        of.pairs_max()
+    );
     let mut fixture = fixture(&device, RdmaOptions::default());
     fixture.drive(|fixture| fixture.done.iter().any(|done| matches!(done, Completion::PathProven { .. })));
     fixture.done.clear();
@@ -302,8 +310,8 @@ impl Ends {
 /// Memory to read into, and memory that is leased.
 fn two_pools(device: &Device) -> (Pool, Pool) {
     let (pool, leased) = (Pool::new(4 << 20).expect("memory"), Pool::new(4 << 20).expect("memory"));
-    device.register(&pool, Purpose::Filled).expect("it registers");
-    device.register(&leased, Purpose::Lent).expect("it registers");
+    device.register(&pool, Purpose::ReadTarget).expect("it registers");
+    device.register(&leased, Purpose::Leased).expect("it registers");
     (pool, leased)
 }
 
@@ -312,7 +320,7 @@ fn a_read_needs_a_valid_key_address_and_lease() {
     let Some((device, address)) = device() else { return };
     let (pool, leased) = two_pools(&device);
     for wrong in ["key", "address", "taken back"] {
-        if wrong == "taken back" && device.lending() == Lending::Slabs {
+        if wrong == "taken back" && device.lease_mode() == LeaseMode::WholePool {
             continue;
         }
         let mut ends = Ends::new(&device, &address);
@@ -370,9 +378,9 @@ fn half_of_the_memory_is_registered_in_slices_and_every_slice_can_be_read_into()
     let bytes = (available_bytes() / 2).clamp(64 << 20, 64 * GIB) & !((2 << 20) - 1);
     let _pages = HugePages::for_bytes(bytes);
     let pool = Pool::with(PoolOptions { bytes, huge_pages: true, populate: true }).expect("memory");
-    let registered = device.register(&pool, Purpose::Filled).expect("it registers");
+    let registered = device.register(&pool, Purpose::ReadTarget).expect("it registers");
     let leased = Pool::new(4 << 20).expect("memory");
-    device.register(&leased, Purpose::Lent).expect("it registers");
+    device.register(&leased, Purpose::Leased).expect("it registers");
     println!(
         "{} MiB on {} pages in {} slices: {:.1} ms for each GiB",
         registered.bytes >> 20,
@@ -409,7 +417,7 @@ fn memory_that_changes_under_a_read_does_not_pass_its_check() {
     let mut memory = leased.take().expect("a buffer");
     memory.as_mut().copy_from_slice(&content);
     let span = ends.grant_lease(&memory);
-    let check = |bytes: &[u8]| Verified::check(bytes.to_vec(), MIB, Expected::Whole(blob)).is_ok();
+    let check = |bytes: &[u8]| Verified::check(bytes.to_vec(), MIB, Expected::Blob(blob)).is_ok();
     let (buffer, result) = ends.read(&pool, span);
     assert!(result.is_ok() && check(buffer.as_ref()), "as it was lent");
     drop(buffer);
@@ -446,7 +454,7 @@ fn a_closed_peer_ends_the_path_and_frees_all_buffers() {
 #[test]
 fn an_overdue_lease_expires() {
     let Some(device) = device() else { return };
-    let lending = device.0.lending();
+    let lending = device.0.lease_mode();
     let options = RdmaOptions { lease: Duration::from_millis(300), ..RdmaOptions::default() };
     let mut fixture = fixture(&device, options);
     fixture.drive(|fixture| fixture.done.iter().any(|done| matches!(done, Completion::PathProven { .. })));
@@ -461,7 +469,7 @@ fn an_overdue_lease_expires() {
         fixture.provider.poll(Instant::now(), &mut fixture.theirs);
         std::thread::sleep(Duration::from_micros(100));
     }
-    if lending == Lending::Windows {
+    if lending == LeaseMode::Windows {
         fixture.drive(|fixture| fixture.provider.rdma_counters().leases_revoked > 0);
     }
     // The read completes in either case: after a retry, or because the path closes.

@@ -19,7 +19,7 @@ pub type PathId = u64;
 
 /// The representation of a blob that a read requests.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
-pub enum What {
+pub enum ReadKind {
     /// The content.
     Blob,
     /// The encoded outboard.
@@ -29,7 +29,7 @@ pub enum What {
     Packed,
 }
 
-impl What {
+impl ReadKind {
     /// Returns the wire encoding, which all fabrics share.
     pub(crate) const fn to_wire(self) -> u8 {
         match self {
@@ -58,7 +58,7 @@ pub struct Read {
     /// The blob.
     pub blob: BlobId,
     /// Content or outboard.
-    pub what: What,
+    pub read_kind: ReadKind,
     /// Start of the range.
     pub offset_bytes: u64,
     /// Length of the range: 1 to [`crate::pool::BUFFER_BYTES`]. The result is shorter if the data ends
@@ -264,7 +264,7 @@ pub trait Serve: Send + Sync {
         &self,
         peer: NodeId,
         blob: &BlobId,
-        read_kind: What,
+        read_kind: ReadKind,
         range: Range<u64>,
     ) -> Result<Served, Refusal>;
 

@@ -19,13 +19,13 @@ mod plugin;
 pub mod pool;
 pub mod rdma;
 pub mod ring;
-pub mod supply;
+pub mod source;
 pub mod tcp;
 
 /// The reference-counted buffer of [`ServedContent::Bytes`].
 pub use bytes::Bytes;
 pub use fabric::{
-    Completion, Fabric, FabricCounters, PathError, PathId, ProtocolError, Read, ReadError, Refusal, Serve,
-    Served, ServedContent, What,
+    Completion, Fabric, FabricCounters, PathError, PathId, ProtocolError, Read, ReadError, ReadKind, Refusal,
+    Serve, Served, ServedContent,
 };
 pub use plugin::PluginError;

@@ -194,7 +194,7 @@ pub struct IdleWatch {
 impl IdleWatch {
     /// Releases the memory if the pool is idle. Only the thread that takes buffers may call this, because the
     /// pool appears empty meanwhile.
-    pub fn look(&mut self, pool: &Pool, now: Instant) {
+    pub fn check(&mut self, pool: &Pool, now: Instant) {
         let takes = pool.slab.takes.load(Ordering::Relaxed);
         if std::mem::replace(&mut self.takes, takes) != takes {
             self.used = Some(now);
@@ -442,8 +442,8 @@ mod tests {
         let kept = before(&pool);
         pool.take().unwrap().as_mut()[0] = 7;
         let (mut watch, now) = (IdleWatch::default(), Instant::now());
-        watch.look(&pool, now);
-        watch.look(&pool, now + unused);
+        watch.check(&pool, now);
+        watch.check(&pool, now + unused);
         let free: Vec<_> = std::iter::from_fn(|| pool.take()).collect();
         assert_eq!(free.len() + kept.iter().count(), 4, "no buffer is lost");
         free[0].as_ref()[0]

@@ -12,7 +12,7 @@ use pair::{PROTECTIONS, Pair, options, udp};
 use support::{MIB, noise};
 use velo_fabric::packet::port::udp::Udp;
 use velo_fabric::pool::{BUFFER_BYTES, Buffer};
-use velo_fabric::{Completion, Fabric, Read, What};
+use velo_fabric::{Completion, Fabric, Read, ReadKind};
 use velo_object::BlobId;
 use velo_simulation::faulty_port::{Faults, FaultyPort};
 
@@ -63,7 +63,7 @@ const READS: u64 = 24;
 
 fn read(tag: u64, blob: BlobId, buffer: Buffer) -> Read {
     let offset_bytes = tag % READS * BUFFER_BYTES as u64;
-    Read { tag, blob, what: What::Blob, offset_bytes, len: BUFFER_BYTES as u32, buffer }
+    Read { tag, blob, read_kind: ReadKind::Blob, offset_bytes, len: BUFFER_BYTES as u32, buffer }
 }
 
 /// Moves `pieces` in both directions, with [`READS`] outstanding in each.

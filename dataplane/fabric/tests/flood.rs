@@ -16,7 +16,7 @@ use support::{MIB, ended, noise};
 use velo_fabric::packet::Packet;
 use velo_fabric::packet::protocol::seal::Protection;
 use velo_fabric::{Completion, Fabric};
-use velo_simulation::stranger::{Heard, Overheard, Stranger};
+use velo_simulation::flood::{Flooder, Recording, RecordingPort};
 
 /// Packets in a round. Short rounds alternate between the closed and the live port, so that both see the same
 /// machine load.
@@ -28,7 +28,7 @@ fn resident_bytes() -> u64 {
 }
 
 /// Runs one iteration of a worker, which spins briefly before it sleeps, as in velod.
-fn step(fabric: &mut Packet<Overheard>, done: &mut Vec<Completion>, idle_since: &mut Option<Instant>) {
+fn step(fabric: &mut Packet<RecordingPort>, done: &mut Vec<Completion>, idle_since: &mut Option<Instant>) {
     use rustix::event::{PollFd, PollFlags, Timespec, poll};
     let now = Instant::now();
     if fabric.poll(now, done) > 0 {
@@ -47,8 +47,8 @@ fn step(fabric: &mut Packet<Overheard>, done: &mut Vec<Completion>, idle_since: 
 fn a_flood_does_no_harm() {
     let full = std::env::var_os("VELO_FULL").is_some();
     let rounds = if full { 10_000_000 / ROUND } else { 200_000 / ROUND };
-    let recording = Heard::default();
-    let port = || Overheard::new(udp("127.0.0.1:0"), recording.clone());
+    let recording = Recording::default();
+    let port = || RecordingPort::new(udp("127.0.0.1:0"), recording.clone());
     let mut pair = Pair::over(port(), port(), Protection::Trusted, options());
     let content = noise(1, 24 * MIB);
     let blob = pair.b_source.add(&content, &[]);
@@ -60,7 +60,7 @@ fn a_flood_does_no_harm() {
         velo_fabric::Read {
             tag,
             blob,
-            what: velo_fabric::What::Blob,
+            read_kind: velo_fabric::ReadKind::Blob,
             offset_bytes: tag % 24 * MIB as u64,
             len: MIB as u32,
             buffer,
@@ -104,7 +104,7 @@ fn a_flood_does_no_harm() {
         };
         let start = Instant::now();
         read_until(&|| start.elapsed() > Duration::from_millis(500) && recording.is_enough());
-        let mut flooder = Stranger::new(&recording);
+        let mut flooder = Flooder::new(&recording);
         flooder.flood(closed_port, |sent| sent < ROUND);
         let before = resident_bytes();
         let (mut closed, mut live) = (0.0, 0.0);

@@ -6,14 +6,21 @@ use proptest::prelude::*;
 use velo_fabric::rdma::limits::{MESSAGE_BYTES, READS_PER_PATH};
 use velo_fabric::rdma::message::{Grant, Message, ReadRequest};
 use velo_fabric::rdma::verbs::Span;
-use velo_fabric::{Refusal, What};
+use velo_fabric::{ReadKind, Refusal};
 use velo_object::BlobId;
 
 const BUFFER_BYTES: u32 = velo_fabric::pool::BUFFER_BYTES as u32;
 
 fn request() -> ReadRequest {
     let blob = BlobId::from_bytes([0xb1; 32]);
-    ReadRequest { slot: 7, read: 300, blob, what: What::Outboard, offset_bytes: 1 << 40, len: 1 << 20 }
+    ReadRequest {
+        slot: 7,
+        read: 300,
+        blob,
+        read_kind: ReadKind::Outboard,
+        offset_bytes: 1 << 40,
+        len: 1 << 20,
+    }
 }
 
 fn grant() -> Grant {
@@ -26,8 +33,8 @@ fn all() -> Vec<Message> {
     vec![
         Message::Hello,
         Message::Welcome,
-        Message::Ask(request()),
-        Message::Ask(ReadRequest { what: What::Blob, ..request() }),
+        Message::Request(request()),
+        Message::Request(ReadRequest { read_kind: ReadKind::Blob, ..request() }),
         Message::Grant(grant()),
         Message::Refuse { slot: 1, read: 2, reason: Refusal::NotHere },
         Message::Refuse { slot: 1, read: 2, reason: Refusal::Refused },
@@ -53,13 +60,13 @@ fn every_message_has_the_bytes_of_version_1() {
 
 fn messages() -> impl Strategy<Value = Message> {
     let slot = 0..READS_PER_PATH as u16;
-    let read_kind = prop_oneof![Just(What::Blob), Just(What::Outboard), Just(What::Packed)];
+    let read_kind = prop_oneof![Just(ReadKind::Blob), Just(ReadKind::Outboard), Just(ReadKind::Packed)];
     let reason = prop_oneof![Just(Refusal::NotHere), Just(Refusal::Refused), Just(Refusal::Busy)];
     let range = (1..=BUFFER_BYTES).prop_flat_map(|len| (Just(len), 0..=u64::MAX - u64::from(len)));
     let request = (slot.clone(), any::<u32>(), any::<[u8; 32]>(), read_kind, range.clone()).prop_map(
         |(slot, read, blob, read_kind, (len, offset_bytes))| {
             let blob = BlobId::from_bytes(blob);
-            Message::Ask(ReadRequest { slot, read, blob, what: read_kind, offset_bytes, len })
+            Message::Request(ReadRequest { slot, read, blob, read_kind, offset_bytes, len })
         },
     );
     let grant = (slot.clone(), any::<u32>(), range, any::<(u32, u32, u32, u64)>()).prop_map(
@@ -114,7 +121,7 @@ fn every_field_over_its_limit_is_refused_and_named() {
         bytes[at..at + new.len()].copy_from_slice(new);
         Message::decode(&bytes).expect_err("it must be refused").to_string()
     };
-    let (request, grant) = (|| Message::Ask(request()), || Message::Grant(grant()));
+    let (request, grant) = (|| Message::Request(request()), || Message::Grant(grant()));
     let slots = &(READS_PER_PATH as u16).to_le_bytes();
     let (zero, longer) = (&0u32.to_le_bytes(), &(BUFFER_BYTES + 1).to_le_bytes());
     let end = &u64::MAX.to_le_bytes();

@@ -11,7 +11,7 @@ use support::{
     A, MIB, PROTECTIONS, Pair, Protection, Source, closed, ended, noise, options, protect, sockets,
 };
 use velo_fabric::tcp::{READS_PER_PATH, Tcp, TcpOptions, TcpPath};
-use velo_fabric::{Completion, Fabric, PathError, ProtocolError, Read, ReadError, What};
+use velo_fabric::{Completion, Fabric, PathError, ProtocolError, Read, ReadError, ReadKind};
 use velo_object::BlobId;
 
 #[test]
@@ -57,7 +57,7 @@ fn ipv6_and_outboards() {
     let blob = pair.b_source.add(b"content", &noise(3, 5000));
     pair.connect(1, "[::1]:0");
     let outboard = |tag, offset_bytes, len, pair: &Pair| Read {
-        what: What::Outboard,
+        read_kind: ReadKind::Outboard,
         ..pair.read(tag, blob, offset_bytes, len)
     };
     pair.a.post_read(1, outboard(1, 0, 1 << 20, &pair)).unwrap();
@@ -79,7 +79,7 @@ fn missing_content_is_refused_without_closing_the_path() {
         pair.a.post_read(1, pair.read(2, blob, 1000, 100)).unwrap();
         pair.a.post_read(1, pair.read(3, blob, 900, 4096)).unwrap();
         // Its outboard is empty, so that the source gives nothing.
-        pair.a.post_read(1, Read { what: What::Outboard, ..pair.read(4, blob, 0, 1) }).unwrap();
+        pair.a.post_read(1, Read { read_kind: ReadKind::Outboard, ..pair.read(4, blob, 0, 1) }).unwrap();
         pair.drive(|pair| pair.a_done.len() == 4);
         assert_eq!(ended(&pair.a_done, 1).unwrap().1, Err(ReadError::NotHere));
         assert_eq!(ended(&pair.a_done, 2).unwrap().1, Err(ReadError::Refused));

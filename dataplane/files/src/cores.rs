@@ -10,7 +10,7 @@ use velo_object::{PIECE_BYTES, PageBuffer};
 #[derive(Debug, Default)]
 pub struct Buffers {
     spare: Mutex<Vec<PageBuffer>>,
-    /// Whether one was taken since [`Buffers::tidy`].
+    /// Whether one was taken since [`Buffers::release_if_idle`].
     taken: AtomicBool,
 }
 
@@ -31,7 +31,7 @@ impl Buffers {
     }
 
     /// Frees the pooled buffers if none was taken since the last call. Returns whether any were freed.
-    pub fn tidy(&self) -> bool {
+    pub fn release_if_idle(&self) -> bool {
         if self.taken.swap(false, Relaxed) {
             return false;
         }
@@ -47,7 +47,7 @@ pub type Job<'a, T, E> = dyn Fn(&mut [u8], u64) -> Result<T, E> + Sync + 'a;
 ///
 /// # Errors
 /// Stops at the first error of a job and returns it.
-pub fn on_all_cores<T: Send, E: Send>(
+pub fn parallel_map<T: Send, E: Send>(
     count: u64,
     threads: usize,
     buffers: &Buffers,
@@ -93,12 +93,12 @@ pub fn on_all_cores<T: Send, E: Send>(
 /// Maximum number of jobs that have started and whose results are not consumed yet.
 const MAX_PENDING: u64 = 64;
 
-/// Like [`on_all_cores`], but passes the results to `take` in index order, with bounded buffering. The
+/// Like [`parallel_map`], but passes the results to `take` in index order, with bounded buffering. The
 /// calling thread runs `take`, and jobs in between.
 ///
 /// # Errors
 /// Stops at the first error of a job or of `take` and returns it.
-pub fn in_order<T: Send, E: Send>(
+pub fn parallel_map_ordered<T: Send, E: Send>(
     count: u64,
     threads: usize,
     buffers: &Buffers,
@@ -241,12 +241,15 @@ mod tests {
                 taken.push(index);
                 Ok(())
             };
-            assert_eq!(in_order(300, threads, &Buffers::default(), &job, &mut take), Ok(()));
-            assert_eq!(in_order(500, threads, &Buffers::default(), &job, &mut take), Err("no"));
+            assert_eq!(parallel_map_ordered(300, threads, &Buffers::default(), &job, &mut take), Ok(()));
+            assert_eq!(parallel_map_ordered(500, threads, &Buffers::default(), &job, &mut take), Err("no"));
             assert!(taken.iter().copied().eq((0..300).chain(0..400)));
             let mut refuse = |index| if index == 9 { Err("full") } else { Ok(()) };
-            assert_eq!(in_order(300, threads, &Buffers::default(), &job, &mut refuse), Err("full"));
-            assert_eq!(in_order(0, threads, &Buffers::default(), &job, &mut refuse), Ok(()));
+            assert_eq!(
+                parallel_map_ordered(300, threads, &Buffers::default(), &job, &mut refuse),
+                Err("full")
+            );
+            assert_eq!(parallel_map_ordered(0, threads, &Buffers::default(), &job, &mut refuse), Ok(()));
         }
     }
 }

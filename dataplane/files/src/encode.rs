@@ -11,11 +11,11 @@ use std::os::unix::fs::FileExt;
 
 use parking_lot::Mutex;
 use velo_object::{
-    BlobId, Compression, Delta, DeltaBuilder, Named, OutboardBuilder, PIECE_BYTES, PageBuffer, PieceEncoder,
-    PieceHasher, Pieces,
+    BlobId, Compression, Delta, DeltaBuilder, OutboardBuilder, PIECE_BYTES, PageBuffer, PieceEncoder,
+    PieceHasher, Pieces, SizedBlob,
 };
 
-use crate::cores::{Buffers, in_order};
+use crate::cores::{Buffers, parallel_map_ordered};
 use crate::extents::{data_ranges, has_no_data, written_ranges};
 use crate::page_index::PageIndex;
 use crate::reflink::unshared;
@@ -27,12 +27,12 @@ const NEW: &str = "the new version";
 
 /// The source of the new version.
 #[derive(Debug, Clone, Copy)]
-pub enum New<'a> {
+pub enum NewVersion<'a> {
     /// A file that must not change during encoding.
     File(&'a File),
     /// An overlay on the base. It supplies the dirty ranges, or all its data extents if no dirty ranges are
     /// given.
-    Over(&'a File),
+    Overlay(&'a File),
     /// A delta chain, to be squashed into one delta.
     Version(&'a Version),
 }
@@ -43,7 +43,7 @@ pub struct Encoding<'a> {
     /// The version to compare with.
     pub base: &'a Version,
     /// The new version.
-    pub new: New<'a>,
+    pub new: NewVersion<'a>,
     /// Its size.
     pub size_bytes: u64,
     /// Sorted ranges that may differ from the base. The rest is not compared. `None` if they are unknown.
@@ -61,7 +61,7 @@ pub struct Encoding<'a> {
 
 /// A delta that was written.
 #[derive(Debug)]
-pub struct Encoded {
+pub struct EncodedDelta {
     /// Its index.
     pub delta: Delta,
     /// Its size.
@@ -79,9 +79,9 @@ pub fn encode(
     encoding: &Encoding<'_>,
     to: &mut dyn Write,
     step: &(dyn Fn(u64) -> bool + Sync),
-) -> Result<Encoded, FileError> {
+) -> Result<EncodedDelta, FileError> {
     let pieces = Pieces::new(encoding.size_bytes);
-    let base = encoding.base.named();
+    let base = encoding.base.sized_blob();
     let mut outboard = match encoding.base.outboard() {
         Some(base) => OutboardBuilder::based_on(base, encoding.size_bytes),
         None => OutboardBuilder::new(encoding.size_bytes),
@@ -100,20 +100,20 @@ pub fn encode(
         to.write_all(&changed.body).map_err(FileError::Write)
     })?;
     let id = if pieces.count() == 1 { BlobId::from_bytes(only) } else { outboard.finish().id() };
-    let target = Named { blob: id, size_bytes: encoding.size_bytes };
+    let target = SizedBlob { blob: id, size_bytes: encoding.size_bytes };
     let (delta, tail) = builder.finish(base, target, encoding.page_bytes);
     to.write_all(&tail).map_err(FileError::Write)?;
-    Ok(Encoded { delta, delta_bytes: bodies + tail.len() as u64, pages })
+    Ok(EncodedDelta { delta, delta_bytes: bodies + tail.len() as u64, pages })
 }
 
 /// Hashes a part of a piece, normally with [`PieceHasher::update`].
 type Hash<'a> = dyn Fn(&mut PieceHasher, &[u8]) + Sync + 'a;
 /// Consumes the changed pieces.
-type Take<'a> = dyn FnMut(Changed) -> Result<(), FileError> + 'a;
+type Take<'a> = dyn FnMut(EncodedPiece) -> Result<(), FileError> + 'a;
 
 /// A piece that differs from the base, or that the format requires in the delta.
 #[derive(Debug, Clone)]
-pub struct Changed {
+pub struct EncodedPiece {
     /// Its index.
     pub index: u64,
     /// Its chaining value, or the blob id if it is the only piece.
@@ -136,19 +136,19 @@ pub fn changed_pieces(
     take: &mut Take<'_>,
 ) -> Result<(), FileError> {
     let pieces = Pieces::new(encoding.size_bytes);
-    let base_bytes = encoding.base.named().size_bytes;
+    let base_bytes = encoding.base.sized_blob().size_bytes;
     let data = match encoding.new {
-        New::File(file) => data_ranges(file, encoding.size_bytes).map_err(FileError::read(NEW))?,
+        NewVersion::File(file) => data_ranges(file, encoding.size_bytes).map_err(FileError::read(NEW))?,
         // A hole means "unchanged" here, so the ranges must be exact.
-        New::Over(file) => match encoding.dirty {
+        NewVersion::Overlay(file) => match encoding.dirty {
             Some(dirty) => dirty.to_vec(),
             None => written_ranges(file, encoding.size_bytes).map_err(FileError::read(NEW))?,
         },
-        New::Version(_) => std::iter::once(0..encoding.size_bytes).collect(),
+        NewVersion::Version(_) => std::iter::once(0..encoding.size_bytes).collect(),
     };
     // Extents that are shared with the base are equal.
     let unshared = match (encoding.new, encoding.dirty) {
-        (New::File(file), None) => {
+        (NewVersion::File(file), None) => {
             encoding.base.plain_file().and_then(|base| unshared(base, file, encoding.size_bytes))
         }
         _ => None,
@@ -157,9 +157,9 @@ pub fn changed_pieces(
         encoding,
         hash,
         pieces,
-        first_required: Delta::first_own_piece(base_bytes, encoding.size_bytes),
+        first_required: Delta::first_required_piece(base_bytes, encoding.size_bytes),
         dirty: match encoding.new {
-            New::Over(_) => Some(&data),
+            NewVersion::Overlay(_) => Some(&data),
             _ => encoding.dirty.or(unshared.as_deref()),
         },
         data: &data,
@@ -171,10 +171,10 @@ pub fn changed_pieces(
     };
     let job = |buffer: &mut [u8], index: u64| {
         let found = search.piece(index, buffer)?;
-        if step(pieces.len(index)) { Ok(found) } else { Err(FileError::Ended) }
+        if step(pieces.len(index)) { Ok(found) } else { Err(FileError::Cancelled) }
     };
-    let mut take = |found: Option<Changed>| found.map_or(Ok(()), &mut *take);
-    in_order(pieces.count(), encoding.threads, &Buffers::default(), &job, &mut take)
+    let mut take = |found: Option<EncodedPiece>| found.map_or(Ok(()), &mut *take);
+    parallel_map_ordered(pieces.count(), encoding.threads, &Buffers::default(), &job, &mut take)
 }
 
 /// Per-thread working memory.
@@ -201,7 +201,7 @@ struct Comparison<'a> {
 
 impl Comparison<'_> {
     /// Encodes a piece. Returns `None` if the delta does not need it.
-    fn piece(&self, index: u64, buffer: &mut [u8]) -> Result<Option<Changed>, FileError> {
+    fn piece(&self, index: u64, buffer: &mut [u8]) -> Result<Option<EncodedPiece>, FileError> {
         let is_required = index >= self.first_required;
         let range = self.pieces.range(index);
         let len = (range.end - range.start) as usize;
@@ -252,7 +252,7 @@ impl Comparison<'_> {
         }
         hash(&new[hashed..]);
         let value = if self.hash.is_some() { hasher.value() } else { [0; 32] };
-        Ok(Some(Changed { index, value, body, pages }))
+        Ok(Some(EncodedPiece { index, value, body, pages }))
     }
 
     /// Compares and encodes a part of a piece.
@@ -263,7 +263,7 @@ impl Comparison<'_> {
         let unit = u64::from(self.encoding.page_bytes).min(PIECE_BYTES);
         let first = (index * PIECE_BYTES + start as u64) / unit;
         // A short last page cannot be a copy source, because its padding is not part of the base.
-        let full_pages = self.encoding.base.named().size_bytes / unit;
+        let full_pages = self.encoding.base.sized_blob().size_bytes / unit;
         if let Some(page_index) = &self.page_index {
             for (page, number) in base.chunks_exact(unit as usize).zip(first..full_pages.max(first)) {
                 page_index.insert(number, page);
@@ -287,8 +287,8 @@ impl Comparison<'_> {
 
     fn read_new(&self, at: u64, to: &mut [u8]) -> Result<(), FileError> {
         match self.encoding.new {
-            New::File(file) => file.read_exact_at(to, at).map_err(FileError::read(NEW)),
-            New::Over(file) => {
+            NewVersion::File(file) => file.read_exact_at(to, at).map_err(FileError::read(NEW)),
+            NewVersion::Overlay(file) => {
                 self.encoding.base.read_at(at, to)?;
                 let first = self.data.partition_point(|range| range.end <= at);
                 let end = at + to.len() as u64;
@@ -299,7 +299,7 @@ impl Comparison<'_> {
                 }
                 Ok(())
             }
-            New::Version(version) => version.read_at(at, to),
+            NewVersion::Version(version) => version.read_at(at, to),
         }
     }
 

@@ -2,7 +2,7 @@
 
 use std::io;
 
-use velo_object::{DeltaError, Mismatch, Named};
+use velo_object::{DeltaError, Mismatch, SizedBlob};
 
 /// A failure to read, encode or write a version.
 #[derive(Debug, thiserror::Error)]
@@ -27,13 +27,13 @@ pub enum FileError {
     Mismatch(#[from] Mismatch),
     /// The outboard is that of another blob.
     #[error("the outboard does not belong to {}, which has {} bytes", .0.blob, .0.size_bytes)]
-    Outboard(Named),
+    Outboard(SizedBlob),
     /// The delta chain is too long.
-    #[error("a version is at most {} deltas from its base: squash the chain", crate::MAX_STEPS)]
-    Steps,
+    #[error("a version is at most {} deltas from its base: squash the chain", crate::MAX_CHAIN_LENGTH)]
+    ChainTooLong,
     /// The caller cancelled the operation.
     #[error("the operation was cancelled")]
-    Ended,
+    Cancelled,
 }
 
 impl FileError {

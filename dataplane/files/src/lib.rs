@@ -34,9 +34,9 @@ mod write;
 mod writeback;
 
 pub use direct::DirectIo;
-pub use encode::{Changed, Encoded, Encoding, New, changed_pieces, encode};
+pub use encode::{EncodedDelta, EncodedPiece, Encoding, NewVersion, changed_pieces, encode};
 pub use error::FileError;
 pub use link::link_open_file;
 pub use pieces::PieceWriter;
-pub use version::{MAX_STEPS, Version};
+pub use version::{MAX_CHAIN_LENGTH, Version};
 pub use writeback::begin_writeback;

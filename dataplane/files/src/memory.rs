@@ -32,11 +32,11 @@ pub(crate) fn make_huge_page(file: &File, offset_bytes: u64) -> bool {
 
 /// Limits the free memory that the allocator keeps. Call it before other threads start.
 ///
-/// [`give_back`] cannot reach the free memory at the end of an arena. By default there are 8 arenas for each
+/// [`trim_heap`] cannot reach the free memory at the end of an arena. By default there are 8 arenas for each
 /// core, with up to 64 MiB each. Afterwards there is one for each of the `busy_threads` (2 to 8), with up to
 /// 3 MiB. Allocations of the size of a piece stay cheap.
 #[cfg_attr(not(target_env = "gnu"), expect(unused_variables))]
-pub fn keep_little(busy_threads: usize) {
+pub fn limit_heap_retention(busy_threads: usize) {
     // SAFETY: `mallopt` takes only integers and does its own locking.
     #[cfg(all(target_os = "linux", target_env = "gnu"))]
     unsafe {
@@ -48,7 +48,7 @@ pub fn keep_little(busy_threads: usize) {
 
 /// Returns free heap memory to the system. The allocator otherwise retains small freed blocks, which add up
 /// after a put of a million files.
-pub fn give_back() {
+pub fn trim_heap() {
     // SAFETY: `malloc_trim` takes only an integer and does its own locking.
     #[cfg(all(target_os = "linux", target_env = "gnu"))]
     unsafe {

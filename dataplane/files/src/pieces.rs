@@ -15,7 +15,7 @@ use velo_object::PIECE_BYTES;
 use crate::direct::{DirectIo, DirectWriter, Write};
 use crate::extents::{BLOCK_BYTES, punch, write_sparse};
 use crate::memory::{HUGE_PAGE_BYTES, make_huge_page};
-use crate::stamp::is_in_memory;
+use crate::stamp::is_on_tmpfs;
 
 /// Maximum number of consecutive failed huge page requests. Linux before 6.1 refuses all, and fragmented
 /// memory makes them slow.
@@ -46,7 +46,7 @@ impl PieceWriter {
     pub fn new(file: &File, size_bytes: u64) -> Self {
         // Only a file that can be read can be mapped.
         let is_readable = || fcntl_getfl(file).is_ok_and(|flags| flags & OFlags::RWMODE == OFlags::RDWR);
-        let possible = size_bytes >= HUGE_PAGE_BYTES && is_in_memory(file) && is_readable();
+        let possible = size_bytes >= HUGE_PAGE_BYTES && is_on_tmpfs(file) && is_readable();
         let attempts_left = if possible { MAX_FAILURES } else { 0 };
         Self {
             size_bytes,

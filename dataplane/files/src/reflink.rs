@@ -161,7 +161,7 @@ mod tests {
     use velo_object::{BlobId, Compression};
 
     use super::*;
-    use crate::{Encoding, New, Version, encode};
+    use crate::{Encoding, NewVersion, Version, encode};
 
     fn run(program: &str, words: &[&OsStr]) -> bool {
         Command::new(program).args(words).output().is_ok_and(|done| done.status.success())
@@ -209,7 +209,7 @@ mod tests {
         let version = Version::hashed(base, 2, &|_| true).expect("readable");
         let encoding = Encoding {
             base: &version,
-            new: New::File(&new),
+            new: NewVersion::File(&new),
             size_bytes: BYTES,
             dirty: None,
             page_bytes: 4096,

@@ -2,7 +2,7 @@
 //!
 //! Linux updates a file's timestamps before a write, a mapped write or a truncation changes its data. If the
 //! [`Stamp`] is the same before and after a read, the data was therefore stable. This needs three conditions,
-//! which [`can_tell`], [`settle`] and [`is_written_to`] check.
+//! which [`has_precise_timestamps`], [`settle`] and [`may_have_writer`] check.
 
 use std::fs::{File, Metadata};
 use std::os::fd::{AsFd, AsRawFd as _};
@@ -71,12 +71,12 @@ pub(crate) fn fs_type(file: impl AsFd) -> Option<u32> {
 }
 
 /// Whether a file is on tmpfs.
-pub fn is_in_memory(file: impl AsFd) -> bool {
+pub fn is_on_tmpfs(file: impl AsFd) -> bool {
     fs_type(file) == Some(TMPFS)
 }
 
 /// Whether a file or directory is on a known local file system with sub-second timestamps.
-pub fn can_tell(file: impl AsFd) -> bool {
+pub fn has_precise_timestamps(file: impl AsFd) -> bool {
     let known = [EXT, XFS, BTRFS, BCACHEFS, F2FS, TMPFS];
     // An old ext3 keeps seconds only.
     let exact = |stat: rustix::fs::Stat| stat.st_ctime_nsec != 0 || stat.st_mtime_nsec != 0;
@@ -86,7 +86,7 @@ pub fn can_tell(file: impl AsFd) -> bool {
 
 /// Whether a program may be writing to a file now. A write that has begun, and a page that is mapped and was
 /// written to, may change bytes without another change of the times. `file` must be open for reading only.
-pub fn is_written_to(file: &File) -> bool {
+pub fn may_have_writer(file: &File) -> bool {
     /// `F_SETSIG`, which `libc` does not have for all systems.
     const SET_SIGNAL: libc::c_int = 10;
     let fd = file.as_raw_fd();
@@ -109,7 +109,7 @@ pub fn is_written_to(file: &File) -> bool {
     }
     // Only the file's owner gets a lease. As a fallback, a flush makes the next mapped write update the
     // timestamps, except on tmpfs.
-    is_in_memory(file) || file.sync_data().is_err()
+    is_on_tmpfs(file) || file.sync_data().is_err()
 }
 
 #[cfg(test)]
@@ -144,12 +144,12 @@ mod tests {
         let mut writer = File::create(&path).expect("a file");
         writer.write_all(b"content").expect("written");
         let reader = File::open(&path).expect("a file");
-        if !can_tell(&reader) {
+        if !has_precise_timestamps(&reader) {
             return;
         }
-        assert!(is_written_to(&reader));
+        assert!(may_have_writer(&reader));
         drop(writer);
-        assert!(!is_written_to(&reader) && !is_written_to(&reader));
+        assert!(!may_have_writer(&reader) && !may_have_writer(&reader));
         // This would block if the lease had not been released.
         drop(File::options().write(true).open(&path).expect("a file"));
     }

@@ -12,19 +12,19 @@ use std::os::unix::fs::FileExt;
 use std::sync::Arc;
 
 use velo_object::{
-    BlobId, ChangedPiece, Delta, Named, Outboard, OutboardBuilder, PIECE_BYTES, PieceBody, PieceHasher,
-    Pieces, hole_chaining_value,
+    BlobId, ChangedPiece, Delta, Outboard, OutboardBuilder, PIECE_BYTES, PieceBody, PieceHasher, Pieces,
+    SizedBlob, hole_chaining_value,
 };
 
 use crate::FileError;
 use crate::body_cache::BodyCache;
-use crate::cores::{Buffers, on_all_cores};
+use crate::cores::{Buffers, parallel_map};
 use crate::extents::{data_ranges, has_no_data};
 
 /// The unit of reading, comparing and hashing. It fits in the L2 cache.
 pub(crate) const PART_BYTES: usize = 128 << 10;
 /// Maximum length of a delta chain.
-pub const MAX_STEPS: usize = 64;
+pub const MAX_CHAIN_LENGTH: usize = 64;
 
 const DELTA: &str = "a delta";
 const BASE: &str = "the base";
@@ -35,7 +35,7 @@ pub struct Version {
     file: File,
     offset_bytes: u64,
     /// The blob in the base file.
-    base: Named,
+    base: SizedBlob,
     /// The data extents of the base file.
     data: Vec<Range<u64>>,
     /// True for a file of the store, false for a caller's file that may change.
@@ -62,7 +62,7 @@ impl Version {
     pub fn stored(
         file: File,
         offset_bytes: u64,
-        base: Named,
+        base: SizedBlob,
         outboard: Option<Outboard>,
     ) -> Result<Self, FileError> {
         let has = Pieces::new(base.size_bytes).count() > 1;
@@ -83,7 +83,7 @@ impl Version {
     /// cancel.
     ///
     /// # Errors
-    /// [`FileError::Read`] or [`FileError::Ended`].
+    /// [`FileError::Read`] or [`FileError::Cancelled`].
     pub fn hashed(
         file: File,
         threads: usize,
@@ -98,17 +98,17 @@ impl Version {
             } else {
                 hash_piece(&file, pieces, index, buffer).map_err(FileError::read(BASE))?
             };
-            if step(pieces.len(index)) { Ok(value) } else { Err(FileError::Ended) }
+            if step(pieces.len(index)) { Ok(value) } else { Err(FileError::Cancelled) }
         };
-        let values = on_all_cores(pieces.count(), threads, &Buffers::default(), &value)?;
+        let values = parallel_map(pieces.count(), threads, &Buffers::default(), &value)?;
         if let [(_, id)] = values[..] {
-            let base = Named { blob: BlobId::from_bytes(id), size_bytes };
+            let base = SizedBlob { blob: BlobId::from_bytes(id), size_bytes };
             return Ok(Self { immutable: false, ..Self::stored(file, 0, base, None)? });
         }
         let mut builder = OutboardBuilder::new(size_bytes);
         values.into_iter().for_each(|(index, value)| builder.set(index, value));
         let outboard = builder.finish();
-        let base = Named { blob: outboard.id(), size_bytes };
+        let base = SizedBlob { blob: outboard.id(), size_bytes };
         Ok(Self { immutable: false, ..Self::stored(file, 0, base, Some(outboard))? })
     }
 
@@ -116,15 +116,15 @@ impl Version {
     /// `step` is as for [`Self::hashed`].
     ///
     /// # Errors
-    /// [`FileError::Read`] or [`FileError::Ended`].
-    pub fn is_in(
+    /// [`FileError::Read`] or [`FileError::Cancelled`].
+    pub fn matches_file(
         &self,
         file: &File,
         threads: usize,
         step: &(dyn Fn(u64) -> bool + Sync),
     ) -> Result<bool, FileError> {
         const FILE: &str = "the file";
-        let Named { blob, size_bytes } = self.named();
+        let SizedBlob { blob, size_bytes } = self.sized_blob();
         if file.metadata().map_err(FileError::read(FILE))?.len() != size_bytes {
             return Ok(false);
         }
@@ -140,9 +140,9 @@ impl Version {
                     return Err(None);
                 }
             }
-            if step(pieces.len(index)) { Ok(()) } else { Err(Some(FileError::Ended)) }
+            if step(pieces.len(index)) { Ok(()) } else { Err(Some(FileError::Cancelled)) }
         };
-        match on_all_cores(pieces.count(), threads, &Buffers::default(), &compare) {
+        match parallel_map(pieces.count(), threads, &Buffers::default(), &compare) {
             Ok(_) => Ok(true),
             Err(None) => Ok(false),
             Err(Some(error)) => Err(error),
@@ -153,14 +153,14 @@ impl Version {
     /// its bodies when they are used.
     ///
     /// # Errors
-    /// [`FileError::Delta`], [`FileError::Steps`] or [`FileError::Read`]. The version is unchanged then.
+    /// [`FileError::Delta`], [`FileError::ChainTooLong`] or [`FileError::Read`]. The version is unchanged then.
     pub fn add(&mut self, file: File, offset_bytes: u64, delta_bytes: u64) -> Result<(), FileError> {
-        if self.steps.len() == MAX_STEPS {
-            return Err(FileError::Steps);
+        if self.steps.len() == MAX_CHAIN_LENGTH {
+            return Err(FileError::ChainTooLong);
         }
         let delta = read_delta(&file, offset_bytes, delta_bytes)?;
-        if delta.base() != self.named() {
-            let (needed, given) = (delta.base().blob, self.named().blob);
+        if delta.base() != self.sized_blob() {
+            let (needed, given) = (delta.base().blob, self.sized_blob().blob);
             return Err(velo_object::DeltaError::Base { needed, given }.into());
         }
         self.outboard = delta.outboard(self.outboard.as_ref())?;
@@ -169,7 +169,7 @@ impl Version {
     }
 
     /// Its id and its size.
-    pub fn named(&self) -> Named {
+    pub fn sized_blob(&self) -> SizedBlob {
         self.steps.last().map_or(self.base, |step| step.delta.target())
     }
 
@@ -199,7 +199,7 @@ impl Version {
     }
 
     /// Returns the id and size of the base.
-    pub fn base(&self) -> Named {
+    pub fn base(&self) -> SizedBlob {
         self.base
     }
 
@@ -232,7 +232,7 @@ impl Version {
 
     /// Returns the ranges of the pieces that may differ from the base, including those beyond its end.
     pub fn changed_ranges(&self) -> Vec<Range<u64>> {
-        let pieces = Pieces::new(self.named().size_bytes);
+        let pieces = Pieces::new(self.sized_blob().size_bytes);
         let changed = (0..pieces.count()).filter(|index| self.is_changed(*index));
         changed.map(|index| pieces.range(index)).collect()
     }

@@ -7,7 +7,7 @@ use std::os::unix::fs::FileExt;
 
 use velo_object::{Mismatch, PIECE_BYTES, PieceHasher, Pieces};
 
-use crate::cores::{Buffers, on_all_cores};
+use crate::cores::{Buffers, parallel_map};
 use crate::extents::{punch, write_sparse};
 use crate::version::{PART_BYTES, piece_value};
 use crate::{FileError, Version};
@@ -66,14 +66,14 @@ impl Version {
         verify: bool,
     ) -> Result<u64, FileError> {
         let before = self.prepare(to).map_err(FileError::Write)?;
-        let pieces = Pieces::new(self.named().size_bytes);
+        let pieces = Pieces::new(self.sized_blob().size_bytes);
         let buffers = Buffers::default();
         let piece = |buffer: &mut [u8], index: u64| {
             let buffer = &mut buffer[..pieces.len(index) as usize];
             let written = self.write_piece(to, (before, verify), &buffers, index, buffer)?;
-            if step(buffer.len() as u64) { Ok(written) } else { Err(FileError::Ended) }
+            if step(buffer.len() as u64) { Ok(written) } else { Err(FileError::Cancelled) }
         };
-        let written = on_all_cores(pieces.count(), threads, &buffers, &piece)?;
+        let written = parallel_map(pieces.count(), threads, &buffers, &piece)?;
         Ok(written.into_iter().map(|(_, bytes)| bytes).sum())
     }
 
@@ -89,7 +89,7 @@ impl Version {
         } else {
             InitialContent::Empty
         };
-        to.set_len(self.named().size_bytes)?;
+        to.set_len(self.sized_blob().size_bytes)?;
         Ok(before)
     }
 
@@ -101,7 +101,7 @@ impl Version {
         index: u64,
         piece: &mut [u8],
     ) -> Result<u64, FileError> {
-        let (at, pieces) = (index * PIECE_BYTES, Pieces::new(self.named().size_bytes));
+        let (at, pieces) = (index * PIECE_BYTES, Pieces::new(self.sized_blob().size_bytes));
         let (changed, is_trusted) = (self.is_changed(index), self.is_immutable());
         if !changed
             && ((before == InitialContent::Base && is_trusted)
@@ -143,11 +143,12 @@ impl Version {
 
     /// Returns the expected hash of piece `index`.
     fn value(&self, index: u64) -> [u8; 32] {
-        self.outboard().map_or(*self.named().blob.as_bytes(), |outboard| outboard.values()[index as usize])
+        self.outboard()
+            .map_or(*self.sized_blob().blob.as_bytes(), |outboard| outboard.values()[index as usize])
     }
 
     fn read_verified(&self, index: u64, piece: &mut [u8]) -> Result<(), FileError> {
-        let mut hasher = PieceHasher::new(Pieces::new(self.named().size_bytes), index);
+        let mut hasher = PieceHasher::new(Pieces::new(self.sized_blob().size_bytes), index);
         for (number, part) in piece.chunks_mut(PART_BYTES).enumerate() {
             self.read(index, number * PART_BYTES, part)?;
             hasher.update(part);
@@ -155,7 +156,7 @@ impl Version {
         if hasher.value() == self.value(index) {
             Ok(())
         } else {
-            Err(Mismatch { blob: self.named().blob, index }.into())
+            Err(Mismatch { blob: self.sized_blob().blob, index }.into())
         }
     }
 }

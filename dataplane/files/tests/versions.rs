@@ -6,8 +6,8 @@ use std::os::unix::fs::{FileExt, MetadataExt};
 
 use rand::rngs::SmallRng;
 use rand::{Rng as _, RngExt as _, SeedableRng as _};
-use velo_files::{Encoding, FileError, MAX_STEPS, New, Version, encode};
-use velo_object::{BlobId, Compression, DeltaError, Named, OutboardBuilder, chaining_value};
+use velo_files::{Encoding, FileError, MAX_CHAIN_LENGTH, NewVersion, Version, encode};
+use velo_object::{BlobId, Compression, DeltaError, OutboardBuilder, SizedBlob, chaining_value};
 
 const MIB: usize = 1 << 20;
 const PAGE: usize = 4096;
@@ -39,7 +39,7 @@ fn delta(base: &Version, new: &[u8], dirty: Option<&[Range<u64>]>) -> (File, u64
     let (mut to, new_file) = (tempfile::tempfile().expect("a file"), file(new));
     let encoding = Encoding {
         base,
-        new: New::File(&new_file),
+        new: NewVersion::File(&new_file),
         size_bytes: new.len() as u64,
         dirty,
         page_bytes: 4096,
@@ -83,7 +83,7 @@ fn a_chain_is_read_and_written_as_its_last_version() {
         }
         let (file, bytes, _) = delta(&chain, &current, None);
         chain.add(file, 0, bytes).expect("a matching delta");
-        assert_eq!((chain.named().blob, chain.steps()), (BlobId::of(&current), step as usize + 1));
+        assert_eq!((chain.sized_blob().blob, chain.steps()), (BlobId::of(&current), step as usize + 1));
     }
     let to = tempfile::tempfile().expect("a file");
     chain.write(&to, 2, &|_| true).expect("a valid chain");
@@ -99,7 +99,7 @@ fn a_chain_is_read_and_written_as_its_last_version() {
     let mut short = hashed(&first);
     let encoding = Encoding {
         base: &short,
-        new: New::Version(&chain),
+        new: NewVersion::Version(&chain),
         size_bytes: current.len() as u64,
         dirty: Some(&ranges),
         page_bytes: 4096,
@@ -109,7 +109,7 @@ fn a_chain_is_read_and_written_as_its_last_version() {
     };
     let encoded = encode(&encoding, &mut squashed, &|_| true).expect("encodes");
     short.add(squashed, 0, encoded.delta_bytes).expect("a matching delta");
-    assert_eq!(short.named(), chain.named());
+    assert_eq!(short.sized_blob(), chain.sized_blob());
 }
 
 #[test]
@@ -126,7 +126,7 @@ fn zstd_makes_a_smaller_delta_of_the_same_version() {
     let [lz4, zstd] = [Compression::Lz4, Compression::Zstd].map(|compression| {
         let mut to = tempfile::tempfile().expect("a file");
         let (dirty, page_bytes, threads, update) = (None, 4096, 2, None);
-        let new = New::File(&new);
+        let new = NewVersion::File(&new);
         let encoding =
             Encoding { base: &base, new, size_bytes, dirty, page_bytes, compression, threads, update };
         let encoded = encode(&encoding, &mut to, &|_| true).expect("encodes");
@@ -151,7 +151,7 @@ fn sparse_images_stay_sparse_and_holes_are_not_read() {
     let mut to = tempfile::tempfile().expect("a file");
     let encoding = Encoding {
         base: &base,
-        new: New::File(&new),
+        new: NewVersion::File(&new),
         size_bytes: 3 << 20,
         dirty: None,
         page_bytes: 4096,
@@ -182,22 +182,25 @@ fn a_version_is_recognised_without_reading_its_holes() {
     let mut outboard = OutboardBuilder::new(size_bytes);
     outboard.set(5, chaining_value(5, &data));
     let outboard = outboard.finish();
-    let named = Named { blob: outboard.id(), size_bytes };
+    let named = SizedBlob { blob: outboard.id(), size_bytes };
     let version = Version::stored(sparse(), 0, named, Some(outboard)).expect("its own outboard");
     let existing = sparse();
-    assert!(version.is_in(&existing, 2, &|_| true).expect("readable"));
-    assert!(matches!(version.is_in(&existing, 2, &|_| false), Err(FileError::Ended)));
+    assert!(version.matches_file(&existing, 2, &|_| true).expect("readable"));
+    assert!(matches!(version.matches_file(&existing, 2, &|_| false), Err(FileError::Cancelled)));
     existing.write_all_at(b"x", 5 * MIB as u64 + 7).expect("free space");
-    assert!(!version.is_in(&existing, 2, &|_| true).expect("readable"));
+    assert!(!version.matches_file(&existing, 2, &|_| true).expect("readable"));
     let existing = sparse();
     existing.write_all_at(b"x", 40 << 30).expect("free space");
-    assert!(!version.is_in(&existing, 2, &|_| true).expect("readable"), "data in a hole");
+    assert!(!version.matches_file(&existing, 2, &|_| true).expect("readable"), "data in a hole");
     existing.set_len(7).expect("shorter");
-    assert!(!version.is_in(&existing, 2, &|_| true).expect("readable"));
+    assert!(!version.matches_file(&existing, 2, &|_| true).expect("readable"));
 
     for len in [0, 5, MIB, 3 * MIB + 1] {
         let content = noise(2, len);
-        assert!(hashed(&content).is_in(&file(&content), 2, &|_| true).expect("readable"), "{len} bytes");
+        assert!(
+            hashed(&content).matches_file(&file(&content), 2, &|_| true).expect("readable"),
+            "{len} bytes"
+        );
     }
 }
 
@@ -245,21 +248,21 @@ fn invalid_input_fails_instead_of_producing_a_wrong_image() {
     assert!(matches!(failed, Err(FileError::Mismatch(_))), "{failed:?}");
 
     let ended = Version::hashed(file(&first), 2, &|_| false);
-    assert!(matches!(ended, Err(FileError::Ended)), "{ended:?}");
+    assert!(matches!(ended, Err(FileError::Cancelled)), "{ended:?}");
 }
 
 #[test]
 fn the_chain_length_is_limited() {
     let mut current = noise(8, 10_000);
     let mut chain = hashed(&current);
-    for step in 0..MAX_STEPS {
+    for step in 0..MAX_CHAIN_LENGTH {
         current[step] ^= 0x55;
         let (file, bytes, _) = delta(&chain, &current, None);
         chain.add(file, 0, bytes).expect("a matching delta");
     }
     current[9999] ^= 1;
     let (file, bytes, _) = delta(&chain, &current, None);
-    assert!(matches!(chain.add(file, 0, bytes), Err(FileError::Steps)));
+    assert!(matches!(chain.add(file, 0, bytes), Err(FileError::ChainTooLong)));
 }
 
 #[test]
@@ -279,7 +282,7 @@ fn a_sparse_file_overlays_its_base() {
     let size_bytes = first.len() as u64;
     let encoding = Encoding {
         base: &base,
-        new: New::Over(&over),
+        new: NewVersion::Overlay(&over),
         size_bytes,
         dirty: None,
         page_bytes: 4096,
@@ -297,7 +300,7 @@ fn a_sparse_file_overlays_its_base() {
     over.write_all_at(&[5; 512], 100_000).expect("free space");
     current[100_000..100_512].fill(5);
     let dirty = [100_000..100_200, 100_200..100_512];
-    let fine = Encoding { new: New::Over(&over), dirty: Some(&dirty), ..encoding };
+    let fine = Encoding { new: NewVersion::Overlay(&over), dirty: Some(&dirty), ..encoding };
     let encoded = encode(&fine, &mut tempfile::tempfile().expect("a file"), &|_| true).expect("encodes");
     assert_eq!(encoded.delta.target().blob, BlobId::of(&current));
 }
@@ -370,7 +373,7 @@ fn the_derived_id_equals_the_full_hash() {
         // `delta` asserts that the derived id is correct.
         let (file, bytes, _) = delta(&base, &current, None);
         base.add(file, 0, bytes).expect("a matching delta");
-        let (named, outboard) = (base.named(), base.outboard().cloned());
+        let (named, outboard) = (base.sized_blob(), base.outboard().cloned());
         base = Version::stored(self::file(&current), 0, named, outboard).expect("its own outboard");
     }
 }
@@ -389,7 +392,7 @@ fn encoding_updates_the_copy_of_the_base() {
         let (mut to, new) = (tempfile::tempfile().expect("a file"), file(&current));
         let encoding = Encoding {
             base: &base,
-            new: New::File(&new),
+            new: NewVersion::File(&new),
             size_bytes: current.len() as u64,
             dirty: None,
             page_bytes: 4096,

@@ -22,7 +22,7 @@ use std::ops::Range;
 use velo_simd::PackError;
 
 use crate::outboard::MAX_BLOB_BYTES;
-use crate::tree::Named;
+use crate::tree::SizedBlob;
 use crate::{BlobId, Outboard, OutboardError, PIECE_BYTES, Pieces};
 
 pub use body::PieceBody;
@@ -110,8 +110,8 @@ impl ChangedPiece {
 /// The index of a delta. Bodies are read separately, on demand.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Delta {
-    base: Named,
-    target: Named,
+    base: SizedBlob,
+    target: SizedBlob,
     page_log2: u8,
     changed: Vec<ChangedPiece>,
 }
@@ -140,7 +140,7 @@ impl Delta {
     ///
     /// # Errors
     /// [`DeltaError::Format`].
-    pub fn target_of(footer: &[u8]) -> Result<Named, DeltaError> {
+    pub fn target_of(footer: &[u8]) -> Result<SizedBlob, DeltaError> {
         Footer::parse(footer).map(|footer| footer.target)
     }
 
@@ -186,7 +186,7 @@ impl Delta {
 
     /// Returns the index from which all pieces must be in the delta, because the size change prevents reusing
     /// the base's chaining values. For equal sizes this is the piece count.
-    pub fn first_own_piece(base_bytes: u64, target_bytes: u64) -> u64 {
+    pub fn first_required_piece(base_bytes: u64, target_bytes: u64) -> u64 {
         let (base, target) = (Pieces::new(base_bytes), Pieces::new(target_bytes));
         if base_bytes == target_bytes {
             target.count()
@@ -209,7 +209,7 @@ impl Delta {
                 return Err(DeltaError::Missing(0));
             }
         }
-        let first = Self::first_own_piece(self.base.size_bytes, self.target.size_bytes);
+        let first = Self::first_required_piece(self.base.size_bytes, self.target.size_bytes);
         let listed = self.changed.partition_point(|piece| piece.index() < first);
         let mut listed = self.changed[listed..].iter().map(ChangedPiece::index);
         match (first..count).find(|index| listed.next() != Some(*index)) {
@@ -219,12 +219,12 @@ impl Delta {
     }
 
     /// The blob that the delta applies to.
-    pub fn base(&self) -> Named {
+    pub fn base(&self) -> SizedBlob {
         self.base
     }
 
     /// The blob that the delta produces.
-    pub fn target(&self) -> Named {
+    pub fn target(&self) -> SizedBlob {
         self.target
     }
 
@@ -268,8 +268,8 @@ impl Delta {
 }
 
 struct Footer {
-    base: Named,
-    target: Named,
+    base: SizedBlob,
+    target: SizedBlob,
     changed: u64,
     page_log2: u8,
 }
@@ -282,7 +282,7 @@ impl Footer {
             return Err(DeltaError::Format("its magic is missing"));
         }
         let number = |at: usize| u64::from_le_bytes(bytes[at..at + 8].try_into().expect("8 bytes"));
-        let named = |at: usize| Named {
+        let named = |at: usize| SizedBlob {
             blob: BlobId::from_bytes(bytes[at..at + 32].try_into().expect("32 bytes")),
             size_bytes: number(at + 32),
         };
@@ -328,7 +328,7 @@ impl DeltaBuilder {
     ///
     /// # Panics
     /// If `page_bytes` is not a power of two in [`Delta::PAGE_BYTES`], or a required piece is missing.
-    pub fn finish(self, base: Named, target: Named, page_bytes: u32) -> (Delta, Vec<u8>) {
+    pub fn finish(self, base: SizedBlob, target: SizedBlob, page_bytes: u32) -> (Delta, Vec<u8>) {
         assert!(
             page_bytes.is_power_of_two() && Delta::PAGE_BYTES.contains(&page_bytes),
             "pages have 512 B to 2 MiB"

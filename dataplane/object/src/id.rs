@@ -194,7 +194,7 @@ impl IdPrefix {
     }
 
     /// The whole id, where all 64 digits were given.
-    pub fn whole(&self) -> Option<BlobId> {
+    pub fn full_id(&self) -> Option<BlobId> {
         BlobId::from_hex(&self.digits).ok()
     }
 }

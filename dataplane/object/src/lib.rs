@@ -54,5 +54,7 @@ pub use pack::{PACKED_FILE_BYTES, PackBuilder, PackEntry, PackIndex, PackReader,
 pub use page_buffer::PageBuffer;
 pub use piece::{PIECE_BYTES, Pieces};
 pub use piece_set::{PieceSet, PieceSetError};
-pub use tree::{Entry, EntryKind, Lookup, Named, Place, Readers, Tree, TreeBuilder, TreeError, path_order};
+pub use tree::{
+    Entry, EntryKind, Lookup, PackLocation, Readers, SizedBlob, Tree, TreeBuilder, TreeError, path_order,
+};
 pub use verified::{Expected, Mismatch, Verified};

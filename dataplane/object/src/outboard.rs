@@ -229,7 +229,7 @@ impl OutboardBuilder {
     }
 
     /// Starts from the values of `base`. The caller must set the pieces that differ, and all from
-    /// [`Delta::first_own_piece`](crate::Delta::first_own_piece) on.
+    /// [`Delta::first_required_piece`](crate::Delta::first_own_piece) on.
     pub fn based_on(base: &Outboard, size_bytes: u64) -> Self {
         let mut builder = Self::new(size_bytes);
         let shared = builder.values.len().min(base.values.len());

@@ -57,7 +57,7 @@ use std::ops::Range;
 
 pub use build::TreeBuilder;
 pub use error::TreeError;
-pub use lookup::{Lookup, Place};
+pub use lookup::{Lookup, PackLocation};
 pub use path::{MAX_COMPONENT_BYTES, MAX_PATH_BYTES, PathError, check_path, is_under, path_order, path_text};
 
 use serde::{Deserialize, Serialize};
@@ -223,7 +223,7 @@ impl Entry<'_> {
 
 /// The id and size of a blob.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize)]
-pub struct Named {
+pub struct SizedBlob {
     /// Its id.
     pub blob: BlobId,
     /// Its size.
@@ -232,7 +232,7 @@ pub struct Named {
 
 /// The location of a small blob in a tree's packs.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Packed<'a> {
+pub struct PackedEntry<'a> {
     /// The first entry with that content.
     pub entry: Entry<'a>,
     /// The index in [`Tree::packs`].
@@ -336,23 +336,23 @@ impl<B: AsRef<[u8]>> Tree<B> {
     }
 
     /// Returns the distinct unpacked blobs in tree order.
-    pub fn blobs(&self) -> impl Iterator<Item = Named> + '_ {
+    pub fn blobs(&self) -> impl Iterator<Item = SizedBlob> + '_ {
         self.first_contents()
             .filter(|entry| !entry.is_packed())
-            .map(|entry| Named { blob: entry.blob, size_bytes: entry.size_bytes })
+            .map(|entry| SizedBlob { blob: entry.blob, size_bytes: entry.size_bytes })
     }
 
     /// The packs, in order.
-    pub fn packs(&self) -> impl ExactSizeIterator<Item = Named> + '_ {
+    pub fn packs(&self) -> impl ExactSizeIterator<Item = SizedBlob> + '_ {
         (0..self.packs).map(|index| self.pack(index))
     }
 
     /// Returns the location of each distinct packed blob in tree order. This needs no pack.
-    pub fn packed(&self) -> impl Iterator<Item = Packed<'_>> + '_ {
+    pub fn packed(&self) -> impl Iterator<Item = PackedEntry<'_>> + '_ {
         let mut layout = Layout::default();
         self.first_contents().filter(Entry::is_packed).map(move |entry| {
             let position = layout.append(&entry.blob, entry.size_bytes);
-            Packed { entry, pack: position.pack, offset_bytes: position.offset_bytes }
+            PackedEntry { entry, pack: position.pack, offset_bytes: position.offset_bytes }
         })
     }
 
@@ -367,9 +367,9 @@ impl<B: AsRef<[u8]>> Tree<B> {
         (index < self.entries && self.path(index) == path).then_some(index)
     }
 
-    fn pack(&self, index: usize) -> Named {
+    fn pack(&self, index: usize) -> SizedBlob {
         let record = &self.as_bytes()[self.packs_at + index * PACK_BYTES..][..PACK_BYTES];
-        Named { blob: hash_at(record, field::HASH), size_bytes: u64_at(record, field::SIZE) }
+        SizedBlob { blob: hash_at(record, field::HASH), size_bytes: u64_at(record, field::SIZE) }
     }
 
     fn record(&self, index: usize) -> &[u8] {

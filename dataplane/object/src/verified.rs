@@ -8,7 +8,7 @@ use crate::{BlobId, Outboard};
 #[derive(Debug, Clone, Copy)]
 pub enum Expected<'a> {
     /// A blob of one piece. Its id also proves its size.
-    Whole(BlobId),
+    Blob(BlobId),
     /// A piece of a larger blob.
     Piece(&'a Outboard, u64),
 }
@@ -51,7 +51,7 @@ impl<B: AsRef<[u8]>> Verified<B> {
         let (blob, index, size_bytes) = expected.coordinates(len as u64);
         let matches = match (expected, buffer.as_ref().get(..len)) {
             (_, None) => false,
-            (Expected::Whole(id), Some(bytes)) => len as u64 <= PIECE_BYTES && BlobId::of(bytes) == id,
+            (Expected::Blob(id), Some(bytes)) => len as u64 <= PIECE_BYTES && BlobId::of(bytes) == id,
             (Expected::Piece(outboard, index), Some(bytes)) => {
                 index < outboard.pieces().count()
                     && len as u64 == outboard.pieces().len(index)
@@ -74,7 +74,7 @@ impl<B> Verified<B> {
     pub fn check_hole(len: usize, expected: Expected<'_>) -> Result<Self, Mismatch> {
         let (blob, index, size_bytes) = expected.coordinates(len as u64);
         let matches = match expected {
-            Expected::Whole(id) => {
+            Expected::Blob(id) => {
                 len as u64 <= PIECE_BYTES && BlobId::of(&vec![0; len.min(PIECE_BYTES as usize)]) == id
             }
             Expected::Piece(outboard, index) => {
@@ -139,7 +139,7 @@ impl<B: AsRef<[u8]>> Verified<B> {
 impl Expected<'_> {
     fn coordinates(&self, len: u64) -> (BlobId, u64, Option<u64>) {
         match self {
-            Self::Whole(id) => (*id, 0, Some(len)),
+            Self::Blob(id) => (*id, 0, Some(len)),
             Self::Piece(outboard, index) => {
                 let pieces: Pieces = outboard.pieces();
                 (outboard.id(), *index, (*index == pieces.last()).then_some(outboard.size_bytes()))
@@ -185,11 +185,11 @@ mod tests {
         for len in [0usize, 1, 1023, 1024, 1025, PIECE_BYTES as usize] {
             let content = vec![7u8; len];
             let id = BlobId::of(&content);
-            let verified = Verified::check(content, len, Expected::Whole(id)).expect("its own hash");
+            let verified = Verified::check(content, len, Expected::Blob(id)).expect("its own hash");
             assert_eq!(verified.proves_size_bytes(), Some(len as u64));
         }
         let zeros = BlobId::of(&[0; 5000]);
-        assert!(Verified::<Vec<u8>>::check_hole(5000, Expected::Whole(zeros)).expect("zeros").is_hole());
-        assert!(Verified::<Vec<u8>>::check_hole(5001, Expected::Whole(zeros)).is_err());
+        assert!(Verified::<Vec<u8>>::check_hole(5000, Expected::Blob(zeros)).expect("zeros").is_hole());
+        assert!(Verified::<Vec<u8>>::check_hole(5001, Expected::Blob(zeros)).is_err());
     }
 }

@@ -9,7 +9,7 @@ use std::net::{IpAddr, Ipv6Addr, SocketAddr};
 use std::os::fd::BorrowedFd;
 use std::time::{SystemTime, UNIX_EPOCH};
 
-use velo_fabric::packet::port::{Arrival, Departure, Ecn, Port, PortCaps, PortCounters};
+use velo_fabric::packet::port::{Ecn, Port, PortCaps, PortCounters, RxDatagram, TxDatagram};
 use zerocopy::little_endian::{U16, U32};
 use zerocopy::{Immutable, IntoBytes};
 
@@ -243,7 +243,7 @@ impl<P: Port, W: Write + Send> Port for Capture<P, W> {
         self.port.local()
     }
 
-    fn rx_burst(&mut self, callback: &mut dyn FnMut(Arrival<'_>)) -> io::Result<usize> {
+    fn rx_burst(&mut self, callback: &mut dyn FnMut(RxDatagram<'_>)) -> io::Result<usize> {
         let local = self.port.local();
         let Self { port, writer, error } = self;
         port.rx_burst(&mut |arrival| {
@@ -253,7 +253,7 @@ impl<P: Port, W: Write + Send> Port for Capture<P, W> {
         })
     }
 
-    fn tx_burst(&mut self, fill: &mut dyn FnMut(&mut [u8]) -> Option<Departure>) -> io::Result<usize> {
+    fn tx_burst(&mut self, fill: &mut dyn FnMut(&mut [u8]) -> Option<TxDatagram>) -> io::Result<usize> {
         let local = self.port.local();
         let Self { port, writer, error } = self;
         port.tx_burst(&mut |space| {

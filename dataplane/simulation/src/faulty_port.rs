@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
-use velo_fabric::packet::port::{Arrival, Departure, Ecn, Port, PortCaps, PortCounters};
+use velo_fabric::packet::port::{Ecn, Port, PortCaps, PortCounters, RxDatagram, TxDatagram};
 
 use crate::random::Random;
 
@@ -65,7 +65,7 @@ impl Blackout {
 /// The metadata of a datagram.
 #[derive(Debug, Clone, Copy)]
 enum Envelope {
-    Out(Departure),
+    Out(TxDatagram),
     In { from: SocketAddr, ecn: Ecn },
 }
 
@@ -213,14 +213,14 @@ impl<P: Port> Port for FaultyPort<P> {
         self.port.local()
     }
 
-    fn rx_burst(&mut self, callback: &mut dyn FnMut(Arrival<'_>)) -> io::Result<usize> {
+    fn rx_burst(&mut self, callback: &mut dyn FnMut(RxDatagram<'_>)) -> io::Result<usize> {
         let Self { port, into, blackout, .. } = self;
         let mut late = 0;
-        let mut deliver_late = |direction: &mut Direction, callback: &mut dyn FnMut(Arrival<'_>)| {
+        let mut deliver_late = |direction: &mut Direction, callback: &mut dyn FnMut(RxDatagram<'_>)| {
             while let Some(mut delayed) = direction.release() {
                 if let Envelope::In { from, ecn } = delayed.envelope {
                     late += 1;
-                    callback(Arrival { from, datagram: &mut delayed.bytes, ecn });
+                    callback(RxDatagram { from, datagram: &mut delayed.bytes, ecn });
                 }
                 direction.recycle(delayed);
             }
@@ -238,7 +238,7 @@ impl<P: Port> Port for FaultyPort<P> {
         Ok(late + arrived)
     }
 
-    fn tx_burst(&mut self, fill: &mut dyn FnMut(&mut [u8]) -> Option<Departure>) -> io::Result<usize> {
+    fn tx_burst(&mut self, fill: &mut dyn FnMut(&mut [u8]) -> Option<TxDatagram>) -> io::Result<usize> {
         let Self { port, out, blackout, .. } = self;
         let mut dropped = 0;
         let sent = port.tx_burst(&mut |space| {

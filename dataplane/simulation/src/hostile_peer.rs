@@ -8,13 +8,13 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use velo_fabric::packet::limits::{EVENTS, READS_PER_PATH, SEGMENTS_PER_READ, WINDOW_MAX_BYTES};
-use velo_fabric::packet::port::{Arrival, Ecn};
+use velo_fabric::packet::port::{Ecn, RxDatagram};
 use velo_fabric::packet::protocol::frame::{CloseReason, Credit, Data, Message, ReadRequest};
 use velo_fabric::packet::protocol::seal::{Cipher, Frame, PathKeys, PathName, PathSecret, Protection, Role};
 use velo_fabric::packet::protocol::{Endpoint, EndpointOptions, Event, NewPath, Timestamp};
 use velo_fabric::pool::{BUFFER_BYTES, Pool};
-use velo_fabric::supply::{Answer, Ask, Loaded, LoadedBytes, RequestId};
-use velo_fabric::{Completion, Read, Refusal, What};
+use velo_fabric::source::{LoadRequest, LoadResponse, Loaded, LoadedBytes, RequestId};
+use velo_fabric::{Completion, Read, ReadKind, Refusal};
 use velo_object::{BlobId, NodeId};
 
 const PATH: u64 = 9;
@@ -60,7 +60,7 @@ struct Harness {
     reads: HashSet<u64>,
     next_tag: u64,
     /// Load requests that have not been released.
-    pending_loads: HashMap<RequestId, Ask>,
+    pending_loads: HashMap<RequestId, LoadRequest>,
     /// The endpoint's requests and grants, as the peer sees them.
     requests: HashMap<u16, ReadRequest>,
     credits: Vec<Credit>,
@@ -145,7 +145,7 @@ impl Harness {
                 let tag = u64::from(input.byte());
                 self.endpoint.cancel(self.now(), PATH, tag);
             }
-            5 | 6 => self.answer(input),
+            5 | 6 => self.respond(input),
             7 | 8 => self.control(input),
             9 => self.data(input),
             10 => self.honest_data(input),
@@ -182,14 +182,15 @@ impl Harness {
             _ => BUFFER_BYTES as u32,
         };
         let tag = self.next_tag;
-        let read = Read { tag, blob: BLOB, what: What::Blob, offset_bytes: input.word(), len, buffer };
+        let read =
+            Read { tag, blob: BLOB, read_kind: ReadKind::Blob, offset_bytes: input.word(), len, buffer };
         if self.endpoint.post_read(self.now(), PATH, read).is_ok() {
             self.next_tag += 1;
             assert!(self.reads.insert(tag) && !self.closed && len > 0 && len as usize <= BUFFER_BYTES);
         }
     }
 
-    fn answer(&mut self, input: &mut Input<'_>) {
+    fn respond(&mut self, input: &mut Input<'_>) {
         let chosen = usize::from(input.byte());
         let mut ids: Vec<_> = self.pending_loads.keys().copied().collect();
         ids.sort_by_key(|id| (id.slot, id.read));
@@ -204,7 +205,7 @@ impl Harness {
             let bytes = LoadedBytes::Shared(self.content.clone());
             Loaded { bytes, len, lease: Box::new(()) }
         });
-        self.endpoint.answer(self.now(), Answer { id: *id, result });
+        self.endpoint.respond(self.now(), LoadResponse { id: *id, result });
     }
 
     /// Sends well-formed messages with arbitrary values.
@@ -218,7 +219,7 @@ impl Harness {
                     slot,
                     read,
                     blob: BlobId::from_bytes([1; 32]),
-                    what: What::Outboard,
+                    read_kind: ReadKind::Outboard,
                     offset_bytes: u64::from(input.below(1 << 20)),
                     len: 1 + input.below(BUFFER_BYTES as u32),
                     segment_bytes: 1_024 + input.below(7_900) as u16,
@@ -326,7 +327,7 @@ impl Harness {
     }
 
     fn arrive(&mut self, bytes: &mut [u8], from: u8) {
-        let arrival = Arrival { from: address(from), datagram: bytes, ecn: Ecn::Congested };
+        let arrival = RxDatagram { from: address(from), datagram: bytes, ecn: Ecn::Congested };
         self.endpoint.handle_datagram(self.now(), arrival);
     }
 
@@ -368,7 +369,7 @@ impl Harness {
         while let Some(event) = self.endpoint.poll_event() {
             count += 1;
             match event {
-                Event::Ask(request) => {
+                Event::Request(request) => {
                     assert!(self.pending_loads.insert(request.id, request).is_none(), "asked twice")
                 }
                 Event::Release { id, .. } => {

@@ -9,17 +9,17 @@
 //!   duplication, reordering and corruption; the second writes a pcap file.
 //! - [`rdma`]: RDMA devices and the network between them, in virtual time.
 //! - [`namespaces`]: real networks on one machine, made of network namespaces.
-//! - [`stranger`]: a sender without keys that floods a port.
+//! - [`flood`]: a sender without keys that floods a port.
 //!
 //! Every random decision follows from a seed: the same seed and the same calls give the same run.
 #![forbid(unsafe_code)]
 
 pub mod capture;
 pub mod faulty_port;
+pub mod flood;
 pub mod hostile_peer;
 pub mod namespaces;
 pub mod network;
 mod random;
 pub mod rdma;
-pub mod stranger;
 pub mod transfer;

@@ -11,7 +11,7 @@ use std::time::{Duration, Instant};
 use parking_lot::Mutex;
 use velo_fabric::pool::Buffer;
 use velo_fabric::rdma::limits::{RECEIVES_PER_PATH, SENDS_PER_PATH};
-use velo_fabric::rdma::verbs::{Event, Lending, QueuePair, Span, Verbs, WorkError};
+use velo_fabric::rdma::verbs::{Event, LeaseMode, QueuePair, Span, Verbs, WorkError};
 
 use crate::random::Random;
 
@@ -93,7 +93,7 @@ struct Lease {
 }
 
 struct DeviceState {
-    lending: Lending,
+    lease_mode: LeaseMode,
     faults: Faults,
     pairs: BTreeMap<u32, Pair>,
     leases: BTreeMap<u32, Lease>,
@@ -229,7 +229,7 @@ impl State {
             Work::Read { tag, from, mut buffer } => {
                 let lease = self.devices[other].leases.get(&from.rkey);
                 let right = lease.filter(|lease| {
-                    let bound = self.devices[other].lending == Lending::Slabs || lease.qp == number;
+                    let bound = self.devices[other].lease_mode == LeaseMode::WholePool || lease.qp == number;
                     bound && lease.memory as u64 == from.address && lease.bytes.len() >= from.len as usize
                 });
                 let Some(lease) = right else {
@@ -317,10 +317,10 @@ impl Network {
     }
 
     /// Adds a device.
-    pub fn device(&self, lending: Lending, faults: Faults) -> Device {
+    pub fn device(&self, lending: LeaseMode, faults: Faults) -> Device {
         let mut net = self.0.lock();
         net.devices.push(DeviceState {
-            lending,
+            lease_mode: lending,
             faults,
             pairs: BTreeMap::new(),
             leases: BTreeMap::new(),
@@ -427,8 +427,8 @@ impl Verbs for Device {
         "simulated"
     }
 
-    fn lending(&self) -> Lending {
-        self.network.0.lock().devices[self.device].lending
+    fn lease_mode(&self) -> LeaseMode {
+        self.network.0.lock().devices[self.device].lease_mode
     }
 
     fn rate_bytes_per_s(&self) -> Option<u64> {

@@ -7,7 +7,7 @@ use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use serde_bytes::{ByteBuf, Bytes};
 
 /// A metadata key and its value.
-pub type BookEntry = (Vec<u8>, Vec<u8>);
+pub type MetadataEntry = (Vec<u8>, Vec<u8>);
 
 /// A list of byte strings.
 pub(crate) mod list {
@@ -26,11 +26,11 @@ pub(crate) mod list {
 pub(crate) mod pairs {
     use super::*;
 
-    pub(crate) fn serialize<S: Serializer>(pairs: &[BookEntry], to: S) -> Result<S::Ok, S::Error> {
+    pub(crate) fn serialize<S: Serializer>(pairs: &[MetadataEntry], to: S) -> Result<S::Ok, S::Error> {
         to.collect_seq(pairs.iter().map(|(key, value)| (Bytes::new(key), Bytes::new(value))))
     }
 
-    pub(crate) fn deserialize<'de, D: Deserializer<'de>>(from: D) -> Result<Vec<BookEntry>, D::Error> {
+    pub(crate) fn deserialize<'de, D: Deserializer<'de>>(from: D) -> Result<Vec<MetadataEntry>, D::Error> {
         let pairs = Vec::<(ByteBuf, ByteBuf)>::deserialize(from)?;
         Ok(pairs.into_iter().map(|(key, value)| (key.into_vec(), value.into_vec())).collect())
     }
@@ -65,7 +65,7 @@ mod tests {
     struct Bulk(
         #[serde(with = "serde_bytes")] Option<Vec<u8>>,
         #[serde(with = "list")] Vec<Vec<u8>>,
-        #[serde(with = "pairs")] Vec<BookEntry>,
+        #[serde(with = "pairs")] Vec<MetadataEntry>,
         #[serde(with = "reply")] Reply,
     );
 
@@ -73,7 +73,7 @@ mod tests {
         #![proptest_config(ProptestConfig::with_cases(32))]
 
         #[test]
-        fn the_format_is_that_of_plain_vectors(plain in any::<(Option<Vec<u8>>, Vec<Vec<u8>>, Vec<BookEntry>, Reply)>()) {
+        fn the_format_is_that_of_plain_vectors(plain in any::<(Option<Vec<u8>>, Vec<Vec<u8>>, Vec<MetadataEntry>, Reply)>()) {
             let encoded = postcard::to_stdvec(&plain).expect("plain data");
             let bulk = Bulk(plain.0, plain.1, plain.2, plain.3);
             prop_assert_eq!(&postcard::to_stdvec(&bulk).expect("plain data"), &encoded);

@@ -98,12 +98,12 @@ pub struct JobStatus {
     /// Up to 64 sources that failed to deliver a blob that they had announced.
     pub lacking: Vec<(NodeId, BlobId)>,
     /// The outcomes of up to 64 sources, if the job is waiting or ended while waiting.
-    pub tried: Vec<Tried>,
+    pub tried: Vec<SourceOutcome>,
 }
 
 /// The outcome of trying a source.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Tried {
+pub struct SourceOutcome {
     /// The node.
     pub node: NodeId,
     /// The reason why the source delivers nothing, for display.
@@ -112,7 +112,7 @@ pub struct Tried {
 
 impl JobStatus {
     /// Returns the status of a job without progress.
-    pub fn begun(job: JobId, roots: Vec<ObjectId>, state: JobState, missing: Vec<BlobId>) -> Self {
+    pub fn new(job: JobId, roots: Vec<ObjectId>, state: JobState, missing: Vec<BlobId>) -> Self {
         Self {
             job,
             roots,

@@ -185,10 +185,10 @@ pub enum Request {
         timeout_ms: u64,
     },
     /// From control: dedicates this connection to calls from other nodes. velod sends [`Response::Incoming`]
-    /// at any time, and accepts only [`Request::Answer`].
+    /// at any time, and accepts only [`Request::Respond`].
     Serve,
     /// Completes a [`Response::Incoming`]. It has no response.
-    Answer {
+    Respond {
         /// The call.
         call: u64,
         /// The reply, or why there is none.
@@ -226,7 +226,7 @@ pub enum Request {
         limit: u32,
     },
     /// Evicts blobs, except those that are pinned or in use. [`Response::Removed`].
-    Forget {
+    Evict {
         /// The blobs to evict.
         blobs: Vec<BlobId>,
     },
@@ -283,7 +283,7 @@ pub enum Request {
     /// kept in place. Since 0.14.0.
     Refer {
         /// The content of each file.
-        files: Vec<Referred>,
+        files: Vec<InPlaceFile>,
         /// Only report the files that are registered already. A file is then read only if its timestamps do
         /// not prove that it is unchanged.
         known_only: bool,
@@ -376,7 +376,7 @@ pub enum ChainPin {
 
 /// Describes a file that becomes a location of a blob.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Referred {
+pub struct InPlaceFile {
     /// The file's content.
     pub blob: BlobId,
     /// The modification time that the caller set after a job wrote the file, in ns since 1970, or 0.
@@ -428,7 +428,7 @@ pub enum Response {
     Jobs(Vec<JobStatus>),
     /// To [`Request::Pins`] and [`Request::Kept`].
     Pins(Vec<ObjectId>),
-    /// To [`Request::Remove`] and [`Request::Forget`].
+    /// To [`Request::Remove`] and [`Request::Evict`].
     Removed {
         /// Blobs removed.
         blobs: u64,
@@ -456,7 +456,7 @@ pub enum Response {
     Reply(#[serde(with = "serde_bytes")] Vec<u8>),
     /// A call from another node, after [`Request::Serve`].
     Incoming {
-        /// To be repeated in [`Request::Answer`].
+        /// To be repeated in [`Request::Respond`].
         call: u64,
         /// The sender.
         from: Caller,
@@ -478,7 +478,7 @@ pub enum Caller {
     /// A member, by its certificate.
     Member(NodeId),
     /// An unauthenticated peer, which may only request to join.
-    Stranger(SocketAddr),
+    Unauthenticated(SocketAddr),
 }
 
 /// One ingested content.

@@ -5,14 +5,14 @@ use crate::JobStatus;
 /// Follows one job. [`JobStatus::done_bytes`] includes content that was already here, so a rate computed from
 /// it is too high for an update.
 #[derive(Debug, Clone, Copy, Default)]
-pub struct Moved {
+pub struct TransferCounter {
     total: u64,
     done: u64,
     received: u64,
     present: u64,
 }
 
-impl Moved {
+impl TransferCounter {
     /// Takes the job's next status.
     pub fn update(&mut self, status: &JobStatus) {
         self.count(status.total_bytes, status.done_bytes, status.received_bytes);
@@ -44,7 +44,7 @@ mod tests {
     use super::*;
 
     fn after(statuses: &[(u64, u64, u64)]) -> (u64, u64) {
-        let mut moved = Moved::default();
+        let mut moved = TransferCounter::default();
         statuses.iter().for_each(|&(total, done, received)| moved.count(total, done, received));
         (moved.done_bytes(), moved.total_bytes())
     }

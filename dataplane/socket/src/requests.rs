@@ -9,8 +9,8 @@ use velo_object::{BlobId, IdPrefix, NodeId, ObjectId, Outboard};
 
 use crate::client::unexpected;
 use crate::{
-    Attribute, BlobStat, BookEntry, Client, ClientError, Ingested, JobId, JobStatus, Location,
-    MAX_DESCRIPTORS, Member, Priority, PutId, Referred, Request, Response, Responses, Status,
+    Attribute, BlobStat, Client, ClientError, InPlaceFile, Ingested, JobId, JobStatus, Location,
+    MAX_DESCRIPTORS, Member, MetadataEntry, Priority, PutId, Request, Response, Responses, Status,
 };
 
 macro_rules! expect {
@@ -107,7 +107,7 @@ impl Client {
     /// Registers up to [`MAX_DESCRIPTORS`] files as locations of their blobs. See [`Request::Refer`].
     pub fn refer(
         &mut self,
-        files: &[(Referred, BorrowedFd<'_>)],
+        files: &[(InPlaceFile, BorrowedFd<'_>)],
         known_only: bool,
     ) -> Result<Vec<BlobId>, ClientError> {
         let (files, descriptors): (Vec<_>, Vec<_>) = files.iter().copied().unzip();
@@ -277,8 +277,8 @@ impl Client {
     }
 
     /// Evicts cached blobs. Returns the removed blobs, their bytes, and the blobs that remain.
-    pub fn forget(&mut self, blobs: Vec<BlobId>) -> Result<(u64, u64, u64), ClientError> {
-        let response = self.call(&Request::Forget { blobs }, &[]);
+    pub fn evict(&mut self, blobs: Vec<BlobId>) -> Result<(u64, u64, u64), ClientError> {
+        let response = self.call(&Request::Evict { blobs }, &[]);
         expect!(response, Response::Removed { blobs, bytes, kept } => (blobs, bytes, kept))
     }
 
@@ -406,7 +406,7 @@ impl Client {
         table: &str,
         after: Option<Vec<u8>>,
         limit: u32,
-    ) -> Result<Vec<BookEntry>, ClientError> {
+    ) -> Result<Vec<MetadataEntry>, ClientError> {
         let request = Request::MetadataScan { table: table.to_owned(), after, limit };
         expect!(self.call(&request, &[]), Response::MetadataEntries(entries) => entries)
     }

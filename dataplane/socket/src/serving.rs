@@ -24,20 +24,20 @@ pub struct Calls(Connection);
 
 /// Answers calls; from any thread, in any order.
 #[derive(Debug, Clone)]
-pub struct Answers(Arc<Mutex<Connection>>);
+pub struct Responder(Arc<Mutex<Connection>>);
 
 impl Client {
     /// Dedicates this connection to calls from other nodes. velod closes the previous such connection.
     ///
     /// # Errors
     /// [`ClientError`].
-    pub fn serve(mut self) -> Result<(Calls, Answers), ClientError> {
+    pub fn serve(mut self) -> Result<(Calls, Responder), ClientError> {
         match self.call(&Request::Serve, &[])?.0 {
             Response::Done => {}
             other => return Err(unexpected(other)),
         }
         let responses = self.connection.try_clone()?;
-        Ok((Calls(self.connection), Answers(Arc::new(Mutex::new(responses)))))
+        Ok((Calls(self.connection), Responder(Arc::new(Mutex::new(responses)))))
     }
 }
 
@@ -65,13 +65,13 @@ impl Calls {
     }
 }
 
-impl Answers {
+impl Responder {
     /// Completes a call with a response or an error message.
     ///
     /// # Errors
     /// [`ClientError::Frame`].
-    pub fn answer(&self, call: u64, reply: Result<Vec<u8>, String>) -> Result<(), ClientError> {
+    pub fn respond(&self, call: u64, reply: Result<Vec<u8>, String>) -> Result<(), ClientError> {
         let mut connection = self.0.lock();
-        Ok(connection.send_request(&Request::Answer { call, reply }, &[])?)
+        Ok(connection.send_request(&Request::Respond { call, reply }, &[])?)
     }
 }

@@ -33,7 +33,7 @@ fn served(mut response: impl FnMut(Request, &mut Connection) + Send + 'static) -
 }
 
 fn status(job: u64, state: JobState) -> JobStatus {
-    JobStatus::begun(job, Vec::new(), state, Vec::new())
+    JobStatus::new(job, Vec::new(), state, Vec::new())
 }
 
 #[test]
@@ -195,7 +195,7 @@ fn calls_are_answered_in_any_order() {
         }
         for (call, expected) in [(2, Ok(vec![2])), (1, Err("no".to_owned()))] {
             match connection.receive_request(None).expect("an answer").0 {
-                Request::Answer { call: answered, reply } => assert_eq!((answered, reply), (call, expected)),
+                Request::Respond { call: answered, reply } => assert_eq!((answered, reply), (call, expected)),
                 other => panic!("{other:?}"),
             }
         }
@@ -203,8 +203,8 @@ fn calls_are_answered_in_any_order() {
     let (mut calls, responses) = client.serve().expect("serving");
     let (first, second) = (calls.next_call().expect("one"), calls.next_call().expect("two"));
     assert_eq!((first.payload, second.payload.clone()), (vec![1], vec![2]));
-    responses.answer(second.call, Ok(second.payload)).expect("answered");
-    std::thread::spawn(move || responses.answer(first.call, Err("no".to_owned())))
+    responses.respond(second.call, Ok(second.payload)).expect("answered");
+    std::thread::spawn(move || responses.respond(first.call, Err("no".to_owned())))
         .join()
         .expect("no panic")
         .expect("answered");

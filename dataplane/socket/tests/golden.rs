@@ -8,8 +8,9 @@ use std::path::Path;
 use serde::{Serialize, de::DeserializeOwned};
 use velo_object::{BlobId, NodeId, ObjectId, ObjectKind, PieceSet};
 use velo_socket::{
-    Attribute, BlobStat, Caller, Error, ErrorCode, Ingested, JobState, JobStatus, Member, PROTOCOL_VERSION,
-    Preparation, Priority, Quarantined, Referred, Request, Response, SessionStatus, Status, Tried,
+    Attribute, BlobStat, Caller, Error, ErrorCode, InPlaceFile, Ingested, JobState, JobStatus, Member,
+    PROTOCOL_VERSION, Preparation, Priority, Quarantined, Request, Response, SessionStatus, SourceOutcome,
+    Status,
 };
 
 fn blob() -> BlobId {
@@ -66,7 +67,7 @@ fn requests() -> Vec<Request> {
         Request::ReloadIdentity,
         Request::Call { node: node(), payload: vec![1, 2, 3], timeout_ms: 5000 },
         Request::Serve,
-        Request::Answer { call: 3, reply: Err("no".to_owned()) },
+        Request::Respond { call: 3, reply: Err("no".to_owned()) },
         Request::MetadataGet { table: "refs".to_owned(), key: b"k".to_vec() },
         Request::MetadataPut {
             table: "refs".to_owned(),
@@ -75,7 +76,7 @@ fn requests() -> Vec<Request> {
             expect: Some(None),
         },
         Request::MetadataScan { table: "refs".to_owned(), after: Some(b"k".to_vec()), limit: 10 },
-        Request::Forget { blobs: vec![blob()] },
+        Request::Evict { blobs: vec![blob()] },
         Request::Keep { root: root(), kept: true },
         Request::Kept,
         Request::IngestSized { size_bytes: 1 << 33 },
@@ -84,7 +85,7 @@ fn requests() -> Vec<Request> {
         Request::ReadOver { node: node(), fabric: Some("udp".to_owned()) },
         Request::Profile { seconds: 10 },
         Request::Adopt { size_bytes: 1 << 33 },
-        Request::Refer { files: vec![Referred { blob: blob(), mtime_ns: 1 << 60 }], known_only: true },
+        Request::Refer { files: vec![InPlaceFile { blob: blob(), mtime_ns: 1 << 60 }], known_only: true },
         Request::PutInPlace { put: 7, count: 2 },
         Request::Hold(vec![blob()]),
         Request::Demand { blob: blob(), range: 1..1 << 40, timeout_ms: 1000 },
@@ -138,7 +139,7 @@ fn responses() -> Vec<Response> {
         sources: vec![(node(), 8)],
         missing: vec![blob()],
         lacking: vec![(node(), blob())],
-        tried: vec![Tried { node: node(), outcome: "gone".to_owned() }],
+        tried: vec![SourceOutcome { node: node(), outcome: "gone".to_owned() }],
     };
     let session = SessionStatus {
         node: node(),

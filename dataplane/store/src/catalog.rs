@@ -14,7 +14,7 @@ use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 use std::sync::atomic::Ordering::Relaxed;
 
-use velo_files::cores::on_all_cores;
+use velo_files::cores::parallel_map;
 use velo_object::tree::MAX_TABLE_BYTES;
 use velo_object::{BlobId, Outboard, OutboardBuilder, PieceSet, Pieces, Tree, TreeError, chaining_value};
 
@@ -168,7 +168,7 @@ impl Catalog {
             let bytes = &mut buffer[..(range.end - range.start) as usize];
             open.file.read_exact_at(bytes, range.start).map(|()| chaining_value(index, bytes))
         };
-        let values = on_all_cores(pieces.count(), self.hasher.threads, &self.hasher.buffers, &hash)
+        let values = parallel_map(pieces.count(), self.hasher.threads, &self.hasher.buffers, &hash)
             .map_err(|_| StoreError::Damaged(*id))?;
         let mut builder = OutboardBuilder::new(located.size_bytes);
         values.into_iter().for_each(|(index, value)| builder.set(index, value));
@@ -245,7 +245,7 @@ impl Catalog {
         let (root, disk) = (volume.dir.folder(""), &volume.opened()?.disk);
         disk.flush().map_err(lost_write(&root))?;
         if disk.has_lost() {
-            return Err(StoreError::Lost { path: root, error: io::ErrorKind::Other.into() });
+            return Err(StoreError::LostWrite { path: root, error: io::ErrorKind::Other.into() });
         }
         if !disk.reports_errors() {
             let files = self.index.files(None, usize::MAX)?;

@@ -12,7 +12,7 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use parking_lot::Mutex;
-use velo_files::cores::on_all_cores;
+use velo_files::cores::parallel_map;
 use velo_object::{BlobId, Expected, ObjectId, PieceSet, Pieces, Verified};
 
 use crate::catalog::Catalog;
@@ -229,7 +229,7 @@ impl Copier {
                 return Ok(());
             }
             let expected =
-                outboard.as_ref().map_or(Expected::Whole(reference.id), |all| Expected::Piece(all, index));
+                outboard.as_ref().map_or(Expected::Blob(reference.id), |all| Expected::Piece(all, index));
             let len = pieces.len(index) as usize;
             let verified = if holes.is_some_and(|holes| holes.contains(index)) {
                 Verified::check_hole(len, expected).ok()
@@ -242,6 +242,6 @@ impl Copier {
             };
             staging.write(&verified.ok_or_else(damaged)?).map(drop)
         };
-        on_all_cores(step.len() as u64, self.hasher.threads, &self.hasher.buffers, &copy).map(drop)
+        parallel_map(step.len() as u64, self.hasher.threads, &self.hasher.buffers, &copy).map(drop)
     }
 }

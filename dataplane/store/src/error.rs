@@ -28,7 +28,7 @@ pub enum StoreError {
     NotFound(BlobId),
     /// The range has not been received and verified, or is out of bounds.
     #[error("bytes {start}..{end} of {blob} are not here")]
-    NotHere {
+    RangeUnavailable {
         /// The blob.
         blob: BlobId,
         /// Start of the range.
@@ -112,7 +112,7 @@ pub enum StoreError {
     },
     /// The piece belongs to another blob, or has the wrong index or length.
     #[error("piece {index} does not belong to the transfer of {blob}")]
-    Stranger {
+    ForeignPiece {
         /// The blob of the transfer.
         blob: BlobId,
         /// The index of the piece.
@@ -134,7 +134,7 @@ pub enum StoreError {
     InUse(BlobId),
     /// A policy needs a copy here.
     #[error("{0} stays here because a policy needs this copy: `velo replicate rm {0}` removes the policy")]
-    Kept(ObjectId),
+    PinnedByPolicy(ObjectId),
     /// The blob is too large for a pack.
     #[error("a blob of {0} bytes is too large for a pack")]
     NotSmall(u64),
@@ -146,7 +146,7 @@ pub enum StoreError {
     },
     /// A table name or key has an invalid length.
     #[error("a metadata table name must have 1 to 64 bytes, and at most {max_bytes} together with its key")]
-    Key {
+    InvalidKey {
         /// Maximum combined length in bytes.
         max_bytes: usize,
     },
@@ -189,7 +189,7 @@ pub enum StoreError {
     #[error(
         "{}: the disk lost what was written ({error}); nothing of it was kept: try again, and check the disk if the error recurs", path.display()
     )]
-    Lost {
+    LostWrite {
         /// The file or folder that was flushed.
         path: PathBuf,
         /// The error of the flush.
@@ -243,7 +243,7 @@ impl StoreError {
 
     /// Whether written bytes are gone, so that another attempt must write them again.
     pub(crate) fn is_lost(&self) -> bool {
-        matches!(self, Self::Lost { .. })
+        matches!(self, Self::LostWrite { .. })
     }
 }
 

@@ -6,7 +6,7 @@ use std::os::unix::fs::FileExt as _;
 use std::sync::Arc;
 
 use velo_files::PieceWriter;
-use velo_files::cores::on_all_cores;
+use velo_files::cores::parallel_map;
 use velo_object::{BlobId, Expected, Outboard, PIECE_BYTES, Pieces, Verified};
 
 use crate::catalog::Catalog;
@@ -116,7 +116,7 @@ impl Exporter {
             if !step(range.end - range.start) {
                 return Err(StoreError::Ended(*id));
             }
-            let expected = outboard.as_ref().map_or(Expected::Whole(*id), |all| Expected::Piece(all, index));
+            let expected = outboard.as_ref().map_or(Expected::Blob(*id), |all| Expected::Piece(all, index));
             if holes.as_ref().is_some_and(|holes| holes.contains(index)) {
                 if !trusts_holes
                     && Verified::<&[u8]>::check_hole(pieces.len(index) as usize, expected).is_err()
@@ -137,7 +137,7 @@ impl Exporter {
             }
             writer.write(sink, bytes, range.start).at(destination)
         };
-        on_all_cores(pieces.count(), self.hasher.threads, &self.hasher.buffers, &copy)?;
+        parallel_map(pieces.count(), self.hasher.threads, &self.hasher.buffers, &copy)?;
         // The caller may register the file as a location next.
         if size_bytes > PIECE_BYTES
             && let Ok(sink) = sink.try_clone()

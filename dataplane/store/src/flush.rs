@@ -1,7 +1,7 @@
 //! Flushes files and directories so that they survive a power loss.
 //!
 //! Linux reports a lost write only once. The pages then count as clean, so a second flush succeeds although
-//! the disk does not have them. Data whose flush failed is therefore discarded ([`StoreError::Lost`]) and
+//! the disk does not have them. Data whose flush failed is therefore discarded ([`StoreError::LostWrite`]) and
 //! never flushed again.
 
 use std::collections::HashSet;
@@ -108,7 +108,7 @@ pub(crate) fn clone_io_error(error: &io::Error) -> io::Error {
 
 pub(crate) fn lost_write(path: &Path) -> impl FnOnce(io::Error) -> StoreError {
     let path = path.to_owned();
-    move |error| StoreError::Lost { path, error }
+    move |error| StoreError::LostWrite { path, error }
 }
 
 /// Flushes the entries of a directory.

@@ -13,7 +13,7 @@ use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
 use rustix::io::Errno;
-use velo_files::cores::{Buffers, on_all_cores};
+use velo_files::cores::{Buffers, parallel_map};
 use velo_object::pack::{PACK_TRAILER_BYTES, PackError};
 use velo_object::{
     BlobId, Expected, Outboard, PIECE_BYTES, PackEntry, PackIndex, PieceSet, Pieces, Verified,
@@ -89,10 +89,10 @@ impl Hasher {
                 read => read.at(id.to_string())?,
             }
             self.shared.counts.rechecked_bytes.fetch_add(bytes.len() as u64, Relaxed);
-            let expected = outboard.map_or(Expected::Whole(*id), |outboard| Expected::Piece(outboard, index));
+            let expected = outboard.map_or(Expected::Blob(*id), |outboard| Expected::Piece(outboard, index));
             Verified::check(&*bytes, bytes.len(), expected).map(drop).map_err(|_| StoreError::Damaged(*id))
         };
-        match on_all_cores(indexes.len() as u64, self.threads, &self.buffers, &check) {
+        match parallel_map(indexes.len() as u64, self.threads, &self.buffers, &check) {
             Err(StoreError::Damaged(_)) => Ok(false),
             checked => checked.map(|_| true),
         }
@@ -118,11 +118,11 @@ impl Hasher {
             if file.read_exact_at(bytes, range.start).is_err() {
                 return Ok(false);
             }
-            let expected = outboard.map_or(Expected::Whole(id), |outboard| Expected::Piece(outboard, index));
+            let expected = outboard.map_or(Expected::Blob(id), |outboard| Expected::Piece(outboard, index));
             let verified = Verified::check(&*bytes, len, expected).is_ok();
             Ok(verified && (!holes.contains(index) || velo_simd::is_zero(bytes)))
         };
-        let results = on_all_cores(indexes.len() as u64, self.threads, &self.buffers, &check)?;
+        let results = parallel_map(indexes.len() as u64, self.threads, &self.buffers, &check)?;
         let mut proven = PieceSet::new(claimed.len());
         for (at, good) in results {
             if good {
@@ -176,7 +176,7 @@ impl Hasher {
             }))
         };
         let threads = if control.pacer.is_some() { 1 } else { self.threads };
-        let mut values = on_all_cores(pieces.count(), threads, &self.buffers, &hash)?;
+        let mut values = parallel_map(pieces.count(), threads, &self.buffers, &hash)?;
         values.sort_by_key(|(index, _)| *index);
         if pieces.count() == 1 {
             let good = values.first().is_some_and(|(_, value)| value.as_ref() == Some(id.as_bytes()));
@@ -233,16 +233,16 @@ impl Hasher {
                 None => Ok(()),
             }
         };
-        on_all_cores(groups.len() as u64, self.threads, &self.buffers, &check)?;
+        parallel_map(groups.len() as u64, self.threads, &self.buffers, &check)?;
         Ok(entries)
     }
 
     /// Returns idle buffers and free heap memory to the system.
     pub fn trim_memory(&self) {
         let mut last_trim = self.last_trim.lock();
-        if self.buffers.tidy() || last_trim.elapsed() >= TRIM_INTERVAL {
+        if self.buffers.release_if_idle() || last_trim.elapsed() >= TRIM_INTERVAL {
             *last_trim = Instant::now();
-            velo_files::memory::give_back();
+            velo_files::memory::trim_heap();
         }
     }
 }

@@ -9,8 +9,8 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 
-use velo_files::cores::on_all_cores;
-use velo_files::stamp::{Stamp, can_tell, is_written_to, settle};
+use velo_files::cores::parallel_map;
+use velo_files::stamp::{Stamp, has_precise_timestamps, may_have_writer, settle};
 use velo_object::{BlobId, PIECE_BYTES};
 
 use crate::change_lock::ChangeLock;
@@ -29,7 +29,7 @@ use crate::{Durability, StoreError};
 
 /// A caller's file that may become this node's only copy of a blob.
 #[derive(Debug)]
-pub struct Offered {
+pub struct OfferedFile {
     /// The file, under its final name.
     pub file: File,
     /// The blob in the file.
@@ -90,11 +90,11 @@ impl InPlace {
         })
     }
 
-    /// Implements [`crate::Store::refer`].
-    pub fn refer(&self, files: Vec<Offered>) -> Result<Vec<BlobId>, StoreError> {
+    /// Implements [`crate::Store::register_in_place`].
+    pub fn register(&self, files: Vec<OfferedFile>) -> Result<Vec<BlobId>, StoreError> {
         self.change_lock.ensure_open()?;
         let (mut new, mut in_place) = (Vec::new(), Vec::new());
-        for Offered { file, blob, mtime_ns } in files {
+        for OfferedFile { file, blob, mtime_ns } in files {
             if self.is_location(&blob, &file) {
                 in_place.push(blob);
                 continue;
@@ -118,8 +118,8 @@ impl InPlace {
         Ok(in_place)
     }
 
-    /// Implements [`crate::Store::referred`].
-    pub fn referred(&self, files: &[Offered]) -> Vec<BlobId> {
+    /// Implements [`crate::Store::find_in_place`].
+    pub fn find_registered(&self, files: &[OfferedFile]) -> Vec<BlobId> {
         files.iter().filter(|one| self.is_location(&one.blob, &one.file)).map(|one| one.blob).collect()
     }
 
@@ -171,7 +171,7 @@ impl InPlace {
         file: &File,
         stamp: &Stamp,
     ) -> Result<Option<(BlobId, Option<Arc<[u8]>>)>, StoreError> {
-        if is_written_to(file) {
+        if may_have_writer(file) {
             return Ok(None);
         }
         let source = "the source";
@@ -191,7 +191,7 @@ impl InPlace {
     /// or inside the store, or if changes could go unnoticed.
     fn reopen_by_path(&self, file: &File) -> Option<(PathBuf, File)> {
         let found = file.metadata().ok()?;
-        if !found.is_file() || !can_tell(file) {
+        if !found.is_file() || !has_precise_timestamps(file) {
             return None;
         }
         let path = fs::read_link(format!("/proc/self/fd/{}", file.as_raw_fd())).ok()?;
@@ -218,11 +218,11 @@ impl InPlace {
             let file = reference.open()?;
             if flush {
                 file.sync_all()
-                    .map_err(|error| StoreError::Lost { path: reference.path().to_owned(), error })?;
+                    .map_err(|error| StoreError::LostWrite { path: reference.path().to_owned(), error })?;
             }
             self.references.prepare(reference, outboard.as_deref(), flush)
         };
-        let prepared = on_all_cores(new.len() as u64, 8, &self.hasher.buffers, &prepare)?;
+        let prepared = parallel_map(new.len() as u64, 8, &self.hasher.buffers, &prepare)?;
         let written = self.change_lock.acquire().and_then(|_guard| {
             for (index, mut prepared) in prepared {
                 let NewReference { reference, replaces, .. } = &new[index as usize];

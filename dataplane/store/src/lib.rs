@@ -113,7 +113,7 @@ mod volumes;
 pub use error::StoreError;
 pub use flush::reports_lost_writes;
 pub use hold::Hold;
-pub use in_place::Offered;
+pub use in_place::OfferedFile;
 pub use maintenance::Maintenance;
 pub use metadata::{Entries, MetadataDb};
 pub use pins::chains::ChainPin;
@@ -121,8 +121,9 @@ pub use put::Put;
 pub use staging::Staging;
 pub use store::Store;
 pub use types::{
-    BlobFile, BlobStat, Counters, Damage, DiskUsage, Durability, Have, Ingested, Lease, Location, Recovery,
-    Removed, ScrubOptions, Served, ServedContent, StageKind, StoreOptions, Usage, Verification, What,
+    AvailablePieces, BlobFile, BlobPart, BlobStat, Counters, Damage, DiskUsage, Durability, Ingested, Lease,
+    Location, Recovery, RemovalStats, ScrubOptions, ServedContent, ServedRange, StageKind, StoreOptions,
+    Usage, Verification,
 };
 
 /// Maximum number of content directories.

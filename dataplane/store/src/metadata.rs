@@ -101,7 +101,7 @@ fn open_entries(env: &Env, path: &Path) -> Result<Table, StoreError> {
 fn encode_key(table: &str, key: &[u8]) -> Result<Vec<u8>, StoreError> {
     let encoded = [&[table.len() as u8], table.as_bytes(), key].concat();
     if table.is_empty() || table.len() > MAX_TABLE_NAME_BYTES || encoded.len() > MAX_KEY_BYTES {
-        return Err(StoreError::Key { max_bytes: MAX_KEY_BYTES - 1 });
+        return Err(StoreError::InvalidKey { max_bytes: MAX_KEY_BYTES - 1 });
     }
     Ok(encoded)
 }
@@ -115,7 +115,7 @@ impl MetadataDb {
     /// The value at `key`.
     ///
     /// # Errors
-    /// [`StoreError::Key`], [`StoreError::Database`].
+    /// [`StoreError::InvalidKey`], [`StoreError::Database`].
     pub fn get(&self, table: &str, key: &[u8]) -> Result<Option<Vec<u8>>, StoreError> {
         let key = encode_key(table, key)?;
         self.environment.run(|env, entries| {
@@ -128,7 +128,7 @@ impl MetadataDb {
     /// where `Some(None)` expects the key to be absent.
     ///
     /// # Errors
-    /// [`StoreError::Conflict`] if the current value is not the expected one; [`StoreError::Key`],
+    /// [`StoreError::Conflict`] if the current value is not the expected one; [`StoreError::InvalidKey`],
     /// [`StoreError::Database`].
     pub fn put_if(
         &self,
@@ -195,7 +195,7 @@ impl MetadataDb {
     /// Up to `limit` entries of a table after a key, in order of their keys.
     ///
     /// # Errors
-    /// [`StoreError::Key`], [`StoreError::Database`].
+    /// [`StoreError::InvalidKey`], [`StoreError::Database`].
     pub fn scan(&self, table: &str, after: Option<&[u8]>, limit: usize) -> Result<Entries, StoreError> {
         let prefix = encode_key(table, &[])?;
         let start = encode_key(table, after.unwrap_or_default())?;

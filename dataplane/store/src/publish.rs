@@ -19,7 +19,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 
-use velo_files::cores::on_all_cores;
+use velo_files::cores::parallel_map;
 use velo_files::stamp::Stamp;
 use velo_object::{BlobId, ObjectId, PackEntry};
 
@@ -81,7 +81,7 @@ impl Publisher {
 
     /// Makes all files durable, then visible, and pins the root if there is one.
     ///
-    /// After [`StoreError::Lost`] the caller must discard the files.
+    /// After [`StoreError::LostWrite`] the caller must discard the files.
     pub fn publish(
         &self,
         staged_files: &[StagedFile],
@@ -108,7 +108,7 @@ impl Publisher {
         fs::set_permissions(&staged.path, read_only).map_err(|error| match failed(error, &staged.path, 0) {
             // Every later attempt would fail in the same way.
             StoreError::Io { path, error } if error.kind() == std::io::ErrorKind::NotFound => {
-                StoreError::Lost { path, error }
+                StoreError::LostWrite { path, error }
             }
             other => other,
         })
@@ -136,7 +136,7 @@ impl Publisher {
                 })
                 .err())
         };
-        let Ok(flushed) = on_all_cores(staged_files.len() as u64, 8, &self.hasher.buffers, &flush);
+        let Ok(flushed) = parallel_map(staged_files.len() as u64, 8, &self.hasher.buffers, &flush);
         flushed.into_iter().filter_map(|(index, error)| Some((index as usize, error?))).collect()
     }
 

@@ -4,7 +4,7 @@ use std::collections::HashSet;
 use std::fs::File;
 use std::sync::Arc;
 
-use velo_files::cores::on_all_cores;
+use velo_files::cores::parallel_map;
 use velo_object::pack::MAX_PACK_BYTES;
 use velo_object::{
     BlobId, ObjectId, ObjectKind, Outboard, PACKED_FILE_BYTES, PIECE_BYTES, PackBuilder, PackEntry, PackStep,
@@ -153,7 +153,7 @@ impl Put {
                 let (files, sizes) = groups[index as usize];
                 read_sources(&self.context.spooler, files, sizes)
             };
-            let mut all = on_all_cores(
+            let mut all = parallel_map(
                 groups.len() as u64,
                 self.context.hasher.threads,
                 &self.context.hasher.buffers,
@@ -216,14 +216,14 @@ impl Put {
     /// [`StoreError::NotSmall`]; [`StoreError::Full`], [`StoreError::Io`], and [`StoreError::PutBroken`] from
     /// then on.
     pub fn small(&mut self, content: &[u8]) -> Result<Ingested, StoreError> {
-        self.smalls(&[content]).map(|ingested| ingested[0])
+        self.small_batch(&[content]).map(|ingested| ingested[0])
     }
 
     /// Like [`Put::small`] for several blobs, which are hashed as a batch.
     ///
     /// # Errors
     /// As [`Put::small`].
-    pub fn smalls(&mut self, contents: &[&[u8]]) -> Result<Vec<Ingested>, StoreError> {
+    pub fn small_batch(&mut self, contents: &[&[u8]]) -> Result<Vec<Ingested>, StoreError> {
         if let Some(large) = contents.iter().find(|content| content.len() as u64 > PACKED_FILE_BYTES) {
             return Err(StoreError::NotSmall(large.len() as u64));
         }

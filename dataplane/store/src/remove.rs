@@ -17,14 +17,14 @@ use crate::pins::{BY_POLICY, BY_USER, Pins};
 use crate::references::References;
 use crate::shared::Shared;
 use crate::volumes::volume::Volume;
-use crate::{Removed, StoreError};
+use crate::{RemovalStats, StoreError};
 
 /// Number of files deleted per flush. Each needs a descriptor until the flush.
 pub(crate) const DELETE_BATCH_SIZE: usize = 128;
 
 /// The result of [`Remover::remove_root`].
 pub(crate) struct RootRemoval {
-    pub removed: Removed,
+    pub removed: RemovalStats,
     pub was_pinned: bool,
     /// Unprotected blobs of the root that had no complete file, and may have a transfer.
     pub absent: Vec<BlobId>,
@@ -60,8 +60,8 @@ impl Remover {
         })
     }
 
-    /// Implements [`crate::Store::forget`].
-    pub fn remove_cached(&self, ids: &[BlobId]) -> Result<Removed, StoreError> {
+    /// Implements [`crate::Store::remove_cached`].
+    pub fn remove_cached(&self, ids: &[BlobId]) -> Result<RemovalStats, StoreError> {
         self.references.release_held(ids);
         let mut verified = HashSet::new();
         for id in ids.iter().filter(|id| self.spares.has_unproven_original(id)) {
@@ -70,7 +70,7 @@ impl Remover {
             }
         }
         let _guard = self.change_lock.acquire()?;
-        let mut removed = Removed::default();
+        let mut removed = RemovalStats::default();
         let mut removed_files = Vec::new();
         let unindexed = ids.iter().try_for_each(|id| {
             let Some(record) = self.catalog.index.file(id)? else { return Ok(()) };
@@ -91,13 +91,13 @@ impl Remover {
     pub fn remove_root(&self, root: ObjectId) -> Result<RootRemoval, StoreError> {
         let _guard = self.change_lock.acquire()?;
         if self.pins.is_pinned_by(&root, BY_POLICY) {
-            return Err(StoreError::Kept(root));
+            return Err(StoreError::PinnedByPolicy(root));
         }
         let mut root_files = self.pins.root_files(root)?;
         // Earlier versions may have names. They become cache unless another pin needs them.
         root_files.files.truncate(root_files.files.len() - root_files.inherited);
         let was_pinned = self.pins.unpin(root, BY_USER)?;
-        let mut removed = Removed::default();
+        let mut removed = RemovalStats::default();
         let mut removed_files: Vec<IndexEntry> = Vec::new();
         let mut absent = Vec::new();
         let mut in_place = 0;
@@ -128,7 +128,7 @@ impl Remover {
         id: BlobId,
         record: FileRecord,
         removed_files: &mut Vec<IndexEntry>,
-        removed: &mut Removed,
+        removed: &mut RemovalStats,
     ) -> Result<(), StoreError> {
         let indexed = self.catalog.indexed(id, record)?;
         if self

@@ -15,7 +15,7 @@ use crate::serve::outboard_cache::OutboardCache;
 use crate::slots::TransferSlots;
 use crate::staging::Staging;
 use crate::verifier::Verifier;
-use crate::{Lease, Served, ServedContent, StoreError, What};
+use crate::{BlobPart, Lease, ServedContent, ServedRange, StoreError};
 
 /// The read path for peers.
 #[derive(Debug)]
@@ -47,14 +47,19 @@ impl Server {
     }
 
     /// Implements [`crate::Store::serve`].
-    pub fn serve(&self, id: &BlobId, blob_part: What, range: Range<u64>) -> Result<Served, StoreError> {
+    pub fn serve(
+        &self,
+        id: &BlobId,
+        blob_part: BlobPart,
+        range: Range<u64>,
+    ) -> Result<ServedRange, StoreError> {
         match blob_part {
-            What::Blob => self.serve_blob(id, range),
-            What::Outboard => {
+            BlobPart::Blob => self.serve_blob(id, range),
+            BlobPart::Outboard => {
                 let bytes = self.encoded_outboard(id)?;
                 let range = clamp_range(id, &range, bytes.len() as u64)?;
                 let part: Arc<[u8]> = bytes[range.start as usize..range.end as usize].into();
-                Ok(Served {
+                Ok(ServedRange {
                     len_bytes: part.len() as u64,
                     content: ServedContent::Bytes(part),
                     lease: Lease(None),
@@ -74,7 +79,7 @@ impl Server {
                     let stored = self.catalog.stored_outboard(id, &located);
                     if stored.is_none() && Pieces::new(located.size_bytes).count() > 1 {
                         self.verifier.start_outboard_rebuild(id, &located);
-                        return Err(StoreError::NotHere { blob: *id, start: 0, end: 0 });
+                        return Err(StoreError::RangeUnavailable { blob: *id, start: 0, end: 0 });
                     }
                     encode(stored)
                 })
@@ -91,7 +96,7 @@ impl Server {
         }
     }
 
-    fn serve_blob(&self, id: &BlobId, range: Range<u64>) -> Result<Served, StoreError> {
+    fn serve_blob(&self, id: &BlobId, range: Range<u64>) -> Result<ServedRange, StoreError> {
         // Fast path: an open file needs no index lookup.
         let (open, base, size_bytes) = match self.catalog.files.get(id) {
             Some(open) => {
@@ -110,25 +115,30 @@ impl Server {
         let range = clamp_range(id, &range, size_bytes)?;
         let content = ServedContent::File { file: open.file.clone(), offset_bytes: base + range.start };
         let len_bytes = range.end - range.start;
-        Ok(Served { content, len_bytes, lease: Lease(Some(open)), foreign: false })
+        Ok(ServedRange { content, len_bytes, lease: Lease(Some(open)), foreign: false })
     }
 }
 
 /// Serves a file outside the store. It may change while it is sent, but the receiver verifies it.
-fn serve_reference(reference: &Reference, range: Range<u64>) -> Result<Served, StoreError> {
+fn serve_reference(reference: &Reference, range: Range<u64>) -> Result<ServedRange, StoreError> {
     let range = clamp_range(&reference.id, &range, reference.size_bytes())?;
     let content = ServedContent::File { file: reference.open()?, offset_bytes: range.start };
-    Ok(Served { content, len_bytes: range.end - range.start, lease: Lease(None), foreign: true })
+    Ok(ServedRange { content, len_bytes: range.end - range.start, lease: Lease(None), foreign: true })
 }
 
-fn serve_partial(staging: &Staging, id: &BlobId, range: Range<u64>) -> Result<Served, StoreError> {
+fn serve_partial(staging: &Staging, id: &BlobId, range: Range<u64>) -> Result<ServedRange, StoreError> {
     let range = clamp_range(id, &range, staging.size_bytes())?;
-    let not_here = StoreError::NotHere { blob: *id, start: range.start, end: range.end };
+    let not_here = StoreError::RangeUnavailable { blob: *id, start: range.start, end: range.end };
     match staging.reader() {
         Some(file) if staging.covers(range.clone()) => {
             staging.note_reader();
             let content = ServedContent::File { file, offset_bytes: range.start };
-            Ok(Served { content, len_bytes: range.end - range.start, lease: Lease(None), foreign: false })
+            Ok(ServedRange {
+                content,
+                len_bytes: range.end - range.start,
+                lease: Lease(None),
+                foreign: false,
+            })
         }
         _ => Err(not_here),
     }
@@ -138,7 +148,7 @@ fn serve_partial(staging: &Staging, id: &BlobId, range: Range<u64>) -> Result<Se
 fn clamp_range(id: &BlobId, range: &Range<u64>, size_bytes: u64) -> Result<Range<u64>, StoreError> {
     let end = range.end.min(size_bytes);
     if range.start > end || (range.start == end && range.start < range.end && size_bytes > 0) {
-        return Err(StoreError::NotHere { blob: *id, start: range.start, end: range.end });
+        return Err(StoreError::RangeUnavailable { blob: *id, start: range.start, end: range.end });
     }
     Ok(range.start..end)
 }

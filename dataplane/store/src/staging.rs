@@ -165,7 +165,7 @@ impl Staging {
 
     /// Whether the disk caused the last error and another volume may work. The caller must then abandon the
     /// transfer and stage the blob again.
-    pub fn is_stranded(&self) -> bool {
+    pub fn needs_other_volume(&self) -> bool {
         self.volume.as_ref().is_some_and(|volume| self.shared.volumes.has_alternative_to(volume))
     }
 
@@ -222,14 +222,14 @@ impl Staging {
     /// for a duplicate.
     ///
     /// # Errors
-    /// [`StoreError::Stranger`] for a piece of another blob, [`StoreError::Ended`], [`StoreError::Full`]
+    /// [`StoreError::ForeignPiece`] for a piece of another blob, [`StoreError::Ended`], [`StoreError::Full`]
     /// (also if the last piece proves a size that does not fit), [`StoreError::Io`]. The piece stays missing
     /// then.
     pub fn write<B: AsRef<[u8]>>(&self, piece: &Verified<B>) -> Result<bool, StoreError> {
         let index = piece.index();
         let len = piece.len() as u64;
         if piece.blob() != self.id || index >= self.pieces.count() || len != self.pieces.len(index) {
-            return Err(StoreError::Stranger { blob: self.id, index });
+            return Err(StoreError::ForeignPiece { blob: self.id, index });
         }
         self.volume.as_ref().map_or(Ok(()), |volume| volume.ensure_usable())?;
         if self.has(index) {
@@ -298,7 +298,7 @@ impl Staging {
     ///
     /// # Errors
     /// [`StoreError::Incomplete`], [`StoreError::Ended`] if it was abandoned, [`StoreError::Pack`],
-    /// [`StoreError::Full`], [`StoreError::Io`]. The commit can then be retried. After [`StoreError::Lost`],
+    /// [`StoreError::Full`], [`StoreError::Io`]. The commit can then be retried. After [`StoreError::LostWrite`],
     /// or if another program changed the sink, the transfer is abandoned.
     pub fn commit(&self) -> Result<(), StoreError> {
         self.owner.upgrade().ok_or(StoreError::Closed)?.commit(self)

@@ -112,7 +112,7 @@ pub enum StageKind {
 
 /// The part of a blob to read.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
-pub enum What {
+pub enum BlobPart {
     /// Its bytes.
     Blob,
     /// Its encoded outboard.
@@ -135,7 +135,7 @@ pub enum ServedContent {
 
 /// A range to send to a peer.
 #[derive(Debug, Clone)]
-pub struct Served {
+pub struct ServedRange {
     /// The source of the bytes.
     pub content: ServedContent,
     /// The length, clamped to the end of the blob.
@@ -167,7 +167,7 @@ pub struct BlobFile {
 
 /// The available pieces of a blob.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Have {
+pub struct AvailablePieces {
     /// The blob's size. For a partial blob, the size that its outboard claims.
     pub size_bytes: u64,
     /// Available pieces, including holes.
@@ -193,7 +193,7 @@ pub struct BlobStat {
 
 /// The result of a removal.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub struct Removed {
+pub struct RemovalStats {
     /// Files removed: blobs, packs, tables.
     pub blobs: u64,
     /// Bytes freed on disk.

@@ -14,7 +14,7 @@ use std::sync::atomic::AtomicBool;
 use std::sync::atomic::Ordering::Relaxed;
 
 use parking_lot::Mutex;
-use velo_files::stamp::{Stamp, can_tell, is_in_memory, is_written_to, settle};
+use velo_files::stamp::{Stamp, has_precise_timestamps, is_on_tmpfs, may_have_writer, settle};
 use velo_object::{BlobId, PieceSet, Pieces, Tree};
 
 use crate::catalog::index::{FileRecord, IndexEntry};
@@ -39,7 +39,7 @@ pub(crate) const MAX_EAGER_BYTES: u64 = 16 << 20;
 /// Whether each later change of a stored file changes its stamp. Only a hard link lets users write to it.
 pub(crate) fn has_reliable_stamp(file: &File, metadata: &Metadata) -> bool {
     settle(&Stamp::of(metadata));
-    metadata.nlink() <= 1 || (can_tell(file) && !is_in_memory(file) && !is_written_to(file))
+    metadata.nlink() <= 1 || (has_precise_timestamps(file) && !is_on_tmpfs(file) && !may_have_writer(file))
 }
 
 /// Verifies stored files and quarantines damaged ones.

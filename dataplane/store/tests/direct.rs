@@ -7,7 +7,7 @@ use std::process::Command;
 use fixtures::*;
 use velo_files::DirectIo;
 use velo_object::{Expected, PIECE_BYTES, PageBuffer, Verified};
-use velo_store::{StageKind, Store, StoreOptions, What};
+use velo_store::{BlobPart, StageKind, Store, StoreOptions};
 
 #[test]
 fn a_reader_switches_a_transfer_to_the_page_cache() {
@@ -42,7 +42,9 @@ fn a_reader_switches_a_transfer_to_the_page_cache() {
         assert!(!is_cached_after(255));
         // Neither call reads a byte.
         if is_peer {
-            store.serve(&id, What::Blob, 255 * PIECE_BYTES..256 * PIECE_BYTES).expect("that piece is here");
+            store
+                .serve(&id, BlobPart::Blob, 255 * PIECE_BYTES..256 * PIECE_BYTES)
+                .expect("that piece is here");
         } else {
             store.open_blob(&id, true).expect("its size is proven");
         }

@@ -8,9 +8,9 @@ use std::time::{Duration, Instant};
 
 use fixtures::*;
 use velo_object::{
-    BlobId, EntryKind, Named, ObjectId, ObjectKind, Outboard, PIECE_BYTES, TreeBuilder, TreeError,
+    BlobId, EntryKind, ObjectId, ObjectKind, Outboard, PIECE_BYTES, SizedBlob, TreeBuilder, TreeError,
 };
-use velo_store::{StoreError, What};
+use velo_store::{BlobPart, StoreError};
 
 #[test]
 fn every_length_around_the_boundaries_reads_back() {
@@ -38,7 +38,7 @@ fn an_outboard_is_served_in_parts_and_rebuilt_if_damaged() {
     let id = put_blob(&store, &content);
     let outboard = store.outboard(&id).expect("stored").expect("five pieces");
     let bytes = outboard.encode();
-    let served = store.serve(&id, What::Outboard, 10..bytes.len() as u64 + 50).expect("stored");
+    let served = store.serve(&id, BlobPart::Outboard, 10..bytes.len() as u64 + 50).expect("stored");
     assert_eq!(served_bytes(&served), &bytes[10..]);
     let hex = id.to_hex();
     let path = dir.path().join("blobs").join(&hex[..2]).join(format!("{hex}.ob"));
@@ -76,8 +76,8 @@ fn serving_does_not_wait_for_an_outboard_rebuild() {
             std::thread::sleep(Duration::from_millis(5));
         }
     };
-    let serve = |id: &BlobId| store.serve(id, What::Outboard, 0..u64::MAX);
-    assert!(matches!(serve(&id), Err(StoreError::NotHere { .. })));
+    let serve = |id: &BlobId| store.serve(id, BlobPart::Outboard, 0..u64::MAX);
+    assert!(matches!(serve(&id), Err(StoreError::RangeUnavailable { .. })));
     until(&|| serve(&id).is_ok());
     let encoded = outboard_of(&content).expect("five pieces").encode();
     assert_eq!(served_bytes(&serve(&id).expect("rebuilt")), encoded);
@@ -151,7 +151,7 @@ fn a_tree_with_missing_blobs_is_not_committed() {
     let mut builder = TreeBuilder::new();
     builder.content(b"a", EntryKind::File, named(&here), 0).expect("in order");
     builder
-        .content(b"b", EntryKind::File, Named { blob: BlobId::of(b"elsewhere"), size_bytes: 1 << 30 }, 0)
+        .content(b"b", EntryKind::File, SizedBlob { blob: BlobId::of(b"elsewhere"), size_bytes: 1 << 30 }, 0)
         .expect("in order");
     let tree = builder.finish(&[]).expect("a tree");
     let root = ObjectId { kind: ObjectKind::Tree, blob: tree.id() };

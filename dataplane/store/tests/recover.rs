@@ -303,7 +303,10 @@ fn metadata_compare_and_swap_is_atomic_and_durable() {
     for (table, key) in
         [("", 1), ("t", 511), ("a-table-with-a-name-of-more-than-64-bytes-is-refused-as-it-must-be", 1)]
     {
-        assert!(matches!(metadata_db.put_if(table, &vec![1; key], None, None), Err(StoreError::Key { .. })));
+        assert!(matches!(
+            metadata_db.put_if(table, &vec![1; key], None, None),
+            Err(StoreError::InvalidKey { .. })
+        ));
     }
     let racers: Vec<bool> = std::thread::scope(|scope| {
         let handles: Vec<_> = (0..4u8)

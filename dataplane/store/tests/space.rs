@@ -13,7 +13,7 @@ use std::process::Command;
 use fixtures::*;
 use tempfile::TempDir;
 use velo_object::{BlobId, EntryKind, ObjectId, ObjectKind, Outboard, TreeBuilder};
-use velo_store::{StageKind, Store, StoreError, StoreOptions, What};
+use velo_store::{BlobPart, StageKind, Store, StoreError, StoreOptions};
 
 fn small_store(dir: &TempDir, capacity_bytes: u64) -> Store {
     Store::open(StoreOptions { capacity_bytes: Some(capacity_bytes), ..options(dir) }).expect("opens").0
@@ -74,7 +74,7 @@ fn pinned_leased_held_and_arriving_content_stays() {
     let wanted = cache_blob(&store, &wanted);
     let pinned = put_blob(&store, &noise(1 << 20, 1));
     let leased = cache_blob(&store, &noise(1 << 20, 2));
-    let lease = store.serve(&leased, What::Blob, 0..10).expect("stored");
+    let lease = store.serve(&leased, BlobPart::Blob, 0..10).expect("stored");
     let arriving = noise((1 << 20) + 1, 3);
     let staging = store
         .stage(BlobId::of(&arriving), arriving.len() as u64, outboard_of(&arriving), None, StageKind::Blob)
@@ -168,7 +168,7 @@ fn removing_cached_files_skips_pinned_and_held_ones() {
     let pinned = put_blob(&store, &noise(200_000, 3));
     let mut hold = store.hold();
     hold.add(held);
-    let removed = store.forget(&[cached, held, pinned, BlobId::of(b"never here")]).expect("open");
+    let removed = store.remove_cached(&[cached, held, pinned, BlobId::of(b"never here")]).expect("open");
     assert_eq!((removed.blobs, removed.kept), (1, 2));
     assert!(!store.has(&cached).expect("index"));
     assert!(store.has(&held).expect("index") && store.has(&pinned).expect("index"));
@@ -246,20 +246,22 @@ fn callers_cannot_remove_a_policy_pin() {
     let store = small_store(&dir, 6 << 20);
     let content = noise(1 << 20, 1);
     let root = ObjectId { kind: ObjectKind::Blob, blob: BlobId::of(&content) };
-    store.keep(root).expect("not here yet");
+    store.pin_for_policy(root).expect("not here yet");
     cache_blob(&store, &content);
     store.pin(root).expect("stored");
     assert!(store.unpin(root).expect("metadata") && !store.unpin(root).expect("metadata"));
-    assert!(matches!(store.remove(root), Err(StoreError::Kept(kept)) if kept == root));
+    assert!(matches!(store.remove(root), Err(StoreError::PinnedByPolicy(kept)) if kept == root));
     drop(store);
     let store = small_store(&dir, 6 << 20);
-    assert_eq!((store.pins().expect("metadata"), store.kept()), (vec![], vec![root]));
+    assert_eq!((store.pins().expect("metadata"), store.policy_pins()), (vec![], vec![root]));
     for n in 0..8 {
         cache_blob(&store, &noise(1 << 20, 100 + n));
     }
     assert_eq!(read(&store, &root.blob), content);
     store.pin(root).expect("stored");
-    assert!(store.release(root).expect("metadata") && !store.release(root).expect("metadata"));
+    assert!(
+        store.unpin_for_policy(root).expect("metadata") && !store.unpin_for_policy(root).expect("metadata")
+    );
     assert_eq!(store.pins().expect("metadata"), [root]);
     assert!(store.unpin(root).expect("metadata"));
     assert_eq!(store.usage().expect("usage").pinned_bytes, 0);
@@ -456,7 +458,7 @@ fn a_pack_that_cannot_be_read_hides_no_content_of_another() {
     let path = dir.path().join("packs").join(packs[0].to_hex());
     fs::set_permissions(&path, fs::Permissions::from_mode(0o600)).expect("permitted");
     fs::write(&path, b"no pack").expect("writable");
-    assert_eq!(store.forget(&packs[..1]).expect("open").blobs, 1);
+    assert_eq!(store.remove_cached(&packs[..1]).expect("open").blobs, 1);
     assert_eq!(read(&store, &BlobId::of(b"in both")), b"in both");
 }
 

@@ -11,7 +11,7 @@ use std::time::{Duration, Instant};
 use fixtures::*;
 use proptest::prelude::*;
 use velo_object::{BlobId, Expected, Outboard, PIECE_BYTES, PackBuilder, PackStep, PieceSet, Verified};
-use velo_store::{StageKind, Store, StoreError, StoreOptions, What};
+use velo_store::{BlobPart, StageKind, Store, StoreError, StoreOptions};
 
 const BLOB: StageKind = StageKind::Blob;
 
@@ -82,8 +82,8 @@ fn a_blob_stays_visible_during_its_commit() {
             });
             while !committed.load(Ordering::Acquire) {
                 assert_eq!(store.open_blob(&id, true).expect("never absent").size_bytes, len);
-                assert_eq!(store.serve(&id, What::Blob, 0..len).expect("never absent").len_bytes, len);
-                assert!(store.serve(&id, What::Outboard, 0..1).is_ok());
+                assert_eq!(store.serve(&id, BlobPart::Blob, 0..len).expect("never absent").len_bytes, len);
+                assert!(store.serve(&id, BlobPart::Outboard, 0..1).is_ok());
                 assert!(store.outboard(&id).expect("never absent").is_some());
                 assert!(store.have(&id).expect("an index").is_some_and(|have| have.have.is_full()));
                 assert!(store.stat(&id).expect("an index").is_some());
@@ -137,19 +137,26 @@ fn received_pieces_are_served_during_a_transfer() {
     let staging = store.stage(id, content.len() as u64, outboard.clone(), None, BLOB).expect("free space");
     staging.write(&piece(&content, outboard.as_ref(), 1)).expect("free space");
     staging.write(&piece(&content, outboard.as_ref(), 4)).expect("free space");
-    let served = store.serve(&id, What::Blob, PIECE_BYTES + 7..2 * PIECE_BYTES).expect("piece 1 is here");
+    let served = store.serve(&id, BlobPart::Blob, PIECE_BYTES + 7..2 * PIECE_BYTES).expect("piece 1 is here");
     assert_eq!(served_bytes(&served), &content[(1 << 20) + 7..2 << 20]);
-    let last = store.serve(&id, What::Blob, 4 * PIECE_BYTES..9 * PIECE_BYTES).expect("cut off at the end");
+    let last =
+        store.serve(&id, BlobPart::Blob, 4 * PIECE_BYTES..9 * PIECE_BYTES).expect("cut off at the end");
     assert_eq!(served_bytes(&last), &content[4 << 20..]);
     for missing in [0..10, PIECE_BYTES - 1..PIECE_BYTES + 1, PIECE_BYTES..3 * PIECE_BYTES, 0..u64::MAX] {
-        assert!(matches!(store.serve(&id, What::Blob, missing), Err(StoreError::NotHere { .. })));
+        assert!(matches!(
+            store.serve(&id, BlobPart::Blob, missing),
+            Err(StoreError::RangeUnavailable { .. })
+        ));
     }
     let backwards = std::ops::Range { start: 10, end: 5 };
     for outside in [content.len() as u64..u64::MAX, u64::MAX - 1..u64::MAX, backwards] {
-        assert!(matches!(store.serve(&id, What::Blob, outside), Err(StoreError::NotHere { .. })));
+        assert!(matches!(
+            store.serve(&id, BlobPart::Blob, outside),
+            Err(StoreError::RangeUnavailable { .. })
+        ));
     }
     assert_eq!(
-        served_bytes(&store.serve(&id, What::Outboard, 0..u64::MAX).expect("stored")),
+        served_bytes(&store.serve(&id, BlobPart::Outboard, 0..u64::MAX).expect("stored")),
         outboard.as_ref().expect("five").encode()
     );
     assert!(matches!(staging.commit(), Err(StoreError::Incomplete { missing: 3, .. })));
@@ -293,7 +300,7 @@ fn hashing_a_destination_holds_up_nobody_else() {
             let hashing =
                 scope.spawn(|| store.stage(id, 96 << 20, outboard, Some(sink), BLOB).expect("free space"));
             while !hashing.is_finished() {
-                assert!(matches!(store.serve(&other, What::Blob, 0..1), Err(StoreError::NotFound(_))));
+                assert!(matches!(store.serve(&other, BlobPart::Blob, 0..1), Err(StoreError::NotFound(_))));
                 let started = store.usage().expect("usage").partial == 1;
                 responded |= started && store.have(&id).expect("index").is_none();
             }
@@ -318,7 +325,7 @@ fn foreign_pieces_and_sizes_are_rejected() {
     let staging = store.stage(id, 3 << 20, outboard.clone(), None, BLOB).expect("free space");
     let other = noise(4 << 20, 9);
     let foreign_piece = piece(&other, outboard_of(&other).as_ref(), 1);
-    assert!(matches!(staging.write(&foreign_piece), Err(StoreError::Stranger { .. })));
+    assert!(matches!(staging.write(&foreign_piece), Err(StoreError::ForeignPiece { .. })));
     let foreign = outboard_of(&other);
     assert!(matches!(
         store.stage(BlobId::of(b"x"), 4 << 20, foreign, None, BLOB),
@@ -432,7 +439,7 @@ fn a_sink_becomes_the_blob_and_the_store_keeps_nothing() {
     assert_eq!(staging.have().iter().collect::<Vec<_>>(), [0, 3]);
     let again = store.stage(id, content.len() as u64, outboard.clone(), None, BLOB);
     assert!(matches!(again, Err(StoreError::InUse(_))));
-    let served = store.serve(&id, What::Blob, 3 << 20..4 << 20).expect("verified");
+    let served = store.serve(&id, BlobPart::Blob, 3 << 20..4 << 20).expect("verified");
     assert_eq!(served_bytes(&served), &content[3 << 20..4 << 20]);
     let hole = Verified::<Vec<u8>>::check_hole(1 << 20, Expected::Piece(outboard.as_ref().expect("six"), 1));
     staging.write(&hole.expect("zeros")).expect("punched");
@@ -446,7 +453,7 @@ fn a_sink_becomes_the_blob_and_the_store_keeps_nothing() {
     assert!(bytes == content);
     assert!(!store.has(&id).expect("index"));
     assert!(store.stat(&id).expect("index").is_some(), "it is served until its owner lets it go");
-    store.let_go(&[id]);
+    store.release_received(&[id]);
     assert!(store.stat(&id).expect("index").is_none());
     assert_eq!(fs::read_dir(dir.path().join("staging")).expect("exists").count(), 0);
 }

@@ -240,7 +240,7 @@ fn puts_and_transfers_move_to_another_disk() {
     (0..3)
         .for_each(|index| _ = staging.write(&piece(&content, outboard.as_ref(), index)).expect("free space"));
     machine.unplug(0);
-    assert!(matches!(staging.commit(), Err(StoreError::DiskFailed { .. })) && staging.is_stranded());
+    assert!(matches!(staging.commit(), Err(StoreError::DiskFailed { .. })) && staging.needs_other_volume());
     assert_eq!(machine.disks_with(&stage_all(&store, &content, StageKind::Blob)), [1]);
     assert_eq!(read(&store, &id), content);
 
@@ -447,7 +447,7 @@ fn a_commit_that_cannot_be_undone_does_not_block_its_blob() {
             return println!("SKIP: files that cannot be renamed: this tmpfs has no append-only folders");
         }
         let results = store.commit_all(&transfers);
-        assert!(matches!(results[0], Err(StoreError::Lost { .. })), "{results:?}");
+        assert!(matches!(results[0], Err(StoreError::LostWrite { .. })), "{results:?}");
         assert!(first.join(id.to_hex()).exists());
         assert!(run("chattr", &["-a"], &first) && run("chattr", &["-i"], &second));
         transfers[1].commit().expect("the other transfer is intact");
@@ -470,6 +470,6 @@ fn a_transfer_whose_file_was_deleted_begins_again() {
     let transfer = received(&store, &content);
     let file = machine.dir(0).join("staging").join(BlobId::of(&content).to_hex() + ".part");
     fs::remove_file(file).expect("exists");
-    assert!(matches!(transfer.commit(), Err(StoreError::Lost { .. })));
+    assert!(matches!(transfer.commit(), Err(StoreError::LostWrite { .. })));
     assert!(read(&store, &stage_all(&store, &content, StageKind::Blob)) == content);
 }

@@ -20,7 +20,7 @@ pub struct Limits {
     pub stall_us: u64,
     /// Time to wait for pieces assigned to another puller before reading them from a seed. It grows
     /// automatically if seeds are slow.
-    pub patience_us: u64,
+    pub puller_timeout_us: u64,
     /// Request window of a source, as the time that the source needs to deliver it.
     pub pipeline_us: u64,
     /// Maximum number of sources.
@@ -39,7 +39,7 @@ impl Default for Limits {
             reads_per_source: 64,
             bytes_in_flight: 256 << 20,
             stall_us: 10_000_000,
-            patience_us: 500_000,
+            puller_timeout_us: 500_000,
             pipeline_us: 100_000,
             sources: 4096,
             blobs: 1 << 20,
@@ -125,7 +125,7 @@ pub enum Action {
         len: u32,
     },
     /// Check by its hash whether a piece is all zeros, without reading it. Also used for the empty blob.
-    TryHole {
+    CheckHole {
         /// Identifies this check.
         tag: Tag,
         /// The blob.
@@ -167,7 +167,7 @@ pub enum Action {
         /// The blob.
         blob: BlobId,
         /// The reason.
-        why: DropReason,
+        reason: DropReason,
     },
 }
 
@@ -281,7 +281,7 @@ pub struct SourceStatus {
 
 /// The planner's resource usage, for comparison with its [`Limits`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-pub struct Held {
+pub struct Usage {
     /// Bytes requested but not yet verified.
     pub bytes_in_flight: u64,
     /// Largest number of outstanding reads at one source.
@@ -312,7 +312,7 @@ pub struct Counters {
     /// Times that a source was found stalled.
     pub stalls: u64,
     /// Reads that a source deferred because of an upload limit.
-    pub put_off: u64,
+    pub deferred: u64,
     /// Pieces read from a seed because their assigned puller did not fetch them in time.
-    pub impatient: u64,
+    pub fallback_reads: u64,
 }

@@ -4,7 +4,7 @@ use velo_object::{BlobId, NodeId, PIECE_BYTES, PieceSet, Pieces};
 
 use crate::bits::Bits;
 use crate::corruption::CorruptionLog;
-use crate::neighbours::Front;
+use crate::neighbours::Gateways;
 use crate::rendezvous;
 use crate::source::SourceSlot;
 
@@ -114,7 +114,7 @@ pub(crate) struct Blob {
     pub(crate) key: u64,
     /// Lower goes first: 8 bits of inverted priority, 24 bits of group number, and 32 random bits.
     pub(crate) sort_key: u64,
-    pub(crate) gateways: Front,
+    pub(crate) gateways: Gateways,
     pub(crate) phase: Phase,
     pub(crate) size: Option<u64>,
     pub(crate) size_proven: bool,
@@ -151,7 +151,7 @@ impl Blob {
             id,
             key: rendezvous::blob_key(&id),
             sort_key,
-            gateways: Front::ALL,
+            gateways: Gateways::ALL,
             phase: Phase::Unsized,
             size: None,
             size_proven: false,

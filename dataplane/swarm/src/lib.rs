@@ -32,7 +32,7 @@
 //!    Its outstanding reads move to other sources automatically.
 //! 2. [`Planner::add_blob`] for each wanted blob. Pass on announcements with [`Planner::handle_have`],
 //!    [`Planner::handle_have_more`] and [`Planner::handle_have_not`]. Include pullers that have nothing yet,
-//!    so that they get a share of the pieces. [`Planner::urge`] marks pieces that a reader is blocked on.
+//!    so that they get a share of the pieces. [`Planner::prioritize`] marks pieces that a reader is blocked on.
 //! 3. After each batch of events, and at [`Planner::next_deadline`], call [`Planner::poll`] until it returns
 //!    `None`.
 //! 4. Report the outcome of each tag:
@@ -63,9 +63,9 @@ mod throughput;
 mod urgent;
 
 pub use action::{
-    Accusation, Action, Arrival, Blame, BlobSpec, Counters, DropReason, Failure, Have, Held, Known, Limits,
-    Progress, SourceInfo, SourceStatus, Tag,
+    Accusation, Action, Arrival, Blame, BlobSpec, Counters, DropReason, Failure, Have, Known, Limits,
+    Progress, SourceInfo, SourceStatus, Tag, Usage,
 };
-pub use neighbours::{Candidate, Front, neighbours};
+pub use neighbours::{Candidate, Gateways, neighbours};
 pub use planner::Planner;
 pub use rate_limit::Rates;

@@ -31,12 +31,12 @@ pub struct Candidate {
 
 /// The gateways of a zone: the nodes whose rendezvous weight reaches a threshold.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-pub struct Front {
+pub struct Gateways {
     topic: u64,
     min_weight: u64,
 }
 
-impl Front {
+impl Gateways {
     /// Every node is a gateway.
     pub const ALL: Self = Self { topic: 0, min_weight: 0 };
 
@@ -47,10 +47,15 @@ impl Front {
 
 /// Returns the gateways of the zone and the neighbours of node `me` for the content `topic`. Nodes that
 /// choose `me` become additional neighbours. Each `round` gives other random neighbours.
-pub fn neighbours(me: &NodeId, topic: &BlobId, candidates: &[Candidate], round: u64) -> (Front, Vec<NodeId>) {
+pub fn neighbours(
+    me: &NodeId,
+    topic: &BlobId,
+    candidates: &[Candidate],
+    round: u64,
+) -> (Gateways, Vec<NodeId>) {
     let full = candidates.iter().filter(|candidate| candidate.full).count();
     if candidates.len() <= MAX_FULL_MESH {
-        return (Front::ALL, candidates.iter().map(|candidate| candidate.node).collect());
+        return (Gateways::ALL, candidates.iter().map(|candidate| candidate.node).collect());
     }
     // The directory uses the same weights, and returns the highest-ranked nodes to every requester.
     let (topic, own) = (blob_number(topic), node_key(me));
@@ -69,7 +74,7 @@ pub fn neighbours(me: &NodeId, topic: &BlobId, candidates: &[Candidate], round: 
     let all_are_gateways = full * 4 >= candidates.len() || gateways.len() < GATEWAYS_PER_ZONE;
     let (own_weight, last) = (weight(topic, own), gateways.last().map_or(0, |last| last.0));
     if !all_are_gateways && own_weight < last {
-        return (Front { topic, min_weight: last }, random.into_iter().map(|(_, node)| node).collect());
+        return (Gateways { topic, min_weight: last }, random.into_iter().map(|(_, node)| node).collect());
     }
     // This node is a gateway, so it displaces the last one.
     gateways.truncate(GATEWAYS_PER_ZONE - 1);
@@ -79,5 +84,5 @@ pub fn neighbours(me: &NodeId, topic: &BlobId, candidates: &[Candidate], round: 
     let others = best(&mut candidates.iter().filter(|c| !near(c) && !c.full), UPSTREAM_NEIGHBOURS, topic);
     let chosen = random.into_iter().chain(gateways).chain(holders).chain(others);
     let nodes: BTreeSet<NodeId> = chosen.map(|(_, node)| node).collect();
-    (Front { topic, min_weight }, nodes.into_iter().collect())
+    (Gateways { topic, min_weight }, nodes.into_iter().collect())
 }

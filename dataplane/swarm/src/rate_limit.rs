@@ -12,7 +12,7 @@ const BURST_US: u64 = 100_000;
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct Rates {
     /// Total limit.
-    pub all: u64,
+    pub total: u64,
     /// Limits for priority 0, priority 1, and all higher priorities.
     pub by_priority: [u64; 3],
 }
@@ -57,7 +57,7 @@ fn priority_index(sort_key: u64) -> usize {
 
 impl RateLimiter {
     pub(crate) fn new(rates: Rates) -> Self {
-        Self { all: TokenBucket::new(rates.all), by_priority: rates.by_priority.map(TokenBucket::new) }
+        Self { all: TokenBucket::new(rates.total), by_priority: rates.by_priority.map(TokenBucket::new) }
     }
 
     pub(crate) fn refill(&mut self, now: u64) {
@@ -95,7 +95,7 @@ mod tests {
     fn the_rate_holds_at_any_refill_interval() {
         for step_us in [7, 1_000, 25_000, 400_000] {
             let rate = 10 * PIECE_BYTES;
-            let mut limiter = RateLimiter::new(Rates { all: 0, by_priority: [rate, 0, 0] });
+            let mut limiter = RateLimiter::new(Rates { total: 0, by_priority: [rate, 0, 0] });
             let (background, normal) = (255 << 56, 254 << 56);
             let mut requested = 0;
             for now in (0..=10_000_000).step_by(step_us) {

@@ -81,7 +81,7 @@ fn the_empty_blob_needs_no_read() {
     let mut planner = planner();
     let id = want(&mut planner, "", Known::Size(0), 0);
     let actions = drain(&mut planner, 0);
-    assert!(matches!(actions[..], [Action::TryHole { index: 0, len: 0, .. }]), "{actions:?}");
+    assert!(matches!(actions[..], [Action::CheckHole { index: 0, len: 0, .. }]), "{actions:?}");
     planner.handle_verified(1, &id, 0);
     assert_eq!(drain(&mut planner, 1), [Action::BlobReady { blob: id }]);
 }
@@ -115,7 +115,7 @@ fn a_wrong_size_bans_the_source() {
     planner.handle_have(0, &node(2), &id, Have { have: PieceSet::full(6), ..all_of(5 * PIECE_BYTES) });
     planner.handle_have(0, &node(3), &id, Have { size_bytes: Some(u64::MAX), ..all_of(1) });
     let reason = DropReason::WrongSize;
-    let drops: Vec<_> = (1..=3).map(|at| Action::Drop { node: node(at), blob: id, why: reason }).collect();
+    let drops: Vec<_> = (1..=3).map(|at| Action::Drop { node: node(at), blob: id, reason }).collect();
     assert_eq!(drain(&mut planner, 0), drops);
     planner.handle_have(1, &node(1), &id, all_of(5 * PIECE_BYTES));
     assert_eq!(drain(&mut planner, 1), []);
@@ -340,7 +340,7 @@ fn a_slow_peer_gets_no_piece_for_which_a_reader_waits() {
         read_one(&mut planner, &mut now);
     }
     for awaited in 0..600 {
-        planner.urge(now, &id, awaited..awaited + 1);
+        planner.prioritize(now, &id, awaited..awaited + 1);
         let from_slow = read_one(&mut planner, &mut now);
         assert_ne!(from_slow, Some(awaited));
         retried += usize::from(from_slow.is_some());
@@ -440,7 +440,7 @@ fn pieces_for_which_a_reader_waits_come_first() {
     let mut planner = planner();
     let id = blob("a");
     // A reader that starts the transfer marks its pieces before the blob is added.
-    planner.urge(0, &id, 1234..1235);
+    planner.prioritize(0, &id, 1234..1235);
     want(&mut planner, "a", Known::Outboard(size), 0);
     planner.handle_have(0, &node(1), &id, all_of(size));
     let first = indexes(&drain(&mut planner, 0));
@@ -449,8 +449,8 @@ fn pieces_for_which_a_reader_waits_come_first() {
     want(&mut planner, "b", Known::Outboard(size), 9);
     planner.handle_have(1, &node(2), &blob("b"), all_of(size));
     planner.handle_have(1, &node(2), &id, all_of(size));
-    planner.urge(1, &id, 7..9);
-    planner.urge(1, &id, 7..9);
+    planner.prioritize(1, &id, 7..9);
+    planner.prioritize(1, &id, 7..9);
     let then = drain(&mut planner, 1);
     let of_a: Vec<u64> = indexes(&then[..2]);
     assert_eq!(of_a, [7, 8], "{then:?}");
@@ -482,7 +482,7 @@ fn the_window_shrinks_while_readers_are_active() {
     };
     let (usual_us, now) = wait(&mut planner, 500);
     assert!(usual_us > 50_000, "{usual_us}");
-    planner.urge(now, &id, 19_000..19_001);
+    planner.prioritize(now, &id, 19_000..19_001);
     let (with_reader_us, now) = wait(&mut planner, 500);
     assert!((2_000..20_000).contains(&with_reader_us), "{with_reader_us}");
     // The reader has gone.
@@ -502,7 +502,7 @@ fn an_urgent_piece_is_read_from_a_puller_rather_than_the_seed() {
     let peer = Have { size_bytes: Some(size), have, holes: PieceSet::new(2000) };
     assert!(planner.add_source(0, node(2), SourceInfo { distance: 0 }));
     planner.handle_have(0, &node(2), &id, peer);
-    planner.urge(0, &id, 42..43);
+    planner.prioritize(0, &id, 42..43);
     let requested = drain(&mut planner, 0).into_iter().find_map(|action| match action {
         Action::ReadPiece { node, index: 42, .. } => Some(node),
         _ => None,
@@ -519,7 +519,7 @@ fn a_non_gateway_avoids_the_seed_while_pullers_deliver() {
     let id = want(&mut planner, "a", Known::Outboard(size), 0);
     let candidates: Vec<Candidate> =
         (1..=255).map(|number| Candidate { node: node(number), distance: 1, full: number == 1 }).collect();
-    planner.set_front(0, &id, neighbours(&node(0), &id, &candidates, 0).0);
+    planner.set_gateways(0, &id, neighbours(&node(0), &id, &candidates, 0).0);
     planner.handle_have(0, &holder, &id, all_of(size));
     planner.handle_have(0, &peer, &id, Have { have: PieceSet::new(PIECES), ..all_of(size) });
     // The peer delivers each piece at once, so it has no reads at the next tick.

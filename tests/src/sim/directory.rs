@@ -33,7 +33,7 @@ const MAX_HOLDERS: usize = 32;
 
 /// Parameters of a simulation.
 #[derive(Debug, Clone, Copy)]
-pub struct Setting {
+pub struct Scenario {
     /// Number of nodes.
     pub nodes: usize,
     /// Number of ids. Half of them have one holder, and the rest two.
@@ -46,25 +46,25 @@ pub struct Setting {
 
 /// Results of a simulation.
 #[derive(Debug, Clone, Copy)]
-pub struct Figures {
+pub struct Results {
     /// The simulated scenario.
-    pub setting: Setting,
+    pub scenario: Scenario,
     /// Bytes that a node sent, on average, until everything was announced.
     pub sent_bytes: f64,
     /// Entries in a node's index, on average.
     pub entries: f64,
     /// Entries in the fullest index.
-    pub most_entries: usize,
+    pub max_entries: usize,
     /// Growth of resident memory per node, including the simulator's own state.
     pub memory_bytes: f64,
     /// Ids that still have a live holder after the failures.
-    pub living: usize,
+    pub live_ids: usize,
     /// Number of these ids that the first lookup after the failures found.
-    pub found_at_once: usize,
+    pub found_immediately: usize,
     /// Time from the failures until all of these ids were found.
     pub all_found: Duration,
     /// Time from the joining of the replacement nodes until all ids were found.
-    pub all_found_after_coming: Duration,
+    pub all_found_after_joins: Duration,
     /// Mean bytes that a live node sent because of the failures and joins.
     pub moved_bytes: f64,
 }
@@ -111,7 +111,7 @@ fn resident_bytes() -> u64 {
 }
 
 impl World {
-    fn new(scenario: Setting) -> Self {
+    fn new(scenario: Scenario) -> Self {
         let mut world = Self {
             base: Instant::now(),
             queue: Queue::default(),
@@ -133,7 +133,7 @@ impl World {
     }
 
     /// Adds a node. All members learn of it immediately.
-    fn add(&mut self, scenario: Setting, key: u64) {
+    fn add(&mut self, scenario: Scenario, key: u64) {
         let node_index = self.nodes.len();
         let signer = signer(scenario.seed, key);
         let (id, zone) = (signer.public(), format!("zone-{}", node_index % scenario.zones));
@@ -197,7 +197,7 @@ impl World {
     fn run_until_announced(&mut self) {
         let started_at = self.queue.now();
         self.run(TICK * 3);
-        while self.nodes.iter().any(|node| node.alive && node.directory.unsaid() > 0) {
+        while self.nodes.iter().any(|node| node.alive && node.directory.pending_announcements() > 0) {
             assert!(self.queue.now() - started_at < Duration::from_secs(600), "announcements never finish");
             self.run(TICK);
         }
@@ -264,8 +264,8 @@ impl World {
         while let Some((ticket, verdict)) = self.nodes[node_index].directory.poll_verdict() {
             let Some(to) = self.nodes[node_index].tickets.remove(&ticket) else { continue };
             let delivery = match verdict {
-                Ok(()) => Delivery::Taken,
-                Err(Refusal::TooFast(pause)) => Delivery::Later(pause),
+                Ok(()) => Delivery::Accepted,
+                Err(Refusal::TooFast(pause)) => Delivery::RetryAfter(pause),
                 Err(refusal) => panic!("node {to} was refused: {refusal}"),
             };
             let after = self.delay();
@@ -278,7 +278,7 @@ impl World {
             let event = if self.nodes[to].alive {
                 (self.delay(), Event::Announcement { from: node_index, to, signed })
             } else {
-                let delivery = Delivery::Later(Duration::ZERO);
+                let delivery = Delivery::RetryAfter(Duration::ZERO);
                 (REQUEST_TIMEOUT, Event::Verdict { from: to, to: node_index, delivery })
             };
             self.queue.push(event.0, event.1);
@@ -365,7 +365,7 @@ impl World {
 ///
 /// # Panics
 /// If the content of a live node is not found again.
-pub fn run(scenario: Setting) -> Figures {
+pub fn run(scenario: Scenario) -> Results {
     let before = resident_bytes();
     let mut world = World::new(scenario);
     world.run(TICK * 3);
@@ -387,16 +387,16 @@ pub fn run(scenario: Setting) -> Figures {
     let (_, _, all_found_after_coming) = world.lookup_all();
     world.run_until_announced();
     let moved: u64 = world.nodes.iter().filter(|node| node.alive).map(|node| node.sent_bytes).sum();
-    Figures {
-        setting: scenario,
+    Results {
+        scenario,
         sent_bytes: sent as f64 / nodes,
         entries: entries as f64 / nodes,
-        most_entries: max_entries,
+        max_entries,
         memory_bytes,
-        living,
-        found_at_once,
+        live_ids: living,
+        found_immediately: found_at_once,
         all_found,
-        all_found_after_coming,
+        all_found_after_joins: all_found_after_coming,
         moved_bytes: moved.saturating_sub(sent * 9 / 10) as f64 / nodes,
     }
 }

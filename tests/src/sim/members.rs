@@ -11,7 +11,7 @@ use rand::{RngExt as _, SeedableRng as _};
 use velo_object::NodeId;
 use velo_proto::membership::{
     CheckedMember, GossipCounts, GossipEvent, GossipKey, GossipOptions, Keyring, Liveness, Machine,
-    MemberRecord, Roster, RosterEntry, Seeker,
+    MemberRecord, Reconnector, Roster, RosterEntry,
 };
 use velo_proto::signed::Signer;
 
@@ -26,7 +26,7 @@ const SYNC: Duration = Duration::from_secs(4);
 
 /// Parameters of a simulation.
 #[derive(Debug, Clone, Copy)]
-pub struct Setting {
+pub struct Scenario {
     /// Number of nodes.
     pub nodes: usize,
     /// Seed of all random choices.
@@ -37,7 +37,7 @@ pub struct Setting {
     pub delay_max: Duration,
 }
 
-impl Setting {
+impl Scenario {
     /// Nodes in one datacentre that loses one datagram in a hundred.
     pub fn datacentre(nodes: usize, seed: u64) -> Self {
         Self { nodes, seed, lost_per_mille: 10, delay_max: Duration::from_millis(2) }
@@ -62,7 +62,7 @@ struct Member {
     address: SocketAddr,
     machine: Machine,
     roster: Roster,
-    seeker: Seeker,
+    seeker: Reconnector,
     alive: bool,
     /// End of the node's pause. Its timers and incoming datagrams wait until then.
     frozen_until: Duration,
@@ -79,7 +79,7 @@ enum Event {
 
 /// A cluster in virtual time.
 pub struct World {
-    scenario: Setting,
+    scenario: Scenario,
     base: Instant,
     queue: Queue<Event>,
     rng: StdRng,
@@ -118,7 +118,7 @@ fn address(node_index: usize) -> SocketAddr {
 
 impl World {
     /// Creates nodes that know only the first one, as after joining. They start within one second.
-    pub fn new(scenario: Setting) -> Self {
+    pub fn new(scenario: Scenario) -> Self {
         let mut world = Self {
             scenario,
             base: Instant::now(),
@@ -153,7 +153,7 @@ impl World {
             signer,
             address: address(node_index),
             roster: Roster::default(),
-            seeker: Seeker::default(),
+            seeker: Reconnector::default(),
             alive: true,
             frozen_until: Duration::ZERO,
             wakes: None,
@@ -389,7 +389,7 @@ impl Member {
             software: String::new(),
             authority: false,
             started_ms: 0,
-            room_bytes: 0,
+            available_bytes: 0,
             left: false,
         })
     }
@@ -402,7 +402,7 @@ const CONVERGENCE_TIMEOUT: Duration = Duration::from_secs(120);
 ///
 /// # Panics
 /// If the cluster does not converge, or a node never detects the crash.
-pub fn death(scenario: Setting) -> Vec<Duration> {
+pub fn death(scenario: Scenario) -> Vec<Duration> {
     let mut world = World::new(scenario);
     assert!(world.run_until_agreed(CONVERGENCE_TIMEOUT).is_some(), "seed {}: no cluster", scenario.seed);
     let waited = Duration::from_millis(world.rng.random_range(0..10_000));
@@ -424,7 +424,7 @@ pub fn death(scenario: Setting) -> Vec<Duration> {
 ///
 /// # Panics
 /// If the cluster does not converge.
-pub fn frozen(scenario: Setting, duration: Duration) -> (usize, u64) {
+pub fn frozen(scenario: Scenario, duration: Duration) -> (usize, u64) {
     let mut world = World::new(scenario);
     assert!(world.run_until_agreed(CONVERGENCE_TIMEOUT).is_some(), "seed {}: no cluster", scenario.seed);
     let (started_at, node_index) = (world.now(), world.rng.random_range(0..scenario.nodes));
@@ -441,7 +441,7 @@ pub fn frozen(scenario: Setting, duration: Duration) -> (usize, u64) {
 ///
 /// # Panics
 /// If the cluster does not converge, before or after the partition.
-pub fn partition(scenario: Setting) -> Duration {
+pub fn partition(scenario: Scenario) -> Duration {
     let mut world = World::new(scenario);
     assert!(world.run_until_agreed(CONVERGENCE_TIMEOUT).is_some(), "seed {}: no cluster", scenario.seed);
     let half = world.rng.random_range(1..scenario.nodes);

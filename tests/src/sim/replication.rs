@@ -6,7 +6,9 @@ use std::time::{Duration, Instant};
 use rand::rngs::StdRng;
 use rand::{RngExt as _, SeedableRng as _};
 use velo_object::{BlobId, NodeId, ObjectId, ObjectKind};
-use velo_proto::replication::{Candidate, Keeper, Policies, Policy, Reconciler, Seen, Step, Wanted};
+use velo_proto::replication::{
+    Candidate, CopyRequirement, CopyState, Keeper, Policies, Policy, Reconciler, Step,
+};
 
 use super::members::signer;
 use super::queue::Queue;
@@ -30,7 +32,7 @@ const CAPACITY: u64 = 100_000_000_000_000;
 
 /// Parameters of a simulation.
 #[derive(Debug, Clone, Copy)]
-pub struct Setting {
+pub struct Scenario {
     /// Nodes in each of three zones.
     pub per_zone: usize,
     /// Number of ids, each with a policy.
@@ -71,7 +73,7 @@ enum Event {
     Learn(usize, usize, bool),
     Found(usize, BTreeMap<ObjectId, Vec<NodeId>>),
     StatusRequest(usize, usize, Vec<ObjectId>),
-    StatusResponse(usize, usize, Option<Vec<Option<Seen>>>),
+    StatusResponse(usize, usize, Option<Vec<Option<CopyState>>>),
     Order(usize, Vec<ObjectId>, Vec<ObjectId>),
     Fetched(usize, ObjectId),
 }
@@ -102,7 +104,7 @@ pub struct World {
 
 impl World {
     /// Nodes in three zones, on which ids of 0.1 to 1 GB were put, each with a policy.
-    pub fn new(scenario: Setting, wanted: &Wanted) -> Self {
+    pub fn new(scenario: Scenario, wanted: &CopyRequirement) -> Self {
         let base = Instant::now();
         let mut world = Self {
             base,
@@ -351,7 +353,7 @@ impl World {
             }
             Event::StatusResponse(node_index, of, replicas) => {
                 let of = self.nodes[of].id;
-                self.nodes[node_index].reconciler.handle_seen(now, of, replicas.as_deref());
+                self.nodes[node_index].reconciler.handle_copy_states(now, of, replicas.as_deref());
                 self.drain_outputs(node_index);
             }
             Event::Order(node_index, keep, release) => {
@@ -421,11 +423,11 @@ impl World {
         self.nodes[node_index].keeper.handle_done(now, &id, done);
     }
 
-    fn copy_status(&self, node_index: usize, id: &ObjectId) -> Option<Seen> {
+    fn copy_status(&self, node_index: usize, id: &ObjectId) -> Option<CopyState> {
         let node = &self.nodes[node_index];
         let (stored, kept) = (node.store.get(id), node.keeper.is_kept(id));
         let complete = self.is_complete(node_index, id);
-        (complete || kept.is_some()).then(|| Seen {
+        (complete || kept.is_some()).then(|| CopyState {
             complete,
             kept: complete && kept == Some(true),
             moving: kept == Some(false) && !node.keeper.is_failing(id),
@@ -450,7 +452,7 @@ impl World {
                     let found = ids.iter().map(has).collect();
                     self.queue.push(DELAY * 2, Event::Found(node_index, found));
                 }
-                Step::Look(node, ids) => {
+                Step::Query(node, ids) => {
                     let to = self.indexes[&node];
                     if self.reaches(node_index, to) && !self.nodes[to].unresponsive {
                         self.queue.push(DELAY, Event::StatusRequest(node_index, to, ids));
@@ -471,9 +473,9 @@ impl World {
 
 /// Results of a simulation.
 #[derive(Debug, Clone)]
-pub struct Figures {
+pub struct Results {
     /// The simulated scenario.
-    pub setting: Setting,
+    pub scenario: Scenario,
     /// Bytes lost with the disk and the zone.
     pub lost_bytes: u64,
     /// Bytes transferred for the repairs and after the zone's return.
@@ -494,9 +496,9 @@ pub struct Figures {
 ///
 /// # Panics
 /// If the number of copies does not return to three.
-pub fn disk_and_zone(scenario: Setting) -> Figures {
+pub fn disk_and_zone(scenario: Scenario) -> Results {
     let three = Copies { min: 3, max: 3 };
-    let wanted = Wanted::new(3, BTreeMap::new()).expect("three copies");
+    let wanted = CopyRequirement::new(3, BTreeMap::new()).expect("three copies");
     let mut world = World::new(scenario, &wanted);
     world.run_until(three);
     world.run(Duration::from_secs(120));
@@ -518,8 +520,8 @@ pub fn disk_and_zone(scenario: Setting) -> Figures {
     assert_eq!(world.copies(), three, "they stay");
     let (evictions, below_minimum) = world.evictions();
     let repaired_bytes = world.moved_bytes() - initial_bytes;
-    Figures {
-        setting: scenario,
+    Results {
+        scenario,
         lost_bytes,
         repaired_bytes,
         disk_repaired,

@@ -274,7 +274,7 @@ fn content_that_a_concurrent_run_removes_is_fetched_again() {
             let mut socket = cluster.nodes[1].socket();
             let mut given_up = 0;
             while given_up < 2 && !ended.load(std::sync::atomic::Ordering::Relaxed) {
-                given_up += socket.forget(vec![pack]).expect("velod responds").0;
+                given_up += socket.evict(vec![pack]).expect("velod responds").0;
                 std::thread::sleep(std::time::Duration::from_millis(2));
             }
             given_up

@@ -3,7 +3,7 @@
 
 use std::time::{Duration, Instant};
 
-use velo_tests::{Cluster, PATIENCE, Settings, wait_until};
+use velo_tests::{Cluster, Settings, TIMEOUT, wait_until};
 
 use crate::fixtures::{Repository, Tree, resolve_name};
 use crate::shell;
@@ -63,7 +63,7 @@ fn later_changes_of_the_cluster_win_against_the_backup() {
         // A policy that is met is checked once a minute.
         let started_at = Instant::now();
         while !new.is_on(&cluster.nodes[1]) {
-            assert!(started_at.elapsed() < 4 * PATIENCE, "the policy does not replace the lost copy");
+            assert!(started_at.elapsed() < 4 * TIMEOUT, "the policy does not replace the lost copy");
             std::thread::sleep(Duration::from_millis(200));
         }
     }

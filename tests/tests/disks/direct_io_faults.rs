@@ -42,7 +42,7 @@ fn a_full_disk_fails_a_transfer_that_succeeds_later() {
     assert_refused(&cluster.nodes[1].run(&get), FAILED, &["free"]);
     assert!(!destination.join("large").exists());
 
-    disk.make_room();
+    disk.release_space();
     cluster.nodes[1].ok(&get);
     assert_same(&tree.source, &destination);
 }

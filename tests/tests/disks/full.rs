@@ -33,7 +33,7 @@ fn a_running_node_refuses_writes_and_recovers_without_a_restart() {
     cluster.nodes[0].ok(&["replicate", &remote.id, "--copies", "2"]);
     repository.push("main");
 
-    disk.make_room();
+    disk.release_space();
     wait_until("the policy is met", || remote.is_on(node));
     remote.assert_readable(node);
     repository.assert_replicated(cluster);
@@ -69,7 +69,7 @@ fn a_node_restarts_on_a_full_disk_and_serves_its_content() {
     disk.fill();
     node.up(&[]);
     own.assert_readable(node);
-    disk.make_room();
+    disk.release_space();
     small.assert_readable(node);
 }
 
@@ -109,7 +109,7 @@ fn a_full_destination_fails_and_the_same_command_succeeds_later() {
     assert_refused(&forced, FAILED, &["No space left on device", "free disk space"]);
     assert!(!destination.join("large").exists());
 
-    disk.make_room();
+    disk.release_space();
     cluster.nodes[0].ok(&get);
     velo_tests::content::assert_same(&tree.source, &destination);
 }

@@ -4,7 +4,7 @@ use std::fs;
 use std::path::Path;
 
 use velo_socket::{Request, Response};
-use velo_tests::{Node, PATIENCE, text, wait_until};
+use velo_tests::{Node, TIMEOUT, text, wait_until};
 
 use crate::catalog::{Item, PATHS};
 use crate::model::Pin;
@@ -41,7 +41,7 @@ fn put(sequence: &mut Sequence, command: &[&str], with_base: bool) -> Option<Out
     let name = format!("node{node}:{tag}");
     let mut arguments = [command, &[text(&source), if is_watch { "--to" } else { "--name" }, &name]].concat();
     arguments.extend(base.iter().flat_map(|(_, id)| ["--base", id]));
-    let timeout = base.as_ref().map_or(PATIENCE, |(base, _)| sequence.timeout_for(base));
+    let timeout = base.as_ref().map_or(TIMEOUT, |(base, _)| sequence.timeout_for(base));
     let response = sequence.json(&arguments, timeout);
 
     sequence.model.nodes[node].names.remove(&name);
@@ -141,7 +141,7 @@ pub fn vm_remove(sequence: &mut Sequence) -> Option<Outcome> {
 pub fn prune(sequence: &mut Sequence) -> Option<Outcome> {
     let options =
         sequence.choose(&[&[][..], &["--all"], &["--old-versions"], &["--all", "--old-versions"]])?;
-    let Some(response) = sequence.json(&[&["prune"], options].concat(), PATIENCE) else {
+    let Some(response) = sequence.json(&[&["prune"], options].concat(), TIMEOUT) else {
         return Some(Outcome::Failed);
     };
     let old_versions = response["old_versions"].as_array().expect("a list");

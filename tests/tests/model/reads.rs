@@ -14,7 +14,7 @@ use std::time::{Duration, Instant};
 use rand::RngExt as _;
 use velo_tests::disk::Disk;
 use velo_tests::guest::Guest;
-use velo_tests::{PATIENCE, skip, text, velo_executable, wait_until};
+use velo_tests::{TIMEOUT, skip, text, velo_executable, wait_until};
 
 use crate::catalog::{Blob, Item};
 use crate::commands;
@@ -45,7 +45,7 @@ fn run_get(sequence: &mut Sequence, item: &Item, command: &[&str]) -> Option<(Ou
         let error = String::from_utf8_lossy(&output.stderr);
         // A peer that has sent silently damaged pieces of other content is quarantined for a minute or more.
         let is_usage_error = output.status.code() == Some(2);
-        assert!(!is_usage_error && start.elapsed() < 3 * PATIENCE, "PINNED CONTENT UNOBTAINABLE: {error}");
+        assert!(!is_usage_error && start.elapsed() < 3 * TIMEOUT, "PINNED CONTENT UNOBTAINABLE: {error}");
         // The documented remedy for a damaged base or delta.
         if output.status.code() == Some(5) && sequence.model.has_deltas(item.index) {
             commands::verify(sequence);

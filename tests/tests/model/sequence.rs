@@ -13,7 +13,7 @@ use rand::{RngExt as _, SeedableRng as _};
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::Value;
 use velo_tests::disk::Disk;
-use velo_tests::{Cluster, Node, PATIENCE, Settings};
+use velo_tests::{Cluster, Node, Settings, TIMEOUT};
 
 use crate::catalog::{self, Item, PATHS};
 use crate::model::Model;
@@ -170,7 +170,7 @@ impl Sequence {
     pub fn timeout_for(&self, item: &Item) -> Duration {
         let is_damaged = (0..2).any(|node| self.model.is_damaged(node, item.index));
         if self.model.is_guaranteed(item.index) && !is_damaged {
-            return PATIENCE / 2;
+            return TIMEOUT / 2;
         }
         Duration::from_millis(if self.model.is_available(item.index) { 2000 } else { 200 })
     }
@@ -201,7 +201,7 @@ impl Sequence {
 
     pub fn run(&mut self, arguments: &[&str]) -> Output {
         let child = self.spawn(arguments);
-        self.finish(child, PATIENCE)
+        self.finish(child, TIMEOUT)
     }
 
     /// Runs a command with `--json`, and returns its last object if it succeeds.

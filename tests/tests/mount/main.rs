@@ -267,10 +267,10 @@ fn a_lazy_mount_fetches_what_is_read_and_keeps_it() {
     wait_until("it is complete", || {
         node.socket().stat_one(wanted).expect("velod responds").is_some_and(|stat| stat.complete)
     });
-    assert_eq!(node.socket().forget(vec![wanted]).expect("velod responds"), (0, 0, 1));
+    assert_eq!(node.socket().evict(vec![wanted]).expect("velod responds"), (0, 0, 1));
     stop(pid, &mount_point);
     wait_until("nobody holds it any more", || {
-        node.socket().forget(vec![wanted]).expect("velod responds").0 == 1
+        node.socket().evict(vec![wanted]).expect("velod responds").0 == 1
     });
 
     // A single file has a directory of its own.

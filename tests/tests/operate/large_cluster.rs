@@ -6,7 +6,7 @@ use std::net::{TcpListener, TcpStream};
 use std::time::{Duration, SystemTime};
 
 use serde_json::{Value, json};
-use velo_api::{Link, MemberNow, Moment, Problem, Sample, Severity, TierNow, Transfer};
+use velo_api::{Link, LiveSnapshot, MemberSummary, Problem, Sample, Severity, TierStats, Transfer};
 use velo_tests::{has_program, skip, wait_until};
 
 use crate::browser::Browser;
@@ -25,8 +25,8 @@ fn node(member: u64) -> String {
     format!("{member:064x}")
 }
 
-fn members() -> Vec<MemberNow> {
-    let member = |at| MemberNow {
+fn members() -> Vec<MemberSummary> {
+    let member = |at| MemberSummary {
         node: node(at),
         name: name(at),
         zone: if at % 2 == 0 { "ams" } else { "fra" }.to_owned(),
@@ -60,7 +60,7 @@ fn history(now_ms: u64) -> Vec<Sample> {
     (0..SAMPLES).map(sample).collect()
 }
 
-fn moment(rates: Sample) -> Moment {
+fn moment(rates: Sample) -> LiveSnapshot {
     let transfer = |job, what: &str, state: &str, total_bytes, done_bytes| Transfer {
         job,
         what: what.to_owned(),
@@ -75,7 +75,7 @@ fn moment(rates: Sample) -> Moment {
         received_bytes: done_bytes,
         from: [7, 2, 11, 5, 3, 8, 4, 6].map(name).into(),
     };
-    let tier = |tier: &str, hits, misses| TierNow { tier: tier.to_owned(), hits, misses };
+    let tier = |tier: &str, hits, misses| TierStats { tier: tier.to_owned(), hits, misses };
     let links = (2..=MEMBERS).filter(|at| !DOWN.contains(at) && at % 3 > 0).map(|at| Link {
         node: node(at),
         fabric: if at % 4 == 3 { "rdma" } else { "udp" }.to_owned(),
@@ -86,7 +86,7 @@ fn moment(rates: Sample) -> Moment {
     });
     let names = DOWN.map(name).join(", ");
     let problem = |severity, text: String| Problem { severity, text };
-    Moment {
+    LiveSnapshot {
         measured: true,
         received_bytes: 812_000_000_000,
         sent_bytes: 391_000_000_000,

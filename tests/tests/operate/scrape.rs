@@ -31,7 +31,7 @@ fn invent_members(node: &Node) {
         software: "0.1.0".to_owned(),
         authority: false,
         started_ms: 0,
-        room_bytes: 0,
+        available_bytes: 0,
         left: false,
     };
     let mut velod = node.socket();

@@ -1,16 +1,16 @@
 //! Simulated cold starts: the time until all nodes have a file from the origin, and the read amplification.
 
 use velo_tests::full;
-use velo_tests::sim::cold::{Outcome, Setting, World};
+use velo_tests::sim::cold::{Outcome, Scenario, World};
 use velo_tests::sim::swarm::GBIT;
 
 /// Uses a file of 8 GiB. `velo-benches tiers` simulates 140 GB and 512 nodes.
-fn scenario(nodes: usize) -> Setting {
-    let scenario = Setting::new(1, 8 << 30, nodes, 10.0 * GBIT, 100.0 * GBIT);
-    Setting { unit_bytes: 8 << 20, ..scenario }
+fn scenario(nodes: usize) -> Scenario {
+    let scenario = Scenario::new(1, 8 << 30, nodes, 10.0 * GBIT, 100.0 * GBIT);
+    Scenario { unit_bytes: 8 << 20, ..scenario }
 }
 
-fn run(scenario: &Setting) -> (Outcome, f64) {
+fn run(scenario: &Scenario) -> (Outcome, f64) {
     let outcome = World::new(scenario.clone()).run(20.0 * scenario.bound_s());
     let makespan_s = outcome.makespan_s.unwrap_or_else(|| panic!("not all have it: {outcome:?}"));
     let ratio = makespan_s / scenario.bound_s();

@@ -6,22 +6,22 @@ use velo_object::{BlobId, NodeId};
 use velo_proto::directory::{Directory, Indexer, Key};
 use velo_swarm::{Candidate, neighbours};
 use velo_tests::full;
-use velo_tests::sim::directory::{Figures, Setting, run};
+use velo_tests::sim::directory::{Results, Scenario, run};
 
-fn show(figures: &Figures) {
-    let Setting { nodes, ids, zones, .. } = figures.setting;
+fn show(figures: &Results) {
+    let Scenario { nodes, ids, zones, .. } = figures.scenario;
     println!(
         "{ids} ids over {nodes} nodes in {zones} zones: a node sent {:.0} KB, indexes {:.0} entries ({} at most)",
         figures.sent_bytes / 1e3,
         figures.entries,
-        figures.most_entries,
+        figures.max_entries,
     );
     println!(
         "  a tenth left: {} of {} ids found at once, all after {:.1} s; as many came: all after {:.1} s; {:.0} KB sent for both",
-        figures.found_at_once,
-        figures.living,
+        figures.found_immediately,
+        figures.live_ids,
         figures.all_found.as_secs_f64(),
-        figures.all_found_after_coming.as_secs_f64(),
+        figures.all_found_after_joins.as_secs_f64(),
         figures.moved_bytes / 1e3,
     );
 }
@@ -30,7 +30,7 @@ fn show(figures: &Figures) {
 fn lookups_recover_from_failures_and_cost_scales_with_ids_per_node() {
     let (nodes, ids) = if full() { (1000, 1_000_000) } else { (60, 6_000) };
     let of = |nodes, ids, zones| {
-        let figures = run(Setting { nodes, ids, zones, seed: 1 });
+        let figures = run(Scenario { nodes, ids, zones, seed: 1 });
         show(&figures);
         figures
     };
@@ -45,12 +45,12 @@ fn lookups_recover_from_failures_and_cost_scales_with_ids_per_node() {
     let single = of(nodes, ids, 1);
     for figures in [&full_size, &half, &single] {
         assert!(figures.all_found < Duration::from_secs(30), "{figures:?}");
-        assert!(figures.all_found_after_coming < Duration::from_secs(30), "{figures:?}");
-        assert!(figures.most_entries as f64 <= 2.0 * figures.entries, "{figures:?}");
+        assert!(figures.all_found_after_joins < Duration::from_secs(30), "{figures:?}");
+        assert!(figures.max_entries as f64 <= 2.0 * figures.entries, "{figures:?}");
         // One and a half copies of an id on average, two index holders in each zone; an announcement costs
         // 130 bytes more than its ids.
         let held = 1.5 * ids as f64 / nodes as f64;
-        let indexed = held * 2.0 * figures.setting.zones as f64;
+        let indexed = held * 2.0 * figures.scenario.zones as f64;
         assert!(figures.sent_bytes <= indexed * 136.0, "{figures:?}");
     }
     // Twice the ids over twice the nodes: the same for each node.

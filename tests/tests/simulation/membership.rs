@@ -8,7 +8,7 @@ use serde::{Deserialize, Serialize};
 use velo_object::NodeId;
 use velo_proto::membership::{Liveness, MAX_MEMBERS, MAX_PACKET_BYTES, Sealer};
 use velo_tests::full;
-use velo_tests::sim::members::{Setting, World, death, frozen, keyring, partition};
+use velo_tests::sim::members::{Scenario, World, death, frozen, keyring, partition};
 
 const NODES: usize = 16;
 
@@ -25,7 +25,7 @@ fn p99(mut of: Vec<Duration>) -> Duration {
 #[test]
 fn a_dead_node_is_known_everywhere_in_ten_seconds() {
     let detection_times: Vec<_> =
-        (0..seeds()).flat_map(|seed| death(Setting::datacentre(NODES, seed))).collect();
+        (0..seeds()).flat_map(|seed| death(Scenario::datacentre(NODES, seed))).collect();
     let (p99, count) = (p99(detection_times.clone()), detection_times.len());
     println!("{count} times: p99 {p99:?}, longest {:?}", detection_times.iter().max());
     assert!(p99 <= Duration::from_secs(10), "p99 {p99:?}");
@@ -34,14 +34,14 @@ fn a_dead_node_is_known_everywhere_in_ten_seconds() {
 #[test]
 fn short_pauses_cause_no_false_failures() {
     let hours = if full() { 24 } else { 1 };
-    let (deaths, datagrams) = frozen(Setting::datacentre(NODES, 1), Duration::from_secs(hours * 3600));
+    let (deaths, datagrams) = frozen(Scenario::datacentre(NODES, 1), Duration::from_secs(hours * 3600));
     println!("{hours} h, {datagrams} datagrams: {deaths} false failure reports");
     assert_eq!(deaths, 0);
 }
 
 #[test]
 fn a_partition_heals_within_fifteen_seconds() {
-    let elapsed: Vec<_> = (0..seeds()).map(|seed| partition(Setting::datacentre(NODES, seed))).collect();
+    let elapsed: Vec<_> = (0..seeds()).map(|seed| partition(Scenario::datacentre(NODES, seed))).collect();
     println!("{} times: p99 {:?}", elapsed.len(), p99(elapsed.clone()));
     assert!(p99(elapsed.clone()) <= Duration::from_secs(15), "{elapsed:?}");
 }
@@ -49,7 +49,7 @@ fn a_partition_heals_within_fifteen_seconds() {
 #[test]
 fn the_same_seed_gives_the_same_run() {
     let run = |seed| {
-        let mut world = World::new(Setting::datacentre(NODES, seed));
+        let mut world = World::new(Scenario::datacentre(NODES, seed));
         world.run(Duration::from_secs(20));
         world.crash(3);
         world.run(Duration::from_secs(20));
@@ -128,7 +128,7 @@ impl Liar {
 
 #[test]
 fn a_million_invented_members_leave_memory_in_bounds() {
-    let scenario = Setting::datacentre(4, 5);
+    let scenario = Scenario::datacentre(4, 5);
     let mut world = World::new(scenario);
     assert!(world.run_until_agreed(Duration::from_secs(60)).is_some());
     let to = SocketAddr::from(([10, 0, 0, 2], 7441));

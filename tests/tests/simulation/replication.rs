@@ -3,13 +3,13 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use velo_proto::replication::{STARTING, Wanted};
+use velo_proto::replication::{CopyRequirement, STARTUP_GRACE};
 use velo_tests::full;
-use velo_tests::sim::replication::{Copies, Setting, World, disk_and_zone};
+use velo_tests::sim::replication::{Copies, Scenario, World, disk_and_zone};
 
-fn scenario(seed: u64) -> Setting {
+fn scenario(seed: u64) -> Scenario {
     let (per_zone, ids) = if full() { (20, 1000) } else { (4, 200) };
-    Setting { per_zone, ids, seed }
+    Scenario { per_zone, ids, seed }
 }
 
 #[test]
@@ -26,7 +26,7 @@ fn a_lost_disk_and_a_lost_zone_are_repaired_with_no_more_than_was_lost() {
 #[test]
 fn the_deficit_of_a_missing_zone_is_reported_and_repaired_on_its_return() {
     let each = (0..3).map(|zone| (World::zone(zone), 1)).collect();
-    let mut world = World::new(scenario(1), &Wanted::new(3, each).expect("a valid policy"));
+    let mut world = World::new(scenario(1), &CopyRequirement::new(3, each).expect("a valid policy"));
     world.run_until(Copies { min: 3, max: 3 });
     world.run(Duration::from_secs(120));
     let zone = world.of_zone(2);
@@ -59,7 +59,8 @@ fn the_deficit_of_a_missing_zone_is_reported_and_repaired_on_its_return() {
 
 #[test]
 fn both_sides_of_a_partition_keep_enough_copies_and_converge() {
-    let mut world = World::new(scenario(2), &Wanted::new(3, BTreeMap::new()).expect("a valid policy"));
+    let mut world =
+        World::new(scenario(2), &CopyRequirement::new(3, BTreeMap::new()).expect("a valid policy"));
     let three = Copies { min: 3, max: 3 };
     world.run_until(three);
     world.run(Duration::from_secs(120));
@@ -88,7 +89,8 @@ fn both_sides_of_a_partition_keep_enough_copies_and_converge() {
 
 #[test]
 fn full_failing_and_unresponsive_members_are_skipped() {
-    let mut world = World::new(scenario(3), &Wanted::new(3, BTreeMap::new()).expect("a valid policy"));
+    let mut world =
+        World::new(scenario(3), &CopyRequirement::new(3, BTreeMap::new()).expect("a valid policy"));
     let three = Copies { min: 3, max: 3 };
     // One store is full from the start, and all fetches of another node fail.
     world.fill(0);
@@ -105,8 +107,8 @@ fn full_failing_and_unresponsive_members_are_skipped() {
 /// Three full nodes, each of which must keep a copy of one id. The wait for members that may be starting is
 /// over.
 fn three_full_nodes() -> World {
-    let scenario = Setting { per_zone: 1, ids: 1, seed: 4 };
-    let mut world = World::new(scenario, &Wanted::new(3, BTreeMap::new()).expect("a valid policy"));
+    let scenario = Scenario { per_zone: 1, ids: 1, seed: 4 };
+    let mut world = World::new(scenario, &CopyRequirement::new(3, BTreeMap::new()).expect("a valid policy"));
     (0..3).for_each(|index| world.fill(index));
     world.run(Duration::from_secs(320));
     assert_eq!(world.deficits().1.as_deref(), Some("2 copies missing: no other member has room"));
@@ -143,6 +145,6 @@ fn a_member_that_restarts_with_free_space_gets_its_copy_within_the_grace_period(
         (0..3).for_each(|index| world.restore_space(index));
         world.set_alive(restarted, true);
         let elapsed = world.run_until(Copies { min: 3, max: 3 });
-        assert!(elapsed <= STARTING + Duration::from_secs(15), "node {restarted}: {elapsed:?}");
+        assert!(elapsed <= STARTUP_GRACE + Duration::from_secs(15), "node {restarted}: {elapsed:?}");
     }
 }

@@ -1,18 +1,18 @@
 //! Simulated distribution: its duration compared with the lower bound, and its behaviour under faults.
 
 use velo_tests::full;
-use velo_tests::sim::swarm::{End, GBIT, Outcome, Setting, World, chaos};
+use velo_tests::sim::swarm::{FinalState, GBIT, Outcome, Scenario, World, chaos};
 
 const BYTES: u64 = 140_000_000_000;
 const RATE: f64 = 100.0 * GBIT;
 /// Unit of transfer. `velo-benches swarm` simulates up to 2,000 nodes, and single pieces for small swarms.
 const UNIT_BYTES: u64 = 32 << 20;
 
-fn one_zone(seed: u64, pullers: usize) -> Setting {
-    Setting::one_zone(seed, BYTES, pullers, RATE).in_units_of(UNIT_BYTES, 16)
+fn one_zone(seed: u64, pullers: usize) -> Scenario {
+    Scenario::one_zone(seed, BYTES, pullers, RATE).in_units_of(UNIT_BYTES, 16)
 }
 
-fn run(scenario: &Setting) -> (Outcome, f64) {
+fn run(scenario: &Scenario) -> (Outcome, f64) {
     let outcome = World::new(scenario.clone()).run(20.0 * scenario.bound_s());
     let makespan_s = outcome.makespan_s(scenario).unwrap_or_else(|| panic!("not all have it: {outcome:?}"));
     let ratio = makespan_s / scenario.bound_s();
@@ -62,18 +62,21 @@ fn random_faults_cause_no_corruption_and_no_stuck_node() {
         let scenario = chaos(seed);
         let outcome = World::new(scenario.clone()).run(600.0);
         assert_eq!(outcome.bad_pieces, 0, "seed {seed}: damaged pieces were taken");
-        assert_eq!(outcome.false_charges, 0, "seed {seed}: honest nodes were charged");
+        assert_eq!(outcome.false_accusations, 0, "seed {seed}: honest nodes were charged");
         assert!(
             outcome.keeps_limits(&scenario),
             "seed {seed}: {:?} under {:?}",
-            outcome.held,
+            outcome.peak_usage,
             scenario.limits()
         );
         for (node, end) in outcome.ends.iter().enumerate() {
             let faults = &scenario.faults;
-            assert!(!matches!(end, End::Stuck(_)), "seed {seed}: node {node}: {end:?} after {faults:?}");
-            complete += u32::from(*end == End::Complete);
-            waiting += u32::from(matches!(end, End::Waiting(_)));
+            assert!(
+                !matches!(end, FinalState::Stuck(_)),
+                "seed {seed}: node {node}: {end:?} after {faults:?}"
+            );
+            complete += u32::from(*end == FinalState::Complete);
+            waiting += u32::from(matches!(end, FinalState::Waiting(_)));
         }
     }
     println!("{seeds} seeds: {complete} nodes have all, {waiting} wait for what nobody has");

@@ -3,7 +3,7 @@
 use std::path::Path;
 
 use velo_tests::content::{assert_same, many_files, random_file, same_file};
-use velo_tests::services::{Service, ask_redis, redis, redis_at};
+use velo_tests::services::{Service, redis, redis_at, redis_command};
 use velo_tests::{Cluster, Settings, text, wait_until};
 
 const PASSWORD: &str = "of the tests";
@@ -37,14 +37,16 @@ fn small_content_is_cached_and_cache_failures_are_tolerated() {
     let (source, id) = put("one", 1);
     get(1, &id, "from a member", &source);
     assert!(cluster.nodes[1].metric("velo_tier_misses_total{tier=\"l2\"}") > 0);
-    wait_until("the cache has the table and its pack", || ask_redis(&redis, PASSWORD, &["DBSIZE"]) == "2");
+    wait_until("the cache has the table and its pack", || {
+        redis_command(&redis, PASSWORD, &["DBSIZE"]) == "2"
+    });
     get(2, &id, "from the cache", &source);
     assert!(hits(2) >= 2, "the table and its pack");
     assert_eq!(cluster.nodes[2].json(&["where", &id])["tiers"][1]["state"], "has");
 
     // A poisoned entry is rejected, counted and deleted.
     let (source, id) = put("two", 2);
-    ask_redis(&redis, PASSWORD, &["SET", &format!("velo:1:{}", digits(&id)), "poison"]);
+    redis_command(&redis, PASSWORD, &["SET", &format!("velo:1:{}", digits(&id)), "poison"]);
     get(1, &id, "not poisoned", &source);
     assert_eq!(cluster.nodes[1].metric("velo_control_cache_poisoned_total"), 1);
 
@@ -88,13 +90,13 @@ fn the_outboard_of_a_large_file_comes_from_the_cache() {
         cluster.nodes[index].ok(&["get", "--link", &id, text(&dest)]);
         assert_same(&source, &dest);
     };
-    let outboards = || ask_redis(&redis, PASSWORD, &["KEYS", "*:outboard"]);
+    let outboards = || redis_command(&redis, PASSWORD, &["KEYS", "*:outboard"]);
     get(1);
     wait_until("the cache has the table and an outboard", || !outboards().is_empty());
     get(2);
     assert!(cluster.nodes[2].metric("velo_tier_hits_total{tier=\"l2\"}") >= 2, "the table and the outboard");
     // An invalid outboard is deleted and fetched from a member.
-    ask_redis(&redis, PASSWORD, &["SET", &outboards(), "poison"]);
+    redis_command(&redis, PASSWORD, &["SET", &outboards(), "poison"]);
     get(3);
     assert_eq!(cluster.nodes[3].metric("velo_control_cache_poisoned_total"), 1);
 }

@@ -15,8 +15,8 @@ use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName, UnixTime};
 use rustls::{ClientConfig, ClientConnection, DigitallySignedStruct, SignatureScheme};
 use velo_fabric::tcp::plain::{PREAMBLE_BYTES, Preamble};
 use velo_object::NodeId;
-use velo_tests::{Cluster, Node, PATIENCE, Settings, wait_until};
-use velod::identity::{DATA_ALPN, SESSION_ALPN, certificate_facts, cluster_of};
+use velo_tests::{Cluster, Node, Settings, TIMEOUT, wait_until};
+use velod::identity::{DATA_ALPN, SESSION_ALPN, certificate_info, cluster_of};
 
 /// Accepts any server certificate.
 #[derive(Debug)]
@@ -62,7 +62,7 @@ impl Credentials<'_> {
     fn node(self) -> NodeId {
         let Some(dir) = self.0 else { return NodeId::from_bytes([7; 32]) };
         let der = CertificateDer::from_pem_file(dir.join("node.crt")).expect("a certificate");
-        certificate_facts(&der).expect("of an ed25519 key").node
+        certificate_info(&der).expect("of an ed25519 key").node
     }
 
     fn client(self, alpn: &[u8]) -> ClientConnection {
@@ -101,7 +101,7 @@ fn bytes_sent_to(node: &Node, alpn: &[u8], claim: Credentials<'_>) -> usize {
     let hello = hello(cluster_of(&authority).expect("a cluster"), claim.node());
     let mut tls = claim.client(alpn);
     let mut tcp = TcpStream::connect(node.listen().expect("it listens")).expect("it accepts");
-    tcp.set_read_timeout(Some(PATIENCE)).expect("a deadline");
+    tcp.set_read_timeout(Some(TIMEOUT)).expect("a deadline");
     let mut stream = rustls::Stream::new(&mut tls, &mut tcp);
     // The node may reject the handshake or the hello.
     let _ = stream.write_all(&hello);
@@ -194,7 +194,7 @@ fn plain_streams_need_the_key_of_a_session_also_where_the_network_is_trusted() {
         {
             let listen = cluster.nodes[0].listen().expect("it listens");
             let mut tcp = TcpStream::connect(listen).expect("it accepts");
-            tcp.set_read_timeout(Some(PATIENCE)).expect("a deadline");
+            tcp.set_read_timeout(Some(TIMEOUT)).expect("a deadline");
             let _ = tcp.write_all(words);
             let mut got = Vec::new();
             if let Err(error) = tcp.read_to_end(&mut got) {

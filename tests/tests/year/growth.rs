@@ -1,14 +1,14 @@
 //! The tables of a node level off within a year, except for entries that have a reason to stay.
 
 use velo_tests::full;
-use velo_tests::sim::year::{Month, Setting, Table, Usage, run};
+use velo_tests::sim::year::{Month, Scenario, Table, Usage, run};
 
 /// Allowed growth of a table from the third to the fourth quarter. Linear growth would give 1.4.
 const TOLERANCE: f64 = 1.1;
 
-fn scenario() -> Setting {
+fn scenario() -> Scenario {
     if full() {
-        Setting {
+        Scenario {
             seed: 1,
             nodes: 1000,
             fixed: 100,
@@ -20,7 +20,7 @@ fn scenario() -> Setting {
             store: 40,
         }
     } else {
-        Setting {
+        Scenario {
             seed: 1,
             nodes: 30,
             fixed: 8,

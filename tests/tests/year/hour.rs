@@ -8,7 +8,7 @@ use velo_object::PIECE_BYTES;
 use velo_swarm::Planner;
 use velo_tests::full;
 use velo_tests::sim::heap::{self, Account};
-use velo_tests::sim::swarm::{GBIT, Setting, World};
+use velo_tests::sim::swarm::{GBIT, Scenario, World};
 use velo_tests::sim::year::large_cluster;
 
 const HOUR_S: f64 = 3600.0;
@@ -30,9 +30,9 @@ fn planner_bytes(nodes: usize) -> usize {
 fn distribution_time_is_near_the_lower_bound() {
     let nodes = nodes();
     let unit_us = (HOUR_S * 1e6) as u64 / UNITS;
-    let mut scenario = Setting::one_zone(1, BYTES, nodes, RATE)
+    let mut scenario = Scenario::one_zone(1, BYTES, nodes, RATE)
         .in_units_of(BYTES / UNITS, UNITS_IN_FLIGHT)
-        .with_late_news(7 * unit_us, 3 * unit_us);
+        .with_delayed_announcements(7 * unit_us, 3 * unit_us);
     scenario.timeout_factor = scenario.unit_bytes / PIECE_BYTES;
     assert_eq!((scenario.bound_s(), scenario.units()), (HOUR_S, UNITS));
 
@@ -58,7 +58,7 @@ fn distribution_time_is_near_the_lower_bound() {
 #[test]
 fn the_memory_of_a_planner_follows_from_the_pieces_and_the_neighbours() {
     let (bytes, nodes) = if full() { (BYTES / 4, 200) } else { (BYTES / 400, 60) };
-    let mut scenario = Setting::one_zone(1, bytes, nodes, RATE);
+    let mut scenario = Scenario::one_zone(1, bytes, nodes, RATE);
     scenario.nodes[0].up = RATE / 4.0;
     let mut world = World::new(scenario.clone());
     // A planner has a map of each neighbour that has announced a piece.

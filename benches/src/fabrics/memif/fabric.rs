@@ -6,36 +6,37 @@ use std::time::{Duration, Instant};
 use velo_fabric::packet::Packet;
 use velo_fabric::packet::port::Port as _;
 use velo_fabric::packet::port::dpdk::DpdkPort;
-use velo_fabric::packet::port::ether::{Ether, EtherOptions, Neighbourhood};
+use velo_fabric::packet::port::ether::{Ether, EtherOptions, Resolution};
 use velo_fabric::packet::protocol::EndpointOptions;
 use velo_fabric::packet::protocol::seal::{Protection, Role};
 use velo_fabric::pool::{BUFFER_BYTES, Pool};
-use velo_fabric::supply::Inline;
-use velo_fabric::{Completion, Fabric as _, Read, What};
+use velo_fabric::source::InlineSource;
+use velo_fabric::{Completion, Fabric as _, Read, ReadKind};
 
 use super::super::packets::{PATH, SEALED, path};
 use super::super::region::{COLD, REGION, Region, Target, read_all};
-use super::{Figure, WARM_UP, Work, address};
+use super::{Measurement, WARM_UP, Workload, address};
 
 const SMALL_BYTES: u32 = 64;
 
-fn packet(port: DpdkPort, work: Work, is_sender: bool) -> Packet<Ether<DpdkPort>> {
+fn packet(port: DpdkPort, work: Workload, is_sender: bool) -> Packet<Ether<DpdkPort>> {
     let (local, remote) = if is_sender { (address(1), address(2)) } else { (address(2), address(1)) };
-    let neighbourhood = Neighbourhood::Own { prefix_bits: 24, gateway: None };
-    let ether = Ether::new(port, EtherOptions { local, vlan: None, neighbourhood, ipv4_checksum: false });
+    let neighbourhood = Resolution::Own { prefix_bits: 24, gateway: None };
+    let ether =
+        Ether::new(port, EtherOptions { local, vlan: None, resolution: neighbourhood, ipv4_checksum: false });
     let ether = ether.expect("an address and a prefix");
     let datagram_max_bytes = ether.caps().datagram_max_bytes;
     let region = Arc::new(Region::new(COLD));
     let options = EndpointOptions { seed: u64::from(is_sender), ..EndpointOptions::default() };
-    let mut packet = Packet::new(ether, Box::new(Inline::new(region)), options).expect("no descriptor");
-    let protection = if work == Work::Sealed { SEALED } else { Protection::Trusted };
+    let mut packet = Packet::new(ether, Box::new(InlineSource::new(region)), options).expect("no descriptor");
+    let protection = if work == Workload::Sealed { SEALED } else { Protection::Trusted };
     let role = if is_sender { Role::Accepter } else { Role::Dialler };
     packet.add_path(path(role, remote, protection, datagram_max_bytes)).expect("its first path");
     packet
 }
 
 /// Serves reads until the process is killed.
-pub(super) fn supply(port: DpdkPort, work: Work) -> Figure {
+pub(super) fn serve(port: DpdkPort, work: Workload) -> Measurement {
     let (mut packet, mut done) = (packet(port, work, true), Vec::new());
     loop {
         packet.poll(Instant::now(), &mut done);
@@ -52,7 +53,7 @@ fn prove(packet: &mut Packet<Ether<DpdkPort>>, done: &mut Vec<Completion>) {
 }
 
 /// Reads pieces for about `duration`.
-pub(super) fn take(port: DpdkPort, work: Work, duration: Duration) -> Figure {
+pub(super) fn receive(port: DpdkPort, work: Workload, duration: Duration) -> Measurement {
     let (mut packet, mut done) = (packet(port, work, false), Vec::new());
     prove(&mut packet, &mut done);
     let mut target = Target::new(COLD).expect("memory");
@@ -63,24 +64,30 @@ pub(super) fn take(port: DpdkPort, work: Work, duration: Duration) -> Figure {
     let bytes = (rate * duration.as_secs_f64()) as u64 >> 20 << 20;
     let bytes = bytes.max(64 << 20);
     let seconds = read(bytes);
-    Figure { bytes, count: bytes / BUFFER_BYTES as u64, seconds, ..Figure::default() }
+    Measurement { bytes, count: bytes / BUFFER_BYTES as u64, seconds, ..Measurement::default() }
 }
 
 /// Repeats a read of 64 bytes for `duration`.
-pub(super) fn latency(port: DpdkPort, duration: Duration) -> Figure {
-    let (mut packet, mut done) = (packet(port, Work::Latency, false), Vec::new());
+pub(super) fn latency(port: DpdkPort, duration: Duration) -> Measurement {
+    let (mut packet, mut done) = (packet(port, Workload::Latency, false), Vec::new());
     prove(&mut packet, &mut done);
     let pool = Pool::new(4 << 20).expect("memory");
     let mut buffer = pool.take();
     let mut latencies_ns: Vec<u32> = Vec::with_capacity(4 << 20);
-    let (started, mut measurement) = (Instant::now(), Figure::default());
+    let (started, mut measurement) = (Instant::now(), Measurement::default());
     let mut tag = 0;
     loop {
         let requested_at = Instant::now();
         let buffer_now = buffer.take().expect("the previous read returned the buffer");
-        let mode = What::Blob;
-        let read =
-            Read { tag, blob: REGION, what: mode, offset_bytes: 0, len: SMALL_BYTES, buffer: buffer_now };
+        let mode = ReadKind::Blob;
+        let read = Read {
+            tag,
+            blob: REGION,
+            read_kind: mode,
+            offset_bytes: 0,
+            len: SMALL_BYTES,
+            buffer: buffer_now,
+        };
         packet.post_read(1, read).expect("no other read is outstanding");
         let mut now = requested_at;
         while done.is_empty() {

@@ -25,7 +25,7 @@ const TIMEOUT: Duration = Duration::from_secs(30);
 const WARM_UP: Duration = Duration::from_millis(200);
 /// Workload of the two processes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Work {
+enum Workload {
     /// Frames without a protocol, copied from one cold region into another.
     Raw,
     /// Reads of 1 MiB from region to region, not sealed.
@@ -37,19 +37,23 @@ enum Work {
 }
 
 /// Workloads and their command-line names.
-const WORKS: [(Work, &str); 4] =
-    [(Work::Raw, "raw"), (Work::Trusted, "trusted"), (Work::Sealed, "sealed"), (Work::Latency, "latency")];
+const WORKLOADS: [(Workload, &str); 4] = [
+    (Workload::Raw, "raw"),
+    (Workload::Trusted, "trusted"),
+    (Workload::Sealed, "sealed"),
+    (Workload::Latency, "latency"),
+];
 
-impl Work {
+impl Workload {
     fn name(self) -> &'static str {
-        WORKS.iter().find(|(work, _)| *work == self).map_or("", |(_, name)| name)
+        WORKLOADS.iter().find(|(work, _)| *work == self).map_or("", |(_, name)| name)
     }
 }
 
 /// Parameters of one measurement.
 #[derive(Debug, Clone, Copy)]
 struct Setup {
-    work: Work,
+    work: Workload,
     /// Maximum frame size, including headers.
     frame_bytes: usize,
     /// Whether the client shares its buffers directly, which saves a copy on its side.
@@ -60,7 +64,7 @@ struct Setup {
 
 /// Result of one measurement.
 #[derive(Debug, Clone, Copy, Default)]
-struct Figure {
+struct Measurement {
     /// Bytes of frames (raw) or of content (fabric).
     bytes: u64,
     /// Number of frames, datagrams or reads.
@@ -72,7 +76,7 @@ struct Figure {
     p99_ns: f64,
 }
 
-impl Figure {
+impl Measurement {
     fn gbit_per_s(&self) -> f64 {
         self.bytes as f64 * 8e-9 / self.seconds
     }
@@ -87,7 +91,7 @@ struct Best {
 }
 
 impl Best {
-    fn replaces(&self, other: &mut Option<Self>) {
+    fn keep_if_faster(&self, other: &mut Option<Self>) {
         if other.as_ref().is_none_or(|other| self.rate > other.rate) {
             *other = Some(self.clone());
         }
@@ -111,7 +115,7 @@ fn plugin() -> anyhow::Result<std::path::PathBuf> {
 
 /// Compares throughput with the bare loop at each frame size, and measures the latency of a small read.
 pub fn rows(report: &mut Report, rounds: usize, quick: bool) -> anyhow::Result<()> {
-    if !report.wants("dpdk over memif") {
+    if !report.is_selected("dpdk over memif") {
         return Ok(());
     }
     let plugin = match plugin() {
@@ -128,7 +132,8 @@ pub fn rows(report: &mut Report, rounds: usize, quick: bool) -> anyhow::Result<(
         for frame_bytes in [1_514, 9_014, 64_000] {
             let mut rates: [Vec<f64>; 3] = Default::default();
             for _ in 0..rounds {
-                for (at, work) in [Work::Raw, Work::Trusted, Work::Sealed].into_iter().enumerate() {
+                for (at, work) in [Workload::Raw, Workload::Trusted, Workload::Sealed].into_iter().enumerate()
+                {
                     let setup = Setup { work, frame_bytes, zero_copy, time: duration };
                     rates[at].push(measure(&plugin, setup)?.gbit_per_s());
                 }
@@ -145,9 +150,9 @@ pub fn rows(report: &mut Report, rounds: usize, quick: bool) -> anyhow::Result<(
                 let row =
                     Best { rate, ratio, against: format!("{against}, {kind}, frames of {frame_bytes}") };
                 if mode == "trusted" {
-                    row.replaces(&mut best);
+                    row.keep_if_faster(&mut best);
                     if frame_bytes == 1_514 {
-                        row.replaces(&mut best_of_ethernet);
+                        row.keep_if_faster(&mut best_of_ethernet);
                     }
                 }
             }
@@ -166,13 +171,13 @@ pub fn rows(report: &mut Report, rounds: usize, quick: bool) -> anyhow::Result<(
             thresholds,
         );
     }
-    let latency = Setup { work: Work::Latency, frame_bytes: 1_514, zero_copy: false, time: duration };
+    let latency = Setup { work: Workload::Latency, frame_bytes: 1_514, zero_copy: false, time: duration };
     let measurements = (0..rounds).map(|_| measure(&plugin, latency)).collect::<io::Result<Vec<_>>>()?;
     for (name, ns) in [
         ("median", median(measurements.iter().map(|measurement| measurement.median_ns).collect())),
         ("p99", median(measurements.iter().map(|measurement| measurement.p99_ns).collect())),
     ] {
-        report.stated(&format!("dpdk over memif, a read of 64 bytes, {name}"), ns / 1e3, "µs");
+        report.info(&format!("dpdk over memif, a read of 64 bytes, {name}"), ns / 1e3, "µs");
     }
     Ok(())
 }
@@ -181,10 +186,10 @@ pub fn rows(report: &mut Report, rounds: usize, quick: bool) -> anyhow::Result<(
 ///
 /// # Errors
 /// Fails if a process does not start, or if the receiver prints no result.
-fn measure(plugin: &std::path::Path, setup: Setup) -> io::Result<Figure> {
+fn measure(plugin: &std::path::Path, setup: Setup) -> io::Result<Measurement> {
     let dir = tempfile::tempdir()?;
     let socket = dir.path().join("memif");
-    let spawn = |receiver: bool| -> io::Result<End> {
+    let spawn = |receiver: bool| -> io::Result<ChildGuard> {
         let kind = match (receiver, setup.zero_copy) {
             (true, _) => "server",
             (false, false) => "client",
@@ -197,7 +202,7 @@ fn measure(plugin: &std::path::Path, setup: Setup) -> io::Result<Figure> {
         let numbers = [setup.frame_bytes, setup.time.as_millis() as usize];
         command.args(numbers.map(|number| number.to_string()));
         command.stdin(Stdio::null()).stdout(if receiver { Stdio::piped() } else { Stdio::null() });
-        Ok(End(command.spawn()?))
+        Ok(ChildGuard(command.spawn()?))
     };
     let mut receiver = spawn(true)?;
     let started = Instant::now();
@@ -221,13 +226,13 @@ fn measure(plugin: &std::path::Path, setup: Setup) -> io::Result<Figure> {
     let [bytes, count, seconds, median_ns, p99_ns] = numbers[..] else {
         return Err(io::Error::other(format!("{setup:?} gave no figures: {text:?}")));
     };
-    Ok(Figure { bytes: bytes as u64, count: count as u64, seconds, median_ns, p99_ns })
+    Ok(Measurement { bytes: bytes as u64, count: count as u64, seconds, median_ns, p99_ns })
 }
 
 /// A child process that is killed on drop.
-struct End(Child);
+struct ChildGuard(Child);
 
-impl Drop for End {
+impl Drop for ChildGuard {
     fn drop(&mut self) {
         let _ = self.0.kill();
         let _ = self.0.wait();
@@ -242,7 +247,7 @@ pub fn run(arguments: &[String]) {
     let [end, work, device, numbers @ ..] = arguments else { panic!("{arguments:?}") };
     let numbers: Vec<usize> = numbers.iter().map(|number| number.parse().expect("a number")).collect();
     let [frame_bytes, ms] = numbers[..] else { panic!("{arguments:?}") };
-    let (work, _) = WORKS.into_iter().find(|(_, name)| name == work).expect("a known workload");
+    let (work, _) = WORKLOADS.into_iter().find(|(_, name)| name == work).expect("a known workload");
     let (receiver, duration) = (end == "take", Duration::from_millis(ms as u64));
     let mut options = DpdkOptions {
         frame_max_bytes: Some(frame_bytes.max(1_514)),
@@ -255,13 +260,13 @@ pub fn run(arguments: &[String]) {
     pin(usize::from(receiver));
     wait_for_link(&port);
     let measurement = match (work, receiver) {
-        (Work::Raw, false) => raw::supply(port, frame_bytes),
-        (Work::Raw, true) => raw::take(port, duration),
-        (_, false) => fabric::supply(port, work),
-        (Work::Latency, true) => fabric::latency(port, duration),
-        (_, true) => fabric::take(port, work, duration),
+        (Workload::Raw, false) => raw::send(port, frame_bytes),
+        (Workload::Raw, true) => raw::receive(port, duration),
+        (_, false) => fabric::serve(port, work),
+        (Workload::Latency, true) => fabric::latency(port, duration),
+        (_, true) => fabric::receive(port, work, duration),
     };
-    let Figure { bytes, count, seconds, median_ns, p99_ns } = measurement;
+    let Measurement { bytes, count, seconds, median_ns, p99_ns } = measurement;
     println!("{bytes} {count} {seconds} {median_ns} {p99_ns}");
     // Wait to be killed: see `measure`.
     thread::sleep(TIMEOUT);

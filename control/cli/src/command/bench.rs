@@ -51,7 +51,7 @@ impl Bench {
             "small_bytes": SMALL_BYTES,
             "latency_ms": percentiles.map(|(name, elapsed)| (name, ms(elapsed))).into_iter().collect::<std::collections::BTreeMap<_, _>>(),
         });
-        node.output.answer(&result, || {
+        node.output.result(&result, || {
             let percentiles = percentiles.map(|(name, elapsed)| format!("{name} {:.2} ms", ms(elapsed))).join(", ");
             format!(
                 "{}/s ({:.2} Gbit/s) over {}, measured with {}\nlatency of a 4 KiB file, {LATENCY_SAMPLES} transfers: {percentiles}",

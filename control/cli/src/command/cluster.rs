@@ -7,7 +7,9 @@ use std::time::Duration;
 
 use anyhow::{Context, bail};
 use serde_json::json;
-use velo_api::{HolderReply, HolderRequest, PeerView, RevokeReply, RevokeRequest, TokenReply, TokenRequest};
+use velo_api::{
+    AuthorityReply, AuthorityRequest, PeerView, RevokeReply, RevokeRequest, TokenReply, TokenRequest,
+};
 use velo_control::authority;
 use velo_socket::Member;
 use velo_socket::join::Token;
@@ -98,7 +100,7 @@ impl Cluster {
                 } else {
                     join(node, &address, &token)?
                 };
-                node.output.answer(&json!({ "ok": true }), || message)
+                node.output.result(&json!({ "ok": true }), || message)
             }
             Self::Revoke { node: member } => revoke(node, member),
             Self::Authority(Authority::Add { node: member }) => add_holder(node, member),
@@ -113,7 +115,7 @@ impl Cluster {
 fn init(node: &Node, name: &str) -> anyhow::Result<()> {
     let identity = authority::init(node.data_dir(), name)?;
     let result = json!({ "ok": true, "cluster": identity.cluster, "node": identity.node.to_hex() });
-    node.output.answer(&result, || {
+    node.output.result(&result, || {
         format!(
             "Created cluster {} in {}.\nThis node has the id {}.\nNext steps: `velo up` starts the node, `velo cluster token` lets other nodes \
              join, and `velo cluster export` backs up the authority.",
@@ -135,7 +137,7 @@ fn token(node: &Node, expires: Duration, uses: u32) -> anyhow::Result<()> {
         output::date(reply.expires_ms),
         reply.addresses.first().map_or("HOST:PORT", String::as_str),
     ));
-    node.output.answer(&result, || reply.token.clone())
+    node.output.result(&result, || reply.token.clone())
 }
 
 /// Joins a cluster and returns the message for the user.
@@ -156,11 +158,11 @@ fn revoke(node: &Node, member: String) -> anyhow::Result<()> {
         node.control()?.post_long("/v1/cluster/revoke", &RevokeRequest { node: member })?;
     let mut result = serde_json::to_value(&reply)?;
     result["ok"] = json!(true);
-    node.output.answer(&result, || {
-        let confirmed = output::count(reply.told.len() as u64, "member");
+    node.output.result(&result, || {
+        let confirmed = output::count(reply.confirmed.len() as u64, "member");
         let mut text = format!("Revoked {} ({}). {confirmed} confirmed.", reply.name, short(&reply.node));
-        if !reply.silent.is_empty() {
-            let silent = reply.silent.join(", ");
+        if !reply.unreached.is_empty() {
+            let silent = reply.unreached.join(", ");
             text.push_str(&format!(
                 "\nNot reached yet: {silent}. These nodes are informed when they reconnect."
             ));
@@ -170,11 +172,11 @@ fn revoke(node: &Node, member: String) -> anyhow::Result<()> {
 }
 
 fn add_holder(node: &Node, member: String) -> anyhow::Result<()> {
-    let reply: HolderReply =
-        node.control()?.post("/v1/cluster/authority", &HolderRequest { node: member })?;
+    let reply: AuthorityReply =
+        node.control()?.post("/v1/cluster/authority", &AuthorityRequest { node: member })?;
     let mut result = serde_json::to_value(&reply)?;
     result["ok"] = json!(true);
-    node.output.answer(&result, || {
+    node.output.result(&result, || {
         format!(
             "{} ({}) holds the cluster's authority, too. It can add and revoke nodes.",
             reply.name,
@@ -190,17 +192,17 @@ fn holders(node: &Node) -> anyhow::Result<()> {
         .iter()
         .map(|peer| json!({ "node": peer.node, "name": peer.name, "state": peer.state, "this": peer.this }))
         .collect();
-    node.output.answer(&json!({ "ok": true, "holders": result }), || {
+    node.output.result(&json!({ "ok": true, "holders": result }), || {
         let row = |peer: &PeerView| vec![peer.name.clone(), short(&peer.node).to_owned(), peer.state.clone()];
         output::table(&["NODE", "ID", "STATE"], &[], &peers.iter().map(row).collect::<Vec<_>>())
     })
 }
 
 fn release_authority(node: &Node) -> anyhow::Result<()> {
-    let reply: HolderReply = node.control()?.delete("/v1/cluster/authority")?;
+    let reply: AuthorityReply = node.control()?.delete("/v1/cluster/authority")?;
     let mut result = serde_json::to_value(&reply)?;
     result["ok"] = json!(true);
-    node.output.answer(&result, || "This node no longer holds the cluster's authority.".to_owned())
+    node.output.result(&result, || "This node no longer holds the cluster's authority.".to_owned())
 }
 
 fn export(node: &Node, file: &Path, passphrase_file: Option<&Path>) -> anyhow::Result<()> {
@@ -210,7 +212,7 @@ fn export(node: &Node, file: &Path, passphrase_file: Option<&Path>) -> anyhow::R
     let mut options = std::fs::OpenOptions::new();
     let mut out = options.write(true).create_new(true).mode(0o600).open(file).with_context(context)?;
     out.write_all(&backup).and_then(|()| out.sync_all()).with_context(context)?;
-    node.output.answer(&json!({ "ok": true, "file": file, "bytes": backup.len() }), || {
+    node.output.result(&json!({ "ok": true, "file": file, "bytes": backup.len() }), || {
         format!("Wrote the encrypted authority to {}. Store the passphrase in another place.", file.display())
     })
 }
@@ -241,7 +243,7 @@ fn import(node: &Node, file: &Path, passphrase_file: Option<&Path>) -> anyhow::R
     let passphrase = passphrase(passphrase_file, false)?;
     let identity = authority::import(node.data_dir(), &backup, &passphrase)?;
     let result = json!({ "ok": true, "cluster": identity.cluster, "node": identity.node.to_hex() });
-    node.output.answer(&result, || {
+    node.output.result(&result, || {
         format!(
             "This node ({1}) now holds the authority of cluster {0}. Start or restart it with `velo up`.\n\
              Earlier join tokens are invalid: `velo cluster token` creates new ones.",

@@ -15,7 +15,7 @@ use velo_api::redact_url;
 use velo_csi::{Code, Driver, Status, Volume, Volumes};
 
 use crate::exit::{NOT_FOUND, UNREACHABLE, USAGE};
-use crate::get::elsewhere;
+use crate::get::import;
 use crate::interrupt::Interrupt;
 use crate::node::Node;
 
@@ -110,7 +110,7 @@ impl Volumes for Mounts {
     }
 
     fn publish(&self, volume: &Volume) -> Result<(), Status> {
-        if !self.urls && elsewhere::is_url(&volume.content) {
+        if !self.urls && import::is_url(&volume.content) {
             let reason = "pods on this host can mount ids and names, but not URLs: give the content a name, or start `velo csi` with `--urls`";
             return Err(Status::new(Code::InvalidArgument, reason));
         }

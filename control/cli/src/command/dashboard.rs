@@ -18,6 +18,6 @@ impl Dashboard {
             "The address gives full access to this node. From another machine, first run:\n  ssh -L {port}:{address} {}",
             rustix::system::uname().nodename().to_string_lossy()
         ));
-        node.output.answer(&json!({ "ok": true, "url": url }), || url.clone())
+        node.output.result(&json!({ "ok": true, "url": url }), || url.clone())
     }
 }

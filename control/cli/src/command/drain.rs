@@ -3,7 +3,7 @@
 use std::time::{Duration, Instant};
 
 use serde_json::json;
-use velo_api::{Drain as Request, Moment};
+use velo_api::{Drain as Request, LiveSnapshot};
 
 use crate::exit::FAILED;
 use crate::interrupt::Interrupt;
@@ -33,7 +33,7 @@ impl Drain {
         let control = node.control()?;
         let _: Request = control.post("/v1/drain", &Request { drained: !self.undo })?;
         if self.undo {
-            return node.output.answer(&json!({ "ok": true, "drained": false }), || {
+            return node.output.result(&json!({ "ok": true, "drained": false }), || {
                 "This node fetches and serves content again.".to_owned()
             });
         }
@@ -43,7 +43,7 @@ impl Drain {
         let timeout = self.timeout.checked_add(GRACE);
         let followed = control.follow("/v1/live", timeout, |event, data| {
             if event == "now" {
-                let moment: Moment = serde_json::from_str(data)?;
+                let moment: LiveSnapshot = serde_json::from_str(data)?;
                 let running =
                     moment.transfers.iter().filter(|transfer| transfer.state == "running").count() as u64;
                 let sent: u64 = moment.rates.sent.values().sum();
@@ -62,7 +62,7 @@ impl Drain {
         interrupt.check()?;
         let done = idle_samples >= IDLE_SAMPLES;
         let failed = (!done).then(|| (FAILED, busy.clone()));
-        node.output.conclude(&json!({ "drained": true, "idle": done }), failed, || {
+        node.output.result_with_status(&json!({ "drained": true, "idle": done }), failed, || {
             if done { "All transfers have ended. The node can be stopped.".to_owned() } else { busy }
         })
     }

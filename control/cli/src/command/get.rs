@@ -5,12 +5,12 @@ use std::time::{Duration, Instant};
 
 use clap::builder::{PossibleValuesParser, TypedValueParser};
 use serde::Serialize;
-use velo_api::{LeftOut, SnapshotView};
+use velo_api::{SkippedFile, SnapshotView};
 use velo_object::ObjectKind;
 use velo_socket::Priority;
 
 use crate::exit::Failure;
-use crate::get::{self, Explain, Keep, Traffic, elsewhere, hub_cache, naming};
+use crate::get::{self, Explain, Keep, Traffic, hub_cache, import, naming};
 use crate::imported;
 use crate::interrupt::Interrupt;
 use crate::job::{self, Limits};
@@ -138,13 +138,13 @@ impl Get {
         let mut progress = Progress::begin(&node.output, "finding", 0);
         let started = Instant::now();
         let explain = self.explain.then(|| Explain::begin(&mut node.velod()?)).transpose()?;
-        let timeout = self.wait.unwrap_or(job::PATIENCE);
-        let limits = Limits { priority: self.priority, interrupt: &interrupt, patience: timeout };
+        let timeout = self.wait.unwrap_or(job::SOURCE_TIMEOUT);
+        let limits = Limits { priority: self.priority, interrupt: &interrupt, timeout };
         let (mut known, mut left_out) = (None, Vec::new());
         let mut keep = self.keep(node);
-        if elsewhere::is_url(&self.what) {
+        if import::is_url(&self.what) {
             let before = committed(node)?;
-            let imported = elsewhere::import(node, &self.what, &request.filter, &interrupt, &mut progress)?;
+            let imported = import::import(node, &self.what, &request.filter, &interrupt, &mut progress)?;
             // An import passes through the store. Move it out only if it was not stored before.
             if keep == Keep::Received && committed(node)? != before {
                 keep = Keep::Moved;
@@ -193,7 +193,7 @@ impl Get {
         let get = get::Get::new(node, options, limits, &mut progress);
         let mut done = get.run_with(&self.what, &dest, &request)?;
         if let Some(id) = imported.filter(|_| self.no_keep) {
-            get::forget_import(&mut node.velod()?, id);
+            get::evict_import(&mut node.velod()?, id);
         }
         done.seconds = started.elapsed().as_secs_f64();
         if imported.is_some() {
@@ -222,7 +222,7 @@ impl Get {
             checksum: self.checksum,
             delete: self.delete,
             dry_run: self.dry_run,
-            url: elsewhere::is_url(&self.what).then(|| self.what.clone()),
+            url: import::is_url(&self.what).then(|| self.what.clone()),
         }
     }
 
@@ -249,12 +249,12 @@ impl Get {
         let mut progress = Progress::begin(&node.output, "finding", 0);
         let started = Instant::now();
         let explain = self.explain.then(|| Explain::begin(&mut node.velod()?)).transpose()?;
-        let imported = elsewhere::import(node, &self.what, &request.filter, &interrupt, &mut progress)?;
+        let imported = import::import(node, &self.what, &request.filter, &interrupt, &mut progress)?;
         imported::remember(&mut node.velod()?, imported.id, &self.what)?;
         let snapshot = format!("/v1/imports/{}/snapshot", imported.import);
         let snapshot: SnapshotView = node.control()?.get(&snapshot, &[])?;
-        let timeout = self.wait.unwrap_or(job::PATIENCE);
-        let limits = Limits { priority: self.priority, interrupt: &interrupt, patience: timeout };
+        let timeout = self.wait.unwrap_or(job::SOURCE_TIMEOUT);
+        let limits = Limits { priority: self.priority, interrupt: &interrupt, timeout };
         let options = get::Options { link: true, keep: Keep::Moved, force: self.force };
         let mut done = get::Get::new(node, options, limits, &mut progress).repairing(&request, |get| {
             hub_cache::place(node, imported.id, &snapshot, limits, get.progress)
@@ -318,7 +318,7 @@ fn answer(
     explain: Option<Explain>,
     progress: Progress,
     traffic: &Traffic,
-    (done, left_out): (&impl Serialize, &[LeftOut]),
+    (done, left_out): (&impl Serialize, &[SkippedFile]),
     text: impl FnOnce() -> String,
 ) -> anyhow::Result<()> {
     #[derive(Serialize)]
@@ -326,14 +326,14 @@ fn answer(
         #[serde(flatten)]
         done: &'a T,
         #[serde(skip_serializing_if = "<[_]>::is_empty")]
-        left_out: &'a [LeftOut],
+        left_out: &'a [SkippedFile],
         #[serde(skip_serializing_if = "Option::is_none")]
         explained: Option<get::Explanation>,
     }
     let explained = explain.map(|explain| explain.end(&mut node.velod()?, &progress, traffic)).transpose()?;
     drop(progress);
     let response = Answer { done, left_out, explained };
-    node.output.answer(&response, || {
+    node.output.result(&response, || {
         let text = if node.output.quiet { String::new() } else { text() };
         let explained = response.explained.as_ref().map(get::Explanation::text);
         [Some(text), explained]
@@ -343,5 +343,5 @@ fn answer(
             .collect::<Vec<_>>()
             .join("\n")
     })?;
-    elsewhere::report(node, left_out)
+    import::report(node, left_out)
 }

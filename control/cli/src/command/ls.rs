@@ -17,7 +17,7 @@ use crate::interrupt::Interrupt;
 use crate::job::{self, Limits};
 use crate::locations;
 use crate::node::Node;
-use crate::output::{self, Listed};
+use crate::output::{self, LazyList};
 use crate::progress::Progress;
 use crate::vm;
 
@@ -215,7 +215,7 @@ pub fn stats(velod: &mut Client, blobs: &[BlobId]) -> anyhow::Result<Vec<Option<
 }
 
 /// The roots that replication policies keep on this node.
-pub fn kept(velod: &mut Client) -> anyhow::Result<Vec<ObjectId>> {
+pub fn policy_roots(velod: &mut Client) -> anyhow::Result<Vec<ObjectId>> {
     match velod.call(&Request::Kept, &[])?.0 {
         Response::Pins(roots) => Ok(roots),
         other => anyhow::bail!("velod gave an unexpected answer: {other:?}"),
@@ -229,7 +229,7 @@ fn roots(node: &Node) -> anyhow::Result<()> {
         node.output.warn(format!("{error:#}; the list has no names"));
         Catalog::default()
     });
-    let pins: BTreeSet<ObjectId> = velod.pins()?.into_iter().chain(kept(&mut velod)?).collect();
+    let pins: BTreeSet<ObjectId> = velod.pins()?.into_iter().chain(policy_roots(&mut velod)?).collect();
     let mut urls = imported::all(&mut velod)?;
     catalog.mark_repositories(&mut velod, &pins, &urls)?;
     let current: BTreeSet<ObjectId> =
@@ -254,12 +254,12 @@ fn roots(node: &Node) -> anyhow::Result<()> {
             (local.as_ref().and_then(|stat| stat.size_bytes), 1, local.is_some());
         // A tree that is pinned and damaged is still listed.
         let table = (id.kind == ObjectKind::Tree).then(|| get::table(&mut velod, id).ok()).flatten();
-        let mut is_in_place = local.as_ref().is_some_and(get::is_elsewhere);
+        let mut is_in_place = local.as_ref().is_some_and(get::is_in_place);
         if let Some(table) = &table {
             (bytes, entries) = (Some(table.total_bytes()), table.len() as u64);
             let named: Vec<BlobId> = table.packs().chain(table.blobs()).map(|named| named.blob).collect();
             let parts = stats(&mut velod, &named)?;
-            is_in_place = parts.iter().flatten().any(get::is_elsewhere);
+            is_in_place = parts.iter().flatten().any(get::is_in_place);
             complete = parts.iter().all(|stat| stat.as_ref().is_some_and(|s| s.complete));
         }
         if !complete && !current.contains(&id) {
@@ -280,7 +280,7 @@ fn roots(node: &Node) -> anyhow::Result<()> {
             in_place: locations::common_path(&outside),
         });
     }
-    node.output.answer(&json!({ "ok": true, "items": items }), || {
+    node.output.result(&json!({ "ok": true, "items": items }), || {
         let mut visible: Vec<&Root> = items.iter().filter(|root| !root.internal).collect();
         // Old versions follow their name, the newest first. Content without a name is last.
         visible.sort_by_cached_key(|root| {
@@ -304,7 +304,7 @@ fn roots(node: &Node) -> anyhow::Result<()> {
 
 fn blobs(node: &Node) -> anyhow::Result<()> {
     let all = every_blob(&mut node.velod()?)?;
-    let items = Listed(|| {
+    let items = LazyList(|| {
         all.iter().map(|(blob, stat)| Blob {
             bytes: stat.size_bytes,
             complete: stat.complete,
@@ -313,7 +313,7 @@ fn blobs(node: &Node) -> anyhow::Result<()> {
             stored_bytes: stat.stored_bytes,
         })
     });
-    node.output.answer(&Listing { id: None, items, ok: true }, || {
+    node.output.result(&Listing { id: None, items, ok: true }, || {
         let mut rows = Vec::new();
         for (blob, stat) in &all {
             let state = match (stat.complete, stat.pinned) {
@@ -347,14 +347,14 @@ fn object(node: &Node, content: &str, path: &str) -> anyhow::Result<()> {
     if id.kind == ObjectKind::Blob {
         let size = velod.stat_one(id.blob)?.and_then(|stat| stat.size_bytes);
         let items = [json!({ "path": "", "kind": "blob", "bytes": size, "id": id.to_string() })];
-        return node.output.answer(&json!({ "ok": true, "id": id.to_string(), "items": items }), || {
+        return node.output.result(&json!({ "ok": true, "id": id.to_string(), "items": items }), || {
             format!("{content} is a single file of {}", size.map_or("unknown size".into(), output::bytes))
         });
     }
     if !velod.stat_one(id.blob)?.is_some_and(|stat| stat.complete) {
         let mut progress = Progress::begin(&node.output, "finding", 0);
         let (priority, interrupt) = (Priority::Interactive, &Interrupt::catch()?);
-        let limits = Limits { priority, interrupt, patience: job::PATIENCE };
+        let limits = Limits { priority, interrupt, timeout: job::SOURCE_TIMEOUT };
         get::fetch(node, &[id], true, limits, &mut progress)?;
     }
     tree(node, id, &get::table(&mut velod, id)?, path.trim_matches('/').as_bytes())
@@ -366,7 +366,7 @@ fn tree(node: &Node, id: ObjectId, table: &Tree<Vec<u8>>, path: &[u8]) -> anyhow
     if entries.clone().next().is_none() && !path.is_empty() {
         return Err(Failure::not_found(format!("{id} has nothing at `{}`", path_text(path))));
     }
-    let items = Listed(|| {
+    let items = LazyList(|| {
         entries.clone().map(|entry| {
             let content = ObjectId { kind: ObjectKind::Blob, blob: entry.blob };
             Item {
@@ -378,7 +378,7 @@ fn tree(node: &Node, id: ObjectId, table: &Tree<Vec<u8>>, path: &[u8]) -> anyhow
             }
         })
     });
-    node.output.answer(&Listing { id: Some(id.to_string()), items, ok: true }, || {
+    node.output.result(&Listing { id: Some(id.to_string()), items, ok: true }, || {
         let row = |entry: velo_object::Entry<'_>| {
             vec![output::bytes(entry.size_bytes), kind_name(entry.kind).to_owned(), path_text(entry.path)]
         };

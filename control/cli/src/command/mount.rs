@@ -6,28 +6,28 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use serde::Serialize;
-use velo_mount::{Fetching, Mounted, Options, Subject};
+use velo_mount::{FetchOptions, Mounted, Options, Subject};
 use velo_object::{ObjectId, ObjectKind};
 use velo_socket::{Client, Priority};
 
 use crate::exit::Failure;
-use crate::get::{self, elsewhere, naming};
+use crate::get::{self, import, naming};
 use crate::interrupt::Interrupt;
 use crate::job::{self, Limits};
-use crate::mount::standby::{self, Successor};
-use crate::mount::{Supplier, background, size_of};
+use crate::mount::standby::{self, Standby};
+use crate::mount::{ControlClient, background, size_of};
 use crate::node::Node;
 use crate::progress::Progress;
 use crate::{imported, output, readers};
 
 /// Interval between checks for the end of the mount.
-const LOOK_EVERY: Duration = Duration::from_millis(50);
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// Delay of the standby process, so that its start does not slow down the first reads.
-const FIRST_READS: Duration = Duration::from_millis(500);
+const STANDBY_DELAY: Duration = Duration::from_millis(500);
 /// Interval between retries during a takeover.
-const ASK_EVERY: Duration = Duration::from_millis(250);
+const RETRY_INTERVAL: Duration = Duration::from_millis(250);
 /// Timeout of requests to velod during a takeover.
-const ANSWER: Duration = Duration::from_secs(30);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Mount content by id, name or URL, and use it before it has arrived
 ///
@@ -92,7 +92,7 @@ impl Mount {
             return background::start(node, &self.dir, &self.arguments()?);
         }
         if self.successor {
-            return self.succeed(node);
+            return self.take_over(node);
         }
         if self.detached {
             background::leave_terminal()?;
@@ -127,8 +127,8 @@ impl Mount {
     }
 
     /// Serves the mount if the process that has started this one is killed.
-    fn succeed(&self, node: &Node) -> anyhow::Result<()> {
-        crate::mount::begin_to_log(node)?;
+    fn take_over(&self, node: &Node) -> anyhow::Result<()> {
+        crate::mount::start_logging(node)?;
         let Some(left) = standby::wait(&self.dir)? else { return Ok(()) };
         let interrupt = Interrupt::catch()?;
         interrupt.catch_hangup()?;
@@ -139,7 +139,7 @@ impl Mount {
         let (subject, options) = loop {
             let mut progress = Progress::begin(&node.output, "finding", 0);
             let found = node.velod().and_then(|mut velod| {
-                velod.set_timeout(Some(ANSWER));
+                velod.set_timeout(Some(REQUEST_TIMEOUT));
                 let subject = self.subject(node, &mut velod, id, &interrupt, &mut progress)?;
                 let mut options = self.options(&mut velod, id)?;
                 // A profile must start with the first reads of a mount.
@@ -150,7 +150,7 @@ impl Mount {
                 Ok(found) => break found,
                 Err(_) if left.is_unmounted() => return Ok(()),
                 Err(_) if interrupt.is_set() => return Ok(left.unmount(&self.dir)?),
-                Err(_) if Instant::now() < until => std::thread::sleep(ASK_EVERY),
+                Err(_) if Instant::now() < until => std::thread::sleep(RETRY_INTERVAL),
                 Err(error) => {
                     let dir = self.dir.display();
                     return Err(error.context(format!("the mount at {dir} has lost its server process")));
@@ -158,15 +158,15 @@ impl Mount {
             }
         };
         let (socket, store) = (node.paths().socket(), node.paths().store_dir());
-        let control = Arc::new(Supplier::new(node, id));
-        let mounted = velo_mount::succeed(&self.dir, subject, (&socket, &store), control, &options, &left)?;
+        let control = Arc::new(ControlClient::new(node, id));
+        let mounted = velo_mount::take_over(&self.dir, subject, (&socket, &store), control, &options, &left)?;
         drop(left);
         self.serve(node, mounted, &interrupt)
     }
 
     fn mount(&self, node: &Node, interrupt: &Interrupt) -> anyhow::Result<(Mounted, Summary)> {
         let started = Instant::now();
-        velo_mount::replace_dead(&self.dir)?;
+        velo_mount::remove_stale(&self.dir)?;
         if !std::fs::metadata(&self.dir).is_ok_and(|metadata| metadata.is_dir()) {
             return Err(Failure::usage(format!(
                 "{} is not a directory: create it first",
@@ -175,12 +175,11 @@ impl Mount {
         }
         let mut progress = Progress::begin(&node.output, "finding", 0);
         let mut velod = node.velod()?;
-        let id = if elsewhere::is_url(&self.what) {
-            let imported =
-                elsewhere::import(node, &self.what, &Default::default(), interrupt, &mut progress)?;
+        let id = if import::is_url(&self.what) {
+            let imported = import::import(node, &self.what, &Default::default(), interrupt, &mut progress)?;
             imported::remember(&mut velod, imported.id, &self.what)?;
             // The rest can be used, and the user was warned.
-            let _ = elsewhere::report(node, &imported.left_out);
+            let _ = import::report(node, &imported.left_out);
             imported.id
         } else {
             node.resolve(&self.what)?
@@ -192,9 +191,9 @@ impl Mount {
         };
         let options = self.options(&mut velod, id)?;
         drop(progress);
-        crate::mount::begin_to_log(node)?;
+        crate::mount::start_logging(node)?;
         let (socket, store) = (node.paths().socket(), node.paths().store_dir());
-        let control = Arc::new(Supplier::new(node, id));
+        let control = Arc::new(ControlClient::new(node, id));
         let mounted = velo_mount::mount(&self.dir, subject, (&socket, &store), control, &options)?;
         let summary = Summary {
             ok: true,
@@ -223,7 +222,7 @@ impl Mount {
             return Ok(Subject::File { name: name.into_bytes(), content });
         }
         if velod.stat_one(id.blob)?.is_none_or(|stat| !stat.complete) {
-            let limits = Limits { priority: Priority::Interactive, interrupt, patience: job::PATIENCE };
+            let limits = Limits { priority: Priority::Interactive, interrupt, timeout: job::SOURCE_TIMEOUT };
             get::fetch(node, &[id], true, limits, progress)?;
         }
         Ok(Subject::Tree(id, get::table(velod, id)?))
@@ -232,7 +231,7 @@ impl Mount {
     fn options(&self, velod: &mut Client, id: ObjectId) -> anyhow::Result<Options> {
         Ok(Options {
             source: self.what.clone(),
-            fetching: Fetching { lazy: self.lazy, profile: !self.no_profile, timeout: self.timeout },
+            fetching: FetchOptions { lazy: self.lazy, profile: !self.no_profile, timeout: self.timeout },
             passthrough: !self.no_passthrough,
             changes: self.writable.clone(),
             exec: !self.no_exec,
@@ -240,10 +239,10 @@ impl Mount {
         })
     }
 
-    fn start_successor(&self, node: &Node, mounted: &Mounted) -> Option<Successor> {
+    fn start_successor(&self, node: &Node, mounted: &Mounted) -> Option<Standby> {
         let has_log = self.detached || self.successor;
-        let start = |legacy| Successor::start(node, &self.dir, &self.arguments()?, legacy, has_log);
-        let started = mounted.legacy().map(start).transpose();
+        let start = |legacy| Standby::start(node, &self.dir, &self.arguments()?, legacy, has_log);
+        let started = mounted.handover_state().map(start).transpose();
         started.unwrap_or_else(|error| {
             tracing::warn!(
                 error = format!("{error:#}"),
@@ -255,9 +254,9 @@ impl Mount {
 
     /// Serves the mount until an interrupt or an unmount.
     fn serve(&self, node: &Node, mut mounted: Mounted, interrupt: &Interrupt) -> anyhow::Result<()> {
-        let (mut start_at, mut pause, mut successor) = (Instant::now() + FIRST_READS, FIRST_READS, None);
+        let (mut start_at, mut pause, mut successor) = (Instant::now() + STANDBY_DELAY, STANDBY_DELAY, None);
         while !mounted.has_ended() && !interrupt.is_set() {
-            if successor.as_mut().is_some_and(Successor::has_ended) {
+            if successor.as_mut().is_some_and(Standby::has_ended) {
                 tracing::warn!("the standby process has exited; starting a new one");
                 successor = None;
             }
@@ -266,7 +265,7 @@ impl Mount {
                 pause *= 2;
                 start_at = Instant::now() + pause;
             }
-            std::thread::sleep(LOOK_EVERY);
+            std::thread::sleep(POLL_INTERVAL);
         }
         let has_ended = mounted.unmount();
         // The standby must outlast the unmount, because a second signal ends this process at once.

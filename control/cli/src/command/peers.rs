@@ -14,7 +14,7 @@ pub struct Peers {}
 impl Peers {
     pub fn run(self, node: &Node) -> anyhow::Result<()> {
         let peers: Vec<PeerView> = node.control()?.get("/v1/peers", &[])?;
-        node.output.answer(&json!({ "ok": true, "peers": peers }), || {
+        node.output.result(&json!({ "ok": true, "peers": peers }), || {
             let row = |peer: &PeerView| {
                 vec![
                     if peer.this { format!("{} (this)", peer.name) } else { peer.name.clone() },

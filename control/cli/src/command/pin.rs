@@ -34,7 +34,7 @@ impl Pin {
         if node.control().is_ok() {
             let mut progress = Progress::begin(&node.output, "getting", 0);
             let (priority, interrupt) = (Priority::Normal, &Interrupt::catch()?);
-            let limits = Limits { priority, interrupt, patience: job::PATIENCE };
+            let limits = Limits { priority, interrupt, timeout: job::SOURCE_TIMEOUT };
             if vm::is_only_a_delta(node, &id.to_string())? {
                 vm::pin(node, id.blob, limits, &mut progress)?;
             } else {
@@ -42,7 +42,7 @@ impl Pin {
             }
         }
         velod.pin(id, true)?;
-        node.output.answer(&json!({ "ok": true, "id": id.to_string(), "pinned": true }), || {
+        node.output.result(&json!({ "ok": true, "id": id.to_string(), "pinned": true }), || {
             format!("{} stays on this node until `velo unpin`.", self.what)
         })
     }
@@ -52,7 +52,7 @@ impl Unpin {
     pub fn run(self, node: &Node) -> anyhow::Result<()> {
         let id = node.resolve(&self.what)?;
         node.velod()?.pin(id, false)?;
-        node.output.answer(&json!({ "ok": true, "id": id.to_string(), "pinned": false }), || {
+        node.output.result(&json!({ "ok": true, "id": id.to_string(), "pinned": false }), || {
             format!("{} is cache now and can be evicted.", self.what)
         })
     }

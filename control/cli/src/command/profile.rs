@@ -51,7 +51,7 @@ impl Profile {
         file.as_file().set_permissions(mode).with_context(|| path.clone())?;
         file.persist(&self.into).with_context(|| format!("cannot write {path}"))?;
         let result = json!({ "ok": true, "file": path, "seconds": self.seconds });
-        node.output.answer(&result, || {
+        node.output.result(&result, || {
             format!("Wrote {path}. Open it in a browser, and click on a frame to enlarge it.")
         })
     }

@@ -8,7 +8,7 @@ use velo_object::{BlobId, ObjectId, ObjectKind};
 use velo_proto::refs::{DELTAS, is_internal};
 use velo_socket::{BlobStat, Client};
 
-use super::ls::{every_blob, kept};
+use super::ls::{every_blob, policy_roots};
 use crate::chains;
 use crate::control::Control;
 use crate::get;
@@ -76,7 +76,7 @@ impl Prune {
         let mut pruned = Pruned { ok: true, dry_run: self.dry_run, ..Pruned::default() };
         // Files that only old versions need are cache once these are not pinned any more.
         let others: Vec<ObjectId> = pins.into_iter().filter(|id| !old.contains(id)).collect();
-        let by_policies = kept(&mut velod)?;
+        let by_policies = policy_roots(&mut velod)?;
         let by_policies = files(&mut velod, by_policies.iter())?;
         let mut only_old = files(&mut velod, old.iter())?;
         let needed = files(&mut velod, others.iter())?;
@@ -95,7 +95,7 @@ impl Prune {
         let mut gone = Vec::new();
         for (blob, stat) in every_blob(&mut velod)? {
             // In-place content takes no space in the store.
-            if get::is_elsewhere(&stat) {
+            if get::is_in_place(&stat) {
                 continue;
             }
             let bytes = stat.stored_bytes;
@@ -120,7 +120,7 @@ impl Prune {
             let removed = BTreeSet::from_iter(get::absent(&mut velod, links.iter().map(|link| link.delta))?);
             vm::retire(&mut velod, &control, links.iter().filter(|link| removed.contains(&link.delta)))?;
         }
-        node.output.answer(&pruned, || pruned.text())
+        node.output.result(&pruned, || pruned.text())
     }
 }
 
@@ -167,7 +167,7 @@ fn remove(velod: &mut Client, gone: &[(BlobId, BlobStat)]) -> anyhow::Result<(u6
     let (complete, partial): (Vec<_>, Vec<_>) = gone.iter().partition(|(_, stat)| stat.complete);
     let (mut blobs, mut bytes) = (0, 0);
     for batch in complete.chunks(4096) {
-        let (more, freed, _) = velod.forget(batch.iter().map(|(blob, _)| *blob).collect())?;
+        let (more, freed, _) = velod.evict(batch.iter().map(|(blob, _)| *blob).collect())?;
         blobs += more;
         bytes += freed;
     }

@@ -8,7 +8,7 @@ use velo_api::{OriginPut, OriginPutReply, RefPut, RefView, StatusView};
 use velo_proto::refs::RefName;
 use velo_socket::Priority;
 
-use crate::control::{Control, path_of};
+use crate::control::{Control, encode_path};
 use crate::exit::{self, Failure};
 use crate::interrupt::Interrupt;
 use crate::job::Limits;
@@ -34,7 +34,7 @@ pub struct Put {
     #[arg(long, value_name = "ID|REF")]
     base: Option<String>,
     #[command(flatten)]
-    manner: vm::Manner,
+    delta_options: vm::DeltaOptions,
     /// Also store it in the origin (the key origin.url)
     #[arg(long)]
     origin: bool,
@@ -74,7 +74,7 @@ impl Put {
                 "no origin is configured: set `origin.url` to s3://BUCKET/PREFIX or file:///… for this node",
             ));
         }
-        let base = self.base.as_deref().map(|base| vm::before(node, base, &self.path)).transpose()?;
+        let base = self.base.as_deref().map(|base| vm::resolve_base(node, base, &self.path)).transpose()?;
         let mut progress = Progress::begin(&node.output, "putting", 0);
         let options = put::Options {
             mtimes: self.mtime,
@@ -85,17 +85,19 @@ impl Put {
         let done = put::put(&mut velod, &self.path, options, &interrupt, &mut progress)?;
         let mut deltas = None;
         if let Some(base) = base {
-            let limits = Limits { priority: Priority::Normal, interrupt: &interrupt, patience: BASE_TIMEOUT };
-            deltas = Some(match vm::pair(node, done.id, base, self.manner, limits, &mut progress) {
-                Err(error) if matches!(exit::status(&error), exit::UNREACHABLE | exit::NOT_FOUND) => {
-                    let base = output::id(base);
-                    node.output.warn(format!(
-                        "no reachable node has all of the base {base}: continuing without deltas"
-                    ));
-                    Default::default()
-                }
-                paired => paired?,
-            });
+            let limits = Limits { priority: Priority::Normal, interrupt: &interrupt, timeout: BASE_TIMEOUT };
+            deltas = Some(
+                match vm::create_deltas(node, done.id, base, self.delta_options, limits, &mut progress) {
+                    Err(error) if matches!(exit::status(&error), exit::UNREACHABLE | exit::NOT_FOUND) => {
+                        let base = output::id(base);
+                        node.output.warn(format!(
+                            "no reachable node has all of the base {base}: continuing without deltas"
+                        ));
+                        Default::default()
+                    }
+                    paired => paired?,
+                },
+            );
         }
         let seconds = started.elapsed().as_secs_f64();
 
@@ -107,7 +109,7 @@ impl Put {
         }
         if let (Some(given), Some(control)) = (&self.name, &control) {
             let put = RefPut { id: done.id.to_string(), expect: None };
-            name = Some(control.put::<RefView>(&format!("/v1/refs/{}", path_of(given)), &put)?);
+            name = Some(control.put::<RefView>(&format!("/v1/refs/{}", encode_path(given)), &put)?);
         }
         drop(progress);
         let response = json!({
@@ -165,7 +167,7 @@ impl Put {
             ));
         }
         readers::warn(&node.output, &self.path, done.readers);
-        node.output.answer(&response, || done.id.to_string())
+        node.output.result(&response, || done.id.to_string())
     }
 }
 

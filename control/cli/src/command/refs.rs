@@ -5,7 +5,7 @@ use velo_api::{RefPut, RefView};
 use velo_proto::refs::is_internal;
 
 use super::stat::short;
-use crate::control::path_of;
+use crate::control::encode_path;
 use crate::node::Node;
 use crate::output;
 
@@ -44,8 +44,8 @@ pub enum Refs {
 }
 
 /// The path of a name in the HTTP API.
-pub fn at(name: &str) -> String {
-    format!("/v1/refs/{}", path_of(name))
+pub fn ref_path(name: &str) -> String {
+    format!("/v1/refs/{}", encode_path(name))
 }
 
 impl Refs {
@@ -57,23 +57,23 @@ impl Refs {
                 let mut refs: Vec<RefView> = control.get("/v1/refs", &[("prefix", begins)])?;
                 // Internal names are listed only with an explicit prefix.
                 refs.retain(|view| prefix.is_some() || !is_internal(&view.name));
-                node.output.answer(&json!({ "ok": true, "refs": refs }), || list(&refs))
+                node.output.result(&json!({ "ok": true, "refs": refs }), || list(&refs))
             }
             Self::Log { name } => {
-                let view: RefView = control.get(&at(&name), &[])?;
-                node.output.answer(&json!({ "ok": true, "ref": view }), || history(&view))
+                let view: RefView = control.get(&ref_path(&name), &[])?;
+                node.output.result(&json!({ "ok": true, "ref": view }), || history(&view))
             }
             Self::Set { name, content, expect } => {
                 let id = node.resolve(&content)?.to_string();
-                let view: RefView = control.put(&at(&name), &RefPut { id, expect })?;
-                node.output.answer(&json!({ "ok": true, "ref": view }), || {
+                let view: RefView = control.put(&ref_path(&name), &RefPut { id, expect })?;
+                node.output.result(&json!({ "ok": true, "ref": view }), || {
                     format!("{} now refers to {} (version {})", view.name, view.id, view.version)
                 })
             }
             Self::Rm { name, expect } => {
                 let expect = expect.map_or_else(String::new, |version| format!("?expect={version}"));
-                let view: RefView = control.delete(&format!("{}{expect}", at(&name)))?;
-                node.output.answer(&json!({ "ok": true, "removed": view }), || {
+                let view: RefView = control.delete(&format!("{}{expect}", ref_path(&name)))?;
+                node.output.result(&json!({ "ok": true, "removed": view }), || {
                     format!("Removed the name {}. Its content {} stays.", view.name, output::id(&view.id))
                 })
             }
@@ -94,7 +94,7 @@ fn list(refs: &[RefView]) -> String {
 }
 
 fn history(view: &RefView) -> String {
-    let row = |past: &velo_api::RefPast| {
+    let row = |past: &velo_api::RefVersionView| {
         vec![past.version.to_string(), output::date(past.updated_ms), output::id(&past.id)]
     };
     let rows: Vec<Vec<String>> = view.history.iter().map(row).collect();

@@ -7,7 +7,7 @@ use velo_api::{PeerView, RefView, ReplicationPut, ReplicationView};
 use velo_proto::refs::is_internal;
 
 use super::refs;
-use crate::control::{Control, path_of};
+use crate::control::{Control, encode_path};
 use crate::exit::{self, Failure};
 use crate::node::Node;
 use crate::output;
@@ -56,7 +56,7 @@ fn zone(text: &str) -> Result<(String, u16), String> {
 }
 
 fn policy_path(content: &str) -> String {
-    format!("/v1/replication/{}", path_of(content))
+    format!("/v1/replication/{}", encode_path(content))
 }
 
 impl Replicate {
@@ -68,14 +68,14 @@ impl Replicate {
                 let query: Vec<(&str, &str)> = id.iter().map(|id| ("id", id.as_str())).collect();
                 let views: Vec<ReplicationView> = control.get("/v1/replication", &query)?;
                 let names = if node.output.json { HashMap::new() } else { names(&control)? };
-                node.output.answer(&json!({ "ok": true, "policies": views }), || list(&views, &names))
+                node.output.result(&json!({ "ok": true, "policies": views }), || list(&views, &names))
             }
             (Some(Action::Rm { content }), _) => {
                 let (id, version) = with_policy(node, &control, &content)?;
                 let view: ReplicationView = control.delete(&policy_path(&id))?;
                 note_older_policies(node, &control, &content);
                 let result = json!({ "ok": true, "removed": view, "version": version });
-                node.output.answer(&result, || {
+                node.output.result(&result, || {
                     let subject = match version {
                         Some(version) => format!("version {version} of {content}"),
                         None => content.clone(),
@@ -98,7 +98,7 @@ impl Replicate {
                     node.output.warn(reason);
                 }
                 note_older_policies(node, &control, &content);
-                node.output.answer(&json!({ "ok": true, "policy": view }), || {
+                node.output.result(&json!({ "ok": true, "policy": view }), || {
                     let copies = output::count(view.desired.into(), "copy");
                     format!(
                         "The policy asks for {copies} of {content}.\n`velo replicate status` shows the progress."
@@ -142,7 +142,7 @@ fn with_policy(node: &Node, control: &Control, content: &str) -> anyhow::Result<
     if has_policy(&id) {
         return Ok((id, None));
     }
-    let history = match control.get::<RefView>(&refs::at(content), &[]) {
+    let history = match control.get::<RefView>(&refs::ref_path(content), &[]) {
         Ok(view) => view.history,
         // The argument is an id, which has no history.
         Err(error) if matches!(exit::status(&error), exit::NOT_FOUND | exit::USAGE) => Vec::new(),
@@ -159,7 +159,7 @@ fn with_policy(node: &Node, control: &Control, content: &str) -> anyhow::Result<
 /// Reports earlier versions of a name that still have a policy, because their copies take space.
 fn note_older_policies(node: &Node, control: &Control, content: &str) {
     // Errors are ignored: the argument may be an id, and the command has already succeeded.
-    let Ok(name) = control.get::<RefView>(&refs::at(content), &[]) else { return };
+    let Ok(name) = control.get::<RefView>(&refs::ref_path(content), &[]) else { return };
     let Ok(policies) = control.get::<Vec<ReplicationView>>("/v1/replication", &[]) else { return };
     for policy in policies.iter().filter(|policy| policy.id != name.id) {
         if let Some(past) = name.history.iter().find(|past| past.id == policy.id) {

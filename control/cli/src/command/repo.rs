@@ -12,14 +12,14 @@ use std::process::Command;
 use anyhow::Context;
 use serde_json::json;
 use velo_api::redact_url;
-use velo_api::{RepositoryAction, RepositoryCopyView, RepositoryDone, RepositoryPut, RepositoryView};
+use velo_api::{RepositoryAction, RepositoryActionReply, RepositoryCopyView, RepositoryPut, RepositoryView};
 use velo_git::{
     Acknowledgement, Git, HookNode, ObjectIndex, ObjectLocation, Oid, RepositoryName, Watcher, install_hook,
     remove_hook,
 };
 
 use self::hook::Nodes;
-use crate::control::{Control, path_of};
+use crate::control::{Control, encode_path};
 use crate::exit::Failure;
 use crate::node::Node;
 use crate::output;
@@ -128,7 +128,7 @@ pub enum Repo {
 }
 
 fn api_path(name: &RepositoryName) -> String {
-    format!("/v1/repositories/{}", path_of(name.as_str()))
+    format!("/v1/repositories/{}", encode_path(name.as_str()))
 }
 
 impl Repo {
@@ -151,19 +151,19 @@ impl Repo {
                 add(node, &node.control()?, &from, &name, &put)
             }
             Self::Ack { name, level } => {
-                let _: RepositoryDone =
+                let _: RepositoryActionReply =
                     node.control()?.post_long(&api_path(&name), &RepositoryAction::Acknowledge { level })?;
-                node.output.answer(&json!({ "ok": true }), || {
+                node.output.result(&json!({ "ok": true }), || {
                     format!("A push to `{name}` succeeds when {} it.", ack_phrase(level))
                 })
             }
             Self::Ls => {
                 let views: Vec<RepositoryView> = node.control()?.get("/v1/repositories", &[])?;
-                node.output.answer(&json!({ "ok": true, "repositories": views }), || list(&views))
+                node.output.result(&json!({ "ok": true, "repositories": views }), || list(&views))
             }
             Self::Status { name } => {
                 let view: RepositoryView = node.control()?.get(&api_path(&name), &[])?;
-                node.output.answer(&json!({ "ok": true, "repository": view }), || describe(&view))
+                node.output.result(&json!({ "ok": true, "repository": view }), || describe(&view))
             }
             Self::Remove { name } => {
                 let link = repository(node, &name);
@@ -174,7 +174,7 @@ impl Repo {
                     let _ = remove_hook(&Git::new(path), node.data_dir(), &name);
                     let _ = fs::remove_file(&link);
                 }
-                node.output.answer(&json!({ "ok": true, "removed": view }), || match kept {
+                node.output.result(&json!({ "ok": true, "removed": view }), || match kept {
                     Some(path) => {
                         format!("`{name}` is no longer replicated. It stays at {}.", path.display())
                     }
@@ -182,7 +182,7 @@ impl Repo {
                 })
             }
             Self::Verify { name } => {
-                let done: RepositoryDone =
+                let done: RepositoryActionReply =
                     node.control()?.post_long(&api_path(&name), &RepositoryAction::Verify {})?;
                 // The user may have write access to the repository that the daemon lacks.
                 let _ = install_hook(&Git::new(repository(node, &name)), &hook_node(node)?, &name);
@@ -192,14 +192,14 @@ impl Repo {
                         done.problems.join("; ")
                     )));
                 }
-                node.output.answer(&json!({ "ok": true }), || {
+                node.output.result(&json!({ "ok": true }), || {
                     format!("`{name}` is complete: its refs match the log, and all objects are there.")
                 })
             }
             Self::Index { name } => {
-                let done: RepositoryDone =
+                let done: RepositoryActionReply =
                     node.control()?.post_long(&api_path(&name), &RepositoryAction::Index {})?;
-                node.output.answer(&json!({ "ok": true, "objects": done.objects }), || {
+                node.output.result(&json!({ "ok": true, "objects": done.objects }), || {
                     format!(
                         "Indexed {} of `{name}`. New ones will be indexed, too.",
                         output::count(done.objects, "packed object")
@@ -208,10 +208,10 @@ impl Repo {
             }
             Self::Cat { oid, repo, stat } => cat(node, &node.control()?, &oid, repo.as_ref(), stat),
             Self::Promote { name, force } => {
-                let _: RepositoryDone =
+                let _: RepositoryActionReply =
                     node.control()?.post_long(&api_path(&name), &RepositoryAction::Promote { force })?;
                 node.output
-                    .answer(&json!({ "ok": true }), || format!("This node is now the primary of `{name}`."))
+                    .result(&json!({ "ok": true }), || format!("This node is now the primary of `{name}`."))
             }
             Self::RemoteHelper { url, .. } => {
                 let name = remote_helper::name(&url)?;
@@ -289,7 +289,7 @@ fn add(
         undo();
         return Err(error.into());
     }
-    node.output.answer(&json!({ "ok": true, "repository": view }), || {
+    node.output.result(&json!({ "ok": true, "repository": view }), || {
         format!("`{name}` is replicated. Push to {}, and clone from any node. `velo repo status {name}` shows the replicas.", path.display())
     })
 }
@@ -322,7 +322,7 @@ fn cat(
             "ok": true, "id": oid.to_string(), "repository": view.name, "kind": kind, "size_bytes": size_bytes,
             "file": file, "offset_bytes": offset_bytes,
         });
-        return node.output.answer(&result, || {
+        return node.output.result(&result, || {
             let location = match offset_bytes {
                 Some(offset_bytes) => format!("in {file} at {offset_bytes}"),
                 None if file.is_empty() => {

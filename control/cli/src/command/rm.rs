@@ -6,7 +6,7 @@ use velo_api::{Holders, RefView};
 use velo_object::{ObjectId, ObjectKind};
 use velo_socket::{Client, ClientError, ErrorCode};
 
-use super::ls::kept;
+use super::ls::policy_roots;
 use crate::chains;
 use crate::exit::Failure;
 use crate::node::Node;
@@ -58,7 +58,7 @@ impl Rm {
                 .collect();
             let links = control.as_ref().and_then(|c| vm::known(c).ok()).unwrap_or_default();
             self.release_dependents(&mut velod, id)?;
-            let deltas = vm::of_whole(&mut velod, &links)?;
+            let deltas = vm::companion_deltas(&mut velod, &links)?;
             let (blobs, bytes, kept_blobs) = match velod.remove(id) {
                 Err(ClientError::Velod(error)) if error.code == ErrorCode::NotFound => {
                     return Err(Failure::not_found(absent(&id, &others)));
@@ -66,8 +66,8 @@ impl Rm {
                 done => done?,
             };
             if let Some(control) = &control {
-                vm::forget_gone(&mut velod, control, &deltas)?;
-                if vm::needing(&links, id.blob).next().is_none() {
+                vm::remove_orphaned(&mut velod, control, &deltas)?;
+                if vm::dependents(&links, id.blob).next().is_none() {
                     vm::retire(&mut velod, control, links.iter().filter(|link| link.target == id.blob))?;
                 }
             }
@@ -81,7 +81,7 @@ impl Rm {
                 id: text,
             });
         }
-        node.output.answer(&json!({ "ok": true, "removed": removed }), || {
+        node.output.result(&json!({ "ok": true, "removed": removed }), || {
             removed.iter().map(Removed::text).collect()
         })
     }
@@ -89,7 +89,7 @@ impl Rm {
     /// Refuses content that pinned versions are built from. With --force, unpins those that need its file.
     fn release_dependents(&self, velod: &mut Client, id: ObjectId) -> anyhow::Result<()> {
         let mut chains = chains::all(velod)?;
-        chains.retain(|chain| vm::needing(&chain.links, id.blob).next().is_some());
+        chains.retain(|chain| vm::dependents(&chain.links, id.blob).next().is_some());
         if let Some(nearest) = chains.iter().min_by_key(|chain| chain.links.len()).filter(|_| !self.force) {
             return Err(Failure::usage(format!(
                 "{} is stored as a delta to {id}: remove that version first (`velo vm rm`), or use --force, which makes it unusable",
@@ -102,7 +102,7 @@ impl Rm {
         }
         let versions: Vec<_> =
             chains.iter().map(|chain| ObjectId { kind: ObjectKind::Blob, blob: chain.target() }).collect();
-        if let Some(root) = kept(velod)?.iter().find(|root| **root == id || versions.contains(root)) {
+        if let Some(root) = policy_roots(velod)?.iter().find(|root| **root == id || versions.contains(root)) {
             anyhow::bail!("a replication policy needs {id}: run `velo replicate rm {root}` first");
         }
         Ok(versions.into_iter().try_for_each(|version| velod.pin(version, false))?)

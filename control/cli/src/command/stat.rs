@@ -70,7 +70,7 @@ impl Stat {
             "origin": origin,
             "in_place": info.locations,
         });
-        node.output.answer(&result, || info.text())
+        node.output.result(&result, || info.text())
     }
 }
 

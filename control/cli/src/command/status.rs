@@ -75,7 +75,7 @@ impl Status {
         if !status.velod_connected {
             result["error"] = json!("velod does not answer");
         }
-        node.output.answer(&result, || self.text(node, &status, &jobs, &Names::load(&control)))
+        node.output.result(&result, || self.text(node, &status, &jobs, &Names::load(&control)))
     }
 
     fn text(&self, node: &Node, status: &StatusView, jobs: &[JobView], names: &Names) -> String {

@@ -145,7 +145,7 @@ fn announce(node: &Node, ready: &Ready, invites: bool, options: &str) -> anyhow:
             }
         }
     }
-    node.output.answer(&result, || text)
+    node.output.result(&result, || text)
 }
 
 /// Creates a join token. Returns an address of this node and the token.

@@ -4,7 +4,7 @@ use std::fmt;
 
 use velo_api::{JobView, PeerView, ReplicationView, RepositoryView, Severity, StatusView};
 
-use crate::control::{Control, path_of};
+use crate::control::{Control, encode_path};
 use crate::doctor::{self, Finding, Verdict};
 use crate::exit::Failure;
 use crate::node::Node;
@@ -111,7 +111,7 @@ fn running(control: &Control, status: &StatusView) -> anyhow::Result<Vec<Finding
     let mut repositories = Vec::new();
     for view in control.get::<Vec<RepositoryView>>("/v1/repositories", &[])? {
         if view.primary == status.node {
-            repositories.push(control.get(&format!("/v1/repositories/{}", path_of(&view.name)), &[])?);
+            repositories.push(control.get(&format!("/v1/repositories/{}", encode_path(&view.name)), &[])?);
         }
     }
     findings.extend(pushes(&repositories));

@@ -42,7 +42,7 @@ impl Verify {
             (0, items) => Some(format!("{} incomplete", output::count(items, "pinned item"))),
             (files, _) => Some(format!("{} damaged", output::count(files, "file"))),
         };
-        node.output.conclude(&result, reason.map(|reason| (INTEGRITY, reason)), || {
+        node.output.result_with_status(&result, reason.map(|reason| (INTEGRITY, reason)), || {
             let (blobs, bytes) = (output::count(blobs, "file"), output::bytes(bytes));
             let mut text = format!("Checked {blobs}, {bytes} in {}: ", output::seconds(seconds));
             if damaged.is_empty() {

@@ -8,7 +8,7 @@ use velo_api::{RefPut, RefView};
 use velo_proto::refs::RefName;
 use velo_socket::Priority;
 
-use crate::control::{Control, path_of};
+use crate::control::{Control, encode_path};
 use crate::exit::{self, Failure};
 use crate::get::naming;
 use crate::interrupt::Interrupt;
@@ -19,7 +19,7 @@ use crate::progress::Progress;
 use crate::{put, readers, vm};
 
 /// Interval at which `--follow` resolves the name.
-const LOOK_EVERY: Duration = Duration::from_millis(100);
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Store and move versions of VM images as deltas
 #[derive(Debug, clap::Subcommand)]
@@ -42,7 +42,7 @@ pub enum Vm {
         #[command(flatten)]
         format: vm::Format,
         #[command(flatten)]
-        manner: vm::Manner,
+        options: vm::DeltaOptions,
     },
     /// Get a version, and fetch only its differences from a version on this node
     ///
@@ -92,7 +92,7 @@ pub enum Vm {
         #[arg(long, value_name = "SOCKET", requires = "stop_and_copy")]
         qmp: Option<PathBuf>,
         #[command(flatten)]
-        manner: vm::Manner,
+        options: vm::DeltaOptions,
     },
     /// Serve the memory of a guest that Firecracker resumes from a snapshot, before the memory has arrived
     ///
@@ -115,7 +115,7 @@ pub enum Vm {
         #[arg(value_name = "ID|NAME")]
         what: String,
         #[command(flatten)]
-        manner: vm::Manner,
+        options: vm::DeltaOptions,
     },
     /// Remove a version that is stored as a delta, and its names
     ///
@@ -135,16 +135,16 @@ impl Vm {
         let limits = |timeout: Option<Duration>| Limits {
             priority: Priority::Normal,
             interrupt: &interrupt,
-            patience: timeout.unwrap_or(job::PATIENCE),
+            timeout: timeout.unwrap_or(job::SOURCE_TIMEOUT),
         };
         match self {
-            Self::Put { image, base: Some(base), name, diff, format, manner } => {
+            Self::Put { image, base: Some(base), name, diff, format, options: manner } => {
                 let control = named(node, name.as_deref())?;
                 // Take the readers from the original, because the raw image may be a temporary file.
                 let (path, may_read) = (image.clone(), readers::of(&image));
                 let image = format.raw(&image, &interrupt, &mut progress)?;
                 let limits = limits(None);
-                let put = vm::Put { node, manner, diff, limits, progress: &mut progress };
+                let put = vm::Put { node, options: manner, diff, limits, progress: &mut progress };
                 let done = put.run(&image, &base)?;
                 readers::remember(&mut node.velod()?, done.id.parse()?, may_read)?;
                 drop(progress);
@@ -164,7 +164,7 @@ impl Vm {
                 }
                 node.output.note(note);
                 readers::warn(&node.output, &path, may_read);
-                node.output.answer(&done, || done.id.clone())
+                node.output.result(&done, || done.id.clone())
             }
             Self::Put { image, base: None, name, format, .. } => {
                 let control = named(node, name.as_deref())?;
@@ -194,7 +194,7 @@ impl Vm {
                 set(control, name.as_deref(), &id)?;
                 node.output.note(format!("{} stored", output::bytes(bytes)));
                 readers::warn(&node.output, &path, may_read);
-                node.output.answer(&json!({ "ok": true, "id": id, "bytes": bytes }), || id.clone())
+                node.output.result(&json!({ "ok": true, "id": id, "bytes": bytes }), || id.clone())
             }
             Self::Get { what, dest, from, device, follow, force, wait } => {
                 let dest = if !device && naming::is_folder(&dest) {
@@ -224,7 +224,7 @@ impl Vm {
                             let got = got?;
                             progress.pause();
                             let text = || if node.output.quiet { String::new() } else { got.text(&dest) };
-                            node.output.answer(&got, text)?;
+                            node.output.result(&got, text)?;
                         }
                     }
                     if !follow {
@@ -232,22 +232,23 @@ impl Vm {
                     }
                     while !has_moved_on() {
                         interrupt.check()?;
-                        std::thread::sleep(LOOK_EVERY);
+                        std::thread::sleep(POLL_INTERVAL);
                     }
                 }
             }
-            Self::Watch { image, every, name, stop_and_copy, qmp, manner } => {
+            Self::Watch { image, every, name, stop_and_copy, qmp, options: manner } => {
                 named(node, Some(&name))?;
                 let (name, qmp, limits) = (name.as_str(), qmp.as_deref(), limits(None));
-                vm::Watch { node, manner, every, name, stop_and_copy, qmp, limits, progress }.run(&image)
+                vm::Watch { node, options: manner, every, name, stop_and_copy, qmp, limits, progress }
+                    .run(&image)
             }
             Self::Serve { what, uffd, lazy } => {
                 vm::Serve { node, interrupt, progress, lazy }.run(&what, &uffd)
             }
-            Self::Squash { what, manner } => {
+            Self::Squash { what, options: manner } => {
                 let done = vm::squash(node, &what, manner, limits(None), &mut progress)?;
                 drop(progress);
-                node.output.answer(&done, || match done.deltas {
+                node.output.result(&done, || match done.deltas {
                     0 | 1 => format!("{} has no chain of deltas: nothing to do.", output::id(&done.id)),
                     deltas => format!(
                         "{} is now one delta of {} to {}. It replaces {deltas} deltas.",
@@ -260,7 +261,7 @@ impl Vm {
             Self::Rm { what } => {
                 let done = vm::remove(node, &what)?;
                 drop(progress);
-                node.output.answer(&done, || {
+                node.output.result(&done, || {
                     if done.kept {
                         let others = done.names_left.join(", ");
                         return format!("Removed the name {what}. The version stays as {others}.");
@@ -297,5 +298,5 @@ fn named(node: &Node, name: Option<&str>) -> anyhow::Result<Option<Control>> {
 fn set(control: Option<Control>, name: Option<&str>, id: &str) -> anyhow::Result<Option<RefView>> {
     let (Some(control), Some(name)) = (control, name) else { return Ok(None) };
     let put = RefPut { id: id.to_owned(), expect: None };
-    control.put(&format!("/v1/refs/{}", path_of(name)), &put).map(Some)
+    control.put(&format!("/v1/refs/{}", encode_path(name)), &put).map(Some)
 }

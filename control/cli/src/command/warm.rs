@@ -9,14 +9,14 @@ use velo_api::{WarmNode, WarmRequest, WarmView};
 
 use crate::control::Control;
 use crate::exit::{FAILED, Failure, status};
-use crate::get::elsewhere;
+use crate::get::import;
 use crate::interrupt::Interrupt;
 use crate::node::Node;
 use crate::output;
 
-const ASK_EVERY: Duration = Duration::from_millis(250);
+const POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// Interval between progress lines without a terminal.
-const LINE_EVERY: Duration = Duration::from_secs(5);
+const LINE_INTERVAL: Duration = Duration::from_secs(5);
 
 /// Fetch content to nodes before it is needed there, for example before a rollout
 ///
@@ -68,17 +68,18 @@ impl Warm {
                 let _ = control.delete::<WarmView>(&path);
                 return Err(Failure::interrupted());
             }
-            std::thread::sleep(ASK_EVERY);
+            std::thread::sleep(POLL_INTERVAL);
             view = control.get(&path, &[])?;
         }
         bars.show(&view.nodes);
         drop(bars);
         let seconds = started.elapsed().as_secs_f64();
-        node.output.conclude(&Summary { view: &view, seconds }, failure(&view), || text(&view, seconds))
+        node.output
+            .result_with_status(&Summary { view: &view, seconds }, failure(&view), || text(&view, seconds))
     }
 
     fn request(&self, control: &Control) -> WarmRequest {
-        let (hub, token) = elsewhere::hub_of_environment(control, &self.what);
+        let (hub, token) = import::hub_of_environment(control, &self.what);
         WarmRequest { what: self.what.clone(), nodes: self.nodes.clone(), hub, token }
     }
 }
@@ -89,7 +90,7 @@ fn failure(view: &WarmView) -> Option<(u8, String)> {
     let errors: Vec<_> = view.nodes.iter().filter_map(|node| node.error.as_ref()).collect();
     let first = errors.first()?;
     let is_same = errors.len() == view.nodes.len() && errors.iter().all(|error| error.code == first.code);
-    let code = if is_same { status(&Failure::named(&first.code, "")) } else { FAILED };
+    let code = if is_same { status(&Failure::from_code(&first.code, "")) } else { FAILED };
     let (failed, all) = (errors.len(), output::count(view.nodes.len() as u64, "node"));
     Some((code, format!("warming failed on {failed} of {all}: {}", first.message)))
 }
@@ -142,7 +143,7 @@ impl Bars {
                 bar.set_message(message(node));
             }
         }
-        if self.lines && self.last.elapsed() >= LINE_EVERY {
+        if self.lines && self.last.elapsed() >= LINE_INTERVAL {
             self.last = Instant::now();
             for node in nodes.iter().filter(|node| node.state == "running") {
                 let (done, all) = (output::bytes(node.done_bytes), output::bytes(node.total_bytes));

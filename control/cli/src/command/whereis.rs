@@ -21,7 +21,7 @@ impl Where {
         let found: TiersView = node.control()?.get("/v1/tiers", &[("what", &self.content)])?;
         let somewhere = found.tiers.iter().any(|tier| ["has", "part"].contains(&tier.state.as_str()));
         let failed = (!somewhere).then(|| (NOT_FOUND, format!("no node, cache or origin has {}", found.id)));
-        node.output.conclude(&found, failed, || {
+        node.output.result_with_status(&found, failed, || {
             let row = |tier: &TierView| {
                 let elapsed = format!("{:.1} ms", tier.micros as f64 / 1000.0);
                 let tier_name = match tier.tier.as_str() {

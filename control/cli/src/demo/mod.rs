@@ -89,7 +89,7 @@ impl Demo {
         let (files, differ) =
             (output::count(mismatches, "file"), output::agree(mismatches, "differs", "differ"));
         let failed = (mismatches > 0).then(|| (FAILED, format!("{files} {differ} from the source")));
-        output.conclude(&report.json(), failed, || report.text(&description))
+        output.result_with_status(&report.json(), failed, || report.text(&description))
     }
 
     fn in_scratch(

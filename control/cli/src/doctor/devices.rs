@@ -3,7 +3,7 @@
 use std::net::IpAddr;
 
 use velo_config::Fabric;
-use velod::host::{Device, HostInterface, Sharing, XdpOutlook, reports_lost_writes, xdp_outlook};
+use velod::host::{Device, HostInterface, Sharing, XdpSupport, reports_lost_writes, xdp_outlook};
 
 use super::{Finding, Verdict};
 use crate::node::Node;
@@ -83,9 +83,10 @@ fn xdp(interface: &str) -> Vec<Finding> {
     }
 }
 
-fn evaluate_xdp(interface: &str, outlook: &XdpOutlook) -> Vec<Finding> {
+fn evaluate_xdp(interface: &str, outlook: &XdpSupport) -> Vec<Finding> {
     const SUBJECT: &str = "xdp";
-    let XdpOutlook { release, too_old, shortened_to, through_others, queues, pinned_bytes } = outlook;
+    let XdpSupport { release, too_old, shortened_to, is_aggregate: through_others, queues, pinned_bytes } =
+        outlook;
     if *too_old {
         let found = format!("this kernel ({release}) is too old for AF_XDP here");
         return vec![Finding::new(
@@ -159,11 +160,11 @@ mod tests {
 
     #[test]
     fn af_xdp_limitations_are_reported() {
-        let outlook = XdpOutlook {
+        let outlook = XdpSupport {
             release: "6.1.0".into(),
             too_old: false,
             shortened_to: None,
-            through_others: false,
+            is_aggregate: false,
             queues: 4,
             pinned_bytes: 34 << 20,
         };
@@ -171,8 +172,8 @@ mod tests {
             evaluate_xdp("eth0", &outlook).iter().map(|finding| finding.verdict).collect::<Vec<_>>()
         };
         assert_eq!(verdicts(outlook.clone()), [Verdict::Good]);
-        assert_eq!(verdicts(XdpOutlook { too_old: true, ..outlook.clone() }), [Verdict::Error]);
-        let bond = XdpOutlook { through_others: true, shortened_to: Some(3_520), ..outlook };
+        assert_eq!(verdicts(XdpSupport { too_old: true, ..outlook.clone() }), [Verdict::Error]);
+        let bond = XdpSupport { is_aggregate: true, shortened_to: Some(3_520), ..outlook };
         assert_eq!(verdicts(bond), [Verdict::Hint, Verdict::Hint]);
         assert!(lost_writes(true).is_none() && lost_writes(false).is_some());
     }

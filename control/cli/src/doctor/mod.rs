@@ -96,7 +96,9 @@ pub fn report(output: &Output, findings: &[Finding]) -> anyhow::Result<()> {
         Verdict::Error => Some((FAILED, found(Verdict::Error, "error"))),
     };
     let result = json!({ "worst": worst, "findings": findings });
-    output.conclude(&result, failed, || findings.iter().map(|finding| finding.line() + "\n").collect())
+    output.result_with_status(&result, failed, || {
+        findings.iter().map(|finding| finding.line() + "\n").collect()
+    })
 }
 
 /// The throughput from another node, compared with the rate of the network card.

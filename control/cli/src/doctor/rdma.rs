@@ -2,7 +2,7 @@
 
 use std::net::{IpAddr, SocketAddr};
 
-use velod::rdma::{Address, AddressKind, addresses, is_active, reaching};
+use velod::rdma::{Address, AddressKind, addresses, is_active, select_route};
 
 use super::{Finding, Verdict};
 use crate::output;
@@ -26,8 +26,9 @@ pub(super) fn check(trusted: bool, members: &[SocketAddr]) -> Vec<Finding> {
         let name = own.port.to_string();
         // The best address of each port comes first.
         if ports.iter().all(|port| port.name != name) {
-            let has_route =
-                |member: &&SocketAddr| reaching(std::slice::from_ref(&own), &[gid(member.ip())]).is_some();
+            let has_route = |member: &&SocketAddr| {
+                select_route(std::slice::from_ref(&own), &[gid(member.ip())]).is_some()
+            };
             let reaches = members.iter().filter(has_route).count();
             ports.push(Port { active: is_active(&own.port), address: describe(&own), name, reaches });
         }

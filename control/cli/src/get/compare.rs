@@ -9,13 +9,13 @@ use anyhow::Context;
 use parking_lot::Mutex;
 use rustix::fs::{Mode, OFlags};
 use velo_files::Version;
-use velo_object::{BlobId, Entry, EntryKind, Named, PIECE_BYTES, Readers};
-use velo_socket::{Client, Referred};
+use velo_object::{BlobId, Entry, EntryKind, PIECE_BYTES, Readers, SizedBlob};
+use velo_socket::{Client, InPlaceFile};
 
 use super::content::find;
 use super::destination::regular;
-use super::fetch::all_here;
-use super::keep::is_elsewhere;
+use super::fetch::all_local;
+use super::keep::is_in_place;
 use super::permissions::narrow;
 use super::selection::Selection;
 use super::{Request, temporary, threads};
@@ -72,7 +72,7 @@ impl<'a> Comparison<'a> {
     }
 
     /// Returns whether `file` holds `blob`, and if so restricts it to `readers`.
-    pub fn is_there(
+    pub fn is_unchanged(
         &mut self,
         file: &File,
         blob: BlobId,
@@ -93,19 +93,20 @@ impl<'a> Comparison<'a> {
         let known = match &stat {
             _ if self.request.checksum => None,
             // Opening the blob would make the store copy it.
-            Some(stat) if is_elsewhere(stat) => (has_reliable_times(file) && self.is_nodes_copy(file, blob))
+            Some(stat) if is_in_place(stat) => (has_reliable_times(file) && self.is_nodes_copy(file, blob))
                 .then(|| step(stat.size_bytes.unwrap_or(0))),
             _ => stored(self.velod, blob)
                 .ok()
                 .flatten()
-                .and_then(|version| version.is_in(file, threads(), step).ok()),
+                .and_then(|version| version.matches_file(file, threads(), step).ok()),
         };
-        let hashed = || Some(Version::hashed(file.try_clone().ok()?, threads(), step).ok()?.named().blob);
+        let hashed =
+            || Some(Version::hashed(file.try_clone().ok()?, threads(), step).ok()?.sized_blob().blob);
         let same = known.unwrap_or_else(|| hashed() == Some(blob));
         // velod may have dropped its copy during these requests.
         if !same
             && stat.is_some()
-            && (self.is_nodes_copy(file, blob) || !all_here(self.velod, [blob]).unwrap_or(true))
+            && (self.is_nodes_copy(file, blob) || !all_local(self.velod, [blob]).unwrap_or(true))
         {
             self.stale.push(blob);
         }
@@ -113,7 +114,7 @@ impl<'a> Comparison<'a> {
     }
 
     fn is_nodes_copy(&mut self, file: &File, blob: BlobId) -> bool {
-        let referred = [(Referred { blob, mtime_ns: 0 }, file.as_fd())];
+        let referred = [(InPlaceFile { blob, mtime_ns: 0 }, file.as_fd())];
         self.velod.refer(&referred, true).is_ok_and(|kept| !kept.is_empty())
     }
 }
@@ -143,14 +144,14 @@ fn compare_small(
                         break;
                     }
                     let entry = tree.entry(index);
-                    match look(&entry, root) {
-                        Look::Differs => differing.push(index),
-                        Look::Same => {}
-                        Look::Content(_) if entry.size_bytes > LARGE_BYTES => {
+                    match compare_metadata(&entry, root) {
+                        MetadataMatch::Differs => differing.push(index),
+                        MetadataMatch::Same => {}
+                        MetadataMatch::Content(_) if entry.size_bytes > LARGE_BYTES => {
                             large.push(index);
                             continue;
                         }
-                        Look::Content(file) => {
+                        MetadataMatch::Content(file) => {
                             let same = hash(&file).is_ok_and(|id| id == entry.blob);
                             if !same && entry.size_bytes > PIECE_BYTES {
                                 // It may be the node's copy, which only velod knows.
@@ -176,14 +177,14 @@ fn compare_small(
 }
 
 /// The result of comparing an entry's metadata.
-enum Look {
+enum MetadataMatch {
     Same,
     Differs,
     /// It depends on the content of this file.
     Content(File),
 }
 
-fn look(entry: &Entry<'_>, root: BorrowedFd<'_>) -> Look {
+fn compare_metadata(entry: &Entry<'_>, root: BorrowedFd<'_>) -> MetadataMatch {
     let same = match entry.kind {
         EntryKind::Directory => {
             let flags = OFlags::PATH | OFlags::DIRECTORY;
@@ -194,18 +195,18 @@ fn look(entry: &Entry<'_>, root: BorrowedFd<'_>) -> Look {
             target.is_ok_and(|target| BlobId::of(&target) == entry.blob)
         }
         EntryKind::File | EntryKind::Executable => {
-            let Some((fd, stat)) = regular(root, entry.path) else { return Look::Differs };
+            let Some((fd, stat)) = regular(root, entry.path) else { return MetadataMatch::Differs };
             let executable = stat.st_mode & 0o100 != 0;
             if stat.st_size as u64 == entry.size_bytes
                 && executable == (entry.kind == EntryKind::Executable)
                 && [0, super::place::mtime_ns(&stat)].contains(&entry.mtime_ns)
             {
-                return Look::Content(File::from(fd));
+                return MetadataMatch::Content(File::from(fd));
             }
             false
         }
     };
-    if same { Look::Same } else { Look::Differs }
+    if same { MetadataMatch::Same } else { MetadataMatch::Differs }
 }
 
 /// Restricts an unchanged file to the readers of its source. Returns whether that succeeded.
@@ -214,7 +215,7 @@ fn narrowed(file: &File, readers: Readers) -> bool {
 }
 
 /// Returns whether `file` holds `blob`, and if so restricts it to `readers`.
-pub fn is_there(
+pub fn is_unchanged(
     velod: &mut Client,
     file: &File,
     blob: BlobId,
@@ -222,12 +223,12 @@ pub fn is_there(
     interrupt: &Interrupt,
     progress: &mut Progress,
 ) -> anyhow::Result<bool> {
-    Comparison::new(velod, &Request::default()).is_there(file, blob, readers, interrupt, progress)
+    Comparison::new(velod, &Request::default()).is_unchanged(file, blob, readers, interrupt, progress)
 }
 
 fn stored(velod: &mut Client, blob: BlobId) -> anyhow::Result<Option<Version>> {
     let Some(content) = find(velod, blob)? else { return Ok(None) };
-    let named = Named { blob, size_bytes: content.size_bytes };
+    let named = SizedBlob { blob, size_bytes: content.size_bytes };
     let outboard = velod.outboard(blob)?;
     let file = content.file.try_clone().context("no descriptor is left")?;
     Ok(Some(Version::stored(file, content.offset_bytes, named, outboard)?))

@@ -13,7 +13,7 @@ use velo_socket::check_current;
 use velo_socket::{Client, ClientError, ErrorCode};
 
 use super::copy::read_small;
-use super::fetch::{all_here, fetch};
+use super::fetch::{all_local, fetch};
 use super::source::Content;
 use super::source::VerifiedHoles;
 use super::source::{Damaged, MAX_REPAIRS};
@@ -80,22 +80,22 @@ fn read_table(content: &Content, id: ObjectId) -> anyhow::Result<Tree<Vec<u8>>> 
 /// Opens fetched blobs, and fetches them again if they are gone. Eviction or a concurrent
 /// `velo get --no-keep` can remove them at any time.
 #[derive(Debug)]
-pub struct Brought<'a> {
+pub struct BlobOpener<'a> {
     node: &'a Node,
     limits: Limits<'a>,
     /// Blobs that were fetched again.
-    again: Vec<BlobId>,
+    refetched: Vec<BlobId>,
 }
 
-impl<'a> Brought<'a> {
-    pub fn to(node: &'a Node, limits: Limits<'a>) -> Self {
-        Self { node, limits, again: Vec::new() }
+impl<'a> BlobOpener<'a> {
+    pub fn new(node: &'a Node, limits: Limits<'a>) -> Self {
+        Self { node, limits, refetched: Vec::new() }
     }
 
     /// Opens a blob, and fetches it if it is absent. Fails with [`Damaged`] if it is listed but unusable.
     pub fn open(&mut self, velod: &mut Client, blob: BlobId) -> anyhow::Result<Content> {
         for _ in 0..MAX_REPAIRS {
-            let was_listed = all_here(velod, [blob])?;
+            let was_listed = all_local(velod, [blob])?;
             match find_usable(velod, blob)? {
                 Some(content) => return Ok(content),
                 None if was_listed => return Err(Damaged::error(blob)),
@@ -105,7 +105,7 @@ impl<'a> Brought<'a> {
             let mut unseen = Progress::begin(&Output { quiet: true, ..self.node.output }, "getting", 0);
             let what = ObjectId { kind: ObjectKind::Blob, blob };
             fetch(self.node, &[what], false, self.limits, &mut unseen)?;
-            self.again.push(blob);
+            self.refetched.push(blob);
         }
         open(velod, blob)
     }
@@ -116,8 +116,8 @@ impl<'a> Brought<'a> {
     }
 
     /// Returns the blobs that were fetched again.
-    pub fn again(self) -> Vec<BlobId> {
-        self.again
+    pub fn refetched(self) -> Vec<BlobId> {
+        self.refetched
     }
 }
 
@@ -125,7 +125,7 @@ impl<'a> Brought<'a> {
 #[derive(Debug)]
 pub struct Contents<'a, 'b> {
     velod: &'a mut Client,
-    brought: &'a mut Brought<'b>,
+    opener: &'a mut BlobOpener<'b>,
     packs: Vec<(BlobId, Option<Content>)>,
     /// The pack index and offset of each small file.
     small: HashMap<BlobId, (usize, u64)>,
@@ -137,18 +137,12 @@ impl<'a, 'b> Contents<'a, 'b> {
     /// Indexes the tree. Packs are opened on first use.
     pub fn of(
         velod: &'a mut Client,
-        opener: &'a mut Brought<'b>,
+        opener: &'a mut BlobOpener<'b>,
         tree: &Tree<Vec<u8>>,
         received: HashMap<BlobId, Content>,
     ) -> Self {
         let small = tree.packed().map(|p| (p.entry.blob, (p.pack, p.offset_bytes))).collect();
-        Self {
-            velod,
-            brought: opener,
-            packs: tree.packs().map(|pack| (pack.blob, None)).collect(),
-            small,
-            received,
-        }
+        Self { velod, opener, packs: tree.packs().map(|pack| (pack.blob, None)).collect(), small, received }
     }
 
     /// The content of an entry that is no directory. It is fetched if the store lacks it.
@@ -170,7 +164,7 @@ impl<'a, 'b> Contents<'a, 'b> {
 
     fn open(&mut self, blob: BlobId, may_fetch: bool) -> anyhow::Result<Content> {
         if may_fetch {
-            return self.brought.open(self.velod, blob);
+            return self.opener.open(self.velod, blob);
         }
         find_usable(self.velod, blob)?.ok_or_else(|| Damaged::error(blob))
     }

@@ -7,7 +7,7 @@ use std::sync::LazyLock;
 
 use parking_lot::Mutex;
 use rustix::io::Errno;
-use velo_files::cores::{Buffers, in_order};
+use velo_files::cores::{Buffers, parallel_map_ordered};
 use velo_files::extents::{data_ranges, has_no_data, write_sparse};
 use velo_object::{BlobId, OutboardBuilder, PieceHasher, Pieces, hole_chaining_value};
 
@@ -115,7 +115,7 @@ fn hash_and_write(
         useful => useful.min(threads()),
     };
     let mut values = Vec::new();
-    in_order(pieces.count(), threads, &BUFFERS, &piece, &mut |(index, value)| {
+    parallel_map_ordered(pieces.count(), threads, &BUFFERS, &piece, &mut |(index, value)| {
         step(pieces.len(index));
         values.push(value);
         Ok(())
@@ -173,7 +173,7 @@ mod tests {
                 (std::iter::once(0..data_bytes).collect(), version.outboard().unwrap().clone());
             let holes = Some(crate::get::source::VerifiedHoles { data, outboard }.into());
             assert_eq!(
-                copied(&Content { holes, ..content.clone() }, version.named().blob).is_ok(),
+                copied(&Content { holes, ..content.clone() }, version.sized_blob().blob).is_ok(),
                 is_trusted
             );
         }

@@ -28,14 +28,14 @@ pub struct Destination {
     root: Arc<OwnedFd>,
     /// The most recently opened directory, which in tree order is likely the next entry's parent.
     last: (Vec<u8>, Arc<OwnedFd>),
-    closed: Closed,
+    restricted: RestrictedDirs,
 }
 
 /// The directories that contain no world-readable file, with their permitted readers.
 #[derive(Debug, Default)]
-pub struct Closed(HashMap<Vec<u8>, Readers>);
+pub struct RestrictedDirs(HashMap<Vec<u8>, Readers>);
 
-impl Closed {
+impl RestrictedDirs {
     /// Computes the restrictions of a selection. The root has the empty path.
     pub fn of(tree: &Selection<'_>) -> Self {
         if tree.iter().all(|entry| entry.readers == Readers::Everybody) {
@@ -71,11 +71,11 @@ const DIRECTORY: OFlags = OFlags::RDONLY.union(OFlags::DIRECTORY).union(OFlags::
 impl Destination {
     /// Opens `path`, and creates it and its parents if necessary.
     pub fn open(path: &Path) -> anyhow::Result<Self> {
-        Self::open_for(path, Readers::Everybody, Closed::default())
+        Self::open_for(path, Readers::Everybody, RestrictedDirs::default())
     }
 
     /// Like [`Self::open`], but restricts a new directory to `readers`.
-    pub fn open_for(path: &Path, readers: Readers, closed: Closed) -> anyhow::Result<Self> {
+    pub fn open_for(path: &Path, readers: Readers, closed: RestrictedDirs) -> anyhow::Result<Self> {
         let context = || format!("cannot use {} as a destination", path.display());
         if std::fs::metadata(path).is_ok_and(|metadata| !metadata.is_dir()) {
             return Err(Failure::usage(format!(
@@ -89,7 +89,7 @@ impl Destination {
         let mode = 0o777 & readers.min(closed.readers(b"")).mask();
         std::fs::DirBuilder::new().recursive(true).mode(mode).create(path).with_context(context)?;
         let root = Arc::new(rustix::fs::open(path, DIRECTORY, Mode::empty()).with_context(context)?);
-        Ok(Self { path: path.to_owned(), last: (Vec::new(), Arc::clone(&root)), root, closed })
+        Ok(Self { path: path.to_owned(), last: (Vec::new(), Arc::clone(&root)), root, restricted: closed })
     }
 
     pub fn fd(&self) -> BorrowedFd<'_> {
@@ -167,7 +167,7 @@ impl Destination {
                         }
                         other => return Err(other),
                     }
-                    let readers = self.closed.readers(&path[..end - 1]);
+                    let readers = self.restricted.readers(&path[..end - 1]);
                     let mode = Mode::from_raw_mode(0o755 & readers.mask());
                     match rustix::fs::mkdirat(&at, component, mode) {
                         Ok(()) | Err(Errno::EXIST) => {}
@@ -233,7 +233,7 @@ mod tests {
     #[test]
     fn a_new_directory_is_as_open_as_the_most_open_file_in_it() {
         use std::os::unix::fs::PermissionsExt as _;
-        use velo_object::{BlobId, EntryKind, Named, TreeBuilder};
+        use velo_object::{BlobId, EntryKind, SizedBlob, TreeBuilder};
         let mut builder = TreeBuilder::new();
         for (path, readers) in [
             ("keys/a", Readers::Owner),
@@ -242,7 +242,7 @@ mod tests {
             ("mixed/d", Readers::Group),
             ("open/e", Readers::Everybody),
         ] {
-            let named = Named { blob: BlobId::of(path.as_bytes()), size_bytes: 1 << 20 };
+            let named = SizedBlob { blob: BlobId::of(path.as_bytes()), size_bytes: 1 << 20 };
             builder.content(path.as_bytes(), EntryKind::File, named, 0).unwrap();
             builder.readable_by(readers);
         }
@@ -252,7 +252,7 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let new = dir.path().join("new");
         let mut destination =
-            Destination::open_for(&new, Readers::Group, Closed::of(&Selection::all(&tree))).unwrap();
+            Destination::open_for(&new, Readers::Group, RestrictedDirs::of(&Selection::all(&tree))).unwrap();
         let mode = |path: &str| std::fs::metadata(new.join(path)).unwrap().permissions().mode() & 0o777;
         for (path, expected) in [
             ("keys/deep", 0o700),
@@ -271,7 +271,7 @@ mod tests {
         let open = Destination::open_for(
             &dir.path().join("open"),
             Readers::Everybody,
-            Closed::of(&Selection::all(&tree)),
+            RestrictedDirs::of(&Selection::all(&tree)),
         );
         assert!(open.is_ok());
     }

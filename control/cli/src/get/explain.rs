@@ -62,7 +62,7 @@ impl Explain {
         progress: &Progress,
         traffic: &Traffic,
     ) -> anyhow::Result<Explanation> {
-        Ok(explain(&self.0, &velod.status()?, progress.spent(), traffic))
+        Ok(explain(&self.0, &velod.status()?, progress.phase_times(), traffic))
     }
 }
 

@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 use velo_api::{PlanDetail, PlanRequest, PlanView};
 use velo_api::{PullReply, PullRequest, SourcesReply, SourcesRequest};
 use velo_object::{BlobId, ObjectId, Tree};
-use velo_socket::{Client, JobState, JobStatus, Moved};
+use velo_socket::{Client, JobState, JobStatus, TransferCounter};
 
 use crate::exit;
 use crate::job::{self, Limits};
@@ -15,7 +15,7 @@ use crate::output;
 use crate::progress::Progress;
 
 /// Interval between keep-alive requests for a job.
-const ASK_EVERY: Duration = Duration::from_secs(300);
+const KEEP_ALIVE_INTERVAL: Duration = Duration::from_secs(300);
 
 /// Network statistics of a command.
 #[derive(Debug, Clone, Default, serde::Serialize)]
@@ -83,7 +83,7 @@ impl Outcome {
 }
 
 /// Returns whether all blobs are complete on this node.
-pub fn all_here(velod: &mut Client, blobs: impl IntoIterator<Item = BlobId>) -> anyhow::Result<bool> {
+pub fn all_local(velod: &mut Client, blobs: impl IntoIterator<Item = BlobId>) -> anyhow::Result<bool> {
     let blobs: Vec<BlobId> = blobs.into_iter().collect();
     for batch in blobs.chunks(4096) {
         let stats = velod.stat(batch.to_vec())?;
@@ -95,8 +95,8 @@ pub fn all_here(velod: &mut Client, blobs: impl IntoIterator<Item = BlobId>) -> 
 }
 
 /// Returns whether all parts of a tree are complete on this node.
-pub fn tree_is_here(velod: &mut Client, tree: &Tree<Vec<u8>>) -> anyhow::Result<bool> {
-    all_here(velod, tree.packs().chain(tree.blobs()).map(|named| named.blob))
+pub fn tree_is_local(velod: &mut Client, tree: &Tree<Vec<u8>>) -> anyhow::Result<bool> {
+    all_local(velod, tree.packs().chain(tree.blobs()).map(|named| named.blob))
 }
 
 /// Requests the plan for `id`. It is only advice, so a failure gives an empty plan; the fetch will report it.
@@ -142,13 +142,13 @@ pub fn available(
 /// Waits for a job.
 pub fn watch(node: &Node, job: u64, limits: Limits<'_>, progress: &mut Progress) -> anyhow::Result<Outcome> {
     let mut waiting = None;
-    let (mut last_query, mut moved) = (Instant::now(), Moved::default());
+    let (mut last_query, mut moved) = (Instant::now(), TransferCounter::default());
     let result = job::follow(&node.paths().socket(), job, limits, |status| {
         waiting = (status.state == JobState::Waiting).then(|| status.clone());
         moved.update(status);
         show(progress, status, &moved);
         // The control service cancels a waiting job that no client queries.
-        if last_query.elapsed() >= ASK_EVERY {
+        if last_query.elapsed() >= KEEP_ALIVE_INTERVAL {
             last_query = Instant::now();
             let _ = node
                 .control()
@@ -165,7 +165,7 @@ pub fn watch(node: &Node, job: u64, limits: Limits<'_>, progress: &mut Progress)
     Ok(Outcome { traffic, stall, missing: status.missing })
 }
 
-fn show(progress: &mut Progress, status: &JobStatus, moved: &Moved) {
+fn show(progress: &mut Progress, status: &JobStatus, moved: &TransferCounter) {
     progress.total(moved.total_bytes());
     let sources = status.sources.iter().filter(|(_, bytes)| *bytes > 0).count() as u64;
     let message = match status.state {

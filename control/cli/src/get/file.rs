@@ -12,14 +12,14 @@ use velo_api::PlanDetail;
 use velo_object::{BlobId, EntryKind, Expected, ObjectId, ObjectKind, PIECE_BYTES, Verified};
 use velo_socket::{Client, ErrorCode};
 
-use super::content::Brought;
+use super::content::BlobOpener;
 use super::copy::read_at;
-use super::in_place::{self, Register, Whole};
+use super::in_place::{self, CompleteFile, Register};
 use super::place::{Placed, Placement};
 use super::source::Content;
 use super::source::Damaged;
 use super::{Destination, Get, Keep, Request, SPARE_BYTES, Sink, Summary, Traffic};
-use super::{compare, fetch, fits, forget, image_lock, naming, save_pinned, sink, special, temporary};
+use super::{compare, evict, fetch, fits, image_lock, naming, save_pinned, sink, special, temporary};
 use crate::exit::Failure;
 use crate::readers;
 
@@ -43,7 +43,7 @@ impl Get<'_> {
         if special::is_special(dest) {
             return self.stream_blob(velod, id, dest, request, started);
         }
-        let dest = &special::behind_links(dest);
+        let dest = &special::resolve_link(dest);
         if request.dry_run {
             return self.preview(velod, id, dest, request);
         }
@@ -61,7 +61,7 @@ impl Get<'_> {
         if dest.is_file() {
             let file = std::fs::File::open(dest).with_context(|| dest.display().to_string())?;
             let mut comparison = compare::Comparison::new(velod, request);
-            if comparison.is_there(
+            if comparison.is_unchanged(
                 &file,
                 id.blob,
                 Default::default(),
@@ -109,16 +109,16 @@ impl Get<'_> {
             let mut file = std::fs::File::open(dest).with_context(|| dest.display().to_string())?;
             self.progress.phase("comparing");
             let mut comparison = compare::Comparison::new(velod, request);
-            if comparison.is_there(&file, id.blob, readers, self.limits.interrupt, self.progress)? {
+            if comparison.is_unchanged(&file, id.blob, readers, self.limits.interrupt, self.progress)? {
                 sweep(false)?;
-                if self.options.keep == Keep::InStore && !fetch::all_here(velod, [id.blob])? {
+                if self.options.keep == Keep::InStore && !fetch::all_local(velod, [id.blob])? {
                     file.rewind()?;
                     velod.ingest(id.blob, file.as_fd()).context("cannot keep a copy in the store")?;
                 } else if keep.is_in_place() && Register::All.selects(velod, id.blob, metadata.len())? {
                     in_place::register(
                         self.node,
                         velod,
-                        &[Whole { blob: id.blob, file: &file, mtime_ns: 0 }],
+                        &[CompleteFile { blob: id.blob, file: &file, mtime_ns: 0 }],
                     );
                 }
                 let transfer_seconds = started.elapsed().as_secs_f64();
@@ -172,22 +172,22 @@ impl Get<'_> {
                 }
                 let size = sinks[0].finish()?.size_bytes;
                 if keep.is_in_place() {
-                    in_place::register(self.node, velod, &[sinks[0].whole()]);
+                    in_place::register(self.node, velod, &[sinks[0].as_complete()]);
                 } else {
                     // Content from the origin passes through the store.
-                    forget(velod, vec![id.blob]);
+                    evict(velod, vec![id.blob]);
                 }
                 let transfer_seconds = started.elapsed().as_secs_f64();
                 return Ok(Summary { traffic, transfer_seconds, ..summary(id, size, Some(Placed::Written)) });
             }
         }
-        if !fetch::all_here(velod, [id.blob])? {
+        if !fetch::all_local(velod, [id.blob])? {
             self.progress.phase("getting");
             traffic.join(&fetch(self.node, &[id], false, self.limits, self.progress)?);
         }
         sweep(false)?;
         let transfer_seconds = started.elapsed().as_secs_f64();
-        let content = Brought::to(self.node, self.limits).open(velod, id.blob)?;
+        let content = BlobOpener::new(self.node, self.limits).open(velod, id.blob)?;
         let size = content.size_bytes;
         let stored = velod.stat_one(id.blob)?.map_or(size, |stat| stat.stored_bytes.min(size));
         let shared = self.options.link || destination.shares_extents_with(&self.node.config.content_dirs());
@@ -200,7 +200,7 @@ impl Get<'_> {
         let placement = Placement {
             dir,
             name: name.to_owned(),
-            shown: dest.display().to_string(),
+            display_name: dest.display().to_string(),
             kind,
             blob: id.blob,
             mtime_ns: 0,
@@ -220,17 +220,17 @@ impl Get<'_> {
         request: &Request,
         started: Instant,
     ) -> anyhow::Result<Summary> {
-        let was_here = fetch::all_here(velod, [id.blob])?;
+        let was_here = fetch::all_local(velod, [id.blob])?;
         let mut traffic = Traffic::default();
         if !was_here {
             self.progress.phase("getting");
             traffic = fetch(self.node, &[id], false, self.limits, self.progress)?;
         }
         let transfer_seconds = started.elapsed().as_secs_f64();
-        let mut opener = Brought::to(self.node, self.limits);
+        let mut opener = BlobOpener::new(self.node, self.limits);
         let summary = self.stream(id.blob, dest, request, || opener.open(velod, id.blob))?;
         if self.options.keep == Keep::Nothing && !was_here {
-            forget(velod, vec![id.blob]);
+            evict(velod, vec![id.blob]);
         }
         Ok(Summary { traffic, transfer_seconds, ..summary })
     }
@@ -260,7 +260,7 @@ impl Get<'_> {
                 let content = current.take().map_or_else(&mut open, Ok)?;
                 read_at(&content, blob, piece, index * PIECE_BYTES)?;
                 let expected =
-                    outboard.as_ref().map_or(Expected::Whole(blob), |all| Expected::Piece(all, index));
+                    outboard.as_ref().map_or(Expected::Blob(blob), |all| Expected::Piece(all, index));
                 Verified::check(&*piece, piece.len(), expected).map_err(|_| Damaged::error(blob))?;
                 current = Some(content);
                 Ok(())

@@ -92,7 +92,7 @@ fn same_when_folded(tree: &Selection<'_>) -> Option<(String, String)> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use velo_object::{EntryKind, Named, TreeBuilder};
+    use velo_object::{EntryKind, SizedBlob, TreeBuilder};
 
     #[test]
     fn the_test_file_of_a_killed_run_is_removed() {
@@ -113,7 +113,7 @@ mod tests {
         let same = |paths: &[&str]| {
             let mut builder = TreeBuilder::new();
             for path in paths {
-                let named = Named { blob: BlobId::of(path.as_bytes()), size_bytes: 1 << 20 };
+                let named = SizedBlob { blob: BlobId::of(path.as_bytes()), size_bytes: 1 << 20 };
                 builder.content(path.as_bytes(), EntryKind::File, named, 0).expect("a path");
             }
             same_when_folded(&Selection::all(&builder.finish(&[]).expect("a tree")))

@@ -29,13 +29,13 @@ use velo_object::{BlobId, EntryKind, ObjectId, ObjectKind, PACKED_FILE_BYTES, PI
 use velo_socket::Client;
 
 use super::compare;
-use super::content::{Brought, Contents};
+use super::content::{BlobOpener, Contents};
 use super::destination::{Destination, regular, rename_over};
 use super::place::{Placed, Placement};
 use super::sink::{self, Sink};
 use super::source::Content;
-use super::temporary::{anew, own_name, sweep};
-use super::{in_place, is_elsewhere};
+use super::temporary::{own_name, recreate, sweep};
+use super::{in_place, is_in_place};
 use crate::beneath;
 use crate::exit::Failure;
 use crate::job::Limits;
@@ -44,7 +44,7 @@ use crate::output;
 use crate::progress::Progress;
 
 /// Maximum number of sinks in one job.
-const MOVED_AT_ONCE: usize = 64;
+const MAX_SINKS: usize = 64;
 
 /// The command's result.
 #[derive(Debug, Clone, Serialize)]
@@ -207,7 +207,7 @@ pub fn place(
     let mut repository = Repository { node, limits, blobs, snapshot: links, summary, moved: Vec::new() };
     let mut velod = node.velod()?;
     progress.phase("placing");
-    let mut opener = Brought::to(node, limits);
+    let mut opener = BlobOpener::new(node, limits);
     if id.kind == ObjectKind::Blob {
         for file in &snapshot.files {
             if !repository.has(&mut velod, file, id.blob, progress)? {
@@ -252,10 +252,10 @@ impl Repository<'_> {
         blob: BlobId,
         progress: &mut Progress,
     ) -> anyhow::Result<bool> {
-        let Some(stat) = velod.stat_one(blob)?.filter(is_elsewhere) else { return Ok(false) };
+        let Some(stat) = velod.stat_one(blob)?.filter(is_in_place) else { return Ok(false) };
         let Some((found, _)) = regular(self.blobs.fd(), file.tag.as_bytes()) else { return Ok(false) };
         let (found, interrupt) = (File::from(found), self.limits.interrupt);
-        if !compare::is_there(velod, &found, blob, Readers::Everybody, interrupt, progress)? {
+        if !compare::is_unchanged(velod, &found, blob, Readers::Everybody, interrupt, progress)? {
             return Ok(false);
         }
         self.summary.unchanged_entries += 1;
@@ -268,7 +268,7 @@ impl Repository<'_> {
     /// Moves the listed blobs from the store into the cache, where the node keeps them in place.
     fn write_moved(&mut self, progress: &mut Progress) -> anyhow::Result<()> {
         let (dir, mut velod) = (self.blobs.directory(b"")?, self.node.velod()?);
-        for batch in std::mem::take(&mut self.moved).chunks(MOVED_AT_ONCE) {
+        for batch in std::mem::take(&mut self.moved).chunks(MAX_SINKS) {
             let open = |(blob, tag): &(BlobId, String)| {
                 let (dir, name) = (Arc::clone(&dir), OsStr::new(tag));
                 Sink::open(Readers::Everybody, dir, name, EntryKind::File, *blob, None, 0)
@@ -276,7 +276,7 @@ impl Repository<'_> {
             let sinks = batch.iter().map(open).collect::<anyhow::Result<Vec<Sink>>>()?;
             sink::pull(self.node, &mut velod, &sinks, self.limits, progress)?;
             sinks.iter().try_for_each(|sink| sink.finish().map(drop))?;
-            let whole: Vec<_> = sinks.iter().map(Sink::whole).collect();
+            let whole: Vec<_> = sinks.iter().map(Sink::as_complete).collect();
             in_place::keep(self.node, &mut velod, &whole)?;
         }
         Ok(())
@@ -309,18 +309,18 @@ impl Repository<'_> {
         content: &Content,
         progress: &mut Progress,
     ) -> anyhow::Result<Option<Placed>> {
-        if self.stands(tag, content)? {
+        if self.is_cached(tag, content)? {
             progress.add(content.size_bytes);
             return Ok(None);
         }
         let dir = self.blobs.directory(b"")?;
         let stat = velod.stat_one(blob)?;
         // A file outside the store must not be linked, because its owner may change it.
-        let is_stored = stat.is_some_and(|stat| stat.complete && !is_elsewhere(&stat));
+        let is_stored = stat.is_some_and(|stat| stat.complete && !is_in_place(&stat));
         let mut placement = Placement {
             dir: Arc::clone(&dir),
             name: OsString::from(tag),
-            shown: self.blobs.show(tag.as_bytes()),
+            display_name: self.blobs.show(tag.as_bytes()),
             kind: EntryKind::File,
             blob,
             mtime_ns: 0,
@@ -351,7 +351,7 @@ impl Repository<'_> {
     }
 
     /// Returns whether the cache has the same inode, or a small file with equal bytes.
-    fn stands(&self, tag: &str, content: &Content) -> anyhow::Result<bool> {
+    fn is_cached(&self, tag: &str, content: &Content) -> anyhow::Result<bool> {
         let Some((file, stat)) = regular(self.blobs.fd(), tag.as_bytes()) else {
             // Clients since 2.0 may link to a file that several repositories share.
             let shared = rustix::fs::statat(self.blobs.fd(), tag, AtFlags::empty());
@@ -384,7 +384,7 @@ impl Repository<'_> {
         let display_name = self.snapshot.show(path.as_bytes());
         let (dir, name) = (self.snapshot.directory(parent)?, OsStr::from_bytes(name));
         let temporary = own_name(&BlobId::of(target.as_bytes()), name);
-        anew(dir.as_fd(), &temporary, || rustix::fs::symlinkat(target.as_str(), &dir, &temporary))
+        recreate(dir.as_fd(), &temporary, || rustix::fs::symlinkat(target.as_str(), &dir, &temporary))
             .and_then(|()| rename_over(dir.as_fd(), &temporary, name))
             .with_context(|| format!("cannot write {display_name}"))
     }
@@ -402,7 +402,8 @@ fn write_reference(root: &Path, revision: &str, commit: &str) -> anyhow::Result<
     let write = || {
         sweep(dir.as_fd(), |leftover| leftover.is_for(name.as_bytes()))?;
         loop {
-            let file = anew(dir.as_fd(), &temporary, || rustix::fs::openat(&dir, &temporary, flags, mode))?;
+            let file =
+                recreate(dir.as_fd(), &temporary, || rustix::fs::openat(&dir, &temporary, flags, mode))?;
             File::from(file).write_all(commit.as_bytes())?;
             match rename_over(dir.as_fd(), &temporary, name) {
                 // Another run has taken the file for a leftover. Each run sweeps only once.

@@ -8,16 +8,16 @@ use std::os::fd::AsFd as _;
 
 use anyhow::Context;
 use velo_object::{BlobId, Entry, PIECE_BYTES};
-use velo_socket::{Client, ClientError, ErrorCode, MAX_DESCRIPTORS, Referred};
+use velo_socket::{Client, ClientError, ErrorCode, InPlaceFile, MAX_DESCRIPTORS};
 
 use super::destination::{Destination, regular};
-use super::keep::is_elsewhere;
+use super::keep::is_in_place;
 use crate::interrupt::Interrupt;
 use crate::node::Node;
 
 /// A complete file under its final name.
 #[derive(Debug)]
-pub struct Whole<'a> {
+pub struct CompleteFile<'a> {
     pub blob: BlobId,
     pub file: &'a File,
     /// The modification time that was set, or 0.
@@ -28,35 +28,35 @@ pub struct Whole<'a> {
 /// store's copy survives changes.
 pub fn is_possible(node: &Node, destination: &Destination) -> bool {
     !destination.shares_extents_with(&node.config.content_dirs())
-        && velo_files::stamp::can_tell(destination.fd())
+        && velo_files::stamp::has_precise_timestamps(destination.fd())
 }
 
 /// Registers the files as locations, and evicts the store's cached copies.
-pub fn keep(node: &Node, velod: &mut Client, files: &[Whole<'_>]) -> anyhow::Result<()> {
+pub fn keep(node: &Node, velod: &mut Client, files: &[CompleteFile<'_>]) -> anyhow::Result<()> {
     let context = "the files are complete, but this node cannot pass them on to others";
     for batch in files.chunks(MAX_DESCRIPTORS) {
         let referred: Vec<_> = batch
             .iter()
-            .map(|one| (Referred { blob: one.blob, mtime_ns: one.mtime_ns }, one.file.as_fd()))
+            .map(|one| (InPlaceFile { blob: one.blob, mtime_ns: one.mtime_ns }, one.file.as_fd()))
             .collect();
         // A velod of an earlier release closes the connection.
         match node.velod()?.refer(&referred, false) {
             Err(ClientError::Velod(error)) if error.code == ErrorCode::Invalid => {
                 let mut velod = node.velod()?;
-                for Whole { blob, file, .. } in batch {
+                for CompleteFile { blob, file, .. } in batch {
                     let mut file: &File = file;
                     file.rewind().context(context)?;
                     velod.ingest(*blob, file.as_fd()).context(context)?;
                 }
             }
-            kept => super::forget(velod, kept.context(context)?),
+            kept => super::evict(velod, kept.context(context)?),
         }
     }
     Ok(())
 }
 
 /// Like [`keep`]. The user has the files in any case, so a failure is only a warning.
-pub fn register(node: &Node, velod: &mut Client, files: &[Whole<'_>]) {
+pub fn register(node: &Node, velod: &mut Client, files: &[CompleteFile<'_>]) {
     if let Err(error) = keep(node, velod, files) {
         node.output.warn(format!("{error:#}"));
     }
@@ -76,7 +76,7 @@ impl Register {
         Ok(size_bytes > PIECE_BYTES
             && velod
                 .stat_one(blob)?
-                .is_none_or(|stat| !stat.complete || (self == Self::All && is_elsewhere(&stat))))
+                .is_none_or(|stat| !stat.complete || (self == Self::All && is_in_place(&stat))))
     }
 }
 
@@ -103,7 +103,7 @@ pub fn register_entries<'a>(
             |entry: &Entry<'_>| Some((entry.blob, File::from(regular(destination.fd(), entry.path)?.0)));
         let files: Vec<(BlobId, File)> = batch.iter().filter_map(open).collect();
         let files: Vec<_> =
-            files.iter().map(|(blob, file)| Whole { blob: *blob, file, mtime_ns: 0 }).collect();
+            files.iter().map(|(blob, file)| CompleteFile { blob: *blob, file, mtime_ns: 0 }).collect();
         register(node, velod, &files);
     }
     Ok(())
@@ -113,7 +113,7 @@ pub fn register_entries<'a>(
 pub fn copy_into_store(velod: &mut Client, blobs: Vec<BlobId>, interrupt: &Interrupt) -> anyhow::Result<()> {
     for blob in blobs {
         interrupt.check()?;
-        if velod.stat_one(blob)?.as_ref().is_some_and(is_elsewhere) {
+        if velod.stat_one(blob)?.as_ref().is_some_and(is_in_place) {
             super::content::find(velod, blob)?;
         }
     }

@@ -36,7 +36,7 @@ impl Keep {
     pub fn writes_directly(self, stat: Option<&BlobStat>) -> bool {
         self.is_direct()
             && stat.is_none_or(|stat| match stat.complete {
-                true => is_elsewhere(stat) || (self == Self::Moved && !stat.pinned),
+                true => is_in_place(stat) || (self == Self::Moved && !stat.pinned),
                 // Resume a partial blob in the store.
                 false => self == Self::Nothing || stat.stored_bytes == 0,
             })
@@ -44,6 +44,6 @@ impl Keep {
 }
 
 /// Returns whether the node has a blob only in a file outside its store.
-pub fn is_elsewhere(stat: &BlobStat) -> bool {
+pub fn is_in_place(stat: &BlobStat) -> bool {
     stat.complete && stat.stored_bytes == 0 && stat.size_bytes != Some(0)
 }

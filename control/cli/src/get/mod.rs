@@ -9,13 +9,13 @@ mod compare;
 mod content;
 mod copy;
 mod destination;
-pub mod elsewhere;
 mod explain;
 mod fetch;
 mod file;
 mod folding;
 pub mod hub_cache;
 pub mod image_lock;
+pub mod import;
 mod in_place;
 mod keep;
 pub mod naming;
@@ -54,7 +54,7 @@ pub use destination::Destination;
 pub use explain::{Explain, Explanation};
 pub use fetch::{Traffic, builds, fetch, plan as fetch_plan};
 pub use keep::Keep;
-pub use keep::is_elsewhere;
+pub use keep::is_in_place;
 pub use pinned::save_pinned;
 pub use place::mtime_ns;
 pub use repair::quarantine;
@@ -204,21 +204,21 @@ pub fn absent(velod: &mut Client, blobs: impl IntoIterator<Item = BlobId>) -> an
 }
 
 /// Evicts imported content after `--no-keep`.
-pub fn forget_import(velod: &mut Client, id: ObjectId) {
+pub fn evict_import(velod: &mut Client, id: ObjectId) {
     let mut blobs = vec![id.blob];
     if id.kind == ObjectKind::Tree
         && let Ok(tree) = table(velod, id)
     {
         blobs.extend(tree.packs().chain(tree.blobs()).map(|named| named.blob));
     }
-    forget(velod, blobs);
+    evict(velod, blobs);
 }
 
 /// Evicts blobs that are neither pinned nor in use. Errors are ignored, because cached blobs are evicted
 /// eventually.
-fn forget(velod: &mut Client, blobs: Vec<BlobId>) {
+fn evict(velod: &mut Client, blobs: Vec<BlobId>) {
     for batch in blobs.chunks(4096) {
-        let _ = velod.forget(batch.to_vec());
+        let _ = velod.evict(batch.to_vec());
     }
 }
 

@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 
 use velo_object::ObjectId;
 
-use super::elsewhere::is_url;
+use super::import::is_url;
 use crate::exit::Failure;
 
 /// Minimum length of an id prefix.

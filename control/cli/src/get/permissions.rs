@@ -30,7 +30,7 @@ impl Permissions {
     }
 
     /// Returns the creation mode. A replacement is private until it gets the old file's permissions.
-    pub fn at_first(&self) -> Mode {
+    pub fn initial_mode(&self) -> Mode {
         let readers = if self.replaced.is_some() { Readers::Owner } else { self.readers };
         Mode::from_raw_mode(self.kind.mode() & readers.mask())
     }
@@ -99,7 +99,7 @@ mod tests {
         std::fs::write(&old, b"").expect("a file");
         std::fs::set_permissions(&old, std::fs::Permissions::from_mode(mode)).expect("a mode");
         let permissions = Permissions::of(dir.as_fd(), OsStr::new("old"), kind, readers);
-        assert_eq!(permissions.at_first().as_raw_mode() & 0o077, 0);
+        assert_eq!(permissions.initial_mode().as_raw_mode() & 0o077, 0);
         let new = tempfile::tempfile_in(path.path()).expect("a file");
         permissions.apply(dir.as_fd(), new.as_fd()).expect("applied");
         new.metadata().expect("a file").mode() & 0o777
@@ -120,7 +120,7 @@ mod tests {
         let path = tempfile::tempdir().expect("a directory");
         let dir = std::fs::File::open(path.path()).expect("a directory");
         let mode = |kind, readers| {
-            Permissions::of(dir.as_fd(), OsStr::new("new"), kind, readers).at_first().as_raw_mode()
+            Permissions::of(dir.as_fd(), OsStr::new("new"), kind, readers).initial_mode().as_raw_mode()
         };
         assert_eq!(mode(EntryKind::File, Readers::Owner), 0o600);
         assert_eq!(mode(EntryKind::Executable, Readers::Group), 0o750);

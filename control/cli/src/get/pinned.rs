@@ -11,8 +11,8 @@ use velo_object::{BlobId, ObjectKind, PIECE_BYTES};
 use velo_socket::{Client, ErrorCode};
 
 use super::destination::regular;
-use super::fetch::all_here;
-use super::{Destination, is_elsewhere, quarantine, table, threads};
+use super::fetch::all_local;
+use super::{Destination, is_in_place, quarantine, table, threads};
 use crate::interrupt::Interrupt;
 use crate::node::Node;
 use crate::progress::Progress;
@@ -45,12 +45,12 @@ pub fn save_pinned<'p>(
         progress.total(size);
         let (name, reader) = (destination.show(path), file.try_clone()?);
         let hashed = progress.during(interrupt, |step| Version::hashed(reader, threads(), step))?;
-        let blob = hashed.with_context(|| format!("cannot read {name}"))?.named().blob;
+        let blob = hashed.with_context(|| format!("cannot read {name}"))?.sized_blob().blob;
         if !pinned.take(node, blob, size)? {
             continue;
         }
         // The ingest keeps an existing stored copy, so that copy must be intact.
-        if velod.stat_one(blob)?.is_some_and(|stat| stat.complete && !is_elsewhere(&stat)) {
+        if velod.stat_one(blob)?.is_some_and(|stat| stat.complete && !is_in_place(&stat)) {
             quarantine(node, &[blob], interrupt)?;
         }
         file.rewind()?;
@@ -79,7 +79,7 @@ impl PinnedBlobs {
         // A version with a complete chain of deltas needs no copy of its own.
         let mut chained = HashSet::new();
         for chain in chains::all(velod)? {
-            if all_here(velod, chain.blobs())? {
+            if all_local(velod, chain.blobs())? {
                 chained.insert(chain.target());
             }
             blobs.extend(chain.blobs().map(|blob| (blob, None)));
@@ -102,7 +102,7 @@ impl PinnedBlobs {
             for ((blob, size), stat) in batch.iter().zip(stats) {
                 let stat = stat.filter(|stat| stat.complete);
                 // A copy that the store made for a reader is not pinned, and can be evicted.
-                let is_stored = stat.as_ref().is_some_and(|stat| stat.pinned && !is_elsewhere(stat));
+                let is_stored = stat.as_ref().is_some_and(|stat| stat.pinned && !is_in_place(stat));
                 let group = if is_stored { &mut pinned.stored } else { &mut pinned.at_risk };
                 group.entry(size.or(stat.and_then(|stat| stat.size_bytes))).or_default().insert(*blob);
             }

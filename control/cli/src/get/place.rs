@@ -16,7 +16,7 @@ use super::copy::{copy, read_small, verify};
 use super::destination::rename_over;
 use super::permissions::Permissions;
 use super::source::Content;
-use super::temporary::{anew, lock_file, own_name};
+use super::temporary::{lock_file, own_name, recreate};
 use crate::exit::Failure;
 use crate::interrupt::Interrupt;
 
@@ -26,7 +26,7 @@ pub struct Placement {
     pub dir: Arc<OwnedFd>,
     pub name: OsString,
     /// The path for messages.
-    pub shown: String,
+    pub display_name: String,
     pub kind: EntryKind,
     pub blob: BlobId,
     /// The modification time to set, or 0.
@@ -80,10 +80,12 @@ impl Placement {
                 Ok(Some(placed)) => return Ok(placed),
                 // Another run swept the temporary file.
                 Ok(None) if attempts > 0 => {}
-                Ok(None) => bail!("cannot write {}: its temporary file keeps being removed", self.shown),
+                Ok(None) => {
+                    bail!("cannot write {}: its temporary file keeps being removed", self.display_name)
+                }
                 Err(error) => {
                     let _ = rustix::fs::unlinkat(&self.dir, &temporary, AtFlags::empty());
-                    return Err(error.context(format!("cannot write {}", self.shown)));
+                    return Err(error.context(format!("cannot write {}", self.display_name)));
                 }
             }
         }
@@ -92,7 +94,7 @@ impl Placement {
     /// Writes it, and leaves it under the temporary name of this run.
     pub fn stage(&self, interrupt: &Interrupt, mut step: impl FnMut(u64)) -> anyhow::Result<Placed> {
         self.write(&own_name(&self.blob, &self.name), interrupt, &mut step)
-            .with_context(|| format!("cannot write {}", self.shown))
+            .with_context(|| format!("cannot write {}", self.display_name))
     }
 
     fn write(
@@ -113,8 +115,8 @@ impl Placement {
             return Ok(Placed::Linked);
         }
         let flags = OFlags::RDWR | OFlags::CREATE | OFlags::EXCL | OFlags::NOFOLLOW | OFlags::CLOEXEC;
-        let mode = permissions.at_first();
-        let file = File::from(anew(dir, temporary, || rustix::fs::openat(dir, temporary, flags, mode))?);
+        let mode = permissions.initial_mode();
+        let file = File::from(recreate(dir, temporary, || rustix::fs::openat(dir, temporary, flags, mode))?);
         if self.content.size_bytes >= LOCKED_BYTES {
             lock_file(file.as_fd());
         }
@@ -148,7 +150,7 @@ impl Placement {
             ));
         }
         let target = OsStr::from_bytes(&target);
-        anew(self.dir.as_fd(), temporary, || rustix::fs::symlinkat(target, &self.dir, temporary))?;
+        recreate(self.dir.as_fd(), temporary, || rustix::fs::symlinkat(target, &self.dir, temporary))?;
         if self.mtime_ns != 0 {
             rustix::fs::utimensat(&self.dir, temporary, &times(self.mtime_ns), AtFlags::SYMLINK_NOFOLLOW)?;
         }
@@ -165,7 +167,7 @@ impl Placement {
 
     fn hard_link(&self, temporary: &OsStr) -> anyhow::Result<()> {
         let file = &*self.content.file;
-        let linked = anew(self.dir.as_fd(), temporary, || link_open_file(file, &self.dir, temporary));
+        let linked = recreate(self.dir.as_fd(), temporary, || link_open_file(file, &self.dir, temporary));
         linked.map_err(|error| match error {
             Errno::XDEV => anyhow!("--link: the store is on another file system; omit --link"),
             Errno::PERM | Errno::ACCESS => {

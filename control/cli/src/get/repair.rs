@@ -4,7 +4,7 @@ use velo_object::BlobId;
 use velo_socket::{Client, ErrorCode, Response};
 
 use super::source::{Damaged, MAX_REPAIRS};
-use super::{Get, Request, absent, elsewhere};
+use super::{Get, Request, absent, import};
 use crate::exit::{self, Failure};
 use crate::interrupt::Interrupt;
 use crate::node::Node;
@@ -70,7 +70,7 @@ impl Get<'_> {
         self.losses.discarded.extend(blobs);
         quarantine(self.node, blobs, self.limits.interrupt)?;
         if let Some(url) = request.url.as_ref().filter(|_| !blobs.is_empty()) {
-            elsewhere::import(self.node, url, &request.filter, self.limits.interrupt, self.progress)?;
+            import::import(self.node, url, &request.filter, self.limits.interrupt, self.progress)?;
         }
         Ok(())
     }

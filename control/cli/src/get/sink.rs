@@ -13,7 +13,7 @@ use velo_socket::{Client, JobId, Pull};
 use super::copy::verify;
 use super::destination::rename_over;
 use super::fetch::{self, Traffic};
-use super::in_place::Whole;
+use super::in_place::CompleteFile;
 use super::permissions::Permissions;
 use super::place::set_mtime;
 use super::source::Content;
@@ -54,7 +54,7 @@ impl Sink {
     ) -> anyhow::Result<Self> {
         let permissions = Permissions::of(dir.as_fd(), name, kind, readers);
         let Receiving { file, name: temporary, lock } =
-            receive_into(dir.as_fd(), &blob, name, permissions.at_first())
+            receive_into(dir.as_fd(), &blob, name, permissions.initial_mode())
                 .with_context(|| format!("cannot make a temporary file for {}", name.display()))?;
         let (file, name) = (Arc::new(file), name.to_owned());
         Ok(Self { blob, size_bytes, file, dir, temporary, _lock: lock, name, permissions, mtime_ns })
@@ -65,8 +65,8 @@ impl Sink {
     }
 
     /// Describes the file for registration as a location. It must have its final name.
-    pub fn whole(&self) -> Whole<'_> {
-        Whole { blob: self.blob, file: &self.file, mtime_ns: self.mtime_ns }
+    pub fn as_complete(&self) -> CompleteFile<'_> {
+        CompleteFile { blob: self.blob, file: &self.file, mtime_ns: self.mtime_ns }
     }
 
     /// Gives the file its final name, and returns its content.
@@ -167,11 +167,11 @@ pub fn pull(
     limits: Limits<'_>,
     progress: &mut Progress,
 ) -> anyhow::Result<Traffic> {
-    let job = Job { is_local: are_here(velod, sinks)?, ..Job::of(sinks) };
+    let job = Job { is_local: are_local(velod, sinks)?, ..Job::of(sinks) };
     fetch::watch(node, job.start(node, velod, limits)?, limits, progress)?.complete()
 }
 
 /// Whether this node has the blobs of all these files.
-pub fn are_here(velod: &mut Client, sinks: &[Sink]) -> anyhow::Result<bool> {
-    fetch::all_here(velod, sinks.iter().map(|sink| sink.blob))
+pub fn are_local(velod: &mut Client, sinks: &[Sink]) -> anyhow::Result<bool> {
+    fetch::all_local(velod, sinks.iter().map(|sink| sink.blob))
 }

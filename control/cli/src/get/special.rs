@@ -18,7 +18,7 @@ use crate::interrupt::Interrupt;
 use crate::output;
 
 /// Interval between attempts to open a pipe without a reader.
-const LOOK_AGAIN: Duration = Duration::from_millis(50);
+const RETRY_INTERVAL: Duration = Duration::from_millis(50);
 
 /// Whether DEST means standard output.
 pub fn is_stdout(dest: &Path) -> bool {
@@ -31,7 +31,7 @@ pub fn is_special(dest: &Path) -> bool {
 }
 
 /// Resolves a link to a file. A dangling link is returned unchanged, and will be replaced.
-pub fn behind_links(dest: &Path) -> PathBuf {
+pub fn resolve_link(dest: &Path) -> PathBuf {
     let is_link = dest.symlink_metadata().is_ok_and(|found| found.is_symlink());
     if is_link && dest.is_file() { dest.canonicalize().ok() } else { None }.unwrap_or_else(|| dest.to_owned())
 }
@@ -77,7 +77,7 @@ fn open(dest: &Path, interrupt: &Interrupt) -> anyhow::Result<File> {
         match OpenOptions::new().write(true).custom_flags(flags).open(dest) {
             Err(error) if error.raw_os_error() == Some(Errno::NXIO.raw_os_error()) => {
                 interrupt.check()?;
-                std::thread::sleep(LOOK_AGAIN);
+                std::thread::sleep(RETRY_INTERVAL);
             }
             opened => {
                 let file = opened?;
@@ -136,9 +136,9 @@ mod tests {
         std::fs::write(at("file"), b"x").expect("room");
         symlink("file", at("link")).expect("a link");
         symlink("nothing", at("dangling")).expect("a link");
-        assert_eq!(behind_links(&at("link")), at("file"));
+        assert_eq!(resolve_link(&at("link")), at("file"));
         for name in ["file", "dangling", "new"] {
-            assert_eq!(behind_links(&at(name)), at(name));
+            assert_eq!(resolve_link(&at(name)), at(name));
         }
     }
 }

@@ -16,12 +16,12 @@ use crate::node::Node;
 
 /// An entry of the destination.
 #[derive(Debug)]
-pub struct Found {
+pub struct ExistingEntry {
     pub path: Vec<u8>,
     is_directory: bool,
 }
 
-impl Found {
+impl ExistingEntry {
     /// The path for output. A directory ends with a slash.
     pub fn text(&self) -> String {
         path_text(&self.path) + if self.is_directory { "/" } else { "" }
@@ -44,11 +44,11 @@ pub struct Survey {
     /// Whether the destination has more than temporary files.
     pub is_update: bool,
     /// Entries that the tree lacks. Their subdirectories are searched only for `--delete`.
-    pub extra: Vec<Found>,
+    pub extra: Vec<ExistingEntry>,
     /// The contents of directories that become files.
-    pub obstacles: Vec<Found>,
+    pub obstacles: Vec<ExistingEntry>,
     /// Files and links that become directories.
-    pub displaced: Vec<Found>,
+    pub displaced: Vec<ExistingEntry>,
 }
 
 impl Survey {
@@ -107,7 +107,7 @@ struct Scanner<'a> {
 }
 
 impl Scanner<'_> {
-    fn list(&self, parent: &[u8]) -> anyhow::Result<Vec<Found>> {
+    fn list(&self, parent: &[u8]) -> anyhow::Result<Vec<ExistingEntry>> {
         let context = || format!("cannot read {}", self.destination.show(parent));
         let dir = match open_directory(self.destination, parent) {
             Err(Errno::NOENT) => return Ok(Vec::new()),
@@ -126,14 +126,18 @@ impl Scanner<'_> {
                 known => known.is_dir(),
             };
             let path = if parent.is_empty() { name.to_vec() } else { [parent, name].join(&b'/') };
-            found.push(Found { path, is_directory });
+            found.push(ExistingEntry { path, is_directory });
         }
         found.sort_unstable_by(|a, b| path_order(&a.path, &b.path));
         Ok(found)
     }
 
     /// Checks that a file can replace `found`, and lists the entries that must be deleted for that.
-    fn check_replaceable(&self, found: &Found, obstacles: &mut Vec<Found>) -> anyhow::Result<()> {
+    fn check_replaceable(
+        &self,
+        found: &ExistingEntry,
+        obstacles: &mut Vec<ExistingEntry>,
+    ) -> anyhow::Result<()> {
         if !found.is_directory {
             return Ok(());
         }
@@ -149,7 +153,7 @@ impl Scanner<'_> {
     }
 
     /// Lists the deletable part of `found`. Returns whether that is all of it.
-    fn collect(&self, found: Found, deleted: &mut Vec<Found>) -> anyhow::Result<bool> {
+    fn collect(&self, found: ExistingEntry, deleted: &mut Vec<ExistingEntry>) -> anyhow::Result<bool> {
         let filter = &self.request.filter;
         if filter.excludes(&found.path, found.is_directory)
             || (found.is_directory && !self.collect_contents(&found.path, deleted)?)
@@ -165,7 +169,7 @@ impl Scanner<'_> {
     }
 
     /// Lists the deletable contents of a directory. Returns whether the directory can then be deleted.
-    fn collect_contents(&self, path: &[u8], deleted: &mut Vec<Found>) -> anyhow::Result<bool> {
+    fn collect_contents(&self, path: &[u8], deleted: &mut Vec<ExistingEntry>) -> anyhow::Result<bool> {
         let stat = |path: &[u8]| {
             beneath::open(self.destination.fd(), path, OFlags::PATH, Mode::empty())
                 .and_then(|dir| rustix::fs::fstat(dir.as_fd()))

@@ -68,7 +68,7 @@ fn digits_of(name: &OsStr) -> String {
 }
 
 /// Creates a file under a name of this run, and replaces the leftover of a failed attempt.
-pub fn anew<T>(
+pub fn recreate<T>(
     dir: BorrowedFd<'_>,
     temporary: &OsStr,
     make: impl Fn() -> Result<T, Errno>,
@@ -154,7 +154,7 @@ pub fn receive(dir: BorrowedFd<'_>, blob: &BlobId, name: &OsStr, mode: Mode) -> 
         return Ok(Receiving { file: File::from(file), name: shared, lock });
     }
     let own = own_name(blob, name);
-    let lock = anew(dir, &own, || rustix::fs::openat(dir, &own, flags | OFlags::EXCL, mode))?;
+    let lock = recreate(dir, &own, || rustix::fs::openat(dir, &own, flags | OFlags::EXCL, mode))?;
     lock_file(lock.as_fd());
     let file = rustix::fs::openat(dir, &own, flags - OFlags::CREATE, Mode::empty())?;
     Ok(Receiving { file: File::from(file), name: own, lock })

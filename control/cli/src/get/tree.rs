@@ -10,16 +10,16 @@ use velo_object::tree::path_text;
 use velo_object::{EntryKind, ObjectId, Tree};
 use velo_socket::Client;
 
-use super::content::{Brought, Contents};
-use super::destination::Closed;
+use super::content::{BlobOpener, Contents};
+use super::destination::RestrictedDirs;
 use super::destination::regular;
 use super::selection::Selection;
 use super::staging::Replacement;
 use super::staging::Slot;
-use super::survey::{Found, Survey};
+use super::survey::{ExistingEntry, Survey};
 use super::update::{Plan, Update};
 use super::{Destination, Get, Keep, Request, SPARE_BYTES, Summary, Traffic};
-use super::{absent, compare, fetch, fits, folding, forget, is_elsewhere, naming, special, temporary};
+use super::{absent, compare, evict, fetch, fits, folding, is_in_place, naming, special, temporary};
 use super::{image_lock, save_pinned};
 use crate::exit::Failure;
 use crate::{beneath, readers};
@@ -42,7 +42,7 @@ impl Get<'_> {
             self.progress.phase("finding");
             traffic = fetch(self.node, &[id], true, self.limits, self.progress)?;
         }
-        let mut opener = Brought::to(self.node, self.limits);
+        let mut opener = BlobOpener::new(self.node, self.limits);
         let tree = self.repairing(request, |_| opener.table(velod, id))?;
         if self.options.keep == Keep::Nothing {
             fetched.extend(absent(velod, tree.packs().chain(tree.blobs()).map(|named| named.blob))?);
@@ -64,7 +64,7 @@ impl Get<'_> {
                 request.check_for_file()?;
                 let own_name = std::ffi::OsStr::from_bytes(beneath::split(entry.path).1);
                 let dest = if naming::is_folder(dest) { dest.join(own_name) } else { dest.to_owned() };
-                let dest = if entry.kind == EntryKind::Symlink { dest } else { special::behind_links(&dest) };
+                let dest = if entry.kind == EntryKind::Symlink { dest } else { special::resolve_link(&dest) };
                 let (parent, name) = naming::split(&dest)?;
                 let selection = Selection::new(&tree, &request.filter, Some(name.as_bytes()))?;
                 self.directory(velod, id, &selection, parent, request, started)?
@@ -75,8 +75,8 @@ impl Get<'_> {
             }
         };
         if self.options.keep == Keep::Nothing {
-            fetched.extend(opener.again());
-            forget(velod, fetched);
+            fetched.extend(opener.refetched());
+            evict(velod, fetched);
         } else if !request.dry_run {
             // The destination is complete, whatever the result.
             let _ = self.index_packs(velod, id, &tree);
@@ -89,7 +89,7 @@ impl Get<'_> {
     /// for the tree does that.
     fn index_packs(&mut self, velod: &mut Client, id: ObjectId, tree: &Tree<Vec<u8>>) -> anyhow::Result<()> {
         let samples = tree.packed().filter(|packed| packed.offset_bytes == 0).map(|packed| packed.entry.blob);
-        if !fetch::all_here(velod, samples)? && fetch::tree_is_here(velod, tree)? {
+        if !fetch::all_local(velod, samples)? && fetch::tree_is_local(velod, tree)? {
             fetch(self.node, &[id], false, self.limits, self.progress)?;
         }
         Ok(())
@@ -109,7 +109,7 @@ impl Get<'_> {
             return Ok(summary(id, selection, &indexes, &Survey::default(), request));
         }
         let mut destination =
-            Destination::open_for(dest, readers::recall(velod, id)?, Closed::of(selection))?;
+            Destination::open_for(dest, readers::recall(velod, id)?, RestrictedDirs::of(selection))?;
         let ignores_case = !request.dry_run && folding::check(selection, &destination)?;
         let keep = self.keep_at(&destination);
         let was_empty = compare::is_empty(destination.fd())?;
@@ -195,7 +195,7 @@ impl Get<'_> {
             if entry.is_packed() {
                 needed = needed.saturating_add(entry.size_bytes);
             } else if entry.has_content() && !shared {
-                let stat = velod.stat_one(entry.blob)?.filter(|stat| stat.complete && !is_elsewhere(stat));
+                let stat = velod.stat_one(entry.blob)?.filter(|stat| stat.complete && !is_in_place(stat));
                 let stored = stat.map_or(entry.size_bytes, |stat| stat.stored_bytes.min(entry.size_bytes));
                 let Slot { dir, name, .. } = Slot::of(destination, entry.path, true)?;
                 let received = temporary::received_bytes(dir.as_fd(), &name, &entry.blob);
@@ -217,7 +217,7 @@ fn summary(
     survey: &Survey,
     request: &Request,
 ) -> Summary {
-    let others = survey.obstacles.iter().chain(&survey.extra).map(Found::text).collect();
+    let others = survey.obstacles.iter().chain(&survey.extra).map(ExistingEntry::text).collect();
     let (deleted_paths, extra_paths) =
         if request.delete { (others, Vec::new()) } else { (Vec::new(), others) };
     let paths = indexes.iter().map(|&index| path_text(selection.entry(index).path));

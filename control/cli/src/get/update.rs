@@ -7,17 +7,17 @@ use velo_object::tree::path_text;
 use velo_object::{BlobId, Entry, ObjectId, ObjectKind};
 use velo_socket::Client;
 
-use super::content::{Brought, Contents};
+use super::content::{BlobOpener, Contents};
 use super::fetch::{self, Outcome};
 use super::in_place::{self, Register};
 use super::selection::Selection;
-use super::sink::{Job, are_here};
+use super::sink::{Job, are_local};
 use super::source::Content;
 use super::source::{Damaged, MAX_REPAIRS};
 use super::staging::{Replacement, Slot, Staging};
-use super::survey::{Found, Survey};
+use super::survey::{ExistingEntry, Survey};
 use super::write::Writer;
-use super::{Destination, Get, Keep, Request, Sink, Summary, Traffic, absent, forget, list_paths};
+use super::{Destination, Get, Keep, Request, Sink, Summary, Traffic, absent, evict, list_paths};
 
 /// The limit for descriptors in one job, below that of the socket.
 const MAX_SINKS: usize = 200;
@@ -108,7 +108,7 @@ impl<'a, 'g> Update<'a, 'g> {
             in_place::register(
                 self.get.node,
                 self.velod,
-                &sinks.map(|(_, sink)| sink.whole()).collect::<Vec<_>>(),
+                &sinks.map(|(_, sink)| sink.as_complete()).collect::<Vec<_>>(),
             );
             // Duplicates and unchanged files become locations too, so that any one of equal files can be
             // deleted.
@@ -125,7 +125,7 @@ impl<'a, 'g> Update<'a, 'g> {
         deleted
     }
 
-    fn delete(&self, entries: &[Found]) -> anyhow::Result<()> {
+    fn delete(&self, entries: &[ExistingEntry]) -> anyhow::Result<()> {
         entries.iter().try_for_each(|found| found.delete(self.destination))
     }
 
@@ -134,7 +134,7 @@ impl<'a, 'g> Update<'a, 'g> {
         let Plan { id, selection, indexes, keep, replacement, .. } = self.plan;
         self.get.progress.phase("getting");
         // Built files stay in the store, as the base of the next version.
-        let builds = if keep == Keep::Nothing || fetch::tree_is_here(self.velod, selection.tree)? {
+        let builds = if keep == Keep::Nothing || fetch::tree_is_local(self.velod, selection.tree)? {
             HashSet::new()
         } else {
             fetch::builds(self.get.node, id)
@@ -160,7 +160,7 @@ impl<'a, 'g> Update<'a, 'g> {
             self.fetch_blobs(
                 self.containers(&kept).into_iter().flatten().filter(|blob| !direct_blobs.contains(blob)),
             )?;
-        } else if direct.is_empty() && !fetch::tree_is_here(self.velod, selection.tree)? {
+        } else if direct.is_empty() && !fetch::tree_is_local(self.velod, selection.tree)? {
             self.fetch(&[id])?;
         }
         let duplicates: HashSet<BlobId> = copied
@@ -197,10 +197,10 @@ impl<'a, 'g> Update<'a, 'g> {
         let mut job = Job::of(&sinks);
         if with_tree {
             job.roots = vec![(id, None)];
-            job.is_local = fetch::tree_is_here(self.velod, selection.tree)?;
+            job.is_local = fetch::tree_is_local(self.velod, selection.tree)?;
         } else {
             job.roots.insert(0, (id, None));
-            (job.tables_only, job.is_local) = (true, are_here(self.velod, &sinks)?);
+            (job.tables_only, job.is_local) = (true, are_local(self.velod, &sinks)?);
         }
         let job = job.start(node, self.velod, limits)?;
         let outcome = fetch::watch(node, job, limits, self.get.progress)?;
@@ -226,7 +226,7 @@ impl<'a, 'g> Update<'a, 'g> {
             in_place::register(
                 self.get.node,
                 self.velod,
-                &finished.iter().map(|(_, sink)| sink.whole()).collect::<Vec<_>>(),
+                &finished.iter().map(|(_, sink)| sink.as_complete()).collect::<Vec<_>>(),
             );
         }
         limits.interrupt.check()
@@ -243,7 +243,7 @@ impl<'a, 'g> Update<'a, 'g> {
             }
             self.get.progress.phase("writing");
             self.get.progress.total(selection.bytes_of(&indexes));
-            let mut opener = Brought::to(self.get.node, self.get.limits);
+            let mut opener = BlobOpener::new(self.get.node, self.get.limits);
             let mut contents = Contents::of(self.velod, &mut opener, selection.tree, self.received.clone());
             let writer = Writer {
                 selection,
@@ -272,7 +272,7 @@ impl<'a, 'g> Update<'a, 'g> {
             refetched.extend(blobs);
         }
         if keep == Keep::Nothing {
-            forget(self.velod, refetched);
+            evict(self.velod, refetched);
         }
         Ok(())
     }
@@ -307,7 +307,7 @@ impl<'a, 'g> Update<'a, 'g> {
         self.traffic.join(&outcome.traffic);
         if let Some(error) = outcome.stall {
             self.stall.get_or_insert(error);
-            self.get.limits.patience = self.get.limits.patience.min(SHORT_WAIT);
+            self.get.limits.timeout = self.get.limits.timeout.min(SHORT_WAIT);
         }
     }
 

@@ -94,7 +94,7 @@ impl Writer<'_> {
                     content,
                     dir,
                     name,
-                    shown: destination.show(entry.path),
+                    display_name: destination.show(entry.path),
                     kind: entry.kind,
                     blob: entry.blob,
                     mtime_ns: entry.mtime_ns,
@@ -166,7 +166,7 @@ mod tests {
         Placement {
             dir: Destination::open(dir).unwrap().directory(b"").unwrap(),
             name: OsString::from(name),
-            shown: name.to_owned(),
+            display_name: name.to_owned(),
             kind,
             blob: BlobId::of(bytes),
             mtime_ns: 0,

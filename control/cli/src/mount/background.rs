@@ -9,7 +9,7 @@ use std::process::{Command, Stdio};
 use anyhow::{Context, bail};
 use serde_json::Value;
 
-use crate::exit::{FAILED, Said};
+use crate::exit::{FAILED, Reported};
 use crate::node::Node;
 
 /// Starts `velo mount` with these arguments and `dir` in the background. Returns when the mount is ready.
@@ -42,9 +42,9 @@ pub fn start(node: &Node, dir: &Path, arguments: &[OsString]) -> anyhow::Result<
         let status = response["status"].as_u64().and_then(|status| status.try_into().ok()).unwrap_or(FAILED);
         let reason = response["error"].as_str().unwrap_or_default().to_owned();
         node.output.failure(&anyhow::Error::msg(reason), status);
-        return Err(Said(status).into());
+        return Err(Reported(status).into());
     }
-    node.output.answer(&response, || {
+    node.output.result(&response, || {
         if node.output.quiet {
             return String::new();
         }

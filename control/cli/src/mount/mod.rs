@@ -12,31 +12,31 @@ use std::time::{Duration, Instant};
 use velo_api::{PullReply, PullRequest, SourcesReply, SourcesRequest};
 use velo_mount::Control;
 use velo_object::{BlobId, ObjectKind};
-use velo_object::{Named, NodeId, ObjectId};
+use velo_object::{NodeId, ObjectId, SizedBlob};
 use velo_socket::JobState;
 use velo_socket::{Client, ErrorCode, JobId, Priority};
 
 use crate::exit::Failure;
 use crate::get;
 use crate::interrupt::Interrupt;
-use crate::job::PATIENCE;
+use crate::job::SOURCE_TIMEOUT;
 use crate::node::Node;
 
 /// Interval between checks whether a file's size is known.
-const LOOK_EVERY: Duration = Duration::from_millis(10);
+const POLL_INTERVAL: Duration = Duration::from_millis(10);
 /// Maximum delay of the first read by the request for a plan.
 const PLAN_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// A mount's client of the control service. It looks up the address for each request, to survive restarts.
 #[derive(Debug)]
-pub struct Supplier {
+pub struct ControlClient {
     node: Node,
     content: ObjectId,
     /// The blobs that the fetch service builds from deltas, requested at the first read of a missing blob.
     builds: OnceLock<HashSet<BlobId>>,
 }
 
-impl Supplier {
+impl ControlClient {
     pub fn new(node: &Node, content: ObjectId) -> Self {
         Self { node: node.clone(), content, builds: OnceLock::new() }
     }
@@ -57,7 +57,7 @@ impl Supplier {
     }
 }
 
-impl Control for Supplier {
+impl Control for ControlClient {
     fn fetch(&self, tree: ObjectId) -> Result<JobId, String> {
         self.start_job(tree, Priority::Normal)
     }
@@ -67,7 +67,7 @@ impl Control for Supplier {
         self.builds().contains(&blob).then(|| self.start_job(id, Priority::Interactive).ok())?
     }
 
-    fn feed(&self, job: JobId) -> Result<Vec<NodeId>, String> {
+    fn add_sources(&self, job: JobId) -> Result<Vec<NodeId>, String> {
         let request = SourcesRequest { job };
         let reply =
             self.node.control().and_then(|control| control.post::<SourcesReply>("/v1/sources", &request));
@@ -90,19 +90,19 @@ pub fn size_of(
     velod: &mut Client,
     id: ObjectId,
     interrupt: &Interrupt,
-) -> anyhow::Result<Named> {
+) -> anyhow::Result<SizedBlob> {
     let mut started = Instant::now();
     let mut job = None;
     let found = loop {
         match velod.open(id.blob, true) {
-            Ok((_, _, size_bytes, _)) => break Ok(Named { blob: id.blob, size_bytes }),
+            Ok((_, _, size_bytes, _)) => break Ok(SizedBlob { blob: id.blob, size_bytes }),
             Err(error) if error.code() == Some(ErrorCode::NotFound) => {}
             Err(error) => break Err(error.into()),
         }
         if job.is_none() {
-            job = Some(Supplier::new(node, id).fetch(id).map_err(Failure::unreachable)?);
+            job = Some(ControlClient::new(node, id).fetch(id).map_err(Failure::unreachable)?);
         }
-        if started.elapsed() >= PATIENCE {
+        if started.elapsed() >= SOURCE_TIMEOUT {
             // Building a large version can take longer.
             if velod.jobs()?.iter().any(|status| {
                 Some(status.job) == job && status.state == JobState::Running && status.total_bytes > 0
@@ -115,7 +115,7 @@ pub fn size_of(
         if let Err(interrupted) = interrupt.check() {
             break Err(interrupted);
         }
-        std::thread::sleep(LOOK_EVERY);
+        std::thread::sleep(POLL_INTERVAL);
     };
     if let Some(job) = job {
         // The mount starts its own job, which resumes this one.
@@ -125,7 +125,7 @@ pub fn size_of(
 }
 
 /// Starts logging, without the per-request messages of the FUSE library.
-pub fn begin_to_log(node: &Node) -> anyhow::Result<()> {
+pub fn start_logging(node: &Node) -> anyhow::Result<()> {
     let mut log = node.config.log.clone();
     log.level.push_str(",fuser=error");
     velo_config::logging::start("velo-mount", &log).map_err(anyhow::Error::msg)

@@ -7,7 +7,7 @@ use velo_api::{RefPut, RefView};
 use velo_object::{BlobId, ObjectId, ObjectKind};
 use velo_proto::refs::PROFILES;
 
-use crate::control::path_of;
+use crate::control::encode_path;
 use crate::node::Node;
 
 /// Returns the profile of a tree, if one is published.
@@ -29,7 +29,7 @@ pub fn publish(node: &Node, tree: ObjectId, profile: &[u8]) -> anyhow::Result<()
     node.velod()?.ingest(blob, file.as_fd())?;
     let id = ObjectId { kind: ObjectKind::Blob, blob }.to_string();
     node.control()?
-        .put::<RefView>(&format!("/v1/refs/{}", path_of(&name(tree))), &RefPut { id, expect: None })?;
+        .put::<RefView>(&format!("/v1/refs/{}", encode_path(&name(tree))), &RefPut { id, expect: None })?;
     Ok(())
 }
 

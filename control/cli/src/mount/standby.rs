@@ -12,28 +12,28 @@ use anyhow::Context;
 use signal_hook::SigId;
 use signal_hook::consts::{SIGHUP, SIGINT, SIGTERM};
 use signal_hook::low_level::{pipe, unregister};
-use velo_mount::{ENDED, Legacy};
+use velo_mount::{CLEAN_EXIT, HandoverState};
 
 use super::background;
 use crate::node::Node;
 
 /// Handle of the standby process, which exits on drop.
 #[derive(Debug)]
-pub struct Successor {
+pub struct Standby {
     to: UnixStream,
     /// Handlers that notify the standby of signals to this process.
     signals: Vec<SigId>,
     process: Child,
 }
 
-impl Successor {
+impl Standby {
     /// Starts the standby. `arguments` are those of `velo mount` without the directory. With `has_log`, it
     /// shares this process's standard error.
     pub fn start(
         node: &Node,
         dir: &Path,
         arguments: &[OsString],
-        handover: &Legacy,
+        handover: &HandoverState,
         has_log: bool,
     ) -> anyhow::Result<Self> {
         let log = if has_log {
@@ -64,10 +64,10 @@ impl Successor {
     }
 }
 
-impl Drop for Successor {
+impl Drop for Standby {
     fn drop(&mut self) {
         // Tell the standby not to take over. It may have exited already.
-        let _ = self.to.write_all(&[ENDED]);
+        let _ = self.to.write_all(&[CLEAN_EXIT]);
         let _ = self.process.wait();
         for signal in self.signals.drain(..) {
             unregister(signal);
@@ -76,10 +76,10 @@ impl Drop for Successor {
 }
 
 /// Waits until the parent is killed, and returns its state. Returns `None` if the mount ends normally.
-pub fn wait(dir: &Path) -> anyhow::Result<Option<Legacy>> {
+pub fn wait(dir: &Path) -> anyhow::Result<Option<HandoverState>> {
     background::leave_terminal()?;
     // The process was started as `exe`.
     rustix::thread::set_name(c"velo")?;
     let from = UnixStream::from(std::io::stdin().as_fd().try_clone_to_owned()?);
-    Legacy::wait(from, dir).context("`--successor` is for `velo mount` only")
+    HandoverState::wait(from, dir).context("`--successor` is for `velo mount` only")
 }

@@ -8,7 +8,7 @@ use anyhow::Context as _;
 use velo_object::{BlobId, PACKED_FILE_BYTES};
 
 use super::is_unchanged;
-use super::walk::{Found, Kind, Root};
+use super::walk::{Kind, Root, WalkEntry};
 
 /// Maximum number of descriptors in a batch.
 const FILES: usize = velo_socket::MAX_DESCRIPTORS;
@@ -22,13 +22,13 @@ const CONTENT_BYTES: u64 = 1 << 20;
 #[derive(Debug, Clone, Copy)]
 pub enum Batch<'a> {
     /// Small files and links, as their bytes. Directories between them have none.
-    Contents(&'a [Found]),
+    Contents(&'a [WalkEntry]),
     /// Files, as descriptors, and directories between them.
-    Descriptors(&'a [Found]),
+    Descriptors(&'a [WalkEntry]),
 }
 
 /// Divides the entries into batches, in order.
-pub fn divide(mut rest: &[Found]) -> Vec<Batch<'_>> {
+pub fn divide(mut rest: &[WalkEntry]) -> Vec<Batch<'_>> {
     let mut batches = Vec::new();
     while !rest.is_empty() {
         let small = longest(rest, CONTENTS, |found, bytes| {
@@ -43,9 +43,9 @@ pub fn divide(mut rest: &[Found]) -> Vec<Batch<'_>> {
 }
 
 /// Returns the length of the longest prefix that fits. `fits` receives each entry and the bytes before it.
-fn longest(found: &[Found], max: usize, fits: impl Fn(&Found, u64) -> bool) -> usize {
+fn longest(found: &[WalkEntry], max: usize, fits: impl Fn(&WalkEntry, u64) -> bool) -> usize {
     let mut bytes = 0;
-    let fits = |found: &&Found| {
+    let fits = |found: &&WalkEntry| {
         let before = bytes;
         bytes += found.size_bytes;
         fits(found, before)
@@ -54,8 +54,8 @@ fn longest(found: &[Found], max: usize, fits: impl Fn(&Found, u64) -> bool) -> u
 }
 
 /// The bytes of the files and the targets of the links.
-pub fn read(root: &Root, found: &[Found]) -> anyhow::Result<Vec<Vec<u8>>> {
-    let read = |found: &Found| match found.kind {
+pub fn read(root: &Root, found: &[WalkEntry]) -> anyhow::Result<Vec<Vec<u8>>> {
+    let read = |found: &WalkEntry| match found.kind {
         Kind::Directory => None,
         Kind::Symlink => Some(root.read_link(found)),
         Kind::File { .. } => Some(read_file(root, found)),
@@ -63,7 +63,7 @@ pub fn read(root: &Root, found: &[Found]) -> anyhow::Result<Vec<Vec<u8>>> {
     found.iter().filter_map(read).collect()
 }
 
-fn read_file(root: &Root, found: &Found) -> anyhow::Result<Vec<u8>> {
+fn read_file(root: &Root, found: &WalkEntry) -> anyhow::Result<Vec<u8>> {
     let (fd, before) = root.open_file(found)?;
     let (file, mut content) = (File::from(fd), vec![0; found.size_bytes as usize]);
     let read = file.read_exact_at(&mut content, 0);
@@ -83,7 +83,7 @@ mod tests {
 
     #[test]
     fn only_the_smallest_files_go_as_bytes_and_every_entry_goes_once() {
-        let entry = |kind, size_bytes| Found {
+        let entry = |kind, size_bytes| WalkEntry {
             path: Vec::new(),
             kind,
             size_bytes,

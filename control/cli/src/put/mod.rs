@@ -16,27 +16,27 @@ use anyhow::{Context, anyhow, bail};
 use rustix::fs::FileType;
 use velo_api::PathFilter;
 use velo_files::Version;
-use velo_files::cores::{Buffers, in_order};
+use velo_files::cores::{Buffers, parallel_map_ordered};
 use velo_object::tree::path_text;
-use velo_object::{BlobId, EntryKind, Named, ObjectId, ObjectKind, PIECE_BYTES, Readers, TreeBuilder};
+use velo_object::{BlobId, EntryKind, ObjectId, ObjectKind, PIECE_BYTES, Readers, SizedBlob, TreeBuilder};
 use velo_socket::{Client, ClientError, ErrorCode, Ingested, PutId};
 
 use crate::exit::Failure;
-use crate::get::{is_elsewhere, threads};
+use crate::get::{is_in_place, threads};
 use crate::interrupt::Interrupt;
 use crate::progress::Progress;
 use crate::readers;
 use batch::Batch;
 pub use walk::Stamp;
-use walk::{Found, Kind, Root, points_outside};
+use walk::{Kind, Root, WalkEntry, points_outside};
 
 /// For batches of at least this size, velod is polled for progress.
 const WATCHED_BYTES: u64 = 64 << 20;
-const LOOK_EVERY: Duration = Duration::from_millis(200);
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// Interval between checks for an interrupt.
 const TICK: Duration = Duration::from_millis(50);
 /// Maximum number of ids in one stat request.
-const STATED: usize = 4096;
+const MAX_STAT_IDS: usize = 4096;
 
 /// The result of a put.
 #[derive(Debug, Clone)]
@@ -82,10 +82,10 @@ impl Summary {
 impl Summary {
     /// Counts the files that were kept in place, and those that were copied.
     fn count_in_place(&mut self, velod: &mut Client, files: &[Ingested]) -> anyhow::Result<()> {
-        for batch in files.chunks(STATED) {
+        for batch in files.chunks(MAX_STAT_IDS) {
             let stats = velod.stat(batch.iter().map(|file| file.blob).collect())?;
             for (file, stat) in batch.iter().zip(stats) {
-                if stat.as_ref().is_some_and(is_elsewhere) {
+                if stat.as_ref().is_some_and(is_in_place) {
                     self.in_place_bytes += file.size_bytes;
                 } else {
                     self.copied += u64::from(file.size_bytes > PIECE_BYTES);
@@ -131,7 +131,7 @@ pub fn put(
             }
         });
         let _ended = ended;
-        whole(velod, path, &metadata, options, interrupt, progress)
+        put_path(velod, path, &metadata, options, interrupt, progress)
     });
     if result.is_err() {
         interrupt.check()?;
@@ -143,7 +143,7 @@ pub fn put(
     Ok(summary)
 }
 
-fn whole(
+fn put_path(
     velod: &mut Client,
     path: &Path,
     metadata: &Metadata,
@@ -214,11 +214,11 @@ fn is_unchanged(file: BorrowedFd<'_>, before: Stamp, read: impl FnOnce() -> Blob
     if after == before || !after.has_size_and_mtime_of(&before) {
         return Ok(after == before);
     }
-    Ok(Version::hashed(file.try_clone_to_owned()?.into(), threads(), &|_| true)?.named().blob == read())
+    Ok(Version::hashed(file.try_clone_to_owned()?.into(), threads(), &|_| true)?.sized_blob().blob == read())
 }
 
 /// Whether Python validates this file by the modification time of its source: its flags are 0 (PEP 552).
-fn is_timestamp_bytecode(root: &Root, found: &Found) -> bool {
+fn is_timestamp_bytecode(root: &Root, found: &WalkEntry) -> bool {
     let mut header = [0; 8];
     found.path.ends_with(b".pyc")
         && crate::beneath::split(&found.path).0.ends_with(b"__pycache__")
@@ -258,7 +258,7 @@ impl Descriptors<'_> {
                 done
             });
             while !worker.is_finished() {
-                std::thread::park_timeout(LOOK_EVERY);
+                std::thread::park_timeout(POLL_INTERVAL);
                 let now = watcher.as_mut().and_then(read_bytes);
                 if let (Some(first), Some(now)) = (first, now) {
                     // Other puts count, too.
@@ -333,17 +333,20 @@ impl Directory<'_> {
             batch @ Batch::Contents(some) => batch::read(root, some).map(|contents| (batch, contents)),
             batch @ Batch::Descriptors(_) => Ok((batch, Vec::new())),
         };
-        in_order(batches.len() as u64, threads(), &Buffers::default(), &read, &mut |(batch, contents)| {
+        parallel_map_ordered(batches.len() as u64, threads(), &Buffers::default(), &read, &mut |(
+            batch,
+            contents,
+        )| {
             self.interrupt.check()?;
             let (some, done) = match batch {
                 Batch::Contents(some) => (some, self.contents(some, contents, &mut summary)?),
                 Batch::Descriptors(some) => (some, self.files(some, summary.bytes)?),
             };
-            self.note(some, &done, &mut builder, &mut summary)
+            self.add_entries(some, &done, &mut builder, &mut summary)
         })?;
         summary.needs_mtimes = !self.mtimes && found.iter().any(|found| is_timestamp_bytecode(root, found));
         drop(found);
-        let packs: Vec<Named> = self.velod.put_packs(self.put)?.into_iter().map(named).collect();
+        let packs: Vec<SizedBlob> = self.velod.put_packs(self.put)?.into_iter().map(named).collect();
         let tree = builder.finish(&packs)?;
         summary.id.blob = tree.id();
         let table = velo_socket::memory_file("velo-tree", tree.as_bytes());
@@ -357,7 +360,7 @@ impl Directory<'_> {
     /// Hands velod the bytes of small files and the targets of links.
     fn contents(
         &mut self,
-        found: &[Found],
+        found: &[WalkEntry],
         contents: Vec<Vec<u8>>,
         summary: &mut Summary,
     ) -> anyhow::Result<Vec<Ingested>> {
@@ -372,7 +375,7 @@ impl Directory<'_> {
     }
 
     /// Passes files to velod. `before` is the number of bytes put so far.
-    fn files(&mut self, found: &[Found], before: u64) -> anyhow::Result<Vec<Ingested>> {
+    fn files(&mut self, found: &[WalkEntry], before: u64) -> anyhow::Result<Vec<Ingested>> {
         let opened = with_content(found).map(|found| self.root.open_file(found));
         let opened: Vec<(OwnedFd, Stamp)> = opened.collect::<anyhow::Result<_>>()?;
         let descriptors: Vec<_> = opened.iter().map(|(fd, _)| fd.as_fd()).collect();
@@ -393,15 +396,15 @@ impl Directory<'_> {
     }
 
     /// Adds entries to the tree. `done`: the contents of those that have one.
-    fn note(
+    fn add_entries(
         &mut self,
-        found: &[Found],
+        found: &[WalkEntry],
         done: &[Ingested],
         builder: &mut TreeBuilder,
         summary: &mut Summary,
     ) -> anyhow::Result<()> {
         all(done, with_content(found).count())?;
-        let mtime = |found: &Found| if self.mtimes { found.mtime_ns } else { 0 };
+        let mtime = |found: &WalkEntry| if self.mtimes { found.mtime_ns } else { 0 };
         let mut contents = done.iter().copied().map(named);
         for found in found {
             let kind = match found.kind {
@@ -428,7 +431,7 @@ impl Directory<'_> {
     }
 }
 
-fn with_content(found: &[Found]) -> impl Iterator<Item = &Found> {
+fn with_content(found: &[WalkEntry]) -> impl Iterator<Item = &WalkEntry> {
     found.iter().filter(|found| found.kind != Kind::Directory)
 }
 
@@ -445,8 +448,8 @@ fn one(done: Vec<Ingested>) -> anyhow::Result<Ingested> {
     Ok(done[0])
 }
 
-fn named(done: Ingested) -> Named {
-    Named { blob: done.blob, size_bytes: done.size_bytes }
+fn named(done: Ingested) -> SizedBlob {
+    SizedBlob { blob: done.blob, size_bytes: done.size_bytes }
 }
 
 #[cfg(test)]

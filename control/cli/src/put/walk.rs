@@ -8,7 +8,7 @@ use anyhow::{Context, bail};
 use rustix::fs::{AtFlags, Dir, FileType, Mode, OFlags, Stat};
 use rustix::io::Errno;
 use velo_api::PathFilter;
-use velo_files::cores::{Buffers, in_order};
+use velo_files::cores::{Buffers, parallel_map_ordered};
 use velo_object::tree::{MAX_ENTRIES, check_path, path_text};
 use velo_object::{Readers, TreeError, path_order};
 
@@ -31,7 +31,7 @@ pub enum Kind {
 
 /// An entry found by the walk.
 #[derive(Debug, Clone)]
-pub struct Found {
+pub struct WalkEntry {
     /// Its path from the root of the walk.
     pub path: Vec<u8>,
     pub kind: Kind,
@@ -124,7 +124,7 @@ impl Root {
 
     /// Returns all entries in tree order. Fails for devices, sockets, FIFOs, overlong names, and followed
     /// links that dangle or loop.
-    pub fn walk(&self, interrupt: &Interrupt) -> anyhow::Result<Vec<Found>> {
+    pub fn walk(&self, interrupt: &Interrupt) -> anyhow::Result<Vec<WalkEntry>> {
         let (mut found, buffers) = (Vec::new(), Buffers::default());
         let mut level = vec![Open { path: Vec::new(), readers: Readers::Everybody, above: Vec::new() }];
         // The directories of one depth are read on all cores.
@@ -132,7 +132,7 @@ impl Root {
             let mut next = Vec::new();
             let list =
                 |_: &mut [u8], at: u64| interrupt.check().and_then(|()| self.list(&level[at as usize]));
-            in_order(level.len() as u64, threads(), &buffers, &list, &mut |(entries, below)| {
+            parallel_map_ordered(level.len() as u64, threads(), &buffers, &list, &mut |(entries, below)| {
                 found.extend(entries);
                 next.extend(below);
                 let count = found.len() as u64;
@@ -145,12 +145,12 @@ impl Root {
             return Err(Failure::not_found(format!("no file in {path} matches --include and --exclude")));
         }
         // The stable sort merges the sorted runs efficiently.
-        found.sort_by(|a: &Found, b| path_order(&a.path, &b.path));
+        found.sort_by(|a: &WalkEntry, b| path_order(&a.path, &b.path));
         Ok(found)
     }
 
     /// The entries of one directory in their order, and the directories among them.
-    fn list(&self, Open { path, readers, above }: &Open) -> anyhow::Result<(Vec<Found>, Vec<Open>)> {
+    fn list(&self, Open { path, readers, above }: &Open) -> anyhow::Result<(Vec<WalkEntry>, Vec<Open>)> {
         let (dir, mut above) = (self.open_directory(path)?, above.clone());
         if self.follow {
             let stat = rustix::fs::fstat(&dir).with_context(|| self.show(path))?;
@@ -174,7 +174,7 @@ impl Root {
                 continue;
             }
             check_path(&child).with_context(|| self.show(&child))?;
-            let stat = self.look(dir.as_fd(), name, &child)?;
+            let stat = self.stat_entry(dir.as_fd(), name, &child)?;
             let is_directory = FileType::from_raw_mode(stat.st_mode).is_dir();
             // Reading a directory's files requires the rights to list and to enter it.
             let readers = (*readers).min(Readers::of(stat.st_mode, if is_directory { 5 } else { 4 }));
@@ -186,7 +186,7 @@ impl Root {
             }
             let kind = self.kind(&child, &stat)?;
             let size_bytes = if is_directory { 0 } else { stat.st_size.max(0) as u64 };
-            found.push(Found { path: child, kind, size_bytes, mtime_ns: mtime_ns(&stat), readers });
+            found.push(WalkEntry { path: child, kind, size_bytes, mtime_ns: mtime_ns(&stat), readers });
         }
         // Names in one directory have no slash, so bytes give the order of a tree.
         found.sort_unstable_by(|a, b| a.path.cmp(&b.path));
@@ -195,7 +195,7 @@ impl Root {
     }
 
     /// Returns the metadata of an entry, or of its target if links are followed.
-    fn look(&self, dir: BorrowedFd<'_>, name: &CStr, path: &[u8]) -> anyhow::Result<Stat> {
+    fn stat_entry(&self, dir: BorrowedFd<'_>, name: &CStr, path: &[u8]) -> anyhow::Result<Stat> {
         let context = || format!("cannot read the metadata of {}", self.show(path));
         let stat = rustix::fs::statat(dir, name, AtFlags::SYMLINK_NOFOLLOW).with_context(context)?;
         if !self.follow || FileType::from_raw_mode(stat.st_mode) != FileType::Symlink {
@@ -233,7 +233,7 @@ impl Root {
     }
 
     /// Opens a file that the walk found.
-    pub fn open_file(&self, found: &Found) -> anyhow::Result<(OwnedFd, Stamp)> {
+    pub fn open_file(&self, found: &WalkEntry) -> anyhow::Result<(OwnedFd, Stamp)> {
         // NONBLOCK: should it have become a FIFO meanwhile, opening does not wait for a writer.
         let fd = self.open_below(&found.path, OFlags::RDONLY | OFlags::NONBLOCK);
         let fd = fd.with_context(|| format!("cannot open {}", self.show(&found.path)))?;
@@ -247,13 +247,13 @@ impl Root {
     }
 
     /// The target of a link that the walk found.
-    pub fn read_link(&self, found: &Found) -> anyhow::Result<Vec<u8>> {
+    pub fn read_link(&self, found: &WalkEntry) -> anyhow::Result<Vec<u8>> {
         let context = || format!("cannot read the link {}", self.show(&found.path));
         beneath::read_link(self.fd.as_fd(), &found.path).with_context(context)
     }
 
     /// Returns the error for a file that changed during the put.
-    pub fn changed(&self, found: &Found) -> anyhow::Error {
+    pub fn changed(&self, found: &WalkEntry) -> anyhow::Error {
         let path = self.show(&found.path);
         anyhow::anyhow!("{path} changed while it was read: put it again when no program is writing to it")
     }

@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 use anyhow::Context;
 use velo_api::{PlanDetail, PlanRequest, PlanView};
 use velo_files::{FileError, Version};
-use velo_object::{BlobId, Named, ObjectId};
+use velo_object::{BlobId, ObjectId, SizedBlob};
 use velo_socket::Client;
 
 use super::blob;
@@ -147,7 +147,7 @@ impl<'a> Loader<'a> {
             version
                 .add(file, content.offset_bytes, content.size_bytes)
                 .with_context(|| format!("{} cannot be used", link.delta))?;
-            if version.named().blob != link.target {
+            if version.sized_blob().blob != link.target {
                 return Err(Failure::integrity(format!("{} does not produce {}", link.delta, link.target)));
             }
         }
@@ -164,7 +164,7 @@ pub fn is_bad_data(error: &anyhow::Error) -> bool {
 /// Opens a version that is complete in the store.
 pub fn stored(velod: &mut Client, id: BlobId) -> anyhow::Result<Version> {
     let content = open(velod, id)?;
-    let named = Named { blob: id, size_bytes: content.size_bytes };
+    let named = SizedBlob { blob: id, size_bytes: content.size_bytes };
     let outboard = velod.outboard(id)?;
     let file = content.file.try_clone().context("too many files are open")?;
     Ok(Version::stored(file, content.offset_bytes, named, outboard)?)

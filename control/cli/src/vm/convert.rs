@@ -17,7 +17,7 @@ use crate::interrupt::Interrupt;
 use crate::progress::Progress;
 
 /// Timeout for `qemu-nbd` to open an image.
-const PATIENCE: Duration = Duration::from_secs(20);
+const OPEN_TIMEOUT: Duration = Duration::from_secs(20);
 /// Number of unmarked ranges that are compared with the base as a plausibility check.
 const SAMPLES: u64 = 1024;
 const SAMPLE_BYTES: u64 = 4096;
@@ -44,13 +44,13 @@ pub struct Format {
 #[derive(Debug)]
 pub struct Raw {
     path: PathBuf,
-    over: Option<Over>,
+    overlay: Option<Overlay>,
     _scratch: Option<tempfile::TempDir>,
 }
 
 /// Describes a sparse file that contains only the changed ranges of an image.
 #[derive(Debug)]
-pub struct Over {
+pub struct Overlay {
     /// The changed ranges, in ascending order.
     dirty: Vec<Range<u64>>,
     /// Ranges that read as zeros, marked or not. They are holes in the file.
@@ -59,11 +59,11 @@ pub struct Over {
     pub unchanged: Vec<Range<u64>>,
 }
 
-impl Over {
+impl Overlay {
     /// The ranges that may differ from `base`. QEMU does not mark data that is cut off when a disk shrinks
     /// and grows again, so zeros count as a change wherever the base has data.
     pub fn changes(&self, base: &Version) -> Vec<Range<u64>> {
-        let pieces = Pieces::new(base.named().size_bytes);
+        let pieces = Pieces::new(base.sized_blob().size_bytes);
         let holes = (0..pieces.count()).filter(|index| base.is_hole(*index));
         let holes: Vec<_> = holes.map(|index| pieces.range(index)).collect();
         let mut changes = outside(&self.dirty, outside(&holes, self.zeros.clone()));
@@ -75,7 +75,7 @@ impl Over {
 
 impl Raw {
     pub fn of(path: &Path) -> Self {
-        Self { path: path.to_owned(), over: None, _scratch: None }
+        Self { path: path.to_owned(), overlay: None, _scratch: None }
     }
 
     pub fn path(&self) -> &Path {
@@ -83,8 +83,8 @@ impl Raw {
     }
 
     /// Returns the ranges if the file contains only changes.
-    pub fn over(&self) -> Option<&Over> {
-        self.over.as_ref()
+    pub fn overlay(&self) -> Option<&Overlay> {
+        self.overlay.as_ref()
     }
 }
 
@@ -133,7 +133,7 @@ impl Format {
             let message = String::from_utf8_lossy(&std::fs::read(&message)?).trim().to_owned();
             return Err(Failure::usage(format!("qemu-img cannot read {}: {message}", image.display())));
         }
-        Ok(Raw { path, over: None, _scratch: Some(scratch) })
+        Ok(Raw { path, overlay: None, _scratch: Some(scratch) })
     }
 
     /// The bitmap must be this image's own, not that of a backing file, and must have been kept up to date.
@@ -187,8 +187,8 @@ impl Format {
             if server.0.try_wait()?.is_some() {
                 return Err(refused(&server.end()));
             }
-            if started.elapsed() > PATIENCE {
-                bail!("qemu-nbd did not open {} within {} s", image.display(), PATIENCE.as_secs());
+            if started.elapsed() > OPEN_TIMEOUT {
+                bail!("qemu-nbd did not open {} within {} s", image.display(), OPEN_TIMEOUT.as_secs());
             }
             std::thread::sleep(Duration::from_millis(5));
         }
@@ -258,7 +258,7 @@ fn changed(uri: &Uri, bitmap: &str, interrupt: &Interrupt, progress: &mut Progre
     if export.dirty()? != dirty {
         bail!("the disk changed while it was read: pause the guest, or export a backup of the disk");
     }
-    Ok(Raw { path, over: Some(Over { dirty, zeros, unchanged }), _scratch: Some(scratch) })
+    Ok(Raw { path, overlay: Some(Overlay { dirty, zeros, unchanged }), _scratch: Some(scratch) })
 }
 
 /// Returns evenly spaced sample ranges.

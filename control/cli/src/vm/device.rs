@@ -10,12 +10,12 @@ use std::time::Duration;
 
 use anyhow::{Context, bail, ensure};
 use rustix::fs::OFlags;
-use velo_files::cores::{Buffers, on_all_cores};
+use velo_files::cores::{Buffers, parallel_map};
 use velo_files::{FileError, Version};
 use velo_object::{ObjectId, PIECE_BYTES, Pieces};
 use velo_socket::{Client, Request, Response};
 
-use super::{blob, shown, verified};
+use super::{blob, verified, with_progress};
 use crate::exit::Failure;
 use crate::get::image_lock;
 use crate::get::{absent, threads};
@@ -113,7 +113,7 @@ impl Device {
         progress: &mut Progress,
         interrupt: &Interrupt,
     ) -> anyhow::Result<()> {
-        let size_bytes = version.named().size_bytes;
+        let size_bytes = version.sized_blob().size_bytes;
         if size_bytes > self.size_bytes {
             return Err(Failure::usage(format!(
                 "the image has {size_bytes} bytes, but the device has only {}: enlarge the device",
@@ -124,7 +124,7 @@ impl Device {
         progress.phase("writing");
         progress.total(size_bytes);
         let (pieces, buffers) = (Pieces::new(size_bytes), Buffers::default());
-        shown(progress, interrupt, |step| {
+        with_progress(progress, interrupt, |step| {
             let job = |buffer: &mut [u8], index: u64| {
                 let new = verified::piece(version, index, buffer)?;
                 let mut spare = buffers.take();
@@ -133,9 +133,9 @@ impl Device {
                     self.file.write_all_at(new, offset).map_err(FileError::Write)?;
                 }
                 buffers.put(spare);
-                if step(pieces.len(index)) { Ok(()) } else { Err(FileError::Ended) }
+                if step(pieces.len(index)) { Ok(()) } else { Err(FileError::Cancelled) }
             };
-            on_all_cores(pieces.count(), threads(), &buffers, &job)?;
+            parallel_map(pieces.count(), threads(), &buffers, &job)?;
             self.file.sync_all().map_err(FileError::Write)
         })
         .context("the device holds an incomplete image")

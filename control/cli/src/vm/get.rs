@@ -18,7 +18,7 @@ use velo_object::{BlobId, EntryKind};
 use velo_socket::Client;
 
 use super::chain::{self, Loader, Plan};
-use super::{Device, blob, image, shown, verified};
+use super::{Device, blob, image, verified, with_progress};
 use crate::exit::Failure;
 use crate::get::{self, Destination, Sink, Traffic, fits, threads};
 use crate::get::{image_lock, save_pinned};
@@ -31,7 +31,7 @@ use crate::readers;
 
 /// The command's result.
 #[derive(Debug, Clone, Serialize)]
-pub struct Got {
+pub struct Summary {
     pub ok: bool,
     pub id: String,
     pub bytes: u64,
@@ -44,7 +44,7 @@ pub struct Got {
     pub seconds: f64,
 }
 
-impl Got {
+impl Summary {
     pub fn text(&self, dest: &Path) -> String {
         let method = match self.way {
             "deltas" => format!("over {}", output::count(self.deltas as u64, "delta")),
@@ -72,7 +72,7 @@ pub struct Get<'a> {
 
 impl Get<'_> {
     /// Gets `what` into the file `dest`. `from`: a file that holds an earlier version.
-    pub fn run(mut self, what: &str, dest: &Path, from: Option<&Path>) -> anyhow::Result<Got> {
+    pub fn run(mut self, what: &str, dest: &Path, from: Option<&Path>) -> anyhow::Result<Summary> {
         let started = Instant::now();
         if get::special::is_special(dest) {
             return Err(Failure::usage(format!(
@@ -80,7 +80,7 @@ impl Get<'_> {
                 dest.display()
             )));
         }
-        let dest = &get::special::behind_links(dest);
+        let dest = &get::special::resolve_link(dest);
         // QEMU would continue to write to the replaced file, and those writes would be lost.
         let replaced = File::open(dest).ok();
         if let Some(file) = &replaced {
@@ -99,20 +99,20 @@ impl Get<'_> {
         dest: &Path,
         from: Option<&Path>,
         started: Instant,
-    ) -> anyhow::Result<Got> {
+    ) -> anyhow::Result<Summary> {
         let mut velod = self.node.velod()?;
-        let mut own = from.map(|from| self.own(from)).transpose()?;
+        let mut own = from.map(|from| self.hash_file(from)).transpose()?;
         let mut plan = self.find(loader, target, own.as_ref())?;
         if let (Some(from), Some((version, _))) = (from, &own) {
-            refuse_stranger(from, version.named().blob, target, &plan)?;
+            check_is_base(from, version.sized_blob().blob, target, &plan)?;
         }
         // DEST often holds the previous version, so hash it unless nothing has to be fetched.
         if own.is_none() && plan.missing_bytes > 0 && dest.is_file() {
-            let existing = self.own(dest)?;
-            if existing.0.named().blob == target {
-                return Ok(self.got(
+            let existing = self.hash_file(dest)?;
+            if existing.0.sized_blob().blob == target {
+                return Ok(self.summary(
                     target,
-                    existing.0.named().size_bytes,
+                    existing.0.sized_blob().size_bytes,
                     "unchanged",
                     0,
                     Traffic::default(),
@@ -123,13 +123,14 @@ impl Get<'_> {
             own = Some(existing);
         }
         // A user's file that already holds the target is copied like any other base.
-        let is_own = own.as_ref().is_some_and(|(version, _)| version.named().blob == target);
+        let is_own = own.as_ref().is_some_and(|(version, _)| version.sized_blob().blob == target);
         if plan.chain.links.is_empty() && !is_own {
-            return self.whole(&mut velod, target, dest, &plan, own, started);
+            return self.without_deltas(&mut velod, target, dest, &plan, own, started);
         }
-        let (base, stamped) = own.filter(|(version, _)| version.named().blob == plan.chain.start).unzip();
+        let (base, stamped) =
+            own.filter(|(version, _)| version.sized_blob().blob == plan.chain.start).unzip();
         let (version, traffic) = loader.open(&mut velod, &plan, base, self.progress)?;
-        let bytes = version.named().size_bytes;
+        let bytes = version.sized_blob().size_bytes;
         let (_, sink) = self.sink(&mut velod, dest, target, bytes)?;
         if let Some(stamped) = stamped {
             // Every piece that comes from a file of the caller is verified as it is written.
@@ -140,11 +141,11 @@ impl Get<'_> {
         }
         sink.finish()?;
         let way = if version.steps() == 0 { "copied" } else { "deltas" };
-        Ok(self.got(target, bytes, way, version.steps(), traffic, started))
+        Ok(self.summary(target, bytes, way, version.steps(), traffic, started))
     }
 
     /// Overwrites the block device `dest` with `what`.
-    pub fn onto_device(mut self, what: &str, dest: &Path) -> anyhow::Result<Got> {
+    pub fn onto_device(mut self, what: &str, dest: &Path) -> anyhow::Result<Summary> {
         let started = Instant::now();
         let device = Device::destination(dest)?;
         let target = image(self.node, what)?;
@@ -154,7 +155,7 @@ impl Get<'_> {
             let (version, traffic) = loader.open(&mut velod, &plan, None, self.progress)?;
             device.write(&version, self.progress, self.limits.interrupt)?;
             let way = if version.steps() == 0 { "whole" } else { "deltas" };
-            Ok(self.got(target, version.named().size_bytes, way, version.steps(), traffic, started))
+            Ok(self.summary(target, version.sized_blob().size_bytes, way, version.steps(), traffic, started))
         })
     }
 
@@ -166,11 +167,11 @@ impl Get<'_> {
     ) -> anyhow::Result<Plan> {
         self.progress.phase("finding");
         loader.wait = self.wait;
-        loader.plan(target, own.map(|(version, _)| version.named().blob))
+        loader.plan(target, own.map(|(version, _)| version.sized_blob().blob))
     }
 
     /// Hashes a user's file to identify its version.
-    fn own(&mut self, path: &Path) -> anyhow::Result<(Version, Stamped)> {
+    fn hash_file(&mut self, path: &Path) -> anyhow::Result<(Version, Stamped)> {
         let context = || format!("cannot read {}", path.display());
         let file = File::open(path).with_context(context)?;
         let metadata = file.metadata().with_context(context)?;
@@ -181,12 +182,12 @@ impl Get<'_> {
         self.progress.phase("checking");
         self.progress.total(metadata.len());
         let interrupt = self.limits.interrupt;
-        let version = shown(self.progress, interrupt, |step| Version::hashed(file, threads(), step))?;
+        let version = with_progress(self.progress, interrupt, |step| Version::hashed(file, threads(), step))?;
         Ok((version, stamped))
     }
 
     /// Gets the image without deltas. If another version is local, only the differing pieces are fetched.
-    fn whole(
+    fn without_deltas(
         &mut self,
         velod: &mut Client,
         target: BlobId,
@@ -194,7 +195,7 @@ impl Get<'_> {
         plan: &Plan,
         own: Option<(Version, Stamped)>,
         started: Instant,
-    ) -> anyhow::Result<Got> {
+    ) -> anyhow::Result<Summary> {
         let size = plan.missing_bytes;
         let base = match own {
             Some((own, _)) => Some(own),
@@ -210,10 +211,10 @@ impl Get<'_> {
             let sinks = [sink];
             let traffic = get::pull_into(self.node, velod, &sinks, self.limits, self.progress)?;
             let size = sinks[0].finish()?.size_bytes;
-            return Ok(self.got(target, size, "pieces", 0, traffic, started));
+            return Ok(self.summary(target, size, "pieces", 0, traffic, started));
         }
         let done = self.plain().run(&target.to_string(), dest)?;
-        Ok(Got {
+        Ok(Summary {
             ok: true,
             id: done.id,
             bytes: done.bytes,
@@ -262,11 +263,13 @@ impl Get<'_> {
 
     fn write(&mut self, version: &Version, sink: &Sink) -> anyhow::Result<u64> {
         self.progress.phase("writing");
-        self.progress.total(version.named().size_bytes);
-        shown(self.progress, self.limits.interrupt, |step| version.write(sink.file(), threads(), step))
+        self.progress.total(version.sized_blob().size_bytes);
+        with_progress(self.progress, self.limits.interrupt, |step| {
+            version.write(sink.file(), threads(), step)
+        })
     }
 
-    fn got(
+    fn summary(
         &self,
         target: BlobId,
         bytes: u64,
@@ -274,8 +277,8 @@ impl Get<'_> {
         deltas: usize,
         traffic: Traffic,
         started: Instant,
-    ) -> Got {
-        Got {
+    ) -> Summary {
+        Summary {
             ok: true,
             id: target.to_string(),
             bytes,
@@ -309,7 +312,7 @@ impl Stamped {
 }
 
 /// Rejects a `--from` file that is the base of none of the target's deltas.
-fn refuse_stranger(from: &Path, own: BlobId, target: BlobId, plan: &Plan) -> anyhow::Result<()> {
+fn check_is_base(from: &Path, own: BlobId, target: BlobId, plan: &Plan) -> anyhow::Result<()> {
     let Some(needed) = plan.bases.first().filter(|_| own != target && !plan.bases.contains(&own)) else {
         return Ok(());
     };

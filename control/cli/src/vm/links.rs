@@ -4,18 +4,18 @@ use velo_api::{RefPut, RefView};
 use velo_object::{BlobId, ObjectId};
 use velo_proto::refs::DELTAS;
 use velo_proto::versions::{self, ring_prefix, target_prefix};
-pub use velo_proto::versions::{Chain, Link, Name, cheapest, needing};
+pub use velo_proto::versions::{Chain, Link, Name, cheapest, dependents};
 
-use crate::control::{Control, path_of};
+use crate::control::{Control, encode_path};
 
-const _: () = assert!(versions::MAX_STEPS == velo_files::MAX_STEPS);
+const _: () = assert!(versions::MAX_STEPS == velo_files::MAX_CHAIN_LENGTH);
 
 /// Publishes a delta to all members.
 pub fn publish(control: &Control, link: &Link) -> anyhow::Result<()> {
     let before = matches!(link.name, Name::Ring { .. }).then_some([link.target, link.base]);
     for id in before.into_iter().flatten().chain([link.delta]) {
         let put = RefPut { id: id.to_string(), expect: None };
-        control.put::<RefView>(&format!("/v1/refs/{}", path_of(&link.name())), &put)?;
+        control.put::<RefView>(&format!("/v1/refs/{}", encode_path(&link.name())), &put)?;
     }
     Ok(())
 }
@@ -46,7 +46,7 @@ pub fn in_ring(control: &Control, ring: u64) -> anyhow::Result<Vec<RefView>> {
 
 /// Deletes a name in the cluster.
 pub fn unpublish(control: &Control, name: &str) -> anyhow::Result<()> {
-    control.delete::<RefView>(&format!("/v1/refs/{}", path_of(name))).map(drop)
+    control.delete::<RefView>(&format!("/v1/refs/{}", encode_path(name))).map(drop)
 }
 
 /// Returns the deltas that produce `target`, except those in rings.

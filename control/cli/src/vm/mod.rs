@@ -37,14 +37,14 @@ use crate::progress::Progress;
 pub use convert::{Format, Raw};
 pub use device::Device;
 pub use get::Get;
-pub use links::{known, needing};
-pub use options::Manner;
+pub use links::{dependents, known};
+pub use options::DeltaOptions;
 pub use pins::{ancestors, pin};
 pub use put::Put;
 pub use remove::{remove, retire};
 pub use serve::Serve;
 pub use squash::squash;
-pub use tree::{before, forget_gone, of_whole, pair};
+pub use tree::{companion_deltas, create_deltas, remove_orphaned, resolve_base};
 pub use watch::Watch;
 
 /// The id of an image: a blob.
@@ -69,7 +69,7 @@ fn blob(blob: BlobId) -> ObjectId {
 }
 
 /// Runs `work` with a progress bar, and gives integrity errors their exit status.
-fn shown<T: Send>(
+fn with_progress<T: Send>(
     progress: &mut Progress,
     interrupt: &Interrupt,
     work: impl FnOnce(&(dyn Fn(u64) -> bool + Sync)) -> Result<T, FileError> + Send,

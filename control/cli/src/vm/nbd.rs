@@ -16,13 +16,13 @@ use velo_files::extents::write_sparse;
 /// Timeout of each read and write.
 const TIMEOUT: Duration = Duration::from_secs(60);
 /// Maximum time between the creation of a server's socket and its `listen`.
-const BEGINS: Duration = Duration::from_secs(5);
+const LISTEN_TIMEOUT: Duration = Duration::from_secs(5);
 /// Size of a read request.
 const READ_BYTES: u64 = 1 << 20;
 /// Range of a block status request.
 const STATUS_BYTES: u64 = 1 << 30;
 /// Maximum size of a reply.
-const MOST_BYTES: u32 = 16 << 20;
+const MAX_REPLY_BYTES: u32 = 16 << 20;
 
 /// The metadata context that reports ranges of zeros.
 const ALLOCATION: &str = "base:allocation";
@@ -83,7 +83,9 @@ fn connect(path: &str) -> std::io::Result<UnixStream> {
     let started = Instant::now();
     loop {
         match UnixStream::connect(path) {
-            Err(error) if error.kind() == ErrorKind::ConnectionRefused && started.elapsed() < BEGINS => {
+            Err(error)
+                if error.kind() == ErrorKind::ConnectionRefused && started.elapsed() < LISTEN_TIMEOUT =>
+            {
                 std::thread::sleep(Duration::from_millis(10));
             }
             connected => return connected,
@@ -293,7 +295,7 @@ impl Export {
     }
 
     fn payload(&mut self, bytes: u32) -> anyhow::Result<Vec<u8>> {
-        ensure!(bytes <= MOST_BYTES, "the NBD server answers with {bytes} bytes");
+        ensure!(bytes <= MAX_REPLY_BYTES, "the NBD server answers with {bytes} bytes");
         let mut payload = vec![0; bytes as usize];
         self.stream.read_exact(&mut payload).context("the NBD server closed the connection")?;
         Ok(payload)

@@ -4,7 +4,7 @@ use velo_object::{Compression, Delta};
 
 /// Options for encoding a delta.
 #[derive(Debug, Clone, Copy, clap::Args)]
-pub struct Manner {
+pub struct DeltaOptions {
     /// Page size for finding differences, in bytes: a power of two from 512 to 2097152
     #[arg(long = "page", value_name = "BYTES", default_value_t = 4096, value_parser = page_bytes)]
     pub page_bytes: u32,
@@ -19,7 +19,7 @@ enum Compress {
     Zstd,
 }
 
-impl Manner {
+impl DeltaOptions {
     pub fn compression(&self) -> Compression {
         match self.compress {
             Compress::Lz4 => Compression::Lz4,

@@ -5,7 +5,7 @@ use std::fs::File;
 use std::os::fd::AsFd as _;
 
 use anyhow::Context;
-use velo_files::Encoded;
+use velo_files::EncodedDelta;
 use velo_object::BlobId;
 use velo_socket::{ChainPin, Client, ErrorCode};
 
@@ -69,7 +69,7 @@ pub fn store(
 pub fn extend(
     velod: &mut Client,
     chain: &mut Chain,
-    encoded: &Encoded,
+    encoded: &EncodedDelta,
     file: &File,
     pin: ChainPin,
 ) -> anyhow::Result<Link> {

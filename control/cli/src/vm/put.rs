@@ -13,12 +13,12 @@ use std::time::Instant;
 use anyhow::{Context, bail};
 use serde::Serialize;
 use velo_files::extents::written_ranges;
-use velo_files::{Encoding, MAX_STEPS, New, Version};
+use velo_files::{Encoding, MAX_CHAIN_LENGTH, NewVersion, Version};
 use velo_object::PIECE_BYTES;
 use velo_socket::ChainPin;
 
 use super::chain::Loader;
-use super::{Device, Manner, Raw, chain, pins, verified};
+use super::{DeltaOptions, Device, Raw, chain, pins, verified};
 use crate::exit::Failure;
 use crate::get::threads;
 use crate::job::Limits;
@@ -28,7 +28,7 @@ use crate::put::Stamp;
 
 /// The command's result.
 #[derive(Debug, Clone, Serialize)]
-pub struct Done {
+pub struct Summary {
     pub ok: bool,
     /// The image's id.
     pub id: String,
@@ -44,7 +44,7 @@ pub struct Done {
 /// One `velo vm put` with a base.
 pub struct Put<'a> {
     pub node: &'a Node,
-    pub manner: Manner,
+    pub options: DeltaOptions,
     /// Treat holes as unchanged from the base.
     pub diff: bool,
     pub limits: Limits<'a>,
@@ -53,11 +53,11 @@ pub struct Put<'a> {
 
 impl Put<'_> {
     /// Puts an image as a delta against `base`.
-    pub fn run(mut self, image: &Raw, base: &str) -> anyhow::Result<Done> {
+    pub fn run(mut self, image: &Raw, base: &str) -> anyhow::Result<Summary> {
         Loader::with_repair(self.node, self.limits, |loader| self.attempt(loader, image, base))
     }
 
-    fn attempt(&mut self, loader: &mut Loader<'_>, image: &Raw, base: &str) -> anyhow::Result<Done> {
+    fn attempt(&mut self, loader: &mut Loader<'_>, image: &Raw, base: &str) -> anyhow::Result<Summary> {
         let started = Instant::now();
         let path = image.path();
         let context = || format!("cannot read {}", path.display());
@@ -81,14 +81,14 @@ impl Put<'_> {
         let mut plan = loader.plan(base, None)?;
         velod.hold(plan.chain.blobs().collect())?;
         let (mut base, _) = loader.open(&mut velod, &plan, None, self.progress)?;
-        let over = self.diff || image.over().is_some();
-        if base.steps() == MAX_STEPS {
+        let over = self.diff || image.overlay().is_some();
+        if base.steps() == MAX_CHAIN_LENGTH {
             if over {
                 // A partial image is relative to this base, so it cannot be encoded against the chain's
                 // start.
                 return Err(Failure::usage(format!(
-                    "{} has a chain of {MAX_STEPS} deltas, the longest possible: run `velo vm squash` first",
-                    base.named().blob
+                    "{} has a chain of {MAX_CHAIN_LENGTH} deltas, the longest possible: run `velo vm squash` first",
+                    base.sized_blob().blob
                 )));
             }
             // The chain has its maximum length, so encode against its start.
@@ -99,18 +99,18 @@ impl Put<'_> {
         if self.diff {
             check_holes(&file, path)?;
         }
-        check_base(&base, &file, image.over().map_or(&[], |over| &over.unchanged))?;
+        check_base(&base, &file, image.overlay().map_or(&[], |over| &over.unchanged))?;
 
         self.progress.phase("comparing");
         self.progress.total(size_bytes);
-        let dirty = image.over().map(|over| over.changes(&base));
+        let dirty = image.overlay().map(|over| over.changes(&base));
         let encoding = Encoding {
             base: &base,
-            new: if over { New::Over(&file) } else { New::File(&file) },
+            new: if over { NewVersion::Overlay(&file) } else { NewVersion::File(&file) },
             size_bytes,
             dirty: dirty.as_deref(),
-            page_bytes: self.manner.page_bytes,
-            compression: self.manner.compression(),
+            page_bytes: self.options.page_bytes,
+            compression: self.options.compression(),
             threads: threads(),
             update: None,
         };
@@ -121,7 +121,7 @@ impl Put<'_> {
         }
         self.progress.phase("committing");
         let target = encoded.delta.target().blob;
-        let link = if target == base.named().blob {
+        let link = if target == base.sized_blob().blob {
             None
         } else if let Some(index) = plan.chain.links.iter().position(|link| link.base == target) {
             // The image equals an earlier version of the chain.
@@ -134,11 +134,11 @@ impl Put<'_> {
             pins::record(&mut velod, &plan.chain, ChainPin::Caller)?;
         }
         pins::publish_chain(&control, &plan.chain)?;
-        Ok(Done {
+        Ok(Summary {
             ok: true,
             id: encoded.delta.target().blob.to_string(),
             bytes: encoded.delta.target().size_bytes,
-            base: base.named().blob.to_string(),
+            base: base.sized_blob().blob.to_string(),
             delta: link.map(|link| link.delta.to_string()),
             delta_bytes: link.map_or(0, |_| encoded.delta_bytes),
             seconds: started.elapsed().as_secs_f64(),
@@ -234,7 +234,7 @@ fn check_base(base: &Version, file: &File, unchanged: &[Range<u64>]) -> anyhow::
                 return Err(Failure::usage(format!(
                     "the bitmap did not begin with {}, or the disk was shrunk since: they differ between byte {at} and {}, where nothing is marked. \
                      Put the image without --bitmap",
-                    base.named().blob,
+                    base.sized_blob().blob,
                     at + len as u64
                 )));
             }

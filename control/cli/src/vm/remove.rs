@@ -10,7 +10,7 @@ use velo_proto::refs::is_internal;
 use velo_socket::Attribute;
 use velo_socket::{ChainPin, Client, ClientError, ErrorCode};
 
-use super::links::{Chain, Link, Name, cheapest, known, needing, unpublish};
+use super::links::{Chain, Link, Name, cheapest, dependents, known, unpublish};
 use super::{blob, image, pins};
 use crate::chains;
 use crate::control::Control;
@@ -60,7 +60,7 @@ pub fn remove(node: &Node, what: &str) -> anyhow::Result<Removed> {
         removed.names.push(removed.names_left.remove(index));
         return Ok(Removed { kept: true, ..removed });
     }
-    for version in needing(&links, target) {
+    for version in dependents(&links, target) {
         if !is_made_without(&mut velod, &links, version, target)? {
             bail!(
                 "{version} is built from {target}: run `velo vm squash` or `velo vm rm` for that version first"
@@ -86,7 +86,7 @@ pub fn remove(node: &Node, what: &str) -> anyhow::Result<Removed> {
     // A remaining delta against this version still needs the deltas that produce it.
     if retired == onward.len() {
         for link in last {
-            removed.bytes += forget(&mut velod, &control, link)?;
+            removed.bytes += remove_delta(&mut velod, &control, link)?;
             removed.deltas += 1;
         }
     }
@@ -107,10 +107,10 @@ pub fn retire<'a>(
     let needed: HashSet<BlobId> = chains::all(velod)?.iter().flat_map(Chain::blobs).collect();
     let (mut count, mut bytes) = (0, 0);
     for link in links.filter(|link| link.is_permanent() && !needed.contains(&link.delta)) {
-        if is_elsewhere(velod, control, link.delta)? {
+        if has_other_holder(velod, control, link.delta)? {
             continue;
         }
-        match forget(velod, control, link) {
+        match remove_delta(velod, control, link) {
             Ok(freed) => (count, bytes) = (count + 1, bytes + freed),
             // The node that published the delta is down, and may still need it.
             Err(error) if exit::status(&error) == exit::UNREACHABLE => {}
@@ -124,18 +124,19 @@ pub fn retire<'a>(
 fn is_nowhere(control: &Control, id: &str) -> anyhow::Result<bool> {
     let found: Vec<Holders> = control.get("/v1/where", &[("id", id)])?;
     Ok(found.iter().all(|found| {
-        found.silent.is_empty()
+        found.unresponsive.is_empty()
             && found.origin != Some(true)
             && !found.holders.iter().any(|holder| holder.complete)
     }))
 }
 
 /// Returns whether another member may have a complete copy, including unresponsive ones.
-fn is_elsewhere(velod: &Client, control: &Control, id: BlobId) -> anyhow::Result<bool> {
+fn has_other_holder(velod: &Client, control: &Control, id: BlobId) -> anyhow::Result<bool> {
     let own = velod.node().to_hex();
     let found: Vec<Holders> = control.get("/v1/where", &[("id", &blob(id).to_string())])?;
     Ok(found.iter().any(|found| {
-        !found.silent.is_empty() || found.holders.iter().any(|holder| holder.complete && holder.node != own)
+        !found.unresponsive.is_empty()
+            || found.holders.iter().any(|holder| holder.complete && holder.node != own)
     }))
 }
 
@@ -159,7 +160,7 @@ fn is_made_without(
 }
 
 /// Unpublishes a delta and removes its local copy. Returns the freed bytes.
-pub fn forget(velod: &mut Client, control: &Control, link: &Link) -> anyhow::Result<u64> {
+pub fn remove_delta(velod: &mut Client, control: &Control, link: &Link) -> anyhow::Result<u64> {
     unpublish(control, &link.name())?;
     match velod.remove(blob(link.delta)) {
         Ok((_, bytes, _)) => Ok(bytes),

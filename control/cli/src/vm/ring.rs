@@ -41,27 +41,27 @@ impl Ring {
     /// Returns the first unused name.
     pub fn free(&self) -> Name {
         let slot = (0..).find(|slot| !self.taken.contains(slot)).expect("not all numbers are taken");
-        Name::Ring { ring: self.number, place: slot }
+        Name::Ring { ring: self.number, slot }
     }
 
     /// Marks the link's slot as occupied.
     pub fn take(&mut self, link: &Link) {
-        if let Some(slot) = self.place(link) {
+        if let Some(slot) = self.slot(link) {
             self.taken.insert(slot);
         }
     }
 
     /// Frees the link's slot.
-    pub fn give_back(&mut self, link: &Link) {
-        if let Some(slot) = self.place(link) {
+    pub fn release(&mut self, link: &Link) {
+        if let Some(slot) = self.slot(link) {
             self.taken.remove(&slot);
         }
     }
 
     /// Returns the link's slot if it belongs to this ring.
-    fn place(&self, link: &Link) -> Option<usize> {
+    fn slot(&self, link: &Link) -> Option<usize> {
         match link.name {
-            Name::Ring { ring, place: slot } if ring == self.number => Some(slot),
+            Name::Ring { ring, slot } if ring == self.number => Some(slot),
             _ => None,
         }
     }

@@ -9,21 +9,21 @@ use std::time::{Duration, Instant};
 
 use anyhow::Context;
 use serde::Serialize;
-use velo_mount::{Fetching, Handshake, Memory, MemoryError};
+use velo_mount::{FetchOptions, Handshake, Memory, MemoryError};
 use velo_object::{ObjectId, ObjectKind};
 
 use super::image;
 use crate::exit::Failure;
 use crate::interrupt::Interrupt;
-use crate::mount::{Supplier, begin_to_log, size_of};
+use crate::mount::{ControlClient, size_of, start_logging};
 use crate::node::Node;
 use crate::output;
 use crate::progress::Progress;
 
 /// Interval between checks for Firecracker's connection and for the end of the guest.
-const LOOK_EVERY: Duration = Duration::from_millis(10);
+const POLL_INTERVAL: Duration = Duration::from_millis(10);
 /// Time after which a missing page is logged. The guest continues to wait.
-const PATIENCE: Duration = Duration::from_secs(60);
+const PAGE_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// One `velo vm serve`.
 pub struct Serve<'a> {
@@ -63,7 +63,7 @@ impl Serve<'_> {
         let content = size_of(self.node, &mut self.node.velod()?, id, &self.interrupt)?;
         let listening = Socket::bind(socket)?;
         self.progress.pause();
-        begin_to_log(self.node)?;
+        start_logging(self.node)?;
         self.node.output.note(format!("waiting for Firecracker at {}", socket.display()));
         let guest = loop {
             match Handshake::accept(&listening.listener) {
@@ -74,11 +74,11 @@ impl Serve<'_> {
                 Err(error) => return Err(error.into()),
             }
             self.interrupt.check()?;
-            std::thread::sleep(LOOK_EVERY);
+            std::thread::sleep(POLL_INTERVAL);
         };
         let (started, pid) = (Instant::now(), guest.pid);
-        let fetching = Fetching { lazy: self.lazy, profile: true, timeout: PATIENCE };
-        let supplier = Arc::new(Supplier::new(self.node, id));
+        let fetching = FetchOptions { lazy: self.lazy, profile: true, timeout: PAGE_TIMEOUT };
+        let supplier = Arc::new(ControlClient::new(self.node, id));
         let memory = Memory::serve(guest, content, &self.node.paths().socket(), supplier, fetching)?;
         let bytes = output::bytes(memory.progress().bytes);
         self.node.output.note(format!("serving {bytes} of memory to process {pid}"));
@@ -90,7 +90,7 @@ impl Serve<'_> {
                 );
                 memory.complete();
             }
-            std::thread::sleep(LOOK_EVERY);
+            std::thread::sleep(POLL_INTERVAL);
         }
         let done = memory.progress();
         let served = Served {
@@ -102,7 +102,7 @@ impl Serve<'_> {
             seconds: started.elapsed().as_secs_f64(),
         };
         drop(memory);
-        self.node.output.answer(&served, || {
+        self.node.output.result(&served, || {
             let (filled, seconds) = (output::bytes(served.filled_bytes), output::seconds(served.seconds));
             let faults = output::count(served.faults, "page fault");
             if served.filled_bytes == served.bytes {

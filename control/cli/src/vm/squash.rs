@@ -2,14 +2,14 @@
 
 use anyhow::Context;
 use serde::Serialize;
-use velo_files::{Encoding, New};
+use velo_files::{Encoding, NewVersion};
 use velo_object::BlobId;
 use velo_socket::ChainPin;
 
 use super::chain::Loader;
-use super::links::{Chain, known, needing};
+use super::links::{Chain, dependents, known};
 use super::remove::retire;
-use super::{Manner, chain, image, pins, verified};
+use super::{DeltaOptions, chain, image, pins, verified};
 use crate::chains;
 use crate::get::threads;
 use crate::job::Limits;
@@ -34,7 +34,7 @@ pub struct Squashed {
 pub fn squash(
     node: &Node,
     what: &str,
-    options: Manner,
+    options: DeltaOptions,
     limits: Limits<'_>,
     progress: &mut Progress,
 ) -> anyhow::Result<Squashed> {
@@ -46,7 +46,7 @@ fn attempt(
     node: &Node,
     loader: &mut Loader<'_>,
     target: BlobId,
-    options: Manner,
+    options: DeltaOptions,
     limits: Limits<'_>,
     progress: &mut Progress,
 ) -> anyhow::Result<Squashed> {
@@ -57,7 +57,7 @@ fn attempt(
     let mut squashed = Squashed {
         ok: true,
         id: target.to_string(),
-        base: base.named().blob.to_string(),
+        base: base.sized_blob().blob.to_string(),
         deltas: version.steps(),
         delta_bytes: 0,
     };
@@ -65,12 +65,12 @@ fn attempt(
         return Ok(squashed);
     }
     progress.phase("squashing");
-    progress.total(version.named().size_bytes);
+    progress.total(version.sized_blob().size_bytes);
     let dirty = version.changed_ranges();
     let encoding = Encoding {
         base: &base,
-        new: New::Version(&version),
-        size_bytes: version.named().size_bytes,
+        new: NewVersion::Version(&version),
+        size_bytes: version.sized_blob().size_bytes,
         dirty: Some(&dirty),
         page_bytes: options.page_bytes,
         compression: options.compression(),
@@ -95,7 +95,7 @@ fn attempt(
         }
     }
     let links = known(&control)?;
-    if needing(&links, target).next().is_none() {
+    if dependents(&links, target).next().is_none() {
         let last = plan.chain.links.last().map(|link| link.delta);
         retire(&mut velod, &control, links.iter().filter(|link| Some(link.delta) == last))?;
     }

@@ -8,13 +8,13 @@ use std::collections::HashSet;
 use std::path::Path;
 
 use serde::Serialize;
-use velo_files::{Encoding, New};
+use velo_files::{Encoding, NewVersion};
 use velo_object::{BlobId, Entry, ObjectId, ObjectKind, Tree};
 use velo_socket::Client;
 
 use super::links::{Link, Name, publish};
-use super::remove::forget;
-use super::{Manner, blob, chain, verified};
+use super::remove::remove_delta;
+use super::{DeltaOptions, blob, chain, verified};
 use crate::control::Control;
 use crate::exit::{self, Failure};
 use crate::get::{absent, fetch, table, threads};
@@ -25,7 +25,7 @@ use crate::put::put_open;
 
 /// Totals of the deltas of one put.
 #[derive(Debug, Clone, Default, Serialize)]
-pub struct Paired {
+pub struct DeltaTotals {
     /// Number of files with a delta.
     pub files: u64,
     /// Bytes of these files.
@@ -35,7 +35,7 @@ pub struct Paired {
 }
 
 /// Resolves `base`, which must be of the same kind as `path`.
-pub fn before(node: &Node, base: &str, path: &Path) -> anyhow::Result<ObjectId> {
+pub fn resolve_base(node: &Node, base: &str, path: &Path) -> anyhow::Result<ObjectId> {
     let id = node.resolve(base)?;
     match (id.kind, path.is_dir()) {
         (ObjectKind::Tree, false) => {
@@ -51,16 +51,16 @@ pub fn before(node: &Node, base: &str, path: &Path) -> anyhow::Result<ObjectId> 
 /// Makes deltas for `id`, which is in the store, against `base`: a file, or the large files of a directory
 /// against those of the same path. Deltas only save traffic, so a file whose base is gone or damaged gets
 /// none.
-pub fn pair(
+pub fn create_deltas(
     node: &Node,
     id: ObjectId,
     base: ObjectId,
-    options: Manner,
+    options: DeltaOptions,
     limits: Limits<'_>,
     progress: &mut Progress,
-) -> anyhow::Result<Paired> {
+) -> anyhow::Result<DeltaTotals> {
     let (mut velod, control) = (node.velod()?, node.control()?);
-    let mut paired = Paired::default();
+    let mut paired = DeltaTotals::default();
     let mut pairs = vec![(base.blob, id.blob)];
     if id.kind == ObjectKind::Tree {
         if !absent(&mut velod, [base.blob])?.is_empty() {
@@ -84,12 +84,12 @@ pub fn pair(
     for (old, new) in pairs {
         let Some(base) = optional(node, chain::stored(&mut velod, old))? else { continue };
         let new = chain::stored(&mut velod, new)?;
-        let size_bytes = new.named().size_bytes;
+        let size_bytes = new.sized_blob().size_bytes;
         progress.phase("comparing");
         progress.total(size_bytes);
         let encoding = Encoding {
             base: &base,
-            new: New::Version(&new),
+            new: NewVersion::Version(&new),
             size_bytes,
             dirty: None,
             page_bytes: options.page_bytes,
@@ -104,7 +104,7 @@ pub fn pair(
         // Keep a delta only if it saves more than an eighth.
         if encoded.delta_bytes < size_bytes - size_bytes / 8 {
             let delta = put_open(&mut velod, &to)?.blob;
-            publish(&control, &Link { target: new.named().blob, base: old, delta, name: Name::Beside })?;
+            publish(&control, &Link { target: new.sized_blob().blob, base: old, delta, name: Name::Beside })?;
             paired.files += 1;
             paired.bytes += size_bytes;
             paired.delta_bytes += encoded.delta_bytes;
@@ -141,7 +141,7 @@ fn same_paths(old: &Tree<Vec<u8>>, new: &Tree<Vec<u8>>) -> Vec<(BlobId, BlobId)>
 }
 
 /// Returns the deltas that accompany complete local files.
-pub fn of_whole(velod: &mut Client, known: &[Link]) -> anyhow::Result<Vec<Link>> {
+pub fn companion_deltas(velod: &mut Client, known: &[Link]) -> anyhow::Result<Vec<Link>> {
     let mut links: Vec<Link> = known.iter().filter(|link| link.name == Name::Beside).copied().collect();
     let absent: HashSet<BlobId> = absent(velod, links.iter().map(|link| link.target))?.into_iter().collect();
     links.retain(|link| !absent.contains(&link.target));
@@ -149,12 +149,12 @@ pub fn of_whole(velod: &mut Client, known: &[Link]) -> anyhow::Result<Vec<Link>>
 }
 
 /// Removes the deltas whose targets are no longer on this node.
-pub fn forget_gone(velod: &mut Client, control: &Control, links: &[Link]) -> anyhow::Result<()> {
+pub fn remove_orphaned(velod: &mut Client, control: &Control, links: &[Link]) -> anyhow::Result<()> {
     let gone: HashSet<BlobId> = absent(velod, links.iter().map(|link| link.target))?.into_iter().collect();
     for link in links.iter().filter(|link| gone.contains(&link.target)) {
         // Only the node that put a delta has pinned it, and may unpublish it.
         if velod.stat_one(link.delta)?.is_some_and(|stat| stat.pinned) {
-            forget(velod, control, link)?;
+            remove_delta(velod, control, link)?;
         }
     }
     Ok(())

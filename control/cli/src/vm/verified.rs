@@ -3,11 +3,11 @@
 use std::fs::File;
 
 use anyhow::Context;
-use velo_files::cores::{Buffers, on_all_cores};
-use velo_files::{Encoded, Encoding, FileError, New, Version};
+use velo_files::cores::{Buffers, parallel_map};
+use velo_files::{EncodedDelta, Encoding, FileError, NewVersion, Version};
 use velo_object::{Mismatch, PieceHasher, Pieces};
 
-use super::shown;
+use super::with_progress;
 use crate::exit::Failure;
 use crate::get::threads;
 use crate::interrupt::Interrupt;
@@ -19,7 +19,7 @@ pub const REMEDY: &str =
 
 /// Reads a piece into the start of `buffer` and verifies it.
 pub fn piece<'a>(version: &Version, index: u64, buffer: &'a mut [u8]) -> Result<&'a [u8], FileError> {
-    let named = version.named();
+    let named = version.sized_blob();
     let pieces = Pieces::new(named.size_bytes);
     let piece = &mut buffer[..pieces.len(index) as usize];
     version.read(index, 0, piece)?;
@@ -36,17 +36,17 @@ pub fn check(
     progress: &mut Progress,
     interrupt: &Interrupt,
 ) -> anyhow::Result<()> {
-    let pieces = Pieces::new(version.named().size_bytes);
+    let pieces = Pieces::new(version.sized_blob().size_bytes);
     progress.phase("verifying");
-    progress.total(version.named().size_bytes);
-    shown(progress, interrupt, |step| {
+    progress.total(version.sized_blob().size_bytes);
+    with_progress(progress, interrupt, |step| {
         let job = |buffer: &mut [u8], index: u64| {
             if selected(index) {
                 piece(version, index, buffer)?;
             }
-            if step(pieces.len(index)) { Ok(()) } else { Err(FileError::Ended) }
+            if step(pieces.len(index)) { Ok(()) } else { Err(FileError::Cancelled) }
         };
-        on_all_cores(pieces.count(), threads(), &Buffers::default(), &job).map(drop)
+        parallel_map(pieces.count(), threads(), &Buffers::default(), &job).map(drop)
     })
 }
 
@@ -58,11 +58,11 @@ pub fn write(
     interrupt: &Interrupt,
 ) -> anyhow::Result<()> {
     progress.phase("writing");
-    progress.total(version.named().size_bytes);
-    shown(progress, interrupt, |step| version.write_unverified(to, threads(), step))?;
+    progress.total(version.sized_blob().size_bytes);
+    with_progress(progress, interrupt, |step| version.write_unverified(to, threads(), step))?;
     progress.phase("verifying");
-    progress.total(version.named().size_bytes);
-    if shown(progress, interrupt, |step| version.is_in(to, threads(), step))? {
+    progress.total(version.sized_blob().size_bytes);
+    if with_progress(progress, interrupt, |step| version.matches_file(to, threads(), step))? {
         Ok(())
     } else {
         Err(damaged(version))
@@ -75,16 +75,16 @@ pub fn encode(
     encoding: &Encoding<'_>,
     progress: &mut Progress,
     interrupt: &Interrupt,
-) -> anyhow::Result<(Encoded, File)> {
+) -> anyhow::Result<(EncodedDelta, File)> {
     let mut file = tempfile::tempfile().context("cannot create a temporary file for the delta")?;
-    let encoded = shown(progress, interrupt, |step| velo_files::encode(encoding, &mut file, step))?;
+    let encoded = with_progress(progress, interrupt, |step| velo_files::encode(encoding, &mut file, step))?;
     check(encoding.base, &|index| encoded.delta.find(index).is_some(), progress, interrupt)?;
     match encoding.new {
-        New::Version(new) if new.named() != encoded.delta.target() => Err(damaged(new)),
+        NewVersion::Version(new) if new.sized_blob() != encoded.delta.target() => Err(damaged(new)),
         _ => Ok((encoded, file)),
     }
 }
 
 fn damaged(version: &Version) -> anyhow::Error {
-    Failure::integrity(format!("the stored data of {} is damaged: {REMEDY}", version.named().blob))
+    Failure::integrity(format!("the stored data of {} is damaged: {REMEDY}", version.sized_blob().blob))
 }

@@ -18,8 +18,8 @@ use anyhow::{Context, bail};
 use serde::Serialize;
 use velo_api::{RefPut, RefView, ReplicationView};
 use velo_files::extents::{data_ranges, write_sparse};
-use velo_files::{Encoded, Encoding, MAX_STEPS, New, Version, encode};
-use velo_object::{BlobId, Named, ObjectId, Outboard, PIECE_BYTES};
+use velo_files::{EncodedDelta, Encoding, MAX_CHAIN_LENGTH, NewVersion, Version, encode};
+use velo_object::{BlobId, ObjectId, Outboard, PIECE_BYTES, SizedBlob};
 use velo_proto::refs::DELTAS;
 use velo_socket::{ChainPin, Client, Request};
 
@@ -27,8 +27,8 @@ use super::chain::Loader;
 use super::links::{Chain, Link, known, publish, unpublish};
 use super::qmp::Qmp;
 use super::ring::Ring;
-use super::{Manner, chain, pins, shown, verified};
-use crate::control::{Control, path_of};
+use super::{DeltaOptions, chain, pins, verified, with_progress};
+use crate::control::{Control, encode_path};
 use crate::exit::{self, Failure};
 use crate::get::threads;
 use crate::job::Limits;
@@ -39,11 +39,11 @@ use crate::progress::Progress;
 /// Interval, in versions, between deltas from the chain's start. They keep the chain short for new followers.
 const SHORT_CUT_EVERY: usize = 16;
 /// Number of recent deltas that are kept for followers.
-const KEPT: usize = 32;
+const RETAINED_DELTAS: usize = 32;
 /// The guest is paused once a delta is at most this large.
-const LITTLE_BYTES: u64 = 1 << 20;
+const FINAL_DELTA_BYTES: u64 = 1 << 20;
 /// The guest is paused after this many rounds even if the deltas stay large.
-const MOST_ROUNDS: u64 = 30;
+const MAX_ROUNDS: u64 = 30;
 
 /// The report of one round.
 #[derive(Debug, Clone, Serialize)]
@@ -77,7 +77,7 @@ impl Round {
 /// One `velo vm watch`.
 pub struct Watch<'a> {
     pub node: &'a Node,
-    pub manner: Manner,
+    pub options: DeltaOptions,
     /// The time from one round to the next.
     pub every: Duration,
     /// The name that refers to the newest version.
@@ -94,7 +94,7 @@ pub struct Watch<'a> {
 struct Last {
     /// A copy of it.
     copy: File,
-    named: Named,
+    named: SizedBlob,
     outboard: Option<Outboard>,
     /// Its pinned chain.
     chain: Chain,
@@ -121,10 +121,10 @@ impl Watch<'_> {
         let (mut round, mut sent_bytes) = (0, u64::MAX);
         loop {
             round += 1;
-            let little = sent_bytes <= LITTLE_BYTES || round > MOST_ROUNDS;
+            let little = sent_bytes <= FINAL_DELTA_BYTES || round > MAX_ROUNDS;
             let is_last = self.stop_and_copy && (qmp.is_none() || little);
             if !is_last {
-                self.rest(started)?;
+                self.wait_for_round(started)?;
             }
             let paused = qmp.as_mut().filter(|_| is_last);
             let since = std::mem::replace(&mut started, Instant::now());
@@ -140,7 +140,7 @@ impl Watch<'_> {
             }
             sent_bytes = encoded.delta_bytes;
             let (lag, seconds) = (started.elapsed().as_secs_f64(), (started - since).as_secs_f64());
-            let dirty_bytes = encoded.pages * u64::from(self.manner.page_bytes);
+            let dirty_bytes = encoded.pages * u64::from(self.options.page_bytes);
             let report = Round {
                 ok: true,
                 id: last.named.blob.to_string(),
@@ -152,7 +152,7 @@ impl Watch<'_> {
                 wire_bytes_per_s: encoded.delta_bytes as f64 / seconds,
                 lag_seconds: lag,
             };
-            self.node.output.answer(&report, || report.text())?;
+            self.node.output.result(&report, || report.text())?;
             if is_last {
                 return Ok(());
             }
@@ -163,7 +163,7 @@ impl Watch<'_> {
     }
 
     /// Waits for the next round.
-    fn rest(&self, started: Instant) -> anyhow::Result<()> {
+    fn wait_for_round(&self, started: Instant) -> anyhow::Result<()> {
         loop {
             self.limits.interrupt.check()?;
             let left = self.every.saturating_sub(started.elapsed());
@@ -188,12 +188,12 @@ impl Watch<'_> {
         let previous = super::image(self.node, self.name).ok();
         if let Some(known) = previous
             && let Ok(plan) = loader.plan(known, None)
-            && plan.chain.links.len() <= MAX_STEPS - 2 * SHORT_CUT_EVERY
+            && plan.chain.links.len() <= MAX_CHAIN_LENGTH - 2 * SHORT_CUT_EVERY
         {
             let (version, _) = loader.open(velod, &plan, None, &mut self.progress)?;
-            if version.named().size_bytes == size_bytes {
+            if version.sized_blob().size_bytes == size_bytes {
                 verified::write(&version, &copy, &mut self.progress, self.limits.interrupt)?;
-                let (named, outboard) = (version.named(), version.outboard().cloned());
+                let (named, outboard) = (version.sized_blob(), version.outboard().cloned());
                 pins::record(velod, &plan.chain, ChainPin::Watch)?;
                 // The deltas of the current chain must expire last.
                 steps.sort_by_key(|step| plan.chain.links.iter().position(|link| link.delta == step.delta));
@@ -212,7 +212,8 @@ impl Watch<'_> {
             }
         }
         self.progress.phase("putting");
-        let named = Named { blob: pins::store(velod, &copy, ChainPin::Watch, Chain::of_image)?, size_bytes };
+        let named =
+            SizedBlob { blob: pins::store(velod, &copy, ChainPin::Watch, Chain::of_image)?, size_bytes };
         self.publish(control, named.blob)?;
         let outboard = velod.outboard(named.blob)?;
         if let Some(previous) = previous.filter(|previous| *previous != named.blob) {
@@ -228,14 +229,15 @@ impl Watch<'_> {
         control: &Control,
         memory: &File,
         last: &mut Last,
-    ) -> anyhow::Result<Encoded> {
+    ) -> anyhow::Result<EncodedDelta> {
         let base = last.version()?;
         let mut to = tempfile::tempfile().context("cannot create a temporary file for the delta")?;
         let copy = last.copy.try_clone()?;
         let size_bytes = size_of(memory)?;
-        let encoding = self.encoding(&base, New::File(memory), size_bytes, Some(&copy));
-        let mut encoded =
-            shown(&mut self.progress, self.limits.interrupt, |step| encode(&encoding, &mut to, step))?;
+        let encoding = self.encoding(&base, NewVersion::File(memory), size_bytes, Some(&copy));
+        let mut encoded = with_progress(&mut self.progress, self.limits.interrupt, |step| {
+            encode(&encoding, &mut to, step)
+        })?;
         copy.set_len(size_bytes)?;
         if encoded.delta.target() == last.named {
             // Nothing changed, and nothing has to be sent.
@@ -258,7 +260,7 @@ impl Watch<'_> {
         }
         let (start, newest) = (last.chain.start, last.version()?);
         let encoded = chain::stored(velod, start).and_then(|base| {
-            let encoding = self.encoding(&base, New::Version(&newest), last.named.size_bytes, None);
+            let encoding = self.encoding(&base, NewVersion::Version(&newest), last.named.size_bytes, None);
             verified::encode(&encoding, &mut self.progress, self.limits.interrupt)
         });
         let shortcut = match encoded {
@@ -270,25 +272,25 @@ impl Watch<'_> {
         if shortcut.is_none() {
             // The start is damaged or has little in common with the newest version, which replaces it.
             last.chain = Chain::of_image(pins::store(velod, &last.copy, ChainPin::Watch, Chain::of_image)?);
-            velod.forget(vec![start])?;
+            velod.evict(vec![start])?;
         } else if let Some((encoded, to)) = shortcut
             && !last.chain.links.is_empty()
         {
             last.chain.links.clear();
             last.short_cut = Some(last.append(velod, control, &encoded, &to)?);
         }
-        let expired = last.steps.len().saturating_sub(KEPT);
+        let expired = last.steps.len().saturating_sub(RETAINED_DELTAS);
         let expired: Vec<Link> = before.into_iter().chain(last.steps.drain(..expired)).collect();
         for link in &expired {
             match unpublish(control, &link.name()) {
                 Err(error) if exit::status(&error) == exit::NOT_FOUND => {}
                 result => result?,
             }
-            last.ring.give_back(link);
+            last.ring.release(link);
         }
         // A delta recurs if the memory returns to an earlier state. The store keeps those that pins need.
         let deltas = expired.iter().map(|link| link.delta);
-        velod.forget(deltas.filter(|delta| last.steps.iter().all(|step| step.delta != *delta)).collect())?;
+        velod.evict(deltas.filter(|delta| last.steps.iter().all(|step| step.delta != *delta)).collect())?;
         Ok(())
     }
 
@@ -326,7 +328,7 @@ impl Watch<'_> {
     fn encoding<'a>(
         &self,
         base: &'a Version,
-        new: New<'a>,
+        new: NewVersion<'a>,
         size_bytes: u64,
         update: Option<&'a File>,
     ) -> Encoding<'a> {
@@ -335,8 +337,8 @@ impl Watch<'_> {
             new,
             size_bytes,
             dirty: None,
-            page_bytes: self.manner.page_bytes,
-            compression: self.manner.compression(),
+            page_bytes: self.options.page_bytes,
+            compression: self.options.compression(),
             threads: threads(),
             update,
         }
@@ -344,7 +346,7 @@ impl Watch<'_> {
 
     fn publish(&self, control: &Control, version: BlobId) -> anyhow::Result<()> {
         let put = RefPut { id: version.to_string(), expect: None };
-        control.put::<RefView>(&format!("/v1/refs/{}", path_of(self.name)), &put)?;
+        control.put::<RefView>(&format!("/v1/refs/{}", encode_path(self.name)), &put)?;
         Ok(())
     }
 }
@@ -367,7 +369,7 @@ impl Last {
         &mut self,
         velod: &mut Client,
         control: &Control,
-        encoded: &Encoded,
+        encoded: &EncodedDelta,
         file: &File,
     ) -> anyhow::Result<Link> {
         let link = pins::extend(velod, &mut self.chain, encoded, file, ChainPin::Watch)?;

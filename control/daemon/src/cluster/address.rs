@@ -13,19 +13,19 @@ struct VelodJson {
 }
 
 /// Returns velod's listening addresses from `run/velod.json`.
-pub(crate) fn listens(ready: &Path, own: NodeId) -> Option<Vec<SocketAddr>> {
+pub(crate) fn listen_addresses(ready: &Path, own: NodeId) -> Option<Vec<SocketAddr>> {
     let ready: VelodJson = serde_json::from_slice(&std::fs::read(ready).ok()?).ok()?;
     (ready.node == own.to_hex()).then_some(ready.listen)
 }
 
 /// Converts listening addresses to advertised ones.
 #[derive(Debug, Clone)]
-pub struct Reach {
+pub struct AddressResolver {
     configured: Vec<SocketAddr>,
     outward: IpAddr,
 }
 
-impl Reach {
+impl AddressResolver {
     /// Determines the local address from the kernel's route to `peer`, or from the default route. Sends
     /// nothing.
     pub(crate) fn new(configured: &[SocketAddr], peer: Option<&SocketAddr>) -> Self {
@@ -38,7 +38,7 @@ impl Reach {
     }
 
     /// Returns the address at which peers reach a listener.
-    pub(crate) fn at(&self, listen: SocketAddr) -> SocketAddr {
+    pub(crate) fn resolve(&self, listen: SocketAddr) -> SocketAddr {
         let ip = if listen.ip().is_unspecified() { self.outward } else { listen.ip() };
         SocketAddr::new(ip, listen.port())
     }
@@ -48,7 +48,7 @@ impl Reach {
         if !self.configured.is_empty() {
             return self.configured.clone();
         }
-        let mut addresses: Vec<SocketAddr> = listens.iter().map(|listen| self.at(*listen)).collect();
+        let mut addresses: Vec<SocketAddr> = listens.iter().map(|listen| self.resolve(*listen)).collect();
         addresses.dedup();
         addresses
     }
@@ -80,12 +80,12 @@ mod tests {
     #[test]
     fn configured_addresses_take_precedence() {
         let address = |text: &str| text.parse::<SocketAddr>().expect("an address");
-        let found = Reach::new(&[], Some(&address("127.0.0.1:9")));
+        let found = AddressResolver::new(&[], Some(&address("127.0.0.1:9")));
         let listens = [address("0.0.0.0:7440"), address("127.0.0.1:7440"), address("[::1]:7440")];
         assert_eq!(found.advertised(&listens), [address("127.0.0.1:7440"), address("[::1]:7440")]);
-        let configured = Reach::new(&[address("10.1.2.3:1")], None);
+        let configured = AddressResolver::new(&[address("10.1.2.3:1")], None);
         assert_eq!(configured.advertised(&listens), [address("10.1.2.3:1")]);
-        assert_eq!(configured.at(address("10.9.9.9:5")), address("10.9.9.9:5"));
+        assert_eq!(configured.resolve(address("10.9.9.9:5")), address("10.9.9.9:5"));
     }
 
     #[test]
@@ -101,12 +101,12 @@ mod tests {
         let dir = tempfile::tempdir().expect("a directory");
         let path = dir.path().join("velod.json");
         let own = NodeId::from_bytes([7; 32]);
-        assert_eq!(listens(&path, own), None);
+        assert_eq!(listen_addresses(&path, own), None);
         std::fs::write(&path, format!("{{\"pid\":1,\"node\":\"{own}\",\"listen\":[\"127.0.0.1:5\"]}}"))
             .expect("written");
-        assert_eq!(listens(&path, own), Some(vec!["127.0.0.1:5".parse().expect("an address")]));
-        assert_eq!(listens(&path, NodeId::from_bytes([8; 32])), None);
+        assert_eq!(listen_addresses(&path, own), Some(vec!["127.0.0.1:5".parse().expect("an address")]));
+        assert_eq!(listen_addresses(&path, NodeId::from_bytes([8; 32])), None);
         std::fs::write(&path, "{").expect("written");
-        assert_eq!(listens(&path, own), None);
+        assert_eq!(listen_addresses(&path, own), None);
     }
 }

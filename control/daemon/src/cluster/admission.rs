@@ -79,7 +79,7 @@ impl Admission {
         let not_local = || {
             let roster = self.cluster.roster();
             let names: Vec<String> = roster
-                .holders()
+                .authority_holders()
                 .map(|entry| format!("{} ({})", entry.member.record.name, entry.member.node().short()))
                 .collect();
             match names.as_slice() {
@@ -106,7 +106,7 @@ impl Admission {
         let mut secret = [0; 16];
         getrandom::fill(&mut secret).map_err(|error| AuthorityError::Malformed {
             what: "the system's randomness".to_owned(),
-            why: error.to_string(),
+            reason: error.to_string(),
         })?;
         let now = now_ms();
         let expires_s = (now / 1000).saturating_add(lifetime.as_secs());
@@ -163,7 +163,7 @@ impl Admission {
         if self.cluster.revoked(&node) {
             return Err(AuthorityError::Refused("this key is revoked: join with a new one".to_owned()));
         }
-        tokens.take(&request.secret, node, now_ms())?;
+        tokens.redeem(&request.secret, node, now_ms())?;
         let mut members = self.cluster.members();
         members.retain(|member| member.node != node);
         // This node comes first, because the new node is known to reach it.
@@ -260,7 +260,7 @@ impl Admission {
     async fn request_certificate(&self, request: Vec<u8>) -> Result<Vec<u8>, String> {
         let nodes: Vec<NodeId> = {
             let roster = self.cluster.roster();
-            roster.holders().map(|entry| entry.member.node()).collect()
+            roster.authority_holders().map(|entry| entry.member.node()).collect()
         };
         let mut last = "no known member holds the cluster's authority".to_owned();
         let mut not_yet_valid = None;
@@ -288,7 +288,7 @@ impl Admission {
 
     async fn request_from_holder(&self, node: NodeId, request: &[u8]) -> Result<Vec<u8>, String> {
         let peer_request = PeerRequest::Renew { request: request.to_vec() };
-        match self.cluster.peers.ask(node, &peer_request, CALL_TIMEOUT).await {
+        match self.cluster.peers.request(node, &peer_request, CALL_TIMEOUT).await {
             Ok(PeerResponse::Certificate(certificate)) => Ok(certificate),
             Ok(_) => Err(format!("node {} sent an unexpected answer", node.short())),
             Err(_) if !self.cluster.identity.load().is_valid(now_ms()) => {

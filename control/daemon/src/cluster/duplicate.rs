@@ -8,7 +8,7 @@ use parking_lot::Mutex;
 use tokio::sync::watch;
 use velo_proto::membership::{Duplicate, MemberRecord};
 
-use crate::cluster::finder::Duplicates;
+use crate::cluster::finder::DuplicateProber;
 use crate::cluster::stamp;
 use crate::metadata::CLUSTER;
 use crate::now_ms;
@@ -22,7 +22,7 @@ const REPORT_DURATION: Duration = Duration::from_secs(900);
 /// The known processes that share this node's identity.
 pub(crate) struct DuplicateMonitor {
     velod: Velod,
-    prober: OnceLock<Arc<Duplicates>>,
+    prober: OnceLock<Arc<DuplicateProber>>,
     /// A record of this node that another process has signed, and that is not investigated yet.
     foreign_record: Mutex<Option<MemberRecord>>,
     /// Address and last sighting of a younger duplicate.
@@ -74,7 +74,7 @@ impl DuplicateMonitor {
     /// [`DuplicateIdentity`].
     pub(super) async fn check_for_older(
         &self,
-        prober: Arc<Duplicates>,
+        prober: Arc<DuplicateProber>,
         recorded: Option<SocketAddr>,
     ) -> Result<(), DuplicateIdentity> {
         let stored = self.velod.metadata_get(CLUSTER, YIELDED_TO).await.ok().flatten();
@@ -83,7 +83,7 @@ impl DuplicateMonitor {
         addresses.dedup();
         addresses.retain(|address| !prober.is_here(*address));
         for address in addresses {
-            if let Some(Duplicate { older: true, .. }) = prober.look(address).await {
+            if let Some(Duplicate { older: true, .. }) = prober.probe(address).await {
                 return Err(DuplicateIdentity(address));
             }
         }
@@ -123,7 +123,7 @@ impl DuplicateMonitor {
         }
         // Peers accept only a node's highest generation, which was that of the other process.
         let generation = now_ms().max(record.started_ms.saturating_add(1));
-        if let Err(error) = stamp::keep(&self.velod, generation).await {
+        if let Err(error) = stamp::save(&self.velod, generation).await {
             tracing::debug!(%error, "cannot save the start time");
         }
         Some(generation)
@@ -133,7 +133,7 @@ impl DuplicateMonitor {
     async fn yield_if_older(&self, gossip: SocketAddr) -> bool {
         let prober = self.prober.get().filter(|prober| !prober.is_here(gossip));
         let found = match prober {
-            Some(prober) => prober.look(gossip).await,
+            Some(prober) => prober.probe(gossip).await,
             None => None,
         };
         match found {

@@ -67,7 +67,7 @@ struct Process {
 
 /// Sends probes for duplicates, and responds to theirs.
 #[derive(Debug)]
-pub struct Duplicates {
+pub struct DuplicateProber {
     identity: Arc<Identity>,
     gossip: SocketAddr,
     instance: [u8; 16],
@@ -84,7 +84,7 @@ fn datagram(statement: &Signed) -> Vec<u8> {
     postcard::to_extend(statement, MAGIC.to_vec()).expect("plain data")
 }
 
-impl Duplicates {
+impl DuplicateProber {
     /// Creates a prober for the process with this gossip address and start time.
     ///
     /// # Errors
@@ -128,7 +128,7 @@ impl Duplicates {
     }
 
     /// Probes an address. Returns `None` if no duplicate responds.
-    pub async fn look(&self, address: SocketAddr) -> Option<Duplicate> {
+    pub async fn probe(&self, address: SocketAddr) -> Option<Duplicate> {
         let any: SocketAddr = if address.is_ipv4() { ([0; 4], 0).into() } else { ([0u16; 8], 0).into() };
         let socket = UdpSocket::bind(any).await.ok()?;
         socket.connect(address).await.ok()?;
@@ -160,13 +160,13 @@ impl Duplicates {
         }
     }
 
-    /// Whether a datagram is for [`Duplicates::answer`].
+    /// Whether a datagram is for [`DuplicateProber::respond`].
     pub fn is_probe(datagram: &[u8]) -> bool {
         datagram.starts_with(MAGIC)
     }
 
     /// Returns the response to a probe and its sender, if it comes from a duplicate.
-    pub fn answer(&self, probe: &[u8]) -> Option<(Vec<u8>, Duplicate)> {
+    pub fn respond(&self, probe: &[u8]) -> Option<(Vec<u8>, Duplicate)> {
         {
             let mut last_probe = self.last_probe.lock();
             if probe.len() > MAX_BYTES || last_probe.is_some_and(|at| at.elapsed() < MIN_PROBE_INTERVAL) {
@@ -193,15 +193,16 @@ mod tests {
     }
 
     /// A process that listens and answers as gossip does.
-    async fn process(identity: &Arc<Identity>, started: Instant) -> Arc<Duplicates> {
+    async fn process(identity: &Arc<Identity>, started: Instant) -> Arc<DuplicateProber> {
         let socket = UdpSocket::bind("127.0.0.1:0").await.expect("a socket");
         let address = socket.local_addr().expect("its address");
-        let process = Arc::new(Duplicates::new(Arc::clone(identity), address, started).expect("randomness"));
+        let process =
+            Arc::new(DuplicateProber::new(Arc::clone(identity), address, started).expect("randomness"));
         let answering = Arc::clone(&process);
         tokio::spawn(async move {
             let mut buffer = [0; 2048];
             while let Ok((len, from)) = socket.recv_from(&mut buffer).await {
-                if let Some((response, _)) = answering.answer(&buffer[..len]) {
+                if let Some((response, _)) = answering.respond(&buffer[..len]) {
                     socket.send_to(&response, from).await.expect("sent");
                 }
             }
@@ -215,15 +216,15 @@ mod tests {
         let start = Instant::now() - Duration::from_secs(60);
         let original = process(&identity, start).await;
         let copy = process(&identity, Instant::now()).await;
-        assert!(original.answer(&original.encode_probe([1; 16])).is_none(), "it is no duplicate of itself");
+        assert!(original.respond(&original.encode_probe([1; 16])).is_none(), "it is no duplicate of itself");
         assert_eq!(
-            copy.look(original.gossip).await,
+            copy.probe(original.gossip).await,
             Some(Duplicate { gossip: original.gossip, older: true })
         );
-        assert_eq!(original.look(copy.gossip).await, Some(Duplicate { gossip: copy.gossip, older: false }));
+        assert_eq!(original.probe(copy.gossip).await, Some(Duplicate { gossip: copy.gossip, older: false }));
         assert!(original.is_here(original.gossip) && !copy.is_here(original.gossip));
         let twin = process(&identity, copy.started).await;
-        let (one, other) = (twin.look(copy.gossip).await, copy.look(twin.gossip).await);
+        let (one, other) = (twin.probe(copy.gossip).await, copy.probe(twin.gossip).await);
         assert_ne!(one.expect("found").older, other.expect("found").older, "one of them gives way");
     }
 
@@ -232,9 +233,9 @@ mod tests {
         let (own, other) = (identity(), identity());
         let copy = process(&own, Instant::now()).await;
         let outsider = process(&other, Instant::now()).await;
-        assert!(outsider.answer(&copy.encode_probe([1; 16])).is_none(), "another node listens there now");
+        assert!(outsider.respond(&copy.encode_probe([1; 16])).is_none(), "another node listens there now");
         let nobody = StdSocket::bind("127.0.0.1:0").and_then(|socket| socket.local_addr()).expect("a port");
-        assert_eq!(copy.look(nobody).await, None);
-        assert!(copy.answer(b"VELODUP1").is_none() && !Duplicates::is_probe(b"VG\x01\x00"));
+        assert_eq!(copy.probe(nobody).await, None);
+        assert!(copy.respond(b"VELODUP1").is_none() && !DuplicateProber::is_probe(b"VG\x01\x00"));
     }
 }

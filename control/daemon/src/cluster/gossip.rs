@@ -12,7 +12,7 @@ use velo_proto::membership::{
 };
 use velo_proto::signed::Signed;
 
-use super::finder::Duplicates;
+use super::finder::DuplicateProber;
 use crate::now_ms;
 
 /// Capacity of the command and event queues.
@@ -45,7 +45,7 @@ impl Gossip {
     pub fn start(
         socket: UdpSocket,
         options: GossipOptions,
-        duplicates: Option<Arc<Duplicates>>,
+        duplicates: Option<Arc<DuplicateProber>>,
     ) -> Result<(Self, mpsc::Receiver<GossipEvent>), getrandom::Error> {
         let mut seed = [0; 32];
         getrandom::fill(&mut seed)?;
@@ -88,7 +88,7 @@ impl Gossip {
     }
 
     /// Removes the state of former members.
-    pub async fn forget(&self, nodes: Vec<NodeId>) {
+    pub async fn remove(&self, nodes: Vec<NodeId>) {
         let _ = self.commands.send(Command::Remove(nodes)).await;
     }
 
@@ -111,7 +111,7 @@ struct Task {
     machine: Machine,
     socket: UdpSocket,
     events: mpsc::Sender<GossipEvent>,
-    duplicates: Option<Arc<Duplicates>>,
+    duplicates: Option<Arc<DuplicateProber>>,
 }
 
 impl Task {
@@ -123,7 +123,7 @@ impl Task {
                 tokio::time::sleep_until(due.unwrap_or(Instant::now() + Duration::from_secs(60)).into());
             tokio::select! {
                 received = self.socket.recv_from(&mut buffer) => match received {
-                    Ok((len, from)) if Duplicates::is_probe(&buffer[..len]) => {
+                    Ok((len, from)) if DuplicateProber::is_probe(&buffer[..len]) => {
                         self.handle_probe(from, &buffer[..len]).await;
                     }
                     Ok((len, _)) => self.machine.handle_datagram(Instant::now(), now_ms(), &buffer[..len]),
@@ -147,7 +147,7 @@ impl Task {
     }
 
     async fn handle_probe(&self, from: SocketAddr, request: &[u8]) {
-        let response = self.duplicates.as_ref().and_then(|duplicates| duplicates.answer(request));
+        let response = self.duplicates.as_ref().and_then(|duplicates| duplicates.respond(request));
         let Some((response, requester)) = response else { return };
         if let Err(error) = self.socket.send_to(&response, from).await {
             tracing::debug!(%error, %from, "gossip: answering a duplicate");
@@ -164,7 +164,7 @@ impl Task {
             Command::SpreadRevoked(serial) => self.machine.spread_revoked(now, serial),
             Command::Prove(nodes) => nodes.into_iter().for_each(|node| self.machine.prove(node)),
             Command::Block(nodes) => self.machine.block(nodes),
-            Command::Remove(nodes) => self.machine.forget(&nodes),
+            Command::Remove(nodes) => self.machine.remove(&nodes),
             Command::Renew(generation) => self.machine.renew(now, generation),
             Command::Leave(_) => {}
         }
@@ -237,7 +237,7 @@ mod tests {
             software: String::new(),
             authority: false,
             started_ms: 0,
-            room_bytes: 0,
+            available_bytes: 0,
             left: false,
         })
     }

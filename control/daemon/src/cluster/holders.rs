@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 use velo_object::NodeId;
 use velo_proto::authority::AuthorityCopy;
 use velo_proto::membership::Liveness;
-use velo_proto::messages::{News, PeerRequest, PeerResponse};
+use velo_proto::messages::{PeerRequest, PeerResponse, SignedRecord};
 
 use crate::cluster::admission::Admission;
 use crate::cluster::authority::{self, AuthorityError, Tokens};
@@ -29,9 +29,9 @@ pub struct RevocationOutcome {
     /// Number of the list.
     pub serial: u64,
     /// Members that have confirmed it.
-    pub told: Vec<NodeId>,
+    pub confirmed: Vec<NodeId>,
     /// Members that have not.
-    pub silent: Vec<NodeId>,
+    pub unconfirmed: Vec<NodeId>,
 }
 
 impl Admission {
@@ -53,8 +53,7 @@ impl Admission {
     async fn sign_revocations(&self, more: Option<NodeId>) -> Result<RevocationOutcome, AuthorityError> {
         let local = self.own_authority()?;
         let (authority, _) = &*local;
-        let failed =
-            |reason: String| AuthorityError::Malformed { what: "the revocation".to_owned(), why: reason };
+        let failed = |reason: String| AuthorityError::Malformed { what: "the revocation".to_owned(), reason };
         // Hold the lock until the key is installed. Two lists with one serial would never converge.
         let guard = self.cluster.revocation_lock.lock().await;
         let list = self.cluster.revocations().next(more, now_ms())?;
@@ -72,8 +71,8 @@ impl Admission {
         let serial = self.cluster.revocations().serial();
         drop(guard);
         let (confirmed, unconfirmed) =
-            self.cluster.tell_all(vec![News::Revoked(list), News::GossipKey(key)]).await;
-        Ok(RevocationOutcome { serial, told: confirmed, silent: unconfirmed })
+            self.cluster.broadcast(vec![SignedRecord::Revoked(list), SignedRecord::GossipKey(key)]).await;
+        Ok(RevocationOutcome { serial, confirmed, unconfirmed })
     }
 
     /// Merges diverged revocation lists, and rotates the gossip key monthly. Never returns.
@@ -103,10 +102,11 @@ impl Admission {
             }
             return;
         }
-        let holders: Vec<NodeId> = self.cluster.roster().holders().map(|entry| entry.member.node()).collect();
-        let request = PeerRequest::Push(lists.into_iter().map(News::Revoked).collect());
+        let holders: Vec<NodeId> =
+            self.cluster.roster().authority_holders().map(|entry| entry.member.node()).collect();
+        let request = PeerRequest::Push(lists.into_iter().map(SignedRecord::Revoked).collect());
         for holder in holders {
-            match self.cluster.peers.ask(holder, &request, CALL_TIMEOUT).await {
+            match self.cluster.peers.request(holder, &request, CALL_TIMEOUT).await {
                 Ok(PeerResponse::Done) => {
                     self.cluster.sync_wanted.notify_one();
                     return;
@@ -139,7 +139,7 @@ impl Admission {
             }
             key
         };
-        self.cluster.tell_all(vec![News::GossipKey(key)]).await;
+        self.cluster.broadcast(vec![SignedRecord::GossipKey(key)]).await;
     }
 
     /// Gives another member a copy of the authority.
@@ -160,7 +160,7 @@ impl Admission {
                 "{name} (release {release}) did not take the authority; it must run, and release 0.1.0 cannot hold a copy: {reason}"
             ))
         };
-        match self.cluster.peers.ask(node, &request, CALL_TIMEOUT).await {
+        match self.cluster.peers.request(node, &request, CALL_TIMEOUT).await {
             Ok(PeerResponse::Done) => {
                 self.wait_for_record(node).await;
                 Ok(())
@@ -173,7 +173,7 @@ impl Admission {
     /// Waits until the new record of a holder has come, so that this node lists it from now on.
     async fn wait_for_record(&self, node: NodeId) {
         let start = tokio::time::Instant::now();
-        while !self.cluster.roster().holders().any(|entry| entry.member.node() == node) {
+        while !self.cluster.roster().authority_holders().any(|entry| entry.member.node() == node) {
             if start.elapsed() > RECORD_TIMEOUT {
                 return;
             }
@@ -201,7 +201,7 @@ impl Admission {
         self.own_authority()?;
         let others = {
             let roster = self.cluster.roster();
-            let others = roster.holders().filter(|entry| entry.member.node() != self.node);
+            let others = roster.authority_holders().filter(|entry| entry.member.node() != self.node);
             others.filter(|entry| entry.liveness == Liveness::Alive).count()
         };
         if others == 0 {

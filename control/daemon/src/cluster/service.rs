@@ -16,34 +16,35 @@ use velo_config::Paths;
 use velo_object::NodeId;
 use velo_proto::directory::Announcement;
 use velo_proto::membership::{
-    CheckedMember, GossipEvent, Keyring, Liveness, MAX_ADDRESSES, MemberRecord, Roster, RosterEntry, Seeker,
+    CheckedMember, GossipEvent, Keyring, Liveness, MAX_ADDRESSES, MemberRecord, Reconnector, Roster,
+    RosterEntry,
 };
-use velo_proto::messages::{News, PeerRequest, PeerResponse};
+use velo_proto::messages::{PeerRequest, PeerResponse, SignedRecord};
 use velo_proto::refs::Refs;
 use velo_proto::replication::Policies;
 use velo_proto::signed::Signed;
 use velo_socket::Member;
 
-use super::address::{self, Reach};
+use super::address::{self, AddressResolver};
 use super::authority::{self, Authority, AuthorityError, Revocations};
 use super::duplicate::{DuplicateIdentity, DuplicateMonitor};
-use super::finder::Duplicates;
+use super::finder::DuplicateProber;
 use super::identity::Identity;
 use super::stamp;
 use crate::cluster::gossip::Gossip;
-use crate::metadata::{self, CLUSTER, MEMBERS, Recalled, Seal};
+use crate::metadata::{self, CLUSTER, MEMBERS, Seal, StoredState};
 use crate::metrics::Metrics;
 use crate::now_ms;
-use crate::peers::{ASK_TIMEOUT, CALL_TIMEOUT, PeerError, Peers};
+use crate::peers::{CALL_TIMEOUT, PeerError, Peers, QUERY_TIMEOUT};
 use crate::velod::{self, Velod, VelodError};
 
 /// Key in [`CLUSTER`]: the signed gossip key.
 pub(crate) const GOSSIP_KEY: &[u8] = b"gossip-key";
 
 /// Time after the start for which members of unknown liveness count as live.
-pub(crate) const UNHEARD: Duration = Duration::from_secs(60);
+pub(crate) const LIVENESS_GRACE: Duration = Duration::from_secs(60);
 // Otherwise a starting node would replace the copies of members whose liveness is still unknown.
-const _: () = assert!(UNHEARD.as_secs() < velo_proto::replication::STARTING.as_secs());
+const _: () = assert!(LIVENESS_GRACE.as_secs() < velo_proto::replication::STARTUP_GRACE.as_secs());
 /// Maximum number of concurrent requests in a broadcast.
 const MAX_CONCURRENT_REQUESTS: usize = 32;
 
@@ -63,7 +64,7 @@ pub struct Profile {
     /// The addresses of its velod at the start.
     pub addresses: Vec<SocketAddr>,
     /// Derives new addresses from `run/velod.json` after a restart of velod. `None` keeps them fixed.
-    pub reach: Option<Reach>,
+    pub address_resolver: Option<AddressResolver>,
     /// Its gossip address.
     pub gossip: SocketAddr,
     /// The configured fabrics, best first.
@@ -152,7 +153,7 @@ impl Cluster {
         }
         let seal = Seal::new(&identity.signer);
         let is_revoked = |node: &NodeId| revocations.contains(node);
-        let Recalled { refs, roster, policies } = metadata::recall(&velod, &seal, &id, is_revoked).await?;
+        let StoredState { refs, roster, policies } = metadata::load(&velod, &seal, &id, is_revoked).await?;
         let last_ms = roster.get(&node).map_or(0, |own| own.member.record.version);
         let started_ms = stamp::next(&velod, last_ms).await?;
         let mut keyring = Keyring::default();
@@ -252,12 +253,12 @@ impl Cluster {
 
     /// Returns whether a member is active. Gossip never reports members that died before this node started,
     /// so unknown liveness eventually counts as dead.
-    pub(crate) fn takes_part(&self, entry: &RosterEntry) -> bool {
+    pub(crate) fn is_active(&self, entry: &RosterEntry) -> bool {
         entry.member.node() == self.node
             || !entry.member.record.left
                 && match entry.liveness {
                     Liveness::Alive => true,
-                    Liveness::Unknown => self.started.elapsed() < UNHEARD,
+                    Liveness::Unknown => self.started.elapsed() < LIVENESS_GRACE,
                     Liveness::Down => false,
                 }
     }
@@ -305,7 +306,7 @@ impl Cluster {
         let status = self.velod.status().await.unwrap_or_default();
         let free_bytes = velod::store_free_bytes(&status);
         let drained = self.drained.load(Ordering::Relaxed);
-        let available_bytes = if drained { 0 } else { velod::store_room_bytes(&status) };
+        let available_bytes = if drained { 0 } else { velod::store_available_bytes(&status) };
         let members = self.roster().len();
         let member = {
             let mut own = self.own.lock();
@@ -323,7 +324,7 @@ impl Cluster {
                 software: env!("CARGO_PKG_VERSION").to_owned(),
                 authority: self.has_authority.load(Ordering::Relaxed),
                 started_ms: self.started_ms,
-                room_bytes: available_bytes,
+                available_bytes,
                 left,
             };
             let same = before.is_some_and(|before| {
@@ -356,8 +357,8 @@ impl Cluster {
 
     /// Publishes new addresses if velod has restarted on another port.
     pub(crate) async fn refresh_addresses(&self) {
-        let Some(reach) = &self.profile.reach else { return };
-        let Some(listens) = address::listens(&self.files.velod_ready(), self.node) else { return };
+        let Some(reach) = &self.profile.address_resolver else { return };
+        let Some(listens) = address::listen_addresses(&self.files.velod_ready(), self.node) else { return };
         let addresses = reach.advertised(&listens);
         if addresses != self.addresses() {
             self.addresses.store(Arc::new(addresses));
@@ -371,7 +372,7 @@ impl Cluster {
     }
 
     pub(crate) async fn store_member(&self, member: &CheckedMember) {
-        let value = self.seal.close(MEMBERS, postcard::to_stdvec(&member.signed).unwrap_or_default());
+        let value = self.seal.append(MEMBERS, postcard::to_stdvec(&member.signed).unwrap_or_default());
         // A failure is harmless: stored records only seed the next start.
         if let Err(error) = self.velod.metadata_put(MEMBERS, member.node().as_bytes(), Some(value)).await {
             tracing::debug!(%error, "cannot save a member's record");
@@ -391,14 +392,14 @@ impl Cluster {
     }
 
     /// Sends one request to each of these members. The replies are in the order of their arrival.
-    pub(crate) async fn ask_each(
+    pub(crate) async fn request_each(
         &self,
         members: Vec<NodeId>,
         request: &PeerRequest,
     ) -> Vec<(NodeId, Result<PeerResponse, PeerError>)> {
         let requests = members
             .into_iter()
-            .map(|node| async move { (node, self.peers.ask(node, request, ASK_TIMEOUT).await) });
+            .map(|node| async move { (node, self.peers.request(node, request, QUERY_TIMEOUT).await) });
         stream::iter(requests).buffer_unordered(MAX_CONCURRENT_REQUESTS).collect().await
     }
 
@@ -409,7 +410,7 @@ impl Cluster {
         holdings: mpsc::Sender<HotHoldings>,
     ) {
         let mut ticker = tokio::time::interval(Duration::from_secs(1));
-        let mut reconnector = Seeker::default();
+        let mut reconnector = Reconnector::default();
         loop {
             tokio::select! {
                 event = events.recv() => match event {
@@ -471,7 +472,10 @@ impl Cluster {
     }
 
     /// Fails if an older process runs with this node's identity. Call it before gossip starts.
-    pub(crate) async fn look_for_older(&self, prober: Arc<Duplicates>) -> Result<(), DuplicateIdentity> {
+    pub(crate) async fn check_for_older_duplicate(
+        &self,
+        prober: Arc<DuplicateProber>,
+    ) -> Result<(), DuplicateIdentity> {
         let recorded = self.roster().get(&self.node).map(|entry| entry.member.record.gossip);
         self.duplicates.check_for_older(prober, recorded).await
     }
@@ -500,7 +504,7 @@ impl Cluster {
     /// Keeps this node's record up to date.
     pub(crate) async fn record_loop(self: Arc<Self>) {
         loop {
-            tokio::time::sleep(velo_proto::membership::RECORD_LOOK).await;
+            tokio::time::sleep(velo_proto::membership::RECORD_CHECK_INTERVAL).await;
             self.publish(false, false).await;
             // Gossip again, in case there was no key at the first attempt.
             if self.keyring.lock().epoch().is_some()
@@ -514,8 +518,8 @@ impl Cluster {
     /// Returns at most `max` member records, in rotation, because a peer does not report which it lacks.
     pub(crate) fn next_member_records(&self, max: usize) -> Vec<Signed> {
         let roster = self.roster();
-        let first = self.member_cursor.fetch_add(max, Ordering::Relaxed) % roster.passed_on().count().max(1);
-        let rotated = roster.passed_on().skip(first).chain(roster.passed_on().take(first));
+        let first = self.member_cursor.fetch_add(max, Ordering::Relaxed) % roster.forwarded().count().max(1);
+        let rotated = roster.forwarded().skip(first).chain(roster.forwarded().take(first));
         rotated.take(max).map(|entry| entry.member.signed.clone()).collect()
     }
 
@@ -528,12 +532,12 @@ impl Cluster {
     }
 
     /// Pushes records to all reachable members. Returns those that confirmed all records, and the others.
-    pub(crate) async fn tell_all(&self, records: Vec<News>) -> (Vec<NodeId>, Vec<NodeId>) {
+    pub(crate) async fn broadcast(&self, records: Vec<SignedRecord>) -> (Vec<NodeId>, Vec<NodeId>) {
         let request = PeerRequest::Push(records);
         let confirmed = self.reachable().into_iter().map(|node| {
             let request = &request;
             async move {
-                let reply = self.peers.ask(node, request, CALL_TIMEOUT).await;
+                let reply = self.peers.request(node, request, CALL_TIMEOUT).await;
                 if let Ok(PeerResponse::Refused(records)) = &reply {
                     tracing::warn!(node = %node.short(), ?records, "a member rejected an update from this node");
                 }

@@ -20,12 +20,12 @@ pub(crate) async fn next(velod: &Velod, known_ms: u64) -> Result<u64, VelodError
     let stored = velod.metadata_get(CLUSTER, STAMP).await?;
     let stored = stored.and_then(|value| Some(u64::from_le_bytes(value.try_into().ok()?)));
     let next = after(stored.unwrap_or(0).max(known_ms), now_ms());
-    keep(velod, next).await?;
+    save(velod, next).await?;
     Ok(next)
 }
 
 /// Stores the latest timestamp in use.
-pub(crate) async fn keep(velod: &Velod, stamp_ms: u64) -> Result<(), VelodError> {
+pub(crate) async fn save(velod: &Velod, stamp_ms: u64) -> Result<(), VelodError> {
     velod.metadata_put(CLUSTER, STAMP, Some(stamp_ms.to_le_bytes().to_vec())).await
 }
 

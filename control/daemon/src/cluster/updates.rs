@@ -6,7 +6,7 @@ use velo_proto::membership::{CheckedMember, Keyring};
 use velo_proto::signed::Signed;
 
 use crate::cluster::Cluster;
-use crate::cluster::authority::Heard;
+use crate::cluster::authority::MergeOutcome;
 use crate::cluster::service::{GOSSIP_KEY, RevocationGuard};
 use crate::metadata::{CLUSTER, MEMBERS};
 use crate::now_ms;
@@ -47,8 +47,8 @@ impl Cluster {
         if member.node() == self.node {
             return self.correct_own_record(member).await;
         }
-        if !self.roster().has_room_for(&member.node()) {
-            if member.has_ended(now_ms()) {
+        if !self.roster().has_capacity_for(&member.node()) {
+            if member.has_expired(now_ms()) {
                 return false;
             }
             self.evict_members().await;
@@ -83,7 +83,7 @@ impl Cluster {
             gossip.prove(others.iter().map(|member| member.node()).collect());
         }
         let entry = |member: &&CheckedMember| {
-            let value = self.seal.close(MEMBERS, postcard::to_stdvec(&member.signed).unwrap_or_default());
+            let value = self.seal.append(MEMBERS, postcard::to_stdvec(&member.signed).unwrap_or_default());
             (member.node().as_bytes().to_vec(), Some(value))
         };
         let entries = others.iter().map(entry).collect();
@@ -99,7 +99,7 @@ impl Cluster {
     /// Evicts inactive members with expired certificates from a full roster. Signers of stored records stay,
     /// because new nodes accept only signatures of known members.
     async fn evict_members(&self) {
-        let mut expired = self.roster().forgettable(now_ms(), |entry| self.takes_part(entry));
+        let mut expired = self.roster().evictable(now_ms(), |entry| self.is_active(entry));
         if expired.is_empty() {
             return;
         }
@@ -117,9 +117,9 @@ impl Cluster {
     }
 
     /// Removes long absent members.
-    pub(crate) async fn forget_absent_members(&self) {
+    pub(crate) async fn expire_absent_members(&self) {
         let signers = self.signers();
-        let expired = self.roster().forget_absent(now_ms(), |entry| self.takes_part(entry), &signers);
+        let expired = self.roster().expire_absent(now_ms(), |entry| self.is_active(entry), &signers);
         if !expired.is_empty() {
             tracing::info!(members = expired.len(), "removed members that have been absent for months");
             self.erase_members(expired).await;
@@ -131,7 +131,7 @@ impl Cluster {
         let entries = expired.iter().map(|node| (node.as_bytes().to_vec(), None)).collect();
         self.velod.metadata_put_all(MEMBERS, entries).await;
         if let Some(gossip) = self.gossip.get() {
-            gossip.forget(expired).await;
+            gossip.remove(expired).await;
         }
         self.members_changed.notify_one();
     }
@@ -176,13 +176,13 @@ impl Cluster {
         let mut next = self.revocations().clone();
         let outcome = next.merge(signed);
         match outcome {
-            Heard::Known => return Ok(false),
-            Heard::Foreign => {
+            MergeOutcome::Known => return Ok(false),
+            MergeOutcome::Foreign => {
                 return Err(
                     "rejected a revocation list that the cluster's authority has not signed".to_owned()
                 );
             }
-            Heard::Newer | Heard::Diverged => {}
+            MergeOutcome::Newer | MergeOutcome::Diverged => {}
         }
         next.store(&self.files).map_err(|error| error.to_string())?;
         let (serial, nodes) = (next.serial(), next.nodes());
@@ -201,7 +201,7 @@ impl Cluster {
             tracing::warn!(%error, "velod does not know of the revocation yet");
         }
         self.members_changed.notify_one();
-        if outcome == Heard::Diverged {
+        if outcome == MergeOutcome::Diverged {
             self.revocations_diverged.notify_one();
         }
         Ok(true)

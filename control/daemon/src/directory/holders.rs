@@ -8,56 +8,56 @@ use async_trait::async_trait;
 use tokio::sync::mpsc;
 use velo_object::{BlobId, NodeId};
 use velo_proto::directory::Key;
-use velo_proto::messages::Named;
+use velo_proto::messages::HolderLists;
 
-use super::{Answered, DirectoryService, Purpose};
+use super::{DirectoryService, HolderResponse, Purpose};
 
 /// Finds the holders of content.
 #[async_trait]
 pub(crate) trait Holders: Send + Sync {
     /// Queries members for these blobs, and streams their responses.
-    fn search(&self, ids: &[BlobId], purpose: Purpose) -> mpsc::Receiver<Answered>;
+    fn search(&self, ids: &[BlobId], purpose: Purpose) -> mpsc::Receiver<HolderResponse>;
 
     /// Returns the members that any index holder lists for each key, or all members if none is listed.
-    async fn named_by_all(&self, keys: &[Key]) -> HashMap<Key, Vec<NodeId>>;
+    async fn lookup_all(&self, keys: &[Key]) -> HashMap<Key, Vec<NodeId>>;
 
     /// Looks up about `max` members for each key in the local index. If `pulling`, records `requester` as
     /// fetching.
-    fn named(&self, requester: NodeId, keys: &[Key], pulling: bool, max: usize) -> Named;
+    fn lookup_local(&self, requester: NodeId, keys: &[Key], pulling: bool, max: usize) -> HolderLists;
 
     /// Looks up a 32-bit id prefix in the local index.
-    fn begin_with(&self, first: u32) -> Vec<NodeId>;
+    fn find_prefix(&self, first: u32) -> Vec<NodeId>;
 
     /// The index holders of a key.
     fn indexers(&self, key: Key) -> Vec<NodeId>;
 
     /// Reports that a listed holder lacks this content.
-    fn disprove(&self, node: NodeId, keys: &[Key]);
+    fn invalidate(&self, node: NodeId, keys: &[Key]);
 }
 
 #[async_trait]
 impl Holders for Arc<DirectoryService> {
-    fn search(&self, ids: &[BlobId], purpose: Purpose) -> mpsc::Receiver<Answered> {
+    fn search(&self, ids: &[BlobId], purpose: Purpose) -> mpsc::Receiver<HolderResponse> {
         DirectoryService::search(self, ids, purpose)
     }
 
-    async fn named_by_all(&self, keys: &[Key]) -> HashMap<Key, Vec<NodeId>> {
-        DirectoryService::named_by_all(self, keys).await
+    async fn lookup_all(&self, keys: &[Key]) -> HashMap<Key, Vec<NodeId>> {
+        DirectoryService::lookup_all(self, keys).await
     }
 
-    fn named(&self, requester: NodeId, keys: &[Key], pulling: bool, max: usize) -> Named {
-        DirectoryService::named(self, requester, keys, pulling, max)
+    fn lookup_local(&self, requester: NodeId, keys: &[Key], pulling: bool, max: usize) -> HolderLists {
+        DirectoryService::lookup_local(self, requester, keys, pulling, max)
     }
 
-    fn begin_with(&self, first: u32) -> Vec<NodeId> {
-        self.index().begin_with(Instant::now(), first)
+    fn find_prefix(&self, first: u32) -> Vec<NodeId> {
+        self.index().find_prefix(Instant::now(), first)
     }
 
     fn indexers(&self, key: Key) -> Vec<NodeId> {
         self.index().indexers(key)
     }
 
-    fn disprove(&self, node: NodeId, keys: &[Key]) {
-        DirectoryService::disprove(self, node, keys);
+    fn invalidate(&self, node: NodeId, keys: &[Key]) {
+        DirectoryService::invalidate(self, node, keys);
     }
 }

@@ -8,5 +8,5 @@ mod search;
 mod service;
 
 pub(crate) use holders::Holders;
-pub(crate) use search::{Answered, EVERYBODY, Purpose};
+pub(crate) use search::{HolderResponse, MAX_LISTED_HOLDERS, Purpose};
 pub(crate) use service::DirectoryService;

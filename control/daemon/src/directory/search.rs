@@ -12,11 +12,11 @@ use futures_util::future::BoxFuture;
 use futures_util::stream::FuturesUnordered;
 use tokio::sync::{Semaphore, mpsc};
 use velo_object::{BlobId, NodeId};
-use velo_proto::directory::{Key, Lookup, MORE};
-use velo_proto::messages::{Holding, MAX_IDS, Named, PeerRequest, PeerResponse};
+use velo_proto::directory::{Key, Lookup, MAX_EXTRA_RESULTS};
+use velo_proto::messages::{HolderLists, Holding, MAX_IDS, PeerRequest, PeerResponse};
 
 use super::DirectoryService;
-use crate::peers::ASK_TIMEOUT;
+use crate::peers::QUERY_TIMEOUT;
 
 /// Maximum number of concurrent requests.
 const MAX_CONCURRENT_REQUESTS: usize = 32;
@@ -25,7 +25,7 @@ const SOURCES: usize = 32;
 /// Maximum number of members that one search asks.
 const MAX_QUERIED: usize = 2048;
 /// Number of members requested from an index for a complete listing.
-pub(crate) const EVERYBODY: usize = 1024;
+pub(crate) const MAX_LISTED_HOLDERS: usize = 1024;
 
 /// The purpose of a search.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -33,20 +33,20 @@ pub(crate) enum Purpose {
     /// Starting a fetch. The index then lists this node for others.
     Pull,
     /// Continuing a fetch.
-    PullOn,
+    ContinuePull,
     /// Listing the holders.
-    Show,
+    List,
 }
 
 /// One member's state of each blob, or `None` if it did not respond.
-pub(crate) type Answered = (NodeId, Option<Vec<Option<Holding>>>);
+pub(crate) type HolderResponse = (NodeId, Option<Vec<Option<Holding>>>);
 
 /// The result of one request.
 enum Outcome {
     /// An index holder's lists for these keys.
-    Listed(Vec<Key>, Named),
+    Listed(Vec<Key>, HolderLists),
     /// A member's holdings.
-    Has(Answered),
+    Has(HolderResponse),
     /// The member is drained, so its index entries may still be correct.
     Drained(NodeId),
 }
@@ -54,7 +54,11 @@ enum Outcome {
 impl DirectoryService {
     /// Queries the listed members, and streams their responses. If no holder of an id is found, queries all
     /// members; for a continued fetch, that is rate-limited.
-    pub(crate) fn search(self: &Arc<Self>, ids: &[BlobId], purpose: Purpose) -> mpsc::Receiver<Answered> {
+    pub(crate) fn search(
+        self: &Arc<Self>,
+        ids: &[BlobId],
+        purpose: Purpose,
+    ) -> mpsc::Receiver<HolderResponse> {
         let ids = ids[..ids.len().min(MAX_IDS)].to_vec();
         let (responses, receiver) = mpsc::channel(MAX_CONCURRENT_REQUESTS);
         let search = Search {
@@ -72,13 +76,14 @@ impl DirectoryService {
     }
 
     /// Returns the members that any index holder lists for each key, or all members if none is listed.
-    pub(crate) async fn named_by_all(self: &Arc<Self>, keys: &[Key]) -> HashMap<Key, Vec<NodeId>> {
+    pub(crate) async fn lookup_all(self: &Arc<Self>, keys: &[Key]) -> HashMap<Key, Vec<NodeId>> {
         let mut listed: HashMap<Key, BTreeSet<NodeId>> = HashMap::new();
-        let mut note = |keys: &[Key], found: &Named| {
-            let known = found.iter(keys, EVERYBODY).filter(|(_, node)| self.cluster.was_member(node));
+        let mut note = |keys: &[Key], found: &HolderLists| {
+            let known =
+                found.iter(keys, MAX_LISTED_HOLDERS).filter(|(_, node)| self.cluster.was_member(node));
             known.for_each(|(key, node)| _ = listed.entry(key).or_default().insert(node));
         };
-        note(keys, &self.named(self.node, keys, false, EVERYBODY));
+        note(keys, &self.lookup_local(self.node, keys, false, MAX_LISTED_HOLDERS));
         let mut lookup = self.lookup(keys);
         let requests = lookup.next(|_| true, true).into_iter();
         let requests: Vec<(NodeId, Vec<Key>)> = requests
@@ -87,12 +92,13 @@ impl DirectoryService {
             })
             .collect();
         let calls = requests.into_iter().map(|(node, keys)| async move {
-            let request = PeerRequest::Find { keys: keys.clone(), pulling: false, most: EVERYBODY as u16 };
-            (keys, self.peers.ask(node, &request, ASK_TIMEOUT).await)
+            let request =
+                PeerRequest::Find { keys: keys.clone(), pulling: false, limit: MAX_LISTED_HOLDERS as u16 };
+            (keys, self.peers.request(node, &request, QUERY_TIMEOUT).await)
         });
         let mut replies = futures_util::stream::iter(calls).buffer_unordered(MAX_CONCURRENT_REQUESTS);
         while let Some((keys, reply)) = replies.next().await {
-            if let Ok(PeerResponse::Named(found)) = reply {
+            if let Ok(PeerResponse::HolderLists(found)) = reply {
                 note(&keys, &found);
             }
         }
@@ -129,24 +135,24 @@ struct Search {
     claims: HashSet<(NodeId, Key)>,
     /// The content that members have reported as missing.
     lacking: HashSet<(NodeId, Key)>,
-    responses: mpsc::Sender<Answered>,
+    responses: mpsc::Sender<HolderResponse>,
 }
 
 type Requests = FuturesUnordered<BoxFuture<'static, Outcome>>;
 
 impl Search {
     fn pulling(&self) -> bool {
-        self.purpose != Purpose::Show
+        self.purpose != Purpose::List
     }
 
     fn limit(&self) -> usize {
-        if self.pulling() { SOURCES } else { EVERYBODY }
+        if self.pulling() { SOURCES } else { MAX_LISTED_HOLDERS }
     }
 
     async fn run(mut self) {
         let directory = Arc::clone(&self.directory);
         let keys: Vec<Key> = self.ids.iter().map(Key::of).collect();
-        let here = directory.named(directory.node, &keys, self.pulling(), self.limit());
+        let here = directory.lookup_local(directory.node, &keys, self.pulling(), self.limit());
         let mut lookup = directory.lookup(&keys);
         let (mut requests, mut held, mut everybody) = (Requests::new(), HashSet::new(), false);
         self.query_listed(&mut requests, &keys, &here);
@@ -179,8 +185,8 @@ impl Search {
                 None => {
                     let missing: Vec<Key> = keys.iter().filter(|key| !held.contains(key)).copied().collect();
                     let may_ask_all = || {
-                        let again = directory.index().may_ask_all(Instant::now(), &missing);
-                        again || self.purpose != Purpose::PullOn
+                        let again = directory.index().may_broadcast(Instant::now(), &missing);
+                        again || self.purpose != Purpose::ContinuePull
                     };
                     if everybody || missing.is_empty() || !may_ask_all() {
                         break;
@@ -195,7 +201,7 @@ impl Search {
             }
         }
         for (node, key) in self.claims.intersection(&self.lacking) {
-            directory.disprove(*node, &[*key]);
+            directory.invalidate(*node, &[*key]);
         }
     }
 
@@ -203,20 +209,21 @@ impl Search {
         let (directory, pulling) = (Arc::clone(&self.directory), self.pulling());
         let max = u16::try_from(self.limit()).unwrap_or(u16::MAX);
         Box::pin(async move {
-            let request = PeerRequest::Find { keys: keys.clone(), pulling, most: max };
-            let reply = directory.peers.ask(node, &request, ASK_TIMEOUT).await;
+            let request = PeerRequest::Find { keys: keys.clone(), pulling, limit: max };
+            let reply = directory.peers.request(node, &request, QUERY_TIMEOUT).await;
             let listed = match reply {
-                Ok(PeerResponse::Named(listed)) => listed,
-                _ => Named::default(),
+                Ok(PeerResponse::HolderLists(listed)) => listed,
+                _ => HolderLists::default(),
             };
             Outcome::Listed(keys, listed)
         })
     }
 
-    fn query_listed(&mut self, requests: &mut Requests, keys: &[Key], listed: &Named) {
+    fn query_listed(&mut self, requests: &mut Requests, keys: &[Key], listed: &HolderLists) {
         let directory = Arc::clone(&self.directory);
-        for (key, node) in
-            listed.iter(keys, self.limit() + MORE).filter(|(_, node)| directory.cluster.was_member(node))
+        for (key, node) in listed
+            .iter(keys, self.limit() + MAX_EXTRA_RESULTS)
+            .filter(|(_, node)| directory.cluster.was_member(node))
         {
             self.claims.insert((node, key));
             self.query_member(requests, node);
@@ -236,7 +243,7 @@ impl Search {
             let _permit = permits.acquire().await;
             let count = ids.len();
             let request = PeerRequest::Have { ids: ids.to_vec(), pulling };
-            let reply = directory.peers.ask(node, &request, ASK_TIMEOUT).await;
+            let reply = directory.peers.request(node, &request, QUERY_TIMEOUT).await;
             let holdings = match reply {
                 Ok(PeerResponse::Have(holdings)) if holdings.len() == count => Some(holdings),
                 Ok(PeerResponse::Drained) => return Outcome::Drained(node),

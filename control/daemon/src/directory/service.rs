@@ -9,10 +9,10 @@ use parking_lot::Mutex;
 use tokio::sync::{Notify, mpsc, oneshot};
 use velo_object::NodeId;
 use velo_proto::directory::{Delivery, Directory, Indexer, Key, Refusal};
-use velo_proto::messages::{Named, PeerRequest, PeerResponse};
+use velo_proto::messages::{HolderLists, PeerRequest, PeerResponse};
 use velo_proto::signed::Signed;
 
-use crate::cluster::service::{HotHoldings, UNHEARD};
+use crate::cluster::service::{HotHoldings, LIVENESS_GRACE};
 use crate::cluster::{Cluster, stamp};
 use crate::now_ms;
 use crate::peers::{CALL_TIMEOUT, Peers};
@@ -74,9 +74,9 @@ impl DirectoryService {
         let mut directory = self.machine.lock();
         let roster = self.cluster.roster();
         // The end of the grace period for unknown liveness is a change too.
-        let changes = roster.changes() << 1 | u64::from(self.cluster.started.elapsed() >= UNHEARD);
+        let changes = roster.changes() << 1 | u64::from(self.cluster.started.elapsed() >= LIVENESS_GRACE);
         if self.indexed_changes.swap(changes, Ordering::Relaxed) != changes {
-            let live = roster.iter().filter(|entry| self.cluster.takes_part(entry));
+            let live = roster.iter().filter(|entry| self.cluster.is_active(entry));
             let indexers = live.map(|entry| Indexer {
                 node: entry.member.node(),
                 zone: entry.member.record.zone.clone(),
@@ -125,11 +125,11 @@ impl DirectoryService {
     }
 
     async fn deliver(self: Arc<Self>, node: NodeId, signed: Signed) {
-        let reply = self.peers.ask(node, &PeerRequest::Announce(signed), CALL_TIMEOUT).await;
+        let reply = self.peers.request(node, &PeerRequest::Announce(signed), CALL_TIMEOUT).await;
         let delivery = match reply {
-            Ok(PeerResponse::Done) => Delivery::Taken,
-            Ok(PeerResponse::Later(ms)) => Delivery::Later(Duration::from_millis(ms)),
-            Ok(_) | Err(_) => Delivery::Later(Duration::ZERO),
+            Ok(PeerResponse::Done) => Delivery::Accepted,
+            Ok(PeerResponse::RetryAfter(ms)) => Delivery::RetryAfter(Duration::from_millis(ms)),
+            Ok(_) | Err(_) => Delivery::RetryAfter(Duration::ZERO),
         };
         self.index().handle_delivery(Instant::now(), node, delivery);
         self.wakeup.notify_one();
@@ -146,7 +146,7 @@ impl DirectoryService {
         {
             let mut tickets = self.tickets.lock();
             if tickets.len() >= MAX_RECEIVED {
-                return Ok(PeerResponse::Later(1000));
+                return Ok(PeerResponse::RetryAfter(1000));
             }
             tickets.insert(ticket, verdict);
         }
@@ -155,7 +155,7 @@ impl DirectoryService {
         match receiver.await {
             Ok(Ok(())) => Ok(PeerResponse::Done),
             Ok(Err(Refusal::TooFast(pause))) => {
-                Ok(PeerResponse::Later(u64::try_from(pause.as_millis()).unwrap_or(u64::MAX)))
+                Ok(PeerResponse::RetryAfter(u64::try_from(pause.as_millis()).unwrap_or(u64::MAX)))
             }
             Ok(Err(refusal)) => {
                 tracing::debug!(%refusal, from = %from.short(), "rejected an announcement");
@@ -204,8 +204,14 @@ impl DirectoryService {
     }
 
     /// Looks up keys in the local index.
-    pub(crate) fn named(&self, requester: NodeId, keys: &[Key], pulling: bool, max: usize) -> Named {
-        let mut listed = Named::default();
+    pub(crate) fn lookup_local(
+        &self,
+        requester: NodeId,
+        keys: &[Key],
+        pulling: bool,
+        max: usize,
+    ) -> HolderLists {
+        let mut listed = HolderLists::default();
         let mut directory = self.index();
         let now = Instant::now();
         for key in keys {
@@ -215,12 +221,12 @@ impl DirectoryService {
     }
 
     /// Removes the entries of a member that lacks this content, here and at the index holders.
-    pub(crate) fn disprove(self: &Arc<Self>, node: NodeId, keys: &[Key]) {
+    pub(crate) fn invalidate(self: &Arc<Self>, node: NodeId, keys: &[Key]) {
         let mut by_indexer: std::collections::HashMap<NodeId, Vec<Key>> = Default::default();
         {
             let mut directory = self.index();
             for &key in keys {
-                directory.disprove(self.node, node, key);
+                directory.invalidate(self.node, node, key);
                 for indexer in directory.indexers(key).into_iter().filter(|indexer| *indexer != self.node) {
                     by_indexer.entry(indexer).or_default().push(key);
                 }
@@ -230,7 +236,8 @@ impl DirectoryService {
             let this = Arc::clone(self);
             tokio::spawn(async move {
                 // Best effort: index entries are only hints.
-                let _ = this.peers.ask(indexer, &PeerRequest::Disprove { node, keys }, CALL_TIMEOUT).await;
+                let _ =
+                    this.peers.request(indexer, &PeerRequest::Invalidate { node, keys }, CALL_TIMEOUT).await;
             });
         }
     }
@@ -245,15 +252,15 @@ impl DirectoryService {
                     Some((node, announcement)) => self.index().note_hot_holdings(Instant::now(), node, &announcement),
                     None => return,
                 },
-                _ = keep.tick() => self.keep_stamp().await,
+                _ = keep.tick() => self.save_stamp().await,
             }
         }
     }
 
     /// Saves the latest timestamp that this node has signed.
-    pub(crate) async fn keep_stamp(&self) {
+    pub(crate) async fn save_stamp(&self) {
         let latest_ms = self.index().last_ms().max(self.cluster.started_ms).max(now_ms());
-        if let Err(error) = stamp::keep(&self.velod, latest_ms).await {
+        if let Err(error) = stamp::save(&self.velod, latest_ms).await {
             tracing::debug!(%error, "cannot save the latest timestamp");
         }
     }

@@ -12,7 +12,7 @@ use axum::body::{Body, Bytes};
 use axum::http::{HeaderMap, Method, StatusCode, header};
 use axum::response::{IntoResponse, Response};
 use futures_util::Stream;
-use velo_object::{BlobId, Entry, EntryKind, Named, ObjectId, ObjectKind, PIECE_BYTES};
+use velo_object::{BlobId, Entry, EntryKind, ObjectId, ObjectKind, PIECE_BYTES, SizedBlob};
 
 use super::ApiError;
 use super::range::{RequestedRange, parse_range};
@@ -142,7 +142,7 @@ impl ContentReader {
     async fn read_packed(
         &self,
         tree: ObjectId,
-        pack: Named,
+        pack: SizedBlob,
         position: u64,
         entry: Entry<'_>,
     ) -> Result<Content, ApiError> {

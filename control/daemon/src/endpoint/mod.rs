@@ -17,8 +17,8 @@ mod tables;
 use std::ops::Deref;
 
 use async_trait::async_trait;
-use velo_object::Named;
-use velo_proto::questions::SourceFile;
+use velo_object::SizedBlob;
+use velo_proto::payloads::SourceFile;
 use velo_proto::refs::Refs;
 
 pub(crate) use error::ApiError;
@@ -39,10 +39,10 @@ pub(crate) trait Node: Send + Sync {
     fn secret(&self, purpose: &str) -> [u8; 32];
 
     /// Returns the content of an external file, if this node knows that it has been imported.
-    async fn imported(&self, file: &SourceFile) -> Option<Named>;
+    async fn imported(&self, file: &SourceFile) -> Option<SizedBlob>;
 
     /// Downloads an external file once for the whole cluster. `token` is the bearer token for its server.
-    async fn import(&self, file: &SourceFile, token: Option<&str>) -> Result<Named, ImportFailure>;
+    async fn import(&self, file: &SourceFile, token: Option<&str>) -> Result<SizedBlob, ImportFailure>;
 }
 
 /// The error of [`Node::import`].

@@ -20,7 +20,7 @@ use super::open_files::OpenFiles;
 use super::tables::TableCache;
 use crate::transfers::Transfers;
 use crate::transfers::origin::{MAX_TABLE_BYTES, read};
-use crate::transfers::pull::goes_on;
+use crate::transfers::registry::is_active;
 use crate::velod::{Velod, VelodError};
 
 /// Maximum wait without progress when a source is known.
@@ -339,7 +339,7 @@ impl PendingBlob {
         let mut job = self.job.lock().await;
         let jobs = self.velod.jobs().await?;
         let fetches_blob =
-            |job: &JobStatus| goes_on(job) && job.roots.iter().any(|other| other.blob == self.root.blob);
+            |job: &JobStatus| is_active(job) && job.roots.iter().any(|other| other.blob == self.root.blob);
         if jobs.iter().any(fetches_blob) {
             return Ok(());
         }

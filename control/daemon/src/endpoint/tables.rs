@@ -132,13 +132,13 @@ fn check(id: ObjectId, bytes: Vec<u8>) -> Result<Arc<Lookup>, ApiError> {
 
 #[cfg(test)]
 mod tests {
-    use velo_object::{EntryKind, Named, ObjectKind, TreeBuilder};
+    use velo_object::{EntryKind, ObjectKind, SizedBlob, TreeBuilder};
 
     use super::*;
 
     fn tree(path: &str) -> (ObjectId, Vec<u8>) {
         let mut builder = TreeBuilder::new();
-        let content = Named { blob: BlobId::of(b"large"), size_bytes: 1 << 20 };
+        let content = SizedBlob { blob: BlobId::of(b"large"), size_bytes: 1 << 20 };
         builder.content(path.as_bytes(), EntryKind::File, content, 0).expect("an entry");
         let tree = builder.finish(&[]).expect("a tree");
         (ObjectId { kind: ObjectKind::Tree, blob: tree.id() }, tree.into_bytes())

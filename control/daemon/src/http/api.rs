@@ -13,7 +13,7 @@ use serde::Deserialize;
 use serde::de::DeserializeOwned;
 use velo_object::{IdPrefix, NodeId, ObjectId};
 use velo_proto::membership::{Liveness, RosterEntry};
-use velo_proto::refs::{Change, Held, REPOSITORIES, RefError, RefName};
+use velo_proto::refs::{Change, REPOSITORIES, RefError, RefName, RefState};
 
 use super::{ApiError, App};
 use crate::metrics::Reader;
@@ -58,7 +58,7 @@ impl From<PathRejection> for ApiError {
     }
 }
 
-pub(super) type Answer<T> = Result<Json<T>, ApiError>;
+pub(super) type JsonResult<T> = Result<Json<T>, ApiError>;
 
 pub(super) async fn not_found() -> ApiError {
     ApiError::not_found("there is nothing at this path")
@@ -80,12 +80,13 @@ pub(super) async fn metrics(State(services): State<Arc<Services>>) -> impl IntoR
 }
 
 pub(super) async fn open_metrics(State(services): State<Arc<Services>>) -> impl IntoResponse {
-    render_metrics(&services, Reader::Anybody).await
+    render_metrics(&services, Reader::Anonymous).await
 }
 
 async fn render_metrics(services: &Services, reader: Reader) -> impl IntoResponse + use<> {
     services.metrics.set_members(services.cluster.roster().iter().map(RosterEntry::state));
-    let holders = services.cluster.roster().holders().filter(|entry| entry.state() == "alive").count();
+    let holders =
+        services.cluster.roster().authority_holders().filter(|entry| entry.state() == "alive").count();
     services.metrics.authority_holders.set(i64::try_from(holders).unwrap_or(i64::MAX));
     let names = services.names.refs().iter_live().count();
     services.metrics.refs.set(i64::try_from(names).unwrap_or(i64::MAX));
@@ -94,7 +95,7 @@ async fn render_metrics(services: &Services, reader: Reader) -> impl IntoRespons
         .metrics
         .cache_down
         .set(services.transfers.cache.as_ref().is_some_and(|cache| cache.is_down()).into());
-    let copies = services.repositories.repositories_known().into_iter();
+    let copies = services.repositories.list().into_iter();
     let lags = copies.filter_map(|(name, _, copy)| {
         copy.map(|copy| (name.to_string(), copy.behind_updates, copy.behind_ms))
     });
@@ -104,7 +105,7 @@ async fn render_metrics(services: &Services, reader: Reader) -> impl IntoRespons
     ([(header::CONTENT_TYPE, "text/plain; version=0.0.4")], text)
 }
 
-pub(super) async fn status(State(app): State<App>) -> Answer<StatusView> {
+pub(super) async fn status(State(app): State<App>) -> JsonResult<StatusView> {
     let services = &app.services;
     let velod = services.velod.status().await;
     let problems = services.live.problems(&velod);
@@ -208,11 +209,15 @@ pub(super) async fn peers(State(app): State<App>) -> Json<Vec<PeerView>> {
     Json(peers.chain(revoked).collect())
 }
 
-fn ref_view(services: &Services, entry: &Held, history: bool) -> Option<RefView> {
+fn ref_view(services: &Services, entry: &RefState, history: bool) -> Option<RefView> {
     let record = &entry.current.record;
     let value = entry.current.value();
     let past = record.values.iter().filter(|_| history).filter_map(|value| {
-        Some(RefPast { id: value.id?.to_string(), version: value.version, updated_ms: value.written_ms })
+        Some(RefVersionView {
+            id: value.id?.to_string(),
+            version: value.version,
+            updated_ms: value.written_ms,
+        })
     });
     // For a deleted name, this is its last id.
     let id = record.values.iter().find_map(|value| value.id)?;
@@ -225,7 +230,7 @@ fn ref_view(services: &Services, entry: &Held, history: bool) -> Option<RefView>
         writer_name: services.cluster.name_of(&writer),
         updated_ms: value.written_ms,
         history: past.collect(),
-        lost_to_this: entry.lost.as_ref().map(|lost| RefLost {
+        lost_to_this: entry.lost.as_ref().map(|lost| RefConflictView {
             id: lost.id.map(|id| id.to_string()).unwrap_or_default(),
             writer: lost.writer.to_hex(),
             created_ms: lost.created_ms,
@@ -261,15 +266,15 @@ pub(super) struct RefsQuery {
 }
 
 pub(super) async fn refs(State(app): State<App>, Query(query): Query<RefsQuery>) -> Json<Vec<RefView>> {
-    let has_prefix = |entry: &&Held| entry.current.record.name.as_str().starts_with(&query.prefix);
-    let refs: Vec<Held> = app.services.names.refs().iter_live().filter(has_prefix).cloned().collect();
+    let has_prefix = |entry: &&RefState| entry.current.record.name.as_str().starts_with(&query.prefix);
+    let refs: Vec<RefState> = app.services.names.refs().iter_live().filter(has_prefix).cloned().collect();
     Json(refs.iter().filter_map(|entry| ref_view(&app.services, entry, query.history)).collect())
 }
 
 pub(super) async fn get_ref(
     State(app): State<App>,
     path: Result<Path<String>, PathRejection>,
-) -> Answer<RefView> {
+) -> JsonResult<RefView> {
     let Path(text) = path?;
     let entry = app.services.names.refs().live(&name(&text)?).cloned();
     let view = entry.and_then(|entry| ref_view(&app.services, &entry, true));
@@ -280,7 +285,7 @@ pub(super) async fn put_ref(
     State(app): State<App>,
     path: Result<Path<String>, PathRejection>,
     Body(put): Body<RefPut>,
-) -> Answer<RefView> {
+) -> JsonResult<RefView> {
     let Path(text) = path?;
     let id: ObjectId = put.id.parse().map_err(ApiError::invalid)?;
     let change = Change { name: writable_name(&text)?, id: Some(id), expect: put.expect };
@@ -299,7 +304,7 @@ pub(super) async fn delete_ref(
     State(app): State<App>,
     path: Result<Path<String>, PathRejection>,
     Query(query): Query<ExpectQuery>,
-) -> Answer<RefView> {
+) -> JsonResult<RefView> {
     let Path(text) = path?;
     let change = Change { name: writable_name(&text)?, id: None, expect: query.expect };
     let entry = app.services.names.change_ref(change).await?;
@@ -307,7 +312,7 @@ pub(super) async fn delete_ref(
 }
 
 /// Resolves a name, a complete id or an id prefix.
-pub(super) async fn meaning(app: &App, reference: &str) -> Result<Resolved, ApiError> {
+pub(super) async fn resolve_reference(app: &App, reference: &str) -> Result<Resolved, ApiError> {
     let as_name = reference.parse::<RefName>();
     let named = |name: &RefName| {
         let (id, version) = app.services.names.resolve_name(name)?;
@@ -317,7 +322,7 @@ pub(super) async fn meaning(app: &App, reference: &str) -> Result<Resolved, ApiE
         return Ok(resolved);
     }
     match reference.parse::<IdPrefix>() {
-        Ok(prefix) if prefix.kind.is_some() && prefix.whole().is_some() => {
+        Ok(prefix) if prefix.kind.is_some() && prefix.full_id().is_some() => {
             let id: ObjectId = reference.parse().map_err(ApiError::invalid)?;
             Ok(Resolved { id: id.to_string(), name: None, version: None })
         }
@@ -335,12 +340,15 @@ pub(super) async fn meaning(app: &App, reference: &str) -> Result<Resolved, ApiE
 
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
-pub(super) struct What {
+pub(super) struct ReferenceQuery {
     pub(super) what: String,
 }
 
-pub(super) async fn resolve(State(app): State<App>, Query(query): Query<What>) -> Answer<Resolved> {
-    meaning(&app, &query.what).await.map(Json)
+pub(super) async fn resolve(
+    State(app): State<App>,
+    Query(query): Query<ReferenceQuery>,
+) -> JsonResult<Resolved> {
+    resolve_reference(&app, &query.what).await.map(Json)
 }
 
 /// Finds a member by its name, its id or an id prefix.
@@ -365,8 +373,8 @@ pub(super) async fn clocks(State(app): State<App>) -> Json<ClocksView> {
 pub(super) async fn speed_test(
     State(app): State<App>,
     Body(request): Body<SpeedTestRequest>,
-) -> Answer<SpeedTestReply> {
+) -> JsonResult<SpeedTestReply> {
     let node = member(&app.services, &request.node)?;
-    let result = app.services.speed_tests.ask_for_test_content(node, &request).await;
+    let result = app.services.speed_tests.request_test_content(node, &request).await;
     result.map(Json).map_err(|error| ApiError::new(StatusCode::BAD_GATEWAY, "unreachable", error))
 }

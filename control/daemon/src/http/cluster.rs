@@ -7,13 +7,16 @@ use axum::extract::State;
 use axum::http::StatusCode;
 use velo_object::NodeId;
 
-use super::api::{Answer, Body, member};
+use super::api::{Body, JsonResult, member};
 use super::{ApiError, App};
 use crate::now_ms;
 use crate::services::Services;
-use velo_api::{HolderReply, HolderRequest, RevokeReply, RevokeRequest, TokenReply, TokenRequest};
+use velo_api::{AuthorityReply, AuthorityRequest, RevokeReply, RevokeRequest, TokenReply, TokenRequest};
 
-pub(super) async fn token(State(app): State<App>, Body(request): Body<TokenRequest>) -> Answer<TokenReply> {
+pub(super) async fn token(
+    State(app): State<App>,
+    Body(request): Body<TokenRequest>,
+) -> JsonResult<TokenReply> {
     let services = app.services.clone();
     let task = tokio::task::spawn_blocking(move || {
         services.admission.make_token(request.uses, Duration::from_secs(request.expires_s))
@@ -32,7 +35,7 @@ pub(super) async fn token(State(app): State<App>, Body(request): Body<TokenReque
 pub(super) async fn revoke(
     State(app): State<App>,
     Body(request): Body<RevokeRequest>,
-) -> Answer<RevokeReply> {
+) -> JsonResult<RevokeReply> {
     let services = &app.services;
     let node = member(services, &request.node)?;
     let name = services.cluster.name_of(&node);
@@ -42,25 +45,25 @@ pub(super) async fn revoke(
         node: node.to_hex(),
         name,
         serial: revoked.serial,
-        told: revoked.told.iter().map(NodeId::to_hex).collect(),
-        silent: revoked.silent.iter().map(NodeId::to_hex).collect(),
+        confirmed: revoked.confirmed.iter().map(NodeId::to_hex).collect(),
+        unreached: revoked.unconfirmed.iter().map(NodeId::to_hex).collect(),
     }))
 }
 
-fn holder(services: &Services, node: &NodeId) -> HolderReply {
-    HolderReply { node: node.to_hex(), name: services.cluster.name_of(node) }
+fn holder(services: &Services, node: &NodeId) -> AuthorityReply {
+    AuthorityReply { node: node.to_hex(), name: services.cluster.name_of(node) }
 }
 
 pub(super) async fn add_holder(
     State(app): State<App>,
-    Body(request): Body<HolderRequest>,
-) -> Answer<HolderReply> {
+    Body(request): Body<AuthorityRequest>,
+) -> JsonResult<AuthorityReply> {
     let node = member(&app.services, &request.node)?;
     app.services.admission.add_holder(node).await?;
     Ok(Json(holder(&app.services, &node)))
 }
 
-pub(super) async fn release_authority(State(app): State<App>) -> Answer<HolderReply> {
+pub(super) async fn release_authority(State(app): State<App>) -> JsonResult<AuthorityReply> {
     app.services.admission.release_authority().await?;
     Ok(Json(holder(&app.services, &app.services.node)))
 }

@@ -8,15 +8,15 @@ use axum::response::Response;
 use velo_api::{TreeEntryView, TreeView};
 use velo_object::{EntryKind, ObjectId, ObjectKind};
 
-use super::api::meaning;
+use super::api::resolve_reference;
 use super::{ApiError, App};
 use crate::endpoint::content::{Content, content_response, escape_path, unescape_path};
 
 async fn object(app: &App, text: &str, kind: ObjectKind) -> Result<ObjectId, ApiError> {
     let digits = text.bytes().all(|byte| byte.is_ascii_hexdigit());
     let id = match digits {
-        false => meaning(app, text).await?,
-        true => meaning(app, &format!("{}:{text}", kind.as_str())).await?,
+        false => resolve_reference(app, text).await?,
+        true => resolve_reference(app, &format!("{}:{text}", kind.as_str())).await?,
     };
     let id: ObjectId = id.id.parse().map_err(ApiError::invalid)?;
     // A tree's table can be read as a blob, but a blob cannot be read as a tree.

@@ -6,7 +6,7 @@ use axum::Json;
 use axum::extract::rejection::PathRejection;
 use axum::extract::{Path, State};
 
-use super::api::{Answer, Body};
+use super::api::{Body, JsonResult};
 use super::error::code;
 use super::transfers::refuse_drained;
 use super::{ApiError, App};
@@ -18,10 +18,10 @@ use velo_api::{ErrorView, ImportRequest, ImportView, SnapshotView};
 fn view(import: &Import) -> ImportView {
     // Both lists can be long, so only the final state includes them.
     let (mut left_out, mut notes) = Default::default();
-    let (state, id, error) = match import.ended() {
+    let (state, id, error) = match import.result() {
         None => ("running", None, None),
         Some(Ok(id)) => {
-            (left_out, notes) = (import.left_out(), import.notes());
+            (left_out, notes) = (import.skipped_files(), import.notes());
             ("complete", Some(id.to_string()), None)
         }
         Some(Err(error)) => {
@@ -40,24 +40,33 @@ fn view(import: &Import) -> ImportView {
         files_done,
         total_bytes: import.total_bytes.load(Ordering::Relaxed),
         done_bytes: import.done_bytes(),
-        waiting: import.waiting().filter(|_| state == "running"),
+        waiting: import.retry_status().filter(|_| state == "running"),
         left_out,
         notes,
     }
 }
 
-pub(super) async fn start(State(app): State<App>, Body(request): Body<ImportRequest>) -> Answer<ImportView> {
+pub(super) async fn start(
+    State(app): State<App>,
+    Body(request): Body<ImportRequest>,
+) -> JsonResult<ImportView> {
     refuse_drained(&app)?;
     if request.url.len() > velo_proto::messages::MAX_URL_BYTES {
         return Err(ApiError::invalid("the URL is too long"));
     }
-    let hub = hub(&request, &app.services.imports.hub, std::env::var("HF_TOKEN").ok());
+    let hub = hub(&request, &app.services.imports.hub_url, std::env::var("HF_TOKEN").ok());
     Ok(Json(view(&app.services.imports.import(Source { url: request.url, hub, filter: request.filter }))))
 }
 
 /// Selects the hub and the token for an import request.
 fn hub(request: &ImportRequest, configured: &str, daemon_token: Option<String>) -> Upstream {
-    Upstream::meant(&request.url, request.hub.as_deref(), request.token.clone(), configured, daemon_token)
+    Upstream::for_import(
+        &request.url,
+        request.hub.as_deref(),
+        request.token.clone(),
+        configured,
+        daemon_token,
+    )
 }
 
 fn find(app: &App, path: Result<Path<u64>, PathRejection>) -> Result<std::sync::Arc<Import>, ApiError> {
@@ -69,14 +78,14 @@ fn find(app: &App, path: Result<Path<u64>, PathRejection>) -> Result<std::sync::
 pub(super) async fn status(
     State(app): State<App>,
     path: Result<Path<u64>, PathRejection>,
-) -> Answer<ImportView> {
+) -> JsonResult<ImportView> {
     Ok(Json(view(&*find(&app, path)?)))
 }
 
 pub(super) async fn snapshot(
     State(app): State<App>,
     path: Result<Path<u64>, PathRejection>,
-) -> Answer<SnapshotView> {
+) -> JsonResult<SnapshotView> {
     let import = find(&app, path)?;
     let absent = || {
         let url = redact_url(&import.url);
@@ -88,9 +97,9 @@ pub(super) async fn snapshot(
 pub(super) async fn cancel(
     State(app): State<App>,
     path: Result<Path<u64>, PathRejection>,
-) -> Answer<ImportView> {
+) -> JsonResult<ImportView> {
     let import = find(&app, path)?;
-    app.services.imports.give_up(&import);
+    app.services.imports.cancel(&import);
     Ok(Json(view(&import)))
 }
 

@@ -15,10 +15,10 @@ use axum::response::{IntoResponse, Response};
 use serde::Serialize;
 use tokio::sync::{OwnedSemaphorePermit, watch};
 
-use super::transfers::stream_turn;
+use super::transfers::stream_permit;
 use super::{ApiError, App};
 use crate::services::Services;
-use velo_api::{MemberNow, Moment};
+use velo_api::{LiveSnapshot, MemberSummary};
 
 /// Content security policy: no external resources and no framing.
 const CONTENT_SECURITY_POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; connect-src 'self'; img-src data:; base-uri 'none'; \
@@ -53,8 +53,8 @@ pub(super) async fn script() -> impl IntoResponse {
 /// The state of one client's event stream.
 struct Subscriber {
     services: Arc<Services>,
-    samples: watch::Receiver<Arc<Moment>>,
-    members: Vec<MemberNow>,
+    samples: watch::Receiver<Arc<LiveSnapshot>>,
+    members: Vec<MemberSummary>,
     ready: VecDeque<Event>,
     _permit: OwnedSemaphorePermit,
 }
@@ -86,9 +86,9 @@ impl Subscriber {
 }
 
 pub(super) async fn live(State(app): State<App>) -> Result<Response, ApiError> {
-    let permit = stream_turn(&app)?;
+    let permit = stream_permit(&app)?;
     let services = app.services;
-    let (samples, history) = (services.live.follow(), services.live.history());
+    let (samples, history) = (services.live.subscribe(), services.live.history());
     let mut subscriber =
         Subscriber { services, samples, members: Vec::new(), ready: VecDeque::new(), _permit: permit };
     subscriber.push("history", &history);

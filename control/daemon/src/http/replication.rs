@@ -6,9 +6,9 @@ use axum::extract::{Path, State};
 use axum::http::StatusCode;
 use serde::Deserialize;
 use velo_object::ObjectId;
-use velo_proto::replication::{Report, Wanted};
+use velo_proto::replication::{CopyRequirement, Report};
 
-use super::api::{Answer, Body, Query, meaning};
+use super::api::{Body, JsonResult, Query, resolve_reference};
 use super::{ApiError, App};
 use crate::replication::PolicyError;
 use velo_api::*;
@@ -23,7 +23,7 @@ impl From<PolicyError> for ApiError {
     }
 }
 
-fn view((id, wanted, report): (ObjectId, Wanted, Option<Report>)) -> ReplicationView {
+fn view((id, wanted, report): (ObjectId, CopyRequirement, Option<Report>)) -> ReplicationView {
     let present = report.as_ref().map(|report| report.present);
     let report =
         report.unwrap_or(Report { present: 0, moving: 0, deficit: Vec::new(), left_bytes: 0, left_ms: None });
@@ -51,13 +51,13 @@ pub(super) struct StatusQuery {
 }
 
 async fn resolve_id(app: &App, text: &str) -> Result<ObjectId, ApiError> {
-    meaning(app, text).await?.id.parse().map_err(ApiError::invalid)
+    resolve_reference(app, text).await?.id.parse().map_err(ApiError::invalid)
 }
 
 pub(super) async fn status(
     State(app): State<App>,
     Query(query): Query<StatusQuery>,
-) -> Answer<Vec<ReplicationView>> {
+) -> JsonResult<Vec<ReplicationView>> {
     if let Some(text) = query.id {
         let id = resolve_id(&app, &text).await?;
         return Ok(Json(vec![policy_view(&app, id).await?]));
@@ -69,9 +69,9 @@ pub(super) async fn set(
     State(app): State<App>,
     path: Result<Path<String>, PathRejection>,
     Body(put): Body<ReplicationPut>,
-) -> Answer<ReplicationView> {
+) -> JsonResult<ReplicationView> {
     let Path(text) = path?;
-    let wanted = Wanted::new(put.copies, put.zones).map_err(ApiError::invalid)?;
+    let wanted = CopyRequirement::new(put.copies, put.zones).map_err(ApiError::invalid)?;
     let id = resolve_id(&app, &text).await?;
     app.services.replication.set_policy(id, Some(wanted)).await?;
     policy_view(&app, id).await.map(Json)
@@ -80,7 +80,7 @@ pub(super) async fn set(
 pub(super) async fn remove(
     State(app): State<App>,
     path: Result<Path<String>, PathRejection>,
-) -> Answer<ReplicationView> {
+) -> JsonResult<ReplicationView> {
     let Path(text) = path?;
     let id = resolve_id(&app, &text).await?;
     let before = policy_view(&app, id).await?;

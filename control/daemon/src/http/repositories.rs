@@ -6,11 +6,11 @@ use axum::extract::{Path, State};
 use axum::http::StatusCode;
 use velo_git::RepositoryName;
 use velo_object::NodeId;
-use velo_proto::questions::Copy;
+use velo_proto::payloads::CopyStatus;
 
-use super::api::{Answer, Body};
+use super::api::{Body, JsonResult};
 use super::{ApiError, App};
-use crate::repositories::{Manner, RepositoryError, Transaction};
+use crate::repositories::{RepositoryError, TakeoverMode, Transaction};
 use crate::services::Services;
 use velo_api::*;
 
@@ -20,14 +20,16 @@ impl From<RepositoryError> for ApiError {
             RepositoryError::Velod(error) => return error.into(),
             RepositoryError::Change(error) => return error.into(),
             RepositoryError::Read(error) => return error.into(),
-            RepositoryError::Absent(_) | RepositoryError::NotHere(_) => (StatusCode::NOT_FOUND, "not_found"),
-            RepositoryError::Taken { .. }
-            | RepositoryError::Elsewhere { .. }
-            | RepositoryError::Moving(_)
-            | RepositoryError::Busy(_) => (StatusCode::CONFLICT, "conflict"),
-            RepositoryError::Silent { .. } | RepositoryError::Missing { .. } | RepositoryError::Etcd(_) => {
-                (StatusCode::BAD_GATEWAY, "unreachable")
+            RepositoryError::NotFound(_) | RepositoryError::NoLocalCopy(_) => {
+                (StatusCode::NOT_FOUND, "not_found")
             }
+            RepositoryError::AlreadyExists { .. }
+            | RepositoryError::NotPrimary { .. }
+            | RepositoryError::HandoverInProgress(_)
+            | RepositoryError::Busy(_) => (StatusCode::CONFLICT, "conflict"),
+            RepositoryError::PrimaryUnreachable { .. }
+            | RepositoryError::Missing { .. }
+            | RepositoryError::Etcd(_) => (StatusCode::BAD_GATEWAY, "unreachable"),
             RepositoryError::Unacknowledged { .. } => (StatusCode::GATEWAY_TIMEOUT, "unacknowledged"),
             RepositoryError::Update { .. } | RepositoryError::Chain { .. } => {
                 (StatusCode::UNPROCESSABLE_ENTITY, "mismatch")
@@ -47,7 +49,7 @@ fn copy_view(
     services: &Services,
     primary: NodeId,
     node: NodeId,
-    copy: Result<Copy, String>,
+    copy: Result<CopyStatus, String>,
 ) -> RepositoryCopyView {
     let zone = services
         .cluster
@@ -55,7 +57,7 @@ fn copy_view(
         .get(&node)
         .map(|entry| entry.member.record.zone.clone())
         .unwrap_or_default();
-    let copy = copy.unwrap_or_else(|reason| Copy { problem: Some(reason), ..Copy::default() });
+    let copy = copy.unwrap_or_else(|reason| CopyStatus { problem: Some(reason), ..CopyStatus::default() });
     RepositoryCopyView {
         node: node.to_hex(),
         name: services.cluster.name_of(&node),
@@ -72,7 +74,7 @@ fn view(
     services: &Services,
     name: &RepositoryName,
     primary: NodeId,
-    copies: Vec<(NodeId, Result<Copy, String>)>,
+    copies: Vec<(NodeId, Result<CopyStatus, String>)>,
 ) -> RepositoryView {
     let path = services.repositories.repository_path(name);
     let mut conflicts: Vec<String> = copies
@@ -98,7 +100,7 @@ fn view(
 
 pub(super) async fn list(State(app): State<App>) -> Json<Vec<RepositoryView>> {
     let services = &app.services;
-    let known = services.repositories.repositories_known().into_iter();
+    let known = services.repositories.list().into_iter();
     let views = known.map(|(name, primary, copy)| {
         let copies = copy.map(|copy| (services.node, Ok(copy))).into_iter().collect();
         view(services, &name, primary, copies)
@@ -109,7 +111,7 @@ pub(super) async fn list(State(app): State<App>) -> Json<Vec<RepositoryView>> {
 pub(super) async fn status(
     State(app): State<App>,
     path: Result<Path<String>, PathRejection>,
-) -> Answer<RepositoryView> {
+) -> JsonResult<RepositoryView> {
     let name = name(path)?;
     let found = app.services.repositories.repository_status(&name).await?;
     Ok(Json(view(&app.services, &name, found.primary, found.copies)))
@@ -119,7 +121,7 @@ pub(super) async fn add(
     state: State<App>,
     path: Result<Path<String>, PathRejection>,
     Body(put): Body<RepositoryPut>,
-) -> Answer<RepositoryView> {
+) -> JsonResult<RepositoryView> {
     let name = name(path)?;
     state.services.repositories.add_repository(&name, put.zones, put.acknowledgement).await?;
     status(state, Ok(Path(name.to_string()))).await
@@ -128,7 +130,7 @@ pub(super) async fn add(
 pub(super) async fn remove(
     state: State<App>,
     path: Result<Path<String>, PathRejection>,
-) -> Answer<RepositoryView> {
+) -> JsonResult<RepositoryView> {
     let name = name(path)?;
     let before = status(State(state.0.clone()), Ok(Path(name.to_string()))).await?;
     state.services.repositories.remove_repository(&name).await?;
@@ -139,15 +141,15 @@ pub(super) async fn run_action(
     State(app): State<App>,
     path: Result<Path<String>, PathRejection>,
     Body(action): Body<RepositoryAction>,
-) -> Answer<RepositoryDone> {
+) -> JsonResult<RepositoryActionReply> {
     let (name, services) = (name(path)?, &app.services);
-    let mut done = RepositoryDone { problems: Vec::new(), objects: 0 };
+    let mut done = RepositoryActionReply { problems: Vec::new(), objects: 0 };
     match action {
         RepositoryAction::Change { phase, process, changes } => {
-            services.repositories.note_transaction(&name, Transaction { phase, process, changes }).await?;
+            services.repositories.handle_transaction(&name, Transaction { phase, process, changes }).await?;
         }
         RepositoryAction::Promote { force } => {
-            let manner = if force { Manner::Forced } else { Manner::Asked };
+            let manner = if force { TakeoverMode::Forced } else { TakeoverMode::Handover };
             services.repositories.promote_repository(&name, manner).await?;
         }
         RepositoryAction::Acknowledge { level } => {

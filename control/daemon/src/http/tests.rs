@@ -9,7 +9,7 @@ use futures_util::StreamExt as _;
 use futures_util::stream::FuturesUnordered;
 use serde::de::DeserializeOwned;
 use tower::ServiceExt as _;
-use velo_object::{BlobId, EntryKind, Named, ObjectId, ObjectKind, PackBuilder, PackStep, TreeBuilder};
+use velo_object::{BlobId, EntryKind, ObjectId, ObjectKind, PackBuilder, PackStep, SizedBlob, TreeBuilder};
 use velo_proto::membership::{CheckedMember, Liveness};
 use velo_proto::signed::Signer;
 use velo_socket::JobState;
@@ -213,10 +213,10 @@ async fn blobs_and_files_of_trees_with_ranges() {
         packs.push(small, b"small", &mut write).expect("room");
         packs.finish(&mut write).expect("closed");
         // Only the pack is stored, as after a transfer that has not indexed it yet.
-        let packs = [Named { blob: state.store(&pack), size_bytes: pack.len() as u64 }];
+        let packs = [SizedBlob { blob: state.store(&pack), size_bytes: pack.len() as u64 }];
         let mut builder = TreeBuilder::new();
         let mut file = |path: &[u8], blob, size_bytes| {
-            builder.content(path, EntryKind::File, Named { blob, size_bytes }, 0).expect("an entry");
+            builder.content(path, EntryKind::File, SizedBlob { blob, size_bytes }, 0).expect("an entry");
         };
         file(b"a-tiny", BlobId::of(b"tiny"), 4);
         file(b"b-small", small, 5);
@@ -281,7 +281,7 @@ async fn pulls_and_their_events() {
             && text.contains("\"complete\"")
     );
     let holders: Vec<Holders> = caller.get(&format!("/v1/where?id={blob}")).await.json();
-    assert_eq!((holders[0].holders.len(), holders[0].silent.len()), (2, 0));
+    assert_eq!((holders[0].holders.len(), holders[0].unresponsive.len()), (2, 0));
     let sources: SourcesReply =
         caller.request("POST", "/v1/sources", &format!("{{\"job\":{}}}", job.job)).await.json();
     assert_eq!(sources.sources, [nodes[1].id().to_hex()]);
@@ -320,7 +320,7 @@ async fn a_file_of_a_tree_is_pulled_alone_and_first() {
     let contents = [vec![1u8; 200_000], vec![2u8; 300_000]];
     let mut builder = TreeBuilder::new();
     for (content, path) in contents.iter().zip([b"a", b"b"]) {
-        let named = Named { blob: BlobId::of(content), size_bytes: content.len() as u64 };
+        let named = SizedBlob { blob: BlobId::of(content), size_bytes: content.len() as u64 };
         builder.content(path, EntryKind::File, named, 0).expect("an entry");
     }
     let table = builder.finish(&[]).expect("a tree").into_bytes();

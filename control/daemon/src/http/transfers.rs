@@ -17,7 +17,7 @@ use tokio::sync::OwnedSemaphorePermit;
 use velo_object::{BlobId, NodeId, ObjectId, ObjectKind};
 use velo_socket::{JobState, JobStatus};
 
-use super::api::{Answer, Body, Query, What, meaning};
+use super::api::{Body, JsonResult, Query, ReferenceQuery, resolve_reference};
 use super::{ApiError, App};
 use crate::directory::Purpose;
 use crate::services::Services;
@@ -27,22 +27,22 @@ use velo_api::*;
 /// Maximum number of ids in one request.
 const MAX_ROOTS: usize = 1024;
 
-pub(super) async fn whereabouts(
+pub(super) async fn holders(
     State(app): State<App>,
     Query(query): Query<Vec<(String, String)>>,
-) -> Answer<Vec<Holders>> {
+) -> JsonResult<Vec<Holders>> {
     let search = 1..=MAX_ROOTS;
     if !search.contains(&query.len()) || query.iter().any(|(key, _)| key != "id") {
         return Err(ApiError::invalid("ask with `?id=ID[&id=ID…]`, 1024 at most"));
     }
     let mut ids: Vec<ObjectId> = Vec::with_capacity(query.len());
     for (_, text) in &query {
-        ids.push(meaning(&app, text).await?.id.parse().map_err(ApiError::invalid)?);
+        ids.push(resolve_reference(&app, text).await?.id.parse().map_err(ApiError::invalid)?);
     }
     let services = &app.services;
     let blobs: Vec<BlobId> = ids.iter().map(|id| id.blob).collect();
     let mut responses = vec![(services.node, Some(services.transfers.holdings(&blobs).await?))];
-    let mut search = services.directory.search(&blobs, Purpose::Show);
+    let mut search = services.directory.search(&blobs, Purpose::List);
     while let Some(response) = search.recv().await {
         responses.push(response);
     }
@@ -55,7 +55,7 @@ pub(super) async fn whereabouts(
             have_some.insert(*node);
         }
     }
-    let trees = services.transfers.ask_trees(&trees, &have_some).await;
+    let trees = services.transfers.query_trees(&trees, &have_some).await;
     let mut found = Vec::with_capacity(ids.len());
     for (at, id) in ids.iter().enumerate() {
         let holders = responses.iter().filter_map(|(node, holdings)| {
@@ -89,13 +89,16 @@ pub(super) async fn whereabouts(
             },
             None => None,
         };
-        found.push(Holders { id: id.to_string(), holders, silent: silent.clone(), origin });
+        found.push(Holders { id: id.to_string(), holders, unresponsive: silent.clone(), origin });
     }
     Ok(Json(found))
 }
 
-pub(super) async fn tiers(State(app): State<App>, Query(query): Query<What>) -> Answer<TiersView> {
-    let id: ObjectId = meaning(&app, &query.what).await?.id.parse().map_err(ApiError::invalid)?;
+pub(super) async fn tiers(
+    State(app): State<App>,
+    Query(query): Query<ReferenceQuery>,
+) -> JsonResult<TiersView> {
+    let id: ObjectId = resolve_reference(&app, &query.what).await?.id.parse().map_err(ApiError::invalid)?;
     Ok(Json(TiersView { id: id.to_string(), tiers: app.services.transfers.tiers(id).await }))
 }
 
@@ -116,12 +119,12 @@ async fn roots(app: &App, request: &PullRequest) -> Result<Vec<ObjectId>, ApiErr
     }
     let mut roots: Vec<ObjectId> = Vec::with_capacity(request.what.len());
     for what in &request.what {
-        roots.push(meaning(app, what).await?.id.parse().map_err(ApiError::invalid)?);
+        roots.push(resolve_reference(app, what).await?.id.parse().map_err(ApiError::invalid)?);
     }
     Ok(roots)
 }
 
-pub(super) async fn pull(State(app): State<App>, Body(request): Body<PullRequest>) -> Answer<PullReply> {
+pub(super) async fn pull(State(app): State<App>, Body(request): Body<PullRequest>) -> JsonResult<PullReply> {
     let roots = roots(&app, &request).await?;
     let ids = roots.iter().map(ToString::to_string).collect();
     let job = app.services.transfers.pull(roots, request.tables_only, request.priority).await?;
@@ -132,7 +135,10 @@ fn parse_blob(text: impl AsRef<str>) -> Result<BlobId, ApiError> {
     Ok(text.as_ref().parse::<ObjectId>().map_err(ApiError::invalid)?.blob)
 }
 
-pub(super) async fn fetch(State(app): State<App>, Body(request): Body<FetchRequest>) -> Answer<PullReply> {
+pub(super) async fn fetch(
+    State(app): State<App>,
+    Body(request): Body<FetchRequest>,
+) -> JsonResult<PullReply> {
     let FetchRequest { job, what, sinks, tables_only, priority } = request;
     let roots = roots(&app, &PullRequest { what, tables_only, priority }).await?;
     let ids = roots.iter().map(ToString::to_string).collect();
@@ -145,8 +151,8 @@ pub(super) async fn fetch(State(app): State<App>, Body(request): Body<FetchReque
     Ok(Json(PullReply { job, ids }))
 }
 
-pub(super) async fn plan(State(app): State<App>, Body(request): Body<PlanRequest>) -> Answer<PlanView> {
-    let id: ObjectId = meaning(&app, &request.what).await?.id.parse().map_err(ApiError::invalid)?;
+pub(super) async fn plan(State(app): State<App>, Body(request): Body<PlanRequest>) -> JsonResult<PlanView> {
+    let id: ObjectId = resolve_reference(&app, &request.what).await?.id.parse().map_err(ApiError::invalid)?;
     let have = request.have.map(parse_blob).transpose()?;
     let excluded: BTreeSet<BlobId> = request.exclude.iter().map(parse_blob).collect::<Result<_, _>>()?;
     let transfers = &app.services.transfers;
@@ -182,7 +188,10 @@ fn chain_view(plan: Plan) -> ChainView {
     }
 }
 
-pub(super) async fn look_up(State(app): State<App>, Body(request): Body<PullRequest>) -> Answer<LookupReply> {
+pub(super) async fn look_up(
+    State(app): State<App>,
+    Body(request): Body<PullRequest>,
+) -> JsonResult<LookupReply> {
     let roots: Vec<_> = roots(&app, &request).await?.into_iter().map(|root| (root, None)).collect();
     let parts = if request.tables_only { Parts::Tables } else { Parts::Small };
     let round = app.services.transfers.look_up(&roots, parts).await?;
@@ -201,12 +210,12 @@ pub(super) async fn sources(
     State(app): State<App>,
     Query(query): Query<SourcesQuery>,
     Body(request): Body<SourcesRequest>,
-) -> Answer<SourcesReply> {
+) -> JsonResult<SourcesReply> {
     // Also on a drained node: the transfer runs already, and a reader of a mount may wait for it.
     let transfers = &app.services.transfers;
     let sources = match query.new {
-        true => transfers.feed_new_job(request.job).await.map(|()| Vec::new())?,
-        false => transfers.feed_job(request.job).await?,
+        true => transfers.adopt_new_job(request.job).await.map(|()| Vec::new())?,
+        false => transfers.adopt_job(request.job).await?,
     };
     Ok(Json(SourcesReply { sources: sources.iter().map(NodeId::to_hex).collect() }))
 }
@@ -225,7 +234,7 @@ fn job_view(services: &Services, status: JobStatus) -> JobView {
         name: services.cluster.name_of(node),
         bytes: *bytes,
     });
-    let tried = status.tried.into_iter().map(|tried| JobTried {
+    let tried = status.tried.into_iter().map(|tried| JobSourceOutcome {
         node: tried.node.to_hex(),
         name: services.cluster.name_of(&tried.node),
         outcome: tried.outcome,
@@ -247,12 +256,15 @@ fn job_view(services: &Services, status: JobStatus) -> JobView {
     }
 }
 
-pub(super) async fn jobs(State(app): State<App>) -> Answer<Vec<JobView>> {
+pub(super) async fn jobs(State(app): State<App>) -> JsonResult<Vec<JobView>> {
     let jobs = app.services.velod.jobs().await?;
     Ok(Json(jobs.into_iter().map(|status| job_view(&app.services, status)).collect()))
 }
 
-pub(super) async fn job(State(app): State<App>, path: Result<Path<u64>, PathRejection>) -> Answer<JobView> {
+pub(super) async fn job(
+    State(app): State<App>,
+    path: Result<Path<u64>, PathRejection>,
+) -> JsonResult<JobView> {
     let Path(job) = path?;
     app.services.transfers.pulls.touch(job);
     Ok(Json(job_view(&app.services, app.services.transfers.job(job).await?)))
@@ -261,7 +273,7 @@ pub(super) async fn job(State(app): State<App>, path: Result<Path<u64>, PathReje
 pub(super) async fn cancel(
     State(app): State<App>,
     path: Result<Path<u64>, PathRejection>,
-) -> Answer<JobView> {
+) -> JsonResult<JobView> {
     let Path(job) = path?;
     app.services.velod.cancel(job).await?;
     Ok(Json(job_view(&app.services, app.services.transfers.job(job).await?)))
@@ -274,7 +286,7 @@ pub(super) struct Every {
 }
 
 /// Acquires a permit for an event stream.
-pub(super) fn stream_turn(app: &App) -> Result<OwnedSemaphorePermit, ApiError> {
+pub(super) fn stream_permit(app: &App) -> Result<OwnedSemaphorePermit, ApiError> {
     Arc::clone(&app.streams).try_acquire_owned().map_err(|_| {
         let reason = "too many event streams are open: close one";
         ApiError::new(StatusCode::TOO_MANY_REQUESTS, "limit", reason)
@@ -287,7 +299,7 @@ pub(super) async fn events(
     Query(query): Query<Every>,
 ) -> Result<Response, ApiError> {
     let Path(job) = path?;
-    let permit = stream_turn(&app)?;
+    let permit = stream_permit(&app)?;
     let every_ms = query.every_ms.unwrap_or(250).clamp(50, 60_000);
     let statuses = app.services.velod.watch(job, every_ms).await?;
     let services = app.services.clone();
@@ -310,7 +322,7 @@ pub(super) async fn events(
 pub(super) async fn origin_put(
     State(app): State<App>,
     Body(request): Body<OriginPut>,
-) -> Answer<OriginPutReply> {
+) -> JsonResult<OriginPutReply> {
     let services = &app.services;
     let origin = services.transfers.origin.as_ref().ok_or_else(|| {
         ApiError::new(
@@ -319,7 +331,7 @@ pub(super) async fn origin_put(
             "no origin is configured: set `origin.url` to s3://BUCKET/PREFIX or file:///… on this node",
         )
     })?;
-    let id: ObjectId = meaning(&app, &request.id).await?.id.parse().map_err(ApiError::invalid)?;
+    let id: ObjectId = resolve_reference(&app, &request.id).await?.id.parse().map_err(ApiError::invalid)?;
     let moved = origin.put(&services.velod, id).await?;
     services.metrics.origin_written_bytes.inc_by(moved.bytes);
     // The origin has a durable copy, so the local one may be evicted.

@@ -6,11 +6,11 @@ use axum::extract::{Path, State};
 use velo_object::NodeId;
 use velo_proto::warming::{WarmContent, WarmEnd};
 
-use super::api::{Answer, Body, meaning};
+use super::api::{Body, JsonResult, resolve_reference};
 use super::error::code;
 use super::{ApiError, App};
 use crate::remote::redact_url;
-use crate::warming::{Chosen, Warm, WarmError};
+use crate::warming::{Target, Warm, WarmError};
 use velo_api::{ErrorView, WarmNode, WarmRequest, WarmView};
 
 impl From<WarmError> for ApiError {
@@ -21,17 +21,17 @@ impl From<WarmError> for ApiError {
 
 fn view(app: &App, warm: &Warm) -> WarmView {
     let name = |node: &NodeId| app.services.cluster.name_of(node);
-    let node = |chosen: Chosen| {
-        let Chosen { node, zone, state, .. } = chosen;
+    let node = |chosen: Target| {
+        let Target { node, zone, state, .. } = chosen;
         let error = |code_of, message| Some(ErrorView { code: code(code_of).1.to_owned(), message });
         let (state_name, id, error) = match state.ended {
             None => ("running", None, None),
-            Some(WarmEnd::Complete { id, left_out: 0 }) => ("complete", Some(id.to_string()), None),
-            Some(WarmEnd::Complete { id, left_out }) => {
+            Some(WarmEnd::Complete { id, skipped_files: 0 }) => ("complete", Some(id.to_string()), None),
+            Some(WarmEnd::Complete { id, skipped_files: left_out }) => {
                 let reason = format!("{left_out} of its files could not be read: `velo get` names them");
                 ("failed", Some(id.to_string()), error(velo_socket::ErrorCode::Unreachable, reason))
             }
-            Some(WarmEnd::Failed { code, why: reason }) => ("failed", None, error(code, reason)),
+            Some(WarmEnd::Failed { code, reason }) => ("failed", None, error(code, reason)),
         };
         WarmNode {
             node: node.to_hex(),
@@ -53,14 +53,14 @@ fn view(app: &App, warm: &Warm) -> WarmView {
     }
 }
 
-pub(super) async fn begin(State(app): State<App>, Body(request): Body<WarmRequest>) -> Answer<WarmView> {
+pub(super) async fn begin(State(app): State<App>, Body(request): Body<WarmRequest>) -> JsonResult<WarmView> {
     if request.what.len() > velo_proto::messages::MAX_URL_BYTES {
         return Err(ApiError::invalid("the URL is too long"));
     }
     let content = if request.what.contains("://") {
         WarmContent::Url { url: request.what.clone(), hub: request.hub, token: request.token }
     } else {
-        WarmContent::Id(meaning(&app, &request.what).await?.id.parse().map_err(ApiError::invalid)?)
+        WarmContent::Id(resolve_reference(&app, &request.what).await?.id.parse().map_err(ApiError::invalid)?)
     };
     let warm = app.services.warming.warm(request.what, content, &request.nodes).await?;
     Ok(Json(view(&app, &warm)))
@@ -72,13 +72,19 @@ fn find(app: &App, path: Result<Path<u64>, PathRejection>) -> Result<std::sync::
     warm.ok_or_else(|| ApiError::not_found(format!("there is no warm request with the number {number}")))
 }
 
-pub(super) async fn look(State(app): State<App>, path: Result<Path<u64>, PathRejection>) -> Answer<WarmView> {
+pub(super) async fn status(
+    State(app): State<App>,
+    path: Result<Path<u64>, PathRejection>,
+) -> JsonResult<WarmView> {
     let warm = find(&app, path)?;
-    app.services.warming.ask_nodes(&warm).await;
+    app.services.warming.poll_nodes(&warm).await;
     Ok(Json(view(&app, &warm)))
 }
 
-pub(super) async fn stop(State(app): State<App>, path: Result<Path<u64>, PathRejection>) -> Answer<WarmView> {
+pub(super) async fn stop(
+    State(app): State<App>,
+    path: Result<Path<u64>, PathRejection>,
+) -> JsonResult<WarmView> {
     let warm = find(&app, path)?;
     app.services.warming.stop(&warm).await;
     Ok(Json(view(&app, &warm)))

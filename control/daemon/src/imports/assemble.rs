@@ -17,8 +17,8 @@ use futures_util::{Stream, StreamExt as _, TryStreamExt as _};
 use parking_lot::Mutex;
 use tokio::sync::Semaphore;
 use velo_object::BlobId;
-use velo_proto::questions::SourceFile;
-use velo_proto::readers::AHEAD;
+use velo_proto::payloads::SourceFile;
+use velo_proto::readers::READ_AHEAD_SEGMENTS;
 use velo_proto::signed::Signed;
 use velo_socket::ErrorCode;
 
@@ -28,7 +28,7 @@ use super::pull::Puller;
 use super::sealed::seal;
 use super::{ImportError, version};
 use crate::cluster::Cluster;
-use crate::remote::{Chunks, Pour, RemoteError};
+use crate::remote::{Chunks, PipeWriter, RemoteError};
 use crate::velod::{Velod, VelodError};
 
 /// Number of segments that a single node fetches ahead. It matches the node's concurrent downloads: more
@@ -55,7 +55,7 @@ struct Assembly {
 impl Assembly {
     fn add(&mut self, segment: Mapping) {
         self.segments.push(segment.blob);
-        for attestation in segment.vouches {
+        for attestation in segment.attestations {
             if !self.attestations.iter().any(|one| one.signer == attestation.signer) {
                 self.attestations.push(attestation);
             }
@@ -143,8 +143,8 @@ impl Assembler {
         let chunks = self.stream_segments(segments, token.clone(), done_bytes, &assembly, &failure);
         let size_bytes = file.size_bytes.unwrap_or(0);
         let pipe = |error: std::io::Error| VelodError::Down(error.to_string());
-        let (writer, reader) = Pour::new(chunks, &file.url).map_err(pipe)?;
-        let writer = writer.check(version::digest(&file.version, size_bytes));
+        let (writer, reader) = PipeWriter::new(chunks, &file.url).map_err(pipe)?;
+        let writer = writer.with_digest(version::digest(&file.version, size_bytes));
         let (ingested, written) = tokio::join!(self.velod.ingest_sized(size_bytes, reader), writer.run());
         if let Some(error) = failure.lock().take() {
             return Err(error);
@@ -158,7 +158,7 @@ impl Assembler {
         tokio::spawn(async move {
             this.mappings.send_to_witnesses(&key, signed).await;
             tokio::time::sleep(SEGMENT_RETENTION).await;
-            let _ = this.velod.forget(segments).await;
+            let _ = this.velod.evict(segments).await;
         });
         Ok(mapping)
     }
@@ -204,7 +204,8 @@ impl Assembler {
                 Err(ImportError::Lost(segment.url))
             }
         });
-        let ahead = if self.cluster.reachable().is_empty() { SINGLE_NODE_PREFETCH } else { AHEAD };
+        let ahead =
+            if self.cluster.reachable().is_empty() { SINGLE_NODE_PREFETCH } else { READ_AHEAD_SEGMENTS };
         let joined = contents.buffered(ahead).map_ok(move |(mapping, content)| {
             assembly.lock().add(mapping);
             content.chunks()
@@ -212,7 +213,7 @@ impl Assembler {
         let failed = move |error: ImportError| {
             let reason = error.to_string();
             *failure.lock() = Some(error);
-            RemoteError::Failed { url: String::new(), why: reason }
+            RemoteError::Failed { url: String::new(), reason }
         };
         joined.try_flatten().map_err(failed).boxed()
     }
@@ -225,7 +226,7 @@ mod tests {
     use tokio::sync::Semaphore;
 
     use super::*;
-    use velo_proto::questions::Version;
+    use velo_proto::payloads::Version;
 
     /// A server of `one|two|`, in ranges of four bytes. The first is held back until there is a permit.
     async fn server(first: Arc<Semaphore>) -> String {
@@ -273,7 +274,7 @@ mod tests {
         first.add_permits(100);
         let mapping = assembling.await.expect("no panic").expect("both are joined");
         assert_eq!(mapping.blob, BlobId::of(b"one|two|"));
-        let metadata = node.velod.state.lock().book.clone();
+        let metadata = node.velod.state.lock().metadata.clone();
         let mappings = metadata.iter().filter(|((table, _), _)| table == "urls").map(|(_, value)| value);
         let mappings: Vec<_> = mappings.map(|value| String::from_utf8_lossy(value)).collect();
         assert_eq!(mappings.len(), 3, "the file and its segments");

@@ -10,8 +10,8 @@ use futures_util::TryStreamExt as _;
 use parking_lot::Mutex;
 use velo_object::{BlobId, Outboard, Pieces, chaining_value};
 use velo_proto::messages::{PeerRequest, PeerResponse};
-use velo_proto::questions::{Second, SourceFile};
-use velo_proto::readers::{SIGN_OF_LIFE, SecondLook, in_order};
+use velo_proto::payloads::{SourceFile, SpotCheckResult};
+use velo_proto::readers::{LIVENESS_TIMEOUT, SpotCheckSampler, rank_readers};
 use velo_proto::signed::Signed;
 
 use super::list::Sources;
@@ -36,7 +36,7 @@ pub(super) struct CrossChecker {
     cluster: Arc<Cluster>,
     sources: Arc<Sources>,
     mappings: Arc<Mappings>,
-    sampler: Mutex<SecondLook>,
+    sampler: Mutex<SpotCheckSampler>,
 }
 
 impl CrossChecker {
@@ -59,29 +59,29 @@ impl CrossChecker {
         token: Option<String>,
         blob: BlobId,
     ) -> Result<Option<Signed>, ImportError> {
-        if file.version.tells_digest() || !file.ranges || file.size_bytes == Some(0) {
+        if file.version.is_digest() || !file.ranges || file.size_bytes == Some(0) {
             return Ok(None);
         }
         let outboard = self.velod.outboard(blob).await?.unwrap_or_default();
-        for node in in_order(&file.key(), self.cluster.reachable()).into_iter().take(MAX_CANDIDATES) {
-            if self.peers.ask(node, &PeerRequest::Clock, SIGN_OF_LIFE).await.is_err() {
+        for node in rank_readers(&file.key(), self.cluster.reachable()).into_iter().take(MAX_CANDIDATES) {
+            if self.peers.request(node, &PeerRequest::Clock, LIVENESS_TIMEOUT).await.is_err() {
                 continue;
             }
-            let request = PeerRequest::Second {
+            let request = PeerRequest::SpotCheck {
                 file: file.clone(),
                 token: token.clone(),
                 blob,
                 outboard: outboard.clone(),
             };
-            match self.peers.ask(node, &request, TIMEOUT).await {
-                Ok(PeerResponse::Second(Second::Same(attestation))) => return Ok(attestation),
-                Ok(PeerResponse::Second(Second::Differs)) => {
+            match self.peers.request(node, &request, TIMEOUT).await {
+                Ok(PeerResponse::SpotCheck(SpotCheckResult::Same(attestation))) => return Ok(attestation),
+                Ok(PeerResponse::SpotCheck(SpotCheckResult::Differs)) => {
                     return Err(ImportError::CrossCheckMismatch {
                         url: file.url.clone(),
                         node: node.short(),
                     });
                 }
-                Ok(PeerResponse::Second(Second::Unable(reason))) => {
+                Ok(PeerResponse::SpotCheck(SpotCheckResult::Unable(reason))) => {
                     let url = redact_url(&file.url);
                     tracing::info!(node = %node.short(), url, reason, "a node cannot cross-check a download");
                 }
@@ -98,12 +98,14 @@ impl CrossChecker {
         token: Option<String>,
         blob: BlobId,
         outboard: &[u8],
-    ) -> Second {
+    ) -> SpotCheckResult {
         let pieces = Pieces::new(file.size_bytes.unwrap_or(0));
         let outboard = Outboard::decode(blob, outboard).ok();
         let fits = |outboard: &Outboard| Some(outboard.size_bytes()) == file.size_bytes;
         if pieces.count() > 1 && !outboard.as_ref().is_some_and(fits) {
-            return Second::Unable("the data in the request does not describe this content".to_owned());
+            return SpotCheckResult::Unable(
+                "the data in the request does not describe this content".to_owned(),
+            );
         }
         let random = || {
             let mut bytes = [0; 8];
@@ -116,18 +118,20 @@ impl CrossChecker {
             // The requester times out too, and this handler occupies one of the few slots for peer requests.
             let read = self.read_piece(file, token.clone(), pieces.range(*index));
             let read = tokio::time::timeout(TIMEOUT, read).await;
-            let read = read.unwrap_or_else(|_| Err(RemoteError::Silent(file.url.clone())));
+            let read = read.unwrap_or_else(|_| Err(RemoteError::NoResponse(file.url.clone())));
             let same = read.map(|bytes| match &outboard {
                 Some(outboard) => chaining_value(*index, &bytes) == outboard.values()[*index as usize],
                 None => BlobId::of(&bytes) == blob,
             });
             match same {
                 Ok(true) => {}
-                Ok(false) => return Second::Differs,
-                Err(error) => return Second::Unable(error.to_string()),
+                Ok(false) => return SpotCheckResult::Differs,
+                Err(error) => return SpotCheckResult::Unable(error.to_string()),
             }
         }
-        Second::Same((!chosen.is_empty()).then(|| self.mappings.attest(file, blob, chosen.len() as u64)))
+        SpotCheckResult::Same(
+            (!chosen.is_empty()).then(|| self.mappings.attest(file, blob, chosen.len() as u64)),
+        )
     }
 
     async fn read_piece(
@@ -155,7 +159,7 @@ mod tests {
     use axum::http::{StatusCode, header};
 
     use super::*;
-    use velo_proto::questions::Version;
+    use velo_proto::payloads::Version;
 
     /// Starts a server whose file has other bytes while the flag is set.
     async fn server(is_corrupt: Arc<AtomicBool>) -> String {

@@ -14,8 +14,8 @@ use parking_lot::Mutex;
 use tokio::time::Instant;
 use velo_object::NodeId;
 use velo_proto::messages::{PeerRequest, PeerResponse};
-use velo_proto::questions::{Fetching, SourceFile};
-use velo_proto::readers::{ANSWER, Following, Said, Step};
+use velo_proto::payloads::{FetchStatus, SourceFile};
+use velo_proto::readers::{READER_TIMEOUT, ReaderState, ReaderTracker, Step};
 use velo_socket::ErrorCode;
 
 use super::ImportError;
@@ -149,7 +149,7 @@ impl Dispatcher {
         }
         let size_bytes = file.size_bytes.unwrap_or(0);
         let mut failover =
-            Following::new(Instant::now().into_std(), &key, size_bytes, nodes).asked_by(self.node);
+            ReaderTracker::new(Instant::now().into_std(), &key, size_bytes, nodes).with_requester(self.node);
         let (mut failures, mut failed_nodes) = (Failures::default(), Vec::new());
         loop {
             let node = failover.reader();
@@ -161,16 +161,16 @@ impl Dispatcher {
                 let others_may_succeed =
                     is_node_specific(&reason) || is_sealed(token.as_deref()) && node != self.node;
                 failures.add(self.name_and_id(&node), reason);
-                if others_may_succeed { Said::Refused } else { Said::Failed }
+                if others_may_succeed { ReaderState::Refused } else { ReaderState::Failed }
             };
             let response = if node == self.node {
                 Ok(PeerResponse::Fetching(self.downloader.start_or_poll(file, token.clone(), true).await))
             } else {
                 let request = PeerRequest::Fetch { file: file.clone(), token: token.clone() };
-                self.peers.ask(node, &request, ANSWER).await
+                self.peers.request(node, &request, READER_TIMEOUT).await
             };
             let outcome = match response {
-                Ok(PeerResponse::Fetching(Fetching::Done(signed))) => {
+                Ok(PeerResponse::Fetching(FetchStatus::Done(signed))) => {
                     match self.mappings.verify(&signed, &key) {
                         Ok(mapping) => {
                             self.mappings.store(&key, &signed).await?;
@@ -180,29 +180,29 @@ impl Dispatcher {
                         Err(reason) => failed(reason),
                     }
                 }
-                Ok(PeerResponse::Fetching(Fetching::Failed(reason))) => {
+                Ok(PeerResponse::Fetching(FetchStatus::Failed(reason))) => {
                     failed(reason.replace(NO_CONNECTION_WIRE_TEXT, NO_CONNECTION))
                 }
-                Ok(PeerResponse::Fetching(Fetching::InSegments)) => Said::Declined,
-                Ok(PeerResponse::Fetching(Fetching::Waiting { read_bytes, why: reason, seconds })) => {
+                Ok(PeerResponse::Fetching(FetchStatus::InSegments)) => ReaderState::Declined,
+                Ok(PeerResponse::Fetching(FetchStatus::Waiting { read_bytes, reason, seconds })) => {
                     progress_bytes.fetch_max(read_bytes, Ordering::Relaxed);
                     record_delay(&file.url, &reason, Duration::from_secs(seconds.into()));
-                    Said::Waiting
+                    ReaderState::Waiting
                 }
-                Ok(PeerResponse::Fetching(Fetching::Queued(bytes))) => Said::Queued(bytes),
-                Ok(PeerResponse::Fetching(Fetching::Reading(bytes))) => {
+                Ok(PeerResponse::Fetching(FetchStatus::Queued(bytes))) => ReaderState::Queued(bytes),
+                Ok(PeerResponse::Fetching(FetchStatus::Reading(bytes))) => {
                     progress_bytes.fetch_max(bytes, Ordering::Relaxed);
-                    Said::Reading(bytes)
+                    ReaderState::Reading(bytes)
                 }
                 Err(PeerError::Unreachable(_, VelodError::Refused(error)))
                     if error.code == ErrorCode::Denied && error.message.contains("busy") =>
                 {
-                    Said::Busy
+                    ReaderState::Busy
                 }
-                Ok(_) | Err(_) => Said::Nothing,
+                Ok(_) | Err(_) => ReaderState::NoResponse,
             };
-            match failover.heard(Instant::now().into_std(), outcome) {
-                Step::PeerRequest(delay) => tokio::time::sleep(delay).await,
+            match failover.handle_state(Instant::now().into_std(), outcome) {
+                Step::Poll(delay) => tokio::time::sleep(delay).await,
                 Step::GiveUp => return Err(failures.into_error(file)),
             }
             if failover.reader() != node {
@@ -229,7 +229,7 @@ mod tests {
 
     use super::*;
     use crate::remote::RemoteError;
-    use velo_proto::questions::Version;
+    use velo_proto::payloads::Version;
 
     /// Starts a server that denies the given number of requests, and then responds with the request path.
     async fn server(refusals: Arc<AtomicU64>) -> String {
@@ -293,7 +293,7 @@ mod tests {
             .await
             .expect("it is read");
         for node in &nodes {
-            for value in node.velod.state.lock().book.values() {
+            for value in node.velod.state.lock().metadata.values() {
                 let text = String::from_utf8_lossy(value);
                 assert!(!text.contains("secret"), "{text}");
             }
@@ -303,14 +303,15 @@ mod tests {
     #[test]
     fn denials_and_connection_errors_are_recognised_by_their_text() {
         let (url, reason) = ("s3://bucket/key".to_owned(), "access is denied".to_owned());
-        let broken =
-            |reason: &str| RemoteError::Broken { url: url.clone(), why: reason.to_owned() }.to_string();
+        let broken = |reason: &str| {
+            RemoteError::Connection { url: url.clone(), reason: reason.to_owned() }.to_string()
+        };
         let no_route = broken(&format!("{NO_CONNECTION} (refused)"));
         assert!(is_node_specific(&no_route) && !is_denied(&no_route));
         assert!(!is_node_specific(&broken("it ended early")));
-        assert!(is_denied(&RemoteError::Denied { url: url.clone(), why: reason.clone() }.to_string()));
-        assert!(!is_denied(&RemoteError::Archived { url: url.clone(), why: reason.clone() }.to_string()));
-        assert!(!is_denied(&RemoteError::Failed { url: url.clone(), why: reason }.to_string()));
-        assert!(!is_denied(&RemoteError::Absent(url).to_string()));
+        assert!(is_denied(&RemoteError::Denied { url: url.clone(), reason: reason.clone() }.to_string()));
+        assert!(!is_denied(&RemoteError::Archived { url: url.clone(), reason: reason.clone() }.to_string()));
+        assert!(!is_denied(&RemoteError::Failed { url: url.clone(), reason: reason }.to_string()));
+        assert!(!is_denied(&RemoteError::NotFound(url).to_string()));
     }
 }

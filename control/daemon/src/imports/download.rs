@@ -11,8 +11,8 @@ use parking_lot::Mutex;
 use tokio::sync::Semaphore;
 use tokio::time::Instant;
 use velo_object::Pieces;
-use velo_proto::questions::{Fetching, SourceFile};
-use velo_proto::readers::{Key, RANGE_BYTES, RANGES, READ_BYTES, TAKE_OVER};
+use velo_proto::payloads::{FetchStatus, SourceFile};
+use velo_proto::readers::{Key, RANGE_BYTES, RANGES, READ_BYTES, READER_STALL_TIMEOUT};
 use velo_socket::Ingested;
 
 use super::cross_check::CrossChecker;
@@ -23,7 +23,7 @@ use crate::cluster::Cluster;
 use crate::metrics::Metrics;
 use crate::remote::NO_CONNECTION;
 use crate::remote::{
-    Digest, Pour, Remote, RemoteError, await_first_chunk, current_delay, redact_url, server,
+    Digest, PipeWriter, Remote, RemoteError, await_first_chunk, current_delay, redact_url, server,
 };
 use crate::velod::{Velod, VelodError};
 
@@ -47,14 +47,14 @@ pub(super) struct Download {
 impl Download {
     /// Reports the progress, with the reason for a retry delay if nothing has arrived since the previous
     /// poll.
-    fn progress(&self, url: &str) -> Fetching {
+    fn progress(&self, url: &str) -> FetchStatus {
         let read_bytes = self.read_bytes.load(Ordering::Relaxed);
         let is_stalled = self.reported_bytes.swap(read_bytes, Ordering::Relaxed) == read_bytes;
         match current_delay(&server(url)).filter(|_| is_stalled) {
             Some((reason, left)) => {
-                Fetching::Waiting { read_bytes, why: reason, seconds: left.as_secs() as u32 + 1 }
+                FetchStatus::Waiting { read_bytes, reason, seconds: left.as_secs() as u32 + 1 }
             }
-            None => Fetching::Reading(read_bytes),
+            None => FetchStatus::Reading(read_bytes),
         }
     }
 }
@@ -98,29 +98,31 @@ impl Downloader {
         file: &SourceFile,
         token: Option<String>,
         is_local: bool,
-    ) -> Fetching {
+    ) -> FetchStatus {
         let key = file.key();
         let existing = self.downloads.lock().get(&key).cloned();
         if existing.is_none()
             && let Some((mapping, signed)) = self.mappings.get(&key).await
             && self.mappings.has_holder(&mapping).await
         {
-            return Fetching::Done(signed);
+            return FetchStatus::Done(signed);
         }
         if !is_local && super::segments::segments(file).is_some() {
-            return Fetching::InSegments;
+            return FetchStatus::InSegments;
         }
         let mut downloads = self.downloads.lock();
         if let Some(state) = downloads.get(&key) {
             let failed = state.failure.lock().clone();
             return match failed {
                 None if state.started.load(Ordering::Relaxed) => state.progress(&file.url),
-                None => Fetching::Queued(self.total_read_bytes(&downloads)),
-                Some((_, reason)) => Fetching::Failed(reason.replace(NO_CONNECTION, NO_CONNECTION_WIRE_TEXT)),
+                None => FetchStatus::Queued(self.total_read_bytes(&downloads)),
+                Some((_, reason)) => {
+                    FetchStatus::Failed(reason.replace(NO_CONNECTION, NO_CONNECTION_WIRE_TEXT))
+                }
             };
         }
         if downloads.len() >= MAX_DOWNLOADS {
-            return Fetching::Queued(self.total_read_bytes(&downloads));
+            return FetchStatus::Queued(self.total_read_bytes(&downloads));
         }
         let state = Arc::new(Download::default());
         downloads.insert(key, Arc::clone(&state));
@@ -134,7 +136,7 @@ impl Downloader {
             }
             this.downloads.lock().remove(&key);
         });
-        Fetching::Queued(0)
+        FetchStatus::Queued(0)
     }
 
     /// Returns the bytes of all finished and running downloads.
@@ -156,7 +158,8 @@ impl Downloader {
         let buffer_kib =
             file.size_bytes.map_or(max_buffer_bytes, |size| size.min(max_buffer_bytes)).div_ceil(1024) as u32;
         // Start without a permit after the timeout, because earlier downloads can be arbitrarily slow.
-        let permit = tokio::time::timeout(TAKE_OVER, self.buffer_permits.acquire_many(buffer_kib)).await;
+        let permit =
+            tokio::time::timeout(READER_STALL_TIMEOUT, self.buffer_permits.acquire_many(buffer_kib)).await;
         state.started.store(true, Ordering::Relaxed);
         let ingested = match file.size_bytes {
             Some(size_bytes) => self.read_sized(file, &remote, size_bytes, &state.read_bytes).await,
@@ -198,9 +201,9 @@ impl Downloader {
             }
         };
         let pipe = |error: std::io::Error| VelodError::Down(error.to_string());
-        let (writer, reader) = Pour::new(chunks, remote.url()).map_err(pipe)?;
+        let (writer, reader) = PipeWriter::new(chunks, remote.url()).map_err(pipe)?;
         let (ingested, written) =
-            tokio::join!(self.velod.ingest_sized(size_bytes, reader), writer.check(digest).run());
+            tokio::join!(self.velod.ingest_sized(size_bytes, reader), writer.with_digest(digest).run());
         written?;
         Ok(ingested?)
     }
@@ -214,7 +217,7 @@ impl Downloader {
     ) -> Result<Ingested, ImportError> {
         let failed = |error: std::io::Error| RemoteError::Failed {
             url: file.url.clone(),
-            why: format!("it cannot be kept in the data directory while its size is not known: {error}"),
+            reason: format!("it cannot be kept in the data directory while its size is not known: {error}"),
         };
         let mut chunks = remote.read(None, version::expected(&file.version), Arc::clone(read_bytes)).await?;
         let mut temporary = tempfile::tempfile_in(self.cluster.files.data_dir()).map_err(failed)?;
@@ -241,8 +244,8 @@ mod tests {
     use super::*;
     use crate::remote::mock::{file, serve};
     use crate::tests::{Node, cluster};
-    use velo_proto::questions::Version;
-    use velo_proto::readers::in_order;
+    use velo_proto::payloads::Version;
+    use velo_proto::readers::rank_readers;
 
     #[tokio::test]
     async fn a_node_without_a_route_fails_over_and_is_skipped_later() {
@@ -261,7 +264,7 @@ mod tests {
         };
         // The first two candidates report that they cannot connect.
         let key = source("/first").key();
-        let connected = in_order(&key, nodes.iter().map(Node::id).collect())[2];
+        let connected = rank_readers(&key, nodes.iter().map(Node::id).collect())[2];
         for node in nodes.iter().filter(|node| node.id() != connected) {
             let failed = Mutex::new(Some((Instant::now(), format!("{NO_CONNECTION} (refused)"))));
             let state = Download { failure: failed, ..Download::default() };

@@ -9,15 +9,15 @@ use bytes::Bytes;
 use futures_util::StreamExt as _;
 use parking_lot::Mutex;
 use tokio::time::Instant;
-use velo_object::{BlobId, Named, ObjectId, ObjectKind};
-use velo_proto::questions::SourceFile;
+use velo_object::{BlobId, ObjectId, ObjectKind, SizedBlob};
+use velo_proto::payloads::SourceFile;
 
 use super::list::{Directory, Listing, Source};
 use super::tree::build_tree;
 use super::{ImportError, Imports, catch_panic, version};
-use crate::remote::{Expected, Validator, current_delay, redact_url, server};
+use crate::remote::{Validator, VersionCheck, current_delay, redact_url, server};
 use crate::velod::VelodError;
-use velo_api::{LeftOut, SnapshotView};
+use velo_api::{SkippedFile, SnapshotView};
 
 /// Number of files that one import fetches concurrently. All nodes use the same order, so that finished files
 /// spread while the next ones are downloaded.
@@ -44,7 +44,7 @@ const MAX_INITIAL_FAILURES: usize = 64;
 
 /// A file that has reached this node's store.
 struct FetchedFile {
-    content: Named,
+    content: SizedBlob,
     /// Whether it is the version that was listed.
     as_listed: bool,
 }
@@ -61,11 +61,11 @@ pub(crate) struct Import {
     pub(crate) total_bytes: AtomicU64,
     /// The server whose retry status is shown.
     server: String,
-    left_out: Mutex<Vec<LeftOut>>,
+    skipped_files: Mutex<Vec<SkippedFile>>,
     notes: Mutex<Vec<String>>,
     snapshot: Mutex<Option<SnapshotView>>,
     file_progress: Mutex<Vec<Arc<AtomicU64>>>,
-    ended: Mutex<Option<Result<ObjectId, ImportError>>>,
+    result: Mutex<Option<Result<ObjectId, ImportError>>>,
     last_polled: Mutex<Instant>,
 }
 
@@ -76,20 +76,20 @@ impl Import {
             number,
             url: source.url.clone(),
             server: server(if is_hub_url { &source.hub.endpoint } else { &source.url }),
-            left_out: Mutex::default(),
+            skipped_files: Mutex::default(),
             notes: Mutex::default(),
             snapshot: Mutex::default(),
             files: Default::default(),
             total_bytes: AtomicU64::new(0),
             file_progress: Mutex::default(),
-            ended: Mutex::default(),
+            result: Mutex::default(),
             last_polled: Mutex::new(Instant::now()),
         }
     }
 
     /// Sets the result, unless the import already has one.
-    pub(crate) fn end(&self, result: Result<ObjectId, ImportError>) {
-        self.ended.lock().get_or_insert(result);
+    pub(crate) fn finish(&self, result: Result<ObjectId, ImportError>) {
+        self.result.lock().get_or_insert(result);
     }
 
     /// Returns the progress. Bytes that are downloaded and then transferred count once.
@@ -98,20 +98,20 @@ impl Import {
     }
 
     /// Returns the result, if any. Each call keeps a running import alive.
-    pub(crate) fn ended(&self) -> Option<Result<ObjectId, ImportError>> {
+    pub(crate) fn result(&self) -> Option<Result<ObjectId, ImportError>> {
         *self.last_polled.lock() = Instant::now();
-        self.ended.lock().clone()
+        self.result.lock().clone()
     }
 
     /// Describes the current retry delay of the server, for the user.
-    pub(crate) fn waiting(&self) -> Option<String> {
+    pub(crate) fn retry_status(&self) -> Option<String> {
         let (reason, left) = current_delay(&self.server)?;
         Some(format!("waiting for {}: {reason}; next try in {} s", self.server, left.as_secs() + 1))
     }
 
     /// Returns the skipped files, with the reasons.
-    pub(crate) fn left_out(&self) -> Vec<LeftOut> {
-        self.left_out.lock().clone()
+    pub(crate) fn skipped_files(&self) -> Vec<SkippedFile> {
+        self.skipped_files.lock().clone()
     }
 
     /// Returns remarks for the user about the download.
@@ -132,7 +132,7 @@ impl Import {
     fn skip_file(&self, url: &str, reason: &str) {
         let name = redact_url(url);
         let reason = reason.strip_prefix(&name).unwrap_or(reason).trim_start_matches([':', ' ']).to_owned();
-        self.left_out.lock().push(LeftOut { name, why: reason });
+        self.skipped_files.lock().push(SkippedFile { name, reason });
     }
 
     fn is_abandoned(&self) -> bool {
@@ -152,8 +152,8 @@ impl Imports {
     }
 
     /// Cancels an import. Finished files stay in the store.
-    pub(crate) fn give_up(&self, import: &Import) {
-        import.end(Err(ImportError::Cancelled(import.url.clone())));
+    pub(crate) fn cancel(&self, import: &Import) {
+        import.finish(Err(ImportError::Cancelled(import.url.clone())));
     }
 
     /// Starts importing a URL into this node's store.
@@ -164,7 +164,7 @@ impl Imports {
         let import = Arc::new(Import::new(number, &source));
         if imports.len() >= MAX_IMPORTS {
             let ended =
-                imports.iter().find(|(_, import)| import.ended.lock().is_some()).map(|(number, _)| *number);
+                imports.iter().find(|(_, import)| import.result.lock().is_some()).map(|(number, _)| *number);
             ended.map(|number| imports.remove(&number));
         }
         imports.insert(number, Arc::clone(&import));
@@ -172,13 +172,13 @@ impl Imports {
         let (this, running) = (Arc::clone(self), Arc::clone(&import));
         tokio::spawn(async move {
             let cancelled = async {
-                while !running.is_abandoned() && running.ended.lock().is_none() {
+                while !running.is_abandoned() && running.result.lock().is_none() {
                     tokio::time::sleep(CANCEL_POLL_INTERVAL).await;
                 }
             };
             tokio::select! {
-                ended = catch_panic(&source.url, this.run_import(&source, &running)) => running.end(ended),
-                () = cancelled => this.give_up(&running),
+                ended = catch_panic(&source.url, this.run_import(&source, &running)) => running.finish(ended),
+                () = cancelled => this.cancel(&running),
             }
         });
         import
@@ -193,7 +193,7 @@ impl Imports {
             Listing::File(file) => {
                 import.files[0].store(1, Ordering::Relaxed);
                 import.total_bytes.store(file.size_bytes.unwrap_or(0), Ordering::Relaxed);
-                if version::expected(&file.version) == Expected::Nothing {
+                if version::expected(&file.version) == VersionCheck::Unavailable {
                     import.note_unknown_version();
                 }
                 self.fetch_file(&file, token, import).await?.content
@@ -219,7 +219,7 @@ impl Imports {
         import: &Import,
     ) -> Result<ObjectId, ImportError> {
         let Directory { mut files, left_out } = directory;
-        import.left_out.lock().extend(left_out);
+        import.skipped_files.lock().extend(left_out);
         files.sort_by(|(a, _), (b, _)| a.cmp(b));
         import.files[0].store(files.len() as u64, Ordering::Relaxed);
         let total = files.iter().filter_map(|(_, file)| file.size_bytes).sum();
@@ -287,7 +287,7 @@ impl Imports {
                 Err(error) => error,
             };
             // The content of a digest does not change.
-            if file.version.tells_digest() {
+            if file.version.is_digest() {
                 return Err(error);
             }
             if restarts == MAX_RESTARTS {
@@ -334,19 +334,19 @@ impl Imports {
         file: &SourceFile,
         token: Option<&str>,
         done_bytes: &AtomicU64,
-    ) -> Result<Named, ImportError> {
+    ) -> Result<SizedBlob, ImportError> {
         for _ in 0..MAX_ATTEMPTS {
             let mapping = self.in_flight.fetch(file, token, done_bytes).await?;
             if self.puller.pull(&mapping, done_bytes).await? {
-                return Ok(Named { blob: mapping.blob, size_bytes: mapping.size_bytes });
+                return Ok(SizedBlob { blob: mapping.blob, size_bytes: mapping.size_bytes });
             }
         }
         Err(ImportError::Lost(file.url.clone()))
     }
 
     /// Stores a small file that is already in memory.
-    async fn store_bytes(&self, content: Bytes) -> Result<Named, VelodError> {
+    async fn store_bytes(&self, content: Bytes) -> Result<SizedBlob, VelodError> {
         let ingested = self.velod.ingest_bytes(BlobId::of(&content), content.to_vec()).await?;
-        Ok(Named { blob: ingested.blob, size_bytes: ingested.size_bytes })
+        Ok(SizedBlob { blob: ingested.blob, size_bytes: ingested.size_bytes })
     }
 }

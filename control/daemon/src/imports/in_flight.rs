@@ -9,7 +9,7 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use tokio::sync::watch;
 use tokio::time::Instant;
-use velo_proto::questions::SourceFile;
+use velo_proto::payloads::SourceFile;
 use velo_proto::readers::Key;
 
 use super::assemble::Assembler;
@@ -152,7 +152,7 @@ impl InFlight {
 #[cfg(test)]
 mod tests {
     use aws_lc_rs::digest::{SHA256, digest};
-    use velo_proto::questions::Version;
+    use velo_proto::payloads::Version;
 
     use super::*;
     use crate::remote::{DAMAGED_TEXT, mock};

@@ -6,11 +6,11 @@ use std::time::Duration;
 use futures_util::future::join_all;
 use velo_object::{BlobId, NodeId};
 use velo_proto::directory::Key;
-use velo_proto::messages::{Named, PeerRequest, PeerResponse};
+use velo_proto::messages::{HolderLists, PeerRequest, PeerResponse};
 
 use crate::cluster::Cluster;
-use crate::directory::{EVERYBODY, Holders};
-use crate::peers::{ASK_TIMEOUT, Peers};
+use crate::directory::{Holders, MAX_LISTED_HOLDERS};
+use crate::peers::{Peers, QUERY_TIMEOUT};
 use crate::remote::Limit;
 
 /// Content of a pseudo blob. Downloading nodes register in the directory as fetching it.
@@ -54,17 +54,18 @@ impl LimitShare {
         let keys = &keys;
         let lookups = indexers.into_iter().map(|node| async move {
             if node == self.node {
-                return Some(self.directory.named(node, keys, true, EVERYBODY));
+                return Some(self.directory.lookup_local(node, keys, true, MAX_LISTED_HOLDERS));
             }
-            let request = PeerRequest::Find { keys: keys.clone(), pulling: true, most: EVERYBODY as u16 };
-            match self.peers.ask(node, &request, ASK_TIMEOUT).await {
-                Ok(PeerResponse::Named(named)) => Some(named),
+            let request =
+                PeerRequest::Find { keys: keys.clone(), pulling: true, limit: MAX_LISTED_HOLDERS as u16 };
+            match self.peers.request(node, &request, QUERY_TIMEOUT).await {
+                Ok(PeerResponse::HolderLists(named)) => Some(named),
                 _ => None,
             }
         });
-        let responses: Vec<Named> = join_all(lookups).await.into_iter().flatten().collect();
+        let responses: Vec<HolderLists> = join_all(lookups).await.into_iter().flatten().collect();
         let max = responses.iter().map(|named| named.nodes().len() + 1).max()?;
-        (max < EVERYBODY).then_some(max)
+        (max < MAX_LISTED_HOLDERS).then_some(max)
     }
 }
 

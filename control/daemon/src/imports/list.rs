@@ -7,15 +7,15 @@ use futures_util::TryStreamExt as _;
 use reqwest::header::HeaderMap;
 use velo_object::path_order;
 use velo_object::tree::{check_path, is_under};
-use velo_proto::questions::{SourceFile, Version};
+use velo_proto::payloads::{SourceFile, Version};
 
 use super::{sealed, version};
 use crate::hub::client::{HubClient, HubFile, Repo, ResolvedPath, Upstream, View, relative_path};
 use crate::remote::{
-    Location, Metering, Object, Places, ProbeResult, Remote, RemoteError, Validator, explained, patiently,
-    redact_url,
+    Location, Metering, Object, ObjectStores, ProbeResult, Remote, RemoteError, Validator, from_store_error,
+    redact_url, with_retries,
 };
-use velo_api::{LeftOut, PathFilter, SnapshotFile, SnapshotView};
+use velo_api::{PathFilter, SkippedFile, SnapshotFile, SnapshotView};
 
 /// Maximum number of files in one import.
 const MAX_FILES: usize = 100_000;
@@ -48,7 +48,7 @@ pub(crate) struct Directory {
     /// The files with their relative paths, in no particular order.
     pub(crate) files: Vec<(String, SourceFile)>,
     /// Entries that cannot be imported.
-    pub(crate) left_out: Vec<LeftOut>,
+    pub(crate) left_out: Vec<SkippedFile>,
 }
 
 fn no_match(url: &str) -> RemoteError {
@@ -57,14 +57,14 @@ fn no_match(url: &str) -> RemoteError {
 
 /// Lists and opens external files on web servers, in buckets and on the hub.
 pub(crate) struct Sources {
-    pub(crate) places: Places,
+    pub(crate) stores: ObjectStores,
     metering: Metering,
     hub_client: Arc<HubClient>,
 }
 
 impl Sources {
-    pub(super) fn new(stores: Places, metering: Metering, hub_client: Arc<HubClient>) -> Arc<Self> {
-        Arc::new(Self { places: stores, metering, hub_client })
+    pub(super) fn new(stores: ObjectStores, metering: Metering, hub_client: Arc<HubClient>) -> Arc<Self> {
+        Arc::new(Self { stores, metering, hub_client })
     }
 
     /// Lists the current files of a URL. For a hub repository, also returns its commit and ETags.
@@ -94,8 +94,8 @@ impl Sources {
         match &listing {
             Listing::Directory(found) if found.files.len() > MAX_FILES => Err(too_many_files(url)),
             Listing::Directory(found) if found.files.is_empty() => Err(match found.left_out.first() {
-                Some(first) => RemoteError::Failed { url: first.name.clone(), why: first.why.clone() },
-                None => RemoteError::Absent(url.to_owned()),
+                Some(first) => RemoteError::Failed { url: first.name.clone(), reason: first.reason.clone() },
+                None => RemoteError::NotFound(url.to_owned()),
             }),
             _ => Ok((listing, snapshot)),
         }
@@ -104,20 +104,21 @@ impl Sources {
     /// Returns a reader for an external file.
     pub(super) fn remote(&self, file: &SourceFile, token: Option<String>) -> Result<Remote, RemoteError> {
         let (url, token) = sealed::unseal(&file.url, token);
-        let location = match self.places.locate(&url, token)? {
+        let location = match self.stores.locate(&url, token)? {
             // Only hub files have digests, and requests for them count against its rate limit.
-            Location::Http(location) if file.version.tells_digest() => {
+            Location::Http(location) if file.version.is_digest() => {
                 Location::Http(location.metered(&self.metering))
             }
             location => location,
         };
-        Ok(Remote { place: location, limit: Arc::clone(&self.places.limit) })
+        Ok(Remote { location, limit: Arc::clone(&self.stores.limit) })
     }
 
     /// Finds the current version of one file on a web server or in a bucket.
     pub(super) async fn probe(&self, url: &str, token: Option<String>) -> Result<Listing, RemoteError> {
-        let remote = Remote { place: self.places.locate(url, token)?, limit: Arc::clone(&self.places.limit) };
-        Ok(match patiently(|| remote.probe()).await? {
+        let remote =
+            Remote { location: self.stores.locate(url, token)?, limit: Arc::clone(&self.stores.limit) };
+        Ok(match with_retries(|| remote.probe()).await? {
             ProbeResult::Content(content) => Listing::Content(content),
             ProbeResult::File { validator, ranges } => Listing::File(SourceFile {
                 url: url.to_owned(),
@@ -143,7 +144,7 @@ impl Sources {
         let one = match self.probe(url, None).await {
             // Some programs mark a folder by an empty object with its name.
             Ok(Listing::File(file)) if file.size_bytes == Some(0) => Some(Listing::File(file)),
-            Err(RemoteError::Absent(_)) => None,
+            Err(RemoteError::NotFound(_)) => None,
             probed => return probed,
         };
         let found = directory(&bucket, &folder, self.objects(url, &folder, MAX_FILES).await?);
@@ -152,12 +153,12 @@ impl Sources {
 
     /// The objects under a prefix.
     async fn objects(&self, url: &str, prefix: &str, max: usize) -> Result<Vec<Object>, RemoteError> {
-        if let (Some(bucket), _) = self.places.bucket(url)? {
+        if let (Some(bucket), _) = self.stores.bucket(url)? {
             return bucket.list(prefix, max).await;
         }
-        let (store, path) = self.places.open(url)?;
+        let (store, path) = self.stores.open(url)?;
         let (mut objects, mut found) = (Vec::new(), store.list(Some(&path)));
-        while let Some(meta) = found.try_next().await.map_err(|error| explained(url, &error))? {
+        while let Some(meta) = found.try_next().await.map_err(|error| from_store_error(url, &error))? {
             if objects.len() > max {
                 break;
             }
@@ -177,7 +178,7 @@ impl Sources {
 fn directory(bucket: &str, prefix: &str, objects: Vec<Object>) -> Directory {
     let mut found = Directory::default();
     let mut skip = |key: &str, reason: String| {
-        found.left_out.push(LeftOut { name: redact_url(&format!("{bucket}/{key}")), why: reason });
+        found.left_out.push(SkippedFile { name: redact_url(&format!("{bucket}/{key}")), reason });
     };
     let mut named = Vec::new();
     for object in objects {
@@ -207,7 +208,7 @@ fn directory(bucket: &str, prefix: &str, objects: Vec<Object>) -> Directory {
         }
         let version = match &object.etag {
             Some(tag) => Version::Tag(tag.clone()),
-            None => Version::Seen(object.modified.clone()),
+            None => Version::Weak(object.modified.clone()),
         };
         found.files.push((
             path.clone(),
@@ -254,7 +255,7 @@ impl Sources {
             );
             return Err(RemoteError::Url(reason));
         }
-        let found = patiently(async || Ok(client.find(upstream, &repo, &location).await?)).await?;
+        let found = with_retries(async || Ok(client.find(upstream, &repo, &location).await?)).await?;
         let ResolvedPath { revision, commit, path } = found;
         let view = View { hub: upstream, repo: &repo, commit: &commit };
         let mut snapshot = SnapshotView {
@@ -270,13 +271,13 @@ impl Sources {
             tag: file.tag.clone(),
         };
         if !path.is_empty()
-            && let Some(file) = patiently(async || Ok(client.file(view, &path).await?)).await?
+            && let Some(file) = with_retries(async || Ok(client.file(view, &path).await?)).await?
         {
             client.prepare_offline(view, false).await;
             snapshot.files.push(named("", &file));
             return Ok((Listing::File(upstream.source(&repo, &commit, &file)), snapshot));
         }
-        let tree = patiently(async || Ok(client.tree(view, &path).await?)).await?;
+        let tree = with_retries(async || Ok(client.tree(view, &path).await?)).await?;
         let mut selected: Vec<_> =
             tree.files.iter().filter_map(|file| Some((relative_path(&path, &file.path)?, file))).collect();
         let listed = selected.len();
@@ -300,7 +301,9 @@ impl Sources {
                     snapshot.files.push(named(path, file));
                     found.files.push((path.to_owned(), source));
                 }
-                Some(problem) => found.left_out.push(LeftOut { name: redact_url(&source.url), why: problem }),
+                Some(problem) => {
+                    found.left_out.push(SkippedFile { name: redact_url(&source.url), reason: problem })
+                }
             }
         }
         Ok((Listing::Directory(found), snapshot))
@@ -352,6 +355,6 @@ mod tests {
         left_out.sort_unstable();
         let long = format!("s3://b/{long}");
         assert_eq!(left_out, ["s3://b/m/../up", "s3://b/m//twice", "s3://b/m/both", "s3://b/m/full/", &long]);
-        assert!(found.left_out.iter().all(|left| !left.why.is_empty()), "{:?}", found.left_out);
+        assert!(found.left_out.iter().all(|left| !left.reason.is_empty()), "{:?}", found.left_out);
     }
 }

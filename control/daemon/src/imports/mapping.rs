@@ -9,12 +9,12 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
-use velo_object::{BlobId, Named, NodeId, ObjectId, ObjectKind};
+use velo_object::{BlobId, NodeId, ObjectId, ObjectKind, SizedBlob};
 use velo_proto::mapping;
 pub(crate) use velo_proto::mapping::Mapping;
 use velo_proto::messages::{PeerRequest, PeerResponse};
-use velo_proto::questions::{Fetching, SourceFile};
-use velo_proto::readers::{Key, in_order};
+use velo_proto::payloads::{FetchStatus, SourceFile};
+use velo_proto::readers::{Key, rank_readers};
 use velo_proto::signed::{Signed, Statement};
 
 use super::urls::Urls;
@@ -91,7 +91,7 @@ impl Mappings {
         if let Some((mapping, signed)) = cached
             && [&signed]
                 .into_iter()
-                .chain(&mapping.vouches)
+                .chain(&mapping.attestations)
                 .all(|statement| self.check_signer(&statement.signer).is_ok())
         {
             return Some((mapping, signed));
@@ -119,7 +119,7 @@ impl Mappings {
             ));
         }
         mapping
-            .vouches
+            .attestations
             .iter()
             .try_for_each(|attestation| self.verify_attestation(attestation, file, mapping.blob))?;
         self.urls.insert(mapping.blob, mapping.size_bytes, &file.url);
@@ -150,7 +150,7 @@ impl Mappings {
     ) -> (Mapping, Signed) {
         self.urls.insert(blob, size_bytes, &file.url);
         let (cluster, file) = (self.cluster.id, file.clone());
-        let mapping = Mapping { cluster, file, blob, size_bytes, read_ms: now_ms(), vouches: attestations };
+        let mapping = Mapping { cluster, file, blob, size_bytes, read_ms: now_ms(), attestations };
         let signed = self.cluster.identity.load().signer.sign(&mapping);
         (mapping, signed)
     }
@@ -197,7 +197,7 @@ impl Mappings {
     pub(crate) async fn expire(&self) {
         let Ok(entries) = self.velod.metadata_scan(TABLE).await else { return };
         let entries = entries.iter().map(|(key, value)| (&key[..], &value[..]));
-        let expired = mapping::forgettable(entries, now_ms(), |signer| self.check_signer(signer).is_ok());
+        let expired = mapping::expired_keys(entries, now_ms(), |signer| self.check_signer(signer).is_ok());
         // Failed deletions are repeated in the next pass.
         self.velod
             .metadata_put_all(TABLE, expired.into_iter().map(|key| (key.to_vec(), None)).collect())
@@ -235,7 +235,7 @@ impl Mappings {
         if local.iter().flatten().any(|stat| stat.complete) {
             return true;
         }
-        let mut responses = self.directory.search(&[mapping.blob], Purpose::Show);
+        let mut responses = self.directory.search(&[mapping.blob], Purpose::List);
         while let Some((_, holdings)) = responses.recv().await {
             if holdings.iter().flatten().flatten().any(|holding| holding.complete) {
                 return true;
@@ -252,8 +252,8 @@ impl Mappings {
     ) -> Option<Mapping> {
         for node in self.witnesses(key) {
             let request = PeerRequest::Fetch { file: file.clone(), token: None };
-            if let Ok(PeerResponse::Fetching(Fetching::Done(signed))) =
-                self.peers.ask(node, &request, WITNESS_TIMEOUT).await
+            if let Ok(PeerResponse::Fetching(FetchStatus::Done(signed))) =
+                self.peers.request(node, &request, WITNESS_TIMEOUT).await
                 && let Ok(mapping) = self.verify(&signed, key)
                 && self.store(key, &signed).await.is_ok()
             {
@@ -266,12 +266,12 @@ impl Mappings {
     /// Sends a mapping to its witnesses.
     pub(super) async fn send_to_witnesses(&self, key: &Key, signed: Signed) {
         for node in self.witnesses(key) {
-            let _ = self.peers.ask(node, &PeerRequest::Mapped(signed.clone()), WITNESS_TIMEOUT).await;
+            let _ = self.peers.request(node, &PeerRequest::Mapped(signed.clone()), WITNESS_TIMEOUT).await;
         }
     }
 
     fn witnesses(&self, key: &Key) -> Vec<velo_object::NodeId> {
-        let mut nodes = in_order(key, self.cluster.reachable());
+        let mut nodes = rank_readers(key, self.cluster.reachable());
         nodes.truncate(WITNESSES);
         nodes
     }
@@ -280,9 +280,9 @@ impl Mappings {
     pub(crate) async fn record_upload(
         self: &Arc<Self>,
         file: &SourceFile,
-        content: Named,
+        content: SizedBlob,
     ) -> Result<(), VelodError> {
-        let (key, Named { blob, size_bytes }) = (file.key(), content);
+        let (key, SizedBlob { blob, size_bytes }) = (file.key(), content);
         let (_, signed) = self.sign(file, blob, size_bytes, Vec::new());
         self.store(&key, &signed).await?;
         let this = Arc::clone(self);

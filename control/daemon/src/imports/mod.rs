@@ -39,7 +39,7 @@ use futures_util::FutureExt as _;
 use parking_lot::Mutex;
 use velo_object::BlobId;
 use velo_proto::hub::{HubRequest, HubResponse};
-use velo_proto::questions::{Fetching, Second, SourceFile};
+use velo_proto::payloads::{FetchStatus, SourceFile, SpotCheckResult};
 use velo_proto::signed::Signed;
 use velo_socket::ErrorCode;
 
@@ -61,7 +61,7 @@ use self::pull::Puller;
 use crate::cluster::Cluster;
 use crate::directory::Holders;
 use crate::hub::client::{ClusterBudget, HubClient, RecordStore};
-use crate::remote::{DAMAGED_TEXT, Metering, NO_CONNECTION, Places, RemoteError, redact_url};
+use crate::remote::{DAMAGED_TEXT, Metering, NO_CONNECTION, ObjectStores, RemoteError, redact_url};
 use crate::transfers::Jobs;
 use crate::velod::{Velod, VelodError};
 
@@ -104,9 +104,9 @@ pub(crate) enum ImportError {
 impl ImportError {
     /// Whether the error concerns only one file, and not its server.
     fn is_about_one_file(&self) -> bool {
-        use RemoteError::{Absent, Archived, Changed, Damaged, Url};
+        use RemoteError::{Archived, Changed, Damaged, NotFound, Url};
         let Self::Remote(error) = self else { return matches!(self, Self::CrossCheckMismatch { .. }) };
-        matches!(error, Absent(_) | Archived { .. } | Changed(_) | Damaged(_) | Url(_))
+        matches!(error, NotFound(_) | Archived { .. } | Changed(_) | Damaged(_) | Url(_))
     }
 
     /// Whether a download on any node did not match its digest.
@@ -132,9 +132,11 @@ impl ImportError {
 
     /// Whether the server stayed unreachable or busy through all retries.
     pub(crate) fn is_transient(&self) -> bool {
-        use RemoteError::{Broken, Busy, Silent, Stalled};
+        use RemoteError::{Busy, Connection, NoResponse, Stalled};
         match self {
-            Self::Remote(error) => matches!(error, Broken { .. } | Busy { .. } | Silent(_) | Stalled(_)),
+            Self::Remote(error) => {
+                matches!(error, Connection { .. } | Busy { .. } | NoResponse(_) | Stalled(_))
+            }
             Self::Download { reason, .. } => reason.contains(NO_CONNECTION),
             _ => false,
         }
@@ -148,7 +150,7 @@ async fn catch_panic<T>(
 ) -> Result<T, ImportError> {
     let fault = |_| {
         let reason = "velo-control had an internal error: see its log".to_owned();
-        Err(RemoteError::Failed { url: url.to_owned(), why: reason }.into())
+        Err(RemoteError::Failed { url: url.to_owned(), reason }.into())
     };
     AssertUnwindSafe(work).catch_unwind().await.unwrap_or_else(fault)
 }
@@ -158,7 +160,7 @@ pub(crate) struct Imports {
     velod: Velod,
     imports: Mutex<BTreeMap<u64, Arc<Import>>>,
     /// The URL of the configured Hugging Face hub.
-    pub(crate) hub: String,
+    pub(crate) hub_url: String,
     pub(crate) hub_client: Arc<HubClient>,
     hub_budget: Arc<ClusterBudget>,
     pub(crate) urls: Arc<Urls>,
@@ -177,7 +179,7 @@ impl Imports {
         cluster: Arc<Cluster>,
         directory: impl Holders + 'static,
         transfers: impl Jobs + 'static,
-        stores: Places,
+        stores: ObjectStores,
         hub: String,
         hub_config: &velo_config::Hub,
     ) -> Self {
@@ -197,7 +199,7 @@ impl Imports {
         Self {
             velod,
             imports: Mutex::default(),
-            hub,
+            hub_url: hub,
             hub_client,
             hub_budget,
             urls,
@@ -213,23 +215,23 @@ impl Imports {
     }
 
     /// Handles a request to download a file. See [`Downloader::start_or_poll`].
-    pub(crate) async fn fetching(
+    pub(crate) async fn handle_download(
         &self,
         file: &SourceFile,
         token: Option<String>,
         is_local: bool,
-    ) -> Fetching {
+    ) -> FetchStatus {
         self.downloader.start_or_poll(file, token, is_local).await
     }
 
     /// Handles a member's request to cross-check its download.
-    pub(crate) async fn look_too(
+    pub(crate) async fn handle_cross_check(
         &self,
         file: &SourceFile,
         token: Option<String>,
         blob: BlobId,
         outboard: &[u8],
-    ) -> Second {
+    ) -> SpotCheckResult {
         self.cross_checker.check(file, token, blob, outboard).await
     }
 
@@ -239,15 +241,17 @@ impl Imports {
     }
 
     /// Removes untrusted and surplus mappings.
-    pub(crate) async fn forget_mappings(&self) {
+    pub(crate) async fn expire_mappings(&self) {
         self.mappings.expire().await;
     }
 
     /// Handles a member's request about hub records or the hub's rate limit.
-    pub(crate) async fn answer_hub(&self, request: HubRequest) -> HubResponse {
+    pub(crate) async fn handle_hub_request(&self, request: HubRequest) -> HubResponse {
         match request {
-            HubRequest::Known(_) | HubRequest::Keep(..) => self.hub_client.records.handle(request).await,
-            HubRequest::Turn { .. } | HubRequest::Heard { .. } => self.hub_budget.handle(request),
+            HubRequest::GetCached(_) | HubRequest::PutCached(..) => {
+                self.hub_client.records.handle(request).await
+            }
+            HubRequest::Permit { .. } | HubRequest::Report { .. } => self.hub_budget.handle(request),
         }
     }
 }

@@ -10,7 +10,7 @@ use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
 
 use velo_object::BlobId;
-use velo_proto::questions::SourceFile;
+use velo_proto::payloads::SourceFile;
 use velo_proto::readers::segment_bytes;
 
 use super::mapping::Mapping;
@@ -45,7 +45,7 @@ impl Imports {
             return Ok(Part::complete_file(&mapping));
         }
         let number = offset / segment_bytes(file.size_bytes.unwrap_or(0));
-        let parts = segments(file).filter(|_| !file.version.tells_digest());
+        let parts = segments(file).filter(|_| !file.version.is_digest());
         let segment = parts.and_then(|mut parts| parts.nth(usize::try_from(number).ok()?));
         let unused_progress = AtomicU64::new(0);
         let Some(segment) = segment.filter(|_| self.in_flight.is_segmented(&key) != Some(false)) else {
@@ -71,7 +71,7 @@ mod tests {
 
     use axum::http::{StatusCode, header};
     use axum::response::IntoResponse as _;
-    use velo_proto::questions::Version;
+    use velo_proto::payloads::Version;
 
     use super::*;
     use crate::remote::mock::{file, serve};

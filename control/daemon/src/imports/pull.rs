@@ -6,12 +6,12 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 use velo_object::{ObjectId, ObjectKind};
-use velo_proto::readers::LOOK_AGAIN;
+use velo_proto::readers::HOLDER_CHECK_DELAY;
 use velo_socket::Priority;
 
 use super::mapping::{Mapping, Mappings};
 use crate::transfers::Jobs;
-use crate::transfers::progress::Ended;
+use crate::transfers::progress::JobError;
 use crate::velod::{Velod, VelodError};
 
 /// Maximum wait for a member that serves the content.
@@ -43,20 +43,20 @@ impl Puller {
             return Ok(true);
         }
         let root = ObjectId { kind: ObjectKind::Blob, blob: mapping.blob };
-        let job = self.transfers.bring(root, Some(mapping.size_bytes), Priority::Normal).await?;
+        let job = self.transfers.fetch_to_store(root, Some(mapping.size_bytes), Priority::Normal).await?;
         let mut progress = self.transfers.follow(job, PROGRESS_INTERVAL).await?;
         let (mut checked_at, mut misses) = (Instant::now(), 0);
         loop {
-            match progress.goes_on().await {
+            match progress.poll().await {
                 Ok(true) => {}
                 Ok(false) => return Ok(true),
-                Err(Ended::Failed(error)) => return Err(error.into()),
-                Err(Ended::Cancelled) => return Ok(false),
-                Err(Ended::Velod(error)) => return Err(error),
+                Err(JobError::Failed(error)) => return Err(error.into()),
+                Err(JobError::Cancelled) => return Ok(false),
+                Err(JobError::Velod(error)) => return Err(error),
             }
             done_bytes.fetch_max(progress.done_bytes(), Ordering::Relaxed);
             // Partial holders cannot finish the job without a complete copy.
-            if progress.idle().min(checked_at.elapsed()) >= LOOK_AGAIN {
+            if progress.idle().min(checked_at.elapsed()) >= HOLDER_CHECK_DELAY {
                 // A busy holder may not respond, so one miss is not enough.
                 misses = if self.mappings.has_holder(mapping).await { 0 } else { misses + 1 };
                 if misses >= 2 {

@@ -7,7 +7,7 @@
 //! says so; then the asking node reads the file itself.
 
 use reqwest::Url;
-use velo_proto::questions::SourceFile;
+use velo_proto::payloads::SourceFile;
 
 /// Prefix of a token that contains the full URL. It is invalid in a header, so such a token cannot be sent by
 /// mistake.
@@ -53,7 +53,7 @@ fn has_user(url: &Url) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use velo_proto::questions::Version;
+    use velo_proto::payloads::Version;
 
     fn file(url: &str) -> SourceFile {
         let version = Version::Tag("\"a\"".to_owned());

@@ -1,6 +1,6 @@
 //! Divides a large file into the segments that different nodes download. `assemble.rs` joins them.
 
-use velo_proto::questions::SourceFile;
+use velo_proto::payloads::SourceFile;
 use velo_proto::readers::segment_bytes;
 
 /// Returns the segments of a file, or `None` if it is downloaded as a whole.

@@ -7,7 +7,7 @@ use std::time::Duration;
 use axum::http::{StatusCode, header};
 use axum::response::IntoResponse as _;
 use velo_object::ObjectId;
-use velo_proto::questions::{SourceFile, Version};
+use velo_proto::payloads::{SourceFile, Version};
 
 use super::{Import, ImportError, Source, catch_panic};
 use crate::hub::client::Upstream;
@@ -21,7 +21,7 @@ async fn import(node: &Node, url: String, hub: &str) -> (Arc<Import>, Result<Obj
     let hub = Upstream { endpoint: hub.to_owned(), token: None };
     let import = node.services.imports.import(Source { url, hub, filter: Default::default() });
     loop {
-        if let Some(result) = import.ended() {
+        if let Some(result) = import.result() {
             return (import, result);
         }
         tokio::time::sleep(Duration::from_millis(20)).await;
@@ -36,7 +36,7 @@ fn content(node: &Node, id: &ObjectId) -> Vec<u8> {
 async fn a_file_that_is_replaced_during_its_download_arrives_in_the_new_version() {
     let (nodes, _net) = cluster(1, None).await;
     let url = serve(|request| {
-        let (letter, day) = if request.before < 3 { (b'a', "01") } else { (b'b', "02") };
+        let (letter, day) = if request.index < 3 { (b'a', "01") } else { (b'b', "02") };
         let modified = format!("Thu, {day} Jan 2026 00:00:00 GMT");
         file(&request, &vec![letter; SIZE], &[(header::LAST_MODIFIED, &modified)])
     });
@@ -48,8 +48,8 @@ async fn a_file_that_is_replaced_during_its_download_arrives_in_the_new_version(
 async fn a_constantly_changing_file_fails_and_stores_nothing() {
     let (nodes, _net) = cluster(1, None).await;
     let url = serve(|request| {
-        let tag = format!("\"{}\"", request.before);
-        file(&request, &vec![request.before as u8; SIZE], &[(header::ETAG, &tag)])
+        let tag = format!("\"{}\"", request.index);
+        file(&request, &vec![request.index as u8; SIZE], &[(header::ETAG, &tag)])
     });
     let url = format!("{}/weights", url.await);
     let (_, result) = import(&nodes[0], url.clone(), "").await;
@@ -62,7 +62,7 @@ async fn a_constantly_changing_file_fails_and_stores_nothing() {
 async fn a_small_file_with_unstable_etags_is_imported() {
     let (nodes, _net) = cluster(1, None).await;
     let url =
-        serve(|request| file(&request, b"weights", &[(header::ETAG, &format!("\"{}\"", request.before))]));
+        serve(|request| file(&request, b"weights", &[(header::ETAG, &format!("\"{}\"", request.index))]));
     let (_, result) = import(&nodes[0], url.await, "").await;
     assert_eq!(content(&nodes[0], &result.expect("it is read")), b"weights");
 }
@@ -72,7 +72,7 @@ async fn alternating_etags_fall_back_to_a_single_response() {
     let (nodes, _net) = cluster(1, None).await;
     for size in [7, SIZE] {
         let url = serve(move |request| {
-            let tag = ["\"a\"", "\"b\""][request.before % 2];
+            let tag = ["\"a\"", "\"b\""][request.index % 2];
             file(&request, &vec![7; size], &[(header::ETAG, tag)])
         });
         let (_, result) = import(&nodes[0], url.await, "").await;
@@ -135,10 +135,10 @@ async fn unreadable_files_are_skipped_and_reported() {
     });
     let hub = hub.await;
     let (first, result) = import(&nodes[0], "hf://org/model".to_owned(), &hub).await;
-    let left_out = first.left_out();
+    let left_out = first.skipped_files();
     let [gated, long] = left_out.as_slice() else { panic!("{left_out:?}") };
-    assert!(long.name.ends_with("xxx") && long.why.contains("the file name is not valid"), "{long:?}");
-    assert!(gated.name.ends_with("/b") && gated.why.contains("b is gated"), "{gated:?}");
+    assert!(long.name.ends_with("xxx") && long.reason.contains("the file name is not valid"), "{long:?}");
+    assert!(gated.name.ends_with("/b") && gated.reason.contains("b is gated"), "{gated:?}");
     let tree =
         velo_object::Tree::parse(content(&nodes[0], &result.expect("the rest is read"))).expect("a tree");
     assert_eq!(tree.len(), 2);
@@ -146,7 +146,7 @@ async fn unreadable_files_are_skipped_and_reported() {
     // An incomplete tree is not reused by the next import.
     let before = file_requests.load(Ordering::Relaxed);
     let (second, _) = import(&nodes[0], "hf://org/model".to_owned(), &hub).await;
-    assert_eq!(second.left_out(), left_out);
+    assert_eq!(second.skipped_files(), left_out);
     assert!(file_requests.load(Ordering::Relaxed) > before);
 }
 
@@ -165,7 +165,7 @@ fn keys_depend_on_the_url_unless_there_is_a_digest() {
     assert!(!same(file(one, Version::Sha256([1; 32])), file(one, Version::Sha256([2; 32]))));
     let tag = || Version::Tag("\"a\"".to_owned());
     assert!(same(file(one, tag()), file(one, tag())) && !same(file(one, tag()), file(other, tag())));
-    assert!(!same(file(one, tag()), file(one, Version::Seen("\"a\"".to_owned()))));
+    assert!(!same(file(one, tag()), file(one, Version::Weak("\"a\"".to_owned()))));
     let part = |part| SourceFile { part, ..file(one, tag()) };
     assert!(!same(part(None), part(Some((0, 1)))) && !same(part(Some((1, 2))), part(Some((0, 1)))));
     assert!(!same(file("ab", Version::Tag("c".into())), file("a", Version::Tag("bc".into()))));

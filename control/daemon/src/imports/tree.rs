@@ -1,8 +1,8 @@
 //! Builds trees for imports and uploads. The same files give the same tree on every node.
 
 use velo_object::{
-    BlobId, Entry, EntryKind, Named, ObjectId, ObjectKind, PACKED_FILE_BYTES, PackBuilder, PackStep, Readers,
-    TreeBuilder, TreeError, path_order,
+    BlobId, Entry, EntryKind, ObjectId, ObjectKind, PACKED_FILE_BYTES, PackBuilder, PackStep, Readers,
+    SizedBlob, TreeBuilder, TreeError, path_order,
 };
 
 use super::ImportError;
@@ -27,7 +27,7 @@ pub(crate) struct TreeWriter<'a> {
     packs: PackBuilder,
     open_pack: Vec<u8>,
     closed_packs: Vec<Vec<u8>>,
-    stored_packs: Vec<Named>,
+    stored_packs: Vec<SizedBlob>,
 }
 
 impl<'a> TreeWriter<'a> {
@@ -48,7 +48,7 @@ impl<'a> TreeWriter<'a> {
         if entry.kind == EntryKind::Directory {
             self.builder.directory(entry.path, entry.mtime_ns)?;
         } else {
-            let content = Named { blob: entry.blob, size_bytes: entry.size_bytes };
+            let content = SizedBlob { blob: entry.blob, size_bytes: entry.size_bytes };
             self.builder.content(entry.path, entry.kind, content, entry.mtime_ns)?;
         }
         self.builder.readable_by(entry.readers);
@@ -82,7 +82,7 @@ impl<'a> TreeWriter<'a> {
 pub(super) async fn build_tree(
     velod: &Velod,
     url: &str,
-    mut files: Vec<(String, Named)>,
+    mut files: Vec<(String, SizedBlob)>,
 ) -> Result<ObjectId, ImportError> {
     let wrong = |reason: String| ImportError::Tree { url: url.to_owned(), reason };
     let failed = |error: TreeWriteError| match error {
@@ -91,7 +91,7 @@ pub(super) async fn build_tree(
     };
     files.sort_by(|(a, _), (b, _)| path_order(a.as_bytes(), b.as_bytes()));
     let mut writer = TreeWriter::new(velod);
-    for (path, Named { blob, size_bytes }) in &files {
+    for (path, SizedBlob { blob, size_bytes }) in &files {
         let (path, kind, readers) = (path.as_bytes(), EntryKind::File, Readers::Everybody);
         let entry = Entry { path, kind, blob: *blob, size_bytes: *size_bytes, mtime_ns: 0, readers };
         let small = if entry.is_packed() {
@@ -117,7 +117,7 @@ fn pack_step(
     Ok(())
 }
 
-async fn store(velod: &Velod, content: Vec<u8>) -> Result<Named, VelodError> {
+async fn store(velod: &Velod, content: Vec<u8>) -> Result<SizedBlob, VelodError> {
     let ingested = velod.ingest_bytes(BlobId::of(&content), content).await?;
-    Ok(Named { blob: ingested.blob, size_bytes: ingested.size_bytes })
+    Ok(SizedBlob { blob: ingested.blob, size_bytes: ingested.size_bytes })
 }

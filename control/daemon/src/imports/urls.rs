@@ -22,7 +22,7 @@ impl Urls {
         }
     }
 
-    pub(crate) fn of(&self, blob: &BlobId) -> Option<String> {
+    pub(crate) fn get(&self, blob: &BlobId) -> Option<String> {
         self.0.lock().get(blob).cloned()
     }
 }
@@ -36,8 +36,8 @@ mod tests {
         let (urls, [large, small]) = (Urls::default(), [1, 2].map(|byte| BlobId::from_bytes([byte; 32])));
         urls.insert(large, MIN_BYTES, "https://user:secret@host/weights?signature=secret");
         urls.insert(small, 10, "https://host/config.json");
-        let label = urls.of(&large).expect("it is large");
+        let label = urls.get(&large).expect("it is large");
         assert!(label.contains("host/weights") && !label.contains("secret"), "{label}");
-        assert_eq!(urls.of(&small), None);
+        assert_eq!(urls.get(&small), None);
     }
 }

@@ -1,9 +1,9 @@
 //! Identifies the version of a file outside the cluster.
 
-use velo_proto::questions::Version;
+use velo_proto::payloads::Version;
 
 use crate::now_ms;
-use crate::remote::{Digest, Expected, Validator};
+use crate::remote::{Digest, Validator, VersionCheck};
 
 /// Time window in which a file without a validator counts as unchanged, so that concurrent imports share one
 /// download.
@@ -17,23 +17,23 @@ pub(crate) fn from_validator(validator: &Validator) -> Version {
         return Version::Tag(etag.to_owned());
     }
     if validator.etag.is_none() && validator.modified.is_none() {
-        return Version::Seen(format!("looked at in span {}", now_ms() / UNVERSIONED_WINDOW_MS));
+        return Version::Weak(format!("looked at in span {}", now_ms() / UNVERSIONED_WINDOW_MS));
     }
     let modified = validator.modified.as_ref().map(|modified| format!("{MODIFIED}{modified}"));
     let size = validator.size_bytes.map(|size| format!("{size} bytes"));
     let parts: Vec<_> = [modified, size, validator.etag.clone()].into_iter().flatten().collect();
-    Version::Seen(parts.join("; "))
+    Version::Weak(parts.join("; "))
 }
 
 /// Returns the check that ties all responses to this version.
-pub(super) fn expected(version: &Version) -> Expected {
+pub(super) fn expected(version: &Version) -> VersionCheck {
     let validator = match version {
-        Version::Sha256(_) | Version::Git(_) => return Expected::Hash,
+        Version::Sha256(_) | Version::Git(_) => return VersionCheck::Hash,
         Version::Tag(tag) => Validator { etag: Some(tag.clone()), ..Validator::default() },
-        Version::Seen(text) => parse_validator(text),
+        Version::Weak(text) => parse_validator(text),
     };
     let is_known = validator.etag.is_some() || validator.modified.is_some();
-    if is_known { Expected::Validator(validator) } else { Expected::Nothing }
+    if is_known { VersionCheck::Validator(validator) } else { VersionCheck::Unavailable }
 }
 
 /// Returns the digest that the content must match.
@@ -41,11 +41,11 @@ pub(super) fn digest(version: &Version, size_bytes: u64) -> Digest {
     match version {
         Version::Sha256(digest) => Digest::sha256(*digest),
         Version::Git(digest) => Digest::git(*digest, size_bytes),
-        Version::Tag(_) | Version::Seen(_) => Digest::none(),
+        Version::Tag(_) | Version::Weak(_) => Digest::none(),
     }
 }
 
-/// Parses the text of [`Version::Seen`].
+/// Parses the text of [`Version::Weak`].
 fn parse_validator(text: &str) -> Validator {
     let mut validator = Validator::default();
     let mut rest = text;
@@ -83,7 +83,7 @@ mod tests {
             (None, text(DAY), None),
         ] {
             let validator = Validator { etag, modified, size_bytes };
-            assert_eq!(expected(&from_validator(&validator)), Expected::Validator(validator));
+            assert_eq!(expected(&from_validator(&validator)), VersionCheck::Validator(validator));
         }
         let strong = Validator { etag: text("\"a\""), modified: text(DAY), size_bytes: Some(24) };
         assert_eq!(from_validator(&strong), Version::Tag("\"a\"".to_owned()));
@@ -91,12 +91,12 @@ mod tests {
 
     #[test]
     fn versions_of_older_nodes_are_understood() {
-        let expected = |text: &str| expected(&Version::Seen(text.to_owned()));
+        let expected = |text: &str| expected(&Version::Weak(text.to_owned()));
         let dated = Validator { modified: Some(DAY.to_owned()), ..Validator::default() };
-        assert_eq!(expected(DAY), Expected::Validator(dated));
+        assert_eq!(expected(DAY), VersionCheck::Validator(dated));
         let tagged = Validator { etag: Some("W/\"a\"".to_owned()), ..Validator::default() };
-        assert_eq!(expected("W/\"a\""), Expected::Validator(tagged));
-        assert_eq!(expected("looked at in minute 9"), Expected::Nothing);
-        assert_eq!(expected("2026-01-01T00:00:00+00:00"), Expected::Nothing);
+        assert_eq!(expected("W/\"a\""), VersionCheck::Validator(tagged));
+        assert_eq!(expected("looked at in minute 9"), VersionCheck::Unavailable);
+        assert_eq!(expected("2026-01-01T00:00:00+00:00"), VersionCheck::Unavailable);
     }
 }

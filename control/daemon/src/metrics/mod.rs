@@ -52,7 +52,7 @@ pub(crate) enum Reader {
     /// The bearer of the token, who may read everything.
     Trusted,
     /// An unauthenticated client, which sees no repository names.
-    Anybody,
+    Anonymous,
 }
 
 /// The counters and gauges of a control plane.
@@ -250,7 +250,7 @@ impl Metrics {
     }
 
     /// Records a lookup in a tier. `None` is a miss.
-    pub(crate) fn looked(&self, tier: Tier, found_bytes: Option<u64>, elapsed: Duration) {
+    pub(crate) fn record_lookup(&self, tier: Tier, found_bytes: Option<u64>, elapsed: Duration) {
         let name = &[tier.name()];
         let [hits, misses, bytes] = &self.tiers;
         match found_bytes {
@@ -275,7 +275,7 @@ impl Metrics {
     }
 
     /// Records bytes fetched from peers.
-    pub(crate) fn came_from_members(&self, bytes: u64) {
+    pub(crate) fn record_peer_bytes(&self, bytes: u64) {
         self.tiers[2].with_label_values(&[Tier::L3.name()]).inc_by(bytes);
     }
 
@@ -353,7 +353,7 @@ mod tests {
         metrics.set_repositories([("a".to_owned(), 3, 500), ("secret".to_owned(), 1, 9000)].into_iter());
         let text = metrics.render(None, Reader::Trusted);
         assert!(text.contains("velo_repository_lag_seconds{repository=\"secret\"} 9\n"), "{text}");
-        let text = metrics.render(None, Reader::Anybody);
+        let text = metrics.render(None, Reader::Anonymous);
         assert!(!text.contains("secret"), "{text}");
         for max in ["velo_repository_lag_updates 3\n", "velo_repository_lag_seconds 9\n"] {
             assert!(text.contains(max), "{text}");

@@ -9,18 +9,18 @@ use parking_lot::Mutex;
 use tokio::sync::watch;
 use tokio::time::{Instant, MissedTickBehavior};
 use velo_object::{NodeId, ObjectId};
-use velo_proto::refs::{Held, Refs, is_internal};
-use velo_socket::{JobId, JobState, JobStatus, Moved, Status};
+use velo_proto::refs::{RefState, Refs, is_internal};
+use velo_socket::{JobId, JobState, JobStatus, Status, TransferCounter};
 
 use crate::cluster::Cluster;
 use crate::imports::Urls;
 use crate::metrics::{Lookups, Metrics};
 use crate::now_ms;
 use crate::observe::problems::{self, ErrorCounts};
-use crate::observe::reports::Reports;
-use crate::observe::slow_peers::Paces;
+use crate::observe::reports::ReportProblems;
+use crate::observe::slow_peers::PeerRates;
 use crate::velod::{self, Velod, VelodError, gauge};
-use velo_api::{Link, MemberNow, Moment, Problem, Sample, TierNow, Transfer};
+use velo_api::{Link, LiveSnapshot, MemberSummary, Problem, Sample, TierStats, Transfer};
 
 const SAMPLE_INTERVAL: Duration = Duration::from_secs(2);
 /// Samples of an hour.
@@ -45,14 +45,14 @@ pub(crate) struct Live {
     cluster: Arc<Cluster>,
     names: Arc<Mutex<Refs>>,
     urls: Arc<Urls>,
-    services: Vec<Arc<dyn Reports>>,
+    services: Vec<Arc<dyn ReportProblems>>,
     history: Mutex<VecDeque<Sample>>,
     /// The tier counters at each recent sample.
     lookups: Mutex<VecDeque<Lookups>>,
     error_counts: Mutex<VecDeque<(Instant, ErrorCounts)>>,
     /// Slow peers, with the time of the last detection. They can be detected only under load.
     slow: Mutex<BTreeMap<String, Instant>>,
-    now: watch::Sender<Arc<Moment>>,
+    now: watch::Sender<Arc<LiveSnapshot>>,
 }
 
 impl Live {
@@ -61,7 +61,7 @@ impl Live {
         cluster: Arc<Cluster>,
         names: Arc<Mutex<Refs>>,
         urls: Arc<Urls>,
-        services: Vec<Arc<dyn Reports>>,
+        services: Vec<Arc<dyn ReportProblems>>,
     ) -> Self {
         let peers = cluster.peers();
         Self {
@@ -86,7 +86,7 @@ impl Live {
     }
 
     /// Subscribes to the current and future samples.
-    pub(crate) fn follow(&self) -> watch::Receiver<Arc<Moment>> {
+    pub(crate) fn subscribe(&self) -> watch::Receiver<Arc<LiveSnapshot>> {
         self.now.subscribe()
     }
 
@@ -108,7 +108,7 @@ impl Live {
     }
 
     /// Returns the hits and misses of the last 15 minutes.
-    fn tiers(&self, now: Lookups) -> Vec<TierNow> {
+    fn tiers(&self, now: Lookups) -> Vec<TierStats> {
         let mut lookups = self.lookups.lock();
         if lookups.len() >= LOOKUPS {
             lookups.pop_front();
@@ -116,7 +116,7 @@ impl Live {
         lookups.push_back(now);
         let before = lookups.front().copied().unwrap_or(now);
         let tiers = now.iter().zip(before).map(|(&(tier, hits, misses), (_, old_hits, old_misses))| {
-            TierNow { tier: tier.to_owned(), hits: hits - old_hits, misses: misses - old_misses }
+            TierStats { tier: tier.to_owned(), hits: hits - old_hits, misses: misses - old_misses }
         });
         tiers.collect()
     }
@@ -151,7 +151,7 @@ struct PreviousSample {
     counters: HashMap<String, u64>,
     peers: HashMap<NodeId, (u64, u64)>,
     /// Progress, and rate in bytes per second.
-    jobs: HashMap<JobId, (Moved, f64)>,
+    jobs: HashMap<JobId, (TransferCounter, f64)>,
     /// Cached display names of jobs.
     names: HashMap<JobId, String>,
     cache: u64,
@@ -163,7 +163,7 @@ impl Live {
     pub(crate) async fn live_loop(self: Arc<Self>) {
         let mut every = tokio::time::interval(SAMPLE_INTERVAL);
         every.set_missed_tick_behavior(MissedTickBehavior::Delay);
-        let (mut before, mut paces, mut last) = (None, Paces::default(), Instant::now());
+        let (mut before, mut paces, mut last) = (None, PeerRates::default(), Instant::now());
         loop {
             every.tick().await;
             let status = self.velod.status().await;
@@ -178,14 +178,14 @@ impl Live {
             let problems = self.problems(&status);
             let status = status.ok();
             self.record(moment.rates.clone(), status.as_ref());
-            self.now.send_replace(Arc::new(Moment { problems, ..moment }));
+            self.now.send_replace(Arc::new(LiveSnapshot { problems, ..moment }));
         }
     }
 
     /// Returns a summary of each member.
-    pub(crate) fn members_now(&self) -> Vec<MemberNow> {
+    pub(crate) fn members_now(&self) -> Vec<MemberSummary> {
         let roster = self.cluster.roster();
-        let members = roster.iter().map(|entry| MemberNow {
+        let members = roster.iter().map(|entry| MemberSummary {
             node: entry.member.node().to_hex(),
             name: entry.member.record.name.clone(),
             zone: entry.member.record.zone.clone(),
@@ -201,7 +201,7 @@ impl Live {
         jobs: Vec<JobStatus>,
         before: &mut Option<PreviousSample>,
         elapsed_s: f64,
-    ) -> Moment {
+    ) -> LiveSnapshot {
         let none = Status::default();
         let status = velod.unwrap_or(&none);
         let (cache, origin) = (self.metrics.cache_bytes(), self.metrics.origin_read_bytes.get());
@@ -257,7 +257,7 @@ impl Live {
             members += 1;
             members_up += u64::from(entry.state() == "alive");
         }
-        Moment {
+        LiveSnapshot {
             measured,
             rates: Sample { at_ms: now_ms(), received, sent, cache, origin },
             received_bytes,
@@ -338,13 +338,13 @@ impl Live {
     /// Returns a name that refers to one of the roots, or else the URL or id of the first.
     fn display_name(&self, roots: &[ObjectId]) -> String {
         let refs = self.names.lock();
-        let matches_root = |state: &&Held| state.current.value().id.is_some_and(|id| roots.contains(&id));
+        let matches_root = |state: &&RefState| state.current.value().id.is_some_and(|id| roots.contains(&id));
         // Prefer users' names to internal ones.
-        let internal = |state: &&Held| is_internal(state.current.record.name.as_str());
+        let internal = |state: &&RefState| is_internal(state.current.record.name.as_str());
         let named = refs.iter_live().filter(matches_root).min_by_key(internal);
         match (named, roots) {
             (Some(state), _) => state.current.record.name.to_string(),
-            (None, [first, ..]) => self.urls.of(&first.blob).unwrap_or_else(|| first.to_string()),
+            (None, [first, ..]) => self.urls.get(&first.blob).unwrap_or_else(|| first.to_string()),
             (None, []) => String::new(),
         }
     }

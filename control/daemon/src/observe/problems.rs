@@ -8,7 +8,7 @@ use velo_proto::membership::{Liveness, Roster, RosterEntry};
 use velo_socket::Status;
 
 use crate::cluster::Cluster;
-use crate::observe::reports::Reports;
+use crate::observe::reports::ReportProblems;
 use crate::velod::{VelodError, gauge};
 use velo_api::{Problem, Severity};
 
@@ -53,7 +53,7 @@ pub(super) fn error_counts_of(status: &Status) -> ErrorCounts {
 /// Returns all current problems, most severe first. `before` is an earlier result of [`error_counts_of`].
 pub(super) fn find(
     cluster: &Cluster,
-    services: &[Arc<dyn Reports>],
+    services: &[Arc<dyn ReportProblems>],
     slow: &[String],
     velod: &Result<Status, VelodError>,
     before: Option<ErrorCounts>,
@@ -159,7 +159,7 @@ pub(super) fn find(
 fn lost_authority(roster: &Roster) -> Option<String> {
     let gone = |entry: &RosterEntry| entry.liveness == Liveness::Down || entry.member.record.left;
     let named = |entry: &RosterEntry| entry.member.record.name.clone();
-    let (down, up): (Vec<_>, Vec<_>) = roster.holders().partition(|entry| gone(entry));
+    let (down, up): (Vec<_>, Vec<_>) = roster.authority_holders().partition(|entry| gone(entry));
     let down = (!down.is_empty()).then(|| down.into_iter().map(named).collect::<Vec<_>>().join(", "))?;
     Some(match up.first().copied().map(named) {
         Some(up) => format!(

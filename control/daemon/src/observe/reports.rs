@@ -11,12 +11,12 @@ use velo_api::Severity;
 const CERTIFICATE_LEFT_MS: u64 = 7 * 24 * 3_600_000;
 
 /// A service that reports its problems.
-pub(crate) trait Reports: Send + Sync {
+pub(crate) trait ReportProblems: Send + Sync {
     /// Returns the current problems, each with its remedy.
     fn problems(&self) -> Vec<(Severity, String)>;
 }
 
-impl Reports for Admission {
+impl ReportProblems for Admission {
     fn problems(&self) -> Vec<(Severity, String)> {
         let left_ms = self.cluster.identity.load().expires_ms.saturating_sub(now_ms());
         if left_ms == 0 {
@@ -42,7 +42,7 @@ impl Reports for Admission {
     }
 }
 
-impl Reports for Replication {
+impl ReportProblems for Replication {
     fn problems(&self) -> Vec<(Severity, String)> {
         let lacking = self.replication_deficit();
         let text = format!(
@@ -52,13 +52,13 @@ impl Reports for Replication {
     }
 }
 
-impl Reports for Cache {
+impl ReportProblems for Cache {
     fn problems(&self) -> Vec<(Severity, String)> {
-        self.trouble().map(|text| (Severity::Warning, text)).into_iter().collect()
+        self.problem().map(|text| (Severity::Warning, text)).into_iter().collect()
     }
 }
 
-impl Reports for Repositories {
+impl ReportProblems for Repositories {
     fn problems(&self) -> Vec<(Severity, String)> {
         self.repository_problems()
     }

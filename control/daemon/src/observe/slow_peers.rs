@@ -14,9 +14,9 @@ const SLOW_FACTOR: f64 = 5.0;
 
 /// The moving average of each peer's rate under load, and its number of samples.
 #[derive(Debug, Default)]
-pub(crate) struct Paces(HashMap<String, (f64, u32)>);
+pub(crate) struct PeerRates(HashMap<String, (f64, u32)>);
 
-impl Paces {
+impl PeerRates {
     /// Adds a sample of rates in bytes per second, and returns the slow peers. Returns none under light load.
     pub(crate) fn sample(&mut self, received: &[(String, u64)]) -> Vec<String> {
         if received.iter().map(|(_, rate)| rate).sum::<u64>() < MIN_TOTAL_RATE {
@@ -49,7 +49,7 @@ mod tests {
     #[test]
     fn a_peer_at_a_tenth_of_the_rate_is_slow_but_an_unused_one_is_not() {
         let node = |number: u8| number.to_string();
-        let mut paces = Paces::default();
+        let mut paces = PeerRates::default();
         let rates = [(node(1), 100_000_000), (node(2), 90_000_000), (node(3), 9_000_000), (node(4), 0)];
         for _ in 1..SAMPLES {
             assert!(paces.sample(&rates).is_empty(), "too early to tell");

@@ -13,7 +13,7 @@ use velo_proto::messages::{PeerRequest, PeerResponse};
 
 use crate::cluster::Cluster;
 use crate::now_ms;
-use crate::peers::{ASK_TIMEOUT, PeerError, Peers};
+use crate::peers::{PeerError, Peers, QUERY_TIMEOUT};
 use crate::velod::Velod;
 use velo_api::{ClockView, ClocksView, SpeedTestReply, SpeedTestRequest};
 
@@ -82,19 +82,19 @@ impl SpeedTests {
         let (this, made) = (Arc::clone(self), blobs.clone());
         tokio::spawn(async move {
             tokio::time::sleep(CONTENT_LIFETIME).await;
-            let _ = this.velod.forget(made).await;
+            let _ = this.velod.evict(made).await;
         });
         Ok(blobs)
     }
 
     /// Requests test content from a member.
-    pub(crate) async fn ask_for_test_content(
+    pub(crate) async fn request_test_content(
         &self,
         node: NodeId,
         request: &SpeedTestRequest,
     ) -> Result<SpeedTestReply, PeerError> {
         let peer_request = PeerRequest::TestContent { count: request.count, size_bytes: request.size_bytes };
-        match self.peers.ask(node, &peer_request, CREATE_TIMEOUT).await? {
+        match self.peers.request(node, &peer_request, CREATE_TIMEOUT).await? {
             PeerResponse::TestContent(blobs) => Ok(SpeedTestReply {
                 node: node.to_hex(),
                 blobs: blobs.iter().map(ToString::to_string).collect(),
@@ -108,7 +108,7 @@ impl SpeedTests {
         let requests = self.cluster.reachable().into_iter().map(|node| async move {
             let sent_ms = now_ms();
             let Ok(PeerResponse::Clock(theirs)) =
-                self.peers.ask(node, &PeerRequest::Clock, ASK_TIMEOUT).await
+                self.peers.request(node, &PeerRequest::Clock, QUERY_TIMEOUT).await
             else {
                 return None;
             };

@@ -19,7 +19,7 @@ use reqwest::{Method, Response};
 use super::http::RequestSigner;
 use super::store_error::no_credentials;
 use super::xml::Element;
-use super::{HttpFile, RemoteError, explained, patiently};
+use super::{HttpFile, RemoteError, from_store_error, with_retries};
 
 /// Maximum size of a listing page: 1,000 keys of 1,000 characters, each escaped as an XML entity.
 const MAX_PAGE_BYTES: usize = 16 << 20;
@@ -156,7 +156,7 @@ impl Bucket {
             store.credentials().get_credential().await.map_err(|error| no_credentials(url, &error))?;
         let authorizer = AwsAuthorizer::new(&credential, "s3", &self.region);
         let signed = authorizer.with_request_payer(self.requester_pays).try_authorize(&mut request, sha256);
-        signed.map_err(|error| explained(url, &error))?;
+        signed.map_err(|error| from_store_error(url, &error))?;
         for (name, value) in request.headers() {
             headers.insert(name.clone(), value.clone());
         }
@@ -174,11 +174,11 @@ impl Bucket {
             }
             let url = format!("s3://{}/{prefix}", self.name);
             let page = HttpFile::in_bucket(url, address, Arc::<Self>::clone(self));
-            let body = patiently(|| page.text(MAX_PAGE_BYTES)).await?;
+            let body = with_retries(|| page.text(MAX_PAGE_BYTES)).await?;
             let wrong = || {
                 RemoteError::Failed {
                 url: page.url().to_owned(),
-                why: "the response is not a list of objects: check that origin.endpoint is an S3-compatible service".to_owned(),
+                reason: "the response is not a list of objects: check that origin.endpoint is an S3-compatible service".to_owned(),
             }
             };
             let list =
@@ -232,7 +232,7 @@ mod tests {
     use super::*;
 
     fn bucket(endpoint: &str, change: impl FnOnce(AmazonS3Builder) -> AmazonS3Builder) -> Option<Bucket> {
-        super::super::provide_tls();
+        super::super::install_tls_provider();
         let settings =
             AmazonS3Builder::new().with_endpoint(endpoint).with_bucket_name("b").with_allow_http(true);
         let settings = change(settings.with_access_key_id("key").with_secret_access_key("secret"));
@@ -270,7 +270,7 @@ mod tests {
         {
             let error = no_credentials("s3://b/x", &error);
             assert!(
-                matches!(&error, RemoteError::Denied { why, .. } if why.contains("expired")),
+                matches!(&error, RemoteError::Denied { reason: why, .. } if why.contains("expired")),
                 "{error:?}"
             );
         }

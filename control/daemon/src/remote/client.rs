@@ -4,7 +4,7 @@ use std::sync::OnceLock;
 
 use reqwest::Client;
 
-use super::{CONNECT_TIMEOUT, FIRST_BYTE_TIMEOUT, RemoteError, provide_tls};
+use super::{CONNECT_TIMEOUT, FIRST_BYTE_TIMEOUT, RemoteError, install_tls_provider};
 
 /// Marks the error of a server that this node cannot connect to.
 pub(crate) const NO_CONNECTION: &str = "the connection failed";
@@ -13,7 +13,7 @@ pub(crate) const NO_CONNECTION: &str = "the connection failed";
 pub(crate) fn client() -> &'static Client {
     static CLIENT: OnceLock<Client> = OnceLock::new();
     CLIENT.get_or_init(|| {
-        provide_tls();
+        install_tls_provider();
         let agent = concat!("velo/", env!("CARGO_PKG_VERSION"));
         // A `Referer` would reveal the secrets of the URL to the target of a redirect.
         let client = Client::builder()
@@ -28,7 +28,7 @@ pub(crate) fn client() -> &'static Client {
 pub(crate) fn no_redirect_client() -> &'static Client {
     static CLIENT: OnceLock<Client> = OnceLock::new();
     CLIENT.get_or_init(|| {
-        provide_tls();
+        install_tls_provider();
         let agent = concat!("velo/", env!("CARGO_PKG_VERSION"));
         let client = Client::builder().connect_timeout(CONNECT_TIMEOUT).read_timeout(FIRST_BYTE_TIMEOUT);
         let client = client.redirect(reqwest::redirect::Policy::none()).referer(false).user_agent(agent);
@@ -48,11 +48,11 @@ pub(crate) fn failed(url: &str, error: &reqwest::Error) -> RemoteError {
         return RemoteError::Url(format!("`{url}` is not a usable URL: {reason}"));
     }
     if error.is_redirect() {
-        return RemoteError::Failed { url, why: reason };
+        return RemoteError::Failed { url, reason };
     }
     if error.is_connect() {
         let reason = format!("{NO_CONNECTION} ({reason}); check the host name and the network");
-        return RemoteError::Broken { url, why: reason };
+        return RemoteError::Connection { url, reason };
     }
-    RemoteError::Broken { url, why: reason }
+    RemoteError::Connection { url, reason }
 }

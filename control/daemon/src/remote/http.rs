@@ -16,7 +16,7 @@ use super::client::{client, failed};
 use super::metered::{MeteredFile, Metering};
 use super::retry::retry_after;
 use super::xml::ErrorDocument;
-use super::{Chunks, Expected, FIRST_BYTE_TIMEOUT, RemoteError, STALLED, Validator, redact_url};
+use super::{Chunks, FIRST_BYTE_TIMEOUT, RemoteError, STALL_TIMEOUT, Validator, VersionCheck, redact_url};
 
 /// Maximum size of an error body that is parsed.
 const MAX_ERROR_BODY_BYTES: usize = 64 << 10;
@@ -105,12 +105,12 @@ impl HttpFile {
             text.extend_from_slice(&chunk);
             if text.len() > max_bytes {
                 let reason = format!("the response has more than {max_bytes} bytes");
-                return Err(RemoteError::Failed { url: self.url.clone(), why: reason });
+                return Err(RemoteError::Failed { url: self.url.clone(), reason });
             }
         }
         let wrong = |error: std::string::FromUtf8Error| RemoteError::Failed {
             url: self.url.clone(),
-            why: format!("the response is not text: {error}"),
+            reason: format!("the response is not text: {error}"),
         };
         String::from_utf8(text).map_err(wrong)
     }
@@ -128,9 +128,9 @@ impl HttpFile {
             Access::Signed(bucket) => request.headers(bucket.sign(&method, self, headers).await?),
         };
         // A server should respond to HEAD quickly.
-        let timeout = if method == Method::HEAD { STALLED } else { FIRST_BYTE_TIMEOUT };
+        let timeout = if method == Method::HEAD { STALL_TIMEOUT } else { FIRST_BYTE_TIMEOUT };
         let response = tokio::time::timeout(timeout, request.send()).await;
-        let response = response.map_err(|_| RemoteError::Silent(self.url.clone()))?;
+        let response = response.map_err(|_| RemoteError::NoResponse(self.url.clone()))?;
         response.map_err(|error| failed(&self.url, &error))
     }
 
@@ -159,28 +159,27 @@ impl HttpFile {
         match status {
             _ if code == "NoSuchBucket" => RemoteError::Failed {
                 url,
-                why: "there is no such bucket; check its name, origin.endpoint and origin.region".to_owned(),
+                reason: "there is no such bucket; check its name, origin.endpoint and origin.region"
+                    .to_owned(),
             },
-            StatusCode::NOT_FOUND | StatusCode::GONE => RemoteError::Absent(url),
-            StatusCode::FORBIDDEN if code == "InvalidObjectState" => {
-                RemoteError::Archived { url, why: reason }
-            }
+            StatusCode::NOT_FOUND | StatusCode::GONE => RemoteError::NotFound(url),
+            StatusCode::FORBIDDEN if code == "InvalidObjectState" => RemoteError::Archived { url, reason },
             StatusCode::UNAUTHORIZED | StatusCode::FORBIDDEN => {
                 let advice = "check the credentials in the environment of velo-control, or give a token";
-                RemoteError::Denied { url, why: format!("{reason}; {advice}") }
+                RemoteError::Denied { url, reason: format!("{reason}; {advice}") }
             }
             StatusCode::PRECONDITION_FAILED => RemoteError::Changed(url),
             StatusCode::RANGE_NOT_SATISFIABLE => RemoteError::NoRange(url),
             StatusCode::NOT_IMPLEMENTED | StatusCode::HTTP_VERSION_NOT_SUPPORTED => {
-                RemoteError::Failed { url, why: reason }
+                RemoteError::Failed { url, reason }
             }
             StatusCode::REQUEST_TIMEOUT | StatusCode::TOO_MANY_REQUESTS => {
-                RemoteError::Busy { url, status: status.as_u16(), why: reason, after }
+                RemoteError::Busy { url, status: status.as_u16(), reason, retry_after: after }
             }
             _ if status.is_server_error() => {
-                RemoteError::Busy { url, status: status.as_u16(), why: reason, after }
+                RemoteError::Busy { url, status: status.as_u16(), reason, retry_after: after }
             }
-            _ => RemoteError::Failed { url, why: reason },
+            _ => RemoteError::Failed { url, reason },
         }
     }
 
@@ -201,10 +200,11 @@ impl HttpFile {
     pub(super) async fn open(
         &self,
         range: Option<&Range<u64>>,
-        expected: &Expected,
+        expected: &VersionCheck,
     ) -> Result<ResponseBody, RemoteError> {
         let changed = || RemoteError::Changed(self.url.clone());
-        let validator = if let Expected::Validator(validator) = expected { Some(validator) } else { None };
+        let validator =
+            if let VersionCheck::Validator(validator) = expected { Some(validator) } else { None };
         let mut headers = HeaderMap::new();
         if let Some(range) = range {
             let bytes = format!("bytes={}-{}", range.start, range.end - 1);
@@ -252,7 +252,7 @@ async fn read_error_document(mut response: Response) -> Option<ErrorDocument> {
         }
         ErrorDocument::parse(&body)
     };
-    tokio::time::timeout(STALLED, reading).await.ok()?
+    tokio::time::timeout(STALL_TIMEOUT, reading).await.ok()?
 }
 
 /// Whether the body has framing, so that truncation can be detected. Otherwise it ends with the connection.

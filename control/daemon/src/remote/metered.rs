@@ -117,7 +117,7 @@ impl MeteredFile {
         let (mut refused, mut attempts_left) = (None, MAX_ATTEMPTS);
         loop {
             let mut location = self.location.lock().await;
-            if let HubLocation::Elsewhere(address) = &*location
+            if let HubLocation::Redirect(address) = &*location
                 && refused != Some(hash(address))
             {
                 let address = address.clone();
@@ -131,21 +131,26 @@ impl MeteredFile {
                 continue;
             }
             let (account, file) = (self.account, self.file);
-            match self.budget.request(HubRequest::Turn { account, file, refused }).await {
-                HubResponse::At(address) => {
-                    *location = HubLocation::Elsewhere(address);
+            match self.budget.request(HubRequest::Permit { account, file, refused }).await {
+                HubResponse::Redirect(address) => {
+                    *location = HubLocation::Redirect(address);
                     continue;
                 }
-                HubResponse::Soon(ms) => {
+                HubResponse::Pending(ms) => {
                     tokio::time::sleep(Duration::from_millis(ms.clamp(10, 1000))).await;
                     continue;
                 }
-                HubResponse::Later(ms) => {
+                HubResponse::RateLimited(ms) => {
                     let reason = "the hub's rate limit is reached".to_owned();
                     let after = Some(Duration::from_millis(ms));
-                    return Err(RemoteError::Busy { url: self.url.clone(), status: 429, why: reason, after });
+                    return Err(RemoteError::Busy {
+                        url: self.url.clone(),
+                        status: 429,
+                        reason,
+                        retry_after: after,
+                    });
                 }
-                HubResponse::Go | HubResponse::Noted | HubResponse::Known(_) => {}
+                HubResponse::Granted | HubResponse::Recorded | HubResponse::Cached(_) => {}
             }
             // If the hub serves the file itself, there is nothing to resolve, and ranges can run
             // concurrently.
@@ -166,7 +171,9 @@ impl MeteredFile {
             if let Some(mut location) = guard {
                 location.clone_from(&found);
             }
-            self.budget.request(HubRequest::Heard { account, file, place: found, allows: quota }).await;
+            self.budget
+                .request(HubRequest::Report { account, file, location: found, rate_limit: quota })
+                .await;
             return result.map(|(response, _)| response);
         }
     }
@@ -182,14 +189,14 @@ impl MeteredFile {
                 let location = match response.status().is_success() {
                     false => HubLocation::Unknown,
                     true if address == self.url => HubLocation::Hub,
-                    true => HubLocation::Elsewhere(address),
+                    true => HubLocation::Redirect(address),
                 };
                 return Ok((response, location));
             };
             address = next.into();
         }
         let reason = format!("it is redirected more than {MAX_REDIRECTS} times");
-        Err(RemoteError::Failed { url: self.url.clone(), why: reason })
+        Err(RemoteError::Failed { url: self.url.clone(), reason })
     }
 
     /// Sends one request. Only the hub itself receives the token.
@@ -227,7 +234,7 @@ mod tests {
     use velo_proto::hub::Budget;
 
     use super::super::mock::{file, serve};
-    use super::super::{Expected, HttpFile, Limit, Location, Remote};
+    use super::super::{HttpFile, Limit, Location, Remote, VersionCheck};
     use super::*;
 
     const SIZE: usize = (33 << 20) + 5;
@@ -237,17 +244,18 @@ mod tests {
 
     impl RequestBudget for LocalBudget {
         fn request(&self, request: HubRequest) -> BoxFuture<'_, HubResponse> {
-            std::future::ready(self.0.lock().answer(Instant::now(), request)).boxed()
+            std::future::ready(self.0.lock().handle(Instant::now(), request)).boxed()
         }
     }
 
     fn remote(metering: &Metering, url: &str) -> Remote {
         let location = HttpFile::new(url.to_owned(), Some("secret".to_owned())).metered(metering);
-        Remote { place: Location::Http(location), limit: Arc::new(Limit::default()) }
+        Remote { location: Location::Http(location), limit: Arc::new(Limit::default()) }
     }
 
     async fn read(remote: &Remote) -> Vec<u8> {
-        let chunks = remote.read(Some(SIZE as u64), Expected::Hash, Arc::default()).await.expect("it begins");
+        let chunks =
+            remote.read(Some(SIZE as u64), VersionCheck::Hash, Arc::default()).await.expect("it begins");
         let chunks: Vec<bytes::Bytes> = chunks.try_collect().await.expect("it is read");
         chunks.concat()
     }
@@ -257,7 +265,7 @@ mod tests {
         let storage = serve(|request| {
             assert!(!request.headers.contains_key(header::AUTHORIZATION), "the token is for the hub");
             // The first URL expires after a few requests.
-            match request.target == "/0" && request.before >= 4 {
+            match request.target == "/0" && request.index >= 4 {
                 true => StatusCode::FORBIDDEN.into_response(),
                 false => file(&request, &vec![7; SIZE], &[]),
             }
@@ -281,7 +289,7 @@ mod tests {
 
     #[tokio::test]
     async fn a_rate_limit_delays_all_files() {
-        let hub = serve(|request| match request.before {
+        let hub = serve(|request| match request.index {
             0 => (StatusCode::TOO_MANY_REQUESTS, [(header::RETRY_AFTER, "1")]).into_response(),
             _ => file(&request, &vec![7; SIZE], &[]),
         });

@@ -13,7 +13,7 @@ use axum::response::{IntoResponse as _, Response};
 /// A request that a mock server received.
 pub(crate) struct MockRequest {
     /// Number of earlier requests.
-    pub(crate) before: usize,
+    pub(crate) index: usize,
     pub(crate) method: Method,
     /// The path and the query.
     pub(crate) target: String,
@@ -38,7 +38,7 @@ pub(crate) async fn serve(
     let count = Arc::new(AtomicUsize::new(0));
     let handler = move |request: Request| {
         let received = MockRequest {
-            before: count.fetch_add(1, Ordering::Relaxed),
+            index: count.fetch_add(1, Ordering::Relaxed),
             method: request.method().clone(),
             target: request.uri().to_string(),
             headers: request.headers().clone(),

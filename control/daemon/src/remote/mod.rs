@@ -33,13 +33,13 @@ pub(crate) use client::{NO_CONNECTION, client, failed as request_failed, no_redi
 pub(crate) use http::HttpFile;
 pub(crate) use limit::Limit;
 pub(crate) use metered::{Metering, RequestBudget};
-pub(crate) use objects::Places;
-pub(crate) use pipe::{Digest, Pour};
+pub(crate) use objects::ObjectStores;
+pub(crate) use pipe::{Digest, PipeWriter};
 pub(crate) use probe::ProbeResult;
 pub(crate) use read::await_first_chunk;
-pub(crate) use retry::{current_delay, patiently, record_delay, server};
-pub(crate) use store_error::explained;
-pub(crate) use validator::{Expected, Validator};
+pub(crate) use retry::{current_delay, record_delay, server, with_retries};
+pub(crate) use store_error::from_store_error;
+pub(crate) use validator::{Validator, VersionCheck};
 pub(crate) use velo_api::{redact_url, redact_urls_in};
 pub(crate) use write::UploadBody;
 pub(crate) use xml::Element;
@@ -49,7 +49,7 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 /// Timeout for the start of a response. Some services fetch or hash an object first.
 const FIRST_BYTE_TIMEOUT: Duration = Duration::from_secs(60);
 /// Timeout for a metadata request, and between two chunks of a body.
-pub(crate) const STALLED: Duration = Duration::from_secs(10);
+pub(crate) const STALL_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Identifies a digest mismatch in an error text. Members exchange errors as text, so it must not change.
 pub(crate) const DAMAGED_TEXT: &str = "is damaged where it comes from";
@@ -62,17 +62,17 @@ pub(crate) type Chunks = BoxStream<'static, Result<bytes::Bytes, RemoteError>>;
 pub enum RemoteError {
     /// The file does not exist.
     #[error("there is nothing at {}", redact_url(.0))]
-    Absent(String),
+    NotFound(String),
     /// Access is denied.
-    #[error("{} may not be read: {}", redact_url(url), redact_urls_in(why))]
+    #[error("{} may not be read: {}", redact_url(url), redact_urls_in(reason))]
     Denied {
         url: String,
         /// The response, and the remedy.
-        why: String,
+        reason: String,
     },
     /// The object must be restored from an archive first.
-    #[error("{} is archived: {}; restore it there first", redact_url(url), redact_urls_in(why))]
-    Archived { url: String, why: String },
+    #[error("{} is archived: {}; restore it there first", redact_url(url), redact_urls_in(reason))]
+    Archived { url: String, reason: String },
     /// The version changed during the download.
     #[error("{} was changed while it was read: try again when no program is writing to it", redact_url(.0))]
     Changed(String),
@@ -80,30 +80,30 @@ pub enum RemoteError {
     #[error("{} does not support range requests", redact_url(.0))]
     NoRange(String),
     /// The server limits the rate, or has a transient error.
-    #[error("{} cannot be read now: {}{}", redact_url(url), redact_urls_in(why), retry_hint(*after))]
+    #[error("{} cannot be read now: {}{}", redact_url(url), redact_urls_in(reason), retry_hint(*retry_after))]
     Busy {
         url: String,
         /// 408, 429 or 5xx.
         status: u16,
-        why: String,
+        reason: String,
         /// The delay in `Retry-After`.
-        after: Option<Duration>,
+        retry_after: Option<Duration>,
     },
     /// The connection failed or was interrupted.
-    #[error("{} cannot be read: {}", redact_url(url), redact_urls_in(why))]
-    Broken { url: String, why: String },
+    #[error("{} cannot be read: {}", redact_url(url), redact_urls_in(reason))]
+    Connection { url: String, reason: String },
     /// A permanent failure.
-    #[error("{} cannot be read: {}", redact_url(url), redact_urls_in(why))]
-    Failed { url: String, why: String },
+    #[error("{} cannot be read: {}", redact_url(url), redact_urls_in(reason))]
+    Failed { url: String, reason: String },
     /// The data does not match the digest that the server reports.
     #[error("{} {DAMAGED_TEXT}: the data does not match the digest that its server reports", redact_url(.0))]
     Damaged(String),
     /// The body stopped arriving.
-    #[error("{} has stalled: no data arrived for {} s", redact_url(.0), STALLED.as_secs())]
+    #[error("{} has stalled: no data arrived for {} s", redact_url(.0), STALL_TIMEOUT.as_secs())]
     Stalled(String),
     /// The response did not start in time.
     #[error("{} does not answer: no data arrived for {} s", redact_url(.0), FIRST_BYTE_TIMEOUT.as_secs())]
-    Silent(String),
+    NoResponse(String),
     /// The URL is invalid or unsupported.
     #[error("{}", redact_urls_in(.0))]
     Url(String),
@@ -112,7 +112,7 @@ pub enum RemoteError {
 impl RemoteError {
     pub(crate) fn code(&self) -> ErrorCode {
         match self {
-            Self::Absent(_) => ErrorCode::NotFound,
+            Self::NotFound(_) => ErrorCode::NotFound,
             Self::Denied { .. } | Self::Archived { .. } => ErrorCode::Denied,
             Self::Changed(_) => ErrorCode::Conflict,
             Self::Damaged(_) => ErrorCode::Mismatch,
@@ -129,7 +129,7 @@ fn retry_hint(after: Option<Duration>) -> String {
 /// An external file that is read within the cluster's rate limits.
 #[derive(Debug, Clone)]
 pub(crate) struct Remote {
-    pub(crate) place: Location,
+    pub(crate) location: Location,
     pub(crate) limit: Arc<Limit>,
 }
 
@@ -151,7 +151,7 @@ pub(crate) enum Location {
 impl Remote {
     /// Returns the URL for messages.
     pub(crate) fn url(&self) -> &str {
-        match &self.place {
+        match &self.location {
             Location::Object { url, .. } => url,
             Location::Http(file) => file.url(),
         }
@@ -161,11 +161,11 @@ impl Remote {
     pub(crate) async fn probe(&self) -> Result<ProbeResult, RemoteError> {
         use object_store::ObjectStoreExt as _;
         self.limit.request(self.url()).await;
-        let (store, path, url) = match &self.place {
+        let (store, path, url) = match &self.location {
             Location::Http(file) => return file.probe().await,
             Location::Object { store, path, url } => (store, path, url),
         };
-        let meta = store.head(path).await.map_err(|error| explained(url, &error))?;
+        let meta = store.head(path).await.map_err(|error| from_store_error(url, &error))?;
         let validator = Validator { etag: meta.e_tag, modified: None, size_bytes: Some(meta.size) };
         let ranges = validator.etag.is_some();
         Ok(ProbeResult::File { validator, ranges })
@@ -173,17 +173,17 @@ impl Remote {
 
     /// Downloads a small HTTP file without ranges, in any version. Returns `None` for other files.
     pub(crate) async fn content(&self) -> Result<Option<bytes::Bytes>, RemoteError> {
-        let Location::Http(file) = &self.place else { return Ok(None) };
+        let Location::Http(file) = &self.location else { return Ok(None) };
         self.limit.request(self.url()).await;
         file.content().await
     }
 
     /// Returns the size, if the server reports it. Fails if the file is missing.
     pub(crate) async fn size(&self) -> Result<Option<u64>, RemoteError> {
-        match &self.place {
+        match &self.location {
             Location::Object { store, path, url } => {
                 use object_store::ObjectStoreExt as _;
-                let meta = store.head(path).await.map_err(|error| explained(url, &error))?;
+                let meta = store.head(path).await.map_err(|error| from_store_error(url, &error))?;
                 Ok(Some(meta.size))
             }
             Location::Http(file) => file.size().await,
@@ -193,7 +193,7 @@ impl Remote {
 
 /// Installs the cryptography provider of rustls. Call this before opening a TLS connection to another
 /// service.
-pub(crate) fn provide_tls() {
+pub(crate) fn install_tls_provider() {
     static ONCE: Once = Once::new();
     // A provider that is already installed is fine.
     ONCE.call_once(|| _ = rustls::crypto::aws_lc_rs::default_provider().install_default());

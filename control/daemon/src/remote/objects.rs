@@ -17,7 +17,7 @@ use parking_lot::Mutex;
 use super::bucket::Bucket;
 use super::clouds::{self, Cloud};
 use super::store_error::error_chain;
-use super::{CONNECT_TIMEOUT, HttpFile, Limit, Location, RemoteError, provide_tls};
+use super::{CONNECT_TIMEOUT, HttpFile, Limit, Location, RemoteError, install_tls_provider};
 use crate::bounded::Bounded;
 
 /// Timeout of one `object_store` request, including its body.
@@ -27,7 +27,7 @@ const MAX_CLIENTS: usize = 64;
 
 /// The settings for object storage, and a cache of bucket clients.
 #[derive(Debug, Default)]
-pub(crate) struct Places {
+pub(crate) struct ObjectStores {
     config: velo_config::Origin,
     /// The rate limit for all external downloads.
     pub(crate) limit: Arc<Limit>,
@@ -43,7 +43,7 @@ struct S3Clients {
     bucket: Option<Arc<Bucket>>,
 }
 
-impl Places {
+impl ObjectStores {
     pub(crate) fn new(config: velo_config::Origin) -> Self {
         let limit = Arc::new(Limit::new(config.limit.0 / 8, config.requests_per_s.into()));
         Self { config, limit, open: Mutex::default(), clouds: Mutex::default() }
@@ -71,7 +71,7 @@ impl Places {
         Ok((store, path))
     }
 
-    /// Returns the S3 bucket and the key of a URL. If there is no [`Bucket`] for it, use [`Places::open`].
+    /// Returns the S3 bucket and the key of a URL. If there is no [`Bucket`] for it, use [`ObjectStores::open`].
     pub(crate) fn bucket<'a>(&self, url: &'a str) -> Result<(Option<Arc<Bucket>>, &'a str), RemoteError> {
         if let Some((_, _, key)) = clouds::parse_url(url) {
             return Ok((None, key));
@@ -89,7 +89,7 @@ impl Places {
         if let Some(store) = self.clouds.lock().get(&key) {
             return Ok(Arc::clone(store));
         }
-        provide_tls();
+        install_tls_provider();
         let opened = cloud.open(name, client_options(), retries());
         let opened = opened.map_err(|error| bad(format!("{}; {}", error_chain(&error), cloud.remedy())))?;
         self.clouds.lock().insert(key, Arc::clone(&opened));
@@ -134,7 +134,7 @@ impl Places {
     }
 
     fn settings(&self, bucket: &str) -> AmazonS3Builder {
-        provide_tls();
+        install_tls_provider();
         let config = &self.config;
         let mut builder = AmazonS3Builder::from_env()
             .with_bucket_name(bucket)
@@ -228,7 +228,7 @@ mod tests {
         let address = |endpoint: &str, path_style| {
             let config =
                 velo_config::Origin { endpoint: endpoint.to_owned(), path_style, ..Default::default() };
-            let (bucket, _) = Places::new(config).bucket("s3://models/x").expect("it can be opened");
+            let (bucket, _) = ObjectStores::new(config).bucket("s3://models/x").expect("it can be opened");
             let file = bucket.expect("a bucket").file("a b").expect("a key");
             file.address.clone()
         };

@@ -45,14 +45,14 @@ impl Digest {
 }
 
 /// Copies a stream into a pipe.
-pub(crate) struct Pour {
+pub(crate) struct PipeWriter {
     chunks: Chunks,
     url: String,
     writer: pipe::Sender,
     digest: Digest,
 }
 
-impl Pour {
+impl PipeWriter {
     /// Creates a pipe, and returns the writer and the reading end.
     pub(crate) fn new(chunks: Chunks, url: &str) -> std::io::Result<(Self, OwnedFd)> {
         let (writer, reader) = pipe::pipe()?;
@@ -64,7 +64,7 @@ impl Pour {
 
     /// Withholds the last chunk unless the digest matches. The reader expects a length, so it rejects the
     /// incomplete data.
-    pub(crate) fn check(self, digest: Digest) -> Self {
+    pub(crate) fn with_digest(self, digest: Digest) -> Self {
         Self { digest, ..self }
     }
 
@@ -100,8 +100,8 @@ mod tests {
     async fn copy_through_pipe(digest: Digest) -> (Result<(), RemoteError>, Vec<u8>) {
         let chunks = ["ab", "", "c"].map(|chunk| Ok(Bytes::from_static(chunk.as_bytes())));
         let (writer, reader) =
-            Pour::new(futures_util::stream::iter(chunks).boxed(), "x://y").expect("a pipe");
-        let done = writer.check(digest).run().await;
+            PipeWriter::new(futures_util::stream::iter(chunks).boxed(), "x://y").expect("a pipe");
+        let done = writer.with_digest(digest).run().await;
         let mut got = Vec::new();
         std::fs::File::from(reader).read_to_end(&mut got).expect("read");
         (done, got)

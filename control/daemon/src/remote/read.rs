@@ -12,7 +12,8 @@ use velo_proto::readers::{RANGE_BYTES, RANGES};
 use super::http::ResponseBody;
 use super::retry::RetryBudget;
 use super::{
-    Chunks, Expected, FIRST_BYTE_TIMEOUT, Location, Remote, RemoteError, STALLED, Validator, explained,
+    Chunks, FIRST_BYTE_TIMEOUT, Location, Remote, RemoteError, STALL_TIMEOUT, Validator, VersionCheck,
+    from_store_error,
 };
 
 impl Remote {
@@ -21,10 +22,11 @@ impl Remote {
     pub(crate) async fn read(
         &self,
         size_bytes: Option<u64>,
-        expected: Expected,
+        expected: VersionCheck,
         read_bytes: Arc<AtomicU64>,
     ) -> Result<Chunks, RemoteError> {
-        let ranged_size = size_bytes.filter(|size| *size > RANGE_BYTES && expected != Expected::Nothing);
+        let ranged_size =
+            size_bytes.filter(|size| *size > RANGE_BYTES && expected != VersionCheck::Unavailable);
         let Some(size) = ranged_size else { return self.read_without_ranges(expected, read_bytes).await };
         // The first range shows whether the server supports ranges.
         let (first, rest) = (0..RANGE_BYTES, RANGE_BYTES..size);
@@ -43,12 +45,12 @@ impl Remote {
     pub(crate) fn read_part(
         &self,
         part: Range<u64>,
-        expected: Expected,
+        expected: VersionCheck,
         read_bytes: Arc<AtomicU64>,
     ) -> Chunks {
         let (size, remote) = (part.end, self.clone());
         // Under a rate limit, use fewer and larger ranges. Both modes buffer the same amount.
-        let is_rate_limited = matches!(&self.place, Location::Http(file) if file.is_rate_limited());
+        let is_rate_limited = matches!(&self.location, Location::Http(file) if file.is_rate_limited());
         let (range_bytes, concurrency) =
             if is_rate_limited { (RANGES as u64 * RANGE_BYTES, 1) } else { (RANGE_BYTES, RANGES) };
         let starts = part.step_by(range_bytes as usize);
@@ -61,7 +63,7 @@ impl Remote {
 
     async fn read_without_ranges(
         &self,
-        expected: Expected,
+        expected: VersionCheck,
         read_bytes: Arc<AtomicU64>,
     ) -> Result<Chunks, RemoteError> {
         let retries = RetryBudget::new(false);
@@ -86,7 +88,7 @@ impl Remote {
     async fn range(
         &self,
         range: Range<u64>,
-        expected: &Expected,
+        expected: &VersionCheck,
         read_bytes: &AtomicU64,
     ) -> Result<Bytes, RemoteError> {
         let length = usize::try_from(range.end - range.start).unwrap_or(usize::MAX);
@@ -109,7 +111,7 @@ impl Remote {
     async fn append_range(
         &self,
         range: Range<u64>,
-        expected: &Expected,
+        expected: &VersionCheck,
         bytes: &mut BytesMut,
         read_bytes: &AtomicU64,
     ) -> Result<(), RemoteError> {
@@ -124,7 +126,7 @@ impl Remote {
         }
         if (bytes.len() as u64) < end {
             let reason = "it ended early".to_owned();
-            return Err(RemoteError::Broken { url: self.url().to_owned(), why: reason });
+            return Err(RemoteError::Connection { url: self.url().to_owned(), reason });
         }
         Ok(())
     }
@@ -132,7 +134,7 @@ impl Remote {
     /// Returns the next chunk, within the rate limit.
     async fn next(&self, chunks: &mut Chunks, read_bytes: &AtomicU64) -> Result<Option<Bytes>, RemoteError> {
         let stalled = |_| RemoteError::Stalled(self.url().to_owned());
-        let chunk = tokio::time::timeout(STALLED, chunks.try_next()).await.map_err(stalled)??;
+        let chunk = tokio::time::timeout(STALL_TIMEOUT, chunks.try_next()).await.map_err(stalled)??;
         let received_bytes = chunk.as_ref().map_or(0, Bytes::len);
         read_bytes.fetch_add(received_bytes as u64, Ordering::Relaxed);
         self.limit.consume_bytes(received_bytes, self.url()).await;
@@ -142,35 +144,36 @@ impl Remote {
     async fn open(
         &self,
         range: Option<&Range<u64>>,
-        expected: &Expected,
+        expected: &VersionCheck,
     ) -> Result<ResponseBody, RemoteError> {
         self.limit.request(self.url()).await;
         let opened = tokio::time::timeout(FIRST_BYTE_TIMEOUT, self.send_request(range, expected)).await;
-        opened.unwrap_or_else(|_| Err(RemoteError::Silent(self.url().to_owned())))
+        opened.unwrap_or_else(|_| Err(RemoteError::NoResponse(self.url().to_owned())))
     }
 
     async fn send_request(
         &self,
         range: Option<&Range<u64>>,
-        expected: &Expected,
+        expected: &VersionCheck,
     ) -> Result<ResponseBody, RemoteError> {
-        let (store, path, url) = match &self.place {
+        let (store, path, url) = match &self.location {
             Location::Http(file) => return file.open(range, expected).await,
             Location::Object { store, path, url } => (store, path, url.clone()),
         };
-        let validator = if let Expected::Validator(validator) = expected { Some(validator) } else { None };
+        let validator =
+            if let VersionCheck::Validator(validator) = expected { Some(validator) } else { None };
         let options = GetOptions {
             range: range.cloned().map(GetRange::Bounded),
             if_match: validator.and_then(|validator| validator.strong_etag().map(str::to_owned)),
             ..GetOptions::default()
         };
-        let object = store.get_opts(path, options).await.map_err(|error| explained(&url, &error))?;
+        let object = store.get_opts(path, options).await.map_err(|error| from_store_error(&url, &error))?;
         let now =
             Validator { etag: object.meta.e_tag.clone(), modified: None, size_bytes: Some(object.meta.size) };
         if validator.is_some_and(|validator| !validator.matches(&now)) {
             return Err(RemoteError::Changed(url));
         }
-        let chunks = object.into_stream().map_err(move |error| explained(&url, &error)).boxed();
+        let chunks = object.into_stream().map_err(move |error| from_store_error(&url, &error)).boxed();
         Ok(ResponseBody { chunks, has_framing: true })
     }
 }
@@ -185,7 +188,7 @@ pub(crate) async fn await_first_chunk(mut chunks: Chunks) -> Result<Chunks, Remo
 /// are unchanged.
 struct PlainDownload {
     remote: Remote,
-    expected: Expected,
+    expected: VersionCheck,
     read_bytes: Arc<AtomicU64>,
     body: Option<ResponseBody>,
     /// Number of delivered bytes, which `hash` covers.

@@ -45,10 +45,9 @@ impl RetryBudget {
     /// Waits before the next attempt. Returns the error if it is permanent or the retry period is over.
     pub(super) async fn wait(&mut self, error: RemoteError) -> Result<(), RemoteError> {
         let Some(delay) = self.next_delay(&error, random()) else { return Err(error) };
-        self.backoff.pause();
+        self.backoff.next_delay();
         tracing::debug!(%error, ?delay, "retrying a request");
-        if let RemoteError::Busy { url, why: reason, .. } | RemoteError::Broken { url, why: reason } = &error
-        {
+        if let RemoteError::Busy { url, reason, .. } | RemoteError::Connection { url, reason } = &error {
             record_delay(url, reason, delay);
         }
         tokio::time::sleep(delay).await;
@@ -58,11 +57,11 @@ impl RetryBudget {
     /// Returns the next delay. `random`, from 0 to 1, adds jitter so that clients do not retry together.
     fn next_delay(&self, error: &RemoteError, random: f64) -> Option<Duration> {
         let (period, requested) = match error {
-            RemoteError::Busy { status: 429 | 503, after, .. } => {
+            RemoteError::Busy { status: 429 | 503, retry_after: after, .. } => {
                 (BUSY_RETRY_PERIOD, after.unwrap_or_default())
             }
-            RemoteError::Busy { after, .. } => (ERROR_RETRY_PERIOD, after.unwrap_or_default()),
-            RemoteError::Broken { .. } | RemoteError::Silent(_) | RemoteError::Stalled(_) => (
+            RemoteError::Busy { retry_after: after, .. } => (ERROR_RETRY_PERIOD, after.unwrap_or_default()),
+            RemoteError::Connection { .. } | RemoteError::NoResponse(_) | RemoteError::Stalled(_) => (
                 if self.has_received_data { ERROR_RETRY_PERIOD } else { CONNECT_RETRY_PERIOD },
                 Duration::ZERO,
             ),
@@ -83,7 +82,7 @@ fn random() -> f64 {
 }
 
 /// Runs an operation, and retries it after transient errors.
-pub(crate) async fn patiently<T, F>(attempt: impl Fn() -> F) -> Result<T, RemoteError>
+pub(crate) async fn with_retries<T, F>(attempt: impl Fn() -> F) -> Result<T, RemoteError>
 where
     F: Future<Output = Result<T, RemoteError>>,
 {
@@ -135,11 +134,16 @@ mod tests {
 
     fn busy(status: u16, after: Option<u64>) -> RemoteError {
         let after = after.map(Duration::from_secs);
-        RemoteError::Busy { url: "http://a.test/x".to_owned(), status, why: "busy".to_owned(), after }
+        RemoteError::Busy {
+            url: "http://a.test/x".to_owned(),
+            status,
+            reason: "busy".to_owned(),
+            retry_after: after,
+        }
     }
 
     fn broken() -> RemoteError {
-        RemoteError::Broken { url: "http://b.test/x".to_owned(), why: "reset".to_owned() }
+        RemoteError::Connection { url: "http://b.test/x".to_owned(), reason: "reset".to_owned() }
     }
 
     #[test]
@@ -160,7 +164,7 @@ mod tests {
             assert!((30_100..=30_200).contains(&delay.as_millis()), "{delay:?}");
         }
         assert_eq!(retries.next_delay(&busy(503, Some(3600)), 0.0), None, "longer than the retry period");
-        assert_eq!(retries.next_delay(&RemoteError::Absent(String::new()), 0.0), None);
+        assert_eq!(retries.next_delay(&RemoteError::NotFound(String::new()), 0.0), None);
         tokio::time::advance(Duration::from_secs(2)).await;
         assert_eq!(retries.next_delay(&busy(503, Some(u64::MAX)), 1.0), None);
 

@@ -20,52 +20,52 @@ pub(super) fn error_chain(error: &Error) -> String {
 
 /// Reports any failure to get credentials as denied access, so that another node tries the download.
 pub(super) fn no_credentials(url: &str, error: &Error) -> RemoteError {
-    match explained(url, error) {
+    match from_store_error(url, error) {
         denied @ RemoteError::Denied { .. } => denied,
         _ => {
             let reason = format!("this node gets no credentials for S3: {}", error_chain(error));
-            RemoteError::Denied { url: url.to_owned(), why: reason }
+            RemoteError::Denied { url: url.to_owned(), reason }
         }
     }
 }
 
 /// Converts an error of `object_store`.
-pub(crate) fn explained(url: &str, error: &Error) -> RemoteError {
+pub(crate) fn from_store_error(url: &str, error: &Error) -> RemoteError {
     let (url, reason) = (url.to_owned(), error_chain(error));
     if reason.contains("NoSuchBucket") {
         return RemoteError::Failed {
             url,
-            why: "there is no such bucket; check its name, origin.endpoint and origin.region".to_owned(),
+            reason: "there is no such bucket; check its name, origin.endpoint and origin.region".to_owned(),
         };
     }
     // Without credentials in the environment, `object_store` tries the instance metadata service, which
     // exists only in a cloud.
     if reason.contains("/latest/api/token") || reason.contains("/latest/meta-data") {
         let reason = "this node has no credentials for S3: start its daemon with AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY";
-        return RemoteError::Denied { url, why: reason.to_owned() };
+        return RemoteError::Denied { url, reason: reason.to_owned() };
     }
     let cloud = clouds::parse_url(&url).map(|(cloud, ..)| cloud);
     if let Some(cloud) =
         cloud.filter(|_| reason.contains("computeMetadata") || reason.contains("/metadata/identity"))
     {
         let reason = format!("this node has no credentials for it: {}", cloud.remedy());
-        return RemoteError::Denied { url, why: reason };
+        return RemoteError::Denied { url, reason };
     }
     match error {
-        Error::NotFound { .. } => RemoteError::Absent(url),
+        Error::NotFound { .. } => RemoteError::NotFound(url),
         Error::PermissionDenied { .. } | Error::Unauthenticated { .. } => {
             if let Some(cloud) = cloud {
-                return RemoteError::Denied { url, why: format!("access is denied; {}", cloud.remedy()) };
+                return RemoteError::Denied { url, reason: format!("access is denied; {}", cloud.remedy()) };
             }
             let reason = if reason.contains("SignatureDoesNotMatch") {
                 "the secret key is wrong"
             } else {
                 "access is denied; check the credentials in the environment of velo-control"
             };
-            RemoteError::Denied { url, why: reason.to_owned() }
+            RemoteError::Denied { url, reason: reason.to_owned() }
         }
         Error::Precondition { .. } => RemoteError::Changed(url),
         Error::NotSupported { .. } => RemoteError::NoRange(url),
-        _ => RemoteError::Broken { url, why: reason },
+        _ => RemoteError::Connection { url, reason },
     }
 }

@@ -19,13 +19,13 @@ pub(crate) struct Validator {
 
 /// The check that all responses for a file belong to one version.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) enum Expected {
+pub(crate) enum VersionCheck {
     /// The caller verifies a known digest of the content.
     Hash,
     /// Each response must match this validator.
     Validator(Validator),
     /// No check is possible, so the file must arrive in a single response.
-    Nothing,
+    Unavailable,
 }
 
 impl Validator {

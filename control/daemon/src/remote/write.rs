@@ -10,7 +10,7 @@ use reqwest::header::{CONTENT_LENGTH, HeaderMap};
 use reqwest::{Body, Client, Method, Response};
 
 use super::client::failed;
-use super::{Bucket, CONNECT_TIMEOUT, FIRST_BYTE_TIMEOUT, RemoteError, provide_tls};
+use super::{Bucket, CONNECT_TIMEOUT, FIRST_BYTE_TIMEOUT, RemoteError, install_tls_provider};
 
 /// Minimum upload rate, from which the timeout is computed.
 const MIN_BYTES_PER_S: u64 = 64 << 10;
@@ -30,7 +30,7 @@ pub(crate) struct UploadBody {
 fn client() -> &'static Client {
     static CLIENT: OnceLock<Client> = OnceLock::new();
     CLIENT.get_or_init(|| {
-        provide_tls();
+        install_tls_provider();
         let client = Client::builder().connect_timeout(CONNECT_TIMEOUT).referer(false);
         let client = client.user_agent(concat!("velo/", env!("CARGO_PKG_VERSION")));
         client.build().expect("a client without certificates of its own")
@@ -84,6 +84,6 @@ impl Bucket {
         }
         let timeout = 2 * FIRST_BYTE_TIMEOUT + Duration::from_secs(size_bytes / MIN_BYTES_PER_S);
         let response = tokio::time::timeout(timeout, request.send()).await;
-        response.map_err(|_| RemoteError::Silent(url.clone()))?.map_err(|error| failed(&url, &error))
+        response.map_err(|_| RemoteError::NoResponse(url.clone()))?.map_err(|error| failed(&url, &error))
     }
 }

@@ -38,23 +38,24 @@ impl Replication {
                 Err(error) => results[index] = Err(error),
             }
         }
-        for (index, taken) in accepted_indexes.into_iter().zip(self.take_policies(accepted).await) {
+        for (index, taken) in accepted_indexes.into_iter().zip(self.store_policies(accepted).await) {
             results[index] = taken.map_err(|error| error.to_string());
         }
         results
     }
 
     /// Persists new policies, then makes them visible. Returns for each whether it was new.
-    pub(super) async fn take_policies(&self, policies: Vec<Policy>) -> Vec<Result<bool, VelodError>> {
+    pub(super) async fn store_policies(&self, policies: Vec<Policy>) -> Vec<Result<bool, VelodError>> {
         let _guard = self.policy_writes.lock().await;
         // Accept one policy for each id. Anti-entropy delivers a second one again.
         let mut ids = HashSet::new();
-        let mut is_new =
-            |policy: &Policy| self.policies.lock().is_news(policy, now_ms()) && ids.insert(policy.record.id);
+        let mut is_new = |policy: &Policy| {
+            self.policies.lock().should_merge(policy, now_ms()) && ids.insert(policy.record.id)
+        };
         let new: Vec<bool> = policies.iter().map(&mut is_new).collect();
         let entry = |(policy, _): (&Policy, _)| {
             let value = postcard::to_stdvec(&policy.signed).unwrap_or_default();
-            (key(&policy.record.id), Some(self.cluster.seal.close(POLICIES, value)))
+            (key(&policy.record.id), Some(self.cluster.seal.append(POLICIES, value)))
         };
         let entries = policies.iter().zip(&new).filter(|(_, new)| **new).map(entry).collect();
         let mut kept = self.velod.metadata_put_all(POLICIES, entries).await.into_iter();
@@ -67,7 +68,7 @@ impl Replication {
             Ok(true)
         };
         let taken = policies.into_iter().zip(new).map(merge).collect();
-        self.news.notify_one();
+        self.changed.notify_one();
         taken
     }
 }

@@ -9,22 +9,22 @@ use futures_util::{StreamExt as _, stream};
 use velo_object::{NodeId, ObjectId, PIECE_BYTES};
 
 use super::Replication;
-use crate::velod::{VelodError, gauge, store_room_bytes};
+use crate::velod::{VelodError, gauge, store_available_bytes};
 
 /// Interval between checks for incomplete pins.
-const LOOK: Duration = Duration::from_secs(3);
+const CHECK_INTERVAL: Duration = Duration::from_secs(3);
 /// Maximum backoff. It doubles up to this while the number of incomplete pins stays the same.
-const LONGEST_PAUSE: Duration = Duration::from_secs(600);
+const MAX_BACKOFF: Duration = Duration::from_secs(600);
 /// Maximum backoff after a member joined or free space grew. In a large cluster that happens constantly.
-const HOPEFUL_PAUSE: Duration = Duration::from_secs(60);
+const BACKOFF_AFTER_CHANGE: Duration = Duration::from_secs(60);
 /// Concurrent fetches, so that unavailable content does not delay the rest.
-const AT_ONCE: usize = 8;
+const CONCURRENT_FETCHES: usize = 8;
 
 /// The conditions whose change makes another attempt worthwhile.
 #[derive(Debug, Clone, Default)]
-struct Situation {
+struct Conditions {
     incomplete: u64,
-    room_bytes: u64,
+    free_bytes: u64,
     /// The members that are up.
     members: BTreeSet<NodeId>,
 }
@@ -33,32 +33,32 @@ struct Situation {
 #[derive(Debug)]
 struct Attempts {
     /// The situation after the last attempt, without the members that have gone since.
-    last: Situation,
+    last: Conditions,
     tried: Instant,
     pause: Duration,
 }
 
 impl Attempts {
     fn new(now: Instant) -> Self {
-        Self { last: Situation::default(), tried: now, pause: LOOK }
+        Self { last: Conditions::default(), tried: now, pause: CHECK_INTERVAL }
     }
 
     /// Returns whether to try now. If so, the caller must call [`Attempts::ended`] afterwards.
-    fn is_due(&mut self, now: Instant, conditions: &Situation) -> bool {
+    fn is_due(&mut self, now: Instant, conditions: &Conditions) -> bool {
         self.last.members.retain(|node| conditions.members.contains(node));
-        let gained_bytes = conditions.room_bytes.saturating_sub(self.last.room_bytes);
+        let gained_bytes = conditions.free_bytes.saturating_sub(self.last.free_bytes);
         let changed = conditions.incomplete != self.last.incomplete;
         let improved = conditions.members.len() > self.last.members.len()
-            || gained_bytes > (self.last.room_bytes / 1024).max(PIECE_BYTES);
-        let pause = if improved { self.pause.min(HOPEFUL_PAUSE) } else { self.pause };
+            || gained_bytes > (self.last.free_bytes / 1024).max(PIECE_BYTES);
+        let pause = if improved { self.pause.min(BACKOFF_AFTER_CHANGE) } else { self.pause };
         let due = changed || now >= self.tried + pause;
         if due {
-            self.pause = if changed { LOOK } else { (self.pause * 2).min(LONGEST_PAUSE) };
+            self.pause = if changed { CHECK_INTERVAL } else { (self.pause * 2).min(MAX_BACKOFF) };
         }
         due
     }
 
-    fn ended(&mut self, now: Instant, conditions: Situation) {
+    fn ended(&mut self, now: Instant, conditions: Conditions) {
         (self.last, self.tried) = (conditions, now);
     }
 }
@@ -68,7 +68,7 @@ impl Replication {
     pub(crate) async fn refill_loop(self: Arc<Self>) {
         let mut attempts = Attempts::new(Instant::now());
         loop {
-            tokio::time::sleep(LOOK).await;
+            tokio::time::sleep(CHECK_INTERVAL).await;
             let Some(before) = self.situation().await else { continue };
             if before.incomplete == 0 {
                 attempts = Attempts::new(Instant::now());
@@ -78,17 +78,17 @@ impl Replication {
                 }
                 // A member or free space that appeared during the attempt still counts as a change.
                 let after = self.situation().await.unwrap_or_default();
-                attempts.ended(Instant::now(), Situation { incomplete: after.incomplete, ..before });
+                attempts.ended(Instant::now(), Conditions { incomplete: after.incomplete, ..before });
             }
         }
     }
 
-    async fn situation(&self) -> Option<Situation> {
+    async fn situation(&self) -> Option<Conditions> {
         let status = self.velod.status().await.ok()?;
         let incomplete = gauge(&status, "store_incomplete_pins");
-        let live = if incomplete == 0 { Vec::new() } else { self.places() };
+        let live = if incomplete == 0 { Vec::new() } else { self.live_members() };
         let members = live.iter().map(|member| member.node).collect();
-        Some(Situation { incomplete, room_bytes: store_room_bytes(&status), members })
+        Some(Conditions { incomplete, free_bytes: store_available_bytes(&status), members })
     }
 
     fn is_drained(&self) -> bool {
@@ -99,7 +99,7 @@ impl Replication {
         let mut roots = [self.velod.pins().await?, self.velod.kept().await?].concat();
         roots.sort();
         roots.dedup();
-        stream::iter(roots).for_each_concurrent(AT_ONCE, |id| self.refill_one(id)).await;
+        stream::iter(roots).for_each_concurrent(CONCURRENT_FETCHES, |id| self.refill_one(id)).await;
         Ok(())
     }
 
@@ -120,22 +120,22 @@ impl Replication {
 mod tests {
     use super::*;
 
-    fn situation(free_gib: u64, members: &[u8]) -> Situation {
+    fn situation(free_gib: u64, members: &[u8]) -> Conditions {
         let members = members.iter().map(|n| NodeId::from_bytes([*n; 32])).collect();
-        Situation { incomplete: 1, room_bytes: free_gib << 30, members }
+        Conditions { incomplete: 1, free_bytes: free_gib << 30, members }
     }
 
     /// Attempts that have failed for an hour, and the time of the last one.
-    fn failing(conditions: &Situation) -> (Attempts, Instant) {
+    fn failing(conditions: &Conditions) -> (Attempts, Instant) {
         let start = Instant::now();
         let (mut attempts, mut count) = (Attempts::new(start), 0);
-        for now in (1..=1200).map(|tick| start + LOOK * tick) {
+        for now in (1..=1200).map(|tick| start + CHECK_INTERVAL * tick) {
             if attempts.is_due(now, conditions) {
                 attempts.ended(now, conditions.clone());
                 count += 1;
             }
         }
-        assert!(count < 15 && attempts.pause == LONGEST_PAUSE, "{count} attempts");
+        assert!(count < 15 && attempts.pause == MAX_BACKOFF, "{count} attempts");
         let tried = attempts.tried;
         (attempts, tried)
     }
@@ -143,18 +143,18 @@ mod tests {
     #[test]
     fn new_free_space_shortens_the_pause() {
         let (mut attempts, tried) = failing(&situation(100, &[1]));
-        assert!(!attempts.is_due(tried + LOOK, &situation(101, &[1])));
-        assert!(!attempts.is_due(tried + HOPEFUL_PAUSE, &situation(100, &[1])));
-        assert!(attempts.is_due(tried + HOPEFUL_PAUSE, &situation(101, &[1])));
+        assert!(!attempts.is_due(tried + CHECK_INTERVAL, &situation(101, &[1])));
+        assert!(!attempts.is_due(tried + BACKOFF_AFTER_CHANGE, &situation(100, &[1])));
+        assert!(attempts.is_due(tried + BACKOFF_AFTER_CHANGE, &situation(101, &[1])));
     }
 
     #[test]
     fn a_member_that_comes_back_shortens_one_pause() {
         let (mut attempts, tried) = failing(&situation(100, &[1, 2]));
-        let (now, both) = (tried + HOPEFUL_PAUSE, situation(100, &[1, 2]));
+        let (now, both) = (tried + BACKOFF_AFTER_CHANGE, situation(100, &[1, 2]));
         assert!(!attempts.is_due(now, &situation(100, &[1])));
         assert!(attempts.is_due(now, &both));
         attempts.ended(now, both.clone());
-        assert!(!attempts.is_due(now + LONGEST_PAUSE - LOOK, &both));
+        assert!(!attempts.is_due(now + MAX_BACKOFF - CHECK_INTERVAL, &both));
     }
 }

@@ -11,9 +11,10 @@ use tokio::sync::Notify;
 use velo_object::{NodeId, ObjectId, ObjectKind, PIECE_BYTES, Tree};
 use velo_proto::directory::Key;
 use velo_proto::membership::MemberRecord;
-use velo_proto::messages::{MAX_IDS, MAX_POLICY_IDS, News, PeerRequest, PeerResponse};
+use velo_proto::messages::{MAX_IDS, MAX_POLICY_IDS, PeerRequest, PeerResponse, SignedRecord};
 use velo_proto::replication::{
-    Candidate, Keeper, Members, Policies, Reconciler, Report, Seen, Step, Wanted, Whole, named,
+    Candidate, CopyRequirement, CopyState, Keeper, Members, Policies, Reconciler, Report, Step, VerifiedCopy,
+    reconciler_of,
 };
 use velo_socket::{BlobStat, ChainPin, Priority};
 
@@ -28,11 +29,11 @@ use crate::transfers::{Jobs, Plan};
 use crate::velod::{Velod, VelodError};
 
 /// Interval of the reconciliation loop.
-const LOOK: Duration = Duration::from_secs(1);
+const TICK: Duration = Duration::from_secs(1);
 /// Timeout of a request for the state of copies. The member may have to read tree tables.
-const LOOK_TIMEOUT: Duration = Duration::from_secs(30);
+const COPIES_TIMEOUT: Duration = Duration::from_secs(30);
 /// Maximum wait for a holder, after which the fetch frees its slot.
-const WITHOUT_SOURCES: Duration = Duration::from_secs(30);
+const SOURCE_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Failure to set or remove a policy.
 #[derive(Debug, thiserror::Error)]
@@ -65,7 +66,7 @@ pub(crate) struct Replication {
     pub(crate) policies: Arc<Mutex<Policies>>,
     reconciler: Mutex<Reconciler>,
     pub(crate) keeper: Mutex<Keeper>,
-    pub(super) news: Notify,
+    pub(super) changed: Notify,
     /// Serialises writes, so that the persisted policy is never older than the visible one.
     pub(super) policy_writes: tokio::sync::Mutex<()>,
 }
@@ -95,7 +96,7 @@ impl Replication {
             names: Box::new(names),
             policies,
             keeper: Mutex::default(),
-            news: Notify::new(),
+            changed: Notify::new(),
             policy_writes: tokio::sync::Mutex::new(()),
         }
     }
@@ -107,7 +108,7 @@ impl Replication {
     pub(crate) async fn set_policy(
         self: &Arc<Self>,
         id: ObjectId,
-        wanted: Option<Wanted>,
+        wanted: Option<CopyRequirement>,
     ) -> Result<(), PolicyError> {
         let policy = {
             let policies = self.policies.lock();
@@ -117,33 +118,33 @@ impl Replication {
             let signer = &self.cluster.identity.load().signer;
             policies.set(self.cluster.id, id, wanted, signer, now_ms()).map_err(PolicyError::Refused)?
         };
-        let update = News::Policy(policy.signed.clone());
-        self.take_policies(vec![policy]).await.pop().transpose()?;
+        let update = SignedRecord::Policy(policy.signed.clone());
+        self.store_policies(vec![policy]).await.pop().transpose()?;
         // Anti-entropy reaches the members that miss the broadcast.
         let this = Arc::clone(self);
-        let broadcast = tokio::spawn(async move { this.cluster.tell_all(vec![update]).await });
-        let _ = tokio::time::timeout(LOOK, broadcast).await;
+        let broadcast = tokio::spawn(async move { this.cluster.broadcast(vec![update]).await });
+        let _ = tokio::time::timeout(TICK, broadcast).await;
         Ok(())
     }
 
     /// Expires the tombstones of removed policies.
-    pub(crate) async fn forget_policies(&self) {
-        let expired = self.policies.lock().forget(now_ms());
+    pub(crate) async fn expire_policies(&self) {
+        let expired = self.policies.lock().expire_tombstones(now_ms());
         // After a failed deletion, the tombstone returns with the next start and expires again.
         self.velod.metadata_put_all(POLICIES, expired.iter().map(|id| (key(id), None)).collect()).await;
     }
 
     /// Enforces policies for as long as the node runs.
     pub(crate) async fn replication_loop(self: Arc<Self>) {
-        while let Err(error) = self.remember_kept().await {
+        while let Err(error) = self.load_pins().await {
             tracing::debug!(%error, "cannot list the copies that policies keep on this node yet");
-            tokio::time::sleep(LOOK).await;
+            tokio::time::sleep(TICK).await;
         }
         loop {
             let this = Arc::clone(&self);
             // A membership change ranks all members for all policies, which can take long.
             let steps = tokio::task::spawn_blocking(move || {
-                let (live, gone_for) = (this.places(), this.shortest_absence());
+                let (live, gone_for) = (this.live_members(), this.shortest_absence());
                 let mut reconciler = this.reconciler.lock();
                 reconciler.handle_absent(Instant::now(), gone_for);
                 reconciler.handle_members(Instant::now(), now_ms(), live, &this.policies.lock());
@@ -151,25 +152,25 @@ impl Replication {
                 std::iter::from_fn(|| reconciler.poll_step()).collect::<Vec<Step>>()
             });
             for step in steps.await.unwrap_or_default() {
-                tokio::spawn(Arc::clone(&self).carry_out(step));
+                tokio::spawn(Arc::clone(&self).execute(step));
             }
-            self.keep_what_is_due().await;
+            self.update_copies().await;
             tokio::select! {
-                () = tokio::time::sleep(LOOK) => {}
-                () = self.news.notified() => {}
+                () = tokio::time::sleep(TICK) => {}
+                () = self.changed.notified() => {}
             }
         }
     }
 
     /// Returns the live members, including this node.
-    pub(super) fn places(&self) -> Vec<Candidate> {
+    pub(super) fn live_members(&self) -> Vec<Candidate> {
         let roster = self.cluster.roster();
-        let lives = roster.iter().filter(|entry| self.cluster.takes_part(entry));
+        let lives = roster.iter().filter(|entry| self.cluster.is_active(entry));
         lives
             .map(|entry| Candidate {
                 node: entry.member.node(),
                 zone: entry.member.record.zone.clone(),
-                free_bytes: entry.member.record.room_bytes,
+                free_bytes: entry.member.record.available_bytes,
             })
             .collect()
     }
@@ -178,18 +179,18 @@ impl Replication {
     /// cleanly.
     fn shortest_absence(&self) -> Option<Duration> {
         let (roster, now_ms) = (self.cluster.roster(), now_ms());
-        let absent = roster.iter().filter(|entry| !self.cluster.takes_part(entry));
+        let absent = roster.iter().filter(|entry| !self.cluster.is_active(entry));
         let gone_ms =
             |record: &MemberRecord| if record.left { now_ms.saturating_sub(record.version) } else { 0 };
         absent.map(|entry| gone_ms(&entry.member.record)).min().map(Duration::from_millis)
     }
 
-    async fn carry_out(self: Arc<Self>, step: Step) {
+    async fn execute(self: Arc<Self>, step: Step) {
         match step {
             Step::Find(ids) => {
                 // The directory lists the holder of a chain under its last delta.
                 let keys = self.directory_keys(&ids);
-                let named = self.directory.named_by_all(&keys.concat()).await;
+                let named = self.directory.lookup_all(&keys.concat()).await;
                 let holders = |keys: &Vec<Key>| {
                     keys.iter().filter_map(|key| named.get(key)).flatten().copied().collect()
                 };
@@ -197,14 +198,15 @@ impl Replication {
                     ids.into_iter().zip(keys.iter().map(holders)).collect();
                 self.reconciler.lock().handle_found(Instant::now(), &found);
             }
-            Step::Look(node, ids) => {
+            Step::Query(node, ids) => {
                 let mut seen = Vec::with_capacity(ids.len());
                 for batch in ids.chunks(MAX_POLICY_IDS) {
                     if node == self.node {
                         seen.extend(self.copies(batch).await.unwrap_or_default());
                         continue;
                     }
-                    match self.peers.ask(node, &PeerRequest::Copies(batch.to_vec()), LOOK_TIMEOUT).await {
+                    match self.peers.request(node, &PeerRequest::Copies(batch.to_vec()), COPIES_TIMEOUT).await
+                    {
                         Ok(PeerResponse::Copies(copies)) if copies.len() == batch.len() => {
                             seen.extend(copies)
                         }
@@ -212,16 +214,16 @@ impl Replication {
                     }
                 }
                 let seen = (seen.len() == ids.len()).then_some(seen);
-                self.reconciler.lock().handle_seen(Instant::now(), node, seen.as_deref());
+                self.reconciler.lock().handle_copy_states(Instant::now(), node, seen.as_deref());
             }
             Step::Order { node, keep, release } => {
                 let keeps = keep.chunks(MAX_POLICY_IDS).map(|batch| (batch.to_vec(), Vec::new()));
                 let releases = release.chunks(MAX_POLICY_IDS).map(|batch| (Vec::new(), batch.to_vec()));
                 for (keep, release) in keeps.chain(releases) {
                     if node == self.node {
-                        self.take_order(self.node, &keep, &release).await;
+                        self.apply_order(self.node, &keep, &release).await;
                     } else if let Err(error) =
-                        self.peers.ask(node, &PeerRequest::Keep { keep, release }, CALL_TIMEOUT).await
+                        self.peers.request(node, &PeerRequest::Keep { keep, release }, CALL_TIMEOUT).await
                     {
                         // The next round repeats the order.
                         tracing::debug!(%error, node = %node.short(), "cannot request a copy");
@@ -229,11 +231,11 @@ impl Replication {
                 }
             }
         }
-        self.news.notify_one();
+        self.changed.notify_one();
     }
 
     /// Returns the state of this node's copies.
-    pub(crate) async fn copies(&self, ids: &[ObjectId]) -> Result<Vec<Option<Seen>>, VelodError> {
+    pub(crate) async fn copies(&self, ids: &[ObjectId]) -> Result<Vec<Option<CopyState>>, VelodError> {
         let pinned: HashSet<ObjectId> = self.velod.kept().await?.into_iter().collect();
         let losses = self.losses().await?;
         let mut copies = Vec::with_capacity(ids.len());
@@ -243,19 +245,20 @@ impl Replication {
             let known = self
                 .keeper
                 .lock()
-                .whole(id)
+                .verified(id)
                 .filter(|complete_copy| complete_copy.losses == losses && pinned.contains(id));
             let extent = match known {
-                Some(Whole { bytes, .. }) => {
+                Some(VerifiedCopy { bytes, .. }) => {
                     Some(Extent { complete: true, done_bytes: bytes, total_bytes: bytes })
                 }
                 None => self.extent(*id).await?,
             };
             let complete_copy = extent.filter(|extent| extent.complete && pinned.contains(id));
-            let complete_copy = complete_copy.map(|extent| Whole { losses, bytes: extent.total_bytes });
+            let complete_copy =
+                complete_copy.map(|extent| VerifiedCopy { losses, bytes: extent.total_bytes });
             let (kept, failed) = {
                 let mut keeper = self.keeper.lock();
-                keeper.set_whole(*id, complete_copy);
+                keeper.set_verified(*id, complete_copy);
                 (keeper.is_kept(id), keeper.is_failing(id))
             };
             let complete = extent.is_some_and(|extent| extent.complete);
@@ -264,7 +267,7 @@ impl Replication {
             }
             copies.push((extent.is_some() || kept.is_some()).then(|| {
                 let extent = extent.unwrap_or_default();
-                Seen {
+                CopyState {
                     complete,
                     kept: complete && kept == Some(true) && pinned.contains(id),
                     moving: kept.is_some() && !complete && !failed,
@@ -279,8 +282,8 @@ impl Replication {
 
     /// Applies a coordinator's order. A copy is kept only for a known policy, and released only by that
     /// policy's coordinator.
-    pub(crate) async fn take_order(&self, from: NodeId, keep: &[ObjectId], release: &[ObjectId]) {
-        let members: Members = self.places().into_iter().map(|member| member.node).collect();
+    pub(crate) async fn apply_order(&self, from: NodeId, keep: &[ObjectId], release: &[ObjectId]) {
+        let members: Members = self.live_members().into_iter().map(|member| member.node).collect();
         let mut released = Vec::new();
         {
             let policies = self.policies.lock();
@@ -289,7 +292,7 @@ impl Replication {
                 keeper.keep(Instant::now(), *id);
             }
             // An ignored release is repeated once both nodes agree on the membership.
-            for id in release.iter().filter(|id| named(id, &members) == Some(from)) {
+            for id in release.iter().filter(|id| reconciler_of(id, &members) == Some(from)) {
                 if keeper.release(id) {
                     released.push(*id);
                 }
@@ -306,11 +309,11 @@ impl Replication {
                 }
             }
         }
-        self.news.notify_one();
+        self.changed.notify_one();
     }
 
     /// Loads the policy pins of the previous run.
-    async fn remember_kept(&self) -> Result<(), VelodError> {
+    async fn load_pins(&self) -> Result<(), VelodError> {
         let kept = self.velod.kept().await?;
         let mut keeper = self.keeper.lock();
         kept.into_iter().for_each(|id| keeper.restore(id));
@@ -318,7 +321,7 @@ impl Replication {
     }
 
     /// Releases copies without a policy, and starts the fetches that are due.
-    async fn keep_what_is_due(self: &Arc<Self>) {
+    async fn update_copies(self: &Arc<Self>) {
         let idle: Vec<ObjectId> = {
             let policies = self.policies.lock();
             self.keeper.lock().release_unwanted(&policies)
@@ -341,7 +344,7 @@ impl Replication {
                 if !wanted && let Err(error) = this.velod.keep(&id, false).await {
                     tracing::debug!(%error, %id, "the copy will be released after the next start");
                 }
-                this.news.notify_one();
+                this.changed.notify_one();
             });
         }
     }
@@ -374,10 +377,10 @@ impl Replication {
 
     async fn fetch_root(&self, id: ObjectId, needed: &(dyn Fn() -> bool + Sync)) -> Result<(), String> {
         let text = |error: VelodError| error.to_string();
-        let job = self.transfers.bring(id, None, Priority::Background).await.map_err(text)?;
-        let mut progress = self.transfers.follow(job, LOOK / 4).await.map_err(text)?;
-        while progress.goes_on().await.map_err(|ended| ended.to_string())? {
-            if progress.waited() >= WITHOUT_SOURCES {
+        let job = self.transfers.fetch_to_store(id, None, Priority::Background).await.map_err(text)?;
+        let mut progress = self.transfers.follow(job, TICK / 4).await.map_err(text)?;
+        while progress.poll().await.map_err(|ended| ended.to_string())? {
+            if progress.waited() >= SOURCE_TIMEOUT {
                 progress.cancel().await;
                 return Err("no reachable member serves it".to_owned());
             }
@@ -393,16 +396,16 @@ impl Replication {
     pub(crate) async fn replication_status(
         &self,
         only: Option<ObjectId>,
-    ) -> Vec<(ObjectId, Wanted, Option<Report>)> {
-        let wanted: BTreeMap<ObjectId, Wanted> = {
+    ) -> Vec<(ObjectId, CopyRequirement, Option<Report>)> {
+        let wanted: BTreeMap<ObjectId, CopyRequirement> = {
             let policies = self.policies.lock();
             let selected = policies.iter().filter(|(id, ..)| only.is_none_or(|only| only == *id));
             selected.map(|(id, wanted, _)| (id, wanted.clone())).collect()
         };
-        let members: Members = self.places().into_iter().map(|member| member.node).collect();
+        let members: Members = self.live_members().into_iter().map(|member| member.node).collect();
         let mut by_node: HashMap<NodeId, Vec<ObjectId>> = HashMap::new();
         for id in wanted.keys() {
-            if let Some(node) = named(id, &members) {
+            if let Some(node) = reconciler_of(id, &members) {
                 by_node.entry(node).or_default().push(*id);
             }
         }
@@ -412,7 +415,8 @@ impl Replication {
                 let found = if node == self.node {
                     self.reports(batch)
                 } else {
-                    match self.peers.ask(node, &PeerRequest::Reports(batch.to_vec()), CALL_TIMEOUT).await {
+                    match self.peers.request(node, &PeerRequest::Reports(batch.to_vec()), CALL_TIMEOUT).await
+                    {
                         Ok(PeerResponse::Reports(found)) => found,
                         _ => Vec::new(),
                     }
@@ -425,7 +429,7 @@ impl Replication {
 
     /// Counts the policies that this node coordinates and that lack copies.
     pub(crate) fn replication_deficit(&self) -> i64 {
-        i64::try_from(self.reconciler.lock().lacking()).unwrap_or(i64::MAX)
+        i64::try_from(self.reconciler.lock().under_replicated()).unwrap_or(i64::MAX)
     }
 
     /// Returns this node's reports as the coordinator of `ids`.

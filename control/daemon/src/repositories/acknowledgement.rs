@@ -13,7 +13,7 @@ use futures_util::stream::FuturesUnordered;
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 use velo_git::{Acknowledgement, Oid, Position, RefChange, RepositoryName, Update, VerifiedUpdate};
 use velo_object::{BlobId, NodeId};
-use velo_proto::questions::{RepositoryRequest, RepositoryResponse};
+use velo_proto::payloads::{RepositoryRequest, RepositoryResponse};
 
 use super::client::{Client, LOG_WRITE_TIMEOUT};
 use super::error::RepositoryError;
@@ -149,7 +149,7 @@ impl Acknowledgements {
                     return Err(RepositoryError::Unacknowledged {
                         name: name.clone(),
                         level: link.update.acknowledgement,
-                        silent: unconfirmed_zones.into_keys().collect::<Vec<_>>().join(", "),
+                        zones: unconfirmed_zones.into_keys().collect::<Vec<_>>().join(", "),
                         timeout,
                     });
                 }
@@ -161,9 +161,9 @@ impl Acknowledgements {
     /// Polls a node until it has an update.
     async fn poll_node(&self, node: NodeId, name: &RepositoryName, update: Position) {
         loop {
-            let request = RepositoryRequest::Reached(name.clone(), update);
+            let request = RepositoryRequest::WaitForUpdate(name.clone(), update);
             match self.client.request(node, request, LONG_POLL_TIMEOUT * 2).await {
-                Ok(RepositoryResponse::Last(_)) => return,
+                Ok(RepositoryResponse::Head(_)) => return,
                 // The node is behind or restarting.
                 _ => sleep(RETRY_DELAY).await,
             }
@@ -193,12 +193,12 @@ impl Acknowledgements {
     ) -> Result<(), RepositoryError> {
         let head = self.heads.get(name)?;
         if head.primary != self.node {
-            let request = RepositoryRequest::Acknowledge(name.clone(), level);
+            let request = RepositoryRequest::SetAcknowledgement(name.clone(), level);
             let response = self.client.request(head.primary, request, LOG_WRITE_TIMEOUT).await;
             let missing = |reason| RepositoryError::Missing {
                 name: name.clone(),
                 what: "the confirmation of the primary".to_owned(),
-                why: reason,
+                reason,
             };
             return response.map(drop).map_err(missing);
         }
@@ -226,7 +226,7 @@ mod tests {
             repository: "x".parse().expect("a name"),
             epoch: 0,
             sequence: 1,
-            earlier: Vec::new(),
+            predecessors: Vec::new(),
             written_ms: 0,
             format: velo_git::ObjectFormat::Sha1,
             zones: zones.iter().map(|zone| (*zone).to_owned()).collect(),
@@ -235,7 +235,7 @@ mod tests {
             pack: None,
             lfs_files: Vec::new(),
             changes: Vec::new(),
-            snapshot: velo_object::Named { blob: BlobId::of(b""), size_bytes: 0 },
+            snapshot: velo_object::SizedBlob { blob: BlobId::of(b""), size_bytes: 0 },
         }
     }
 

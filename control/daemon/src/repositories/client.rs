@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use velo_object::NodeId;
 use velo_proto::messages::{PeerRequest, PeerResponse};
-use velo_proto::questions::{RepositoryRequest, RepositoryResponse};
+use velo_proto::payloads::{RepositoryRequest, RepositoryResponse};
 
 use crate::peers::Peers;
 
@@ -29,7 +29,7 @@ impl Client {
     ) -> Result<RepositoryResponse, String> {
         match self
             .peers
-            .ask(node, &PeerRequest::Repository(request), timeout)
+            .request(node, &PeerRequest::Repository(request), timeout)
             .await
             .map_err(|error| error.to_string())?
         {

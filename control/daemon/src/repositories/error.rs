@@ -14,38 +14,38 @@ use crate::velod::VelodError;
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum RepositoryError {
     #[error("there is no repository `{0}`: `velo repo ls` lists them")]
-    Absent(RepositoryName),
+    NotFound(RepositoryName),
     #[error(
         "there is a repository `{name}` already, and {primary} is its primary: choose another name, or remove that one first"
     )]
-    Taken { name: RepositoryName, primary: String },
+    AlreadyExists { name: RepositoryName, primary: String },
     #[error(
         "`{name}` takes pushes on its primary, {primary}: push there, or make this node the primary with `velo repo promote {name}`"
     )]
-    Elsewhere { name: RepositoryName, primary: String },
+    NotPrimary { name: RepositoryName, primary: String },
     /// Another node is taking over.
     #[error("`{0}` is being moved to another primary: push again in a few seconds")]
-    Moving(RepositoryName),
+    HandoverInProgress(RepositoryName),
     /// The handover did not complete in time.
     #[error("`{0}` is busy and keeps its primary: its last push did not reach this node in time; try again")]
     Busy(RepositoryName),
     #[error("`{0}` is not on this node: `velo repo status {0}` says where it is")]
-    NotHere(RepositoryName),
+    NoLocalCopy(RepositoryName),
     /// The primary did not hand over.
     #[error(
-        "{primary}, the primary of `{name}`, does not answer ({why}): `velo repo promote --force {name}` continues without it; its unreplicated pushes will be kept under `refs/velo/conflict/` when it returns"
+        "{primary}, the primary of `{name}`, does not answer ({reason}): `velo repo promote --force {name}` continues without it; its unreplicated pushes will be kept under `refs/velo/conflict/` when it returns"
     )]
-    Silent { name: RepositoryName, primary: String, why: String },
+    PrimaryUnreachable { name: RepositoryName, primary: String, reason: String },
     /// Too few nodes acknowledged a push.
     #[error(
-        "`{name}` accepts a push only when {} has it, but within {} s no node confirmed it in these zones: {silent}. Push again, or stop requiring confirmation: `velo repo ack {name} local`",
+        "`{name}` accepts a push only when {} has it, but within {} s no node confirmed it in these zones: {zones}. Push again, or stop requiring confirmation: `velo repo ack {name} local`",
         match level { Acknowledgement::Quorum => "a majority of zones", _ => "another node of this zone" }, timeout.as_secs()
     )]
     Unacknowledged {
         name: RepositoryName,
         level: Acknowledgement,
         /// The zones without an acknowledgement.
-        silent: String,
+        zones: String,
         timeout: Duration,
     },
     #[error(transparent)]
@@ -56,8 +56,8 @@ pub(crate) enum RepositoryError {
     Chain { name: RepositoryName, source: ChainError },
     #[error("{0}")]
     Refused(String),
-    #[error("cannot fetch {what} of `{name}`: {why}")]
-    Missing { name: RepositoryName, what: String, why: String },
+    #[error("cannot fetch {what} of `{name}`: {reason}")]
+    Missing { name: RepositoryName, what: String, reason: String },
     #[error(transparent)]
     Git(#[from] GitError),
     /// The name could not be written.

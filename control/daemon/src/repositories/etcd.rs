@@ -19,7 +19,7 @@ use serde_json::{Value, json};
 use velo_git::RepositoryName;
 use velo_object::{BlobId, NodeId};
 
-use crate::remote::{client, provide_tls, redact_urls_in};
+use crate::remote::{client, install_tls_provider, redact_urls_in};
 
 /// Timeout of a request to one etcd member.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(3);
@@ -74,7 +74,7 @@ fn client_for(config: &velo_config::Repositories) -> Result<Client, EtcdError> {
     if identity.as_os_str().is_empty() && authorities.as_os_str().is_empty() {
         return Ok(client().clone());
     }
-    provide_tls();
+    install_tls_provider();
     let invalid = |key: &str, path: &Path, error: &dyn std::fmt::Display| {
         EtcdError(format!("`repositories.{key}`: {} cannot be used: {error}", path.display()))
     };

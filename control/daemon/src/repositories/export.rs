@@ -12,7 +12,7 @@ use velo_git::{
     FileBlob, LfsFile, LfsOid, LfsStore, ObjectFile, ObjectFormat, ObjectStore, Oid, Position, RefChange,
     Refs, RepositoryName, Snapshot, StoredFile,
 };
-use velo_object::Named;
+use velo_object::SizedBlob;
 
 use super::error::{RepositoryError, blocking};
 use super::heads::blob;
@@ -45,7 +45,7 @@ impl Exporter {
         head: &str,
         refs: &Refs,
         known: Option<&Snapshot>,
-    ) -> Result<Named, RepositoryError> {
+    ) -> Result<SizedBlob, RepositoryError> {
         let (git, tips) = (repository.git.clone(), refs.values().copied().collect::<BTreeSet<Oid>>());
         let found = move || {
             Ok((
@@ -56,7 +56,7 @@ impl Exporter {
         let (found, lfs_files) = blocking(found).await?;
         // A pack's name is the hash of its content.
         let named = known.map(|known| known.files.as_slice()).unwrap_or_default();
-        let packs: HashMap<&str, Named> =
+        let packs: HashMap<&str, SizedBlob> =
             named.iter().map(|file| (file.path.as_str(), file.content)).collect();
         // Concurrency lets small files finish during the large pack, and lets the disk combine flushes.
         let files = futures_util::stream::iter(found).map(|file| self.store_file(file, &packs));
@@ -86,7 +86,7 @@ impl Exporter {
     async fn store_file(
         &self,
         file: ObjectFile,
-        known: &HashMap<&str, Named>,
+        known: &HashMap<&str, SizedBlob>,
     ) -> Result<FileBlob, RepositoryError> {
         let same = known
             .get(file.path.as_str())
@@ -95,7 +95,7 @@ impl Exporter {
             Some(content) => content,
             None => {
                 let ingested = self.velod.adopt(file.size_bytes, file.file.into()).await?;
-                Named { blob: ingested.blob, size_bytes: ingested.size_bytes }
+                SizedBlob { blob: ingested.blob, size_bytes: ingested.size_bytes }
             }
         };
         self.velod.pin(blob(content.blob), true).await?;
@@ -103,7 +103,7 @@ impl Exporter {
     }
 
     /// Returns a blob of the previous snapshot if it is stored here. A new primary may never have had it.
-    async fn if_stored(&self, known: Option<&Named>) -> Result<Option<Named>, RepositoryError> {
+    async fn if_stored(&self, known: Option<&SizedBlob>) -> Result<Option<SizedBlob>, RepositoryError> {
         let Some(known) = known else { return Ok(None) };
         let stats = self.velod.stat(vec![known.blob]).await?;
         Ok(stats.iter().flatten().any(|stat| stat.complete).then_some(*known))
@@ -116,7 +116,7 @@ impl Exporter {
         known: Option<&Snapshot>,
     ) -> Result<Vec<LfsFile>, RepositoryError> {
         let named = known.map(|known| known.lfs_files.as_slice()).unwrap_or_default();
-        let named: HashMap<LfsOid, Named> = named.iter().map(|file| (file.oid, file.content)).collect();
+        let named: HashMap<LfsOid, SizedBlob> = named.iter().map(|file| (file.oid, file.content)).collect();
         let mut all = Vec::with_capacity(existing.len());
         for oid in existing {
             if let Some(content) = self.if_stored(named.get(&oid)).await? {
@@ -151,7 +151,7 @@ impl Exporter {
                 continue;
             }
             let ingested = self.velod.adopt(stored.size_bytes, stored.file.into()).await?;
-            let content = Named { blob: ingested.blob, size_bytes: ingested.size_bytes };
+            let content = SizedBlob { blob: ingested.blob, size_bytes: ingested.size_bytes };
             lfs_files.push(LfsFile { oid: stored.oid, content });
         }
         Ok(lfs_files)
@@ -163,7 +163,7 @@ impl Exporter {
         repository: &LocalRepository,
         log: &Log,
         changes: &[RefChange],
-    ) -> Result<(Option<Named>, Vec<LfsFile>), RepositoryError> {
+    ) -> Result<(Option<SizedBlob>, Vec<LfsFile>), RepositoryError> {
         let existing = log.tips();
         let mut wanted: Vec<Oid> = changes.iter().filter_map(|change| change.new).collect();
         wanted.retain(|oid| existing.binary_search(oid).is_err());
@@ -184,7 +184,7 @@ impl Exporter {
         let pack = match pack {
             Some((file, size_bytes)) => {
                 let ingested = self.velod.ingest_sized(size_bytes, file.into()).await?;
-                Some(Named { blob: ingested.blob, size_bytes })
+                Some(SizedBlob { blob: ingested.blob, size_bytes })
             }
             None => None,
         };

@@ -14,7 +14,7 @@ use super::error::RepositoryError;
 use super::heads::Head;
 use super::registry::LocalRepository;
 use super::status::StatusReporter;
-use super::takeover::{Manner, Takeovers};
+use super::takeover::{TakeoverMode, Takeovers};
 use crate::cluster::Cluster;
 
 /// Promotes this node when a primary stays down.
@@ -71,7 +71,7 @@ impl Failover {
         let (active, members) = {
             let roster = self.cluster.roster();
             let members = || roster.iter().filter(|entry| !entry.member.record.left);
-            (members().filter(|entry| self.cluster.takes_part(entry)).count(), members().count())
+            (members().filter(|entry| self.cluster.is_active(entry)).count(), members().count())
         };
         if active * 2 <= members {
             return Err(RepositoryError::Refused(format!(
@@ -84,7 +84,7 @@ impl Failover {
         let copies = copies.filter_map(|(node, copy)| Some((copy.ok()?.sequence, Reverse(node))));
         match copies.max() {
             Some((sequence, Reverse(node))) if node == self.node && sequence > 0 => {
-                self.takeovers.promote_repository(&repository.name, Manner::Failover).await
+                self.takeovers.promote_repository(&repository.name, TakeoverMode::Failover).await
             }
             // Another node has a better copy, or none has a usable one.
             _ => Ok(()),

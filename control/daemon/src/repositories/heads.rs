@@ -54,7 +54,7 @@ impl Head {
             id,
             version: record.value().version,
             primary: record.writer(),
-            epoch: record.record.life,
+            epoch: record.record.epoch,
         })
     }
 }
@@ -91,7 +91,7 @@ impl Heads {
     pub(super) fn get(&self, name: &RepositoryName) -> Result<Head, RepositoryError> {
         let refs = self.names.refs();
         let head = refs.live(&ref_name(name)).and_then(|state| Head::of(&state.current));
-        head.ok_or_else(|| RepositoryError::Absent(name.clone()))
+        head.ok_or_else(|| RepositoryError::NotFound(name.clone()))
     }
 
     pub(super) fn own_head(&self, name: &RepositoryName) -> Result<Head, RepositoryError> {
@@ -104,7 +104,7 @@ impl Heads {
 
     pub(super) fn all(&self) -> Vec<(RepositoryName, Head)> {
         let refs = self.names.refs();
-        let heads = refs.beginning_with(REPOSITORIES).filter_map(|state| {
+        let heads = refs.with_prefix(REPOSITORIES).filter_map(|state| {
             let name = state.current.record.name.as_str().strip_prefix(REPOSITORIES)?.parse().ok()?;
             Some((name, Head::of(&state.current)?))
         });
@@ -208,6 +208,6 @@ impl Heads {
 
     /// Returns the error for a write that only `primary` may make.
     pub(super) fn not_primary(&self, name: &RepositoryName, primary: NodeId) -> RepositoryError {
-        RepositoryError::Elsewhere { name: name.clone(), primary: self.describe_node(&primary) }
+        RepositoryError::NotPrimary { name: name.clone(), primary: self.describe_node(&primary) }
     }
 }

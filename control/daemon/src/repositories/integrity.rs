@@ -114,7 +114,7 @@ impl Integrity {
             let git = repository.git.clone();
             found = match blocking(move || git.fsck()).await {
                 Ok(()) => None,
-                Err(RepositoryError::Git(GitError::Refused { said: message, .. })) => Some(message),
+                Err(RepositoryError::Git(GitError::Failed { message, .. })) => Some(message),
                 Err(error) => return Err(error),
             };
             if found.is_none() {

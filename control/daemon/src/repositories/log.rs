@@ -10,7 +10,7 @@ use velo_git::{
     Git, LfsFile, LfsStore, MAX_PREDECESSORS, Oid, Position, Refs, RepositoryName, Snapshot, Update,
     UpdateError, VerifiedUpdate,
 };
-use velo_object::{BlobId, Named, NodeId};
+use velo_object::{BlobId, NodeId, SizedBlob};
 use velo_proto::signed::{Signed, Statement};
 use velo_socket::Priority;
 
@@ -54,7 +54,7 @@ impl Log {
     /// Returns the predecessors that the next update lists.
     pub(super) fn earlier(&self) -> Vec<BlobId> {
         let last = self.last.iter();
-        last.flat_map(|last| std::iter::once(last.id).chain(last.update.earlier.iter().copied()))
+        last.flat_map(|last| std::iter::once(last.id).chain(last.update.predecessors.iter().copied()))
             .take(MAX_PREDECESSORS)
             .collect()
     }
@@ -103,11 +103,11 @@ impl LogStore {
     }
 
     /// Signs an entry and stores it.
-    pub(super) async fn write_entry<T: Statement>(&self, entry: &T) -> Result<Named, RepositoryError> {
+    pub(super) async fn write_entry<T: Statement>(&self, entry: &T) -> Result<SizedBlob, RepositoryError> {
         let signed = self.cluster.identity.load().signer.sign(entry);
         let bytes = postcard::to_stdvec(&signed).expect("plain data");
         let ingested = self.velod.ingest_bytes(BlobId::of(&bytes), bytes).await?;
-        Ok(Named { blob: ingested.blob, size_bytes: ingested.size_bytes })
+        Ok(SizedBlob { blob: ingested.blob, size_bytes: ingested.size_bytes })
     }
 
     async fn read_entry<T: Statement>(
@@ -161,7 +161,7 @@ impl LogStore {
         let zone = &self.cluster.profile.zone;
         let roster = self.cluster.roster();
         let near =
-            roster.iter().filter(|entry| entry.member.record.zone == *zone && self.cluster.takes_part(entry));
+            roster.iter().filter(|entry| entry.member.record.zone == *zone && self.cluster.is_active(entry));
         let near = near.map(|entry| entry.member.node()).filter(|node| *node != primary).take(MAX_SOURCES);
         std::iter::once(primary).chain(near).filter(|node| *node != self.node).collect()
     }
@@ -177,7 +177,7 @@ impl LogStore {
         let missing = |reason: String| RepositoryError::Missing {
             name: name.clone(),
             what: description.to_owned(),
-            why: reason,
+            reason,
         };
         let stats = self.velod.stat(blobs.iter().map(|(id, _)| *id).collect()).await?;
         let absent =
@@ -189,11 +189,11 @@ impl LogStore {
         let job = self.velod.pull(roots, sizes, false, sources.to_vec(), Priority::Interactive).await?;
         let mut progress = self.transfers.follow(job, POLL_INTERVAL).await?;
         let mut searching = false;
-        while progress.goes_on().await.map_err(|ended| missing(ended.to_string()))? {
+        while progress.poll().await.map_err(|ended| missing(ended.to_string()))? {
             if progress.idle() > SEARCH_DELAY && !searching {
                 searching = true;
                 let this = Arc::clone(self);
-                tokio::spawn(async move { this.transfers.feed_job(job).await });
+                tokio::spawn(async move { this.transfers.adopt_job(job).await });
             }
             if progress.idle() > IDLE_TIMEOUT {
                 progress.cancel().await;
@@ -208,7 +208,7 @@ impl LogStore {
         self: &Arc<Self>,
         name: &RepositoryName,
         description: &str,
-        content: impl Iterator<Item = Named>,
+        content: impl Iterator<Item = SizedBlob>,
         sources: &[NodeId],
     ) -> Result<(), RepositoryError> {
         let blobs: Vec<(BlobId, Option<u64>)> =
@@ -255,7 +255,7 @@ impl LogStore {
             }
             let max =
                 usize::try_from(oldest.update.sequence - snapshot.sequence - 1).unwrap_or(MAX_PREDECESSORS);
-            let earlier: Vec<BlobId> = oldest.update.earlier.iter().take(max).copied().collect();
+            let earlier: Vec<BlobId> = oldest.update.predecessors.iter().take(max).copied().collect();
             let wanted: Vec<(BlobId, Option<u64>)> = earlier.iter().map(|id| (*id, None)).collect();
             self.fetch_blobs(name, "a part of the log", &wanted, sources).await?;
             for id in earlier {

@@ -61,7 +61,7 @@ use std::time::Duration;
 use velo_api::Severity;
 use velo_git::{Acknowledgement, CONFLICTS, ObjectIndex, Oid, RefChange, RepositoryName};
 use velo_object::NodeId;
-use velo_proto::questions::{Copy, RepositoryRequest, RepositoryResponse};
+use velo_proto::payloads::{CopyStatus, RepositoryRequest, RepositoryResponse};
 
 use self::acknowledgement::Acknowledgements;
 use self::client::Client;
@@ -89,7 +89,7 @@ use crate::transfers::Jobs;
 
 pub(crate) use error::RepositoryError;
 pub(crate) use heads::SyncPeer;
-pub(crate) use takeover::Manner;
+pub(crate) use takeover::TakeoverMode;
 pub(crate) use transaction::Transaction;
 
 /// The repository service, as the rest of the node sees it.
@@ -263,14 +263,14 @@ impl Repositories {
     }
 
     /// Returns all repositories, each with its primary and the status of the local copy.
-    pub(crate) fn repositories_known(&self) -> Vec<(RepositoryName, NodeId, Option<Copy>)> {
+    pub(crate) fn list(&self) -> Vec<(RepositoryName, NodeId, Option<CopyStatus>)> {
         self.status.list()
     }
 
     /// Collects the status of a repository from all reachable nodes.
     ///
     /// # Errors
-    /// [`RepositoryError::Absent`].
+    /// [`RepositoryError::NotFound`].
     pub(crate) async fn repository_status(
         &self,
         name: &RepositoryName,
@@ -302,7 +302,7 @@ impl Repositories {
     pub(crate) async fn promote_repository(
         &self,
         name: &RepositoryName,
-        mode: Manner,
+        mode: TakeoverMode,
     ) -> Result<(), RepositoryError> {
         self.takeovers.promote_repository(name, mode).await
     }
@@ -320,7 +320,7 @@ impl Repositories {
     ///
     /// # Errors
     /// [`RepositoryError`] if Git must abort.
-    pub(crate) async fn note_transaction(
+    pub(crate) async fn handle_transaction(
         &self,
         name: &RepositoryName,
         transaction: Transaction,
@@ -333,9 +333,9 @@ impl Repositories {
         self.heads.get(name)?;
         let git = self.registry.get_or_insert(name).git.clone();
         if !git.dir().is_dir() {
-            return Err(RepositoryError::NotHere(name.clone()));
+            return Err(RepositoryError::NoLocalCopy(name.clone()));
         }
-        blocking(move || ObjectIndex::new(&git).index()).await
+        blocking(move || ObjectIndex::new(&git).enable()).await
     }
 
     /// Compares all local refs with the log and runs `git fsck`. Returns the problems found.
@@ -349,7 +349,7 @@ impl Repositories {
         let head = self.heads.get(name)?;
         let repository = self.registry.get_or_insert(name);
         if !repository.git.dir().is_dir() {
-            return Err(RepositoryError::NotHere(name.clone()));
+            return Err(RepositoryError::NoLocalCopy(name.clone()));
         }
         if head.primary == self.node {
             self.primary.log_changes(&repository, true).await?;
@@ -383,22 +383,24 @@ impl Repositories {
         request: RepositoryRequest,
     ) -> RepositoryResponse {
         let result = match request {
-            RepositoryRequest::Copy(name) => Ok(RepositoryResponse::Copy(self.status.local_copy(&name))),
-            RepositoryRequest::HandOver(name) => {
-                self.takeovers.hand_over(from, &name).await.map(RepositoryResponse::Last)
+            RepositoryRequest::CopyStatus(name) => {
+                Ok(RepositoryResponse::CopyStatus(self.status.local_copy(&name)))
             }
-            RepositoryRequest::Keep(name, id) => {
-                self.offers.accept(from, &name, id, true).await.map(RepositoryResponse::Last)
+            RepositoryRequest::HandOver(name) => {
+                self.takeovers.hand_over(from, &name).await.map(RepositoryResponse::Head)
+            }
+            RepositoryRequest::OfferConflicts(name, id) => {
+                self.offers.accept(from, &name, id, true).await.map(RepositoryResponse::Head)
             }
             RepositoryRequest::Push(name, id) => {
-                self.offers.accept(from, &name, id, false).await.map(RepositoryResponse::Last)
+                self.offers.accept(from, &name, id, false).await.map(RepositoryResponse::Head)
             }
-            RepositoryRequest::Reached(name, update) => {
-                self.acknowledgements.wait_for_update(&name, update).await.map(RepositoryResponse::Last)
+            RepositoryRequest::WaitForUpdate(name, update) => {
+                self.acknowledgements.wait_for_update(&name, update).await.map(RepositoryResponse::Head)
             }
-            RepositoryRequest::Acknowledge(name, level) => {
+            RepositoryRequest::SetAcknowledgement(name, level) => {
                 let set = self.acknowledgements.set_acknowledgement(&name, level).await;
-                set.and_then(|()| Ok(RepositoryResponse::Last(self.heads.get(&name)?.id)))
+                set.and_then(|()| Ok(RepositoryResponse::Head(self.heads.get(&name)?.id)))
             }
         };
         result.unwrap_or_else(|error| RepositoryResponse::Refused(error.to_string()))

@@ -11,7 +11,7 @@ use velo_git::{
     symbolic_refs,
 };
 use velo_object::{BlobId, NodeId};
-use velo_proto::questions::{RepositoryRequest, RepositoryResponse};
+use velo_proto::payloads::{RepositoryRequest, RepositoryResponse};
 
 use super::acknowledgement::Acknowledgements;
 use super::client::{Client, LOG_WRITE_TIMEOUT};
@@ -73,7 +73,7 @@ impl<'a> IntentGuard<'a> {
     ) -> Result<Self, RepositoryError> {
         let mut intents = repository.intents.lock();
         if intents.is_closed() {
-            return Err(RepositoryError::Moving(repository.name.clone()));
+            return Err(RepositoryError::HandoverInProgress(repository.name.clone()));
         }
         Ok(Self { repository, key: intents.begin_own(id, changes.to_vec()) })
     }
@@ -126,13 +126,13 @@ impl Offers {
         head: Head,
         changes: Vec<RefChange>,
     ) -> Result<BlobId, RepositoryError> {
-        let last = log.last.as_ref().ok_or_else(|| RepositoryError::NotHere(repository.name.clone()))?;
+        let last = log.last.as_ref().ok_or_else(|| RepositoryError::NoLocalCopy(repository.name.clone()))?;
         let (pack, lfs_files) = self.exporter.pack_changes(repository, log, &changes).await?;
         let (sequence, earlier) = (last.update.sequence + 1, log.earlier());
         let update = Update {
             epoch: head.epoch,
             sequence,
-            earlier,
+            predecessors: earlier,
             written_ms: now_ms(),
             pack,
             lfs_files,
@@ -173,7 +173,7 @@ impl Offers {
                 self.heads.describe_node(&head.primary)
             ))
         };
-        let RepositoryResponse::Last(last) = result.map_err(refused)? else {
+        let RepositoryResponse::Head(last) = result.map_err(refused)? else {
             return Err(refused("it sent an unexpected answer".to_owned()));
         };
         // With an outdated head, this node would revert the change that Git is about to make.
@@ -206,12 +206,16 @@ impl Offers {
         };
         let kept = self
             .client
-            .request(head.primary, RepositoryRequest::Keep(repository.name.clone(), offer), LOG_WRITE_TIMEOUT)
+            .request(
+                head.primary,
+                RepositoryRequest::OfferConflicts(repository.name.clone(), offer),
+                LOG_WRITE_TIMEOUT,
+            )
             .await;
         let missing = |reason| RepositoryError::Missing {
             name: repository.name.clone(),
             what: "the primary's confirmation that it keeps a conflict".to_owned(),
-            why: reason,
+            reason,
         };
         kept.map(drop).map_err(missing)
     }
@@ -229,7 +233,7 @@ impl Offers {
             return Err(self.heads.not_primary(name, head.primary));
         }
         if repository.intents.lock().is_closed() {
-            return Err(RepositoryError::Moving(name.clone()));
+            return Err(RepositoryError::HandoverInProgress(name.clone()));
         }
         self.store.fetch_blobs(name, "an update", &[(id, None)], &[from]).await?;
         let VerifiedUpdate { signer, update, .. } = self.store.read_update(name, id).await?;
@@ -270,7 +274,7 @@ impl Offers {
         let result = blocking(move || {
             let quarantine = Quarantine::new(&git)?;
             if let Some((file, offset_bytes, size_bytes)) = &pack {
-                quarantine.take(file, *offset_bytes, *size_bytes)?;
+                quarantine.index_pack(file, *offset_bytes, *size_bytes)?;
             }
             quarantine.check(&changes.iter().filter_map(|change| change.new).collect::<Vec<_>>())?;
             if conflicts {

@@ -8,7 +8,7 @@ use std::time::Instant;
 use velo_git::{
     Acknowledgement, LfsFile, ObjectFormat, RefChange, RepositoryName, Update, VerifiedUpdate, with_symbolic,
 };
-use velo_object::{Named, NodeId};
+use velo_object::{NodeId, SizedBlob};
 
 use super::error::{RepositoryError, blocking};
 use super::etcd::Entry;
@@ -35,10 +35,10 @@ pub(super) struct UpdateDraft {
     pub(super) acknowledgement: Acknowledgement,
     pub(super) format: ObjectFormat,
     pub(super) head: String,
-    pub(super) pack: Option<Named>,
+    pub(super) pack: Option<SizedBlob>,
     pub(super) lfs_files: Vec<LfsFile>,
     pub(super) changes: Vec<RefChange>,
-    pub(super) snapshot: Named,
+    pub(super) snapshot: SizedBlob,
 }
 
 impl UpdateDraft {
@@ -80,14 +80,14 @@ impl Primary {
     ) -> Result<(), RepositoryError> {
         let _adding = self.registry.begin_addition().await;
         if let Ok(head) = self.heads.get(name) {
-            return Err(RepositoryError::Taken {
+            return Err(RepositoryError::AlreadyExists {
                 name: name.clone(),
                 primary: self.heads.describe_node(&head.primary),
             });
         }
         let repository = self.registry.get_or_insert(name);
         if !repository.git.dir().is_dir() {
-            return Err(RepositoryError::NotHere(name.clone()));
+            return Err(RepositoryError::NoLocalCopy(name.clone()));
         }
         let mut log = repository.log.lock().await;
         *log = Log::default();
@@ -130,7 +130,7 @@ impl Primary {
         draft: UpdateDraft,
     ) -> Result<(), RepositoryError> {
         if repository.state.lock().handed_over.is_some_and(|(_, until)| Instant::now() < until) {
-            return Err(RepositoryError::Moving(repository.name.clone()));
+            return Err(RepositoryError::HandoverInProgress(repository.name.clone()));
         }
         // A primary restored from a backup can learn of its later updates at any time. Appending now would
         // fork the log.
@@ -157,7 +157,7 @@ impl Primary {
             repository: repository.name.clone(),
             epoch: head.map_or(0, |head| head.epoch),
             sequence: log.last.as_ref().map_or(0, |last| last.update.sequence) + 1,
-            earlier: log.earlier(),
+            predecessors: log.earlier(),
             written_ms: now_ms(),
             format,
             zones,
@@ -190,7 +190,7 @@ impl Primary {
                 let other = found.filter(|found| found.primary != self.node);
                 return Err(match other {
                     Some(found) => self.heads.not_primary(&repository.name, found.primary),
-                    None => RepositoryError::Moving(repository.name.clone()),
+                    None => RepositoryError::HandoverInProgress(repository.name.clone()),
                 });
             }
         }

@@ -181,7 +181,7 @@ impl Cleanup {
                 // A failure only wastes space.
                 let _ = self.velod.pin(blob(id), false).await;
             }
-            next = link.before().map(|before| before.id);
+            next = link.previous().map(|before| before.id);
         }
     }
 }

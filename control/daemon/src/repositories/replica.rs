@@ -12,7 +12,7 @@ use velo_git::{
     Ancestry, Applied, CONFLICTS, Chain, ChainError, DesiredRefs, Oid, Position, Quarantine, Refs, Snapshot,
     Source, Update, UpdateError, VerifiedUpdate, install,
 };
-use velo_object::{BlobId, Named, NodeId};
+use velo_object::{BlobId, NodeId, SizedBlob};
 
 use super::error::{RepositoryError, blocking};
 use super::heads::{Head, Heads};
@@ -161,10 +161,10 @@ impl Follower {
         if applied.changed > 0 {
             tracing::info!(repository = %repository.name, sequence = last.update.sequence, refs = applied.changed, "the replica is updated");
         }
-        for conflict in &applied.kept {
+        for conflict in &applied.conflicts {
             tracing::warn!(repository = %repository.name, kept = conflict, "a ref was changed here and elsewhere; its local value is kept");
         }
-        Ok(!applied.kept.is_empty())
+        Ok(!applied.conflicts.is_empty())
     }
 
     fn chain_error(&self, repository: &LocalRepository, source: ChainError) -> RepositoryError {
@@ -189,7 +189,7 @@ impl Follower {
                 Ancestry::Diverged => {
                     own.update.undo(&mut base);
                     undone.extend(own.update.changes.iter().map(|change| change.name.clone()));
-                    let Some(before) = own.before() else { return Ok(None) };
+                    let Some(before) = own.previous() else { return Ok(None) };
                     own = self.store.read_update(&repository.name, before.id).await?;
                 }
             }
@@ -205,7 +205,7 @@ impl Follower {
         chain: &mut Chain,
         sources: &[NodeId],
     ) -> Result<(), RepositoryError> {
-        let wanted: Vec<BlobId> = chain.wanted().to_vec();
+        let wanted: Vec<BlobId> = chain.next_ids().to_vec();
         let blobs: Vec<(BlobId, Option<u64>)> = wanted.iter().map(|id| (*id, None)).collect();
         self.store.fetch_blobs(&repository.name, "a part of the log", &blobs, sources).await?;
         for id in wanted {
@@ -279,7 +279,7 @@ impl Follower {
     ) -> Result<Applied, RepositoryError> {
         let content = plan.links.iter().flat_map(|link| link.update.content());
         self.store.fetch_content(&repository.name, "a pack", content, sources).await?;
-        let packs: Vec<Named> = plan.links.iter().filter_map(|link| link.update.pack).collect();
+        let packs: Vec<SizedBlob> = plan.links.iter().filter_map(|link| link.update.pack).collect();
         let mut files = Vec::with_capacity(packs.len());
         for pack in &packs {
             let (file, offset_bytes) = self.store.open_blob(pack.blob).await?;
@@ -309,7 +309,7 @@ impl Follower {
                 .collect();
             let quarantine = Quarantine::new(&git)?;
             for (pack, offset_bytes, size_bytes) in &files {
-                quarantine.take(pack, *offset_bytes, *size_bytes)?;
+                quarantine.index_pack(pack, *offset_bytes, *size_bytes)?;
             }
             quarantine.check(&wanted.values().flatten().copied().collect::<Vec<_>>())?;
             let keep_guard = quarantine.migrate()?;
@@ -370,7 +370,7 @@ impl Follower {
         let found = etcd.read(&repository.name).await?.filter(|found| found.primary == self.node);
         let Some(found) = found.filter(|found| found.head != head.id) else { return Ok(head.id) };
         let next = self.store.read_update(&repository.name, found.head).await?;
-        if next.before().map(|before| before.id) != Some(head.id) {
+        if next.previous().map(|before| before.id) != Some(head.id) {
             return Ok(head.id);
         }
         self.heads.publish(&repository.name, next.id, head.version).await?;

@@ -152,7 +152,7 @@ impl Scheduler {
                 }
                 state.problem = Some(text);
                 let backoff = state.backoff.get_or_insert(Backoff::new(RETRY_DELAYS[0], RETRY_DELAYS[1]));
-                let pause = backoff.pause();
+                let pause = backoff.next_delay();
                 state.retry_at = Some(Instant::now() + pause);
             }
         }
@@ -166,7 +166,7 @@ impl Scheduler {
         scan: bool,
     ) -> Result<(), RepositoryError> {
         if !repository.git.dir().is_dir() {
-            return Err(RepositoryError::NotHere(repository.name.clone()));
+            return Err(RepositoryError::NoLocalCopy(repository.name.clone()));
         }
         let finished = self.journal.complete_abandoned(repository).await?;
         self.primary.log_changes(repository, scan || finished).await?;

@@ -8,7 +8,7 @@ use velo_api::Severity;
 use velo_git::RepositoryName;
 use velo_object::NodeId;
 use velo_object::plural;
-use velo_proto::questions::{Copy, RepositoryRequest, RepositoryResponse};
+use velo_proto::payloads::{CopyStatus, RepositoryRequest, RepositoryResponse};
 
 use super::client::Client;
 use super::error::RepositoryError;
@@ -28,7 +28,7 @@ const MAX_CONFLICTS: usize = 100;
 pub(crate) struct ClusterStatus {
     pub(crate) primary: NodeId,
     /// The status or request error of each node, the primary first.
-    pub(crate) copies: Vec<(NodeId, Result<Copy, String>)>,
+    pub(crate) copies: Vec<(NodeId, Result<CopyStatus, String>)>,
 }
 
 /// Reports the state of local and remote copies.
@@ -42,7 +42,7 @@ pub(super) struct StatusReporter {
 
 impl StatusReporter {
     /// Returns the status of the local copy, if there is one.
-    pub(super) fn local_copy(&self, name: &RepositoryName) -> Option<Copy> {
+    pub(super) fn local_copy(&self, name: &RepositoryName) -> Option<CopyStatus> {
         let repository = self.registry.find(name)?;
         let state = repository.state.lock();
         if !repository.git.dir().is_dir() && state.problem.is_none() {
@@ -55,7 +55,7 @@ impl StatusReporter {
             let (all, have) = (plural::count(all as u64, "ref"), plural::agree(gone as u64, "has", "have"));
             Some(format!("{gone} of {all} {have} disappeared here without a push; the replicas keep them"))
         };
-        Some(Copy {
+        Some(CopyStatus {
             sequence,
             behind_updates: state.newest.saturating_sub(sequence),
             behind_ms: state
@@ -68,7 +68,7 @@ impl StatusReporter {
     }
 
     /// Returns all repositories, each with its primary and the status of the local copy.
-    pub(super) fn list(&self) -> Vec<(RepositoryName, NodeId, Option<Copy>)> {
+    pub(super) fn list(&self) -> Vec<(RepositoryName, NodeId, Option<CopyStatus>)> {
         let heads = self.heads.all().into_iter();
         heads.map(|(name, head)| (name.clone(), head.primary, self.local_copy(&name))).collect()
     }
@@ -76,7 +76,7 @@ impl StatusReporter {
     /// Collects the status of a repository from all reachable nodes.
     ///
     /// # Errors
-    /// [`RepositoryError::Absent`].
+    /// [`RepositoryError::NotFound`].
     pub(super) async fn repository_status(
         &self,
         name: &RepositoryName,
@@ -84,9 +84,10 @@ impl StatusReporter {
         let primary = self.heads.get(name)?.primary;
         let others = self.cluster.reachable();
         let responses = others.into_iter().map(|node| async move {
-            let copy = self.client.request(node, RepositoryRequest::Copy(name.clone()), CALL_TIMEOUT).await;
+            let copy =
+                self.client.request(node, RepositoryRequest::CopyStatus(name.clone()), CALL_TIMEOUT).await;
             match copy {
-                Ok(RepositoryResponse::Copy(copy)) => Some((node, Ok(copy?))),
+                Ok(RepositoryResponse::CopyStatus(copy)) => Some((node, Ok(copy?))),
                 Ok(_) => None,
                 Err(reason) => Some((node, Err(reason))),
             }

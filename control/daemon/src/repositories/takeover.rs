@@ -15,7 +15,7 @@ use tokio::sync::Notify;
 use tokio::time::Instant;
 use velo_git::RepositoryName;
 use velo_object::{BlobId, NodeId};
-use velo_proto::questions::{RepositoryRequest, RepositoryResponse};
+use velo_proto::payloads::{RepositoryRequest, RepositoryResponse};
 
 use super::client::{Client, LOG_WRITE_TIMEOUT};
 use super::error::RepositoryError;
@@ -34,9 +34,9 @@ const HANDOVER_WINDOW: Duration = Duration::from_secs(10);
 
 /// The kind of takeover.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Manner {
+pub(crate) enum TakeoverMode {
     /// The current primary hands over.
-    Asked,
+    Handover,
     /// The operator allows it even if the primary does not respond.
     Forced,
     /// Automatic failover.
@@ -70,7 +70,7 @@ impl Takeovers {
         self.reclaim(&repository).await?;
         let successor = repository.state.lock().handed_over;
         if successor.is_some_and(|(other, until)| other != to && std::time::Instant::now() < until) {
-            return Err(RepositoryError::Moving(name.clone()));
+            return Err(RepositoryError::HandoverInProgress(name.clone()));
         }
         // The same successor may repeat its request.
         repository.state.lock().handed_over = None;
@@ -123,7 +123,7 @@ impl Takeovers {
     pub(super) async fn promote_repository(
         &self,
         name: &RepositoryName,
-        mode: Manner,
+        mode: TakeoverMode,
     ) -> Result<(), RepositoryError> {
         let (before, primary) = self.heads.current_primary(name).await?;
         if before.primary == self.node && primary == self.node {
@@ -131,7 +131,7 @@ impl Takeovers {
         }
         let repository = self.registry.get_or_insert(name);
         if !repository.git.dir().is_dir() {
-            return Err(RepositoryError::NotHere(name.clone()));
+            return Err(RepositoryError::NoLocalCopy(name.clone()));
         }
         if self.reclaim(&repository).await? {
             return Ok(());
@@ -139,7 +139,8 @@ impl Takeovers {
         // This may take long, so it comes before the primary stops accepting pushes.
         self.integrity.ensure_intact(&repository).await?;
         // Probe first, so that an unreachable primary does not cost the long handover timeout.
-        let probe = self.client.request(primary, RepositoryRequest::Copy(name.clone()), CALL_TIMEOUT).await;
+        let probe =
+            self.client.request(primary, RepositoryRequest::CopyStatus(name.clone()), CALL_TIMEOUT).await;
         let handed_over = match probe {
             Ok(_) => {
                 self.client
@@ -155,14 +156,14 @@ impl Takeovers {
         }
         let mut handed_over_head = None;
         match handed_over {
-            Ok(RepositoryResponse::Last(last)) => {
+            Ok(RepositoryResponse::Head(last)) => {
                 handed_over_head = Some(last);
                 self.heads.wait_for(name, last, primary).await?;
                 _ = self.follower.follow_log(&repository, false).await?;
             }
-            Err(reason) if mode == Manner::Asked => {
+            Err(reason) if mode == TakeoverMode::Handover => {
                 let primary = self.heads.describe_node(&primary);
-                return Err(RepositoryError::Silent { name: name.clone(), primary, why: reason });
+                return Err(RepositoryError::PrimaryUnreachable { name: name.clone(), primary, reason });
             }
             // This node knows only its own log, and keeps its unlogged changes.
             _ if before.primary == self.node => {}
@@ -177,7 +178,7 @@ impl Takeovers {
         }
         let mut log = repository.log.lock().await;
         self.follower.ensure_loaded(&repository, &mut log, before).await?;
-        let last = log.position().ok_or_else(|| RepositoryError::NotHere(name.clone()))?;
+        let last = log.position().ok_or_else(|| RepositoryError::NoLocalCopy(name.clone()))?;
         let head = self.heads.get(name)?;
         if head.primary == self.node && before.primary != self.node {
             // A concurrent promotion has succeeded.
@@ -193,13 +194,13 @@ impl Takeovers {
         if let Some(etcd) = self.heads.etcd() {
             let found = etcd.read(name).await?;
             let next = Entry { primary: self.node, head: last.id };
-            if mode == Manner::Failover && found.is_some_and(|found| found.head != last.id) {
+            if mode == TakeoverMode::Failover && found.is_some_and(|found| found.head != last.id) {
                 return Err(RepositoryError::Refused(format!(
                     "the newest update of `{name}` has not reached this node: `velo repo promote --force {name}` continues without it"
                 )));
             }
             let other = found.map(|found| found.primary).filter(|primary| *primary != self.node);
-            let absent = other.filter(|_| mode == Manner::Failover);
+            let absent = other.filter(|_| mode == TakeoverMode::Failover);
             if let Err(current) = etcd.compare_and_swap(name, found, next, absent.as_ref()).await? {
                 if absent.is_some() && current == found {
                     return Err(RepositoryError::Refused(

@@ -7,13 +7,13 @@ use std::process::Command;
 use std::sync::Arc;
 
 use velo_git::{Acknowledgement, Oid, RefChange, Update};
-use velo_object::{BlobId, Named};
+use velo_object::{BlobId, SizedBlob};
 use velo_proto::refs::Change;
 
 use super::etcd::Entry;
 use super::etcd::tests::Server as Etcd;
 use super::heads::{blob, ref_name};
-use super::{Manner, RepositoryError};
+use super::{RepositoryError, TakeoverMode};
 use crate::services::Services;
 use crate::tests::{Node, cluster, cluster_of, until};
 
@@ -108,7 +108,7 @@ impl Pair {
         let good = primary.repositories.heads.get(&name).expect("there").id;
         let mut update = last.update.clone();
         update.sequence += 1;
-        update.earlier.insert(0, last.id);
+        update.predecessors.insert(0, last.id);
         update.pack = None;
         corrupt(&mut update);
         let entry = primary.repositories.scheduler.store.write_entry(&update).await.expect("written");
@@ -147,7 +147,7 @@ async fn invalid_updates_are_rejected_and_change_nothing() {
     let message = pair
         .refuse(|update| {
             main(update, "refs/heads/next", next);
-            update.pack = Some(Named { blob: garbage, size_bytes: 12 });
+            update.pack = Some(SizedBlob { blob: garbage, size_bytes: 12 });
         })
         .await;
     assert!(message.contains("index-pack"), "{message}");
@@ -177,7 +177,7 @@ async fn a_former_primary_unpins_its_log_after_the_next_snapshot() {
     let [one, other] = [0, 1].map(|at: usize| &pair.nodes[at]);
     let pins = |node: &Node| node.velod.state.lock().pins.clone();
     assert!(!pins(one).is_empty(), "a primary keeps its log");
-    other.services.repositories.promote_repository(&name, Manner::Asked).await.expect("promoted");
+    other.services.repositories.promote_repository(&name, TakeoverMode::Handover).await.expect("promoted");
     let repository = one.services.repositories.registry.get_or_insert(&name);
     one.services.repositories.scheduler.cleanup.release_former_logs(&repository).await.expect("checked");
     assert!(!pins(one).is_empty(), "the next one may not have it yet");
@@ -227,7 +227,7 @@ async fn etcd_fences_a_primary_that_was_replaced_during_a_partition() {
 
     // The primary is partitioned from the other node, but not from etcd.
     net.cut(pair.nodes[0].id(), true);
-    other.repositories.promote_repository(&name, Manner::Forced).await.expect("promoted");
+    other.repositories.promote_repository(&name, TakeoverMode::Forced).await.expect("promoted");
     assert_eq!(one.repositories.heads.get(&name).expect("there").primary, one.node, "it does not know");
     commit(&pair.origin, "three");
     let refused = one
@@ -237,7 +237,7 @@ async fn etcd_fences_a_primary_that_was_replaced_during_a_partition() {
         .await
         .expect_err("it was replaced");
     assert!(
-        matches!(&refused, RepositoryError::Elsewhere { primary, .. } if primary.contains(&other.node.short())),
+        matches!(&refused, RepositoryError::NotPrimary { primary, .. } if primary.contains(&other.node.short())),
         "{refused}"
     );
     commit(&pair.copy, "another three");
@@ -249,16 +249,19 @@ async fn etcd_fences_a_primary_that_was_replaced_during_a_partition() {
         .expect("it is the primary now");
 
     // The former primary trusts etcd rather than its own table of names.
-    let silent =
-        one.repositories.promote_repository(&name, Manner::Asked).await.expect_err("the other one is");
+    let silent = one
+        .repositories
+        .promote_repository(&name, TakeoverMode::Handover)
+        .await
+        .expect_err("the other one is");
     assert!(
-        matches!(&silent, RepositoryError::Silent { primary, .. } if primary.contains(&other.node.short())),
+        matches!(&silent, RepositoryError::PrimaryUnreachable { primary, .. } if primary.contains(&other.node.short())),
         "{silent}"
     );
     net.cut(pair.nodes[0].id(), false);
     share(&pair.nodes[1], &pair.nodes[0]);
     let three = git(&pair.origin, &["rev-parse", "main"]);
-    one.repositories.promote_repository(&name, Manner::Asked).await.expect("promoted");
+    one.repositories.promote_repository(&name, TakeoverMode::Handover).await.expect("promoted");
     assert_eq!(one.repositories.heads.get(&name).expect("there").primary, one.node);
     assert_eq!(git(&pair.origin, &["rev-parse", "main"]), git(&pair.copy, &["rev-parse", "main"]));
     let kept = format!("refs/velo/conflict/{}/heads/main-{three}", one.node.short());
@@ -275,7 +278,7 @@ async fn etcd_fences_a_primary_that_was_replaced_during_a_partition() {
     let found = service.read(&name).await.expect("it answers").expect("an entry");
     let next = Entry { primary: other.node, head: found.head };
     service.compare_and_swap(&name, Some(found), next, None).await.expect("it answers").expect("changed");
-    other.repositories.promote_repository(&name, Manner::Asked).await.expect("promoted");
+    other.repositories.promote_repository(&name, TakeoverMode::Handover).await.expect("promoted");
     assert_eq!(other.repositories.heads.get(&name).expect("there").primary, other.node);
 
     drop(etcd);

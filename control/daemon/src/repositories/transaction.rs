@@ -86,7 +86,7 @@ impl Transactions {
                 {
                     let mut intents = repository.intents.lock();
                     if intents.is_closed() {
-                        return Err(RepositoryError::Moving(name.clone()));
+                        return Err(RepositoryError::HandoverInProgress(name.clone()));
                     }
                     intents.active.insert(key, intent.clone());
                 }

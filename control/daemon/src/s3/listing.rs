@@ -236,7 +236,7 @@ mod tests {
     use std::collections::BTreeSet;
 
     use proptest::prelude::*;
-    use velo_object::{BlobId, EntryKind, Named, TreeBuilder, path_order};
+    use velo_object::{BlobId, EntryKind, SizedBlob, TreeBuilder, path_order};
 
     use super::*;
 
@@ -249,7 +249,7 @@ mod tests {
         let mut files: Vec<_> = paths.iter().filter(is_file).collect();
         files.sort_by(|a, b| path_order(a, b));
         let (mut builder, content) =
-            (TreeBuilder::new(), Named { blob: BlobId::of(b"a"), size_bytes: 1 << 20 });
+            (TreeBuilder::new(), SizedBlob { blob: BlobId::of(b"a"), size_bytes: 1 << 20 });
         for path in files {
             builder.content(path, EntryKind::File, content, 0).expect("an entry");
         }

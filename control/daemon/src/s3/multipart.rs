@@ -17,7 +17,7 @@ use futures_util::StreamExt as _;
 use parking_lot::Mutex;
 use quick_xml::escape::escape;
 use tokio::sync::OnceCell;
-use velo_object::Named;
+use velo_object::SizedBlob;
 
 use super::error::{Code, S3Error, XML};
 use super::node::S3Node;
@@ -25,7 +25,7 @@ use super::payload::{ReceivedBody, declared_length, receive, temporary_file};
 use super::publish::{Publisher, UploadTarget};
 use super::signature::Authorization;
 use crate::endpoint::ApiError;
-use crate::remote::{Element, Pour, RemoteError};
+use crate::remote::{Element, PipeWriter, RemoteError};
 use crate::velod::VelodError;
 
 /// Maximum number of open uploads. Each holds a file descriptor.
@@ -217,16 +217,16 @@ impl Upload {
                     file.read_exact_at(&mut bytes, range.start).map(|()| Bytes::from(bytes))
                 });
                 let read = read.await.map_err(std::io::Error::other).and_then(|read| read);
-                read.map_err(|error| RemoteError::Failed { url: String::new(), why: error.to_string() })
+                read.map_err(|error| RemoteError::Failed { url: String::new(), reason: error.to_string() })
             }
         });
         let failed = |error: ApiError| S3Error::from(error);
         let pipe = |error: std::io::Error| failed(VelodError::Down(error.to_string()).into());
-        let (writer, reader) = Pour::new(chunks.boxed(), "").map_err(pipe)?;
+        let (writer, reader) = PipeWriter::new(chunks.boxed(), "").map_err(pipe)?;
         let (ingested, written) = tokio::join!(node.velod().ingest_sized(size_bytes, reader), writer.run());
         written.map_err(|error| failed(error.into()))?;
         let blob = ingested.map_err(|error| failed(error.into()))?.blob;
-        publisher.put(node, self.target.clone(), Named { blob, size_bytes }).await?;
+        publisher.put(node, self.target.clone(), SizedBlob { blob, size_bytes }).await?;
         self.parts.lock().take();
         Ok(blob.to_hex())
     }

@@ -4,8 +4,8 @@ use std::path::Path;
 use std::sync::Arc;
 
 use async_trait::async_trait;
-use velo_object::Named;
-use velo_proto::questions::SourceFile;
+use velo_object::SizedBlob;
+use velo_proto::payloads::SourceFile;
 use velo_proto::refs::Change;
 
 use crate::endpoint::Node;
@@ -31,7 +31,7 @@ pub(crate) trait S3Node: Node {
 
     /// Records the content of an object that was written through this node, so that it need not be
     /// downloaded.
-    async fn record_upload(&self, object: &SourceFile, content: Named) -> Result<(), VelodError>;
+    async fn record_upload(&self, object: &SourceFile, content: SizedBlob) -> Result<(), VelodError>;
 
     /// Updates a name of the cluster.
     async fn update_name(&self, change: Change) -> Result<(), ChangeError>;

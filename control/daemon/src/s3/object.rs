@@ -15,7 +15,7 @@ use axum::http::{HeaderMap, HeaderName, HeaderValue, Method, StatusCode, header}
 use axum::response::{IntoResponse as _, Response};
 use futures_util::TryStreamExt as _;
 use parking_lot::Mutex;
-use velo_proto::questions::SourceFile;
+use velo_proto::payloads::SourceFile;
 
 use super::conditions::{Outcome, evaluate};
 use super::error::{Code, S3Error};

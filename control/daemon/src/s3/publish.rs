@@ -12,7 +12,7 @@ use std::sync::Arc;
 use parking_lot::Mutex;
 use tokio::sync::oneshot;
 use velo_object::{
-    BlobId, Entry, EntryKind, Lookup, Named, ObjectId, ObjectKind, PACKED_FILE_BYTES, Readers, Tree,
+    BlobId, Entry, EntryKind, Lookup, ObjectId, ObjectKind, PACKED_FILE_BYTES, Readers, SizedBlob, Tree,
     path_order,
 };
 use velo_proto::refs::{Change, RefError, RefName, is_internal};
@@ -41,7 +41,7 @@ pub(super) struct UploadTarget {
 /// An uploaded file that is waiting to be added to a tree.
 struct PendingFile {
     path: String,
-    content: Named,
+    content: SizedBlob,
     done: oneshot::Sender<Result<(), S3Error>>,
 }
 
@@ -92,7 +92,7 @@ impl Publisher {
         &self,
         node: &Arc<dyn S3Node>,
         target: UploadTarget,
-        content: Named,
+        content: SizedBlob,
     ) -> Result<(), S3Error> {
         let UploadTarget { name, path } = target;
         let state = Arc::clone(self.0.lock().entry(name.clone()).or_default());
@@ -196,7 +196,7 @@ async fn merge(
     new: &[PendingFile],
 ) -> Result<ObjectId, S3Error> {
     let velod = node.velod();
-    let mut added: HashMap<&[u8], Named> = HashMap::new();
+    let mut added: HashMap<&[u8], SizedBlob> = HashMap::new();
     added.extend(new.iter().map(|new| (new.path.as_bytes(), new.content)));
     let mut small_files: HashMap<BlobId, SmallFileSource> =
         added.values().map(|content| (content.blob, SmallFileSource::Stored)).collect();

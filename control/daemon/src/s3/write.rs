@@ -8,7 +8,7 @@ use std::sync::Arc;
 use axum::body::Body;
 use axum::http::{HeaderMap, HeaderName, HeaderValue, Method, header};
 use axum::response::Response;
-use velo_object::Named;
+use velo_object::SizedBlob;
 
 use super::error::{Code, S3Error};
 use super::multipart::upload_response;
@@ -157,11 +157,11 @@ impl Endpoint {
     }
 
     /// Adds a temporary file to the store.
-    async fn store(&self, file: &std::fs::File, size_bytes: u64) -> Result<Named, S3Error> {
+    async fn store(&self, file: &std::fs::File, size_bytes: u64) -> Result<SizedBlob, S3Error> {
         let file = file.try_clone().map_err(|error| S3Error::new(Code::InternalError, error))?;
         let ingested = self.node.velod().adopt(size_bytes, file.into()).await;
         let ingested = ingested.map_err(|error| S3Error::from(ApiError::from(error)))?;
-        Ok(Named { blob: ingested.blob, size_bytes })
+        Ok(SizedBlob { blob: ingested.blob, size_bytes })
     }
 
     async fn write_bucket(

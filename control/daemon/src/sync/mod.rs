@@ -13,7 +13,7 @@ use futures_util::future::join_all;
 use parking_lot::Mutex;
 use velo_object::NodeId;
 use velo_proto::membership::Liveness;
-use velo_proto::messages::{Knowledge, MAX_RECORDS, News, PAGE_NAMES, PeerRequest, PeerResponse};
+use velo_proto::messages::{MAX_RECORDS, PAGE_NAMES, PeerRequest, PeerResponse, SignedRecord, SyncSummary};
 use velo_proto::refs::{RefRecord, Refs};
 use velo_proto::replication::Policies;
 use velo_proto::signed::Signed;
@@ -42,35 +42,35 @@ fn log_rejected(from: NodeId, results: &[Result<bool, String>]) {
 
 /// Merges signed records of one kind.
 #[async_trait]
-pub(crate) trait TakeRecords: Send + Sync {
+pub(crate) trait RecordSink: Send + Sync {
     /// Returns for each record whether it was new, or the reason for its failure.
-    async fn take(&self, from: NodeId, records: Vec<Signed>) -> Vec<Result<bool, String>>;
+    async fn merge(&self, from: NodeId, records: Vec<Signed>) -> Vec<Result<bool, String>>;
 }
 
 #[async_trait]
-impl TakeRecords for Arc<Names> {
-    async fn take(&self, from: NodeId, records: Vec<Signed>) -> Vec<Result<bool, String>> {
+impl RecordSink for Arc<Names> {
+    async fn merge(&self, from: NodeId, records: Vec<Signed>) -> Vec<Result<bool, String>> {
         self.apply_refs(from, records).await
     }
 }
 
 #[async_trait]
-impl TakeRecords for Arc<Replication> {
-    async fn take(&self, _: NodeId, records: Vec<Signed>) -> Vec<Result<bool, String>> {
+impl RecordSink for Arc<Replication> {
+    async fn merge(&self, _: NodeId, records: Vec<Signed>) -> Vec<Result<bool, String>> {
         self.apply_policies(records).await
     }
 }
 
 /// A table that is replicated to all members.
-pub(crate) struct Shared<T> {
+pub(crate) struct ReplicatedTable<T> {
     /// The local records.
     table: Arc<Mutex<T>>,
     /// The service that merges new records.
-    sink: Box<dyn TakeRecords>,
+    sink: Box<dyn RecordSink>,
 }
 
-impl<T> Shared<T> {
-    pub(crate) fn new(known: Arc<Mutex<T>>, sink: impl TakeRecords + 'static) -> Self {
+impl<T> ReplicatedTable<T> {
+    pub(crate) fn new(known: Arc<Mutex<T>>, sink: impl RecordSink + 'static) -> Self {
         Self { table: known, sink: Box::new(sink) }
     }
 }
@@ -80,22 +80,26 @@ pub(crate) struct AntiEntropy {
     peers: Peers,
     metrics: Arc<Metrics>,
     cluster: Arc<Cluster>,
-    names: Shared<Refs>,
-    policies: Shared<Policies>,
+    names: ReplicatedTable<Refs>,
+    policies: ReplicatedTable<Policies>,
 }
 
 impl AntiEntropy {
-    pub(crate) fn new(cluster: Arc<Cluster>, names: Shared<Refs>, policies: Shared<Policies>) -> Self {
+    pub(crate) fn new(
+        cluster: Arc<Cluster>,
+        names: ReplicatedTable<Refs>,
+        policies: ReplicatedTable<Policies>,
+    ) -> Self {
         let peers = cluster.peers();
         Self { metrics: Arc::clone(&peers.metrics), peers, cluster, names, policies }
     }
 
-    pub(crate) fn knowledge(&self) -> Knowledge {
+    pub(crate) fn summary(&self) -> SyncSummary {
         let members = self.cluster.roster().versions();
         let gossip_epoch = self.cluster.keyring.lock().epoch();
         let revoked_serial = self.cluster.revocations().serial();
         let policies = self.policies.table.lock().digest(now_ms());
-        Knowledge {
+        SyncSummary {
             members,
             revoked_serial,
             gossip_epoch,
@@ -105,29 +109,29 @@ impl AntiEntropy {
     }
 
     /// Responds to a peer's summary with the records that it lacks. The revocation list comes first.
-    pub(crate) fn answer_sync(&self, theirs: &Knowledge) -> PeerResponse {
+    pub(crate) fn handle_sync(&self, theirs: &SyncSummary) -> PeerResponse {
         let mut updates = Vec::new();
         let revoked_serial = {
             let revocations = self.cluster.revocations();
             let newer = revocations.serial() > theirs.revoked_serial;
-            updates.extend(revocations.signed().filter(|_| newer).cloned().map(News::Revoked));
+            updates.extend(revocations.signed().filter(|_| newer).cloned().map(SignedRecord::Revoked));
             revocations.serial()
         };
         let gossip_epoch = {
             let keyring = self.cluster.keyring.lock();
             let newer = keyring.epoch() > theirs.gossip_epoch;
-            updates.extend(keyring.signed().filter(|_| newer).cloned().map(News::GossipKey));
+            updates.extend(keyring.signed().filter(|_| newer).cloned().map(SignedRecord::GossipKey));
             keyring.epoch()
         };
         let (members, want_members) = self.cluster.roster().compare(&theirs.members);
-        updates.extend(members.into_iter().take(MAX_RECORDS).map(News::Member));
+        updates.extend(members.into_iter().take(MAX_RECORDS).map(SignedRecord::Member));
         let refs = self.names.table.lock().digest(now_ms());
         let policies = self.policies.table.lock().digest(now_ms());
-        PeerResponse::Sync { news: updates, want_members, revoked_serial, gossip_epoch, refs, policies }
+        PeerResponse::Sync { records: updates, want_members, revoked_serial, gossip_epoch, refs, policies }
     }
 
     /// Responds to one page of a peer's name digests.
-    pub(crate) fn answer_names(&self, request: &PeerRequest) -> Option<PeerResponse> {
+    pub(crate) fn handle_names(&self, request: &PeerRequest) -> Option<PeerResponse> {
         let PeerRequest::Names { after, page, last } = request else { return None };
         let (records, want) =
             self.names.table.lock().compare(after.as_ref(), page, *last, MAX_RECORDS, now_ms());
@@ -139,27 +143,36 @@ impl AntiEntropy {
     /// # Errors
     /// [`PeerError`].
     pub(crate) async fn sync_with(&self, node: NodeId) -> Result<(), PeerError> {
-        let mine = self.knowledge();
-        let reply = self.peers.ask(node, &PeerRequest::Sync(Box::new(mine.clone())), CALL_TIMEOUT).await?;
-        let PeerResponse::Sync { news: updates, want_members, revoked_serial, gossip_epoch, refs, policies } =
-            reply
+        let mine = self.summary();
+        let reply =
+            self.peers.request(node, &PeerRequest::Sync(Box::new(mine.clone())), CALL_TIMEOUT).await?;
+        let PeerResponse::Sync {
+            records: updates,
+            want_members,
+            revoked_serial,
+            gossip_epoch,
+            refs,
+            policies,
+        } = reply
         else {
             return Err(PeerError::Unexpected(node));
         };
         let updates = updates.into_iter().take(MAX_RECORDS + 2).collect();
-        log_rejected(node, &self.apply_news(node, updates).await);
+        log_rejected(node, &self.apply_records(node, updates).await);
         let mut push = Vec::new();
         if mine.revoked_serial > revoked_serial {
-            push.extend(self.cluster.revocations().signed().cloned().map(News::Revoked));
+            push.extend(self.cluster.revocations().signed().cloned().map(SignedRecord::Revoked));
         }
         if mine.gossip_epoch > gossip_epoch {
-            push.extend(self.cluster.keyring.lock().signed().cloned().map(News::GossipKey));
+            push.extend(self.cluster.keyring.lock().signed().cloned().map(SignedRecord::GossipKey));
         }
         if want_members {
-            push.extend(self.cluster.next_member_records(MAX_RECORDS - 2).into_iter().map(News::Member));
+            push.extend(
+                self.cluster.next_member_records(MAX_RECORDS - 2).into_iter().map(SignedRecord::Member),
+            );
         }
         if !push.is_empty() {
-            self.peers.ask(node, &PeerRequest::Push(push), PUSH_TIMEOUT).await?;
+            self.peers.request(node, &PeerRequest::Push(push), PUSH_TIMEOUT).await?;
         }
         if refs != self.names.table.lock().digest(now_ms()) {
             self.sync_names(node).await?;
@@ -223,7 +236,7 @@ impl AntiEntropy {
             let until = page.last().map(|digest| digest.name.clone());
             let reply = self
                 .peers
-                .ask(node, &PeerRequest::Names { after: after.clone(), page, last }, CALL_TIMEOUT)
+                .request(node, &PeerRequest::Names { after: after.clone(), page, last }, CALL_TIMEOUT)
                 .await?;
             let PeerResponse::Names { records, want } = reply else {
                 return Err(PeerError::Unexpected(node));
@@ -233,15 +246,15 @@ impl AntiEntropy {
                 .then(|| records.last()?.read::<RefRecord>().ok().map(|record| record.name))
                 .flatten()
                 .filter(|name| after.as_ref().is_none_or(|after| name > after));
-            let records = records.into_iter().take(MAX_RECORDS).map(News::Ref).collect();
-            log_rejected(node, &self.apply_news(node, records).await);
-            let wanted: Vec<News> = {
+            let records = records.into_iter().take(MAX_RECORDS).map(SignedRecord::Ref).collect();
+            log_rejected(node, &self.apply_records(node, records).await);
+            let wanted: Vec<SignedRecord> = {
                 let refs = self.names.table.lock();
                 let state = want.iter().take(MAX_RECORDS).filter_map(|name| refs.get(name));
-                state.map(|state| News::Ref(state.current.signed.clone())).collect()
+                state.map(|state| SignedRecord::Ref(state.current.signed.clone())).collect()
             };
             if !wanted.is_empty() {
-                self.peers.ask(node, &PeerRequest::Push(wanted), PUSH_TIMEOUT).await?;
+                self.peers.request(node, &PeerRequest::Push(wanted), PUSH_TIMEOUT).await?;
             }
             after = match cut {
                 Some(name) => Some(name),
@@ -284,16 +297,24 @@ impl AntiEntropy {
     }
 
     /// Merges records from a member. Returns for each whether it was new, or the reason for its failure.
-    pub(crate) async fn apply_news(&self, from: NodeId, updates: Vec<News>) -> Vec<Result<bool, String>> {
+    pub(crate) async fn apply_records(
+        &self,
+        from: NodeId,
+        updates: Vec<SignedRecord>,
+    ) -> Vec<Result<bool, String>> {
         let mut results: Vec<Result<bool, String>> = vec![Ok(false); updates.len()];
         let (mut members, mut refs, mut policies) = (Vec::new(), Vec::new(), Vec::new());
         for (index, updates) in updates.into_iter().enumerate() {
             match updates {
-                News::Revoked(signed) => results[index] = self.cluster.apply_revocations(&signed).await,
-                News::GossipKey(signed) => results[index] = self.cluster.apply_gossip_key(&signed).await,
-                News::Member(signed) => members.push((index, signed)),
-                News::Ref(signed) => refs.push((index, signed)),
-                News::Policy(signed) => policies.push((index, signed)),
+                SignedRecord::Revoked(signed) => {
+                    results[index] = self.cluster.apply_revocations(&signed).await
+                }
+                SignedRecord::GossipKey(signed) => {
+                    results[index] = self.cluster.apply_gossip_key(&signed).await
+                }
+                SignedRecord::Member(signed) => members.push((index, signed)),
+                SignedRecord::Ref(signed) => refs.push((index, signed)),
+                SignedRecord::Policy(signed) => policies.push((index, signed)),
             }
         }
         // Members come first, because names and policies need a known signer.
@@ -305,12 +326,12 @@ impl AntiEntropy {
         let (indexes, refs): (Vec<usize>, Vec<Signed>) = refs.into_iter().unzip();
         indexes
             .into_iter()
-            .zip(self.names.sink.take(from, refs).await)
+            .zip(self.names.sink.merge(from, refs).await)
             .for_each(|(at, new)| results[at] = new);
         let (indexes, policies): (Vec<usize>, Vec<Signed>) = policies.into_iter().unzip();
         indexes
             .into_iter()
-            .zip(self.policies.sink.take(from, policies).await)
+            .zip(self.policies.sink.merge(from, policies).await)
             .for_each(|(at, new)| results[at] = new);
         results
     }

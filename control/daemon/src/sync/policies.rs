@@ -3,8 +3,8 @@
 use std::ops::Range;
 
 use velo_object::NodeId;
-use velo_proto::messages::{MAX_RECORDS, News, PeerRequest, PeerResponse};
-use velo_proto::replication::PARTS;
+use velo_proto::messages::{MAX_RECORDS, PeerRequest, PeerResponse, SignedRecord};
+use velo_proto::replication::PARTITIONS;
 
 use super::{AntiEntropy, log_rejected};
 use crate::now_ms;
@@ -17,12 +17,12 @@ impl AntiEntropy {
     /// Exchanges policies with a member whose digest differs.
     pub(super) async fn sync_policies(&self, node: NodeId) -> Result<(), PeerError> {
         let mut theirs = Vec::new();
-        if self.sync_parts(node, 0..PARTS, &mut theirs).await? {
+        if self.sync_parts(node, 0..PARTITIONS, &mut theirs).await? {
             return Ok(());
         }
         // The differences exceed one message, and a repeat would return the same ones. A single partition
         // fits.
-        for part in 0..PARTS {
+        for part in 0..PARTITIONS {
             self.sync_parts(node, part..part + 1, &mut theirs).await?;
         }
         Ok(())
@@ -52,14 +52,14 @@ impl AntiEntropy {
             if mine == *theirs {
                 return Ok(all);
             }
-            let reply = self.peers.ask(node, &PeerRequest::Policies(mine), CALL_TIMEOUT).await?;
+            let reply = self.peers.request(node, &PeerRequest::Policies(mine), CALL_TIMEOUT).await?;
             let PeerResponse::Policies { policies, digests } = reply else {
                 return Err(PeerError::Unexpected(node));
             };
             *theirs = digests;
             all = policies.len() < MAX_RECORDS;
             let results =
-                self.policies.sink.take(node, policies.into_iter().take(MAX_RECORDS).collect()).await;
+                self.policies.sink.merge(node, policies.into_iter().take(MAX_RECORDS).collect()).await;
             log_rejected(node, &results);
             if all || parts.len() > 1 || !results.contains(&Ok(true)) {
                 break;
@@ -79,8 +79,8 @@ impl AntiEntropy {
         };
         all &= push.len() < MAX_RECORDS;
         if !push.is_empty() {
-            let push = push.into_iter().map(News::Policy).collect();
-            self.peers.ask(node, &PeerRequest::Push(push), PUSH_TIMEOUT).await?;
+            let push = push.into_iter().map(SignedRecord::Policy).collect();
+            self.peers.request(node, &PeerRequest::Push(push), PUSH_TIMEOUT).await?;
         }
         Ok(all)
     }

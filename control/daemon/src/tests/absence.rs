@@ -8,13 +8,13 @@ use tokio::net::UdpSocket;
 use velo_config::Paths;
 use velo_object::{BlobId, NodeId, ObjectId, ObjectKind};
 use velo_proto::membership::{CheckedMember, KEPT_ABSENT, MAX_MEMBERS, MemberRecord};
-use velo_proto::messages::{News, PeerRequest};
-use velo_proto::refs::{CheckedRef, Held, RefRecord, Value};
-use velo_proto::replication::{Policies, Seen, Wanted};
+use velo_proto::messages::{PeerRequest, SignedRecord};
+use velo_proto::refs::{CheckedRef, RefRecord, RefState, Value};
+use velo_proto::replication::{CopyRequirement, CopyState, Policies};
 
 use super::{Node, cluster, until};
 use crate::cluster::authority;
-use crate::cluster::finder::Duplicates;
+use crate::cluster::finder::DuplicateProber;
 use crate::cluster::identity::Identity;
 use crate::now_ms;
 use crate::peers::PeerError;
@@ -27,7 +27,7 @@ fn id(kind: ObjectKind, n: u32) -> ObjectId {
 /// Signs policies with `by`, and merges them directly into `all`.
 fn set_policies(by: &Services, all: &[&Node], kind: ObjectKind, count: u32, copies: Option<u16>) {
     for n in 0..count {
-        let wanted = copies.map(|copies| Wanted::new(copies, Default::default()).expect("good"));
+        let wanted = copies.map(|copies| CopyRequirement::new(copies, Default::default()).expect("good"));
         let signer = &by.cluster.identity.load().signer;
         let policy = by.replication.policies.lock().set(by.cluster.id, id(kind, n), wanted, signer, now_ms());
         let policy = policy.expect("enough space");
@@ -65,12 +65,12 @@ async fn a_member_learns_thousands_of_names_in_one_exchange() {
         let record = RefRecord {
             cluster: nodes[0].services.cluster.id,
             name: format!("many/{n:05}").parse().expect("a name"),
-            life: 1,
+            epoch: 1,
             created_ms: 1,
             values: vec![Value { id: Some(id(ObjectKind::Blob, 1)), version: 1, written_ms: 1 }],
         };
         let current = CheckedRef { signed: signing.signer.sign(&record), record };
-        nodes[0].services.names.refs().restore(Held { current, lost: None });
+        nodes[0].services.names.refs().restore(RefState { current, lost: None });
     }
     let known = |node: &Node| node.services.names.refs().iter_live().count();
     nodes[1].services.sync.sync_with(nodes[0].id()).await.expect("synced");
@@ -114,7 +114,7 @@ async fn an_expired_certificate_is_renewed_for_the_same_key() {
     }
     let (authority, away) = (nodes[0].id(), &nodes[1]);
     let response =
-        away.services.cluster.peers().ask(authority, &PeerRequest::Clock, Duration::from_secs(1)).await;
+        away.services.cluster.peers().request(authority, &PeerRequest::Clock, Duration::from_secs(1)).await;
     assert!(matches!(response, Err(PeerError::Expired(_))), "{response:?}");
     away.services.admission.renew().await.expect("renewed");
     assert!(away.services.cluster.identity.load().expires_ms > now_ms() + 29 * 24 * 3_600_000);
@@ -137,7 +137,7 @@ async fn an_expired_certificate_is_renewed_for_the_same_key() {
 async fn start_times_increase_with_any_clock() {
     let (mut nodes, _net) = cluster(1, None).await;
     let ahead = now_ms() + 3_600_000;
-    crate::cluster::stamp::keep(&nodes[0].services.velod, ahead).await.expect("kept");
+    crate::cluster::stamp::save(&nodes[0].services.velod, ahead).await.expect("kept");
     let mut last = ahead;
     for _ in 0..3 {
         nodes[0].restart().await;
@@ -171,17 +171,17 @@ async fn a_full_roster_evicts_expired_members() {
     let record = RefRecord {
         cluster: services.cluster.id,
         name: "x".parse().expect("a name"),
-        life: 1,
+        epoch: 1,
         created_ms: 1,
         values: vec![Value { id: Some(id(ObjectKind::Blob, 1)), version: 1, written_ms: 1 }],
     };
-    services.names.refs().restore(Held { current: CheckedRef { record, signed }, lost: None });
-    assert!(!services.cluster.roster().has_room_for(&nodes[1].id()));
-    assert_eq!(services.sync.apply_record(nodes[1].id(), News::Member(newcomer)).await, Ok(true));
+    services.names.refs().restore(RefState { current: CheckedRef { record, signed }, lost: None });
+    assert!(!services.cluster.roster().has_capacity_for(&nodes[1].id()));
+    assert_eq!(services.sync.apply_record(nodes[1].id(), SignedRecord::Member(newcomer)).await, Ok(true));
     let roster = services.cluster.roster();
     assert!(roster.get(&nodes[1].id()).is_some() && roster.get(&services.node).is_some());
     assert!(roster.get(&writer).is_some() && roster.get(&gone(1).node()).is_none());
-    assert!(CheckedMember::has_ended(&gone(1), now_ms()) && !own.has_ended(now_ms()));
+    assert!(CheckedMember::has_expired(&gone(1), now_ms()) && !own.has_expired(now_ms()));
 }
 
 #[tokio::test]
@@ -195,21 +195,21 @@ async fn expired_members_are_deleted_and_do_not_return_from_peers() {
         .map(|(signer, version)| signer.sign(&MemberRecord { version, left: true, ..own.clone() }));
     nodes[0].services.cluster.apply_members(records.collect()).await;
     // The oldest has signed a policy.
-    let wanted = Some(Wanted::new(1, Default::default()).expect("good"));
+    let wanted = Some(CopyRequirement::new(1, Default::default()).expect("good"));
     let policy = Policies::default().set(own.cluster, id(ObjectKind::Blob, 1), wanted, &absent[0], 1);
     nodes[0].services.replication.policies.lock().merge(policy.expect("enough space"));
     let known = |node: &Node| node.services.cluster.roster().len() - 2;
     nodes[1].services.sync.sync_with(nodes[0].id()).await.expect("synced");
     assert_eq!(known(&nodes[1]), KEPT_ABSENT + 3);
 
-    nodes[0].services.cluster.forget_absent_members().await;
+    nodes[0].services.cluster.expire_absent_members().await;
     assert_eq!(known(&nodes[0]), KEPT_ABSENT + 1);
     nodes[1].services.sync.sync_with(nodes[0].id()).await.expect("synced");
     assert_eq!(known(&nodes[0]), KEPT_ABSENT + 1, "they are not asked for");
     // A node that still has these records includes them in its response.
     nodes[0].services.sync.sync_with(nodes[1].id()).await.expect("synced");
     for node in &nodes {
-        node.services.cluster.forget_absent_members().await;
+        node.services.cluster.expire_absent_members().await;
     }
     nodes[0].services.sync.sync_with(nodes[1].id()).await.expect("synced");
     nodes[0].restart().await;
@@ -235,13 +235,13 @@ async fn a_drained_member_reports_new_copies_as_failed() {
     let (drained, wanted) = (&nodes[1].services, id(ObjectKind::Blob, 1));
     let here = ObjectId { kind: ObjectKind::Blob, blob: nodes[1].velod.state.lock().store(b"here") };
     for id in [wanted, here] {
-        let copies = Some(Wanted::new(2, Default::default()).expect("good"));
+        let copies = Some(CopyRequirement::new(2, Default::default()).expect("good"));
         nodes[0].services.replication.set_policy(id, copies).await.expect("set");
     }
     until("it knows the policies", || drained.replication.policies.lock().iter().count() == 2).await;
     drained.cluster.drained.store(true, Ordering::Relaxed);
     tokio::spawn(Arc::clone(&drained.replication).replication_loop());
-    drained.replication.take_order(nodes[0].id(), &[wanted, here], &[]).await;
+    drained.replication.apply_order(nodes[0].id(), &[wanted, here], &[]).await;
     until("both were looked at", || {
         let keeper = drained.replication.keeper.lock();
         keeper.is_failing(&wanted) && keeper.is_kept(&here) == Some(true)
@@ -249,23 +249,24 @@ async fn a_drained_member_reports_new_copies_as_failed() {
     .await;
     let copies = drained.replication.copies(&[wanted, here]).await.expect("asked");
     assert!(
-        matches!(copies[0], Some(Seen { moving: false, failed: true, complete: false, .. })),
+        matches!(copies[0], Some(CopyState { moving: false, failed: true, complete: false, .. })),
         "{copies:?}"
     );
-    assert!(matches!(copies[1], Some(Seen { complete: true, failed: false, .. })), "{copies:?}");
+    assert!(matches!(copies[1], Some(CopyState { complete: true, failed: false, .. })), "{copies:?}");
 }
 
 /// Starts a duplicate of a node with this uptime.
-async fn start_duplicate(of: &Node, ran: Duration) -> Arc<Duplicates> {
+async fn start_duplicate(of: &Node, ran: Duration) -> Arc<DuplicateProber> {
     let socket = UdpSocket::bind("127.0.0.1:0").await.expect("a socket");
     let gossip = socket.local_addr().expect("its address");
-    let duplicate = Duplicates::new(of.services.cluster.identity.load_full(), gossip, Instant::now() - ran);
+    let duplicate =
+        DuplicateProber::new(of.services.cluster.identity.load_full(), gossip, Instant::now() - ran);
     let duplicate = Arc::new(duplicate.expect("randomness"));
     let answering = Arc::clone(&duplicate);
     tokio::spawn(async move {
         let mut buffer = [0; 2048];
         while let Ok((len, from)) = socket.recv_from(&mut buffer).await {
-            if let Some((response, _)) = answering.answer(&buffer[..len]) {
+            if let Some((response, _)) = answering.respond(&buffer[..len]) {
                 socket.send_to(&response, from).await.expect("sent");
             }
         }
@@ -281,19 +282,22 @@ async fn the_younger_duplicate_yields() {
         let own = node.services.cluster.own.lock().clone().expect("its record").record;
         let started_ms = own.started_ms + 1;
         let record = MemberRecord { version: own.version + 1000, started_ms, gossip, ..own };
-        News::Member(node.services.cluster.identity.load().signer.sign(&record))
+        SignedRecord::Member(node.services.cluster.identity.load().signer.sign(&record))
     };
     let finder = |node: &Node| {
         let services = &node.services;
         let started = Instant::now() - Duration::from_secs(10);
-        let found =
-            Duplicates::new(services.cluster.identity.load_full(), services.cluster.profile.gossip, started);
+        let found = DuplicateProber::new(
+            services.cluster.identity.load_full(),
+            services.cluster.profile.gossip,
+            started,
+        );
         Arc::new(found.expect("randomness"))
     };
 
     let newer = start_duplicate(&nodes[1], Duration::ZERO).await;
     let original = &nodes[1];
-    original.services.cluster.look_for_older(finder(original)).await.expect("nobody is older");
+    original.services.cluster.check_for_older_duplicate(finder(original)).await.expect("nobody is older");
     let received =
         original.services.sync.apply_record(nodes[0].id(), foreign_record(original, newer.gossip())).await;
     assert_eq!(received, Ok(true));
@@ -315,5 +319,5 @@ async fn the_younger_duplicate_yields() {
     assert_eq!(original.velod.state.lock().revoked, [nodes[0].id()], "its sessions end");
     // The node does not restart while the older duplicate runs.
     nodes[1].restart().await;
-    assert!(nodes[1].services.cluster.look_for_older(finder(&nodes[1])).await.is_err());
+    assert!(nodes[1].services.cluster.check_for_older_duplicate(finder(&nodes[1])).await.is_err());
 }

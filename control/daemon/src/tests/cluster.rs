@@ -4,8 +4,8 @@ use std::time::Duration;
 
 use velo_config::Paths;
 use velo_object::{BlobId, ObjectId, ObjectKind};
-use velo_proto::messages::{Knowledge, News, PeerRequest, PeerResponse};
-use velo_proto::refs::{Change, CheckedRef, Held, RefError, RefRecord, Value};
+use velo_proto::messages::{PeerRequest, PeerResponse, SignedRecord, SyncSummary};
+use velo_proto::refs::{Change, CheckedRef, RefError, RefRecord, RefState, Value};
 use velo_proto::signed::Signed;
 use velo_socket::join::{JOIN_VERSION, JoinRequest};
 
@@ -169,12 +169,13 @@ async fn names_with_unknown_signers_or_implausible_numbers_are_rejected() {
     let record = |epoch, version| RefRecord {
         cluster: nodes[0].services.cluster.id,
         name: "x".parse().expect("a name"),
-        life: epoch,
+        epoch,
         created_ms: 1,
         values: vec![Value { id: Some(id(6)), version, written_ms: now }],
     };
     let outsider = crate::tests::signer();
-    let apply = |record: Signed| nodes[0].services.sync.apply_record(nodes[2].id(), News::Ref(record));
+    let apply =
+        |record: Signed| nodes[0].services.sync.apply_record(nodes[2].id(), SignedRecord::Ref(record));
     let refused = apply(outsider.sign(&record(now, 2))).await.expect_err("nobody knows the signer");
     assert!(refused.contains("never a member"), "{refused}");
     let insider = nodes[2].services.cluster.identity.load_full();
@@ -186,7 +187,10 @@ async fn names_with_unknown_signers_or_implausible_numbers_are_rejected() {
     // the name after a revocation.
     let max = insider.signer.sign(&record(velo_proto::refs::highest_number(now), now));
     for node in &nodes[..2] {
-        assert_eq!(node.services.sync.apply_record(nodes[2].id(), News::Ref(max.clone())).await, Ok(true));
+        assert_eq!(
+            node.services.sync.apply_record(nodes[2].id(), SignedRecord::Ref(max.clone())).await,
+            Ok(true)
+        );
     }
     assert_eq!(nodes[1].services.metrics.ref_conflicts.get(), 1);
     nodes[0].services.admission.revoke(nodes[2].id()).await.expect("revoked");
@@ -198,19 +202,19 @@ async fn names_with_unknown_signers_or_implausible_numbers_are_rejected() {
 #[tokio::test]
 async fn tombstones_expire_except_on_their_writer() {
     let (mut nodes, _net) = cluster(2, None).await;
-    let long_ago = crate::now_ms() - velo_proto::refs::TOMBSTONE_LIFE_MS - 1000;
+    let long_ago = crate::now_ms() - velo_proto::refs::TOMBSTONE_LIFETIME_MS - 1000;
     let signing = nodes[0].services.cluster.identity.load_full();
     let dead = |name: &str| RefRecord {
         cluster: nodes[0].services.cluster.id,
         name: name.parse().expect("a name"),
-        life: 1,
+        epoch: 1,
         created_ms: 1,
         values: vec![Value { id: None, version: 2, written_ms: long_ago }],
     };
     for node in &nodes {
         let record = dead("gone");
         let current = CheckedRef { signed: signing.signer.sign(&record), record };
-        let held = Held { current, lost: None };
+        let held = RefState { current, lost: None };
         node.services
             .velod
             .metadata_put(crate::metadata::REFS, b"gone", Some(held.encode()))
@@ -219,7 +223,7 @@ async fn tombstones_expire_except_on_their_writer() {
     }
     for node in &mut nodes {
         node.restart().await;
-        node.services.names.forget_names().await;
+        node.services.names.expire_tombstones().await;
         node.restart().await;
     }
     let known =
@@ -237,7 +241,7 @@ async fn revocation_excludes_the_node_and_rotates_the_gossip_key() {
     assert!(nodes[0].services.admission.revoke(nodes[0].id()).await.is_err(), "not itself");
     let before = epoch(&nodes[0]);
     let done = nodes[0].services.admission.revoke(revoked).await.expect("revoked");
-    assert_eq!((done.told, done.silent), (vec![nodes[1].id()], vec![]));
+    assert_eq!((done.confirmed, done.unconfirmed), (vec![nodes[1].id()], vec![]));
     for node in &nodes[..2] {
         assert!(
             node.services.cluster.revoked(&revoked) && node.services.cluster.roster().get(&revoked).is_none()
@@ -248,7 +252,7 @@ async fn revocation_excludes_the_node_and_rotates_the_gossip_key() {
         assert!(Paths::new(node.dir.path().to_owned()).revoked().exists());
     }
     assert_eq!(epoch(&nodes[2]), before, "it does not get the new key");
-    let knowledge = Knowledge {
+    let knowledge = SyncSummary {
         members: vec![],
         revoked_serial: 0,
         gossip_epoch: None,
@@ -259,12 +263,15 @@ async fn revocation_excludes_the_node_and_rotates_the_gossip_key() {
         .services
         .cluster
         .peers()
-        .ask(nodes[1].id(), &PeerRequest::Sync(Box::new(knowledge)), Duration::from_secs(1))
+        .request(nodes[1].id(), &PeerRequest::Sync(Box::new(knowledge)), Duration::from_secs(1))
         .await;
     assert!(matches!(response, Err(PeerError::Unreachable(..))), "{response:?}");
     // Its record is rejected if a peer sends it, and its names can be taken over.
     let record = nodes[2].services.cluster.own_record().expect("its record");
-    assert_eq!(nodes[1].services.sync.apply_record(nodes[1].id(), News::Member(record)).await, Ok(false));
+    assert_eq!(
+        nodes[1].services.sync.apply_record(nodes[1].id(), SignedRecord::Member(record)).await,
+        Ok(false)
+    );
     let taken = nodes[1].services.names.change_ref(set("theirs", 2, Some(1))).await.expect("taken over");
     assert_eq!(taken.current.writer(), nodes[1].id());
 
@@ -289,7 +296,7 @@ async fn anti_entropy_delivers_a_missed_revocation() {
     let (nodes, net) = cluster(3, None).await;
     net.cut(nodes[1].id(), true);
     let done = nodes[0].services.admission.revoke(nodes[2].id()).await.expect("revoked");
-    assert_eq!(done.silent, [nodes[1].id()]);
+    assert_eq!(done.unconfirmed, [nodes[1].id()]);
     net.cut(nodes[1].id(), false);
     nodes[1].services.sync.sync_with(nodes[0].id()).await.expect("synced");
     assert!(nodes[1].services.cluster.revoked(&nodes[2].id()));
@@ -301,8 +308,17 @@ async fn anti_entropy_delivers_a_missed_revocation() {
             serial: 9,
             revoked: vec![],
         });
-    assert!(nodes[0].services.sync.apply_record(nodes[1].id(), News::Revoked(forged.clone())).await.is_err());
-    assert!(nodes[0].services.sync.apply_record(nodes[1].id(), News::GossipKey(forged)).await.is_err());
+    assert!(
+        nodes[0]
+            .services
+            .sync
+            .apply_record(nodes[1].id(), SignedRecord::Revoked(forged.clone()))
+            .await
+            .is_err()
+    );
+    assert!(
+        nodes[0].services.sync.apply_record(nodes[1].id(), SignedRecord::GossipKey(forged)).await.is_err()
+    );
 }
 
 #[tokio::test]
@@ -333,16 +349,17 @@ async fn a_member_that_cannot_keep_a_revocation_has_not_confirmed_it() {
     let list = Paths::new(nodes[1].dir.path().to_owned()).revoked();
     std::fs::create_dir_all(list.join("in-the-way")).expect("a folder");
     let done = nodes[0].services.admission.revoke(nodes[2].id()).await.expect("revoked");
-    assert_eq!((done.told, done.silent), (vec![], vec![nodes[1].id()]));
+    assert_eq!((done.confirmed, done.unconfirmed), (vec![], vec![nodes[1].id()]));
     assert!(!nodes[1].services.cluster.revoked(&nodes[2].id()));
     std::fs::remove_dir_all(&list).expect("removed");
     nodes[1].services.sync.sync_with(nodes[0].id()).await.expect("synced");
     assert!(nodes[1].services.cluster.revoked(&nodes[2].id()), "it hears of it again");
 
-    let known = PeerRequest::Push(vec![News::Revoked(
+    let known = PeerRequest::Push(vec![SignedRecord::Revoked(
         nodes[0].services.cluster.revocations().signed().expect("one").clone(),
     )]);
-    let response = nodes[0].services.cluster.peers().ask(nodes[1].id(), &known, Duration::from_secs(1)).await;
+    let response =
+        nodes[0].services.cluster.peers().request(nodes[1].id(), &known, Duration::from_secs(1)).await;
     assert!(matches!(response, Ok(PeerResponse::Done)), "what is known is confirmed: {response:?}");
     let forged =
         nodes[0].services.cluster.identity.load().signer.sign(&crate::cluster::authority::RevocationList {
@@ -351,10 +368,11 @@ async fn a_member_that_cannot_keep_a_revocation_has_not_confirmed_it() {
             revoked: vec![],
         });
     let news = PeerRequest::Push(vec![
-        News::Member(nodes[0].services.cluster.own_record().expect("one")),
-        News::Revoked(forged),
+        SignedRecord::Member(nodes[0].services.cluster.own_record().expect("one")),
+        SignedRecord::Revoked(forged),
     ]);
-    let response = nodes[0].services.cluster.peers().ask(nodes[1].id(), &news, Duration::from_secs(1)).await;
+    let response =
+        nodes[0].services.cluster.peers().request(nodes[1].id(), &news, Duration::from_secs(1)).await;
     assert!(
         matches!(&response, Ok(PeerResponse::Refused(refused)) if refused.len() == 1 && refused[0].0 == 1),
         "{response:?}"
@@ -403,7 +421,7 @@ async fn certificates_renew_themselves() {
         .services
         .cluster
         .peers()
-        .ask(nodes[0].id(), &PeerRequest::Renew { request }, Duration::from_secs(1))
+        .request(nodes[0].id(), &PeerRequest::Renew { request }, Duration::from_secs(1))
         .await;
     assert!(response.is_err(), "a certificate for another key: {response:?}");
 }
@@ -414,7 +432,7 @@ async fn calls_that_exceed_limits_or_make_no_sense_are_refused() {
     let ids = vec![BlobId::of(b"x"); velo_proto::messages::MAX_IDS + 1];
     let request = |request: PeerRequest| {
         let (services, node) = (nodes[1].services.clone(), nodes[0].id());
-        async move { services.cluster.peers().ask(node, &request, Duration::from_secs(1)).await }
+        async move { services.cluster.peers().request(node, &request, Duration::from_secs(1)).await }
     };
     assert!(request(PeerRequest::Have { ids, pulling: false }).await.is_err());
     assert!(request(PeerRequest::Renew { request: vec![0; 20_000] }).await.is_err());
@@ -428,10 +446,10 @@ async fn calls_that_exceed_limits_or_make_no_sense_are_refused() {
 
 #[tokio::test]
 async fn policies_reach_all_members_also_those_that_were_away() {
-    use velo_proto::replication::Wanted;
+    use velo_proto::replication::CopyRequirement;
     let (mut nodes, net) = cluster(3, None).await;
     net.cut(nodes[2].id(), true);
-    let wanted = |copies| Some(Wanted::new(copies, Default::default()).expect("good"));
+    let wanted = |copies| Some(CopyRequirement::new(copies, Default::default()).expect("good"));
     for n in 0..20 {
         nodes[1].services.replication.set_policy(id(n), wanted(2)).await.expect("set");
     }
@@ -452,6 +470,6 @@ async fn policies_reach_all_members_also_those_that_were_away() {
         &outsider,
         0,
     );
-    let forged = News::Policy(policy.expect("enough space").signed);
+    let forged = SignedRecord::Policy(policy.expect("enough space").signed);
     assert!(nodes[0].services.sync.apply_record(nodes[1].id(), forged).await.is_err());
 }

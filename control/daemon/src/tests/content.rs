@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use velo_object::{BlobId, EntryKind, Named, ObjectId, ObjectKind, TreeBuilder};
+use velo_object::{BlobId, EntryKind, ObjectId, ObjectKind, SizedBlob, TreeBuilder};
 use velo_socket::{ErrorCode, JobState, Priority};
 
 use super::{Node, cluster, cluster_where, until};
@@ -32,7 +32,7 @@ async fn holders_and_other_pullers_become_sources() {
     until("the second knows the holder and the first", || both(&nodes[2], second, [0, 1])).await;
     until("the first knows the second", || both(&nodes[1], first, [0, 2])).await;
 
-    let mut responses = nodes[3].services.directory.search(&[root.blob], crate::directory::Purpose::Show);
+    let mut responses = nodes[3].services.directory.search(&[root.blob], crate::directory::Purpose::List);
     let mut found = Vec::new();
     while let Some((node, holdings)) = responses.recv().await {
         found.extend(
@@ -62,8 +62,9 @@ async fn false_index_entries_are_invalidated() {
     let indexers = nodes[5].services.directory.index().indexers(key);
     assert_eq!(indexers.len(), 2, "one zone");
     let indexing = || nodes.iter().filter(|node| indexers.contains(&node.id()));
-    let named =
-        |node: &Node, key| node.services.directory.named(nodes[5].id(), &[key], false, 32).nodes().to_vec();
+    let named = |node: &Node, key| {
+        node.services.directory.lookup_local(nodes[5].id(), &[key], false, 32).nodes().to_vec()
+    };
     until("both know the holder", || indexing().all(|node| named(node, key) == [nodes[0].id()])).await;
 
     let liar = &nodes[1].services;
@@ -126,8 +127,8 @@ async fn a_holder_that_comes_later_is_found_and_silent_members_do_not_delay() {
         .pull(vec![root], vec![None], false, vec![], Priority::Normal)
         .await
         .expect("a job");
-    assert_eq!(nodes[1].services.transfers.feed_job(direct).await.expect("fed"), [nodes[0].id()]);
-    let none = nodes[1].services.transfers.feed_job(9999).await;
+    assert_eq!(nodes[1].services.transfers.adopt_job(direct).await.expect("fed"), [nodes[0].id()]);
+    let none = nodes[1].services.transfers.adopt_job(9999).await;
     assert!(matches!(none, Err(VelodError::Refused(error)) if error.code == ErrorCode::NotFound));
 }
 
@@ -161,7 +162,7 @@ fn tree(node: &Node) -> (ObjectId, BlobId) {
     let mut state = node.velod.state.lock();
     let file = state.store(&large);
     let mut builder = TreeBuilder::new();
-    let named = Named { blob: file, size_bytes: large.len() as u64 };
+    let named = SizedBlob { blob: file, size_bytes: large.len() as u64 };
     builder.content(b"large", EntryKind::File, named, 0).expect("an entry");
     let table = builder.finish(&[]).expect("a tree").into_bytes();
     (ObjectId { kind: ObjectKind::Tree, blob: state.store(&table) }, file)
@@ -306,12 +307,12 @@ async fn jobs_that_nobody_wants_do_not_wait_for_ever() {
     let wanted = nodes[0].services.transfers.pull(vec![root], false, Priority::Normal).await.expect("a job");
     for _ in 0..59 {
         tokio::time::sleep(Duration::from_secs(60)).await;
-        nodes[0].services.transfers.feed_job(wanted).await.expect("asked");
+        nodes[0].services.transfers.adopt_job(wanted).await.expect("asked");
     }
     assert_eq!(state(left), JobState::Waiting);
     for _ in 0..2 {
         tokio::time::sleep(Duration::from_secs(60)).await;
-        nodes[0].services.transfers.feed_job(wanted).await.expect("asked");
+        nodes[0].services.transfers.adopt_job(wanted).await.expect("asked");
     }
     assert_eq!(state(left), JobState::Cancelled);
     assert_eq!(state(wanted), JobState::Waiting, "somebody asks about it");
@@ -331,7 +332,7 @@ async fn uploads_with_a_hash_mismatch_are_rejected() {
     assert!(matches!(origin.put(&nodes[0].services.velod, no_tree).await, Err(OriginError::Tree { .. })));
     for bad in ["", "/tmp", "s3://", "file://relative", "file:///no/such/folder/here"] {
         assert!(
-            crate::transfers::origin::Origin::open(bad, &crate::remote::Places::default()).is_err(),
+            crate::transfers::origin::Origin::open(bad, &crate::remote::ObjectStores::default()).is_err(),
             "{bad}"
         );
     }

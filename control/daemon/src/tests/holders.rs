@@ -29,7 +29,7 @@ async fn a_second_holder_does_all_that_the_first_can() {
     compare(&nodes).await;
     let holders = |node: &Node| {
         let roster = node.services.cluster.roster();
-        roster.holders().map(|entry| entry.member.record.name.clone()).collect::<Vec<_>>()
+        roster.authority_holders().map(|entry| entry.member.record.name.clone()).collect::<Vec<_>>()
     };
     for node in &nodes {
         let mut holders = holders(node);

@@ -1,10 +1,10 @@
 //! Tests of several control services on an in-memory network.
 
 mod absence;
-mod alone;
 mod cluster;
 mod content;
 mod holders;
+mod isolated;
 mod layers;
 
 use std::path::Path;
@@ -15,13 +15,13 @@ use tempfile::TempDir;
 use tokio::task::AbortHandle;
 use velo_config::Paths;
 use velo_object::NodeId;
-use velo_proto::messages::News;
+use velo_proto::messages::SignedRecord;
 use velo_proto::signed::Signer;
 use velo_socket::join::{JOIN_VERSION, JoinRequest, Joined};
 
 use crate::cluster::identity::Identity;
 use crate::cluster::{Profile, authority};
-use crate::remote::Places;
+use crate::remote::ObjectStores;
 use crate::services::{Services, Setup};
 use crate::sync::AntiEntropy;
 use crate::transfers::origin::Origin;
@@ -60,8 +60,8 @@ impl Node {
 
 impl AntiEntropy {
     /// Merges one record.
-    pub(crate) async fn apply_record(&self, from: NodeId, news: News) -> Result<bool, String> {
-        self.apply_news(from, vec![news]).await.pop().expect("one answer")
+    pub(crate) async fn apply_record(&self, from: NodeId, news: SignedRecord) -> Result<bool, String> {
+        self.apply_records(from, vec![news]).await.pop().expect("one answer")
     }
 }
 
@@ -71,7 +71,7 @@ fn profile(name: &str, port: u16) -> Profile {
         zone: "z".to_owned(),
         addresses: vec![([127, 0, 0, 1], port).into()],
         gossip: ([127, 0, 0, 1], port).into(),
-        reach: None,
+        address_resolver: None,
         fabrics: vec!["tcp".to_owned()],
         seeds: Vec::new(),
     }
@@ -89,7 +89,7 @@ fn setup(dir: &TempDir, name: &str, port: u16) -> Setup {
 }
 
 async fn begin(setup: Setup, velod: &Fake, origin: Option<Origin>) -> (Arc<Services>, AbortHandle) {
-    let services = Services::open(setup, Velod::new(velod.clone()), origin, None, Places::default())
+    let services = Services::open(setup, Velod::new(velod.clone()), origin, None, ObjectStores::default())
         .await
         .expect("started");
     services.cluster.publish(false, true).await;
@@ -143,7 +143,7 @@ pub(crate) async fn cluster_of<'a>(
     let open = |node| {
         origin(node).map(|path| {
             let url = format!("file://{}", path.display());
-            Origin::open(&url, &Places::default()).expect("a folder")
+            Origin::open(&url, &ObjectStores::default()).expect("a folder")
         })
     };
     let dir = tempfile::tempdir().expect("a directory");

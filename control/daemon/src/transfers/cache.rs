@@ -15,19 +15,19 @@ use redis::{AsyncConnectionConfig, Client, RedisError, RedisResult};
 use velo_object::{BlobId, Outboard};
 use velo_proto::backoff::Backoff;
 
-use crate::remote::{provide_tls, redact_urls_in};
+use crate::remote::{install_tls_provider, redact_urls_in};
 
 /// First and maximum backoff between attempts to reach a failed cache.
-const TRY_AGAIN: [Duration; 2] = [Duration::from_millis(500), Duration::from_secs(30)];
+const RECONNECT_BACKOFF: [Duration; 2] = [Duration::from_millis(500), Duration::from_secs(30)];
 
 /// Interval between health checks.
-const CHECK_EVERY: Duration = Duration::from_secs(2);
+const CHECK_INTERVAL: Duration = Duration::from_secs(2);
 
 /// Pause of all writes after the cache has refused one.
-const WRITE_AGAIN: Duration = Duration::from_secs(30);
+const WRITE_BACKOFF: Duration = Duration::from_secs(30);
 
 /// Key used for health checks.
-const CHECKED: &str = "velo:1:";
+const HEALTH_KEY: &str = "velo:1:";
 
 /// An invalid cache URL.
 #[derive(Debug, thiserror::Error)]
@@ -36,7 +36,7 @@ pub(crate) struct CacheError(RedisError);
 
 /// Result of a lookup.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) enum Looked {
+pub(crate) enum LookupResult {
     /// The verified value.
     Found(Vec<u8>),
     Absent,
@@ -127,7 +127,7 @@ impl Value {
         }
     }
 
-    fn is(&self, value: &[u8]) -> bool {
+    fn matches(&self, value: &[u8]) -> bool {
         match self {
             Self::Content(blob) => BlobId::of(value) == *blob,
             Self::Outboard(blob, size_bytes) => {
@@ -143,7 +143,7 @@ impl Cache {
         if config.url.is_empty() {
             return Ok(None);
         }
-        provide_tls();
+        install_tls_provider();
         Ok(Some(Arc::new(Self {
             client: Client::open(config.url.as_str()).map_err(CacheError)?,
             limit_bytes: config.limit.0,
@@ -154,7 +154,7 @@ impl Cache {
         })))
     }
 
-    pub(crate) fn takes(&self, size_bytes: u64) -> bool {
+    pub(crate) fn accepts(&self, size_bytes: u64) -> bool {
         size_bytes <= self.limit_bytes
     }
 
@@ -171,7 +171,7 @@ impl Cache {
     }
 
     /// Runs a command within the deadline, and records a failure in the state.
-    async fn ask<T: redis::FromRedisValue>(
+    async fn execute<T: redis::FromRedisValue>(
         self: &Arc<Self>,
         key: &str,
         command: redis::Cmd,
@@ -199,7 +199,7 @@ impl Cache {
         let mut state = self.state.lock();
         match fault {
             Fault::Writes => {
-                let again = state.full.replace((reason, Instant::now() + WRITE_AGAIN)).is_some();
+                let again = state.full.replace((reason, Instant::now() + WRITE_BACKOFF)).is_some();
                 drop(state);
                 if !again {
                     tracing::warn!(error, cache = ?self, "the cache rejects writes: {reason}");
@@ -219,9 +219,9 @@ impl Cache {
 
     /// Retries the key that failed until a read succeeds. `PING` would succeed even while reads are refused.
     async fn recover(self: Arc<Self>, key: String) {
-        let mut pauses = Backoff::new(TRY_AGAIN[0], TRY_AGAIN[1]);
+        let mut pauses = Backoff::new(RECONNECT_BACKOFF[0], RECONNECT_BACKOFF[1]);
         loop {
-            tokio::time::sleep(pauses.pause()).await;
+            tokio::time::sleep(pauses.next_delay()).await;
             *self.connection.lock().await = None;
             let response = async {
                 redis::cmd("STRLEN").arg(&key).query_async::<u64>(&mut self.connected().await?).await
@@ -243,7 +243,7 @@ impl Cache {
     }
 
     /// Describes the current fault and its remedy.
-    pub(crate) fn trouble(&self) -> Option<String> {
+    pub(crate) fn problem(&self) -> Option<String> {
         let state = self.state.lock();
         let (lost, reason) = match (state.down, state.full) {
             (Some(reason), _) => {
@@ -259,40 +259,42 @@ impl Cache {
     pub(crate) async fn check_loop(self: Arc<Self>) {
         loop {
             self.check().await;
-            tokio::time::sleep(CHECK_EVERY).await;
+            tokio::time::sleep(CHECK_INTERVAL).await;
         }
     }
 
     /// Detects failure and recovery even while there are no lookups.
     async fn check(self: &Arc<Self>) {
         let mut command = redis::cmd("STRLEN");
-        command.arg(CHECKED);
-        self.ask::<u64>(CHECKED, command, false).await;
+        command.arg(HEALTH_KEY);
+        self.execute::<u64>(HEALTH_KEY, command, false).await;
         // Only a write shows that writes work again. It is skipped during the pause.
         if self.state.lock().full.is_some() {
             let mut command = redis::cmd("SET");
-            command.arg(CHECKED).arg("").arg("EX").arg(60);
-            self.ask::<String>(CHECKED, command, true).await;
+            command.arg(HEALTH_KEY).arg("").arg("EX").arg(60);
+            self.execute::<String>(HEALTH_KEY, command, true).await;
         }
     }
 
     /// Reads and verifies an entry.
-    pub(crate) async fn get(self: &Arc<Self>, wanted: Value) -> Looked {
+    pub(crate) async fn get(self: &Arc<Self>, wanted: Value) -> LookupResult {
         let key = wanted.key();
         // Reading one byte beyond the limit detects an oversized value.
         let mut command = redis::cmd("GETRANGE");
         command.arg(&key).arg(0).arg(self.limit_bytes);
-        let Some(value) = self.ask::<Vec<u8>>(&key, command, false).await else { return Looked::Down };
-        if wanted.is(&value) {
-            return Looked::Found(value);
+        let Some(value) = self.execute::<Vec<u8>>(&key, command, false).await else {
+            return LookupResult::Down;
+        };
+        if wanted.matches(&value) {
+            return LookupResult::Found(value);
         }
         if value.is_empty() {
-            return Looked::Absent;
+            return LookupResult::Absent;
         }
         let mut delete = redis::cmd("DEL");
         delete.arg(&key);
-        self.ask::<i64>(&key, delete, true).await;
-        Looked::Poisoned
+        self.execute::<i64>(&key, delete, true).await;
+        LookupResult::Poisoned
     }
 
     /// Returns the size of an entry: 0 if it is absent, `None` if the cache is down.
@@ -300,12 +302,12 @@ impl Cache {
         let key = entry.key();
         let mut command = redis::cmd("STRLEN");
         command.arg(&key);
-        self.ask(&key, command, false).await
+        self.execute(&key, command, false).await
     }
 
     /// Stores a value that the caller has verified. Returns whether that succeeded.
     pub(crate) async fn put(self: &Arc<Self>, kind: Value, content: &[u8]) -> bool {
-        if content.is_empty() || !self.takes(content.len() as u64) {
+        if content.is_empty() || !self.accepts(content.len() as u64) {
             return false;
         }
         let key = kind.key();
@@ -315,7 +317,7 @@ impl Cache {
             // Under a `volatile-*` policy, Redis evicts only keys with an expiry.
             command.arg("EX").arg(self.expire_s);
         }
-        self.ask::<String>(&key, command, true).await.is_some()
+        self.execute::<String>(&key, command, true).await.is_some()
     }
 }
 
@@ -382,11 +384,11 @@ mod tests {
             "NOPERM User velo has no permissions to run the 'set' command",
         ] {
             let cache = server(move |command| (command == "SET").then_some(error)).await;
-            assert!(cache.trouble().is_none());
+            assert!(cache.problem().is_none());
             assert!(!cache.put(value(), b"value").await, "{error}");
             assert!(!cache.is_down(), "{error}");
-            assert_eq!(cache.get(value()).await, Looked::Found(b"value".to_vec()), "{error}");
-            let problem = cache.trouble().expect("the status says so");
+            assert_eq!(cache.get(value()).await, LookupResult::Found(b"value".to_vec()), "{error}");
+            let problem = cache.problem().expect("the status says so");
             assert!(problem.contains("gets nothing new"), "{problem}");
         }
     }
@@ -400,9 +402,9 @@ mod tests {
         ] {
             let refuse = move |command: &str| matches!(command, "GETRANGE" | "STRLEN").then_some(error);
             let cache = server(refuse).await;
-            assert_eq!(cache.get(value()).await, Looked::Down, "{error}");
+            assert_eq!(cache.get(value()).await, LookupResult::Down, "{error}");
             assert!(cache.is_down());
-            let problem = cache.trouble().expect("the status says so");
+            let problem = cache.problem().expect("the status says so");
             assert!(problem.contains(remedy), "{problem}");
         }
     }

@@ -4,22 +4,22 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use futures_util::{StreamExt as _, stream};
-use velo_object::{BlobId, Named, ObjectId, ObjectKind, Outboard, Tree};
+use velo_object::{BlobId, ObjectId, ObjectKind, Outboard, SizedBlob, Tree};
 
-use super::cache::{Cache, Looked, Value};
+use super::cache::{Cache, LookupResult, Value};
 use super::origin;
 use crate::metrics::{Metrics, Tier};
 use crate::velod::Velod;
 
 /// Maximum numbers of packs and outboards of one tree that use the cache.
-const MOST_PACKS: usize = 16;
-const MOST_OUTBOARDS: usize = 64;
+const MAX_PACKS: usize = 16;
+const MAX_OUTBOARDS: usize = 64;
 
 /// Concurrent reads or writes of outboards.
-const AT_ONCE: usize = 16;
+const CONCURRENT_OUTBOARDS: usize = 16;
 
 /// Maximum size of a table that is parsed to find its packs.
-const TABLE_BYTES: u64 = 64 << 20;
+const MAX_TABLE_BYTES: u64 = 64 << 20;
 
 /// The parts of a tree that a job fetches into the store.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -32,7 +32,7 @@ pub(crate) enum Parts {
 
 /// Returns whether the cache holds the outboard of a blob of this size instead of the blob.
 fn has_outboard(cache: &Cache, size_bytes: u64) -> bool {
-    !cache.takes(size_bytes) && cache.takes(Outboard::encoded_bytes(size_bytes).max(1))
+    !cache.accepts(size_bytes) && cache.accepts(Outboard::encoded_bytes(size_bytes).max(1))
 }
 
 pub(super) struct CacheTier {
@@ -51,7 +51,7 @@ impl CacheTier {
     /// Loads small blobs, tables, packs and the outboards of large files into the store. Each root comes with
     /// its size, if known.
     pub(crate) async fn load(&self, roots: &[(ObjectId, Option<u64>)], parts: Parts) {
-        for (root, _) in roots.iter().filter(|(_, size)| size.is_none_or(|size| self.cache.takes(size))) {
+        for (root, _) in roots.iter().filter(|(_, size)| size.is_none_or(|size| self.cache.accepts(size))) {
             // Of concurrent requests for one id, only the first reads the cache.
             let _guard = self.locks[usize::from(root.blob.as_bytes()[0]) % self.locks.len()].lock().await;
             if !self.load_blob(root.blob).await || root.kind != ObjectKind::Tree || parts == Parts::Tables {
@@ -62,19 +62,21 @@ impl CacheTier {
                 self.load_blob(pack).await;
             }
             let large = large.into_iter().filter(|_| parts == Parts::All);
-            stream::iter(large).for_each_concurrent(AT_ONCE, |large| self.load_outboard(large)).await;
+            stream::iter(large)
+                .for_each_concurrent(CONCURRENT_OUTBOARDS, |large| self.load_outboard(large))
+                .await;
         }
     }
 
     /// Returns the cacheable packs of a local tree, and its files with cacheable outboards.
-    async fn cacheable_parts(&self, tree: BlobId) -> (Vec<BlobId>, Vec<Named>) {
-        let table = origin::read(&self.velod, tree, TABLE_BYTES).await;
+    async fn cacheable_parts(&self, tree: BlobId) -> (Vec<BlobId>, Vec<SizedBlob>) {
+        let table = origin::read(&self.velod, tree, MAX_TABLE_BYTES).await;
         let Some(tree) = table.ok().and_then(|table| Tree::parse(table).ok()) else {
             return Default::default();
         };
-        let small = tree.packs().filter(|pack| self.cache.takes(pack.size_bytes)).map(|pack| pack.blob);
+        let small = tree.packs().filter(|pack| self.cache.accepts(pack.size_bytes)).map(|pack| pack.blob);
         let large = tree.blobs().filter(|blob| has_outboard(&self.cache, blob.size_bytes));
-        (small.take(MOST_PACKS).collect(), large.take(MOST_OUTBOARDS).collect())
+        (small.take(MAX_PACKS).collect(), large.take(MAX_OUTBOARDS).collect())
     }
 
     /// Reads an entry and records the metrics.
@@ -82,17 +84,17 @@ impl CacheTier {
         let started = Instant::now();
         let result = self.cache.get(wanted).await;
         let found = match &result {
-            Looked::Found(content) => Some(content.len() as u64),
-            Looked::Absent | Looked::Poisoned | Looked::Down => None,
+            LookupResult::Found(content) => Some(content.len() as u64),
+            LookupResult::Absent | LookupResult::Poisoned | LookupResult::Down => None,
         };
-        self.metrics.looked(Tier::L2, found, started.elapsed());
+        self.metrics.record_lookup(Tier::L2, found, started.elapsed());
         match result {
-            Looked::Found(content) => return Some(content),
-            Looked::Poisoned => {
+            LookupResult::Found(content) => return Some(content),
+            LookupResult::Poisoned => {
                 self.metrics.cache_poisoned.inc();
                 tracing::warn!(?wanted, "a cache entry does not match its hash; deleting it");
             }
-            Looked::Absent | Looked::Down => {}
+            LookupResult::Absent | LookupResult::Down => {}
         }
         None
     }
@@ -111,7 +113,7 @@ impl CacheTier {
     }
 
     /// Loads the outboard of a missing blob, which saves a request to a member.
-    async fn load_outboard(&self, named: Named) {
+    async fn load_outboard(&self, named: SizedBlob) {
         let known = self.velod.stat(vec![named.blob]).await.unwrap_or_default().iter().any(Option::is_some);
         if known || !has_outboard(&self.cache, named.size_bytes) {
             return;
@@ -134,7 +136,7 @@ impl CacheTier {
         }
         for blob in small {
             let size = self.velod.stat(vec![blob]).await.ok().and_then(|stats| stats[0].as_ref()?.size_bytes);
-            if size.is_some_and(|size| self.cache.takes(size))
+            if size.is_some_and(|size| self.cache.accepts(size))
                 && self.cache.size(Value::Content(blob)).await == Some(0)
                 && let Ok(content) = origin::read(&self.velod, blob, size.unwrap_or(0)).await
             {
@@ -149,6 +151,6 @@ impl CacheTier {
                 self.cache.put(value, &outboard).await;
             }
         });
-        stream::iter(outboards).buffer_unordered(AT_ONCE).collect::<()>().await;
+        stream::iter(outboards).buffer_unordered(CONCURRENT_OUTBOARDS).collect::<()>().await;
     }
 }

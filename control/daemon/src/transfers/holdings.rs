@@ -67,7 +67,7 @@ impl Transfers {
     }
 
     /// Counts the parts of each tree on `members` and on this node.
-    pub(crate) async fn ask_trees(
+    pub(crate) async fn query_trees(
         self: &Arc<Self>,
         trees: &[BlobId],
         members: &BTreeSet<NodeId>,
@@ -80,7 +80,7 @@ impl Transfers {
             };
             let request = PeerRequest::Trees(batch.to_vec());
             let others: Vec<NodeId> = members.iter().copied().filter(|node| *node != self.node).collect();
-            for (node, reply) in self.cluster.ask_each(others, &request).await {
+            for (node, reply) in self.cluster.request_each(others, &request).await {
                 if let Ok(PeerResponse::Trees(holdings)) = reply {
                     record(node, holdings);
                 }

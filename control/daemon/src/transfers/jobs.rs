@@ -17,7 +17,7 @@ use crate::velod::VelodError;
 #[async_trait]
 pub(crate) trait Jobs: Send + Sync {
     /// Starts a job that fetches `root` into the store. `size_bytes` must come from a trusted source.
-    async fn bring(
+    async fn fetch_to_store(
         &self,
         root: ObjectId,
         size_bytes: Option<u64>,
@@ -28,7 +28,7 @@ pub(crate) trait Jobs: Send + Sync {
     async fn chain_to_keep(&self, version: BlobId) -> Result<Option<Plan>, VelodError>;
 
     /// Finds sources for a job that the caller has started on velod.
-    async fn feed_job(&self, job: JobId) -> Result<(), VelodError>;
+    async fn adopt_job(&self, job: JobId) -> Result<(), VelodError>;
 
     /// Subscribes to the progress of a job.
     async fn follow(&self, job: JobId, every: Duration) -> Result<Progress, VelodError>;
@@ -43,7 +43,7 @@ pub(crate) trait Jobs: Send + Sync {
     async fn tree_holdings(&self, trees: &[BlobId]) -> Vec<Option<TreeHolding>>;
 
     /// Counts the parts of each tree on `members` and on this node.
-    async fn ask_trees(
+    async fn query_trees(
         &self,
         trees: &[BlobId],
         members: &BTreeSet<NodeId>,
@@ -56,7 +56,7 @@ impl Jobs for Arc<Transfers> {
         self.planner().chain_to_keep(version).await
     }
 
-    async fn bring(
+    async fn fetch_to_store(
         &self,
         root: ObjectId,
         size_bytes: Option<u64>,
@@ -65,8 +65,8 @@ impl Jobs for Arc<Transfers> {
         self.pull_sized(vec![(root, size_bytes)], false, priority).await
     }
 
-    async fn feed_job(&self, job: JobId) -> Result<(), VelodError> {
-        Transfers::feed_job(self, job).await.map(drop)
+    async fn adopt_job(&self, job: JobId) -> Result<(), VelodError> {
+        Transfers::adopt_job(self, job).await.map(drop)
     }
 
     async fn follow(&self, job: JobId, every: Duration) -> Result<Progress, VelodError> {
@@ -86,11 +86,11 @@ impl Jobs for Arc<Transfers> {
         Transfers::tree_holdings(self, trees).await
     }
 
-    async fn ask_trees(
+    async fn query_trees(
         &self,
         trees: &[BlobId],
         members: &BTreeSet<NodeId>,
     ) -> HashMap<(NodeId, BlobId), TreeHolding> {
-        Transfers::ask_trees(self, trees, members).await
+        Transfers::query_trees(self, trees, members).await
     }
 }

@@ -20,7 +20,7 @@ mod holdings;
 mod jobs;
 pub(crate) mod origin;
 pub(crate) mod progress;
-pub(crate) mod pull;
+pub(crate) mod registry;
 mod request;
 mod round;
 mod sources;
@@ -44,7 +44,7 @@ use self::cache::{Cache, Value};
 use self::cache_tier::CacheTier;
 use self::deltas::{DeltaJob, Deltas};
 use self::origin::Origin;
-use self::pull::Pulls;
+use self::registry::JobRegistry;
 use self::round::Round;
 use self::sources::SourceFinder;
 use crate::cluster::Cluster;
@@ -64,7 +64,7 @@ pub(crate) struct Transfers {
     directory: Arc<dyn Holders>,
     sources: Arc<SourceFinder>,
     deltas: Arc<Deltas>,
-    pub(crate) pulls: Arc<Pulls>,
+    pub(crate) pulls: Arc<JobRegistry>,
     pub(crate) origin: Option<Arc<Origin>>,
     pub(crate) cache: Option<Arc<Cache>>,
 }
@@ -204,7 +204,7 @@ impl Transfers {
     }
 
     /// Adopts an active job that was started directly on velod. Returns its sources after the first search.
-    pub(crate) async fn feed_job(self: &Arc<Self>, job: JobId) -> Result<Vec<NodeId>, VelodError> {
+    pub(crate) async fn adopt_job(self: &Arc<Self>, job: JobId) -> Result<Vec<NodeId>, VelodError> {
         let status = self.job(job).await?;
         self.pulls.touch(job);
         if status.state.is_active()
@@ -218,7 +218,7 @@ impl Transfers {
 
     /// Adopts a new job without waiting for members. If it has already ended, it is still counted and fills
     /// the cache.
-    pub(crate) async fn feed_new_job(&self, job: JobId) -> Result<(), VelodError> {
+    pub(crate) async fn adopt_new_job(&self, job: JobId) -> Result<(), VelodError> {
         self.adopt(self.job(job).await?);
         Ok(())
     }
@@ -232,7 +232,7 @@ impl Transfers {
     }
 
     /// Adopts the jobs that outlived the previous run of this daemon.
-    pub(crate) async fn feed_all(self: Arc<Self>) {
+    pub(crate) async fn adopt_all(self: Arc<Self>) {
         let mut jobs = self.velod.jobs().await.unwrap_or_default();
         jobs.retain(|status| status.state.is_active());
         let adopt = |status| async {
@@ -244,8 +244,8 @@ impl Transfers {
     }
 
     /// Adds a member that fetches `ids` as a source to the local jobs for the same content.
-    pub(crate) async fn meet_puller(&self, node: NodeId, ids: &[BlobId]) {
-        for job in self.pulls.meet(node, ids) {
+    pub(crate) async fn add_fetching_peer(&self, node: NodeId, ids: &[BlobId]) {
+        for job in self.pulls.record_remote_fetch(node, ids) {
             if let Err(error) = self.velod.add_sources(job, vec![node]).await {
                 tracing::debug!(%error, job, "cannot add a source");
             }

@@ -7,15 +7,15 @@ use tokio::sync::mpsc;
 use tokio::time::Instant;
 use velo_socket::{JobId, JobState, JobStatus};
 
-use super::pull::Pulls;
+use super::registry::JobRegistry;
 use crate::velod::{Velod, VelodError};
 
 /// Maximum time before the caller can check its own timeouts.
-const LOOK: Duration = Duration::from_millis(250);
+const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
 /// Reason for which a job did not complete.
 #[derive(Debug, thiserror::Error)]
-pub(crate) enum Ended {
+pub(crate) enum JobError {
     #[error("{0}")]
     Failed(velo_socket::Error),
     #[error("its transfer was cancelled")]
@@ -27,14 +27,14 @@ pub(crate) enum Ended {
 /// A subscription to the status of a job.
 pub(crate) struct Progress {
     velod: Velod,
-    pulls: Arc<Pulls>,
+    pulls: Arc<JobRegistry>,
     job: JobId,
     statuses: mpsc::Receiver<JobStatus>,
     done_bytes: u64,
     /// Time of the last progress.
-    came: Instant,
+    last_progress: Instant,
     /// Time at which the job last had a source.
-    supplied: Instant,
+    last_source: Instant,
 }
 
 impl Progress {
@@ -44,35 +44,35 @@ impl Progress {
     /// [`VelodError`].
     pub(crate) async fn begin(
         velod: Velod,
-        pulls: Arc<Pulls>,
+        pulls: Arc<JobRegistry>,
         job: JobId,
         every: Duration,
     ) -> Result<Self, VelodError> {
         let every_ms = u32::try_from(every.as_millis()).unwrap_or(u32::MAX);
         let (statuses, now) = (velod.watch(job, every_ms).await?, Instant::now());
-        Ok(Self { velod, pulls, job, statuses, done_bytes: 0, came: now, supplied: now })
+        Ok(Self { velod, pulls, job, statuses, done_bytes: 0, last_progress: now, last_source: now })
     }
 
     /// Waits briefly for the next status. Returns false once the job is complete.
     ///
     /// # Errors
-    /// [`Ended`].
-    pub(crate) async fn goes_on(&mut self) -> Result<bool, Ended> {
+    /// [`JobError`].
+    pub(crate) async fn poll(&mut self) -> Result<bool, JobError> {
         self.pulls.touch(self.job);
-        let status = match tokio::time::timeout(LOOK, self.statuses.recv()).await {
+        let status = match tokio::time::timeout(POLL_INTERVAL, self.statuses.recv()).await {
             Ok(Some(status)) => status,
             Ok(None) => return Err(VelodError::Down("velod has gone".to_owned()).into()),
             Err(_) => return Ok(true),
         };
         let now = Instant::now();
         if status.done_bytes != self.done_bytes {
-            (self.done_bytes, self.came, self.supplied) = (status.done_bytes, now, now);
+            (self.done_bytes, self.last_progress, self.last_source) = (status.done_bytes, now, now);
         }
         match status.state {
             JobState::Complete => return Ok(false),
-            JobState::Failed(error) => return Err(Ended::Failed(error)),
-            JobState::Cancelled => return Err(Ended::Cancelled),
-            JobState::Running => self.supplied = now,
+            JobState::Failed(error) => return Err(JobError::Failed(error)),
+            JobState::Cancelled => return Err(JobError::Cancelled),
+            JobState::Running => self.last_source = now,
             JobState::Waiting => {}
         }
         Ok(true)
@@ -84,12 +84,12 @@ impl Progress {
 
     /// Returns the time since the last progress.
     pub(crate) fn idle(&self) -> Duration {
-        self.came.elapsed()
+        self.last_progress.elapsed()
     }
 
     /// Returns the time for which the job has had no source.
     pub(crate) fn waited(&self) -> Duration {
-        self.supplied.elapsed()
+        self.last_source.elapsed()
     }
 
     pub(crate) async fn cancel(self) {

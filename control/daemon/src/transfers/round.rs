@@ -12,9 +12,9 @@ pub(super) const FIRST_HOLDER_TIMEOUT: Duration = Duration::from_millis(800);
 /// The responses to one search for the blobs of a job.
 #[derive(Debug, Default)]
 pub(crate) struct Round {
-    pub(super) asked: Vec<BlobId>,
+    pub(super) ids: Vec<BlobId>,
     /// Whether any member failed to respond.
-    pub(super) silent: bool,
+    pub(super) has_unresponsive: bool,
     holders: BTreeSet<NodeId>,
     pullers: BTreeSet<NodeId>,
     /// Members that hold all requested blobs completely.
@@ -28,21 +28,21 @@ pub(crate) struct Round {
 
 impl Round {
     pub(crate) fn of(ids: &[BlobId]) -> Self {
-        Self { asked: ids.to_vec(), ..Self::default() }
+        Self { ids: ids.to_vec(), ..Self::default() }
     }
 
     /// Records a member's holdings, in the order of the request. `None` means no response.
-    pub(crate) fn note(&mut self, node: NodeId, holdings: Option<&[Option<Holding>]>) {
-        self.silent |= holdings.is_none();
+    pub(crate) fn record(&mut self, node: NodeId, holdings: Option<&[Option<Holding>]>) {
+        self.has_unresponsive |= holdings.is_none();
         let holdings = holdings.unwrap_or_default();
         let has =
             |holding: &Option<Holding>| holding.as_ref().is_some_and(|had| had.complete && !had.pulling);
-        if holdings.len() == self.asked.len() && holdings.iter().all(has) {
+        if holdings.len() == self.ids.len() && holdings.iter().all(has) {
             self.complete.insert(node);
         }
         let size_bytes = holdings.first().and_then(|first| first.as_ref()?.size_bytes);
         self.first_size_bytes = self.first_size_bytes.into_iter().chain(size_bytes).min();
-        for (id, holding) in self.asked.iter().zip(holdings) {
+        for (id, holding) in self.ids.iter().zip(holdings) {
             let Some(holding) = holding else { continue };
             if holding.complete || holding.pieces > 0 {
                 self.holders.insert(node);

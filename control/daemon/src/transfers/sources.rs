@@ -16,53 +16,53 @@ use velo_object::rendezvous::{node_key, weight};
 use velo_object::{BlobId, NodeId, ObjectId, ObjectKind};
 use velo_proto::backoff::Backoff;
 use velo_proto::directory::Key;
-use velo_proto::readers::TAKE_OVER;
+use velo_proto::readers::READER_STALL_TIMEOUT;
 use velo_socket::{BlobStat, JobId, JobState, JobStatus};
 
 use super::cache_tier::{CacheTier, Parts};
-use super::origin::{Fetched, Origin, OriginError};
-use super::pull::{Pulls, goes_on};
+use super::origin::{FetchResult, Origin, OriginError};
+use super::registry::{JobRegistry, is_active};
 use super::request::Fetch;
 use super::round::{FIRST_HOLDER_TIMEOUT, Round};
 use crate::cluster::Cluster;
-use crate::directory::{Answered, Holders, Purpose};
+use crate::directory::{HolderResponse, Holders, Purpose};
 use crate::metrics::{Metrics, Tier};
-use crate::peers::ASK_TIMEOUT;
+use crate::peers::QUERY_TIMEOUT;
 use crate::velod::{Velod, VelodError};
 
 /// Time for which a job waits for listed holders before it falls back to the origin.
-const MEMBERS_FIRST: Duration = Duration::from_secs(2);
+const ORIGIN_DELAY: Duration = Duration::from_secs(2);
 /// A job that has waited longer than this searches less often.
-const HASTE: Duration = Duration::from_secs(60);
+const FAST_SEARCH_PERIOD: Duration = Duration::from_secs(60);
 /// Maximum interval between search rounds.
-const SELDOM: Duration = Duration::from_secs(5);
+const MAX_SEARCH_INTERVAL: Duration = Duration::from_secs(5);
 /// Interval between search rounds after a successful read from the origin.
-const SOON: Duration = Duration::from_millis(100);
+const MIN_SEARCH_INTERVAL: Duration = Duration::from_millis(100);
 /// Time after the last query at which a waiting job is cancelled.
-pub(crate) const UNWANTED: Duration = Duration::from_secs(3600);
+pub(crate) const ABANDON_TIMEOUT: Duration = Duration::from_secs(3600);
 
 /// A byte count and the time of its last change.
 #[derive(Debug, Clone, Copy)]
-struct Standing {
+struct ReadCounter {
     count: u64,
     since: Instant,
 }
 
 /// State of a job that lasts across search rounds.
 #[derive(Debug)]
-struct Feeding {
+struct SearchState {
     /// The running read from the origin. Dropping it aborts the read.
-    reading: JoinSet<Fetched>,
+    reading: JoinSet<FetchResult>,
     /// The blobs of that read.
     reads: Vec<BlobId>,
     own_read: u64,
-    others: HashMap<NodeId, Standing>,
+    others: HashMap<NodeId, ReadCounter>,
     /// Blobs that the origin was found to have.
-    seen: HashSet<BlobId>,
+    at_origin: HashSet<BlobId>,
     /// Whether the last read from the origin succeeded.
-    gives: bool,
+    origin_delivers: bool,
     /// Blobs whose origin failure has been logged.
-    told: HashSet<BlobId>,
+    logged: HashSet<BlobId>,
     /// False directory entries that have been reported.
     lacking: HashSet<(NodeId, BlobId)>,
     /// Start of the current wait without progress.
@@ -71,24 +71,24 @@ struct Feeding {
     pauses: Backoff,
 }
 
-impl Feeding {
+impl SearchState {
     fn new() -> Self {
         Self {
             reading: JoinSet::new(),
             reads: Vec::new(),
             own_read: 0,
             others: HashMap::new(),
-            seen: HashSet::new(),
-            gives: false,
-            told: HashSet::new(),
+            at_origin: HashSet::new(),
+            origin_delivers: false,
+            logged: HashSet::new(),
             lacking: HashSet::new(),
             waits_since: None,
             done_bytes: 0,
-            pauses: Backoff::new(SELDOM / 10, SELDOM),
+            pauses: Backoff::new(MAX_SEARCH_INTERVAL / 10, MAX_SEARCH_INTERVAL),
         }
     }
 
-    fn look(&mut self, status: &JobStatus, now: Instant) {
+    fn update(&mut self, status: &JobStatus, now: Instant) {
         let moved = std::mem::replace(&mut self.done_bytes, status.done_bytes) != status.done_bytes;
         if status.state != JobState::Waiting || moved {
             self.waits_since = None;
@@ -105,39 +105,40 @@ impl Feeding {
     /// Returns the time until the next round.
     fn next_pause(&mut self, now: Instant) -> Duration {
         let max = match self.waited(now) {
-            Some(waited) if waited < HASTE => ASK_TIMEOUT / 2,
-            _ => SELDOM,
+            Some(waited) if waited < FAST_SEARCH_PERIOD => QUERY_TIMEOUT / 2,
+            _ => MAX_SEARCH_INTERVAL,
         };
-        self.pauses.pause_within(max)
+        self.pauses.next_delay_within(max)
     }
 
     /// Records the origin reads of other members. Returns whether any made progress.
-    fn note_others(&mut self, round: &Round, now: Instant) -> bool {
+    fn record_others(&mut self, round: &Round, now: Instant) -> bool {
         let read = round.read_by_others();
         self.others.retain(|node, _| read.contains_key(node));
         let mut moved = false;
         for (node, count) in read {
-            let counter = self.others.entry(node).or_insert(Standing { count, since: now });
+            let counter = self.others.entry(node).or_insert(ReadCounter { count, since: now });
             moved |= count > counter.count;
             if count != counter.count {
-                *counter = Standing { count, since: now };
+                *counter = ReadCounter { count, since: now };
             }
         }
         moved
     }
 
     /// Returns the blobs that this node should read from the origin now.
-    fn wanted(&self, own: NodeId, status: &JobStatus, round: &Round, now: Instant) -> Vec<BlobId> {
+    fn origin_reads(&self, own: NodeId, status: &JobStatus, round: &Round, now: Instant) -> Vec<BlobId> {
         // A member that did not respond may be busy sending the content.
-        if round.silent && status.state == JobState::Running && !self.gives {
+        if round.has_unresponsive && status.state == JobState::Running && !self.origin_delivers {
             return Vec::new();
         }
-        let members_failed = self.waited(now).is_some_and(|waited| waited >= MEMBERS_FIRST);
-        let stuck =
-            |node: &NodeId| self.others.get(node).is_some_and(|counter| now - counter.since >= TAKE_OVER);
+        let members_failed = self.waited(now).is_some_and(|waited| waited >= ORIGIN_DELAY);
+        let stuck = |node: &NodeId| {
+            self.others.get(node).is_some_and(|counter| now - counter.since >= READER_STALL_TIMEOUT)
+        };
         let wanted = status.missing.iter().filter(|id| {
             let readers = round.readers.get(id).into_iter().flatten().map(|(node, _)| *node);
-            round.asked.contains(id)
+            round.ids.contains(id)
                 && (members_failed || !round.held.contains(id))
                 && elected(id, own, readers.filter(|node| !stuck(node))) == own
         });
@@ -151,7 +152,7 @@ pub(super) struct SourceFinder {
     pub(super) metrics: Arc<Metrics>,
     pub(super) cluster: Arc<Cluster>,
     pub(super) directory: Arc<dyn Holders>,
-    pub(super) pulls: Arc<Pulls>,
+    pub(super) pulls: Arc<JobRegistry>,
     pub(super) origin: Option<Arc<Origin>>,
     pub(super) cache: Option<CacheTier>,
 }
@@ -175,10 +176,10 @@ impl SourceFinder {
             };
             if this.pulls.begin(job, &roots) || deferred.is_some() {
                 this.pulls.add(job, &round.sources());
-                this.add_pullers(job, &round.asked).await;
+                this.add_pullers(job, &round.ids).await;
                 tokio::spawn(async move {
                     this.finish_round(job, &mut responses, &mut round).await;
-                    this.feed(job, round).await;
+                    this.run(job, round).await;
                 });
             }
             Ok(job)
@@ -192,7 +193,7 @@ impl SourceFinder {
         let (mut responses, mut round) = (self.directory.search(&ids, Purpose::Pull), Round::of(&ids));
         self.add_pullers(job, &ids).await;
         self.finish_round(job, &mut responses, &mut round).await;
-        tokio::spawn(self.feed(job, round));
+        tokio::spawn(self.run(job, round));
     }
 
     /// Queries the tiers before a job starts: loads small content from the cache, and waits for the first
@@ -204,13 +205,17 @@ impl SourceFinder {
         self: &Arc<Self>,
         roots: &[(ObjectId, Option<u64>)],
         parts: Parts,
-    ) -> Result<(Round, Receiver<Answered>), VelodError> {
+    ) -> Result<(Round, Receiver<HolderResponse>), VelodError> {
         let ids: Vec<BlobId> = roots.iter().map(|(root, _)| root.blob).collect();
         let started = Instant::now();
         let mut local = self.velod.stat(ids.clone()).await?;
         for stat in &local {
             let found = stat.as_ref().filter(|stat| stat.complete);
-            self.metrics.looked(Tier::L1, found.map(|stat| stat.size_bytes.unwrap_or(0)), started.elapsed());
+            self.metrics.record_lookup(
+                Tier::L1,
+                found.map(|stat| stat.size_bytes.unwrap_or(0)),
+                started.elapsed(),
+            );
         }
         // A tree may lack packs although its table is local.
         let whole_tree =
@@ -228,7 +233,7 @@ impl SourceFinder {
             let started = Instant::now();
             let first = async {
                 while let Some((node, holdings)) = responses.recv().await {
-                    round.note(node, holdings.as_deref());
+                    round.record(node, holdings.as_deref());
                     if round.has_holder() {
                         return;
                     }
@@ -236,7 +241,7 @@ impl SourceFinder {
             };
             let _ = tokio::time::timeout(FIRST_HOLDER_TIMEOUT, first).await;
             // The bytes are counted when the job ends.
-            self.metrics.looked(Tier::L3, round.has_holder().then_some(0), started.elapsed());
+            self.metrics.record_lookup(Tier::L3, round.has_holder().then_some(0), started.elapsed());
         }
         Ok((round, responses))
     }
@@ -257,18 +262,18 @@ impl SourceFinder {
     pub(crate) async fn finish_round(
         &self,
         job: JobId,
-        responses: &mut Receiver<Answered>,
+        responses: &mut Receiver<HolderResponse>,
         round: &mut Round,
     ) {
-        self.hand_on(job, round).await;
+        self.send_sources(job, round).await;
         while let Some((node, holdings)) = responses.recv().await {
-            round.note(node, holdings.as_deref());
-            self.hand_on(job, round).await;
+            round.record(node, holdings.as_deref());
+            self.send_sources(job, round).await;
         }
     }
 
     /// Sends the new sources of a round to velod.
-    async fn hand_on(&self, job: JobId, round: &Round) {
+    async fn send_sources(&self, job: JobId, round: &Round) {
         let new = self.pulls.add(job, &round.sources());
         let complete = self.pulls.add_complete(job, &round.complete());
         let mut result = Ok(());
@@ -285,8 +290,8 @@ impl SourceFinder {
     }
 
     /// Finds sources for a job until it ends, starting with the result of the first round.
-    pub(crate) async fn feed(self: Arc<Self>, job: JobId, first: Round) {
-        let mut state = Feeding::new();
+    pub(crate) async fn run(self: Arc<Self>, job: JobId, first: Round) {
+        let mut state = SearchState::new();
         let mut first = Some(first);
         loop {
             let status = match self.velod.job(job).await {
@@ -302,14 +307,14 @@ impl SourceFinder {
             for (node, blob) in &status.lacking {
                 if state.lacking.insert((*node, *blob)) {
                     tracing::info!(job, node = %node.short(), %blob, "a member lacks content that it announced; removing the directory entry");
-                    self.directory.disprove(*node, &[Key::of(blob)]);
+                    self.directory.invalidate(*node, &[Key::of(blob)]);
                 }
             }
-            if !goes_on(&status) {
+            if !is_active(&status) {
                 break;
             }
-            state.look(&status, Instant::now());
-            if self.unwanted(job, &state) {
+            state.update(&status, Instant::now());
+            if self.is_abandoned(job, &state) {
                 tracing::info!(job, "cancelled a waiting job that no client has queried for an hour");
                 let _ = self.velod.cancel(job).await;
                 break;
@@ -321,30 +326,30 @@ impl SourceFinder {
                     let roots: HashSet<BlobId> = ids.iter().copied().collect();
                     ids.extend(status.missing.iter().filter(|id| !roots.contains(id)));
                     let mut round = Round::of(&ids);
-                    let mut responses = self.directory.search(&ids, Purpose::PullOn);
+                    let mut responses = self.directory.search(&ids, Purpose::ContinuePull);
                     self.finish_round(job, &mut responses, &mut round).await;
                     round
                 }
             };
             let stalled = if status.state == JobState::Waiting { status.missing.clone() } else { Vec::new() };
             self.pulls.set_stalled(job, stalled);
-            self.supply(job, &status, &round, &mut state).await;
+            self.read_origin(job, &status, &round, &mut state).await;
             let pause = state.next_pause(Instant::now());
             tokio::select! {
                 () = tokio::time::sleep(pause) => {}
                 Some(fetched) = state.reading.join_next(), if !state.reading.is_empty() => {
-                    self.take_in(job, fetched.unwrap_or_default(), &mut state).await;
+                    self.finish_origin_read(job, fetched.unwrap_or_default(), &mut state).await;
                 }
             }
         }
-        self.fill_up(job).await;
+        self.finish(job).await;
     }
 
     /// Counts the bytes received from members, and fills the cache after a successful job.
-    async fn fill_up(&self, job: JobId) {
+    async fn finish(&self, job: JobId) {
         let auxiliary_bytes = self.pulls.end(job);
         let Ok(status) = self.velod.job(job).await else { return };
-        self.metrics.came_from_members(status.received_bytes.saturating_sub(auxiliary_bytes));
+        self.metrics.record_peer_bytes(status.received_bytes.saturating_sub(auxiliary_bytes));
         if let Some(cache) = &self.cache
             && status.state == JobState::Complete
         {
@@ -354,19 +359,25 @@ impl SourceFinder {
         }
     }
 
-    fn unwanted(&self, job: JobId, state: &Feeding) -> bool {
+    fn is_abandoned(&self, job: JobId, state: &SearchState) -> bool {
         let waited = state.waited(Instant::now()).unwrap_or_default();
-        waited >= UNWANTED && self.pulls.unasked(job) >= UNWANTED
+        waited >= ABANDON_TIMEOUT && self.pulls.idle_time(job) >= ABANDON_TIMEOUT
     }
 
     /// Starts origin reads for blobs that no member delivers, unless another member is elected for them.
-    async fn supply(self: &Arc<Self>, job: JobId, status: &JobStatus, round: &Round, state: &mut Feeding) {
+    async fn read_origin(
+        self: &Arc<Self>,
+        job: JobId,
+        status: &JobStatus,
+        round: &Round,
+        state: &mut SearchState,
+    ) {
         let now = Instant::now();
-        let mut has_progress = state.note_others(round, now);
+        let mut has_progress = state.record_others(round, now);
         if let Some(origin) = &self.origin {
-            self.look(job, origin, status, round, state).await;
+            self.probe_origin(job, origin, status, round, state).await;
             if state.reading.is_empty() {
-                state.reads = state.wanted(self.cluster.node, status, round, now);
+                state.reads = state.origin_reads(self.cluster.node, status, round, now);
                 state.reads.retain(|id| origin.offers(id).is_some());
                 state.own_read = 0;
                 if !state.reads.is_empty() {
@@ -374,7 +385,7 @@ impl SourceFinder {
                     state.reading.spawn(async move {
                         match &this.origin {
                             Some(origin) => origin.fetch(&this.velod, &reads).await,
-                            None => Fetched::default(),
+                            None => FetchResult::default(),
                         }
                     });
                 }
@@ -390,30 +401,30 @@ impl SourceFinder {
 
     /// Probes the origin for blobs without a holder, so that this node is not elected for blobs that it
     /// cannot read.
-    async fn look(
+    async fn probe_origin(
         &self,
         job: JobId,
         origin: &Origin,
         status: &JobStatus,
         round: &Round,
-        state: &mut Feeding,
+        state: &mut SearchState,
     ) {
-        state.seen.retain(|id| status.missing.contains(id));
-        let unseen = round.asked.iter().filter(|id| {
+        state.at_origin.retain(|id| status.missing.contains(id));
+        let unseen = round.ids.iter().filter(|id| {
             status.missing.contains(id)
                 && !round.held.contains(id)
-                && !state.seen.contains(id)
+                && !state.at_origin.contains(id)
                 && origin.offers(id).is_some()
         });
         let unseen: Vec<BlobId> = unseen.copied().collect();
         if unseen.is_empty() {
             return;
         }
-        if let Ok(present) = tokio::time::timeout(ASK_TIMEOUT, origin.look(&unseen)).await {
-            state.seen.extend(present);
+        if let Ok(present) = tokio::time::timeout(QUERY_TIMEOUT, origin.probe(&unseen)).await {
+            state.at_origin.extend(present);
         }
         for id in unseen.into_iter().filter(|id| origin.offers(id).is_none()) {
-            if state.told.insert(id) {
+            if state.logged.insert(id) {
                 tracing::warn!(job, error = %OriginError::Absent(id), "cannot read a missing part from the origin");
             }
         }
@@ -424,21 +435,21 @@ impl SourceFinder {
         let _ = self.velod.add_sources(job, Vec::new()).await;
     }
 
-    async fn take_in(&self, job: JobId, fetched: Fetched, state: &mut Feeding) {
-        let Fetched { moved, failed, read_bytes, took } = fetched;
+    async fn finish_origin_read(&self, job: JobId, fetched: FetchResult, state: &mut SearchState) {
+        let FetchResult { moved, failed, read_bytes, took } = fetched;
         self.metrics.origin_read_bytes.inc_by(read_bytes);
-        state.gives = moved.blobs > 0;
+        state.origin_delivers = moved.blobs > 0;
         if moved.blobs > 0 || !failed.is_empty() {
-            self.metrics.looked(Tier::L4, (moved.blobs > 0).then_some(moved.bytes), took);
+            self.metrics.record_lookup(Tier::L4, (moved.blobs > 0).then_some(moved.bytes), took);
         }
         if moved.blobs > 0 {
             self.metrics.origin_needed_bytes.inc_by(moved.bytes);
             tracing::info!(job, blobs = moved.blobs, bytes = moved.bytes, "read from the origin");
-            state.pauses = Backoff::new(SOON, SELDOM);
+            state.pauses = Backoff::new(MIN_SEARCH_INTERVAL, MAX_SEARCH_INTERVAL);
             self.wake(job).await;
         }
         for (blob, error) in failed {
-            if state.told.insert(blob) {
+            if state.logged.insert(blob) {
                 tracing::warn!(job, %error, "cannot read a missing part from the origin");
             }
         }
@@ -474,7 +485,7 @@ mod tests {
     }
 
     fn waiting(missing: &[BlobId]) -> JobStatus {
-        JobStatus::begun(1, Vec::new(), JobState::Waiting, missing.to_vec())
+        JobStatus::new(1, Vec::new(), JobState::Waiting, missing.to_vec())
     }
 
     #[test]
@@ -495,26 +506,29 @@ mod tests {
     fn the_origin_supplies_blobs_without_a_working_holder() {
         let (table, part) = (BlobId::of(b"table"), BlobId::of(b"part"));
         let mut round = Round::of(&[table, part]);
-        round.note(node(2), Some(&[holding(true, None), None]));
+        round.record(node(2), Some(&[holding(true, None), None]));
         let status = waiting(&[table, part]);
-        let (mut state, now) = (Feeding::new(), Instant::now());
-        state.look(&status, now);
+        let (mut state, now) = (SearchState::new(), Instant::now());
+        state.update(&status, now);
         assert_eq!(
-            state.wanted(node(1), &status, &round, now),
+            state.origin_reads(node(1), &status, &round, now),
             [part],
             "its holder may still give the table"
         );
-        let later = now + MEMBERS_FIRST;
-        state.look(&status, later);
-        assert_eq!(state.wanted(node(1), &status, &round, later), [table, part]);
-        assert!(state.wanted(node(1), &status, &Round::of(&[]), later).is_empty(), "ask members first");
+        let later = now + ORIGIN_DELAY;
+        state.update(&status, later);
+        assert_eq!(state.origin_reads(node(1), &status, &round, later), [table, part]);
+        assert!(state.origin_reads(node(1), &status, &Round::of(&[]), later).is_empty(), "ask members first");
 
-        let mut state = Feeding::new();
-        round.note(node(3), None);
+        let mut state = SearchState::new();
+        round.record(node(3), None);
         let running = JobStatus { state: JobState::Running, ..status.clone() };
-        assert!(state.wanted(node(1), &running, &round, now).is_empty(), "the silent one may be giving it");
-        state.look(&status, now);
-        assert_eq!(state.wanted(node(1), &status, &round, now), [part], "nobody gives it");
+        assert!(
+            state.origin_reads(node(1), &running, &round, now).is_empty(),
+            "the silent one may be giving it"
+        );
+        state.update(&status, now);
+        assert_eq!(state.origin_reads(node(1), &status, &round, now), [part], "nobody gives it");
     }
 
     #[test]
@@ -524,20 +538,20 @@ mod tests {
         let other = (2..50).map(node).find(|other| elected(&blob, own, [*other]) == *other);
         let other = other.expect("one of many weighs more");
         let status = waiting(&[blob]);
-        let (mut state, mut now) = (Feeding::new(), Instant::now());
+        let (mut state, mut now) = (SearchState::new(), Instant::now());
         let mut step = |origin_bytes, now| {
             let mut round = Round::of(&[blob]);
-            round.note(other, Some(&[holding(false, origin_bytes)]));
-            let moved = state.note_others(&round, now);
-            (moved, state.wanted(own, &status, &round, now).len())
+            round.record(other, Some(&[holding(false, origin_bytes)]));
+            let moved = state.record_others(&round, now);
+            (moved, state.origin_reads(own, &status, &round, now).len())
         };
         assert_eq!(step(None, now), (false, 1), "the other one cannot, or failed");
         assert_eq!(step(Some(0), now), (false, 0), "the other one does it");
         for read in 1..5 {
-            now += TAKE_OVER - Duration::from_secs(1);
+            now += READER_STALL_TIMEOUT - Duration::from_secs(1);
             assert_eq!(step(Some(read), now), (true, 0), "it gets on, slowly");
         }
-        now += TAKE_OVER;
+        now += READER_STALL_TIMEOUT;
         assert_eq!(step(Some(4), now), (false, 1), "it stands still");
     }
 }

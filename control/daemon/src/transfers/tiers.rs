@@ -58,7 +58,7 @@ impl Transfers {
         });
         let started = Instant::now();
         let (mut responses, mut holders, mut silent) =
-            (self.directory.search(&[id.blob], Purpose::Show), BTreeSet::new(), 0);
+            (self.directory.search(&[id.blob], Purpose::List), BTreeSet::new(), 0);
         let mut first = None;
         while let Some((node, holdings)) = responses.recv().await {
             silent += usize::from(holdings.is_none());
@@ -68,7 +68,7 @@ impl Transfers {
             }
         }
         // The holders have the table of a tree, but maybe not its files.
-        let trees = if is_tree { self.ask_trees(&[id.blob], &holders).await } else { HashMap::new() };
+        let trees = if is_tree { self.query_trees(&[id.blob], &holders).await } else { HashMap::new() };
         let shortfall = |node: &NodeId| match trees.get(&(*node, id.blob)) {
             Some(tree) => partial(tree),
             None => is_tree.then(|| "files not counted".to_owned()),
@@ -106,11 +106,11 @@ impl Transfers {
     }
 
     /// Checks the origin at startup, because a misconfigured bucket looks empty, and aborts stale uploads.
-    pub(crate) async fn try_origin(self: Arc<Self>) {
+    pub(crate) async fn check_origin(self: Arc<Self>) {
         let Some(origin) = &self.origin else { return };
-        if let Some(error) = origin.trouble().await {
+        if let Some(error) = origin.check().await {
             tracing::warn!(%error, "the origin cannot be read");
         }
-        origin.abort_left(&self.velod).await;
+        origin.abort_stale_uploads(&self.velod).await;
     }
 }

@@ -14,7 +14,7 @@ use velo_socket::{
     Response, Status,
 };
 
-use super::{Answer, Incoming, Link, VelodError};
+use super::{Incoming, Link, Reply, VelodError};
 
 /// Routes calls between fake nodes.
 #[derive(Default)]
@@ -37,7 +37,7 @@ impl Net {
 
 #[derive(Default)]
 pub(crate) struct State {
-    pub(crate) book: BTreeMap<(String, Vec<u8>), Vec<u8>>,
+    pub(crate) metadata: BTreeMap<(String, Vec<u8>), Vec<u8>>,
     pub(crate) blobs: BTreeMap<BlobId, Vec<u8>>,
     pub(crate) pins: BTreeSet<ObjectId>,
     pub(crate) kept: BTreeSet<ObjectId>,
@@ -112,7 +112,7 @@ impl Fake {
         }
         let serving = self.net.serving.lock().get(&node).cloned().ok_or_else(unreachable)?;
         let (responses, mut replies) = mpsc::channel(1);
-        let unauthenticated = Caller::Stranger(([127, 0, 0, 1], 9).into());
+        let unauthenticated = Caller::Unauthenticated(([127, 0, 0, 1], 9).into());
         let from = if self.state.lock().expired { unauthenticated } else { Caller::Member(self.node) };
         let call = Incoming::new(from, payload, 7, responses);
         serving.send(call).await.map_err(|_| unreachable())?;
@@ -124,7 +124,7 @@ impl Fake {
         }
     }
 
-    fn answer(&self, request: Request, descriptors: Vec<OwnedFd>) -> Result<Answer, VelodError> {
+    fn answer(&self, request: Request, descriptors: Vec<OwnedFd>) -> Result<Reply, VelodError> {
         let mut state = self.state.lock();
         let response = match request {
             Request::Stat(blobs) => Response::Stats(blobs.iter().map(|blob| state.stat(blob)).collect()),
@@ -185,7 +185,7 @@ impl Fake {
                     .filter(|blob| !state.blobs.contains_key(blob))
                     .collect();
                 let initial = if missing.is_empty() { JobState::Complete } else { JobState::Waiting };
-                let status = JobStatus::begun(job, roots, initial, missing);
+                let status = JobStatus::new(job, roots, initial, missing);
                 state.jobs.insert(job, status);
                 state.sources.insert(job, sources.into_iter().collect());
                 Response::Job(job)
@@ -240,22 +240,22 @@ impl Fake {
                 Response::Done
             }
             Request::SetAttribute(attribute, id, Some(value)) => {
-                state.book.insert((attribute.table().into(), id.to_string().into()), value.into());
+                state.metadata.insert((attribute.table().into(), id.to_string().into()), value.into());
                 Response::Done
             }
             Request::MetadataGet { table, key } => {
-                Response::MetadataValue(state.book.get(&(table, key)).cloned())
+                Response::MetadataValue(state.metadata.get(&(table, key)).cloned())
             }
             Request::MetadataPut { table, key, value, .. } => {
                 match value {
-                    Some(value) => state.book.insert((table, key), value),
-                    None => state.book.remove(&(table, key)),
+                    Some(value) => state.metadata.insert((table, key), value),
+                    None => state.metadata.remove(&(table, key)),
                 };
                 Response::Done
             }
             Request::MetadataScan { table, after, limit } => {
                 let entries = state
-                    .book
+                    .metadata
                     .iter()
                     .filter(|((of, key), _)| *of == table && after.as_ref().is_none_or(|after| key > after));
                 let page = entries.map(|((_, key), value)| (key.clone(), value.clone()));
@@ -268,7 +268,11 @@ impl Fake {
 }
 
 impl Link for Fake {
-    fn ask(&self, request: Request, descriptors: Vec<OwnedFd>) -> BoxFuture<'_, Result<Answer, VelodError>> {
+    fn request(
+        &self,
+        request: Request,
+        descriptors: Vec<OwnedFd>,
+    ) -> BoxFuture<'_, Result<Reply, VelodError>> {
         Box::pin(async move {
             match request {
                 Request::Call { node, payload, timeout_ms } => {

@@ -39,9 +39,9 @@ pub enum VelodError {
 }
 
 /// A response with its descriptors.
-pub type Answer = (Response, Vec<OwnedFd>);
+pub type Reply = (Response, Vec<OwnedFd>);
 
-/// A call from a member or a joining node, which waits for [`Incoming::answer`].
+/// A call from a member or a joining node, which waits for [`Incoming::respond`].
 #[derive(Debug)]
 pub struct Incoming {
     /// The sender.
@@ -49,7 +49,7 @@ pub struct Incoming {
     /// The encoded request.
     pub payload: Vec<u8>,
     call: u64,
-    answers: mpsc::Sender<(u64, Result<Vec<u8>, String>)>,
+    responses: mpsc::Sender<(u64, Result<Vec<u8>, String>)>,
 }
 
 impl Incoming {
@@ -60,19 +60,23 @@ impl Incoming {
         call: u64,
         responses: mpsc::Sender<(u64, Result<Vec<u8>, String>)>,
     ) -> Self {
-        Self { from, payload, call, answers: responses }
+        Self { from, payload, call, responses }
     }
 
     /// Sends the response.
-    pub async fn answer(self, reply: Result<Vec<u8>, String>) {
-        let _ = self.answers.send((self.call, reply)).await;
+    pub async fn respond(self, reply: Result<Vec<u8>, String>) {
+        let _ = self.responses.send((self.call, reply)).await;
     }
 }
 
 /// A transport to velod.
 pub trait Link: Send + Sync + 'static {
     /// Sends a request and returns its last response.
-    fn ask(&self, request: Request, descriptors: Vec<OwnedFd>) -> BoxFuture<'_, Result<Answer, VelodError>>;
+    fn request(
+        &self,
+        request: Request,
+        descriptors: Vec<OwnedFd>,
+    ) -> BoxFuture<'_, Result<Reply, VelodError>>;
     /// Streams the status of a job until it ends.
     fn watch(
         &self,
@@ -84,10 +88,10 @@ pub trait Link: Send + Sync + 'static {
 }
 
 /// A metadata key and its new value. `None` deletes the key.
-pub type BookChange = (Vec<u8>, Option<Vec<u8>>);
+pub type MetadataChange = (Vec<u8>, Option<Vec<u8>>);
 
 /// Concurrent writes of a batch of metadata changes.
-const BOOK_CHANGES: usize = 32;
+const CONCURRENT_WRITES: usize = 32;
 
 /// Returns a gauge of velod, or 0 if it is absent.
 pub(crate) fn gauge(status: &Status, name: &str) -> u64 {
@@ -104,7 +108,7 @@ pub(crate) fn store_free_bytes(status: &Status) -> u64 {
 }
 
 /// Returns the free space that the store would have after evicting all cached content.
-pub(crate) fn store_room_bytes(status: &Status) -> u64 {
+pub(crate) fn store_available_bytes(status: &Status) -> u64 {
     let pinned = gauge(status, "store_pinned_bytes");
     let evictable = gauge(status, "store_used_bytes").saturating_sub(pinned);
     let disk = gauge(status, "store_disk_free_bytes").saturating_add(evictable);
@@ -134,14 +138,14 @@ impl Velod {
         Self(Arc::new(link))
     }
 
-    fn ask(&self, request: Request) -> BoxFuture<'_, Result<Answer, VelodError>> {
-        self.0.ask(request, Vec::new())
+    fn request(&self, request: Request) -> BoxFuture<'_, Result<Reply, VelodError>> {
+        self.0.request(request, Vec::new())
     }
 
     /// Returns the local state of each blob, in order.
     pub async fn stat(&self, blobs: Vec<BlobId>) -> Result<Vec<Option<BlobStat>>, VelodError> {
         let count = blobs.len();
-        let stats = expect!(self.ask(Request::Stat(blobs)), "stat", Response::Stats(stats) => stats)?;
+        let stats = expect!(self.request(Request::Stat(blobs)), "stat", Response::Stats(stats) => stats)?;
         if stats.len() == count { Ok(stats) } else { Err(VelodError::Unexpected("stat")) }
     }
 
@@ -151,7 +155,7 @@ impl Velod {
         let mut held: Vec<BlobId> = Vec::new();
         loop {
             let request = Request::List { after: held.last().copied(), limit: PAGE };
-            let page = expect!(self.ask(request), "list", Response::List(list) => list)?;
+            let page = expect!(self.request(request), "list", Response::List(list) => list)?;
             if page.is_empty() {
                 return Ok(held);
             }
@@ -161,12 +165,12 @@ impl Velod {
 
     /// Returns the local ids with this prefix.
     pub async fn resolve(&self, prefix: IdPrefix) -> Result<Vec<BlobId>, VelodError> {
-        expect!(self.ask(Request::Resolve(prefix)), "resolve", Response::Ids(ids) => ids)
+        expect!(self.request(Request::Resolve(prefix)), "resolve", Response::Ids(ids) => ids)
     }
 
     /// Opens a blob. Returns its file, offset, size, and whether it is complete.
     pub async fn open(&self, blob: BlobId, partial: bool) -> Result<(OwnedFd, u64, u64, bool), VelodError> {
-        let (response, descriptors) = self.ask(Request::Open { blob, partial }).await?;
+        let (response, descriptors) = self.request(Request::Open { blob, partial }).await?;
         match (response, descriptors.into_iter().next()) {
             (Response::Opened { offset_bytes, size_bytes, complete }, Some(file)) => {
                 Ok((file, offset_bytes, size_bytes, complete))
@@ -178,7 +182,7 @@ impl Velod {
 
     /// Returns the encoded outboard of a complete blob, or `None` if it has only one piece.
     pub async fn outboard(&self, blob: BlobId) -> Result<Option<Vec<u8>>, VelodError> {
-        let (response, descriptors) = self.ask(Request::Outboard { blob }).await?;
+        let (response, descriptors) = self.request(Request::Outboard { blob }).await?;
         match (response, descriptors.into_iter().next()) {
             (Response::Done, _) => Ok(None),
             (Response::Opened { size_bytes, .. }, Some(file)) => {
@@ -202,19 +206,19 @@ impl Velod {
     ) -> Result<(), VelodError> {
         let file = velo_socket::memory_file("velo-outboard", &outboard);
         let file = file.map_err(|error| VelodError::Down(format!("no memory for an outboard: {error}")))?;
-        let pending = self.0.ask(Request::TakeOutboard { blob, size_bytes }, vec![file.into()]);
+        let pending = self.0.request(Request::TakeOutboard { blob, size_bytes }, vec![file.into()]);
         expect!(pending, "take outboard", Response::Done => ())
     }
 
     /// Prioritises a range, and waits until it is verified.
     pub async fn demand(&self, blob: BlobId, range: Range<u64>, timeout: Duration) -> Result<(), VelodError> {
         let timeout_ms = u64::try_from(timeout.as_millis()).unwrap_or(u64::MAX);
-        expect!(self.ask(Request::Demand { blob, range, timeout_ms }), "demand", Response::Done => ())
+        expect!(self.request(Request::Demand { blob, range, timeout_ms }), "demand", Response::Done => ())
     }
 
     /// Stores a blob with a known id from a pipe or file.
     pub async fn ingest(&self, expected: BlobId, from: OwnedFd) -> Result<Ingested, VelodError> {
-        let pending = self.0.ask(Request::Ingest { expected }, vec![from]);
+        let pending = self.0.request(Request::Ingest { expected }, vec![from]);
         let ingested = expect!(pending, "ingest", Response::Ingested(ingested) => ingested)?;
         ingested.first().copied().ok_or(VelodError::Unexpected("ingest"))
     }
@@ -232,7 +236,7 @@ impl Velod {
 
     /// Stores a blob of known size and unknown id from a pipe or file.
     pub async fn ingest_sized(&self, size_bytes: u64, from: OwnedFd) -> Result<Ingested, VelodError> {
-        let pending = self.0.ask(Request::IngestSized { size_bytes }, vec![from]);
+        let pending = self.0.request(Request::IngestSized { size_bytes }, vec![from]);
         let ingested = expect!(pending, "ingest", Response::Ingested(ingested) => ingested)?;
         ingested.first().copied().ok_or(VelodError::Unexpected("ingest"))
     }
@@ -242,7 +246,7 @@ impl Velod {
     /// # Errors
     /// [`VelodError`].
     pub async fn adopt(&self, size_bytes: u64, file: OwnedFd) -> Result<Ingested, VelodError> {
-        let pending = self.0.ask(Request::Adopt { size_bytes }, vec![file]);
+        let pending = self.0.request(Request::Adopt { size_bytes }, vec![file]);
         let ingested = expect!(pending, "adopt", Response::Ingested(ingested) => ingested)?;
         ingested.first().copied().ok_or(VelodError::Unexpected("adopt"))
     }
@@ -257,7 +261,7 @@ impl Velod {
         priority: Priority,
     ) -> Result<JobId, VelodError> {
         let request = Request::Pull { roots, tables_only, sources, priority, sinks: Vec::new(), sizes };
-        expect!(self.ask(request), "pull", Response::Job(job) => job)
+        expect!(self.request(request), "pull", Response::Job(job) => job)
     }
 
     /// Creates a job that waits for [`Self::start`].
@@ -269,17 +273,17 @@ impl Velod {
         priority: Priority,
     ) -> Result<JobId, VelodError> {
         let request = Request::PullDeferred { roots, tables_only, priority, sinks: Vec::new(), sizes };
-        expect!(self.ask(request), "pull", Response::Job(job) => job)
+        expect!(self.request(request), "pull", Response::Job(job) => job)
     }
 
     /// Reports work done for a job. Fails once the job has ended.
     pub async fn report_preparation(&self, job: JobId, progress: Preparation) -> Result<(), VelodError> {
-        expect!(self.ask(Request::Preparing { job, progress }), "preparing", Response::Done => ())
+        expect!(self.request(Request::Preparing { job, progress }), "preparing", Response::Done => ())
     }
 
     /// Starts a deferred job.
     pub async fn start(&self, job: JobId, sources: Vec<NodeId>) -> Result<(), VelodError> {
-        expect!(self.ask(Request::Start { job, sources }), "start", Response::Done => ())
+        expect!(self.request(Request::Start { job, sources }), "start", Response::Done => ())
     }
 
     /// Returns the status of a job, or `NotFound`.
@@ -296,23 +300,23 @@ impl Velod {
     /// Adds sources to a job.
     pub async fn add_sources(&self, job: JobId, sources: Vec<NodeId>) -> Result<(), VelodError> {
         let request = Request::AddSources { job, sources, complete: false };
-        expect!(self.ask(request), "add sources", Response::Done => ())
+        expect!(self.request(request), "add sources", Response::Done => ())
     }
 
     /// Adds sources that report a complete copy.
     pub async fn add_holders(&self, job: JobId, sources: Vec<NodeId>) -> Result<(), VelodError> {
         let request = Request::AddSources { job, sources, complete: true };
-        expect!(self.ask(request), "add sources", Response::Done => ())
+        expect!(self.request(request), "add sources", Response::Done => ())
     }
 
     /// Cancels a job.
     pub async fn cancel(&self, job: JobId) -> Result<(), VelodError> {
-        expect!(self.ask(Request::Cancel { job }), "cancel", Response::Done => ())
+        expect!(self.request(Request::Cancel { job }), "cancel", Response::Done => ())
     }
 
     /// Returns the active and recently ended jobs.
     pub async fn jobs(&self) -> Result<Vec<JobStatus>, VelodError> {
-        expect!(self.ask(Request::Jobs), "jobs", Response::Jobs(jobs) => jobs)
+        expect!(self.request(Request::Jobs), "jobs", Response::Jobs(jobs) => jobs)
     }
 
     /// Streams the status of a job until it ends.
@@ -321,13 +325,13 @@ impl Velod {
     }
 
     /// Evicts blobs, except those that are pinned or in use.
-    pub async fn forget(&self, blobs: Vec<BlobId>) -> Result<(), VelodError> {
-        expect!(self.ask(Request::Forget { blobs }), "forget", Response::Removed { .. } => ())
+    pub async fn evict(&self, blobs: Vec<BlobId>) -> Result<(), VelodError> {
+        expect!(self.request(Request::Evict { blobs }), "forget", Response::Removed { .. } => ())
     }
 
     /// Pins or unpins a root.
     pub async fn pin(&self, root: ObjectId, pinned: bool) -> Result<(), VelodError> {
-        expect!(self.ask(Request::Pin { root, pinned }), "pin", Response::Done => ())
+        expect!(self.request(Request::Pin { root, pinned }), "pin", Response::Done => ())
     }
 
     /// Pins a version together with its chain of deltas.
@@ -337,42 +341,42 @@ impl Velod {
         pin: velo_socket::ChainPin,
     ) -> Result<(), VelodError> {
         let request = Request::PinChain { base: chain.start, steps: chain.steps(), pin };
-        expect!(self.ask(request), "pin", Response::Done => ())
+        expect!(self.request(request), "pin", Response::Done => ())
     }
 
     /// The pinned roots.
     pub async fn pins(&self) -> Result<Vec<ObjectId>, VelodError> {
-        expect!(self.ask(Request::Pins), "pins", Response::Pins(pins) => pins)
+        expect!(self.request(Request::Pins), "pins", Response::Pins(pins) => pins)
     }
 
     /// Sets or releases the pin of a replication policy.
     pub async fn keep(&self, root: &ObjectId, kept: bool) -> Result<(), VelodError> {
-        expect!(self.ask(Request::Keep { root: *root, kept }), "keep", Response::Done => ())
+        expect!(self.request(Request::Keep { root: *root, kept }), "keep", Response::Done => ())
     }
 
     /// The roots that policies keep here.
     pub async fn kept(&self) -> Result<Vec<ObjectId>, VelodError> {
-        expect!(self.ask(Request::Kept), "kept", Response::Pins(pins) => pins)
+        expect!(self.request(Request::Kept), "kept", Response::Pins(pins) => pins)
     }
 
     /// Counters and state.
     pub async fn status(&self) -> Result<Status, VelodError> {
-        expect!(self.ask(Request::Status), "status", Response::Status(status) => *status)
+        expect!(self.request(Request::Status), "status", Response::Status(status) => *status)
     }
 
     /// Replaces the list of members.
     pub async fn members(&self, members: Vec<Member>) -> Result<(), VelodError> {
-        expect!(self.ask(Request::Members(members)), "members", Response::Done => ())
+        expect!(self.request(Request::Members(members)), "members", Response::Done => ())
     }
 
     /// Replaces the list of revoked nodes.
     pub async fn revoked(&self, nodes: Vec<NodeId>) -> Result<(), VelodError> {
-        expect!(self.ask(Request::Revoked(nodes)), "revoked", Response::Done => ())
+        expect!(self.request(Request::Revoked(nodes)), "revoked", Response::Done => ())
     }
 
     /// Makes velod read its certificate again.
     pub async fn reload_identity(&self) -> Result<(), VelodError> {
-        expect!(self.ask(Request::ReloadIdentity), "reload", Response::Done => ())
+        expect!(self.request(Request::ReloadIdentity), "reload", Response::Done => ())
     }
 
     /// Calls the control service of another node.
@@ -383,7 +387,7 @@ impl Velod {
         timeout: Duration,
     ) -> Result<Vec<u8>, VelodError> {
         let timeout_ms = u64::try_from(timeout.as_millis()).unwrap_or(u64::MAX);
-        expect!(self.ask(Request::Call { node, payload, timeout_ms }), "call", Response::Reply(reply) => reply)
+        expect!(self.request(Request::Call { node, payload, timeout_ms }), "call", Response::Reply(reply) => reply)
     }
 
     /// Streams the calls of other nodes until the connection closes.
@@ -398,7 +402,7 @@ impl Velod {
 
     /// Hashes the files of these blobs, and quarantines the damaged ones.
     pub async fn verify(&self, blobs: Vec<BlobId>) -> Result<(), VelodError> {
-        expect!(self.ask(Request::VerifyBlobs(blobs)), "verify", Response::Verifying { .. } => ())
+        expect!(self.request(Request::VerifyBlobs(blobs)), "verify", Response::Verifying { .. } => ())
     }
 
     /// Returns the chain of a version that is pinned on this node.
@@ -408,7 +412,7 @@ impl Velod {
 
     /// Returns whether an attribute is set.
     pub async fn has_attribute(&self, attribute: Attribute, id: ObjectId) -> Result<bool, VelodError> {
-        expect!(self.ask(Request::GetAttribute(attribute, id)), "attribute", Response::MetadataValue(value) => value.is_some())
+        expect!(self.request(Request::GetAttribute(attribute, id)), "attribute", Response::MetadataValue(value) => value.is_some())
     }
 
     /// Sets an attribute durably.
@@ -418,13 +422,13 @@ impl Velod {
         id: ObjectId,
         value: String,
     ) -> Result<(), VelodError> {
-        expect!(self.ask(Request::SetAttribute(attribute, id, Some(value))), "attribute", Response::Done => ())
+        expect!(self.request(Request::SetAttribute(attribute, id, Some(value))), "attribute", Response::Done => ())
     }
 
     /// Reads a value of the metadata database.
     pub async fn metadata_get(&self, table: &str, key: &[u8]) -> Result<Option<Vec<u8>>, VelodError> {
         let request = Request::MetadataGet { table: table.to_owned(), key: key.to_owned() };
-        expect!(self.ask(request), "metadata", Response::MetadataValue(value) => value)
+        expect!(self.request(request), "metadata", Response::MetadataValue(value) => value)
     }
 
     /// Writes or deletes a metadata value durably.
@@ -436,19 +440,19 @@ impl Velod {
     ) -> Result<(), VelodError> {
         let request =
             Request::MetadataPut { table: table.to_owned(), key: key.to_owned(), value, expect: None };
-        expect!(self.ask(request), "metadata", Response::Done => ())
+        expect!(self.request(request), "metadata", Response::Done => ())
     }
 
     /// Applies changes concurrently, so that they share flushes. Returns the results in order.
     pub async fn metadata_put_all(
         &self,
         table: &str,
-        entries: Vec<BookChange>,
+        entries: Vec<MetadataChange>,
     ) -> Vec<Result<(), VelodError>> {
         let puts = entries
             .into_iter()
             .map(|(key, value)| async move { self.metadata_put(table, &key, value).await });
-        stream::iter(puts).buffered(BOOK_CHANGES).collect().await
+        stream::iter(puts).buffered(CONCURRENT_WRITES).collect().await
     }
 
     /// Reads all entries of a metadata table.
@@ -458,7 +462,8 @@ impl Velod {
         loop {
             let after = entries.last().map(|(key, _)| key.clone());
             let request = Request::MetadataScan { table: table.to_owned(), after, limit: PAGE };
-            let page = expect!(self.ask(request), "metadata", Response::MetadataEntries(entries) => entries)?;
+            let page =
+                expect!(self.request(request), "metadata", Response::MetadataEntries(entries) => entries)?;
             let last = page.len() < PAGE as usize;
             entries.extend(page);
             if last {

@@ -23,36 +23,36 @@ use velo_socket::{
     JobId, JobState, JobStatus, MAX_DESCRIPTORS, MAX_FRAME_BYTES, PROTOCOL_VERSION, Request, Response,
 };
 
-use super::{Answer, Incoming, Link, VelodError};
+use super::{Incoming, Link, Reply, VelodError};
 
 /// Maximum number of pooled idle connections.
-const IDLE: usize = 32;
+const MAX_IDLE: usize = 32;
 /// Maximum number of concurrent ordinary requests.
-const BUSY: usize = 96;
+const MAX_REQUESTS: usize = 96;
 /// Maximum number of concurrent range waits. They depend on peers, so they must not block ordinary requests.
-const WAITS: usize = 64;
+const MAX_WAITS: usize = 64;
 /// Maximum number of concurrent ingests, which are slow too.
-const INGESTS: usize = 16;
+const MAX_INGESTS: usize = 16;
 /// Maximum number of descriptors in a response.
-const ANSWER_DESCRIPTORS: usize = 8;
+const MAX_RESPONSE_DESCRIPTORS: usize = 8;
 
 /// The Unix socket transport.
 pub struct Socket {
     path: PathBuf,
     idle: Mutex<Vec<Connection>>,
-    turns: Turns,
+    limits: Limits,
 }
 
 /// Concurrency limits for each class of request.
-struct Turns {
+struct Limits {
     busy: Semaphore,
     waits: Semaphore,
     ingests: Semaphore,
 }
 
-impl Turns {
+impl Limits {
     fn new() -> Self {
-        let [busy, waits, ingests] = [BUSY, WAITS, INGESTS].map(Semaphore::new);
+        let [busy, waits, ingests] = [MAX_REQUESTS, MAX_WAITS, MAX_INGESTS].map(Semaphore::new);
         Self { busy, waits, ingests }
     }
 
@@ -78,7 +78,7 @@ fn down(error: impl ToString) -> VelodError {
 impl Socket {
     /// Creates the transport. It connects on first use.
     pub fn new(path: &Path) -> Self {
-        Self { path: path.to_owned(), idle: Mutex::new(Vec::new()), turns: Turns::new() }
+        Self { path: path.to_owned(), idle: Mutex::new(Vec::new()), limits: Limits::new() }
     }
 
     /// Connects once, to learn which node velod is.
@@ -110,7 +110,7 @@ impl Socket {
         loop {
             let kept = self.idle.lock().pop();
             match kept {
-                Some(connection) if connection.quiet() => return Ok(connection),
+                Some(connection) if connection.is_idle() => return Ok(connection),
                 Some(_) => {}
                 None => return Ok(self.connect().await?.0),
             }
@@ -119,7 +119,7 @@ impl Socket {
 
     fn keep(&self, connection: Connection) {
         let mut idle = self.idle.lock();
-        if idle.len() < IDLE && connection.buffer.is_empty() {
+        if idle.len() < MAX_IDLE && connection.buffer.is_empty() {
             idle.push(connection);
         }
     }
@@ -127,12 +127,12 @@ impl Socket {
 
 impl Connection {
     /// Returns whether the connection is open and has no unread data.
-    fn quiet(&self) -> bool {
+    fn is_idle(&self) -> bool {
         let error = self.stream.try_read(&mut [0]).err();
         error.is_some_and(|error| error.kind() == io::ErrorKind::WouldBlock)
     }
 
-    async fn receive(&mut self) -> Result<Answer, VelodError> {
+    async fn receive(&mut self) -> Result<Reply, VelodError> {
         loop {
             if let Some(header) = self.buffer.first_chunk::<4>() {
                 let len = u32::from_le_bytes(*header) as usize;
@@ -159,7 +159,8 @@ impl Connection {
         loop {
             stream.readable().await?;
             let received = stream.try_io(Interest::READABLE, || {
-                let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(ANSWER_DESCRIPTORS))];
+                let mut space =
+                    [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(MAX_RESPONSE_DESCRIPTORS))];
                 let mut control = RecvAncillaryBuffer::new(&mut space);
                 let mut parts = [IoSliceMut::new(&mut bytes)];
                 let message =
@@ -216,9 +217,13 @@ async fn send(stream: &UnixStream, request: &Request, descriptors: &[OwnedFd]) -
 }
 
 impl Link for Socket {
-    fn ask(&self, request: Request, descriptors: Vec<OwnedFd>) -> BoxFuture<'_, Result<Answer, VelodError>> {
+    fn request(
+        &self,
+        request: Request,
+        descriptors: Vec<OwnedFd>,
+    ) -> BoxFuture<'_, Result<Reply, VelodError>> {
         Box::pin(async move {
-            let _permit = self.turns.of(&request).acquire().await.map_err(down)?;
+            let _permit = self.limits.of(&request).acquire().await.map_err(down)?;
             let mut connection = self.connection().await?;
             send(&connection.stream, &request, &descriptors).await.map_err(down)?;
             drop(descriptors);
@@ -274,7 +279,7 @@ impl Link for Socket {
             let stream = Arc::clone(&connection.stream);
             tokio::spawn(async move {
                 while let Some((call, reply)) = replies.recv().await {
-                    if let Err(error) = send(&stream, &Request::Answer { call, reply }, &[]).await {
+                    if let Err(error) = send(&stream, &Request::Respond { call, reply }, &[]).await {
                         tracing::debug!(%error, "an answer to a call was lost");
                         return;
                     }
@@ -340,11 +345,11 @@ mod tests {
         let velod = super::super::Velod::new(Socket::new(&path));
         let blob = BlobId::of(b"slow");
         let mut slow = tokio::task::JoinSet::new();
-        for _ in 0..BUSY + WAITS {
+        for _ in 0..MAX_REQUESTS + MAX_WAITS {
             let velod = velod.clone();
             slow.spawn(async move { velod.demand(blob, 0..1, Duration::from_secs(60)).await.map(|()| 0) });
         }
-        for _ in 0..BUSY + INGESTS {
+        for _ in 0..MAX_REQUESTS + MAX_INGESTS {
             let velod = velod.clone();
             let content = OwnedFd::from(std::fs::File::open("/dev/null").expect("a file"));
             slow.spawn(async move { velod.ingest(blob, content).await.map(|done| done.size_bytes) });

@@ -9,7 +9,7 @@ use parking_lot::Mutex;
 use tokio::time::Instant;
 use velo_object::{BlobId, NodeId, ObjectId, ObjectKind};
 use velo_proto::messages::{Holding, PeerRequest, PeerResponse};
-use velo_proto::replication::{Candidate, Copy, Wanted, place};
+use velo_proto::replication::{Candidate, CopyRequirement, CopyStage, place};
 use velo_proto::warming::{WarmContent, WarmEnd, WarmState, WarmingRequest};
 use velo_socket::ErrorCode;
 
@@ -19,9 +19,9 @@ use crate::peers::CALL_TIMEOUT;
 use crate::velod::VelodError;
 
 /// A target fails after this time without a response.
-const PATIENCE: Duration = Duration::from_secs(30);
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(30);
 /// Maximum number of remembered requests.
-const MOST: usize = 256;
+const MAX_REQUESTS: usize = 256;
 /// Part of the error with which an earlier release rejects an unknown request.
 const NOT_UNDERSTOOD: &str = "cannot be read or is too long";
 
@@ -38,13 +38,13 @@ pub(crate) enum WarmError {
 
 /// A target node.
 #[derive(Debug, Clone)]
-pub(crate) struct Chosen {
+pub(crate) struct Target {
     pub(crate) node: NodeId,
     pub(crate) zone: String,
     pub(crate) state: WarmState,
     /// Whether the node has acknowledged the task.
-    begun: bool,
-    heard: Instant,
+    started: bool,
+    last_response: Instant,
 }
 
 /// A warm request that this node coordinates.
@@ -56,14 +56,14 @@ pub(crate) struct Warm {
     /// Members that are down.
     pub(crate) down: Vec<NodeId>,
     content: WarmContent,
-    nodes: Mutex<Vec<Chosen>>,
+    nodes: Mutex<Vec<Target>>,
     /// Serialises the polling rounds.
-    asking: tokio::sync::Mutex<()>,
+    polling: tokio::sync::Mutex<()>,
 }
 
 impl Warm {
     /// Returns the targets with their last reported state.
-    pub(crate) fn nodes(&self) -> Vec<Chosen> {
+    pub(crate) fn nodes(&self) -> Vec<Target> {
         self.nodes.lock().clone()
     }
 }
@@ -79,8 +79,8 @@ impl Warming {
         let (mut candidates, mut down) = (Vec::new(), Vec::new());
         for entry in self.cluster.roster().iter().filter(|entry| !entry.member.record.left) {
             let (node, record) = (entry.member.node(), &entry.member.record);
-            let candidate = Candidate { node, zone: record.zone.clone(), free_bytes: record.room_bytes };
-            if self.cluster.takes_part(entry) { candidates.push(candidate) } else { down.push(candidate) }
+            let candidate = Candidate { node, zone: record.zone.clone(), free_bytes: record.available_bytes };
+            if self.cluster.is_active(entry) { candidates.push(candidate) } else { down.push(candidate) }
         }
         if let Ok(count) = nodes.parse::<u16>() {
             if usize::from(count) > candidates.len() || count == 0 {
@@ -90,7 +90,7 @@ impl Warming {
                 WarmContent::Url { url, .. } => (BlobId::of(url.as_bytes()), BTreeMap::new()),
                 WarmContent::Id(id) => (id.blob, self.copies(*id).await),
             };
-            let wanted = Wanted { copies: count, zones: BTreeMap::new() };
+            let wanted = CopyRequirement { copies: count, zones: BTreeMap::new() };
             let chosen = place(&subject, &wanted, &candidates, &copies, 0).chosen;
             candidates.retain(|candidate| chosen.contains(&candidate.node));
             down.clear();
@@ -109,8 +109,8 @@ impl Warming {
 
     /// Finds the complete holders. Members are queried directly, because the directory learns of new content
     /// with a delay.
-    async fn copies(&self, id: ObjectId) -> BTreeMap<NodeId, Copy> {
-        let mut found = self.directory.search(&[id.blob], Purpose::Show);
+    async fn copies(&self, id: ObjectId) -> BTreeMap<NodeId, CopyStage> {
+        let mut found = self.directory.search(&[id.blob], Purpose::List);
         let mut responses = vec![(self.node, self.transfers.holdings(&[id.blob]).await.ok())];
         while let Some(response) = found.recv().await {
             responses.push(response);
@@ -122,12 +122,12 @@ impl Warming {
             responses.into_iter().filter_map(|(node, holdings)| has(holdings).then_some(node)).collect();
         if id.kind == ObjectKind::Tree {
             // These nodes have the table, but may lack files.
-            let trees = self.transfers.ask_trees(&[id.blob], &holders).await;
+            let trees = self.transfers.query_trees(&[id.blob], &holders).await;
             holders.retain(|node| {
                 trees.get(&(*node, id.blob)).is_some_and(|parts| parts.complete == parts.total)
             });
         }
-        holders.into_iter().map(|node| (node, Copy::Complete)).collect()
+        holders.into_iter().map(|node| (node, CopyStage::Complete)).collect()
     }
 
     /// Chooses the targets and starts their tasks.
@@ -141,57 +141,59 @@ impl Warming {
         let state = WarmState { number: 0, done_bytes: 0, total_bytes: 0, waiting: None, ended: None };
         let last_response = Instant::now();
         let nodes = chosen.into_iter();
-        let nodes = nodes.map(|(node, zone)| Chosen {
+        let nodes = nodes.map(|(node, zone)| Target {
             node,
             zone,
             state: state.clone(),
-            begun: false,
-            heard: last_response,
+            started: false,
+            last_response,
         });
         let nodes = Mutex::new(nodes.collect());
         let warm = {
-            let mut requests = self.asked.lock();
+            let mut requests = self.requests.lock();
             let number = requests.last_key_value().map_or(1, |(last, _)| last + 1);
-            if requests.len() >= MOST {
+            if requests.len() >= MAX_REQUESTS {
                 requests.pop_first();
             }
             let warm =
-                Arc::new(Warm { number, what: subject, down, content, nodes, asking: Default::default() });
+                Arc::new(Warm { number, what: subject, down, content, nodes, polling: Default::default() });
             requests.insert(number, Arc::clone(&warm));
             warm
         };
-        self.ask_nodes(&warm).await;
+        self.poll_nodes(&warm).await;
         Ok(warm)
     }
 
     pub(crate) fn find(&self, number: u64) -> Option<Arc<Warm>> {
-        self.asked.lock().get(&number).cloned()
+        self.requests.lock().get(&number).cloned()
     }
 
     /// Polls all unfinished targets.
-    pub(crate) async fn ask_nodes(&self, warm: &Warm) {
-        let _guard = warm.asking.lock().await;
+    pub(crate) async fn poll_nodes(&self, warm: &Warm) {
+        let _guard = warm.polling.lock().await;
         let open = warm.nodes().into_iter().enumerate().filter(|(_, chosen)| chosen.state.ended.is_none());
-        let requests = open.map(|(at, chosen)| async move { (at, self.ask_node(warm, chosen).await) });
+        let requests = open.map(|(at, chosen)| async move { (at, self.poll_node(warm, chosen).await) });
         for (at, chosen) in join_all(requests).await {
             warm.nodes.lock()[at] = chosen;
         }
     }
 
-    async fn ask_node(&self, warm: &Warm, mut chosen: Chosen) -> Chosen {
-        let request = match chosen.begun {
-            true => WarmingRequest::Look(chosen.state.number),
+    async fn poll_node(&self, warm: &Warm, mut chosen: Target) -> Target {
+        let request = match chosen.started {
+            true => WarmingRequest::Status(chosen.state.number),
             false => WarmingRequest::Begin(warm.content.clone()),
         };
-        let failed = |code, reason| Some(WarmEnd::Failed { code, why: reason });
-        match self.ask_one(chosen.node, request).await {
-            Ok(Some(state)) => (chosen.state, chosen.begun, chosen.heard) = (state, true, Instant::now()),
+        let failed = |code, reason| Some(WarmEnd::Failed { code, reason });
+        match self.send(chosen.node, request).await {
+            Ok(Some(state)) => {
+                (chosen.state, chosen.started, chosen.last_response) = (state, true, Instant::now())
+            }
             // The node has restarted and lost the task.
-            Ok(None) => chosen.begun = false,
+            Ok(None) => chosen.started = false,
             Err(Failure::Final(code, reason)) => chosen.state.ended = failed(code, reason),
-            Err(Failure::Silent(reason)) => {
+            Err(Failure::Transient(reason)) => {
                 chosen.state.waiting = Some("it does not answer".to_owned());
-                if chosen.heard.elapsed() >= PATIENCE {
+                if chosen.last_response.elapsed() >= RESPONSE_TIMEOUT {
                     chosen.state.ended = failed(ErrorCode::Unreachable, reason);
                 }
             }
@@ -199,10 +201,10 @@ impl Warming {
         chosen
     }
 
-    async fn ask_one(&self, node: NodeId, request: WarmingRequest) -> Result<Option<WarmState>, Failure> {
+    async fn send(&self, node: NodeId, request: WarmingRequest) -> Result<Option<WarmState>, Failure> {
         let refused = |error: VelodError| match error {
             VelodError::Refused(error) => Failure::Final(error.code, error.message),
-            other => Failure::Silent(other.to_string()),
+            other => Failure::Transient(other.to_string()),
         };
         let drained =
             || Failure::Final(ErrorCode::Denied, "it is drained and starts no transfers".to_owned());
@@ -210,12 +212,12 @@ impl Warming {
             if self.is_drained() && matches!(request, WarmingRequest::Begin(_)) {
                 return Err(drained());
             }
-            return self.answer(request).await.map_err(refused);
+            return self.handle(request).await.map_err(refused);
         }
-        match self.peers.ask(node, &PeerRequest::Warm(request), CALL_TIMEOUT).await {
+        match self.peers.request(node, &PeerRequest::Warm(request), CALL_TIMEOUT).await {
             Ok(PeerResponse::Warm(state)) => Ok(state),
             Ok(PeerResponse::Drained) => Err(drained()),
-            Ok(_) => Err(Failure::Silent("it sent an unexpected answer".to_owned())),
+            Ok(_) => Err(Failure::Transient("it sent an unexpected answer".to_owned())),
             Err(error) if error.to_string().contains(NOT_UNDERSTOOD) => {
                 let roster = self.cluster.roster();
                 let release = roster.get(&node).map(|entry| entry.member.record.software.clone());
@@ -225,7 +227,7 @@ impl Warming {
                 );
                 Err(Failure::Final(ErrorCode::Invalid, reason))
             }
-            Err(error) => Err(Failure::Silent(error.to_string())),
+            Err(error) => Err(Failure::Transient(error.to_string())),
         }
     }
 
@@ -235,13 +237,13 @@ impl Warming {
 
     /// Cancels all tasks. Received data is kept.
     pub(crate) async fn stop(&self, warm: &Warm) {
-        let _guard = warm.asking.lock().await;
-        let open = warm.nodes().into_iter().filter(|chosen| chosen.begun && chosen.state.ended.is_none());
-        let stopped = open.map(|chosen| self.ask_one(chosen.node, WarmingRequest::Stop(chosen.state.number)));
+        let _guard = warm.polling.lock().await;
+        let open = warm.nodes().into_iter().filter(|chosen| chosen.started && chosen.state.ended.is_none());
+        let stopped = open.map(|chosen| self.send(chosen.node, WarmingRequest::Stop(chosen.state.number)));
         join_all(stopped).await;
         for chosen in warm.nodes.lock().iter_mut().filter(|chosen| chosen.state.ended.is_none()) {
             let (code, reason) = (ErrorCode::Cancelled, "it was stopped".to_owned());
-            chosen.state.ended = Some(WarmEnd::Failed { code, why: reason });
+            chosen.state.ended = Some(WarmEnd::Failed { code, reason });
         }
     }
 }
@@ -251,5 +253,5 @@ enum Failure {
     /// Another attempt would not help.
     Final(ErrorCode, String),
     /// The node may respond later.
-    Silent(String),
+    Transient(String),
 }

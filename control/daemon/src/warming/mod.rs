@@ -17,23 +17,23 @@ use crate::imports::{Import, Imports, Source};
 use crate::peers::Peers;
 use crate::transfers::Jobs;
 
-pub(crate) use coordinator::{Chosen, Warm, WarmError};
+pub(crate) use coordinator::{Target, Warm, WarmError};
 
 /// The interface of the import service that warming uses.
-pub(crate) trait BringUrls: Send + Sync {
+pub(crate) trait UrlImporter: Send + Sync {
     /// The configured hub of Hugging Face.
     fn hub(&self) -> &str;
 
     /// [`Imports::import`].
     fn import(&self, source: Source) -> Arc<Import>;
 
-    /// [`Imports::give_up`].
+    /// [`Imports::cancel`].
     fn give_up(&self, import: &Import);
 }
 
-impl BringUrls for Arc<Imports> {
+impl UrlImporter for Arc<Imports> {
     fn hub(&self) -> &str {
-        &self.hub
+        &self.hub_url
     }
 
     fn import(&self, source: Source) -> Arc<Import> {
@@ -41,7 +41,7 @@ impl BringUrls for Arc<Imports> {
     }
 
     fn give_up(&self, import: &Import) {
-        Imports::give_up(self, import);
+        Imports::cancel(self, import);
     }
 }
 
@@ -52,11 +52,11 @@ pub(crate) struct Warming {
     cluster: Arc<Cluster>,
     directory: Box<dyn Holders>,
     transfers: Box<dyn Jobs>,
-    imports: Box<dyn BringUrls>,
+    imports: Box<dyn UrlImporter>,
     /// Tasks that run on this node.
-    here: Mutex<BTreeMap<u64, Arc<target::Here>>>,
+    tasks: Mutex<BTreeMap<u64, Arc<target::Task>>>,
     /// Requests that this node coordinates.
-    asked: Mutex<BTreeMap<u64, Arc<Warm>>>,
+    requests: Mutex<BTreeMap<u64, Arc<Warm>>>,
 }
 
 impl Warming {
@@ -64,7 +64,7 @@ impl Warming {
         cluster: Arc<Cluster>,
         directory: impl Holders + 'static,
         transfers: impl Jobs + 'static,
-        imports: impl BringUrls + 'static,
+        imports: impl UrlImporter + 'static,
     ) -> Self {
         Self {
             node: cluster.node,
@@ -73,8 +73,8 @@ impl Warming {
             directory: Box::new(directory),
             transfers: Box::new(transfers),
             imports: Box::new(imports),
-            here: Mutex::default(),
-            asked: Mutex::default(),
+            tasks: Mutex::default(),
+            requests: Mutex::default(),
         }
     }
 }

@@ -17,17 +17,17 @@ use crate::remote::redact_url;
 use crate::velod::VelodError;
 
 /// Maximum wait for a holder.
-const PATIENCE: Duration = Duration::from_secs(30);
+const SOURCE_TIMEOUT: Duration = Duration::from_secs(30);
 /// Maximum number of remembered tasks, including finished ones.
-const MOST: usize = 1024;
+const MAX_TASKS: usize = 1024;
 
 /// A warm task on this node.
-pub(super) struct Here {
+pub(super) struct Task {
     work: Work,
     /// Whether the URL of the finished import has been recorded.
-    noted: AtomicBool,
+    url_recorded: AtomicBool,
     /// Start of the current wait for a holder.
-    waits: Mutex<Option<Instant>>,
+    waiting_since: Mutex<Option<Instant>>,
 }
 
 enum Work {
@@ -37,12 +37,12 @@ enum Work {
 
 impl Warming {
     /// Handles a request of the coordinator. Returns `None` for an unknown or stopped task.
-    pub(crate) async fn answer(&self, request: WarmingRequest) -> Result<Option<WarmState>, VelodError> {
+    pub(crate) async fn handle(&self, request: WarmingRequest) -> Result<Option<WarmState>, VelodError> {
         let number = match request {
             WarmingRequest::Begin(content) => self.begin(content).await?,
-            WarmingRequest::Look(number) => number,
+            WarmingRequest::Status(number) => number,
             WarmingRequest::Stop(number) => {
-                let task = self.here.lock().remove(&number);
+                let task = self.tasks.lock().remove(&number);
                 match task.as_deref().map(|task| &task.work) {
                     Some(Work::Import(import)) => self.imports.give_up(import),
                     Some(Work::Job(_, job)) => self.peers.velod.cancel(*job).await?,
@@ -51,25 +51,27 @@ impl Warming {
                 return Ok(None);
             }
         };
-        let task = self.here.lock().get(&number).cloned();
+        let task = self.tasks.lock().get(&number).cloned();
         match task {
-            Some(task) => self.look(number, &task).await.map(Some),
+            Some(task) => self.task_state(number, &task).await.map(Some),
             None => Ok(None),
         }
     }
 
     async fn begin(&self, content: WarmContent) -> Result<u64, VelodError> {
         let work = match content {
-            WarmContent::Id(id) => Work::Job(id, self.transfers.bring(id, None, Priority::Normal).await?),
+            WarmContent::Id(id) => {
+                Work::Job(id, self.transfers.fetch_to_store(id, None, Priority::Normal).await?)
+            }
             WarmContent::Url { url, hub, token } => {
                 let (configured, own) = (self.imports.hub(), std::env::var("HF_TOKEN").ok());
-                let hub = Upstream::meant(&url, hub.as_deref(), token, configured, own);
+                let hub = Upstream::for_import(&url, hub.as_deref(), token, configured, own);
                 Work::Import(self.imports.import(Source { url, hub, filter: Default::default() }))
             }
         };
-        let task = Here { work, noted: AtomicBool::new(false), waits: Mutex::default() };
-        let mut all = self.here.lock();
-        if all.len() >= MOST {
+        let task = Task { work, url_recorded: AtomicBool::new(false), waiting_since: Mutex::default() };
+        let mut all = self.tasks.lock();
+        if all.len() >= MAX_TASKS {
             all.pop_first();
         }
         // Starting from the clock avoids reusing a number from before a restart.
@@ -78,38 +80,38 @@ impl Warming {
         Ok(number)
     }
 
-    async fn look(&self, number: u64, task: &Here) -> Result<WarmState, VelodError> {
+    async fn task_state(&self, number: u64, task: &Task) -> Result<WarmState, VelodError> {
         let mut state = WarmState { number, done_bytes: 0, total_bytes: 0, waiting: None, ended: None };
-        let failed = |code, reason: String| Some(WarmEnd::Failed { code, why: reason });
+        let failed = |code, reason: String| Some(WarmEnd::Failed { code, reason });
         match &task.work {
             Work::Import(import) => {
                 state.total_bytes = import.total_bytes.load(Ordering::Relaxed);
                 state.done_bytes = import.done_bytes();
-                state.waiting = import.waiting();
-                state.ended = match import.ended() {
+                state.waiting = import.retry_status();
+                state.ended = match import.result() {
                     None => None,
                     Some(Err(error)) => failed(error.code(), error.to_string()),
                     Some(Ok(id)) => {
-                        if !task.noted.swap(true, Ordering::Relaxed) {
+                        if !task.url_recorded.swap(true, Ordering::Relaxed) {
                             self.peers
                                 .velod
                                 .set_attribute(Attribute::SourceUrl, id, redact_url(&import.url))
                                 .await?;
                         }
-                        Some(WarmEnd::Complete { id, left_out: import.left_out().len() as u64 })
+                        Some(WarmEnd::Complete { id, skipped_files: import.skipped_files().len() as u64 })
                     }
                 };
             }
             Work::Job(id, job) => {
                 let status = self.transfers.status(*job).await?;
                 (state.total_bytes, state.done_bytes) = (status.total_bytes, status.done_bytes);
-                let mut waits = task.waits.lock();
+                let mut waits = task.waiting_since.lock();
                 if status.state != JobState::Waiting {
                     *waits = None;
                 }
                 state.ended = match status.state {
                     JobState::Running => None,
-                    JobState::Complete => Some(WarmEnd::Complete { id: *id, left_out: 0 }),
+                    JobState::Complete => Some(WarmEnd::Complete { id: *id, skipped_files: 0 }),
                     JobState::Failed(error) => failed(error.code, error.message),
                     JobState::Cancelled => {
                         failed(ErrorCode::Cancelled, "the transfer was cancelled".to_owned())
@@ -118,7 +120,7 @@ impl Warming {
                         state.waiting = Some("waiting for a node that has it".to_owned());
                         let since = *waits.get_or_insert_with(Instant::now);
                         let reason = format!("no reachable node has all of {id}");
-                        (since.elapsed() >= PATIENCE)
+                        (since.elapsed() >= SOURCE_TIMEOUT)
                             .then(|| failed(ErrorCode::Unreachable, reason))
                             .flatten()
                     }

@@ -14,7 +14,7 @@ use crate::tests::{Node, cluster};
 /// Polls until all targets have finished.
 async fn ended(node: &Node, warm: &Arc<Warm>) -> Vec<WarmEnd> {
     for _ in 0..3000 {
-        node.services.warming.ask_nodes(warm).await;
+        node.services.warming.poll_nodes(warm).await;
         let ended: Vec<_> = warm.nodes().into_iter().filter_map(|chosen| chosen.state.ended).collect();
         if ended.len() == warm.nodes().len() {
             return ended;
@@ -32,9 +32,9 @@ async fn every_node_imports_the_url() {
     let warming = &nodes[0].services.warming;
     let warm = warming.warm("w".to_owned(), content, "all").await.expect("all are up");
     let id = ObjectId { kind: ObjectKind::Blob, blob: BlobId::of(b"weights") };
-    assert_eq!(ended(&nodes[0], &warm).await, vec![WarmEnd::Complete { id, left_out: 0 }; 3]);
+    assert_eq!(ended(&nodes[0], &warm).await, vec![WarmEnd::Complete { id, skipped_files: 0 }; 3]);
     for node in &nodes {
-        assert_eq!(node.services.warming.here.lock().len(), 1, "each brings it itself");
+        assert_eq!(node.services.warming.tasks.lock().len(), 1, "each brings it itself");
     }
 
     // Every target reports an unreadable URL.
@@ -64,7 +64,7 @@ async fn nodes_are_chosen_by_number_and_zone_and_a_drained_one_refuses() {
     nodes[1].services.cluster.drained.store(true, std::sync::atomic::Ordering::Relaxed);
     let warm = warming.warm("x".to_owned(), WarmContent::Id(id), "all").await.expect("all are up");
     let refused = warm.nodes().into_iter().filter(
-        |chosen| matches!(&chosen.state.ended, Some(WarmEnd::Failed { why, .. }) if why.contains("drained")),
+        |chosen| matches!(&chosen.state.ended, Some(WarmEnd::Failed { reason: why, .. }) if why.contains("drained")),
     );
     assert_eq!(refused.map(|chosen| chosen.node).collect::<Vec<_>>(), [nodes[1].id()]);
     warming.stop(&warm).await;

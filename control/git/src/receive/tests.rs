@@ -17,7 +17,7 @@ struct Recorder {
     refused: &'static str,
 }
 
-impl Witness for Recorder {
+impl TransactionObserver for Recorder {
     fn prepared(&mut self, _: u32, changes: &[u8]) -> Result<(), String> {
         let changes = String::from_utf8_lossy(changes).into_owned();
         let refused = !self.refused.is_empty() && changes.contains(self.refused);

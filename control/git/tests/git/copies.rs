@@ -22,7 +22,7 @@ fn follow(origin: &Git, replica: &Git, known: &Refs) -> Refs {
         names.map(|name| (name.clone(), target.get(name).copied())).collect();
     let wanted = DesiredRefs { known, refs, head: "", node: "n1", stale_lock_age: Duration::from_secs(3600) };
     let applied = replica.apply(&wanted).expect("applied");
-    assert_eq!(applied.kept, Vec::<String>::new());
+    assert_eq!(applied.conflicts, Vec::<String>::new());
     assert_eq!(replica.refs(None).expect("refs"), target);
     let again = replica.apply(&DesiredRefs { known: &target, ..wanted }).expect("applied again");
     assert_eq!(again.changed, 0, "nothing is left to do");

@@ -13,7 +13,7 @@ use velo_git::{
     CONFLICTS, DesiredRefs, FileBlob, Git, GitError, HookNode, ObjectFormat, ObjectIndex, ObjectLocation,
     ObjectStore, Oid, Quarantine, RefChange, Refs, Snapshot, Source, install, install_hook,
 };
-use velo_object::{BlobId, Named};
+use velo_object::{BlobId, SizedBlob};
 
 /// Runs Git as a user would, and returns its stdout.
 fn git(dir: &Path, arguments: &[&str]) -> String {
@@ -85,7 +85,7 @@ impl Scratch {
         let refs = origin.refs(None).expect("refs");
         let tips: Vec<Oid> = refs.values().copied().collect();
         let files = ObjectStore::new(&origin).object_files(&tips).expect("packs");
-        let content = |size_bytes| Named { blob: BlobId::of(b"not looked at here"), size_bytes };
+        let content = |size_bytes| SizedBlob { blob: BlobId::of(b"not looked at here"), size_bytes };
         let snapshot = Snapshot {
             version: 2,
             cluster: [0; 32],
@@ -161,11 +161,11 @@ fn a_replica_installs_a_snapshot_and_applies_updates() {
         let quarantine = Quarantine::new(&replica).expect("a quarantine");
         let tips: Vec<Oid> = target.values().copied().collect();
         quarantine.check(&tips).expect_err("the objects are not here yet");
-        quarantine.take(&pack, 0, size_bytes).expect("a good pack");
+        quarantine.index_pack(&pack, 0, size_bytes).expect("a good pack");
         quarantine.check(&tips).expect("all is here");
         let kept = quarantine.migrate().expect("moved");
         let applied = replica.apply(&wanted(&known, &target, "n1")).expect("applied");
-        assert_eq!((applied.changed, applied.kept.len()), (4, 0));
+        assert_eq!((applied.changed, applied.conflicts.len()), (4, 0));
         drop(kept);
         assert_same(&origin, &replica);
         replica.fsck().expect("whole");
@@ -209,7 +209,7 @@ fn the_index_locates_every_object() {
         scratch.commit("main", 10);
         git(origin.dir(), &["repack", "-q", "-d"]);
         let all = git(origin.dir(), &["rev-list", "--objects", "--no-object-names", "--all"]);
-        assert_eq!(ObjectIndex::new(&origin).index().expect("indexed"), all.lines().count() as u64);
+        assert_eq!(ObjectIndex::new(&origin).enable().expect("indexed"), all.lines().count() as u64);
         let check = || {
             for line in all.lines() {
                 let oid: Oid = line.parse().expect("an object");
@@ -291,10 +291,12 @@ fn damaged_and_incomplete_packs_change_nothing() {
     bytes[middle] ^= 0x10;
     fs::write(scratch.path("damaged"), &bytes).expect("written");
     let damaged = File::open(scratch.path("damaged")).expect("a file");
-    let error =
-        Quarantine::new(&replica).expect("a quarantine").take(&damaged, 0, size_bytes).expect_err("damaged");
+    let error = Quarantine::new(&replica)
+        .expect("a quarantine")
+        .index_pack(&damaged, 0, size_bytes)
+        .expect_err("damaged");
     assert!(
-        matches!(&error, GitError::Refused { command, .. } if command.starts_with("index-pack")),
+        matches!(&error, GitError::Failed { command, .. } if command.starts_with("index-pack")),
         "{error}"
     );
 
@@ -302,7 +304,7 @@ fn damaged_and_incomplete_packs_change_nothing() {
     git(scratch.dir.path(), &["init", "-q", "--bare", "other.git"]);
     let other = Git::new(scratch.path("other.git"));
     let quarantine = Quarantine::new(&other).expect("a quarantine");
-    let taken = quarantine.take(&pack, 0, size_bytes);
+    let taken = quarantine.index_pack(&pack, 0, size_bytes);
     let tips: Vec<Oid> =
         Git::new(scratch.path("origin.git")).refs(None).expect("refs").into_values().collect();
     assert!(taken.is_err() || quarantine.check(&tips).is_err(), "its bases are missing");
@@ -341,7 +343,7 @@ fn changes_that_bypassed_the_log_become_conflict_refs() {
     fs::write(origin.dir().join("refs/heads/main.lock"), "").expect("written");
     let applied = origin.apply(&wanted).expect("applied");
     let kept = format!("{CONFLICTS}n2/heads/main-{here}");
-    assert_eq!(applied.kept.join(" "), kept);
+    assert_eq!(applied.conflicts.join(" "), kept);
     let refs = origin.refs(None).expect("refs");
     assert_eq!((refs[&main], refs[&kept], origin.head().as_str()), (elsewhere, here, "refs/heads/side"));
     assert_eq!(origin.apply(&wanted).expect("again").changed, 0);

@@ -30,15 +30,17 @@ fn tree(files: &Files) -> (Tree<Vec<u8>>, Vec<Vec<u8>>) {
         };
         let id = BlobId::of(content);
         let kind = if content.ends_with(b">") { EntryKind::Symlink } else { EntryKind::File };
-        let named = Named { blob: id, size_bytes: content.len() as u64 };
+        let named = SizedBlob { blob: id, size_bytes: content.len() as u64 };
         builder.content(path, kind, named, 7).expect("a path");
         if named.size_bytes <= velo_object::PACKED_FILE_BYTES {
             small.push(id, content, &mut step).expect("packed");
         }
     }
     small.finish(&mut step).expect("packed");
-    let named: Vec<Named> =
-        packs.iter().map(|pack| Named { blob: BlobId::of(pack), size_bytes: pack.len() as u64 }).collect();
+    let named: Vec<SizedBlob> = packs
+        .iter()
+        .map(|pack| SizedBlob { blob: BlobId::of(pack), size_bytes: pack.len() as u64 })
+        .collect();
     (builder.finish(&named).expect("a tree"), packs)
 }
 
@@ -147,7 +149,7 @@ fn an_empty_tree_has_only_its_top() {
 #[test]
 fn a_single_file_is_read_from_its_own_blob() {
     for size_bytes in [0, 5, velo_object::PACKED_FILE_BYTES, 5 << 20] {
-        let content = Named { blob: BlobId::of(&size_bytes.to_le_bytes()), size_bytes };
+        let content = SizedBlob { blob: BlobId::of(&size_bytes.to_le_bytes()), size_bytes };
         let listing = Listing::of_file(b"disk.img", content, 0o022, Readers::Group).expect("a name");
         let inode = listing.lookup(ROOT, b"disk.img").expect("the file");
         assert_eq!(listing.content(inode), Some(Content::Own(content)));
@@ -155,14 +157,14 @@ fn a_single_file_is_read_from_its_own_blob() {
         assert_eq!((attributes.size_bytes, attributes.mode), (size_bytes, 0o640));
         assert_eq!(listing.children(ROOT, 0).count(), 1);
     }
-    let content = Named { blob: BlobId::of(b"x"), size_bytes: 1 };
+    let content = SizedBlob { blob: BlobId::of(b"x"), size_bytes: 1 };
     assert!(Listing::of_file(b"..", content, 0, Readers::Everybody).is_err());
 }
 
 #[test]
 fn a_directory_gets_the_widest_permissions_of_its_files() {
     let mut builder = TreeBuilder::new();
-    let named = |name: &str| Named { blob: BlobId::of(name.as_bytes()), size_bytes: 1 << 20 };
+    let named = |name: &str| SizedBlob { blob: BlobId::of(name.as_bytes()), size_bytes: 1 << 20 };
     for (path, readers) in [
         ("closed/own/a", Readers::Owner),
         ("closed/group", Readers::Group),

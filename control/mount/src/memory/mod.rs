@@ -24,7 +24,7 @@ use std::time::{Duration, Instant};
 
 use parking_lot::{Condvar, Mutex};
 use rustix::event::{PollFd, PollFlags, poll};
-use velo_object::{Named, ObjectId, ObjectKind, Readers};
+use velo_object::{ObjectId, ObjectKind, Readers, SizedBlob};
 
 use self::regions::{Need, Regions, RegionsError, Window};
 use self::userfault::{CopyOutcome, Event, Userfault};
@@ -32,7 +32,7 @@ use crate::background::Background;
 use crate::data_source::DataSource;
 use crate::listing::{Listing, ROOT};
 use crate::reads::Reads;
-use crate::{Control, Fetching};
+use crate::{Control, FetchOptions};
 
 pub use handshake::Handshake;
 
@@ -109,10 +109,10 @@ impl Memory {
     /// [`MemoryError`].
     pub fn serve(
         guest: Handshake,
-        content: Named,
+        content: SizedBlob,
         socket: &Path,
         control: Arc<dyn Control>,
-        fetching: Fetching,
+        fetching: FetchOptions,
     ) -> Result<Self, MemoryError> {
         let regions = Regions::parse(&guest.regions, content.size_bytes)?;
         let listing = Listing::of_file(b"memory", content, 0, Readers::Owner).map_err(io::Error::other)?;

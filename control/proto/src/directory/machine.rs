@@ -3,7 +3,7 @@
 //!
 //! The live members determine who indexes an id ([`Placement`]). When they change, the holders announce their
 //! content to the new index holders. So the index survives the loss of an index holder, and content without
-//! live holders drops out. All content is announced again every [`RENEW`], and entries expire after
+//! live holders drops out. All content is announced again every [`RENEW_INTERVAL`], and entries expire after
 //! [`LEASE`].
 
 use std::collections::{BTreeMap, BTreeSet, HashMap, VecDeque};
@@ -20,7 +20,7 @@ use crate::refs::CLOCK_SKEW_MS;
 use crate::signed::{self, Signed};
 
 /// Interval at which all content is announced again.
-pub const RENEW: Duration = Duration::from_secs(30 * 60);
+pub const RENEW_INTERVAL: Duration = Duration::from_secs(30 * 60);
 /// Lifetime of an index entry.
 pub const LEASE: Duration = Duration::from_secs(95 * 60);
 /// Time for which a requester counts as fetching an id.
@@ -58,15 +58,15 @@ const ZONE_GATEWAYS: usize = 16;
 /// Number of holders that a response includes, however many nodes are fetching.
 const HOLDERS: usize = 8;
 /// Maximum number of nodes in a response beyond the requested limit.
-pub const MORE: usize = READERS + ZONE_GATEWAYS + HOLDERS;
+pub const MAX_EXTRA_RESULTS: usize = READERS + ZONE_GATEWAYS + HOLDERS;
 
 /// The outcome of sending an announcement.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Delivery {
     /// It is in the index.
-    Taken,
+    Accepted,
     /// It must be sent again after at least this delay.
-    Later(Duration),
+    RetryAfter(Duration),
 }
 
 /// The unacknowledged changes for one index holder.
@@ -134,7 +134,7 @@ impl Directory {
             pending: BTreeMap::new(),
             in_flight: 0,
             last_ms: 0,
-            renew_at: now + RENEW.mul_f64(0.5 + jitter / 2.0),
+            renew_at: now + RENEW_INTERVAL.mul_f64(0.5 + jitter / 2.0),
             purge_at: now + PURGE_INTERVAL,
             table: Table::new(now),
             received: Vec::new(),
@@ -247,11 +247,11 @@ impl Directory {
         };
         self.in_flight -= 1;
         let sent = std::mem::take(&mut pending.sent);
-        if let Delivery::Later(pause) = delivery {
+        if let Delivery::RetryAfter(pause) = delivery {
             for (key, holds) in sent {
                 pending.changes.entry(key).or_insert(holds);
             }
-            pending.not_before = now + pause.max(pending.backoff.pause()).min(MAX_PAUSE);
+            pending.not_before = now + pause.max(pending.backoff.next_delay()).min(MAX_PAUSE);
         } else {
             pending.backoff.reset();
         }
@@ -298,7 +298,7 @@ impl Directory {
             self.announce_to_new_indexers(now);
         }
         if self.renew_at <= now {
-            self.renew_at = now + RENEW;
+            self.renew_at = now + RENEW_INTERVAL;
             let own = std::mem::take(&mut self.own);
             self.enqueue(now, &own, true, |placement, range, zone| placement.holders(range, zone));
             self.own = own;
@@ -326,8 +326,8 @@ impl Directory {
             let verdict = match good {
                 None => Err(Refusal::Signature),
                 Some((_, verified)) => {
-                    self.table.forget_old_order(now, from);
-                    self.table.take(now, from, &verified, LEASE, self.placement.members())
+                    self.table.expire_replay_guard(now, from);
+                    self.table.apply(now, from, &verified, LEASE, self.placement.members())
                 }
             };
             self.verdicts.push_back((ticket, verdict));
@@ -350,7 +350,7 @@ impl Directory {
     }
 
     /// Records that a member wants to fetch this content from this node.
-    pub fn note_asker(&mut self, key: Key, requester: NodeId) {
+    pub fn note_requester(&mut self, key: Key, requester: NodeId) {
         let has_capacity = self.requesters.len() < MAX_COUNTED || self.requesters.contains_key(&key);
         if has_capacity && self.own.binary_search(&key).is_ok() {
             let requesters = self.requesters.entry(key).or_default();
@@ -384,7 +384,7 @@ impl Directory {
     /// Indexes a gossiped announcement whose signature has been verified.
     pub fn note_hot_holdings(&mut self, now: Instant, node: NodeId, announcement: &Announcement) {
         if announcement.cluster == self.cluster && announcement.holds.len() <= MAX_HOT && node != self.node {
-            let _ = self.table.take(now, node, announcement, HOT_LEASE, self.placement.members());
+            let _ = self.table.apply(now, node, announcement, HOT_LEASE, self.placement.members());
         }
     }
 
@@ -393,7 +393,7 @@ impl Directory {
         self.placement.of(key, &self.zone)
     }
 
-    /// Returns live members that hold or fetch this id: at most `max` plus [`MORE`]. If `pulling`, records
+    /// Returns live members that hold or fetch this id: at most `max` plus [`MAX_EXTRA_RESULTS`]. If `pulling`, records
     /// `requester` as fetching it.
     pub fn find(
         &mut self,
@@ -405,7 +405,7 @@ impl Directory {
     ) -> Vec<NodeId> {
         let (mut found, mut pullers) = self.table.find(now, key);
         if pulling {
-            self.table.pulls(now, requester, key, PULL_LEASE);
+            self.table.record_pull(now, requester, key, PULL_LEASE);
         }
         if self.own.binary_search(&key).is_ok() {
             found.push(self.node);
@@ -442,27 +442,27 @@ impl Directory {
     }
 
     /// Returns the live holders of ids with this 32-bit prefix.
-    pub fn begin_with(&self, now: Instant, first: u32) -> Vec<NodeId> {
-        let mut nodes = self.table.begin_with(now, first);
+    pub fn find_prefix(&self, now: Instant, first: u32) -> Vec<NodeId> {
+        let mut nodes = self.table.find_prefix(now, first);
         nodes.retain(|node| self.placement.is_member(node));
         nodes
     }
 
     /// Removes the entry of a holder that, according to `reporter`, lacks the content. Returns whether it was
     /// removed.
-    pub fn disprove(&mut self, reporter: NodeId, node: NodeId, key: Key) -> bool {
+    pub fn invalidate(&mut self, reporter: NodeId, node: NodeId, key: Key) -> bool {
         let disproved = self.invalidated.entry(reporter).or_default();
         // The limit keeps a member from emptying the index.
         if *disproved >= MAX_INVALIDATIONS && reporter != self.node {
             return false;
         }
-        let listed = self.table.disprove(node, key);
+        let listed = self.table.invalidate(node, key);
         *disproved += usize::from(listed);
         listed
     }
 
     /// Rate-limits broadcast queries for keys without a known holder. The interval grows with the cluster.
-    pub fn may_ask_all(&mut self, now: Instant, keys: &[Key]) -> bool {
+    pub fn may_broadcast(&mut self, now: Instant, keys: &[Key]) -> bool {
         let pause = (BROADCAST_INTERVAL_PER_MEMBER * self.placement.members() as u32).min(PURGE_INTERVAL);
         let fresh = |at: &Instant| now.saturating_duration_since(*at) < pause;
         if keys.iter().all(|key| self.last_broadcast.get(key).is_some_and(fresh)) {
@@ -478,7 +478,7 @@ impl Directory {
     }
 
     /// Returns the number of index holders with unacknowledged changes.
-    pub fn unsaid(&self) -> usize {
+    pub fn pending_announcements(&self) -> usize {
         self.pending.len()
     }
 }
@@ -512,7 +512,7 @@ mod tests {
             let (node, announcement) = directory.poll_transmit(now, 0).expect("something to say");
             assert_eq!((node, announcement.holds.len()), (other, MAX_KEYS));
             sent.extend(announcement.holds);
-            directory.handle_delivery(now, node, Delivery::Later(Duration::ZERO));
+            directory.handle_delivery(now, node, Delivery::RetryAfter(Duration::ZERO));
             now += MAX_PAUSE;
         }
         assert_eq!(sent.len(), keys.len(), "each of them was sent once");

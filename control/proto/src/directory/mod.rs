@@ -22,6 +22,6 @@ mod table;
 
 pub use announcement::{Announcement, Key, MAX_HOT, MAX_KEYS};
 pub use lookup::Lookup;
-pub use machine::{Delivery, Directory, LEASE, MORE, RENEW};
+pub use machine::{Delivery, Directory, LEASE, MAX_EXTRA_RESULTS, RENEW_INTERVAL};
 pub use placement::{Indexer, PER_ZONE, Placement};
 pub use table::{MAX_ENTRIES, Refusal, TableCounts};

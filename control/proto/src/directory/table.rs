@@ -122,7 +122,7 @@ impl Table {
     /// Lets the next announcement of a member have any time, if its last one is so old that none before it
     /// can still arrive. Call this only for announcements that the signer itself has sent: its clock may have
     /// been set back since.
-    pub fn forget_old_order(&mut self, now: Instant, node: NodeId) {
+    pub fn expire_replay_guard(&mut self, now: Instant, node: NodeId) {
         let Some(&slot) = self.slots.get(&node) else { return };
         let sender = &mut self.senders[usize::from(slot)];
         if now.saturating_duration_since(sender.accepted_at) > MAX_DELAY {
@@ -134,7 +134,7 @@ impl Table {
     ///
     /// # Errors
     /// [`Refusal`]. After [`Refusal::Full`], the entries that fit have been added.
-    pub fn take(
+    pub fn apply(
         &mut self,
         now: Instant,
         node: NodeId,
@@ -182,7 +182,7 @@ impl Table {
     }
 
     /// Records that a member is fetching an id.
-    pub fn pulls(&mut self, now: Instant, node: NodeId, key: Key, lease: Duration) {
+    pub fn record_pull(&mut self, now: Instant, node: NodeId, key: Key, lease: Duration) {
         let expiry = self.seconds(now + lease);
         let Some(slot) = self.slot_of(now, node) else { return };
         let sender = &mut self.senders[usize::from(slot)];
@@ -207,7 +207,7 @@ impl Table {
     }
 
     /// Returns the holders of ids with this 32-bit prefix.
-    pub fn begin_with(&self, now: Instant, first: u32) -> Vec<NodeId> {
+    pub fn find_prefix(&self, now: Instant, first: u32) -> Vec<NodeId> {
         let now = self.seconds(now);
         let from = u64::from(first) << 32;
         let found = self.held.range(from..=from | 0xffff_ffff).filter(|(_, expiry)| **expiry > now);
@@ -220,7 +220,7 @@ impl Table {
 
     /// Removes a holder's entry, and returns whether it existed. Fetch entries stay, because a fetching
     /// member may have no piece yet.
-    pub fn disprove(&mut self, node: NodeId, key: Key) -> bool {
+    pub fn invalidate(&mut self, node: NodeId, key: Key) -> bool {
         let Some(&slot) = self.slots.get(&node) else { return false };
         let sender = &mut self.senders[usize::from(slot)];
         let held = self.held.remove(&entry_key(key, slot)).is_some();
@@ -291,17 +291,17 @@ mod tests {
         let now = Instant::now();
         let mut table = Table::new(now);
         for (number, holds) in [(1, 0..10), (2, 5..15)] {
-            table.take(now, node(number), &announcement(1, holds, 0..0), LEASE, 4).expect("taken");
+            table.apply(now, node(number), &announcement(1, holds, 0..0), LEASE, 4).expect("taken");
         }
         assert_eq!(table.find(now, key(7)).0, [node(1), node(2)]);
         assert_eq!(table.find(now, key(15)).0, []);
         let first = (key(7).number() >> 16) as u32;
-        assert_eq!(table.begin_with(now, first), [node(1), node(2)]);
-        assert_eq!(table.take(now, node(1), &announcement(1, 0..20, 0..0), LEASE, 4), Err(Refusal::Replay));
-        table.take(now, node(1), &announcement(2, 0..0, 7..8), LEASE, 4).expect("taken");
-        assert!(table.disprove(node(2), key(8)) && !table.disprove(node(2), key(8)));
+        assert_eq!(table.find_prefix(now, first), [node(1), node(2)]);
+        assert_eq!(table.apply(now, node(1), &announcement(1, 0..20, 0..0), LEASE, 4), Err(Refusal::Replay));
+        table.apply(now, node(1), &announcement(2, 0..0, 7..8), LEASE, 4).expect("taken");
+        assert!(table.invalidate(node(2), key(8)) && !table.invalidate(node(2), key(8)));
         assert_eq!((table.find(now, key(7)).0, table.find(now, key(8)).0), (vec![node(2)], vec![node(1)]));
-        table.pulls(now, node(3), key(7), LEASE / 10);
+        table.record_pull(now, node(3), key(7), LEASE / 10);
         assert_eq!(table.find(now, key(7)).1, [node(3)]);
         let later = now + LEASE;
         assert_eq!(table.find(later, key(7)), (vec![], vec![]));
@@ -309,7 +309,7 @@ mod tests {
         assert_eq!(table.counts(), TableCounts { senders: 3, entries: 0, pulls: 0 });
         table.purge(now + 3 * REFILL_PERIOD);
         assert_eq!(table.counts(), TableCounts::default());
-        table.take(now + LEASE, node(9), &announcement(1, 0..1, 0..0), LEASE, 4).expect("a place is free");
+        table.apply(now + LEASE, node(9), &announcement(1, 0..1, 0..0), LEASE, 4).expect("a place is free");
         assert_eq!(table.find(now + LEASE, key(0)).0, [node(9)]);
     }
 
@@ -318,8 +318,8 @@ mod tests {
         let now = Instant::now();
         let mut table = Table::new(now);
         let mut take = |at, sent_ms| {
-            table.forget_old_order(at, node(1));
-            table.take(at, node(1), &announcement(sent_ms, 0..1, 0..0), LEASE, 4)
+            table.expire_replay_guard(at, node(1));
+            table.apply(at, node(1), &announcement(sent_ms, 0..1, 0..0), LEASE, 4)
         };
         assert_eq!(take(now, u64::MAX), Ok(()));
         assert_eq!(take(now + MAX_DELAY, 5), Err(Refusal::Replay));
@@ -333,25 +333,25 @@ mod tests {
         let mut table = Table::new(now);
         let members = 4096;
         let share = (MAX_ENTRIES / members) as u32;
-        let result = table.take(now, node(1), &announcement(1, 0..share + 10, 0..0), LEASE, members);
+        let result = table.apply(now, node(1), &announcement(1, 0..share + 10, 0..0), LEASE, members);
         assert_eq!((result, table.counts().entries), (Err(Refusal::Full), share as usize));
         let mut sent = 1;
         let refused = loop {
             sent += 1;
-            match table.take(now, node(1), &announcement(sent, 0..100, 0..0), LEASE, members) {
+            match table.apply(now, node(1), &announcement(sent, 0..100, 0..0), LEASE, members) {
                 Ok(()) => assert!(sent < 1000, "it may go on for ever"),
                 Err(refused) => break refused,
             }
         };
         let Refusal::TooFast(wait) = refused else { panic!("{refused:?}") };
         table
-            .take(now + wait, node(1), &announcement(sent, 0..100, 0..0), LEASE, members)
+            .apply(now + wait, node(1), &announcement(sent, 0..100, 0..0), LEASE, members)
             .expect("then it may");
         table
-            .take(now, node(2), &announcement(1, 0..100, 0..0), LEASE, members)
+            .apply(now, node(2), &announcement(1, 0..100, 0..0), LEASE, members)
             .expect("the others may at once");
         for number in 0..MAX_PULLS + 10 {
-            table.pulls(now, node(3), key(number), LEASE);
+            table.record_pull(now, node(3), key(number), LEASE);
         }
         assert_eq!(table.counts().pulls, MAX_PULLS as usize);
     }

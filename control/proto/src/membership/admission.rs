@@ -69,7 +69,7 @@ impl Admission {
     }
 
     /// Removes the record of a former member.
-    pub fn forget(&mut self, node: &NodeId) {
+    pub fn remove(&mut self, node: &NodeId) {
         if self.proven.remove(node) && self.known.contains(node) {
             self.indirect += 1;
         }

@@ -347,18 +347,18 @@ impl Machine {
 
     /// Ignores these nodes from now on, and removes their state.
     pub fn block(&mut self, nodes: Vec<NodeId>) {
-        self.forget(&nodes);
+        self.remove(&nodes);
         self.blocked.extend(nodes);
     }
 
     /// Removes the state of former members.
-    pub fn forget(&mut self, nodes: &[NodeId]) {
+    pub fn remove(&mut self, nodes: &[NodeId]) {
         let mut newest = self.newest.lock();
         for node in nodes {
             newest.versions.remove(node);
             newest.holds.remove(node);
-            self.admission.lock().forget(node);
-            self.sealer.forget(node);
+            self.admission.lock().remove(node);
+            self.sealer.remove(node);
         }
     }
 

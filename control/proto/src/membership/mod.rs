@@ -17,8 +17,8 @@ pub use crate::limits::MAX_MEMBERS;
 pub use absent::{KEPT_ABSENT, RECORD_LIFETIME};
 pub use entry::{Liveness, RosterEntry};
 pub use machine::{GossipCounts, GossipEvent, GossipOptions, MAX_PACKET_BYTES, Machine};
-pub use record::{CheckedMember, MAX_ADDRESSES, MemberRecord, RECORD_LOOK};
-pub use roster::{Roster, Seeker};
+pub use record::{CheckedMember, MAX_ADDRESSES, MemberRecord, RECORD_CHECK_INTERVAL};
+pub use roster::{Reconnector, Roster};
 pub use seal::{GossipKey, Keyring, MAX_SEALED_OVERHEAD_BYTES, OpenError, Sealer};
 
 /// Validity period of a member's certificate.

@@ -20,7 +20,7 @@ const MAX_RECORD_BYTES: usize = 900;
 /// Interval at which a running member signs its record again: a week.
 const REFRESH_MS: u64 = 7 * 24 * 3600 * 1000;
 /// Interval at which a member checks whether its record is up to date.
-pub const RECORD_LOOK: Duration = Duration::from_secs(15);
+pub const RECORD_CHECK_INTERVAL: Duration = Duration::from_secs(15);
 
 /// A member. The signer of the statement is the node.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -48,7 +48,7 @@ pub struct MemberRecord {
     /// Start time of its control service, in ms since the Unix epoch. Its index has nothing older.
     pub started_ms: u64,
     /// Free plus evictable space in its store, or 0 while it is drained.
-    pub room_bytes: u64,
+    pub available_bytes: u64,
     /// Whether it has left.
     pub left: bool,
 }
@@ -68,11 +68,11 @@ impl MemberRecord {
     /// one each minute.
     pub fn space_differs(&self, newer: &Self, node: &NodeId, members: usize) -> bool {
         let moved = |before: u64, now: u64| before.abs_diff(now) > before / 16;
-        let gained = newer.room_bytes.saturating_sub(self.room_bytes) > self.room_bytes / 1024;
-        let slots = (members as u64).max(60).div_ceil(RECORD_LOOK.as_secs());
-        let slot = newer.version / 1000 / RECORD_LOOK.as_secs();
+        let gained = newer.available_bytes.saturating_sub(self.available_bytes) > self.available_bytes / 1024;
+        let slots = (members as u64).max(60).div_ceil(RECORD_CHECK_INTERVAL.as_secs());
+        let slot = newer.version / 1000 / RECORD_CHECK_INTERVAL.as_secs();
         moved(self.free_bytes, newer.free_bytes)
-            || moved(self.room_bytes, newer.room_bytes)
+            || moved(self.available_bytes, newer.available_bytes)
             || gained && slot % slots == node_key(node) % slots
     }
 }
@@ -97,11 +97,11 @@ impl CheckedMember {
     /// The reason for rejecting it.
     pub fn check(signed: Signed, cluster: &[u8; 32]) -> Result<Self, String> {
         let record = signed.open().map_err(|error| error.to_string())?;
-        Self::of(record, signed, cluster)
+        Self::from_verified(record, signed, cluster)
     }
 
     /// Validates a record whose signature has been verified.
-    pub fn of(record: MemberRecord, signed: Signed, cluster: &[u8; 32]) -> Result<Self, String> {
+    pub fn from_verified(record: MemberRecord, signed: Signed, cluster: &[u8; 32]) -> Result<Self, String> {
         let node = signed.signer;
         let refused = |reason: &str| Err(format!("the record of node {}: {reason}", node.short()));
         if signed.body_bytes() > MAX_RECORD_BYTES {
@@ -122,12 +122,12 @@ impl CheckedMember {
     }
 
     /// Returns whether the node has left and its certificate has expired since.
-    pub fn has_ended(&self, now_ms: u64) -> bool {
-        self.record.left && self.outlived_by_ms() < now_ms
+    pub fn has_expired(&self, now_ms: u64) -> bool {
+        self.record.left && self.certificate_expiry_ms() < now_ms
     }
 
     /// Returns the latest expiry time of the certificate that the node had when it signed this record.
-    pub fn outlived_by_ms(&self) -> u64 {
+    pub fn certificate_expiry_ms(&self) -> u64 {
         self.record.version.saturating_add(CERTIFICATE_LIFETIME.as_millis() as u64)
     }
 

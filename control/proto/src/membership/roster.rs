@@ -47,15 +47,17 @@ impl Roster {
     }
 
     /// Returns whether the roster can store a record of this node.
-    pub fn has_room_for(&self, node: &NodeId) -> bool {
+    pub fn has_capacity_for(&self, node: &NodeId) -> bool {
         self.entries.len() < MAX_MEMBERS || self.entries.contains_key(node)
     }
 
     /// Returns the inactive members whose certificates must have expired: first those that have left, oldest
     /// first. Excludes holders of the authority, which returning nodes need.
-    pub fn forgettable(&self, now_ms: u64, is_active: impl Fn(&RosterEntry) -> bool) -> Vec<NodeId> {
+    pub fn evictable(&self, now_ms: u64, is_active: impl Fn(&RosterEntry) -> bool) -> Vec<NodeId> {
         let expired = |entry: &&RosterEntry| {
-            entry.member.outlived_by_ms() < now_ms && !entry.member.record.authority && !is_active(entry)
+            entry.member.certificate_expiry_ms() < now_ms
+                && !entry.member.record.authority
+                && !is_active(entry)
         };
         let mut expired: Vec<&RosterEntry> = self.iter().filter(expired).collect();
         expired.sort_by_key(|entry| (!entry.member.record.left, entry.member.record.version));
@@ -63,7 +65,7 @@ impl Roster {
     }
 
     /// Removes and returns long absent members (see `absent.rs`). The `signers` of stored records stay.
-    pub fn forget_absent(
+    pub fn expire_absent(
         &mut self,
         now_ms: u64,
         is_active: impl Fn(&RosterEntry) -> bool,
@@ -83,7 +85,7 @@ impl Roster {
     }
 
     /// Returns the members whose records are forwarded: all except those that will expire again.
-    pub fn passed_on(&self) -> impl Iterator<Item = &RosterEntry> {
+    pub fn forwarded(&self) -> impl Iterator<Item = &RosterEntry> {
         self.iter().filter(|entry| self.keeps(entry))
     }
 
@@ -126,7 +128,7 @@ impl Roster {
     }
 
     /// Members that hold a copy of the cluster's authority.
-    pub fn holders(&self) -> impl Iterator<Item = &RosterEntry> {
+    pub fn authority_holders(&self) -> impl Iterator<Item = &RosterEntry> {
         self.iter().filter(|entry| entry.member.record.authority)
     }
 
@@ -171,7 +173,7 @@ impl Roster {
         let lacks = |entry: &&RosterEntry| {
             known.get(&entry.member.node()).is_none_or(|&version| version < entry.member.record.version)
         };
-        let to_send = self.passed_on().filter(lacks).map(|entry| entry.member.signed.clone()).collect();
+        let to_send = self.forwarded().filter(lacks).map(|entry| entry.member.signed.clone()).collect();
         let newer = theirs.iter().any(|(node, version)| {
             self.cutoff.keeps(node, *version)
                 && self.get(node).is_none_or(|entry| entry.member.record.version < *version)
@@ -196,11 +198,11 @@ impl Roster {
 /// Schedules attempts to reconnect to lost members: every second if none is alive, otherwise every 30
 /// seconds.
 #[derive(Debug, Default)]
-pub struct Seeker {
+pub struct Reconnector {
     ticks: u32,
 }
 
-impl Seeker {
+impl Reconnector {
     /// Returns the members to contact now. Call it once a second.
     pub fn tick(&mut self, roster: &Roster, me: NodeId) -> Vec<(NodeId, SocketAddr)> {
         self.ticks = self.ticks.wrapping_add(1);
@@ -228,14 +230,15 @@ mod tests {
             software: "0.1.0".to_owned(),
             authority: false,
             started_ms: 0,
-            room_bytes: 0,
+            available_bytes: 0,
             left,
         }
     }
 
     #[test]
     fn small_gains_of_space_are_announced_in_time_slots() {
-        let with = |version, room_bytes| MemberRecord { room_bytes, ..record(version, false) };
+        let with =
+            |version, room_bytes| MemberRecord { available_bytes: room_bytes, ..record(version, false) };
         // Counts the checks, out of 40, in which a member announces the change.
         let checks = |room_bytes, members| {
             let node = NodeId::from_bytes([1; 32]);
@@ -316,13 +319,13 @@ mod tests {
         roster.merge(&holder);
         let signers = HashSet::from([members[1].node()]);
         let running = |entry: &RosterEntry| entry.member.node() == members[2].node();
-        assert_eq!(roster.forget_absent(LIFETIME_MS, running, &signers), [], "none is old");
-        let expired = roster.forget_absent(2 * LIFETIME_MS, running, &signers);
+        assert_eq!(roster.expire_absent(LIFETIME_MS, running, &signers), [], "none is old");
+        let expired = roster.expire_absent(2 * LIFETIME_MS, running, &signers);
         assert_eq!(
             HashSet::from_iter(expired),
             members[3..10].iter().map(CheckedMember::node).collect::<HashSet<_>>()
         );
-        assert_eq!(roster.forget_absent(100 * LIFETIME_MS, running, &signers), []);
+        assert_eq!(roster.expire_absent(100 * LIFETIME_MS, running, &signers), []);
         assert_eq!(roster.compare(&[]).0.len(), KEPT_ABSENT + 3, "a newcomer gets the needed records too");
     }
 
@@ -330,7 +333,7 @@ mod tests {
     fn an_expired_record_does_not_circulate_but_its_member_can_return() {
         let (mut tidy, members) = roster_of(KEPT_ABSENT + 1);
         let (untidy, _) = roster_of(KEPT_ABSENT + 1);
-        let forget = |roster: &mut Roster| roster.forget_absent(2 * LIFETIME_MS, |_| false, &HashSet::new());
+        let forget = |roster: &mut Roster| roster.expire_absent(2 * LIFETIME_MS, |_| false, &HashSet::new());
         let (mut oldest, node) = (members[0].clone(), members[0].node());
         assert_eq!(forget(&mut tidy), [node]);
         let known = tidy.versions();

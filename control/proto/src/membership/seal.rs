@@ -211,7 +211,7 @@ impl Sealer {
     }
 
     /// Removes the key and replay window of a node.
-    pub fn forget(&mut self, sender: &NodeId) {
+    pub fn remove(&mut self, sender: &NodeId) {
         self.windows.remove(sender);
         self.keys.remove(sender);
     }
@@ -345,7 +345,7 @@ mod tests {
             assert!(to.open(&first, &datagram, 0).is_ok());
         }
         assert_eq!(to.keys.len(), 2);
-        to.forget(&b);
+        to.remove(&b);
         assert_eq!(to.keys.len(), 1);
         to.seal(&second, b"x").expect("a key");
         assert!(to.keys.keys().eq([&me]));

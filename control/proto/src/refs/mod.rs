@@ -16,7 +16,7 @@
 //! which any member can take the name over.
 //!
 //! **Deleted names.** A deletion is a record too, a tombstone, which does not count towards [`MAX_REFS`].
-//! After [`TOMBSTONE_LIFE_MS`] it expires on all nodes except its writer ([`Refs::forgettable`]), and
+//! After [`TOMBSTONE_LIFETIME_MS`] it expires on all nodes except its writer ([`Refs::expired_tombstones`]), and
 //! anti-entropy ignores it. If a member that was absent for longer reintroduces the name, the writer's
 //! tombstone wins at their next exchange. A recreated name starts in a higher epoch than any expired
 //! tombstone, so such a tombstone cannot delete it.
@@ -42,7 +42,7 @@ pub const MAX_REFS: usize = 100_000;
 /// Maximum number of tombstones. Beyond it, the oldest expire.
 const MAX_TOMBSTONES: usize = 100_000;
 /// Time for which all members keep a tombstone: 90 days.
-pub const TOMBSTONE_LIFE_MS: u64 = 90 * 24 * 3600 * 1000;
+pub const TOMBSTONE_LIFETIME_MS: u64 = 90 * 24 * 3600 * 1000;
 /// Maximum clock difference between two members: a day.
 pub const CLOCK_SKEW_MS: u64 = 24 * 3600 * 1000;
 
@@ -52,10 +52,10 @@ pub fn highest_number(now_ms: u64) -> u64 {
     now_ms.saturating_add(1000 * 365 * 24 * 3600 * 1000)
 }
 
-/// Returns the epoch of a new name. It is constant within each period of [`TOMBSTONE_LIFE_MS`], and increases
+/// Returns the epoch of a new name. It is constant within each period of [`TOMBSTONE_LIFETIME_MS`], and increases
 /// between them.
 fn initial_epoch(now_ms: u64) -> u64 {
-    (now_ms - now_ms % TOMBSTONE_LIFE_MS).max(1)
+    (now_ms - now_ms % TOMBSTONE_LIFETIME_MS).max(1)
 }
 
 /// A requested change of a name.
@@ -89,14 +89,14 @@ pub enum RefError {
     #[error("the cluster has reached the limit of {MAX_REFS} names: delete some")]
     Full,
     /// The writer refused the change or was unreachable.
-    #[error("`{name}` is written by node {writer}, which did not answer: {why}")]
+    #[error("`{name}` is written by node {writer}, which did not answer: {reason}")]
     Writer {
         /// The name.
         name: String,
         /// Its writer.
         writer: String,
         /// The cause.
-        why: String,
+        reason: String,
     },
     /// The version or epoch would overflow.
     #[error("`{0}` has no versions left: use another name")]
@@ -125,21 +125,21 @@ pub struct Lost {
 
 /// A node's stored state of one name.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Held {
+pub struct RefState {
     /// The record that won.
     pub current: CheckedRef,
     /// The last creation that lost against it.
     pub lost: Option<Lost>,
 }
 
-/// The encoding of [`Held`] in the metadata database.
+/// The encoding of [`RefState`] in the metadata database.
 #[derive(Serialize, Deserialize)]
 struct Stored {
     signed: Signed,
     lost: Option<Lost>,
 }
 
-impl Held {
+impl RefState {
     /// Returns whether the name is not deleted.
     fn is_live(&self) -> bool {
         self.current.id().is_some()
@@ -152,13 +152,13 @@ impl Held {
 
     /// Returns the expiry time if this is a tombstone.
     fn expires_at_ms(&self) -> Option<u64> {
-        (!self.is_live()).then(|| self.latest_ms().saturating_add(TOMBSTONE_LIFE_MS + 1))
+        (!self.is_live()).then(|| self.latest_ms().saturating_add(TOMBSTONE_LIFETIME_MS + 1))
     }
 
     /// Returns the time of the last change, or the epoch if a fast clock has made that higher. A tombstone
     /// must last until new names get a higher epoch.
     fn latest_ms(&self) -> u64 {
-        self.current.value().written_ms.max(self.current.record.life)
+        self.current.value().written_ms.max(self.current.record.epoch)
     }
 
     /// Encodes the state for the metadata database.
@@ -183,7 +183,7 @@ impl Held {
                 },
             ));
         }
-        let mut records = signed::recall(signed).into_iter();
+        let mut records = signed::open_unless_verified(signed).into_iter();
         let state = conflicts.into_iter().map(|lost| {
             let lost = lost?;
             let record = records.next().ok_or_else(|| "a record is missing".to_owned())?;
@@ -220,7 +220,7 @@ pub struct Refs {
 /// The state of a name with its cached hash, which members compare every few seconds.
 #[derive(Debug)]
 struct Entry {
-    state: Held,
+    state: RefState,
     digest: [u8; 32],
 }
 
@@ -255,7 +255,7 @@ impl Refs {
     }
 
     /// Inserts a stored state without merging.
-    pub fn restore(&mut self, state: Held) {
+    pub fn restore(&mut self, state: RefState) {
         self.live += usize::from(state.is_live());
         let entry = Entry { digest: state.current.signed.digest(), state };
         let before = self.entries.insert(entry.state.current.record.name.clone(), entry);
@@ -265,8 +265,8 @@ impl Refs {
 
     /// Returns the tombstones that this node may remove. Those written by `own` stay, unless there are too
     /// many.
-    pub fn forgettable(&self, own: NodeId, now_ms: u64) -> Vec<RefName> {
-        let mut deleted: Vec<&Held> = self.all().filter(|state| !state.is_live()).collect();
+    pub fn expired_tombstones(&self, own: NodeId, now_ms: u64) -> Vec<RefName> {
+        let mut deleted: Vec<&RefState> = self.all().filter(|state| !state.is_live()).collect();
         // Tombstones from the future go first. Otherwise they would displace all others for ever.
         let latest_ms = now_ms.saturating_add(CLOCK_SKEW_MS);
         deleted.sort_by_key(|state| (state.latest_ms() <= latest_ms, state.latest_ms()));
@@ -278,7 +278,7 @@ impl Refs {
     }
 
     /// Removes a tombstone.
-    pub fn forget(&mut self, name: &RefName) {
+    pub fn remove_tombstone(&mut self, name: &RefName) {
         if self.get(name).is_some_and(|state| !state.is_live()) {
             self.entries.remove(name);
             self.cached_digest.set(None);
@@ -286,7 +286,7 @@ impl Refs {
     }
 
     /// Returns the number of names that can still be created.
-    pub fn room(&self) -> usize {
+    pub fn remaining_capacity(&self) -> usize {
         MAX_REFS.saturating_sub(self.live)
     }
 
@@ -295,32 +295,32 @@ impl Refs {
         self.all().map(|state| state.current.writer())
     }
 
-    fn all(&self) -> impl Iterator<Item = &Held> {
+    fn all(&self) -> impl Iterator<Item = &RefState> {
         self.entries.values().map(|entry| &entry.state)
     }
 
     /// Returns whether there are too many tombstones.
-    pub fn is_crowded(&self) -> bool {
+    pub fn has_excess_tombstones(&self) -> bool {
         self.entries.len() - self.live > MAX_TOMBSTONES
     }
 
     /// Returns the state of a name, even if it is deleted.
-    pub fn get(&self, name: &RefName) -> Option<&Held> {
+    pub fn get(&self, name: &RefName) -> Option<&RefState> {
         self.entries.get(name).map(|entry| &entry.state)
     }
 
     /// Returns the state of a name, unless it is deleted.
-    pub fn live(&self, name: &RefName) -> Option<&Held> {
+    pub fn live(&self, name: &RefName) -> Option<&RefState> {
         self.get(name).filter(|state| state.is_live())
     }
 
     /// Returns all live names, in order.
-    pub fn iter_live(&self) -> impl Iterator<Item = &Held> {
+    pub fn iter_live(&self) -> impl Iterator<Item = &RefState> {
         self.all().filter(|state| state.is_live())
     }
 
     /// Returns the live names with this prefix, in order.
-    pub fn beginning_with<'a>(&'a self, prefix: &'a str) -> impl Iterator<Item = &'a Held> {
+    pub fn with_prefix<'a>(&'a self, prefix: &'a str) -> impl Iterator<Item = &'a RefState> {
         // `0` is the first character that a part of a name may begin with.
         let first = format!("{prefix}0").parse::<RefName>().ok();
         let state = first.map(|first| self.entries.range(first..)).into_iter().flatten();
@@ -372,59 +372,62 @@ impl Refs {
         values.truncate(HISTORY);
         let (epoch, created_ms) = match known {
             Some(state) if live.is_some() && same_epoch(&state.current) => {
-                (state.current.record.life, state.current.record.created_ms)
+                (state.current.record.epoch, state.current.record.created_ms)
             }
             Some(state) => {
-                let next = state.current.record.life.checked_add(1).ok_or_else(exhausted)?;
+                let next = state.current.record.epoch.checked_add(1).ok_or_else(exhausted)?;
                 (next.max(initial_epoch(now_ms)), now_ms)
             }
             None => (initial_epoch(now_ms), now_ms),
         };
-        let record = RefRecord { cluster: self.cluster, name: name.clone(), life: epoch, created_ms, values };
+        let record = RefRecord { cluster: self.cluster, name: name.clone(), epoch, created_ms, values };
         let signed = signer.sign(&record);
         Ok(Step::Write(Box::new(CheckedRef { record, signed })))
     }
 
     /// Returns the result of merging a record, and the new state if it differs, without changing the table.
-    pub fn preview(&self, new: &CheckedRef, now_ms: u64) -> (Merged, Option<Held>) {
+    pub fn preview(&self, new: &CheckedRef, now_ms: u64) -> (Merged, Option<RefState>) {
         let lost_of = |lost: &CheckedRef| Lost {
             id: lost.id(),
             writer: lost.writer(),
             created_ms: lost.record.created_ms,
         };
         let known = self.get(&new.record.name);
-        if new.id().is_some() && self.live >= MAX_REFS && !known.is_some_and(Held::is_live) {
+        if new.id().is_some() && self.live >= MAX_REFS && !known.is_some_and(RefState::is_live) {
             return (Merged::Full, None);
         }
         let Some(state) = known else {
-            let state = Held { current: new.clone(), lost: None };
-            if state.is_expired(now_ms) || (!state.is_live() && self.is_crowded()) {
+            let state = RefState { current: new.clone(), lost: None };
+            if state.is_expired(now_ms) || (!state.is_live() && self.has_excess_tombstones()) {
                 return (Merged::Known, None);
             }
             return (Merged::New, Some(state));
         };
         let current = &state.current;
         if new.wins_against(current) {
-            let lost = if new.rivals(current) {
+            let lost = if new.conflicts_with(current) {
                 Some(lost_of(current))
             } else {
                 state.lost.clone().filter(|_| new.same_creation(current))
             };
             let merged = match &lost {
-                Some(lost) if new.rivals(current) => Merged::Lost(lost.clone()),
+                Some(lost) if new.conflicts_with(current) => Merged::Lost(lost.clone()),
                 _ => Merged::New,
             };
-            return (merged, Some(Held { current: new.clone(), lost }));
+            return (merged, Some(RefState { current: new.clone(), lost }));
         }
         let lost = lost_of(new);
-        if new.rivals(current) && state.lost.as_ref() != Some(&lost) {
-            return (Merged::Lost(lost.clone()), Some(Held { current: current.clone(), lost: Some(lost) }));
+        if new.conflicts_with(current) && state.lost.as_ref() != Some(&lost) {
+            return (
+                Merged::Lost(lost.clone()),
+                Some(RefState { current: current.clone(), lost: Some(lost) }),
+            );
         }
         (Merged::Known, None)
     }
 
     /// Merges a record. Also returns the new state if it differs.
-    pub fn merge(&mut self, new: &CheckedRef, now_ms: u64) -> (Merged, Option<Held>) {
+    pub fn merge(&mut self, new: &CheckedRef, now_ms: u64) -> (Merged, Option<RefState>) {
         let (merged, state) = self.preview(new, now_ms);
         if let Some(state) = &state {
             self.restore(state.clone());

@@ -33,7 +33,7 @@ pub struct RefRecord {
     /// The name.
     pub name: RefName,
     /// The epoch. It increases when the name is recreated or taken over.
-    pub life: u64,
+    pub epoch: u64,
     /// Start time of this epoch. Of two creations in the same epoch, the older wins.
     pub created_ms: u64,
     /// Newest first; never empty, at most [`HISTORY`].
@@ -65,7 +65,7 @@ impl CheckedRef {
 
     /// Checks several records, with batch verification of their signatures.
     pub fn check_all(signed: Vec<Signed>, cluster: &[u8; 32]) -> Vec<Result<Self, String>> {
-        let opened = signed::recall(signed.into_iter().map(|signed| (signed, false)).collect());
+        let opened = signed::open_unless_verified(signed.into_iter().map(|signed| (signed, false)).collect());
         let check = |opened: Result<_, signed::SignatureError>| {
             let (record, signed) = opened.map_err(|error| error.to_string())?;
             Self::from_verified(record, signed, cluster)
@@ -99,7 +99,7 @@ impl CheckedRef {
     pub fn check_numbers(&self, now_ms: u64) -> Result<(), String> {
         let max = super::highest_number(now_ms);
         let (record, value) = (&self.record, self.value());
-        let numbers = [record.life, record.created_ms, value.version, value.written_ms];
+        let numbers = [record.epoch, record.created_ms, value.version, value.written_ms];
         if numbers.into_iter().any(|number| number > max) {
             return Err(format!("the record of `{}` has an impossibly high number", record.name));
         }
@@ -126,7 +126,7 @@ impl CheckedRef {
     fn rank(&self) -> impl Ord + use<> {
         let record = &self.record;
         (
-            record.life,
+            record.epoch,
             Reverse(record.created_ms),
             Reverse(self.writer()),
             self.value().version,
@@ -141,12 +141,12 @@ impl CheckedRef {
 
     /// Whether both are states of one creation.
     pub fn same_creation(&self, other: &Self) -> bool {
-        let key = |of: &Self| (of.record.life, of.record.created_ms, of.writer());
+        let key = |of: &Self| (of.record.epoch, of.record.created_ms, of.writer());
         key(self) == key(other)
     }
 
     /// Whether both were created without knowledge of each other.
-    pub fn rivals(&self, other: &Self) -> bool {
-        self.record.life == other.record.life && !self.same_creation(other)
+    pub fn conflicts_with(&self, other: &Self) -> bool {
+        self.record.epoch == other.record.epoch && !self.same_creation(other)
     }
 }

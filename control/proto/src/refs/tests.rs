@@ -41,10 +41,10 @@ fn versions_rise_and_the_last_ten_stay() {
     assert_eq!(state.current.record.values[9].id, Some(id(3)));
     let kept = state.encode();
     let values = [(&kept[..], false), (&kept[..9], false), (&kept[..], true)];
-    let read = Held::decode_all(&values, &[0; 32]);
+    let read = RefState::decode_all(&values, &[0; 32]);
     assert_eq!((read[0].as_ref(), read[2].as_ref()), (Ok(&state), Ok(&state)));
     assert!(read[1].is_err(), "cut");
-    assert!(Held::decode_all(&values, &[1; 32]).iter().all(Result::is_err), "another cluster");
+    assert!(RefState::decode_all(&values, &[1; 32]).iter().all(Result::is_err), "another cluster");
     let stale = refs.change(&change("x", Some(id(1)), Some(3)), a, 20, |_| false);
     assert!(matches!(stale, Err(RefError::Conflict { found: 12, expected: 3, .. })));
 }
@@ -60,7 +60,7 @@ fn deleting_and_creating_anew() {
     assert!(refs.live(&"x".parse().expect("a name")).is_none());
     assert_eq!(refs.merge(&first, 0).0, Merged::Known, "the tombstone wins against what it deleted");
     let again = write(&mut refs, &change("x", Some(id(2)), Some(0)), b, 3);
-    assert_eq!((again.record.life, again.value().version, again.writer()), (2, 3, b.public()));
+    assert_eq!((again.record.epoch, again.value().version, again.writer()), (2, 3, b.public()));
 }
 
 #[test]
@@ -99,7 +99,7 @@ fn malformed_records_are_rejected() {
     let good = RefRecord {
         cluster: [0; 32],
         name: "x".parse().expect("a name"),
-        life: 1,
+        epoch: 1,
         created_ms: 1,
         values: vec![Value { id: Some(id(1)), version: 1, written_ms: 1 }],
     };
@@ -119,19 +119,19 @@ fn implausibly_high_numbers_are_rejected() {
     let good = RefRecord {
         cluster: [0; 32],
         name: "x".parse().expect("a name"),
-        life: initial_epoch(now),
+        epoch: initial_epoch(now),
         created_ms: now,
         values: vec![Value { id: Some(id(1)), version: 1, written_ms: now }],
     };
     let check =
         |record: &RefRecord| CheckedRef::check(a.sign(record), &[0; 32]).expect("signed").check_numbers(now);
     assert_eq!(check(&good), Ok(()));
-    assert_eq!(check(&RefRecord { life: highest_number(now), ..good.clone() }), Ok(()));
+    assert_eq!(check(&RefRecord { epoch: highest_number(now), ..good.clone() }), Ok(()));
     let value = |version, written_ms| vec![Value { id: Some(id(1)), version, written_ms }];
     let far = highest_number(now) + 1;
     for bad in [
-        RefRecord { life: far, ..good.clone() },
-        RefRecord { life: u64::MAX, ..good.clone() },
+        RefRecord { epoch: far, ..good.clone() },
+        RefRecord { epoch: u64::MAX, ..good.clone() },
         RefRecord { created_ms: far, ..good.clone() },
         RefRecord { values: value(u64::MAX, now), ..good.clone() },
         RefRecord { values: value(1, far), ..good.clone() },
@@ -141,14 +141,14 @@ fn implausibly_high_numbers_are_rejected() {
     // Extreme numbers in previously stored records must not cause a panic.
     let mut refs = Refs::new([0; 32]);
     let last = RefRecord { values: value(u64::MAX, now), ..good.clone() };
-    refs.restore(Held { current: CheckedRef { signed: a.sign(&last), record: last }, lost: None });
+    refs.restore(RefState { current: CheckedRef { signed: a.sign(&last), record: last }, lost: None });
     assert_eq!(
         refs.change(&change("x", None, None), a, now, |_| false),
         Err(RefError::OutOfVersions("x".to_owned()))
     );
     let deleted = vec![Value { id: None, version: 3, written_ms: now }];
-    let last = RefRecord { life: u64::MAX, values: deleted, ..good };
-    refs.restore(Held { current: CheckedRef { signed: a.sign(&last), record: last }, lost: None });
+    let last = RefRecord { epoch: u64::MAX, values: deleted, ..good };
+    refs.restore(RefState { current: CheckedRef { signed: a.sign(&last), record: last }, lost: None });
     let anew = refs.change(&change("x", Some(id(1)), None), a, now, |_| false);
     assert_eq!(anew, Err(RefError::OutOfVersions("x".to_owned())));
 }
@@ -159,7 +159,7 @@ fn full_table(id: Option<ObjectId>, written_ms: u64) -> Refs {
     let mut record = RefRecord {
         cluster: [0; 32],
         name: "x".parse().expect("a name"),
-        life: 1,
+        epoch: 1,
         created_ms: 1,
         values: vec![Value { id, version: 1, written_ms }],
     };
@@ -167,7 +167,7 @@ fn full_table(id: Option<ObjectId>, written_ms: u64) -> Refs {
     for n in 0..MAX_REFS {
         record.name = format!("many/{n}").parse().expect("a name");
         let current = CheckedRef { record: record.clone(), signed: signed.clone() };
-        refs.restore(Held { current, lost: None });
+        refs.restore(RefState { current, lost: None });
     }
     refs
 }
@@ -188,13 +188,16 @@ fn tombstones_do_not_count_against_the_limit() {
     let mut deleted = full_table(None, 1);
     write(&mut deleted, &one_more, a, 2);
     write(&mut deleted, &change("one-more", None, None), a, 3);
-    assert!(deleted.is_crowded() && deleted.forgettable(a.public(), 4).len() == 1, "the oldest goes");
-    let late = TOMBSTONE_LIFE_MS + 2;
-    assert_eq!(deleted.forgettable(a.public(), late).len(), 1, "the writer remembers what it deleted");
-    let expired = deleted.forgettable(b.public(), late);
+    assert!(
+        deleted.has_excess_tombstones() && deleted.expired_tombstones(a.public(), 4).len() == 1,
+        "the oldest goes"
+    );
+    let late = TOMBSTONE_LIFETIME_MS + 2;
+    assert_eq!(deleted.expired_tombstones(a.public(), late).len(), 1, "the writer remembers what it deleted");
+    let expired = deleted.expired_tombstones(b.public(), late);
     assert_eq!(expired.len(), MAX_REFS, "the others do not");
-    expired.iter().for_each(|name| deleted.forget(name));
-    assert!(!deleted.is_crowded() && deleted.get(&"one-more".parse().expect("a name")).is_some());
+    expired.iter().for_each(|name| deleted.remove_tombstone(name));
+    assert!(!deleted.has_excess_tombstones() && deleted.get(&"one-more".parse().expect("a name")).is_some());
 }
 
 #[test]
@@ -208,11 +211,11 @@ fn an_expired_tombstone_neither_revives_nor_deletes_a_name() {
     }
     let deleted = write(&mut writer, &change("x", None, None), a, begin + 1);
     other.merge(&deleted, begin + 1);
-    let now = begin + 2 + TOMBSTONE_LIFE_MS;
-    assert!(writer.forgettable(a.public(), now).is_empty());
-    assert_eq!(other.forgettable(b.public(), now), std::slice::from_ref(&name));
+    let now = begin + 2 + TOMBSTONE_LIFETIME_MS;
+    assert!(writer.expired_tombstones(a.public(), now).is_empty());
+    assert_eq!(other.expired_tombstones(b.public(), now), std::slice::from_ref(&name));
     assert_eq!(other.digest(now), writer.digest(now), "members agree before and after they forget");
-    other.forget(&name);
+    other.remove_tombstone(&name);
     assert_eq!(other.digest(now), writer.digest(now));
     assert_eq!(other.merge(&deleted, now), (Merged::Known, None), "and do not learn it again");
 
@@ -225,7 +228,7 @@ fn an_expired_tombstone_neither_revives_nor_deletes_a_name() {
     assert_eq!(writer.compare(None, &other.page(None, 10, now), true, 10, now), (vec![], vec![]));
 
     // A name recreated without knowledge of the old one wins against both old records.
-    other.forget(&name);
+    other.remove_tombstone(&name);
     let anew = write(&mut other, &change("x", Some(id(2)), Some(0)), b, now);
     for refs in [&mut writer, &mut away] {
         assert_eq!(refs.merge(&anew, now).0, Merged::New);
@@ -314,9 +317,9 @@ fn a_name_that_was_created_under_a_wrong_clock_spreads_and_can_be_deleted() {
         replicate((&mut writer, &mut reader), Some(id(3)), (now, wrong_ms));
         replicate((&mut writer, &mut reader), None, (now, now));
         // The tombstone may expire only when a new name would win against it.
-        let epoch = reader.all().next().expect("the tombstone").current.record.life;
+        let epoch = reader.all().next().expect("the tombstone").current.record.epoch;
         let days = (0..).map(|days| now + days * day);
-        let mut expiry = days.filter(|at| !reader.forgettable(SIGNERS[1].public(), *at).is_empty());
+        let mut expiry = days.filter(|at| !reader.expired_tombstones(SIGNERS[1].public(), *at).is_empty());
         assert!(initial_epoch(expiry.next().expect("some day")) > epoch, "{wrong_ms}");
     }
 }

@@ -8,7 +8,7 @@ use velo_object::NodeId;
 
 /// The grace period after this node's start if no member is known to be absent. By then, each member's
 /// liveness must be known.
-pub const STARTING: Duration = Duration::from_secs(90);
+pub const STARTUP_GRACE: Duration = Duration::from_secs(90);
 /// Time until the content of a new member is known everywhere.
 const JOIN_GRACE: Duration = Duration::from_secs(30);
 
@@ -30,7 +30,7 @@ pub(super) struct GracePeriod {
 
 impl GracePeriod {
     pub(super) fn new(now: Instant, timeout: Duration) -> Self {
-        let at = now + STARTING.min(timeout);
+        let at = now + STARTUP_GRACE.min(timeout);
         Self {
             repair_delay: timeout,
             join_deadline: at,

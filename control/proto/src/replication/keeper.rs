@@ -9,7 +9,7 @@ use velo_object::ObjectId;
 use super::Policies;
 
 /// Maximum number of concurrent fetches for policies.
-pub const AT_ONCE: usize = 2;
+pub const MAX_POLICY_FETCHES: usize = 2;
 /// Maximum number of copies that a member keeps for policies.
 const MAX_KEPT: usize = 100_000;
 /// Delay after a failed fetch.
@@ -26,7 +26,7 @@ enum Stage {
 
 /// A copy that was found to be complete.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Whole {
+pub struct VerifiedCopy {
     /// The store's count of damaged or lost blobs at the time of the check.
     pub losses: u64,
     /// Its size.
@@ -38,7 +38,7 @@ pub struct Whole {
 pub struct Keeper {
     copies: BTreeMap<ObjectId, Stage>,
     /// Only of ids in `held`.
-    verified: HashMap<ObjectId, Whole>,
+    verified: HashMap<ObjectId, VerifiedCopy>,
 }
 
 impl Keeper {
@@ -70,7 +70,7 @@ impl Keeper {
     }
 
     /// Remembers the last check of a copy until the copy is released. None: it is incomplete or not pinned.
-    pub fn set_whole(&mut self, id: ObjectId, verified: Option<Whole>) {
+    pub fn set_verified(&mut self, id: ObjectId, verified: Option<VerifiedCopy>) {
         match verified.filter(|_| self.copies.contains_key(&id)) {
             Some(verified) => self.verified.insert(id, verified),
             None => self.verified.remove(&id),
@@ -78,13 +78,13 @@ impl Keeper {
     }
 
     /// The last check of a copy, if it was complete.
-    pub fn whole(&self, id: &ObjectId) -> Option<Whole> {
+    pub fn verified(&self, id: &ObjectId) -> Option<VerifiedCopy> {
         self.verified.get(id).copied()
     }
 
     /// Returns the next content to fetch and pin. Report the outcome to [`Keeper::handle_done`].
     pub fn poll_fetch(&mut self, now: Instant) -> Option<ObjectId> {
-        if self.copies.values().filter(|stage| **stage == Stage::Fetching).count() >= AT_ONCE {
+        if self.copies.values().filter(|stage| **stage == Stage::Fetching).count() >= MAX_POLICY_FETCHES {
             return None;
         }
         let due = |stage: &Stage| matches!(stage, Stage::Waiting(at) | Stage::Failed(at) if *at <= now);
@@ -152,13 +152,13 @@ mod tests {
     #[test]
     fn verification_is_dropped_with_the_policy() {
         let id = ObjectId { kind: ObjectKind::Blob, blob: BlobId::of(b"a") };
-        let (mut keeper, verified) = (Keeper::default(), Some(Whole { losses: 0, bytes: 1 }));
+        let (mut keeper, verified) = (Keeper::default(), Some(VerifiedCopy { losses: 0, bytes: 1 }));
         keeper.restore(id);
-        keeper.set_whole(id, verified);
-        assert_eq!(keeper.whole(&id), verified);
+        keeper.set_verified(id, verified);
+        assert_eq!(keeper.verified(&id), verified);
         assert_eq!(keeper.release_unwanted(&Policies::default()), [id]);
-        assert_eq!(keeper.whole(&id), None);
-        keeper.set_whole(id, verified);
-        assert_eq!(keeper.whole(&id), None, "the check ended after the release");
+        assert_eq!(keeper.verified(&id), None);
+        keeper.set_verified(id, verified);
+        assert_eq!(keeper.verified(&id), None, "the check ended after the release");
     }
 }

@@ -19,8 +19,11 @@ mod placing;
 mod policy;
 mod reconciler;
 
-pub use grace_period::STARTING;
-pub use keeper::{AT_ONCE, Keeper, Whole};
-pub use placing::{Candidate, Copy, Placing, place};
-pub use policy::{MAX_COPIES, MAX_POLICIES, PARTS, Policies, Policy, PolicyRecord, Wanted, WantedError};
-pub use reconciler::{Members, Reconciler, Report, Seen, Step, named};
+pub use grace_period::STARTUP_GRACE;
+pub use keeper::{Keeper, MAX_POLICY_FETCHES, VerifiedCopy};
+pub use placing::{Candidate, CopyPlacement, CopyStage, place};
+pub use policy::{
+    CopyRequirement, CopyRequirementError, MAX_COPIES, MAX_POLICIES, PARTITIONS, Policies, Policy,
+    PolicyRecord,
+};
+pub use reconciler::{CopyState, Members, Reconciler, Report, Step, reconciler_of};

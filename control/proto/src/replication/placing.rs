@@ -6,7 +6,7 @@ use std::collections::{BTreeMap, HashMap};
 use velo_object::rendezvous::{node_key, weight};
 use velo_object::{BlobId, NodeId};
 
-use crate::replication::Wanted;
+use crate::replication::CopyRequirement;
 
 /// A live member.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -21,7 +21,7 @@ pub struct Candidate {
 
 /// The state of a copy. Greater is better.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Copy {
+pub enum CopyStage {
     /// Being fetched.
     Moving,
     /// Complete, but evictable.
@@ -32,30 +32,30 @@ pub enum Copy {
 
 /// The desired placement of one policy's copies.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Placing {
+pub struct CopyPlacement {
     /// Members that must keep a copy.
     pub chosen: Vec<NodeId>,
     /// Number of copies that cannot be placed, by required zone. `None` stands for any zone.
-    pub lacking: BTreeMap<Option<String>, u16>,
+    pub unplaced: BTreeMap<Option<String>, u16>,
 }
 
 /// Chooses the holders. `copies` are those of live members. A new holder needs `size_bytes` of space.
 pub fn place(
     id: &BlobId,
-    requirement: &Wanted,
+    requirement: &CopyRequirement,
     candidates: &[Candidate],
-    copies: &BTreeMap<NodeId, Copy>,
+    copies: &BTreeMap<NodeId, CopyStage>,
     size_bytes: u64,
-) -> Placing {
+) -> CopyPlacement {
     let [a, b, c, d, e, f, g, h, ..] = *id.as_bytes();
     let seed = u64::from_le_bytes([a, b, c, d, e, f, g, h]);
     let mut remaining: Vec<&Candidate> = candidates.iter().collect();
     remaining.sort_by_cached_key(|candidate| std::cmp::Reverse(weight(seed, node_key(&candidate.node))));
-    let mut placing = Placing::default();
+    let mut placing = CopyPlacement::default();
     let mut in_zone: HashMap<&str, u16> = HashMap::new();
     // Prefer existing and complete copies, then the zone with the fewest, then pinned copies, then rendezvous
     // weight.
-    let mut choose = |zone: Option<&str>, placing: &mut Placing| {
+    let mut choose = |zone: Option<&str>, placing: &mut CopyPlacement| {
         let fits = |candidate: &Candidate| {
             copies.contains_key(&candidate.node) || candidate.free_bytes >= size_bytes
         };
@@ -68,13 +68,13 @@ pub fn place(
             let zone_copies = in_zone.get(candidate.zone.as_str()).copied().unwrap_or_default();
             (
                 copy.is_none(),
-                copy.is_some_and(|copy| *copy < Copy::Complete),
+                copy.is_some_and(|copy| *copy < CopyStage::Complete),
                 zone_copies,
                 std::cmp::Reverse(copy),
             )
         });
         let Some((at, _)) = best else {
-            *placing.lacking.entry(zone.map(str::to_owned)).or_default() += 1;
+            *placing.unplaced.entry(zone.map(str::to_owned)).or_default() += 1;
             return;
         };
         let candidate = remaining.remove(at);
@@ -107,17 +107,22 @@ mod tests {
         (0..9).map(candidate).collect()
     }
 
-    fn zones(placing: &Placing) -> Vec<u8> {
+    fn zones(placing: &CopyPlacement) -> Vec<u8> {
         let mut zones: Vec<u8> = placing.chosen.iter().map(|node| node.as_bytes()[0] / 3).collect();
         zones.sort_unstable();
         zones
     }
 
-    fn wanted(copies: u16, zones: &[(&str, u16)]) -> Wanted {
-        Wanted::new(copies, zones.iter().map(|(zone, n)| ((*zone).to_owned(), *n)).collect()).expect("good")
+    fn wanted(copies: u16, zones: &[(&str, u16)]) -> CopyRequirement {
+        CopyRequirement::new(copies, zones.iter().map(|(zone, n)| ((*zone).to_owned(), *n)).collect())
+            .expect("good")
     }
 
-    fn of(requirement: &Wanted, candidates: &[Candidate], copies: &[(u8, Copy)]) -> Placing {
+    fn of(
+        requirement: &CopyRequirement,
+        candidates: &[Candidate],
+        copies: &[(u8, CopyStage)],
+    ) -> CopyPlacement {
         let copies = copies.iter().map(|(n, copy)| (node(*n), *copy)).collect();
         place(&BlobId::of(b"x"), requirement, candidates, &copies, 5)
     }
@@ -129,14 +134,15 @@ mod tests {
             zones(&of(&wanted(4, &[("b", 2)]), &candidates(), &[])).iter().filter(|zone| **zone == 1).count(),
             2
         );
-        let existing = [(0, Copy::Kept), (1, Copy::Kept), (2, Copy::Kept)];
+        let existing = [(0, CopyStage::Kept), (1, CopyStage::Kept), (2, CopyStage::Kept)];
         let placing = of(&wanted(3, &[]), &candidates(), &existing);
         assert_eq!(zones(&placing), [0, 0, 0], "nothing is moved for the sake of order");
         // The surplus copy is one that shares its zone.
-        let existing = [(0, Copy::Kept), (1, Copy::Kept), (3, Copy::Kept), (8, Copy::Kept)];
+        let existing =
+            [(0, CopyStage::Kept), (1, CopyStage::Kept), (3, CopyStage::Kept), (8, CopyStage::Kept)];
         assert_eq!(zones(&of(&wanted(3, &[]), &candidates(), &existing)), [0, 1, 2]);
         // A complete copy is preferred to one that is being fetched.
-        let existing = [(0, Copy::Moving), (1, Copy::Complete)];
+        let existing = [(0, CopyStage::Moving), (1, CopyStage::Complete)];
         assert_eq!(of(&wanted(1, &[]), &candidates(), &existing).chosen, [node(1)]);
     }
 
@@ -144,10 +150,13 @@ mod tests {
     fn unplaced_copies_are_reported() {
         let each = wanted(3, &[("a", 1), ("b", 1), ("c", 1)]);
         let placing = of(&each, &candidates()[..6], &[]);
-        assert_eq!((placing.chosen.len(), placing.lacking), (2, BTreeMap::from([(Some("c".to_owned()), 1)])));
+        assert_eq!(
+            (placing.chosen.len(), placing.unplaced),
+            (2, BTreeMap::from([(Some("c".to_owned()), 1)]))
+        );
         let mut full = candidates();
         full.iter_mut().for_each(|candidate| candidate.free_bytes = 4);
-        let placing = of(&wanted(3, &[]), &full, &[(4, Copy::Kept)]);
-        assert_eq!((placing.chosen, placing.lacking), (vec![node(4)], BTreeMap::from([(None, 2)])));
+        let placing = of(&wanted(3, &[]), &full, &[(4, CopyStage::Kept)]);
+        assert_eq!((placing.chosen, placing.unplaced), (vec![node(4)], BTreeMap::from([(None, 2)])));
     }
 }

@@ -11,7 +11,7 @@ use std::collections::BTreeMap;
 use serde::{Deserialize, Serialize};
 use velo_object::{NodeId, ObjectId};
 
-use crate::refs::{CLOCK_SKEW_MS, TOMBSTONE_LIFE_MS, highest_number};
+use crate::refs::{CLOCK_SKEW_MS, TOMBSTONE_LIFETIME_MS, highest_number};
 use crate::signed::{self, Signed, Signer, Statement};
 
 /// Maximum number of policies in a cluster.
@@ -21,13 +21,13 @@ pub const MAX_COPIES: u16 = 64;
 /// Maximum number of zones that a policy may name.
 pub const MAX_POLICY_ZONES: usize = 16;
 /// Number of partitions. Anti-entropy compares one hash for each.
-pub const PARTS: usize = 256;
+pub const PARTITIONS: usize = 256;
 /// The longest name of a zone, in bytes.
 const MAX_ZONE_BYTES: usize = 64;
 
 /// The copies that a policy requires.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Wanted {
+pub struct CopyRequirement {
     /// Total number of copies, at least the sum over `zones`.
     pub copies: u16,
     /// Minimum number of copies in each zone.
@@ -36,7 +36,7 @@ pub struct Wanted {
 
 /// An invalid requirement.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-pub enum WantedError {
+pub enum CopyRequirementError {
     /// No copies, or too many.
     #[error("{0} copies: ask for 1 to {MAX_COPIES}")]
     Copies(u32),
@@ -47,12 +47,12 @@ pub enum WantedError {
     Zones,
 }
 
-impl Wanted {
+impl CopyRequirement {
     /// Requires `copies` in total, or the sum over `zones` if that is more.
     ///
     /// # Errors
-    /// [`WantedError`].
-    pub fn new(copies: u16, zones: BTreeMap<String, u16>) -> Result<Self, WantedError> {
+    /// [`CopyRequirementError`].
+    pub fn new(copies: u16, zones: BTreeMap<String, u16>) -> Result<Self, CopyRequirementError> {
         let in_zones: u32 = zones.values().map(|copies| u32::from(*copies)).sum();
         let all = in_zones.max(u32::from(copies));
         let plain = |zone: &String| zone.len() <= MAX_ZONE_BYTES && !zone.chars().any(char::is_control);
@@ -60,11 +60,11 @@ impl Wanted {
             || zones.values().any(|copies| *copies == 0)
             || !zones.keys().all(plain)
         {
-            return Err(WantedError::Zones);
+            return Err(CopyRequirementError::Zones);
         }
         match u16::try_from(all) {
             Ok(copies @ 1..=MAX_COPIES) => Ok(Self { copies, zones }),
-            _ => Err(WantedError::Copies(all)),
+            _ => Err(CopyRequirementError::Copies(all)),
         }
     }
 }
@@ -80,7 +80,7 @@ pub struct PolicyRecord {
     /// before.
     pub version: u64,
     /// The requirement, or `None` if the policy is removed.
-    pub wanted: Option<Wanted>,
+    pub wanted: Option<CopyRequirement>,
 }
 
 impl Statement for PolicyRecord {
@@ -103,26 +103,26 @@ impl Policy {
     /// The reason for rejecting it.
     pub fn check(signed: Signed, cluster: &[u8; 32]) -> Result<Self, String> {
         let record = signed.open().map_err(|error| error.to_string())?;
-        Self::of(record, signed, cluster)
+        Self::from_verified(record, signed, cluster)
     }
 
     /// Checks several policies, with batch verification of their signatures.
     pub fn check_all(signed: Vec<Signed>, cluster: &[u8; 32]) -> Vec<Result<Self, String>> {
-        let opened = signed::recall(signed.into_iter().map(|signed| (signed, false)).collect());
+        let opened = signed::open_unless_verified(signed.into_iter().map(|signed| (signed, false)).collect());
         let check = |opened: Result<_, signed::SignatureError>| {
             let (record, signed) = opened.map_err(|error| error.to_string())?;
-            Self::of(record, signed, cluster)
+            Self::from_verified(record, signed, cluster)
         };
         opened.into_iter().map(check).collect()
     }
 
     /// Validates a policy whose signature has been verified.
-    pub fn of(record: PolicyRecord, signed: Signed, cluster: &[u8; 32]) -> Result<Self, String> {
+    pub fn from_verified(record: PolicyRecord, signed: Signed, cluster: &[u8; 32]) -> Result<Self, String> {
         if record.cluster != *cluster {
             return Err(format!("the policy for {} belongs to another cluster", record.id));
         }
         if let Some(requirement) = &record.wanted {
-            let again = Wanted::new(requirement.copies, requirement.zones.clone())
+            let again = CopyRequirement::new(requirement.copies, requirement.zones.clone())
                 .map_err(|error| error.to_string())?;
             if again != *requirement {
                 return Err(format!("the policy for {} asks for fewer copies than its zones", record.id));
@@ -147,7 +147,7 @@ impl Policy {
     /// Returns the expiry time if this is a tombstone.
     fn expires_at_ms(&self) -> Option<u64> {
         let version = self.record.version;
-        self.record.wanted.is_none().then(|| version.saturating_add(TOMBSTONE_LIFE_MS + 1))
+        self.record.wanted.is_none().then(|| version.saturating_add(TOMBSTONE_LIFETIME_MS + 1))
     }
 }
 
@@ -202,7 +202,7 @@ impl Partition {
 
 impl Default for Policies {
     fn default() -> Self {
-        let parts = std::iter::repeat_with(Partition::default).take(PARTS).collect();
+        let parts = std::iter::repeat_with(Partition::default).take(PARTITIONS).collect();
         Self { parts, count: 0, changes: 0 }
     }
 }
@@ -221,12 +221,12 @@ impl Policies {
         &self,
         cluster: [u8; 32],
         id: ObjectId,
-        requirement: Option<Wanted>,
+        requirement: Option<CopyRequirement>,
         signer: &Signer,
         now_ms: u64,
     ) -> Result<Policy, String> {
         let known = self.known(&id);
-        if known.is_none() && self.room() == 0 {
+        if known.is_none() && self.remaining_capacity() == 0 {
             return Err(format!("the cluster has reached the limit of {MAX_POLICIES} policies: remove some"));
         }
         let known = known.map_or(0, |policy| policy.record.version);
@@ -236,18 +236,18 @@ impl Policies {
     }
 
     /// Returns the number of policies that can still be added.
-    pub fn room(&self) -> usize {
+    pub fn remaining_capacity(&self) -> usize {
         MAX_POLICIES.saturating_sub(self.count)
     }
 
     /// Returns whether a policy should be merged.
-    pub fn is_news(&self, policy: &Policy, now_ms: u64) -> bool {
+    pub fn should_merge(&self, policy: &Policy, now_ms: u64) -> bool {
         let known = self.known(&policy.record.id);
         // A removal may look old because the clock of its writer is behind.
         let is_needed =
             known.is_some_and(|known| known.record.wanted.is_some()) || !self.can_expire(policy, now_ms);
         let in_time = policy.record.version <= highest_number(now_ms) && is_needed;
-        let has_capacity = known.is_some() || self.room() > 0;
+        let has_capacity = known.is_some() || self.remaining_capacity() > 0;
         in_time && has_capacity && known.is_none_or(|known| policy.rank() > known.rank())
     }
 
@@ -256,10 +256,10 @@ impl Policies {
     fn can_expire(&self, policy: &Policy, now_ms: u64) -> bool {
         let is_ahead = policy.record.version > now_ms.saturating_add(CLOCK_SKEW_MS);
         policy.is_expired(now_ms)
-            || policy.record.wanted.is_none() && is_ahead && self.room() < MAX_POLICIES / 2
+            || policy.record.wanted.is_none() && is_ahead && self.remaining_capacity() < MAX_POLICIES / 2
     }
 
-    /// Inserts a policy that has passed [`Policies::is_news`].
+    /// Inserts a policy that has passed [`Policies::should_merge`].
     pub fn merge(&mut self, policy: Policy) {
         self.changes += 1;
         let part = &mut self.parts[part_of(&policy.record.id)];
@@ -289,7 +289,7 @@ impl Policies {
     }
 
     /// Returns all active policies, each with its version, which is a time in ms.
-    pub fn iter(&self) -> impl Iterator<Item = (ObjectId, &Wanted, u64)> {
+    pub fn iter(&self) -> impl Iterator<Item = (ObjectId, &CopyRequirement, u64)> {
         self.all()
             .filter_map(|Policy { record, .. }| Some((record.id, record.wanted.as_ref()?, record.version)))
     }
@@ -300,7 +300,7 @@ impl Policies {
     }
 
     /// Removes expired tombstones, and returns their ids.
-    pub fn forget(&mut self, now_ms: u64) -> Vec<ObjectId> {
+    pub fn expire_tombstones(&mut self, now_ms: u64) -> Vec<ObjectId> {
         let old: Vec<ObjectId> = self
             .all()
             .filter(|policy| self.can_expire(policy, now_ms))
@@ -360,28 +360,28 @@ mod tests {
         ObjectId { kind: ObjectKind::Blob, blob: BlobId::of(&[n]) }
     }
 
-    fn wanted(copies: u16) -> Option<Wanted> {
-        Some(Wanted::new(copies, BTreeMap::new()).expect("good"))
+    fn wanted(copies: u16) -> Option<CopyRequirement> {
+        Some(CopyRequirement::new(copies, BTreeMap::new()).expect("good"))
     }
 
     #[test]
     fn limits_are_kept() {
         let zones = |list: &[(&str, u16)]| list.iter().map(|(zone, n)| ((*zone).to_owned(), *n)).collect();
-        assert_eq!(Wanted::new(1, zones(&[("a", 2), ("b", 1)])).expect("good").copies, 3);
-        assert_eq!(Wanted::new(0, BTreeMap::new()), Err(WantedError::Copies(0)));
-        assert_eq!(Wanted::new(65, BTreeMap::new()), Err(WantedError::Copies(65)));
+        assert_eq!(CopyRequirement::new(1, zones(&[("a", 2), ("b", 1)])).expect("good").copies, 3);
+        assert_eq!(CopyRequirement::new(0, BTreeMap::new()), Err(CopyRequirementError::Copies(0)));
+        assert_eq!(CopyRequirement::new(65, BTreeMap::new()), Err(CopyRequirementError::Copies(65)));
         assert_eq!(
-            Wanted::new(1, zones(&[("a", u16::MAX), ("b", u16::MAX)])),
-            Err(WantedError::Copies(131_070))
+            CopyRequirement::new(1, zones(&[("a", u16::MAX), ("b", u16::MAX)])),
+            Err(CopyRequirementError::Copies(131_070))
         );
-        assert_eq!(Wanted::new(1, zones(&[("a", 0)])), Err(WantedError::Zones));
-        assert_eq!(Wanted::new(1, zones(&[("a\n", 1)])), Err(WantedError::Zones));
+        assert_eq!(CopyRequirement::new(1, zones(&[("a", 0)])), Err(CopyRequirementError::Zones));
+        assert_eq!(CopyRequirement::new(1, zones(&[("a\n", 1)])), Err(CopyRequirementError::Zones));
         let signer = signer();
         let record = |copies, cluster| PolicyRecord {
             cluster,
             id: id(1),
             version: 1,
-            wanted: Some(Wanted { copies, zones: zones(&[("a", 2)]) }),
+            wanted: Some(CopyRequirement { copies, zones: zones(&[("a", 2)]) }),
         };
         assert!(Policy::check(signer.sign(&record(2, [0; 32])), &[0; 32]).is_ok());
         assert!(Policy::check(signer.sign(&record(1, [0; 32])), &[0; 32]).is_err());
@@ -394,7 +394,7 @@ mod tests {
         let (mut one, mut two) = (Policies::default(), Policies::default());
         for n in 0..20 {
             let policy = one.set([0; 32], id(n), wanted(2), &a, 5).expect("enough space");
-            assert!(one.is_news(&policy, 5));
+            assert!(one.should_merge(&policy, 5));
             one.merge(policy);
         }
         let theirs = two.set([0; 32], id(3), wanted(3), &b, 9).expect("enough space");
@@ -402,7 +402,7 @@ mod tests {
         let exchange = |from: &Policies, to: &mut Policies| {
             for signed in from.differing(&to.digests(9), 1000, 9) {
                 let policy = Policy::check(signed, &[0; 32]).expect("signed");
-                if to.is_news(&policy, 9) {
+                if to.should_merge(&policy, 9) {
                     to.merge(policy);
                 }
             }
@@ -412,36 +412,36 @@ mod tests {
         assert_eq!((one.digests(9), one.iter().count()), (two.digests(9), 20));
         assert_eq!(one.get(&id(3)).expect("there").writer(), b.public());
         let removed = one.set([0; 32], id(3), None, &a, 7).expect("enough space");
-        assert!(two.is_news(&removed, 9), "later than what it removes, whatever the clock says");
+        assert!(two.should_merge(&removed, 9), "later than what it removes, whatever the clock says");
         two.merge(removed.clone());
-        assert!(two.get(&id(3)).is_none() && !two.is_news(&removed, 9));
-        let late = 11 + TOMBSTONE_LIFE_MS;
-        assert_eq!(two.forget(late), [id(3)]);
-        assert!(!two.is_news(&removed, late), "and is not learnt again");
+        assert!(two.get(&id(3)).is_none() && !two.should_merge(&removed, 9));
+        let late = 11 + TOMBSTONE_LIFETIME_MS;
+        assert_eq!(two.expire_tombstones(late), [id(3)]);
+        assert!(!two.should_merge(&removed, late), "and is not learnt again");
         let far = PolicyRecord { version: u64::MAX, ..removed.record };
-        assert!(!two.is_news(&Policy { signed: a.sign(&far), record: far }, 9));
+        assert!(!two.should_merge(&Policy { signed: a.sign(&far), record: far }, 9));
     }
 
     #[test]
     fn a_policy_that_was_set_under_a_clock_in_the_future_spreads_and_can_be_removed() {
         let (mut policies, now, writer) = (Policies::default(), 1_800_000_000_000, signer());
-        for (requirement, clock_ms) in [(wanted(2), now + 10 * TOMBSTONE_LIFE_MS), (None, now)] {
+        for (requirement, clock_ms) in [(wanted(2), now + 10 * TOMBSTONE_LIFETIME_MS), (None, now)] {
             let policy = policies.set([0; 32], id(1), requirement, &writer, clock_ms).expect("enough space");
-            assert!(policies.is_news(&policy, now));
+            assert!(policies.should_merge(&policy, now));
             policies.merge(policy);
         }
         assert!(policies.get(&id(1)).is_none());
-        assert_eq!(policies.forget(now), []);
+        assert_eq!(policies.expire_tombstones(now), []);
         policies.count += MAX_POLICIES / 2;
-        assert_eq!(policies.forget(now), [id(1)], "it gives way when room is short");
+        assert_eq!(policies.expire_tombstones(now), [id(1)], "it gives way when room is short");
     }
 
     #[test]
     fn a_removal_by_a_clock_in_the_past_removes_an_old_policy() {
         let (mut policies, now, writer) = (Policies::default(), 1_800_000_000_000, signer());
-        let set = policies.set([0; 32], id(1), wanted(2), &writer, now - 2 * TOMBSTONE_LIFE_MS);
+        let set = policies.set([0; 32], id(1), wanted(2), &writer, now - 2 * TOMBSTONE_LIFETIME_MS);
         policies.merge(set.expect("enough space"));
         let removal = policies.set([0; 32], id(1), None, &writer, 1).expect("enough space");
-        assert!(policies.is_news(&removal, now));
+        assert!(policies.should_merge(&removal, now));
     }
 }

@@ -16,8 +16,8 @@ use velo_object::rendezvous::{node_key, weight};
 use velo_object::{NodeId, ObjectId};
 
 use super::grace_period::GracePeriod;
-use super::placing::{Candidate, Copy, place};
-use crate::replication::{Policies, Wanted};
+use super::placing::{Candidate, CopyStage, place};
+use crate::replication::{CopyRequirement, Policies};
 
 /// Interval between rounds if no work is pending.
 const IDLE_INTERVAL: Duration = Duration::from_secs(60);
@@ -30,7 +30,7 @@ const MAX_GRACE_PERIODS: u32 = 3;
 
 /// The state of one member's copy.
 #[derive(Debug, Clone, std::marker::Copy, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
-pub struct Seen {
+pub struct CopyState {
     /// Whether the copy is complete.
     pub complete: bool,
     /// Whether it is pinned for its policy.
@@ -50,8 +50,8 @@ pub struct Seen {
 pub enum Step {
     /// Find possible holders, then call [`Reconciler::handle_found`].
     Find(Vec<ObjectId>),
-    /// Query a member's copies, then call [`Reconciler::handle_seen`].
-    Look(NodeId, Vec<ObjectId>),
+    /// Query a member's copies, then call [`Reconciler::handle_copy_states`].
+    Query(NodeId, Vec<ObjectId>),
     /// Order a member to keep or release copies.
     Order {
         /// The member.
@@ -80,7 +80,7 @@ pub struct Report {
 
 #[derive(Debug)]
 struct Task {
-    wanted: Wanted,
+    wanted: CopyRequirement,
     set_ms: u64,
     /// The time since which new copies have been needed.
     postponed: Option<Instant>,
@@ -95,7 +95,7 @@ struct Round {
     ids: Vec<ObjectId>,
     /// Members that have not answered yet.
     pending: BTreeMap<NodeId, Vec<ObjectId>>,
-    states: HashMap<ObjectId, BTreeMap<NodeId, Seen>>,
+    states: HashMap<ObjectId, BTreeMap<NodeId, CopyState>>,
     /// Ids with a listed holder that did not respond.
     unsure: HashSet<ObjectId>,
     /// Members that did not respond. They get no new copies.
@@ -134,7 +134,7 @@ impl FromIterator<NodeId> for Members {
 }
 
 /// Returns the member that reconciles the policy of an id.
-pub fn named(id: &ObjectId, members: &Members) -> Option<NodeId> {
+pub fn reconciler_of(id: &ObjectId, members: &Members) -> Option<NodeId> {
     let [a, b, c, d, e, f, g, h, ..] = *id.blob.as_bytes();
     // Inverted, so that the ranking differs from the one for placing copies.
     let seed = !u64::from_le_bytes([a, b, c, d, e, f, g, h]);
@@ -192,7 +192,7 @@ impl Reconciler {
         let mut old = std::mem::take(&mut self.tasks);
         let mut needs_round = changed;
         for (id, requirement, set_ms) in policies.iter() {
-            let mine = named(&id, &members) == Some(self.node);
+            let mine = reconciler_of(&id, &members) == Some(self.node);
             let known = old.remove(&id).filter(|task| task.wanted == *requirement);
             needs_round |= known.is_none() && mine;
             if mine {
@@ -261,12 +261,12 @@ impl Reconciler {
             }
         }
         round.found = found.clone();
-        self.steps.extend(round.pending.iter().map(|(node, ids)| Step::Look(*node, ids.clone())));
+        self.steps.extend(round.pending.iter().map(|(node, ids)| Step::Query(*node, ids.clone())));
         self.decide_if_all_answered(now);
     }
 
-    /// Handles the result of [`Step::Look`], in request order. `None` means no response.
-    pub fn handle_seen(&mut self, now: Instant, node: NodeId, state: Option<&[Option<Seen>]>) {
+    /// Handles the result of [`Step::Query`], in request order. `None` means no response.
+    pub fn handle_copy_states(&mut self, now: Instant, node: NodeId, state: Option<&[Option<CopyState>]>) {
         let Some(round) = &mut self.round else { return };
         let Some(ids) = round.pending.remove(&node) else { return };
         match state {
@@ -306,17 +306,17 @@ impl Reconciler {
         &mut self,
         now: Instant,
         id: ObjectId,
-        state: &BTreeMap<NodeId, Seen>,
+        state: &BTreeMap<NodeId, CopyState>,
         round: &Round,
         orders: &mut BTreeMap<NodeId, (Vec<ObjectId>, Vec<ObjectId>)>,
     ) -> bool {
         let Some(task) = self.tasks.get_mut(&id) else { return false };
-        let copies: BTreeMap<NodeId, Copy> = state
+        let copies: BTreeMap<NodeId, CopyStage> = state
             .iter()
             .filter_map(|(node, state)| match state {
-                Seen { complete: true, kept: true, .. } => Some((*node, Copy::Kept)),
-                Seen { complete: true, .. } => Some((*node, Copy::Complete)),
-                Seen { moving: true, .. } => Some((*node, Copy::Moving)),
+                CopyState { complete: true, kept: true, .. } => Some((*node, CopyStage::Kept)),
+                CopyState { complete: true, .. } => Some((*node, CopyStage::Complete)),
+                CopyState { moving: true, .. } => Some((*node, CopyStage::Moving)),
                 _ => None,
             })
             .collect();
@@ -347,10 +347,10 @@ impl Reconciler {
         if new.is_empty() {
             task.postponed = None;
         }
-        let has_source = copies.values().any(|copy| *copy >= Copy::Complete);
+        let has_source = copies.values().any(|copy| *copy >= CopyStage::Complete);
         let make = !waits && has_source;
         for node in &existing {
-            if copies[node] == Copy::Complete {
+            if copies[node] == CopyStage::Complete {
                 orders.entry(*node).or_default().0.push(id);
             }
         }
@@ -362,18 +362,18 @@ impl Reconciler {
             }
         }
         task.ordered = if make { new.clone() } else { Vec::new() };
-        let kept = existing.iter().filter(|node| copies[node] == Copy::Kept).count();
-        if kept == placing.chosen.len() && placing.lacking.is_empty() {
+        let kept = existing.iter().filter(|node| copies[node] == CopyStage::Kept).count();
+        if kept == placing.chosen.len() && placing.unplaced.is_empty() {
             let spare = copies
                 .iter()
-                .filter(|(node, copy)| **copy != Copy::Complete && !placing.chosen.contains(node));
+                .filter(|(node, copy)| **copy != CopyStage::Complete && !placing.chosen.contains(node));
             let spare = spare.map(|(node, _)| node).chain(&failed);
             spare.for_each(|node| orders.entry(*node).or_default().1.push(id));
         }
 
-        let present = existing.iter().filter(|node| copies[node] >= Copy::Complete).count();
+        let present = existing.iter().filter(|node| copies[node] >= CopyStage::Complete).count();
         let mut deficit = Vec::new();
-        for (zone, count) in &placing.lacking {
+        for (zone, count) in &placing.unplaced {
             let copies = plural::count(*count as u64, "copy");
             let reason = match zone {
                 Some(zone) if !self.candidates.iter().any(|candidate| candidate.zone == *zone) => {
@@ -397,7 +397,7 @@ impl Reconciler {
             };
             deficit.push(format!("{copies} missing: {reason}"));
         }
-        if !failed.is_empty() && !placing.lacking.is_empty() {
+        if !failed.is_empty() && !placing.unplaced.is_empty() {
             deficit.push(format!("{} could not store it or is drained: see the log there", failed.len()));
         }
         if !has_source {
@@ -410,7 +410,7 @@ impl Reconciler {
             };
             deficit.push(format!("{} missing for the moment: {reason}", new.len()));
         }
-        let fetching = existing.iter().filter(|node| copies[node] == Copy::Moving);
+        let fetching = existing.iter().filter(|node| copies[node] == CopyStage::Moving);
         let moving = fetching.clone().count() + if make { new.len() } else { 0 };
         let done: u64 = fetching.filter_map(|node| state.get(node)).map(|state| state.done_bytes).sum();
         let left_bytes = (size_bytes * moving as u64).saturating_sub(done);
@@ -425,7 +425,7 @@ impl Reconciler {
             left_bytes,
             left_ms: rate.map(|rate| (left_bytes as f64 / rate * 1000.0) as u64),
         });
-        if placing.lacking.is_empty() {
+        if placing.unplaced.is_empty() {
             return kept < placing.chosen.len();
         }
         self.unplaced_bytes.insert(size_bytes);
@@ -433,7 +433,10 @@ impl Reconciler {
         let is_suitable = |candidate: &Candidate| {
             round.unresponsive.contains(&candidate.node)
                 && candidate.free_bytes >= size_bytes
-                && placing.lacking.keys().any(|zone| zone.as_ref().is_none_or(|zone| candidate.zone == *zone))
+                && placing
+                    .unplaced
+                    .keys()
+                    .any(|zone| zone.as_ref().is_none_or(|zone| candidate.zone == *zone))
         };
         kept < placing.chosen.len() || self.candidates.iter().any(is_suitable)
     }
@@ -444,7 +447,7 @@ impl Reconciler {
     }
 
     /// Returns the number of this node's policies that lacked copies in their last round.
-    pub fn lacking(&self) -> usize {
+    pub fn under_replicated(&self) -> usize {
         let reports = self.tasks.values().filter_map(|task| task.report.as_ref());
         reports.filter(|report| !report.deficit.is_empty()).count()
     }

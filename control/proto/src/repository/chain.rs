@@ -1,6 +1,6 @@
 //! Verifies a log from its newest update backwards, until it reaches the local state.
 //!
-//! The caller fetches the updates that [`Chain::wanted`] returns. Each update lists the id of its
+//! The caller fetches the updates that [`Chain::next_ids`] returns. Each update lists the id of its
 //! predecessor, which fixes the content. This module checks the signers and the order.
 
 use serde::{Deserialize, Serialize};
@@ -35,8 +35,8 @@ impl VerifiedUpdate {
     }
 
     /// Returns the position of the previous update, if there is one.
-    pub fn before(&self) -> Option<Position> {
-        let id = *self.update.earlier.first()?;
+    pub fn previous(&self) -> Option<Position> {
+        let id = *self.update.predecessors.first()?;
         Some(Position { sequence: self.update.sequence - 1, id })
     }
 }
@@ -135,11 +135,11 @@ impl Chain {
     }
 
     /// Returns the ids of the next older updates, newest first.
-    pub fn wanted(&self) -> &[BlobId] {
-        &self.oldest().update.earlier
+    pub fn next_ids(&self) -> &[BlobId] {
+        &self.oldest().update.predecessors
     }
 
-    /// Adds the update before the oldest one, which is the first of [`Chain::wanted`].
+    /// Adds the update before the oldest one, which is the first of [`Chain::next_ids`].
     ///
     /// # Errors
     /// [`ChainError`].
@@ -149,7 +149,7 @@ impl Chain {
             return Err(ChainError::Foreign(link.id));
         }
         let expected = next.update.sequence - 1;
-        if update.sequence != expected || next.before() != Some(link.position()) {
+        if update.sequence != expected || next.previous() != Some(link.position()) {
             return Err(ChainError::Order { id: link.id, found: update.sequence, expected });
         }
         if update.epoch > next.update.epoch || update.epoch == next.update.epoch && link.signer != next.signer
@@ -163,7 +163,7 @@ impl Chain {
     /// Compares the chain with a local position. `None` stands for an empty repository.
     pub fn ancestry(&self, known: Option<Position>) -> Ancestry {
         let oldest = self.oldest();
-        if oldest.before() == known || self.links.iter().any(|link| Some(link.position()) == known) {
+        if oldest.previous() == known || self.links.iter().any(|link| Some(link.position()) == known) {
             return Ancestry::Continues;
         }
         match known {

@@ -3,7 +3,7 @@
 use std::fmt;
 
 use serde::{Deserialize, Serialize};
-use velo_object::Named;
+use velo_object::SizedBlob;
 
 /// The id of a Git LFS file: its SHA-256.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
@@ -36,5 +36,5 @@ pub struct LfsFile {
     /// The LFS id.
     pub oid: LfsOid,
     /// The blob.
-    pub content: Named,
+    pub content: SizedBlob,
 }

@@ -6,7 +6,7 @@
 //! starting with [`VERSION`].
 
 use serde::{Deserialize, Serialize};
-use velo_object::{BlobId, Named};
+use velo_object::{BlobId, SizedBlob};
 
 use super::update::{check_head, check_names, parse};
 use super::{LfsFile, ObjectFormat, Oid, Refs, RepositoryName, UpdateError};
@@ -21,7 +21,7 @@ pub struct FileBlob {
     /// Its path, relative to `objects/`.
     pub path: String,
     /// Its content.
-    pub content: Named,
+    pub content: SizedBlob,
 }
 
 /// A repository at one point of its log.
@@ -92,7 +92,7 @@ impl Snapshot {
     }
 
     /// Returns its blobs: Git's files, then the LFS files.
-    pub fn content(&self) -> impl Iterator<Item = Named> + '_ {
+    pub fn content(&self) -> impl Iterator<Item = SizedBlob> + '_ {
         let files = self.files.iter().map(|file| file.content);
         files.chain(self.lfs_files.iter().map(|large| large.content))
     }

@@ -5,7 +5,7 @@
 //! It is encoded with `postcard` and starts with [`VERSION`].
 
 use serde::{Deserialize, Serialize};
-use velo_object::{BlobId, Named};
+use velo_object::{BlobId, SizedBlob};
 
 use super::{LfsFile, ObjectFormat, Oid, Refs, RepositoryName, check_ref_name};
 use crate::signed::Statement;
@@ -74,7 +74,7 @@ pub struct Update {
     /// Sequence number, starting at 1.
     pub sequence: u64,
     /// The ids of the preceding updates, newest first.
-    pub earlier: Vec<BlobId>,
+    pub predecessors: Vec<BlobId>,
     /// When it was written, in ms since 1970.
     pub written_ms: u64,
     /// The hash algorithm.
@@ -86,13 +86,13 @@ pub struct Update {
     /// The target of HEAD. Empty if HEAD is detached.
     pub head: String,
     /// A thin pack of the new objects, if there are any.
-    pub pack: Option<Named>,
+    pub pack: Option<SizedBlob>,
     /// The new Git LFS files.
     pub lfs_files: Vec<LfsFile>,
     /// The changed refs, sorted by name.
     pub changes: Vec<RefChange>,
     /// The newest [`Snapshot`](super::Snapshot), from which new replicas start.
-    pub snapshot: Named,
+    pub snapshot: SizedBlob,
 }
 
 /// An invalid update or snapshot.
@@ -180,7 +180,7 @@ impl Update {
         check_head(&self.head)?;
         let known =
             usize::try_from(self.sequence.saturating_sub(1)).unwrap_or(usize::MAX).min(MAX_PREDECESSORS);
-        if self.sequence == 0 || self.earlier.len() != known {
+        if self.sequence == 0 || self.predecessors.len() != known {
             return Err(UpdateError::Invalid("it does not name the updates before it"));
         }
         let zone = |zone: &String| {
@@ -203,7 +203,7 @@ impl Update {
     }
 
     /// Returns its blobs: the pack, then the LFS files.
-    pub fn content(&self) -> impl Iterator<Item = Named> + '_ {
+    pub fn content(&self) -> impl Iterator<Item = SizedBlob> + '_ {
         self.pack.into_iter().chain(self.lfs_files.iter().map(|large| large.content))
     }
 

@@ -15,7 +15,7 @@ fn log(base: &[VerifiedUpdate], count: u64, epoch: u64, signer: NodeId) -> Vec<V
         let sequence = links.len() as u64 + 1;
         let earlier =
             links.iter().rev().take(velo_proto::repository::MAX_PREDECESSORS).map(|link| link.id).collect();
-        let update = Update { epoch, earlier, ..sample::update(sequence) };
+        let update = Update { epoch, predecessors: earlier, ..sample::update(sequence) };
         links.push(VerifiedUpdate { id: BlobId::of(&update.encode()), signer, update });
     }
     links
@@ -34,7 +34,7 @@ fn follow(links: &[VerifiedUpdate], known: Option<Position>) -> (Chain, Ancestry
         if chain.ancestry(known) != Ancestry::Undecided {
             break;
         }
-        assert_eq!(chain.wanted().first(), Some(&link.id));
+        assert_eq!(chain.next_ids().first(), Some(&link.id));
         chain.extend(link.clone()).expect("the one before");
     }
     let meeting = chain.ancestry(known);
@@ -69,7 +69,7 @@ fn diverged_updates_are_undone_one_by_one() {
         }
         assert_eq!(meeting, Ancestry::Diverged);
         known =
-            mine[usize::try_from(known.expect("not at the beginning").sequence - 1).expect("few")].before();
+            mine[usize::try_from(known.expect("not at the beginning").sequence - 1).expect("few")].previous();
         undone += 1;
     };
     assert_eq!((undone, numbers(&chain, known)), (4, vec![4, 5]));

@@ -81,7 +81,7 @@ fn invalid_names_and_fields_are_rejected() {
     shape(&|update| update.changes.reverse());
     shape(&|update| update.changes[0].new = update.changes[0].old);
     shape(&|update| update.changes[0].new = Some(Oid::Sha256([1; 32])));
-    shape(&|update| update.earlier.clear());
+    shape(&|update| update.predecessors.clear());
     shape(&|update| update.sequence = 0);
     shape(&|update| update.zones = vec!["a\n".to_owned()]);
     assert_eq!(Update { version: 1, ..sample::update(1) }.check(), Err(UpdateError::Version(1)));

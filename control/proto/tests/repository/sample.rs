@@ -1,13 +1,13 @@
 //! An update and a snapshot with something in every field.
 
-use velo_object::{BlobId, Named};
+use velo_object::{BlobId, SizedBlob};
 use velo_proto::repository::{
     Acknowledgement, FileBlob, LfsFile, LfsOid, MAX_PREDECESSORS, ObjectFormat, Oid, RefChange, Snapshot,
     Update,
 };
 
-pub fn named(what: &str) -> Named {
-    Named { blob: BlobId::of(what.as_bytes()), size_bytes: what.len() as u64 }
+pub fn named(what: &str) -> SizedBlob {
+    SizedBlob { blob: BlobId::of(what.as_bytes()), size_bytes: what.len() as u64 }
 }
 
 pub fn update(sequence: u64) -> Update {
@@ -18,7 +18,7 @@ pub fn update(sequence: u64) -> Update {
         repository: "team/project".parse().expect("a name"),
         epoch: 5,
         sequence,
-        earlier: before.map(|number| BlobId::of(&number.to_le_bytes())).collect(),
+        predecessors: before.map(|number| BlobId::of(&number.to_le_bytes())).collect(),
         written_ms: 1_766_000_000_000,
         format: ObjectFormat::Sha1,
         zones: vec!["eu".to_owned(), "us".to_owned()],

@@ -5,13 +5,13 @@
 use std::ops::Range;
 use std::sync::Arc;
 
-use velo_fabric::{Refusal, Serve, Served, What};
+use velo_fabric::{ReadKind, Refusal, Serve, Served};
 use velo_object::{BlobId, NodeId};
 
 /// Guard that aborts the process if its thread panics. The panic message has been printed by then.
-pub(crate) struct EndsProcess;
+pub(crate) struct AbortOnPanic;
 
-impl Drop for EndsProcess {
+impl Drop for AbortOnPanic {
     fn drop(&mut self) {
         if std::thread::panicking() {
             let thread = std::thread::current();
@@ -29,8 +29,14 @@ impl Drop for EndsProcess {
 pub(super) struct AbortingServe(pub(super) Arc<dyn Serve>);
 
 impl Serve for AbortingServe {
-    fn serve(&self, peer: NodeId, blob: &BlobId, what: What, range: Range<u64>) -> Result<Served, Refusal> {
-        let _guard = EndsProcess;
+    fn serve(
+        &self,
+        peer: NodeId,
+        blob: &BlobId,
+        what: ReadKind,
+        range: Range<u64>,
+    ) -> Result<Served, Refusal> {
+        let _guard = AbortOnPanic;
         self.0.serve(peer, blob, what, range)
     }
 
@@ -43,7 +49,7 @@ impl Serve for AbortingServe {
 mod tests {
     use std::process::Command;
 
-    use super::EndsProcess;
+    use super::AbortOnPanic;
 
     const CHILD: &str = "VELOD_TEST_PANIC";
 
@@ -51,7 +57,7 @@ mod tests {
     fn a_panic_ends_the_process_and_a_return_does_not() {
         let run = |name: &str, panics: bool| {
             let guarded = move || {
-                let _guard = EndsProcess;
+                let _guard = AbortOnPanic;
                 assert!(!panics, "as the test wants it");
             };
             std::thread::Builder::new().name(name.to_owned()).spawn(guarded).expect("a thread").join()

@@ -102,7 +102,7 @@ impl EngineHandle {
             return Err(error(ErrorCode::Limit, message));
         }
         let missing = request.roots.iter().take(64).map(|root| root.blob).collect();
-        let status = JobStatus::begun(job, request.roots.clone(), JobState::Running, missing);
+        let status = JobStatus::new(job, request.roots.clone(), JobState::Running, missing);
         self.shared.board.publish(status);
         if !self.shared.inbox.push(Input::Pull(job, Box::new(request))) {
             self.shared.board.remove(job);
@@ -146,7 +146,7 @@ impl EngineHandle {
     }
 
     /// Fetches these pieces before all others. The job for the blob may start later.
-    pub fn urge(&self, blob: BlobId, pieces: Range<u64>) {
+    pub fn prioritize(&self, blob: BlobId, pieces: Range<u64>) {
         self.shared.inbox.push(Input::Prioritize(blob, pieces));
     }
 
@@ -154,7 +154,7 @@ impl EngineHandle {
     ///
     /// # Errors
     /// [`ErrorCode::Invalid`] if this node does not have the fabric.
-    pub fn read_over(&self, node: NodeId, fabric: Option<Fabric>) -> Result<(), Error> {
+    pub fn force_fabric(&self, node: NodeId, fabric: Option<Fabric>) -> Result<(), Error> {
         if let Some(fabric) = fabric.filter(|fabric| !self.shared.metrics.has_fabric(*fabric)) {
             let message = format!(
                 "this node does not have the fabric {fabric}: name it in `net.fabrics`, or see in `velo status` why it could not be opened"
@@ -176,7 +176,7 @@ impl EngineHandle {
 
     /// Reports a complete blob that entered the store by a put or from an origin. Jobs stop fetching it, and
     /// interested peers are notified.
-    pub fn stored(&self, blob: BlobId, size_bytes: u64) {
+    pub fn notify_stored(&self, blob: BlobId, size_bytes: u64) {
         self.shared.inbox.push(Input::Stored(blob, size_bytes));
     }
 

@@ -5,7 +5,7 @@ use std::fs::File;
 use std::time::Duration;
 
 use velo_object::{BlobId, NodeId, ObjectId};
-use velo_socket::{JobId, JobState, JobStatus, Priority, Tried};
+use velo_socket::{JobId, JobState, JobStatus, Priority, SourceOutcome};
 use velo_store::Hold;
 
 use super::neighbourhood::Neighbourhood;
@@ -62,7 +62,7 @@ pub(super) struct Job {
     /// Human-readable reasons for which sources were dropped.
     pub(super) drop_reasons: HashMap<NodeId, &'static str>,
     /// Outcome for each source. Set if the job is waiting, or ended while waiting.
-    pub(super) source_outcomes: Vec<Tried>,
+    pub(super) source_outcomes: Vec<SourceOutcome>,
     /// Number of restarts of each blob on another disk.
     pub(super) disk_moves: HashMap<BlobId, usize>,
     /// Whether the published status is out of date.

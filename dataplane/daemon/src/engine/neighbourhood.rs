@@ -6,7 +6,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use velo_object::{BlobId, NodeId};
-use velo_swarm::{Candidate, Front, neighbours};
+use velo_swarm::{Candidate, Gateways, neighbours};
 
 const MAX_CANDIDATES: usize = 4096;
 /// Interval between selections, if there are more candidates than neighbours.
@@ -21,7 +21,7 @@ pub(super) struct Neighbourhood {
     /// Nodes that may have content, and whether each has all of it.
     candidates: BTreeMap<NodeId, bool>,
     neighbours: BTreeSet<NodeId>,
-    gateways: Front,
+    gateways: Gateways,
     /// Number of rotations since the last progress.
     rotation: u64,
     rotated_at: u64,
@@ -33,7 +33,7 @@ pub(super) struct SelectionChange {
     pub(super) added: Vec<NodeId>,
     pub(super) removed: Vec<NodeId>,
     /// The new zone gateways, if they changed.
-    pub(super) gateways: Option<Front>,
+    pub(super) gateways: Option<Gateways>,
 }
 
 impl Neighbourhood {
@@ -41,7 +41,7 @@ impl Neighbourhood {
         &self.neighbours
     }
 
-    pub(super) fn gateways(&self) -> Front {
+    pub(super) fn gateways(&self) -> Gateways {
         self.gateways
     }
 
@@ -114,7 +114,7 @@ impl Neighbourhood {
         me: &NodeId,
         topic: &BlobId,
         mut candidates: Vec<Candidate>,
-    ) -> (Front, BTreeSet<NodeId>) {
+    ) -> (Gateways, BTreeSet<NodeId>) {
         let (gateways, chosen) = neighbours(me, topic, &candidates, self.rotation);
         if self.rotation == 0 || chosen.len() == candidates.len() {
             return (gateways, chosen.into_iter().collect());
@@ -122,6 +122,6 @@ impl Neighbourhood {
         candidates.retain(|candidate| candidate.full);
         let offset = EXTRA_HOLDERS * self.rotation as usize % candidates.len().max(1);
         let holders = candidates.iter().cycle().skip(offset).take(EXTRA_HOLDERS).map(|holder| holder.node);
-        (Front::ALL, chosen.into_iter().chain(holders).collect())
+        (Gateways::ALL, chosen.into_iter().chain(holders).collect())
     }
 }

@@ -15,7 +15,7 @@ use velo_fabric::packet::protocol::EndpointOptions;
 use velo_fabric::pool::Pool;
 use velo_fabric::rdma::RdmaOptions;
 use velo_fabric::ring::{Sleeper, ring};
-use velo_fabric::supply::Threads;
+use velo_fabric::source::ThreadedSource;
 use velo_fabric::tcp::{Tcp, TcpOptions};
 use velo_object::{NodeId, PIECE_BYTES};
 use velo_store::Store;
@@ -24,7 +24,7 @@ use velo_swarm::{Limits, Planner, Rates};
 use super::calibration::Calibrator;
 use super::channel::Channel;
 use super::event_loop::{Engine, Timers};
-use super::fatal::{AbortingServe, EndsProcess};
+use super::fatal::{AbortOnPanic, AbortingServe};
 use super::handle::{EngineHandle, Shared};
 use super::inbox::Input;
 use super::peers::Peers;
@@ -129,7 +129,7 @@ impl DataPlaneOptions {
             compress: config.net.compress,
             uploads: UploadLimits::from_config(limits),
             rates: Rates {
-                all: limits.download.0 / 8,
+                total: limits.download.0 / 8,
                 by_priority: [limits.background, limits.normal, limits.interactive].map(|rate| rate.0 / 8),
             },
         }
@@ -228,7 +228,7 @@ impl DataPlane {
             worker_channels.push(Channel::new(commands, consumer));
             let (metrics, poll) = (metrics.clone(), options.poll);
             threads.push(Builder::new().name(format!("velod-worker-{index}")).spawn(move || {
-                let _guard = EndsProcess;
+                let _guard = AbortOnPanic;
                 let line = pin_and_describe(core, &metrics);
                 let poll = if poll == Poll::Busy { "busy" } else { "adaptive" };
                 let _ = worker.stats.placement.set(format!("{line}, poll {poll}"));
@@ -238,7 +238,7 @@ impl DataPlane {
         for (index, verifier) in verifiers.into_iter().enumerate() {
             let metrics = metrics.clone();
             threads.push(Builder::new().name(format!("velod-verify-{index}")).spawn(move || {
-                let _guard = EndsProcess;
+                let _guard = AbortOnPanic;
                 verifier.run(|note| metrics.note(note));
             })?);
         }
@@ -283,7 +283,7 @@ impl DataPlane {
             timers: Timers::default(),
         };
         threads.push(Builder::new().name("velod-engine".into()).spawn(move || {
-            let _guard = EndsProcess;
+            let _guard = AbortOnPanic;
             engine.run()
         })?);
         Ok(RunningDataPlane { handle, threads })
@@ -337,8 +337,11 @@ fn plan_workers(
             let carrier = topology::on_numa_node(port.numa, cores, || -> anyhow::Result<_> {
                 let pool = Pool::new(serve_share)?;
                 // Read into pool buffers, so that compressed pieces stay within this worker's memory.
-                let source =
-                    Threads::into_buffers(Arc::new(AbortingServe(serve.clone())), pool, serve_threads)?;
+                let source = ThreadedSource::into_buffers(
+                    Arc::new(AbortingServe(serve.clone())),
+                    pool,
+                    serve_threads,
+                )?;
                 Ok((port.make)(Box::new(source), endpoint)?)
             })?;
             ends.push((carriers.len(), port.address));
@@ -358,7 +361,7 @@ fn plan_workers(
             options: RdmaOptions {
                 stall_timeout: options.stall_timeout,
                 lease: Duration::from_millis(settings.lease_ms),
-                lent_max_bytes: settings.lent_per_peer.0,
+                max_leased_bytes: settings.lent_per_peer.0,
             },
             port_count: rdma_workers,
             max_paths: max_negotiated_paths(options),

@@ -8,7 +8,7 @@ use std::sync::{Arc, Weak};
 
 use velo_object::{BlobId, NodeId, Outboard, PIECE_BYTES, PieceSet};
 use velo_socket::{Error, JobId};
-use velo_store::{Have, StageKind, Staging, Store, StoreError};
+use velo_store::{AvailablePieces, StageKind, Staging, Store, StoreError};
 
 use super::calibration::CalibrationResult;
 use super::task_queue::TaskQueue;
@@ -281,15 +281,20 @@ fn stage_with_outboard(store: &Store, outboard: UncheckedOutboard) -> Result<Arc
 
 fn read_table(store: &Store, blob: BlobId) -> Result<Vec<TreeChild>, Error> {
     let tree = store.tree(&blob).map_err(|error| store_error(&error))?;
-    let named =
-        |named: velo_object::Named, kind| TreeChild { blob: named.blob, size_bytes: named.size_bytes, kind };
+    let named = |named: velo_object::SizedBlob, kind| TreeChild {
+        blob: named.blob,
+        size_bytes: named.size_bytes,
+        kind,
+    };
     let packs = tree.packs().map(|pack| named(pack, StageKind::Pack));
     Ok(packs.chain(tree.blobs().map(|blob| named(blob, StageKind::Blob))).collect())
 }
 
 fn have(store: &Store, blob: &BlobId) -> Option<HaveMap> {
     match store.have(blob) {
-        Ok(have) => have.map(|Have { size_bytes, have, holes }| HaveMap { size_bytes, have, holes }),
+        Ok(have) => {
+            have.map(|AvailablePieces { size_bytes, have, holes }| HaveMap { size_bytes, have, holes })
+        }
         Err(error) => {
             tracing::warn!("cannot look up the have-map of {blob} for a peer: {error}");
             None
@@ -319,7 +324,7 @@ mod tests {
         let blob = BlobId::of(&content);
         {
             let staging = store_in(&dir).stage(blob, 1000, None, None, StageKind::Blob).expect("free space");
-            let piece = Verified::check(&content[..], 1000, Expected::Whole(blob)).expect("it is");
+            let piece = Verified::check(&content[..], 1000, Expected::Blob(blob)).expect("it is");
             staging.write(&piece).expect("free space");
         }
         let store = store_in(&dir);

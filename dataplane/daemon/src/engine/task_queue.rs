@@ -7,7 +7,7 @@ use std::thread::{Builder, JoinHandle};
 
 use parking_lot::{Condvar, Mutex};
 
-use super::fatal::EndsProcess;
+use super::fatal::AbortOnPanic;
 
 /// The queue has no limit of its own: each active blob has only a few tasks, and each peer's subscriptions
 /// are bounded.
@@ -40,7 +40,7 @@ impl<T: Send + 'static> TaskQueue<T> {
         for index in 0..threads {
             let (queue, run) = (self.clone(), run.clone());
             let thread = Builder::new().name(format!("velod-task-{index}")).spawn(move || {
-                let _guard = EndsProcess;
+                let _guard = AbortOnPanic;
                 while queue.wait_for_task().is_some_and(&run) {}
             })?;
             self.state.lock().threads.push(thread);

@@ -1,7 +1,7 @@
 //! Stores the [`Attribute`]s of blobs and trees in the metadata database.
 
 use velo_object::ObjectId;
-use velo_socket::{Attribute, BookEntry};
+use velo_socket::{Attribute, MetadataEntry};
 use velo_store::{Store, StoreError};
 
 pub(super) fn get(store: &Store, attribute: Attribute, id: ObjectId) -> Result<Option<Vec<u8>>, StoreError> {
@@ -12,7 +12,7 @@ pub(super) fn list(
     store: &Store,
     attribute: Attribute,
     after: Option<ObjectId>,
-) -> Result<Vec<BookEntry>, StoreError> {
+) -> Result<Vec<MetadataEntry>, StoreError> {
     let after = after.map(|id| id.to_string().into_bytes());
     store.metadata().scan(attribute.table(), after.as_deref(), Attribute::PAGE as usize)
 }

@@ -9,10 +9,10 @@ use std::time::{Duration, Instant};
 use velo_object::plural;
 use velo_object::{BlobId, NodeId, ObjectId, ObjectKind, Outboard, PIECE_BYTES};
 use velo_socket::{
-    Attribute, BlobStat, Connection, Error, ErrorCode, FrameError, JobId, Location, PROTOCOL_VERSION,
-    Referred, Request, Response,
+    Attribute, BlobStat, Connection, Error, ErrorCode, FrameError, InPlaceFile, JobId, Location,
+    PROTOCOL_VERSION, Request, Response,
 };
-use velo_store::{Hold, Offered, StageKind};
+use velo_store::{Hold, OfferedFile, StageKind};
 
 use super::peer::Credentials;
 use super::put::{Puts, ingested};
@@ -23,15 +23,15 @@ use crate::error::store_error;
 
 const HELLO_TIMEOUT: Duration = Duration::from_secs(10);
 /// Maximum number of ids returned for a prefix.
-const RESOLVED: usize = 16;
+const MAX_RESOLVED: usize = 16;
 /// Maximum number of entries in a list or scan.
-const LISTED: usize = 10_000;
+const MAX_LISTED: usize = 10_000;
 /// Number of a connection's jobs with sinks above which expired ones are released.
-const SUNK: usize = 256;
+const MAX_SINK_JOBS: usize = 256;
 /// Maximum size of an accepted outboard, that of a 2 TiB blob.
 const OUTBOARD_BYTES: u64 = 64 << 20;
 /// Maximum number of ids in one stat request.
-const STATED: usize = 100_000;
+const MAX_STAT_IDS: usize = 100_000;
 
 /// Handles requests until the client disconnects or violates the protocol.
 pub(super) fn serve_client(context: &Context, mut connection: Connection, credentials: Credentials) {
@@ -56,7 +56,7 @@ pub(super) fn serve_client(context: &Context, mut connection: Connection, creden
     };
     tracing::debug!(%client, pid = credentials.pid, uid = credentials.uid, "local connection");
     let mut puts = Puts::default();
-    let mut state = Lasting { context, jobs: Vec::new(), hold: context.store.hold(), measured: None };
+    let mut state = ClientState { context, jobs: Vec::new(), hold: context.store.hold(), measured: None };
     loop {
         let (request, fds) = match connection.receive_request(None) {
             Ok(received) => received,
@@ -76,7 +76,7 @@ pub(super) fn serve_client(context: &Context, mut connection: Connection, creden
             Request::Verify => stream::verify(context, &mut connection, None),
             Request::VerifyBlobs(blobs) => stream::verify(context, &mut connection, Some(&blobs)),
             request => {
-                let answer = answer(context, &connection, &mut puts, &mut state, request, fds);
+                let answer = handle(context, &connection, &mut puts, &mut state, request, fds);
                 let (response, file) = answer.unwrap_or_else(|failure| (Response::Error(failure), None));
                 send(&mut connection, &response, file.as_ref())
             }
@@ -88,7 +88,7 @@ pub(super) fn serve_client(context: &Context, mut connection: Connection, creden
 }
 
 /// State that is released when the connection ends.
-struct Lasting<'a> {
+struct ClientState<'a> {
     context: &'a Context,
     /// Jobs that write to the client's files. Only the client can give these their final names.
     jobs: Vec<(JobId, Vec<BlobId>)>,
@@ -98,15 +98,17 @@ struct Lasting<'a> {
     measured: Option<NodeId>,
 }
 
-impl Lasting<'_> {
+impl ClientState<'_> {
     fn sinks(&mut self, job: JobId, blobs: Vec<BlobId>) {
         if blobs.is_empty() {
             return;
         }
-        if self.jobs.len() >= SUNK {
+        if self.jobs.len() >= MAX_SINK_JOBS {
             let running = self.context.jobs.list();
             let ended = |(job, _): &mut (JobId, _)| !running.iter().any(|status| status.job == *job);
-            self.jobs.extract_if(.., ended).for_each(|(_, blobs)| self.context.store.let_go(&blobs));
+            self.jobs
+                .extract_if(.., ended)
+                .for_each(|(_, blobs)| self.context.store.release_received(&blobs));
         }
         self.jobs.push((job, blobs));
     }
@@ -115,23 +117,23 @@ impl Lasting<'_> {
         let fabric =
             fabric.map(str::parse).transpose().map_err(|message| error(ErrorCode::Invalid, message))?;
         if let Some(before) = self.measured.take() {
-            self.context.engine.read_over(before, None)?;
+            self.context.engine.force_fabric(before, None)?;
         }
-        self.context.engine.read_over(node, fabric)?;
+        self.context.engine.force_fabric(node, fabric)?;
         self.measured = fabric.map(|_| node);
         Ok(())
     }
 }
 
-impl Drop for Lasting<'_> {
+impl Drop for ClientState<'_> {
     fn drop(&mut self) {
         // Cancelling a finished job fails harmlessly.
         for (job, blobs) in &self.jobs {
             drop(self.context.jobs.cancel(*job));
-            self.context.store.let_go(blobs);
+            self.context.store.release_received(blobs);
         }
         if let Some(node) = self.measured {
-            drop(self.context.engine.read_over(node, None));
+            drop(self.context.engine.force_fabric(node, None));
         }
     }
 }
@@ -150,28 +152,28 @@ fn send(connection: &mut Connection, response: &Response, file: Option<&File>) -
 /// Notifies the jobs and peers that wait for the content of a put.
 fn announce_put(context: &Context, root: ObjectId) {
     if let Ok(Some(stat)) = context.store.stat(&root.blob) {
-        context.engine.stored(root.blob, stat.size_bytes);
+        context.engine.notify_stored(root.blob, stat.size_bytes);
     }
     if root.kind == ObjectKind::Tree
         && let Ok(tree) = context.store.tree(&root.blob)
     {
         for named in tree.packs().chain(tree.blobs()) {
-            context.engine.stored(named.blob, named.size_bytes);
+            context.engine.notify_stored(named.blob, named.size_bytes);
         }
     }
 }
 
-type Answer = Result<(Response, Option<File>), Error>;
+type Reply = Result<(Response, Option<File>), Error>;
 
 /// Handles a request with a single response. Unused descriptors are closed.
-fn answer(
+fn handle(
     context: &Context,
     connection: &Connection,
     puts: &mut Puts,
-    state: &mut Lasting<'_>,
+    state: &mut ClientState<'_>,
     request: Request,
     fds: Vec<OwnedFd>,
-) -> Answer {
+) -> Reply {
     let store = &context.store;
     let wanted = match &request {
         Request::Refer { files, .. } => files.len()..=files.len(),
@@ -204,11 +206,11 @@ fn answer(
         Request::Stat(blobs) => Response::Stats(stats(context, &blobs)?),
         Request::List { after, limit } => {
             let list =
-                store.list(after.as_ref(), (limit as usize).min(LISTED)).map_err(|e| store_error(&e))?;
+                store.list(after.as_ref(), (limit as usize).min(MAX_LISTED)).map_err(|e| store_error(&e))?;
             Response::List(list.into_iter().map(|(blob, stat)| (blob, blob_stat(stat))).collect())
         }
         Request::Resolve(prefix) => {
-            Response::Ids(store.resolve(&prefix, RESOLVED).map_err(|e| store_error(&e))?)
+            Response::Ids(store.resolve(&prefix, MAX_RESOLVED).map_err(|e| store_error(&e))?)
         }
         Request::PutBegin => Response::Put(puts.begin(store)?),
         Request::PutFiles { put, .. } => Response::Ingested(puts.files(put, fds)?),
@@ -233,7 +235,7 @@ fn answer(
                 _ => return Err(error(ErrorCode::Invalid, "nothing to ingest")),
             };
             let done = done.map_err(|e| store_error(&e))?;
-            context.engine.stored(done.blob, done.size_bytes);
+            context.engine.notify_stored(done.blob, done.size_bytes);
             Response::Ingested(vec![ingested(done)])
         }
         Request::TakeOutboard { blob, size_bytes } => {
@@ -249,7 +251,7 @@ fn answer(
             }
             if !range.is_empty() {
                 let pieces = range.start / PIECE_BYTES..range.end.div_ceil(PIECE_BYTES);
-                context.engine.urge(blob, pieces);
+                context.engine.prioritize(blob, pieces);
             }
             stream::wait(context, connection, blob, range, timeout_ms)?
         }
@@ -306,7 +308,11 @@ fn answer(
         }
         Request::Pin { root, pinned } => pin(context, root, pinned)?,
         Request::Keep { root, kept } => {
-            let done = if kept { context.store.keep(root) } else { context.store.release(root).map(drop) };
+            let done = if kept {
+                context.store.pin_for_policy(root)
+            } else {
+                context.store.unpin_for_policy(root).map(drop)
+            };
             done.map_err(|e| store_error(&e))?;
             Response::Done
         }
@@ -332,14 +338,14 @@ fn answer(
             store.unpin_watched(version).map_err(|e| store_error(&e))?;
             Response::Done
         }
-        Request::Kept => Response::Pins(store.kept()),
+        Request::Kept => Response::Pins(store.policy_pins()),
         Request::Pins => Response::Pins(store.pins().map_err(|e| store_error(&e))?),
         Request::Remove { root } => {
             let removed = store.remove(root).map_err(|e| store_error(&e))?;
             Response::Removed { blobs: removed.blobs, bytes: removed.bytes, kept: removed.kept }
         }
-        Request::Forget { blobs } => {
-            let removed = store.forget(&blobs).map_err(|e| store_error(&e))?;
+        Request::Evict { blobs } => {
+            let removed = store.remove_cached(&blobs).map_err(|e| store_error(&e))?;
             Response::Removed { blobs: removed.blobs, bytes: removed.bytes, kept: removed.kept }
         }
         Request::Status => Response::Status(Box::new(status(context))),
@@ -371,11 +377,11 @@ fn answer(
             Response::Done
         }
         Request::MetadataScan { table, after, limit } => {
-            let limit = (limit as usize).min(LISTED);
+            let limit = (limit as usize).min(MAX_LISTED);
             let entries = store.metadata().scan(&table, after.as_deref(), limit);
             Response::MetadataEntries(entries.map_err(|e| store_error(&e))?)
         }
-        Request::Answer { .. } => {
+        Request::Respond { .. } => {
             return Err(error(ErrorCode::Invalid, "answers belong on the connection that serves"));
         }
         Request::Serve | Request::Watch { .. } | Request::Verify | Request::VerifyBlobs(_) => {
@@ -388,30 +394,30 @@ fn answer(
 /// Registers the client's files as locations, and notifies waiting jobs and peers.
 fn refer(
     context: &Context,
-    files: &[Referred],
+    files: &[InPlaceFile],
     known_only: bool,
     fds: Vec<OwnedFd>,
 ) -> Result<Vec<BlobId>, Error> {
     let offered = files.iter().zip(fds);
-    let offered = offered.map(|(Referred { blob, mtime_ns }, file)| Offered {
+    let offered = offered.map(|(InPlaceFile { blob, mtime_ns }, file)| OfferedFile {
         file: file.into(),
         blob: *blob,
         mtime_ns: *mtime_ns,
     });
-    let offered: Vec<Offered> = offered.collect();
+    let offered: Vec<OfferedFile> = offered.collect();
     if known_only {
-        return Ok(context.store.referred(&offered));
+        return Ok(context.store.find_in_place(&offered));
     }
-    let in_place = context.store.refer(offered).map_err(|e| store_error(&e))?;
-    for Referred { blob, .. } in files {
+    let in_place = context.store.register_in_place(offered).map_err(|e| store_error(&e))?;
+    for InPlaceFile { blob, .. } in files {
         if let Ok(Some(stat)) = context.store.stat(blob) {
-            context.engine.stored(*blob, stat.size_bytes);
+            context.engine.notify_stored(*blob, stat.size_bytes);
         }
     }
     Ok(in_place)
 }
 
-fn open(context: &Context, blob: BlobId, partial: bool) -> Answer {
+fn open(context: &Context, blob: BlobId, partial: bool) -> Reply {
     let opened = context.store.open_blob(&blob, partial).map_err(|e| store_error(&e))?;
     let response = Response::Opened {
         offset_bytes: opened.offset_bytes,
@@ -421,7 +427,7 @@ fn open(context: &Context, blob: BlobId, partial: bool) -> Answer {
     Ok((response, Some(opened.file)))
 }
 
-fn outboard(context: &Context, blob: BlobId) -> Answer {
+fn outboard(context: &Context, blob: BlobId) -> Reply {
     let Some(outboard) = context.store.outboard(&blob).map_err(|e| store_error(&e))? else {
         return Ok((Response::Done, None));
     };
@@ -467,8 +473,8 @@ fn blob_stat(stat: velo_store::BlobStat) -> BlobStat {
 }
 
 fn stats(context: &Context, blobs: &[BlobId]) -> Result<Vec<Option<BlobStat>>, Error> {
-    if blobs.len() > STATED {
-        return Err(error(ErrorCode::Limit, format!("at most {STATED} ids at a time")));
+    if blobs.len() > MAX_STAT_IDS {
+        return Err(error(ErrorCode::Limit, format!("at most {MAX_STAT_IDS} ids at a time")));
     }
     let one = |blob| context.store.stat(blob).map(|stat| stat.map(blob_stat)).map_err(|e| store_error(&e));
     blobs.iter().map(one).collect()

@@ -58,7 +58,7 @@ impl Deferred {
             total_bytes: self.progress.total_bytes,
             done_bytes: self.progress.done_bytes,
             elapsed_ms: self.created.elapsed().as_millis() as u64,
-            ..JobStatus::begun(job, roots, JobState::Running, missing)
+            ..JobStatus::new(job, roots, JobState::Running, missing)
         };
         self.progress.add_traffic_to(&mut status);
         status

@@ -36,7 +36,7 @@ use jobs::Jobs;
 use serve::Serving;
 
 /// Maximum number of connections. velo-control keeps about a hundred.
-const CONNECTIONS: usize = 512;
+const MAX_CONNECTIONS: usize = 512;
 /// Interval at which the accepting thread checks for shutdown and for expired job leases.
 const STOP_POLL: Timespec = Timespec { tv_sec: 0, tv_nsec: 200_000_000 };
 /// Grace period for connections at shutdown.
@@ -56,7 +56,7 @@ pub enum LocalError {
     },
     /// The path exists and is not a socket.
     #[error("{} exists and is not a socket: move it away", .0.display())]
-    InTheWay(PathBuf),
+    NotASocket(PathBuf),
 }
 
 fn remedy(error: &std::io::Error) -> &'static str {
@@ -167,7 +167,7 @@ fn listen(path: &Path) -> Result<UnixListener, LocalError> {
     let io = |error| LocalError::Io { path: path.to_owned(), error };
     match std::fs::symlink_metadata(path) {
         Ok(there) if there.file_type().is_socket() => std::fs::remove_file(path).map_err(io)?,
-        Ok(_) => return Err(LocalError::InTheWay(path.to_owned())),
+        Ok(_) => return Err(LocalError::NotASocket(path.to_owned())),
         Err(error) if error.kind() == std::io::ErrorKind::NotFound => {}
         Err(error) => return Err(io(error)),
     }
@@ -184,7 +184,7 @@ fn listen(path: &Path) -> Result<UnixListener, LocalError> {
 }
 
 fn accept(context: &Arc<Context>, open: &Arc<Open>, listener: &UnixListener, group: u32) {
-    let _end = crate::engine::fatal::EndsProcess;
+    let _end = crate::engine::fatal::AbortOnPanic;
     let mut next = 0;
     while !context.stopping.load(Ordering::Acquire) {
         let mut waiting = [PollFd::from_borrowed_fd(listener.as_fd(), PollFlags::IN)];
@@ -208,8 +208,8 @@ fn accept(context: &Arc<Context>, open: &Arc<Open>, listener: &UnixListener, gro
             }
         };
         let Ok(other_end) = stream.try_clone() else { continue };
-        if stream.set_nonblocking(false).is_err() || open.lock().len() >= CONNECTIONS {
-            tracing::warn!(pid = credentials.pid, "{CONNECTIONS} programs use the local socket already");
+        if stream.set_nonblocking(false).is_err() || open.lock().len() >= MAX_CONNECTIONS {
+            tracing::warn!(pid = credentials.pid, "{MAX_CONNECTIONS} programs use the local socket already");
             continue;
         }
         next += 1;

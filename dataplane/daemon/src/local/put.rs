@@ -14,11 +14,11 @@ use super::error;
 use crate::error::store_error;
 
 /// Maximum number of open puts on a connection.
-const PUTS: usize = 16;
+const MAX_PUTS: usize = 16;
 
 #[derive(Default)]
 pub(super) struct Puts {
-    begun: HashMap<PutId, Put>,
+    open: HashMap<PutId, Put>,
     next: PutId,
 }
 
@@ -29,17 +29,20 @@ pub(super) fn ingested(ingested: velo_store::Ingested) -> Ingested {
 
 impl Puts {
     pub(super) fn begin(&mut self, store: &Store) -> Result<PutId, Error> {
-        if self.begun.len() >= PUTS {
-            return Err(error(ErrorCode::Limit, format!("{PUTS} puts have begun here: commit one first")));
+        if self.open.len() >= MAX_PUTS {
+            return Err(error(
+                ErrorCode::Limit,
+                format!("{MAX_PUTS} puts have begun here: commit one first"),
+            ));
         }
         let put = store.begin_put().map_err(|e| store_error(&e))?;
         self.next += 1;
-        self.begun.insert(self.next, put);
+        self.open.insert(self.next, put);
         Ok(self.next)
     }
 
     fn get(&mut self, put: PutId) -> Result<&mut Put, Error> {
-        self.begun.get_mut(&put).ok_or_else(|| unknown(put))
+        self.open.get_mut(&put).ok_or_else(|| unknown(put))
     }
 
     pub(super) fn files(&mut self, put: PutId, files: Vec<OwnedFd>) -> Result<Vec<Ingested>, Error> {
@@ -58,7 +61,7 @@ impl Puts {
 
     pub(super) fn small(&mut self, put: PutId, contents: &[Vec<u8>]) -> Result<Vec<Ingested>, Error> {
         let contents: Vec<&[u8]> = contents.iter().map(Vec::as_slice).collect();
-        let all = self.get(put)?.smalls(&contents).map_err(|e| store_error(&e))?;
+        let all = self.get(put)?.small_batch(&contents).map_err(|e| store_error(&e))?;
         Ok(all.into_iter().map(ingested).collect())
     }
 
@@ -69,7 +72,7 @@ impl Puts {
 
     pub(super) fn commit(&mut self, put: PutId, root: ObjectId, table: Option<OwnedFd>) -> Result<(), Error> {
         let table = table.map(|table| read_table(&File::from(table))).transpose()?;
-        let put = self.begun.remove(&put).ok_or_else(|| unknown(put))?;
+        let put = self.open.remove(&put).ok_or_else(|| unknown(put))?;
         put.commit(root, table.as_deref()).map_err(|e| store_error(&e))
     }
 }

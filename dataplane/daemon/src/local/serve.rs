@@ -16,7 +16,7 @@ use super::Context;
 use crate::session::{CallReply, Sessions};
 
 /// Maximum number of calls that wait for a response.
-const CALLS: usize = 1024;
+const MAX_CALLS: usize = 1024;
 /// Maximum number of calls that wait to be sent to velo-control.
 const QUEUED_CALLS: usize = 64;
 
@@ -38,11 +38,11 @@ impl Pending {
         let call = self.next.fetch_add(1, Ordering::Relaxed);
         {
             let mut waiting = self.waiting.lock();
-            if waiting.len() >= CALLS {
+            if waiting.len() >= MAX_CALLS {
                 // Drop the calls whose senders no longer wait.
                 waiting.retain(|_, reply| !reply.is_closed());
             }
-            if waiting.len() >= CALLS {
+            if waiting.len() >= MAX_CALLS {
                 let _ = reply.send(Err("velo-control is busy there: try again".to_owned()));
                 return;
             }
@@ -109,16 +109,16 @@ pub(super) fn serve(context: &Context, mut connection: Connection) {
     };
     let spawned = started.is_ok() && Builder::new().name("velod-calls".to_owned()).spawn(write).is_ok();
     if spawned {
-        read_answers(&mut connection, &pending);
+        read_responses(&mut connection, &pending);
     }
     context.serving.leave(&context.sessions, number);
     pending.waiting.lock().clear();
 }
 
-fn read_answers(connection: &mut Connection, pending: &Pending) {
+fn read_responses(connection: &mut Connection, pending: &Pending) {
     loop {
         match connection.receive_request(None) {
-            Ok((Request::Answer { call, reply }, _)) => {
+            Ok((Request::Respond { call, reply }, _)) => {
                 if let Some(waiting) = pending.waiting.lock().remove(&call) {
                     let _ = waiting.send(reply);
                 }

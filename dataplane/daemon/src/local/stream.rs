@@ -16,13 +16,13 @@ use super::{Context, profile};
 use crate::error::store_error;
 
 /// Interval between checks for a disconnected client.
-const LOOK: Duration = Duration::from_millis(500);
-const WAIT_MAX: Duration = Duration::from_secs(3600);
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
+const MAX_WAIT: Duration = Duration::from_secs(3600);
 /// Interval between progress reports of a verification.
-const VERIFY_EVERY: Duration = Duration::from_millis(200);
+const REPORT_INTERVAL: Duration = Duration::from_millis(200);
 
 /// Returns whether the client has disconnected or velod is stopping.
-fn gone(context: &Context, connection: &Connection) -> bool {
+fn is_disconnected(context: &Context, connection: &Connection) -> bool {
     let mut poll_fds = [PollFd::from_borrowed_fd(connection.stream().as_fd(), PollFlags::RDHUP)];
     let now = Timespec { tv_sec: 0, tv_nsec: 0 };
     let hung_up = PollFlags::RDHUP | PollFlags::HUP | PollFlags::ERR;
@@ -42,10 +42,10 @@ pub(super) fn wait(
     range: Range<u64>,
     timeout_ms: u64,
 ) -> Result<Response, Error> {
-    let deadline = Instant::now() + Duration::from_millis(timeout_ms).min(WAIT_MAX);
+    let deadline = Instant::now() + Duration::from_millis(timeout_ms).min(MAX_WAIT);
     loop {
         let now = Instant::now();
-        let response = context.store.wait(&blob, range.clone(), deadline.min(now + LOOK));
+        let response = context.store.wait(&blob, range.clone(), deadline.min(now + POLL_INTERVAL));
         let failure = match response {
             Ok(()) => return Ok(Response::Done),
             Err(failure) => failure,
@@ -54,7 +54,7 @@ pub(super) fn wait(
         if over || !matches!(failure, StoreError::TimedOut { .. }) {
             return Err(store_error(&failure));
         }
-        if gone(context, connection) {
+        if is_disconnected(context, connection) {
             return Err(cancelled());
         }
     }
@@ -69,7 +69,7 @@ pub(super) fn profile(
 ) -> Result<Response, Error> {
     let into =
         fds.into_iter().next().ok_or_else(|| error(ErrorCode::Invalid, "the request needs a descriptor"))?;
-    profile::write(seconds, into.into(), || gone(context, connection)).map(|()| Response::Done)
+    profile::write(seconds, into.into(), || is_disconnected(context, connection)).map(|()| Response::Done)
 }
 
 /// Streams the status of a job until it ends.
@@ -99,10 +99,10 @@ pub(super) fn watch(
             if left.is_zero() {
                 break;
             }
-            if gone(context, connection) {
+            if is_disconnected(context, connection) {
                 return connection.send_response(&Response::Error(cancelled()), &[]);
             }
-            match context.jobs.wait_change(job, seen, left.min(LOOK)) {
+            match context.jobs.wait_change(job, seen, left.min(POLL_INTERVAL)) {
                 Some((version, status)) if matches!(status.state, JobState::Running | JobState::Waiting) => {
                     seen = version;
                 }
@@ -136,8 +136,8 @@ pub(super) fn verify(
         if Instant::now() < next {
             return ControlFlow::Continue(());
         }
-        next = Instant::now() + VERIFY_EVERY;
-        if gone(context, connection) {
+        next = Instant::now() + REPORT_INTERVAL;
+        if is_disconnected(context, connection) {
             return ControlFlow::Break(());
         }
         match report(connection, state, false) {

@@ -138,7 +138,7 @@ async fn accept_all(shared: Arc<Shared>, limits: Arc<AcceptLimits>, listener: Tc
         };
         shared.counters.accepted.fetch_add(1, Ordering::Relaxed);
         let Some(permit) = limits.permit(address.ip()) else {
-            shared.counters.crowded.fetch_add(1, Ordering::Relaxed);
+            shared.counters.half_open_limited.fetch_add(1, Ordering::Relaxed);
             continue;
         };
         let (shared, limits) = (shared.clone(), limits.clone());
@@ -276,7 +276,7 @@ async fn accept_join(
         .map_err(text)?;
     let reply: CallReply = match limits.joins.try_acquire() {
         Ok(_permit) if limits.may_join() => {
-            timeout(JOIN_TIMEOUT, shared.handle_call(Caller::Stranger(address), request))
+            timeout(JOIN_TIMEOUT, shared.handle_call(Caller::Unauthenticated(address), request))
                 .await
                 .unwrap_or_else(|_| Err("the authority did not answer in time: try again".to_owned()))
         }

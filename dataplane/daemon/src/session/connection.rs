@@ -20,7 +20,7 @@ use super::wire::{
     Frame, Hello, MAX_FRAME_BYTES, MAX_HELLO_BYTES, Refusal, VERSION, read_frame, write_frame,
 };
 use super::{PathKeying, PeerMessage, SessionEvent, Shared};
-use crate::identity::certificate_facts;
+use crate::identity::certificate_info;
 
 pub(super) const HELLO_TIMEOUT: Duration = Duration::from_secs(5);
 /// Time for which the node with the smaller id delays an incoming connection in favour of its own dial.
@@ -50,7 +50,7 @@ impl Authenticated {
     /// Identifies the peer after a mutual TLS handshake.
     pub(super) fn new(stream: Tls, address: SocketAddr) -> Result<Self, String> {
         let certificates = stream.get_ref().1.peer_certificates();
-        let info = certificates.and_then(|chain| certificate_facts(chain.first()?));
+        let info = certificates.and_then(|chain| certificate_info(chain.first()?));
         let info = info.ok_or("it has no certificate of an ed25519 key")?;
         Ok(Self { stream, address, node: info.node, expires: info.expires })
     }

@@ -118,11 +118,11 @@ pub struct SessionCounters {
     /// Connections accepted.
     pub accepted: AtomicU64,
     /// Connections closed immediately because too many handshakes were in progress.
-    pub crowded: AtomicU64,
+    pub half_open_limited: AtomicU64,
     /// Failed handshakes, including missing, foreign, expired and revoked certificates.
     pub refused: AtomicU64,
     /// Sessions established.
-    pub begun: AtomicU64,
+    pub established: AtomicU64,
     /// Join requests rejected by the rate limit.
     pub joins_limited: AtomicU64,
 }
@@ -155,7 +155,7 @@ impl Shared {
 
     fn event(&self, event: SessionEvent) {
         if matches!(event, SessionEvent::Up { .. }) {
-            self.counters.begun.fetch_add(1, Ordering::Relaxed);
+            self.counters.established.fetch_add(1, Ordering::Relaxed);
         }
         (self.events)(event);
     }

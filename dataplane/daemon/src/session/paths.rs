@@ -3,7 +3,7 @@
 //! Either side of a session may offer its fabrics. The other accepts one or refuses with a reason. Then both
 //! add the same paths to their workers and probe them. Packet paths use keys that only the two ends of the
 //! session can derive. An RDMA queue pair accepts traffic only from its connected peer. An offer costs the
-//! receiver at most [`ENDS_MAX`] paths and their probes.
+//! receiver at most [`MAX_ENDS`] paths and their probes.
 
 use std::net::{IpAddr, SocketAddr};
 
@@ -12,13 +12,13 @@ use velo_fabric::packet::limits::{DATAGRAM_MAX_BYTES, DATAGRAM_MIN_BYTES};
 use velo_fabric::packet::protocol::seal;
 
 /// Maximum number of fabrics in an offer.
-pub const OFFERED_MAX: usize = 4;
+pub const MAX_OFFERED_FABRICS: usize = 4;
 /// Maximum number of protections for an offered fabric.
-pub const PROTECTIONS_MAX: usize = 4;
+pub const MAX_PROTECTIONS: usize = 4;
 /// Maximum number of paths created by one offer.
-pub const ENDS_MAX: usize = 8;
+pub const MAX_ENDS: usize = 8;
 /// Maximum number of addresses of an RDMA port.
-pub const ADDRESSES_MAX: usize = 16;
+pub const MAX_PAIR_ADDRESSES: usize = 16;
 
 /// A path negotiation message.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -32,7 +32,7 @@ pub enum PathMessage {
         /// The number of the offer.
         offer: u32,
         /// The reason.
-        why: PathRefusal,
+        reason: PathRefusal,
     },
 }
 
@@ -41,7 +41,7 @@ pub enum PathMessage {
 pub struct PathOffer {
     /// Number that the response refers to.
     pub offer: u32,
-    /// Best first: 1 to [`OFFERED_MAX`], no two of one kind.
+    /// Best first: 1 to [`MAX_OFFERED_FABRICS`], no two of one kind.
     pub fabrics: Vec<OfferedFabric>,
 }
 
@@ -50,7 +50,7 @@ pub struct PathOffer {
 pub enum OfferedFabric {
     /// A packet fabric.
     Packets(OfferedPackets),
-    /// One queue pair of each port of an RDMA device: 1 to [`ENDS_MAX`].
+    /// One queue pair of each port of an RDMA device: 1 to [`MAX_ENDS`].
     Rdma(Vec<OfferedPair>),
 }
 
@@ -61,9 +61,9 @@ pub struct OfferedPackets {
     pub kind: PacketKind,
     /// The largest datagram that it carries, without the headers of IP and UDP.
     pub datagram_max_bytes: u32,
-    /// Supported frame protections, best first: 1 to [`PROTECTIONS_MAX`].
+    /// Supported frame protections, best first: 1 to [`MAX_PROTECTIONS`].
     pub protections: Vec<PathProtection>,
-    /// The sender's path endpoints: 1 to [`ENDS_MAX`].
+    /// The sender's path endpoints: 1 to [`MAX_ENDS`].
     pub ends: Vec<PathEnd>,
 }
 
@@ -127,7 +127,7 @@ pub struct PairEnd {
 pub struct OfferedPair {
     /// Connection parameters.
     pub end: PairEnd,
-    /// The addresses (GIDs) of its port, best first: 1 to [`ADDRESSES_MAX`].
+    /// The addresses (GIDs) of its port, best first: 1 to [`MAX_PAIR_ADDRESSES`].
     pub addresses: Vec<Gid>,
 }
 
@@ -135,7 +135,7 @@ pub struct OfferedPair {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct AcceptedPair {
     /// Index of the offered queue pair.
-    pub of: u8,
+    pub offer_index: u8,
     /// The chosen address of the offered queue pair.
     pub to: Gid,
     /// The sender's connection parameters.
@@ -191,15 +191,15 @@ impl PathMessage {
         match self {
             Self::Offer(offer) => {
                 let fabrics = offer.fabrics.iter().map(OfferedFabric::fabric);
-                distinct(fabrics, 1..=OFFERED_MAX, "invalid list of fabrics")?;
+                distinct(fabrics, 1..=MAX_OFFERED_FABRICS, "invalid list of fabrics")?;
                 offer.fabrics.iter().try_for_each(OfferedFabric::check)
             }
             Self::Accept(accept) => match &accept.fabric {
                 AcceptedFabric::Packets(packets) => check_ends(packets.datagram_max_bytes, &packets.ends),
                 AcceptedFabric::Rdma(pairs) => {
                     distinct(
-                        pairs.iter().map(|pair| pair.of),
-                        1..=ENDS_MAX,
+                        pairs.iter().map(|pair| pair.offer_index),
+                        1..=MAX_ENDS,
                         "invalid list of accepted queue pairs",
                     )?;
                     pairs.iter().try_for_each(|pair| pair.end.check())
@@ -224,17 +224,17 @@ impl OfferedFabric {
             Self::Packets(packets) => {
                 let protections = packets.protections.iter().copied();
                 let reason = "invalid list of protections";
-                distinct(protections, 1..=PROTECTIONS_MAX, reason)?;
+                distinct(protections, 1..=MAX_PROTECTIONS, reason)?;
                 check_ends(packets.datagram_max_bytes, &packets.ends)
             }
             Self::Rdma(pairs) => {
                 // Queue pairs of different devices may have the same number.
-                if !(1..=ENDS_MAX).contains(&pairs.len()) {
+                if !(1..=MAX_ENDS).contains(&pairs.len()) {
                     return Err("invalid number of queue pairs");
                 }
                 pairs.iter().try_for_each(|pair| {
                     let reason = "invalid list of queue pair addresses";
-                    distinct(pair.addresses.iter(), 1..=ADDRESSES_MAX, reason)?;
+                    distinct(pair.addresses.iter(), 1..=MAX_PAIR_ADDRESSES, reason)?;
                     pair.end.check()
                 })
             }
@@ -264,7 +264,7 @@ fn check_ends(datagram_max_bytes: u32, ends: &[PathEnd]) -> Result<(), &'static 
     if !(DATAGRAM_MIN_BYTES..=DATAGRAM_MAX_BYTES).contains(&(datagram_max_bytes as usize)) {
         return Err("invalid datagram size");
     }
-    distinct(ends.iter().map(|end| end.number), 1..=ENDS_MAX, "invalid list of paths")?;
+    distinct(ends.iter().map(|end| end.number), 1..=MAX_ENDS, "invalid list of paths")?;
     let usable = |end: &PathEnd| {
         let unicast = match end.address.ip() {
             IpAddr::V4(ip) => !ip.is_multicast() && !ip.is_broadcast(),
@@ -347,8 +347,8 @@ mod tests {
             PathMessage::Offer(PathOffer { offer: 1, fabrics: vec![OfferedFabric::Rdma(pairs)] }).check()
         };
         assert_eq!(offered(|_| {}, 1), Ok(()));
-        assert_eq!(offered(|_| {}, ENDS_MAX as u32), Ok(()));
-        assert!(offered(|_| {}, 0).is_err() && offered(|_| {}, ENDS_MAX as u32 + 1).is_err());
+        assert_eq!(offered(|_| {}, MAX_ENDS as u32), Ok(()));
+        assert!(offered(|_| {}, 0).is_err() && offered(|_| {}, MAX_ENDS as u32 + 1).is_err());
         let bad: [fn(&mut OfferedPair); 9] = [
             |pair| pair.end.number = 1 << 24,
             |pair| pair.end.sequence = 1 << 24,
@@ -357,7 +357,7 @@ mod tests {
             |pair| pair.end.reads_in = 0,
             |pair| pair.addresses.clear(),
             |pair| pair.addresses = vec![[1; 16]; 2],
-            |pair| pair.addresses = (0..=ADDRESSES_MAX as u8).map(|n| [n; 16]).collect(),
+            |pair| pair.addresses = (0..=MAX_PAIR_ADDRESSES as u8).map(|n| [n; 16]).collect(),
             |pair| pair.addresses = vec![[7; 16]; 100_000],
         ];
         for (at, change) in bad.into_iter().enumerate() {
@@ -366,7 +366,7 @@ mod tests {
         assert_eq!(offered(|pair| pair.end.number = 9, 2), Ok(()), "pairs of two devices");
         let accepted =
             |pairs| PathMessage::Accept(PathAccept { offer: 1, fabric: AcceptedFabric::Rdma(pairs) }).check();
-        let one = AcceptedPair { of: 0, to: [1; 16], end: pair(7), from: [2; 16] };
+        let one = AcceptedPair { offer_index: 0, to: [1; 16], end: pair(7), from: [2; 16] };
         assert_eq!(accepted(vec![one]), Ok(()));
         assert!(accepted(vec![]).is_err() && accepted(vec![one, one]).is_err());
         assert!(accepted(vec![AcceptedPair { end: PairEnd { mtu: 0, ..one.end }, ..one }]).is_err());
@@ -376,7 +376,7 @@ mod tests {
     fn offers_within_the_limits_pass_and_all_others_do_not() {
         assert_eq!(offer(|_| {}).check(), Ok(()));
         let max = offer(|offer| {
-            packets(offer).ends = (0..ENDS_MAX as u32).map(|n| end(n, "[2001:db8::1]:1")).collect();
+            packets(offer).ends = (0..MAX_ENDS as u32).map(|n| end(n, "[2001:db8::1]:1")).collect();
             let dpdk = OfferedPackets { kind: PacketKind::Dpdk, ..packets(offer).clone() };
             offer.fabrics.push(OfferedFabric::Packets(dpdk));
         });
@@ -392,7 +392,7 @@ mod tests {
             |offer| packets(offer).protections.clear(),
             |offer| packets(offer).protections = vec![PathProtection::Trusted; 2],
             |offer| packets(offer).ends.clear(),
-            |offer| packets(offer).ends = (0..=ENDS_MAX as u32).map(|n| end(n, "192.0.2.1:1")).collect(),
+            |offer| packets(offer).ends = (0..=MAX_ENDS as u32).map(|n| end(n, "192.0.2.1:1")).collect(),
             |offer| packets(offer).ends = vec![end(7, "192.0.2.1:1"), end(7, "192.0.2.1:2")],
             |offer| packets(offer).ends[0] = end(7, "192.0.2.1:0"),
             |offer| packets(offer).ends[0] = end(7, "224.0.0.1:1"),

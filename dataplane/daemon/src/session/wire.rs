@@ -232,9 +232,8 @@ mod tests {
             protection: PathProtection::ChaCha20Poly1305,
             ends: ends.clone(),
         });
-        let accepted_pairs = vec![AcceptedPair { of: 0, to: [2; 16], end, from: [3; 16] }];
-        let refuse =
-            |reason| Frame::Message(PeerMessage::Paths(PathMessage::Refuse { offer: 300, why: reason }));
+        let accepted_pairs = vec![AcceptedPair { offer_index: 0, to: [2; 16], end, from: [3; 16] }];
+        let refuse = |reason| Frame::Message(PeerMessage::Paths(PathMessage::Refuse { offer: 300, reason }));
         let frames = [
             Frame::Hello(hello),
             Frame::Refuse(Refusal::Duplicate),

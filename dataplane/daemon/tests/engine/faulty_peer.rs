@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
 use velo_fabric::tcp::{Tcp, TcpOptions, TcpPath};
-use velo_fabric::{Fabric, Refusal, Serve, Served, ServedContent, What};
+use velo_fabric::{Fabric, ReadKind, Refusal, Serve, Served, ServedContent};
 use velo_object::{BlobId, NodeId, Outboard, OutboardBuilder, PIECE_BYTES, PieceSet, Pieces, chaining_value};
 use velod::engine::Peers;
 use velod::session::{PeerMessage, SessionEvent};
@@ -51,20 +51,20 @@ impl Serve for FaultyServe {
         &self,
         _: NodeId,
         blob: &BlobId,
-        description: What,
+        description: ReadKind,
         range: Range<u64>,
     ) -> Result<Served, Refusal> {
         if *blob != self.blob {
             return Err(Refusal::NotHere);
         }
         let from = match description {
-            What::Blob | What::Packed => &self.content,
-            What::Outboard => &self.outboard,
+            ReadKind::Blob | ReadKind::Packed => &self.content,
+            ReadKind::Outboard => &self.outboard,
         };
         let end = (range.end as usize).min(from.len());
         let bytes =
             from.get(range.start as usize..end).filter(|bytes| !bytes.is_empty()).ok_or(Refusal::NotHere)?;
-        if description == What::Blob
+        if description == ReadKind::Blob
             && self
                 .left
                 .fetch_update(Ordering::Relaxed, Ordering::Relaxed, |left| left.checked_sub(1))
@@ -72,7 +72,7 @@ impl Serve for FaultyServe {
         {
             return Err(Refusal::Refused);
         }
-        if let (Some(pause), What::Blob) = (self.pause, description) {
+        if let (Some(pause), ReadKind::Blob) = (self.pause, description) {
             let mut next = self.next.lock();
             let now = Instant::now();
             if now < *next {

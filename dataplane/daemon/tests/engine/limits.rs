@@ -26,7 +26,7 @@ fn a_limit_of_one_priority_holds_and_leaves_the_others_alone() {
     let rate = 10 * MIB as u64;
     let a = Node::start(&network, 1);
     let b = Node::start_with(&network, 2, |options| {
-        options.rates = Rates { all: 0, by_priority: [rate, 0, 0] };
+        options.rates = Rates { total: 0, by_priority: [rate, 0, 0] };
     });
     let (slow, fast) = (content(1, 16 * MIB), content(2, 16 * MIB));
     let (slow, fast) = (a.put(&slow), a.put(&fast));
@@ -43,7 +43,7 @@ fn an_interactive_job_overtakes_a_background_job() {
     let network = Network::default();
     let a = Node::start(&network, 1);
     let b = Node::start_with(&network, 2, |options| {
-        options.rates = Rates { all: 16 * MIB as u64, by_priority: [0; 3] };
+        options.rates = Rates { total: 16 * MIB as u64, by_priority: [0; 3] };
     });
     let (large, small) = (a.put(&content(3, 64 * MIB)), a.put(&content(4, 8 * MIB)));
     let background = pull(&b, large, a.id, Priority::Background);

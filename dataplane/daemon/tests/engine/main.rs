@@ -135,7 +135,7 @@ fn locally_stored_blobs_complete_waiting_jobs() {
     b.wait_for(into, |status| status.state == JobState::Waiting);
     for blob in std::iter::once(root.blob).chain(rest.iter().map(|named| named.blob)) {
         let ingested = b.store.ingest_expected(&mut &a.read(&blob)[..], blob).expect("free space");
-        b.handle().stored(blob, ingested.size_bytes);
+        b.handle().notify_stored(blob, ingested.size_bytes);
         std::thread::sleep(Duration::from_millis(20));
     }
     let status = b.complete(job);

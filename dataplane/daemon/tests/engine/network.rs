@@ -9,7 +9,9 @@ use std::time::{Duration, Instant};
 use parking_lot::Mutex;
 use tempfile::TempDir;
 use velo_fabric::packet::protocol::seal::PathSecret;
-use velo_object::{BlobId, EntryKind, Named, NodeId, ObjectId, ObjectKind, PACKED_FILE_BYTES, TreeBuilder};
+use velo_object::{
+    BlobId, EntryKind, NodeId, ObjectId, ObjectKind, PACKED_FILE_BYTES, SizedBlob, TreeBuilder,
+};
 use velo_socket::{JobId, JobState, JobStatus};
 use velo_store::{Durability, Store, StoreOptions};
 use velod::engine::{DataPlane, DataPlaneOptions, EngineHandle, Peers, PullRequest, RunningDataPlane};
@@ -211,12 +213,12 @@ impl Node {
                 std::io::Write::write_all(&mut &file, content).expect("written");
                 put.file(&file).expect("ingested")
             };
-            let named = Named { blob: named.blob, size_bytes: named.size_bytes };
+            let named = SizedBlob { blob: named.blob, size_bytes: named.size_bytes };
             builder.content(path.as_bytes(), EntryKind::File, named, 0).expect("a good path");
         }
         let packs = put.finish_packs().expect("packs");
         let packs: Vec<_> =
-            packs.iter().map(|pack| Named { blob: pack.blob, size_bytes: pack.size_bytes }).collect();
+            packs.iter().map(|pack| SizedBlob { blob: pack.blob, size_bytes: pack.size_bytes }).collect();
         let table = builder.finish(&packs).expect("a tree");
         let root = ObjectId { kind: ObjectKind::Tree, blob: table.id() };
         put.commit(root, Some(table.as_bytes())).expect("committed");

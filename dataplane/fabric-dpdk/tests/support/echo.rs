@@ -4,7 +4,7 @@ use std::collections::VecDeque;
 use std::sync::LazyLock;
 use std::time::{Duration, Instant};
 
-use velo_fabric::packet::port::ether::{FrameDeparture, FramePort};
+use velo_fabric::packet::port::ether::{FramePort, TxFrame};
 
 use super::TIMEOUT;
 
@@ -20,7 +20,7 @@ enum Kind {
     Echo = 0x5a,
 }
 
-fn write(space: &mut [u8], kind: Kind, number: u64, len: usize) -> FrameDeparture {
+fn write(space: &mut [u8], kind: Kind, number: u64, len: usize) -> TxFrame {
     let frame = &mut space[..len];
     frame[..6].fill(0xff);
     frame[6..12].copy_from_slice(&[2, 0, 0, 0, 0, 1]);
@@ -29,7 +29,7 @@ fn write(space: &mut [u8], kind: Kind, number: u64, len: usize) -> FrameDepartur
     frame[NUMBER].copy_from_slice(&number.to_le_bytes());
     let payload = &mut frame[NUMBER.end..];
     payload.copy_from_slice(pattern(number, payload.len()));
-    FrameDeparture { len, checksum: None }
+    TxFrame { len, checksum: None }
 }
 
 /// Returns the payload of the frame with this number.

@@ -9,12 +9,12 @@ use std::time::Instant;
 use velo_fabric::packet::Packet;
 use velo_fabric::packet::port::Port;
 use velo_fabric::packet::port::dpdk::HugePages;
-use velo_fabric::packet::port::ether::{Ether, EtherOptions, Neighbourhood};
+use velo_fabric::packet::port::ether::{Ether, EtherOptions, Resolution};
 use velo_fabric::packet::protocol::seal::{Cipher, PathKeys, PathName, PathSecret, Protection, Role};
 use velo_fabric::packet::protocol::{EndpointOptions, NewPath};
 use velo_fabric::pool::{BUFFER_BYTES, Pool};
-use velo_fabric::supply::Inline;
-use velo_fabric::{Bytes, Completion, Fabric, Read, Refusal, Serve, Served, ServedContent, What};
+use velo_fabric::source::InlineSource;
+use velo_fabric::{Bytes, Completion, Fabric, Read, ReadKind, Refusal, Serve, Served, ServedContent};
 use velo_object::{BlobId, NodeId};
 use velo_simulation::faulty_port::{Faults, FaultyPort};
 
@@ -41,7 +41,7 @@ fn piece(index: u64) -> Bytes {
 struct Pieces(Vec<Bytes>);
 
 impl Serve for Pieces {
-    fn serve(&self, _: NodeId, blob: &BlobId, _: What, range: Range<u64>) -> Result<Served, Refusal> {
+    fn serve(&self, _: NodeId, blob: &BlobId, _: ReadKind, range: Range<u64>) -> Result<Served, Refusal> {
         let index = range.start / BUFFER_BYTES as u64;
         let bytes = self.0.get(index as usize).filter(|_| *blob == BLOB).ok_or(Refusal::NotHere)?;
         let len = (range.end - range.start).min(bytes.len() as u64) as u32;
@@ -73,8 +73,11 @@ pub fn run_role(role: &[String]) {
     let frames = port(device, frame.parse().expect("a number"), HugePages::No);
     wait_for_link(&frames);
     let (local, remote) = if serves { (address(1), address(2)) } else { (address(2), address(1)) };
-    let neighbourhood = Neighbourhood::Own { prefix_bits: 24, gateway: None };
-    let ether = Ether::new(frames, EtherOptions { local, vlan: None, neighbourhood, ipv4_checksum: false });
+    let neighbourhood = Resolution::Own { prefix_bits: 24, gateway: None };
+    let ether = Ether::new(
+        frames,
+        EtherOptions { local, vlan: None, resolution: neighbourhood, ipv4_checksum: false },
+    );
     let ether = ether.expect("an address and a prefix");
     let protection = match protection.as_str() {
         "trusted" => Protection::Trusted,
@@ -100,7 +103,7 @@ impl<P: Port> End<P> {
         let pieces = if serves { (0..PIECES).map(piece).collect() } else { Vec::new() };
         let options =
             EndpointOptions { stall_timeout: TIMEOUT, seed: u64::from(serves), ..EndpointOptions::default() };
-        let mut fabric = Packet::new(port, Box::new(Inline::new(Arc::new(Pieces(pieces)))), options)
+        let mut fabric = Packet::new(port, Box::new(InlineSource::new(Arc::new(Pieces(pieces)))), options)
             .expect("a descriptor");
         let names = PathName { fabric: "dpdk", dialler: 1 << 8, accepter: 2 << 8 };
         let role = if serves { Role::Accepter } else { Role::Dialler };
@@ -134,7 +137,7 @@ impl<P: Port> End<P> {
                 let buffer = pool.take().expect("one for each read");
                 let (len, offset_bytes) = (BUFFER_BYTES as u32, requested * BUFFER_BYTES as u64);
                 let request =
-                    Read { tag: requested, blob: BLOB, what: What::Blob, offset_bytes, len, buffer };
+                    Read { tag: requested, blob: BLOB, read_kind: ReadKind::Blob, offset_bytes, len, buffer };
                 self.fabric.post_read(1, request).expect("not more than a path takes");
                 requested += 1;
             }

@@ -11,12 +11,12 @@ use aws_lc_rs::rand::{SecureRandom as _, SystemRandom};
 use rustix::event::epoll;
 
 use super::port::{
-    Arrival, DatagramSink, DatagramSource, Departure, PayloadRef, Port, PortCounters, ScatterTarget,
+    DatagramSink, DatagramSource, PayloadRef, Port, PortCounters, RxDatagram, ScatterTarget, TxDatagram,
 };
 use super::protocol::{
     AddPathError, Endpoint, EndpointCounters, EndpointOptions, Event, NewPath, PathInfo, Timestamp,
 };
-use crate::supply::{Answer, Supply};
+use crate::source::{DataSource, LoadResponse};
 use crate::{Completion, Fabric, FabricCounters, PathError, PathId, Read, Refusal};
 
 /// Maximum rounds of receiving and sending in one poll.
@@ -50,7 +50,7 @@ pub struct Packet<P> {
     port: P,
     /// Whether the port can send payloads without a copy.
     gathers: bool,
-    supply: Box<dyn Supply>,
+    data_source: Box<dyn DataSource>,
     endpoint: Endpoint,
     clock: Clock,
     /// Readable when the port or the data source is. `None` if the port needs busy polling.
@@ -73,7 +73,7 @@ impl<P: Port> Packet<P> {
     ///
     /// # Errors
     /// Fails if no descriptor or no random numbers are available.
-    pub fn new(port: P, data_source: Box<dyn Supply>, options: EndpointOptions) -> io::Result<Self> {
+    pub fn new(port: P, data_source: Box<dyn DataSource>, options: EndpointOptions) -> io::Result<Self> {
         let caps = port.caps();
         let options = EndpointOptions {
             lossless: caps.lossless,
@@ -99,7 +99,7 @@ impl<P: Port> Packet<P> {
         Ok(Self {
             port,
             gathers: caps.gathers,
-            supply: data_source,
+            data_source,
             endpoint: Endpoint::new(options).with_nonce_key(nonce_key),
             clock: Clock::new(),
             epoll,
@@ -213,22 +213,23 @@ impl<P: Port> Packet<P> {
                     }
                     completions.push(completion);
                 }
-                Event::Ask(request) => {
-                    if let Err(request) = self.supply.request(request) {
-                        self.endpoint.answer(now, Answer { id: request.id, result: Err(Refusal::Refused) });
+                Event::Request(request) => {
+                    if let Err(request) = self.data_source.request(request) {
+                        self.endpoint
+                            .respond(now, LoadResponse { id: request.id, result: Err(Refusal::Refused) });
                     }
                 }
                 Event::Release { id, peer, sent_bytes } => {
-                    self.supply.release(id);
+                    self.data_source.release(id);
                     if sent_bytes > 0 {
-                        self.supply.sent(peer, sent_bytes);
+                        self.data_source.sent(peer, sent_bytes);
                     }
                 }
                 Event::Proven { path } => completions.push(Completion::PathProven { path }),
             }
         }
         let endpoint = &mut self.endpoint;
-        count + self.supply.poll(&mut |response| endpoint.answer(now, response))
+        count + self.data_source.poll(&mut |response| endpoint.respond(now, response))
     }
 
     /// Runs expired timers, but drains the port first: data that is queued there must not count as lost.
@@ -336,7 +337,7 @@ impl<P: Port> Fabric for Packet<P> {
         if !self.wakeups_enabled {
             self.deadline = self.deadline.into_iter().chain([now + FLOOD_SLEEP]).min();
         }
-        self.supply.arm()
+        self.data_source.arm()
     }
 
     fn close(&mut self, path: PathId) {
@@ -377,7 +378,7 @@ impl DatagramSink for EndpointSink<'_> {
         self.endpoint.is_expected(nth, head)
     }
 
-    fn arrive(&mut self, arrival: Arrival<'_>, stride: usize, scattered: usize) {
+    fn arrive(&mut self, arrival: RxDatagram<'_>, stride: usize, scattered: usize) {
         let now = *self.now.get_or_insert_with(|| self.clock.read());
         *self.delivered += arrival.datagram.len().div_ceil(stride).max(1);
         self.endpoint.handle_batch(now, arrival, stride, scattered);
@@ -391,7 +392,7 @@ struct EndpointSource<'a> {
 }
 
 impl DatagramSource for EndpointSource<'_> {
-    fn next(&mut self, space: &mut [u8], max: usize) -> Option<(Departure, Option<PayloadRef>)> {
+    fn next(&mut self, space: &mut [u8], max: usize) -> Option<(TxDatagram, Option<PayloadRef>)> {
         self.endpoint.poll_gather(self.now, space, max)
     }
 

@@ -104,4 +104,4 @@ const _: () = assert!(KEY_UPDATE_PACKETS.is_power_of_two() && KEY_UPDATE_PACKETS
 const _: () = assert!(REPLAY_WINDOW_PACKETS >= 1_024 && REPLAY_WINDOW_PACKETS < KEY_UPDATE_PACKETS);
 const _: () = assert!(DATAGRAM_MIN_BYTES >= SEGMENT_MIN_BYTES + DATA_OVERHEAD_BYTES);
 const _: () = assert!(SEGMENTS_PER_READ <= 1 << 10 && SEGMENTS_PER_READ.is_multiple_of(64));
-const _: () = assert!(crate::supply::MAX_QUEUED_REQUESTS >= READS_PER_PATH);
+const _: () = assert!(crate::source::MAX_QUEUED_REQUESTS >= READS_PER_PATH);

@@ -16,7 +16,7 @@ use super::provider::Provider;
 use super::verbs::{Event, QueuePair, Verbs};
 use crate::int_map::IntMap;
 use crate::pool::BUFFER_BYTES;
-use crate::supply::Supply;
+use crate::source::DataSource;
 use crate::{Completion, Fabric, FabricCounters, PathError, PathId, Read};
 
 /// The RDMA fabric of one worker.
@@ -47,7 +47,7 @@ impl<V: Verbs> Rdma<V> {
     ///
     /// # Errors
     /// Fails if no descriptor is available.
-    pub fn new(verbs: V, data_source: Box<dyn Supply>, options: RdmaOptions) -> io::Result<Self> {
+    pub fn new(verbs: V, data_source: Box<dyn DataSource>, options: RdmaOptions) -> io::Result<Self> {
         let epoll = match verbs.descriptor() {
             None => None,
             Some(device_fd) => {
@@ -63,7 +63,7 @@ impl<V: Verbs> Rdma<V> {
         Ok(Self {
             verbs,
             shared: Shared {
-                supply: data_source,
+                data_source,
                 counters,
                 epoch: 0,
                 leased: HashMap::with_capacity(limits::PATHS),
@@ -99,7 +99,7 @@ impl<V: Verbs> Rdma<V> {
             self.verbs.retire(qp);
             return Err(error);
         }
-        let provider = Provider::new(now, self.verbs.lending(), &self.options);
+        let provider = Provider::new(now, self.verbs.lease_mode(), &self.options);
         self.paths.insert(id, Path::new(path, now, provider));
         self.by_qp.insert(qp, id);
         self.shared.counters.fabric.paths_opened += 1;
@@ -222,7 +222,7 @@ impl<V: Verbs> Fabric for Rdma<V> {
             }
         }
         let Self { paths, shared, .. } = self;
-        let Shared { supply: data_source, counters, .. } = shared;
+        let Shared { data_source, counters, .. } = shared;
         done += data_source.poll(&mut |response| {
             if let Some(path) = paths.get_mut(&response.id.path) {
                 path.respond(response, counters);
@@ -250,7 +250,7 @@ impl<V: Verbs> Fabric for Rdma<V> {
 
     fn arm(&mut self, _: Instant) -> bool {
         // A failed device is reported through its events.
-        let armed = self.verbs.arm().is_ok() && self.shared.supply.arm();
+        let armed = self.verbs.arm().is_ok() && self.shared.data_source.arm();
         // Events from before arming cause no wake-up.
         let mut early = std::mem::take(&mut self.early);
         let events = self.take_events(&mut early);

@@ -21,7 +21,7 @@ use zerocopy::{FromBytes, Immutable, IntoBytes, KnownLayout, Unaligned};
 use super::limits::{MESSAGE_BYTES, READS_PER_PATH};
 use super::verbs::Span;
 use crate::pool::BUFFER_BYTES;
-use crate::{ProtocolError, Refusal, What};
+use crate::{ProtocolError, ReadKind, Refusal};
 
 /// The version of the messages.
 pub const VERSION: u8 = 1;
@@ -41,7 +41,7 @@ pub enum Message {
     /// The response to HELLO, which proves the path in both directions.
     Welcome,
     /// The reader requests a range.
-    Ask(ReadRequest),
+    Request(ReadRequest),
     /// The provider leases the memory that holds the range.
     Grant(Grant),
     /// The provider refuses the request.
@@ -72,7 +72,7 @@ pub struct ReadRequest {
     /// The blob.
     pub blob: BlobId,
     /// Content or outboard.
-    pub what: What,
+    pub read_kind: ReadKind,
     /// Start of the range.
     pub offset_bytes: u64,
     /// Length of the range: 1 to [`BUFFER_BYTES`].
@@ -100,7 +100,7 @@ pub struct Grant {
 #[repr(C)]
 struct RequestBytes {
     kind: u8,
-    what: u8,
+    read_kind: u8,
     slot: U16,
     read: U32,
     blob: [u8; 32],
@@ -165,9 +165,9 @@ impl Message {
         match *self {
             Self::Hello => put(short(HELLO, VERSION, 0, 0).as_bytes()),
             Self::Welcome => put(short(WELCOME, 0, 0, 0).as_bytes()),
-            Self::Ask(request) => put(RequestBytes {
+            Self::Request(request) => put(RequestBytes {
                 kind: REQUEST,
-                what: request.what.to_wire(),
+                read_kind: request.read_kind.to_wire(),
                 slot: request.slot.into(),
                 read: request.read.into(),
                 blob: *request.blob.as_bytes(),
@@ -208,7 +208,7 @@ impl Message {
             Some(&REQUEST) => {
                 let bad = |field| ProtocolError::Field { frame: "request", field };
                 let request = RequestBytes::ref_from_bytes(bytes).map_err(|_| bad("length"))?;
-                let read_kind = What::from_wire(request.what).ok_or_else(|| bad("kind"))?;
+                let read_kind = ReadKind::from_wire(request.read_kind).ok_or_else(|| bad("kind"))?;
                 let (offset_bytes, len) = (request.offset_bytes.get(), request.len.get());
                 if usize::from(request.slot.get()) >= READS_PER_PATH {
                     return Err(bad("slot"));
@@ -224,7 +224,7 @@ impl Message {
                 }
                 let (slot, read, blob) =
                     (request.slot.get(), request.read.get(), BlobId::from_bytes(request.blob));
-                Ok(Self::Ask(ReadRequest { slot, read, blob, what: read_kind, offset_bytes, len }))
+                Ok(Self::Request(ReadRequest { slot, read, blob, read_kind, offset_bytes, len }))
             }
             Some(&GRANT) => {
                 let bad = |field| ProtocolError::Field { frame: "grant", field };

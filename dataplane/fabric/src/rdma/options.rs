@@ -37,7 +37,7 @@ pub struct RdmaOptions {
     /// Duration of a lease, capped at [`limits::LEASE_MAX`].
     pub lease: Duration,
     /// Maximum memory leased to one peer, over all its paths on this fabric.
-    pub lent_max_bytes: u64,
+    pub max_leased_bytes: u64,
 }
 
 impl Default for RdmaOptions {
@@ -45,7 +45,7 @@ impl Default for RdmaOptions {
         Self {
             stall_timeout: Duration::from_secs(5),
             lease: limits::LEASE,
-            lent_max_bytes: (limits::READS_PER_PATH * BUFFER_BYTES) as u64,
+            max_leased_bytes: (limits::READS_PER_PATH * BUFFER_BYTES) as u64,
         }
     }
 }
@@ -61,7 +61,7 @@ pub struct NewPath {
     pub qp: QueuePair,
     /// Whether this side sends the first HELLO. It must be the side that connected last, because an
     /// unconnected queue pair drops messages.
-    pub begins: bool,
+    pub is_initiator: bool,
 }
 
 /// An error while adding a path.

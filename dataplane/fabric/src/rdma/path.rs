@@ -11,12 +11,12 @@ use super::provider::{self, LeaseCounts, Provider};
 use super::reader::{self, Reader};
 use super::verbs::{QueuePair, Verbs};
 use super::{NewPath, RdmaCounters};
-use crate::supply::{Answer, Supply};
+use crate::source::{DataSource, LoadResponse};
 use crate::{Completion, PathError, PathId, ProtocolError, Read, ReadError};
 
 /// State that all paths of a worker share.
 pub(super) struct Shared {
-    pub(super) supply: Box<dyn Supply>,
+    pub(super) data_source: Box<dyn DataSource>,
     pub(super) counters: RdmaCounters,
     pub(super) epoch: u64,
     pub(super) leased: LeaseCounts,
@@ -43,13 +43,13 @@ pub(super) struct Path {
     proven: bool,
     /// Whether this side sends the first HELLO. The other side waits for it, because this one may not be
     /// connected yet.
-    begins: bool,
+    is_initiator: bool,
     closing: Option<Closing>,
 }
 
 impl Path {
     pub(super) fn new(path: NewPath, now: Instant, provider: Provider) -> Self {
-        let NewPath { id, peer, qp, begins } = path;
+        let NewPath { id, peer, qp, is_initiator: begins } = path;
         Self {
             id,
             qp,
@@ -57,7 +57,7 @@ impl Path {
             reader: Reader::new(now),
             provider,
             hello: begins,
-            begins,
+            is_initiator: begins,
             welcome: false,
             greeted: false,
             proven: false,
@@ -71,7 +71,7 @@ impl Path {
     }
 
     /// Handles a response of the data source.
-    pub(super) fn respond(&mut self, response: Answer, counters: &mut RdmaCounters) {
+    pub(super) fn respond(&mut self, response: LoadResponse, counters: &mut RdmaCounters) {
         self.provider.respond(response, counters);
     }
 
@@ -87,9 +87,9 @@ impl Path {
         &'a mut self,
         shared: &'a mut Shared,
     ) -> (&'a mut Provider, provider::Context<'a>) {
-        let Shared { supply: data_source, counters, epoch, leased, .. } = shared;
+        let Shared { data_source, counters, epoch, leased, .. } = shared;
         let (path, peer, data_source) = (self.id, self.peer, &mut **data_source);
-        let context = provider::Context { path, peer, supply: data_source, counters, epoch, leased };
+        let context = provider::Context { path, peer, data_source, counters, epoch, leased };
         (&mut self.provider, context)
     }
 
@@ -177,14 +177,14 @@ impl Path {
         match message {
             Message::Hello if self.greeted => return Err(ProtocolError::SecondGreeting),
             Message::Hello => {
-                (self.greeted, self.welcome, self.hello) = (true, true, self.hello || !self.begins)
+                (self.greeted, self.welcome, self.hello) = (true, true, self.hello || !self.is_initiator)
             }
             Message::Welcome if self.proven => return Err(ProtocolError::SecondGreeting),
             Message::Welcome => {
                 self.proven = true;
                 completions.push(Completion::PathProven { path: self.id });
             }
-            Message::Ask(request) => {
+            Message::Request(request) => {
                 let (provider, mut context) = self.provider_with_context(shared);
                 provider.request(now, request, &mut context)?;
             }

@@ -9,11 +9,11 @@ use velo_object::NodeId;
 
 use super::limits::READS_PER_PATH;
 use super::message::{Grant, Message, ReadRequest};
-use super::verbs::{Lending, QueuePair, Verbs};
+use super::verbs::{LeaseMode, QueuePair, Verbs};
 use super::{RdmaCounters, RdmaOptions};
 use crate::bits::set_bits;
 use crate::pool::BUFFER_BYTES;
-use crate::supply::{Answer, Ask, Loaded, LoadedBytes, RequestId, Supply};
+use crate::source::{DataSource, LoadRequest, LoadResponse, Loaded, LoadedBytes, RequestId};
 use crate::{PathId, ProtocolError, Refusal};
 
 enum State {
@@ -51,7 +51,7 @@ pub(super) type LeaseCounts = HashMap<NodeId, u32>;
 pub(super) struct Context<'a> {
     pub(super) path: PathId,
     pub(super) peer: NodeId,
-    pub(super) supply: &'a mut dyn Supply,
+    pub(super) data_source: &'a mut dyn DataSource,
     pub(super) counters: &'a mut RdmaCounters,
     /// The worker's lease counter.
     pub(super) epoch: &'a mut u64,
@@ -61,7 +61,7 @@ pub(super) struct Context<'a> {
 /// Serves the peer's reads on one path.
 pub(super) struct Provider {
     slots: [Slot; READS_PER_PATH],
-    lending: Lending,
+    lease_mode: LeaseMode,
     lease: Duration,
     /// Timeout for the device to confirm a revocation.
     revoke_timeout: Duration,
@@ -78,15 +78,15 @@ pub(super) struct Provider {
 }
 
 impl Provider {
-    pub(super) fn new(now: Instant, lending: Lending, options: &RdmaOptions) -> Self {
-        let RdmaOptions { lease, stall_timeout: timeout, lent_max_bytes } = *options;
+    pub(super) fn new(now: Instant, lending: LeaseMode, options: &RdmaOptions) -> Self {
+        let RdmaOptions { lease, stall_timeout: timeout, max_leased_bytes: lent_max_bytes } = *options;
         let max_leases = (lent_max_bytes / BUFFER_BYTES as u64).clamp(1, u32::MAX.into()) as u32;
         let slot =
             || Slot { state: State::Vacant, read: 0, requested: now, due: now, ended: true, next: None };
         let slots = std::array::from_fn(|_| slot());
         Self {
             slots,
-            lending,
+            lease_mode: lending,
             lease,
             revoke_timeout: timeout,
             max_leases,
@@ -133,10 +133,10 @@ impl Provider {
         let slot = &mut self.slots[index];
         (slot.state, slot.read, slot.requested, slot.ended) = (State::Loading, request.read, now, false);
         let id = RequestId { path: context.path, slot: request.slot, read: request.read };
-        let ReadRequest { blob, what: read_kind, offset_bytes, len, .. } = *request;
+        let ReadRequest { blob, read_kind, offset_bytes, len, .. } = *request;
         if context
-            .supply
-            .request(Ask { id, peer: context.peer, blob, what: read_kind, offset_bytes, len })
+            .data_source
+            .request(LoadRequest { id, peer: context.peer, blob, read_kind, offset_bytes, len })
             .is_err()
         {
             self.queue_refusal(index, Refusal::Refused, context.counters);
@@ -198,7 +198,7 @@ impl Provider {
         let next = slot.next.take();
         if !matches!(state, State::Vacant) {
             drop(state);
-            context.supply.release(id);
+            context.data_source.release(id);
         }
         if let Some(request) = next {
             self.begin(now, &request, context);
@@ -206,7 +206,7 @@ impl Provider {
     }
 
     /// Handles a response of the data source, or drops it if its request has ended.
-    pub(super) fn respond(&mut self, response: Answer, counters: &mut RdmaCounters) {
+    pub(super) fn respond(&mut self, response: LoadResponse, counters: &mut RdmaCounters) {
         let index = usize::from(response.id.slot);
         let Some(slot) = self.slots.get_mut(index) else { return };
         if slot.read != response.id.read || !matches!(slot.state, State::Loading) {
@@ -250,7 +250,7 @@ impl Provider {
                 return Err("the device did not confirm that it revoked a memory lease");
             }
             counters.leases_expired += 1;
-            if self.lending == Lending::Slabs {
+            if self.lease_mode == LeaseMode::WholePool {
                 return Err("the peer held memory beyond the end of its lease");
             }
             self.start_revocation(now, index);
@@ -342,7 +342,7 @@ impl Provider {
             context.counters.leases_granted += 1;
             context.counters.fabric.reads_served += 1;
             context.counters.fabric.payload_bytes_out += u64::from(len);
-            context.supply.sent(context.peer, len.into());
+            context.data_source.sent(context.peer, len.into());
         }
     }
 

@@ -10,7 +10,7 @@ use super::message::{Grant, Message, ReadRequest};
 use super::verbs::{QueuePair, Span, Verbs, WorkError};
 use crate::bits::set_bits;
 use crate::pool::Buffer;
-use crate::{Completion, PathId, ProtocolError, Read, ReadError, Refusal, What};
+use crate::{Completion, PathId, ProtocolError, Read, ReadError, ReadKind, Refusal};
 
 /// The progress of a read.
 enum State {
@@ -25,7 +25,7 @@ enum State {
 struct Reading {
     tag: u64,
     blob: velo_object::BlobId,
-    what: What,
+    read_kind: ReadKind,
     offset_bytes: u64,
     len: u32,
     buffer: Option<Buffer>,
@@ -113,11 +113,11 @@ impl Reader {
             return Err(read);
         }
         let now = self.progress;
-        let Read { tag, blob, what: read_kind, offset_bytes, len, buffer } = read;
+        let Read { tag, blob, read_kind, offset_bytes, len, buffer } = read;
         self.slots[slot].reading = Some(Reading {
             tag,
             blob,
-            what: read_kind,
+            read_kind,
             offset_bytes,
             len,
             buffer: Some(buffer),
@@ -327,11 +327,11 @@ impl Reader {
         // A REQUEST must follow the END of the slot's previous read.
         for slot in set_bits(self.request & !self.end) {
             let Slot { reading: Some(reading), number, .. } = &self.slots[slot] else { continue };
-            let request = Message::Ask(ReadRequest {
+            let request = Message::Request(ReadRequest {
                 slot: slot as u16,
                 read: *number,
                 blob: reading.blob,
-                what: reading.what,
+                read_kind: reading.read_kind,
                 offset_bytes: reading.offset_bytes,
                 len: reading.len,
             });
@@ -355,7 +355,7 @@ mod tests {
 
     use velo_object::BlobId;
 
-    use super::super::verbs::{Event, Lending};
+    use super::super::verbs::{Event, LeaseMode};
     use super::*;
     use crate::pool::Pool;
 
@@ -370,8 +370,8 @@ mod tests {
         fn name(&self) -> &str {
             "idle"
         }
-        fn lending(&self) -> Lending {
-            Lending::Windows
+        fn lease_mode(&self) -> LeaseMode {
+            LeaseMode::Windows
         }
         fn rate_bytes_per_s(&self) -> Option<u64> {
             None
@@ -415,13 +415,18 @@ mod tests {
         let pool = Pool::new(1 << 20).expect("memory");
         let (mut reader, mut device) = (Reader::new(now), Idle::default());
         let buffer = pool.take().expect("a buffer");
-        let (blob, read_kind) = (BlobId::from_bytes([1; 32]), What::Blob);
+        let (blob, read_kind) = (BlobId::from_bytes([1; 32]), ReadKind::Blob);
         assert!(
-            reader.post(Read { tag: 9, blob, what: read_kind, offset_bytes: 0, len: 4096, buffer }).is_ok()
+            reader
+                .post(Read { tag: 9, blob, read_kind: read_kind, offset_bytes: 0, len: 4096, buffer })
+                .is_ok()
         );
         reader.begin_poll(now);
         reader.transmit(now, QueuePair(1), &mut device, context);
-        assert!(matches!(device.messages.pop(), Some(Message::Ask(ReadRequest { slot: 0, read: 1, .. }))));
+        assert!(matches!(
+            device.messages.pop(),
+            Some(Message::Request(ReadRequest { slot: 0, read: 1, .. }))
+        ));
         let span = Span { address: 1 << 20, rkey: 1, len: 4096 };
         let grant = Grant { slot: 0, read: 1, span, lease_ms: LEASE_MS, held_us: 0, epoch: 1 };
         reader.granted(now, &grant, context).expect("it was asked for");
@@ -468,6 +473,6 @@ mod tests {
         let (completions, counters, messages) = read_that_takes(USED);
         assert!(completions.is_empty(), "{completions:?}");
         assert_eq!(counters.leases_ran_out, 1);
-        assert!(matches!(messages[..], [Message::End { .. }, Message::Ask(_)]), "{messages:?}");
+        assert!(matches!(messages[..], [Message::End { .. }, Message::Request(_)]), "{messages:?}");
     }
 }

@@ -107,7 +107,7 @@ pub struct PairRequest {
 /// The parameters that a peer needs to connect to a queue pair.
 #[repr(C)]
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub struct End {
+pub struct ConnectionInfo {
     /// The queue pair number.
     pub number: u32,
     /// The initial packet sequence number.
@@ -251,12 +251,16 @@ pub struct Table {
         *mut DeviceHandle,
         *mut QueueHandle,
         *const PairRequest,
-        end: *mut End,
+        end: *mut ConnectionInfo,
         error: *mut c_int,
     ) -> *mut PairHandle,
     /// Connects a queue pair, with the local GID at `gid_index`.
-    pub connect:
-        unsafe extern "C" fn(*mut PairHandle, gid_index: u32, ours: *const End, theirs: *const End) -> c_int,
+    pub connect: unsafe extern "C" fn(
+        *mut PairHandle,
+        gid_index: u32,
+        ours: *const ConnectionInfo,
+        theirs: *const ConnectionInfo,
+    ) -> c_int,
     /// Moves a queue pair to the error state, which flushes its work.
     pub fail: unsafe extern "C" fn(*mut PairHandle) -> c_int,
     /// Destroys a queue pair. After success, the device no longer accesses its memory.
@@ -278,4 +282,4 @@ pub struct Table {
 const _: () = assert!(
     size_of::<WorkRequest>() == 64 && size_of::<ReceiveRequest>() == 24 && size_of::<WorkCompletion>() == 24
 );
-const _: () = assert!(size_of::<End>() == 36 && size_of::<Table>() == 8 + 19 * 8);
+const _: () = assert!(size_of::<ConnectionInfo>() == 36 && size_of::<Table>() == 8 + 19 * 8);

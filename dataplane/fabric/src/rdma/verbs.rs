@@ -30,12 +30,12 @@ pub struct Span {
 
 /// The mechanism that revokes leases.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
-pub enum Lending {
+pub enum LeaseMode {
     /// Each lease is a type 2 memory window, which can be invalidated individually.
     Windows,
     /// Access only ends when the queue pair is destroyed. Until then the peer can read the whole pool, which
     /// only holds verified pieces.
-    Slabs,
+    WholePool,
 }
 
 /// The error of a work request.
@@ -116,7 +116,7 @@ pub trait Verbs: Send {
     fn name(&self) -> &str;
 
     /// Returns the mechanism that revokes leases.
-    fn lending(&self) -> Lending;
+    fn lease_mode(&self) -> LeaseMode;
 
     /// Returns the link speed, if known.
     fn rate_bytes_per_s(&self) -> Option<u64>;
@@ -138,7 +138,7 @@ pub trait Verbs: Send {
     /// is full.
     fn grant_lease(&mut self, qp: QueuePair, tag: u32, memory: &Buffer, len: u32) -> Option<Span>;
 
-    /// Revokes a lease. With [`Lending::Slabs`], the peer must have ended it. Returns false if the send queue
+    /// Revokes a lease. With [`LeaseMode::WholePool`], the peer must have ended it. Returns false if the send queue
     /// is full.
     fn revoke(&mut self, qp: QueuePair, tag: u32) -> bool;
 

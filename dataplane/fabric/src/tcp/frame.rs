@@ -5,7 +5,7 @@ use zerocopy::little_endian::{U16, U32, U64};
 use zerocopy::{FromBytes, Immutable, IntoBytes, KnownLayout, Unaligned};
 
 use crate::pool::BUFFER_BYTES;
-use crate::{ProtocolError, Refusal, What};
+use crate::{ProtocolError, ReadKind, Refusal};
 
 /// The version of these frames.
 pub(super) const VERSION: u8 = 1;
@@ -55,7 +55,7 @@ const CANCELLED: u8 = 2;
 pub(super) struct Request {
     pub tag: u64,
     pub blob: BlobId,
-    pub what: What,
+    pub read_kind: ReadKind,
     pub offset_bytes: u64,
     pub len: u32,
     pub cancelled: bool,
@@ -109,14 +109,14 @@ impl Frame {
         }
         match (header.kind, detail) {
             (READ, read_kind) => {
-                let Some(read_kind) = What::from_wire(read_kind) else { return bad(name, "detail") };
+                let Some(read_kind) = ReadKind::from_wire(read_kind) else { return bad(name, "detail") };
                 let Ok((body, _)) = ReadBody::ref_from_prefix(rest) else { return bad(name, "length") };
                 let offset_bytes = body.offset_bytes.get();
                 if offset_bytes.checked_add(len.into()).is_none() {
                     return bad(name, "offset");
                 }
                 let blob = BlobId::from_bytes(body.blob);
-                Ok(Self::Read(Request { tag, blob, what: read_kind, offset_bytes, len, cancelled: false }))
+                Ok(Self::Read(Request { tag, blob, read_kind, offset_bytes, len, cancelled: false }))
             }
             (DATA, 0) => Ok(Self::Data { tag, len }),
             (REFUSE, CANCELLED) => Ok(Self::Refuse { tag, reason: Reason::Cancelled }),
@@ -133,7 +133,7 @@ impl Frame {
     pub(super) fn encode(&self, out: &mut Vec<u8>) {
         let (kind, detail, len, tag) = match self {
             Self::Greeting => (GREETING, VERSION, 0, MAGIC),
-            Self::Read(read) => (READ, read.what.to_wire(), read.len, read.tag),
+            Self::Read(read) => (READ, read.read_kind.to_wire(), read.len, read.tag),
             Self::Data { tag, len } => (DATA, 0, *len, *tag),
             Self::Refuse { tag, reason } => {
                 let detail = match reason {

@@ -258,7 +258,7 @@ mod tests {
 
     use super::*;
     use crate::pool::Pool;
-    use crate::{Refusal, What, pool::BUFFER_BYTES};
+    use crate::{ReadKind, Refusal, pool::BUFFER_BYTES};
     use velo_object::BlobId;
 
     fn frame() -> impl Strategy<Value = Frame> {
@@ -267,7 +267,7 @@ mod tests {
             read.prop_map(|(tag, blob, content, offset, len)| Frame::Read(Request {
                 tag,
                 blob: BlobId::from_bytes(blob),
-                what: if content { What::Blob } else { What::Outboard },
+                read_kind: if content { ReadKind::Blob } else { ReadKind::Outboard },
                 offset_bytes: offset.into(),
                 len,
                 cancelled: false,
@@ -356,7 +356,7 @@ mod tests {
         let request = Request {
             tag: 0x0102,
             blob: BlobId::from_bytes([0xab; 32]),
-            what: What::Outboard,
+            read_kind: ReadKind::Outboard,
             offset_bytes: 0x0304,
             len: 0x10_0000,
             cancelled: false,

@@ -364,17 +364,10 @@ impl Fabric for Tcp {
         }) else {
             return Err(read);
         };
-        let Read { tag, blob, what: read_kind, offset_bytes, len, mut buffer } = read;
+        let Read { tag, blob, read_kind, offset_bytes, len, mut buffer } = read;
         buffer.set_len(len as usize);
         to.incoming.expect(tag, len, buffer);
-        to.outgoing.push(&Frame::Read(Request {
-            tag,
-            blob,
-            what: read_kind,
-            offset_bytes,
-            len,
-            cancelled: false,
-        }));
+        to.outgoing.push(&Frame::Read(Request { tag, blob, read_kind, offset_bytes, len, cancelled: false }));
         self.counters.reads_posted += 1;
         self.schedule(path);
         Ok(())

@@ -133,7 +133,7 @@ impl Outgoing {
             let response = if request.cancelled {
                 Err(Reason::Cancelled)
             } else {
-                serve.serve(peer, &request.blob, request.what, range).map_err(Reason::Refusal)
+                serve.serve(peer, &request.blob, request.read_kind, range).map_err(Reason::Refusal)
             };
             match response {
                 Ok(served) if (1..=len).contains(&served.len) && holds(&served) => {

@@ -18,7 +18,7 @@ use super::record::{
 };
 use super::*;
 use crate::pool::Pool;
-use crate::{ProtocolError, Refusal, Served, ServedContent, What};
+use crate::{ProtocolError, ReadKind, Refusal, Served, ServedContent};
 
 /// The suites that velod offers.
 fn suites() -> [SupportedCipherSuite; 2] {
@@ -213,7 +213,7 @@ fn close_notify_is_distinguished_from_truncation() {
 struct PatternSource;
 
 impl Serve for PatternSource {
-    fn serve(&self, _: NodeId, _: &BlobId, _: What, range: Range<u64>) -> Result<Served, Refusal> {
+    fn serve(&self, _: NodeId, _: &BlobId, _: ReadKind, range: Range<u64>) -> Result<Served, Refusal> {
         let len = (range.end - range.start) as u32;
         Ok(Served { content: ServedContent::Bytes(pattern(len as usize).into()), len, lease: Box::new(()) })
     }
@@ -234,8 +234,11 @@ fn read_over(paths: Vec<(TcpStream, TlsKeys)>, len: u32) -> Result<Vec<u8>, Read
         tcp.add_path(TcpPath { id, peer: NodeId::from_bytes([1; 32]), stream, tls: Some(keys) }).unwrap();
     }
     let buffer = Pool::new(1 << 20).unwrap().take().unwrap();
-    tcp.post_read(0, Read { tag: 1, blob: BlobId::of(b""), what: What::Blob, offset_bytes: 0, len, buffer })
-        .unwrap();
+    tcp.post_read(
+        0,
+        Read { tag: 1, blob: BlobId::of(b""), read_kind: ReadKind::Blob, offset_bytes: 0, len, buffer },
+    )
+    .unwrap();
     let mut completions = Vec::new();
     loop {
         tcp.poll(Instant::now(), &mut completions);

@@ -4,10 +4,10 @@ use std::net::UdpSocket;
 use std::time::{Duration, Instant};
 
 use velo_fabric::packet::limits::READS_PER_PATH;
-use velo_fabric::packet::port::{Arrival, Ecn};
+use velo_fabric::packet::port::{Ecn, RxDatagram};
 use velo_fabric::packet::protocol::frame::{Credit, Message, ReadRequest};
 use velo_fabric::packet::protocol::{Endpoint, EndpointOptions, NewPath, Timestamp};
-use velo_fabric::{Fabric, What};
+use velo_fabric::{Fabric, ReadKind};
 use velo_simulation::faulty_port::{Faults, FaultyPort};
 
 use crate::pair::{PROTECTIONS, Pair, options, udp};
@@ -78,7 +78,7 @@ fn unauthenticated_datagrams_have_no_effect() {
 fn an_empty_datagram_counts_as_unknown() {
     let mut endpoint = Endpoint::new(EndpointOptions::default());
     let from = ([127, 0, 0, 1], 1).into();
-    endpoint.handle_datagram(Timestamp(1), Arrival { from, datagram: &mut [], ecn: Ecn::NotCapable });
+    endpoint.handle_datagram(Timestamp(1), RxDatagram { from, datagram: &mut [], ecn: Ecn::NotCapable });
     assert_eq!(endpoint.counters().unknown, 1);
 }
 
@@ -99,7 +99,7 @@ fn no_content_is_sent_to_an_unproven_address() {
             slot: 0,
             read: 1,
             blob,
-            what: What::Blob,
+            read_kind: ReadKind::Blob,
             offset_bytes: 0,
             len: MIB as u32,
             segment_bytes: 1344,

@@ -18,7 +18,7 @@ use velo_fabric::packet::limits::READS_PER_PATH;
 use velo_fabric::packet::port::udp::Udp;
 use velo_fabric::packet::protocol::seal::Protection;
 use velo_fabric::packet::protocol::{EndpointOptions, NewPath};
-use velo_fabric::{Completion, Fabric, PathError, Read, ReadError, What};
+use velo_fabric::{Completion, Fabric, PathError, Read, ReadError, ReadKind};
 use velo_object::BlobId;
 
 #[test]
@@ -65,7 +65,7 @@ fn ipv6_and_outboards() {
     let blob = pair.b_source.add(b"content", &noise(3, 5000));
     pair.connect(1);
     let outboard = |tag, offset_bytes, len, pair: &Pair| Read {
-        what: What::Outboard,
+        read_kind: ReadKind::Outboard,
         ..pair.read(tag, blob, offset_bytes, len)
     };
     pair.a.post_read(1, outboard(1, 0, 1 << 20, &pair)).unwrap();
@@ -87,7 +87,7 @@ fn missing_content_is_refused_without_closing_the_path() {
         pair.a.post_read(1, pair.read(2, blob, 1000, 100)).unwrap();
         pair.a.post_read(1, pair.read(3, blob, 900, 4096)).unwrap();
         // Its outboard is empty, so that the source gives nothing.
-        pair.a.post_read(1, Read { what: What::Outboard, ..pair.read(4, blob, 0, 1) }).unwrap();
+        pair.a.post_read(1, Read { read_kind: ReadKind::Outboard, ..pair.read(4, blob, 0, 1) }).unwrap();
         pair.drive(|pair| pair.a_done.len() == 4);
         assert_eq!(ended(&pair.a_done, 1).unwrap().1, Err(ReadError::NotHere));
         assert_eq!(ended(&pair.a_done, 2).unwrap().1, Err(ReadError::Refused));

@@ -11,8 +11,8 @@ use velo_fabric::packet::port::udp::{Udp, UdpOptions};
 use velo_fabric::packet::protocol::seal::{Cipher, PathKeys, PathName, PathSecret, Protection, Role};
 use velo_fabric::packet::protocol::{EndpointOptions, NewPath};
 use velo_fabric::pool::{Pool, PoolOptions};
-use velo_fabric::supply::Threads;
-use velo_fabric::{Completion, Fabric, PathId, Read, What};
+use velo_fabric::source::ThreadedSource;
+use velo_fabric::{Completion, Fabric, PathId, Read, ReadKind};
 use velo_object::BlobId;
 
 use crate::support::{A, B, Source};
@@ -35,7 +35,7 @@ pub fn udp(address: &str) -> Udp {
 /// A fabric that serves `source` from its own memory for `buffers` reads.
 pub fn packet<P: Port>(port: P, source: &Arc<Source>, options: EndpointOptions, buffers: u64) -> Packet<P> {
     let memory = PoolOptions { bytes: buffers << 20, huge_pages: false, populate: true };
-    let data_source = Threads::new(source.clone(), Pool::with(memory).unwrap(), 1).unwrap();
+    let data_source = ThreadedSource::new(source.clone(), Pool::with(memory).unwrap(), 1).unwrap();
     Packet::new(port, Box::new(data_source), options).unwrap()
 }
 
@@ -104,7 +104,7 @@ impl<P: Port> Pair<P> {
     pub fn read(&self, tag: u64, blob: BlobId, offset_bytes: u64, len: u32) -> Read {
         let mut buffer = self.pool.take().unwrap();
         buffer.as_mut().fill(0xee);
-        Read { tag, blob, what: What::Blob, offset_bytes, len, buffer }
+        Read { tag, blob, read_kind: ReadKind::Blob, offset_bytes, len, buffer }
     }
 
     /// Polls both until `until` says so.

@@ -6,7 +6,7 @@ use std::os::fd::BorrowedFd;
 
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use velo_fabric::packet::port::udp::Udp;
-use velo_fabric::packet::port::{Arrival, Departure, Port, PortCaps, PortCounters};
+use velo_fabric::packet::port::{Port, PortCaps, PortCounters, RxDatagram, TxDatagram};
 use velo_fabric::{Fabric, PathError, ReadError};
 
 use crate::pair::{PROTECTIONS, Pair, options, udp};
@@ -37,12 +37,12 @@ impl Port for Moving {
         self.ports[0].local()
     }
 
-    fn rx_burst(&mut self, callback: &mut dyn FnMut(Arrival<'_>)) -> io::Result<usize> {
+    fn rx_burst(&mut self, callback: &mut dyn FnMut(RxDatagram<'_>)) -> io::Result<usize> {
         let now = self.now();
         self.ports[now].rx_burst(callback)
     }
 
-    fn tx_burst(&mut self, fill: &mut dyn FnMut(&mut [u8]) -> Option<Departure>) -> io::Result<usize> {
+    fn tx_burst(&mut self, fill: &mut dyn FnMut(&mut [u8]) -> Option<TxDatagram>) -> io::Result<usize> {
         let now = self.now();
         let sent = self.ports[now].tx_burst(fill)?;
         self.datagrams_left = self.datagrams_left.saturating_sub(sent);
@@ -81,7 +81,7 @@ impl Port for Failing {
         self.port.local()
     }
 
-    fn rx_burst(&mut self, callback: &mut dyn FnMut(Arrival<'_>)) -> io::Result<usize> {
+    fn rx_burst(&mut self, callback: &mut dyn FnMut(RxDatagram<'_>)) -> io::Result<usize> {
         self.bursts_left = self.bursts_left.saturating_sub(1);
         if self.bursts_left == 0 {
             return Err(io::Error::new(io::ErrorKind::NotFound, "pulled out"));
@@ -89,7 +89,7 @@ impl Port for Failing {
         self.port.rx_burst(callback)
     }
 
-    fn tx_burst(&mut self, fill: &mut dyn FnMut(&mut [u8]) -> Option<Departure>) -> io::Result<usize> {
+    fn tx_burst(&mut self, fill: &mut dyn FnMut(&mut [u8]) -> Option<TxDatagram>) -> io::Result<usize> {
         self.port.tx_burst(fill)
     }
 

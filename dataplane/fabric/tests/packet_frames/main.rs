@@ -8,7 +8,7 @@ mod round_trips;
 
 use velo_fabric::packet::protocol::frame::{Credit, Data, Message, ReadRequest};
 use velo_fabric::packet::protocol::seal::{Cipher, PathKeys, PathName, PathSecret, Protection, Role, Sealer};
-use velo_fabric::{Refusal, What};
+use velo_fabric::{ReadKind, Refusal};
 use velo_object::BlobId;
 
 pub(crate) const PROTECTIONS: [Protection; 3] = [
@@ -33,7 +33,7 @@ pub fn messages() -> Vec<Message> {
             slot: 63,
             read: 0x0a0b_0c0d,
             blob: BlobId::from_bytes(std::array::from_fn(|i| 0x80 + i as u8)),
-            what: What::Outboard,
+            read_kind: ReadKind::Outboard,
             offset_bytes: 0x0102_0304_0506_0708,
             len: 1 << 20,
             segment_bytes: 1396,

@@ -10,7 +10,7 @@ use velo_fabric::packet::protocol::frame::{
 };
 use velo_fabric::packet::protocol::seal::{Frame, Protection};
 use velo_fabric::pool::BUFFER_BYTES;
-use velo_fabric::{Refusal, What};
+use velo_fabric::{ReadKind, Refusal};
 use velo_object::BlobId;
 
 use crate::{PROTECTIONS, pair};
@@ -29,7 +29,7 @@ fn message() -> impl Strategy<Value = Message> {
                 slot,
                 read,
                 blob: BlobId::from_bytes(blob),
-                what: if outboard { What::Outboard } else { What::Blob },
+                read_kind: if outboard { ReadKind::Outboard } else { ReadKind::Blob },
                 offset_bytes: offset.min(u64::MAX - u64::from(len)),
                 len,
                 segment_bytes,

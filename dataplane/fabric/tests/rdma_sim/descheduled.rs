@@ -4,9 +4,9 @@ use std::collections::VecDeque;
 
 use velo_fabric::pool::Pool;
 use velo_fabric::rdma::message::{Grant, Message};
-use velo_fabric::rdma::verbs::{Event, Lending, Verbs as _};
+use velo_fabric::rdma::verbs::{Event, LeaseMode, Verbs as _};
 use velo_fabric::rdma::{NewPath, Rdma, RdmaOptions};
-use velo_fabric::{Completion, Fabric as _, Read, What};
+use velo_fabric::{Completion, Fabric as _, Read, ReadKind};
 use velo_object::{BlobId, NodeId};
 use velo_simulation::rdma::{Faults, Network};
 
@@ -18,7 +18,7 @@ const MS: u64 = 1_000_000;
 #[test]
 fn a_read_that_completes_after_its_lease_is_discarded_despite_a_stale_poll_time() {
     let network = Network::new(1, MS);
-    let device = || network.device(Lending::Windows, Faults::default());
+    let device = || network.device(LeaseMode::Windows, Faults::default());
     let (ours, mut provider) = (device(), device());
     let (qp, to_us) = network.connect(&ours, &provider);
     let pool = Pool::new(4 << 20).expect("memory");
@@ -32,13 +32,13 @@ fn a_read_that_completes_after_its_lease_is_discarded_despite_a_stale_poll_time(
         random: Random(1),
     };
     let mut fabric = Rdma::new(ours, Box::new(source), RdmaOptions::default()).expect("descriptors");
-    let path = NewPath { id: 1, peer: NodeId::from_bytes([2; 32]), qp, begins: true };
+    let path = NewPath { id: 1, peer: NodeId::from_bytes([2; 32]), qp, is_initiator: true };
     fabric.add_path(fabric.verbs().clock(), path).expect("the first");
     let buffer = pool.take().expect("a buffer");
-    let (blob, read_kind) = (BlobId::from_bytes([7; 32]), What::Blob);
+    let (blob, read_kind) = (BlobId::from_bytes([7; 32]), ReadKind::Blob);
     assert!(
         fabric
-            .post_read(1, Read { tag: 9, blob, what: read_kind, offset_bytes: 0, len: 4096, buffer })
+            .post_read(1, Read { tag: 9, blob, read_kind: read_kind, offset_bytes: 0, len: 4096, buffer })
             .is_ok()
     );
     for message in [Message::Hello, Message::Welcome] {
@@ -52,7 +52,7 @@ fn a_read_that_completes_after_its_lease_is_discarded_despite_a_stale_poll_time(
         fabric.poll(fabric.verbs().clock(), &mut done);
         provider.poll(&mut |_, event| {
             if let Event::Received { bytes, .. } = event
-                && let Ok(Message::Ask(request)) = Message::decode(bytes)
+                && let Ok(Message::Request(request)) = Message::decode(bytes)
             {
                 requested = Some(request);
             }

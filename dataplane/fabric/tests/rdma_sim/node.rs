@@ -6,8 +6,8 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use velo_fabric::pool::Pool;
 use velo_fabric::rdma::Rdma;
-use velo_fabric::supply::{Answer, Ask, Loaded, LoadedBytes, RequestId, Supply};
-use velo_fabric::{Completion, Fabric, PathId, Read, ReadError, Refusal, What};
+use velo_fabric::source::{DataSource, LoadRequest, LoadResponse, Loaded, LoadedBytes, RequestId};
+use velo_fabric::{Completion, Fabric, PathId, Read, ReadError, ReadKind, Refusal};
 use velo_object::{BlobId, NodeId};
 use velo_simulation::rdma::{Device, Network};
 
@@ -41,14 +41,14 @@ pub struct TestSource {
     pub pool: Pool,
     pub network: Network,
     pub shared: Arc<SharedState>,
-    pub waiting: VecDeque<(u64, Ask)>,
+    pub waiting: VecDeque<(u64, LoadRequest)>,
     pub load_ns: u64,
     pub refuse_one_in: u64,
     pub random: Random,
 }
 
-impl Supply for TestSource {
-    fn request(&mut self, request: Ask) -> Result<(), Ask> {
+impl DataSource for TestSource {
+    fn request(&mut self, request: LoadRequest) -> Result<(), LoadRequest> {
         if self.random.one_in(50) {
             return Err(request);
         }
@@ -57,7 +57,7 @@ impl Supply for TestSource {
         Ok(())
     }
 
-    fn poll(&mut self, callback: &mut dyn FnMut(Answer)) -> usize {
+    fn poll(&mut self, callback: &mut dyn FnMut(LoadResponse)) -> usize {
         let now = self.shared.now_ns.load(Ordering::Relaxed);
         let mut count = 0;
         while let Some((at, request)) = self.waiting.front().copied()
@@ -80,7 +80,7 @@ impl Supply for TestSource {
             self.waiting.pop_front();
             self.shared.waiting.fetch_sub(1, Ordering::Relaxed);
             count += 1;
-            callback(Answer { id: request.id, result });
+            callback(LoadResponse { id: request.id, result });
         }
         count
     }
@@ -156,7 +156,7 @@ impl Node {
             self.next_tag += 1;
             let (tag, len) = (self.next_tag, len_of(piece));
             let offset_bytes = piece * u64::from(PIECE);
-            let read = Read { tag, blob: BLOB, what: What::Blob, offset_bytes, len, buffer };
+            let read = Read { tag, blob: BLOB, read_kind: ReadKind::Blob, offset_bytes, len, buffer };
             if self.fabric.post_read(path, read).is_err() {
                 break;
             }

@@ -7,7 +7,7 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use velo_fabric::pool::{BUFFER_BYTES, Pool};
-use velo_fabric::rdma::verbs::Lending;
+use velo_fabric::rdma::verbs::LeaseMode;
 use velo_fabric::rdma::{AddPathError, NewPath, Rdma, RdmaCounters, RdmaOptions};
 use velo_fabric::{Fabric, PathId};
 use velo_object::NodeId;
@@ -113,7 +113,7 @@ fn node(
         overwrite_after_ns: Some(lease_ns),
         drift_ppm: random.pick(&DRIFT_PPM),
     };
-    let lending = random.pick(&[Lending::Windows, Lending::Slabs]);
+    let lending = random.pick(&[LeaseMode::Windows, LeaseMode::WholePool]);
     let served = Pool::new(random.pick(&[1, 2, 5, 40]) << 20).expect("memory");
     let source = TestSource {
         pool: served.clone(),
@@ -128,7 +128,7 @@ fn node(
     let options = RdmaOptions {
         stall_timeout: STALL,
         lease: Duration::from_nanos(lease_ns),
-        lent_max_bytes: (max_leases * BUFFER_BYTES) as u64,
+        max_leased_bytes: (max_leases * BUFFER_BYTES) as u64,
     };
     let pool = Pool::new(48 << 20).expect("memory");
     let fabric = Rdma::new(network.device(lending, faults), Box::new(source), options).expect("descriptors");
@@ -152,7 +152,7 @@ impl World {
             let (to_b, to_a) = self.network.connect(a.fabric.verbs(), b.fabric.verbs());
             for (node, qp, peer) in [(&mut *a, to_b, 2), (&mut *b, to_a, 1)] {
                 let (peer, begins) = (NodeId::from_bytes([peer; 32]), peer == 1);
-                let path = NewPath { id: self.opened, peer, qp, begins };
+                let path = NewPath { id: self.opened, peer, qp, is_initiator: begins };
                 let now = node.fabric.verbs().clock();
                 match node.fabric.add_path(now, path) {
                     Ok(()) => node.paths.push(self.opened),

@@ -13,7 +13,7 @@ use parking_lot::Mutex;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName};
 use velo_fabric::pool::{BUFFER_BYTES, Pool};
 use velo_fabric::tcp::{Tcp, TcpOptions, TcpPath, TlsKeys, prepare_client, prepare_server};
-use velo_fabric::{Completion, Fabric, PathId, Read, Refusal, Serve, Served, ServedContent, What};
+use velo_fabric::{Completion, Fabric, PathId, Read, ReadKind, Refusal, Serve, Served, ServedContent};
 use velo_object::{BlobId, NodeId};
 
 pub const A: NodeId = NodeId::from_bytes([0xaa; 32]);
@@ -72,7 +72,7 @@ impl Serve for Source {
         &self,
         _peer: NodeId,
         blob: &BlobId,
-        read_kind: What,
+        read_kind: ReadKind,
         range: Range<u64>,
     ) -> Result<Served, Refusal> {
         self.requested.fetch_add(1, Ordering::Relaxed);
@@ -80,7 +80,7 @@ impl Serve for Source {
         let (file, size, outboard) = blobs.get(blob).ok_or(Refusal::NotHere)?;
         let lease = Box::new(self.leases.clone());
         match read_kind {
-            What::Blob | What::Packed => {
+            ReadKind::Blob | ReadKind::Packed => {
                 let end = range.end.min(*size);
                 if range.start >= end {
                     return Err(Refusal::Refused);
@@ -88,7 +88,7 @@ impl Serve for Source {
                 let content = ServedContent::File { file: file.clone(), offset_bytes: 100 + range.start };
                 Ok(Served { content, len: (end - range.start) as u32, lease })
             }
-            What::Outboard => {
+            ReadKind::Outboard => {
                 let end = range.end.min(outboard.len() as u64) as usize;
                 let bytes = outboard.get(range.start as usize..end).ok_or(Refusal::NotHere)?;
                 Ok(Served {
@@ -234,7 +234,7 @@ impl Pair {
     pub fn read(&self, tag: u64, blob: BlobId, offset_bytes: u64, len: u32) -> Read {
         let mut buffer = self.pool.take().unwrap();
         buffer.as_mut().fill(0xee);
-        Read { tag, blob, what: What::Blob, offset_bytes, len, buffer }
+        Read { tag, blob, read_kind: ReadKind::Blob, offset_bytes, len, buffer }
     }
 
     /// Polls both until `until` says so.

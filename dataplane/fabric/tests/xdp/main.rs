@@ -15,9 +15,9 @@ use std::time::{Duration, Instant};
 
 use rustix::net::{AddressFamily, SocketType};
 use velo_fabric::packet::limits::DATAGRAM_MAX_BYTES;
-use velo_fabric::packet::port::ether::{Ether, EtherOptions, FramePort, Neighbourhood};
-use velo_fabric::packet::port::xdp::{Xdp, XdpError, XdpOptions, outlook};
-use velo_fabric::packet::port::{Departure, Ecn, Port};
+use velo_fabric::packet::port::ether::{Ether, EtherOptions, FramePort, Resolution};
+use velo_fabric::packet::port::xdp::{Xdp, XdpError, XdpOptions, predict_support};
+use velo_fabric::packet::port::{Ecn, Port, TxDatagram};
 use velo_simulation::namespaces::{DEVICE, End, link_or_skip, skip};
 
 const PORT: u16 = 4800;
@@ -35,8 +35,8 @@ fn open(end: &End, local: SocketAddr) -> Result<Ether<Xdp>, XdpError> {
     end.run(|| {
         let frames = Xdp::open(&XdpOptions::new(DEVICE, local))?;
         let interface = frames.caps().interface.expect("it shares the kernel's");
-        let neighbourhood = Neighbourhood::Kernel { interface };
-        let options = EtherOptions { local, vlan: None, neighbourhood, ipv4_checksum: true };
+        let neighbourhood = Resolution::Kernel { interface };
+        let options = EtherOptions { local, vlan: None, resolution: neighbourhood, ipv4_checksum: true };
         Ok(Ether::new(frames, options).expect("its addresses are good"))
     })
 }
@@ -44,7 +44,7 @@ fn open(end: &End, local: SocketAddr) -> Result<Ether<Xdp>, XdpError> {
 /// Whether the kernel supports AF_XDP. If so, an "unsupported" error is a bug.
 fn kernel_has_af_xdp(end: &End) -> bool {
     let made = end.run(|| rustix::net::socket(AddressFamily::XDP, SocketType::RAW, None).map(drop));
-    made != Err(rustix::io::Errno::AFNOSUPPORT) && !end.run(|| outlook(DEVICE).unwrap()).too_old
+    made != Err(rustix::io::Errno::AFNOSUPPORT) && !end.run(|| predict_support(DEVICE).unwrap()).too_old
 }
 
 /// The port, or nothing where this machine has no AF_XDP.
@@ -66,7 +66,7 @@ fn send(port: &mut impl Port, to: SocketAddr, datagrams: &mut dyn Iterator<Item 
     let sent = port.tx_burst(&mut |space| {
         let datagram = datagrams.next()?;
         space[..datagram.len()].copy_from_slice(&datagram);
-        Some(Departure { to, len: datagram.len(), ecn: Ecn::Capable, probe: false })
+        Some(TxDatagram { to, len: datagram.len(), ecn: Ecn::Capable, probe: false })
     });
     sent.unwrap()
 }
@@ -127,7 +127,7 @@ fn frames_of_every_length_and_family_go_through() {
         let longest = a.caps().datagram_max_bytes;
         let headers = if ipv6 { 48 } else { 28 };
         // The expected frame size depends on the kernel version.
-        let outlook = link.a.run(|| outlook(DEVICE).unwrap());
+        let outlook = link.a.run(|| predict_support(DEVICE).unwrap());
         let frame = outlook.shortened_to.unwrap_or(65_536).min(mtu as usize + 14);
         assert_eq!(longest, (frame - 14 - headers).min(DATAGRAM_MAX_BYTES));
         let mode = a.frames().mode();
@@ -311,7 +311,7 @@ fn a_bond_receives() {
         Ok(link) => link,
         Err(error) => return skip(&format!("{subject}: {error}")),
     };
-    assert!(link.a.run(|| outlook(DEVICE).unwrap()).through_others);
+    assert!(link.a.run(|| predict_support(DEVICE).unwrap()).is_aggregate);
     let Some(mut a) = open_or_skip(&link.a, address(&link.a, false), subject) else { return };
     let mode = a.frames().mode();
     assert!(mode.generic && mode.queues > 1, "{mode}");
@@ -360,8 +360,8 @@ fn child() {
             return;
         }
     };
-    let neighbourhood = Neighbourhood::Kernel { interface: frames.caps().interface.unwrap() };
-    let options = EtherOptions { local, vlan: None, neighbourhood, ipv4_checksum: true };
+    let neighbourhood = Resolution::Kernel { interface: frames.caps().interface.unwrap() };
+    let options = EtherOptions { local, vlan: None, resolution: neighbourhood, ipv4_checksum: true };
     let mut port = Ether::new(frames, options).unwrap();
     let started = Instant::now();
     let mut reported = false;

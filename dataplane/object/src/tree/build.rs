@@ -2,8 +2,8 @@
 
 use super::path::{check_path, is_under, path_order, path_text};
 use super::{
-    ENTRY_BYTES, Entry, EntryKind, HEADER_BYTES, MAGIC, MAX_ENTRIES, MAX_NAMES_BYTES, Named, PACK_BYTES,
-    Readers, Tree, TreeError, VERSION,
+    ENTRY_BYTES, Entry, EntryKind, HEADER_BYTES, MAGIC, MAX_ENTRIES, MAX_NAMES_BYTES, PACK_BYTES, Readers,
+    SizedBlob, Tree, TreeError, VERSION,
 };
 use crate::BlobId;
 
@@ -58,7 +58,7 @@ impl TreeBuilder {
         &mut self,
         path: &[u8],
         kind: EntryKind,
-        content: Named,
+        content: SizedBlob,
         mtime_ns: u64,
     ) -> Result<(), TreeError> {
         assert!(kind != EntryKind::Directory, "a directory has no content");
@@ -70,13 +70,19 @@ impl TreeBuilder {
     /// # Errors
     /// [`TreeError::Path`].
     pub fn directory(&mut self, path: &[u8], mtime_ns: u64) -> Result<(), TreeError> {
-        let nothing = Named { blob: BlobId::from_bytes([0; 32]), size_bytes: 0 };
+        let nothing = SizedBlob { blob: BlobId::from_bytes([0; 32]), size_bytes: 0 };
         self.push(path, EntryKind::Directory, nothing, mtime_ns)
     }
 
-    fn push(&mut self, path: &[u8], kind: EntryKind, content: Named, mtime_ns: u64) -> Result<(), TreeError> {
+    fn push(
+        &mut self,
+        path: &[u8],
+        kind: EntryKind,
+        content: SizedBlob,
+        mtime_ns: u64,
+    ) -> Result<(), TreeError> {
         check_path(path).map_err(|reason| TreeError::path(path, reason))?;
-        let Named { blob, size_bytes } = content;
+        let SizedBlob { blob, size_bytes } = content;
         let readers = Readers::Everybody;
         self.entries.push(Pending { path: path.into(), kind, blob, size_bytes, mtime_ns, readers });
         Ok(())
@@ -95,7 +101,7 @@ impl TreeBuilder {
     /// # Errors
     /// [`TreeError`] for a duplicate path, a path below a file, inconsistent sizes or packs, or an exceeded
     /// limit.
-    pub fn finish(mut self, packs: &[Named]) -> Result<Tree<Vec<u8>>, TreeError> {
+    pub fn finish(mut self, packs: &[SizedBlob]) -> Result<Tree<Vec<u8>>, TreeError> {
         self.entries.sort_unstable_by(|a, b| path_order(&a.path, &b.path));
         self.drop_implied_directories()?;
         Tree::parse(self.encode(packs)?)
@@ -118,7 +124,7 @@ impl TreeBuilder {
         Ok(())
     }
 
-    fn encode(&self, packs: &[Named]) -> Result<Vec<u8>, TreeError> {
+    fn encode(&self, packs: &[SizedBlob]) -> Result<Vec<u8>, TreeError> {
         let count = self.entries.len() as u64;
         if count > MAX_ENTRIES {
             return Err(TreeError::TooManyEntries(count));

@@ -2,12 +2,12 @@
 
 use std::collections::HashMap;
 
-use super::{Entry, EntryKind, Named, Tree, TreeError};
+use super::{Entry, EntryKind, SizedBlob, Tree, TreeError};
 use crate::BlobId;
 
 /// The location of a packed blob.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Place {
+pub struct PackLocation {
     /// The index in [`Tree::packs`].
     pub pack: u32,
     /// The offset in that pack.
@@ -16,12 +16,13 @@ pub struct Place {
 
 impl Tree<Vec<u8>> {
     /// Returns the pack location of each entry in tree order, or `None` for an entry that is not packed.
-    pub fn places(&self) -> Vec<Option<Place>> {
-        let mut known: HashMap<BlobId, Option<Place>> = HashMap::new();
+    pub fn pack_locations(&self) -> Vec<Option<PackLocation>> {
+        let mut known: HashMap<BlobId, Option<PackLocation>> = HashMap::new();
         // A content is packed where it occurs first.
-        let mut firsts = self
-            .packed()
-            .map(|packed| Place { pack: packed.pack as u32, offset_bytes: packed.offset_bytes as u32 });
+        let mut firsts = self.packed().map(|packed| PackLocation {
+            pack: packed.pack as u32,
+            offset_bytes: packed.offset_bytes as u32,
+        });
         let location = |entry: Entry<'_>| {
             entry.is_packed().then(|| *known.entry(entry.blob).or_insert_with(|| firsts.next()))?
         };
@@ -33,7 +34,7 @@ impl Tree<Vec<u8>> {
 #[derive(Debug)]
 pub struct Lookup {
     tree: Tree<Vec<u8>>,
-    places: Vec<Option<Place>>,
+    locations: Vec<Option<PackLocation>>,
     /// The indexes of the files, in the byte order of their paths. The table has another order: see
     /// [`path_order`](super::path_order).
     files: Vec<u32>,
@@ -50,7 +51,7 @@ impl Lookup {
             |index: &u32| matches!(tree.entry(*index as usize).kind, EntryKind::File | EntryKind::Executable);
         let mut files: Vec<u32> = (0..tree.len() as u32).filter(is_file).collect();
         files.sort_unstable_by_key(|&index| tree.path(index as usize));
-        Ok(Self { places: tree.places(), files, tree })
+        Ok(Self { locations: tree.pack_locations(), files, tree })
     }
 
     /// The tree itself.
@@ -60,15 +61,15 @@ impl Lookup {
 
     /// The memory that the table and its indexes use.
     pub fn memory_bytes(&self) -> usize {
-        self.tree.as_bytes().len() + size_of_val(&*self.places) + size_of_val(&*self.files)
+        self.tree.as_bytes().len() + size_of_val(&*self.locations) + size_of_val(&*self.files)
     }
 
     /// The entry at `path`. A small blob comes with its pack and its offset there.
-    pub fn find(&self, path: &[u8]) -> Option<(Entry<'_>, Option<(Named, u64)>)> {
+    pub fn find(&self, path: &[u8]) -> Option<(Entry<'_>, Option<(SizedBlob, u64)>)> {
         let index = self.tree.index_of(path)?;
         let in_pack =
-            |location: Place| (self.tree.pack(location.pack as usize), location.offset_bytes.into());
-        Some((self.tree.entry(index), self.places[index].map(in_pack)))
+            |location: PackLocation| (self.tree.pack(location.pack as usize), location.offset_bytes.into());
+        Some((self.tree.entry(index), self.locations[index].map(in_pack)))
     }
 
     /// The files in the byte order of their paths, without those at the start that `skip` selects.

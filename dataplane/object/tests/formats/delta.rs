@@ -2,8 +2,8 @@
 
 use proptest::prelude::*;
 use velo_object::{
-    BlobId, Compression, Delta, DeltaBuilder, DeltaError, Named, Outboard, OutboardBuilder, PIECE_BYTES,
-    PieceEncoder, Pieces, chaining_value,
+    BlobId, Compression, Delta, DeltaBuilder, DeltaError, Outboard, OutboardBuilder, PIECE_BYTES,
+    PieceEncoder, Pieces, SizedBlob, chaining_value,
 };
 
 use crate::sample;
@@ -25,7 +25,7 @@ fn piece(content: &[u8], index: u64, len: usize) -> Vec<u8> {
 /// Returns the encoded delta, and the target id derived from the base's outboard.
 pub fn encode(base: &[u8], new: &[u8], page_bytes: u32, compression: Compression) -> (Vec<u8>, BlobId) {
     let pieces = Pieces::new(new.len() as u64);
-    let own = Delta::first_own_piece(base.len() as u64, new.len() as u64);
+    let own = Delta::first_required_piece(base.len() as u64, new.len() as u64);
     let mut outboard = match outboard(base) {
         Some(base) => OutboardBuilder::based_on(&base, new.len() as u64),
         None => OutboardBuilder::new(new.len() as u64),
@@ -59,7 +59,7 @@ pub fn encode(base: &[u8], new: &[u8], page_bytes: u32, compression: Compression
         bytes.extend_from_slice(&body);
     }
     let id = if pieces.count() == 1 { only } else { outboard.finish().id() };
-    let target = Named { blob: id, size_bytes: new.len() as u64 };
+    let target = SizedBlob { blob: id, size_bytes: new.len() as u64 };
     bytes.extend(builder.finish(sample::name(base), target, page_bytes).1);
     (bytes, id)
 }

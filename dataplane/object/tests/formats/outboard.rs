@@ -20,7 +20,7 @@ fn check(content: &[u8]) {
     };
     if content.len() as u64 <= PIECE_BYTES {
         assert_eq!(Outboard::encoded_bytes(content.len() as u64), 0);
-        let verified = Verified::check(content, content.len(), Expected::Whole(plain)).expect("its own hash");
+        let verified = Verified::check(content, content.len(), Expected::Blob(plain)).expect("its own hash");
         assert_eq!(verified.proves_size_bytes(), Some(content.len() as u64));
         return;
     }

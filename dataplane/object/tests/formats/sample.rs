@@ -4,8 +4,8 @@ use std::collections::BTreeMap;
 use std::convert::Infallible;
 
 use velo_object::{
-    BlobId, EntryKind, Named, Outboard, OutboardBuilder, PACKED_FILE_BYTES, PackBuilder, PackStep, Pieces,
-    Tree, TreeBuilder, TreeError, chaining_value, path_order,
+    BlobId, EntryKind, Outboard, OutboardBuilder, PACKED_FILE_BYTES, PackBuilder, PackStep, Pieces,
+    SizedBlob, Tree, TreeBuilder, TreeError, chaining_value, path_order,
 };
 
 /// Returns `len` pseudorandom bytes.
@@ -61,7 +61,7 @@ pub fn tree(directory: &Directory) -> (Vec<Vec<u8>>, Built) {
         })
         .map(|(_, (_, content, _))| content.as_slice());
     let packs = packs(small);
-    let named: Vec<Named> = packs.iter().map(|pack| name(pack)).collect();
+    let named: Vec<SizedBlob> = packs.iter().map(|pack| name(pack)).collect();
     let mut builder = TreeBuilder::new();
     // The order in which entries come does not matter: give them in another one.
     for (path, (kind, content, mtime_ns)) in directory.iter().rev() {
@@ -78,15 +78,15 @@ pub fn tree(directory: &Directory) -> (Vec<Vec<u8>>, Built) {
 }
 
 /// The id and the size of `content`.
-pub fn name(content: &[u8]) -> Named {
-    Named { blob: BlobId::of(content), size_bytes: content.len() as u64 }
+pub fn name(content: &[u8]) -> SizedBlob {
+    SizedBlob { blob: BlobId::of(content), size_bytes: content.len() as u64 }
 }
 
 /// Rebuilds a table from its entries, which must give the same bytes.
 pub fn rebuild<B: AsRef<[u8]>>(tree: &Tree<B>) -> Tree<Vec<u8>> {
     let mut builder = TreeBuilder::new();
     for entry in tree.iter() {
-        let content = Named { blob: entry.blob, size_bytes: entry.size_bytes };
+        let content = SizedBlob { blob: entry.blob, size_bytes: entry.size_bytes };
         match entry.kind {
             EntryKind::Directory => builder.directory(entry.path, entry.mtime_ns),
             kind => builder.content(entry.path, kind, content, entry.mtime_ns),

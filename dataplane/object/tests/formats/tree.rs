@@ -2,7 +2,9 @@
 
 use proptest::prelude::*;
 use velo_object::tree::{MAX_ENTRIES, PathError, is_under, path_order};
-use velo_object::{BlobId, EntryKind, Lookup, MAX_BLOB_BYTES, Named, Readers, Tree, TreeBuilder, TreeError};
+use velo_object::{
+    BlobId, EntryKind, Lookup, MAX_BLOB_BYTES, Readers, SizedBlob, Tree, TreeBuilder, TreeError,
+};
 
 use crate::outboard::{corrupt, corruptions};
 use crate::sample::{self, Directory, rebuild};
@@ -11,7 +13,7 @@ use crate::sample::{self, Directory, rebuild};
 #[derive(Clone)]
 struct Raw {
     entries: Vec<RawEntry>,
-    packs: Vec<Named>,
+    packs: Vec<SizedBlob>,
 }
 
 #[derive(Clone)]
@@ -172,7 +174,7 @@ fn records_that_are_refused() {
 fn read_restrictions_round_trip() {
     let build = |restrict: bool| {
         let mut builder = TreeBuilder::new();
-        let large = |seed: &[u8]| Named { blob: BlobId::of(seed), size_bytes: 1 << 20 };
+        let large = |seed: &[u8]| SizedBlob { blob: BlobId::of(seed), size_bytes: 1 << 20 };
         for (path, kind, readers) in [
             (&b"all"[..], EntryKind::File, Readers::Everybody),
             (b"group", EntryKind::File, Readers::Group),
@@ -261,11 +263,11 @@ fn pack_lists_that_are_refused() {
     let small = Raw::files(&[b"a", b"b"]).with(|raw| {
         raw.entries[0].size = 5;
         raw.entries[1].size = 7;
-        raw.packs = vec![Named { blob: BlobId::of(b"pack"), size_bytes: 5 + 7 + 2 * 36 + 8 }];
+        raw.packs = vec![SizedBlob { blob: BlobId::of(b"pack"), size_bytes: 5 + 7 + 2 * 36 + 8 }];
     });
     Tree::parse(small.encode()).expect("good");
     let pack = small.packs[0];
-    let other = Named { blob: BlobId::of(b"other"), ..pack };
+    let other = SizedBlob { blob: BlobId::of(b"other"), ..pack };
     for packs in [vec![], vec![pack, other], vec![pack, pack]] {
         let found = packs.len() as u64;
         let raw = small.clone().with(|raw| raw.packs = packs);
@@ -283,8 +285,8 @@ fn pack_lists_that_are_refused() {
         }
         let size = |count: u64| count * ((128 << 10) + 36) + 8;
         raw.packs = vec![
-            Named { blob: BlobId::of(b"1"), size_bytes: size(767) },
-            Named { blob: BlobId::of(b"2"), size_bytes: size(33) },
+            SizedBlob { blob: BlobId::of(b"1"), size_bytes: size(767) },
+            SizedBlob { blob: BlobId::of(b"2"), size_bytes: size(33) },
         ];
     });
     Tree::parse(many.encode()).expect("good");
@@ -302,7 +304,7 @@ fn everything_can_be_found() {
         let entry = tree.find(path).expect("an entry");
         assert_eq!((entry.path, entry.kind, entry.mtime_ns), (path.as_slice(), *kind, *mtime_ns));
         if entry.has_content() {
-            assert_eq!(Named { blob: entry.blob, size_bytes: entry.size_bytes }, sample::name(content));
+            assert_eq!(SizedBlob { blob: entry.blob, size_bytes: entry.size_bytes }, sample::name(content));
         }
     }
     for absent in [b"".as_slice(), b"bin", b"copy", b"copy/of", b"zzz", b"READM", b"bin/", b"bin/run/x"] {

@@ -5,7 +5,7 @@ use std::collections::binary_heap::PeekMut;
 use std::collections::{BinaryHeap, HashMap};
 use std::net::SocketAddr;
 
-use velo_fabric::packet::port::{Arrival, Departure, Ecn};
+use velo_fabric::packet::port::{Ecn, RxDatagram, TxDatagram};
 use velo_fabric::packet::protocol::Timestamp;
 
 use super::link::{Link, LinkCounters, LinkState, Outcome};
@@ -34,7 +34,7 @@ pub struct Delivery<'a> {
     /// The receiving host.
     pub to: Host,
     /// The datagram.
-    pub arrival: Arrival<'a>,
+    pub arrival: RxDatagram<'a>,
 }
 
 #[derive(Debug)]
@@ -211,7 +211,7 @@ impl Network {
         &mut self,
         now: Timestamp,
         from: Host,
-        fill: impl FnOnce(&mut [u8]) -> Option<Departure>,
+        fill: impl FnOnce(&mut [u8]) -> Option<TxDatagram>,
     ) -> bool {
         self.recycle();
         self.now = self.now.max(now);
@@ -278,7 +278,7 @@ impl Network {
         };
         self.borrowed = Some(id);
         let Packet { bytes, len, from, host, ecn, .. } = &mut self.packets[id as usize];
-        let arrival = Arrival { from: *from, datagram: &mut bytes[..*len], ecn: *ecn };
+        let arrival = RxDatagram { from: *from, datagram: &mut bytes[..*len], ecn: *ecn };
         Some(Delivery { at, to: *host, arrival })
     }
 

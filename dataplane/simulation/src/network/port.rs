@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use parking_lot::Mutex;
-use velo_fabric::packet::port::{Arrival, Departure, Ecn, Port, PortCaps, PortCounters};
+use velo_fabric::packet::port::{Ecn, Port, PortCaps, PortCounters, RxDatagram, TxDatagram};
 use velo_fabric::packet::protocol::Timestamp;
 
 use super::hosts::{Host, Network};
@@ -119,7 +119,7 @@ impl Port for SimulatedPort {
         self.shared.lock().network.address(self.host)
     }
 
-    fn rx_burst(&mut self, callback: &mut dyn FnMut(Arrival<'_>)) -> io::Result<usize> {
+    fn rx_burst(&mut self, callback: &mut dyn FnMut(RxDatagram<'_>)) -> io::Result<usize> {
         let index = self.host.index();
         let mut count = 0;
         self.shared.lock().catch_up();
@@ -129,13 +129,13 @@ impl Port for SimulatedPort {
             count += 1;
             self.counters.rx_datagrams += 1;
             self.counters.rx_bytes += received.bytes.len() as u64;
-            callback(Arrival { from: received.from, datagram: &mut received.bytes, ecn: received.ecn });
+            callback(RxDatagram { from: received.from, datagram: &mut received.bytes, ecn: received.ecn });
             self.shared.lock().spare.push(received.bytes);
         }
         Ok(count)
     }
 
-    fn tx_burst(&mut self, fill: &mut dyn FnMut(&mut [u8]) -> Option<Departure>) -> io::Result<usize> {
+    fn tx_burst(&mut self, fill: &mut dyn FnMut(&mut [u8]) -> Option<TxDatagram>) -> io::Result<usize> {
         let mut shared = self.shared.lock();
         shared.catch_up();
         let now = shared.network.now();

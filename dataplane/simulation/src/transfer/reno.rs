@@ -3,7 +3,7 @@
 
 use std::collections::BTreeSet;
 
-use velo_fabric::packet::port::{Departure, Ecn};
+use velo_fabric::packet::port::{Ecn, TxDatagram};
 use velo_fabric::packet::protocol::Timestamp;
 
 use crate::network::{Host, Network};
@@ -104,7 +104,7 @@ impl Reno {
             let back = network.address(self.sender);
             network.send(Timestamp(now), self.receiver, |space| {
                 space[..HEADER_BYTES].copy_from_slice(&bytes[..HEADER_BYTES]);
-                Some(Departure { to: back, len: ACK_BYTES, ecn: Ecn::NotCapable, probe: false })
+                Some(TxDatagram { to: back, len: ACK_BYTES, ecn: Ecn::NotCapable, probe: false })
             });
         } else if to == self.sender {
             self.again.remove(&number);
@@ -148,7 +148,7 @@ impl Reno {
             network.send(Timestamp(now), self.sender, |space| {
                 space[..8].copy_from_slice(&number.to_le_bytes());
                 space[8..16].copy_from_slice(&now.to_le_bytes());
-                Some(Departure { to, len: SEGMENT_BYTES + HEADER_BYTES, ecn: Ecn::NotCapable, probe: false })
+                Some(TxDatagram { to, len: SEGMENT_BYTES + HEADER_BYTES, ecn: Ecn::NotCapable, probe: false })
             });
         }
         self.timer = now + (2 * self.rtt_ns).max(200_000_000);

@@ -6,12 +6,12 @@ use std::net::{Ipv4Addr, SocketAddr, SocketAddrV4};
 use std::time::Duration;
 
 use velo_fabric::packet::limits::{READS_PER_PATH, WINDOW_MAX_BYTES};
-use velo_fabric::packet::port::{Arrival, ScatterTarget};
+use velo_fabric::packet::port::{RxDatagram, ScatterTarget};
 use velo_fabric::packet::protocol::seal::{PathKeys, PathName, PathSecret, Role};
 use velo_fabric::packet::protocol::{Endpoint, EndpointOptions, Event, NewPath, Timestamp};
 use velo_fabric::pool::{BUFFER_BYTES, Pool};
-use velo_fabric::supply::{Answer, Ask, Loaded, LoadedBytes, RequestId};
-use velo_fabric::{Completion, PathId, Read, Refusal, What};
+use velo_fabric::source::{LoadRequest, LoadResponse, Loaded, LoadedBytes, RequestId};
+use velo_fabric::{Completion, PathId, Read, ReadKind, Refusal};
 use velo_object::NodeId;
 
 use super::content::{BLOB, piece};
@@ -39,9 +39,9 @@ struct Fetch {
 struct Content {
     buffers: usize,
     load_ns: u64,
-    waiting: VecDeque<Ask>,
+    waiting: VecDeque<LoadRequest>,
     /// Reads that are being loaded, and when each is ready.
-    loading: VecDeque<(u64, Ask)>,
+    loading: VecDeque<(u64, LoadRequest)>,
     held: Vec<RequestId>,
 }
 
@@ -66,7 +66,7 @@ impl Content {
         self.loading.front().map_or(u64::MAX, |(at, _)| *at)
     }
 
-    fn answer(&mut self, now: u64) -> Option<Answer> {
+    fn poll_response(&mut self, now: u64) -> Option<LoadResponse> {
         let (_, request) = if self.next_response() <= now { self.loading.pop_front()? } else { return None };
         let result = if request.blob == BLOB && request.offset_bytes.is_multiple_of(BUFFER_BYTES as u64) {
             let bytes = LoadedBytes::Shared(piece(request.offset_bytes / BUFFER_BYTES as u64).clone());
@@ -74,7 +74,7 @@ impl Content {
         } else {
             Err(Refusal::NotHere)
         };
-        Some(Answer { id: request.id, result })
+        Some(LoadResponse { id: request.id, result })
     }
 }
 
@@ -330,8 +330,8 @@ impl World {
             let station = &mut self.stations[index];
             if let Some(event) = station.endpoint.poll_event() {
                 self.event(index, event);
-            } else if let Some(response) = station.content.answer(now.0) {
-                station.endpoint.answer(now, response);
+            } else if let Some(response) = station.content.poll_response(now.0) {
+                station.endpoint.respond(now, response);
             } else {
                 break;
             }
@@ -356,7 +356,7 @@ impl World {
     fn event(&mut self, index: usize, event: Event) {
         let now = Timestamp(self.now);
         match event {
-            Event::Ask(request) => {
+            Event::Request(request) => {
                 let content = &mut self.stations[index].content;
                 content.waiting.push_back(request);
                 content.start_loading(now.0);
@@ -408,7 +408,8 @@ impl World {
             let offset_bytes = fetch.next * BUFFER_BYTES as u64;
             let len = (fetch.bytes - offset_bytes).min(BUFFER_BYTES as u64) as u32;
             let Some(buffer) = self.pool.take() else { return };
-            let read = Read { tag: fetch.next, blob: BLOB, what: What::Blob, offset_bytes, len, buffer };
+            let read =
+                Read { tag: fetch.next, blob: BLOB, read_kind: ReadKind::Blob, offset_bytes, len, buffer };
             let endpoint = &mut self.stations[fetch.station].endpoint;
             if endpoint.post_read(Timestamp(self.now), fetch.path, read).is_err() {
                 return;
@@ -457,8 +458,8 @@ impl World {
 
 /// Receives like a port that writes payloads directly to their destination: it writes whatever arrives, and
 /// may overwrite the space behind.
-fn receive(endpoint: &mut Endpoint, now: Timestamp, arrival: Arrival<'_>) {
-    let Arrival { from, datagram, ecn } = arrival;
+fn receive(endpoint: &mut Endpoint, now: Timestamp, arrival: RxDatagram<'_>) {
+    let RxDatagram { from, datagram, ecn } = arrival;
     if let Some(ScatterTarget { head_bytes, payload_bytes, space }) = endpoint.scatter_target()
         && let Some((head, payload)) = datagram.split_at_mut_checked(head_bytes)
     {
@@ -472,8 +473,8 @@ fn receive(endpoint: &mut Endpoint, now: Timestamp, arrival: Arrival<'_>) {
         }
         if fits && scattered > 0 && endpoint.is_expected(0, head) {
             payload.fill(0);
-            return endpoint.handle_batch(now, Arrival { from, datagram, ecn }, head_bytes + scattered, 1);
+            return endpoint.handle_batch(now, RxDatagram { from, datagram, ecn }, head_bytes + scattered, 1);
         }
     }
-    endpoint.handle_datagram(now, Arrival { from, datagram, ecn });
+    endpoint.handle_datagram(now, RxDatagram { from, datagram, ecn });
 }

@@ -11,7 +11,7 @@ use std::time::{Duration, Instant};
 use velo_fabric::packet::port::{Ecn, Port};
 use velo_fabric::packet::protocol::frame::{CloseReason, Credit, Data, Message, ReadRequest};
 use velo_fabric::packet::protocol::seal::{Cipher, PathKeys, PathName, PathSecret, Protection, Role, Sealer};
-use velo_fabric::{Refusal, What};
+use velo_fabric::{ReadKind, Refusal};
 use velo_object::BlobId;
 use velo_simulation::capture::{Capture, PcapWriter};
 use velo_simulation::network::{Clock, Link, Network, SimulatedPort};
@@ -29,7 +29,7 @@ fn messages() -> [Message; 8] {
             slot: 7,
             read: 1_001,
             blob: BlobId::from_bytes([0xab; 32]),
-            what: What::Outboard,
+            read_kind: ReadKind::Outboard,
             offset_bytes: 1 << 40,
             len: 65_536,
             segment_bytes: 1_396,
@@ -310,7 +310,7 @@ fn a_port_is_captured_both_ways() {
         }
         while received == 0 {
             assert!(start.elapsed().as_secs() < 20, "nothing arrived");
-            let mut callback = |arrival: velo_fabric::packet::port::Arrival<'_>| {
+            let mut callback = |arrival: velo_fabric::packet::port::RxDatagram<'_>| {
                 assert_eq!(arrival.datagram, frame);
                 arrival.datagram.fill(0);
             };

@@ -6,7 +6,7 @@ mod network;
 
 use std::net::SocketAddr;
 
-use velo_fabric::packet::port::{Departure, Ecn};
+use velo_fabric::packet::port::{Ecn, TxDatagram};
 
 /// The address of a host of the tests.
 pub(crate) fn address(host: u8) -> SocketAddr {
@@ -14,7 +14,7 @@ pub(crate) fn address(host: u8) -> SocketAddr {
 }
 
 /// Writes `bytes` as a datagram to `to`.
-pub(crate) fn write(space: &mut [u8], to: SocketAddr, bytes: &[u8]) -> Option<Departure> {
+pub(crate) fn write(space: &mut [u8], to: SocketAddr, bytes: &[u8]) -> Option<TxDatagram> {
     space[..bytes.len()].copy_from_slice(bytes);
-    Some(Departure { to, len: bytes.len(), ecn: Ecn::Capable, probe: false })
+    Some(TxDatagram { to, len: bytes.len(), ecn: Ecn::Capable, probe: false })
 }

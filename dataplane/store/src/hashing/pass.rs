@@ -7,7 +7,7 @@ use std::sync::atomic::AtomicU64;
 use std::sync::atomic::Ordering::Relaxed;
 
 use velo_files::PieceWriter;
-use velo_files::cores::{Buffers, on_all_cores};
+use velo_files::cores::{Buffers, parallel_map};
 use velo_files::extents::{data_ranges, has_no_data};
 use velo_object::{
     BlobId, Outboard, OutboardBuilder, PIECE_BYTES, Pieces, chaining_value, hole_chaining_value,
@@ -102,7 +102,7 @@ fn hash_each(
         each(Some(bytes), range.start)?;
         Ok(value)
     };
-    let values = on_all_cores(pieces.count(), threads, buffers, &piece)?;
+    let values = parallel_map(pieces.count(), threads, buffers, &piece)?;
     let mut builder = OutboardBuilder::new(size_bytes);
     values.into_iter().for_each(|(index, value)| builder.set(index, value));
     let outboard = builder.finish();

@@ -4,7 +4,7 @@ use std::fs::{self, File};
 use std::sync::Arc;
 use std::time::Duration;
 
-use velo_files::stamp::{Stamp, can_tell, is_in_memory, is_written_to, settle};
+use velo_files::stamp::{Stamp, has_precise_timestamps, is_on_tmpfs, may_have_writer, settle};
 use velo_object::{BlobId, Pieces};
 
 use crate::error::At as _;
@@ -45,7 +45,7 @@ impl InPlace {
         }
         let reference = Arc::new(Reference::at_path(old.id, stamp, path.to_owned()));
         let file = reference.open()?;
-        if !can_tell(&*file) || !settle(&stamp) || is_written_to(&file) {
+        if !has_precise_timestamps(&*file) || !settle(&stamp) || may_have_writer(&file) {
             return Ok(());
         }
         if self.holds_blob(old, &file)? {
@@ -78,7 +78,7 @@ impl InPlace {
         let same = candidates()
             .find(|location| location.stamp == stamp && self.references.probe(location) == State::Same);
         let Some(reference) = same else { return false };
-        if !is_in_memory(file) {
+        if !is_on_tmpfs(file) {
             return true;
         }
         let holds = reference.open().and_then(|file| self.holds_blob(&reference, &file));

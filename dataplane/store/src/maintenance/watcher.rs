@@ -133,7 +133,7 @@ mod tests {
     use std::fs::{self, File};
 
     use super::*;
-    use crate::{Offered, Store, StoreOptions};
+    use crate::{OfferedFile, Store, StoreOptions};
 
     #[test]
     fn events_name_the_blobs_of_a_file_or_of_a_directory() {
@@ -145,7 +145,9 @@ mod tests {
             let (path, content) = (model.join(byte.to_string()), vec![byte; 2 << 20]);
             fs::write(&path, &content).expect("free space");
             let file = File::open(path).expect("a file");
-            store.refer(vec![Offered { file, blob: BlobId::of(&content), mtime_ns: 0 }]).expect("kept")[0]
+            store
+                .register_in_place(vec![OfferedFile { file, blob: BlobId::of(&content), mtime_ns: 0 }])
+                .expect("kept")[0]
         });
         let (mut watches, mut added) = (Watches::default(), HashSet::new());
         watches.update(&store.0.references, &mut added);

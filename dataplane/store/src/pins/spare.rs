@@ -9,7 +9,7 @@ use std::collections::HashSet;
 use std::sync::Arc;
 
 use parking_lot::Mutex;
-use velo_files::stamp::is_in_memory;
+use velo_files::stamp::is_on_tmpfs;
 use velo_object::{BlobId, Pieces};
 
 use crate::StoreError;
@@ -95,7 +95,7 @@ impl Spares {
     /// Whether this is a spare copy that may be deleted only after [`Self::verify_original`].
     pub fn has_unproven_original(&self, id: &BlobId) -> bool {
         let is_proven = |location: &Arc<Reference>| {
-            location.state() == State::Same && location.open().is_ok_and(|file| !is_in_memory(&*file))
+            location.state() == State::Same && location.open().is_ok_and(|file| !is_on_tmpfs(&*file))
         };
         self.is_spare(id) && self.pins.protects(id) && !self.references.locations(id).iter().any(is_proven)
     }

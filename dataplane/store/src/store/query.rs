@@ -15,7 +15,10 @@ use crate::lookup::BlobSource;
 use crate::references::reference::Reference;
 use crate::staging::Staging;
 use crate::store::Store;
-use crate::{BlobFile, BlobStat, Counters, DiskUsage, Have, Location, Served, StoreError, Usage, What};
+use crate::{
+    AvailablePieces, BlobFile, BlobPart, BlobStat, Counters, DiskUsage, Location, ServedRange, StoreError,
+    Usage,
+};
 
 impl Store {
     /// Whether a blob is complete, in the store or in an available file outside it.
@@ -122,27 +125,29 @@ impl Store {
     ///
     /// # Errors
     /// [`StoreError::Database`], [`StoreError::Io`].
-    pub fn have(&self, id: &BlobId) -> Result<Option<Have>, StoreError> {
+    pub fn have(&self, id: &BlobId) -> Result<Option<AvailablePieces>, StoreError> {
         self.0.checker.check_for_peer(id)?;
         Ok(self.0.lookup.find(id, || self.0.transfers.staging_unless_busy(id))?.map(|found| match found {
             BlobSource::Complete(located) => {
                 let (size_bytes, count) = (located.size_bytes, Pieces::new(located.size_bytes).count());
                 let holes = self.0.catalog.known_holes(located).unwrap_or_else(|_| PieceSet::new(count));
-                Have { size_bytes, have: PieceSet::full(count), holes }
+                AvailablePieces { size_bytes, have: PieceSet::full(count), holes }
             }
             BlobSource::Referenced(reference) => {
                 let (size_bytes, count) =
                     (reference.size_bytes(), Pieces::new(reference.size_bytes()).count());
                 let holes = reference.open_sparse().and_then(|file| holes(&file, size_bytes).ok());
-                Have {
+                AvailablePieces {
                     size_bytes,
                     have: PieceSet::full(count),
                     holes: holes.unwrap_or_else(|| PieceSet::new(count)),
                 }
             }
-            BlobSource::Partial(staging) => {
-                Have { size_bytes: staging.size_bytes(), have: staging.have(), holes: staging.holes() }
-            }
+            BlobSource::Partial(staging) => AvailablePieces {
+                size_bytes: staging.size_bytes(),
+                have: staging.have(),
+                holes: staging.holes(),
+            },
         }))
     }
 
@@ -180,9 +185,14 @@ impl Store {
     /// an earlier process must have been loaded, for example by [`Store::have`].
     ///
     /// # Errors
-    /// [`StoreError::NotFound`], [`StoreError::NotHere`] (also while a damaged outboard is rebuilt),
+    /// [`StoreError::NotFound`], [`StoreError::RangeUnavailable`] (also while a damaged outboard is rebuilt),
     /// [`StoreError::Io`].
-    pub fn serve(&self, id: &BlobId, blob_part: What, range: Range<u64>) -> Result<Served, StoreError> {
+    pub fn serve(
+        &self,
+        id: &BlobId,
+        blob_part: BlobPart,
+        range: Range<u64>,
+    ) -> Result<ServedRange, StoreError> {
         self.0.server.serve(id, blob_part, range)
     }
 

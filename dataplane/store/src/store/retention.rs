@@ -7,7 +7,7 @@ use crate::pins::chains::{ChainPin, blob_root};
 use crate::pins::{BY_CALLER, BY_POLICY, BY_USER, BY_WATCH};
 use crate::remove::RootRemoval;
 use crate::store::Store;
-use crate::{Removed, StoreError};
+use crate::{RemovalStats, StoreError};
 
 impl Store {
     /// Returns an empty hold.
@@ -29,7 +29,7 @@ impl Store {
     ///
     /// # Errors
     /// As for [`Store::pin`].
-    pub fn keep(&self, root: ObjectId) -> Result<(), StoreError> {
+    pub fn pin_for_policy(&self, root: ObjectId) -> Result<(), StoreError> {
         self.pin_by(root, BY_POLICY)
     }
 
@@ -77,7 +77,7 @@ impl Store {
     ///
     /// # Errors
     /// [`StoreError::Closed`], [`StoreError::Database`].
-    pub fn release(&self, root: ObjectId) -> Result<bool, StoreError> {
+    pub fn unpin_for_policy(&self, root: ObjectId) -> Result<bool, StoreError> {
         let _guard = self.0.change_lock.acquire()?;
         self.0.pins.unpin(root, BY_POLICY)
     }
@@ -100,7 +100,7 @@ impl Store {
     }
 
     /// The roots that policies keep here, in order.
-    pub fn kept(&self) -> Vec<ObjectId> {
+    pub fn policy_pins(&self) -> Vec<ObjectId> {
         self.0.pins.pinned_by(BY_POLICY)
     }
 
@@ -113,7 +113,7 @@ impl Store {
     ///
     /// # Errors
     /// [`StoreError::Closed`], [`StoreError::Database`], [`StoreError::Io`].
-    pub fn forget(&self, ids: &[BlobId]) -> Result<Removed, StoreError> {
+    pub fn remove_cached(&self, ids: &[BlobId]) -> Result<RemovalStats, StoreError> {
         self.0.remover.remove_cached(ids)
     }
 
@@ -122,8 +122,8 @@ impl Store {
     ///
     /// # Errors
     /// [`StoreError::NotFound`] if the root is neither pinned, stored nor being received;
-    /// [`StoreError::Kept`] if a policy pins it; [`StoreError::Database`], [`StoreError::Io`].
-    pub fn remove(&self, root: ObjectId) -> Result<Removed, StoreError> {
+    /// [`StoreError::PinnedByPolicy`] if a policy pins it; [`StoreError::Database`], [`StoreError::Io`].
+    pub fn remove(&self, root: ObjectId) -> Result<RemovalStats, StoreError> {
         let RootRemoval { removed, was_pinned, absent } = self.0.remover.remove_root(root)?;
         let mut abandoned = false;
         for id in absent {

@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use velo_object::{BlobId, Outboard};
 
-use crate::in_place::Offered;
+use crate::in_place::OfferedFile;
 use crate::put::Put;
 use crate::staging::Staging;
 use crate::store::Store;
@@ -102,16 +102,16 @@ impl Store {
     ///
     /// # Errors
     /// [`StoreError::Mismatch`] if a file has other content, [`StoreError::SourceChanged`],
-    /// [`StoreError::Full`], [`StoreError::Lost`], [`StoreError::Io`]. Some of the other files may have been
+    /// [`StoreError::Full`], [`StoreError::LostWrite`], [`StoreError::Io`]. Some of the other files may have been
     /// kept.
-    pub fn refer(&self, files: Vec<Offered>) -> Result<Vec<BlobId>, StoreError> {
-        self.0.in_place.refer(files)
+    pub fn register_in_place(&self, files: Vec<OfferedFile>) -> Result<Vec<BlobId>, StoreError> {
+        self.0.in_place.register(files)
     }
 
     /// Returns the blobs that this node keeps in exactly these files. A file is read only if its timestamps
     /// do not prove that it is unchanged.
-    pub fn referred(&self, files: &[Offered]) -> Vec<BlobId> {
-        self.0.in_place.referred(files)
+    pub fn find_in_place(&self, files: &[OfferedFile]) -> Vec<BlobId> {
+        self.0.in_place.find_registered(files)
     }
 
     /// Copies a blob that was just received into a caller's file into the store. Returns false if there is no
@@ -124,7 +124,7 @@ impl Store {
     }
 
     /// Closes received files that their callers will not register.
-    pub fn let_go(&self, blobs: &[BlobId]) {
+    pub fn release_received(&self, blobs: &[BlobId]) {
         self.0.references.release_held(blobs);
     }
 }

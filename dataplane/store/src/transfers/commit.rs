@@ -78,12 +78,12 @@ impl Committer {
         }
         match self.publisher.make_visible(&staged_files, None) {
             Ok(()) => ready.into_iter().for_each(|(staging, phase)| self.finish(staging, phase)),
-            Err(StoreError::Lost { path, error }) => {
+            Err(StoreError::LostWrite { path, error }) => {
                 for (staging, phase) in ready {
                     self.abandon_invalid(staging, phase);
                     lost.insert(
                         staging.id(),
-                        StoreError::Lost { path: path.clone(), error: clone_io_error(&error) },
+                        StoreError::LostWrite { path: path.clone(), error: clone_io_error(&error) },
                     );
                 }
             }

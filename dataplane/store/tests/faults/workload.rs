@@ -11,7 +11,7 @@ use std::path::Path;
 
 use rustix::fs::SeekFrom;
 use velo_object::{BlobId, EntryKind, Expected, ObjectId, ObjectKind, Outboard, TreeBuilder, Verified};
-use velo_store::{ChainPin, ServedContent, StageKind, Store, StoreError, StoreOptions, What};
+use velo_store::{BlobPart, ChainPin, ServedContent, StageKind, Store, StoreError, StoreOptions};
 
 use crate::fixtures::*;
 
@@ -121,7 +121,7 @@ fn receive(store: &Store, content: &[u8], outboard: Option<&Outboard>) -> Result
 }
 
 fn read_back(store: &Store, id: &BlobId) -> Result<(), StoreError> {
-    let served = store.serve(id, What::Blob, 0..u64::MAX)?;
+    let served = store.serve(id, BlobPart::Blob, 0..u64::MAX)?;
     let opened = store.open_blob(id, false)?;
     let ServedContent::File { file, offset_bytes } = &served.content else { panic!("in memory") };
     for (file, offset_bytes) in [(&**file, *offset_bytes), (&opened.file, opened.offset_bytes)] {
@@ -150,7 +150,7 @@ fn adopt(store: &Store, dir: &Path, file: &File) {
     let mut lost = false;
     let adopted = retry_once("adopting", || {
         store.adopt(file, 5000).inspect_err(|error| {
-            lost |= matches!(error, StoreError::Lost { path, .. } if path.starts_with(&staging));
+            lost |= matches!(error, StoreError::LostWrite { path, .. } if path.starts_with(&staging));
         })
     });
     // This call may be the one that fails.
@@ -259,7 +259,7 @@ pub fn run_many(dir: &Path) {
     let mut lost = 0;
     for (content, result) in contents.iter().zip(results) {
         if let Err(error) = result {
-            assert!(matches!(error, StoreError::Lost { .. }), "{error}");
+            assert!(matches!(error, StoreError::LostWrite { .. }), "{error}");
             assert!(
                 store.have(&BlobId::of(content)).expect("index").is_none(),
                 "what is lost is still believed to be here"

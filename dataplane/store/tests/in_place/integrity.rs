@@ -103,10 +103,10 @@ fn timestamps_on_tmpfs_prove_nothing() {
     let path = write(&user_dir, "model", &noise(2 << 20, 2));
     let blob = put_in_place(&store, &path);
     fs::hard_link(stored_path(&dir, &linked), user_dir.path().join("link")).expect("a link");
-    let offered = [Offered { file: File::open(path).expect("a file"), blob, mtime_ns: 0 }];
+    let offered = [OfferedFile { file: File::open(path).expect("a file"), blob, mtime_ns: 0 }];
     for round in 1..=2 {
         read(&store, &linked);
-        assert_eq!(store.referred(&offered), [blob]);
+        assert_eq!(store.find_in_place(&offered), [blob]);
         assert_eq!(store.counters().rechecked_bytes, round * (4 << 20));
     }
 }
@@ -310,6 +310,6 @@ fn a_file_that_is_truncated_while_a_peer_reads_it_is_quarantined() {
     assert!(store.have(&id).expect("index").is_some() && served(&store, &id).is_some());
     edit(&stored_path(&dir, &id), 5);
     fs::write(stored_path(&dir, &id), b"short").expect("writable");
-    wait_until(|| matches!(store.serve(&id, What::Blob, 0..1 << 20), Err(StoreError::NotFound(_))));
+    wait_until(|| matches!(store.serve(&id, BlobPart::Blob, 0..1 << 20), Err(StoreError::NotFound(_))));
     wait_until(|| store.counters().quarantined == 1);
 }

@@ -15,12 +15,12 @@ use std::time::{Duration, Instant};
 use fixtures::*;
 use tempfile::TempDir;
 use velo_object::{BlobId, ObjectId, ObjectKind, TreeBuilder};
-use velo_store::{Offered, StageKind, Store, StoreError, What};
+use velo_store::{BlobPart, OfferedFile, StageKind, Store, StoreError};
 
 /// Returns directories for a store and for a user's files, or `None` without reliable timestamps.
 fn store_and_user_dirs() -> Option<(TempDir, TempDir)> {
     let (dir, user_dir) = (tempdir(), tempdir());
-    let can_tell = velo_files::stamp::can_tell(File::open(user_dir.path()).expect("a folder"));
+    let can_tell = velo_files::stamp::has_precise_timestamps(File::open(user_dir.path()).expect("a folder"));
     if !can_tell {
         eprintln!(
             "SKIP: files in place: the temporary folder lies on a file system that is not known to tell of changes"
@@ -46,7 +46,7 @@ fn put_in_place(store: &Store, path: &Path) -> BlobId {
 /// Reads a blob as a peer.
 fn served(store: &Store, id: &BlobId) -> Option<Vec<u8>> {
     let size_bytes = store.stat(id).expect("index")?.size_bytes;
-    Some(served_bytes(&store.serve(id, What::Blob, 0..size_bytes).ok()?))
+    Some(served_bytes(&store.serve(id, BlobPart::Blob, 0..size_bytes).ok()?))
 }
 
 /// Bytes that the store's own files take.
@@ -112,7 +112,7 @@ fn a_changed_or_deleted_file_is_not_used() {
         assert!(store.has(&id).expect("index"), "{case}");
         change(&path);
         assert!(!store.has(&id).expect("index"), "{case}");
-        assert!(matches!(store.serve(&id, What::Blob, 0..10), Err(StoreError::NotFound(_))), "{case}");
+        assert!(matches!(store.serve(&id, BlobPart::Blob, 0..10), Err(StoreError::NotFound(_))), "{case}");
         assert!(matches!(store.open_blob(&id, true), Err(StoreError::NotFound(_))), "{case}");
         assert_eq!(store.list(None, 10).expect("index"), [], "{case}");
         assert_eq!(store.verify(|_| ControlFlow::Continue(())).expect("readable").damaged, [], "{case}");
@@ -142,8 +142,8 @@ fn a_file_stays_in_use_after_chmod() {
     fs::set_permissions(&path, fs::Permissions::from_mode(0o400)).expect("a mode");
     fs::hard_link(&path, user_dir.path().join("link")).expect("a link");
     assert_eq!(served(&store, &id), Some(content));
-    let offered = [Offered { file: File::open(&path).expect("a file"), blob: id, mtime_ns: 0 }];
-    assert_eq!(store.referred(&offered), [id]);
+    let offered = [OfferedFile { file: File::open(&path).expect("a file"), blob: id, mtime_ns: 0 }];
+    assert_eq!(store.find_in_place(&offered), [id]);
     assert!(store.counters().rechecked_bytes >= 3 << 20);
 }
 
@@ -232,21 +232,21 @@ fn a_received_file_is_kept_at_its_registered_path() {
     let offer = |path: &Path| {
         // Still open for writing, as in `velo get`.
         let file = File::options().read(true).write(true).open(path).expect("a file");
-        Offered { file, blob: id, mtime_ns: 0 }
+        OfferedFile { file, blob: id, mtime_ns: 0 }
     };
     let part = receive("part");
     assert!(!store.has(&id).expect("index"), "its owner has not said that it stays");
-    assert!(store.serve(&id, What::Blob, 0..10).is_ok(), "peers get it all the same");
-    store.let_go(&[id]);
-    assert!(store.serve(&id, What::Blob, 0..10).is_err());
+    assert!(store.serve(&id, BlobPart::Blob, 0..10).is_ok(), "peers get it all the same");
+    store.release_received(&[id]);
+    assert!(store.serve(&id, BlobPart::Blob, 0..10).is_err());
     fs::remove_file(part).expect("removed");
 
     let (part, path) = (receive("part"), user_dir.path().join("model"));
     fs::set_permissions(&part, fs::Permissions::from_mode(0o640)).expect("a mode");
     fs::rename(part, &path).expect("renamed");
-    assert_eq!(store.referred(&[offer(&path)]), []);
-    assert_eq!(store.refer(vec![offer(&path)]).expect("kept"), [id]);
-    assert_eq!(store.referred(&[offer(&path)]), [id]);
+    assert_eq!(store.find_in_place(&[offer(&path)]), []);
+    assert_eq!(store.register_in_place(vec![offer(&path)]).expect("kept"), [id]);
+    assert_eq!(store.find_in_place(&[offer(&path)]), [id]);
     assert_eq!((served(&store, &id).as_ref(), stored_bytes(&store)), (Some(&content), 0));
 
     // A second destination gets verified bytes.
@@ -258,8 +258,8 @@ fn a_received_file_is_kept_at_its_registered_path() {
 
     let other = write(&user_dir, "other", &noise((2 << 20) + 1, 2));
     fs::remove_file(&path).expect("removed");
-    let wrong = Offered { file: File::open(other).expect("a file"), blob: id, mtime_ns: 0 };
-    assert!(matches!(store.refer(vec![wrong]), Err(StoreError::Mismatch { .. })));
+    let wrong = OfferedFile { file: File::open(other).expect("a file"), blob: id, mtime_ns: 0 };
+    assert!(matches!(store.register_in_place(vec![wrong]), Err(StoreError::Mismatch { .. })));
     assert!(!store.has(&id).expect("index"));
 }
 

@@ -35,7 +35,7 @@ fn eviction_keeps_the_chain_of_a_pinned_version() {
     store.pin_chain(base, &steps[..1], ChainPin::Watch).expect("complete");
     store.pin_chain(base, &steps, ChainPin::Caller).expect("complete");
     // Only the policy pin of the last version remains.
-    store.keep(blob_root(second)).expect("metadata");
+    store.pin_for_policy(blob_root(second)).expect("metadata");
     store.unpin_watched(first).expect("metadata");
     for id in [base, loose_delta, packed_delta, second] {
         assert!(store.unpin(blob_root(id)).expect("metadata"));
@@ -47,7 +47,7 @@ fn eviction_keeps_the_chain_of_a_pinned_version() {
         drop(store);
         store = open_small(&dir);
     }
-    assert!(store.release(blob_root(second)).expect("metadata"));
+    assert!(store.unpin_for_policy(blob_root(second)).expect("metadata"));
     evict_all(&store, 2);
     assert!([base, loose_delta, packed_delta].iter().all(|id| !store.has(id).expect("index")));
     assert_eq!(store.usage().expect("usage").pinned_bytes, 0);
@@ -146,7 +146,7 @@ fn a_spare_copy_is_deleted_only_if_its_original_on_tmpfs_is_intact() {
         if evicts {
             evict_all(&store, 0);
         } else {
-            assert_eq!(store.forget(&[edited, intact]).expect("index").kept, 1);
+            assert_eq!(store.remove_cached(&[edited, intact]).expect("index").kept, 1);
         }
         assert!(!integrity::stored_path(&dir, &intact).exists());
         assert!(is_pinned(&store, &edited) && read(&store, &edited) == noise(2 << 20, 1));

@@ -13,11 +13,11 @@ use std::ops::Range;
 use velo_object::{BlobId, NodeId, Outboard, PIECE_BYTES};
 
 use crate::action::{
-    Action, BlobSpec, Counters, Held, Known, Limits, Progress, SourceInfo, SourceStatus, Tag,
+    Action, BlobSpec, Counters, Known, Limits, Progress, SourceInfo, SourceStatus, Tag, Usage,
 };
 use crate::blob::{BlobSlot, HaveMap, Holder, Phase};
 use crate::blob_table::BlobTable;
-use crate::neighbours::Front;
+use crate::neighbours::Gateways;
 use crate::picker::{Pick, Picker};
 use crate::rate_limit::RateLimiter;
 use crate::requests::{NO_SOURCE, Request, RequestKind, Requests};
@@ -97,7 +97,7 @@ impl Planner {
     }
 
     /// Sets the zone's gateways for a blob. By default every node is one.
-    pub fn set_front(&mut self, now: u64, blob: &BlobId, gateways: Front) {
+    pub fn set_gateways(&mut self, now: u64, blob: &BlobId, gateways: Gateways) {
         let Some(slot) = self.blobs.slot_of(blob) else { return };
         if let Some(blob) = self.blobs.get_mut(slot).filter(|blob| blob.gateways != gateways) {
             blob.gateways = gateways;
@@ -107,7 +107,7 @@ impl Planner {
     }
 
     /// Marks pieces that a reader is blocked on. The blob may be added later.
-    pub fn urge(&mut self, now: u64, blob: &BlobId, pieces: Range<u64>) {
+    pub fn prioritize(&mut self, now: u64, blob: &BlobId, pieces: Range<u64>) {
         self.urgent.add(now, blob, pieces);
         self.sources.window.pipeline_us = self.urgent.pipeline_us(self.limits.pipeline_us);
         if let Some(slot) = self.blobs.slot_of(blob) {
@@ -139,7 +139,7 @@ impl Planner {
     }
 
     /// Cancels a source's reads whose data has not arrived. They are planned again.
-    pub fn recall_source(&mut self, now: u64, node: &NodeId) {
+    pub fn cancel_reads_from(&mut self, now: u64, node: &NodeId) {
         if let Some(source) = self.sources.slot_of(node) {
             self.retry_reads_of(now, source, true);
         }
@@ -200,12 +200,12 @@ impl Planner {
     }
 
     /// Returns the current resource usage. Visits all have-maps.
-    pub fn held(&self) -> Held {
+    pub fn usage(&self) -> Usage {
         let mut words = vec![0; self.sources.slots().len()];
         for holder in self.blobs.iter().flat_map(|blob| &blob.holders) {
             words[holder.source as usize] += holder.heap_words();
         }
-        Held {
+        Usage {
             bytes_in_flight: self.requests.bytes(),
             reads_per_source: self.sources.iter().map(|source| source.reads).max().unwrap_or(0),
             sources: self.sources.len(),
@@ -215,7 +215,7 @@ impl Planner {
 
     /// Returns the cumulative counters.
     pub fn counters(&self) -> Counters {
-        Counters { impatient: self.picker.fallback_reads(), ..self.counters }
+        Counters { fallback_reads: self.picker.fallback_reads(), ..self.counters }
     }
 
     /// Returns the time at which to poll even without an event, or `None` if the planner is idle.
@@ -303,7 +303,7 @@ impl Planner {
         Some(match kind {
             RequestKind::Outboard => Action::ReadOutboard { tag, node, blob, size_bytes: size, bytes },
             RequestKind::Piece => Action::ReadPiece { tag, node, blob, index, len: piece_len() },
-            RequestKind::Hole => Action::TryHole { tag, blob, index, len: piece_len() },
+            RequestKind::Hole => Action::CheckHole { tag, blob, index, len: piece_len() },
         })
     }
 

@@ -72,7 +72,7 @@ impl Planner {
         match failure {
             Failure::Local => self.paused_until_us = now + LOCAL_RETRY_US,
             Failure::Busy => {
-                self.counters.put_off += 1;
+                self.counters.deferred += 1;
                 if let Some(source) = self.sources.get_mut(request.source) {
                     source.mark_busy(now);
                 }
@@ -163,7 +163,11 @@ impl Planner {
         let lacks_piece = failure == Failure::NotHere && request.kind == RequestKind::Piece;
         if holder.failures >= MAX_FAILURES || (lacks_piece && !matches!(holder.map, HaveMap::Partial(_))) {
             self.remove_holder(now, request.slot, request.source);
-            self.actions.push_back(Action::Drop { node: request.node, blob: id, why: DropReason::Refused });
+            self.actions.push_back(Action::Drop {
+                node: request.node,
+                blob: id,
+                reason: DropReason::Refused,
+            });
             self.picker.pullers_changed();
         } else if failure == Failure::Refused {
             holder.not_before_us = now + (REFUSED_RETRY_US << holder.failures.min(6));
@@ -215,7 +219,7 @@ impl Planner {
                 if !blob.banned.contains(&node) {
                     blob.banned.push(node);
                 }
-                self.actions.push_back(Action::Drop { node, blob: id, why: reason });
+                self.actions.push_back(Action::Drop { node, blob: id, reason });
             }
             (_, Some(source)) => {
                 let until_us = blob.corruption.backoff_until(&node);
@@ -239,7 +243,7 @@ impl Planner {
         blob.banned.push(node);
         // A wrong size in an outboard has been reported already.
         if reason != DropReason::WrongSize || !blob.corruption.items(&node).contains(&OUTBOARD) {
-            self.actions.push_back(Action::Drop { node, blob: blob.id, why: reason });
+            self.actions.push_back(Action::Drop { node, blob: blob.id, reason });
         }
         self.cancel_holder_reads(now, slot, source);
         self.remove_holder(now, slot, source);

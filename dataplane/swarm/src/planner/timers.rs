@@ -77,7 +77,7 @@ impl Planner {
             |request: &&Request| request.awaits_piece() && self.blobs.is_seed(request.slot, request.source);
         let oldest_us =
             self.requests.iter().find(from_seed).map_or(0, |request| now.saturating_sub(request.started_us));
-        self.limits.patience_us.max(2 * oldest_us).max(3 * self.throughput.seed_latency_us())
+        self.limits.puller_timeout_us.max(2 * oldest_us).max(3 * self.throughput.seed_latency_us())
     }
 
     fn detect_inactive_pullers(&mut self, now: u64, timeout_us: u64) {

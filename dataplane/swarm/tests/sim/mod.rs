@@ -507,7 +507,7 @@ impl Sim {
                     assert!(!self.states[at].have[truth].contains(index), "asked for a verified piece");
                     self.request(at, tag, &node, &blob, Some(index), u64::from(len), size);
                 }
-                Action::TryHole { tag, blob, index, .. } => {
+                Action::CheckHole { tag, blob, index, .. } => {
                     let blob = self.blob(&blob);
                     let checkable =
                         self.blobs[blob].size <= PIECE_BYTES || self.states[at].outboards.contains(&blob);
@@ -536,7 +536,7 @@ impl Sim {
                         self.finished_us[at] = Some(now);
                     }
                 }
-                Action::Drop { node, why: reason, .. } => {
+                Action::Drop { node, reason, .. } => {
                     self.drops.push((at, self.by_node[&node], reason));
                 }
                 other => panic!("unknown action {other:?}"),

@@ -12,7 +12,7 @@ use velo_control::authority::Authority;
 use velo_control::identity::Identity;
 use velo_files::extents::data_ranges;
 use velo_object::{BlobId, Expected, ObjectId, ObjectKind, Pieces, Verified};
-use velo_proto::refs::Held;
+use velo_proto::refs::RefState;
 use velo_store::{BlobFile, BlobStat, Store, StoreOptions};
 use velo_tests::repository::try_git;
 
@@ -71,7 +71,7 @@ impl Inspector {
         for (key, _) in store.metadata().scan("policies", None, usize::MAX)? {
             present.push(Subject::Policy(key.escape_ascii().to_string()));
         }
-        let mut roots: HashSet<ObjectId> = store.pins()?.into_iter().chain(store.kept()).collect();
+        let mut roots: HashSet<ObjectId> = store.pins()?.into_iter().chain(store.policy_pins()).collect();
         for (name, id) in names(&store, data_dir)? {
             state.insert(Subject::Name(name), id.to_string());
             roots.insert(id);
@@ -155,7 +155,7 @@ fn check_partial(store: &Store, id: BlobId, stat: &BlobStat) -> anyhow::Result<(
         let range = Pieces::new(stat.size_bytes).range(index);
         let bytes = read(&blob.file, range.start, range.end - range.start)?;
         let expected =
-            outboard.as_ref().map_or(Expected::Whole(id), |outboard| Expected::Piece(outboard, index));
+            outboard.as_ref().map_or(Expected::Blob(id), |outboard| Expected::Piece(outboard, index));
         let verified = Verified::check(&bytes[..], bytes.len(), expected);
         ensure!(verified.is_ok(), "piece {index} of the partial blob {id} has wrong bytes");
     }
@@ -167,7 +167,7 @@ fn names(store: &Store, data_dir: &Path) -> anyhow::Result<Vec<(String, ObjectId
     let entries = store.metadata().scan("refs", None, usize::MAX)?;
     let values: Vec<_> = entries.iter().map(|(_, value)| (&value[..], false)).collect();
     let mut names = Vec::new();
-    for held in Held::decode_all(&values, &Identity::load(data_dir)?.cluster) {
+    for held in RefState::decode_all(&values, &Identity::load(data_dir)?.cluster) {
         let current =
             held.map_err(|reason| anyhow!("a name in the metadata database is unusable: {reason}"))?.current;
         names.extend(current.id().map(|id| (current.record.name.as_str().to_owned(), id)));

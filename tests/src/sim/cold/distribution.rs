@@ -1,7 +1,7 @@
 //! Distribution of segments between nodes. Each node runs velod's planner.
 
 use velo_object::{PIECE_BYTES, PieceSet};
-use velo_proto::readers::LOOK_AGAIN;
+use velo_proto::readers::HOLDER_CHECK_DELAY;
 use velo_swarm::{Action, Arrival, BlobSpec, Candidate, Failure, Have, Known, SourceInfo, neighbours};
 
 use super::world::{Event, LATENCY_NS, SegmentState, World};
@@ -51,7 +51,7 @@ impl World {
             others.map(|(_, other)| Candidate { node: other.id, distance: 1, full: other.stored[segment] });
         let candidates: Vec<Candidate> = candidates.collect();
         let (gateways, chosen) = neighbours(&self.nodes[node_index as usize].id, &blob, &candidates, 0);
-        self.nodes[node_index as usize].planner.set_front(now_us, &blob, gateways);
+        self.nodes[node_index as usize].planner.set_gateways(now_us, &blob, gateways);
         let contacts = &mut self.segments[segment].neighbours;
         for other in chosen.iter().map(|id| self.indexes[id]) {
             if !contacts[node_index as usize].contains(&other) {
@@ -66,7 +66,10 @@ impl World {
             }
         }
         self.poll_planner(node_index);
-        self.push(self.now + LOOK_AGAIN.as_nanos() as u64, Event::CheckStall { node: node_index, segment });
+        self.push(
+            self.now + HOLDER_CHECK_DELAY.as_nanos() as u64,
+            Event::CheckStall { node: node_index, segment },
+        );
     }
 
     /// Sends a node's have-map of a segment to a peer. Returns whether the peer's planner must be polled.
@@ -237,7 +240,7 @@ impl World {
 
     /// Requests a stalled segment from the origin again if no node has a complete copy.
     pub(super) fn check_stall(&mut self, node_index: u32, segment: usize) {
-        let timeout = LOOK_AGAIN.as_nanos() as u64;
+        let timeout = HOLDER_CHECK_DELAY.as_nanos() as u64;
         let node = &mut self.nodes[node_index as usize];
         let Some(SegmentState::Fetching { have, progress_ns: moved_ns, .. }) =
             node.parts.get(&segment).filter(|_| node.alive)

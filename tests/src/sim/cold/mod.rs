@@ -16,7 +16,7 @@ pub use world::World;
 
 /// Parameters of a simulation.
 #[derive(Debug, Clone)]
-pub struct Setting {
+pub struct Scenario {
     /// Seed of all random choices.
     pub seed: u64,
     /// Size of the file.
@@ -33,7 +33,7 @@ pub struct Setting {
     pub crashes: Vec<(u64, u32, bool)>,
 }
 
-impl Setting {
+impl Scenario {
     /// Returns a scenario without faults.
     pub fn new(seed: u64, size_bytes: u64, nodes: usize, origin_rate: f64, node_rate: f64) -> Self {
         let (unit_bytes, crashes) = (PIECE_BYTES, Vec::new());

@@ -3,7 +3,8 @@
 use rand::RngExt as _;
 use velo_object::{NodeId, PIECE_BYTES, PieceSet};
 use velo_proto::readers::{
-    ANSWER, Following, RANGE_BYTES, RANGES, READ_BYTES, SIGN_OF_LIFE, Said, Step, in_order,
+    LIVENESS_TIMEOUT, RANGE_BYTES, RANGES, READ_BYTES, READER_TIMEOUT, ReaderState, ReaderTracker, Step,
+    rank_readers,
 };
 
 use super::world::{Event, LATENCY_NS, SegmentState, World};
@@ -31,7 +32,7 @@ impl World {
             .map(|(_, node)| node.id)
             .collect();
         let wanted = &self.segments[segment];
-        let following = Following::new(self.instant(), &wanted.key, wanted.bytes, nodes);
+        let following = ReaderTracker::new(self.instant(), &wanted.key, wanted.bytes, nodes);
         self.nodes[node_index as usize].parts.insert(segment, SegmentState::Requesting(following, had));
         self.send_request(node_index, segment);
     }
@@ -50,33 +51,33 @@ impl World {
         } else if other.alive {
             self.push(self.now + LATENCY_NS, Event::Request { node: reader, by: node_index, segment });
         } else {
-            let after = if other.silent { ANSWER.as_nanos() as u64 } else { 2 * LATENCY_NS };
+            let after = if other.silent { READER_TIMEOUT.as_nanos() as u64 } else { 2 * LATENCY_NS };
             self.push(
                 self.now + after,
-                Event::Response { node: node_index, segment, progress: Some(Said::Nothing) },
+                Event::Response { node: node_index, segment, progress: Some(ReaderState::NoResponse) },
             );
         }
     }
 
     /// Queues a segment read if necessary, and returns its progress. `None` means that the segment is
     /// available.
-    pub(super) fn handle_request(&mut self, node_index: u32, segment: usize) -> Option<Said> {
+    pub(super) fn handle_request(&mut self, node_index: u32, segment: usize) -> Option<ReaderState> {
         let known = self.segments[segment].holders > 0;
         let node = &mut self.nodes[node_index as usize];
         if !node.alive {
-            return Some(Said::Nothing);
+            return Some(ReaderState::NoResponse);
         }
         if node.stored[segment] || node.mapped[segment] && known {
             return None;
         }
         match node.reads.get(&segment) {
-            Some(read) if read.started => Some(Said::Reading(read.received_bytes)),
-            Some(_) => Some(Said::Queued(node.read_bytes)),
+            Some(read) if read.started => Some(ReaderState::Reading(read.received_bytes)),
+            Some(_) => Some(ReaderState::Queued(node.read_bytes)),
             None => {
                 node.reads.insert(segment, Read::default());
                 node.queued.push_back(segment);
                 self.start_queued_read(node_index);
-                Some(Said::Queued(0))
+                Some(ReaderState::Queued(0))
             }
         }
     }
@@ -140,11 +141,14 @@ impl World {
             .filter(|(position, _)| *position != node_index && !node.gone.contains(position));
         let others: Vec<NodeId> = others.map(|(_, node)| node.id).collect();
         let mut arrival_ns = self.now;
-        for id in in_order(&self.segments[segment].key, others) {
+        for id in rank_readers(&self.segments[segment].key, others) {
             let second = self.indexes[&id] as usize;
             if !self.nodes[second].alive {
-                arrival_ns +=
-                    if self.nodes[second].silent { SIGN_OF_LIFE.as_nanos() as u64 } else { 2 * LATENCY_NS };
+                arrival_ns += if self.nodes[second].silent {
+                    LIVENESS_TIMEOUT.as_nanos() as u64
+                } else {
+                    2 * LATENCY_NS
+                };
                 continue;
             }
             let pieces = self.segments[segment].bytes.div_ceil(PIECE_BYTES);
@@ -159,7 +163,7 @@ impl World {
         self.push(arrival_ns, Event::Read { node: node_index, segment });
     }
 
-    pub(super) fn handle_response(&mut self, node_index: u32, segment: usize, progress: Option<Said>) {
+    pub(super) fn handle_response(&mut self, node_index: u32, segment: usize, progress: Option<ReaderState>) {
         let now = self.instant();
         let node = &mut self.nodes[node_index as usize];
         let Some(SegmentState::Requesting(following, had)) =
@@ -172,8 +176,8 @@ impl World {
             node.mapped[segment] = true;
             return self.start_fetch(node_index, segment, had);
         };
-        match following.heard(now, progress) {
-            Step::PeerRequest(pause) => {
+        match following.handle_state(now, progress) {
+            Step::Poll(pause) => {
                 self.push(
                     self.now + pause.as_nanos() as u64,
                     Event::SendRequest { node: node_index, segment },

@@ -6,12 +6,14 @@ use std::time::{Duration, Instant};
 use rand::rngs::StdRng;
 use rand::{RngExt as _, SeedableRng as _};
 use velo_object::{BlobId, NodeId, PIECE_BYTES, PieceSet};
-use velo_proto::readers::{AHEAD, Following, Key, Said, SecondLook, segment_bytes};
+use velo_proto::readers::{
+    Key, READ_AHEAD_SEGMENTS, ReaderState, ReaderTracker, SpotCheckSampler, segment_bytes,
+};
 use velo_swarm::{Failure, Limits, Planner};
 
 use super::distribution::Transfer;
 use super::origin::Read;
-use super::{Outcome, Setting};
+use super::{Outcome, Scenario};
 use crate::sim::queue::Queue;
 
 /// Nodes begin within this time of each other.
@@ -41,7 +43,7 @@ pub(super) enum Event {
     Response {
         node: u32,
         segment: usize,
-        progress: Option<Said>,
+        progress: Option<ReaderState>,
     },
     /// A range arrives from the origin.
     Range {
@@ -82,7 +84,7 @@ pub(super) enum Event {
 #[derive(Debug)]
 pub(super) enum SegmentState {
     /// Waits for the reader. Keeps the pieces that arrived before an earlier holder crashed.
-    Requesting(Following, PieceSet),
+    Requesting(ReaderTracker, PieceSet),
     /// Fetches the segment from other nodes.
     Fetching { have: PieceSet, outboard: bool, progress_ns: u64 },
 }
@@ -133,14 +135,14 @@ pub(super) struct Node {
     /// Segment reads that wait for a free slot.
     pub(super) queued: VecDeque<usize>,
     pub(super) read_bytes: u64,
-    pub(super) spot_check: SecondLook,
+    pub(super) spot_check: SpotCheckSampler,
     pub(super) gone: BTreeSet<u32>,
     finished_ns: Option<u64>,
 }
 
 /// A simulated cluster and its origin.
 pub struct World {
-    pub(super) scenario: Setting,
+    pub(super) scenario: Scenario,
     base: Instant,
     pub(super) now: u64,
     queue: Queue<Event>,
@@ -158,7 +160,7 @@ pub struct World {
 
 impl World {
     /// Creates the nodes, and schedules their starts and crashes.
-    pub fn new(scenario: Setting) -> Self {
+    pub fn new(scenario: Scenario) -> Self {
         let mut rng = StdRng::seed_from_u64(scenario.seed);
         let segment = segment_bytes(scenario.size_bytes);
         let count = scenario.size_bytes.div_ceil(segment) as usize;
@@ -195,7 +197,7 @@ impl World {
                 reads: BTreeMap::new(),
                 queued: VecDeque::new(),
                 read_bytes: 0,
-                spot_check: SecondLook::default(),
+                spot_check: SpotCheckSampler::default(),
                 gone: BTreeSet::new(),
                 finished_ns: None,
             }
@@ -293,7 +295,7 @@ impl World {
             let node = &mut self.nodes[node_index as usize];
             if !node.alive
                 || node.next_segment == self.segments.len()
-                || node.next_segment >= node.first + AHEAD
+                || node.next_segment >= node.first + READ_AHEAD_SEGMENTS
             {
                 return;
             }

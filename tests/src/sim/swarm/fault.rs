@@ -7,7 +7,7 @@ use velo_object::PieceSet;
 use super::content::Content;
 use super::network::{Links, Read};
 use super::node::Node;
-use super::scenario::{GBIT, Setting};
+use super::scenario::{GBIT, Scenario};
 use super::world::{Event, World, node_id};
 
 /// Timeout of a session without traffic.
@@ -45,10 +45,10 @@ pub enum Fault {
 }
 
 /// Returns a scenario with 16 nodes, one to three seeders, and up to eight random faults during the transfer.
-pub fn chaos(seed: u64) -> Setting {
+pub fn chaos(seed: u64) -> Scenario {
     let mut rng = StdRng::seed_from_u64(seed);
     let content = Content::shared();
-    let mut scenario = Setting::one_zone(seed, content.outboard().size_bytes(), 15, 0.1 * GBIT);
+    let mut scenario = Scenario::one_zone(seed, content.outboard().size_bytes(), 15, 0.1 * GBIT);
     let full = rng.random_range(1..=3);
     for node in &mut scenario.nodes {
         node.up = rng.random_range(0.05..0.3) * GBIT;

@@ -13,5 +13,5 @@ mod world;
 
 pub use content::Content;
 pub use fault::{Fault, chaos};
-pub use scenario::{GBIT, NodeSetting, Setting, Wan};
-pub use world::{End, Outcome, World};
+pub use scenario::{GBIT, NodeSpec, Scenario, Wan};
+pub use world::{FinalState, Outcome, World};

@@ -4,7 +4,7 @@ use std::collections::VecDeque;
 
 use velo_swarm::Tag;
 
-use super::scenario::Setting;
+use super::scenario::Scenario;
 
 /// Unit index that denotes the outboard.
 pub(super) const OUTBOARD: u32 = u32::MAX;
@@ -39,7 +39,7 @@ pub(super) struct WanLinks {
 }
 
 impl WanLinks {
-    pub(super) fn new(scenario: &Setting) -> Self {
+    pub(super) fn new(scenario: &Scenario) -> Self {
         let zones = scenario.nodes.iter().map(|node| usize::from(node.zone) + 1).max().unwrap_or(1);
         Self { zones, free_ns: vec![0; zones * zones], bytes: vec![0; zones * zones] }
     }

@@ -9,7 +9,7 @@ use velo_object::{NodeId, PIECE_BYTES, PieceSet};
 use velo_swarm::{Action, Arrival, Blame, BlobSpec, Candidate, Have, Known, Planner, SourceInfo, neighbours};
 
 use super::network::{Links, OUTBOARD, Read};
-use super::scenario::Setting;
+use super::scenario::Scenario;
 use super::world::{Announcement, Event, Recipients, World, index_of, node_id};
 use crate::sim::heap::{self, Account};
 
@@ -46,7 +46,7 @@ pub(super) struct Node {
 }
 
 impl Node {
-    pub(super) fn new(scenario: &Setting, node_index: usize, rng: &mut StdRng) -> Self {
+    pub(super) fn new(scenario: &Scenario, node_index: usize, rng: &mut StdRng) -> Self {
         let full = scenario.nodes[node_index].full;
         let units = scenario.units();
         Self {
@@ -143,7 +143,7 @@ impl World {
             })
             .collect();
         let (gateways, chosen) = neighbours(&node_id(node_index as usize), &self.blob, &candidates, 0);
-        self.nodes[node_index as usize].planner.set_front(now, &self.blob, gateways);
+        self.nodes[node_index as usize].planner.set_gateways(now, &self.blob, gateways);
         for node in chosen {
             let other = index_of(&node) as u32;
             let latency = 3 * self.latency(node_index, other);
@@ -212,7 +212,7 @@ impl World {
                 Action::ReadPiece { tag, node, index, len, .. } => {
                     self.send_request(node_index, &node, tag, index as u32, len)
                 }
-                Action::TryHole { tag, .. } => {
+                Action::CheckHole { tag, .. } => {
                     // The content has no holes.
                     let blame = self.nodes[node_index as usize].planner.handle_bad_piece(now, tag);
                     self.blame(blame);
@@ -236,14 +236,14 @@ impl World {
         }
         let node = &mut self.nodes[node_index as usize];
         if self.scenario.content.is_some() {
-            let (peak, usage) = (&mut self.peak_usage, node.planner.held());
+            let (peak, usage) = (&mut self.peak_usage, node.planner.usage());
             peak.bytes_in_flight = peak.bytes_in_flight.max(usage.bytes_in_flight);
             peak.reads_per_source = peak.reads_per_source.max(usage.reads_per_source);
             peak.sources = peak.sources.max(usage.sources);
             peak.map_words_per_source = peak.map_words_per_source.max(usage.map_words_per_source);
         }
         let Some(due) = node.planner.next_deadline() else { return };
-        let due = 1000 * (due.saturating_sub(node.clock_us) + self.scenario.late_us);
+        let due = 1000 * (due.saturating_sub(node.clock_us) + self.scenario.delay_us);
         if due < node.wakes_ns {
             node.wakes_ns = due;
             self.push(due.max(self.now), Event::Wake(node_index));
@@ -253,7 +253,7 @@ impl World {
     fn blame(&mut self, blame: Option<Blame>) {
         let Some(blame) = blame else { return };
         let charged = &self.nodes[index_of(&blame.node)];
-        self.false_charges += u64::from(charged.damaged.is_empty() && !charged.lies);
+        self.false_accusations += u64::from(charged.damaged.is_empty() && !charged.lies);
     }
 
     fn send_request(&mut self, reader: u32, node: &NodeId, tag: u64, index: u32, bytes: u32) {
@@ -373,7 +373,7 @@ impl World {
         node.new_pieces.push((index, false));
         if node.new_pieces.len() == 1 {
             let due = node.next_announce_ns.max(self.now);
-            node.next_announce_ns = due + 1000 * self.scenario.news_us;
+            node.next_announce_ns = due + 1000 * self.scenario.announce_interval_us;
             self.push(due, Event::Announce(node_index));
         }
     }
@@ -409,7 +409,7 @@ impl World {
         let node = &mut self.nodes[to as usize];
         if node.finished_ns.is_none() && node.alive && !cut {
             node.unread.push((from, Rc::clone(announcement)));
-            if self.scenario.late_us == 0 {
+            if self.scenario.delay_us == 0 {
                 self.poll_planner(to);
             }
         }

@@ -14,7 +14,7 @@ pub const GBIT: f64 = 1e9 / 8.0;
 
 /// Parameters of one node.
 #[derive(Debug, Clone, Copy)]
-pub struct NodeSetting {
+pub struct NodeSpec {
     /// Index of the node's zone.
     pub zone: u8,
     /// Uplink bandwidth, in bytes per second.
@@ -38,7 +38,7 @@ pub struct Wan {
 
 /// Parameters of a simulation.
 #[derive(Debug, Clone)]
-pub struct Setting {
+pub struct Scenario {
     /// Seed of all random choices.
     pub seed: u64,
     /// Size of the blob.
@@ -47,7 +47,7 @@ pub struct Setting {
     /// each unit as one piece.
     pub unit_bytes: u64,
     /// The nodes.
-    pub nodes: Vec<NodeSetting>,
+    pub nodes: Vec<NodeSpec>,
     /// The links between zones.
     pub wan: Wan,
     /// One-way latency within a zone.
@@ -58,20 +58,20 @@ pub struct Setting {
     /// exceed them.
     pub timeout_factor: u64,
     /// The shortest time between two announcements of a node's new pieces.
-    pub news_us: u64,
+    pub announce_interval_us: u64,
     /// Maximum delay of a planner's announcements and deadline. Both are processed whenever one of its reads
     /// ends. Zero means no delay, as in velod.
-    pub late_us: u64,
+    pub delay_us: u64,
     /// Real bytes to verify. Units must then be pieces.
     pub content: Option<Arc<Content>>,
     /// The faults, with their times in microseconds.
     pub faults: Vec<(u64, Fault)>,
 }
 
-impl Setting {
+impl Scenario {
     /// Returns one seeder and `pullers` other nodes in one zone, all with `rate` bytes per second.
     pub fn one_zone(seed: u64, size_bytes: u64, pullers: usize, rate: f64) -> Self {
-        let node = NodeSetting { zone: 0, up: rate, down: rate, full: false, healthy: true };
+        let node = NodeSpec { zone: 0, up: rate, down: rate, full: false, healthy: true };
         let mut nodes = vec![node; pullers + 1];
         nodes[0].full = true;
         Self {
@@ -83,8 +83,8 @@ impl Setting {
             latency_us: 50,
             in_flight: 256,
             timeout_factor: 1,
-            news_us: 20_000,
-            late_us: 0,
+            announce_interval_us: 20_000,
+            delay_us: 0,
             content: None,
             faults: Vec::new(),
         }
@@ -123,8 +123,8 @@ impl Setting {
 
     /// Batches announcements and timers, which dominate the cost of a long run. Planners then react later
     /// than in velod.
-    pub fn with_late_news(mut self, announce_interval_us: u64, delay_us: u64) -> Self {
-        (self.news_us, self.late_us) = (announce_interval_us, delay_us);
+    pub fn with_delayed_announcements(mut self, announce_interval_us: u64, delay_us: u64) -> Self {
+        (self.announce_interval_us, self.delay_us) = (announce_interval_us, delay_us);
         self
     }
 
@@ -133,7 +133,7 @@ impl Setting {
         let usual = Limits::default();
         Limits {
             stall_us: self.timeout_factor * usual.stall_us,
-            patience_us: self.timeout_factor * usual.patience_us,
+            puller_timeout_us: self.timeout_factor * usual.puller_timeout_us,
             bytes_in_flight: self.in_flight * PIECE_BYTES,
             map_words_per_source: 4 * self.units().div_ceil(64) as usize,
             ..usual

@@ -7,11 +7,11 @@ use std::time::Duration;
 use rand::rngs::StdRng;
 use rand::{RngExt as _, SeedableRng as _};
 use velo_object::{BlobId, NodeId, PIECE_BYTES};
-use velo_swarm::{Counters, Failure, Held};
+use velo_swarm::{Counters, Failure, Usage};
 
 use super::network::{Read, WanLinks};
 use super::node::Node;
-use super::scenario::Setting;
+use super::scenario::Scenario;
 use crate::sim::queue::Queue;
 
 /// Nodes begin within this time of each other.
@@ -57,7 +57,7 @@ pub(super) enum Event {
 
 /// Final state of a node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum End {
+pub enum FinalState {
     /// The node has all pieces.
     Complete,
     /// The node has crashed.
@@ -75,11 +75,11 @@ pub struct Outcome {
     /// Completion time of each node in seconds, or `None` if it never completed.
     pub finished_s: Vec<Option<f64>>,
     /// Final state of each node.
-    pub ends: Vec<End>,
+    pub ends: Vec<FinalState>,
     /// Corrupt pieces that were accepted.
     pub bad_pieces: u64,
     /// Accusations against nodes that neither lied nor had corrupt pieces.
-    pub false_charges: u64,
+    pub false_accusations: u64,
     /// Bytes that each node sent.
     pub sent_bytes: Vec<u64>,
     /// Traffic on the busiest link between zones, in copies of the content.
@@ -87,7 +87,7 @@ pub struct Outcome {
     /// Hash of the run, equal for equal seeds.
     pub trace: u64,
     /// Peak resource usage of any planner. Measured only in runs with real content.
-    pub held: Held,
+    pub peak_usage: Usage,
     /// All nodes' counters, added up.
     pub counters: Counters,
     /// Events that were simulated.
@@ -96,7 +96,7 @@ pub struct Outcome {
 
 /// A swarm in virtual time.
 pub struct World {
-    pub(super) scenario: Setting,
+    pub(super) scenario: Scenario,
     pub(super) now: u64,
     queue: Queue<Event>,
     events: u64,
@@ -112,8 +112,8 @@ pub struct World {
     pub(super) cut: Option<Vec<bool>>,
     pub(super) lossy: BTreeMap<(u32, u32), u32>,
     pub(super) bad_pieces: u64,
-    pub(super) false_charges: u64,
-    pub(super) peak_usage: Held,
+    pub(super) false_accusations: u64,
+    pub(super) peak_usage: Usage,
 }
 
 pub(super) fn node_id(node_index: usize) -> NodeId {
@@ -129,14 +129,14 @@ pub(super) fn index_of(node: &NodeId) -> usize {
 
 impl Outcome {
     /// Seconds until the last healthy node was complete. `None` if one never completed.
-    pub fn makespan_s(&self, scenario: &Setting) -> Option<f64> {
+    pub fn makespan_s(&self, scenario: &Scenario) -> Option<f64> {
         let healthy = self.finished_s.iter().zip(&scenario.nodes).filter(|(_, node)| node.healthy);
         healthy.map(|(finished, _)| *finished).try_fold(0.0, |last: f64, finished| Some(last.max(finished?)))
     }
 
     /// Returns whether all planners stayed within their limits.
-    pub fn keeps_limits(&self, scenario: &Setting) -> bool {
-        let (limits, usage) = (scenario.limits(), self.held);
+    pub fn keeps_limits(&self, scenario: &Scenario) -> bool {
+        let (limits, usage) = (scenario.limits(), self.peak_usage);
         usage.bytes_in_flight <= limits.bytes_in_flight
             && usage.reads_per_source <= limits.reads_per_source
             && usage.sources <= limits.sources
@@ -146,7 +146,7 @@ impl Outcome {
 
 impl World {
     /// Creates the nodes, and schedules their starts and the faults.
-    pub fn new(scenario: Setting) -> Self {
+    pub fn new(scenario: Scenario) -> Self {
         let mut rng = StdRng::seed_from_u64(scenario.seed);
         let exact = scenario.unit_bytes == PIECE_BYTES;
         let size = if exact { scenario.size_bytes } else { scenario.units() * PIECE_BYTES };
@@ -169,8 +169,8 @@ impl World {
             cut: None,
             lossy: BTreeMap::new(),
             bad_pieces: 0,
-            false_charges: 0,
-            peak_usage: Held::default(),
+            false_accusations: 0,
+            peak_usage: Usage::default(),
             rng,
             scenario,
         };
@@ -207,13 +207,13 @@ impl World {
         self.trace = mixed ^ mixed >> 29;
     }
 
-    fn end(&self, at: usize) -> End {
+    fn end(&self, at: usize) -> FinalState {
         let node = &self.nodes[at];
         if !node.alive {
-            return End::Gone;
+            return FinalState::Gone;
         }
         if node.finished_ns.is_some() {
-            return End::Complete;
+            return FinalState::Complete;
         }
         let missing = (0..node.have.len()).filter(|unit| !node.have.contains(*unit));
         let is_obtainable = |unit: &u64| {
@@ -224,7 +224,11 @@ impl World {
             })
         };
         let (obtainable, lost): (Vec<u64>, Vec<u64>) = missing.partition(is_obtainable);
-        if obtainable.is_empty() { End::Waiting(lost.len()) } else { End::Stuck(obtainable.len()) }
+        if obtainable.is_empty() {
+            FinalState::Waiting(lost.len())
+        } else {
+            FinalState::Stuck(obtainable.len())
+        }
     }
 
     fn outcome(&self) -> Outcome {
@@ -238,7 +242,7 @@ impl World {
             counters.end_game += of_node.end_game;
             counters.accusations += of_node.accusations;
             counters.stalls += of_node.stalls;
-            counters.impatient += of_node.impatient;
+            counters.fallback_reads += of_node.fallback_reads;
         }
         let scale = self.scenario.unit_bytes as f64 / PIECE_BYTES as f64;
         let crossed = self.wan_links.bytes.iter().max().copied().unwrap_or(0);
@@ -246,11 +250,11 @@ impl World {
             finished_s: self.nodes.iter().map(|node| node.finished_ns.map(|ns| ns as f64 / 1e9)).collect(),
             ends: (0..self.nodes.len()).map(|at| self.end(at)).collect(),
             bad_pieces: self.bad_pieces,
-            false_charges: self.false_charges,
+            false_accusations: self.false_accusations,
             sent_bytes: self.nodes.iter().map(|node| (node.links.sent_bytes as f64 * scale) as u64).collect(),
             wan_copies: crossed as f64 / self.size as f64,
             trace: self.trace,
-            held: self.peak_usage,
+            peak_usage: self.peak_usage,
             counters,
             events: self.events,
         }

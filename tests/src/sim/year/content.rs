@@ -7,9 +7,9 @@ use rand::RngExt as _;
 use velo_object::{BlobId, NodeId, ObjectId, ObjectKind};
 use velo_proto::directory::{Indexer, Key, Placement};
 use velo_proto::mapping::Mapping;
-use velo_proto::questions::{SourceFile, Version};
+use velo_proto::payloads::{SourceFile, Version};
 use velo_proto::refs::{Change, RefName, Step};
-use velo_proto::replication::{Candidate, Wanted, Whole, place};
+use velo_proto::replication::{Candidate, CopyRequirement, VerifiedCopy, place};
 
 use super::CLUSTER;
 use super::node::{Node, State};
@@ -125,7 +125,10 @@ impl World {
         let version = self.events.versions;
         self.events.versions += 1;
         if version.is_multiple_of(2) {
-            self.set_policy(tree(version), Some(Wanted::new(COPIES, BTreeMap::new()).expect("a policy")));
+            self.set_policy(
+                tree(version),
+                Some(CopyRequirement::new(COPIES, BTreeMap::new()).expect("a policy")),
+            );
             self.events.policies += 1;
         }
         if version.is_multiple_of(3) {
@@ -134,7 +137,7 @@ impl World {
         version
     }
 
-    fn set_policy(&mut self, id: ObjectId, wanted: Option<Wanted>) {
+    fn set_policy(&mut self, id: ObjectId, wanted: Option<CopyRequirement>) {
         let (writer, now_ms) = (self.any_running(0..self.nodes.len()), self.now_ms());
         let policy = self.first.policies.set(CLUSTER, id, wanted, &self.nodes[writer].signer, now_ms);
         self.first.merge_policy(&policy.expect("room for a policy"), now_ms);
@@ -151,8 +154,14 @@ impl World {
             part: None,
         };
         let (key, read_ms) = (file.key(), self.now_ms());
-        let mapping =
-            Mapping { cluster: CLUSTER, file, blob, size_bytes: VERSION_BYTES, read_ms, vouches: vec![] };
+        let mapping = Mapping {
+            cluster: CLUSTER,
+            file,
+            blob,
+            size_bytes: VERSION_BYTES,
+            read_ms,
+            attestations: vec![],
+        };
         self.first.store_url(&key, &self.nodes[reader].signer.sign(&mapping));
         self.events.urls += 1;
         self.catalogue.read_by_fixed_nodes += usize::from(reader < self.scenario.fixed);
@@ -201,7 +210,7 @@ impl World {
             .map(|node| Candidate {
                 node: node.id,
                 zone: node.record.zone.clone(),
-                free_bytes: node.record.room_bytes,
+                free_bytes: node.record.available_bytes,
             })
             .collect();
         let policies = &self.first.policies;
@@ -215,7 +224,7 @@ impl World {
             }
             while let Some(id) = self.keeper.poll_fetch(now) {
                 self.keeper.handle_done(now, &id, true);
-                self.keeper.set_whole(id, Some(Whole { losses: 0, bytes: VERSION_BYTES }));
+                self.keeper.set_verified(id, Some(VerifiedCopy { losses: 0, bytes: VERSION_BYTES }));
             }
             self.keeper.release_unwanted(policies);
         });

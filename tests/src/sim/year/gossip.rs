@@ -99,6 +99,6 @@ impl Gossip {
     }
 
     pub fn forget(&mut self, nodes: &[NodeId]) {
-        self.call(|machine, _| machine.forget(nodes));
+        self.call(|machine, _| machine.remove(nodes));
     }
 }

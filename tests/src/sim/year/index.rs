@@ -3,7 +3,7 @@
 use std::time::{Duration, Instant};
 
 use velo_object::NodeId;
-use velo_proto::directory::{Announcement, Delivery, Directory, Indexer, Key, RENEW};
+use velo_proto::directory::{Announcement, Delivery, Directory, Indexer, Key, RENEW_INTERVAL};
 
 use super::CLUSTER;
 use super::node::Node;
@@ -26,7 +26,7 @@ impl Index {
 
     /// Begins a renewal period with these living members and this content of the observer.
     pub fn begin(&mut self, members: &[Indexer], own: &[Key]) {
-        self.now += RENEW - PAUSE;
+        self.now += RENEW_INTERVAL - PAUSE;
         charge(Account::Directory, || {
             self.directory.handle_members(self.now, members.iter().cloned());
             self.directory.handle_holdings(self.now, own.to_vec());
@@ -60,7 +60,8 @@ impl Index {
         charge(Account::Directory, || {
             self.handle_timeout();
             while let Some((node, _)) = self.directory.poll_transmit(self.now, now_ms) {
-                let delivery = if runs(&node) { Delivery::Taken } else { Delivery::Later(Duration::ZERO) };
+                let delivery =
+                    if runs(&node) { Delivery::Accepted } else { Delivery::RetryAfter(Duration::ZERO) };
                 self.directory.handle_delivery(self.now, node, delivery);
             }
         });

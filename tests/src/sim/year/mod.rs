@@ -40,7 +40,7 @@ mod world;
 
 pub use large::{LargeCluster, large_cluster};
 pub use usage::{Month, Table, Usage};
-pub use world::{Events, Setting, Year, run};
+pub use world::{Events, Scenario, Year, run};
 
 const CLUSTER: [u8; 32] = [7; 32];
 /// The wall clock when a run begins.

@@ -52,7 +52,7 @@ impl Node {
             software: env!("CARGO_PKG_VERSION").to_owned(),
             authority: node_index == 0,
             started_ms: now_ms,
-            room_bytes: 1 << 40,
+            available_bytes: 1 << 40,
             left: false,
         };
         let id = signer.public();

@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, HashSet};
 
-use velo_control::authority::{Heard, Revocations};
+use velo_control::authority::{MergeOutcome, Revocations};
 use velo_object::NodeId;
 use velo_proto::mapping;
 use velo_proto::membership::{CheckedMember, Liveness, Roster, RosterEntry};
@@ -73,7 +73,7 @@ impl Tables {
     }
 
     pub fn merge_member(&mut self, member: &CheckedMember) {
-        assert!(self.roster.has_room_for(&member.node()), "the table of members is full");
+        assert!(self.roster.has_capacity_for(&member.node()), "the table of members is full");
         if !self.revocations.contains(&member.node())
             && self.change(Account::Members, |this| this.roster.merge(member))
         {
@@ -88,7 +88,7 @@ impl Tables {
 
     pub fn merge_revocations(&mut self, signed: &Signed) {
         let result = self.change(Account::Revocations, |this| this.revocations.merge(signed));
-        assert_eq!(result, Heard::Newer);
+        assert_eq!(result, MergeOutcome::Newer);
         for node in self.revocations.nodes() {
             self.change(Account::Members, |this| this.roster.remove(&node));
             self.database(Table::Members).remove(&node.as_bytes()[..]);
@@ -104,7 +104,7 @@ impl Tables {
     }
 
     pub fn merge_policy(&mut self, policy: &Policy, now_ms: u64) {
-        if self.was_member(&policy.writer()) && self.policies.is_news(policy, now_ms) {
+        if self.was_member(&policy.writer()) && self.policies.should_merge(policy, now_ms) {
             self.store(Table::Policies, policy.record.id.to_string().as_bytes(), &encode(&policy.signed));
             self.change(Account::Policies, |this| this.policies.merge(policy.clone()));
         }
@@ -118,24 +118,24 @@ impl Tables {
 
     /// Expires old records, as velo-control does every hour. Returns the expired members.
     pub fn expire(&mut self, now_ms: u64) -> Vec<NodeId> {
-        for name in self.refs.forgettable(self.node, now_ms) {
+        for name in self.refs.expired_tombstones(self.node, now_ms) {
             self.database(Table::Names).remove(name.as_str().as_bytes());
-            self.change(Account::Names, |this| this.refs.forget(&name));
+            self.change(Account::Names, |this| this.refs.remove_tombstone(&name));
         }
-        for id in self.change(Account::Policies, |this| this.policies.forget(now_ms)) {
+        for id in self.change(Account::Policies, |this| this.policies.expire_tombstones(now_ms)) {
             self.database(Table::Policies).remove(id.to_string().as_bytes());
         }
         let signers: HashSet<NodeId> = self.refs.writers().chain(self.policies.writers()).collect();
         let takes_part = |entry: &RosterEntry| entry.state() == "alive";
         let gone =
-            self.change(Account::Members, |this| this.roster.forget_absent(now_ms, takes_part, &signers));
+            self.change(Account::Members, |this| this.roster.expire_absent(now_ms, takes_part, &signers));
         for node in &gone {
             self.database(Table::Members).remove(&node.as_bytes()[..]);
         }
         let urls =
             self.database.get(&Table::Urls).into_iter().flatten().map(|(key, value)| (&key[..], &value[..]));
         let trusted = |node: &NodeId| self.was_member(node) && !self.revocations.contains(node);
-        let keys = mapping::forgettable(urls, now_ms, trusted);
+        let keys = mapping::expired_keys(urls, now_ms, trusted);
         for key in keys.into_iter().map(<[u8]>::to_vec).collect::<Vec<_>>() {
             self.database(Table::Urls).remove(&key);
         }
@@ -153,7 +153,9 @@ impl Tables {
         for signed in members {
             // The simulator has no forged records, and signatures would take most of its time.
             let record = signed.read().expect("a record");
-            self.merge_member(&CheckedMember::of(record, signed, &CLUSTER).expect("a valid record"));
+            self.merge_member(
+                &CheckedMember::from_verified(record, signed, &CLUSTER).expect("a valid record"),
+            );
         }
         let mut after = None;
         while self.refs.digest(now_ms) != other.refs.digest(now_ms) {

@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 use rand::rngs::StdRng;
 use rand::{RngExt as _, SeedableRng as _};
 use velo_object::NodeId;
-use velo_proto::refs::TOMBSTONE_LIFE_MS;
+use velo_proto::refs::TOMBSTONE_LIFETIME_MS;
 use velo_proto::replication::{Keeper, Reconciler};
 use velo_proto::signed::{Signed, Signer};
 
@@ -26,7 +26,7 @@ pub(super) const OFFLINE_DAYS: std::ops::Range<u64> = 150..211;
 
 /// The size of the cluster, and the events of each day.
 #[derive(Debug, Clone, Copy)]
-pub struct Setting {
+pub struct Scenario {
     /// The seed of all random choices.
     pub seed: u64,
     /// Running nodes.
@@ -82,7 +82,7 @@ pub struct Year {
 }
 
 pub(super) struct World {
-    pub scenario: Setting,
+    pub scenario: Scenario,
     pub rng: StdRng,
     pub day: u64,
     pub events: Events,
@@ -100,7 +100,7 @@ pub(super) struct World {
 }
 
 impl World {
-    fn new(scenario: Setting) -> Self {
+    fn new(scenario: Scenario) -> Self {
         let authority = signer(scenario.seed, u64::MAX);
         let [first, second] = [0, 1].map(|node_index| Node::new(scenario.seed, node_index, BEGIN_MS));
         let reconciler = || Reconciler::new(Instant::now(), BEGIN_MS, first.id, Duration::ZERO);
@@ -170,7 +170,7 @@ impl World {
         };
         let (members, revoked) = (self.first.roster.len(), self.first.revocations.nodes().len());
         let list_bytes = self.first.revocations.signed().map_or(0, Signed::encoded_bytes);
-        let is_old = |at_ms: &&u64| **at_ms + TOMBSTONE_LIFE_MS < self.now_ms();
+        let is_old = |at_ms: &&u64| **at_ms + TOMBSTONE_LIFETIME_MS < self.now_ms();
         let own_tombstones = self.catalogue.removed_by_observer_ms.iter().filter(is_old).count();
         let revocations = self.events.revocations;
         Month::from([
@@ -204,7 +204,7 @@ fn catch_up(tables: &mut Tables, from: &Tables, nodes: &[Node], now_ms: u64) {
 ///
 /// # Panics
 /// If an observer lacks a running member, a name or a policy, or if forgotten records circulate.
-pub fn run(scenario: Setting) -> Year {
+pub fn run(scenario: Scenario) -> Year {
     let (mut world, mut months) = (World::new(scenario), Vec::new());
     for month in 1..=12 {
         let mut days = Vec::new();

@@ -9,13 +9,13 @@ use std::time::{Duration, Instant};
 use rustix::process::{Pid, Signal, kill_process, kill_process_group, test_kill_process};
 use velo_object::{BlobId, ObjectId, ObjectKind, Tree};
 use velo_tests::repository::{Author, assert_same_repository, git, git_command, refs, try_git};
-use velo_tests::{Cluster, Node, PATIENCE, Settings, local, text, wait_until};
+use velo_tests::{Cluster, Node, Settings, TIMEOUT, local, text, wait_until};
 
 use super::server::Server;
 
 pub const NODES: usize = 2;
 /// A command that runs longer counts as hung.
-const COMMAND_TIMEOUT: Duration = Duration::from_secs(5 * PATIENCE.as_secs());
+const COMMAND_TIMEOUT: Duration = Duration::from_secs(5 * TIMEOUT.as_secs());
 
 /// A fault that interrupts running operations.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]

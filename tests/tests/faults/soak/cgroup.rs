@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 use std::{fs, io, thread};
 
-use velo_tests::PATIENCE;
+use velo_tests::TIMEOUT;
 
 /// The memory that a node under pressure may use beyond its anonymous memory. It is less than the workload
 /// moves through the page cache.
@@ -85,7 +85,7 @@ impl Drop for Cgroup {
     fn drop(&mut self) {
         // Killed processes leave the cgroup a moment later.
         let started_at = Instant::now();
-        while fs::remove_dir(&self.dir).is_err() && started_at.elapsed() < PATIENCE {
+        while fs::remove_dir(&self.dir).is_err() && started_at.elapsed() < TIMEOUT {
             thread::sleep(Duration::from_millis(20));
         }
     }

@@ -154,7 +154,7 @@ fn switch(world: &World, fault: Fault, node_index: usize, variant: u64, on: bool
         Fault::Cut => world.hub.cut(node_index, on)?,
         Fault::Loss => lose_packets(world, node_index, on)?,
         Fault::DiskFull if on => world.disks[node_index].fill(),
-        Fault::DiskFull => world.disks[node_index].make_room(),
+        Fault::DiskFull => world.disks[node_index].release_space(),
         Fault::DiskStalled => world.disks[node_index].freeze(on),
         Fault::DiskFailing => refuse_writes(&world.disks[node_index].dir().join("store"), on)?,
         Fault::ClockAhead => world.set_clock(node_index, step),

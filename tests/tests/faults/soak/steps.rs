@@ -10,13 +10,13 @@ use std::time::{Duration, Instant};
 use rustix::process::{Pid, Signal, kill_process_group};
 use serde_json::Value;
 use velo_tests::content::random_file;
-use velo_tests::{PATIENCE, text};
+use velo_tests::{TIMEOUT, text};
 
 use super::world::{CAPACITY_BYTES, NODES, World};
 
 /// The time without faults within which a step must succeed. The longest pause of a node between two attempts
 /// is 60 s.
-const RECOVERY: Duration = Duration::from_secs(2 * PATIENCE.as_secs());
+const RECOVERY: Duration = Duration::from_secs(2 * TIMEOUT.as_secs());
 /// A step that takes longer holds back new faults.
 const SLOW: Duration = Duration::from_secs(45);
 /// The exit status of `velo` for an unknown id or name.

@@ -4,14 +4,14 @@ use std::fmt::Write as _;
 use std::time::{Duration, Instant};
 use std::{fs, thread};
 
-use velo_tests::PATIENCE;
+use velo_tests::TIMEOUT;
 
 use super::world::{BUFFER_BYTES, NODES, World};
 
 /// Idle threads of tokio end after 10 s.
 const IDLE_TIME: Duration = Duration::from_secs(11);
 /// The time that the nodes get to return to the baseline.
-const SETTLING: Duration = Duration::from_secs(2 * PATIENCE.as_secs());
+const SETTLING: Duration = Duration::from_secs(2 * TIMEOUT.as_secs());
 const SAMPLE_EVERY: Duration = Duration::from_millis(250);
 
 /// The allowed growth of anonymous memory in KiB. The allocator keeps up to 3 MiB of free memory in each

@@ -3,7 +3,7 @@
 use std::io::{self, BufRead as _, BufReader, Read as _, Write as _};
 use std::net::TcpStream;
 
-use velo_tests::PATIENCE;
+use velo_tests::TIMEOUT;
 
 use super::world::World;
 
@@ -19,7 +19,7 @@ pub fn read(
     let node = &world.nodes()[node_index];
     let address = node.http().ok_or_else(|| io::Error::other("velo-control does not run"))?;
     let mut stream = world.hub.ends[node_index].run(|| TcpStream::connect(address))?;
-    stream.set_read_timeout(Some(PATIENCE))?;
+    stream.set_read_timeout(Some(TIMEOUT))?;
     let range = if offset == 0 { String::new() } else { format!("Range: bytes={offset}-\r\n") };
     let head = format!("Host: {address}\r\nAuthorization: Bearer {}\r\nConnection: close\r\n", node.token());
     stream.write_all(format!("GET {path} HTTP/1.1\r\n{head}{range}\r\n").as_bytes())?;

@@ -9,7 +9,7 @@ use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
 use velo_fabric::tcp::{Tcp, TcpOptions, TcpPath};
-use velo_fabric::{Fabric, Refusal, Serve, Served, ServedContent, What};
+use velo_fabric::{Fabric, ReadKind, Refusal, Serve, Served, ServedContent};
 use velo_object::{BlobId, NodeId, Outboard, OutboardBuilder, PieceSet, Pieces, chaining_value};
 use velo_tests::{Cluster, Node};
 use velod::session::{PeerMessage, SessionEvent};
@@ -23,11 +23,11 @@ struct ForgedBlob {
 }
 
 impl Serve for ForgedBlob {
-    fn serve(&self, _: NodeId, blob: &BlobId, kind: What, range: Range<u64>) -> Result<Served, Refusal> {
+    fn serve(&self, _: NodeId, blob: &BlobId, kind: ReadKind, range: Range<u64>) -> Result<Served, Refusal> {
         let from = match kind {
             _ if *blob != self.blob => return Err(Refusal::NotHere),
-            What::Blob | What::Packed => &self.content,
-            What::Outboard => &self.outboard,
+            ReadKind::Blob | ReadKind::Packed => &self.content,
+            ReadKind::Outboard => &self.outboard,
         };
         let end = (range.end as usize).min(from.len());
         let bytes =

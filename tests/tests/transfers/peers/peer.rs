@@ -13,11 +13,11 @@ use velo_fabric::packet::port::Port;
 use velo_fabric::packet::port::udp::{Udp, UdpOptions};
 use velo_fabric::packet::protocol::seal::{PathKeys, PathName, Role};
 use velo_fabric::packet::protocol::{EndpointOptions, NewPath};
-use velo_fabric::supply::Inline;
+use velo_fabric::source::InlineSource;
 use velo_fabric::{Completion, Fabric, Serve};
 use velo_object::NodeId;
 use velo_socket::Member;
-use velo_tests::{Cluster, Node, PATIENCE};
+use velo_tests::{Cluster, Node, TIMEOUT};
 use velod::identity::server_name;
 use velod::session::paths::{
     AcceptedFabric, OfferedFabric, OfferedPackets, PacketKind, PathEnd, PathMessage, PathOffer,
@@ -78,7 +78,7 @@ impl Peer {
         self.sessions.set_members(vec![member]);
         self.sessions.connect(id);
         loop {
-            match self.events.recv_timeout(PATIENCE).expect("an event") {
+            match self.events.recv_timeout(TIMEOUT).expect("an event") {
                 SessionEvent::Up { node, keying, .. } if node == id => {
                     self.keying = Some(keying);
                     return id;
@@ -121,7 +121,7 @@ impl Peer {
         let offer = PathMessage::Offer(PathOffer { offer: 1, fabrics: vec![OfferedFabric::Packets(udp)] });
         self.sessions.send(node, PeerMessage::Paths(offer));
         let accept = loop {
-            match self.events.recv_timeout(PATIENCE).expect("an answer") {
+            match self.events.recv_timeout(TIMEOUT).expect("an answer") {
                 SessionEvent::Message {
                     message: PeerMessage::Paths(PathMessage::Accept(accept)), ..
                 } => {
@@ -143,11 +143,11 @@ impl Peer {
         };
         let options =
             EndpointOptions { stall_timeout: Duration::from_secs(60), ..EndpointOptions::default() };
-        let mut fabric = Packet::new(port, Box::new(Inline::new(serve)), options).expect("descriptors");
+        let mut fabric = Packet::new(port, Box::new(InlineSource::new(serve)), options).expect("descriptors");
         fabric.add_path(path).expect("a good path");
         let (started_at, mut completions) = (Instant::now(), Vec::new());
         while !completions.iter().any(|completion| matches!(completion, Completion::PathProven { path: 1 })) {
-            assert!(started_at.elapsed() < PATIENCE, "no packet came back: {completions:?}");
+            assert!(started_at.elapsed() < TIMEOUT, "no packet came back: {completions:?}");
             if fabric.poll(Instant::now(), &mut completions) == 0 {
                 std::thread::sleep(Duration::from_micros(200));
             }

@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 
 use velo_fabric::pool::{BUFFER_BYTES, Pool};
 use velo_fabric::tcp::{Tcp, TcpOptions, TcpPath};
-use velo_fabric::{Completion, Fabric, PathId, Read, Refusal, Serve, Served, What};
+use velo_fabric::{Completion, Fabric, PathId, Read, ReadKind, Refusal, Serve, Served};
 use velo_object::{BlobId, Expected, NodeId, Outboard, Verified};
 
 use super::peer::Peer;
@@ -18,7 +18,7 @@ const READS_PER_PATH: u64 = 4;
 struct Nothing;
 
 impl Serve for Nothing {
-    fn serve(&self, _: NodeId, _: &BlobId, _: What, _: Range<u64>) -> Result<Served, Refusal> {
+    fn serve(&self, _: NodeId, _: &BlobId, _: ReadKind, _: Range<u64>) -> Result<Served, Refusal> {
         Err(Refusal::NotHere)
     }
 
@@ -62,9 +62,9 @@ pub fn read_and_discard(peer: &Peer, source: NodeId, blob: BlobId, over: Transpo
 }
 
 impl Reader {
-    fn post(&mut self, path: PathId, tag: u64, kind: What, offset_bytes: u64, len: u32) {
+    fn post(&mut self, path: PathId, tag: u64, kind: ReadKind, offset_bytes: u64, len: u32) {
         let buffer = self.pool.take().expect("no more reads than buffers");
-        let read = Read { tag, blob: self.blob, what: kind, offset_bytes, len, buffer };
+        let read = Read { tag, blob: self.blob, read_kind: kind, offset_bytes, len, buffer };
         assert!(self.fabric.post_read(path, read).is_ok(), "path {path} takes no read");
     }
 
@@ -87,7 +87,7 @@ impl Reader {
     }
 
     fn outboard(&mut self) -> Outboard {
-        self.post(1, 0, What::Outboard, 0, BUFFER_BYTES as u32);
+        self.post(1, 0, ReadKind::Outboard, 0, BUFFER_BYTES as u32);
         let ended = self.ended();
         Outboard::decode(self.blob, ended[0].2.as_ref()).expect("the outboard of the blob")
     }
@@ -99,7 +99,7 @@ impl Reader {
         for read in 0..reads as usize {
             if let Some(index) = indexes.next() {
                 let path = self.paths[read % self.paths.len()];
-                self.post(path, index, What::Blob, pieces.range(index).start, len(index));
+                self.post(path, index, ReadKind::Blob, pieces.range(index).start, len(index));
             }
         }
         let (mut done, mut verified_bytes) = (0, 0);
@@ -111,7 +111,7 @@ impl Reader {
                 verified_bytes += verified.len() as u64;
                 drop(verified);
                 if let Some(next) = indexes.next() {
-                    self.post(path, next, What::Blob, pieces.range(next).start, len(next));
+                    self.post(path, next, ReadKind::Blob, pieces.range(next).start, len(next));
                 }
             }
         }

@@ -23,7 +23,7 @@ pub fn remove_from(blobs: &mut BTreeSet<BlobId>, velod: &mut Client, head: BlobI
     let (mut next, mut last_snapshot, mut unpinned) = (Some(head), None, 0);
     while let Some(id) = next.filter(|_| !blobs.is_empty() && unpinned < MAX_UNPINNED_UPDATES) {
         let Some(update) = entry::<Update>(velod, id) else { break };
-        next = update.earlier.first().copied();
+        next = update.predecessors.first().copied();
         if !velod.stat_one(id)?.is_some_and(|stat| stat.pinned) {
             unpinned += 1;
             continue;

@@ -7,9 +7,9 @@ use std::os::unix::ffi::OsStrExt as _;
 use std::path::{Path, PathBuf};
 
 use anyhow::Context;
-use velo_api::{ChangePhase, RepositoryAction, RepositoryDone};
+use velo_api::{ChangePhase, RepositoryAction, RepositoryActionReply};
 use velo_config::Paths;
-use velo_git::{Watcher, Witness, changes_in_text, flush_changes, watchers};
+use velo_git::{TransactionObserver, Watcher, encode_hook_input, flush_changes, watchers};
 
 use super::api_path;
 use crate::control::Control;
@@ -38,8 +38,8 @@ impl Nodes {
         changes: &[u8],
     ) -> anyhow::Result<()> {
         let control = Control::find(&Paths::new(watcher.data_dir.clone()))?;
-        let change = RepositoryAction::Change { phase, process, changes: changes_in_text(changes) };
-        control.post_long::<RepositoryDone>(&api_path(&watcher.name), &change).map(drop)
+        let change = RepositoryAction::Change { phase, process, changes: encode_hook_input(changes) };
+        control.post_long::<RepositoryActionReply>(&api_path(&watcher.name), &change).map(drop)
     }
 
     /// Requests approval of a transaction from all nodes.
@@ -48,7 +48,7 @@ impl Nodes {
     }
 }
 
-impl Witness for Nodes {
+impl TransactionObserver for Nodes {
     fn prepared(&mut self, process: u32, changes: &[u8]) -> Result<(), String> {
         self.prepare(process, changes).map_err(|error| format!("error: {error:#}"))
     }
@@ -98,7 +98,8 @@ pub fn report(mut nodes: Nodes, repository: &Path, phase: &str, process: u32) ->
 
 /// Runs the `proc-receive` hook, which applies the ref updates of a push.
 pub fn receive(mut nodes: Nodes, repository: &Path, hooks: &Path) -> anyhow::Result<()> {
-    let witness: Option<&mut dyn Witness> = if nodes.watchers.is_empty() { None } else { Some(&mut nodes) };
+    let witness: Option<&mut dyn TransactionObserver> =
+        if nodes.watchers.is_empty() { None } else { Some(&mut nodes) };
     let (mut input, mut output) = (std::io::stdin().lock(), std::io::stdout().lock());
     velo_git::receive(repository, hooks, witness, &mut input, &mut output).context("the push failed")
 }

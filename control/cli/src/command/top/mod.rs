@@ -8,7 +8,7 @@ use std::io::{IsTerminal, Write};
 use std::sync::mpsc::{RecvTimeoutError, Sender, channel};
 use std::time::Duration;
 
-use velo_api::{MemberNow, Moment, Sample};
+use velo_api::{LiveSnapshot, MemberSummary, Sample};
 
 use self::paint::Paint;
 use self::view::View;
@@ -95,7 +95,9 @@ impl Top {
                     *drawn_size = size;
                 }
                 Some(_) => {}
-                None => return node.output.conclude(&view.snapshot, None, || view.text(size.0, paint)),
+                None => {
+                    return node.output.result_with_status(&view.snapshot, None, || view.text(size.0, paint));
+                }
             }
         }
         Ok(())
@@ -104,13 +106,13 @@ impl Top {
 
 /// Converts live events into views until the receiver is dropped.
 fn follow(control: &Control, views: &Sender<Result<View, Option<anyhow::Error>>>) -> anyhow::Result<()> {
-    let (mut members, mut samples): (Vec<MemberNow>, VecDeque<Sample>) = Default::default();
+    let (mut members, mut samples): (Vec<MemberSummary>, VecDeque<Sample>) = Default::default();
     control.follow("/v1/live", None, |event, data| {
         match event {
             "history" => samples = serde_json::from_str(data)?,
             "members" => members = serde_json::from_str(data)?,
             "now" => {
-                let snapshot: Moment = serde_json::from_str(data)?;
+                let snapshot: LiveSnapshot = serde_json::from_str(data)?;
                 if samples.back().is_none_or(|last| last.at_ms < snapshot.rates.at_ms) {
                     samples.push_back(snapshot.rates.clone());
                 }

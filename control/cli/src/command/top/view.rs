@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use velo_api::{MemberNow, Moment, Sample, Severity, Transfer};
+use velo_api::{LiveSnapshot, MemberSummary, Sample, Severity, Transfer};
 use velo_proto::refs::is_internal;
 
 use super::paint::{Colour, Paint};
@@ -21,8 +21,8 @@ const SMALL_BYTES: u64 = 1_000_000;
 
 /// The data of one frame.
 pub struct View {
-    pub snapshot: Moment,
-    pub members: Vec<MemberNow>,
+    pub snapshot: LiveSnapshot,
+    pub members: Vec<MemberSummary>,
     /// Throughput history, oldest first.
     pub samples: Vec<Sample>,
 }
@@ -267,7 +267,11 @@ mod tests {
         let (drawn_size, others) = visible_transfers(&transfers, NOW_MS);
         assert_eq!((drawn_size.len(), drawn_size[0].total_bytes, others), (1, 5_000_000, 2));
         let view = View {
-            snapshot: Moment { name: "node2".to_owned(), transfers: transfers.into(), ..Moment::default() },
+            snapshot: LiveSnapshot {
+                name: "node2".to_owned(),
+                transfers: transfers.into(),
+                ..LiveSnapshot::default()
+            },
             members: Vec::new(),
             samples: Vec::new(),
         };

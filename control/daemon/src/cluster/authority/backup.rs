@@ -32,7 +32,7 @@ pub(super) struct Contents {
 }
 
 fn malformed(reason: &str) -> AuthorityError {
-    AuthorityError::Malformed { what: "the backup".to_owned(), why: reason.to_owned() }
+    AuthorityError::Malformed { what: "the backup".to_owned(), reason: reason.to_owned() }
 }
 
 fn key(header: &[u8], passphrase: &str) -> Result<LessSafeKey, AuthorityError> {

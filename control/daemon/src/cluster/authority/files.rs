@@ -18,7 +18,7 @@ pub(crate) fn read(path: &Path) -> Result<Vec<u8>, AuthorityError> {
     if bytes > MAX_BYTES {
         return Err(AuthorityError::Malformed {
             what: path.display().to_string(),
-            why: format!("it has {bytes} bytes"),
+            reason: format!("it has {bytes} bytes"),
         });
     }
     fs::read(path).map_err(error)

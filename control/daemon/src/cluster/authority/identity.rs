@@ -34,7 +34,7 @@ fn certificate(path: &Path) -> Result<CertificateDer<'static>, AuthorityError> {
 }
 
 fn malformed(path: &Path, reason: impl ToString) -> AuthorityError {
-    AuthorityError::Malformed { what: path.display().to_string(), why: reason.to_string() }
+    AuthorityError::Malformed { what: path.display().to_string(), reason: reason.to_string() }
 }
 
 /// This node's certificate, in DER.

@@ -54,7 +54,7 @@ pub fn cluster_of(authority_certificate: &[u8]) -> Result<[u8; 32], AuthorityErr
 }
 
 fn malformed(what: &str, reason: impl ToString) -> AuthorityError {
-    AuthorityError::Malformed { what: what.to_owned(), why: reason.to_string() }
+    AuthorityError::Malformed { what: what.to_owned(), reason: reason.to_string() }
 }
 
 fn serial() -> Result<SerialNumber, AuthorityError> {

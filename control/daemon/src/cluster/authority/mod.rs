@@ -25,7 +25,7 @@ pub(crate) use files::{read, replace};
 pub(crate) use gossip_key::{is_old, next_epoch};
 pub use issue::{Authority, certificate_name, cluster_of};
 pub(crate) use issue::{pem, public_key, request, signed_by};
-pub use revocation::{Heard, RevocationList, Revocations, Revoked};
+pub use revocation::{MergeOutcome, RevocationList, Revocations, Revoked};
 pub use tokens::Tokens;
 pub use velo_proto::membership::CERTIFICATE_LIFETIME;
 
@@ -50,12 +50,12 @@ pub enum AuthorityError {
         source: std::io::Error,
     },
     /// A file or message is invalid.
-    #[error("{what} cannot be used: {why}")]
+    #[error("{what} cannot be used: {reason}")]
     Malformed {
         /// A description of the input.
         what: String,
         /// The reason.
-        why: String,
+        reason: String,
     },
     /// The passphrase is wrong, or the backup was changed.
     #[error("cannot decrypt the backup: the passphrase is wrong or the file was changed")]
@@ -143,7 +143,7 @@ fn own_identity(files: &Paths, authority: &Authority) -> Result<NodeId, Authorit
     };
     let key = key.map_err(|error| AuthorityError::Malformed {
         what: files.node_key().display().to_string(),
-        why: error.to_string(),
+        reason: error.to_string(),
     })?;
     let certificate = authority.certify(&key, CERTIFICATE_LIFETIME)?;
     files::replace(&files.node_key(), key.serialize_pem().as_bytes(), 0o600)?;
@@ -151,7 +151,7 @@ fn own_identity(files: &Paths, authority: &Authority) -> Result<NodeId, Authorit
     files::replace(&files.node_certificate(), certificate.as_bytes(), 0o644)?;
     let bytes: [u8; 32] = key.public_key_raw().try_into().map_err(|_| AuthorityError::Malformed {
         what: files.node_key().display().to_string(),
-        why: "not an ed25519 key".to_owned(),
+        reason: "not an ed25519 key".to_owned(),
     })?;
     Ok(NodeId::from_bytes(bytes))
 }
@@ -280,10 +280,10 @@ mod tests {
             members: vec![],
         };
         let backup = backup::seal(&contents, "correct horse").expect("a backup");
-        tokens.take(b"secret", made.node, 1).expect("its only use");
+        tokens.redeem(b"secret", made.node, 1).expect("its only use");
         let back = import(other.path(), &backup, "correct horse").expect("imported");
         let tokens = Tokens::open(&Paths::new(other.path().to_owned())).expect("none");
-        assert!(tokens.take(b"secret", back.node, 1).is_err());
+        assert!(tokens.redeem(b"secret", back.node, 1).is_err());
     }
 
     #[test]

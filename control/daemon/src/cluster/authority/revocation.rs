@@ -39,7 +39,7 @@ impl Statement for RevocationList {
 
 /// The result of merging a revocation list.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Heard {
+pub enum MergeOutcome {
     /// It replaces the current one.
     Newer,
     /// It adds nothing.
@@ -82,7 +82,7 @@ impl Revocations {
         if path.exists() {
             let malformed = |reason: &str| AuthorityError::Malformed {
                 what: path.display().to_string(),
-                why: reason.to_owned(),
+                reason: reason.to_owned(),
             };
             let bytes = files::read(&path)?;
             let mut rest = &bytes[..];
@@ -90,7 +90,7 @@ impl Revocations {
                 let signed;
                 (signed, rest) =
                     postcard::take_from_bytes(rest).map_err(|_| malformed("it cannot be read"))?;
-                if revocations.merge(&signed) == Heard::Foreign {
+                if revocations.merge(&signed) == MergeOutcome::Foreign {
                     return Err(malformed("it is not signed by this cluster's authority"));
                 }
             }
@@ -141,10 +141,10 @@ impl Revocations {
     }
 
     /// Verifies and merges a list.
-    pub fn merge(&mut self, signed: &Signed) -> Heard {
-        let Ok(list) = signed.open_by::<RevocationList>(self.authority) else { return Heard::Foreign };
+    pub fn merge(&mut self, signed: &Signed) -> MergeOutcome {
+        let Ok(list) = signed.open_by::<RevocationList>(self.authority) else { return MergeOutcome::Foreign };
         if list.cluster != self.cluster || list.serial == 0 || list.revoked.len() > MAX_REVOKED {
-            return Heard::Foreign;
+            return MergeOutcome::Foreign;
         }
         let theirs: BTreeMap<NodeId, u64> =
             list.revoked.iter().map(|revoked| (revoked.node, revoked.at_ms)).collect();
@@ -154,17 +154,17 @@ impl Revocations {
             self.revoked = theirs;
             self.signed = Some(signed.clone());
             self.others.clear();
-            return Heard::Newer;
+            return MergeOutcome::Newer;
         }
         let known = theirs.keys().all(|node| self.contains(node));
         if known && (!newer || self.others.contains(signed)) {
-            return Heard::Known;
+            return MergeOutcome::Known;
         }
         for (node, at_ms) in theirs {
             self.revoked.entry(node).or_insert(at_ms);
         }
         self.others.push(signed.clone());
-        Heard::Diverged
+        MergeOutcome::Diverged
     }
 
     /// Returns the next list for the authority to sign: all revoked nodes, plus `more`.
@@ -213,10 +213,10 @@ mod tests {
         let [a, b] = [1, 2].map(|n| NodeId::from_bytes([n; 32]));
         let first = authority.sign(&known.next(Some(a), 5).expect("enough space"));
         let foreign = other.sign(&known.next(Some(a), 5).expect("enough space"));
-        assert_eq!(known.merge(&foreign), Heard::Foreign, "another signer");
-        assert_eq!([known.merge(&first), known.merge(&first)], [Heard::Newer, Heard::Known]);
+        assert_eq!(known.merge(&foreign), MergeOutcome::Foreign, "another signer");
+        assert_eq!([known.merge(&first), known.merge(&first)], [MergeOutcome::Newer, MergeOutcome::Known]);
         let second = authority.sign(&known.next(Some(b), 5).expect("enough space"));
-        assert_eq!([known.merge(&second), known.merge(&first)], [Heard::Newer, Heard::Known]);
+        assert_eq!([known.merge(&second), known.merge(&first)], [MergeOutcome::Newer, MergeOutcome::Known]);
         assert_eq!((known.serial(), known.nodes()), (6, vec![a, b]), "a number more, where the clock stands");
         known.store(&files).expect("written");
         let again = Revocations::load(&files, [1; 32], authority.public()).expect("read");
@@ -235,8 +235,12 @@ mod tests {
         let other = authority.sign(&none.next(Some(b), 7).expect("enough space"));
         for lists in [[&one, &other], [&other, &one]] {
             let mut known = none.clone();
-            assert_eq!(lists.map(|list| known.merge(list)), [Heard::Newer, Heard::Diverged]);
-            assert_eq!(lists.map(|list| known.merge(list)), [Heard::Known, Heard::Known], "each counts once");
+            assert_eq!(lists.map(|list| known.merge(list)), [MergeOutcome::Newer, MergeOutcome::Diverged]);
+            assert_eq!(
+                lists.map(|list| known.merge(list)),
+                [MergeOutcome::Known, MergeOutcome::Known],
+                "each counts once"
+            );
             assert_eq!((known.nodes(), known.signed()), (vec![a, b], Some(lists[0])));
             assert_eq!(known.diverged().expect("two lists").len(), 2);
             known.store(&files).expect("written");
@@ -244,7 +248,7 @@ mod tests {
             assert_eq!(known.nodes(), [a, b], "after a restart, too");
             // A holder of the authority signs one list.
             let both = authority.sign(&known.next(Some(c), 0).expect("enough space"));
-            assert_eq!((known.merge(&both), known.serial()), (Heard::Newer, 8));
+            assert_eq!((known.merge(&both), known.serial()), (MergeOutcome::Newer, 8));
             assert_eq!((known.nodes(), known.diverged()), (vec![a, b, c], None));
         }
     }

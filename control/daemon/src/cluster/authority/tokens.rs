@@ -45,7 +45,7 @@ impl Tokens {
         let stored = if path.exists() {
             serde_json::from_slice(&files::read(&path)?).map_err(|error| AuthorityError::Malformed {
                 what: path.display().to_string(),
-                why: error.to_string(),
+                reason: error.to_string(),
             })?
         } else {
             Vec::new()
@@ -93,7 +93,7 @@ impl Tokens {
     ///
     /// # Errors
     /// [`AuthorityError::Refused`] with the reason; [`AuthorityError::Io`].
-    pub fn take(&self, secret: &[u8], node: NodeId, now_ms: u64) -> Result<(), AuthorityError> {
+    pub fn redeem(&self, secret: &[u8], node: NodeId, now_ms: u64) -> Result<(), AuthorityError> {
         let refused = |reason: &str| {
             Err(AuthorityError::Refused(format!(
                 "the token {reason}: make another with `velo cluster token`"
@@ -136,14 +136,14 @@ mod tests {
         let tokens = Tokens::open(&files).expect("none yet");
         tokens.add(b"secret of sixteen", 2, 1000, 0).expect("a token");
         assert!(tokens.add(b"other", 0, 1000, 0).is_err() && tokens.add(b"other", 1, 5, 5).is_err());
-        tokens.take(b"secret of sixteen", a, 10).expect("first use");
-        tokens.take(b"secret of sixteen", a, 10).expect("the same node again costs nothing");
+        tokens.redeem(b"secret of sixteen", a, 10).expect("first use");
+        tokens.redeem(b"secret of sixteen", a, 10).expect("the same node again costs nothing");
         let tokens = Tokens::open(&files).expect("from the disk");
-        tokens.take(b"secret of sixteen", b, 10).expect("second use");
+        tokens.redeem(b"secret of sixteen", b, 10).expect("second use");
         let tokens = Tokens::open(&files).expect("from the disk");
-        assert!(tokens.take(b"secret of sixteen", c, 10).is_err(), "used up");
-        assert!(tokens.take(b"another secret", a, 10).is_err(), "unknown");
-        assert!(tokens.take(b"secret of sixteen", a, 1000).is_err(), "expired");
+        assert!(tokens.redeem(b"secret of sixteen", c, 10).is_err(), "used up");
+        assert!(tokens.redeem(b"another secret", a, 10).is_err(), "unknown");
+        assert!(tokens.redeem(b"secret of sixteen", a, 1000).is_err(), "expired");
         let text = std::fs::read_to_string(files.authority_tokens()).expect("a file");
         assert!(!text.contains("sixteen") && !text.contains(&hex::encode("secret of sixteen")));
     }
@@ -160,7 +160,7 @@ mod tests {
                 .map(|n| {
                     scope.spawn({
                         let tokens = &tokens;
-                        move || tokens.take(b"secret", NodeId::from_bytes([n; 32]), 10).is_ok()
+                        move || tokens.redeem(b"secret", NodeId::from_bytes([n; 32]), 10).is_ok()
                     })
                 })
                 .collect();

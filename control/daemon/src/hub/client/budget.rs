@@ -9,10 +9,10 @@ use parking_lot::Mutex;
 use velo_object::NodeId;
 use velo_proto::hub::{Budget, HubRequest, HubResponse};
 use velo_proto::messages::{PeerRequest, PeerResponse};
-use velo_proto::readers::{Key, in_order};
+use velo_proto::readers::{Key, rank_readers};
 
 use crate::cluster::Cluster;
-use crate::peers::{ASK_TIMEOUT, Peers};
+use crate::peers::{Peers, QUERY_TIMEOUT};
 use crate::remote::RequestBudget;
 
 /// Routes budget requests to the responsible member, and keeps the budgets that are assigned to this node.
@@ -29,13 +29,13 @@ impl ClusterBudget {
 
     /// Handles a request with this node's budgets.
     pub(crate) fn handle(&self, request: HubRequest) -> HubResponse {
-        self.budget.lock().answer(Instant::now(), request)
+        self.budget.lock().handle(Instant::now(), request)
     }
 
     fn owner(&self, account: &Key) -> NodeId {
         let mut nodes = self.cluster.reachable();
         nodes.push(self.cluster.node);
-        in_order(account, nodes)[0]
+        rank_readers(account, nodes)[0]
     }
 }
 
@@ -43,13 +43,15 @@ impl RequestBudget for ClusterBudget {
     fn request(&self, request: HubRequest) -> BoxFuture<'_, HubResponse> {
         async move {
             let account = match &request {
-                HubRequest::Turn { account, .. } | HubRequest::Heard { account, .. } => account,
-                HubRequest::Known(key) | HubRequest::Keep(key, _) => key,
+                HubRequest::Permit { account, .. } | HubRequest::Report { account, .. } => account,
+                HubRequest::GetCached(key) | HubRequest::PutCached(key, _) => key,
             };
             let owner = self.owner(account);
             if owner != self.cluster.node {
                 let message = PeerRequest::Hub(request.clone());
-                if let Ok(PeerResponse::Hub(response)) = self.peers.ask(owner, &message, ASK_TIMEOUT).await {
+                if let Ok(PeerResponse::Hub(response)) =
+                    self.peers.request(owner, &message, QUERY_TIMEOUT).await
+                {
                     return response;
                 }
             }

@@ -9,7 +9,7 @@ use futures_util::{StreamExt as _, stream};
 use super::access::Item;
 use super::head::{Head, head};
 use super::{HubClient, HubError, HubFile, View};
-use crate::remote::{RemoteError, patiently, redact_urls_in};
+use crate::remote::{RemoteError, redact_urls_in, with_retries};
 
 /// Access checks that an import runs at once.
 const PARALLEL_CHECKS: usize = 8;
@@ -106,7 +106,7 @@ impl HubClient {
             return Ok(unreadable);
         }
         let checks = stream::iter(paths).map(|path: String| async move {
-            let file = patiently(|| async { Ok(self.file(view, &path).await?) }).await;
+            let file = with_retries(|| async { Ok(self.file(view, &path).await?) }).await;
             (path, file)
         });
         let mut checks = checks.buffer_unordered(PARALLEL_CHECKS);
@@ -114,9 +114,9 @@ impl HubClient {
             let reason = match file {
                 Ok(Some(_)) => continue,
                 Ok(None) => "the hub lists it, but it does not exist".to_owned(),
-                Err(RemoteError::Denied { why: message, .. } | RemoteError::Failed { why: message, .. })
-                    if refusals_left > 1 =>
-                {
+                Err(
+                    RemoteError::Denied { reason: message, .. } | RemoteError::Failed { reason: message, .. },
+                ) if refusals_left > 1 => {
                     refusals_left -= 1;
                     redact_urls_in(&message)
                 }

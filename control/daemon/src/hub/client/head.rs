@@ -67,7 +67,7 @@ async fn follow_redirects(hub: &Upstream, url: &str) -> Result<Response, RemoteE
         }
     }
     let reason = format!("it is redirected more than {MAX_REDIRECTS} times");
-    Err(RemoteError::Failed { url: url.to_owned(), why: reason })
+    Err(RemoteError::Failed { url: url.to_owned(), reason })
 }
 
 fn file_from_headers(path: &str, headers: &HeaderMap) -> Option<HubFile> {

@@ -181,7 +181,7 @@ impl HubClient {
         if entries.iter().any(HubFile::is_masked) {
             let reason = "the repository is gated: accept its terms on the hub, then run `hf auth login` or set HF_TOKEN";
             let url = format!("{}/{}", hub.endpoint, repo.folder());
-            return Err(RemoteError::Denied { url, why: reason.to_owned() }.into());
+            return Err(RemoteError::Denied { url, reason: reason.to_owned() }.into());
         }
         let text = serde_json::to_vec(&entries).unwrap_or_default();
         let tree = Arc::new(HubTree::parse(entries).map_err(|reason| hub.invalid_listing(repo, reason))?);

@@ -12,11 +12,11 @@ use parking_lot::Mutex;
 use velo_object::NodeId;
 use velo_proto::hub::{HubRequest, HubResponse};
 use velo_proto::messages::{PeerRequest, PeerResponse};
-use velo_proto::readers::{Key, in_order};
+use velo_proto::readers::{Key, rank_readers};
 
 use super::{Repo, Upstream};
 use crate::cluster::Cluster;
-use crate::peers::{ASK_TIMEOUT, Peers};
+use crate::peers::{Peers, QUERY_TIMEOUT};
 
 /// Number of other members that store each record.
 const WITNESSES: usize = 2;
@@ -66,7 +66,7 @@ impl RecordStore {
     }
 
     fn witnesses(&self, key: &Key) -> Vec<NodeId> {
-        let mut nodes = in_order(key, self.cluster.reachable());
+        let mut nodes = rank_readers(key, self.cluster.reachable());
         nodes.truncate(WITNESSES);
         nodes
     }
@@ -114,7 +114,11 @@ impl RecordStore {
             for node in this.witnesses(&key) {
                 let _ = this
                     .peers
-                    .ask(node, &PeerRequest::Hub(HubRequest::Keep(key, value.clone())), ASK_TIMEOUT)
+                    .request(
+                        node,
+                        &PeerRequest::Hub(HubRequest::PutCached(key, value.clone())),
+                        QUERY_TIMEOUT,
+                    )
                     .await;
             }
         });
@@ -136,8 +140,9 @@ impl RecordStore {
 
     /// Fetches a record from another member, and stores it locally.
     async fn fetch(&self, node: NodeId, key: &Key) -> Option<Vec<u8>> {
-        let response = self.peers.ask(node, &PeerRequest::Hub(HubRequest::Known(*key)), ASK_TIMEOUT).await;
-        let Ok(PeerResponse::Hub(HubResponse::Known(Some(value)))) = response else { return None };
+        let response =
+            self.peers.request(node, &PeerRequest::Hub(HubRequest::GetCached(*key)), QUERY_TIMEOUT).await;
+        let Ok(PeerResponse::Hub(HubResponse::Cached(Some(value)))) = response else { return None };
         self.put_local(key, value.clone()).await;
         Some(value)
     }
@@ -167,15 +172,15 @@ impl RecordStore {
     /// Handles a member's request to read or store a record.
     pub(crate) async fn handle(&self, request: HubRequest) -> HubResponse {
         match request {
-            HubRequest::Known(key) => {
+            HubRequest::GetCached(key) => {
                 let value = self.get_local(&key).await;
-                HubResponse::Known(value.filter(|value| value.len() <= MAX_SHARED_BYTES))
+                HubResponse::Cached(value.filter(|value| value.len() <= MAX_SHARED_BYTES))
             }
-            HubRequest::Keep(key, value) => {
+            HubRequest::PutCached(key, value) => {
                 self.put_local(&key, value).await;
-                HubResponse::Noted
+                HubResponse::Recorded
             }
-            _ => HubResponse::Noted,
+            _ => HubResponse::Recorded,
         }
     }
 }

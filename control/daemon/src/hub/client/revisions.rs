@@ -188,7 +188,7 @@ impl HubClient {
                 Err(error) => return Err(error),
             }
         }
-        Err(missing.unwrap_or_else(|| RemoteError::Absent(hub.endpoint.clone()).into()))
+        Err(missing.unwrap_or_else(|| RemoteError::NotFound(hub.endpoint.clone()).into()))
     }
 
     /// Whether the caller may read every file, because it sees the repository and there is no gate.

@@ -5,11 +5,11 @@ use parking_lot::Mutex;
 use reqwest::header::{CONTENT_TYPE, HeaderMap, LINK};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
-use velo_proto::questions::{SourceFile, Version};
+use velo_proto::payloads::{SourceFile, Version};
 
 use super::repo::{encoded, has_dot_part, selects_fields};
 use super::{HubError, Repo, urls};
-use crate::remote::{HttpFile, RemoteError, client, patiently, redact_url, request_failed};
+use crate::remote::{HttpFile, RemoteError, client, redact_url, request_failed, with_retries};
 
 /// The URL of the public hub.
 pub(crate) const PUBLIC_HUB_URL: &str = "https://huggingface.co";
@@ -112,7 +112,7 @@ impl HubFile {
         match (<[u8; 32]>::try_from(bytes.as_slice()), <[u8; 20]>::try_from(bytes.as_slice())) {
             (Ok(sha256), _) => Version::Sha256(sha256),
             (_, Ok(git)) => Version::Git(git),
-            _ => Version::Seen(self.tag.clone()),
+            _ => Version::Weak(self.tag.clone()),
         }
     }
 }
@@ -135,7 +135,7 @@ impl std::fmt::Debug for Upstream {
 impl Upstream {
     /// Selects the hub and the token for an import. The daemon's `daemon_token` token is sent only to the
     /// `configured` hub, because a caller can name any server.
-    pub(crate) fn meant(
+    pub(crate) fn for_import(
         url: &str,
         named: Option<&str>,
         token: Option<String>,
@@ -175,7 +175,7 @@ impl Upstream {
         query: &str,
     ) -> Result<String, RemoteError> {
         let url = format!("{}{}?{query}", self.endpoint, repo.tree_path(commit, folder));
-        if has_dot_part(folder) { Err(RemoteError::Absent(url)) } else { Ok(url) }
+        if has_dot_part(folder) { Err(RemoteError::NotFound(url)) } else { Ok(url) }
     }
 
     /// Sends GET, or POST with a form. None if the response is longer than `max_bytes`.
@@ -261,7 +261,7 @@ impl Upstream {
     /// Like [`Self::page`], with retries after transient failures.
     async fn page_with_retries(&self, url: &str) -> Result<Page, HubError> {
         let last_response = Mutex::new(None);
-        let page = patiently(async || {
+        let page = with_retries(async || {
             self.page(url, None).await.map_err(|HubError { response, error }| {
                 *last_response.lock() = response;
                 error
@@ -315,7 +315,7 @@ fn too_long(url: &str) -> RemoteError {
 }
 
 fn failed(url: &str, reason: String) -> RemoteError {
-    RemoteError::Failed { url: url.to_owned(), why: reason }
+    RemoteError::Failed { url: url.to_owned(), reason }
 }
 
 #[cfg(test)]

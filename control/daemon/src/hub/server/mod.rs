@@ -138,7 +138,7 @@ async fn handle(
         let result = dispatch(&endpoint, &upstream, &route, &request).await;
         // Clients fail on a 429, so retry here if the delay is short.
         let delay = match &result {
-            Err(HubError { error: RemoteError::Busy { status: 429, after, .. }, .. }) => {
+            Err(HubError { error: RemoteError::Busy { status: 429, retry_after: after, .. }, .. }) => {
                 after.unwrap_or_default().max(MIN_RETRY_DELAY)
             }
             _ => Duration::MAX,
@@ -259,7 +259,7 @@ async fn file(
     });
     let task_failed = |error: tokio::task::JoinError| RemoteError::Failed {
         url: upstream.endpoint.clone(),
-        why: error.to_string(),
+        reason: error.to_string(),
     };
     let Some(file) = lookup.await.map_err(task_failed)?? else { return Ok(missing_entry(repo, &resolved)) };
     let commit = &resolved.commit;

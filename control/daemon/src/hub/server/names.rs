@@ -8,7 +8,7 @@ use axum::http::{Method, StatusCode, header};
 use axum::response::{IntoResponse as _, Response};
 use serde_json::{Value, json};
 use velo_object::{Entry, EntryKind, Lookup, ObjectId, ObjectKind};
-use velo_proto::refs::{Held, is_internal};
+use velo_proto::refs::{RefState, is_internal};
 
 use super::route::Route;
 use super::{Request, error_response, file_headers, head_response, listing, missing_entry, with_headers};
@@ -39,7 +39,7 @@ fn branches(endpoint: &Endpoint, name: &str) -> Vec<Branch> {
     let (refs, tagged) = (endpoint.node.names(), format!("{name}:"));
     let untagged = name.parse().ok().and_then(|name| refs.live(&name));
     let is_tree = |id: &ObjectId| id.kind == ObjectKind::Tree;
-    let branch = |entry: &Held| {
+    let branch = |entry: &RefState| {
         let record = &entry.current.record;
         Some(Branch {
             name: record.name.as_str().strip_prefix(&tagged).unwrap_or("main").to_owned(),
@@ -48,7 +48,7 @@ fn branches(endpoint: &Endpoint, name: &str) -> Vec<Branch> {
             history: record.values.iter().map_while(|value| value.id).filter(is_tree).collect(),
         })
     };
-    let mut branches: Vec<Branch> = refs.beginning_with(&tagged).filter_map(branch).collect();
+    let mut branches: Vec<Branch> = refs.with_prefix(&tagged).filter_map(branch).collect();
     if branches.iter().all(|branch| branch.name != "main") {
         branches.extend(untagged.and_then(branch));
     }
@@ -228,7 +228,7 @@ fn list(
 
 #[cfg(test)]
 mod tests {
-    use velo_object::{BlobId, Named, TreeBuilder, path_order};
+    use velo_object::{BlobId, SizedBlob, TreeBuilder, path_order};
 
     use super::*;
 
@@ -238,7 +238,7 @@ mod tests {
         paths.sort_by(|a, b| path_order(a.as_bytes(), b.as_bytes()));
         let mut builder = TreeBuilder::new();
         for path in paths {
-            let content = Named { blob: BlobId::of(b"large"), size_bytes: 1 << 20 };
+            let content = SizedBlob { blob: BlobId::of(b"large"), size_bytes: 1 << 20 };
             builder.content(path.as_bytes(), EntryKind::File, content, 0).expect("an entry");
         }
         let table = Lookup::parse(builder.finish(&[]).expect("a tree").into_bytes()).expect("a table");

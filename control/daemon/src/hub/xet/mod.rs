@@ -27,8 +27,8 @@ use axum::response::{IntoResponse, Response};
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
-use velo_object::{BlobId, Named, ObjectId};
-use velo_proto::questions::SourceFile;
+use velo_object::{BlobId, ObjectId, SizedBlob};
+use velo_proto::payloads::SourceFile;
 
 use self::body::body;
 use self::layout::Layout;
@@ -250,7 +250,7 @@ async fn reconstruction(
 }
 
 /// Finds an unpacked file in a tree by its blob id.
-async fn file_of_tree(endpoint: &Endpoint, tree: &str, hash: &str) -> Result<Option<Named>, ApiError> {
+async fn file_of_tree(endpoint: &Endpoint, tree: &str, hash: &str) -> Result<Option<SizedBlob>, ApiError> {
     let (Ok(tree), Ok(id)) = (tree.parse(), format!("blob:{hash}").parse::<ObjectId>()) else {
         return Ok(None);
     };
@@ -258,7 +258,7 @@ async fn file_of_tree(endpoint: &Endpoint, tree: &str, hash: &str) -> Result<Opt
     let file = table
         .files_from(&|_| false)
         .find(|file| file.blob == id.blob && file.size_bytes > 0 && !file.is_packed());
-    Ok(file.map(|file| Named { blob: file.blob, size_bytes: file.size_bytes }))
+    Ok(file.map(|file| SizedBlob { blob: file.blob, size_bytes: file.size_bytes }))
 }
 
 /// Reports content that no node delivers as 503. Clients take 404 as final, also if the content is only late.
@@ -272,7 +272,7 @@ async fn import_with_linger(
     node: Arc<dyn Node>,
     source: SourceFile,
     token: Option<String>,
-) -> Result<Named, ImportFailure> {
+) -> Result<SizedBlob, ImportFailure> {
     loop {
         let (node, source, token) = (Arc::clone(&node), source.clone(), token.clone());
         let import = tokio::spawn(async move {
@@ -295,7 +295,7 @@ async fn import_with_linger(
 fn reconstruction_body(
     endpoint: &Endpoint,
     base: &str,
-    file: Named,
+    file: SizedBlob,
     range: std::ops::Range<u64>,
     is_v2: bool,
 ) -> Result<Value, ApiError> {

@@ -17,7 +17,7 @@ const NEXT_DAY: &str = "Fri, 02 Jan 2026 00:00:00 GMT";
 
 fn remote(url: &str) -> Remote {
     let location = Location::Http(HttpFile::new(url.to_owned(), None));
-    Remote { place: location, limit: Arc::new(Limit::default()) }
+    Remote { location, limit: Arc::new(Limit::default()) }
 }
 
 fn validator(etag: &str, modified: &str) -> Validator {
@@ -25,7 +25,7 @@ fn validator(etag: &str, modified: &str) -> Validator {
     Validator { etag: text(etag), modified: text(modified), size_bytes: None }
 }
 
-async fn read(remote: &Remote, size: Option<u64>, expected: Expected) -> Result<Vec<u8>, RemoteError> {
+async fn read(remote: &Remote, size: Option<u64>, expected: VersionCheck) -> Result<Vec<u8>, RemoteError> {
     let chunks: Vec<Bytes> = remote.read(size, expected, Arc::default()).await?.try_collect().await?;
     Ok(chunks.concat())
 }
@@ -39,16 +39,16 @@ async fn parts_of_two_versions_are_never_put_together() {
         ([(header::LAST_MODIFIED, DAY)], [(header::LAST_MODIFIED, NEXT_DAY)]),
     ] {
         let known_by = format!("{old:?}");
-        let url = mock::serve(move |request| match request.before {
+        let url = mock::serve(move |request| match request.index {
             0 | 1 => file(&request, &vec![b'a'; SIZE], &old),
             _ => file(&request, &vec![b'b'; SIZE], &new),
         });
         let remote = remote(&url.await);
-        let Location::Http(location) = &remote.place else { panic!("it is a file over HTTP") };
+        let Location::Http(location) = &remote.location else { panic!("it is a file over HTTP") };
         let Ok(ProbeResult::File { validator, ranges: true }) = location.probe().await else {
             panic!("it has ranges")
         };
-        let got = read(&remote, Some(SIZE as u64), Expected::Validator(validator)).await;
+        let got = read(&remote, Some(SIZE as u64), VersionCheck::Validator(validator)).await;
         assert!(matches!(got, Err(RemoteError::Changed(_))), "{known_by}: {:?}", got.map(|got| got.len()));
     }
 }
@@ -72,7 +72,7 @@ async fn a_file_that_shrank_or_whose_server_checks_conditions_has_changed_too() 
     let url = url.await;
     for (path, version) in [("/checks", validator("\"a\"", "")), ("/shrank", validator("", DAY))] {
         let part =
-            remote(&format!("{url}{path}")).read_part(5..9, Expected::Validator(version), Arc::default());
+            remote(&format!("{url}{path}")).read_part(5..9, VersionCheck::Validator(version), Arc::default());
         let got: Result<Vec<Bytes>, _> = part.try_collect().await;
         assert!(matches!(got, Err(RemoteError::Changed(_))), "{path}: {got:?}");
     }
@@ -81,22 +81,22 @@ async fn a_file_that_shrank_or_whose_server_checks_conditions_has_changed_too() 
 
 #[tokio::test]
 async fn an_unversioned_file_uses_a_single_response() {
-    let url = mock::serve(|request| file(&request, &vec![request.before as u8; SIZE], &[])).await;
-    let got = read(&remote(&url), Some(SIZE as u64), Expected::Nothing).await.expect("it is read");
+    let url = mock::serve(|request| file(&request, &vec![request.index as u8; SIZE], &[])).await;
+    let got = read(&remote(&url), Some(SIZE as u64), VersionCheck::Unavailable).await.expect("it is read");
     assert!(got == vec![0; SIZE], "one version");
     for to_ranges in [StatusCode::OK, StatusCode::NOT_IMPLEMENTED] {
         let url = mock::serve(move |request| match request.headers.contains_key(header::RANGE) {
             true => to_ranges.into_response(),
             false => file(&request, &vec![7; SIZE], &[]),
         });
-        let got = read(&remote(&url.await), Some(SIZE as u64), Expected::Hash).await.expect("it is read");
+        let got = read(&remote(&url.await), Some(SIZE as u64), VersionCheck::Hash).await.expect("it is read");
         assert!(got == vec![7; SIZE], "ranges that are ignored or refused are no obstacle");
     }
 }
 
 #[tokio::test]
 async fn a_busy_server_is_retried() {
-    let url = mock::serve(|request| match request.before {
+    let url = mock::serve(|request| match request.index {
         0 => (StatusCode::TOO_MANY_REQUESTS, [(header::RETRY_AFTER, "1")]).into_response(),
         1 => StatusCode::SERVICE_UNAVAILABLE.into_response(),
         2 => StatusCode::INTERNAL_SERVER_ERROR.into_response(),
@@ -104,7 +104,7 @@ async fn a_busy_server_is_retried() {
     });
     let remote = remote(&url.await);
     let started = std::time::Instant::now();
-    assert_eq!(read(&remote, Some(7), Expected::Nothing).await.expect("it is read"), b"content");
+    assert_eq!(read(&remote, Some(7), VersionCheck::Unavailable).await.expect("it is read"), b"content");
     assert!(started.elapsed().as_millis() >= 1000, "the retry was too early");
 }
 
@@ -129,9 +129,9 @@ async fn raw(responses: Vec<Vec<u8>>) -> String {
 async fn an_interrupted_download_resumes_only_with_the_same_prefix() {
     let response = |content: &[u8]| [b"HTTP/1.1 200 OK\r\nContent-Length: 6\r\n\r\n", content].concat();
     let url = raw(vec![response(b"abc"), response(b"abcd"), response(b"abcdef")]).await;
-    assert_eq!(read(&remote(&url), Some(6), Expected::Nothing).await.expect("it is read"), b"abcdef");
+    assert_eq!(read(&remote(&url), Some(6), VersionCheck::Unavailable).await.expect("it is read"), b"abcdef");
     let url = raw(vec![response(b"abc"), response(b"xbcdef")]).await;
-    let got = read(&remote(&url), Some(6), Expected::Nothing).await;
+    let got = read(&remote(&url), Some(6), VersionCheck::Unavailable).await;
     assert!(matches!(got, Err(RemoteError::Changed(_))), "{got:?}");
 }
 
@@ -139,5 +139,5 @@ async fn an_interrupted_download_resumes_only_with_the_same_prefix() {
 async fn a_body_without_framing_needs_a_second_download() {
     let response = |content: &[u8]| [b"HTTP/1.1 200 OK\r\n\r\n", content].concat();
     let url = raw(vec![response(b"abc"), response(b"abcdef")]).await;
-    assert_eq!(read(&remote(&url), None, Expected::Nothing).await.expect("it is read"), b"abcdef");
+    assert_eq!(read(&remote(&url), None, VersionCheck::Unavailable).await.expect("it is read"), b"abcdef");
 }

@@ -2,7 +2,7 @@
 
 use std::fs;
 
-use velo_proto::questions::{RepositoryRequest, RepositoryResponse};
+use velo_proto::payloads::{RepositoryRequest, RepositoryResponse};
 
 use super::*;
 use crate::repositories::Transaction;
@@ -21,7 +21,8 @@ async fn push(node: &Arc<Services>, repository: &Path, branch: &str, message: &s
     let name = name();
     let report = |phase| {
         let changes = format!("{old} {new} {reference}\n");
-        node.repositories.note_transaction(&name, Transaction { phase, process: std::process::id(), changes })
+        node.repositories
+            .handle_transaction(&name, Transaction { phase, process: std::process::id(), changes })
     };
     report(ChangePhase::Prepared).await.expect("taken");
     git(repository, &["-c", "core.hooksPath=/dev/null", "update-ref", &reference, &new]);
@@ -37,7 +38,7 @@ fn refs(repository: &Path) -> String {
 async fn a_new_primary_keeps_what_it_confirms_before_it_is_logged() {
     let pair = pair().await;
     let [one, other] = [0, 1].map(|at: usize| &pair.nodes[at].services);
-    other.repositories.promote_repository(&name(), Manner::Asked).await.expect("promoted");
+    other.repositories.promote_repository(&name(), TakeoverMode::Handover).await.expect("promoted");
     let pushed = push(other, &pair.copy, "main", "two").await;
     // Replica work that started before the takeover and resumes after it.
     let repository = other.repositories.registry.get_or_insert(&name());
@@ -50,7 +51,7 @@ async fn a_new_primary_keeps_what_it_confirms_before_it_is_logged() {
     assert_eq!(refs(&pair.origin), refs(&pair.copy));
 
     // The former primary takes pushes as soon as it is the primary again.
-    one.repositories.promote_repository(&name(), Manner::Asked).await.expect("promoted again");
+    one.repositories.promote_repository(&name(), TakeoverMode::Handover).await.expect("promoted again");
     let pushed = push(one, &pair.origin, "main", "three").await;
     one.repositories
         .primary
@@ -67,7 +68,7 @@ async fn a_primary_appends_nothing_during_a_handover() {
     let [one, other] = [0, 1].map(|at: usize| &pair.nodes[at].services);
     let request = |from| one.repositories.handle_request(from, RepositoryRequest::HandOver(name()));
     let last = one.repositories.heads.get(&name()).expect("there").id;
-    assert!(matches!(request(other.node).await, RepositoryResponse::Last(id) if id == last));
+    assert!(matches!(request(other.node).await, RepositoryResponse::Head(id) if id == last));
     commit(&pair.origin, "past the hook");
     let refused = one
         .repositories
@@ -75,10 +76,10 @@ async fn a_primary_appends_nothing_during_a_handover() {
         .log_changes(&one.repositories.registry.get_or_insert(&name()), true)
         .await
         .expect_err("it would be lost");
-    assert!(matches!(refused, RepositoryError::Moving(_)), "{refused}");
+    assert!(matches!(refused, RepositoryError::HandoverInProgress(_)), "{refused}");
     assert!(matches!(request(one.node).await, RepositoryResponse::Refused(_)), "one takes over at a time");
     // A repeated request includes the changes made since.
-    assert!(matches!(request(other.node).await, RepositoryResponse::Last(id) if id != last));
+    assert!(matches!(request(other.node).await, RepositoryResponse::Head(id) if id != last));
 }
 
 #[tokio::test]
@@ -119,7 +120,7 @@ async fn refs_that_disappear_without_a_push_stay_on_replicas() {
     assert!(!one.repositories.verify_repository(&name()).await.expect("checked").is_empty());
 
     // The suggested remedy works: a new primary restores the refs.
-    other.repositories.promote_repository(&name(), Manner::Asked).await.expect("promoted");
+    other.repositories.promote_repository(&name(), TakeoverMode::Handover).await.expect("promoted");
     pair.follow_from(1, 0).await.expect("followed");
     assert_eq!(refs(&pair.origin), before);
     assert_eq!(one.repositories.repository_problems().len(), 0);
@@ -140,7 +141,8 @@ async fn a_damaged_copy_is_not_promoted_and_its_state_survives_a_restart() {
     let aside = pair.copy.join("aside");
     fs::rename(&packs, &aside).expect("moved");
     fs::create_dir(&packs).expect("made");
-    let refused = other.repositories.promote_repository(&name(), Manner::Forced).await.expect_err("damaged");
+    let refused =
+        other.repositories.promote_repository(&name(), TakeoverMode::Forced).await.expect_err("damaged");
     assert!(refused.to_string().contains("is damaged"), "{refused}");
     assert_eq!(copy(&other).sequence, 0, "no other node waits for it to take over");
 
@@ -152,7 +154,7 @@ async fn a_damaged_copy_is_not_promoted_and_its_state_survives_a_restart() {
     fs::rename(&aside, &packs).expect("moved back");
     assert_eq!(other.repositories.verify_repository(&name()).await.expect("checked"), Vec::<String>::new());
     assert_eq!((copy(&other).sequence, copy(&other).problem), (1, None));
-    other.repositories.promote_repository(&name(), Manner::Asked).await.expect("promoted");
+    other.repositories.promote_repository(&name(), TakeoverMode::Handover).await.expect("promoted");
 
     pair.nodes[1].restart().await;
     let other = &pair.nodes[1].services;

@@ -9,7 +9,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use tokio::sync::Semaphore;
 use velo_files::{FileError, Version};
-use velo_object::{BlobId, Delta, Named, Outboard, Pieces};
+use velo_object::{BlobId, Delta, Outboard, Pieces, SizedBlob};
 use velo_proto::versions::Chain;
 
 use crate::keyed_lock::KeyedLock;
@@ -67,7 +67,7 @@ impl Builder {
         }
         let _permit = self.permits.acquire().await;
         let version = self.open(chain).await?;
-        let Named { blob, size_bytes } = version.named();
+        let SizedBlob { blob, size_bytes } = version.sized_blob();
         if blob != target {
             return Err(BuildError::WrongResult(blob));
         }
@@ -92,7 +92,7 @@ impl Builder {
             }
         };
         if stored.blob != target {
-            self.velod.forget(vec![stored.blob]).await?;
+            self.velod.evict(vec![stored.blob]).await?;
             return Err(BuildError::WrongResult(stored.blob));
         }
         Ok(true)
@@ -100,7 +100,7 @@ impl Builder {
 
     async fn open(&self, chain: &Chain) -> Result<Version, BuildError> {
         let (file, offset, size_bytes, _) = self.velod.open(chain.start, false).await?;
-        let base = Named { blob: chain.start, size_bytes };
+        let base = SizedBlob { blob: chain.start, size_bytes };
         let outboard = self.velod.outboard(base.blob).await?;
         let mut deltas = Vec::new();
         for link in &chain.links {
@@ -154,7 +154,7 @@ fn write_stream(
     mut pipe: io::PipeWriter,
     step: &dyn Fn(u64) -> bool,
 ) -> Result<(), BuildError> {
-    let (pieces, mut buffer) = (Pieces::new(version.named().size_bytes), Vec::new());
+    let (pieces, mut buffer) = (Pieces::new(version.sized_blob().size_bytes), Vec::new());
     for index in (0..pieces.count()).take_while(|index| step(pieces.len(*index))) {
         buffer.resize(pieces.len(index) as usize, 0);
         version.read(index, 0, &mut buffer)?;

@@ -132,7 +132,7 @@ impl Planner {
         }
         ids.retain(|id| !costs.contains_key(id));
         for batch in ids.chunks(MAX_IDS) {
-            let mut responses = self.directory.search(batch, Purpose::Show);
+            let mut responses = self.directory.search(batch, Purpose::List);
             while let Some((_, holdings)) = responses.recv().await {
                 for (id, holding) in batch.iter().zip(holdings.unwrap_or_default()) {
                     if let Some(bytes) =
@@ -166,7 +166,7 @@ impl Planner {
         if let Some(stat) = self.velod.stat(vec![blob]).await?.pop().flatten().filter(|stat| stat.complete) {
             return Ok(stat.size_bytes);
         }
-        let mut responses = self.directory.search(&[blob], Purpose::Show);
+        let mut responses = self.directory.search(&[blob], Purpose::List);
         let first = async {
             loop {
                 let (_, holdings) = responses.recv().await?;

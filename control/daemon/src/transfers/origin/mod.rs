@@ -25,19 +25,20 @@ use velo_proto::backoff::Backoff;
 use self::upload::{Target, Uploads};
 use crate::bounded::Bounded;
 use crate::remote::{
-    self, Bucket, Expected, HttpFile, Limit, Places, Remote, RemoteError, STALLED, patiently, redact_url,
+    self, Bucket, HttpFile, Limit, ObjectStores, Remote, RemoteError, STALL_TIMEOUT, VersionCheck,
+    redact_url, with_retries,
 };
 use crate::velod::{Velod, VelodError};
 
 /// Concurrent blob transfers for one caller.
-const AT_ONCE: usize = 4;
+const CONCURRENT_BLOBS: usize = 4;
 /// Concurrent reads for all callers.
-const READS: usize = 8;
+const MAX_READS: usize = 8;
 /// Initial backoff after a failed read of a blob. It doubles with each failure.
-const FIRST_REFUSAL: Duration = Duration::from_secs(5);
-const LONGEST_REFUSAL: Duration = Duration::from_secs(300);
+const MIN_BACKOFF: Duration = Duration::from_secs(5);
+const MAX_BACKOFF: Duration = Duration::from_secs(300);
 /// Maximum number of blobs with a recorded backoff.
-const MOST_REFUSALS: usize = 4096;
+const MAX_BACKOFFS: usize = 4096;
 /// Maximum size of a tree table that is read into memory.
 pub(crate) const MAX_TABLE_BYTES: u64 = 1 << 30;
 
@@ -62,12 +63,12 @@ pub enum OriginError {
     #[error("{0} in the store does not match its hash: run `velo verify`")]
     Mismatch(BlobId),
     /// The blob is not a valid tree table.
-    #[error("{id} is not a tree: {why}")]
+    #[error("{id} is not a tree: {reason}")]
     Tree {
         /// The blob.
         id: BlobId,
         /// The parse error.
-        why: String,
+        reason: String,
     },
     /// The origin lacks the blob.
     #[error("the origin has no {0}")]
@@ -79,7 +80,7 @@ pub enum OriginError {
 
 /// Totals of a transfer from or to the origin.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub struct Moved {
+pub struct TransferTotals {
     /// Number of transferred blobs.
     pub blobs: u64,
     pub bytes: u64,
@@ -89,9 +90,9 @@ pub struct Moved {
 
 /// Result of reading several blobs.
 #[derive(Debug, Default)]
-pub struct Fetched {
+pub struct FetchResult {
     /// Totals of the successful reads.
-    pub moved: Moved,
+    pub moved: TransferTotals,
     /// The failed reads.
     pub failed: Vec<(BlobId, OriginError)>,
     /// Total duration.
@@ -136,7 +137,7 @@ impl Drop for Participant<'_> {
 
 /// Backoff of a blob whose read failed recently.
 #[derive(Debug, Clone, Copy)]
-struct Refusal {
+struct BlobBackoff {
     until: Instant,
     pauses: Backoff,
 }
@@ -162,10 +163,10 @@ pub struct Origin {
     base: String,
     /// The redacted URL.
     url: String,
-    place: Backend,
+    backend: Backend,
     limit: Arc<Limit>,
     flights: SharedReads,
-    refusals: Mutex<Bounded<BlobId, Refusal, MOST_REFUSALS>>,
+    backoffs: Mutex<Bounded<BlobId, BlobBackoff, MAX_BACKOFFS>>,
     reads: Semaphore,
     uploads: Uploads,
 }
@@ -184,7 +185,7 @@ impl Origin {
     ///
     /// # Errors
     /// [`OriginError::Remote`] if the URL is invalid.
-    pub(crate) fn open(url: &str, places: &Places) -> Result<Self, OriginError> {
+    pub(crate) fn open(url: &str, places: &ObjectStores) -> Result<Self, OriginError> {
         let url = url.trim_end_matches('/').to_owned();
         let backend = if url.starts_with("http://") || url.starts_with("https://") {
             Backend::Http
@@ -198,11 +199,11 @@ impl Origin {
         Ok(Self {
             url: redact_url(&url),
             base: url,
-            place: backend,
+            backend,
             limit: Arc::clone(&places.limit),
             flights: Mutex::default(),
-            refusals: Mutex::default(),
-            reads: Semaphore::new(READS),
+            backoffs: Mutex::default(),
+            reads: Semaphore::new(MAX_READS),
             uploads: Uploads::default(),
         })
     }
@@ -213,11 +214,11 @@ impl Origin {
     }
 
     /// Returns the error if the origin cannot be listed. Such an origin appears to lack every blob.
-    pub async fn trouble(&self) -> Option<RemoteError> {
-        let Backend::Objects { store, prefix, .. } = &self.place else { return None };
+    pub async fn check(&self) -> Option<RemoteError> {
+        let Backend::Objects { store, prefix, .. } = &self.backend else { return None };
         let first = async { store.list(Some(&prefix.clone().join("velo-1"))).next().await };
-        match tokio::time::timeout(STALLED, first).await {
-            Ok(Some(Err(error))) => Some(remote::explained(&self.base, &error)),
+        match tokio::time::timeout(STALL_TIMEOUT, first).await {
+            Ok(Some(Err(error))) => Some(remote::from_store_error(&self.base, &error)),
             Ok(_) => None,
             Err(_) => Some(RemoteError::Stalled(self.base.clone())),
         }
@@ -225,7 +226,7 @@ impl Origin {
 
     fn remote(&self, blob: &BlobId) -> Remote {
         let url = format!("{}/{}", self.base, key(blob).join("/"));
-        let location = match &self.place {
+        let location = match &self.backend {
             Backend::Objects { store, prefix, bucket, .. } => {
                 let path = path(prefix, blob);
                 match bucket.as_ref().and_then(|bucket| bucket.file(path.as_ref()).ok()) {
@@ -235,7 +236,7 @@ impl Origin {
             }
             Backend::Http => remote::Location::Http(HttpFile::new(url, None)),
         };
-        Remote { place: location, limit: Arc::clone(&self.limit) }
+        Remote { location, limit: Arc::clone(&self.limit) }
     }
 
     /// Whether it has a blob.
@@ -245,7 +246,7 @@ impl Origin {
     pub async fn has(&self, blob: &BlobId) -> Result<bool, OriginError> {
         match self.remote(blob).size().await {
             Ok(_) => Ok(true),
-            Err(RemoteError::Absent(_)) => Ok(false),
+            Err(RemoteError::NotFound(_)) => Ok(false),
             Err(error) => Err(error.into()),
         }
     }
@@ -257,7 +258,7 @@ impl Origin {
 
     /// Returns the bytes of the blob read so far, or `None` during its backoff.
     pub fn offers(&self, blob: &BlobId) -> Option<u64> {
-        let refused = self.refusals.lock().get(blob).is_some_and(|refusal| Instant::now() < refusal.until);
+        let refused = self.backoffs.lock().get(blob).is_some_and(|refusal| Instant::now() < refusal.until);
         (!refused).then(|| self.read_bytes([blob]))
     }
 
@@ -269,16 +270,16 @@ impl Origin {
     }
 
     /// Returns the blobs that the origin may have, and starts a backoff for the others.
-    pub async fn look(&self, blobs: &[BlobId]) -> Vec<BlobId> {
+    pub async fn probe(&self, blobs: &[BlobId]) -> Vec<BlobId> {
         let probes = futures_util::stream::iter(blobs.iter().copied())
             .map(|blob| async move { (blob, self.has(&blob).await) })
-            .buffer_unordered(READS);
+            .buffer_unordered(MAX_READS);
         tokio::pin!(probes);
         let mut present = Vec::new();
         while let Some((blob, has)) = probes.next().await {
             match has {
                 Ok(true) => present.push(blob),
-                Ok(false) => self.refuse(blob, true),
+                Ok(false) => self.back_off(blob, true),
                 // The read will report the error.
                 Err(_) => present.push(blob),
             }
@@ -286,13 +287,13 @@ impl Origin {
         present
     }
 
-    fn refuse(&self, blob: BlobId, absent: bool) {
+    fn back_off(&self, blob: BlobId, absent: bool) {
         let now = Instant::now();
-        let mut refusals = self.refusals.lock();
+        let mut refusals = self.backoffs.lock();
         let before = refusals.get(&blob).map(|refusal| refusal.pauses).filter(|_| !absent);
-        let mut pauses = before.unwrap_or(Backoff::new(FIRST_REFUSAL, LONGEST_REFUSAL));
-        let until = now + pauses.pause();
-        refusals.insert(blob, Refusal { until, pauses });
+        let mut pauses = before.unwrap_or(Backoff::new(MIN_BACKOFF, MAX_BACKOFF));
+        let until = now + pauses.next_delay();
+        refusals.insert(blob, BlobBackoff { until, pauses });
     }
 
     /// Uploads a blob, or a tree with all its parts, and skips existing objects. The upload is durable on
@@ -300,13 +301,13 @@ impl Origin {
     ///
     /// # Errors
     /// [`OriginError`].
-    pub async fn put(&self, velod: &Velod, root: ObjectId) -> Result<Moved, OriginError> {
-        let mut moved = Moved::default();
+    pub async fn put(&self, velod: &Velod, root: ObjectId) -> Result<TransferTotals, OriginError> {
+        let mut moved = TransferTotals::default();
         if root.kind == ObjectKind::Tree {
             let parts = parts(root.blob, read(velod, root.blob, MAX_TABLE_BYTES).await?)?;
             let mut puts = futures_util::stream::iter(parts)
                 .map(|part| self.put_blob(velod, part))
-                .buffer_unordered(AT_ONCE);
+                .buffer_unordered(CONCURRENT_BLOBS);
             while let Some(put) = puts.try_next().await? {
                 moved.add(put);
             }
@@ -321,7 +322,7 @@ impl Origin {
         if !complete {
             return Err(OriginError::Incomplete(blob));
         }
-        let Backend::Objects { store, prefix, in_parts, .. } = &self.place else {
+        let Backend::Objects { store, prefix, in_parts, .. } = &self.backend else {
             return Err(OriginError::ReadOnly(self.base.clone()));
         };
         let (path, url) = (path(prefix, &blob), format!("{}/{}", self.base, key(&blob).join("/")));
@@ -334,15 +335,15 @@ impl Origin {
     }
 
     /// Aborts the multipart uploads that an earlier run left unfinished.
-    pub(crate) async fn abort_left(&self, velod: &Velod) {
-        if let Backend::Objects { in_parts: Some(bucket), .. } = &self.place {
-            self.uploads.abort_left(velod, &self.base, bucket).await;
+    pub(crate) async fn abort_stale_uploads(&self, velod: &Velod) {
+        if let Backend::Objects { in_parts: Some(bucket), .. } = &self.backend {
+            self.uploads.abort_stale(velod, &self.base, bucket).await;
         }
     }
 
     /// Reads blobs into the store, except those in backoff.
-    pub async fn fetch(&self, velod: &Velod, blobs: &[BlobId]) -> Fetched {
-        let (started, mut fetched) = (Instant::now(), Fetched::default());
+    pub async fn fetch(&self, velod: &Velod, blobs: &[BlobId]) -> FetchResult {
+        let (started, mut fetched) = (Instant::now(), FetchResult::default());
         let offered = blobs.iter().copied().filter(|blob| self.offers(blob).is_some());
         let mut reads = futures_util::stream::iter(offered)
             .map(|blob| async move {
@@ -350,18 +351,18 @@ impl Origin {
                 let fetched = self.fetch_blob(velod, blob, &read_bytes).await;
                 (blob, fetched, read_bytes.into_inner())
             })
-            .buffer_unordered(AT_ONCE);
+            .buffer_unordered(CONCURRENT_BLOBS);
         while let Some((blob, read, read_bytes)) = reads.next().await {
             fetched.read_bytes += read_bytes;
             match read {
                 Ok(read) => {
                     fetched.moved.add(read);
-                    self.refusals.lock().remove(&blob);
+                    self.backoffs.lock().remove(&blob);
                 }
                 Err(error) => {
                     // A failure of velod is not the origin's fault.
                     if !matches!(error, OriginError::Velod(VelodError::Down(_) | VelodError::Unexpected(_))) {
-                        self.refuse(blob, matches!(error, OriginError::Absent(_)));
+                        self.back_off(blob, matches!(error, OriginError::Absent(_)));
                     }
                     fetched.failed.push((blob, error));
                 }
@@ -406,12 +407,12 @@ impl Origin {
         let io = |error| OriginError::Io(blob, error);
         let _permit = self.reads.acquire().await.map_err(|error| io(std::io::Error::other(error)))?;
         let remote = self.remote(&blob);
-        let size_bytes = match patiently(|| remote.size()).await {
-            Err(RemoteError::Absent(_)) => return Err(OriginError::Absent(blob)),
+        let size_bytes = match with_retries(|| remote.size()).await {
+            Err(RemoteError::NotFound(_)) => return Err(OriginError::Absent(blob)),
             size_bytes => size_bytes?,
         };
-        let chunks = remote.read(size_bytes, Expected::Hash, Arc::clone(read_bytes)).await?;
-        let (copy, reader) = remote::Pour::new(chunks, remote.url()).map_err(io)?;
+        let chunks = remote.read(size_bytes, VersionCheck::Hash, Arc::clone(read_bytes)).await?;
+        let (copy, reader) = remote::PipeWriter::new(chunks, remote.url()).map_err(io)?;
         let (ingested, copied) = tokio::join!(velod.ingest(blob, reader), copy.run());
         // Report the origin's error first: it also makes the ingest fail.
         copied?;
@@ -419,7 +420,7 @@ impl Origin {
     }
 }
 
-impl Moved {
+impl TransferTotals {
     fn add(&mut self, put: Option<u64>) {
         match put {
             Some(bytes) => {
@@ -433,7 +434,7 @@ impl Moved {
 
 /// Returns the packs and large blobs of a tree.
 pub(crate) fn parts(id: BlobId, table: Vec<u8>) -> Result<Vec<BlobId>, OriginError> {
-    let tree = Tree::parse(table).map_err(|error| OriginError::Tree { id, why: error.to_string() })?;
+    let tree = Tree::parse(table).map_err(|error| OriginError::Tree { id, reason: error.to_string() })?;
     Ok(tree.packs().chain(tree.blobs()).map(|named| named.blob).collect())
 }
 
@@ -444,7 +445,7 @@ pub(crate) async fn read(velod: &Velod, blob: BlobId, max_bytes: u64) -> Result<
         return Err(OriginError::Incomplete(blob));
     }
     if size > max_bytes {
-        return Err(OriginError::Tree { id: blob, why: format!("it has {size} bytes") });
+        return Err(OriginError::Tree { id: blob, reason: format!("it has {size} bytes") });
     }
     let read = tokio::task::spawn_blocking(move || {
         let mut bytes = vec![0; usize::try_from(size).unwrap_or(0)];

@@ -19,19 +19,19 @@ use parking_lot::Mutex;
 use velo_object::BlobId;
 
 use super::OriginError;
-use crate::remote::explained;
+use crate::remote::from_store_error;
 use crate::velod::{Velod, VelodError};
 
 /// Metadata table that maps an upload id to its origin and object key.
 const TABLE: &str = "uploads";
-const MOST_PARTS: u64 = 10_000;
+const MAX_PARTS: u64 = 10_000;
 /// Minimum part size, and maximum size of a single-request upload.
 const PART_BYTES: u64 = 8 << 20;
 /// Maximum bytes of one blob in flight, unless a single part is larger.
-const SENT_BYTES: u64 = 4 * PART_BYTES;
+const MAX_IN_FLIGHT_BYTES: u64 = 4 * PART_BYTES;
 
 fn part_bytes(size_bytes: u64) -> u64 {
-    size_bytes.div_ceil(MOST_PARTS).next_multiple_of(1 << 20).max(PART_BYTES)
+    size_bytes.div_ceil(MAX_PARTS).next_multiple_of(1 << 20).max(PART_BYTES)
 }
 
 /// Destination of an upload.
@@ -98,7 +98,7 @@ impl Upload {
         target: &Target<'_>,
         bucket: &Arc<AmazonS3>,
     ) -> Result<Self, OriginError> {
-        let failed = |error: object_store::Error| OriginError::Remote(explained(&target.url, &error));
+        let failed = |error: object_store::Error| OriginError::Remote(from_store_error(&target.url, &error));
         let id = bucket.create_multipart(&target.path).await.map_err(failed)?;
         uploads.0.lock().insert(id.clone());
         let (bucket, velod, path) = (Arc::clone(bucket), velod.clone(), target.path.clone());
@@ -140,7 +140,7 @@ async fn abort(bucket: &AmazonS3, velod: &Velod, path: &Path, id: &str) {
 
 impl Uploads {
     /// Aborts the uploads to this origin that an earlier run left unfinished.
-    pub(super) async fn abort_left(&self, velod: &Velod, base: &str, bucket: &AmazonS3) {
+    pub(super) async fn abort_stale(&self, velod: &Velod, base: &str, bucket: &AmazonS3) {
         for (id, location) in velod.metadata_scan(TABLE).await.unwrap_or_default() {
             let (id, location) = (String::from_utf8_lossy(&id), String::from_utf8_lossy(&location));
             let path = location.split_once('\n').filter(|(own, _)| *own == base).map(|(_, path)| path);
@@ -159,7 +159,7 @@ impl Uploads {
         target: &Target<'_>,
         (blob, file, offset, size): (BlobId, OwnedFd, u64, u64),
     ) -> Result<(), OriginError> {
-        let failed = |error: object_store::Error| OriginError::Remote(explained(&target.url, &error));
+        let failed = |error: object_store::Error| OriginError::Remote(from_store_error(&target.url, &error));
         let hasher = blake3::Hasher::new();
         let mut content = Content { blob, file: Arc::new(file.into()), offset, at: 0, size, hasher };
         if size <= PART_BYTES {
@@ -174,7 +174,7 @@ impl Uploads {
             // Other clouds take as many parts as S3, or more.
             let size = part_bytes(size);
             let mut parts = WriteMultipart::new_with_chunk_size(parts, size as usize);
-            let concurrency = (SENT_BYTES / size).max(1) as usize;
+            let concurrency = (MAX_IN_FLIGHT_BYTES / size).max(1) as usize;
             let sent = async {
                 while let Some(bytes) = content.next(size).await? {
                     parts.wait_for_capacity(concurrency).await.map_err(failed)?;
@@ -195,7 +195,7 @@ impl Uploads {
         let parts = futures_util::stream::try_unfold(content, |mut content| async move {
             Ok::<_, OriginError>(content.next(size).await?.map(|bytes| (bytes, content)))
         });
-        let (id, concurrency) = (&upload.id, (SENT_BYTES / size).max(1) as usize);
+        let (id, concurrency) = (&upload.id, (MAX_IN_FLIGHT_BYTES / size).max(1) as usize);
         let sent = parts.enumerate().map(|(number, bytes)| async move {
             bucket.put_part(&target.path, id, number, bytes?.into()).await.map_err(failed)
         });
@@ -213,7 +213,7 @@ mod tests {
     fn no_blob_has_more_parts_than_s3_takes() {
         for size in [PART_BYTES + 1, 48 << 30, 100 << 30, 5 << 40] {
             let part = part_bytes(size);
-            assert!(size.div_ceil(part) <= MOST_PARTS && part >= PART_BYTES, "{size}");
+            assert!(size.div_ceil(part) <= MAX_PARTS && part >= PART_BYTES, "{size}");
             assert!(part <= 5 << 30 && part.is_multiple_of(1 << 20), "{size}");
         }
         assert_eq!(part_bytes(48 << 30), PART_BYTES);

@@ -141,7 +141,7 @@ impl Engine {
                 transfers.add_sources(now, swarm, job, &nodes, complete)
             }
             Input::Cancel(job) => transfers.end_job(now, swarm, job, JobState::Cancelled),
-            Input::Prioritize(blob, pieces) => swarm.planner.urge(now, &blob, pieces),
+            Input::Prioritize(blob, pieces) => swarm.planner.prioritize(now, &blob, pieces),
             Input::ForceFabric(node, fabric) => transport.force_fabric(now, node, fabric),
             Input::Stored(blob, size_bytes) => transfers.handle_stored(now, swarm, blob, size_bytes),
             Input::Session(event) => self.handle_session_event(now, *event),

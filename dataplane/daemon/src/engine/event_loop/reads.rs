@@ -1,14 +1,14 @@
 //! Routes a read from the planner's action to a worker, and the worker's result back.
 
 use velo_config::Fabric;
-use velo_fabric::{PathId, Read, ReadError, What};
+use velo_fabric::{PathId, Read, ReadError, ReadKind};
 use velo_object::{BlobId, NodeId, PIECE_BYTES};
 use velo_socket::{Error, ErrorCode};
 use velo_swarm::{Action, Arrival, Failure, Tag};
 
 use super::Engine;
 use crate::compression;
-use crate::engine::swarm::{OutstandingRead, ReadKind};
+use crate::engine::swarm::{OutstandingRead, ReadPurpose};
 use crate::engine::transport::{NextRead, Reservation};
 use crate::metrics::add;
 use crate::verify::Check;
@@ -30,7 +30,7 @@ impl Engine {
             Action::ReadOutboard { tag, node, blob, size_bytes, bytes } => {
                 let Some(serial) = transfers.wants().get(&blob).map(|want| want.serial) else { return };
                 let kind =
-                    ReadKind::Outboard { serial, size_bytes, encoded_bytes: bytes, received: Vec::new() };
+                    ReadPurpose::Outboard { serial, size_bytes, encoded_bytes: bytes, received: Vec::new() };
                 swarm.reads.insert(tag, Some(node), blob, kind);
                 transport.enqueue(node, tag);
             }
@@ -40,10 +40,10 @@ impl Engine {
                 self.check_hole(now, tag, blob, index, 0);
             }
             Action::ReadPiece { tag, node, blob, index, len } => {
-                swarm.reads.insert(tag, Some(node), blob, ReadKind::Piece { index, len });
+                swarm.reads.insert(tag, Some(node), blob, ReadPurpose::Piece { index, len });
                 transport.enqueue(node, tag);
             }
-            Action::TryHole { tag, blob, index, len } => self.check_hole(now, tag, blob, index, len),
+            Action::CheckHole { tag, blob, index, len } => self.check_hole(now, tag, blob, index, len),
             Action::Cancel { tag, node } => {
                 if swarm.reads.remove(tag).is_some() {
                     transport.cancel(node, tag);
@@ -53,7 +53,7 @@ impl Engine {
             Action::SizeConfirmed { blob, size_bytes } => transfers.set_size(blob, Some(size_bytes)),
             Action::OutboardDropped { blob } => transfers.discard_outboard(now, swarm, blob),
             Action::BlobReady { blob } => transfers.commit(now, swarm, blob),
-            Action::Drop { node, blob, why: reason } => {
+            Action::Drop { node, blob, reason } => {
                 transfers.handle_dropped_source(now, swarm, node, blob, reason)
             }
             other => tracing::debug!(?other, "the planner requested an unknown action"),
@@ -64,7 +64,7 @@ impl Engine {
         let Some(target) = self.transfers.wants().target(&blob) else {
             return self.swarm.planner.handle_failed(now, tag, Failure::Local);
         };
-        self.swarm.reads.insert(tag, None, blob, ReadKind::Piece { index, len });
+        self.swarm.reads.insert(tag, None, blob, ReadPurpose::Piece { index, len });
         self.verifiers.submit(Check::Hole { tag, target, index, len });
     }
 
@@ -89,26 +89,26 @@ impl Engine {
         let Some(outstanding) = self.swarm.reads.get_mut(tag) else { return };
         let blob = outstanding.blob;
         let (what, offset_bytes, len, on_complete) = match &outstanding.kind {
-            &ReadKind::Piece { index, len } => {
+            &ReadPurpose::Piece { index, len } => {
                 let Some(target) = self.transfers.wants().target(&blob) else {
                     // The outboard was discarded while the read was queued.
                     self.transport.release_slot(path);
                     return self.swarm.fail_read(now, tag, Failure::Local);
                 };
-                let what = if compress { What::Packed } else { What::Blob };
+                let what = if compress { ReadKind::Packed } else { ReadKind::Blob };
                 (what, index * PIECE_BYTES, len, OnComplete::Verify(target, index, compress.then_some(len)))
             }
-            ReadKind::Outboard { encoded_bytes, received, .. } => {
+            ReadPurpose::Outboard { encoded_bytes, received, .. } => {
                 let offset = received.len() as u64;
                 (
-                    What::Outboard,
+                    ReadKind::Outboard,
                     offset,
                     (encoded_bytes - offset).min(PIECE_BYTES) as u32,
                     OnComplete::Collect,
                 )
             }
         };
-        let read = Read { tag, blob, what, offset_bytes, len, buffer };
+        let read = Read { tag, blob, read_kind: what, offset_bytes, len, buffer };
         outstanding.fabric = self.transport.post(path, read, on_complete);
     }
 
@@ -168,7 +168,7 @@ impl Engine {
         let Some(OutstandingRead { node: Some(node), blob, kind, .. }) = self.swarm.reads.get_mut(tag) else {
             return;
         };
-        let ReadKind::Outboard { size_bytes, encoded_bytes, received, .. } = kind else { return };
+        let ReadPurpose::Outboard { size_bytes, encoded_bytes, received, .. } = kind else { return };
         let requested_bytes = (*encoded_bytes - received.len() as u64).min(PIECE_BYTES);
         if (part.len() as u64) < requested_bytes {
             self.swarm.reads.remove(tag);

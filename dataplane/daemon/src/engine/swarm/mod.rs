@@ -14,13 +14,13 @@ use std::collections::{BTreeSet, HashSet};
 use std::sync::Arc;
 
 use velo_object::{BlobId, NodeId};
-use velo_socket::{JobId, Tried};
+use velo_socket::{JobId, SourceOutcome};
 use velo_swarm::{Failure, Have, Planner, SourceInfo, Tag};
 
 use self::announcer::Announcer;
 use self::deferred::{DeferredHaves, MAX_DELAY_US};
 use self::outstanding::OutstandingReads;
-pub(super) use self::outstanding::{OutstandingRead, ReadKind};
+pub(super) use self::outstanding::{OutstandingRead, ReadPurpose};
 use self::peer_table::{Peer, PeerTable};
 pub(super) use self::quarantine::Fault;
 use self::quarantine::Quarantine;
@@ -231,7 +231,7 @@ impl Swarm {
     /// at some other connected peers.
     pub(super) fn join(&mut self, now: u64, blob: BlobId, jobs: &Jobs, wants: &Wants) {
         if let Some(job) = jobs.running().find(|job| job.missing.contains(&blob)) {
-            self.planner.set_front(now, &blob, job.neighbourhood.gateways());
+            self.planner.set_gateways(now, &blob, job.neighbourhood.gateways());
         }
         let neighbours = jobs.select(wants.jobs_of(&blob)).flat_map(Job::neighbours).copied();
         let connected = self.peers.connected().take(MAX_OPPORTUNISTIC_PEERS);
@@ -262,7 +262,7 @@ impl Swarm {
         let blobs: Vec<BlobId> =
             wants.admitted().filter(|blob| job.missing.contains(*blob)).copied().collect();
         if let Some(gateways) = change.gateways {
-            blobs.iter().for_each(|blob| self.planner.set_front(now, blob, gateways));
+            blobs.iter().for_each(|blob| self.planner.set_gateways(now, blob, gateways));
         }
         for node in change.removed {
             self.drop_neighbour(now, node, &blobs, jobs);
@@ -293,7 +293,7 @@ impl Swarm {
         }
         tracing::warn!(peer = %node, reason, "a peer is temporarily quarantined");
         // The session stays up, so outstanding reads need explicit cancel actions.
-        self.planner.recall_source(now, &node);
+        self.planner.cancel_reads_from(now, &node);
         self.planner.remove_source(now, &node);
         self.deferred.remove_peer(node);
         self.peers.get_or_insert(node).is_source = false;
@@ -320,9 +320,9 @@ impl Swarm {
     }
 
     /// Explains for each source of a waiting job why it delivers nothing.
-    pub(super) fn source_outcomes(&self, job: &Job) -> Vec<Tried> {
+    pub(super) fn source_outcomes(&self, job: &Job) -> Vec<SourceOutcome> {
         let nodes = job.neighbourhood.candidates().take(MAX_LISTED_OUTCOMES);
-        nodes.map(|node| Tried { node: *node, outcome: self.source_outcome(job, node) }).collect()
+        nodes.map(|node| SourceOutcome { node: *node, outcome: self.source_outcome(job, node) }).collect()
     }
 
     fn source_outcome(&self, job: &Job, node: &NodeId) -> String {

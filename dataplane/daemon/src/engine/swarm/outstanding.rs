@@ -11,13 +11,13 @@ pub(crate) struct OutstandingRead {
     /// The source, or `None` for a hole check.
     pub(crate) node: Option<NodeId>,
     pub(crate) blob: BlobId,
-    pub(crate) kind: ReadKind,
+    pub(crate) kind: ReadPurpose,
     /// Set once the read is posted to a worker.
     pub(crate) fabric: Option<Fabric>,
 }
 
 #[derive(Debug)]
-pub(crate) enum ReadKind {
+pub(crate) enum ReadPurpose {
     Piece {
         index: u64,
         len: u32,
@@ -45,7 +45,7 @@ impl OutstandingReads {
         self.0.is_empty()
     }
 
-    pub(crate) fn insert(&mut self, tag: Tag, node: Option<NodeId>, blob: BlobId, kind: ReadKind) {
+    pub(crate) fn insert(&mut self, tag: Tag, node: Option<NodeId>, blob: BlobId, kind: ReadPurpose) {
         self.0.insert(tag, OutstandingRead { node, blob, kind, fabric: None });
     }
 
@@ -62,12 +62,12 @@ impl OutstandingReads {
     }
 
     pub(crate) fn remove_pieces_of(&mut self, blob: BlobId) {
-        self.0.retain(|_, read| read.blob != blob || !matches!(read.kind, ReadKind::Piece { .. }));
+        self.0.retain(|_, read| read.blob != blob || !matches!(read.kind, ReadPurpose::Piece { .. }));
     }
 
     /// Returns whether an outboard of the blob is being read or checked.
     pub(crate) fn has_outboard_of(&self, blob: BlobId) -> bool {
-        self.0.values().any(|read| read.blob == blob && matches!(read.kind, ReadKind::Outboard { .. }))
+        self.0.values().any(|read| read.blob == blob && matches!(read.kind, ReadPurpose::Outboard { .. }))
     }
 
     pub(super) fn any_from(&self, node: NodeId) -> bool {

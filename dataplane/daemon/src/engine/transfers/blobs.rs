@@ -320,7 +320,7 @@ impl Transfers {
         let Some(want) = self.wants.remove(&blob) else { return };
         if want.keep_in_store && self.store.has_file(&blob).unwrap_or(false) {
             // The caller's file must not replace the stored copy.
-            self.store.let_go(&[blob]);
+            self.store.release_received(&[blob]);
         }
         add(&self.shared.metrics.counters.blobs_completed_total, u64::from(want.stage == Stage::Committing));
         self.deactivate(now, swarm, blob);
@@ -353,7 +353,7 @@ impl Transfers {
         let Some(want) = self.wants.get(&blob) else { return };
         let job = want.jobs.first().and_then(|id| self.jobs.get_mut(*id));
         let moves = job.map(|job| job.disk_moves.entry(blob).or_default());
-        match want.staging().filter(|staging| staging.is_stranded()).zip(moves) {
+        match want.staging().filter(|staging| staging.needs_other_volume()).zip(moves) {
             Some((staging, moves)) if *moves < MAX_DISK_MOVES && staging.abandon().is_ok() => *moves += 1,
             _ => return self.fail_blob(now, swarm, blob, &error),
         }

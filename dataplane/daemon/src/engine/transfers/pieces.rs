@@ -8,7 +8,7 @@ use velo_swarm::{Accusation, Blame, DropReason, Failure, Tag};
 
 use super::Transfers;
 use crate::engine::store_tasks::{OutboardError, StoreTask, UncheckedOutboard};
-use crate::engine::swarm::{Fault, OutstandingRead, ReadKind, Swarm};
+use crate::engine::swarm::{Fault, OutstandingRead, ReadPurpose, Swarm};
 use crate::engine::wants::{Stage, Want};
 use crate::metrics::add;
 use crate::target::Target;
@@ -32,7 +32,7 @@ impl Transfers {
         result: Result<Arc<Target>, OutboardError>,
     ) {
         let serial = match swarm.reads.remove(tag) {
-            Some(OutstandingRead { kind: ReadKind::Outboard { serial, .. }, .. }) => Some(serial),
+            Some(OutstandingRead { kind: ReadPurpose::Outboard { serial, .. }, .. }) => Some(serial),
             _ => None,
         };
         let is_current = |want: &&mut Want| Some(want.serial) == serial && want.stage == Stage::Active;
@@ -44,7 +44,7 @@ impl Transfers {
             Ok(target) => {
                 let size_bytes = match target.expected(0) {
                     Expected::Piece(outboard, _) => outboard.size_bytes(),
-                    Expected::Whole(_) => 0,
+                    Expected::Blob(_) => 0,
                 };
                 want.target = Some(Arc::clone(&target));
                 want.size_error = None;

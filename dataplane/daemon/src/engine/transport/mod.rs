@@ -212,7 +212,7 @@ impl Transport {
 
     /// Returns the receive pool's memory to the system if it has been unused for a while.
     pub(super) fn release_idle_memory(&mut self) {
-        self.idle_pool.look(&self.pool, Instant::now());
+        self.idle_pool.check(&self.pool, Instant::now());
     }
 }
 

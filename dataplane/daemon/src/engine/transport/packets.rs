@@ -13,7 +13,7 @@ use velo_fabric::packet::protocol::seal::{PathKeys, PathName, Role};
 use velo_object::NodeId;
 
 use super::peer_fabrics::SessionParams;
-use crate::session::paths::{ENDS_MAX, OfferedPackets, PacketKind, PathEnd, PathProtection};
+use crate::session::paths::{MAX_ENDS, OfferedPackets, PacketKind, PathEnd, PathProtection};
 
 /// The low bits of a path number identify the worker. The remaining bits are a serial number.
 const WORKER_BITS: u32 = 8;
@@ -51,7 +51,7 @@ impl PacketFabric {
 
     /// Returns the number of paths to offer to a peer.
     pub(super) fn path_count(&self) -> usize {
-        (0..self.ports.len()).filter(|&end| self.is_alive(end)).count().min(ENDS_MAX)
+        (0..self.ports.len()).filter(|&end| self.is_alive(end)).count().min(MAX_ENDS)
     }
 
     /// Returns whether the address family suits this session. An unspecified address means the session's
@@ -79,7 +79,7 @@ impl PacketFabric {
         first_serial: u64,
         count: usize,
     ) -> Option<Vec<(usize, PathEnd)>> {
-        let ends = (0..count.min(ENDS_MAX)).map(|_| {
+        let ends = (0..count.min(MAX_ENDS)).map(|_| {
             let mut following = (0..self.ports.len()).map(|end| (self.next_port + end) % self.ports.len());
             let index = following.find(|&end| self.is_alive(end))?;
             self.next_port = index + 1;
@@ -209,7 +209,7 @@ mod tests {
         let ends = fabric.allocate_endpoints(&mut serial, 0, 3).expect("numbers");
         let numbers: Vec<_> = ends.iter().map(|(worker, end)| (*worker, end.number)).collect();
         assert_eq!(numbers, [(3, 0x100), (4, 0x201), (3, 0x300)]);
-        assert_eq!(fabric.allocate_endpoints(&mut serial, 0, 100).map(|ends| ends.len()), Some(ENDS_MAX));
+        assert_eq!(fabric.allocate_endpoints(&mut serial, 0, 100).map(|ends| ends.len()), Some(MAX_ENDS));
         serial = SERIALS - 2;
         assert!(fabric.allocate_endpoints(&mut serial, 0, 1).is_some());
         assert_eq!(fabric.allocate_endpoints(&mut serial, 0, 1), None);

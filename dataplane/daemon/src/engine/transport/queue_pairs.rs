@@ -7,12 +7,14 @@
 
 use std::sync::Arc;
 
-use velo_fabric::rdma::device::{Address, Device, Prepared, Queue, RdmaError, addresses_of, reaching};
-use velo_fabric::rdma::table::End;
+use velo_fabric::rdma::device::{
+    Address, Device, PreparedPair, Queue, RdmaError, addresses_of, select_route,
+};
+use velo_fabric::rdma::table::ConnectionInfo;
 use velo_object::NodeId;
 
 use crate::session::paths::{
-    ADDRESSES_MAX, AcceptedPair, Gid, OfferedFabric, OfferedPair, PairEnd, PathOffer,
+    AcceptedPair, Gid, MAX_PAIR_ADDRESSES, OfferedFabric, OfferedPair, PairEnd, PathOffer,
 };
 
 /// A reservation for one queue pair on a port.
@@ -26,7 +28,7 @@ pub(super) struct PairSlot {
 /// instead.
 pub(super) struct PendingPair {
     pub(super) port: usize,
-    pub(super) prepared: Prepared,
+    pub(super) prepared: PreparedPair,
     /// The port's addresses, best first.
     pub(super) addresses: Vec<Gid>,
 }
@@ -183,13 +185,14 @@ impl PairSlot {
         offer_index: usize,
         remote: &OfferedPair,
     ) -> Result<(PendingPair, AcceptedPair), PairError> {
-        let (from, to) = reaching(addresses, &remote.addresses).ok_or_else(|| {
+        let (from, to) = select_route(addresses, &remote.addresses).ok_or_else(|| {
             let reason = format!("no address of {} reaches one of the peer's devices", self.device.port());
             PairError::Unreachable(reason)
         })?;
         let pair = self.create(addresses)?;
         pair.prepared.connect(from.gid_index, &device_end(&remote.end, to))?;
-        let accepted = AcceptedPair { of: offer_index as u8, to, end: pair.wire_end(), from: from.gid };
+        let accepted =
+            AcceptedPair { offer_index: offer_index as u8, to, end: pair.wire_end(), from: from.gid };
         Ok((pair, accepted))
     }
 }
@@ -223,8 +226,8 @@ impl PendingPair {
 }
 
 /// Converts a peer's connection parameters to the form that the device takes.
-fn device_end(end: &PairEnd, gid: Gid) -> End {
-    End {
+fn device_end(end: &PairEnd, gid: Gid) -> ConnectionInfo {
+    ConnectionInfo {
         number: end.number,
         sequence: end.sequence,
         mtu: end.mtu.into(),
@@ -236,6 +239,6 @@ fn device_end(end: &PairEnd, gid: Gid) -> End {
 
 fn current_addresses(device: &Device) -> Vec<Address> {
     let mut addresses = addresses_of(device.port());
-    addresses.truncate(ADDRESSES_MAX);
+    addresses.truncate(MAX_PAIR_ADDRESSES);
     addresses
 }

@@ -19,7 +19,7 @@ use crate::carrier::PortCarrier;
 use crate::engine::task_queue::TaskQueue;
 use crate::fabrics::OpenDevice;
 use crate::metrics::Metrics;
-use crate::session::paths::ENDS_MAX;
+use crate::session::paths::MAX_ENDS;
 
 /// Polling interval for a port that is down.
 const POLL_INTERVAL_US: u64 = 2_000_000;
@@ -169,7 +169,7 @@ impl RdmaFabric {
             port.pairs += 1;
             Some(PairSlot { port: index, device, queue })
         });
-        slots.take(count.min(ENDS_MAX)).collect()
+        slots.take(count.min(MAX_ENDS)).collect()
     }
 
     /// Returns one reservation to a port.

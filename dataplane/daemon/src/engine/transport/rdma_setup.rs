@@ -10,7 +10,7 @@ use std::sync::Arc;
 use velo_fabric::pool::{BUFFER_BYTES, Pool};
 use velo_fabric::rdma::device::{Device, DevicePort, Plugin, Purpose, Queue, is_active, locked_bytes};
 use velo_fabric::rdma::{Rdma, RdmaOptions, limits};
-use velo_fabric::supply::Threads;
+use velo_fabric::source::ThreadedSource;
 
 use crate::carrier::{PortCarrier, PortInfo};
 use crate::engine::fatal::AbortingServe;
@@ -47,15 +47,15 @@ impl RdmaSetup {
         let pools_bytes = (self.receive_pool.capacity() * BUFFER_BYTES) as u64 + self.serve_pool_bytes;
         topology::on_numa_node(port.numa, &self.cores, || {
             let OpenDevice { plugin, device, description, .. } = port;
-            device.means_to_lock(locked_bytes(self.port_count, pools_bytes, max_pairs));
+            device.set_planned_lock_bytes(locked_bytes(self.port_count, pools_bytes, max_pairs));
             let serve_pool = Pool::new(self.serve_pool_bytes)?;
-            let receive_region = device.register(&self.receive_pool, Purpose::Filled)?;
-            let serve_region = device.register(&serve_pool, Purpose::Lent)?;
+            let receive_region = device.register(&self.receive_pool, Purpose::ReadTarget)?;
+            let serve_region = device.register(&serve_pool, Purpose::Leased)?;
             let max_pairs = device.pairs_max().min(max_pairs);
             let completions = device.completions(max_pairs)?;
             let queue = completions.queue().clone();
             let serve = Arc::new(AbortingServe(self.serve.clone()));
-            let source = Threads::into_buffers(serve, serve_pool, self.serve_threads)?;
+            let source = ThreadedSource::into_buffers(serve, serve_pool, self.serve_threads)?;
             let carrier = Box::new(Rdma::new(completions, Box::new(source), self.options)?);
             let info = PortInfo {
                 name: format!("{}:{}", device.port().device, device.port().number),

@@ -7,7 +7,7 @@ const WIDTH: f64 = 1200.0;
 const ROW: f64 = 17.0;
 const TOP: f64 = 30.0;
 /// Frames with a smaller share of the samples are omitted.
-const LEAST: f64 = 0.0002;
+const MIN_SHARE: f64 = 0.0002;
 
 /// A call tree with sample counts.
 #[derive(Debug, Default)]
@@ -49,7 +49,7 @@ impl Flames {
 
     fn draw(&self, svg: &mut String, name: &str, (x, y): (f64, f64), all: f64) {
         let width = self.samples as f64 / all;
-        if width < LEAST {
+        if width < MIN_SHARE {
             return;
         }
         let colour = name.bytes().fold(7u32, |hash, byte| hash.wrapping_mul(31).wrapping_add(byte.into()));

@@ -18,9 +18,9 @@ use flame::Flames;
 
 /// Sampling rate in Hz. An odd rate avoids aliasing with periodic work.
 const FREQUENCY: i32 = 99;
-const SECONDS_MAX: u32 = 600;
+const MAX_SECONDS: u32 = 600;
 /// Interval between checks for a disconnected client.
-const LOOK: Duration = Duration::from_millis(200);
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// Label of samples without symbols.
 const NAMELESS: &str = "assembly (who called it is not known)";
 /// Libraries in which unwinding is unsafe: the unwinder is not reentrant, and the loader changes its tables.
@@ -28,10 +28,10 @@ const UNSAFE: [&str; 3] = ["libgcc", "ld-linux", "vdso"];
 
 /// Samples for `seconds` and writes the graph. Stops early if the callback returns true.
 pub(super) fn write(seconds: u32, mut into: File, gone: impl Fn() -> bool) -> Result<(), Error> {
-    if !(1..=SECONDS_MAX).contains(&seconds) {
+    if !(1..=MAX_SECONDS).contains(&seconds) {
         return Err(error(
             ErrorCode::Invalid,
-            format!("a profile takes 1 to {SECONDS_MAX} seconds, not {seconds}"),
+            format!("a profile takes 1 to {MAX_SECONDS} seconds, not {seconds}"),
         ));
     }
     let failed = |failure: pprof::Error| match failure {
@@ -52,7 +52,7 @@ pub(super) fn write(seconds: u32, mut into: File, gone: impl Fn() -> bool) -> Re
         if gone() {
             return Err(error(ErrorCode::Cancelled, "velod is stopping, or the caller has gone away"));
         }
-        std::thread::sleep(LOOK.min(end.saturating_duration_since(Instant::now())));
+        std::thread::sleep(POLL_INTERVAL.min(end.saturating_duration_since(Instant::now())));
     }
     let report = guard.report().build().map_err(failed)?;
     drop(guard);
@@ -89,25 +89,25 @@ pub(super) fn write(seconds: u32, mut into: File, gone: impl Fn() -> bool) -> Re
 /// Returns the function names of a stack, outermost first.
 fn functions(frames: &Frames) -> Vec<String> {
     let functions = frames.frames.iter().rev().flat_map(|symbols| symbols.iter().rev());
-    own(functions.filter(|symbol| symbol.name.is_some()).map(|symbol| symbol.name()).collect())
+    without_startup(functions.filter(|symbol| symbol.name.is_some()).map(|symbol| symbol.name()).collect())
 }
 
 /// Strips the frames of the thread's startup code.
-fn own(mut functions: Vec<String>) -> Vec<String> {
+fn without_startup(mut functions: Vec<String>) -> Vec<String> {
     let before = functions.iter().position(|name| name.starts_with("__rust_begin_short_backtrace"));
     functions.split_off(before.map_or(0, |before| before + 1))
 }
 
 #[cfg(test)]
 mod tests {
-    use super::own;
+    use super::without_startup;
 
     #[test]
     fn startup_frames_are_stripped() {
         let names = |names: &[&str]| names.iter().map(|&name| name.to_owned()).collect::<Vec<_>>();
         let all = names(&["clone3", "__rust_begin_short_backtrace<velod::run>", "serve", "copy"]);
-        assert_eq!(own(all), ["serve", "copy"]);
-        assert_eq!(own(names(&["copy"])), ["copy"]);
-        assert!(own(Vec::new()).is_empty());
+        assert_eq!(without_startup(all), ["serve", "copy"]);
+        assert_eq!(without_startup(names(&["copy"])), ["copy"]);
+        assert!(without_startup(Vec::new()).is_empty());
     }
 }

@@ -105,7 +105,7 @@ fn a_sink_receives_and_nothing_is_kept() {
     sink.read_exact_at(&mut received, 0).expect("read");
     assert!(received == content);
     // Peers can read the sink until its owner disconnects or releases it.
-    assert_eq!(client.forget(vec![root.blob]).expect("an answer").0, 0, "the store had a copy");
+    assert_eq!(client.evict(vec![root.blob]).expect("an answer").0, 0, "the store had a copy");
     assert_eq!(code(client.open(root.blob, false)), ErrorCode::NotFound);
 }
 
@@ -163,7 +163,7 @@ fn control_calls_control() {
                 _ => Ok([&call.payload[..], &[9]].concat()),
             };
             if let Caller::Member(_) = call.from {
-                responses.answer(call.call, reply).expect("answered");
+                responses.respond(call.call, reply).expect("answered");
             }
         }
     });
@@ -177,7 +177,7 @@ fn control_calls_control() {
     serving.join().expect("the first one's connection has ended");
     let second = std::thread::spawn(move || {
         let call = calls.next_call().expect("a call");
-        responses.answer(call.call, Ok(vec![2])).expect("answered");
+        responses.respond(call.call, Ok(vec![2])).expect("answered");
         // Then it dies, with the next call unanswered.
         calls.next_call().expect("another call");
     });

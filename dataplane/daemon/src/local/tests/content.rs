@@ -18,8 +18,8 @@ fn blob(id: BlobId) -> ObjectId {
     ObjectId { kind: ObjectKind::Blob, blob: id }
 }
 
-fn named(ingested: &velo_socket::Ingested) -> velo_object::Named {
-    velo_object::Named { blob: ingested.blob, size_bytes: ingested.size_bytes }
+fn named(ingested: &velo_socket::Ingested) -> velo_object::SizedBlob {
+    velo_object::SizedBlob { blob: ingested.blob, size_bytes: ingested.size_bytes }
 }
 
 fn put_one(client: &mut Client, content: &[u8]) -> BlobId {
@@ -174,7 +174,7 @@ fn invalid_requests_fail_without_affecting_others() {
     assert_eq!(code(client.add_sources(12, vec![velod.node])), ErrorCode::NotFound);
     assert_eq!(code(client.pin(blob(nothing), false)), ErrorCode::NotFound);
     assert_eq!(code(client.pull(velo_socket::Pull::default())), ErrorCode::Invalid);
-    let response = Request::Answer { call: 1, reply: Ok(Vec::new()) };
+    let response = Request::Respond { call: 1, reply: Ok(Vec::new()) };
     assert_eq!(code(client.call(&response, &[])), ErrorCode::Invalid);
     let again = Request::Hello { version: 1, client: String::new() };
     assert_eq!(code(client.call(&again, &[])), ErrorCode::Invalid);
@@ -225,7 +225,7 @@ fn the_socket_has_mode_660_and_replaces_only_a_socket() {
     let dir = tempfile::tempdir().expect("a directory");
     let path = dir.path().join("file");
     std::fs::write(&path, "precious").expect("written");
-    assert!(matches!(super::super::listen(&path), Err(super::super::LocalError::InTheWay(_))));
+    assert!(matches!(super::super::listen(&path), Err(super::super::LocalError::NotASocket(_))));
     assert_eq!(std::fs::read(&path).expect("kept"), b"precious");
     drop(std::os::unix::net::UnixListener::bind(dir.path().join("stale")).expect("a socket"));
     super::super::listen(&dir.path().join("stale")).expect("a stale socket is replaced");

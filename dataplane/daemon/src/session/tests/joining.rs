@@ -22,7 +22,7 @@ fn admit(server: &Node, authority: &Arc<Authority>) -> Arc<AtomicUsize> {
     let (count, authority, member) = (requests.clone(), authority.clone(), server.member());
     server.sessions.set_call_handler(Some(Arc::new(move |from, payload, reply| {
         count.fetch_add(1, Ordering::Relaxed);
-        assert!(matches!(from, Caller::Stranger(address) if address.ip().is_loopback()));
+        assert!(matches!(from, Caller::Unauthenticated(address) if address.ip().is_loopback()));
         let request: JoinRequest = postcard::from_bytes(&payload).expect("a request");
         let response = if request.secret == SECRET {
             let der = CertificateSigningRequestDer::from(&request.request[..]);

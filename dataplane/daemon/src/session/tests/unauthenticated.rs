@@ -269,7 +269,7 @@ fn too_many_half_open_connections_are_closed_and_slow_ones_too() {
     let target = Node::new(&authority);
     let idle: Vec<_> = (0..200).map(|_| dial(target.address())).collect();
     eventually("some are turned away", || {
-        target.sessions.counters().crowded.load(std::sync::atomic::Ordering::Relaxed) >= 60
+        target.sessions.counters().half_open_limited.load(std::sync::atomic::Ordering::Relaxed) >= 60
     });
     // The handshake timeout closes them, and then other nodes can connect.
     for mut stream in idle {
@@ -289,7 +289,7 @@ fn an_expired_node_requests_renewal_only_from_members() {
     let (member, outsider) = (Node::new(&authority), Node::new(&foreign));
     for node in [&member, &outsider] {
         node.sessions.set_call_handler(Some(Arc::new(|from, payload, reply| {
-            assert!(matches!(from, Caller::Stranger(_)), "{from:?}");
+            assert!(matches!(from, Caller::Unauthenticated(_)), "{from:?}");
             let _ =
                 reply.send(if payload == b"renew" { Ok(b"renewed".to_vec()) } else { Err("what?".into()) });
         })));

@@ -26,7 +26,7 @@ pub enum Ecn {
 
 /// A received datagram. It borrows the port's memory until the callback returns.
 #[derive(Debug)]
-pub struct Arrival<'a> {
+pub struct RxDatagram<'a> {
     /// The source address.
     pub from: SocketAddr,
     /// The bytes, which the receiver may decrypt in place.
@@ -37,7 +37,7 @@ pub struct Arrival<'a> {
 
 /// A datagram that has been written into the port's memory.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Departure {
+pub struct TxDatagram {
     /// The destination address.
     pub to: SocketAddr,
     /// Its length.
@@ -77,7 +77,7 @@ pub trait DatagramSource {
     /// If a [`PayloadRef`] is returned, only headers are written, for up to `max` consecutive datagrams, each
     /// followed by a gap for its payload. The returned length includes the payload, and applies to all
     /// datagrams but the last.
-    fn next(&mut self, space: &mut [u8], max: usize) -> Option<(Departure, Option<PayloadRef>)>;
+    fn next(&mut self, space: &mut [u8], max: usize) -> Option<(TxDatagram, Option<PayloadRef>)>;
 
     /// Resolves a payload reference that [`next`](Self::next) returned.
     fn payload_ref(&self, payload_ref: &PayloadRef) -> &[u8];
@@ -106,7 +106,7 @@ pub trait DatagramSink {
 
     /// Delivers consecutive datagrams of `stride` bytes, of which the last may be shorter. The payloads of
     /// the first `scattered` datagrams are already at their destination, and left gaps in the buffer.
-    fn arrive(&mut self, arrival: Arrival<'_>, stride: usize, scattered: usize);
+    fn arrive(&mut self, arrival: RxDatagram<'_>, stride: usize, scattered: usize);
 }
 
 /// The constant capabilities of a port.
@@ -168,7 +168,7 @@ pub trait Port: Send {
     ///
     /// # Errors
     /// Fails only if the port is permanently unusable, for example because its device was removed.
-    fn rx_burst(&mut self, callback: &mut dyn FnMut(Arrival<'_>)) -> io::Result<usize>;
+    fn rx_burst(&mut self, callback: &mut dyn FnMut(RxDatagram<'_>)) -> io::Result<usize>;
 
     /// Like [`rx_burst`](Self::rx_burst), but receives payloads directly at their destination if the port
     /// supports that.
@@ -190,7 +190,7 @@ pub trait Port: Send {
     ///
     /// # Errors
     /// As for [`rx_burst`](Self::rx_burst). A single datagram that cannot be sent is only counted.
-    fn tx_burst(&mut self, fill: &mut dyn FnMut(&mut [u8]) -> Option<Departure>) -> io::Result<usize>;
+    fn tx_burst(&mut self, fill: &mut dyn FnMut(&mut [u8]) -> Option<TxDatagram>) -> io::Result<usize>;
 
     /// Like [`tx_burst`](Self::tx_burst), but takes payloads by reference. The port keeps no reference after
     /// it returns.

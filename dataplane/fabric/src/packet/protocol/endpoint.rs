@@ -9,10 +9,12 @@ use super::frame::{CloseReason, Header};
 use super::nonces::Nonces;
 use super::pacer::Pacer;
 use super::path::{Path, Shared};
-use super::{AddPathError, Answer, EndpointCounters, EndpointOptions, Event, NewPath, PathInfo, Timestamp};
+use super::{
+    AddPathError, EndpointCounters, EndpointOptions, Event, LoadResponse, NewPath, PathInfo, Timestamp,
+};
 use crate::int_map::IntMap;
 use crate::packet::limits;
-use crate::packet::port::{Arrival, Departure, PayloadRef, ScatterTarget};
+use crate::packet::port::{PayloadRef, RxDatagram, ScatterTarget, TxDatagram};
 use crate::{PathError, PathId, Read};
 
 /// Minimum interval between two timer runs of a path.
@@ -187,17 +189,17 @@ impl Endpoint {
         }
     }
 
-    /// Provides the response to an [`Event::Ask`]. A response to a released request is dropped.
-    pub fn answer(&mut self, now: Timestamp, response: Answer) {
+    /// Provides the response to an [`Event::Request`]. A response to a released request is dropped.
+    pub fn respond(&mut self, now: Timestamp, response: LoadResponse) {
         let Some(&index) = self.ids.get(&response.id.path) else { return };
         if let Some(path) = self.paths.get_mut(index as usize) {
-            path.answer(now.0, response, &mut self.shared);
+            path.respond(now.0, response, &mut self.shared);
             self.reschedule(now.0, index);
         }
     }
 
     /// Handles a received datagram. Unauthenticated datagrams are dropped.
-    pub fn handle_datagram(&mut self, now: Timestamp, arrival: Arrival<'_>) {
+    pub fn handle_datagram(&mut self, now: Timestamp, arrival: RxDatagram<'_>) {
         let stride = arrival.datagram.len().max(1);
         self.handle_batch(now, arrival, stride, 0);
     }
@@ -219,8 +221,8 @@ impl Endpoint {
 
     /// Handles consecutive datagrams of `stride` bytes, of which the last may be shorter. The first
     /// `scattered` are [expected](Self::is_expected) ones, whose payloads are already at their destination.
-    pub fn handle_batch(&mut self, now: Timestamp, arrival: Arrival<'_>, stride: usize, scattered: usize) {
-        let Arrival { from, datagram, ecn } = arrival;
+    pub fn handle_batch(&mut self, now: Timestamp, arrival: RxDatagram<'_>, stride: usize, scattered: usize) {
+        let RxDatagram { from, datagram, ecn } = arrival;
         if datagram.is_empty() {
             self.shared.counters.unknown += 1;
             return;
@@ -234,7 +236,7 @@ impl Endpoint {
             };
             let scattered_bytes = datagram.len() - head;
             let index =
-                self.handle(now, Arrival { from, datagram: &mut datagram[..head], ecn }, scattered_bytes);
+                self.handle(now, RxDatagram { from, datagram: &mut datagram[..head], ecn }, scattered_bytes);
             if let Some(before) = previous.filter(|_| previous != index) {
                 self.reschedule(now.0, before);
             }
@@ -247,7 +249,7 @@ impl Endpoint {
 
     /// Dispatches a datagram, of which `scattered` bytes are already at their destination. Returns the index
     /// of its path, which the caller must reschedule.
-    fn handle(&mut self, now: Timestamp, arrival: Arrival<'_>, scattered: usize) -> Option<u32> {
+    fn handle(&mut self, now: Timestamp, arrival: RxDatagram<'_>, scattered: usize) -> Option<u32> {
         let Ok(header) = Header::parse_prefix(arrival.datagram, arrival.datagram.len() + scattered) else {
             self.shared.counters.unknown += 1;
             return None;
@@ -303,7 +305,7 @@ impl Endpoint {
 
     /// Writes the next datagram, if any, to the start of `space`, which must hold the port's largest
     /// datagram.
-    pub fn poll_transmit(&mut self, now: Timestamp, space: &mut [u8]) -> Option<Departure> {
+    pub fn poll_transmit(&mut self, now: Timestamp, space: &mut [u8]) -> Option<TxDatagram> {
         self.transmit(now.0, space, 0).map(|(departure, _)| departure)
     }
 
@@ -314,7 +316,7 @@ impl Endpoint {
         now: Timestamp,
         space: &mut [u8],
         max: usize,
-    ) -> Option<(Departure, Option<PayloadRef>)> {
+    ) -> Option<(TxDatagram, Option<PayloadRef>)> {
         self.transmit(now.0, space, max)
     }
 
@@ -330,7 +332,7 @@ impl Endpoint {
         now: u64,
         space: &mut [u8],
         gathers: usize,
-    ) -> Option<(Departure, Option<PayloadRef>)> {
+    ) -> Option<(TxDatagram, Option<PayloadRef>)> {
         if !self.awaiting_pacer.is_empty() {
             self.resume_paced(now);
         }

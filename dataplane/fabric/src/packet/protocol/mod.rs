@@ -29,7 +29,7 @@ mod sender;
 pub use endpoint::Endpoint;
 pub use options::{AddPathError, EndpointCounters, EndpointOptions, Event, NewPath, PathInfo};
 
-use crate::supply::{Answer, Ask, Loaded, LoadedBytes, RequestId};
+use crate::source::{LoadRequest, LoadResponse, Loaded, LoadedBytes, RequestId};
 
 /// Nanoseconds since an arbitrary origin, which must be the same for all calls.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]

@@ -6,7 +6,7 @@ use std::time::Duration;
 use velo_object::NodeId;
 
 use super::seal::PathKeys;
-use super::{Ask, RequestId};
+use super::{LoadRequest, RequestId};
 use crate::counters::counters;
 use crate::packet::limits;
 use crate::{Completion, FabricCounters, PathId};
@@ -92,8 +92,8 @@ pub enum Event {
     /// A read has completed or a path was closed.
     Completion(Completion),
     /// A peer requests a range.
-    Ask(Ask),
-    /// A request is finished, with or without a response. Follows exactly once for every [`Event::Ask`].
+    Request(LoadRequest),
+    /// A request is finished, with or without a response. Follows exactly once for every [`Event::Request`].
     Release {
         /// The request.
         id: RequestId,

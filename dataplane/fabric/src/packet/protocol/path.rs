@@ -13,9 +13,9 @@ use super::probing::{Outgoing, ProbeResult, Probing};
 use super::reader::{Reader, ReaderContext, Spare};
 use super::seal::{Frame, OpenError, Opened, Opener, PathKeys, Proof, Sealer};
 use super::sender::{Run, Sender, SenderContext};
-use super::{Answer, EndpointCounters, EndpointOptions, Event, NewPath, PathInfo};
+use super::{EndpointCounters, EndpointOptions, Event, LoadResponse, NewPath, PathInfo};
 use crate::packet::limits;
-use crate::packet::port::{Arrival, Departure, Ecn, PayloadRef};
+use crate::packet::port::{Ecn, PayloadRef, RxDatagram, TxDatagram};
 use crate::{Completion, PathError, PathId, ProtocolError, Read, ReadError};
 
 /// Maximum size of a CONTROL frame, which must fit on every path.
@@ -134,9 +134,9 @@ impl Path {
         reader.cancel(tag, &mut context);
     }
 
-    pub(super) fn answer(&mut self, now: u64, response: Answer, shared: &mut Shared) {
+    pub(super) fn respond(&mut self, now: u64, response: LoadResponse, shared: &mut Shared) {
         let (sender, mut context) = self.sender_with_context(shared);
-        sender.answer(response, &mut context);
+        sender.respond(response, &mut context);
         self.reset_keep_alive(now);
     }
 
@@ -210,8 +210,14 @@ impl Path {
     }
 
     /// Handles a datagram for this path. `scattered` bytes of its payload are already at their destination.
-    pub(super) fn handle(&mut self, now: u64, arrival: Arrival<'_>, scattered: usize, shared: &mut Shared) {
-        let Arrival { from, datagram, ecn } = arrival;
+    pub(super) fn handle(
+        &mut self,
+        now: u64,
+        arrival: RxDatagram<'_>,
+        scattered: usize,
+        shared: &mut Shared,
+    ) {
+        let RxDatagram { from, datagram, ecn } = arrival;
         let len = datagram.len() + scattered;
         let opened = match self.opener.open_scattered(datagram, scattered) {
             Ok(opened) => opened,
@@ -383,9 +389,9 @@ impl Path {
         space: &mut [u8],
         gathers: usize,
         shared: &mut Shared,
-    ) -> Option<(Departure, Option<PayloadRef>)> {
+    ) -> Option<(TxDatagram, Option<PayloadRef>)> {
         self.rearm = true;
-        let mut departure = Departure { to: self.probing.remote(), len: 0, ecn: Ecn::Capable, probe: false };
+        let mut departure = TxDatagram { to: self.probing.remote(), len: 0, ecn: Ecn::Capable, probe: false };
         if let Some(closing) = &mut self.closing {
             if closing.sent >= limits::CLOSE_TRANSMISSIONS || closing.next_ns > now {
                 return None;
@@ -404,7 +410,7 @@ impl Path {
                 Outgoing::Probed { nonce, bytes, to } => (to, self.sealer.probed(space, nonce, bytes)),
             };
             if let Some(len) = written {
-                departure = Departure { to, len, ecn: Ecn::NotCapable, probe: true };
+                departure = TxDatagram { to, len, ecn: Ecn::NotCapable, probe: true };
                 return Some((self.sent(departure, shared), None));
             }
         }
@@ -468,7 +474,7 @@ impl Path {
         self.sender.loaded(payload_ref.buffer_id as u16, begin..begin + payload_ref.len as usize)
     }
 
-    fn sent(&mut self, departure: Departure, shared: &mut Shared) -> Departure {
+    fn sent(&mut self, departure: TxDatagram, shared: &mut Shared) -> TxDatagram {
         self.count_sent(1, departure.len, shared);
         departure
     }

@@ -5,7 +5,7 @@ use velo_object::BlobId;
 use super::segment_set::SegmentSet;
 use crate::packet::limits::{DATA_OVERHEAD_BYTES, DATAGRAM_MAX_BYTES, SEGMENTS_PER_READ};
 use crate::pool::Buffer;
-use crate::{Read, What};
+use crate::{Read, ReadKind};
 
 /// The null index of the list.
 const NONE: u16 = u16::MAX;
@@ -41,7 +41,7 @@ pub(super) enum PreviousState {
 pub(super) struct ReadState {
     pub(super) tag: u64,
     pub(super) blob: BlobId,
-    pub(super) what: What,
+    pub(super) read_kind: ReadKind,
     pub(super) offset_bytes: u64,
     /// The requested length, or the shorter length that the sender reported.
     pub(super) len: u32,
@@ -81,7 +81,7 @@ impl ReadState {
         Box::new(Self {
             tag: 0,
             blob: BlobId::from_bytes([0; 32]),
-            what: What::Blob,
+            read_kind: ReadKind::Blob,
             offset_bytes: 0,
             len: 0,
             buffer: None,
@@ -107,10 +107,10 @@ impl ReadState {
 
     /// Initialises the state for `read`. The caller must then call [`request`](Self::request).
     pub(super) fn begin(&mut self, read: Read) {
-        let Read { tag, blob, what: read_kind, offset_bytes, len, mut buffer } = read;
+        let Read { tag, blob, read_kind, offset_bytes, len, mut buffer } = read;
         buffer.set_len(len as usize);
         self.buffer = Some(buffer);
-        (self.tag, self.blob, self.what, self.offset_bytes, self.len) =
+        (self.tag, self.blob, self.read_kind, self.offset_bytes, self.len) =
             (tag, blob, read_kind, offset_bytes, len);
         // Reset the state of the previous read.
         (self.segment_bytes, self.count, self.timeouts) = (0, 0, 0);
@@ -450,7 +450,7 @@ mod tests {
         let mut state = ReadState::vacant();
         let buffer = Pool::new(BUFFER_BYTES as u64).unwrap().take().unwrap();
         let blob = BlobId::from_bytes([1; 32]);
-        state.begin(Read { tag: 1, blob, what: What::Blob, offset_bytes: 0, len, buffer });
+        state.begin(Read { tag: 1, blob, read_kind: ReadKind::Blob, offset_bytes: 0, len, buffer });
         state.request(segment_bytes);
         state
     }
@@ -509,7 +509,7 @@ mod tests {
         let mut state = ReadState::vacant();
         let buffer = Pool::new(BUFFER_BYTES as u64).unwrap().take().unwrap();
         let blob = BlobId::from_bytes([1; 32]);
-        state.begin(Read { tag: 1, blob, what: What::Blob, offset_bytes: 0, len: 5_000, buffer });
+        state.begin(Read { tag: 1, blob, read_kind: ReadKind::Blob, offset_bytes: 0, len: 5_000, buffer });
         assert!(!state.set_reported_len(2_000));
         assert!(matches!(state.segment_space(0, 2_000), SegmentSpace::Invalid));
         state.request(1_024);

@@ -7,7 +7,7 @@ use std::ops::Range;
 use velo_object::NodeId;
 
 use super::frame::{Credit, Data, ReadRequest};
-use super::{Answer, Ask, EndpointCounters, Event, Loaded, LoadedBytes, RequestId};
+use super::{EndpointCounters, Event, LoadRequest, LoadResponse, Loaded, LoadedBytes, RequestId};
 use crate::bits::set_bits;
 use crate::packet::limits::{
     DATA_OVERHEAD_BYTES, EVENTS, GRANTS_PER_PATH, GRANTS_PER_SLOT, READS_PER_PATH, SERVE_IDLE_NS,
@@ -171,11 +171,11 @@ impl Sender {
         slot.sent_bytes = 0;
         slot.last_received_ns = now;
         self.held |= 1 << index;
-        context.events.push_back(Event::Ask(Ask {
+        context.events.push_back(Event::Request(LoadRequest {
             id: RequestId { path: context.path, slot: request.slot, read: request.read },
             peer: context.peer,
             blob: request.blob,
-            what: request.what,
+            read_kind: request.read_kind,
             offset_bytes: request.offset_bytes,
             len: request.len,
         }));
@@ -295,7 +295,7 @@ impl Sender {
     }
 
     /// Handles a response of the data source, or drops it if its request has ended.
-    pub(super) fn answer(&mut self, response: Answer, context: &mut SenderContext<'_>) {
+    pub(super) fn respond(&mut self, response: LoadResponse, context: &mut SenderContext<'_>) {
         let index = usize::from(response.id.slot);
         let Some(slot) = self.slots.get_mut(index) else { return };
         if slot.read != response.id.read || !matches!(slot.state, State::Loading) {
@@ -473,17 +473,17 @@ mod tests {
     use velo_object::BlobId;
 
     use super::*;
-    use crate::What;
+    use crate::ReadKind;
 
     const PEER: NodeId = NodeId::from_bytes([0; 32]);
 
     fn read(read: u32) -> ReadRequest {
-        let (blob, read_kind) = (BlobId::from_bytes([0; 32]), What::Blob);
+        let (blob, read_kind) = (BlobId::from_bytes([0; 32]), ReadKind::Blob);
         ReadRequest {
             slot: 3,
             read,
             blob,
-            what: read_kind,
+            read_kind,
             offset_bytes: 0,
             len: 10,
             segment_bytes: 1_024,
@@ -499,12 +499,12 @@ mod tests {
         let response = |read| {
             let bytes = LoadedBytes::Shared(vec![7; 10].into());
             let result = Ok(Loaded { bytes, len: 10, lease: Box::new(()) });
-            Answer { id: RequestId { path: 1, slot: 3, read }, result }
+            LoadResponse { id: RequestId { path: 1, slot: 3, read }, result }
         };
         let credit = |read, number| Credit { slot: 3, read, number, stamp: 0, first: 0, mask: 1 };
         sender.read(0, &read(1), &mut context);
         assert_eq!(sender.next_ready(), None, "they are not there yet");
-        sender.answer(response(1), &mut context);
+        sender.respond(response(1), &mut context);
         assert!(sender.has_messages() && !sender.has_data());
         assert_eq!(sender.next_ready(), Some((3, 1)));
         assert_eq!(sender.next_ready(), None);
@@ -519,7 +519,7 @@ mod tests {
         assert!(!sender.has_messages(), "what has ended");
         sender.read(4, &read(2), &mut context);
         sender.credit(4, &credit(2, 2), &mut context);
-        sender.answer(response(2), &mut context);
+        sender.respond(response(2), &mut context);
         assert!(!sender.has_messages() && sender.has_data());
     }
 

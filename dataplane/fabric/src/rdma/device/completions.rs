@@ -14,7 +14,7 @@ use rustix::event::epoll;
 
 use super::Device;
 use super::error::RdmaError;
-use super::pair::{Prepared, RECEIVED};
+use super::pair::{PreparedPair, RECEIVED};
 use super::queue::{COMPLETIONS_PER_PAIR, Queue};
 use super::regions::{self, Purpose, Region};
 use super::requests::{Kind, Pair};
@@ -23,7 +23,7 @@ use crate::rdma::table::{
     ASYNC_DEVICE, ASYNC_PAIR, ASYNC_PORT_DOWN, AsyncEvent, BATCH, WORK_BIND, WORK_INVALIDATE, WORK_READ,
     WORK_SEND, WorkCompletion, WorkRequest,
 };
-use crate::rdma::verbs::{Event, Lending, QueuePair, Span, Verbs, WorkError};
+use crate::rdma::verbs::{Event, LeaseMode, QueuePair, Span, Verbs, WorkError};
 
 /// Interval at which even a busy worker checks for asynchronous events and for the removal of the device.
 const CHECK_INTERVAL: Duration = Duration::from_millis(200);
@@ -40,7 +40,7 @@ enum Deferred {
 }
 
 /// A queue pair to be destroyed, and whether the worker waits for it.
-type DestroyRequest = (Prepared, bool);
+type DestroyRequest = (PreparedPair, bool);
 
 /// The number of a queue pair, and whether its destruction failed.
 type Destroyed = (u32, bool);
@@ -172,7 +172,7 @@ impl Completions {
 
     /// Takes ownership of a connected queue pair. Returns `None` if its number is still in use or it belongs
     /// to another completion queue. The caller must then create a new one.
-    pub fn adopt(&mut self, prepared: Prepared) -> Option<QueuePair> {
+    pub fn adopt(&mut self, prepared: PreparedPair) -> Option<QueuePair> {
         let qp = prepared.queue_pair();
         if self.pairs.contains_key(&qp.0) || !Arc::ptr_eq(&prepared.queue, &self.queue) {
             if let Some((reaper, _)) = &self.reaper {
@@ -349,8 +349,8 @@ impl Verbs for Completions {
         &self.name
     }
 
-    fn lending(&self) -> Lending {
-        self.queue.owner().lending()
+    fn lease_mode(&self) -> LeaseMode {
+        self.queue.owner().lease_mode()
     }
 
     fn rate_bytes_per_s(&self) -> Option<u64> {
@@ -358,7 +358,7 @@ impl Verbs for Completions {
     }
 
     fn is_registered(&self, buffer: &Buffer) -> bool {
-        regions::of(&self.regions, buffer, Purpose::Filled).is_some()
+        regions::of(&self.regions, buffer, Purpose::ReadTarget).is_some()
     }
 
     fn send(&mut self, qp: QueuePair, message: &[u8]) -> bool {
@@ -376,7 +376,7 @@ impl Verbs for Completions {
                 return false;
             };
             let Some(mut to) = buffer.take() else { return false };
-            let Some(region) = regions::of(regions, &to, Purpose::Filled) else {
+            let Some(region) = regions::of(regions, &to, Purpose::ReadTarget) else {
                 buffer = Some(to);
                 return false;
             };
@@ -398,14 +398,14 @@ impl Verbs for Completions {
     }
 
     fn grant_lease(&mut self, qp: QueuePair, tag: u32, memory: &Buffer, len: u32) -> Option<Span> {
-        let lending = self.lending();
+        let lending = self.lease_mode();
         let address = memory.as_ref().as_ptr();
         let mut span = None;
         // Reserve space for the bind and for the GRANT message.
         self.post(qp, 2, |pair, regions| {
-            let Some(region) = regions::of(regions, memory, Purpose::Lent) else { return false };
+            let Some(region) = regions::of(regions, memory, Purpose::Leased) else { return false };
             let mut rkey = region.keys.rkey;
-            if lending == Lending::Windows {
+            if lending == LeaseMode::Windows {
                 let window =
                     pair.prepared.as_mut().and_then(|prepared| prepared.windows.get_mut(tag as usize));
                 let Some(window) = window else { return false };
@@ -431,7 +431,7 @@ impl Verbs for Completions {
     }
 
     fn revoke(&mut self, qp: QueuePair, tag: u32) -> bool {
-        if self.lending() == Lending::Slabs {
+        if self.lease_mode() == LeaseMode::WholePool {
             // The peer has ended the lease. It can still read the pool, which only holds verified pieces.
             self.deferred.push_back(Deferred::Revoked { qp: qp.0, tag });
             return true;

@@ -12,7 +12,7 @@ use parking_lot::{Condvar, Mutex};
 
 use super::{Device, DevicePort, Plugin, RdmaError};
 use crate::rdma::table::{
-    ABI, AsyncEvent, DeviceHandle, DeviceInfo, End, Keys, PairHandle, PairRequest, QueueHandle,
+    ABI, AsyncEvent, ConnectionInfo, DeviceHandle, DeviceInfo, Keys, PairHandle, PairRequest, QueueHandle,
     ReceiveRequest, RegionHandle, Table, WindowHandle, WorkCompletion, WorkRequest,
 };
 
@@ -238,7 +238,7 @@ unsafe extern "C" fn pair(
     device: *mut DeviceHandle,
     _: *mut QueueHandle,
     _: *const PairRequest,
-    end: *mut End,
+    end: *mut ConnectionInfo,
     error: *mut c_int,
 ) -> *mut PairHandle {
     // SAFETY: the fake is open, and the output pointer is valid.
@@ -253,7 +253,12 @@ unsafe extern "C" fn pair(
     device.cast()
 }
 
-unsafe extern "C" fn connect(_: *mut PairHandle, _: u32, _: *const End, _: *const End) -> c_int {
+unsafe extern "C" fn connect(
+    _: *mut PairHandle,
+    _: u32,
+    _: *const ConnectionInfo,
+    _: *const ConnectionInfo,
+) -> c_int {
     -libc::EINVAL
 }
 
@@ -307,7 +312,7 @@ mod tests {
     use crate::pool::Pool;
     use crate::rdma::device::Purpose;
     use crate::rdma::table::{ASYNC_DEVICE, ASYNC_OTHER, BATCH};
-    use crate::rdma::verbs::{Event, Lending, Span, Verbs as _};
+    use crate::rdma::verbs::{Event, LeaseMode, Span, Verbs as _};
 
     #[test]
     fn a_busy_worker_receives_asynchronous_events() {
@@ -343,14 +348,14 @@ mod tests {
     fn unusable_memory_windows_are_not_used() {
         let fake = Fake::new("windows");
         for (advertised, works, lending) in [
-            (true, true, Lending::Windows),
-            (true, false, Lending::Slabs),
-            (false, true, Lending::Slabs),
-            (false, false, Lending::Slabs),
+            (true, true, LeaseMode::Windows),
+            (true, false, LeaseMode::WholePool),
+            (false, true, LeaseMode::WholePool),
+            (false, false, LeaseMode::WholePool),
         ] {
             fake.has_windows(advertised, works);
             let device = fake.device();
-            assert_eq!(device.lending(), lending);
+            assert_eq!(device.lease_mode(), lending);
             // Creating a queue pair works in both modes.
             let completions = device.completions(1).unwrap();
             device.prepare(completions.queue(), 1).unwrap();
@@ -378,7 +383,7 @@ mod tests {
     fn read_buffers_are_leaked_if_a_queue_pair_cannot_be_destroyed() {
         let fake = Fake::new("stuck");
         let (device, pool) = (fake.device(), Pool::new(2 << 20).unwrap());
-        device.register(&pool, Purpose::Filled).unwrap();
+        device.register(&pool, Purpose::ReadTarget).unwrap();
         let mut completions = device.completions(1).unwrap();
         let prepared = device.prepare(completions.queue(), 1).unwrap();
         let qp = completions.adopt(prepared).unwrap();

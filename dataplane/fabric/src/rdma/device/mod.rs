@@ -21,10 +21,10 @@ mod route;
 
 pub use completions::Completions;
 pub use error::RdmaError;
-pub use pair::Prepared;
+pub use pair::PreparedPair;
 pub use queue::Queue;
 pub use regions::{Purpose, Registered, locked_bytes};
-pub use route::{Address, AddressKind, addresses, addresses_of, is_active, reaching};
+pub use route::{Address, AddressKind, addresses, addresses_of, is_active, select_route};
 
 use std::ffi::CString;
 use std::path::{Path, PathBuf};
@@ -34,8 +34,8 @@ use std::sync::atomic::AtomicU64;
 
 use parking_lot::Mutex;
 
-use super::table::{ABI, DeviceHandle, DeviceInfo, End, PairRequest, SYMBOL, Table};
-use super::verbs::Lending;
+use super::table::{ABI, ConnectionInfo, DeviceHandle, DeviceInfo, PairRequest, SYMBOL, Table};
+use super::verbs::LeaseMode;
 use crate::plugin::{PluginError, PluginSpec, open};
 use queue::COMPLETIONS_PER_PAIR;
 use regions::Region;
@@ -144,7 +144,7 @@ impl Device {
     fn has_connections(&self) -> bool {
         let Shared { table, handle, .. } = &*self.shared;
         let request = PairRequest { sends: 1, receives: 1, inline_bytes: 0 };
-        let (mut end, mut error) = (End::default(), 0);
+        let (mut end, mut error) = (ConnectionInfo::default(), 0);
         // SAFETY: the device is open and all pointers are valid. This block destroys everything that it
         // creates.
         unsafe {
@@ -174,8 +174,8 @@ impl Device {
     }
 
     /// Returns the mechanism that revokes leases.
-    pub fn lending(&self) -> Lending {
-        if self.shared.info.windows != 0 { Lending::Windows } else { Lending::Slabs }
+    pub fn lease_mode(&self) -> LeaseMode {
+        if self.shared.info.windows != 0 { LeaseMode::Windows } else { LeaseMode::WholePool }
     }
 
     /// Whether its port is up.

@@ -14,9 +14,10 @@ use crate::rdma::limits::{
     MESSAGE_BYTES, PAIR_LOCKED_BYTES, READS_PER_PATH, RECEIVES_PER_PATH, SENDS_PER_PATH,
 };
 use crate::rdma::table::{
-    BATCH, End, Keys, PairHandle, PairRequest, REGION_LOCAL_WRITE, ReceiveRequest, RegionHandle, WindowHandle,
+    BATCH, ConnectionInfo, Keys, PairHandle, PairRequest, REGION_LOCAL_WRITE, ReceiveRequest, RegionHandle,
+    WindowHandle,
 };
-use crate::rdma::verbs::{Lending, QueuePair};
+use crate::rdma::verbs::{LeaseMode, QueuePair};
 
 /// Attempts to destroy a queue pair, and the initial pause between them, which doubles each time.
 const DESTROY_ATTEMPTS: u32 = 4;
@@ -32,10 +33,10 @@ pub(super) struct Window {
 }
 
 /// A queue pair with posted receive buffers. Dropping it destroys it, which may block.
-pub struct Prepared {
+pub struct PreparedPair {
     pub(super) queue: Arc<Queue>,
     pub(super) handle: NonNull<PairHandle>,
-    end: End,
+    end: ConnectionInfo,
     /// The receive buffers.
     memory: Box<[[u8; MESSAGE_BYTES]]>,
     region: NonNull<RegionHandle>,
@@ -46,7 +47,7 @@ pub struct Prepared {
 }
 
 // SAFETY: the plugin allows use from any one thread at a time, and this value owns the queue pair.
-unsafe impl Send for Prepared {}
+unsafe impl Send for PreparedPair {}
 
 impl Device {
     /// Creates a queue pair for `queue`. `sequence` is the initial packet sequence number, which should be
@@ -54,7 +55,7 @@ impl Device {
     ///
     /// # Errors
     /// [`RdmaError`].
-    pub fn prepare(&self, queue: &Arc<Queue>, sequence: u32) -> Result<Prepared, RdmaError> {
+    pub fn prepare(&self, queue: &Arc<Queue>, sequence: u32) -> Result<PreparedPair, RdmaError> {
         let shared: &Shared = &self.shared;
         let fault = |stage| move |error: c_int| RdmaError::device(&shared.port, stage, error);
         let (table, device) = (shared.table, shared.handle.as_ptr());
@@ -71,7 +72,7 @@ impl Device {
             receives: RECEIVES_PER_PATH as u32,
             inline_bytes: MESSAGE_BYTES as u32,
         };
-        let mut end = End { sequence, ..End::default() };
+        let mut end = ConnectionInfo { sequence, ..ConnectionInfo::default() };
         // SAFETY: the device is open, the queue belongs to it, and all pointers are valid.
         let handle = unsafe { (table.pair)(device, queue.handle.as_ptr(), &request, &mut end, &mut error) };
         let Some(handle) = NonNull::new(handle) else {
@@ -80,7 +81,7 @@ impl Device {
             return Err(locked("creating a queue pair")(error));
         };
         queue.expected().insert(end.number);
-        let mut prepared = Prepared {
+        let mut prepared = PreparedPair {
             queue: queue.clone(),
             handle,
             end,
@@ -90,7 +91,7 @@ impl Device {
             windows: Vec::new(),
             destroy_attempted: false,
         };
-        if self.lending() == Lending::Windows {
+        if self.lease_mode() == LeaseMode::Windows {
             for _ in 0..READS_PER_PATH {
                 let mut rkey = 0;
                 // SAFETY: the device is open, and the output pointer is valid.
@@ -107,7 +108,7 @@ impl Device {
     }
 }
 
-impl Prepared {
+impl PreparedPair {
     /// The port that it belongs to.
     pub fn device(&self) -> &Device {
         self.queue.owner()
@@ -119,7 +120,7 @@ impl Prepared {
     }
 
     /// Returns the connection parameters for the peer, without the GID.
-    pub fn end(&self) -> &End {
+    pub fn end(&self) -> &ConnectionInfo {
         &self.end
     }
 
@@ -127,7 +128,7 @@ impl Prepared {
     ///
     /// # Errors
     /// [`RdmaError`] if the peer is unreachable.
-    pub fn connect(&self, gid_index: u32, theirs: &End) -> Result<(), RdmaError> {
+    pub fn connect(&self, gid_index: u32, theirs: &ConnectionInfo) -> Result<(), RdmaError> {
         let shared = self.queue.device();
         // SAFETY: the queue pair and both pointers are valid.
         match unsafe { (shared.table.connect)(self.handle.as_ptr(), gid_index, &self.end, theirs) } {
@@ -165,7 +166,7 @@ impl Prepared {
     }
 }
 
-impl Prepared {
+impl PreparedPair {
     /// Destroys the queue pair. Returns false if the device refuses. Its memory is then leaked, because the
     /// device may still access it.
     pub(super) fn destroy(mut self) -> bool {
@@ -210,7 +211,7 @@ impl Prepared {
     }
 }
 
-impl Drop for Prepared {
+impl Drop for PreparedPair {
     fn drop(&mut self) {
         if !self.try_destroy() {
             // The pair might still write to it.

@@ -19,15 +19,15 @@ use crate::rdma::limits::{PAIR_LOCKED_BYTES, REGION_MAX_BYTES};
 use crate::rdma::table::{
     Keys, REGION_LOCAL_WRITE, REGION_ON_DEMAND, REGION_REMOTE_READ, REGION_WINDOWS, RegionHandle, Table,
 };
-use crate::rdma::verbs::Lending;
+use crate::rdma::verbs::LeaseMode;
 
 /// The use of a registered pool.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Purpose {
     /// The destination of local READs. The device may write to it, and peers have no access.
-    Filled,
+    ReadTarget,
     /// The source of remote READs. Peers may read leased buffers, and the device never writes to it.
-    Lent,
+    Leased,
 }
 
 /// The result of registering a pool.
@@ -81,7 +81,7 @@ impl Device {
     /// [`RdmaError::Locked`] if the pool exceeds `RLIMIT_MEMLOCK` and on-demand paging is not possible.
     pub fn register(&self, pool: &Pool, purpose: Purpose) -> Result<Registered, RdmaError> {
         let locked = self.register_as(pool, purpose, 0);
-        let can_page_on_demand = purpose == Purpose::Filled && self.shared.info.on_demand != 0;
+        let can_page_on_demand = purpose == Purpose::ReadTarget && self.shared.info.on_demand != 0;
         match locked {
             Err(RdmaError::Locked { .. }) if can_page_on_demand => {
                 self.register_as(pool, purpose, REGION_ON_DEMAND)
@@ -124,7 +124,7 @@ impl Device {
 
     /// Sets the total memory that the process plans to lock for all devices, so that an error can state the
     /// required limit.
-    pub fn means_to_lock(&self, bytes: u64) {
+    pub fn set_planned_lock_bytes(&self, bytes: u64) {
         self.shared.planned_lock_bytes.store(bytes, Ordering::Relaxed);
     }
 
@@ -173,11 +173,11 @@ fn register(
     purpose: Purpose,
     extra_flags: u32,
 ) -> Result<Region, c_int> {
-    let lending = if shared.info.windows != 0 { Lending::Windows } else { Lending::Slabs };
+    let lending = if shared.info.windows != 0 { LeaseMode::Windows } else { LeaseMode::WholePool };
     let flags = match (purpose, lending) {
-        (Purpose::Filled, _) => REGION_LOCAL_WRITE,
-        (Purpose::Lent, Lending::Slabs) => REGION_REMOTE_READ,
-        (Purpose::Lent, Lending::Windows) => REGION_WINDOWS,
+        (Purpose::ReadTarget, _) => REGION_LOCAL_WRITE,
+        (Purpose::Leased, LeaseMode::WholePool) => REGION_REMOTE_READ,
+        (Purpose::Leased, LeaseMode::Windows) => REGION_WINDOWS,
     };
     let (mut keys, mut error) = (Keys::default(), 0);
     let device = shared.handle.as_ptr();
@@ -217,7 +217,7 @@ mod tests {
     fn a_pool_is_registered_in_parallel_disjoint_slices() {
         let fake = Fake::new("slices");
         let (device, pool) = (fake.device(), pool(5 * GIB + (3 << 20)));
-        let registered = device.register(&pool, Purpose::Filled).unwrap();
+        let registered = device.register(&pool, Purpose::ReadTarget).unwrap();
         let (start, len) = pool.memory();
         assert_eq!((registered.bytes, registered.regions), (len as u64, 6));
         let mut live = fake.live();
@@ -232,7 +232,7 @@ mod tests {
         let cores = thread::available_parallelism().map_or(1, usize::from);
         assert_eq!(fake.max_concurrent(), cores.min(6), "as many at once as there are cores");
         // Only the leased registration is remotely readable.
-        device.register(&pool, Purpose::Lent).unwrap();
+        device.register(&pool, Purpose::Leased).unwrap();
         assert_eq!(fake.live().iter().filter(|(.., purpose)| *purpose == REGION_REMOTE_READ).count(), 6);
         drop(device);
         assert_eq!(fake.live(), [], "closed with the device");
@@ -244,12 +244,12 @@ mod tests {
             let fake = Fake::new(&format!("error-{nth}"));
             let (device, pool) = (fake.device(), pool(6 * GIB));
             fake.fail(nth, libc::EIO);
-            let error = device.register(&pool, Purpose::Filled).unwrap_err();
+            let error = device.register(&pool, Purpose::ReadTarget).unwrap_err();
             assert!(error.to_string().contains("registering memory"), "{error}");
             assert_eq!(fake.live(), [], "something is left of {nth}");
             assert!(device.regions().is_empty());
             // A retry succeeds.
-            assert_eq!(device.register(&pool, Purpose::Filled).unwrap().regions, 6);
+            assert_eq!(device.register(&pool, Purpose::ReadTarget).unwrap().regions, 6);
         }
     }
 
@@ -274,9 +274,9 @@ mod tests {
         let (device, pool) = (fake.device(), pool(GIB));
         // Exceeds any finite limit.
         let all = 1 << 60;
-        device.means_to_lock(all);
+        device.set_planned_lock_bytes(all);
         fake.fail(0, libc::ENOMEM);
-        let error = device.register(&pool, Purpose::Filled).unwrap_err();
+        let error = device.register(&pool, Purpose::ReadTarget).unwrap_err();
         match rustix::process::getrlimit(rustix::process::Resource::Memlock).current {
             Some(_) => assert!(error.to_string().contains(&format!("to {} KiB", all >> 10)), "{error}"),
             None => assert!(matches!(error, RdmaError::Device { .. }), "{error}"),

@@ -2,7 +2,7 @@
 //! them.
 #![allow(unsafe_code)]
 
-use super::pair::Prepared;
+use super::pair::PreparedPair;
 use crate::pool::Buffer;
 use crate::rdma::limits::{MESSAGE_BYTES, READS_PER_PATH, SENDS_PER_PATH, SIGNALLED_EVERY};
 use crate::rdma::table::WorkRequest;
@@ -23,7 +23,7 @@ fn name(kind: Kind, tag: u32, number: u32) -> u64 {
 
 pub(super) struct Pair {
     /// None while it is being destroyed.
-    pub(super) prepared: Option<Prepared>,
+    pub(super) prepared: Option<PreparedPair>,
     /// The buffers that the device fills.
     pub(super) reads: [Option<Buffer>; READS_PER_PATH],
     /// The remote key of each lease.
@@ -42,7 +42,7 @@ pub(super) struct Pair {
 unsafe impl Send for Pair {}
 
 impl Pair {
-    pub(super) fn new(prepared: Prepared) -> Self {
+    pub(super) fn new(prepared: PreparedPair) -> Self {
         Self {
             prepared: Some(prepared),
             reads: [const { None }; READS_PER_PATH],

@@ -162,7 +162,7 @@ fn kernel_reaches(netlink: &mut Option<Netlink>, own: &Address, peer: IpAddr) ->
 
 /// Returns the best pair of a local address and a remote GID that reach each other. RoCE uses the routing
 /// table, and InfiniBand the subnet prefix.
-pub fn reaching<'a>(own: &'a [Address], theirs: &[[u8; 16]]) -> Option<(&'a Address, [u8; 16])> {
+pub fn select_route<'a>(own: &'a [Address], theirs: &[[u8; 16]]) -> Option<(&'a Address, [u8; 16])> {
     let mut netlink = Netlink::open().ok();
     reaching_by(own, theirs, &mut |own, peer| kernel_reaches(&mut netlink, own, peer))
 }
@@ -310,10 +310,10 @@ mod tests {
             (address(AddressKind::RoceV2, "10.1.2.3"), address(AddressKind::RoceV2, "127.0.0.1"));
         let both = [far, local.clone()];
         let theirs = [gid("fe80::1"), gid("127.0.0.9")];
-        assert_eq!(reaching(&both, &theirs), Some((&local, gid("127.0.0.9"))));
-        assert_eq!(reaching(&both[..1], &theirs), None);
+        assert_eq!(select_route(&both, &theirs), Some((&local, gid("127.0.0.9"))));
+        assert_eq!(select_route(&both[..1], &theirs), None);
         let infiniband = [address(AddressKind::InfiniBand, "fe80::a:b:c:d")];
         let theirs = [gid("fe80:1::1"), gid("fe80::1:2:3:4")];
-        assert_eq!(reaching(&infiniband, &theirs), Some((&infiniband[0], theirs[1])));
+        assert_eq!(select_route(&infiniband, &theirs), Some((&infiniband[0], theirs[1])));
     }
 }

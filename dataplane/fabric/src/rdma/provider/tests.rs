@@ -8,12 +8,12 @@ use velo_object::BlobId;
 use super::super::limits::SENDS_PER_PATH;
 use super::super::verbs::{Event, Span};
 use super::*;
-use crate::What;
+use crate::ReadKind;
 use crate::pool::{Buffer, Pool};
 
 /// A device that records its work. It completes the work when the test asks for the result.
 struct Recorder {
-    lending: Lending,
+    lease_mode: LeaseMode,
     messages: Vec<Vec<u8>>,
     revoked: Vec<u32>,
     leases: u32,
@@ -30,8 +30,8 @@ impl Verbs for Recorder {
         "recorder"
     }
 
-    fn lending(&self) -> Lending {
-        self.lending
+    fn lease_mode(&self) -> LeaseMode {
+        self.lease_mode
     }
 
     fn rate_bytes_per_s(&self) -> Option<u64> {
@@ -86,14 +86,14 @@ impl Verbs for Recorder {
 
 /// A data source that records its requests. The tests provide the responses.
 #[derive(Default)]
-struct RecordingSource(Vec<Ask>);
+struct RecordingSource(Vec<LoadRequest>);
 
-impl Supply for RecordingSource {
-    fn request(&mut self, request: Ask) -> Result<(), Ask> {
+impl DataSource for RecordingSource {
+    fn request(&mut self, request: LoadRequest) -> Result<(), LoadRequest> {
         self.0.push(request);
         Ok(())
     }
-    fn poll(&mut self, _: &mut dyn FnMut(Answer)) -> usize {
+    fn poll(&mut self, _: &mut dyn FnMut(LoadResponse)) -> usize {
         0
     }
     fn release(&mut self, id: RequestId) {
@@ -106,13 +106,13 @@ const QP: QueuePair = QueuePair(1);
 const OPTIONS: RdmaOptions = RdmaOptions {
     stall_timeout: Duration::from_millis(500),
     lease: Duration::from_millis(100),
-    lent_max_bytes: 32 << 20,
+    max_leased_bytes: 32 << 20,
 };
 
 /// A provider and its device.
 struct Fixture {
     provider: Provider,
-    supply: RecordingSource,
+    data_source: RecordingSource,
     counters: RdmaCounters,
     epoch: u64,
     leased: LeaseCounts,
@@ -122,36 +122,30 @@ struct Fixture {
 }
 
 impl Fixture {
-    fn new(lending: Lending) -> Self {
+    fn new(lending: LeaseMode) -> Self {
         let now = Instant::now();
         Self {
             provider: Provider::new(now, lending, &OPTIONS),
-            supply: RecordingSource::default(),
+            data_source: RecordingSource::default(),
             counters: RdmaCounters::default(),
             epoch: 0,
             leased: LeaseCounts::new(),
             pool: Pool::new(4 << 20).expect("memory"),
             now,
-            device: Recorder { lending, messages: Vec::new(), revoked: Vec::new(), leases: 0 },
+            device: Recorder { lease_mode: lending, messages: Vec::new(), revoked: Vec::new(), leases: 0 },
         }
     }
 
     fn with<T>(&mut self, act: impl FnOnce(&mut Provider, Instant, &mut Context<'_>) -> T) -> T {
-        let Self { provider, supply: data_source, counters, epoch, leased, now, .. } = self;
-        let mut context = Context {
-            path: 1,
-            peer: NodeId::from_bytes([2; 32]),
-            supply: data_source,
-            counters,
-            epoch,
-            leased,
-        };
+        let Self { provider, data_source, counters, epoch, leased, now, .. } = self;
+        let mut context =
+            Context { path: 1, peer: NodeId::from_bytes([2; 32]), data_source, counters, epoch, leased };
         act(provider, *now, &mut context)
     }
 
     fn request(&mut self, read: u32) -> Result<(), ProtocolError> {
-        let (blob, read_kind) = (BlobId::from_bytes([1; 32]), What::Blob);
-        let request = ReadRequest { slot: 0, read, blob, what: read_kind, offset_bytes: 0, len: 4096 };
+        let (blob, read_kind) = (BlobId::from_bytes([1; 32]), ReadKind::Blob);
+        let request = ReadRequest { slot: 0, read, blob, read_kind, offset_bytes: 0, len: 4096 };
         self.with(|provider, now, context| provider.request(now, &request, context))
     }
 
@@ -161,22 +155,16 @@ impl Fixture {
 
     /// Responds to the last request with a buffer.
     fn load(&mut self) {
-        let id = self.supply.0.last().expect("it was asked").id;
+        let id = self.data_source.0.last().expect("it was asked").id;
         let bytes = LoadedBytes::Buffer(self.pool.take().expect("a buffer"));
         let result = Ok(Loaded { bytes, len: 4096, lease: Box::new(()) });
-        self.provider.respond(Answer { id, result }, &mut self.counters);
+        self.provider.respond(LoadResponse { id, result }, &mut self.counters);
     }
 
     fn transmit(&mut self) {
-        let Self { provider, supply: data_source, counters, epoch, leased, now, device, .. } = self;
-        let mut context = Context {
-            path: 1,
-            peer: NodeId::from_bytes([2; 32]),
-            supply: data_source,
-            counters,
-            epoch,
-            leased,
-        };
+        let Self { provider, data_source, counters, epoch, leased, now, device, .. } = self;
+        let mut context =
+            Context { path: 1, peer: NodeId::from_bytes([2; 32]), data_source, counters, epoch, leased };
         provider.transmit(*now, QP, device, &mut context);
         provider.grant_lease(*now, QP, device, &mut context);
     }
@@ -208,7 +196,7 @@ impl Fixture {
 
 #[test]
 fn an_end_cancels_a_request_that_waits_for_its_slot() {
-    let mut fixture = Fixture::new(Lending::Windows);
+    let mut fixture = Fixture::new(LeaseMode::Windows);
     fixture.leased(1);
     // The second request is cancelled before the slot is free, and a third one follows.
     fixture.end(1);
@@ -217,7 +205,7 @@ fn an_end_cancels_a_request_that_waits_for_its_slot() {
     fixture.request(3).expect("nothing waits any more");
     fixture.transmit();
     fixture.start_revocation();
-    assert_eq!(fixture.supply.0.iter().map(|request| request.id.read).collect::<Vec<_>>(), [3]);
+    assert_eq!(fixture.data_source.0.iter().map(|request| request.id.read).collect::<Vec<_>>(), [3]);
     fixture.load();
     fixture.transmit();
     assert_eq!(fixture.grants(), [3]);
@@ -226,13 +214,13 @@ fn an_end_cancels_a_request_that_waits_for_its_slot() {
     fixture.end(4);
     fixture.transmit();
     fixture.start_revocation();
-    assert!(fixture.supply.0.is_empty(), "nobody wants anything: {:?}", fixture.supply.0);
+    assert!(fixture.data_source.0.is_empty(), "nobody wants anything: {:?}", fixture.data_source.0);
     assert_eq!(fixture.pool.counters().in_use, 0);
 }
 
 #[test]
 fn a_late_revocation_closes_the_path_and_keeps_the_buffer() {
-    let mut fixture = Fixture::new(Lending::Windows);
+    let mut fixture = Fixture::new(LeaseMode::Windows);
     fixture.leased(1);
     fixture.now += OPTIONS.lease;
     assert_eq!(fixture.provider.next_timeout(), Some(fixture.now));
@@ -256,7 +244,7 @@ fn a_late_revocation_closes_the_path_and_keeps_the_buffer() {
 #[test]
 fn leased_buffers_are_leaked_if_a_queue_pair_cannot_be_destroyed() {
     for being_taken_back in [false, true] {
-        let mut fixture = Fixture::new(Lending::Windows);
+        let mut fixture = Fixture::new(LeaseMode::Windows);
         fixture.leased(1);
         if being_taken_back {
             fixture.end(1);
@@ -271,7 +259,7 @@ fn leased_buffers_are_leaked_if_a_queue_pair_cannot_be_destroyed() {
 
 #[test]
 fn a_revocation_times_out_if_the_send_queue_is_full() {
-    let mut fixture = Fixture::new(Lending::Windows);
+    let mut fixture = Fixture::new(LeaseMode::Windows);
     fixture.leased(1);
     while fixture.device.send(QP, &[0]) {}
     fixture.end(1);

@@ -123,7 +123,7 @@ impl Connector {
     }
 
     fn refuse(&self, link: &Link, offer: u32, reason: PathRefusal) {
-        self.send(link, PathMessage::Refuse { offer, why: reason });
+        self.send(link, PathMessage::Refuse { offer, reason });
     }
 
     pub(crate) fn handle_message(&mut self, now: u64, link: &mut Link, message: PathMessage) {
@@ -133,7 +133,7 @@ impl Connector {
                 Err(reason) => self.refuse(link, offer.offer, reason),
             },
             PathMessage::Accept(accept) => self.handle_accept(now, link, accept),
-            PathMessage::Refuse { offer, why: reason } => self.handle_refusal(now, link, offer, reason),
+            PathMessage::Refuse { offer, reason } => self.handle_refusal(now, link, offer, reason),
         }
     }
 
@@ -263,7 +263,7 @@ impl Connector {
     ) -> bool {
         let mut pairs: Vec<_> = pairs.into_iter().map(Some).collect();
         let take_match = |accepted: AcceptedPair| {
-            let pair = pairs.get_mut(usize::from(accepted.of))?;
+            let pair = pairs.get_mut(usize::from(accepted.offer_index))?;
             Some((pair.take_if(|pair| pair.addresses.contains(&accepted.to))?, accepted))
         };
         let matched: Vec<_> = accepted.into_iter().filter_map(take_match).collect();

@@ -16,9 +16,7 @@ use super::table::{
     QueueHandle, Table,
 };
 use crate::packet::port::PortCounters;
-use crate::packet::port::ether::{
-    ChecksumRequest, ChecksumStatus, FrameCaps, FrameDeparture, FramePort, RxFrame,
-};
+use crate::packet::port::ether::{ChecksumRequest, ChecksumStatus, FrameCaps, FramePort, RxFrame, TxFrame};
 
 /// Target size of a burst. Software drivers copy it, so it should fit into the L2 cache.
 const BURST_BYTES: usize = 256 << 10;
@@ -161,7 +159,7 @@ impl FramePort for DpdkPort {
         Ok(count)
     }
 
-    fn tx_burst(&mut self, fill: &mut dyn FnMut(&mut [u8]) -> Option<FrameDeparture>) -> io::Result<usize> {
+    fn tx_burst(&mut self, fill: &mut dyn FnMut(&mut [u8]) -> Option<TxFrame>) -> io::Result<usize> {
         self.flush();
         if self.waiting > 0 {
             self.counters.tx_full += 1;

@@ -40,7 +40,7 @@ pub struct FrameCaps {
     pub line_rate_bytes_per_s: Option<u64>,
     /// Whether a descriptor becomes readable after [`FramePort::arm`]; otherwise it must be polled.
     pub wakes: bool,
-    /// Whether the device supports checksum offload through [`FrameDeparture::checksum`].
+    /// Whether the device supports checksum offload through [`TxFrame::checksum`].
     pub checksums: bool,
     /// The index of the kernel interface that shares the device, if any. The kernel's addresses, routes and
     /// neighbours then apply.
@@ -70,7 +70,7 @@ pub struct RxFrame<'a> {
 
 /// A frame that has been written into the port's memory.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct FrameDeparture {
+pub struct TxFrame {
     /// Its length.
     pub len: usize,
     /// The checksums to offload. `Some` requires [`FrameCaps::checksums`].
@@ -111,7 +111,7 @@ pub trait FramePort: Send {
     ///
     /// # Errors
     /// As for [`rx_burst`](Self::rx_burst). A single frame that cannot be sent is only counted.
-    fn tx_burst(&mut self, fill: &mut dyn FnMut(&mut [u8]) -> Option<FrameDeparture>) -> io::Result<usize>;
+    fn tx_burst(&mut self, fill: &mut dyn FnMut(&mut [u8]) -> Option<TxFrame>) -> io::Result<usize>;
 
     /// Enables wake-ups through [`descriptor`](Self::descriptor) for received frames, and for free space if
     /// the last `tx_burst` found none. Returns false if the caller must poll again instead of sleeping.

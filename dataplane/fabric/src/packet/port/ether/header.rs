@@ -7,8 +7,8 @@ use zerocopy::byteorder::network_endian::{U16, U32};
 use zerocopy::{FromBytes, Immutable, IntoBytes, KnownLayout, Unaligned};
 
 use super::checksum::Sum;
-use super::{ChecksumRequest, ChecksumStatus, FrameDeparture, Mac};
-use crate::packet::port::{Departure, Ecn};
+use super::{ChecksumRequest, ChecksumStatus, Mac, TxFrame};
+use crate::packet::port::{Ecn, TxDatagram};
 
 pub(super) const ETHERNET_BYTES: usize = size_of::<Ethernet>();
 pub(super) const VLAN_BYTES: usize = size_of::<Vlan>();
@@ -132,12 +132,7 @@ impl Headers {
 
     /// Writes the headers in front of a datagram. Returns `None` if the datagram is too long, or if its
     /// destination has port 0 or another address family.
-    pub(super) fn write(
-        &self,
-        frame: &mut [u8],
-        next_hop: Mac,
-        departure: &Departure,
-    ) -> Option<FrameDeparture> {
+    pub(super) fn write(&self, frame: &mut [u8], next_hop: Mac, departure: &TxDatagram) -> Option<TxFrame> {
         if departure.to.port() == 0 {
             return None;
         }
@@ -169,7 +164,7 @@ impl Headers {
         };
         let ipv4 = kind == TYPE_IPV4;
         if ipv4 && !self.ipv4_checksum {
-            return Some(FrameDeparture { len, checksum: None });
+            return Some(TxFrame { len, checksum: None });
         }
         if self.device_checksums {
             udp.checksum = pseudo.folded().into();
@@ -182,12 +177,12 @@ impl Headers {
                 link_bytes: self.link_bytes() as u16,
                 network_bytes: self.network_bytes() as u16,
             };
-            return Some(FrameDeparture { len, checksum: Some(checksum) });
+            return Some(TxFrame { len, checksum: Some(checksum) });
         }
         let checksum = pseudo.add(segment).udp_checksum();
         let (udp, _) = Udp::mut_from_prefix(segment).ok()?;
         udp.checksum = checksum.into();
-        Some(FrameDeparture { len, checksum: None })
+        Some(TxFrame { len, checksum: None })
     }
 
     /// Parses a frame. Returns `None` if it is malformed, fragmented or not addressed to this port.

@@ -17,14 +17,14 @@ use std::net::{IpAddr, SocketAddr};
 use std::os::fd::BorrowedFd;
 use std::time::Instant;
 
-pub use frame::{ChecksumRequest, ChecksumStatus, FrameCaps, FrameDeparture, FramePort, Mac, RxFrame};
+pub use frame::{ChecksumRequest, ChecksumStatus, FrameCaps, FramePort, Mac, RxFrame, TxFrame};
 
 use self::discovery::DiscoveryFrame;
 use self::header::{Headers, ParsedFrame};
 use self::kernel::Kernel;
 use self::neighbours::Neighbours;
 use self::netlink::Netlink;
-use super::{Arrival, Departure, Port, PortCaps, PortCounters};
+use super::{Port, PortCaps, PortCounters, RxDatagram, TxDatagram};
 use crate::packet::limits;
 
 /// Maximum number of queued discovery frames. Further requests get no reply.
@@ -34,7 +34,7 @@ const MAX_DROPS_PER_BURST: u32 = 64;
 
 /// The method of address resolution.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Neighbourhood {
+pub enum Resolution {
     /// Use the kernel's routes and neighbours, and let the kernel reply to requests. For a device that is
     /// shared with the kernel.
     Kernel {
@@ -59,7 +59,7 @@ pub struct EtherOptions {
     /// The VLAN id for tagged frames.
     pub vlan: Option<u16>,
     /// The method of address resolution.
-    pub neighbourhood: Neighbourhood,
+    pub resolution: Resolution,
     /// Whether datagrams over IPv4 carry a UDP checksum. It is optional, because the protocol has stronger
     /// checks. IPv6 always requires it.
     pub ipv4_checksum: bool,
@@ -137,7 +137,7 @@ impl<F: FramePort> Ether<F> {
     /// # Errors
     /// [`EtherError`].
     pub fn new(frames: F, options: EtherOptions) -> Result<Self, EtherError> {
-        let EtherOptions { local, vlan, neighbourhood, ipv4_checksum } = options;
+        let EtherOptions { local, vlan, resolution: neighbourhood, ipv4_checksum } = options;
         if local.ip().is_unspecified() || local.ip().is_multicast() || local.port() == 0 {
             return Err(EtherError::Local { local });
         }
@@ -154,21 +154,21 @@ impl<F: FramePort> Ether<F> {
             return Err(EtherError::Mtu { frame_max_bytes: caps.frame_max_bytes });
         }
         let neighbourhood = match (neighbourhood, caps.interface) {
-            (Neighbourhood::Own { .. }, Some(interface)) => {
+            (Resolution::Own { .. }, Some(interface)) => {
                 let addresses = Netlink::open().and_then(|mut netlink| netlink.all_addresses(interface));
                 let addresses = addresses.map_err(EtherError::Kernel)?;
                 if !addresses.contains(&local.ip()) {
                     return Err(EtherError::NotShared { local: local.ip(), addresses });
                 }
-                Neighbourhood::Kernel { interface }
+                Resolution::Kernel { interface }
             }
             (neighbourhood, _) => neighbourhood,
         };
         let resolver = match neighbourhood {
-            Neighbourhood::Kernel { interface } => {
+            Resolution::Kernel { interface } => {
                 Resolver::Kernel(Kernel::start(interface, local.ip()).map_err(EtherError::Kernel)?)
             }
-            Neighbourhood::Own { prefix_bits, gateway } => {
+            Resolution::Own { prefix_bits, gateway } => {
                 let longest = if local.is_ipv4() { 32 } else { 128 };
                 let reachable = gateway.is_none_or(|gateway| {
                     is_on_link(local.ip(), prefix_bits, gateway) && gateway != local.ip()
@@ -245,7 +245,7 @@ impl<F: FramePort> Port for Ether<F> {
         self.headers.local
     }
 
-    fn rx_burst(&mut self, callback: &mut dyn FnMut(Arrival<'_>)) -> io::Result<usize> {
+    fn rx_burst(&mut self, callback: &mut dyn FnMut(RxDatagram<'_>)) -> io::Result<usize> {
         let Self { frames, headers, resolver, neighbours, discovery_queue, started, counters, .. } = self;
         let own = matches!(resolver, Resolver::Own { .. });
         let taken = frames.rx_burst(&mut |arrival| {
@@ -254,7 +254,7 @@ impl<F: FramePort> Port for Ether<F> {
                 Some(ParsedFrame::Datagram { from, payload, ecn }) => {
                     counters.rx_datagrams += 1;
                     counters.rx_bytes += payload.len() as u64;
-                    callback(Arrival { from, datagram: &mut frame[payload], ecn });
+                    callback(RxDatagram { from, datagram: &mut frame[payload], ecn });
                     return;
                 }
                 Some(ParsedFrame::Arp { packet }) if own => discovery::handle_arp(headers, &frame[packet]),
@@ -284,7 +284,7 @@ impl<F: FramePort> Port for Ether<F> {
         Ok(taken)
     }
 
-    fn tx_burst(&mut self, fill: &mut dyn FnMut(&mut [u8]) -> Option<Departure>) -> io::Result<usize> {
+    fn tx_burst(&mut self, fill: &mut dyn FnMut(&mut [u8]) -> Option<TxDatagram>) -> io::Result<usize> {
         let now_ms = self.started.elapsed().as_millis() as u64;
         self.poll_resolver(now_ms);
         let Self {
@@ -381,10 +381,10 @@ fn next_hop_mac(
     }
 }
 
-fn write_discovery(space: &mut [u8], discovery_frame: &DiscoveryFrame) -> FrameDeparture {
+fn write_discovery(space: &mut [u8], discovery_frame: &DiscoveryFrame) -> TxFrame {
     let bytes = discovery_frame.as_bytes();
     space[..bytes.len()].copy_from_slice(bytes);
-    FrameDeparture { len: bytes.len(), checksum: None }
+    TxFrame { len: bytes.len(), checksum: None }
 }
 
 /// Whether `other` is in the local subnet or is an IPv6 link-local address.

@@ -26,9 +26,9 @@ fn ends(ipv6: bool, vlan: Option<u16>) -> (Headers, Headers) {
 fn frame(from: &Headers, to: &Headers, payload: &[u8], ecn: Ecn) -> Vec<u8> {
     let mut frame = vec![0xee; from.bytes() + payload.len()];
     frame[from.bytes()..].copy_from_slice(payload);
-    let departure = Departure { to: to.local, len: payload.len(), ecn, probe: false };
+    let departure = TxDatagram { to: to.local, len: payload.len(), ecn, probe: false };
     let sent = from.write(&mut frame, to.mac, &departure).unwrap();
-    assert_eq!(sent, FrameDeparture { len: frame.len(), checksum: None });
+    assert_eq!(sent, TxFrame { len: frame.len(), checksum: None });
     frame
 }
 
@@ -80,7 +80,7 @@ fn checksums_are_offloaded_to_the_device() {
         let (mut a, b) = ends(ipv6, None);
         a.device_checksums = true;
         let mut frame = vec![7; a.bytes() + 5];
-        let departure = Departure { to: b.local, len: 5, ecn: Ecn::NotCapable, probe: false };
+        let departure = TxDatagram { to: b.local, len: 5, ecn: Ecn::NotCapable, probe: false };
         let sent = a.write(&mut frame, b.mac, &departure).unwrap();
         let network_bytes = if ipv6 { 40 } else { 20 };
         assert_eq!(sent.checksum, Some(ChecksumRequest { ipv4: !ipv6, link_bytes: 14, network_bytes }));
@@ -273,7 +273,7 @@ impl FramePort for Wire {
         }
         Ok(count)
     }
-    fn tx_burst(&mut self, fill: &mut dyn FnMut(&mut [u8]) -> Option<FrameDeparture>) -> io::Result<usize> {
+    fn tx_burst(&mut self, fill: &mut dyn FnMut(&mut [u8]) -> Option<TxFrame>) -> io::Result<usize> {
         let mut count = 0;
         while count < 32 {
             let mut space = vec![0xdd; 1514];
@@ -299,7 +299,7 @@ fn own(local: &str, gateway: Option<&str>) -> EtherOptions {
     EtherOptions {
         local: local.parse().unwrap(),
         vlan: None,
-        neighbourhood: Neighbourhood::Own {
+        resolution: Resolution::Own {
             prefix_bits: if local.starts_with('[') { 64 } else { 24 },
             gateway: gateway.map(|gateway| gateway.parse().unwrap()),
         },
@@ -313,7 +313,7 @@ fn send(port: &mut impl Port, to: SocketAddr, bytes: &[u8]) -> bool {
     let sent = port.tx_burst(&mut |space| {
         let bytes = left.take()?;
         space[..bytes.len()].copy_from_slice(bytes);
-        Some(Departure { to, len: bytes.len(), ecn: Ecn::Capable, probe: false })
+        Some(TxDatagram { to, len: bytes.len(), ecn: Ecn::Capable, probe: false })
     });
     sent.unwrap() == 1
 }
@@ -397,6 +397,6 @@ fn invalid_options_are_reported() {
     assert!(make(own("10.0.0.1:0", None)).contains("10.0.0.1:0"));
     assert!(make(EtherOptions { vlan: Some(4095), ..own("10.0.0.1:1", None) }).starts_with("VLAN 4095"));
     assert!(make(own("10.0.0.1:1", Some("10.0.1.1"))).contains("gateway"));
-    let long = Neighbourhood::Own { prefix_bits: 33, gateway: None };
-    assert!(make(EtherOptions { neighbourhood: long, ..own("10.0.0.1:1", None) }).contains("33 bits"));
+    let long = Resolution::Own { prefix_bits: 33, gateway: None };
+    assert!(make(EtherOptions { resolution: long, ..own("10.0.0.1:1", None) }).contains("33 bits"));
 }

@@ -29,7 +29,8 @@ use self::message::{Gaps, Gather, MAX_GATHERED, Outgoing, Received, RxSlab, SEGM
 pub use self::options::{UdpError, UdpOptions};
 use self::scatter::ScatterLayout;
 use super::{
-    Arrival, DatagramSink, DatagramSource, Departure, PayloadRef, Port, PortCaps, PortCounters, ScatterTarget,
+    DatagramSink, DatagramSource, PayloadRef, Port, PortCaps, PortCounters, RxDatagram, ScatterTarget,
+    TxDatagram,
 };
 use crate::packet::limits::DATAGRAM_MAX_BYTES;
 
@@ -54,10 +55,10 @@ const BUSY_CALLS: u32 = 16;
 const GROUP_MAX: usize = 256;
 
 /// Adapts a callback that writes complete datagrams.
-struct CallbackSource<'a>(&'a mut dyn FnMut(&mut [u8]) -> Option<Departure>);
+struct CallbackSource<'a>(&'a mut dyn FnMut(&mut [u8]) -> Option<TxDatagram>);
 
 impl DatagramSource for CallbackSource<'_> {
-    fn next(&mut self, space: &mut [u8], _: usize) -> Option<(Departure, Option<PayloadRef>)> {
+    fn next(&mut self, space: &mut [u8], _: usize) -> Option<(TxDatagram, Option<PayloadRef>)> {
         (self.0)(space).map(|departure| (departure, None))
     }
 
@@ -70,7 +71,7 @@ impl DatagramSource for CallbackSource<'_> {
 struct EmptySource;
 
 impl DatagramSource for EmptySource {
-    fn next(&mut self, _: &mut [u8], _: usize) -> Option<(Departure, Option<PayloadRef>)> {
+    fn next(&mut self, _: &mut [u8], _: usize) -> Option<(TxDatagram, Option<PayloadRef>)> {
         None
     }
 
@@ -192,8 +193,8 @@ impl Udp {
 
     /// Queues the datagrams at `at..end` of the slab, and merges them into the last message if possible. All
     /// but the last have the given length.
-    fn append(&mut self, departure: Departure, path: u8, mut at: usize, end: usize) {
-        let Departure { to, len, ecn, probe } = departure;
+    fn append(&mut self, departure: TxDatagram, path: u8, mut at: usize, end: usize) {
+        let TxDatagram { to, len, ecn, probe } = departure;
         if self.gso
             && !probe
             && let Some(last) = self.outgoing.last_mut()
@@ -246,7 +247,7 @@ impl Udp {
                 self.payload_refs.push(gaps);
                 payload_refs += count;
             }
-            self.append(Departure { len, ..departure }, path, at, end);
+            self.append(TxDatagram { len, ..departure }, path, at, end);
             at = end;
             datagrams += count;
         }
@@ -419,7 +420,7 @@ impl Udp {
             let Received { from, range, segment, ecn } = received;
             let datagram = slab.space(range);
             let count = datagram.len().div_ceil(segment);
-            sink.arrive(Arrival { from, datagram, ecn }, segment, 0);
+            sink.arrive(RxDatagram { from, datagram, ecn }, segment, 0);
             count
         })
     }
@@ -444,7 +445,7 @@ impl Udp {
             nth += 1;
         }
         let count = message.len().div_ceil(segment);
-        sink.arrive(Arrival { from, datagram: message, ecn }, segment, expected);
+        sink.arrive(RxDatagram { from, datagram: message, ecn }, segment, expected);
         count
     }
 
@@ -473,10 +474,10 @@ impl Udp {
 }
 
 /// Passes each datagram of a message to the callback, and returns their number.
-fn deliver(slab: &mut RxSlab, received: &Received, callback: &mut dyn FnMut(Arrival<'_>)) -> usize {
+fn deliver(slab: &mut RxSlab, received: &Received, callback: &mut dyn FnMut(RxDatagram<'_>)) -> usize {
     let Received { from, ref range, segment, ecn } = *received;
     let datagrams = slab.space(range.clone()).chunks_mut(segment);
-    datagrams.map(|datagram| callback(Arrival { from, datagram, ecn })).count()
+    datagrams.map(|datagram| callback(RxDatagram { from, datagram, ecn })).count()
 }
 
 impl Port for Udp {
@@ -499,7 +500,7 @@ impl Port for Udp {
         self.local
     }
 
-    fn rx_burst(&mut self, callback: &mut dyn FnMut(Arrival<'_>)) -> io::Result<usize> {
+    fn rx_burst(&mut self, callback: &mut dyn FnMut(RxDatagram<'_>)) -> io::Result<usize> {
         self.receive(None, &mut |slab, received| deliver(slab, &received, callback))
     }
 
@@ -531,7 +532,7 @@ impl Port for Udp {
         Ok(taken)
     }
 
-    fn tx_burst(&mut self, fill: &mut dyn FnMut(&mut [u8]) -> Option<Departure>) -> io::Result<usize> {
+    fn tx_burst(&mut self, fill: &mut dyn FnMut(&mut [u8]) -> Option<TxDatagram>) -> io::Result<usize> {
         self.burst(&mut CallbackSource(fill))
     }
 

@@ -31,7 +31,7 @@ fn send(from: &mut Udp, datagrams: &[(SocketAddr, Vec<u8>, Ecn)]) -> usize {
                 let (to, bytes, ecn) = datagrams.get(next)?;
                 space[..bytes.len()].copy_from_slice(bytes);
                 next += 1;
-                Some(Departure { to: *to, len: bytes.len(), ecn: *ecn, probe: false })
+                Some(TxDatagram { to: *to, len: bytes.len(), ecn: *ecn, probe: false })
             })
             .unwrap();
     }
@@ -300,7 +300,7 @@ impl TestSource {
 }
 
 impl DatagramSource for TestSource {
-    fn next(&mut self, space: &mut [u8], max: usize) -> Option<(Departure, Option<PayloadRef>)> {
+    fn next(&mut self, space: &mut [u8], max: usize) -> Option<(TxDatagram, Option<PayloadRef>)> {
         let (len, payload_ref) =
             self.datagrams.get(self.next).map(|(bytes, payload_ref)| (bytes.len(), *payload_ref))?;
         let rest = self.datagrams[self.next..].iter().take(if payload_ref > 0 {
@@ -325,7 +325,7 @@ impl DatagramSource for TestSource {
             len: payload_refs as u32,
             stride: payload_ref as u32,
         });
-        Some((Departure { to: self.to, len, ecn: Ecn::Capable, probe: false }, payload_ref))
+        Some((TxDatagram { to: self.to, len, ecn: Ecn::Capable, probe: false }, payload_ref))
     }
 
     fn payload_ref(&self, payload_ref: &PayloadRef) -> &[u8] {
@@ -413,7 +413,7 @@ impl DatagramSink for TestSink {
         head == numbered(self.next + nth, HEAD)
     }
 
-    fn arrive(&mut self, arrival: Arrival<'_>, stride: usize, scattered: usize) {
+    fn arrive(&mut self, arrival: RxDatagram<'_>, stride: usize, scattered: usize) {
         for (nth, received) in arrival.datagram.chunks(stride).enumerate() {
             let mut bytes = received.to_vec();
             if nth < scattered {

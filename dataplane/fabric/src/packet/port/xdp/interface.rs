@@ -33,7 +33,7 @@ pub(super) struct Interface {
     pub(super) queues: u32,
     pub(super) rate_bytes_per_s: Option<u64>,
     /// Whether it receives through member interfaces, which requires generic mode.
-    pub(super) through_others: bool,
+    pub(super) is_aggregate: bool,
 }
 
 impl Interface {
@@ -61,7 +61,7 @@ impl Interface {
             program: link.program,
             queues,
             rate_bytes_per_s,
-            through_others,
+            is_aggregate: through_others,
         })
     }
 }

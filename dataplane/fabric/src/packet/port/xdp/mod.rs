@@ -27,7 +27,7 @@ use std::time::{Duration, Instant};
 
 use rustix::event::epoll;
 
-pub use self::support::{XdpOutlook, outlook};
+pub use self::support::{XdpSupport, predict_support};
 
 use self::bpf::{Link, Program, SocketMap};
 use self::interface::Interface;
@@ -36,7 +36,7 @@ use self::queue::{Queue, QueueSize};
 use self::umem::{CHUNK_BYTES, HEADROOM_BYTES};
 use super::PortCounters;
 use super::ether::netlink::Netlink;
-use super::ether::{FrameCaps, FrameDeparture, FramePort, Mac, RxFrame};
+use super::ether::{FrameCaps, FramePort, Mac, RxFrame, TxFrame};
 use crate::packet::limits;
 
 const ETHERNET_BYTES: usize = 14;
@@ -351,7 +351,7 @@ impl FramePort for Xdp {
         Ok(frames)
     }
 
-    fn tx_burst(&mut self, fill: &mut dyn FnMut(&mut [u8]) -> Option<FrameDeparture>) -> io::Result<usize> {
+    fn tx_burst(&mut self, fill: &mut dyn FnMut(&mut [u8]) -> Option<TxFrame>) -> io::Result<usize> {
         // Sending through one queue keeps the frames in order.
         let queue = &mut self.queues[0];
         let before = queue.counters.tx_full;
@@ -401,7 +401,7 @@ fn chunks_per_queue(queues: u32) -> u32 {
 /// Attaches the program in native mode when the MTU exceeds the socket's frame size. Drivers then require a
 /// multi-buffer program. Single-buffer frames still reach the socket, and the kernel's traffic is unaffected.
 fn attach_multi_buffer(instructions: &[Instruction], interface: &Interface) -> Option<Link> {
-    if interface.through_others {
+    if interface.is_aggregate {
         return None;
     }
     Link::attach(&Program::load(instructions, true).ok()?, interface.index, false).ok()
@@ -411,7 +411,7 @@ fn attach_multi_buffer(instructions: &[Instruction], interface: &Interface) -> O
 fn attach(program: &Program, options: &XdpOptions, interface: &Interface) -> Result<(Link, bool), XdpError> {
     let started = Instant::now();
     loop {
-        let native = if interface.through_others {
+        let native = if interface.is_aggregate {
             Err(io::ErrorKind::Unsupported.into())
         } else {
             Link::attach(program, interface.index, false)

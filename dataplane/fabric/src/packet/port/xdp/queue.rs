@@ -13,7 +13,7 @@ use super::ring::{CONTINUED, Descriptor};
 use super::socket::{Rings, Socket};
 use super::umem::{CHUNK_BYTES, Umem};
 use crate::packet::port::PortCounters;
-use crate::packet::port::ether::{ChecksumStatus, FrameDeparture, RxFrame};
+use crate::packet::port::ether::{ChecksumStatus, RxFrame, TxFrame};
 
 /// Frames in one burst.
 const BURST: u32 = 64;
@@ -138,10 +138,7 @@ impl Queue {
         Ok(frames)
     }
 
-    pub(super) fn send(
-        &mut self,
-        fill: &mut dyn FnMut(&mut [u8]) -> Option<FrameDeparture>,
-    ) -> io::Result<usize> {
+    pub(super) fn send(&mut self, fill: &mut dyn FnMut(&mut [u8]) -> Option<TxFrame>) -> io::Result<usize> {
         self.reap();
         let mut frames = 0;
         while frames < BURST {

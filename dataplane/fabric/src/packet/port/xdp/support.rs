@@ -15,7 +15,7 @@ const LONG_FRAMES_LINUX: (u32, u32) = (6, 6);
 
 /// The predicted AF_XDP support of an interface.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct XdpOutlook {
+pub struct XdpSupport {
     /// The kernel's release.
     pub release: String,
     /// Whether the kernel is too old.
@@ -23,7 +23,7 @@ pub struct XdpOutlook {
     /// The maximum frame size, if the kernel limits it to less than the MTU allows.
     pub shortened_to: Option<usize>,
     /// Whether the interface receives through members, like a bond. The kernel then copies each frame.
-    pub through_others: bool,
+    pub is_aggregate: bool,
     /// Number of receive queues.
     pub queues: u32,
     /// The pinned memory of all queues.
@@ -34,13 +34,13 @@ pub struct XdpOutlook {
 ///
 /// # Errors
 /// [`XdpError::Interface`].
-pub fn outlook(name: &str) -> Result<XdpOutlook, XdpError> {
+pub fn predict_support(name: &str) -> Result<XdpSupport, XdpError> {
     let interface =
         Interface::find(name).map_err(|error| XdpError::Interface { interface: name.to_owned(), error })?;
     Ok(predict(&rustix::system::uname().release().to_string_lossy(), &interface))
 }
 
-fn predict(release: &str, interface: &Interface) -> XdpOutlook {
+fn predict(release: &str, interface: &Interface) -> XdpSupport {
     let mut numbers = release.split(|c: char| !c.is_ascii_digit()).map_while(|number| number.parse().ok());
     let version: (u32, u32) = (numbers.next().unwrap_or(0), numbers.next().unwrap_or(0));
     let frame = interface.mtu + ETHERNET_BYTES;
@@ -48,11 +48,11 @@ fn predict(release: &str, interface: &Interface) -> XdpOutlook {
     let queues = interface.queues.min(limits::XDP_QUEUES);
     let XdpOptions { receive_chunks, send_frames, .. } = XdpOptions::new("", ([0, 0, 0, 0], 0).into());
     let frame_max_bytes = if short { SINGLE_BUFFER_MAX_BYTES } else { frame.min(FRAME_MAX_BYTES) };
-    XdpOutlook {
+    XdpSupport {
         release: release.to_owned(),
         too_old: version < FIRST_LINUX,
         shortened_to: short.then_some(SINGLE_BUFFER_MAX_BYTES),
-        through_others: interface.through_others,
+        is_aggregate: interface.is_aggregate,
         queues,
         pinned_bytes: pinned_bytes(
             queues,
@@ -69,7 +69,16 @@ mod tests {
 
     fn interface(mtu: usize, queues: u32, through_others: bool) -> Interface {
         let (mac, program, rate_bytes_per_s) = (None, None, None);
-        Interface { index: 1, mac, mtu, is_up: true, program, queues, rate_bytes_per_s, through_others }
+        Interface {
+            index: 1,
+            mac,
+            mtu,
+            is_up: true,
+            program,
+            queues,
+            rate_bytes_per_s,
+            is_aggregate: through_others,
+        }
     }
 
     #[test]

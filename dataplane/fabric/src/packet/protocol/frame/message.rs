@@ -6,7 +6,7 @@ use zerocopy::{FromBytes, Immutable, IntoBytes, KnownLayout, Unaligned};
 
 use crate::packet::limits::{READS_PER_PATH, SEGMENT_MAX_BYTES, SEGMENT_MIN_BYTES, SEGMENTS_PER_READ};
 use crate::pool::BUFFER_BYTES;
-use crate::{ProtocolError, Refusal, What};
+use crate::{ProtocolError, ReadKind, Refusal};
 
 const READ: u8 = 1;
 const CREDIT: u8 = 2;
@@ -88,7 +88,7 @@ pub struct ReadRequest {
     /// The blob.
     pub blob: BlobId,
     /// Content or outboard.
-    pub what: What,
+    pub read_kind: ReadKind,
     /// Start of the range.
     pub offset_bytes: u64,
     /// Length of the range: 1 to [`BUFFER_BYTES`].
@@ -133,7 +133,7 @@ pub enum CloseReason {
 #[repr(C)]
 struct ReadBytes {
     kind: u8,
-    what: u8,
+    read_kind: u8,
     slot: U16,
     read: U32,
     blob: [u8; 32],
@@ -215,7 +215,7 @@ impl From<ReadRequest> for ReadBytes {
     fn from(read: ReadRequest) -> Self {
         Self {
             kind: READ,
-            what: read.what.to_wire(),
+            read_kind: read.read_kind.to_wire(),
             slot: read.slot.into(),
             read: read.read.into(),
             blob: *read.blob.as_bytes(),
@@ -232,7 +232,7 @@ impl ReadBytes {
     fn decode(bytes: &[u8]) -> Result<Message, ProtocolError> {
         let bad = |field| ProtocolError::Field { frame: "read", field };
         let (bytes, _) = Self::ref_from_prefix(bytes).map_err(|_| bad("length"))?;
-        let read_kind = What::from_wire(bytes.what).ok_or_else(|| bad("kind"))?;
+        let read_kind = ReadKind::from_wire(bytes.read_kind).ok_or_else(|| bad("kind"))?;
         let (len, segment_bytes) = (bytes.len.get(), bytes.segment_bytes.get());
         if usize::from(bytes.slot.get()) >= READS_PER_PATH {
             return Err(bad("slot"));
@@ -256,7 +256,7 @@ impl ReadBytes {
             slot: bytes.slot.get(),
             read: bytes.read.get(),
             blob: BlobId::from_bytes(bytes.blob),
-            what: read_kind,
+            read_kind,
             offset_bytes: bytes.offset_bytes.get(),
             len,
             segment_bytes,

@@ -55,7 +55,7 @@ impl Reader {
             slot: slot as u16,
             read: self.numbers[slot],
             blob: state.blob,
-            what: state.what,
+            read_kind: state.read_kind,
             offset_bytes: state.offset_bytes,
             len: state.len,
             segment_bytes: state.segment_bytes as u16,

@@ -26,12 +26,18 @@ impl TestContent {
 }
 
 impl Serve for TestContent {
-    fn serve(&self, _: NodeId, _: &BlobId, read_kind: What, range: Range<u64>) -> Result<Served, Refusal> {
+    fn serve(
+        &self,
+        _: NodeId,
+        _: &BlobId,
+        read_kind: ReadKind,
+        range: Range<u64>,
+    ) -> Result<Served, Refusal> {
         let content = match read_kind {
-            What::Blob | What::Packed => {
+            ReadKind::Blob | ReadKind::Packed => {
                 ServedContent::File { file: self.file.clone(), offset_bytes: range.start }
             }
-            What::Outboard => ServedContent::Bytes(vec![8; 100].into()),
+            ReadKind::Outboard => ServedContent::Bytes(vec![8; 100].into()),
         };
         Ok(Served { content, len: (range.end - range.start) as u32, lease: Box::new(()) })
     }
@@ -41,17 +47,17 @@ impl Serve for TestContent {
     }
 }
 
-fn request(read: u32, read_kind: What, len: u32) -> Ask {
+fn request(read: u32, read_kind: ReadKind, len: u32) -> LoadRequest {
     let id = RequestId { path: 1, slot: 0, read };
     let (peer, blob) = (NodeId::from_bytes([0; 32]), BlobId::of(b""));
-    Ask { id, peer, blob, what: read_kind, offset_bytes: 0, len }
+    LoadRequest { id, peer, blob, read_kind, offset_bytes: 0, len }
 }
 
 /// The number of a read, with the first byte and the length of its data.
 type Summary = (u32, Result<(u8, u32), Refusal>);
 
 /// Waits for `count` responses, and sorts them by read number.
-fn responses(data_source: &mut dyn Supply, count: usize) -> Vec<Summary> {
+fn responses(data_source: &mut dyn DataSource, count: usize) -> Vec<Summary> {
     let mut responses = Vec::new();
     let end = Instant::now() + Duration::from_secs(20);
     let mut over = Vec::new();
@@ -70,11 +76,11 @@ fn responses(data_source: &mut dyn Supply, count: usize) -> Vec<Summary> {
 #[test]
 fn the_inline_source_serves_memory_and_refuses_files() {
     let content = TestContent::new();
-    let mut inline = Inline::new(content.clone());
-    inline.request(request(1, What::Outboard, 60)).unwrap();
-    inline.request(request(2, What::Blob, 60)).unwrap();
-    inline.request(request(3, What::Outboard, 101)).unwrap();
-    inline.request(request(4, What::Outboard, 60)).unwrap();
+    let mut inline = InlineSource::new(content.clone());
+    inline.request(request(1, ReadKind::Outboard, 60)).unwrap();
+    inline.request(request(2, ReadKind::Blob, 60)).unwrap();
+    inline.request(request(3, ReadKind::Outboard, 101)).unwrap();
+    inline.request(request(4, ReadKind::Outboard, 60)).unwrap();
     inline.release(RequestId { path: 1, slot: 0, read: 4 });
     let expected = [(1, Ok((8, 60))), (2, Err(Refusal::Refused)), (3, Err(Refusal::Refused))];
     assert_eq!(responses(&mut inline, 3), expected);
@@ -87,14 +93,17 @@ fn excess_requests_are_returned() {
     let pool = Pool::new(1 << 20).unwrap();
     let hold = pool.take();
     for mut data_source in [
-        Box::new(Inline::new(TestContent::new())) as Box<dyn Supply>,
+        Box::new(InlineSource::new(TestContent::new())) as Box<dyn DataSource>,
         // The only buffer of the pool is in use.
-        Box::new(Threads::new(TestContent::new(), pool.clone(), 1).unwrap()),
+        Box::new(ThreadedSource::new(TestContent::new(), pool.clone(), 1).unwrap()),
     ] {
         for read in 0..MAX_QUEUED_REQUESTS as u32 {
-            data_source.request(request(read, What::Outboard, 1)).unwrap();
+            data_source.request(request(read, ReadKind::Outboard, 1)).unwrap();
         }
-        assert_eq!(data_source.request(request(77, What::Outboard, 1)), Err(request(77, What::Outboard, 1)));
+        assert_eq!(
+            data_source.request(request(77, ReadKind::Outboard, 1)),
+            Err(request(77, ReadKind::Outboard, 1))
+        );
     }
     drop(hold);
 }
@@ -102,13 +111,13 @@ fn excess_requests_are_returned() {
 #[test]
 fn threads_serve_more_requests_than_they_have_buffers() {
     let pool = Pool::new(2 << 20).unwrap();
-    let mut threads = Threads::new(TestContent::new(), pool.clone(), 3).unwrap();
+    let mut threads = ThreadedSource::new(TestContent::new(), pool.clone(), 3).unwrap();
     for read in 0..200 {
-        let read_kind = if read % 2 == 0 { What::Blob } else { What::Outboard };
+        let read_kind = if read % 2 == 0 { ReadKind::Blob } else { ReadKind::Outboard };
         threads.request(request(read, read_kind, 10)).unwrap();
     }
     // Past the end of the file.
-    threads.request(request(200, What::Blob, 101)).unwrap();
+    threads.request(request(200, ReadKind::Blob, 101)).unwrap();
     let responses = responses(&mut threads, 201);
     assert_eq!(responses.len(), 201);
     for (read, result) in &responses[..200] {
@@ -121,10 +130,11 @@ fn threads_serve_more_requests_than_they_have_buffers() {
 
 #[test]
 fn a_reader_that_stops_leaves_buffers_to_the_others() {
-    let mut threads = Threads::new(TestContent::new(), Pool::new(8 << 20).unwrap(), 1).unwrap();
-    let request = |path, slot| Ask { id: RequestId { path, slot, read: 1 }, ..request(1, What::Blob, 10) };
+    let mut threads = ThreadedSource::new(TestContent::new(), Pool::new(8 << 20).unwrap(), 1).unwrap();
+    let request =
+        |path, slot| LoadRequest { id: RequestId { path, slot, read: 1 }, ..request(1, ReadKind::Blob, 10) };
     let mut kept = Vec::new();
-    let mut collect = |threads: &mut Threads, count: usize| {
+    let mut collect = |threads: &mut ThreadedSource, count: usize| {
         let end = Instant::now() + Duration::from_secs(20);
         let before = kept.len();
         while kept.len() < before + count && Instant::now() < end {
@@ -154,7 +164,7 @@ struct Gate {
 }
 
 impl Serve for Gate {
-    fn serve(&self, _: NodeId, _: &BlobId, _: What, _: Range<u64>) -> Result<Served, Refusal> {
+    fn serve(&self, _: NodeId, _: &BlobId, _: ReadKind, _: Range<u64>) -> Result<Served, Refusal> {
         self.opened.wait_while(&mut self.open.lock(), |open| !*open);
         Ok(Served { content: ServedContent::Bytes(vec![8; 100].into()), len: 10, lease: Box::new(()) })
     }
@@ -165,15 +175,15 @@ impl Serve for Gate {
 #[test]
 fn a_cancelled_request_counts_until_its_thread_has_finished() {
     let (gate, pool) = (Arc::new(Gate::default()), Pool::new(8 << 20).unwrap());
-    let mut threads = Threads::new(gate.clone(), pool.clone(), 2).unwrap();
+    let mut threads = ThreadedSource::new(gate.clone(), pool.clone(), 2).unwrap();
     // The peer repeatedly requests and cancels in the same slot.
     for read in 0..100 {
-        threads.request(request(read, What::Outboard, 10)).unwrap();
+        threads.request(request(read, ReadKind::Outboard, 10)).unwrap();
         threads.release(RequestId { path: 1, slot: 0, read });
     }
     let its_share = pool.counters().in_use;
     let other = RequestId { path: 2, slot: 0, read: 1 };
-    threads.request(Ask { id: other, ..request(1, What::Outboard, 10) }).unwrap();
+    threads.request(LoadRequest { id: other, ..request(1, ReadKind::Outboard, 10) }).unwrap();
     let with_the_other = pool.counters().in_use;
 
     // Open the gate before asserting. Otherwise a failure would hang while joining the threads.
@@ -191,10 +201,10 @@ fn a_cancelled_request_counts_until_its_thread_has_finished() {
 
 #[test]
 fn a_response_wakes_an_armed_worker() {
-    let mut threads = Threads::new(TestContent::new(), Pool::new(1 << 20).unwrap(), 1).unwrap();
+    let mut threads = ThreadedSource::new(TestContent::new(), Pool::new(1 << 20).unwrap(), 1).unwrap();
     for read in 0..100 {
         assert_eq!(responses(&mut threads, 0), []);
-        threads.request(request(read, What::Blob, 10)).unwrap();
+        threads.request(request(read, ReadKind::Blob, 10)).unwrap();
         if threads.arm() {
             let descriptor = threads.descriptor().unwrap();
             let mut fds = [PollFd::from_borrowed_fd(descriptor, PollFlags::IN)];

@@ -18,12 +18,12 @@ pub enum Version {
     Tag(String),
     /// Weak validators, as far as the server reports them: `modified DATE; SIZE bytes; TAG`. Otherwise the
     /// time of the probe. Release 0.1.0 wrote only the tag or the date.
-    Seen(String),
+    Weak(String),
 }
 
 impl Version {
     /// Returns whether the version is a digest of the content.
-    pub fn tells_digest(&self) -> bool {
+    pub fn is_digest(&self) -> bool {
         matches!(self, Self::Sha256(_) | Self::Git(_))
     }
 }
@@ -52,7 +52,7 @@ impl SourceFile {
             Version::Sha256(digest) => part(digest),
             Version::Git(digest) => part(digest),
             Version::Tag(tag) => [self.url.as_bytes(), b"tag", tag.as_bytes()].into_iter().for_each(part),
-            Version::Seen(when) => [self.url.as_bytes(), b"seen", when.as_bytes()].into_iter().for_each(part),
+            Version::Weak(when) => [self.url.as_bytes(), b"seen", when.as_bytes()].into_iter().for_each(part),
         }
         if let Some((start, end)) = self.part {
             hasher.update(&start.to_le_bytes()).update(&end.to_le_bytes());
@@ -63,7 +63,7 @@ impl SourceFile {
 
 /// The state of the node that reads a remote file.
 #[derive(Debug, Clone, Serialize, Deserialize)]
-pub enum Fetching {
+pub enum FetchStatus {
     /// It has read this many bytes.
     Reading(u64),
     /// It has finished, and returns the signed mapping.
@@ -79,7 +79,7 @@ pub enum Fetching {
         /// Bytes read so far.
         read_bytes: u64,
         /// The origin's message.
-        why: String,
+        reason: String,
         /// Time until the next attempt.
         seconds: u32,
     },
@@ -87,7 +87,7 @@ pub enum Fetching {
 
 /// The result of a spot check by a second node.
 #[derive(Debug, Clone, Serialize, Deserialize)]
-pub enum Second {
+pub enum SpotCheckResult {
     /// The content matches. Contains a signed attestation, unless no range was sampled.
     Same(Option<Signed>),
     /// The content differs.
@@ -100,33 +100,33 @@ pub enum Second {
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub enum RepositoryRequest {
     /// Queries the status of the callee's copy.
-    Copy(RepositoryName),
+    CopyStatus(RepositoryName),
     /// Requests a handover: the callee logs all its changes, and briefly refuses pushes.
     HandOver(RepositoryName),
     /// Offers an update with the caller's conflict refs.
-    Keep(RepositoryName, BlobId),
+    OfferConflicts(RepositoryName, BlobId),
     /// Offers an update with a forwarded push.
     Push(RepositoryName, BlobId),
     /// Waits until the callee has this update.
-    Reached(RepositoryName, Position),
+    WaitForUpdate(RepositoryName, Position),
     /// Sets the acknowledgement level on the primary.
-    Acknowledge(RepositoryName, Acknowledgement),
+    SetAcknowledgement(RepositoryName, Acknowledgement),
 }
 
 /// The response to a [`RepositoryRequest`].
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub enum RepositoryResponse {
     /// The status, or `None` if the callee has no copy.
-    Copy(Option<Copy>),
+    CopyStatus(Option<CopyStatus>),
     /// The last update.
-    Last(BlobId),
+    Head(BlobId),
     /// The reason for a refusal.
     Refused(String),
 }
 
 /// The status of one node's copy of a repository.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Copy {
+pub struct CopyStatus {
     /// Sequence number of the last applied update.
     pub sequence: u64,
     /// Number of known updates that it lacks.

@@ -9,29 +9,29 @@ use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::{Notify, mpsc};
 use velo_object::{BlobId, NodeId, ObjectId};
 use velo_proto::directory::Key;
-use velo_proto::messages::{Holding, Named, TreeHolding};
-use velo_proto::refs::{Change, Held, Refs, Step};
+use velo_proto::messages::{HolderLists, Holding, TreeHolding};
+use velo_proto::refs::{Change, RefState, Refs, Step};
 use velo_proto::signed::Signed;
 use velo_socket::{JobId, JobStatus, Priority};
 
 use crate::cluster::identity::Identity;
-use crate::directory::{Answered, Holders, Purpose};
+use crate::directory::{HolderResponse, Holders, Purpose};
 use crate::imports::{Import, Source};
 use crate::names::{ChangeError, WriteNames};
 use crate::now_ms;
-use crate::observe::reports::Reports;
+use crate::observe::reports::ReportProblems;
 use crate::peers::PeerError;
 use crate::repositories::SyncPeer;
-use crate::sync::TakeRecords;
+use crate::sync::RecordSink;
 use crate::transfers::Jobs;
 use crate::transfers::progress::Progress;
 use crate::velod::fake::Fake;
 use crate::velod::{Velod, VelodError};
-use crate::warming::BringUrls;
+use crate::warming::UrlImporter;
 use velo_api::Severity;
 
 /// The holding of a complete blob.
-pub(super) const WHOLE: Holding =
+pub(super) const COMPLETE: Holding =
     Holding { size_bytes: Some(1), complete: true, pieces: 1, pulling: false, origin_bytes: None };
 
 /// A directory in which one member has everything.
@@ -39,23 +39,23 @@ pub(super) struct OneHolder(pub(super) NodeId);
 
 #[async_trait]
 impl Holders for OneHolder {
-    fn search(&self, ids: &[BlobId], _: Purpose) -> mpsc::Receiver<Answered> {
+    fn search(&self, ids: &[BlobId], _: Purpose) -> mpsc::Receiver<HolderResponse> {
         let (responses, receiver) = mpsc::channel(1);
-        responses.try_send((self.0, Some(vec![Some(WHOLE); ids.len()]))).expect("enough space");
+        responses.try_send((self.0, Some(vec![Some(COMPLETE); ids.len()]))).expect("enough space");
         receiver
     }
 
-    async fn named_by_all(&self, keys: &[Key]) -> HashMap<Key, Vec<NodeId>> {
+    async fn lookup_all(&self, keys: &[Key]) -> HashMap<Key, Vec<NodeId>> {
         keys.iter().map(|key| (*key, vec![self.0])).collect()
     }
 
-    fn named(&self, _: NodeId, keys: &[Key], _: bool, _: usize) -> Named {
-        let mut named = Named::default();
+    fn lookup_local(&self, _: NodeId, keys: &[Key], _: bool, _: usize) -> HolderLists {
+        let mut named = HolderLists::default();
         keys.iter().for_each(|_| named.push(&[self.0]));
         named
     }
 
-    fn begin_with(&self, _: u32) -> Vec<NodeId> {
+    fn find_prefix(&self, _: u32) -> Vec<NodeId> {
         vec![self.0]
     }
 
@@ -63,7 +63,7 @@ impl Holders for OneHolder {
         Vec::new()
     }
 
-    fn disprove(&self, node: NodeId, keys: &[Key]) {
+    fn invalidate(&self, node: NodeId, keys: &[Key]) {
         panic!("{} was said not to have {keys:?}", node.short());
     }
 }
@@ -76,7 +76,7 @@ pub(super) struct Deliveries {
 
 #[async_trait]
 impl Jobs for Deliveries {
-    async fn bring(
+    async fn fetch_to_store(
         &self,
         root: ObjectId,
         size: Option<u64>,
@@ -93,7 +93,7 @@ impl Jobs for Deliveries {
         Ok(None)
     }
 
-    async fn feed_job(&self, job: JobId) -> Result<(), VelodError> {
+    async fn adopt_job(&self, job: JobId) -> Result<(), VelodError> {
         self.status(job).await.map(drop)
     }
 
@@ -113,7 +113,11 @@ impl Jobs for Deliveries {
         vec![None; trees.len()]
     }
 
-    async fn ask_trees(&self, _: &[BlobId], _: &BTreeSet<NodeId>) -> HashMap<(NodeId, BlobId), TreeHolding> {
+    async fn query_trees(
+        &self,
+        _: &[BlobId],
+        _: &BTreeSet<NodeId>,
+    ) -> HashMap<(NodeId, BlobId), TreeHolding> {
         HashMap::new()
     }
 }
@@ -134,11 +138,11 @@ impl WriteNames for OwnNames {
         Arc::default()
     }
 
-    async fn change_ref(&self, change: Change) -> Result<Held, ChangeError> {
+    async fn change_ref(&self, change: Change) -> Result<RefState, ChangeError> {
         Ok(self.write_ref(&change).await?.expect("nobody else writes it"))
     }
 
-    async fn write_ref(&self, change: &Change) -> Result<Result<Held, NodeId>, ChangeError> {
+    async fn write_ref(&self, change: &Change) -> Result<Result<RefState, NodeId>, ChangeError> {
         let step = self.refs().change(change, &self.identity.signer, now_ms(), |_| false)?;
         let Step::Write(record) = step else { panic!("another node writes {}", change.name) };
         let (_, held) = self.refs().preview(&record, now_ms());
@@ -154,11 +158,11 @@ impl WriteNames for OwnNames {
 
 /// Records all that it receives.
 #[derive(Clone, Default)]
-pub(super) struct Drawer(pub(super) Arc<Mutex<Vec<Signed>>>);
+pub(super) struct RecordingSink(pub(super) Arc<Mutex<Vec<Signed>>>);
 
 #[async_trait]
-impl TakeRecords for Drawer {
-    async fn take(&self, _: NodeId, records: Vec<Signed>) -> Vec<Result<bool, String>> {
+impl RecordSink for RecordingSink {
+    async fn merge(&self, _: NodeId, records: Vec<Signed>) -> Vec<Result<bool, String>> {
         let taken = vec![Ok(true); records.len()];
         self.0.lock().extend(records);
         taken
@@ -168,14 +172,14 @@ impl TakeRecords for Drawer {
 /// Resolves every URL to this content.
 pub(super) struct OneContent(pub(super) ObjectId);
 
-impl BringUrls for OneContent {
+impl UrlImporter for OneContent {
     fn hub(&self) -> &str {
         ""
     }
 
     fn import(&self, source: Source) -> Arc<Import> {
         let import = Import::new(1, &source);
-        import.end(Ok(self.0));
+        import.finish(Ok(self.0));
         Arc::new(import)
     }
 
@@ -185,19 +189,19 @@ impl BringUrls for OneContent {
 }
 
 /// Anti-entropy that does nothing.
-pub(super) struct Same;
+pub(super) struct NoSync;
 
 #[async_trait]
-impl SyncPeer for Same {
+impl SyncPeer for NoSync {
     async fn sync_with(&self, _: NodeId) -> Result<(), PeerError> {
         Ok(())
     }
 }
 
 /// A service with this problem.
-pub(super) struct Trouble(pub(super) &'static str);
+pub(super) struct FixedProblem(pub(super) &'static str);
 
-impl Reports for Trouble {
+impl ReportProblems for FixedProblem {
     fn problems(&self) -> Vec<(Severity, String)> {
         vec![(Severity::Warning, self.0.to_owned())]
     }

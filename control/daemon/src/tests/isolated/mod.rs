@@ -16,14 +16,16 @@ use velo_config::Paths;
 use velo_git::Acknowledgement;
 use velo_object::{BlobId, NodeId, ObjectId, ObjectKind};
 use velo_proto::membership::MemberRecord;
-use velo_proto::messages::{self, Named, News, PeerRequest, PeerResponse};
+use velo_proto::messages::{self, HolderLists, PeerRequest, PeerResponse, SignedRecord};
 use velo_proto::refs::{Change, Refs, Step};
-use velo_proto::replication::{Policies, Wanted};
+use velo_proto::replication::{CopyRequirement, Policies};
 use velo_proto::signed::Signer;
 use velo_proto::warming::{WarmContent, WarmEnd, WarmState, WarmingRequest};
 use velo_socket::{Member, Priority};
 
-use self::fakes::{Deliveries, Drawer, OneContent, OneHolder, OwnNames, Same, Trouble, WHOLE};
+use self::fakes::{
+    COMPLETE, Deliveries, FixedProblem, NoSync, OneContent, OneHolder, OwnNames, RecordingSink,
+};
 use super::{profile, signer, until};
 use crate::cluster::Cluster;
 use crate::cluster::admission::Admission;
@@ -36,12 +38,12 @@ use crate::names::Names;
 use crate::now_ms;
 use crate::observe::live::Live;
 use crate::observe::speed_test::SpeedTests;
-use crate::peers::{ASK_TIMEOUT, PeerError};
-use crate::remote::{Places, mock};
+use crate::peers::{PeerError, QUERY_TIMEOUT};
+use crate::remote::{ObjectStores, mock};
 use crate::replication::Replication;
 use crate::repositories::Repositories;
 use crate::resolve::Resolver;
-use crate::sync::{AntiEntropy, Shared};
+use crate::sync::{AntiEntropy, ReplicatedTable};
 use crate::transfers::Transfers;
 use crate::velod::Velod;
 use crate::velod::fake::{Fake, Net};
@@ -49,7 +51,7 @@ use crate::warming::Warming;
 use velo_api::SpeedTestRequest;
 
 /// A cluster of this node and one scripted peer.
-struct Ground {
+struct Fixture {
     dir: TempDir,
     velod: Fake,
     cluster: Arc<Cluster>,
@@ -57,10 +59,10 @@ struct Ground {
     policies: Option<Policies>,
     peer: NodeId,
     /// The requests that the peer has received.
-    asked: Arc<Mutex<Vec<PeerRequest>>>,
+    requests: Arc<Mutex<Vec<PeerRequest>>>,
 }
 
-impl Ground {
+impl Fixture {
     /// Creates a fixture whose peer responds with `respond`.
     async fn new(respond: impl Fn(&PeerRequest) -> PeerResponse + Send + 'static) -> Self {
         Self::with(&signer(), respond).await
@@ -78,7 +80,7 @@ impl Ground {
                 let request: PeerRequest = messages::decode(&call.payload).expect("a request");
                 let reply = messages::encode(&respond(&request));
                 received.lock().push(request);
-                call.answer(Ok(reply)).await;
+                call.respond(Ok(reply)).await;
             }
         });
         let mut profile = profile("alone", 7000);
@@ -95,7 +97,7 @@ impl Ground {
         );
         let (cluster, refs, policies) = opened.await.expect("it opens");
         cluster.publish(false, true).await;
-        Self { dir, velod, cluster, refs: Some(refs), policies: Some(policies), peer, asked: requests }
+        Self { dir, velod, cluster, refs: Some(refs), policies: Some(policies), peer, requests }
     }
 
     fn admission(&self) -> Arc<Admission> {
@@ -123,8 +125,8 @@ impl Ground {
         Deliveries { velod: self.velod.clone(), contents: contents.to_vec() }
     }
 
-    fn was_asked(&self, what: impl Fn(&PeerRequest) -> bool) -> bool {
-        self.asked.lock().iter().any(what)
+    fn received(&self, what: impl Fn(&PeerRequest) -> bool) -> bool {
+        self.requests.lock().iter().any(what)
     }
 }
 
@@ -135,54 +137,56 @@ fn blob(content: &[u8]) -> ObjectId {
 /// A member that has everything that it is asked for, and knows nobody else.
 fn has_all(request: &PeerRequest) -> PeerResponse {
     match request {
-        PeerRequest::Have { ids, .. } => PeerResponse::Have(vec![Some(WHOLE); ids.len()]),
-        PeerRequest::Find { .. } | PeerRequest::FindPrefix(_) => PeerResponse::Named(Named::default()),
+        PeerRequest::Have { ids, .. } => PeerResponse::Have(vec![Some(COMPLETE); ids.len()]),
+        PeerRequest::Find { .. } | PeerRequest::FindPrefix(_) => {
+            PeerResponse::HolderLists(HolderLists::default())
+        }
         _ => PeerResponse::Done,
     }
 }
 
 #[tokio::test]
 async fn peer_requests_distinguish_their_failures() {
-    let fixture = Ground::new(|request| match request {
+    let fixture = Fixture::new(|request| match request {
         PeerRequest::Clock => PeerResponse::Clock(7),
         request => has_all(request),
     })
     .await;
     let peers = fixture.cluster.peers();
     assert!(matches!(
-        peers.ask(fixture.peer, &PeerRequest::Clock, ASK_TIMEOUT).await,
+        peers.request(fixture.peer, &PeerRequest::Clock, QUERY_TIMEOUT).await,
         Ok(PeerResponse::Clock(7))
     ));
     let nobody = signer().public();
-    let silent = peers.ask(nobody, &PeerRequest::Clock, ASK_TIMEOUT).await;
+    let silent = peers.request(nobody, &PeerRequest::Clock, QUERY_TIMEOUT).await;
     assert!(matches!(silent, Err(PeerError::Unreachable(node, _)) if node == nobody), "{silent:?}");
     peers.expires_ms.store(1, Ordering::Relaxed);
-    let expired = peers.ask(fixture.peer, &PeerRequest::Clock, ASK_TIMEOUT).await;
+    let expired = peers.request(fixture.peer, &PeerRequest::Clock, QUERY_TIMEOUT).await;
     assert!(matches!(expired, Err(PeerError::Expired(_))), "{expired:?}");
 }
 
 #[tokio::test]
 async fn the_cluster_stores_its_record_and_reaches_its_seeds() {
-    let fixture = Ground::new(has_all).await;
+    let fixture = Fixture::new(has_all).await;
     let cluster = &fixture.cluster;
     assert_eq!(cluster.reachable(), [fixture.peer]);
     assert!(cluster.own_record().is_some());
     let kept = ("members".to_owned(), cluster.node.as_bytes().to_vec());
-    assert!(fixture.velod.state.lock().book.contains_key(&kept));
-    let (confirmed, silent) = cluster.tell_all(Vec::new()).await;
+    assert!(fixture.velod.state.lock().metadata.contains_key(&kept));
+    let (confirmed, silent) = cluster.broadcast(Vec::new()).await;
     assert_eq!((confirmed, silent), (vec![fixture.peer], vec![]));
 }
 
 #[tokio::test]
 async fn admission_issues_tokens_and_broadcasts_revocations() {
-    let fixture = Ground::new(has_all).await;
+    let fixture = Fixture::new(has_all).await;
     let admission = fixture.admission();
     assert!(admission.make_token(1, Duration::from_secs(60)).is_ok());
     let reason = admission.make_token(1, Duration::from_secs(1 << 40)).expect_err("too long").to_string();
     assert!(reason.contains("at most a year"), "{reason}");
     let revoked = signer().public();
     let revoking = admission.revoke(revoked).await.expect("revoked");
-    assert_eq!(revoking.told, [fixture.peer]);
+    assert_eq!(revoking.confirmed, [fixture.peer]);
     assert!(fixture.cluster.revoked(&revoked));
     let elsewhere = Admission::new(fixture.cluster(), None);
     assert!(elsewhere.make_token(1, Duration::from_secs(60)).is_err(), "the authority is not here");
@@ -191,14 +195,14 @@ async fn admission_issues_tokens_and_broadcasts_revocations() {
 #[tokio::test]
 async fn name_changes_are_broadcast_and_wake_subscribers() {
     let peer = signer();
-    let mut fixture = Ground::with(&peer, has_all).await;
+    let mut fixture = Fixture::with(&peer, has_all).await;
     let names = fixture.names();
     let change =
         |name: &str| Change { name: name.parse().expect("a name"), id: Some(blob(b"x")), expect: Some(0) };
     let held = names.change_ref(change("models/a:1")).await.expect("set");
     assert_eq!(held.current.id(), Some(blob(b"x")));
-    assert!(fixture.was_asked(
-        |request| matches!(request, PeerRequest::Push(news) if matches!(news[..], [News::Ref(_)]))
+    assert!(fixture.received(
+        |request| matches!(request, PeerRequest::Push(news) if matches!(news[..], [SignedRecord::Ref(_)]))
     ));
     assert!(names.change_ref(change("models/a:1")).await.is_err(), "it exists now");
 
@@ -214,9 +218,9 @@ async fn name_changes_are_broadcast_and_wake_subscribers() {
 
 #[tokio::test]
 async fn the_directory_finds_holders() {
-    let fixture = Ground::new(has_all).await;
+    let fixture = Fixture::new(has_all).await;
     let directory = Arc::new(DirectoryService::new(fixture.cluster()).expect("randomness"));
-    let mut responses = directory.search(&[BlobId::of(b"x")], Purpose::Show);
+    let mut responses = directory.search(&[BlobId::of(b"x")], Purpose::List);
     let (node, holdings) = responses.recv().await.expect("an answer");
     assert_eq!(node, fixture.peer);
     assert!(holdings.expect("it answers")[0].as_ref().is_some_and(|holding| holding.complete));
@@ -225,7 +229,7 @@ async fn the_directory_finds_holders() {
 #[tokio::test]
 async fn an_id_prefix_is_resolved_by_a_peer() {
     let (known, other) = (blob(b"x"), blob(b"y"));
-    let fixture = Ground::new(move |request| match request {
+    let fixture = Fixture::new(move |request| match request {
         PeerRequest::Resolve(_) => PeerResponse::Ids(vec![(known.blob, Some(known)), (other.blob, None)]),
         request => has_all(request),
     })
@@ -238,7 +242,7 @@ async fn an_id_prefix_is_resolved_by_a_peer() {
 
 #[tokio::test]
 async fn a_transfer_gets_the_member_that_has_it_as_a_source() {
-    let fixture = Ground::new(has_all).await;
+    let fixture = Fixture::new(has_all).await;
     let names = Arc::new(Mutex::new(Refs::new(fixture.cluster.id)));
     let transfers = Arc::new(Transfers::new(fixture.cluster(), fixture.holder(), names, None, None));
     let job = transfers.pull(vec![blob(b"x")], false, Priority::Normal).await.expect("a job");
@@ -249,16 +253,16 @@ async fn a_transfer_gets_the_member_that_has_it_as_a_source() {
 #[tokio::test]
 async fn an_import_brings_a_file_by_its_url() {
     // The peer declines, so this node reads the file.
-    let fixture = Ground::new(|_| PeerResponse::Later(0)).await;
+    let fixture = Fixture::new(|_| PeerResponse::RetryAfter(0)).await;
     let url = mock::serve(|requests| mock::file(&requests, b"weights", &[])).await;
     let hub = Upstream { endpoint: String::new(), token: None };
-    let (places, jobs) = (Places::default(), fixture.deliveries(&[]));
+    let (places, jobs) = (ObjectStores::default(), fixture.deliveries(&[]));
     let imports =
         Imports::new(fixture.cluster(), fixture.holder(), jobs, places, String::new(), &Default::default());
     let import =
         Arc::new(imports).import(Source { url: format!("{url}/file"), hub, filter: Default::default() });
-    until("it has ended", || import.ended().is_some()).await;
-    assert_eq!(import.ended().expect("it has").expect("it came"), blob(b"weights"));
+    until("it has ended", || import.result().is_some()).await;
+    assert_eq!(import.result().expect("it has").expect("it came"), blob(b"weights"));
     assert!(fixture.velod.state.lock().blobs.contains_key(&BlobId::of(b"weights")));
 }
 
@@ -266,7 +270,7 @@ async fn an_import_brings_a_file_by_its_url() {
 async fn warming_brings_content_and_asks_the_other_member() {
     // The other member says that it has begun.
     let peer = signer();
-    let fixture = Ground::with(&peer, |request| match request {
+    let fixture = Fixture::with(&peer, |request| match request {
         PeerRequest::Warm(_) => PeerResponse::Warm(Some(WarmState {
             number: 7,
             done_bytes: 0,
@@ -274,7 +278,7 @@ async fn warming_brings_content_and_asks_the_other_member() {
             waiting: None,
             ended: None,
         })),
-        _ => PeerResponse::Later(0),
+        _ => PeerResponse::RetryAfter(0),
     })
     .await;
     let own = fixture.cluster.own_record().expect("it is published");
@@ -286,21 +290,21 @@ async fn warming_brings_content_and_asks_the_other_member() {
     let warming = Warming::new(fixture.cluster(), fixture.holder(), jobs, elsewhere);
     let content = WarmContent::Url { url: "http://origin/file".to_owned(), hub: None, token: None };
     for (content, id) in [(WarmContent::Id(here), here), (content.clone(), blob(b"from a URL"))] {
-        let state = warming.answer(WarmingRequest::Begin(content)).await.expect("it begins");
-        assert_eq!(state.expect("a state").ended, Some(WarmEnd::Complete { id, left_out: 0 }));
+        let state = warming.handle(WarmingRequest::Begin(content)).await.expect("it begins");
+        assert_eq!(state.expect("a state").ended, Some(WarmEnd::Complete { id, skipped_files: 0 }));
     }
     assert!(fixture.velod.state.lock().blobs.contains_key(&here.blob));
 
     let warm = warming.warm("file".to_owned(), content.clone(), "all").await.expect("a node is up");
     assert!(warm.nodes().iter().any(|chosen| chosen.node == fixture.cluster.node));
-    assert!(fixture.was_asked(|request| matches!(request, PeerRequest::Warm(WarmingRequest::Begin(_)))));
+    assert!(fixture.received(|request| matches!(request, PeerRequest::Warm(WarmingRequest::Begin(_)))));
     let refused = warming.warm("file".to_owned(), content, "9").await.expect_err("there are not so many");
     assert!(refused.to_string().contains("9 nodes were requested"), "{refused}");
 }
 
 #[tokio::test]
 async fn a_policy_keeps_what_is_here() {
-    let mut fixture = Ground::new(has_all).await;
+    let mut fixture = Fixture::new(has_all).await;
     let (policies, jobs) = (fixture.policies.take().expect("once"), fixture.deliveries(&[]));
     let (holder, second) = (OneHolder(fixture.cluster.node), Duration::from_secs(1));
     let refs = Arc::new(Mutex::new(fixture.refs.take().expect("once")));
@@ -308,9 +312,9 @@ async fn a_policy_keeps_what_is_here() {
     let replication = Arc::new(Replication::new(fixture.cluster(), holder, jobs, names, policies, second));
     let root = blob(b"x");
     fixture.velod.state.lock().store(b"x");
-    let wanted = Wanted::new(1, Default::default()).expect("good");
+    let wanted = CopyRequirement::new(1, Default::default()).expect("good");
     replication.set_policy(root, Some(wanted)).await.expect("set");
-    assert!(fixture.was_asked(|request| matches!(request, PeerRequest::Push(_))));
+    assert!(fixture.received(|request| matches!(request, PeerRequest::Push(_))));
     tokio::spawn(Arc::clone(&replication).replication_loop());
     until("it is kept", || fixture.velod.state.lock().kept.contains(&root)).await;
     assert_eq!(replication.replication_status(None).await.len(), 1);
@@ -324,13 +328,13 @@ async fn anti_entropy_gives_a_member_what_it_lacks_and_takes_what_it_has() {
     let theirs = Refs::new(cluster).change(&change, &peer, now_ms(), |_| false);
     let Ok(Step::Write(name)) = theirs else { panic!("nobody else writes it: {theirs:?}") };
     let mut theirs = Policies::default();
-    let wanted = Wanted::new(2, Default::default()).expect("good");
+    let wanted = CopyRequirement::new(2, Default::default()).expect("good");
     let policy = theirs.set(cluster, blob(b"x"), Some(wanted), &peer, now_ms()).expect("there is room");
     let signed = (name.signed.clone(), policy.signed.clone());
     theirs.merge(policy);
-    let mut fixture = Ground::with(&peer, move |request| match request {
+    let mut fixture = Fixture::with(&peer, move |request| match request {
         PeerRequest::Sync(knowledge) => PeerResponse::Sync {
-            news: Vec::new(),
+            records: Vec::new(),
             want_members: true,
             revoked_serial: knowledge.revoked_serial,
             gossip_epoch: None,
@@ -348,24 +352,25 @@ async fn anti_entropy_gives_a_member_what_it_lacks_and_takes_what_it_has() {
         request => has_all(request),
     })
     .await;
-    let (names, policies) = (Drawer::default(), Drawer::default());
+    let (names, policies) = (RecordingSink::default(), RecordingSink::default());
     let refs = Arc::new(Mutex::new(fixture.refs.take().expect("once")));
     let known = Arc::new(Mutex::new(fixture.policies.take().expect("once")));
-    let (shared, kept) = (Shared::new(refs, names.clone()), Shared::new(known, policies.clone()));
+    let (shared, kept) =
+        (ReplicatedTable::new(refs, names.clone()), ReplicatedTable::new(known, policies.clone()));
     let sync = AntiEntropy::new(fixture.cluster(), shared, kept);
     sync.sync_with(fixture.peer).await.expect("they compare");
-    let key_and_member = |request: &PeerRequest| matches!(request, PeerRequest::Push(news) if matches!(news[..], [News::GossipKey(_), News::Member(_)]));
-    assert!(fixture.was_asked(key_and_member));
+    let key_and_member = |request: &PeerRequest| matches!(request, PeerRequest::Push(news) if matches!(news[..], [SignedRecord::GossipKey(_), SignedRecord::Member(_)]));
+    assert!(fixture.received(key_and_member));
     assert_eq!((names.0.lock().clone(), policies.0.lock().clone()), (vec![signed.0], vec![signed.1]));
 }
 
 #[tokio::test]
 async fn a_repository_gets_a_log_with_a_name() {
-    let mut fixture = Ground::new(has_all).await;
+    let mut fixture = Fixture::new(has_all).await;
     let refs = Arc::new(Mutex::new(fixture.refs.take().expect("once")));
     let names = OwnNames { identity: fixture.cluster.identity.load_full(), refs: Arc::clone(&refs) };
     let (settings, jobs) = (velo_config::Repositories::default(), fixture.deliveries(&[]));
-    let repositories = Arc::new(Repositories::new(settings, fixture.cluster(), jobs, names, Same));
+    let repositories = Arc::new(Repositories::new(settings, fixture.cluster(), jobs, names, NoSync));
     let name = "x".parse().expect("a name");
     let path: PathBuf = repositories.repository_path(&name);
     let made = Command::new("git").args(["init", "-q", "--bare"]).arg(&path).status().expect("git runs");
@@ -377,11 +382,15 @@ async fn a_repository_gets_a_log_with_a_name() {
 
 #[tokio::test]
 async fn the_live_view_shows_members_and_problems() {
-    let mut fixture = Ground::new(has_all).await;
+    let mut fixture = Fixture::new(has_all).await;
     let refs = Arc::new(Mutex::new(fixture.refs.take().expect("once")));
-    let live =
-        Live::new(fixture.cluster(), refs, Arc::default(), vec![Arc::new(Trouble("a service is tired"))]);
-    let mut moments = live.follow();
+    let live = Live::new(
+        fixture.cluster(),
+        refs,
+        Arc::default(),
+        vec![Arc::new(FixedProblem("a service is tired"))],
+    );
+    let mut moments = live.subscribe();
     tokio::spawn(Arc::new(live).live_loop());
     moments.changed().await.expect("a moment");
     let moment = Arc::clone(&moments.borrow());
@@ -394,7 +403,7 @@ async fn the_live_view_shows_members_and_problems() {
 #[tokio::test]
 async fn speed_test_content_is_created_and_requested() {
     let made = BlobId::of(b"made there");
-    let fixture = Ground::new(move |peer_request| match peer_request {
+    let fixture = Fixture::new(move |peer_request| match peer_request {
         PeerRequest::TestContent { .. } => PeerResponse::TestContent(vec![made]),
         peer_request => has_all(peer_request),
     })
@@ -403,6 +412,6 @@ async fn speed_test_content_is_created_and_requested() {
     let blobs = speed_tests.make_test_content(2, 1000).await.expect("made");
     assert!(blobs.iter().all(|blob| fixture.velod.state.lock().blobs[blob].len() == 1000));
     let request = SpeedTestRequest { node: fixture.peer.to_hex(), count: 1, size_bytes: 10 };
-    let reply = speed_tests.ask_for_test_content(fixture.peer, &request).await.expect("an answer");
+    let reply = speed_tests.request_test_content(fixture.peer, &request).await.expect("an answer");
     assert_eq!(reply.blobs, [made.to_string()]);
 }

@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
 use velo_fabric::packet::port::udp::{Udp, UdpOptions};
-use velo_fabric::packet::port::{Arrival, Departure, Ecn, Port, PortCaps, PortCounters};
+use velo_fabric::packet::port::{Ecn, Port, PortCaps, PortCounters, RxDatagram, TxDatagram};
 
 /// The target packet rate, about 0.6 Gbit/s.
 pub const PACKETS_PER_S: u64 = 100_000;
@@ -20,9 +20,9 @@ const NOISE_BYTES: usize = 1 << 20;
 
 /// Recorded datagrams.
 #[derive(Debug, Clone, Default)]
-pub struct Heard(Arc<Mutex<Vec<Vec<u8>>>>);
+pub struct Recording(Arc<Mutex<Vec<Vec<u8>>>>);
 
-impl Heard {
+impl Recording {
     /// Whether the recording is complete.
     pub fn is_enough(&self) -> bool {
         self.0.lock().len() >= RECORDED_DATAGRAMS
@@ -30,20 +30,20 @@ impl Heard {
 }
 
 /// A port that records the first datagrams that it receives.
-pub struct Overheard {
+pub struct RecordingPort {
     port: Udp,
-    recording: Heard,
+    recording: Recording,
     full: bool,
 }
 
-impl Overheard {
+impl RecordingPort {
     /// Wraps `port`.
-    pub fn new(port: Udp, recording: Heard) -> Self {
+    pub fn new(port: Udp, recording: Recording) -> Self {
         Self { port, recording, full: false }
     }
 }
 
-impl Port for Overheard {
+impl Port for RecordingPort {
     fn name(&self) -> &'static str {
         "overheard"
     }
@@ -56,7 +56,7 @@ impl Port for Overheard {
         self.port.local()
     }
 
-    fn rx_burst(&mut self, callback: &mut dyn FnMut(Arrival<'_>)) -> io::Result<usize> {
+    fn rx_burst(&mut self, callback: &mut dyn FnMut(RxDatagram<'_>)) -> io::Result<usize> {
         let Self { port, recording, full } = self;
         if *full {
             return port.rx_burst(callback);
@@ -71,7 +71,7 @@ impl Port for Overheard {
         })
     }
 
-    fn tx_burst(&mut self, fill: &mut dyn FnMut(&mut [u8]) -> Option<Departure>) -> io::Result<usize> {
+    fn tx_burst(&mut self, fill: &mut dyn FnMut(&mut [u8]) -> Option<TxDatagram>) -> io::Result<usize> {
         self.port.tx_burst(fill)
     }
 
@@ -105,19 +105,19 @@ impl Xorshift {
 }
 
 /// The sender of a flood.
-pub struct Stranger {
+pub struct Flooder {
     port: Udp,
     random: Xorshift,
     recording: Vec<Vec<u8>>,
     noise: Vec<u8>,
 }
 
-impl Stranger {
+impl Flooder {
     /// Opens a socket on loopback.
     ///
     /// # Panics
     /// If the socket cannot be opened or the recording is empty.
-    pub fn new(recording: &Heard) -> Self {
+    pub fn new(recording: &Recording) -> Self {
         let recording = recording.0.lock().clone();
         assert!(!recording.is_empty(), "nothing was overheard");
         let options = UdpOptions { offload: false, ..UdpOptions::default() };
@@ -144,7 +144,7 @@ impl Stranger {
                 let len =
                     (sent < due && should_continue(sent)).then(|| write(random, recording, noise, space))?;
                 sent += 1;
-                Some(Departure { to, len, ecn: Ecn::Capable, probe: false })
+                Some(TxDatagram { to, len, ecn: Ecn::Capable, probe: false })
             })
             .expect("the socket is there");
         }

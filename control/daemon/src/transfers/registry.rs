@@ -12,131 +12,139 @@ use velo_object::{BlobId, NodeId, ObjectId};
 use velo_socket::{JobId, JobStatus};
 
 /// Maximum number of registered jobs.
-const MOST_JOBS: usize = 1024;
+const MAX_JOBS: usize = 1024;
 
 /// Time for which another member's fetch is remembered for jobs that start later.
-const MEMORY: Duration = Duration::from_secs(10);
+const REMOTE_FETCH_TTL: Duration = Duration::from_secs(10);
 /// Maximum number of remembered fetches.
-const MOST_REMEMBERED: usize = 4096;
+const MAX_REMOTE_FETCHES: usize = 4096;
 
 /// The active jobs of this node, and recent fetches of other members.
 #[derive(Debug, Default)]
-pub struct Pulls {
-    fed: Mutex<HashMap<JobId, Fed>>,
+pub struct JobRegistry {
+    jobs: Mutex<HashMap<JobId, ActiveJob>>,
     /// If two nodes start together, each may search before the other's job exists.
-    elsewhere: Mutex<VecDeque<(Instant, NodeId, BlobId)>>,
+    remote_fetches: Mutex<VecDeque<(Instant, NodeId, BlobId)>>,
 }
 
 #[derive(Debug)]
-struct Fed {
+struct ActiveJob {
     roots: HashSet<BlobId>,
     sources: BTreeSet<NodeId>,
     /// The sources that hold all of the content.
     complete: BTreeSet<NodeId>,
     /// Time of the last query by a client.
-    asked: Instant,
+    last_query: Instant,
     /// The missing blobs, if the job was waiting for a source in its last round.
     stalled: Vec<BlobId>,
     /// Bytes that auxiliary jobs received for this job. Their own ends count them in the metrics.
     auxiliary_bytes: u64,
 }
 
-impl Pulls {
+impl JobRegistry {
     /// Records that `node` fetches `ids`. Returns the local jobs for which it is a new source.
-    pub(super) fn meet(&self, node: NodeId, ids: &[BlobId]) -> Vec<JobId> {
+    pub(super) fn record_remote_fetch(&self, node: NodeId, ids: &[BlobId]) -> Vec<JobId> {
         // Record first: a job that starts concurrently then finds the node here, or is found below.
         {
             let now = Instant::now();
-            let mut remote = self.elsewhere.lock();
+            let mut remote = self.remote_fetches.lock();
             remote.retain(|(at, other, blob)| {
-                now.duration_since(*at) < MEMORY && (*other != node || !ids.contains(blob))
+                now.duration_since(*at) < REMOTE_FETCH_TTL && (*other != node || !ids.contains(blob))
             });
             remote.extend(ids.iter().take(64).map(|id| (now, node, *id)));
-            let excess = remote.len().saturating_sub(MOST_REMEMBERED);
+            let excess = remote.len().saturating_sub(MAX_REMOTE_FETCHES);
             remote.drain(..excess);
         }
-        let mut jobs = self.fed.lock();
+        let mut jobs = self.jobs.lock();
         let same = jobs.iter_mut().filter(|(_, jobs)| ids.iter().any(|id| jobs.roots.contains(id)));
         same.filter_map(|(job, jobs)| jobs.sources.insert(node).then_some(*job)).collect()
     }
 
     /// Returns the members that recently fetched any of `ids`.
     pub(super) fn pullers(&self, ids: &[BlobId]) -> BTreeSet<NodeId> {
-        let remote = self.elsewhere.lock();
-        let fresh = remote.iter().filter(|(at, _, blob)| at.elapsed() < MEMORY && ids.contains(blob));
+        let remote = self.remote_fetches.lock();
+        let fresh =
+            remote.iter().filter(|(at, _, blob)| at.elapsed() < REMOTE_FETCH_TTL && ids.contains(blob));
         fresh.map(|(_, node, _)| *node).collect()
     }
 
     /// Returns the sources of a job.
     pub(crate) fn sources(&self, job: JobId) -> Vec<NodeId> {
-        self.fed.lock().get(&job).map(|jobs| jobs.sources.iter().copied().collect()).unwrap_or_default()
+        self.jobs.lock().get(&job).map(|jobs| jobs.sources.iter().copied().collect()).unwrap_or_default()
     }
 
     /// Records sources, and returns the new ones.
     pub(crate) fn add(&self, job: JobId, sources: &[NodeId]) -> Vec<NodeId> {
-        let mut jobs = self.fed.lock();
+        let mut jobs = self.jobs.lock();
         let Some(jobs) = jobs.get_mut(&job) else { return Vec::new() };
         sources.iter().copied().filter(|node| jobs.sources.insert(*node)).collect()
     }
 
     /// Records complete holders, and returns the new ones.
     pub(super) fn add_complete(&self, job: JobId, nodes: &[NodeId]) -> Vec<NodeId> {
-        let mut jobs = self.fed.lock();
+        let mut jobs = self.jobs.lock();
         let Some(jobs) = jobs.get_mut(&job) else { return Vec::new() };
         nodes.iter().copied().filter(|node| jobs.complete.insert(*node)).collect()
     }
 
     /// Records a query by a client.
     pub(crate) fn touch(&self, job: JobId) {
-        if let Some(jobs) = self.fed.lock().get_mut(&job) {
-            jobs.asked = Instant::now();
+        if let Some(jobs) = self.jobs.lock().get_mut(&job) {
+            jobs.last_query = Instant::now();
         }
     }
 
     /// Returns the time since the last query.
-    pub(crate) fn unasked(&self, job: JobId) -> Duration {
-        self.fed.lock().get(&job).map(|jobs| jobs.asked.elapsed()).unwrap_or_default()
+    pub(crate) fn idle_time(&self, job: JobId) -> Duration {
+        self.jobs.lock().get(&job).map(|jobs| jobs.last_query.elapsed()).unwrap_or_default()
     }
 
     pub(super) fn begin(&self, job: JobId, roots: &[ObjectId]) -> bool {
-        let mut jobs = self.fed.lock();
-        if jobs.contains_key(&job) || jobs.len() >= MOST_JOBS {
+        let mut jobs = self.jobs.lock();
+        if jobs.contains_key(&job) || jobs.len() >= MAX_JOBS {
             return false;
         }
         let roots = roots.iter().map(|root| root.blob).collect();
         let (sources, complete) = Default::default();
         jobs.insert(
             job,
-            Fed { roots, sources, complete, asked: Instant::now(), stalled: Vec::new(), auxiliary_bytes: 0 },
+            ActiveJob {
+                roots,
+                sources,
+                complete,
+                last_query: Instant::now(),
+                stalled: Vec::new(),
+                auxiliary_bytes: 0,
+            },
         );
         true
     }
 
     pub(super) fn set_stalled(&self, job: JobId, blobs: Vec<BlobId>) {
-        if let Some(jobs) = self.fed.lock().get_mut(&job) {
+        if let Some(jobs) = self.jobs.lock().get_mut(&job) {
             jobs.stalled = blobs;
         }
     }
 
     /// Takes the blobs for which the last round found no source. Returns `None` once the job has ended.
     pub(super) fn take_stalled(&self, job: JobId) -> Option<Vec<BlobId>> {
-        self.fed.lock().get_mut(&job).map(|jobs| std::mem::take(&mut jobs.stalled))
+        self.jobs.lock().get_mut(&job).map(|jobs| std::mem::take(&mut jobs.stalled))
     }
 
     pub(super) fn set_auxiliary_bytes(&self, job: JobId, bytes: u64) {
-        if let Some(jobs) = self.fed.lock().get_mut(&job) {
+        if let Some(jobs) = self.jobs.lock().get_mut(&job) {
             jobs.auxiliary_bytes = bytes;
         }
     }
 
     /// Unregisters a job, and returns its auxiliary bytes.
     pub(super) fn end(&self, job: JobId) -> u64 {
-        self.fed.lock().remove(&job).map_or(0, |jobs| jobs.auxiliary_bytes)
+        self.jobs.lock().remove(&job).map_or(0, |jobs| jobs.auxiliary_bytes)
     }
 }
 
 /// Returns whether a job is running or waiting.
-pub(crate) fn goes_on(status: &JobStatus) -> bool {
+pub(crate) fn is_active(status: &JobStatus) -> bool {
     status.state.is_active()
 }
 
@@ -158,8 +166,8 @@ mod tests {
         let job = services.velod.pull(vec![root], vec![None], false, vec![], Priority::Normal).await;
         let job = job.expect("a job");
         // Drop the request at its first await after the job was registered.
-        let mut request = Box::pin(services.transfers.feed_job(job));
-        while !services.transfers.pulls.fed.lock().contains_key(&job) {
+        let mut request = Box::pin(services.transfers.adopt_job(job));
+        while !services.transfers.pulls.jobs.lock().contains_key(&job) {
             std::future::poll_fn(|context| Poll::Ready(request.as_mut().poll(context).is_ready())).await;
             tokio::task::yield_now().await;
         }
@@ -173,19 +181,19 @@ mod tests {
 
     #[test]
     fn a_puller_becomes_a_source_once() {
-        let pulls = Pulls::default();
+        let pulls = JobRegistry::default();
         let root = ObjectId { kind: velo_object::ObjectKind::Blob, blob: BlobId::of(b"x") };
         let node = NodeId::from_bytes([1; 32]);
         assert!(pulls.begin(7, &[root]) && !pulls.begin(7, &[root]));
-        assert_eq!(pulls.meet(node, &[BlobId::of(b"y")]), [0; 0]);
-        assert_eq!(pulls.meet(node, &[root.blob]), [7]);
+        assert_eq!(pulls.record_remote_fetch(node, &[BlobId::of(b"y")]), [0; 0]);
+        assert_eq!(pulls.record_remote_fetch(node, &[root.blob]), [7]);
         assert_eq!(
             pulls.pullers(&[root.blob]),
             BTreeSet::from([node]),
             "remembered for a job that begins later"
         );
         assert!(pulls.pullers(&[BlobId::of(b"z")]).is_empty());
-        assert_eq!(pulls.meet(node, &[root.blob]), [0; 0]);
+        assert_eq!(pulls.record_remote_fetch(node, &[root.blob]), [0; 0]);
         assert_eq!((pulls.add(7, &[node]), pulls.sources(7)), (vec![], vec![node]));
         pulls.end(7);
         assert!(pulls.sources(7).is_empty() && pulls.add(7, &[node]).is_empty());

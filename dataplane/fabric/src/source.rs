@@ -1,5 +1,5 @@
-//! Data sources, which load the ranges that peers request over the packet and RDMA fabrics. [`Threads`] reads
-//! files on background threads, and [`Inline`] serves from memory.
+//! Data sources, which load the ranges that peers request over the packet and RDMA fabrics. [`ThreadedSource`] reads
+//! files on background threads, and [`InlineSource`] serves from memory.
 
 #![forbid(unsafe_code)]
 
@@ -17,7 +17,7 @@ use velo_object::{BlobId, NodeId};
 
 use crate::pool::{Buffer, IdleWatch, Pool};
 use crate::ring::{Consumer, Producer, Sleeper, ring};
-use crate::{PathId, Refusal, Serve, Served, ServedContent, What};
+use crate::{PathId, ReadKind, Refusal, Serve, Served, ServedContent};
 
 /// Maximum queued requests over all paths of a worker. Further ones are refused.
 pub const MAX_QUEUED_REQUESTS: usize = 4_096;
@@ -35,7 +35,7 @@ pub struct RequestId {
 
 /// A request to load a range for a peer.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Ask {
+pub struct LoadRequest {
     /// The id of the request.
     pub id: RequestId,
     /// The requesting node.
@@ -43,15 +43,15 @@ pub struct Ask {
     /// The blob.
     pub blob: BlobId,
     /// Content or outboard.
-    pub what: What,
+    pub read_kind: ReadKind,
     /// Start of the range.
     pub offset_bytes: u64,
     /// Length of the range: 1 to [`crate::pool::BUFFER_BYTES`].
     pub len: u32,
 }
 
-/// The response to a [`Ask`].
-pub struct Answer {
+/// The response to a [`LoadRequest`].
+pub struct LoadResponse {
     /// The id of the request.
     pub id: RequestId,
     /// The data, or the reason for the refusal.
@@ -77,15 +77,15 @@ pub enum LoadedBytes {
 }
 
 /// Loads the ranges that a worker's peers request. No method blocks, and none allocates after warm-up.
-pub trait Supply: Send {
+pub trait DataSource: Send {
     /// Submits a request. A later [`poll`](Self::poll) returns the response.
     ///
     /// # Errors
     /// Returns the request if the queue is full. The caller then refuses it.
-    fn request(&mut self, request: Ask) -> Result<(), Ask>;
+    fn request(&mut self, request: LoadRequest) -> Result<(), LoadRequest>;
 
     /// Passes the available responses to the callback, and returns their number.
-    fn poll(&mut self, callback: &mut dyn FnMut(Answer)) -> usize;
+    fn poll(&mut self, callback: &mut dyn FnMut(LoadResponse)) -> usize;
 
     /// Ends or cancels a request. Its response may still be delivered.
     fn release(&mut self, id: RequestId);
@@ -106,29 +106,29 @@ pub trait Supply: Send {
 }
 
 /// A data source that responds immediately from memory. It refuses content in files.
-pub struct Inline {
+pub struct InlineSource {
     serve: Arc<dyn Serve>,
-    responses: VecDeque<Answer>,
+    responses: VecDeque<LoadResponse>,
 }
 
-impl Inline {
+impl InlineSource {
     /// Creates a data source for `serve`.
     pub fn new(serve: Arc<dyn Serve>) -> Self {
         Self { serve, responses: VecDeque::with_capacity(MAX_QUEUED_REQUESTS) }
     }
 }
 
-impl Supply for Inline {
-    fn request(&mut self, request: Ask) -> Result<(), Ask> {
+impl DataSource for InlineSource {
+    fn request(&mut self, request: LoadRequest) -> Result<(), LoadRequest> {
         if self.responses.len() == MAX_QUEUED_REQUESTS {
             return Err(request);
         }
         self.responses
-            .push_back(Answer { id: request.id, result: load(&*self.serve, &request, None, false) });
+            .push_back(LoadResponse { id: request.id, result: load(&*self.serve, &request, None, false) });
         Ok(())
     }
 
-    fn poll(&mut self, callback: &mut dyn FnMut(Answer)) -> usize {
+    fn poll(&mut self, callback: &mut dyn FnMut(LoadResponse)) -> usize {
         let count = self.responses.len();
         self.responses.drain(..).for_each(callback);
         count
@@ -144,12 +144,12 @@ impl Supply for Inline {
 }
 
 /// A data source that reads into pool buffers on background threads, because file reads can block.
-pub struct Threads {
+pub struct ThreadedSource {
     serve: Arc<dyn Serve>,
     pool: Pool,
     idle: IdleWatch,
     /// Requests that wait for a buffer or a thread.
-    waiting: VecDeque<Ask>,
+    waiting: VecDeque<LoadRequest>,
     /// The buffer usage of each path. Each is limited to a share, so that a stalled reader cannot starve
     /// others.
     usage: HashMap<PathId, Usage>,
@@ -175,7 +175,7 @@ impl Usage {
 /// A thread and its rings.
 struct IoThread {
     jobs: Option<Producer<Job>>,
-    responses: Consumer<Answer>,
+    responses: Consumer<LoadResponse>,
     /// Unfinished jobs, in the order of their responses.
     busy: VecDeque<Loading>,
     thread: Option<JoinHandle<()>>,
@@ -188,14 +188,14 @@ struct Loading {
 }
 
 struct Job {
-    request: Ask,
+    request: LoadRequest,
     buffer: Buffer,
 }
 
 /// Maximum queued jobs of a thread.
 const JOBS_PER_THREAD: usize = 64;
 
-impl Threads {
+impl ThreadedSource {
     /// Starts `threads` threads, and at least one. `pool` must have no other user. Each buffer holds one
     /// response, and further requests wait for a free buffer.
     ///
@@ -256,8 +256,9 @@ impl Threads {
             let Some(buffer) = self.pool.take() else { return };
             // Keep one share free for a new path.
             let share = (self.pool.capacity() / (self.usage.len() + 1)).max(1);
-            let within_share =
-                |request: &Ask| self.usage.get(&request.id.path).is_none_or(|usage| usage.buffers() < share);
+            let within_share = |request: &LoadRequest| {
+                self.usage.get(&request.id.path).is_none_or(|usage| usage.buffers() < share)
+            };
             let Some(at) = self.waiting.iter().position(within_share) else { return };
             let (Some(jobs), Some(request)) = (&mut io_thread.jobs, self.waiting.remove(at)) else { return };
             self.usage.entry(request.id.path).or_default().slots |= 1 << request.id.slot;
@@ -269,8 +270,8 @@ impl Threads {
     }
 }
 
-impl Supply for Threads {
-    fn request(&mut self, request: Ask) -> Result<(), Ask> {
+impl DataSource for ThreadedSource {
+    fn request(&mut self, request: LoadRequest) -> Result<(), LoadRequest> {
         if self.waiting.len() == MAX_QUEUED_REQUESTS {
             return Err(request);
         }
@@ -279,7 +280,7 @@ impl Supply for Threads {
         Ok(())
     }
 
-    fn poll(&mut self, callback: &mut dyn FnMut(Answer)) -> usize {
+    fn poll(&mut self, callback: &mut dyn FnMut(LoadResponse)) -> usize {
         self.sleeper.disarm();
         let mut count = 0;
         for io_thread in &mut self.io_threads {
@@ -323,7 +324,7 @@ impl Supply for Threads {
     fn arm(&mut self) -> bool {
         // A buffer may have been freed since the last poll.
         self.dispatch();
-        self.idle.look(&self.pool, Instant::now());
+        self.idle.check(&self.pool, Instant::now());
         self.sleeper.arm(|| self.io_threads.iter().any(|io_thread| !io_thread.responses.is_empty()))
     }
 
@@ -332,7 +333,7 @@ impl Supply for Threads {
     }
 }
 
-impl Drop for Threads {
+impl Drop for ThreadedSource {
     fn drop(&mut self) {
         for io_thread in &mut self.io_threads {
             io_thread.jobs = None;
@@ -348,14 +349,15 @@ impl Drop for Threads {
 fn read(
     serve: &dyn Serve,
     mut jobs: Consumer<Job>,
-    mut responses: Producer<Answer>,
+    mut responses: Producer<LoadResponse>,
     sleeper: &Sleeper,
     copies: bool,
 ) {
     let mut logged = false;
     loop {
         while let Some(Job { request, buffer }) = jobs.pop() {
-            let response = Answer { id: request.id, result: load(serve, &request, Some(buffer), copies) };
+            let response =
+                LoadResponse { id: request.id, result: load(serve, &request, Some(buffer), copies) };
             // The ring has space, because the worker limits unfinished jobs to its capacity.
             if responses.push(response).is_err() {
                 return;
@@ -373,10 +375,15 @@ fn read(
     }
 }
 
-fn load(serve: &dyn Serve, request: &Ask, buffer: Option<Buffer>, copies: bool) -> Result<Loaded, Refusal> {
+fn load(
+    serve: &dyn Serve,
+    request: &LoadRequest,
+    buffer: Option<Buffer>,
+    copies: bool,
+) -> Result<Loaded, Refusal> {
     let end = request.offset_bytes.checked_add(request.len.into()).ok_or(Refusal::NotHere)?;
     let Served { content, len, lease } =
-        serve.serve(request.peer, &request.blob, request.what, request.offset_bytes..end)?;
+        serve.serve(request.peer, &request.blob, request.read_kind, request.offset_bytes..end)?;
     if !(1..=request.len).contains(&len) {
         return Err(Refusal::Refused);
     }

@@ -3,21 +3,21 @@
 use std::time::Duration;
 
 use anyhow::Context as _;
-use velo_api::{ImportRequest, ImportView, LeftOut, PathFilter};
+use velo_api::{ImportRequest, ImportView, PathFilter, SkippedFile};
 use velo_object::ObjectId;
 use velo_object::plural;
 use velo_object::tree::path_text;
 
 use crate::control::Control;
-use crate::exit::{FAILED, Failure, Said};
+use crate::exit::{FAILED, Failure, Reported};
 use crate::interrupt::Interrupt;
 use crate::node::Node;
 use crate::output;
 use crate::progress::Progress;
 
-const ASK_EVERY: Duration = Duration::from_millis(100);
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// Maximum number of unreadable files that are listed.
-const SHOWN: usize = 20;
+const MAX_LISTED: usize = 20;
 
 /// Distinguishes a URL from an id or a name.
 pub fn is_url(what: &str) -> bool {
@@ -30,7 +30,7 @@ pub struct Imported {
     pub import: u64,
     /// The id of the content.
     pub id: ObjectId,
-    pub left_out: Vec<LeftOut>,
+    pub left_out: Vec<SkippedFile>,
 }
 
 /// The hub and the token that the environment names for a URL of the hub.
@@ -71,7 +71,7 @@ pub fn import(
             waited = true;
         }
         if let Some(error) = view.error {
-            return Err(Failure::named(&error.code, error.message));
+            return Err(Failure::from_code(&error.code, error.message));
         }
         if let Some(id) = view.id {
             view.notes.iter().for_each(|note| node.output.note(note));
@@ -84,25 +84,25 @@ pub fn import(
             let _ = control.delete::<ImportView>(&path);
             return Err(Failure::interrupted());
         }
-        std::thread::sleep(ASK_EVERY);
+        std::thread::sleep(POLL_INTERVAL);
         view = control.get(&path, &[])?;
     }
 }
 
 /// Lists the files that could not be read, and fails if there are any.
-pub fn report(node: &Node, left_out: &[LeftOut]) -> anyhow::Result<()> {
+pub fn report(node: &Node, left_out: &[SkippedFile]) -> anyhow::Result<()> {
     if left_out.is_empty() {
         return Ok(());
     }
-    for LeftOut { name, why: reason } in left_out.iter().take(SHOWN) {
+    for SkippedFile { name, reason } in left_out.iter().take(MAX_LISTED) {
         let [name, reason] = [name, reason].map(|text| path_text(text.as_bytes()));
         node.output.warn(format_args!("not fetched: {name}: {reason}"));
     }
-    if let Some(more) = left_out.len().checked_sub(SHOWN).filter(|more| *more > 0) {
+    if let Some(more) = left_out.len().checked_sub(MAX_LISTED).filter(|more| *more > 0) {
         node.output.warn(format_args!(
             "not fetched: {}; --json names them",
             output::count(more as u64, "more file")
         ));
     }
-    Err(Said(FAILED).into())
+    Err(Reported(FAILED).into())
 }
