@@ -1,8 +1,8 @@
 //! The events of `GET /v1/live`, which the live page and `velo top` show.
 //!
 //! A stream begins with one event `history` (`[`[`Sample`]`]`, the last hour). The event `members`
-//! (`[`[`MemberSummary`]`]`) follows whenever the state of a member changes, and `now` ([`LiveSnapshot`]) every two
-//! seconds.
+//! (`[`[`MemberSummary`]`]`) follows whenever the state of a member changes, and `now` ([`LiveSnapshot`])
+//! every two seconds.
 
 use std::collections::BTreeMap;
 

@@ -67,7 +67,8 @@ struct BackingFile {
 }
 
 impl BackingFile {
-    /// Whether the file was modified since its registration and is not `verified`, the file that velod now provides.
+    /// Whether the file was modified since its registration and is not `verified`, the file that velod now
+    /// provides.
     fn is_stale(&self, verified: Option<&File>) -> bool {
         let Some((file, mtime)) = &self.registered else { return false };
         let Ok(now) = file.metadata() else { return true };

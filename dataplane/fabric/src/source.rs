@@ -1,5 +1,5 @@
-//! Data sources, which load the ranges that peers request over the packet and RDMA fabrics. [`ThreadedSource`] reads
-//! files on background threads, and [`InlineSource`] serves from memory.
+//! Data sources, which load the ranges that peers request over the packet and RDMA fabrics.
+//! [`ThreadedSource`] reads files on background threads, and [`InlineSource`] serves from memory.
 
 #![forbid(unsafe_code)]
 

@@ -153,7 +153,8 @@ impl Version {
     /// its bodies when they are used.
     ///
     /// # Errors
-    /// [`FileError::Delta`], [`FileError::ChainTooLong`] or [`FileError::Read`]. The version is unchanged then.
+    /// [`FileError::Delta`], [`FileError::ChainTooLong`] or [`FileError::Read`]. The version is unchanged
+    /// then.
     pub fn add(&mut self, file: File, offset_bytes: u64, delta_bytes: u64) -> Result<(), FileError> {
         if self.steps.len() == MAX_CHAIN_LENGTH {
             return Err(FileError::ChainTooLong);

@@ -1,8 +1,8 @@
 //! Flushes files and directories so that they survive a power loss.
 //!
 //! Linux reports a lost write only once. The pages then count as clean, so a second flush succeeds although
-//! the disk does not have them. Data whose flush failed is therefore discarded ([`StoreError::LostWrite`]) and
-//! never flushed again.
+//! the disk does not have them. Data whose flush failed is therefore discarded ([`StoreError::LostWrite`])
+//! and never flushed again.
 
 use std::collections::HashSet;
 use std::fs::{File, Metadata};

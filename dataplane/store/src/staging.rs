@@ -298,8 +298,8 @@ impl Staging {
     ///
     /// # Errors
     /// [`StoreError::Incomplete`], [`StoreError::Ended`] if it was abandoned, [`StoreError::Pack`],
-    /// [`StoreError::Full`], [`StoreError::Io`]. The commit can then be retried. After [`StoreError::LostWrite`],
-    /// or if another program changed the sink, the transfer is abandoned.
+    /// [`StoreError::Full`], [`StoreError::Io`]. The commit can then be retried. After
+    /// [`StoreError::LostWrite`], or if another program changed the sink, the transfer is abandoned.
     pub fn commit(&self) -> Result<(), StoreError> {
         self.owner.upgrade().ok_or(StoreError::Closed)?.commit(self)
     }

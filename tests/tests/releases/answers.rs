@@ -1,6 +1,8 @@
-//! What a node answers to programs: exit statuses and keys of `--json`, the routes and keys of HTTP, and metrics.
+//! What a node answers to programs: exit statuses and keys of `--json`, the routes and keys of HTTP, and
+//! metrics.
 //!
-//! Each command is run on a node of its own with the same content. A line names what was asked and one thing about the answer.
+//! Each command is run on a node of its own with the same content. A line names what was asked and one thing
+//! about the answer.
 
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};

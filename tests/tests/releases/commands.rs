@@ -1,4 +1,5 @@
-//! What the command line offers, read from its help: a line for each command, flag, default, word to choose from and argument.
+//! What the command line offers, read from its help: a line for each command, flag, default, word to choose
+//! from and argument.
 //!
 //! Lines that begin with `needs` say what must be given.
 
@@ -23,7 +24,8 @@ fn flag(text: &str) -> Option<&str> {
     Some(&text[..end]).filter(|name| name.len() > 2 && name.starts_with("--"))
 }
 
-/// The flags of a help text, each as its head (`-q, --quiet` or `--wait <TIME>`) and all that is said of it in one line.
+/// The flags of a help text, each as its head (`-q, --quiet` or `--wait <TIME>`) and all that is said of it
+/// in one line.
 fn flags(help: &str) -> Vec<(String, String)> {
     let mut found: Vec<(String, String)> = Vec::new();
     let mut inside = false;

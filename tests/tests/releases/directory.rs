@@ -1,4 +1,5 @@
-//! Data directories of releases: each opens with one command and has everything that was in it, and one of a later release is left alone.
+//! Data directories of releases: each opens with one command and has everything that was in it, and one of a
+//! later release is left alone.
 
 use std::collections::BTreeMap;
 use std::os::unix::fs::MetadataExt as _;
@@ -60,7 +61,8 @@ fn assert_complete(release: &Release, node: &Node) {
     assert_eq!(node.counter("pieces_received_total"), 0);
 }
 
-/// The repository itself lay outside of the data directory. Its log has everything: a node that joins makes a replica of that.
+/// The repository itself lay outside of the data directory. Its log has everything: a node that joins makes a
+/// replica of that.
 fn assert_repository(node: &Node) {
     if !has_program("git") {
         return skip("the repository in the directory of a release: git is missing");

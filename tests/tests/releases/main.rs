@@ -1,5 +1,5 @@
-//! What was released goes on working: commands, answers, routes, metrics, the configuration, data directories, and nodes of an earlier release in one
-//! cluster with those of this tree.
+//! What was released goes on working: commands, answers, routes, metrics, the configuration, data
+//! directories, and nodes of an earlier release in one cluster with those of this tree.
 //!
 //! Each folder here describes a release; docs/development.md says how one is added.
 

@@ -1,4 +1,5 @@
-//! The commands of docs/compatibility.md for backups, restoring and a lost authority, each as it is written there.
+//! The commands of docs/compatibility.md for backups, restoring and a lost authority, each as it is written
+//! there.
 
 use std::path::Path;
 use std::process::Command;

@@ -1,4 +1,5 @@
-//! A cluster is upgraded node by node while content moves, names change, policies are kept and repositories are pushed to.
+//! A cluster is upgraded node by node while content moves, names change, policies are kept and repositories
+//! are pushed to.
 
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
@@ -14,8 +15,8 @@ use crate::text;
 const NODES: usize = 3;
 const REPOSITORY: &str = "team/project";
 
-/// The nodes, of which one at a time is stopped and started again. Whoever runs a command on one keeps it from being stopped meanwhile; what other nodes read
-/// from it is cut off all the same.
+/// The nodes, of which one at a time is stopped and started again. Whoever runs a command on one keeps it
+/// from being stopped meanwhile; what other nodes read from it is cut off all the same.
 struct Fleet<'a> {
     nodes: Vec<RwLock<&'a mut Node>>,
     scratch: &'a Path,

@@ -35,7 +35,8 @@ impl Release {
         text.lines().map(str::to_owned).collect()
     }
 
-    /// Its `velo`. The full run builds it from its commit. Other runs skip the test unless it was built before.
+    /// Its `velo`. The full run builds it from its commit. Other runs skip the test unless it was built
+    /// before.
     pub fn executable(&self) -> Option<PathBuf> {
         let target =
             std::env::var_os("CARGO_TARGET_DIR").map_or_else(|| workspace().join("target"), PathBuf::from);

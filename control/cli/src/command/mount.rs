@@ -31,7 +31,9 @@ const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Mount content by id, name or URL, and use it before it has arrived
 ///
-/// A single file appears in the directory under its own name. The mount is read-only without --writable. Velo first fetches the data that programs read, then the rest. The command serves the mount until Ctrl-C, SIGTERM or `umount DIR`.
+/// A single file appears in the directory under its own name. The mount is read-only without --writable. Velo
+/// first fetches the data that programs read, then the rest. The command serves the mount until Ctrl-C,
+/// SIGTERM or `umount DIR`.
 ///
 /// A URL is downloaded completely before it is mounted, because its content is unknown until then.
 #[derive(Debug, clap::Args)]
@@ -47,7 +49,8 @@ pub struct Mount {
     /// Time for which a read waits for its content before it fails
     #[arg(long, value_name = "TIME", default_value = "60s", value_parser = humantime::parse_duration)]
     timeout: Duration,
-    /// Allow programs to change files. This directory keeps the changes, also for later mounts of the same content
+    /// Allow programs to change files. This directory keeps the changes, also for later mounts of the same
+    /// content
     #[arg(long, value_name = "CHANGES")]
     writable: Option<PathBuf>,
     /// Return when the mount is ready, and serve it in the background

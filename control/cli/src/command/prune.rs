@@ -20,7 +20,8 @@ use crate::vm;
 ///
 /// Velo removes cached content that has no name: copies that `velo get` left in the store, imports by URL,
 /// and the remains of cancelled transfers. It never removes pinned content, unless it is an old version and
-/// --old-versions is given. Content that a replication policy keeps always stays. Other nodes keep their copies.
+/// --old-versions is given. Content that a replication policy keeps always stays. Other nodes keep their
+/// copies.
 #[derive(Debug, clap::Args)]
 pub struct Prune {
     /// Also remove cached content that has a name; it can be fetched again while another node has it

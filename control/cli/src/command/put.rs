@@ -29,8 +29,8 @@ pub struct Put {
     /// Name for the content
     #[arg(long, value_name = "REF")]
     name: Option<String>,
-    /// Earlier version of the content: nodes that have it fetch only the differences. In a directory, large files are compared with those of
-    /// the same path
+    /// Earlier version of the content: nodes that have it fetch only the differences. In a directory, large
+    /// files are compared with those of the same path
     #[arg(long, value_name = "ID|REF")]
     base: Option<String>,
     #[command(flatten)]

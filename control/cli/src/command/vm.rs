@@ -28,7 +28,8 @@ pub enum Vm {
     ///
     /// With --base, the store keeps a delta, and everything that the delta needs.
     Put {
-        /// Image: the disk or memory of a VM, any other large file, a block device, or a disk exported by QEMU (nbd+unix:///… or nbd://…)
+        /// Image: the disk or memory of a VM, any other large file, a block device, or a disk exported by
+        /// QEMU (nbd+unix:///… or nbd://…)
         image: PathBuf,
         /// Version to compare the image with: an id, at least 8 digits of one, or a name
         #[arg(long, value_name = "ID|NAME")]
@@ -46,18 +47,20 @@ pub enum Vm {
     },
     /// Get a version, and fetch only its differences from a version on this node
     ///
-    /// DEST appears, or is replaced, when the image is complete and verified. After an interruption, the same command resumes.
+    /// DEST appears, or is replaced, when the image is complete and verified. After an interruption, the same
+    /// command resumes.
     Get {
         /// Version: an id, at least 8 digits of one, or a name
         #[arg(value_name = "ID|NAME")]
         what: String,
         /// File to write, or a directory for it
         dest: PathBuf,
-        /// File with an earlier version; it must not change during the command [default: versions in the store, and DEST]
+        /// File with an earlier version; it must not change during the command [default: versions in the
+        /// store, and DEST]
         #[arg(long, value_name = "FILE")]
         from: Option<PathBuf>,
-        /// Overwrite the block device DEST, such as an LVM volume. After an interruption, the device is unusable
-        /// until the command is repeated
+        /// Overwrite the block device DEST, such as an LVM volume. After an interruption, the device is
+        /// unusable until the command is repeated
         #[arg(long, conflicts_with_all = ["from", "follow"])]
         device: bool,
         /// Keep running, and get every new version of the name
@@ -72,9 +75,9 @@ pub enum Vm {
     },
     /// Copy the memory of a running VM version by version, for live migration
     ///
-    /// IMAGE is the file that QEMU maps: -object memory-backend-file,id=ram,size=…,mem-path=IMAGE,share=on. Velo keeps a copy of it in the
-    /// directory for temporary files (TMPDIR). Other nodes follow with `velo vm get --follow`. A guest can continue only from a version that
-    /// was taken while it was paused.
+    /// IMAGE is the file that QEMU maps: -object memory-backend-file,id=ram,size=…,mem-path=IMAGE,share=on.
+    /// Velo keeps a copy of it in the directory for temporary files (TMPDIR). Other nodes follow with
+    /// `velo vm get --follow`. A guest can continue only from a version that was taken while it was paused.
     Watch {
         /// File that the VM maps as its memory
         image: PathBuf,
@@ -96,13 +99,15 @@ pub enum Vm {
     },
     /// Serve the memory of a guest that Firecracker resumes from a snapshot, before the memory has arrived
     ///
-    /// The command waits until Firecracker connects to SOCKET. Pages that the guest touches come first, and the rest follows. When all memory is
-    /// loaded, the guest no longer needs the command, and the command exits.
+    /// The command waits until Firecracker connects to SOCKET. Pages that the guest touches come first, and
+    /// the rest follows. When all memory is loaded, the guest no longer needs the command, and the command
+    /// exits.
     Serve {
         /// Memory file of the snapshot: an id, at least 8 digits of one, or a name
         #[arg(value_name = "ID|NAME")]
         what: String,
-        /// Socket to create, for `"mem_backend": {"backend_type": "Uffd", "backend_path": "SOCKET"}` in PUT /snapshot/load
+        /// Socket to create, for `"mem_backend": {"backend_type": "Uffd", "backend_path": "SOCKET"}` in PUT
+        /// /snapshot/load
         #[arg(long, value_name = "SOCKET")]
         uffd: PathBuf,
         /// Fill only the pages that the guest touches. The command runs as long as the guest

@@ -71,7 +71,8 @@ impl ObjectStores {
         Ok((store, path))
     }
 
-    /// Returns the S3 bucket and the key of a URL. If there is no [`Bucket`] for it, use [`ObjectStores::open`].
+    /// Returns the S3 bucket and the key of a URL. If there is no [`Bucket`] for it, use
+    /// [`ObjectStores::open`].
     pub(crate) fn bucket<'a>(&self, url: &'a str) -> Result<(Option<Arc<Bucket>>, &'a str), RemoteError> {
         if let Some((_, _, key)) = clouds::parse_url(url) {
             return Ok((None, key));

@@ -393,8 +393,8 @@ impl Directory {
         self.placement.of(key, &self.zone)
     }
 
-    /// Returns live members that hold or fetch this id: at most `max` plus [`MAX_EXTRA_RESULTS`]. If `pulling`, records
-    /// `requester` as fetching it.
+    /// Returns live members that hold or fetch this id: at most `max` plus [`MAX_EXTRA_RESULTS`]. If
+    /// `pulling`, records `requester` as fetching it.
     pub fn find(
         &mut self,
         now: Instant,

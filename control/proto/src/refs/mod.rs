@@ -16,8 +16,8 @@
 //! which any member can take the name over.
 //!
 //! **Deleted names.** A deletion is a record too, a tombstone, which does not count towards [`MAX_REFS`].
-//! After [`TOMBSTONE_LIFETIME_MS`] it expires on all nodes except its writer ([`Refs::expired_tombstones`]), and
-//! anti-entropy ignores it. If a member that was absent for longer reintroduces the name, the writer's
+//! After [`TOMBSTONE_LIFETIME_MS`] it expires on all nodes except its writer ([`Refs::expired_tombstones`]),
+//! and anti-entropy ignores it. If a member that was absent for longer reintroduces the name, the writer's
 //! tombstone wins at their next exchange. A recreated name starts in a higher epoch than any expired
 //! tombstone, so such a tombstone cannot delete it.
 
@@ -52,8 +52,8 @@ pub fn highest_number(now_ms: u64) -> u64 {
     now_ms.saturating_add(1000 * 365 * 24 * 3600 * 1000)
 }
 
-/// Returns the epoch of a new name. It is constant within each period of [`TOMBSTONE_LIFETIME_MS`], and increases
-/// between them.
+/// Returns the epoch of a new name. It is constant within each period of [`TOMBSTONE_LIFETIME_MS`], and
+/// increases between them.
 fn initial_epoch(now_ms: u64) -> u64 {
     (now_ms - now_ms % TOMBSTONE_LIFETIME_MS).max(1)
 }

@@ -138,8 +138,8 @@ pub trait Verbs: Send {
     /// is full.
     fn grant_lease(&mut self, qp: QueuePair, tag: u32, memory: &Buffer, len: u32) -> Option<Span>;
 
-    /// Revokes a lease. With [`LeaseMode::WholePool`], the peer must have ended it. Returns false if the send queue
-    /// is full.
+    /// Revokes a lease. With [`LeaseMode::WholePool`], the peer must have ended it. Returns false if the send
+    /// queue is full.
     fn revoke(&mut self, qp: QueuePair, tag: u32) -> bool;
 
     /// Submits all posted work to the device in batches.

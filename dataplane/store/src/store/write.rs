@@ -102,8 +102,8 @@ impl Store {
     ///
     /// # Errors
     /// [`StoreError::Mismatch`] if a file has other content, [`StoreError::SourceChanged`],
-    /// [`StoreError::Full`], [`StoreError::LostWrite`], [`StoreError::Io`]. Some of the other files may have been
-    /// kept.
+    /// [`StoreError::Full`], [`StoreError::LostWrite`], [`StoreError::Io`]. Some of the other files may have
+    /// been kept.
     pub fn register_in_place(&self, files: Vec<OfferedFile>) -> Result<Vec<BlobId>, StoreError> {
         self.0.in_place.register(files)
     }
