@@ -44,7 +44,7 @@ pub enum PlanDetail {
     /// Only the parts that need no network request.
     #[default]
     Local,
-    /// Also [`PlanView::size_bytes`].
+    /// Also [`PlanView::size_bytes`]. [`PlanView::builds`] then omits blobs without a usable chain.
     Size,
     /// Also [`PlanView::chain`].
     Chain,

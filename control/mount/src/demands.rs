@@ -37,6 +37,21 @@ pub(crate) struct Demands {
 struct Demand {
     job: JobId,
     checked_at: Instant,
+    /// Whether the job builds the blob from deltas. No piece is readable before such a job ends.
+    is_build: bool,
+    /// The last status check that found the build running.
+    building_at: Option<Instant>,
+}
+
+impl Demand {
+    fn checked(self, state: &JobState, now: Instant) -> Self {
+        let is_building = self.is_build && *state == JobState::Running;
+        Self { checked_at: now, building_at: is_building.then_some(now).or(self.building_at), ..self }
+    }
+
+    fn timeout_start(&self) -> Option<Instant> {
+        self.building_at.map(|checked_at| checked_at + POLL_INTERVAL)
+    }
 }
 
 impl Demands {
@@ -79,8 +94,7 @@ impl Demands {
                     if status.state == JobState::Waiting {
                         self.request_sources(demand.job);
                     }
-                    let checked_at = Instant::now();
-                    self.jobs.lock().insert(named.blob, Demand { checked_at, ..demand });
+                    self.jobs.lock().insert(named.blob, demand.checked(&status.state, Instant::now()));
                     return Ok(());
                 }
                 Some(JobStatus { state: JobState::Failed(error), .. }) => {
@@ -99,10 +113,19 @@ impl Demands {
             sizes: vec![Some(named.size_bytes)],
             ..Pull::default()
         };
-        let job = self.control.build(named.blob).map_or_else(|| client.pull(pull), Ok)?;
-        self.jobs.lock().insert(named.blob, Demand { job, checked_at: Instant::now() });
+        let build = self.control.build(named.blob);
+        let job = build.map_or_else(|| client.pull(pull), Ok)?;
+        self.jobs.lock().insert(
+            named.blob,
+            Demand { job, checked_at: Instant::now(), is_build: build.is_some(), building_at: None },
+        );
         self.request_sources(job);
         Ok(())
+    }
+
+    /// Returns the time from which read timeouts count, if a build of the blob has postponed it.
+    pub(crate) fn timeout_start(&self, blob: &BlobId) -> Option<Instant> {
+        self.jobs.lock().get(blob)?.timeout_start()
     }
 
     /// Stops tracking the job of a complete blob.
@@ -139,5 +162,21 @@ fn run_lookups(control: &dyn Control, requests: &Mutex<Receiver<JobId>>, sources
             Ok(found) => remember(sources, found),
             Err(error) => tracing::debug!(job, %error, "cannot request sources for a transfer"),
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_running_build_postpones_the_timeout() {
+        let start = Instant::now();
+        let later = start + Duration::from_secs(600);
+        let plain = Demand { job: 1, checked_at: start, is_build: false, building_at: None };
+        assert_eq!(plain.checked(&JobState::Running, later).timeout_start(), None);
+        let build = Demand { is_build: true, ..plain }.checked(&JobState::Running, start);
+        assert!(build.checked(&JobState::Running, later).timeout_start() > Some(later));
+        assert_eq!(build.checked(&JobState::Waiting, later).timeout_start(), build.timeout_start());
     }
 }

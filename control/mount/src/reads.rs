@@ -329,7 +329,13 @@ impl Shared {
             Err(ReadError::Transient(reason)) => read.last_error = Some(reason),
             Err(ReadError::Permanent(reason)) => return self.fail(inode, &range, &reason, callback),
         }
-        if Instant::now() >= deadline || self.stopping.load(Ordering::Acquire) {
+        if !read.is_retry
+            && let Some((named, _)) = self.locate(inode, &range)
+            && let Some(start) = self.demands.timeout_start(&named.blob)
+        {
+            read.deadline = deadline.max(start + self.timeout);
+        }
+        if Instant::now() >= read.deadline || self.stopping.load(Ordering::Acquire) {
             if !read.is_retry {
                 self.failures.lock().record(Instant::now(), inode, range.clone());
             }

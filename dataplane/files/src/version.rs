@@ -112,8 +112,8 @@ impl Version {
         Ok(Self { immutable: false, ..Self::stored(file, 0, base, Some(outboard))? })
     }
 
-    /// Whether a file contains this version. Skips holes that both have, and stops at the first difference.
-    /// `step` is as for [`Self::hashed`].
+    /// Whether a file contains this version. Stops at the first difference. Holes are hashed without
+    /// being read, because a hole in the base may be a lost extent. `step` is as for [`Self::hashed`].
     ///
     /// # Errors
     /// [`FileError::Read`] or [`FileError::Cancelled`].
@@ -132,13 +132,15 @@ impl Version {
         let data = data_ranges(file, size_bytes).map_err(FileError::read(FILE))?;
         // `Err(None)` means that the piece differs.
         let compare = |buffer: &mut [u8], index: u64| -> Result<(), Option<FileError>> {
-            if !(self.is_hole(index) && has_no_data(&data, pieces, index)) {
-                let value = hash_piece(file, pieces, index, buffer).map_err(FileError::read(FILE))?;
-                let expected =
-                    self.outboard.as_ref().map_or(blob.as_bytes(), |known| &known.values()[index as usize]);
-                if value != *expected {
-                    return Err(None);
-                }
+            let value = if pieces.count() > 1 && has_no_data(&data, pieces, index) {
+                hole_chaining_value(index, pieces.len(index))
+            } else {
+                hash_piece(file, pieces, index, buffer).map_err(FileError::read(FILE))?
+            };
+            let expected =
+                self.outboard.as_ref().map_or(blob.as_bytes(), |known| &known.values()[index as usize]);
+            if value != *expected {
+                return Err(None);
             }
             if step(pieces.len(index)) { Ok(()) } else { Err(Some(FileError::Cancelled)) }
         };

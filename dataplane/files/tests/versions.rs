@@ -170,19 +170,27 @@ fn sparse_images_stay_sparse_and_holes_are_not_read() {
 }
 
 #[test]
-fn a_version_is_recognised_without_reading_its_holes() {
-    let (size_bytes, data) = (64 << 30, noise(1, MIB));
+fn a_sparse_version_is_recognised_but_a_lost_extent_is_not() {
+    let (size_bytes, data) = (64 << 20, noise(1, MIB));
     let sparse = || {
         let file = tempfile::tempfile().expect("a file");
         file.set_len(size_bytes).expect("a hole");
         file.write_all_at(&data, 5 * MIB as u64).expect("free space");
         file
     };
-    // The chaining values of the holes are wrong, so hashing a hole would report a difference.
     let mut outboard = OutboardBuilder::new(size_bytes);
+    (0..64)
+        .filter(|index| *index != 5)
+        .for_each(|index| outboard.set(index, velo_object::hole_chaining_value(index, MIB as u64)));
     outboard.set(5, chaining_value(5, &data));
     let outboard = outboard.finish();
     let named = SizedBlob { blob: outboard.id(), size_bytes };
+    let damaged = sparse();
+    velo_files::extents::punch(&damaged, 5 * MIB as u64, MIB as u64).expect("a hole");
+    let version = Version::stored(damaged, 0, named, Some(outboard.clone())).expect("its own outboard");
+    let copy = file(&[]);
+    version.write_unverified(&copy, 2, &|_| true).expect("free space");
+    assert!(!version.matches_file(&copy, 2, &|_| true).expect("readable"), "a lost extent");
     let version = Version::stored(sparse(), 0, named, Some(outboard)).expect("its own outboard");
     let existing = sparse();
     assert!(version.matches_file(&existing, 2, &|_| true).expect("readable"));
@@ -190,7 +198,7 @@ fn a_version_is_recognised_without_reading_its_holes() {
     existing.write_all_at(b"x", 5 * MIB as u64 + 7).expect("free space");
     assert!(!version.matches_file(&existing, 2, &|_| true).expect("readable"));
     let existing = sparse();
-    existing.write_all_at(b"x", 40 << 30).expect("free space");
+    existing.write_all_at(b"x", 40 << 20).expect("free space");
     assert!(!version.matches_file(&existing, 2, &|_| true).expect("readable"), "data in a hole");
     existing.set_len(7).expect("shorter");
     assert!(!version.matches_file(&existing, 2, &|_| true).expect("readable"));

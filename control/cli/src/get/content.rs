@@ -2,20 +2,15 @@
 
 use std::collections::HashMap;
 use std::fs::File;
-use std::os::unix::fs::MetadataExt as _;
 use std::sync::Arc;
 
 use anyhow::{Context, bail};
-use velo_files::extents::data_ranges;
-use velo_object::PIECE_BYTES;
 use velo_object::{BlobId, Entry, ObjectId, ObjectKind, Tree};
-use velo_socket::check_current;
 use velo_socket::{Client, ClientError, ErrorCode};
 
 use super::copy::read_small;
 use super::fetch::{all_local, fetch};
 use super::source::Content;
-use super::source::VerifiedHoles;
 use super::source::{Damaged, MAX_REPAIRS};
 use crate::exit::{self, Failure};
 use crate::job::Limits;
@@ -30,26 +25,12 @@ const TABLE_BYTES: u64 = 4 << 30;
 pub fn find(velod: &mut Client, blob: BlobId) -> anyhow::Result<Option<Content>> {
     match velod.open(blob, false) {
         Ok((file, offset_bytes, size_bytes, true)) => {
-            let content = Content::new(Arc::new(File::from(file)), offset_bytes, size_bytes);
-            Ok(Some(Content { holes: verified_holes(velod, blob, &content).map(Arc::new), ..content }))
+            Ok(Some(Content::new(Arc::new(File::from(file)), offset_bytes, size_bytes)))
         }
         Ok(_) => Ok(None),
         Err(ClientError::Velod(error)) if error.code == ErrorCode::NotFound => Ok(None),
         Err(error) => Err(anyhow::Error::new(error).context(format!("cannot open {blob} in the store"))),
     }
-}
-
-/// Records the holes of a sparse stored file.
-fn verified_holes(velod: &mut Client, blob: BlobId, content: &Content) -> Option<VerifiedHoles> {
-    let metadata = content.file.metadata().ok()?;
-    if content.offset_bytes != 0 || metadata.blocks() * 512 + PIECE_BYTES > content.size_bytes {
-        return None;
-    }
-    let data = data_ranges(&content.file, content.size_bytes).ok()?;
-    // velod verifies a changed file when it is opened, so this detects any hole punched before `data` was
-    // read.
-    check_current(&content.file, Some(velod.open(blob, false).ok()?.0), &blob).ok()?;
-    Some(VerifiedHoles { data, outboard: velod.outboard(blob).ok()?? })
 }
 
 /// Like [`find`], but a blob that velod rejects as damaged counts as absent.

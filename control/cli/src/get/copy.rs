@@ -38,12 +38,7 @@ pub fn copy(
     }
     let is_whole_file = from.offset_bytes == 0 && from.file.metadata()?.len() == from.size_bytes;
     if is_whole_file && rustix::fs::ioctl_ficlone(to, &from.file).is_ok() {
-        return verify(
-            &Content { holes: from.holes.clone(), ..Content::of(to.try_clone()?)? },
-            blob,
-            interrupt,
-            step,
-        );
+        return verify(&Content::of(to.try_clone()?)?, blob, interrupt, step);
     }
     to.set_len(from.size_bytes)?;
     hash_and_write(from, blob, Some(to), interrupt, step)
@@ -91,13 +86,8 @@ fn hash_and_write(
     let piece = |buffer: &mut [u8], index: u64| {
         interrupt.check()?;
         if data.as_ref().is_some_and(|data| has_no_data(data, pieces, index)) {
-            let value = match &from.holes {
-                Some(holes) if has_no_data(&holes.data, pieces, index) => {
-                    holes.outboard.values()[index as usize]
-                }
-                _ => hole_chaining_value(index, pieces.len(index)),
-            };
-            return anyhow::Ok((index, value));
+            // A hole may be a lost extent, so it is hashed too.
+            return anyhow::Ok((index, hole_chaining_value(index, pieces.len(index))));
         }
         let (range, mut hasher) = (pieces.range(index), PieceHasher::new(pieces, index));
         for offset in range.clone().step_by(PART_BYTES) {
@@ -161,22 +151,15 @@ mod tests {
     }
 
     #[test]
-    fn only_verified_holes_skip_hashing() {
+    fn a_lost_extent_is_damage() {
         let file = tempfile::tempfile().unwrap();
         file.write_all_at(&[7; 2 << 20], 0).unwrap();
         let version = velo_files::Version::hashed(file.try_clone().unwrap(), 1, &|_| true).unwrap();
         velo_files::extents::punch(&file, 1 << 20, 1 << 20).unwrap();
-        let content = Content::of(file).unwrap();
-        // The hole replaces data, so the copy succeeds only if the hole is not hashed.
-        for (data_bytes, is_trusted) in [(1 << 20, true), (2 << 20, false)] {
-            let (data, outboard) =
-                (std::iter::once(0..data_bytes).collect(), version.outboard().unwrap().clone());
-            let holes = Some(crate::get::source::VerifiedHoles { data, outboard }.into());
-            assert_eq!(
-                copied(&Content { holes, ..content.clone() }, version.sized_blob().blob).is_ok(),
-                is_trusted
-            );
-        }
+        let (content, blob) = (Content::of(file.try_clone().unwrap()).unwrap(), version.sized_blob());
+        assert!(copied(&content, blob.blob).unwrap_err().is::<Damaged>());
+        let stored = velo_files::Version::stored(file, 0, blob, version.outboard().cloned()).unwrap();
+        assert!(!stored.matches_file(&content.file, 1, &|_| true).unwrap());
     }
 
     #[test]

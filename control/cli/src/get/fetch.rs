@@ -106,12 +106,8 @@ pub fn plan(node: &Node, id: ObjectId, detail: PlanDetail) -> PlanView {
 }
 
 /// Returns the blobs of `id` that the fetch service would build from deltas.
-pub fn builds(node: &Node, id: ObjectId) -> HashSet<BlobId> {
-    plan(node, id, PlanDetail::Local)
-        .builds
-        .iter()
-        .filter_map(|id| Some(id.parse::<ObjectId>().ok()?.blob))
-        .collect()
+pub fn builds(node: &Node, id: ObjectId, detail: PlanDetail) -> HashSet<BlobId> {
+    plan(node, id, detail).builds.iter().filter_map(|id| Some(id.parse::<ObjectId>().ok()?.blob)).collect()
 }
 
 /// Fetches content into the store, and waits for it.

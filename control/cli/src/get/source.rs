@@ -2,10 +2,9 @@
 
 use std::fmt;
 use std::fs::File;
-use std::ops::Range;
 use std::sync::Arc;
 
-use velo_object::{BlobId, Outboard};
+use velo_object::BlobId;
 
 use crate::exit::Failure;
 
@@ -15,20 +14,11 @@ pub struct Content {
     pub file: Arc<File>,
     pub offset_bytes: u64,
     pub size_bytes: u64,
-    pub holes: Option<Arc<VerifiedHoles>>,
-}
-
-/// The layout of a sparse file at a time when velod confirmed the file. Those holes need no hashing.
-#[derive(Debug)]
-pub struct VerifiedHoles {
-    /// The ranges that are not holes.
-    pub data: Vec<Range<u64>>,
-    pub outboard: Outboard,
 }
 
 impl Content {
     pub fn new(file: Arc<File>, offset_bytes: u64, size_bytes: u64) -> Self {
-        Self { file, offset_bytes, size_bytes, holes: None }
+        Self { file, offset_bytes, size_bytes }
     }
 
     /// Returns the complete file as a blob.

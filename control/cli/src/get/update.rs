@@ -137,7 +137,7 @@ impl<'a, 'g> Update<'a, 'g> {
         let builds = if keep == Keep::Nothing || fetch::tree_is_local(self.velod, selection.tree)? {
             HashSet::new()
         } else {
-            fetch::builds(self.get.node, id)
+            fetch::builds(self.get.node, id, velo_api::PlanDetail::Size)
         };
         self.traffic.jobs += builds.len() as u64;
         let (mut direct_blobs, mut direct, mut copied) = (HashSet::new(), Vec::new(), Vec::new());

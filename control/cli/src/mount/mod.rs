@@ -51,7 +51,7 @@ impl ControlClient {
         self.builds.get_or_init(|| {
             // Reads must not hang with the control service.
             let ((sender, receiver), node, content) = (mpsc::channel(), self.node.clone(), self.content);
-            std::thread::spawn(move || sender.send(get::builds(&node, content)));
+            std::thread::spawn(move || sender.send(get::builds(&node, content, velo_api::PlanDetail::Local)));
             receiver.recv_timeout(PLAN_TIMEOUT).unwrap_or_default()
         })
     }

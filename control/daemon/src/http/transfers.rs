@@ -157,8 +157,12 @@ pub(super) async fn plan(State(app): State<App>, Body(request): Body<PlanRequest
     let excluded: BTreeSet<BlobId> = request.exclude.iter().map(parse_blob).collect::<Result<_, _>>()?;
     let transfers = &app.services.transfers;
     let mut links = transfers.planner().links_to(id.blob).await?;
+    let mut builds = transfers.builds(id).await?;
+    if request.detail == PlanDetail::Size {
+        builds = transfers.planner().buildable(builds).await;
+    }
     let mut view = PlanView {
-        builds: transfers.builds(id).await?.iter().map(ToString::to_string).collect(),
+        builds: builds.iter().map(ToString::to_string).collect(),
         bases: links.iter().map(|link| link.base.to_string()).collect(),
         ..PlanView::default()
     };

@@ -11,11 +11,12 @@ use tokio::sync::Semaphore;
 use velo_files::{FileError, Version};
 use velo_object::{BlobId, Delta, Outboard, Pieces, SizedBlob};
 use velo_proto::versions::Chain;
+use velo_socket::{ErrorCode, Priority};
 
 use crate::keyed_lock::KeyedLock;
 use crate::velod::{Velod, VelodError};
 
-/// Maximum number of concurrent builds.
+/// Maximum number of concurrent builds for blocked readers, and of all other builds.
 const MAX_BUILDS: usize = 4;
 /// Maximum number of threads of one build.
 const MAX_THREADS: usize = 16;
@@ -34,6 +35,17 @@ pub(super) enum BuildError {
     WrongResult(BlobId),
 }
 
+impl BuildError {
+    /// Returns whether the chain may be damaged or invalid. Other errors, such as a full disk, are temporary.
+    pub(super) fn is_bad_data(&self) -> bool {
+        match self {
+            Self::Velod(VelodError::Refused(error)) => error.code == ErrorCode::Mismatch,
+            Self::Velod(_) | Self::Io(_) | Self::File(FileError::Write(_) | FileError::Cancelled) => false,
+            Self::File(_) | Self::WrongResult(_) => true,
+        }
+    }
+}
+
 /// Progress of the builds of one job. Their threads stop when it is dropped.
 #[derive(Debug, Default)]
 pub(super) struct BuildProgress {
@@ -47,25 +59,37 @@ pub(super) struct Builder {
     /// Lets concurrent jobs for one version share a build.
     targets: KeyedLock,
     permits: Semaphore,
+    /// Separate permits, so that readers do not wait for replication.
+    interactive_permits: Semaphore,
 }
 
 impl Builder {
     pub(super) fn new(velod: Velod, data_dir: PathBuf) -> Self {
-        Self { velod, data_dir, targets: KeyedLock::default(), permits: Semaphore::new(MAX_BUILDS) }
+        Self {
+            velod,
+            data_dir,
+            targets: KeyedLock::default(),
+            permits: Semaphore::new(MAX_BUILDS),
+            interactive_permits: Semaphore::new(MAX_BUILDS),
+        }
     }
 
     /// Stores the target of `chain` as cache. Returns false if it was already stored.
     pub(super) async fn build(
         &self,
         chain: &Chain,
+        priority: Priority,
         progress: &Arc<BuildProgress>,
     ) -> Result<bool, BuildError> {
         let target = chain.target();
+        let permits =
+            if priority == Priority::Interactive { &self.interactive_permits } else { &self.permits };
+        // The permit comes first: a queued build must not lock its target against a reader.
+        let _permit = permits.acquire().await;
         let _guard = self.targets.lock(&target.to_hex()).await;
         if self.velod.has(target).await? {
             return Ok(false);
         }
-        let _permit = self.permits.acquire().await;
         let version = self.open(chain).await?;
         let SizedBlob { blob, size_bytes } = version.sized_blob();
         if blob != target {
@@ -88,7 +112,10 @@ impl Builder {
             None => {
                 let (reader, writer) = io::pipe()?;
                 let write = blocking(move || write_stream(&version, writer, &step));
-                tokio::join!(self.velod.ingest_sized(size_bytes, reader.into()), write).0?
+                match tokio::join!(self.velod.ingest_sized(size_bytes, reader.into()), write) {
+                    (_, Err(error)) if error.is_bad_data() => return Err(error),
+                    (stored, _) => stored?,
+                }
             }
         };
         if stored.blob != target {
@@ -124,7 +151,7 @@ impl Builder {
     fn temporary_file(&self, size_bytes: u64) -> Option<File> {
         let space = rustix::fs::statvfs(&self.data_dir).ok()?;
         let fits = space.f_bavail.saturating_mul(space.f_frsize).saturating_sub(RESERVED_BYTES)
-            / MAX_BUILDS as u64
+            / (2 * MAX_BUILDS) as u64
             > size_bytes;
         fits.then(|| tempfile::tempfile_in(&self.data_dir).ok())?
     }

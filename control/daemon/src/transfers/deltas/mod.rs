@@ -5,6 +5,7 @@
 //! main job stops the auxiliary jobs and the builds.
 
 mod build;
+mod failures;
 mod plan;
 
 use std::collections::{HashMap, HashSet};
@@ -24,6 +25,7 @@ pub(super) use build::delta_sizes;
 pub(crate) use plan::{Plan, Planner};
 
 use self::build::{BuildProgress, Builder};
+use self::failures::Failures;
 use super::origin::{self, MAX_TABLE_BYTES};
 use super::request::{Destination, Fetch};
 use super::sources::SourceFinder;
@@ -37,8 +39,6 @@ const SOURCE_TIMEOUT: Duration = Duration::from_secs(2);
 const CONCURRENT_BLOBS: usize = 4;
 /// Attempts for one blob before the main job takes over.
 const MAX_ATTEMPTS: usize = 3;
-/// Failed fetches or repairs of a delta's chain after which a job no longer uses the delta.
-const MAX_FAILURES: u32 = 3;
 
 fn root(blob: BlobId) -> ObjectId {
     ObjectId { kind: ObjectKind::Blob, blob }
@@ -95,19 +95,20 @@ pub(super) struct DeltaJob {
     deltas: Arc<Deltas>,
     job: JobId,
     priority: Priority,
-    /// The latest status of each auxiliary job.
+    /// The latest status of each running auxiliary job.
     auxiliary: Mutex<HashMap<JobId, JobStatus>>,
+    /// The total of the auxiliary jobs that have ended.
+    finished: Mutex<Preparation>,
     builds: Arc<BuildProgress>,
-    /// The number of failures of each delta.
-    failures: Mutex<HashMap<BlobId, u32>>,
+    failures: Mutex<Failures>,
     /// Whether the main job is still deferred, and needs reports to stay so.
     is_deferred: AtomicBool,
 }
 
 impl DeltaJob {
     pub(super) fn new(deltas: Arc<Deltas>, job: JobId, priority: Priority) -> Self {
-        let (auxiliary, builds, failures, is_deferred) = Default::default();
-        Self { deltas, job, priority, auxiliary, builds, failures, is_deferred }
+        let (auxiliary, finished, builds, failures, is_deferred) = Default::default();
+        Self { deltas, job, priority, auxiliary, finished, builds, failures, is_deferred }
     }
 
     /// Builds the [`Deltas::candidates`] of a deferred job. Fails if the job has ended.
@@ -162,19 +163,10 @@ impl DeltaJob {
         if !self.is_deferred.load(Ordering::Relaxed) && !self.deltas.is_building(self.job) {
             return Ok(());
         }
-        let mut progress = Preparation {
-            total_bytes: self.builds.total_bytes.load(Ordering::Relaxed),
-            done_bytes: self.builds.done_bytes.load(Ordering::Relaxed),
-            ..Preparation::default()
-        };
-        for status in self.auxiliary.lock().values() {
-            progress.total_bytes += status.total_bytes;
-            progress.done_bytes += status.done_bytes;
-            progress.bad_pieces += status.bad_pieces;
-            for (node, bytes) in &status.sources {
-                *progress.sources.entry(*node).or_default() += bytes;
-            }
-        }
+        let mut progress = self.finished.lock().clone();
+        progress.total_bytes += self.builds.total_bytes.load(Ordering::Relaxed);
+        progress.done_bytes += self.builds.done_bytes.load(Ordering::Relaxed);
+        self.auxiliary.lock().values().for_each(|status| add_status(&mut progress, status));
         self.deltas.sources.pulls.set_auxiliary_bytes(self.job, progress.received_bytes());
         self.deltas.velod.report_preparation(self.job, progress).await
     }
@@ -193,49 +185,48 @@ impl DeltaJob {
         let Deltas { velod, planner, builder, building, .. } = &*self.deltas;
         let mut links = planner.links_to(target).await?;
         for _ in 0..MAX_ATTEMPTS {
-            links.retain(|link| {
-                self.failures.lock().get(&link.delta).is_none_or(|count| *count < MAX_FAILURES)
-            });
+            links.retain(|link| self.failures.lock().allows(link.delta, Instant::now()));
             if links.is_empty() {
                 break;
             }
             let Some(Plan { chain, missing, has_complete_copy, .. }) =
-                planner.plan(target, &links, None).await?
+                planner.plan(target, &links, None).await?.filter(Plan::should_build)
             else {
                 break;
             };
-            // A base that must be fetched first saves nothing.
-            if chain.links.is_empty() || (has_complete_copy && missing.contains(&chain.start)) {
-                break;
-            }
             building.lock().insert(self.job);
-            let mut penalty = 1;
+            let (mut is_invalid, mut prefers_complete_copy) = (false, false);
             if missing.is_empty() || self.fetch(missing.into_iter().map(root).collect()).await? {
                 self.report().await?;
-                match builder.build(&chain, &self.builds).await {
+                match builder.build(&chain, self.priority, &self.builds).await {
                     Ok(true) if chain.links.iter().any(|link| link.name != Name::Beside) => {
                         return velod.set_attribute(Attribute::Built, root(target), "deltas".into()).await;
                     }
                     Ok(_) => break,
                     Err(error) => {
-                        tracing::warn!(%error, %target, job = self.job, "cannot build a version from its deltas")
+                        tracing::warn!(%error, %target, job = self.job, "cannot build a version from its deltas");
+                        if error.is_bad_data() {
+                            // Damaged parts are fetched again. If all are intact, the chain is invalid.
+                            velod.verify(chain.blobs().collect()).await?;
+                            let stats = velod.stat(chain.blobs().collect()).await?;
+                            is_invalid =
+                                stats.iter().all(|stat| stat.as_ref().is_some_and(|stat| stat.complete));
+                        }
                     }
                 }
-                // Damaged parts are fetched again. If all are intact, another attempt would fail too.
-                velod.verify(chain.blobs().collect()).await?;
-                if velod
-                    .stat(chain.blobs().collect())
-                    .await?
-                    .iter()
-                    .all(|stat| stat.as_ref().is_some_and(|stat| stat.complete))
-                {
-                    penalty = MAX_FAILURES;
-                }
-            } else if has_complete_copy {
-                penalty = MAX_FAILURES;
+            } else {
+                prefers_complete_copy = has_complete_copy;
             }
+            let mut failures = self.failures.lock();
             for link in &chain.links {
-                *self.failures.lock().entry(link.delta).or_default() += penalty;
+                if is_invalid {
+                    failures.exclude(link.delta);
+                } else {
+                    failures.back_off(link.delta, Instant::now());
+                }
+            }
+            if prefers_complete_copy {
+                break;
             }
         }
         Ok(())
@@ -256,10 +247,21 @@ impl DeltaJob {
             match state {
                 JobState::Running => last_running = Instant::now(),
                 JobState::Waiting if last_running.elapsed() < SOURCE_TIMEOUT => {}
-                state => return Ok(state == JobState::Complete),
+                _ => break,
             }
         }
-        Ok(false)
+        let Some(status) = self.auxiliary.lock().remove(&job) else { return Ok(false) };
+        add_status(&mut self.finished.lock(), &status);
+        Ok(status.state == JobState::Complete)
+    }
+}
+
+fn add_status(progress: &mut Preparation, status: &JobStatus) {
+    progress.total_bytes += status.total_bytes;
+    progress.done_bytes += status.done_bytes;
+    progress.bad_pieces += status.bad_pieces;
+    for (node, bytes) in &status.sources {
+        *progress.sources.entry(*node).or_default() += bytes;
     }
 }
 

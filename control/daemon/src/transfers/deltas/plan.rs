@@ -5,6 +5,7 @@ use std::collections::{HashMap, HashSet};
 use std::convert::Infallible;
 use std::sync::Arc;
 
+use futures_util::{StreamExt as _, stream};
 use parking_lot::Mutex;
 use velo_object::BlobId;
 use velo_proto::messages::MAX_IDS;
@@ -14,8 +15,12 @@ use velo_socket::Attribute;
 
 use super::root;
 use crate::directory::{Holders, Purpose};
+use crate::peers::QUERY_TIMEOUT;
 use crate::transfers::round::FIRST_HOLDER_TIMEOUT;
 use crate::velod::{Velod, VelodError};
+
+/// Maximum number of concurrent searches of [`Planner::buildable`].
+const CONCURRENT_PLANS: usize = 32;
 
 /// Bytes to fetch for each available blob; 0 for a local one.
 type Costs = HashMap<BlobId, u64>;
@@ -34,6 +39,11 @@ pub(crate) struct Plan {
 }
 
 impl Plan {
+    /// Returns whether a build is better than a plain fetch. A base that must be fetched first saves nothing.
+    pub(super) fn should_build(&self) -> bool {
+        !(self.chain.links.is_empty() || (self.has_complete_copy && self.missing.contains(&self.chain.start)))
+    }
+
     fn cheapest(target: BlobId, links: &[Link], costs: &Costs) -> Option<Self> {
         let chain = cheapest(target, links, |blob| costs.get(blob).copied())?;
         Some(Self {
@@ -99,6 +109,26 @@ impl Planner {
             }
         }
         Ok(candidates)
+    }
+
+    /// Removes the candidates that have no usable chain. Those that cannot be planned in time remain.
+    pub(crate) async fn buildable(&self, mut candidates: Vec<BlobId>) -> Vec<BlobId> {
+        let unusable = Mutex::new(HashSet::new());
+        let check = |blob| {
+            let unusable = &unusable;
+            async move {
+                if let Ok(links) = self.links_to(blob).await
+                    && let Ok(plan) = self.plan(blob, &links, None).await
+                    && !plan.is_some_and(|plan| plan.should_build())
+                {
+                    unusable.lock().insert(blob);
+                }
+            }
+        };
+        let checks = stream::iter(candidates.clone()).for_each_concurrent(CONCURRENT_PLANS, check);
+        let _ = tokio::time::timeout(2 * QUERY_TIMEOUT, checks).await;
+        candidates.retain(|blob| !unusable.lock().contains(blob));
+        candidates
     }
 
     /// Returns the cheapest available chain over `links`. `have` is a version that the caller has in a file.
