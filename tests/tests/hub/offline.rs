@@ -148,3 +148,19 @@ fn a_filtered_import_checks_and_grants_only_the_selected_files() {
     assert_eq!(get(&cluster, "org/gated/resolve/main/README.md", "second"), "card");
     assert_eq!(get(&cluster, config, "second"), "502 ");
 }
+
+#[test]
+fn a_caller_who_regains_access_gets_listings_offline() {
+    let upstream = Hub::like_the_public_one();
+    upstream.set("models/org/gated", sample("secret", 0));
+    upstream.gate("models/org/gated", "first");
+    let mut cluster = cluster(&upstream, 1);
+    let tree = "api/models/org/gated/tree/main";
+    let listing = get(&cluster, tree, "first");
+    upstream.gate("models/org/gated", "second");
+    assert_eq!(get(&cluster, "org/gated/resolve/main/1.bin", "first"), "403 gatedrepo");
+    upstream.gate("models/org/gated", "first");
+    assert_eq!(get(&cluster, tree, "first"), listing);
+    go_offline(&upstream, &mut cluster);
+    assert_eq!(get(&cluster, tree, "first"), listing);
+}

@@ -13,7 +13,7 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 use velo_proto::readers::Key;
 
-use super::records::{FILE_PREFIX, REVOCATION_PREFIX, RecordStore, key};
+use super::records::{FILE_PREFIX, REVOCATION_PREFIX, RecordStore, key, timed_record};
 use super::{Repo, Upstream, View};
 use crate::now_ms;
 
@@ -104,7 +104,19 @@ impl RecordStore {
     }
 
     pub(super) async fn grant(self: &Arc<Self>, view: View<'_>, item: Item<'_>, response: impl Serialize) {
-        let record = serde_json::to_vec(&(now_ms(), response)).unwrap_or_default();
+        self.grant_at(now_ms(), view, item, response).await;
+    }
+
+    /// Records a grant from a cached permission. It gets the time of the hub's approval, so that a later
+    /// refusal on another node still ends it.
+    pub(super) async fn grant_at(
+        self: &Arc<Self>,
+        approved_ms: u64,
+        view: View<'_>,
+        item: Item<'_>,
+        response: impl Serialize,
+    ) {
+        let record = timed_record(approved_ms, response);
         self.set_right(view.hub, view.repo, Right::Sees, true).await;
         self.put(grant_key(view, item), record).await;
     }
@@ -112,7 +124,9 @@ impl RecordStore {
     /// The response in a grant that is newer than the caller's last refusal.
     pub(super) async fn granted<T: DeserializeOwned>(&self, view: View<'_>, item: Item<'_>) -> Option<T> {
         for hub in &callers(view.hub) {
-            let Some(record) = self.get(&grant_key(View { hub, ..view }, item)).await else { continue };
+            let Some(record) = self.get_newest(&grant_key(View { hub, ..view }, item)).await else {
+                continue;
+            };
             let revoked_ms = self.revoked_ms(&revocation_key(hub, view.repo)).await;
             if let Ok((granted_ms, response)) = serde_json::from_slice::<(u64, T)>(&record)
                 && granted_ms > revoked_ms

@@ -8,6 +8,7 @@ use futures_util::{StreamExt as _, stream};
 
 use super::access::Item;
 use super::head::{Head, head};
+use super::repo::has_dot_part;
 use super::{HubClient, HubError, HubFile, View};
 use crate::remote::{RemoteError, redact_urls_in, with_retries};
 
@@ -23,6 +24,9 @@ impl HubClient {
     /// The caller may not read it, or that cannot be checked.
     pub(crate) async fn file(&self, view: View<'_>, path: &str) -> Result<Option<HubFile>, HubError> {
         let open = self.is_open(view).await?;
+        if has_dot_part(path) {
+            return Ok(None);
+        }
         let tree = self.small_tree(view).await;
         let listed = tree.as_ref().map(|tree| tree.file(path).cloned());
         if tree.is_some_and(|tree| tree.has_folder(path)) {
@@ -49,7 +53,8 @@ impl HubClient {
         });
         let file = match self.files.get(name, Duration::MAX).filter(|_| open) {
             Some(file) => {
-                self.records.grant(view, Item::File(path), &*file).await;
+                let approved_ms = self.open.inserted_ms(view.cache_key(""));
+                self.records.grant_at(approved_ms, view, Item::File(path), &*file).await;
                 Some(HubFile::clone(&file))
             }
             None => {
@@ -110,7 +115,10 @@ impl HubClient {
             (path, file)
         });
         let mut checks = checks.buffer_unordered(PARALLEL_CHECKS);
+        let mut approved_ms = crate::now_ms();
         while let Some((path, file)) = checks.next().await {
+            approved_ms =
+                approved_ms.min(self.access_checks.inserted_ms(view.cache_key(&format!("path {path}"))));
             let reason = match file {
                 Ok(Some(_)) => continue,
                 Ok(None) => "the hub lists it, but it does not exist".to_owned(),
@@ -125,7 +133,7 @@ impl HubClient {
             unreadable.insert(path, reason);
         }
         if is_whole && unreadable.is_empty() {
-            self.records.grant(view, Item::AllFiles, ()).await;
+            self.records.grant_at(approved_ms, view, Item::AllFiles, ()).await;
         }
         Ok(unreadable)
     }

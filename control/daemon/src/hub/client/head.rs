@@ -4,7 +4,6 @@
 use reqwest::header::{ACCEPT_ENCODING, HeaderMap, HeaderValue, LOCATION, RANGE};
 use reqwest::{Method, Response, StatusCode};
 
-use super::repo::has_dot_part;
 use super::upstream::is_hex;
 use super::{HubError, HubFile, Upstream, View, urls};
 use crate::remote::{HttpFile, RemoteError, no_redirect_client, request_failed};
@@ -21,10 +20,8 @@ pub(super) enum Head {
     Missing,
 }
 
+/// `path` must have no `.` or `..` part, because the URL would then name another file.
 pub(super) async fn head(View { hub, repo, commit }: View<'_>, path: &str) -> Result<Head, HubError> {
-    if has_dot_part(path) {
-        return Ok(Head::Missing);
-    }
     let file = HttpFile::new(hub.file_url(repo, commit, path), hub.token.clone());
     let mut response = follow_redirects(hub, file.url()).await?;
     let status = response.status();

@@ -119,7 +119,7 @@ impl HubClient {
     }
 
     fn cached_tree(&self, view: View<'_>, folder: &str) -> Option<Arc<HubTree>> {
-        self.trees.get(view.cache_key(folder), Duration::MAX)
+        self.trees.get(view.cache_key(folder), self.time_since_denial(view))
     }
 
     /// The listing of the whole commit, if it is in memory or costs only one page.

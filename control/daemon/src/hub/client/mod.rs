@@ -87,6 +87,11 @@ impl<V: Clone, const MAX: usize> Cache<V, MAX> {
         self.0.lock().get(&key).map(|(since, _)| since.elapsed())
     }
 
+    /// Returns the wall-clock time at which an entry was inserted, or 0 if there is none.
+    fn inserted_ms(&self, key: blake3::Hash) -> u64 {
+        self.age(key).map_or(0, |age| crate::now_ms().saturating_sub(age.as_millis() as u64))
+    }
+
     fn insert(&self, key: blake3::Hash, value: V) {
         self.0.lock().insert(key, (Instant::now(), value));
     }
@@ -168,9 +173,11 @@ impl HubClient {
 
     /// Returns the maximum age of a cached permission, which must be newer than the caller's last refusal.
     fn max_permission_age(&self, view: View<'_>) -> Duration {
-        self.denials
-            .age(cache_key(view.hub, view.repo, ""))
-            .map_or(PERMISSION_TTL, |age| age.min(PERMISSION_TTL))
+        self.time_since_denial(view).min(PERMISSION_TTL)
+    }
+
+    fn time_since_denial(&self, view: View<'_>) -> Duration {
+        self.denials.age(cache_key(view.hub, view.repo, "")).unwrap_or(Duration::MAX)
     }
 
     /// Runs a request, and falls back to the stored response if the hub fails or is late.

@@ -9,6 +9,8 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::SystemTime;
 
 use parking_lot::Mutex;
+use serde::Serialize;
+use serde::de::IgnoredAny;
 use velo_object::NodeId;
 use velo_proto::hub::{HubRequest, HubResponse};
 use velo_proto::messages::{PeerRequest, PeerResponse};
@@ -51,6 +53,11 @@ pub(crate) struct RecordStore {
 pub(super) fn key(hub: &Upstream, repo: &Repo, subject: &str) -> Key {
     let text = format!("{}\n{}/{}\n{subject}", hub.endpoint, repo.kind, repo.name);
     *blake3::hash(text.as_bytes()).as_bytes()
+}
+
+/// Encodes a record whose copies can differ between nodes, for [`RecordStore::get_newest`].
+pub(super) fn timed_record(time_ms: u64, value: impl Serialize) -> Vec<u8> {
+    serde_json::to_vec(&(time_ms, value)).unwrap_or_default()
 }
 
 impl RecordStore {
@@ -138,13 +145,29 @@ impl RecordStore {
         tokio::task::spawn_blocking(read).await.ok()?
     }
 
-    /// Fetches a record from another member, and stores it locally.
-    async fn fetch(&self, node: NodeId, key: &Key) -> Option<Vec<u8>> {
+    async fn get_remote(&self, node: NodeId, key: &Key) -> Option<Vec<u8>> {
         let response =
             self.peers.request(node, &PeerRequest::Hub(HubRequest::GetCached(*key)), QUERY_TIMEOUT).await;
         let Ok(PeerResponse::Hub(HubResponse::Cached(Some(value)))) = response else { return None };
+        Some(value)
+    }
+
+    /// Fetches a record from another member, and stores it locally.
+    async fn fetch(&self, node: NodeId, key: &Key) -> Option<Vec<u8>> {
+        let value = self.get_remote(node, key).await?;
         self.put_local(key, value.clone()).await;
         Some(value)
+    }
+
+    /// Returns the newest copy of a [`timed_record`] on this node and the witnesses, and stores it locally.
+    pub(super) async fn get_newest(&self, key: &Key) -> Option<Vec<u8>> {
+        let remote = self.witnesses(key).into_iter().map(|node| self.get_remote(node, key));
+        let mut copies = futures_util::future::join_all(remote).await;
+        copies.push(self.get_local(key).await);
+        let time_ms = |copy: &Vec<u8>| Some(serde_json::from_slice::<(u64, IgnoredAny)>(copy).ok()?.0);
+        let newest = copies.into_iter().flatten().max_by_key(time_ms)?;
+        self.put_local(key, newest.clone()).await;
+        Some(newest)
     }
 
     /// Returns the time of a revocation, or 0. The witnesses may know a later refusal than this node.
@@ -242,6 +265,18 @@ mod tests {
             store.put_local(&key, time_ms.to_le_bytes().to_vec()).await;
         }
         assert_eq!(local.revoked_ms(&key).await, 30);
+    }
+
+    #[tokio::test]
+    async fn the_newest_copy_of_a_timed_record_wins() {
+        let (nodes, _net) = crate::tests::cluster(2, None).await;
+        let [local, witness] =
+            [0, 1].map(|index| RecordStore::new(Arc::clone(&nodes[index].services.cluster)));
+        for (key, older, newer) in [([1; 32], &local, &witness), ([2; 32], &witness, &local)] {
+            older.put_local(&key, timed_record(9, "old")).await;
+            newer.put_local(&key, timed_record(10, "new")).await;
+            assert_eq!(local.get_newest(&key).await, Some(timed_record(10, "new")));
+        }
     }
 
     #[test]

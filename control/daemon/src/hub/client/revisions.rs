@@ -1,7 +1,7 @@
 //! Resolves branches and tags to commits, and finds out whether a repository is gated.
 
 use super::access::{Item, Right};
-use super::records::key;
+use super::records::{key, timed_record};
 use super::{
     HubClient, HubError, Repo, ResolvedPath, Revision, RevisionPath, Upstream, View, cache_key, is_commit,
     selects_fields,
@@ -96,7 +96,9 @@ impl HubClient {
         let (records, commit) = (&self.records, found.commit.as_str());
         records.put(key(hub, repo, &record(commit, query)), found.json.to_vec()).await;
         if revision != commit {
-            records.put(key(hub, repo, &format!("commit {revision}")), commit.into()).await;
+            records
+                .put(key(hub, repo, &format!("commit {revision}")), timed_record(crate::now_ms(), commit))
+                .await;
             // Releases up to 0.14 read this record.
             records.put(key(hub, repo, &record(revision, query)), found.json.to_vec()).await;
             self.commits.insert(cache_key(hub, repo, revision), commit.to_owned());
@@ -126,9 +128,11 @@ impl HubClient {
         }
         let commit = match is_commit(revision) {
             true => Some(revision.into()),
-            false => records.get(&key(hub, repo, &format!("commit {revision}"))).await,
+            false => {
+                let stored = records.get_newest(&key(hub, repo, &format!("commit {revision}"))).await;
+                stored.and_then(|stored| Some(serde_json::from_slice::<(u64, String)>(&stored).ok()?.1))
+            }
         };
-        let commit = commit.and_then(|commit| String::from_utf8(commit).ok());
         // Releases up to 0.14 store a description only under the requested name, which is usually `main`.
         let names = match &commit {
             Some(commit) => vec![commit.as_str(), "main"],
@@ -185,10 +189,25 @@ impl HubClient {
             match self.brief(hub, repo, revision).await {
                 Ok(description) => return Ok(found(description.commit)),
                 Err(error) if error.is_missing_revision() => _ = missing.get_or_insert(error),
+                Err(error) if error.is_unavailable() && !error.is_rate_limit() => {
+                    return self.find_stored(hub, repo, revision_path).await.ok_or(error);
+                }
                 Err(error) => return Err(error),
             }
         }
         Err(missing.unwrap_or_else(|| RemoteError::NotFound(hub.endpoint.clone()).into()))
+    }
+
+    /// Resolves the first split whose revision has a stored description.
+    async fn find_stored(&self, hub: &Upstream, repo: &Repo, splits: &RevisionPath) -> Option<ResolvedPath> {
+        for (revision, path) in &splits.0 {
+            if let Some(Revision { commit, .. }) =
+                self.stored_revision(hub, repo, revision, brief_query(repo)).await
+            {
+                return Some(ResolvedPath { revision: revision.clone(), commit, path: path.clone() });
+            }
+        }
+        None
     }
 
     /// Whether the caller may read every file, because it sees the repository and there is no gate.
