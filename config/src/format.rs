@@ -82,16 +82,16 @@ impl Paths {
             return Ok(());
         }
         let path = self.format();
-        let new = path.with_extension("new");
-        let written = || {
-            let mut file = File::create(&new)?;
+        let temp_path = path.with_extension("new");
+        let write_file = || {
+            let mut file = File::create(&temp_path)?;
             writeln!(file, "{FORMAT}\n{RELEASE}")?;
             file.sync_all()?;
-            fs::rename(&new, &path)?;
+            fs::rename(&temp_path, &path)?;
             // The directory may be writable but not readable.
             File::open(self.data_dir()).map_or(Ok(()), |dir| dir.sync_all())
         };
-        written().map_err(|source| FormatError::Io { path: path.clone(), source })
+        write_file().map_err(|source| FormatError::Io { path: path.clone(), source })
     }
 
     fn known_format(&self) -> Result<Option<u32>, FormatError> {
@@ -99,7 +99,7 @@ impl Paths {
             Some((found, writer)) if found > FORMAT => {
                 Err(FormatError::Newer { dir: self.data_dir().to_owned(), found, writer })
             }
-            known => Ok(known.map(|(number, _)| number)),
+            supported => Ok(supported.map(|(number, _)| number)),
         }
     }
 }
@@ -109,19 +109,19 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_directory_of_a_later_release_is_refused_and_stays_as_it_is() {
+    fn newer_format_is_rejected_without_changes() {
         let dir = tempfile::tempdir().expect("a directory");
         let paths = Paths::new(dir.path().to_owned());
         paths.check_format().expect("release 0.1.0 wrote no mark");
-        assert!(!paths.format().exists(), "to look changes nothing");
+        assert!(!paths.format().exists(), "checking must not create the file");
         paths.mark_format().expect("marked");
         assert_eq!(fs::read_to_string(paths.format()).expect("a mark"), format!("{FORMAT}\n{RELEASE}\n"));
         paths.mark_format().expect("marked already");
 
         let later = format!("{}\n9.8.7\n", FORMAT + 1);
         fs::write(paths.format(), &later).expect("written");
-        for refused in [paths.check_format(), paths.mark_format()] {
-            let message = refused.expect_err("a later release wrote it").to_string();
+        for result in [paths.check_format(), paths.mark_format()] {
+            let message = result.expect_err("a later release wrote it").to_string();
             assert!(message.contains("start Velo 9.8.7 or later") && message.contains(RELEASE), "{message}");
         }
         assert_eq!(fs::read_to_string(paths.format()).expect("a mark"), later);

@@ -374,7 +374,7 @@ pub struct Hub {
     pub upstream: String,
     /// Time for which the commit of a branch is cached.
     pub revalidate_s: u64,
-    /// The organisation under which the names of the cluster are repositories; empty for none.
+    /// Hub organisation that exposes the cluster's names as repositories, or empty to disable this.
     pub names_prefix: String,
     /// The token that clients need for these repositories.
     pub names_key: String,
@@ -471,13 +471,13 @@ impl Config {
     /// Returns the directories for new content, in the order of `store.dirs`. The store uses a subdirectory
     /// of each, so that `store.dirs` can list mount points.
     pub fn content_dirs(&self) -> Vec<PathBuf> {
-        let own = self.paths().store_dir();
-        let within =
-            |dir: &PathBuf| if *dir == self.node.data_dir { own.clone() } else { dir.join("velo-store") };
+        let store_dir = self.paths().store_dir();
+        let content_dir =
+            |dir: &PathBuf| if *dir == self.node.data_dir { store_dir.clone() } else { dir.join("velo-store") };
         if self.store.dirs.is_empty() {
-            vec![own.clone()]
+            vec![store_dir.clone()]
         } else {
-            self.store.dirs.iter().map(within).collect()
+            self.store.dirs.iter().map(content_dir).collect()
         }
     }
 

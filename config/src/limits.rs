@@ -39,21 +39,21 @@ pub(crate) fn check(config: &Config, locations: &Locations) -> Result<(), Config
     let fail = |key: &'static str, expected: String, actual: String| {
         Err(ConfigError::Limit { key, expected, actual, location: locations.of(key) })
     };
-    let within = |key: &'static str, value: u64, range: RangeInclusive<u64>| {
+    let check_range = |key: &'static str, value: u64, range: RangeInclusive<u64>| {
         if range.contains(&value) {
             return Ok(());
         }
         fail(key, format!("between {} and {}", range.start(), range.end()), value.to_string())
     };
-    let size = |key: &'static str, value: Bytes, range: RangeInclusive<u64>| {
+    let check_size = |key: &'static str, value: Bytes, range: RangeInclusive<u64>| {
         if range.contains(&value.0) {
             return Ok(());
         }
         fail(key, format!("between {} and {}", Bytes(*range.start()), Bytes(*range.end())), value.to_string())
     };
-    let count = |key: &'static str, value: Count, range: RangeInclusive<u64>| match value {
+    let check_count = |key: &'static str, value: Count, range: RangeInclusive<u64>| match value {
         Count::Auto => Ok(()),
-        Count::Fixed(n) => within(key, n, range),
+        Count::Fixed(n) => check_range(key, n, range),
     };
 
     for (key, text) in [("node.name", &node.name), ("node.zone", &node.zone)] {
@@ -85,12 +85,12 @@ pub(crate) fn check(config: &Config, locations: &Locations) -> Result<(), Config
         let expected = format!("at most {MAX_HOST_NAMES} host names, without ports");
         return fail("http.names", expected, format!("{:?}", http.names));
     }
-    for (at, named) in net.fabrics.iter().enumerate() {
-        if net.fabrics[..at].contains(named) {
+    for (at, listed_fabric) in net.fabrics.iter().enumerate() {
+        if net.fabrics[..at].contains(listed_fabric) {
             return fail(
                 "net.fabrics",
                 "a list of different fabrics".into(),
-                format!("with `{named}` twice"),
+                format!("with `{listed_fabric}` twice"),
             );
         }
     }
@@ -108,10 +108,10 @@ pub(crate) fn check(config: &Config, locations: &Locations) -> Result<(), Config
             return fail(key, format!("0 or between {MIN_RATE} and {MAX_RATE}"), rate.to_string());
         }
     }
-    within("net.limits.upload_slots", limits.upload_slots.into(), 0..=65_536)?;
-    within("replication.repair_after_s", replication.repair_after_s, 0..=604_800)?;
-    within("repositories.ack_timeout_s", repositories.ack_timeout_s, 1..=600)?;
-    within("repositories.failover_after_s", repositories.failover_after_s, 0..=86_400)?;
+    check_range("net.limits.upload_slots", limits.upload_slots.into(), 0..=65_536)?;
+    check_range("replication.repair_after_s", replication.repair_after_s, 0..=604_800)?;
+    check_range("repositories.ack_timeout_s", repositories.ack_timeout_s, 1..=600)?;
+    check_range("repositories.failover_after_s", repositories.failover_after_s, 0..=86_400)?;
     let is_url = |url: &String| url.starts_with("http://") || url.starts_with("https://");
     // Errors do not quote URLs, which may contain passwords.
     if !repositories.etcd.iter().all(is_url) {
@@ -119,17 +119,17 @@ pub(crate) fn check(config: &Config, locations: &Locations) -> Result<(), Config
         return fail("repositories.etcd", expected, "a list with other values".into());
     }
     if repositories.etcd_user.is_empty() && !repositories.etcd_password.is_empty() {
-        return fail("repositories.etcd_user", "the name of the password's user".into(), "empty".into());
+        return fail("repositories.etcd_user", "set together with repositories.etcd_password".into(), "empty".into());
     }
-    count("fabric.udp.workers", fabric.udp.workers, 1..=MAX_PACKET_WORKERS)?;
-    within("fabric.udp.busy_poll_us", fabric.udp.busy_poll_us.into(), 0..=10_000)?;
+    check_count("fabric.udp.workers", fabric.udp.workers, 1..=MAX_PACKET_WORKERS)?;
+    check_range("fabric.udp.busy_poll_us", fabric.udp.busy_poll_us.into(), 0..=10_000)?;
     if fabric.xdp.interface.len() > INTERFACE_BYTES {
         let expected = format!("the name of an interface: at most {INTERFACE_BYTES} bytes");
         return fail("fabric.xdp.interface", expected, format!("{:?}", fabric.xdp.interface));
     }
-    within("fabric.xdp.port", fabric.xdp.port.into(), 1..=65_535)?;
-    count("fabric.dpdk.queues", fabric.dpdk.queues, 1..=MAX_PACKET_WORKERS)?;
-    within("fabric.dpdk.port", fabric.dpdk.port.into(), 1..=65_535)?;
+    check_range("fabric.xdp.port", fabric.xdp.port.into(), 1..=65_535)?;
+    check_count("fabric.dpdk.queues", fabric.dpdk.queues, 1..=MAX_PACKET_WORKERS)?;
+    check_range("fabric.dpdk.port", fabric.dpdk.port.into(), 1..=65_535)?;
     if fabric.dpdk.eal.len() > MAX_EAL || fabric.dpdk.eal.iter().any(|word| word.contains('\0')) {
         let expected = format!("at most {MAX_EAL} words without zero bytes");
         return fail("fabric.dpdk.eal", expected, format!("a list of {}", fabric.dpdk.eal.len()));
@@ -138,10 +138,10 @@ pub(crate) fn check(config: &Config, locations: &Locations) -> Result<(), Config
         let expected = "this node's address on the network of `fabric.dpdk.device`".into();
         return fail("fabric.dpdk.address", expected, "empty".into());
     }
-    if let (Some(own), Some(gateway)) = (fabric.dpdk.address, fabric.dpdk.gateway)
-        && own.address.is_ipv4() != gateway.is_ipv4()
+    if let (Some(subnet), Some(gateway)) = (fabric.dpdk.address, fabric.dpdk.gateway)
+        && subnet.address.is_ipv4() != gateway.is_ipv4()
     {
-        let expected = format!("of the same kind as the address {own}");
+        let expected = format!("of the same kind as the address {subnet}");
         return fail("fabric.dpdk.gateway", expected, gateway.to_string());
     }
     let rdma = &fabric.rdma;
@@ -153,11 +153,11 @@ pub(crate) fn check(config: &Config, locations: &Locations) -> Result<(), Config
         let expected = format!("at most {MAX_RDMA_DEVICES} names such as `mlx5_0` or `mlx5_0:2`");
         return fail("fabric.rdma.devices", expected, format!("{:?}", rdma.devices));
     }
-    within("fabric.rdma.lease_ms", rdma.lease_ms, 100..=600_000)?;
-    size("fabric.rdma.lent_per_peer", rdma.lent_per_peer, 1 << 20..=1 << 40)?;
-    within("net.streams_per_peer", net.streams_per_peer.into(), 1..=64)?;
-    within("net.stall_timeout_ms", net.stall_timeout_ms, 100..=600_000)?;
-    within("net.max_sessions", net.max_sessions.into(), 1..=65_536)?;
+    check_range("fabric.rdma.lease_ms", rdma.lease_ms, 100..=600_000)?;
+    check_size("fabric.rdma.lent_per_peer", rdma.lent_per_peer, 1 << 20..=1 << 40)?;
+    check_range("net.streams_per_peer", net.streams_per_peer.into(), 1..=64)?;
+    check_range("net.stall_timeout_ms", net.stall_timeout_ms, 100..=600_000)?;
+    check_range("net.max_sessions", net.max_sessions.into(), 1..=65_536)?;
     if store.dirs.len() > MAX_STORE_DIRS {
         return fail(
             "store.dirs",
@@ -178,16 +178,16 @@ pub(crate) fn check(config: &Config, locations: &Locations) -> Result<(), Config
         }
     }
     if store.capacity.0 != 0 {
-        size("store.capacity", store.capacity, 1 << 20..=1 << 60)?;
+        check_size("store.capacity", store.capacity, 1 << 20..=1 << 60)?;
     }
     if store.hot_memory.0 != 0 {
-        size("store.hot_memory", store.hot_memory, 1 << 20..=1 << 40)?;
+        check_size("store.hot_memory", store.hot_memory, 1 << 20..=1 << 40)?;
     }
-    count("dataplane.workers", dataplane.workers, 1..=256)?;
-    count("dataplane.verify_threads", dataplane.verify_threads, 1..=256)?;
-    size("dataplane.memory", dataplane.memory, 32 << 20..=1 << 40)?;
-    let kinds = ["file:///", "s3://", "gs://", "az://", "https://", "http://"];
-    let rest = kinds.iter().find_map(|kind| origin.url.strip_prefix(kind));
+    check_count("dataplane.workers", dataplane.workers, 1..=256)?;
+    check_count("dataplane.verify_threads", dataplane.verify_threads, 1..=256)?;
+    check_size("dataplane.memory", dataplane.memory, 32 << 20..=1 << 40)?;
+    let schemes = ["file:///", "s3://", "gs://", "az://", "https://", "http://"];
+    let rest = schemes.iter().find_map(|scheme| origin.url.strip_prefix(scheme));
     if !origin.url.is_empty() && rest.is_none_or(str::is_empty) {
         let expected = "empty, s3://BUCKET/PREFIX, gs://BUCKET/PREFIX, az://CONTAINER/PREFIX, https://HOST/PATH or file:///FOLDER".into();
         return fail("origin.url", expected, "something else".into());
@@ -195,10 +195,10 @@ pub(crate) fn check(config: &Config, locations: &Locations) -> Result<(), Config
     if !cache.url.is_empty() && !cache.url.starts_with("redis://") && !cache.url.starts_with("rediss://") {
         return fail("cache.url", "empty, redis://HOST or rediss://HOST".into(), "something else".into());
     }
-    size("cache.limit", cache.limit, 1 << 10..=64 << 20)?;
-    within("cache.deadline_ms", cache.deadline_ms, 1..=10_000)?;
+    check_size("cache.limit", cache.limit, 1 << 10..=64 << 20)?;
+    check_range("cache.deadline_ms", cache.deadline_ms, 1..=10_000)?;
     if cache.expire_s != 0 {
-        within("cache.expire_s", cache.expire_s, 60..=31_536_000)?;
+        check_range("cache.expire_s", cache.expire_s, 60..=31_536_000)?;
     }
     if !hub.upstream.is_empty()
         && !hub.upstream.starts_with("https://")
@@ -206,10 +206,10 @@ pub(crate) fn check(config: &Config, locations: &Locations) -> Result<(), Config
     {
         return fail("hub.upstream", "empty or the URL of a hub".into(), "something else".into());
     }
-    within("hub.revalidate_s", hub.revalidate_s, 0..=86_400)?;
+    check_range("hub.revalidate_s", hub.revalidate_s, 0..=86_400)?;
     if !hub.names_prefix.is_empty() {
         let is_word = |word: &str| !word.is_empty() && word.bytes().all(|byte| byte.is_ascii_alphanumeric());
-        // These words begin other routes of the hub.
+        // Reserved, because other hub routes start with these segments.
         let routes = [
             "api",
             "models",
@@ -235,7 +235,7 @@ pub(crate) fn check(config: &Config, locations: &Locations) -> Result<(), Config
             return fail("hub.names_key", expected, format!("empty, with hub.listen = \"{listen}\""));
         }
     }
-    within("s3.revalidate_s", s3.revalidate_s, 0..=86_400)?;
+    check_range("s3.revalidate_s", s3.revalidate_s, 0..=86_400)?;
     if s3.access_key.is_empty() != s3.secret_key.is_empty() {
         let expected = "set together with s3.secret_key".into();
         return fail("s3.access_key", expected, "only one of them".into());

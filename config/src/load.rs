@@ -58,20 +58,20 @@ impl Config {
 /// `~/.config` (not for root), then `/etc/velo/velo.toml`.
 pub fn default_file(env: impl Fn(&str) -> Option<String>) -> Option<PathBuf> {
     let base = env("XDG_CONFIG_HOME").filter(|s| !s.is_empty()).map(PathBuf::from);
-    let own = base.or_else(|| env("HOME").map(|home| Path::new(&home).join(".config")));
-    let own = own.filter(|_| !rustix::process::geteuid().is_root()).map(|base| base.join("velo/velo.toml"));
-    own.into_iter().chain([PathBuf::from("/etc/velo/velo.toml")]).find(|path| path.exists())
+    let user_config = base.or_else(|| env("HOME").map(|home| Path::new(&home).join(".config")));
+    let user_config = user_config.filter(|_| !rustix::process::geteuid().is_root()).map(|base| base.join("velo/velo.toml"));
+    user_config.into_iter().chain([PathBuf::from("/etc/velo/velo.toml")]).find(|path| path.exists())
 }
 
 fn default_data_dir(env: &BTreeMap<String, String>) -> Option<PathBuf> {
-    let set = |name: &str| env.get(name).filter(|value| !value.is_empty());
-    if let Some(base) = set("XDG_DATA_HOME") {
+    let non_empty_var = |name: &str| env.get(name).filter(|value| !value.is_empty());
+    if let Some(base) = non_empty_var("XDG_DATA_HOME") {
         return Some(Path::new(base).join("velo"));
     }
     if rustix::process::geteuid().is_root() {
         return Some(PathBuf::from("/var/lib/velo"));
     }
-    set("HOME").map(|home| Path::new(home).join(".local/share/velo"))
+    non_empty_var("HOME").map(|home| Path::new(home).join(".local/share/velo"))
 }
 
 fn read(path: &Path) -> Result<String, ConfigError> {
@@ -142,25 +142,25 @@ impl Merge {
 
     fn environment(&mut self, env: &BTreeMap<String, String>) -> Result<(), ConfigError> {
         for (name, value) in env {
-            let ours = !IGNORED_VARIABLES.contains(&name.as_str());
-            let Some(rest) = name.strip_prefix("VELO_").filter(|_| ours) else { continue };
+            let is_config_variable = !IGNORED_VARIABLES.contains(&name.as_str());
+            let Some(rest) = name.strip_prefix("VELO_").filter(|_| is_config_variable) else { continue };
             let rest = rest.to_ascii_lowercase();
             let location = Location::Environment(name.clone());
-            let known = self.defaults.keys().find(|key| key.replace('.', "_") == rest).cloned();
-            if let Some(key) = known {
+            let known_key = self.defaults.keys().find(|key| key.replace('.', "_") == rest).cloned();
+            if let Some(key) = known_key {
                 self.text(&key, value, location)?;
                 continue;
             }
-            let within = |section: &&String| {
+            let is_in_section = |section: &&String| {
                 rest.strip_prefix(&section.replace('.', "_")).is_some_and(|key| key.starts_with('_'))
             };
-            if let Some(section) = self.sections.iter().filter(within).max_by_key(|section| section.len()) {
+            if let Some(section) = self.sections.iter().filter(is_in_section).max_by_key(|section| section.len()) {
                 return Err(self.unknown(&dotted(section, &rest[section.len() + 1..]), location));
             }
             // A known key in an unknown section is a typing error. Other variables may belong to flags or
             // other programs.
             if let Some((section, key)) = rest.split_once('_')
-                && self.defaults.keys().any(|known| known.ends_with(&format!(".{key}")))
+                && self.defaults.keys().any(|known_key| known_key.ends_with(&format!(".{key}")))
             {
                 return Err(self.unknown(section, location));
             }
@@ -172,39 +172,39 @@ impl Merge {
     /// section.
     fn unknown(&self, name: &str, location: Location) -> ConfigError {
         let (section, key) = name.rsplit_once('.').unwrap_or(("", name));
-        let all =
-            self.defaults.keys().chain(&self.sections).filter(|known| known.ends_with(&format!(".{key}")));
+        let candidates =
+            self.defaults.keys().chain(&self.sections).filter(|known_key| known_key.ends_with(&format!(".{key}")));
         // Prefer the least deeply nested match.
-        let same_key = all.min_by_key(|known| known.matches('.').count());
+        let same_key = candidates.min_by_key(|known_key| known_key.matches('.').count());
         let similar = || {
-            let all = self.defaults.keys().chain(&self.sections);
-            if !section.is_empty() && !self.sections.iter().any(|known| known == section) {
+            let candidates = self.defaults.keys().chain(&self.sections);
+            if !section.is_empty() && !self.sections.iter().any(|known_key| known_key == section) {
                 return nearest(name, self.defaults.keys().map(String::as_str))
                     .unwrap_or_default()
                     .to_owned();
             }
-            let keys = all.filter_map(|known| match section {
-                "" => (!known.contains('.')).then_some(known.as_str()),
-                _ => known.strip_prefix(section)?.strip_prefix('.'),
+            let keys = candidates.filter_map(|known_key| match section {
+                "" => (!known_key.contains('.')).then_some(known_key.as_str()),
+                _ => known_key.strip_prefix(section)?.strip_prefix('.'),
             });
             dotted(section, nearest(key, keys).unwrap_or_default())
         };
-        let near = same_key.cloned().unwrap_or_else(similar);
-        ConfigError::UnknownKey { key: name.to_owned(), nearest: near, location }
+        let suggestion = same_key.cloned().unwrap_or_else(similar);
+        ConfigError::UnknownKey { key: name.to_owned(), nearest: suggestion, location }
     }
 
     /// Parses `text` as the type of the key's default, and merges it.
     fn text(&mut self, key: &str, text: &str, location: Location) -> Result<(), ConfigError> {
         let Some(default) = self.defaults.get(key) else { return Err(self.unknown(key, location)) };
-        let bad =
+        let invalid =
             |message: String| ConfigError::Value { key: key.into(), message, location: location.clone() };
         let value = match default {
             Value::Boolean(_) => Value::Boolean(
                 crate::value::parse_bool(text)
-                    .ok_or_else(|| bad(format!("`{text}` is neither true nor false")))?,
+                    .ok_or_else(|| invalid(format!("`{text}` is neither true nor false")))?,
             ),
             Value::Integer(_) => {
-                Value::Integer(text.parse().map_err(|_| bad(format!("`{text}` is not a whole number")))?)
+                Value::Integer(text.parse().map_err(|_| invalid(format!("`{text}` is not a whole number")))?)
             }
             Value::Array(_) => {
                 let items = text.split(',').map(str::trim).filter(|item| !item.is_empty());

@@ -176,7 +176,7 @@ mod tests {
     }
 
     #[test]
-    fn a_list_of_levels_names_parts_of_the_program() {
+    fn filter_sets_levels_per_target() {
         let filter = filter("warn, velod=debug,velod::session=error,[job{id=1}]=trace").expect("a filter");
         tracing::subscriber::with_default(Registry::default().with(filter), || {
             assert!(tracing::event_enabled!(target: "velo_control", Level::WARN));
@@ -221,7 +221,7 @@ mod tests {
     #[test]
     fn a_collector_without_the_feature_is_refused() {
         let log = Log { collector: "http://127.0.0.1:4318/v1/logs".into(), ..Log::default() };
-        assert!(start("velod", &log).expect_err("nothing would be sent").contains("--features otlp"));
+        assert!(start("velod", &log).expect_err("otlp is disabled").contains("--features otlp"));
     }
 
     /// The only test that installs a global subscriber.
@@ -231,13 +231,13 @@ mod tests {
         use std::io::Read as _;
         let collector = std::net::TcpListener::bind("127.0.0.1:0").expect("a port");
         let url = format!("http://{}/v1/logs", collector.local_addr().expect("its address"));
-        start("velod", &Log { collector: url, ..Log::default() }).expect("it is one");
+        start("velod", &Log { collector: url, ..Log::default() }).expect("valid collector URL");
         tracing::info!(bytes = 7, "something to be told");
-        let (mut connection, _) = collector.accept().expect("it is told");
+        let (mut connection, _) = collector.accept().expect("exporter connects");
         let (mut received, mut part) = (Vec::new(), [0; 4096]);
         while !received.windows(20).any(|bytes| bytes == b"something to be told") {
-            let count = connection.read(&mut part).expect("more");
-            assert!(count > 0, "it was not told: {}", String::from_utf8_lossy(&received));
+            let count = connection.read(&mut part).expect("read request");
+            assert!(count > 0, "log line not received: {}", String::from_utf8_lossy(&received));
             received.extend_from_slice(&part[..count]);
         }
         assert!(received.starts_with(b"POST /v1/logs"));

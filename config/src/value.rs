@@ -30,14 +30,14 @@ impl FromStr for Bytes {
     type Err = String;
 
     fn from_str(text: &str) -> Result<Self, String> {
-        let bad =
+        let invalid =
             || format!("`{text}` is not a size: write a number and B, KiB, MiB, GiB, TiB, kB, MB, GB or TB");
         let trimmed = text.trim();
         let digits = trimmed.bytes().take_while(u8::is_ascii_digit).count();
         let (number, unit) = trimmed.split_at(digits);
-        let number: u64 = number.parse().map_err(|_| bad())?;
+        let number: u64 = number.parse().map_err(|_| invalid())?;
         let unit = unit.trim().to_ascii_lowercase();
-        let (_, factor) = UNITS.iter().find(|(name, _)| *name == unit).ok_or_else(bad)?;
+        let (_, factor) = UNITS.iter().find(|(name, _)| *name == unit).ok_or_else(invalid)?;
         number.checked_mul(*factor).map(Self).ok_or_else(|| format!("`{text}` is more than 16 EiB"))
     }
 }
@@ -84,16 +84,16 @@ impl FromStr for Rate {
     type Err = String;
 
     fn from_str(text: &str) -> Result<Self, String> {
-        let bad =
+        let invalid =
             || format!("`{text}` is not a rate: write a number and bit/s, kbit/s, Mbit/s, Gbit/s or Tbit/s");
         let trimmed = text.trim();
         let digits = trimmed.bytes().take_while(u8::is_ascii_digit).count();
         let (number, unit) = trimmed.split_at(digits);
-        let number: u64 = number.parse().map_err(|_| bad())?;
+        let number: u64 = number.parse().map_err(|_| invalid())?;
         let unit = unit.trim().to_ascii_lowercase();
         let unit = unit.strip_suffix("/s").unwrap_or(&unit);
-        let (_, factor) = RATES.iter().find(|(name, _)| *name == unit).ok_or_else(bad)?;
-        number.checked_mul(*factor).map(Self).ok_or_else(bad)
+        let (_, factor) = RATES.iter().find(|(name, _)| *name == unit).ok_or_else(invalid)?;
+        number.checked_mul(*factor).map(Self).ok_or_else(invalid)
     }
 }
 
@@ -196,7 +196,7 @@ fn number_or_text<'de, D: Deserializer<'de>, T>(
             Ok((self.number)(value))
         }
         fn visit_i64<E: de::Error>(self, value: i64) -> Result<T, E> {
-            let value = u64::try_from(value).map_err(|_| E::custom("it is negative"))?;
+            let value = u64::try_from(value).map_err(|_| E::custom("the value must not be negative"))?;
             Ok((self.number)(value))
         }
         fn visit_str<E: de::Error>(self, value: &str) -> Result<T, E> {
@@ -382,11 +382,11 @@ mod tests {
             assert_eq!(text.parse::<Rate>(), Ok(Rate(bits_per_s)), "{text}");
             assert_eq!(Rate(bits_per_s).to_string().parse(), Ok(Rate(bits_per_s)));
         }
-        for bad in ["", "Gbit", "1.5Gbit", "1GB", "99999999Tbit"] {
-            assert!(bad.parse::<Rate>().is_err(), "{bad}");
+        for invalid in ["", "Gbit", "1.5Gbit", "1GB", "99999999Tbit"] {
+            assert!(invalid.parse::<Rate>().is_err(), "{invalid}");
         }
-        for bad in ["", "MiB", "-1", "1.5GiB", "9 furlongs", "99999999999PiB"] {
-            assert!(bad.parse::<Bytes>().is_err(), "{bad}");
+        for invalid in ["", "MiB", "-1", "1.5GiB", "9 furlongs", "99999999999PiB"] {
+            assert!(invalid.parse::<Bytes>().is_err(), "{invalid}");
         }
     }
 }

@@ -36,20 +36,20 @@ pub(crate) unsafe fn adler32<V: Vector>(state: u32, bytes: &[u8]) -> u32 {
         // its lane, plus the number of bytes after the lane.
         // SAFETY: every load is a full vector of `block`, and the caller guarantees the CPU features.
         unsafe {
-            let (mut sums, mut before, mut weighed) = (V::zero(), V::zero(), V::zero());
+            let (mut sums, mut prefix_sums, mut weighted) = (V::zero(), V::zero(), V::zero());
             for vector in block.chunks_exact(V::BYTES) {
                 let vector = V::load(vector.as_ptr());
-                before = before.add32(sums);
+                prefix_sums = prefix_sums.add32(sums);
                 sums = sums.add32(vector.sum4());
-                weighed = weighed.add32(vector.weigh4());
+                weighted = weighted.add32(vector.weighted_sum4());
             }
             b += a * block.len() as u64;
-            for (lane, ((sum, before), weighed)) in
-                lanes(sums).zip(lanes(before)).zip(lanes(weighed)).enumerate()
+            for (lane, ((sum, prefix_sums), weighted)) in
+                lanes(sums).zip(lanes(prefix_sums)).zip(lanes(weighted)).enumerate()
             {
                 a += sum;
-                let behind = (V::BYTES - 4 * (lane + 1)) as u64;
-                b += before * V::BYTES as u64 + weighed + sum * behind;
+                let trailing_bytes = (V::BYTES - 4 * (lane + 1)) as u64;
+                b += prefix_sums * V::BYTES as u64 + weighted + sum * trailing_bytes;
             }
         }
         a %= ADLER;
@@ -73,24 +73,24 @@ pub(crate) unsafe fn fletcher32<V: Vector>(state: u32, bytes: &[u8]) -> u32 {
         // SAFETY: every load is a whole vector of `block`; the caller guarantees the CPU features.
         unsafe {
             let zero = V::zero();
-            let (mut even, mut even_twice, mut odd, mut odd_twice) = (zero, zero, zero, zero);
+            let (mut even, mut even_second_sum, mut odd, mut odd_second_sum) = (zero, zero, zero, zero);
             for vector in block.chunks_exact(V::BYTES) {
                 let vector = V::load(vector.as_ptr());
                 even = even.add32(vector.even16());
-                even_twice = even_twice.add32(even);
+                even_second_sum = even_second_sum.add32(even);
                 odd = odd.add32(vector.odd16());
-                odd_twice = odd_twice.add32(odd);
+                odd_second_sum = odd_second_sum.add32(odd);
             }
             b += a * (block.len() / 2) as u64;
             // Word p of vector s (of n) counts (n - s) * words - p times. A lane's second sum contains it n -
             // s times.
-            for (lane, (sum, twice)) in lanes(even).zip(lanes(even_twice)).enumerate() {
+            for (lane, (sum, second_sum)) in lanes(even).zip(lanes(even_second_sum)).enumerate() {
                 a += sum;
-                b += twice * words as u64 - sum * (2 * lane as u64);
+                b += second_sum * words as u64 - sum * (2 * lane as u64);
             }
-            for (lane, (sum, twice)) in lanes(odd).zip(lanes(odd_twice)).enumerate() {
+            for (lane, (sum, second_sum)) in lanes(odd).zip(lanes(odd_second_sum)).enumerate() {
                 a += sum;
-                b += twice * words as u64 - sum * (2 * lane as u64 + 1);
+                b += second_sum * words as u64 - sum * (2 * lane as u64 + 1);
             }
         }
         a %= FLETCHER;

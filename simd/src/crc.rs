@@ -22,7 +22,7 @@ const SHORT_BYTES: usize = 128;
 pub struct Crc32c(State);
 
 #[derive(Debug, Clone)]
-#[expect(clippy::large_enum_variant, reason = "the state of one checksum, which nobody keeps many of")]
+#[expect(clippy::large_enum_variant, reason = "few instances exist at a time")]
 enum State {
     Multiplied(Digest),
     Chained(u32),
@@ -70,7 +70,7 @@ impl Crc32c {
     /// If the lengths differ.
     #[inline]
     pub fn copy(&mut self, dst: &mut [u8], src: &[u8]) {
-        assert_eq!(dst.len(), src.len(), "a copy is as long as what it copies");
+        assert_eq!(dst.len(), src.len(), "dst must be as long as src");
         let kernels = kernels();
         let non_temporal = Kernels::exceeds_caches(dst.len());
         #[cfg(target_arch = "x86_64")]

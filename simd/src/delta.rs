@@ -77,7 +77,7 @@ unsafe fn lines_raw<V: Vector>(
     b: *const u8,
     len: usize,
     words: &mut [u64],
-    ahead: bool,
+    use_prefetch: bool,
     mut put: impl FnMut(usize, V),
 ) {
     for (page, word) in words.iter_mut().enumerate() {
@@ -88,11 +88,11 @@ unsafe fn lines_raw<V: Vector>(
             let at = start + index * LINE_BYTES;
             // SAFETY: the line ends at or before `len`; a prefetch may point anywhere.
             let set = unsafe {
-                if ahead {
+                if use_prefetch {
                     V::prefetch(a.wrapping_add(at + PREFETCH_BYTES));
                     V::prefetch(b.wrapping_add(at + PREFETCH_BYTES));
                 }
-                line::<V>(a.add(at), b.add(at), |within, x| put(at + within, x))
+                line::<V>(a.add(at), b.add(at), |offset, x| put(at + offset, x))
             };
             bits |= u64::from(set) << index;
         }
@@ -125,18 +125,18 @@ pub(crate) unsafe fn xor_in_place<V: Vector>(dst: &mut [u8], b: &[u8]) {
 /// Like [`xor_into`] with non-temporal stores, for buffers larger than the caches.
 #[inline(always)]
 pub(crate) unsafe fn xor_stream<V: Vector>(dst: &mut [u8], a: &[u8], b: &[u8]) {
-    let lead = dst.as_ptr().align_offset(LINE_BYTES).min(dst.len());
-    let (aligned_len, rest) = split(dst.len() - lead);
+    let head_len = dst.as_ptr().align_offset(LINE_BYTES).min(dst.len());
+    let (aligned_len, rest) = split(dst.len() - head_len);
     let (pd, pa, pb) = (dst.as_mut_ptr(), a.as_ptr(), b.as_ptr());
-    // SAFETY: three slices of equal length (checked by the public function); `pd + lead` is aligned to a
+    // SAFETY: three slices of equal length (checked by the public function); `pd + head_len` is aligned to a
     // line, which is a multiple of every vector.
     unsafe {
-        xor_raw::<V>(pd, pa, pb, lead);
-        let mut at = lead;
-        while at < lead + aligned_len {
+        xor_raw::<V>(pd, pa, pb, head_len);
+        let mut at = head_len;
+        while at < head_len + aligned_len {
             V::prefetch(pa.wrapping_add(at + PREFETCH_BYTES));
             V::prefetch(pb.wrapping_add(at + PREFETCH_BYTES));
-            line::<V>(pa.add(at), pb.add(at), |within, x| x.stream(pd.add(at + within)));
+            line::<V>(pa.add(at), pb.add(at), |offset, x| x.stream(pd.add(at + offset)));
             at += LINE_BYTES;
         }
         V::fence();
@@ -170,20 +170,20 @@ pub(crate) unsafe fn copy_into<V: Vector>(dst: &mut [u8], src: &[u8]) {
 /// Copies with non-temporal stores. The source is expected to be cached.
 #[inline(always)]
 pub(crate) unsafe fn copy_stream<V: Vector>(dst: &mut [u8], src: &[u8]) {
-    let lead = dst.as_ptr().align_offset(LINE_BYTES).min(dst.len());
-    let (aligned_len, _) = split(dst.len() - lead);
+    let head_len = dst.as_ptr().align_offset(LINE_BYTES).min(dst.len());
+    let (aligned_len, _) = split(dst.len() - head_len);
     let (to, from) = (dst.as_mut_ptr(), src.as_ptr());
-    let mut at = lead;
-    // SAFETY: two slices of equal length (checked by the public function); `to + lead` is aligned to a line,
-    // which is a multiple of every vector.
+    let mut at = head_len;
+    // SAFETY: two slices of equal length (checked by the public function); `to + head_len` is aligned to a
+    // line, which is a multiple of every vector.
     unsafe {
-        while at < lead + aligned_len {
+        while at < head_len + aligned_len {
             V::load(from.add(at)).stream(to.add(at));
             at += V::BYTES;
         }
         V::fence();
     }
-    dst[..lead].copy_from_slice(&src[..lead]);
+    dst[..head_len].copy_from_slice(&src[..head_len]);
     dst[at..].copy_from_slice(&src[at..]);
 }
 
@@ -259,9 +259,9 @@ pub(crate) unsafe fn xor_in_place_lines<V: Vector>(dst: &mut [u8], b: &[u8], wor
 pub(crate) unsafe fn differing_pages<V: Vector>(a: &[u8], b: &[u8], words: &mut [u64]) -> usize {
     let mut count = 0;
     words.fill(0);
-    for (page, (one, two)) in a.chunks(PAGE_BYTES).zip(b.chunks(PAGE_BYTES)).enumerate() {
+    for (page, (page_a, page_b)) in a.chunks(PAGE_BYTES).zip(b.chunks(PAGE_BYTES)).enumerate() {
         // SAFETY: chunks of equal length.
-        let differ = unsafe { page_differs::<V>(one, two) };
+        let differ = unsafe { page_differs::<V>(page_a, page_b) };
         words[page / 64] |= u64::from(differ) << (page % 64);
         count += usize::from(differ);
     }

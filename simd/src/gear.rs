@@ -67,13 +67,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_table_is_part_of_formats() {
+    fn table_matches_splitmix64_reference_values() {
         // The first outputs of SplitMix64 from 0, as published with it.
         assert_eq!(GEAR[..3], [0xe220_a839_7b1d_cdaf, 0x6e78_9e6a_a1b9_65f4, 0x06c4_5d18_8009_454f]);
     }
 
     #[test]
-    fn only_the_window_counts() {
+    fn hash_depends_only_on_the_window() {
         let bytes: Vec<u8> = (0..1000u32).map(|at| (at * at / 7) as u8).collect();
         let mut whole = Gear::new();
         bytes.iter().for_each(|&byte| {

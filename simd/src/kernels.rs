@@ -131,7 +131,7 @@ impl Kernels {
     /// If the lengths differ.
     #[inline]
     pub fn copy(&self, dst: &mut [u8], src: &[u8], non_temporal: bool) {
-        assert_eq!(dst.len(), src.len(), "a copy is as long as what it copies");
+        assert_eq!(dst.len(), src.len(), "dst must be as long as src");
         let copy = if non_temporal { self.table.copy_stream } else { self.table.copy_into };
         // SAFETY: `at` has checked that the processor has this level; the lengths are equal.
         unsafe { copy(dst, src) }
@@ -154,7 +154,7 @@ impl Kernels {
         }
     }
 
-    /// `dst ^= b`: makes a delta in place of the new content, and applies one to the old.
+    /// Computes `dst ^= b`, which either creates or applies an XOR delta in place.
     ///
     /// # Panics
     /// If the lengths differ.
@@ -198,7 +198,7 @@ impl Kernels {
         unsafe { (self.table.xor_in_place_lines)(dst, b, lines) }
     }
 
-    /// The bitmap of [`Kernels::xor_into_lines`] alone: nothing is written but `lines`.
+    /// Computes only the bitmap of [`Kernels::xor_into_lines`], without writing the XOR.
     ///
     /// # Panics
     /// If the lengths differ, or `lines` has not exactly [`line_words`] words.

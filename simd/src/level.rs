@@ -127,7 +127,7 @@ mod tests {
         assert_eq!(chosen(Some(""), Level::Avx2), Ok(Level::Avx2));
         assert_eq!(chosen(Some("SSE"), Level::Avx2), Ok(Level::Sse));
         assert_eq!(chosen(Some("scalar"), Level::Scalar), Ok(Level::Scalar));
-        let lacking = chosen(Some("avx512"), Level::Avx2).expect_err("it is not there");
+        let lacking = chosen(Some("avx512"), Level::Avx2).expect_err("unsupported level");
         assert_eq!(
             lacking.to_string(),
             "VELO_SIMD=avx512 cannot be used: this processor has avx2 at most; use that or leave it unset"

@@ -19,7 +19,7 @@ pub const MAX_DELTA_BYTES: usize = 1 << 30;
 const RUNS: u8 = 1;
 const LZ4: u8 = 2;
 const ZSTD: u8 = 3;
-/// zstd's own default: higher ones take several times as long for one per cent.
+/// zstd's default level. Higher levels are several times slower and save about 1 %.
 const ZSTD_LEVEL: i32 = 3;
 /// Minimum number of zeros that ends a literal. Fewer do not pay for two varints.
 const MIN_ZERO_RUN: usize = 4;
@@ -223,7 +223,7 @@ impl<'a> Header<'a> {
             RUNS => None,
             LZ4 => Some((Compression::Lz4, read_varint(&mut rest)?)),
             ZSTD => Some((Compression::Zstd, read_varint(&mut rest)?)),
-            _ => return Err(PackError::Format("its form is unknown")),
+            _ => return Err(PackError::Format("unknown encoding")),
         };
         Ok(Self { delta, runs, rest })
     }
@@ -241,15 +241,15 @@ impl<'a> Header<'a> {
     ) -> Result<(), PackError> {
         let Some((compression, declared)) = self.runs else { return f(self.rest) };
         let declared = usize::try_from(declared).ok().filter(|&runs| runs <= max_runs_bytes(len));
-        let declared = declared.ok_or(PackError::Format("its runs are longer than any for its length"))?;
+        let declared = declared.ok_or(PackError::Format("declared run data is too long"))?;
         let mut runs = vec![0; declared];
-        // Neither writes past the end of `runs`, whatever the input declares, or needs memory for a window.
-        let found = match compression {
+        // Both decoders are bounded by `runs`, whatever the input declares, and allocate no window.
+        let decompressed_len = match compression {
             Compression::Lz4 => lz4_flex::block::decompress_into(self.rest, &mut runs).ok(),
             Compression::Zstd => zstd::bulk::decompress_to_buffer(self.rest, &mut runs[..]).ok(),
         };
-        if found != Some(declared) {
-            return Err(PackError::Format("what is compressed in it is damaged"));
+        if decompressed_len != Some(declared) {
+            return Err(PackError::Format("compressed data is damaged"));
         }
         f(&runs)
     }
@@ -278,7 +278,7 @@ fn check_runs(runs: &[u8], len: usize) -> Result<(), PackError> {
 
 /// Calls `f` with the offset and bytes of each literal. Fails unless the runs cover exactly `len` bytes.
 fn for_each_literal(mut runs: &[u8], len: usize, mut f: impl FnMut(usize, &[u8])) -> Result<(), PackError> {
-    const PAST: PackError = PackError::Format("its runs go past its length");
+    const PAST: PackError = PackError::Format("runs exceed the declared length");
     let mut at = 0;
     while at < len {
         let zeros =
@@ -288,9 +288,9 @@ fn for_each_literal(mut runs: &[u8], len: usize, mut f: impl FnMut(usize, &[u8])
             break;
         }
         let literal =
-            usize::try_from(read_varint(&mut runs)?).ok().filter(|&more| more <= len - at).ok_or(PAST)?;
+            usize::try_from(read_varint(&mut runs)?).ok().filter(|&literal_len| literal_len <= len - at).ok_or(PAST)?;
         let (bytes, rest) =
-            runs.split_at_checked(literal).ok_or(PackError::Format("a literal is cut off"))?;
+            runs.split_at_checked(literal).ok_or(PackError::Format("truncated literal"))?;
         if literal == 0 {
             return Err(PackError::Format("a literal is empty"));
         }
@@ -298,7 +298,7 @@ fn for_each_literal(mut runs: &[u8], len: usize, mut f: impl FnMut(usize, &[u8])
         runs = rest;
         at += literal;
     }
-    if runs.is_empty() { Ok(()) } else { Err(PackError::Format("something follows its runs")) }
+    if runs.is_empty() { Ok(()) } else { Err(PackError::Format("trailing bytes after the runs")) }
 }
 
 fn write_varint(to: &mut Vec<u8>, mut value: usize) {
@@ -317,16 +317,16 @@ fn read_varint(from: &mut &[u8]) -> Result<u64, PackError> {
     }
     let mut value = 0;
     for shift in (0..63).step_by(7) {
-        let (&byte, rest) = from.split_first().ok_or(PackError::Format("a number is cut off"))?;
+        let (&byte, rest) = from.split_first().ok_or(PackError::Format("truncated varint"))?;
         *from = rest;
         value |= u64::from(byte & 0x7f) << shift;
         if byte & 0x80 == 0 {
             return if byte == 0 && shift > 0 {
-                Err(PackError::Format("a number is longer than it need be"))
+                Err(PackError::Format("non-minimal varint"))
             } else {
                 Ok(value)
             };
         }
     }
-    Err(PackError::Format("a number is too large"))
+    Err(PackError::Format("varint is too large"))
 }

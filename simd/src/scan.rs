@@ -20,14 +20,14 @@ pub(crate) unsafe fn leading_zeros<V: Vector>(bytes: &[u8]) -> usize {
             at += 4 * V::BYTES;
         }
         while at + V::BYTES <= len {
-            let set = V::load(start.add(at)).nonzero_bytes();
-            if set != 0 {
-                return at + set.trailing_zeros() as usize;
+            let nonzero_mask = V::load(start.add(at)).nonzero_bytes();
+            if nonzero_mask != 0 {
+                return at + nonzero_mask.trailing_zeros() as usize;
             }
             at += V::BYTES;
         }
     }
-    bytes[at..].iter().position(|&byte| byte != 0).map_or(len, |more| at + more)
+    bytes[at..].iter().position(|&byte| byte != 0).map_or(len, |offset| at + offset)
 }
 
 /// The first index at which two slices of equal length differ; their length if nowhere.
@@ -39,9 +39,9 @@ pub(crate) unsafe fn first_difference<V: Vector>(a: &[u8], b: &[u8]) -> usize {
     // SAFETY: every load is within both slices, which have equal length (checked by the public function).
     unsafe {
         while at + V::BYTES <= len {
-            let set = V::load(pa.add(at)).xor(V::load(pb.add(at))).nonzero_bytes();
-            if set != 0 {
-                return at + set.trailing_zeros() as usize;
+            let nonzero_mask = V::load(pa.add(at)).xor(V::load(pb.add(at))).nonzero_bytes();
+            if nonzero_mask != 0 {
+                return at + nonzero_mask.trailing_zeros() as usize;
             }
             at += V::BYTES;
         }
@@ -58,9 +58,9 @@ pub(crate) unsafe fn end_of_differences<V: Vector>(a: &[u8], b: &[u8]) -> usize 
     unsafe {
         while end >= V::BYTES {
             let from = end - V::BYTES;
-            let set = V::load(pa.add(from)).xor(V::load(pb.add(from))).nonzero_bytes();
-            if set != 0 {
-                return from + 64 - set.leading_zeros() as usize;
+            let nonzero_mask = V::load(pa.add(from)).xor(V::load(pb.add(from))).nonzero_bytes();
+            if nonzero_mask != 0 {
+                return from + 64 - nonzero_mask.leading_zeros() as usize;
             }
             end = from;
         }
@@ -77,21 +77,21 @@ pub(crate) unsafe fn find_zero_run<V: Vector>(bytes: &[u8], run: usize) -> usize
     // SAFETY: every load is within `bytes`, by the condition of the loop.
     unsafe {
         while at + V::BYTES <= len {
-            let set = V::load(start.add(at)).nonzero_bytes();
-            let first = (set.trailing_zeros() as usize).min(V::BYTES);
+            let nonzero_mask = V::load(start.add(at)).nonzero_bytes();
+            let first = (nonzero_mask.trailing_zeros() as usize).min(V::BYTES);
             if zeros + first >= run {
                 return at - zeros;
             }
-            if set == 0 {
+            if nonzero_mask == 0 {
                 zeros += V::BYTES;
             } else {
                 if run <= V::BYTES
                     && let Some(within) =
-                        run_of_zeros(set | u64::MAX.checked_shl(V::BYTES as u32).unwrap_or(0), run)
+                        run_of_zeros(nonzero_mask | u64::MAX.checked_shl(V::BYTES as u32).unwrap_or(0), run)
                 {
                     return at + within;
                 }
-                zeros = set.leading_zeros() as usize - (64 - V::BYTES);
+                zeros = nonzero_mask.leading_zeros() as usize - (64 - V::BYTES);
             }
             at += V::BYTES;
         }
@@ -108,14 +108,14 @@ pub(crate) unsafe fn find_zero_run<V: Vector>(bytes: &[u8], run: usize) -> usize
 
 /// Finds the first run of `run` clear bits, in O(log `run`) steps.
 #[inline(always)]
-fn run_of_zeros(set: u64, run: usize) -> Option<usize> {
-    let (mut begins, mut known) = (!set, 1);
-    while known < run {
-        let more = known.min(run - known);
-        begins &= begins >> more;
-        known += more;
+fn run_of_zeros(nonzero_mask: u64, run: usize) -> Option<usize> {
+    let (mut run_starts, mut run_len) = (!nonzero_mask, 1);
+    while run_len < run {
+        let offset = run_len.min(run - run_len);
+        run_starts &= run_starts >> offset;
+        run_len += offset;
     }
-    (begins != 0).then(|| begins.trailing_zeros() as usize)
+    (run_starts != 0).then(|| run_starts.trailing_zeros() as usize)
 }
 
 /// Counts the positions at which two slices of equal length match.

@@ -31,7 +31,7 @@ pub(crate) unsafe trait Vector: Copy {
     /// # Safety
     /// See [`Vector`].
     unsafe fn is_zero(self) -> bool;
-    /// A bit for each byte that is not zero, the first byte's lowest.
+    /// Returns a mask in which bit `i` is set if byte `i` is non-zero.
     /// # Safety
     /// See [`Vector`].
     unsafe fn nonzero_bytes(self) -> u64;
@@ -55,7 +55,7 @@ pub(crate) unsafe trait Vector: Copy {
     /// For each 32-bit lane, its bytes weighted 4, 3, 2, 1 in their order, and summed.
     /// # Safety
     /// See [`Vector`].
-    unsafe fn weigh4(self) -> Self;
+    unsafe fn weighted_sum4(self) -> Self;
     /// Prefetches the line at `from`; never faults.
     /// # Safety
     /// See [`Vector`].
@@ -144,7 +144,7 @@ unsafe impl Vector for Plain {
         self.each32(|lane| lane.to_le_bytes().into_iter().map(u32::from).sum())
     }
     #[inline(always)]
-    unsafe fn weigh4(self) -> Self {
+    unsafe fn weighted_sum4(self) -> Self {
         self.each32(|lane| {
             lane.to_le_bytes()
                 .into_iter()

@@ -118,10 +118,10 @@ fn invalid(reason: impl Into<String>) -> Status {
 
 fn target(volume_id: &str, path: &str) -> Result<PathBuf, Status> {
     if volume_id.is_empty() {
-        return Err(invalid("the call names no volume"));
+        return Err(invalid("volume_id is required"));
     }
     if !Path::new(path).is_absolute() {
-        return Err(invalid("the call names no absolute path for the volume"));
+        return Err(invalid("target_path must be an absolute path"));
     }
     Ok(PathBuf::from(path))
 }
@@ -130,32 +130,32 @@ fn target(volume_id: &str, path: &str) -> Result<PathBuf, Status> {
 fn volume(request: &NodePublishVolumeRequest) -> Result<Volume, Status> {
     let target = target(&request.volume_id, &request.target_path)?;
     let capability = request.volume_capability.as_ref();
-    if capability.ok_or_else(|| invalid("the call does not say how the volume is used"))?.block.is_some() {
+    if capability.ok_or_else(|| invalid("volume_capability is required"))?.block.is_some() {
         return Err(invalid("content is mounted as a directory, not as a device"));
     }
-    let own: HashMap<&str, &str> = request
+    let attributes: HashMap<&str, &str> = request
         .volume_context
         .iter()
         .filter(|(name, _)| !name.starts_with(KUBERNETES_PREFIX))
         .map(|(name, value)| (name.as_str(), value.trim()))
         .collect();
-    if let Some(unknown) = own.keys().find(|name| !["content", "lazy", "timeout"].contains(name)) {
-        let known = "`content`, `lazy` and `timeout`";
-        return Err(invalid(format!("`{unknown}` is not a volume attribute: the attributes are {known}")));
+    if let Some(unknown) = attributes.keys().find(|name| !["content", "lazy", "timeout"].contains(name)) {
+        let supported = "`content`, `lazy` and `timeout`";
+        return Err(invalid(format!("`{unknown}` is not a volume attribute: the attributes are {supported}")));
     }
-    let Some(content) = own.get("content").filter(|content| !content.is_empty()) else {
+    let Some(content) = attributes.get("content").filter(|content| !content.is_empty()) else {
         return Err(invalid(
             "the attribute `content` is missing: it names the content to mount, such as `models/llama-3`",
         ));
     };
-    let lazy = match own.get("lazy").copied() {
+    let lazy = match attributes.get("lazy").copied() {
         Some("true") => true,
         Some("false") | None => false,
         Some(other) => {
             return Err(invalid(format!("the attribute `lazy` is `{other}`: write `true` or `false`")));
         }
     };
-    let timeout = own.get("timeout").map(|timeout| (*timeout).to_owned());
+    let timeout = attributes.get("timeout").map(|timeout| (*timeout).to_owned());
     Ok(Volume { content: (*content).to_owned(), target, lazy, timeout })
 }
 
@@ -172,20 +172,20 @@ mod tests {
             volume_capability: Some(VolumeCapability { block: None }),
             volume_context: attributes.collect(),
         };
-        volume(&request).map_err(|refusal| refusal.message)
+        volume(&request).map_err(|status| status.message)
     }
 
     #[test]
-    fn a_pod_names_its_content_and_mistakes_are_named() {
+    fn validates_volume_attributes() {
         let pod = ("csi.storage.k8s.io/pod.name", "vllm-0");
-        let volume = parse(&[pod, ("content", " models/a:1 "), ("lazy", "true")]).expect("good");
+        let volume = parse(&[pod, ("content", " models/a:1 "), ("lazy", "true")]).expect("valid");
         assert_eq!((volume.content.as_str(), volume.lazy, volume.timeout), ("models/a:1", true, None));
         for (attributes, expected) in [
             (&[pod][..], "`content` is missing"),
             (&[("content", "a"), ("lazy", "yes")], "write `true` or `false`"),
             (&[("content", "a"), ("Lazy", "true")], "`Lazy` is not a volume attribute"),
         ] {
-            let reason = parse(attributes).expect_err("a mistake");
+            let reason = parse(attributes).expect_err("invalid attributes");
             assert!(reason.contains(expected), "{reason}");
         }
     }
@@ -195,7 +195,7 @@ mod tests {
         let busy = Busy::default();
         let lock = TargetLock::acquire(&busy, Path::new("/a")).expect("free");
         assert_eq!(
-            TargetLock::acquire(&busy, Path::new("/a")).err().map(|refusal| refusal.code),
+            TargetLock::acquire(&busy, Path::new("/a")).err().map(|status| status.code),
             Some(Code::Aborted)
         );
         assert!(TargetLock::acquire(&busy, Path::new("/b")).is_ok());

@@ -63,13 +63,13 @@ impl fmt::Display for Status {
 
 /// Decodes the length-prefixed message in a request body.
 pub(crate) fn read<M: Message + Default>(body: &[u8]) -> Result<M, Status> {
-    let invalid = |reason| Status::new(Code::InvalidArgument, format!("the call cannot be read: {reason}"));
-    let (head, message) = body.split_at_checked(HEAD_BYTES).ok_or_else(|| invalid("it is too short"))?;
+    let invalid = |reason| Status::new(Code::InvalidArgument, format!("cannot decode the request: {reason}"));
+    let (head, message) = body.split_at_checked(HEAD_BYTES).ok_or_else(|| invalid("truncated prefix"))?;
     if head[0] != 0 {
-        return Err(invalid("it is compressed, which was not offered"));
+        return Err(invalid("compression is not supported"));
     }
     if usize::try_from(u32::from_be_bytes([head[1], head[2], head[3], head[4]])) != Ok(message.len()) {
-        return Err(invalid("its length differs from the declared length"));
+        return Err(invalid("message length does not match the prefix"));
     }
     M::decode(message).map_err(|_| invalid("the message is not valid for this call"))
 }
@@ -99,9 +99,9 @@ mod tests {
 
     #[test]
     fn a_status_is_encoded_in_headers() {
-        let refusal = Status::new(Code::NotFound, "there is no `größe`: 100 % sure\n");
+        let status = Status::new(Code::NotFound, "there is no `größe`: 100 % sure\n");
         let reason = "there is no `gr%C3%B6%C3%9Fe`: 100 %25 sure%0A";
-        assert_eq!(refusal.headers(), ("5".to_owned(), reason.to_owned()));
+        assert_eq!(status.headers(), ("5".to_owned(), reason.to_owned()));
         let long = Status::new(Code::NotFound, "🦀".repeat(100_000)).headers().1;
         assert!(long.starts_with("%F0%9F%A6%80") && long.len() < 16_000);
     }

@@ -56,7 +56,7 @@ impl Frame {
         from.read_exact(&mut head)?;
         let size = u32::from_be_bytes([0, head[0], head[1], head[2]]) as usize;
         if size > MAX_FRAME_BYTES {
-            return Err(invalid("a frame is larger than agreed"));
+            return Err(invalid("frame exceeds the maximum size"));
         }
         let mut payload = vec![0; size];
         from.read_exact(&mut payload)?;
@@ -72,9 +72,9 @@ impl Frame {
     fn content(&self) -> io::Result<&[u8]> {
         let mut content = &self.payload[..];
         if self.has(PADDED) {
-            let (&padding, rest) = content.split_first().ok_or_else(|| invalid("a frame has no padding"))?;
+            let (&padding, rest) = content.split_first().ok_or_else(|| invalid("missing pad length"))?;
             let size = rest.len().checked_sub(padding.into());
-            content = &rest[..size.ok_or_else(|| invalid("a frame is nothing but padding"))?];
+            content = &rest[..size.ok_or_else(|| invalid("padding exceeds the frame payload"))?];
         }
         if self.kind == kind::HEADERS && self.has(PRIORITY) {
             content = content.get(5..).ok_or_else(|| invalid("a frame is too short"))?;
@@ -129,21 +129,21 @@ impl Sender {
         let head = [(":status", "200"), ("content-type", "application/grpc")];
         let message = match response {
             Ok(message) => grpc::framed(&message),
-            Err(refusal) => {
-                let (code, reason) = refusal.headers();
+            Err(status) => {
+                let (code, reason) = status.headers();
                 let all = [&head[..], &[("grpc-status", &*code), ("grpc-message", &*reason)]].concat();
                 return self.state.lock().headers(END_STREAM, stream, &all);
             }
         };
         let size = message.len() as i64;
-        let mut sending = self.state.lock();
-        while sending.window < size && !sending.ended {
-            self.window_changed.wait(&mut sending);
+        let mut send_state = self.state.lock();
+        while send_state.window < size && !send_state.ended {
+            self.window_changed.wait(&mut send_state);
         }
-        sending.window -= size;
-        sending.headers(0, stream, &head)?;
-        sending.frame(kind::DATA, 0, stream, &message)?;
-        sending.headers(END_STREAM, stream, &[("grpc-status", "0")])
+        send_state.window -= size;
+        send_state.headers(0, stream, &head)?;
+        send_state.frame(kind::DATA, 0, stream, &message)?;
+        send_state.headers(END_STREAM, stream, &[("grpc-status", "0")])
     }
 }
 
@@ -165,12 +165,12 @@ pub(crate) fn serve(
     if preface != *PREFACE {
         return Err(invalid("the client sent no HTTP/2 preface"));
     }
-    let sending =
+    let send_state =
         SendState { stream: stream.try_clone()?, headers: Encoder::new(), window: WINDOW, ended: false };
-    let sender = Arc::new(Sender { state: Mutex::new(sending), window_changed: Condvar::new() });
+    let sender = Arc::new(Sender { state: Mutex::new(send_state), window_changed: Condvar::new() });
     sender.state.lock().frame(kind::SETTINGS, 0, 0, &[])?;
     let received = receive(&mut stream, &sender, handler);
-    sender.update(|sending| sending.ended = true);
+    sender.update(|send_state| send_state.ended = true);
     match received {
         Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => Ok(()),
         ended => ended,
@@ -198,23 +198,23 @@ fn receive(
             kind::DATA => {
                 let size = frame.payload.len() as u32;
                 if size > 0 {
-                    let mut sending = sender.state.lock();
+                    let mut send_state = sender.state.lock();
                     for stream in [0, frame.stream] {
-                        sending.frame(kind::WINDOW_UPDATE, 0, stream, &size.to_be_bytes())?;
+                        send_state.frame(kind::WINDOW_UPDATE, 0, stream, &size.to_be_bytes())?;
                     }
                 }
                 let Some(call) = calls.get_mut(&frame.stream) else { continue };
                 call.body.extend_from_slice(frame.content()?);
                 if call.body.len() > grpc::MAX_BYTES {
-                    return Err(invalid("a call is too long"));
+                    return Err(invalid("request body is too large"));
                 }
             }
             kind::RESET => _ = calls.remove(&frame.stream),
             kind::SETTINGS if !frame.has(ACK) => sender.state.lock().frame(kind::SETTINGS, ACK, 0, &[])?,
             kind::PING if !frame.has(ACK) => sender.state.lock().frame(kind::PING, ACK, 0, &frame.payload)?,
             kind::WINDOW_UPDATE if frame.stream == 0 => {
-                let more = frame.payload.first_chunk().map_or(0, |more| u32::from_be_bytes(*more));
-                sender.update(|sending| sending.window += i64::from(more));
+                let increment = frame.payload.first_chunk().map_or(0, |increment| u32::from_be_bytes(*increment));
+                sender.update(|send_state| send_state.window += i64::from(increment));
             }
             _ => {}
         }
@@ -237,7 +237,7 @@ fn block(stream: &mut impl io::Read, first: &Frame) -> io::Result<Vec<u8>> {
     while !is_last {
         let next = Frame::read(stream)?;
         if next.kind != kind::CONTINUATION || next.stream != first.stream {
-            return Err(invalid("headers are not continued"));
+            return Err(invalid("expected a CONTINUATION frame"));
         }
         block.extend_from_slice(&next.payload);
         if block.len() > MAX_HEADER_BYTES {
@@ -251,7 +251,7 @@ fn block(stream: &mut impl io::Read, first: &Frame) -> io::Result<Vec<u8>> {
 /// Decodes a header block and returns `:path`, or an empty string.
 fn path(decoder: &mut Decoder<'_>, block: &[u8]) -> io::Result<String> {
     let headers =
-        decoder.decode(block).map_err(|error| invalid(&format!("its headers cannot be read: {error:?}")))?;
+        decoder.decode(block).map_err(|error| invalid(&format!("cannot decode the headers: {error:?}")))?;
     let path = headers.into_iter().find(|(name, _)| **name == *b":path").map(|(_, value)| value);
     Ok(String::from_utf8_lossy(&path.unwrap_or_default()).into_owned())
 }
@@ -273,7 +273,7 @@ mod tests {
             })
         });
         client.write_all(PREFACE).and_then(|()| client.write_all(bytes)).expect("sent");
-        client.shutdown(std::net::Shutdown::Write).expect("the end");
+        client.shutdown(std::net::Shutdown::Write).expect("shutdown");
         let mut response = Vec::new();
         let _ = client.read_to_end(&mut response);
         let _ = serving.join().expect("no panic");
@@ -317,7 +317,7 @@ mod tests {
     }
 
     #[test]
-    fn a_call_is_answered_whatever_authority_it_names() {
+    fn accepts_socket_path_as_authority_header() {
         let has = |headers: &[(String, String)], name: &str, value: &str| {
             headers.contains(&(name.to_owned(), value.to_owned()))
         };
@@ -331,7 +331,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn garbage_ends_the_connection_and_nothing_else(garbage: Vec<u8>, kind in 0..12u8, flags: u8) {
+        fn malformed_input_does_not_panic(garbage: Vec<u8>, kind in 0..12u8, flags: u8) {
             exchange(&garbage);
             exchange(&frame(kind, flags, &garbage));
         }

@@ -82,7 +82,7 @@ pub fn serve<V: Volumes>(driver: Arc<Driver<V>>, socket: &Path) -> io::Result<()
             let served = listener.accept().and_then(|(stream, _)| {
                 std::thread::Builder::new().name("velo-csi".to_owned()).spawn(move || {
                     if let Err(error) = serve_connection(&driver, stream) {
-                        tracing::debug!(%error, "a connection has ended");
+                        tracing::debug!(%error, "connection failed");
                     }
                 })
             });

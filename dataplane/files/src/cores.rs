@@ -57,7 +57,7 @@ pub fn parallel_map<T: Send, E: Send>(
     let failed = AtomicBool::new(false);
     let work = || {
         let mut buffer = buffers.take();
-        let mut done = Vec::new();
+        let mut results = Vec::new();
         let mut result = Ok(());
         while !failed.load(Relaxed) {
             let index = next.fetch_add(1, Relaxed);
@@ -65,7 +65,7 @@ pub fn parallel_map<T: Send, E: Send>(
                 break;
             }
             match job(&mut buffer, index) {
-                Ok(value) => done.push((index, value)),
+                Ok(value) => results.push((index, value)),
                 Err(error) => {
                     failed.store(true, Relaxed);
                     result = Err(error);
@@ -74,19 +74,19 @@ pub fn parallel_map<T: Send, E: Send>(
             }
         }
         buffers.put(buffer);
-        result.map(|()| done)
+        result.map(|()| results)
     };
-    let others = (threads as u64).min(count / 2).saturating_sub(1);
+    let workers = (threads as u64).min(count / 2).saturating_sub(1);
     std::thread::scope(|scope| {
-        let others: Vec<_> = (0..others).map(|_| scope.spawn(work)).collect();
-        let mut all = work()?;
-        for other in others {
-            match other.join() {
-                Ok(done) => all.extend(done?),
+        let workers: Vec<_> = (0..workers).map(|_| scope.spawn(work)).collect();
+        let mut all_results = work()?;
+        for worker in workers {
+            match worker.join() {
+                Ok(results) => all_results.extend(results?),
                 Err(panic) => std::panic::resume_unwind(panic),
             }
         }
-        Ok(all)
+        Ok(all_results)
     })
 }
 
@@ -106,9 +106,9 @@ pub fn parallel_map_ordered<T: Send, E: Send>(
     take: &mut dyn FnMut(T) -> Result<(), E>,
 ) -> Result<(), E> {
     let queue = ReorderQueue { state: Mutex::new(State::default()), changed: Condvar::new(), count };
-    let others = (threads as u64).min(count / 2).saturating_sub(1);
+    let workers = (threads as u64).min(count / 2).saturating_sub(1);
     std::thread::scope(|scope| {
-        for _ in 0..others {
+        for _ in 0..workers {
             scope.spawn(|| {
                 let _stop = StopGuard { queue: &queue, always: false };
                 let mut buffer = buffers.take();
@@ -229,7 +229,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn results_come_in_order_and_the_first_error_ends_it() {
+    fn ordered_map_keeps_order_and_stops_at_first_error() {
         for threads in [1, 2, 5] {
             let job = |buffer: &mut [u8], index: u64| {
                 buffer[0] = index as u8;

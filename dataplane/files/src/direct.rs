@@ -75,7 +75,7 @@ impl DirectWriter {
         }
     }
 
-    /// False if the bytes must go through the page cache.
+    /// Tries a direct write. Returns false if the data must go through the page cache.
     pub(crate) fn write(&self, bytes: &[u8], offset_bytes: u64, write: Write) -> io::Result<bool> {
         if self.ended.load(Relaxed) || !is_aligned(bytes, offset_bytes) {
             return Ok(false);
@@ -120,7 +120,7 @@ impl RateMonitor {
         self.writes += 1;
     }
 
-    /// Whether the disk has been fast so far.
+    /// Records the end of a write. Returns whether the disk is still fast enough.
     fn end(&mut self, now: Instant, bytes: u64) -> bool {
         self.advance(now);
         self.writes -= 1;
@@ -132,7 +132,7 @@ impl RateMonitor {
 /// Opens a file again, for direct writes. None if this process may not open it, or if it is not on ext4 or
 /// XFS. These two keep the page cache correct for programs that read the file meanwhile.
 fn reopen(file: &File) -> Option<File> {
-    // The descriptor can be a caller's. The new one must permit nothing more.
+    // The descriptor may come from a client, so reopening must not grant additional access.
     let flags = fcntl_getfl(file).ok()?;
     let is_writable = flags.intersects(OFlags::WRONLY | OFlags::RDWR) && !flags.contains(OFlags::APPEND);
     if !is_writable || !matches!(fs_type(file)?, EXT | XFS) || !file.metadata().ok()?.is_file() {
@@ -176,7 +176,7 @@ mod tests {
     }
 
     #[test]
-    fn a_reader_ends_direct_writes_unless_they_were_demanded() {
+    fn reader_disables_direct_io_unless_forced() {
         let file = tempfile::tempfile_in(env!("CARGO_MANIFEST_DIR")).expect("a file");
         assert!(DirectWriter::open(&file, 1 << 40, DirectIo::Never).is_none());
         assert!(DirectWriter::open(&file, 100 << 20, DirectIo::WhileFaster).is_none());
@@ -196,11 +196,11 @@ mod tests {
 
     #[test]
     fn only_a_writable_file_on_a_disk_is_opened_again() {
-        let named = tempfile::NamedTempFile::new_in(env!("CARGO_MANIFEST_DIR")).expect("a file");
-        let read_only = File::open(named.path()).expect("readable");
-        let appending = File::options().append(true).open(named.path()).expect("writable");
+        let temp_file = tempfile::NamedTempFile::new_in(env!("CARGO_MANIFEST_DIR")).expect("a file");
+        let read_only = File::open(temp_file.path()).expect("readable");
+        let appending = File::options().append(true).open(temp_file.path()).expect("writable");
         assert!(reopen(&read_only).is_none() && reopen(&appending).is_none());
-        assert_eq!(reopen(named.as_file()).is_some(), matches!(fs_type(named.as_file()), Some(EXT | XFS)));
+        assert_eq!(reopen(temp_file.as_file()).is_some(), matches!(fs_type(temp_file.as_file()), Some(EXT | XFS)));
         assert!(reopen(&tempfile::tempfile_in("/dev/shm").expect("a file")).is_none());
     }
 }

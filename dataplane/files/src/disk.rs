@@ -1,4 +1,4 @@
-//! Kinds of file systems, and the remedies for their errors.
+//! Detection of shared file systems, and hints for I/O errors.
 
 use std::io;
 use std::path::Path;
@@ -25,8 +25,7 @@ pub fn is_shared(path: &Path) -> io::Result<bool> {
     Ok(SHARED.contains(&(rustix::fs::statfs(path)?.f_type as u32)))
 }
 
-/// The remedy for an error of a file operation, as the end of a message. It is empty if there is no general
-/// one.
+/// Returns a hint to append to the message of an I/O error, or an empty string if there is none.
 pub fn remedy(error: &io::Error) -> &'static str {
     match error.raw_os_error() {
         Some(libc::EROFS) => ": mount it read-write; if it became read-only by itself, `dmesg` shows why",

@@ -87,23 +87,23 @@ pub fn encode(
         None => OutboardBuilder::new(encoding.size_bytes),
     };
     let mut builder = DeltaBuilder::default();
-    let (mut bodies, mut pages, mut only) = (0, 0, *base.blob.as_bytes());
+    let (mut body_bytes, mut pages, mut single_piece_hash) = (0, 0, *base.blob.as_bytes());
     changed_pieces(encoding, Some(&PieceHasher::update), step, &mut |changed| {
         if pieces.count() == 1 {
-            only = changed.value;
+            single_piece_hash = changed.value;
         } else {
             outboard.set(changed.index, changed.value);
         }
         builder.push(changed.index, changed.body.len(), changed.value);
-        bodies += changed.body.len() as u64;
+        body_bytes += changed.body.len() as u64;
         pages += changed.pages;
         to.write_all(&changed.body).map_err(FileError::Write)
     })?;
-    let id = if pieces.count() == 1 { BlobId::from_bytes(only) } else { outboard.finish().id() };
+    let id = if pieces.count() == 1 { BlobId::from_bytes(single_piece_hash) } else { outboard.finish().id() };
     let target = SizedBlob { blob: id, size_bytes: encoding.size_bytes };
     let (delta, tail) = builder.finish(base, target, encoding.page_bytes);
     to.write_all(&tail).map_err(FileError::Write)?;
-    Ok(EncodedDelta { delta, delta_bytes: bodies + tail.len() as u64, pages })
+    Ok(EncodedDelta { delta, delta_bytes: body_bytes + tail.len() as u64, pages })
 }
 
 /// Hashes a part of a piece, normally with [`PieceHasher::update`].
@@ -153,7 +153,7 @@ pub fn changed_pieces(
         }
         _ => None,
     };
-    let search = Comparison {
+    let comparison = Comparison {
         encoding,
         hash,
         pieces,
@@ -170,10 +170,10 @@ pub fn changed_pieces(
         scratch: Mutex::default(),
     };
     let job = |buffer: &mut [u8], index: u64| {
-        let found = search.piece(index, buffer)?;
-        if step(pieces.len(index)) { Ok(found) } else { Err(FileError::Cancelled) }
+        let encoded = comparison.piece(index, buffer)?;
+        if step(pieces.len(index)) { Ok(encoded) } else { Err(FileError::Cancelled) }
     };
-    let mut take = |found: Option<EncodedPiece>| found.map_or(Ok(()), &mut *take);
+    let mut take = |encoded: Option<EncodedPiece>| encoded.map_or(Ok(()), &mut *take);
     parallel_map_ordered(pieces.count(), encoding.threads, &Buffers::default(), &job, &mut take)
 }
 
@@ -213,24 +213,24 @@ impl Comparison<'_> {
         }
         let new = &mut buffer[..len];
         let mut scratch = self.scratch();
-        let unit = u64::from(self.encoding.page_bytes).min(PIECE_BYTES) as usize;
-        let part_bytes = PART_BYTES.max(unit);
+        let page_bytes = u64::from(self.encoding.page_bytes).min(PIECE_BYTES) as usize;
+        let part_bytes = PART_BYTES.max(page_bytes);
         let (mut hasher, mut hashed) = (PieceHasher::new(self.pieces, index), 0);
         let mut hash = |part: &[u8]| self.hash.iter().for_each(|hash| hash(&mut hasher, part));
         // Hashing needs the entire piece. Otherwise only the dirty parts are read.
-        let known = dirty.map(|dirty| parts(dirty, &range, unit, part_bytes));
-        let known = known.as_deref();
+        let dirty_parts = dirty.map(|dirty| parts(dirty, &range, page_bytes, part_bytes));
+        let dirty_parts = dirty_parts.as_deref();
         for start in (0..len).step_by(part_bytes) {
             let part = start..len.min(start + part_bytes);
-            if known.is_none() || self.hash.is_some() {
+            if dirty_parts.is_none() || self.hash.is_some() {
                 self.read_new(range.start + start as u64, &mut new[part.clone()])?;
             }
-            let within = known.map(|known| {
-                let first = known.partition_point(|known| known.start < part.start);
-                &known[first..][..known[first..].partition_point(|known| known.start < part.end)]
+            let overlapping = dirty_parts.map(|dirty_parts| {
+                let first = dirty_parts.partition_point(|dirty| dirty.start < part.start);
+                &dirty_parts[first..][..dirty_parts[first..].partition_point(|dirty| dirty.start < part.end)]
             });
-            for part in within.unwrap_or(std::slice::from_ref(&part)) {
-                if known.is_some() && self.hash.is_none() {
+            for part in overlapping.unwrap_or(std::slice::from_ref(&part)) {
+                if dirty_parts.is_some() && self.hash.is_none() {
                     self.read_new(range.start + part.start as u64, &mut new[part.clone()])?;
                 }
                 self.part(&mut scratch, index, part.start, &new[part.clone()])?;
@@ -260,21 +260,21 @@ impl Comparison<'_> {
         let Scratch { encoder, base, other } = scratch;
         let base = &mut base[..new.len()];
         self.encoding.base.read(index, start, base)?;
-        let unit = u64::from(self.encoding.page_bytes).min(PIECE_BYTES);
-        let first = (index * PIECE_BYTES + start as u64) / unit;
+        let page_bytes = u64::from(self.encoding.page_bytes).min(PIECE_BYTES);
+        let first = (index * PIECE_BYTES + start as u64) / page_bytes;
         // A short last page cannot be a copy source, because its padding is not part of the base.
-        let full_pages = self.encoding.base.sized_blob().size_bytes / unit;
+        let full_pages = self.encoding.base.sized_blob().size_bytes / page_bytes;
         if let Some(page_index) = &self.page_index {
-            for (page, number) in base.chunks_exact(unit as usize).zip(first..full_pages.max(first)) {
+            for (page, number) in base.chunks_exact(page_bytes as usize).zip(first..full_pages.max(first)) {
                 page_index.insert(number, page);
             }
         }
-        let mut failed = None;
+        let mut read_error = None;
         let find_in_base = |page: &[u8]| {
             let number = self.page_index.as_ref()?.find(page)?;
             other.resize(page.len(), 0);
-            if let Err(error) = self.encoding.base.read_at(number * unit, other) {
-                failed = Some(error);
+            if let Err(error) = self.encoding.base.read_at(number * page_bytes, other) {
+                read_error = Some(error);
             }
             (other == page).then_some(number)
         };
@@ -282,7 +282,7 @@ impl Comparison<'_> {
         if let Some(file) = self.encoding.update {
             write_over(file, base, new, index * PIECE_BYTES + start as u64).map_err(FileError::Write)?;
         }
-        failed.map_or(Ok(()), Err)
+        read_error.map_or(Ok(()), Err)
     }
 
     fn read_new(&self, at: u64, to: &mut [u8]) -> Result<(), FileError> {
@@ -314,18 +314,18 @@ impl Comparison<'_> {
 }
 
 /// Returns the page-aligned parts of a piece that overlap `dirty`, split at multiples of `max_bytes`.
-fn parts(dirty: &[Range<u64>], piece: &Range<u64>, unit: usize, max_bytes: usize) -> Vec<Range<usize>> {
+fn parts(dirty: &[Range<u64>], piece: &Range<u64>, page_bytes: usize, max_bytes: usize) -> Vec<Range<usize>> {
     let len = (piece.end - piece.start) as usize;
     let mut parts: Vec<Range<usize>> = Vec::new();
     let first = dirty.partition_point(|range| range.end <= piece.start);
     for range in dirty[first..].iter().take_while(|range| range.start < piece.end) {
-        let begin = range.start.saturating_sub(piece.start) as usize / unit * unit;
-        let end = ((range.end.min(piece.end) - piece.start) as usize).next_multiple_of(unit).min(len);
+        let begin = range.start.saturating_sub(piece.start) as usize / page_bytes * page_bytes;
+        let end = ((range.end.min(piece.end) - piece.start) as usize).next_multiple_of(page_bytes).min(len);
         let mut begin = parts.last().map_or(begin, |last| begin.max(last.end));
         while begin < end {
-            let past = end.min((begin / max_bytes + 1) * max_bytes);
-            parts.push(begin..past);
-            begin = past;
+            let part_end = end.min((begin / max_bytes + 1) * max_bytes);
+            parts.push(begin..part_end);
+            begin = part_end;
         }
     }
     parts

@@ -72,8 +72,8 @@ pub fn has_no_data(data: &[Range<u64>], pieces: Pieces, index: u64) -> bool {
 pub(crate) fn complement(ranges: &[Range<u64>], size_bytes: u64) -> Vec<Range<u64>> {
     let ends = std::iter::once(0).chain(ranges.iter().map(|range| range.end));
     let begins = ranges.iter().map(|range| range.start).chain([size_bytes]);
-    let between = ends.zip(begins).map(|(end, begin)| end..begin.min(size_bytes));
-    between.filter(|range| !range.is_empty()).collect()
+    let gaps = ends.zip(begins).map(|(end, begin)| end..begin.min(size_bytes));
+    gaps.filter(|range| !range.is_empty()).collect()
 }
 
 /// Writes `bytes` at `offset_bytes` into a file that has a hole there: blocks of zeros stay holes.
@@ -114,21 +114,21 @@ mod tests {
     use super::*;
 
     #[test]
-    fn zeros_stay_holes_and_the_bytes_are_the_same() {
+    fn sparse_write_preserves_content_and_holes() {
         let file = tempfile::tempfile().expect("a file");
         let mut bytes = vec![0u8; 1 << 20];
         bytes[300_000] = 1;
         *bytes.last_mut().expect("not empty") = 2;
         file.set_len(3 << 20).expect("free space");
         write_sparse(&file, &bytes, 1 << 20).expect("free space");
-        let mut back = vec![9; 1 << 20];
-        file.read_exact_at(&mut back, 1 << 20).expect("exists");
-        assert_eq!(back, bytes);
+        let mut read_back = vec![9; 1 << 20];
+        file.read_exact_at(&mut read_back, 1 << 20).expect("exists");
+        assert_eq!(read_back, bytes);
         let ranges = data_ranges(&file, 3 << 20).expect("seekable");
         let data: u64 = ranges.iter().map(|range| range.end - range.start).sum();
         assert!((1..=2 * BLOCK_BYTES as u64).contains(&data), "{ranges:?}");
         punch(&file, 1 << 20, 1 << 20).expect("punched");
-        file.read_exact_at(&mut back, 1 << 20).expect("exists");
-        assert!(velo_simd::is_zero(&back) && !velo_simd::is_zero(&bytes));
+        file.read_exact_at(&mut read_back, 1 << 20).expect("exists");
+        assert!(velo_simd::is_zero(&read_back) && !velo_simd::is_zero(&bytes));
     }
 }

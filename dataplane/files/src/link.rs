@@ -26,7 +26,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_open_file_gets_another_name() {
+    fn hard_links_an_open_file() {
         let dir = tempfile::tempdir().expect("a folder");
         let path = |name: &str| dir.path().join(name);
         fs::write(path("first"), "content").expect("written");

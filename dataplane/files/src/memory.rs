@@ -13,8 +13,8 @@ pub(crate) fn make_huge_page(file: &File, offset_bytes: u64) -> bool {
     const COLLAPSE: libc::c_int = 25;
     const PAGE: usize = HUGE_PAGE_BYTES as usize;
     let Ok(offset) = libc::off_t::try_from(offset_bytes) else { return false };
-    // SAFETY: twice the size is reserved, so an aligned page lies within it, and only there the file replaces
-    // the reservation. Nothing reads or writes the memory, and all of it is unmapped before the end.
+    // SAFETY: the reservation is two huge pages long, so it contains an aligned one. `MAP_FIXED` replaces
+    // only that range. The memory is never accessed, and is unmapped before returning.
     unsafe {
         let anonymous = libc::MAP_PRIVATE | libc::MAP_ANONYMOUS;
         let reserved = libc::mmap(std::ptr::null_mut(), 2 * PAGE, libc::PROT_NONE, anonymous, -1, 0);
@@ -23,10 +23,10 @@ pub(crate) fn make_huge_page(file: &File, offset_bytes: u64) -> bool {
         }
         let page = reserved.map_addr(|address| address.next_multiple_of(PAGE));
         let shared = libc::MAP_SHARED | libc::MAP_FIXED;
-        let made = libc::mmap(page, PAGE, libc::PROT_READ, shared, file.as_raw_fd(), offset) == page
+        let collapsed = libc::mmap(page, PAGE, libc::PROT_READ, shared, file.as_raw_fd(), offset) == page
             && libc::madvise(page, PAGE, COLLAPSE) == 0;
         libc::munmap(reserved, 2 * PAGE);
-        made
+        collapsed
     }
 }
 

@@ -59,7 +59,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_page_is_found_where_it_was_seen_and_zeros_never() {
+    fn finds_inserted_pages_except_zero_pages() {
         let page_index = PageIndex::new(1000);
         let page = |n: u64| (0..512u64).flat_map(|i| (i * 7 + n).to_le_bytes()).collect::<Vec<u8>>();
         (0..10).for_each(|n| page_index.insert(n, &page(n)));

@@ -46,8 +46,8 @@ impl PieceWriter {
     pub fn new(file: &File, size_bytes: u64) -> Self {
         // Only a file that can be read can be mapped.
         let is_readable = || fcntl_getfl(file).is_ok_and(|flags| flags & OFlags::RWMODE == OFlags::RDWR);
-        let possible = size_bytes >= HUGE_PAGE_BYTES && is_on_tmpfs(file) && is_readable();
-        let attempts_left = if possible { MAX_FAILURES } else { 0 };
+        let supports_huge_pages = size_bytes >= HUGE_PAGE_BYTES && is_on_tmpfs(file) && is_readable();
+        let attempts_left = if supports_huge_pages { MAX_FAILURES } else { 0 };
         Self {
             size_bytes,
             direct: None,
@@ -107,14 +107,14 @@ impl PieceWriter {
                 }
             }
             None if pages.attempts_left > 0 && page + HUGE_PAGE_BYTES <= self.size_bytes => {
-                let mut large = false;
+                let mut is_huge = false;
                 if zeros().next().is_none() {
                     // The kernel does not collapse an empty range.
                     file.write_all_at(&bytes[..1], offset_bytes)?;
-                    large = make_huge_page(file, page);
-                    pages.attempts_left = if large { MAX_FAILURES } else { pages.attempts_left - 1 };
+                    is_huge = make_huge_page(file, page);
+                    pages.attempts_left = if is_huge { MAX_FAILURES } else { pages.attempts_left - 1 };
                 }
-                pages.half_written.insert(page, large);
+                pages.half_written.insert(page, is_huge);
             }
             Some(false) | None => {}
         }
@@ -157,7 +157,7 @@ mod tests {
         let data_bytes = content.iter().filter(|byte| **byte != 0).count() as u64;
         for reversed in [false, true] {
             let file = tempfile::tempfile_in("/dev/shm").or_else(|_| tempfile::tempfile()).expect("a file");
-            file.set_len(content.len() as u64).expect("its size");
+            file.set_len(content.len() as u64).expect("set file size");
             let writer = PieceWriter::new(&file, content.len() as u64);
             let mut order: Vec<_> = pieces.iter().enumerate().collect();
             if reversed {
@@ -172,9 +172,9 @@ mod tests {
                 };
                 written.expect("free space");
             }
-            let mut found = vec![1; content.len()];
-            file.read_exact_at(&mut found, 0).expect("all of it");
-            assert!(found == content);
+            let mut actual = vec![1; content.len()];
+            file.read_exact_at(&mut actual, 0).expect("read the whole file");
+            assert!(actual == content);
             // A tmpfs that is mounted with `huge=` rounds up to large pages by itself.
             let rounds_up = std::fs::read_to_string("/proc/mounts").is_ok_and(|all| all.contains("huge="));
             assert!(
@@ -192,7 +192,7 @@ mod tests {
         content[3 * PIECE..4 * PIECE + PIECE / 2].fill(0);
         for had_data in [false, true] {
             let file = tempfile::tempfile_in(env!("CARGO_MANIFEST_DIR")).expect("a file");
-            file.set_len(content.len() as u64).expect("its size");
+            file.set_len(content.len() as u64).expect("set file size");
             if had_data {
                 file.write_all_at(&vec![99; content.len()], 0).expect("free space");
             }
@@ -204,20 +204,20 @@ mod tests {
                     let (pieces, file, writer) = (&pieces, &file, &writer);
                     scope.spawn(move || {
                         for (index, piece) in pieces.iter().rev().skip(first).step_by(4) {
-                            let (mut found, offset) = (vec![1; piece.len()], (index * PIECE) as u64);
+                            let (mut actual, offset) = (vec![1; piece.len()], (index * PIECE) as u64);
                             // The page cache then has the old bytes.
-                            file.read_exact_at(&mut found, offset).expect("readable");
+                            file.read_exact_at(&mut actual, offset).expect("readable");
                             write(writer, file, piece, offset).expect("free space");
-                            file.read_exact_at(&mut found, offset).expect("readable");
-                            assert!(found == *piece, "piece {index}");
+                            file.read_exact_at(&mut actual, offset).expect("readable");
+                            assert!(actual == *piece, "piece {index}");
                         }
                     });
                 }
             });
             file.sync_data().expect("flushed");
-            let mut found = vec![1; content.len()];
-            file.read_exact_at(&mut found, 0).expect("all of it");
-            assert!(found == *content);
+            let mut actual = vec![1; content.len()];
+            file.read_exact_at(&mut actual, 0).expect("read the whole file");
+            assert!(actual == *content);
             assert!(had_data || file.metadata().expect("a file").blocks() * 512 < 22 * PIECE_BYTES);
             writer.use_page_cache();
             assert!(!writer.write_directly(pieces[0].1, 0, write_sparse).expect("nothing is written"));

@@ -79,21 +79,21 @@ pub(crate) fn unshared(a: &File, b: &File, size_bytes: u64) -> Option<Vec<Range<
 fn common(a: &[Extent], b: &[Extent]) -> Vec<Range<u64>> {
     let (mut a, mut b) = (a.iter().peekable(), b.iter().peekable());
     let mut common: Vec<Range<u64>> = Vec::new();
-    while let (Some(one), Some(two)) = (a.peek(), b.peek()) {
-        let (start, end) = (one.logical.max(two.logical), (one.logical + one.len).min(two.logical + two.len));
+    while let (Some(extent_a), Some(extent_b)) = (a.peek(), b.peek()) {
+        let (start, end) = (extent_a.logical.max(extent_b.logical), (extent_a.logical + extent_a.len).min(extent_b.logical + extent_b.len));
         // Compressed, encrypted, unwritten and unaligned extents have additional flags.
         let plain = |extent: &Extent| extent.flags & !(LAST | MERGED) == SHARED;
         if start < end
-            && plain(one)
-            && plain(two)
-            && one.physical.wrapping_sub(one.logical) == two.physical.wrapping_sub(two.logical)
+            && plain(extent_a)
+            && plain(extent_b)
+            && extent_a.physical.wrapping_sub(extent_a.logical) == extent_b.physical.wrapping_sub(extent_b.logical)
         {
             match common.last_mut().filter(|last| last.end == start) {
                 Some(last) => last.end = end,
                 None => common.push(start..end),
             }
         }
-        if one.logical + one.len <= two.logical + two.len {
+        if extent_a.logical + extent_a.len <= extent_b.logical + extent_b.len {
             a.next()
         } else {
             b.next()
@@ -110,8 +110,8 @@ fn has_comparable_extents(file: &File) -> Option<bool> {
     }
     let mut attributes = [0u32; 7];
     // SAFETY: the kernel writes a `struct fsxattr`, which has 28 bytes, and keeps no pointer.
-    let done = unsafe { libc::ioctl(file.as_raw_fd(), GET_XATTR, attributes.as_mut_ptr()) };
-    Some(done == 0 && attributes[0] & REALTIME == 0 && is_clean(file)?)
+    let result = unsafe { libc::ioctl(file.as_raw_fd(), GET_XATTR, attributes.as_mut_ptr()) };
+    Some(result == 0 && attributes[0] & REALTIME == 0 && is_clean(file)?)
 }
 
 /// Whether the file has no dirty pages and none under writeback.
@@ -119,8 +119,8 @@ fn is_clean(file: &File) -> Option<bool> {
     let (range, mut cached) = ([0u64; 2], CacheStat::default());
     // SAFETY: the kernel reads a `struct cachestat_range` (two zeros mean the entire file), writes a
     // `struct cachestat`, and keeps neither pointer. Older kernels return ENOSYS.
-    let done = unsafe { libc::syscall(CACHESTAT, file.as_raw_fd(), range.as_ptr(), &raw mut cached, 0u32) };
-    (done == 0).then_some(cached.dirty == 0 && cached.writeback == 0)
+    let result = unsafe { libc::syscall(CACHESTAT, file.as_raw_fd(), range.as_ptr(), &raw mut cached, 0u32) };
+    (result == 0).then_some(cached.dirty == 0 && cached.writeback == 0)
 }
 
 /// Returns all extents in order, or `None` on an error or if there are too many.
@@ -141,9 +141,9 @@ fn extents(file: &File) -> Option<Vec<Extent>> {
         if unsafe { libc::ioctl(file.as_raw_fd(), FIEMAP, &raw mut *map) } != 0 {
             return None;
         }
-        let found = &map.extents[..(map.mapped as usize).min(EXTENTS_PER_CALL)];
-        all.extend_from_slice(found);
-        match found.last() {
+        let batch = &map.extents[..(map.mapped as usize).min(EXTENTS_PER_CALL)];
+        all.extend_from_slice(batch);
+        match batch.last() {
             Some(_) if all.len() > MAX_EXTENTS => return None,
             Some(last) if last.flags & LAST == 0 => map.start = last.logical + last.len,
             _ => return Some(all),
@@ -163,13 +163,13 @@ mod tests {
     use super::*;
     use crate::{Encoding, NewVersion, Version, encode};
 
-    fn run(program: &str, words: &[&OsStr]) -> bool {
-        Command::new(program).args(words).output().is_ok_and(|done| done.status.success())
+    fn run(program: &str, args: &[&OsStr]) -> bool {
+        Command::new(program).args(args).output().is_ok_and(|result| result.status.success())
     }
 
     /// Needs the right to mount an XFS image.
     #[test]
-    fn a_clone_that_was_changed_is_known_to_share_the_rest() {
+    fn finds_unshared_ranges_of_modified_reflink() {
         let scratch = tempfile::tempdir().expect("a directory");
         let (disk, mounted) = (scratch.path().join("disk"), scratch.path().join("mounted"));
         std::fs::create_dir(&mounted).expect("new");
@@ -181,7 +181,7 @@ mod tests {
             return;
         }
         let result = std::panic::catch_unwind(|| change_a_clone(&mounted));
-        assert!(run("umount", &[mounted.as_ref()]), "it stays mounted");
+        assert!(run("umount", &[mounted.as_ref()]), "umount failed");
         result.unwrap_or_else(|panic| std::panic::resume_unwind(panic));
     }
 
@@ -197,7 +197,7 @@ mod tests {
         for at in offsets {
             new.write_all_at(b"x", at).expect("free space");
         }
-        assert_eq!(unshared(&base, &new, BYTES), None, "something waits to be written");
+        assert_eq!(unshared(&base, &new, BYTES), None, "the file has dirty pages");
         new.sync_all().expect("a disk");
         let Some(ranges) = unshared(&base, &new, BYTES) else {
             // The kernel lacks cachestat.
@@ -217,34 +217,34 @@ mod tests {
             threads: 2,
             update: None,
         };
-        let done = encode(&encoding, &mut std::io::sink(), &|_| true).expect("encodes");
+        let result = encode(&encoding, &mut std::io::sink(), &|_| true).expect("encodes");
         let mut content = vec![0; BYTES as usize];
         new.read_exact_at(&mut content, 0).expect("readable");
-        assert_eq!(done.delta.target().blob, BlobId::of(&content));
-        assert_eq!(done.pages, offsets.len() as u64);
+        assert_eq!(result.delta.target().blob, BlobId::of(&content));
+        assert_eq!(result.pages, offsets.len() as u64);
     }
 
     #[test]
     fn equal_blocks_at_equal_offsets_are_shared() {
         let extent =
             |logical, physical, len, flags| Extent { logical, physical, len, flags, ..Extent::default() };
-        let one = [
+        let extents_a = [
             extent(0, 1000, 100, SHARED),
             extent(100, 5000, 50, SHARED),
             extent(200, 9000, 100, SHARED | LAST),
         ];
-        assert_eq!(common(&one, &one), [0..150, 200..300]);
+        assert_eq!(common(&extents_a, &extents_a), [0..150, 200..300]);
         // One extent was rewritten, one has moved, and one is not shared.
-        let two = [
+        let extents_b = [
             extent(0, 1000, 40, SHARED),
             extent(40, 7000, 10, 0),
             extent(50, 1050, 50, SHARED),
             extent(100, 5010, 50, SHARED),
             extent(200, 9000, 100, LAST),
         ];
-        assert_eq!(common(&one, &two), [0..40, 50..100]);
-        assert_eq!(common(&one, &[]), []);
+        assert_eq!(common(&extents_a, &extents_b), [0..40, 50..100]);
+        assert_eq!(common(&extents_a, &[]), []);
         // The address of a compressed extent does not identify its bytes.
-        assert_eq!(common(&one, &[extent(0, 1000, 100, SHARED | 8)]), []);
+        assert_eq!(common(&extents_a, &[extent(0, 1000, 100, SHARED | 8)]), []);
     }
 }

@@ -49,8 +49,8 @@ pub fn settle(stamp: &Stamp) -> bool {
     let seconds = Duration::from_secs(stamp.changed.0.max(0) as u64);
     let settled = UNIX_EPOCH + seconds + Duration::from_nanos(stamp.changed.1.max(0) as u64) + TICK;
     match settled.duration_since(SystemTime::now()) {
-        Ok(left) if left <= TICK => {
-            std::thread::sleep(left);
+        Ok(remaining) if remaining <= TICK => {
+            std::thread::sleep(remaining);
             true
         }
         Ok(_) => false,
@@ -77,15 +77,15 @@ pub fn is_on_tmpfs(file: impl AsFd) -> bool {
 
 /// Whether a file or directory is on a known local file system with sub-second timestamps.
 pub fn has_precise_timestamps(file: impl AsFd) -> bool {
-    let known = [EXT, XFS, BTRFS, BCACHEFS, F2FS, TMPFS];
+    let supported = [EXT, XFS, BTRFS, BCACHEFS, F2FS, TMPFS];
     // An old ext3 keeps seconds only.
-    let exact = |stat: rustix::fs::Stat| stat.st_ctime_nsec != 0 || stat.st_mtime_nsec != 0;
-    fs_type(&file).is_some_and(|fs_type| known.contains(&fs_type))
-        && rustix::fs::fstat(&file).is_ok_and(exact)
+    let has_nanoseconds = |stat: rustix::fs::Stat| stat.st_ctime_nsec != 0 || stat.st_mtime_nsec != 0;
+    fs_type(&file).is_some_and(|fs_type| supported.contains(&fs_type))
+        && rustix::fs::fstat(&file).is_ok_and(has_nanoseconds)
 }
 
-/// Whether a program may be writing to a file now. A write that has begun, and a page that is mapped and was
-/// written to, may change bytes without another change of the times. `file` must be open for reading only.
+/// Whether a process may be writing to the file. Writes in progress and dirty mapped pages can change data
+/// without updating the timestamps again. `file` must be open read-only.
 pub fn may_have_writer(file: &File) -> bool {
     /// `F_SETSIG`, which `libc` does not have for all systems.
     const SET_SIGNAL: libc::c_int = 10;
@@ -103,8 +103,8 @@ pub fn may_have_writer(file: &File) -> bool {
         unsafe { libc::fcntl(fd, libc::F_SETLEASE, libc::c_int::from(libc::F_UNLCK as i16)) };
         return false;
     }
-    let refused = std::io::Error::last_os_error().raw_os_error();
-    if refused == Some(libc::EAGAIN) {
+    let errno = std::io::Error::last_os_error().raw_os_error();
+    if errno == Some(libc::EAGAIN) {
         return true;
     }
     // Only the file's owner gets a lease. As a fallback, a flush makes the next mapped write update the
@@ -120,7 +120,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_stamp_changes_with_the_content_and_tells_permissions_apart() {
+    fn stamp_distinguishes_content_and_permission_changes() {
         let dir = tempfile::tempdir().expect("a directory");
         let path = dir.path().join("file");
         std::fs::write(&path, b"one").expect("written");

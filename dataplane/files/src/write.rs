@@ -65,12 +65,12 @@ impl Version {
         step: &(dyn Fn(u64) -> bool + Sync),
         verify: bool,
     ) -> Result<u64, FileError> {
-        let before = self.prepare(to).map_err(FileError::Write)?;
+        let initial = self.prepare(to).map_err(FileError::Write)?;
         let pieces = Pieces::new(self.sized_blob().size_bytes);
         let buffers = Buffers::default();
         let piece = |buffer: &mut [u8], index: u64| {
             let buffer = &mut buffer[..pieces.len(index) as usize];
-            let written = self.write_piece(to, (before, verify), &buffers, index, buffer)?;
+            let written = self.write_piece(to, (initial, verify), &buffers, index, buffer)?;
             if step(buffer.len() as u64) { Ok(written) } else { Err(FileError::Cancelled) }
         };
         let written = parallel_map(pieces.count(), threads, &buffers, &piece)?;
@@ -79,7 +79,7 @@ impl Version {
 
     fn prepare(&self, to: &File) -> io::Result<InitialContent> {
         let (base, offset_bytes) = self.file();
-        let before = if to.metadata()?.len() > 0 {
+        let initial = if to.metadata()?.len() > 0 {
             InitialContent::Unverified
         } else if offset_bytes == 0
             && base.metadata()?.len() == self.base().size_bytes
@@ -90,13 +90,13 @@ impl Version {
             InitialContent::Empty
         };
         to.set_len(self.sized_blob().size_bytes)?;
-        Ok(before)
+        Ok(initial)
     }
 
     fn write_piece(
         &self,
         to: &File,
-        (before, verify): (InitialContent, bool),
+        (initial, verify): (InitialContent, bool),
         buffers: &Buffers,
         index: u64,
         piece: &mut [u8],
@@ -104,37 +104,37 @@ impl Version {
         let (at, pieces) = (index * PIECE_BYTES, Pieces::new(self.sized_blob().size_bytes));
         let (changed, is_trusted) = (self.is_changed(index), self.is_immutable());
         if !changed
-            && ((before == InitialContent::Base && is_trusted)
-                || (before == InitialContent::Empty && self.is_hole(index)))
+            && ((initial == InitialContent::Base && is_trusted)
+                || (initial == InitialContent::Empty && self.is_hole(index)))
         {
             return Ok(0);
         }
         let mut existing = buffers.take();
-        let found = &mut existing[..piece.len()];
-        if before == InitialContent::Unverified || (before == InitialContent::Base && !is_trusted) {
-            to.read_exact_at(found, at).map_err(FileError::read("the destination"))?;
-            if piece_value(pieces, index, found) == self.value(index) {
+        let existing_piece = &mut existing[..piece.len()];
+        if initial == InitialContent::Unverified || (initial == InitialContent::Base && !is_trusted) {
+            to.read_exact_at(existing_piece, at).map_err(FileError::read("the destination"))?;
+            if piece_value(pieces, index, existing_piece) == self.value(index) {
                 buffers.put(existing);
                 return Ok(0);
             }
         }
-        if (changed && verify) || !is_trusted || before == InitialContent::Unverified {
+        if (changed && verify) || !is_trusted || initial == InitialContent::Unverified {
             self.read_verified(index, piece)?;
         } else {
             self.read(index, 0, piece)?;
         }
-        let shared = before == InitialContent::Base && is_trusted;
+        let shared = initial == InitialContent::Base && is_trusted;
         let parts = if shared { self.changed_parts(index)? } else { None };
         let written = match parts {
             Some(parts) => write_parts(to, &parts, piece, at),
-            None if before == InitialContent::Empty => {
+            None if initial == InitialContent::Empty => {
                 write_sparse(to, piece, at).map(|()| piece.len() as u64)
             }
             None => {
                 if shared {
-                    self.read_base(index, found)?;
+                    self.read_base(index, existing_piece)?;
                 }
-                write_over(to, found, piece, at)
+                write_over(to, existing_piece, piece, at)
             }
         };
         buffers.put(existing);

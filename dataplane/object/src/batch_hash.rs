@@ -82,7 +82,7 @@ fn merge(platform: Platform, values: &mut [Vec<Value>], root: bool) {
         .iter_mut()
         .filter(of_level)
         .flat_map(|values| {
-            values.as_chunks::<2>().0.iter().map(|pair| *pair.as_flattened().first_chunk().expect("64"))
+            values.as_chunks::<2>().0.iter().map(|pair| *pair.as_flattened().first_chunk().expect("64 bytes"))
         })
         .collect();
     let flags = (if root { PARENT | ROOT } else { PARENT }, 0, 0);

@@ -144,19 +144,19 @@ impl Delta {
         Footer::parse(footer).map(|footer| footer.target)
     }
 
-    /// Reads the index of a delta of `delta_bytes` from its end: `tail` has at least [`Delta::tail_bytes`] of
-    /// it.
+    /// Parses the index of a delta of size `delta_bytes`. `tail` must contain at least its last
+    /// [`Delta::tail_bytes`] bytes.
     ///
     /// # Errors
     /// [`DeltaError::Format`], [`DeltaError::Length`] or [`DeltaError::Missing`].
     pub fn parse(tail: &[u8], delta_bytes: u64) -> Result<Self, DeltaError> {
-        let short = DeltaError::Length { expected: Self::FOOTER_BYTES as u64, found: tail.len() as u64 };
-        let (rest, footer) = tail.split_last_chunk::<{ Self::FOOTER_BYTES }>().ok_or(short)?;
-        let need = Self::tail_bytes(footer, delta_bytes)?;
+        let truncated = DeltaError::Length { expected: Self::FOOTER_BYTES as u64, found: tail.len() as u64 };
+        let (rest, footer) = tail.split_last_chunk::<{ Self::FOOTER_BYTES }>().ok_or(truncated)?;
+        let tail_bytes = Self::tail_bytes(footer, delta_bytes)?;
         let footer = Footer::parse(footer)?;
-        let index_bytes = need as usize - Self::FOOTER_BYTES;
+        let index_bytes = tail_bytes as usize - Self::FOOTER_BYTES;
         let index = rest.len().checked_sub(index_bytes).map(|at| &rest[at..]);
-        let index = index.ok_or(DeltaError::Length { expected: need, found: tail.len() as u64 })?;
+        let index = index.ok_or(DeltaError::Length { expected: tail_bytes, found: tail.len() as u64 })?;
 
         let pieces = Pieces::new(footer.target.size_bytes);
         let mut changed: Vec<ChangedPiece> = Vec::with_capacity(footer.changed as usize);
@@ -166,18 +166,18 @@ impl Delta {
             let (index, body_bytes) = (word(0), word(4));
             if changed.last().is_some_and(|last| last.index >= index) || u64::from(index) >= pieces.count() {
                 return Err(DeltaError::Format(
-                    "its pieces are out of order, or do not belong to the target",
+                    "piece indexes are out of order or out of range",
                 ));
             }
             if body_bytes > MAX_BODY_BYTES {
-                return Err(DeltaError::Format("a body is longer than a piece can need"));
+                return Err(DeltaError::Format("a piece body exceeds the maximum size"));
             }
             let value = entry[8..].try_into().expect("32 bytes");
             changed.push(ChangedPiece { index, body_bytes, body_at, value });
             body_at += u64::from(body_bytes);
         }
-        if body_at + need != delta_bytes {
-            return Err(DeltaError::Length { expected: body_at + need, found: delta_bytes });
+        if body_at + tail_bytes != delta_bytes {
+            return Err(DeltaError::Length { expected: body_at + tail_bytes, found: delta_bytes });
         }
         let delta = Self { base: footer.base, target: footer.target, page_log2: footer.page_log2, changed };
         delta.check_complete()?;
@@ -277,26 +277,26 @@ struct Footer {
 impl Footer {
     fn parse(bytes: &[u8]) -> Result<Self, DeltaError> {
         let bytes: &[u8; Delta::FOOTER_BYTES] =
-            bytes.try_into().map_err(|_| DeltaError::Format("it has no footer"))?;
+            bytes.try_into().map_err(|_| DeltaError::Format("missing footer"))?;
         if bytes[100..] != MAGIC || bytes[89..100] != [0; 11] {
-            return Err(DeltaError::Format("its magic is missing"));
+            return Err(DeltaError::Format("invalid magic"));
         }
         let number = |at: usize| u64::from_le_bytes(bytes[at..at + 8].try_into().expect("8 bytes"));
-        let named = |at: usize| SizedBlob {
+        let sized_blob = |at: usize| SizedBlob {
             blob: BlobId::from_bytes(bytes[at..at + 32].try_into().expect("32 bytes")),
             size_bytes: number(at + 32),
         };
-        let (base, target) = (named(0), named(40));
+        let (base, target) = (sized_blob(0), sized_blob(40));
         if base.size_bytes > MAX_BLOB_BYTES || target.size_bytes > MAX_BLOB_BYTES {
-            return Err(DeltaError::Format("its declared size exceeds the limit for blobs"));
+            return Err(DeltaError::Format("declared size exceeds the maximum blob size"));
         }
         let changed = number(80);
         if changed > Pieces::new(target.size_bytes).count() {
-            return Err(DeltaError::Format("it has more pieces than its target"));
+            return Err(DeltaError::Format("more changed pieces than the target has"));
         }
         let page_log2 = bytes[88];
         if !(9..=21).contains(&page_log2) {
-            return Err(DeltaError::Format("its page size is invalid"));
+            return Err(DeltaError::Format("invalid page size"));
         }
         Ok(Self { base, target, changed, page_log2 })
     }
@@ -316,9 +316,9 @@ impl DeltaBuilder {
     /// # Panics
     /// If indexes are not ascending, or the body is longer than any that [`PieceEncoder`] produces.
     pub fn push(&mut self, index: u64, body_bytes: usize, value: [u8; 32]) {
-        let index = u32::try_from(index).expect("a blob has fewer pieces");
-        assert!(self.changed.last().is_none_or(|last| last.index < index), "pieces come in order");
-        assert!(body_bytes <= MAX_BODY_BYTES as usize, "a body of {body_bytes} bytes");
+        let index = u32::try_from(index).expect("piece index fits in u32");
+        assert!(self.changed.last().is_none_or(|last| last.index < index), "piece indexes must be ascending");
+        assert!(body_bytes <= MAX_BODY_BYTES as usize, "body too large: {body_bytes} bytes");
         let (body_bytes, body_at) = (body_bytes as u32, self.body_at);
         self.changed.push(ChangedPiece { index, body_bytes, body_at, value });
         self.body_at += u64::from(body_bytes);
@@ -331,7 +331,7 @@ impl DeltaBuilder {
     pub fn finish(self, base: SizedBlob, target: SizedBlob, page_bytes: u32) -> (Delta, Vec<u8>) {
         assert!(
             page_bytes.is_power_of_two() && Delta::PAGE_BYTES.contains(&page_bytes),
-            "pages have 512 B to 2 MiB"
+            "page size must be a power of two from 512 B to 2 MiB"
         );
         let delta = Delta { base, target, page_log2: page_bytes.ilog2() as u8, changed: self.changed };
         delta.check_complete().expect("all pieces that the base does not have were pushed");
@@ -341,9 +341,9 @@ impl DeltaBuilder {
             tail.extend_from_slice(&piece.body_bytes.to_le_bytes());
             tail.extend_from_slice(&piece.value);
         }
-        for named in [base, target] {
-            tail.extend_from_slice(named.blob.as_bytes());
-            tail.extend_from_slice(&named.size_bytes.to_le_bytes());
+        for sized_blob in [base, target] {
+            tail.extend_from_slice(sized_blob.blob.as_bytes());
+            tail.extend_from_slice(&sized_blob.size_bytes.to_le_bytes());
         }
         tail.extend_from_slice(&(delta.changed.len() as u64).to_le_bytes());
         tail.push(delta.page_log2);

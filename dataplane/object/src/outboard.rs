@@ -23,7 +23,7 @@ use crate::piece::{PIECE_BYTES, Pieces};
 
 const MAGIC: [u8; 4] = *b"VOB1";
 const HEADER_BYTES: usize = 16;
-/// The largest blob: 2^46 bytes (64 TiB), far below what BLAKE3 counts, so that sizes never overflow.
+/// Maximum blob size (64 TiB). It is far below BLAKE3's limit, so size arithmetic cannot overflow.
 pub const MAX_BLOB_BYTES: u64 = 1 << 46;
 
 /// An invalid outboard.
@@ -192,7 +192,7 @@ impl Outboard {
         self.size_bytes
     }
 
-    /// The geometry it states.
+    /// Returns the piece layout for the declared size.
     pub fn pieces(&self) -> Pieces {
         Pieces::new(self.size_bytes)
     }
@@ -229,7 +229,7 @@ impl OutboardBuilder {
     }
 
     /// Starts from the values of `base`. The caller must set the pieces that differ, and all from
-    /// [`Delta::first_required_piece`](crate::Delta::first_own_piece) on.
+    /// [`crate::Delta::first_required_piece`] on.
     pub fn based_on(base: &Outboard, size_bytes: u64) -> Self {
         let mut builder = Self::new(size_bytes);
         let shared = builder.values.len().min(base.values.len());
@@ -318,7 +318,7 @@ mod tests {
             .collect();
         let forged =
             Outboard::from_values(valid.id(), 2 * PIECE_BYTES, merged).expect("the merge gives the root");
-        assert!(!forged.is_confirmed(), "a lie about the size must stay provisional");
+        assert!(!forged.is_confirmed(), "a forged size must stay unconfirmed");
     }
 
     #[test]
@@ -326,7 +326,7 @@ mod tests {
         let valid = outboard(&noise(3 * PIECE_BYTES as usize + 5));
         let bytes = valid.encode();
         assert_eq!(bytes.len() as u64, Outboard::encoded_bytes(valid.size_bytes()));
-        let mut decoded = Outboard::decode(valid.id(), &bytes).expect("what encode made");
+        let mut decoded = Outboard::decode(valid.id(), &bytes).expect("round trip");
         decoded.confirm();
         assert_eq!(decoded, valid);
         assert_eq!(Outboard::decode(valid.id(), &bytes[..bytes.len() - 1]), Err(OutboardError::Format));

@@ -51,7 +51,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_length_begins_at_a_page_and_can_be_filled() {
+    fn buffers_are_page_aligned_and_writable() {
         for len in [0, 1, 4095, 4096, 4097, 1 << 20] {
             let mut buffer = PageBuffer::new(len);
             assert_eq!(buffer.len(), len);

@@ -4,8 +4,7 @@ use std::borrow::Cow;
 
 use serde::{Deserialize, Serialize};
 
-/// A set over `0..len`, one bit each; 17.5 KiB for the 140,000 pieces of 140 GB, nothing for all or none of
-/// them.
+/// A bitmap over `0..len`. It takes 17.5 KiB for a blob of 140 GB, and allocates nothing if empty or full.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(try_from = "Wire", into = "Wire")]
 pub struct PieceSet {
@@ -211,7 +210,7 @@ mod tests {
     }
 
     #[test]
-    fn sets_with_all_or_none_hold_no_words() {
+    fn full_and_empty_sets_do_not_allocate() {
         for len in [0, 1, 64, 65, 130] {
             let (mut up, mut down) = (PieceSet::new(len), PieceSet::full(len));
             for index in 0..len {
@@ -224,7 +223,7 @@ mod tests {
             assert_eq!((up.words.capacity(), down.words.capacity()), (0, 0));
             assert_eq!(PieceSet::from_words(len, up.words().into_owned()).expect("fits"), up);
         }
-        assert_eq!(PieceSet::try_from(Wire::Full(1 << 26)).expect("a blob has so many").words.capacity(), 0);
+        assert_eq!(PieceSet::try_from(Wire::Full(1 << 26)).expect("valid piece count").words.capacity(), 0);
     }
 
     #[test]

@@ -137,7 +137,7 @@ impl EntryKind {
         }
     }
 
-    /// The kind with these permissions and flags; both were checked.
+    /// Decodes the kind from a mode and flags.
     const fn of(mode: u32, flags: u16) -> Self {
         match flags & !RESTRICTED {
             0 if mode & 0o100 != 0 => Self::Executable,

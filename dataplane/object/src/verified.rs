@@ -181,11 +181,11 @@ mod tests {
     }
 
     #[test]
-    fn whole_blobs_of_every_small_length() {
+    fn verifies_single_piece_blobs() {
         for len in [0usize, 1, 1023, 1024, 1025, PIECE_BYTES as usize] {
             let content = vec![7u8; len];
             let id = BlobId::of(&content);
-            let verified = Verified::check(content, len, Expected::Blob(id)).expect("its own hash");
+            let verified = Verified::check(content, len, Expected::Blob(id)).expect("hash matches");
             assert_eq!(verified.proves_size_bytes(), Some(len as u64));
         }
         let zeros = BlobId::of(&[0; 5000]);

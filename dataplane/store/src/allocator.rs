@@ -67,7 +67,7 @@ impl Allocator {
         volumes.accepting().any(fits) && volumes.capacity_bytes.is_none_or(below_capacity)
     }
 
-    /// The bytes that pins keep from eviction.
+    /// Returns the bytes that pins protect from eviction.
     pub fn pinned_bytes(&self) -> u64 {
         self.shared.volumes.sum(|space| &space.pinned_bytes).saturating_sub(self.spares.spare_bytes(None))
     }
@@ -94,7 +94,7 @@ impl Allocator {
             match reservation.and_then(&mut make) {
                 Err(error) if !error.is_full() && volume.check().is_err() => {}
                 Err(_) if !was_last_resort && self.shared.volumes.has_alternative_to(&volume) => {}
-                made => return made,
+                result => return result,
             }
         }
     }
@@ -124,9 +124,9 @@ impl Allocator {
         }
         let mut free: Vec<(u64, &Arc<Volume>)> =
             volumes.into_iter().map(|volume| (volume.space.available_bytes(), volume)).collect();
-        let possible = |(free, volume): &&(u64, &Arc<Volume>)| free + self.evictable_bytes(volume);
+        let attainable = |(free, volume): &&(u64, &Arc<Volume>)| free + self.evictable_bytes(volume);
         if free.iter().any(|candidate| {
-            candidate.1.refusal().is_none() && (candidate.0 >= min_bytes || possible(&candidate) >= min_bytes)
+            candidate.1.refusal().is_none() && (candidate.0 >= min_bytes || attainable(&candidate) >= min_bytes)
         }) {
             free.retain(|(_, volume)| volume.refusal().is_none());
         }
@@ -135,10 +135,10 @@ impl Allocator {
         if max_free_bytes >= bytes {
             return Ok(emptiest.clone());
         }
-        let enough: Vec<_> = free.iter().filter(|candidate| possible(candidate) >= bytes).collect();
-        let on = |record: &FileRecord| enough.iter().find(|(_, volume)| volume.number == record.volume);
-        let oldest = self.evictable()?.iter().find_map(|(_, record)| on(record)).copied();
-        Ok(oldest.or_else(|| free.iter().max_by_key(possible)).map_or(emptiest, |(_, volume)| volume).clone())
+        let sufficient: Vec<_> = free.iter().filter(|candidate| attainable(candidate) >= bytes).collect();
+        let find_volume = |record: &FileRecord| sufficient.iter().find(|(_, volume)| volume.number == record.volume);
+        let oldest = self.evictable()?.iter().find_map(|(_, record)| find_volume(record)).copied();
+        Ok(oldest.or_else(|| free.iter().max_by_key(attainable)).map_or(emptiest, |(_, volume)| volume).clone())
     }
 
     fn make_space(&self, volume: &Volume, bytes: u64) -> Result<(), StoreError> {
@@ -151,10 +151,10 @@ impl Allocator {
                 return Ok(());
             }
             // Evict nothing for a request that cannot fit anyway.
-            let possible = excess <= volumes.unpinned_bytes() + self.spares.spare_bytes(None)
+            let can_fit = excess <= volumes.unpinned_bytes() + self.spares.spare_bytes(None)
                 && shortfall <= self.evictable_bytes(volume);
             if evictions == MAX_EVICTION_ROUNDS
-                || !possible
+                || !can_fit
                 || self.evict(excess, (volume.number, shortfall))? == 0
             {
                 break;
@@ -165,10 +165,10 @@ impl Allocator {
 
     /// Returns the files that no pin needs, least recently used first.
     fn evictable(&self) -> Result<Vec<(BlobId, FileRecord)>, StoreError> {
-        let used = self.catalog.files.used();
+        let last_used = self.catalog.files.used();
         let mut files = self.pins.unprotected_files()?;
         files.extend(self.spares.spare_copies().into_iter().filter(|(id, _)| !self.spares.must_keep(id)));
-        files.sort_by_cached_key(|(id, record)| (used.get(id).copied().unwrap_or(record.used), *id));
+        files.sort_by_cached_key(|(id, record)| (last_used.get(id).copied().unwrap_or(record.used), *id));
         Ok(files)
     }
 
@@ -180,7 +180,7 @@ impl Allocator {
             self.shared.volumes.capacity_bytes.map_or(0, |capacity| (capacity / 128).min(SLACK_BYTES));
         let with_slack = |bytes| if bytes == 0 { 0 } else { bytes + slack };
         let (total_bytes, volume_bytes) = (with_slack(total_bytes), with_slack(volume_bytes));
-        // For each spare copy whose original was hashed: whether that is intact.
+        // Records for each spare copy whether its original was intact when hashed.
         let mut originals: HashMap<BlobId, bool> = HashMap::new();
         loop {
             let guard = self.change_lock.acquire()?;

@@ -60,7 +60,7 @@ impl Catalog {
         })
     }
 
-    /// The volume that has a file.
+    /// Returns the volume that stores a file.
     pub fn volume(&self, record: &FileRecord) -> &Arc<Volume> {
         self.shared.volumes.get(record.volume)
     }
@@ -74,7 +74,7 @@ impl Catalog {
         self.volume(record).dir.outboard(id, record.kind)
     }
 
-    /// The file that has a complete blob: its own, or else a pack.
+    /// Locates a complete blob. Prefers a loose file to a pack.
     pub fn locate(&self, id: &BlobId) -> Result<Option<BlobLocation>, StoreError> {
         if let Some(record) = self.index.file(id)? {
             return Ok(Some(BlobLocation {
@@ -92,14 +92,14 @@ impl Catalog {
         }))
     }
 
-    /// The open file of a located blob.
+    /// Opens the file of a located blob, or returns it from the cache.
     pub fn open_located(&self, located: &BlobLocation) -> Result<Arc<OpenFile>, StoreError> {
         self.files.get_or_open(&located.file, || {
             self.volume(&located.record).ensure_usable().map_err(|_| StoreError::NotFound(located.file))?;
             let open = |kind| File::open(self.volume(&located.record).dir.file(&located.file, kind));
             let mut opened = open(located.record.kind);
             if opened.is_err() && located.record.kind == FileKind::Loose {
-                // It may have become a pack just now.
+                // The file may have been converted to a pack concurrently.
                 opened = open(FileKind::Pack);
             }
             let file = match opened {
@@ -119,8 +119,8 @@ impl Catalog {
     /// Pieces of a complete blob that are holes in its file.
     pub fn known_holes(&self, located: BlobLocation) -> Result<PieceSet, StoreError> {
         let pieces = Pieces::new(located.size_bytes);
-        let own_file = located.record.size_bytes == located.size_bytes;
-        if !own_file || located.record.stored_bytes >= located.size_bytes {
+        let is_entire_file = located.record.size_bytes == located.size_bytes;
+        if !is_entire_file || located.record.stored_bytes >= located.size_bytes {
             return Ok(PieceSet::new(pieces.count()));
         }
         // Use a separate descriptor: seeking would move the position of the shared one.
@@ -146,7 +146,7 @@ impl Catalog {
         Ok(Some(outboard))
     }
 
-    /// Like [`Self::read_outboard`], but confirms the size, which a complete blob has proven.
+    /// Like [`Self::read_outboard`], but marks the size as confirmed, because the blob is complete.
     pub fn stored_outboard(&self, id: &BlobId, located: &BlobLocation) -> Option<Outboard> {
         let mut outboard =
             self.read_outboard(id, FileRecord { size_bytes: located.size_bytes, ..located.record })?;
@@ -202,7 +202,7 @@ impl Catalog {
         Ok(bytes)
     }
 
-    /// An entry of the index with the contents of the pack, if it is one.
+    /// Builds the index entry of a file. For a pack, this reads the list of its blobs.
     pub fn indexed(&self, id: BlobId, record: FileRecord) -> Result<IndexEntry, StoreError> {
         let contents = match record.kind {
             FileKind::Loose => Vec::new(),
@@ -240,7 +240,7 @@ impl Catalog {
         volume.space.remove(&volume.dir.outboard(id, kind))
     }
 
-    /// Flushes everything that was committed on a volume without a flush of its own.
+    /// Flushes all unflushed commits on a volume.
     pub fn flush_committed(&self, volume: &Volume) -> Result<(), StoreError> {
         let (root, disk) = (volume.dir.folder(""), &volume.opened()?.disk);
         disk.flush().map_err(lost_write(&root))?;
@@ -268,8 +268,8 @@ impl Catalog {
 
     /// Saves the LRU order, flushes the index and closes the cached files.
     pub fn close(&self) -> Result<(), StoreError> {
-        let used: Vec<(BlobId, u64)> = self.files.used().into_iter().collect();
-        self.index.touch(&used)?;
+        let last_used: Vec<(BlobId, u64)> = self.files.used().into_iter().collect();
+        self.index.touch(&last_used)?;
         self.index.flush()?;
         self.files.clear();
         Ok(())

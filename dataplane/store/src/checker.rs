@@ -30,8 +30,8 @@ const MAX_UNRELIABLE_STAMPS: usize = 1 << 16;
 /// Dispatches stored files to the [`Verifier`] and references to [`InPlace`].
 #[derive(Debug)]
 pub(crate) struct Checker {
-    /// Stamps of intact files that the index does not record, because a write might not change them. They
-    /// suffice for peers, whose requests would otherwise each cause the file to be hashed.
+    /// Stamps of verified files that are too unreliable for the index, because a write might not change them.
+    /// Caching them here avoids hashing the file for every peer request.
     unreliable_stamps: Mutex<HashMap<BlobId, Stamp>>,
     shared: Arc<Shared>,
     references: Arc<References>,
@@ -65,9 +65,9 @@ impl Checker {
     pub fn confirm(&self, id: &BlobId) -> Result<(), StoreError> {
         if let Some(BlobLocation { file, record, .. }) = self.catalog.locate(id)? {
             let verified = self.catalog.index.verified(&file)?;
-            let is_plausible = fs::metadata(self.catalog.path(&file, &record)).is_ok_and(|found| {
-                found.len() == record.size_bytes
-                    && verified.is_none_or(|stamp| stamp.has_content_of(&Stamp::of(&found)))
+            let is_plausible = fs::metadata(self.catalog.path(&file, &record)).is_ok_and(|metadata| {
+                metadata.len() == record.size_bytes
+                    && verified.is_none_or(|stamp| stamp.has_content_of(&Stamp::of(&metadata)))
             });
             if is_plausible || self.verifier.verified_record(&file)?.is_some() {
                 return Ok(());
@@ -82,7 +82,7 @@ impl Checker {
         Ok(())
     }
 
-    /// Checks the stamp of a stored file before it is offered to a peer, and has a changed file verified.
+    /// Checks the stamp of a stored file before it is offered to a peer. Triggers verification if it changed.
     ///
     /// Peers verify each piece, so the offer normally does not wait for the result. It waits for a small file
     /// that was written, or that hides a file outside the store. A missing or resized file needs no hashing.
@@ -115,10 +115,10 @@ impl Checker {
 
     /// Hashes a stored file unless it has its verified stamp, and quarantines it if it is damaged.
     fn verify_stored(&self, id: &BlobId) -> Result<(), StoreError> {
-        let before = self.catalog.index.file(id)?.and_then(|record| self.stamp(id, &record));
+        let stamp_before = self.catalog.index.file(id)?.and_then(|record| self.stamp(id, &record));
         if self.verifier.verified_record(id)?.is_some()
-            && let Some(stamp) = before
-            && self.catalog.index.verified(id)? != before
+            && let Some(stamp) = stamp_before
+            && self.catalog.index.verified(id)? != stamp_before
         {
             let mut stamps = self.unreliable_stamps.lock();
             if stamps.len() == MAX_UNRELIABLE_STAMPS {
@@ -142,22 +142,22 @@ impl Checker {
             .files(None, usize::MAX)?
             .into_iter()
             .map(|(id, record)| CheckTarget::Stored(id, record));
-        let referred = self
+        let referenced = self
             .references
             .all()
             .into_iter()
             .filter(|location| !matches!(self.references.probe(location), State::Absent | State::Changed))
             .map(CheckTarget::Referenced);
-        let files: Vec<CheckTarget> = files.chain(referred).collect();
-        let holder = |id: &BlobId| self.catalog.locate(id).map(|found| found.map_or(*id, |found| found.file));
-        let wanted: HashSet<BlobId> = blobs.into_iter().flatten().map(holder).collect::<Result<_, _>>()?;
+        let files: Vec<CheckTarget> = files.chain(referenced).collect();
+        let containing_file = |id: &BlobId| self.catalog.locate(id).map(|located| located.map_or(*id, |located| located.file));
+        let wanted: HashSet<BlobId> = blobs.into_iter().flatten().map(containing_file).collect::<Result<_, _>>()?;
         let files: Vec<_> =
             files.into_iter().filter(|file| blobs.is_none() || wanted.contains(&file.id())).collect();
         let total_bytes = files.iter().map(CheckTarget::size_bytes).sum();
         let mut state = Verification { total_bytes, ..Verification::default() };
         for file in files {
             let control = ScanControl::default();
-            let before = state.bytes;
+            let start_bytes = state.bytes;
             let scrub = || match &file {
                 CheckTarget::Stored(id, record) => self.verifier.scrub(*id, *record, &control),
                 CheckTarget::Referenced(reference) => self.in_place.scrub_reference(reference, &control),
@@ -166,7 +166,7 @@ impl Checker {
                 scrub()
             } else {
                 run_with_progress(scrub, || {
-                    state.bytes = before + control.bytes.load(Relaxed);
+                    state.bytes = start_bytes + control.bytes.load(Relaxed);
                     if !control.stopped.load(Relaxed) && progress(&state).is_break() {
                         control.stopped.store(true, Relaxed);
                     }
@@ -182,7 +182,7 @@ impl Checker {
                 break;
             }
             state.blobs += 1;
-            state.bytes = before + file.size_bytes();
+            state.bytes = start_bytes + file.size_bytes();
             if progress(&state).is_break() {
                 break;
             }
@@ -238,16 +238,16 @@ impl CheckTarget {
 fn run_with_progress<T: Send>(job: impl FnOnce() -> T + Send, mut report: impl FnMut()) -> T {
     report();
     std::thread::scope(|scope| {
-        let watcher = std::thread::current();
-        let working = scope.spawn(move || {
+        let caller = std::thread::current();
+        let worker = scope.spawn(move || {
             let result = job();
-            watcher.unpark();
+            caller.unpark();
             result
         });
-        while !working.is_finished() {
+        while !worker.is_finished() {
             std::thread::park_timeout(PROGRESS_INTERVAL);
             report();
         }
-        working.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic))
+        worker.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic))
     })
 }

@@ -39,7 +39,8 @@ const BATCH_PIECES: usize = 32;
 pub(crate) struct Copier {
     /// Serialises synchronous copies, because several callers may need the same blob.
     copy_lock: Mutex<()>,
-    /// Background copies. The thread works on the first, and ends when there is none.
+    /// Queue of background copies. The copy thread processes the front entry and exits when the queue is
+    /// empty.
     copies: Mutex<VecDeque<BlobId>>,
     references: Arc<References>,
     hasher: Arc<Hasher>,
@@ -109,7 +110,7 @@ impl Copier {
     /// Copies the blob of this reference into the store. Returns false if no location has it.
     pub fn copy_reference(&self, reference: &Reference) -> Result<bool, StoreError> {
         let (id, guard) = (&reference.id, self.copy_lock.lock());
-        // A copy that readers use is completed and not replaced.
+        // Finish any partial copy instead of replacing it, because readers may have it open.
         self.copy_range(id, 0..u64::MAX, None)?;
         if self.catalog.index.file(id)?.is_some() {
             return Ok(true);
@@ -141,7 +142,7 @@ impl Copier {
         let outboard = self.references.required_outboard(reference)?;
         let staging = match self.transfers.stage(id, size_bytes, outboard, None, StageKind::Blob) {
             Ok(staging) if staging.reader().is_some() && staging.size_is_proven() => staging,
-            // A sparse file may fit although its size does not.
+            // After `Full`, a synchronous copy may still succeed: it reserves no space for holes.
             Ok(_) | Err(StoreError::InUse(_) | StoreError::Full { .. }) => return Ok(None),
             Err(error) => return Err(error),
         };
@@ -191,9 +192,9 @@ impl Copier {
         let missing: Vec<u64> = pieces.covering(range.clone()).filter(|index| !staging.has(*index)).collect();
         let sparse = if missing.is_empty() { None } else { reference.open_sparse() };
         let holes = sparse.and_then(|file| holes(&file, reference.size_bytes()).ok());
-        for step in missing.chunks(BATCH_PIECES) {
+        for batch in missing.chunks(BATCH_PIECES) {
             self.change_lock.ensure_open()?;
-            match self.copy_step(&reference, &staging, step, holes.as_ref()) {
+            match self.copy_step(&reference, &staging, batch, holes.as_ref()) {
                 Err(StoreError::Damaged(_)) => {
                     self.references.remove(&reference);
                     return self.copy_range(id, range, deadline);
@@ -217,19 +218,19 @@ impl Copier {
         &self,
         reference: &Reference,
         staging: &Staging,
-        step: &[u64],
+        batch: &[u64],
         holes: Option<&PieceSet>,
     ) -> Result<(), StoreError> {
         let (file, pieces) = (reference.open()?, Pieces::new(staging.size_bytes()));
         let outboard = staging.outboard();
         let damaged = || StoreError::Damaged(reference.id);
         let copy = |buffer: &mut [u8], at: u64| -> Result<(), StoreError> {
-            let index = step[at as usize];
+            let index = batch[at as usize];
             if staging.has(index) {
                 return Ok(());
             }
             let expected =
-                outboard.as_ref().map_or(Expected::Blob(reference.id), |all| Expected::Piece(all, index));
+                outboard.as_ref().map_or(Expected::Blob(reference.id), |outboard| Expected::Piece(outboard, index));
             let len = pieces.len(index) as usize;
             let verified = if holes.is_some_and(|holes| holes.contains(index)) {
                 Verified::check_hole(len, expected).ok()
@@ -242,6 +243,6 @@ impl Copier {
             };
             staging.write(&verified.ok_or_else(damaged)?).map(drop)
         };
-        parallel_map(step.len() as u64, self.hasher.threads, &self.hasher.buffers, &copy).map(drop)
+        parallel_map(batch.len() as u64, self.hasher.threads, &self.hasher.buffers, &copy).map(drop)
     }
 }

@@ -116,7 +116,7 @@ impl Dir {
         self.root.join("staging").join(format!("{}.{extension}", id.to_hex()))
     }
 
-    /// A file of a put.
+    /// Returns the path of a put's temporary file.
     pub fn put(&self, number: u64) -> PathBuf {
         self.root.join("staging").join(format!("put-{number}"))
     }
@@ -147,7 +147,7 @@ pub(crate) struct LastRun {
     pub clean: bool,
     /// Committed files may be damaged and must be hashed. See [`Lock`].
     pub suspect: bool,
-    /// The text after `clean` in a store with several volumes (see [`crate::volumes`]).
+    /// The clean-shutdown marker. Only stores with several volumes have one (see [`crate::volumes`]).
     pub seal: Option<String>,
 }
 
@@ -199,34 +199,34 @@ impl Lock {
             let pid = text.lines().next().unwrap_or("?").to_owned();
             return Err(StoreError::Locked { dir: root.to_owned(), pid });
         }
-        let known = file.read_to_string(&mut text).is_ok();
+        let readable = file.read_to_string(&mut text).is_ok();
         let fields: Vec<&str> = text.lines().collect();
-        let mut last = match fields.as_slice() {
-            [_, boot, durability, state] if known => {
-                let seal = state.strip_prefix("clean ").map(str::to_owned);
-                let clean = *state == "clean" || seal.is_some();
+        let mut last_run = match fields.as_slice() {
+            [_, boot, durability, state] if readable => {
+                let shutdown_marker = state.strip_prefix("clean ").map(str::to_owned);
+                let clean = *state == "clean" || shutdown_marker.is_some();
                 let suspect = *state == "suspect" || !clean && *durability == "process" && *boot != boot_id();
-                LastRun { clean, suspect, seal }
+                LastRun { clean, suspect, seal: shutdown_marker }
             }
             // An unreadable lock file does not prove that commits were flushed.
-            _ => LastRun { clean: false, suspect: !known || !text.is_empty(), seal: None },
+            _ => LastRun { clean: false, suspect: !readable || !text.is_empty(), seal: None },
         };
         if let [_, boot, "process", "open"] = fields.as_slice()
             && durability == Durability::Fsync
             && *boot == boot_id()
         {
             // This process will treat the unflushed commits of the previous one as durable.
-            last.suspect |= !syncfs_reports(&file) || rustix::fs::syncfs(&file).is_err();
+            last_run.suspect |= !syncfs_reports(&file) || rustix::fs::syncfs(&file).is_err();
         }
         let lock = Self { file, path };
         // Keep the mark until all files are hashed, in case this start is interrupted.
-        lock.write(durability, if last.suspect { "suspect" } else { "open" })?;
-        Ok((lock, last))
+        lock.write(durability, if last_run.suspect { "suspect" } else { "open" })?;
+        Ok((lock, last_run))
     }
 
     /// Device and inode of the file.
     pub fn identity(&self) -> Result<(u64, u64), StoreError> {
-        self.file.metadata().map(|found| (found.dev(), found.ino())).at(&self.path)
+        self.file.metadata().map(|metadata| (metadata.dev(), metadata.ino())).at(&self.path)
     }
 
     /// Clears the `suspect` mark after all files were hashed.
@@ -240,8 +240,8 @@ impl Lock {
     }
 
     /// Records a clean shutdown. The index must have been flushed.
-    pub fn mark_clean(&self, durability: Durability, seal: Option<String>) -> Result<(), StoreError> {
-        self.write(durability, &seal.map_or_else(|| "clean".to_owned(), |seal| format!("clean {seal}")))
+    pub fn mark_clean(&self, durability: Durability, shutdown_marker: Option<String>) -> Result<(), StoreError> {
+        self.write(durability, &shutdown_marker.map_or_else(|| "clean".to_owned(), |shutdown_marker| format!("clean {shutdown_marker}")))
     }
 
     fn write(&self, durability: Durability, state: &str) -> Result<(), StoreError> {
@@ -283,14 +283,14 @@ pub(crate) fn sweep(dir: &Dir) -> Result<u64, StoreError> {
     let mut removed = 0;
     let staging = dir.folder("staging");
     for name in list_dir(&staging)? {
-        let useful = match name.split_once('.') {
+        let is_resumable = match name.split_once('.') {
             Some((hex, "part" | "map" | "ob")) => match BlobId::from_hex(hex) {
                 Ok(id) => exists(&dir.staged(&id, Part::Data))? && exists(&dir.staged(&id, Part::Map))?,
                 Err(_) => false,
             },
             _ => false,
         };
-        if !useful {
+        if !is_resumable {
             let path = staging.join(&name);
             if path.is_file() {
                 remove_file(&path)?;
@@ -307,7 +307,7 @@ pub(crate) fn staged_ids(dir: &Dir) -> Result<Vec<BlobId>, StoreError> {
     Ok(names.iter().filter_map(|name| BlobId::from_hex(name.strip_suffix(".map")?).ok()).collect())
 }
 
-/// Deletes an index that may be damaged, unopened.
+/// Deletes a possibly damaged index without opening it.
 pub(crate) fn drop_index(dir: &Dir) -> Result<(), StoreError> {
     let path = dir.folder("index");
     match fs::remove_dir_all(&path) {

@@ -195,7 +195,7 @@ pub enum StoreError {
         /// The error of the flush.
         error: io::Error,
     },
-    /// A disk with content has failed. The others are used.
+    /// A content disk has failed. The store continues with the remaining disks.
     #[error("the disk of {} has failed ({reason}): try again, and the node uses its other disks", dir.display())]
     DiskFailed {
         /// The directory on it.
@@ -241,7 +241,7 @@ impl StoreError {
         matches!(self, Self::Full { .. })
     }
 
-    /// Whether written bytes are gone, so that another attempt must write them again.
+    /// Whether written data was lost, so that a retry must write it again.
     pub(crate) fn is_lost(&self) -> bool {
         matches!(self, Self::LostWrite { .. })
     }

@@ -58,13 +58,13 @@ impl Exporter {
     }
 
     /// Implements [`crate::Store::copy_to`].
-    pub fn copy_to(&self, id: &BlobId, sink: &File, step: &ProgressFn<'_>) -> Result<u64, StoreError> {
+    pub fn copy_to(&self, id: &BlobId, sink: &File, on_progress: &ProgressFn<'_>) -> Result<u64, StoreError> {
         if let Some(located) = self.catalog.locate(id)? {
             let copied = self.reader.open_blob(id, false).and_then(|opened| {
                 let BlobFile { file, offset_bytes, size_bytes, .. } = &opened;
                 let (outboard, range) =
                     (self.catalog.outboard(id)?, *offset_bytes..offset_bytes + size_bytes);
-                self.copy_pieces(id, Source { file, range, outboard, trusts_holes: true }, sink, step)
+                self.copy_pieces(id, Source { file, range, outboard, trusts_holes: true }, sink, on_progress)
             });
             match copied {
                 Err(StoreError::Damaged(_)) => {
@@ -83,7 +83,7 @@ impl Exporter {
                 trusts_holes: matches!(reference.file, ReferencedFile::Path(_))
                     && reference.state() == State::Same,
             };
-            match self.copy_pieces(id, source, sink, step) {
+            match self.copy_pieces(id, source, sink, on_progress) {
                 Err(StoreError::Damaged(_)) => self.references.remove(&reference),
                 copied => return copied,
             }
@@ -97,15 +97,15 @@ impl Exporter {
         id: &BlobId,
         source: Source<'_>,
         sink: &File,
-        step: &ProgressFn<'_>,
+        on_progress: &ProgressFn<'_>,
     ) -> Result<u64, StoreError> {
-        let Source { file: from, range, outboard, trusts_holes } = source;
+        let Source { file: source_file, range, outboard, trusts_holes } = source;
         let (offset_bytes, size_bytes) = (range.start, range.end - range.start);
         let (source, destination) = (id.to_string(), "the destination");
         let pieces = Pieces::new(size_bytes);
-        let is_entire_file = offset_bytes == 0 && from.metadata().at(&source)?.len() == size_bytes;
+        let is_entire_file = offset_bytes == 0 && source_file.metadata().at(&source)?.len() == size_bytes;
         let holes = if is_entire_file && pieces.count() > 1 {
-            Some(holes(from, size_bytes).at(&source)?)
+            Some(holes(source_file, size_bytes).at(&source)?)
         } else {
             None
         };
@@ -113,10 +113,10 @@ impl Exporter {
         let writer = PieceWriter::new(sink, size_bytes);
         let copy = |buffer: &mut [u8], index: u64| -> Result<(), StoreError> {
             let range = pieces.range(index);
-            if !step(range.end - range.start) {
+            if !on_progress(range.end - range.start) {
                 return Err(StoreError::Ended(*id));
             }
-            let expected = outboard.as_ref().map_or(Expected::Blob(*id), |all| Expected::Piece(all, index));
+            let expected = outboard.as_ref().map_or(Expected::Blob(*id), |outboard| Expected::Piece(outboard, index));
             if holes.as_ref().is_some_and(|holes| holes.contains(index)) {
                 if !trusts_holes
                     && Verified::<&[u8]>::check_hole(pieces.len(index) as usize, expected).is_err()
@@ -126,7 +126,7 @@ impl Exporter {
                 return writer.hole(sink, range.start).at(destination);
             }
             let bytes = &mut buffer[..(range.end - range.start) as usize];
-            match from.read_exact_at(bytes, offset_bytes + range.start) {
+            match source_file.read_exact_at(bytes, offset_bytes + range.start) {
                 Err(error) if error.kind() == ErrorKind::UnexpectedEof => {
                     return Err(StoreError::Damaged(*id));
                 }

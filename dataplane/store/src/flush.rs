@@ -17,7 +17,7 @@ use parking_lot::Mutex;
 use crate::StoreError;
 use crate::error::At as _;
 
-/// Number of files from which one `syncfs` is faster than flushing each file.
+/// Minimum number of files for which one `syncfs` is faster than flushing each file.
 pub(crate) const SYNCFS_THRESHOLD: usize = 64;
 /// The first Linux whose `syncfs` reports lost writes. On overlayfs it never does.
 const REPORTING_LINUX: (u32, u32) = (5, 8);
@@ -30,8 +30,8 @@ pub(crate) struct Disk {
     /// opened.
     root: File,
     lost: AtomicBool,
-    /// Device and inode of linked files whose flush has failed. The store removes its own name of such a
-    /// file, but the file stays, and a second flush of it would succeed.
+    /// Device and inode of hard-linked files whose flush failed. The store unlinks its hard link, but the
+    /// file still exists, and a second flush would falsely succeed.
     lost_links: Mutex<HashSet<(u64, u64)>>,
 }
 
@@ -41,7 +41,7 @@ impl Disk {
         Ok(Self { root, lost: AtomicBool::new(false), lost_links: Mutex::default() })
     }
 
-    /// Flushes the whole file system. An error may concern any file on it, also one of another program.
+    /// Flushes the whole file system. An error may concern any file, including those of other programs.
     pub fn flush(&self) -> io::Result<()> {
         let result = rustix::io::retry_on_intr(|| rustix::fs::syncfs(&self.root));
         if result.is_err() {
@@ -60,20 +60,20 @@ impl Disk {
         self.lost.load(Relaxed)
     }
 
-    /// Flushes a file that also has a name outside the store.
+    /// Flushes a file by path. The file may have a hard link outside the store.
     pub fn flush_link(&self, path: &Path) -> Result<(), StoreError> {
         let file = File::open(path).at(path)?;
-        // Before the flush: afterwards, a failure here would hide which file is lost.
-        let found = file.metadata().at(path)?;
+        // Read the inode first, so that a failed flush can always be recorded.
+        let metadata = file.metadata().at(path)?;
         let flushed = file.sync_all();
         flushed
-            .inspect_err(|_| _ = self.lost_links.lock().insert((found.dev(), found.ino())))
+            .inspect_err(|_| _ = self.lost_links.lock().insert((metadata.dev(), metadata.ino())))
             .map_err(lost_write(path))
     }
 
     /// Whether a flush of this linked file has failed.
-    pub fn has_lost_link(&self, found: &Metadata) -> bool {
-        self.lost_links.lock().contains(&(found.dev(), found.ino()))
+    pub fn has_lost_link(&self, metadata: &Metadata) -> bool {
+        self.lost_links.lock().contains(&(metadata.dev(), metadata.ino()))
     }
 }
 
@@ -97,8 +97,8 @@ fn reports(release: &str) -> bool {
 /// Returns how many directories still need their own flush after a successful `syncfs`. One is needed even if
 /// `syncfs` reports lost writes: before Linux 5.17 it ignores journal errors, which the flush of any
 /// directory reports.
-pub(crate) fn remaining_flushes(folders: usize, reports: bool) -> usize {
-    if reports { folders.min(1) } else { folders }
+pub(crate) fn remaining_flushes(folders: usize, reports_errors: bool) -> usize {
+    if reports_errors { folders.min(1) } else { folders }
 }
 
 /// Clones an I/O error, to report it for several blobs.
@@ -125,7 +125,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_silent_syncfs_saves_no_flush() {
+    fn flushes_all_dirs_if_syncfs_hides_errors() {
         assert_eq!((remaining_flushes(100, true), remaining_flushes(100, false)), (1, 100));
     }
 
@@ -135,10 +135,10 @@ mod tests {
     impl FailingDisk {
         /// None without root, loop devices or mkfs.ext4.
         fn mount() -> Option<Self> {
-            let disk = Self(tempfile::tempdir().expect("a folder can be made"));
+            let disk = Self(tempfile::tempdir().expect("create temp dir"));
             let (small, image, files) =
                 (disk.0.path().join("small"), disk.0.path().join("small/image"), disk.files());
-            fs::create_dir(&small).and_then(|()| fs::create_dir(&files)).expect("a folder of ours");
+            fs::create_dir(&small).and_then(|()| fs::create_dir(&files)).expect("create directories");
             let run = |program: &str, arguments: &[&str], at: &[&Path]| {
                 let output = Command::new(program).args(arguments).args(at).output();
                 output.is_ok_and(|output| output.status.success())
@@ -169,15 +169,15 @@ mod tests {
             println!("SKIP: lost writes: this needs root, loop devices and mkfs.ext4");
             return;
         };
-        let root = File::open(disk.files()).expect("it is mounted");
-        fs::write(disk.files().join("data"), vec![7; 24 << 20]).expect("the cache takes it");
+        let root = File::open(disk.files()).expect("open the mount point");
+        fs::write(disk.files().join("data"), vec![7; 24 << 20]).expect("buffered write succeeds");
         let reported = rustix::fs::syncfs(&root).is_err();
         assert_eq!(reported, syncfs_reports(&root), "{:?}", rustix::system::uname().release());
-        assert!(rustix::fs::syncfs(&root).is_ok(), "once, and never again");
+        assert!(rustix::fs::syncfs(&root).is_ok(), "the error is reported only once");
     }
 
     #[test]
-    fn old_kernels_are_known_by_their_release() {
+    fn detects_old_kernels_from_release_string() {
         for new in ["5.8.0", "5.10.0-28-amd64", "6.1.0", "10.0", "5.8-rc1"] {
             assert!(reports(new), "{new}");
         }

@@ -64,7 +64,7 @@ impl Hasher {
         })
     }
 
-    /// A pass over a file that is ingested.
+    /// Creates a hashing pass that counts its bytes as ingested.
     pub fn pass(&self, threads: usize) -> Pass<'_> {
         Pass { threads, buffers: &self.buffers, read: &self.shared.counts.ingested_bytes }
     }
@@ -123,13 +123,13 @@ impl Hasher {
             Ok(verified && (!holes.contains(index) || velo_simd::is_zero(bytes)))
         };
         let results = parallel_map(indexes.len() as u64, self.threads, &self.buffers, &check)?;
-        let mut proven = PieceSet::new(claimed.len());
-        for (at, good) in results {
-            if good {
-                proven.insert(indexes[at as usize]);
+        let mut valid = PieceSet::new(claimed.len());
+        for (at, is_valid) in results {
+            if is_valid {
+                valid.insert(indexes[at as usize]);
             }
         }
-        Ok(proven)
+        Ok(valid)
     }
 
     /// Returns the indexes of the damaged pieces, or a single `None` if the damage cannot be located. Moves
@@ -153,7 +153,7 @@ impl Hasher {
             }
             if let Some(pacer) = &control.pacer {
                 // An evicted file takes disk space for as long as it is open.
-                let is_deleted = file.metadata().is_ok_and(|found| found.nlink() == 0);
+                let is_deleted = file.metadata().is_ok_and(|metadata| metadata.nlink() == 0);
                 if is_deleted || !pacer.admit(if holes.contains(index) { 0 } else { pieces.len(index) }) {
                     return Err(StoreError::Ended(*id));
                 }
@@ -193,8 +193,8 @@ impl Hasher {
             _ if !unreadable.is_empty() => Ok(unreadable),
             // Without an outboard, only the root hash can be checked.
             _ => {
-                let found = values.into_iter().filter_map(|(_, value)| value).collect();
-                let is_valid = Outboard::from_values(*id, size_bytes, found).is_ok();
+                let hashes = values.into_iter().filter_map(|(_, value)| value).collect();
+                let is_valid = Outboard::from_values(*id, size_bytes, hashes).is_ok();
                 Ok(if is_valid { Vec::new() } else { vec![None] })
             }
         }
@@ -225,8 +225,8 @@ impl Hasher {
             let content = |entry: &PackEntry| {
                 &bytes[(entry.offset_bytes - start) as usize..(entry.end_bytes() - start) as usize]
             };
-            let found = BlobId::of_many(&group.iter().map(content).collect::<Vec<_>>());
-            match group.iter().zip(found).find(|(entry, found)| entry.blob != *found) {
+            let actual = BlobId::of_many(&group.iter().map(content).collect::<Vec<_>>());
+            match group.iter().zip(actual).find(|(entry, actual)| entry.blob != *actual) {
                 Some((entry, _)) => {
                     Err(StoreError::Pack { pack: *id, error: PackError::Mismatch(entry.blob) })
                 }

@@ -43,7 +43,7 @@ pub struct OfferedFile {
 pub(crate) struct NewReference {
     pub reference: Arc<Reference>,
     pub outboard: Option<Arc<[u8]>>,
-    /// The same location with its old stamp.
+    /// The outdated reference to the same path, if this one renews it.
     pub replaces: Option<Arc<Reference>>,
 }
 
@@ -93,34 +93,34 @@ impl InPlace {
     /// Implements [`crate::Store::register_in_place`].
     pub fn register(&self, files: Vec<OfferedFile>) -> Result<Vec<BlobId>, StoreError> {
         self.change_lock.ensure_open()?;
-        let (mut new, mut in_place) = (Vec::new(), Vec::new());
+        let (mut new_references, mut in_place) = (Vec::new(), Vec::new());
         for OfferedFile { file, blob, mtime_ns } in files {
             if self.is_location(&blob, &file) {
                 in_place.push(blob);
                 continue;
             }
             let stored = self.verifier.verified_record(&blob)?.is_some();
-            let is_referred = self.references.find(&blob).is_some();
+            let is_referenced = self.references.find(&blob).is_some();
             if stored && self.references.held(&blob).is_none() {
                 continue;
             }
             // A small file costs more to track than to copy.
-            let copied = (!is_referred && self.pins.protects(&blob)) || size_of(&file)? <= PIECE_BYTES;
-            let refers = if copied { None } else { self.prepare(&file, &blob, mtime_ns)? };
-            match refers {
-                Some(one) => new.push(one),
-                None if stored || is_referred => {}
+            let must_copy = (!is_referenced && self.pins.protects(&blob)) || size_of(&file)? <= PIECE_BYTES;
+            let prepared = if must_copy { None } else { self.prepare(&file, &blob, mtime_ns)? };
+            match prepared {
+                Some(offered_reference) => new_references.push(offered_reference),
+                None if stored || is_referenced => {}
                 None => self.ingester.ingest_file(&file, blob)?,
             }
         }
-        in_place.extend(new.iter().map(NewReference::id));
-        self.commit(new)?;
+        in_place.extend(new_references.iter().map(NewReference::id));
+        self.commit(new_references)?;
         Ok(in_place)
     }
 
     /// Implements [`crate::Store::find_in_place`].
     pub fn find_registered(&self, files: &[OfferedFile]) -> Vec<BlobId> {
-        files.iter().filter(|one| self.is_location(&one.blob, &one.file)).map(|one| one.blob).collect()
+        files.iter().filter(|offered| self.is_location(&offered.blob, &offered.file)).map(|offered| offered.blob).collect()
     }
 
     /// Prepares a reference to a file with this blob, or returns `None` if the file is unsuitable. Hashes the
@@ -165,7 +165,7 @@ impl InPlace {
 
     /// Returns the id and outboard of a file, or `None` if it may be open for writing. Fails if the file no
     /// longer matches `stamp` afterwards.
-    #[expect(clippy::type_complexity, reason = "used twice, above")]
+    #[expect(clippy::type_complexity, reason = "private function with two callers")]
     fn hash_in_place(
         &self,
         file: &File,
@@ -190,19 +190,19 @@ impl InPlace {
     /// Finds the path of an open file and reopens it by that path. Returns `None` if the path is unreachable
     /// or inside the store, or if changes could go unnoticed.
     fn reopen_by_path(&self, file: &File) -> Option<(PathBuf, File)> {
-        let found = file.metadata().ok()?;
-        if !found.is_file() || !has_precise_timestamps(file) {
+        let metadata = file.metadata().ok()?;
+        if !metadata.is_file() || !has_precise_timestamps(file) {
             return None;
         }
         let path = fs::read_link(format!("/proc/self/fd/{}", file.as_raw_fd())).ok()?;
-        let is_above =
-            |volume: &Arc<Volume>| fs::canonicalize(volume.dir.root()).is_ok_and(|own| path.starts_with(own));
-        if !path.is_absolute() || self.shared.volumes.working().any(is_above) {
+        let contains_path =
+            |volume: &Arc<Volume>| fs::canonicalize(volume.dir.root()).is_ok_and(|root| path.starts_with(root));
+        if !path.is_absolute() || self.shared.volumes.working().any(contains_path) {
             return None;
         }
         // The caller may be in another mount namespace, where the path names another file.
-        let opened = open_same(&path, &Stamp::of(&found)).ok()??;
-        (opened.metadata().ok()?.dev() == found.dev()).then_some((path, opened))
+        let opened = open_same(&path, &Stamp::of(&metadata)).ok()??;
+        (opened.metadata().ok()?.dev() == metadata.dev()).then_some((path, opened))
     }
 
     /// Makes references durable, then visible. Returns those with a new path.

@@ -18,10 +18,10 @@ use rustix::io::Errno;
 use crate::StoreError;
 use crate::error::At as _;
 
-/// The least disk space that is allocated behind the last page. A removal writes pages too, and must succeed
-/// on a full disk.
+/// Minimum disk space preallocated after the last page. Deletions also write pages, and must succeed on a
+/// full disk.
 const RESERVE_BYTES: u64 = 256 << 10;
-/// A file system refuses writes before its last block is used.
+/// Free space below which a disk counts as full. File systems reject writes before the last block is used.
 const FULL_BELOW_BYTES: u64 = 1 << 20;
 
 /// An environment whose read transactions are not bound to a thread.
@@ -48,7 +48,7 @@ pub(crate) struct Environment<T> {
     map_bytes: usize,
     flush: Flush,
     make_tables: MakeTables<T>,
-    /// The offset up to which the file has disk space.
+    /// End offset of the preallocated space.
     allocated_bytes: AtomicU64,
     /// `None` while closed, or if reopening failed.
     open: RwLock<Option<(Env, T)>>,
@@ -73,36 +73,36 @@ impl<T> Environment<T> {
 
     /// Runs `job` on the tables, reopening the environment if necessary.
     pub fn run<R>(&self, job: impl FnOnce(&Env, &T) -> heed::Result<R>) -> Result<R, StoreError> {
-        let failed = |error| StoreError::Database { name: self.name, error: self.cause(error) };
+        let to_store_error = |error| StoreError::Database { name: self.name, error: self.cause(error) };
         let mut open = self.open.read();
         while open.is_none() {
             drop(open);
             self.reopen()?;
             open = self.open.read();
         }
-        let (env, tables) = open.as_ref().expect("the loop has ended");
+        let (env, tables) = open.as_ref().expect("the environment is open");
         let result = job(env, tables);
         let needs_reopen = result.is_err() && needs_reopen(env);
         drop(open);
         if needs_reopen && let Err(error) = self.reopen() {
-            tracing::error!(%error, "a database cannot be opened again after a failed write; the next access tries it");
+            tracing::error!(%error, "cannot reopen the database after a failed write; will retry on the next access");
         }
-        result.map_err(failed)
+        result.map_err(to_store_error)
     }
 
-    /// Renews the reserve behind the last page. Returns false if the disk is too full for that. A file system
-    /// that cannot allocate ahead gets no reserve.
+    /// Preallocates the reserve after the last page. Returns false if the disk is too full. File systems
+    /// without `fallocate` get no reserve.
     pub fn renew_reserve(&self, env: &Env) -> bool {
         let used_bytes = (env.info().last_page_number as u64 + 1) * u64::from(env.stat().page_size);
         if used_bytes + RESERVE_BYTES <= self.allocated_bytes.load(Relaxed) {
             return true;
         }
-        // The last blocks stay free for the small files that a start needs.
+        // Leave space for the small files that are written at startup.
         if self.has_less_free_than(FULL_BELOW_BYTES + 2 * RESERVE_BYTES) {
             return false;
         }
         let Ok(file) = env.try_clone_inner_file() else { return true };
-        // Twice as much, so that few writes need a system call.
+        // Allocate twice the reserve, so that most writes need no `fallocate` call.
         let allocated = fallocate(&file, FallocateFlags::KEEP_SIZE, used_bytes, 2 * RESERVE_BYTES);
         if matches!(allocated, Err(Errno::NOSPC | Errno::DQUOT)) {
             return false;

@@ -83,9 +83,9 @@ fn clone_error(error: &StoreError) -> StoreError {
 /// Opens or creates the LMDB database. Tries a read transaction first, because a write costs a flush.
 fn open_entries(env: &Env, path: &Path) -> Result<Table, StoreError> {
     let txn = env.read_txn().map_err(database_error)?;
-    let present = env.open_database(&txn, Some("entries")).map_err(database_error)?;
+    let existing = env.open_database(&txn, Some("entries")).map_err(database_error)?;
     txn.commit().map_err(database_error)?;
-    if let Some(entries) = present {
+    if let Some(entries) = existing {
         return Ok(entries);
     }
     // LMDB flushes its file but not the directories. Flush them first, because the next start assumes that
@@ -174,10 +174,10 @@ impl MetadataDb {
             let mut txn = env.write_txn()?;
             let mut results = Vec::with_capacity(changes.len());
             for change in changes {
-                let present = entries.get(&txn, &change.key)?;
-                let expected = change.expect.as_ref().is_none_or(|expected| present == expected.as_deref());
+                let existing = entries.get(&txn, &change.key)?;
+                let expected = change.expect.as_ref().is_none_or(|expected| existing == expected.as_deref());
                 // New entries of clients must not use up the space that the store needs to remove content.
-                let needs_reserve = present.is_none() && !change.table.starts_with(STORE_TABLE_PREFIX);
+                let needs_reserve = existing.is_none() && !change.table.starts_with(STORE_TABLE_PREFIX);
                 results.push(match &change.value {
                     _ if !expected => Err(StoreError::Conflict { table: change.table.clone() }),
                     Some(_) if needs_reserve && !has_reserve => {
@@ -202,15 +202,15 @@ impl MetadataDb {
         let lower = if after.is_some() { Bound::Excluded(&start[..]) } else { Bound::Included(&start[..]) };
         self.environment.run(|env, entries| {
             let txn = env.read_txn()?;
-            let mut found = Vec::new();
+            let mut results = Vec::new();
             for entry in entries.range(&txn, &(lower, Bound::Unbounded))?.take(limit) {
                 let (key, value) = entry?;
                 match key.strip_prefix(&prefix[..]) {
-                    Some(key) => found.push((key.to_vec(), value.to_vec())),
+                    Some(key) => results.push((key.to_vec(), value.to_vec())),
                     None => break,
                 }
             }
-            Ok(found)
+            Ok(results)
         })
     }
 }

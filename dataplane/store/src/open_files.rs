@@ -212,7 +212,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_file_that_was_replaced_while_it_was_opened_does_not_stay_open() {
+    fn file_replaced_during_open_is_not_cached() {
         let (files, id) = (OpenFiles::default(), BlobId::of(b"content"));
         let opened = AtomicU64::new(0);
         let open = || {
@@ -239,7 +239,7 @@ mod tests {
             let remove = || {
                 scope.spawn(|| {
                     files.hold(id);
-                    assert!(unindexed.load(Relaxed), "held while it could still be found");
+                    assert!(unindexed.load(Relaxed), "hold was granted before the removal finished");
                 });
                 std::thread::sleep(Duration::from_millis(30));
                 unindexed.store(true, Relaxed);
@@ -247,12 +247,12 @@ mod tests {
             };
             assert!(files.remove_if_idle(&id, remove).expect("infallible"));
         });
-        let held = |unindex: &dyn Fn() -> Result<(), StoreError>| {
+        let try_remove = |unindex: &dyn Fn() -> Result<(), StoreError>| {
             let idle = files.remove_if_idle(&id, unindex).expect("not called");
             idle || files.remove_unless_held(&id, unindex).expect("not called")
         };
-        assert!(!held(&|| Err(StoreError::Closed)));
+        assert!(!try_remove(&|| Err(StoreError::Closed)));
         files.release(&id);
-        assert!(held(&|| Ok(())));
+        assert!(try_remove(&|| Ok(())));
     }
 }

@@ -101,7 +101,7 @@ impl Pins {
         let mut files = vec![located.file];
         if root.kind == ObjectKind::Tree {
             match self.catalog.tree(&root.blob) {
-                Ok(tree) => files.extend(tree.packs().chain(tree.blobs()).map(|named| named.blob)),
+                Ok(tree) => files.extend(tree.packs().chain(tree.blobs()).map(|sized_blob| sized_blob.blob)),
                 // An unreadable table must not prevent the start, or nothing could repair it.
                 Err(
                     error @ (StoreError::Tree { .. }
@@ -164,14 +164,14 @@ impl Pins {
     }
 
     pub fn unpin(&self, root: ObjectId, owners: u8) -> Result<bool, StoreError> {
-        let before = self.set.lock().owners.get(&root).copied().unwrap_or_default();
-        let left = before & !owners;
-        if left == before {
+        let previous_owners = self.set.lock().owners.get(&root).copied().unwrap_or_default();
+        let remaining_owners = previous_owners & !owners;
+        if remaining_owners == previous_owners {
             return Ok(false);
         }
-        if left != 0 {
-            self.metadata_db.put_if(TABLE, &key(&root), Some(&[left]), None)?;
-            self.set.lock().owners.insert(root, left);
+        if remaining_owners != 0 {
+            self.metadata_db.put_if(TABLE, &key(&root), Some(&[remaining_owners]), None)?;
+            self.set.lock().owners.insert(root, remaining_owners);
             return Ok(true);
         }
         // Delete the list first: the next start writes it again if the pin still exists.
@@ -187,7 +187,7 @@ impl Pins {
         if let Some(changed) = &changed {
             self.update_pinned_bytes(changed)?;
         }
-        // Last: a pin must not outlive its chain.
+        // Delete the chain last, so that a crash cannot leave a pin without its chain.
         self.drop_dependencies(root)?;
         Ok(true)
     }
@@ -254,7 +254,7 @@ impl Pins {
                     self.update_pinned_bytes(&changed)
                 });
             if let Err(error) = refreshed {
-                tracing::warn!(%root, %error, "the list of blobs of this root is not known yet");
+                tracing::warn!(%root, %error, "cannot resolve the blobs of this root; will retry");
                 self.set.lock().unreadable.insert(root);
             }
         }

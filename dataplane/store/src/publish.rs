@@ -97,15 +97,15 @@ impl Publisher {
 
     /// Writes the outboard and makes the file read-only.
     pub fn prepare(&self, staged: &StagedFile) -> Result<(), StoreError> {
-        let failed = |error, path: &Path, bytes| {
+        let write_error = |error, path: &Path, bytes| {
             self.shared.volumes.write_error(Some(&staged.volume), error, path, bytes)
         };
         if let Some(bytes) = &staged.outboard {
             let path = staged.volume.dir.outboard(&staged.id, staged.kind);
-            fs::write(&path, bytes).map_err(|error| failed(error, &path, bytes.len() as u64))?;
+            fs::write(&path, bytes).map_err(|error| write_error(error, &path, bytes.len() as u64))?;
         }
         let read_only = fs::Permissions::from_mode(0o444);
-        fs::set_permissions(&staged.path, read_only).map_err(|error| match failed(error, &staged.path, 0) {
+        fs::set_permissions(&staged.path, read_only).map_err(|error| match write_error(error, &staged.path, 0) {
             // Every later attempt would fail in the same way.
             StoreError::Io { path, error } if error.kind() == std::io::ErrorKind::NotFound => {
                 StoreError::LostWrite { path, error }
@@ -158,10 +158,10 @@ impl Publisher {
         let result = self
             .rename_all(staged_files, &mut added)
             .and_then(|stamps| self.catalog.index.add(&added, &stamps));
-        let new: HashSet<BlobId> = added.iter().map(|indexed| indexed.id).collect();
+        let added_ids: HashSet<BlobId> = added.iter().map(|indexed| indexed.id).collect();
         if let Err(error) = result {
             // Roll back, so that the commit can be retried.
-            for staged in staged_files.iter().filter(|staged| new.contains(&staged.id)) {
+            for staged in staged_files.iter().filter(|staged| added_ids.contains(&staged.id)) {
                 let path = staged.volume.dir.file(&staged.id, staged.kind);
                 if fs::rename(&path, &staged.path).is_err() {
                     // `prepare` reports this file as lost in the next attempt.
@@ -186,7 +186,7 @@ impl Publisher {
         self.shared.counts.committed.fetch_add(added.len() as u64, Relaxed);
         drop(guard);
         for staged in staged_files {
-            if !new.contains(&staged.id) {
+            if !added_ids.contains(&staged.id) {
                 // The store already had this blob.
                 if remove_file(&staged.path).is_err() {
                     let is_staged = staged.path == staged.volume.dir.staged(&staged.id, Part::Data);
@@ -213,9 +213,9 @@ impl Publisher {
     }
 
     /// Checks that blobs are still stored. A hold prevents eviction and removal, but not quarantine.
-    fn check_stored(&self, root: ObjectId, known: &[BlobId]) -> Result<(), StoreError> {
+    fn check_stored(&self, root: ObjectId, existing: &[BlobId]) -> Result<(), StoreError> {
         let mut missing = Vec::new();
-        for id in known {
+        for id in existing {
             if self.catalog.locate(id)?.is_none() {
                 missing.push(*id);
             }
@@ -245,8 +245,8 @@ impl Publisher {
             let path = staged.volume.dir.file(&staged.id, staged.kind);
             let stored_bytes = fs::metadata(&staged.path).at(&staged.path)?.blocks() * 512;
             fs::rename(&staged.path, &path).at(&path)?;
-            let private = fs::metadata(&path).ok().filter(|found| found.nlink() == 1 && !staged.resumed);
-            stamps.extend(private.map(|found| (staged.id, Stamp::of(&found))));
+            let private = fs::metadata(&path).ok().filter(|metadata| metadata.nlink() == 1 && !staged.resumed);
+            stamps.extend(private.map(|metadata| (staged.id, Stamp::of(&metadata))));
             folders.entry(staged.volume.number).or_default().extend(path.parent().map(Path::to_owned));
             let record = FileRecord {
                 kind: staged.kind,

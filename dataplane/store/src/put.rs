@@ -94,7 +94,7 @@ pub struct Put {
     broken: bool,
     spool: Option<Spool>,
     finished_packs: Vec<Ingested>,
-    /// Files that stay where they are.
+    /// References to register at the commit.
     in_place: Vec<NewReference>,
     /// The loose blobs, packs and references of this put.
     large: HashSet<BlobId>,
@@ -153,14 +153,14 @@ impl Put {
                 let (files, sizes) = groups[index as usize];
                 read_sources(&self.context.spooler, files, sizes)
             };
-            let mut all = parallel_map(
+            let mut results = parallel_map(
                 groups.len() as u64,
                 self.context.hasher.threads,
                 &self.context.hasher.buffers,
                 &read,
             )?;
-            all.sort_by_key(|(index, _)| *index);
-            for read in all.into_iter().flat_map(|(_, group)| group) {
+            results.sort_by_key(|(index, _)| *index);
+            for read in results.into_iter().flat_map(|(_, group)| group) {
                 ingested.push(self.add_content(read)?);
             }
             at += run;
@@ -243,12 +243,12 @@ impl Put {
         let mut closed = Vec::new();
         let pushed =
             builder.push(blob, content, |step| pack_step(&context.spooler, spool, &mut closed, step));
-        let fresh = pushed.inspect_err(|_| *broken = true)?;
+        let is_new = pushed.inspect_err(|_| *broken = true)?;
         for (spooled, entries) in closed {
             self.add_pack(spooled, entries)?;
         }
         self.context.shared.count_ingested(size_bytes);
-        Ok(Ingested { blob, size_bytes, known: !fresh })
+        Ok(Ingested { blob, size_bytes, known: !is_new })
     }
 
     fn check_not_broken(&self) -> Result<(), StoreError> {
@@ -301,7 +301,7 @@ impl Put {
 
     fn check_tree(&mut self, root: ObjectId, table: Option<&[u8]>) -> Result<(), StoreError> {
         let missing = {
-            let kept;
+            let stored_table;
             let bytes = match table {
                 Some(bytes) => {
                     let found = BlobId::of(bytes);
@@ -314,15 +314,15 @@ impl Put {
                     if !self.has(&root.blob)? {
                         return Err(StoreError::NotFound(root.blob));
                     }
-                    kept = self.context.verifier.tree(&root.blob)?.into_bytes();
-                    &kept[..]
+                    stored_table = self.context.verifier.tree(&root.blob)?.into_bytes();
+                    &stored_table[..]
                 }
             };
             let tree = Tree::parse(bytes).map_err(|error| StoreError::Tree { tree: root.blob, error })?;
             let mut missing = Vec::new();
-            for named in tree.packs().chain(tree.blobs()) {
-                if !self.has(&named.blob)? {
-                    missing.push(named.blob);
+            for sized_blob in tree.packs().chain(tree.blobs()) {
+                if !self.has(&sized_blob.blob)? {
+                    missing.push(sized_blob.blob);
                 }
             }
             missing
@@ -332,7 +332,7 @@ impl Put {
         }
         let Some(bytes) = table else { return Ok(()) };
         self.hold(root.blob);
-        // The pin is computed from the stored table, so its stamp is not proof enough.
+        // Hash the stored table even if its stamp matches, because the pin's file list is read from it.
         match self.context.verifier.tree(&root.blob) {
             Ok(_) | Err(StoreError::NotFound(_) | StoreError::Damaged(_)) => {}
             Err(error) => return Err(error),
@@ -377,11 +377,11 @@ impl Put {
 
     /// Returns false if the file was already held.
     fn hold(&mut self, file: BlobId) -> bool {
-        let fresh = self.held.insert(file);
-        if fresh {
+        let is_new = self.held.insert(file);
+        if is_new {
             self.context.catalog.files.hold(file);
         }
-        fresh
+        is_new
     }
 
     fn add_pack(&mut self, spooled: SpooledBlob, entries: Vec<PackEntry>) -> Result<(), StoreError> {
@@ -403,9 +403,9 @@ impl Put {
         // Hold before the lookup, so that the file cannot be evicted in between.
         self.hold(blob);
         // A loose copy does not replace a pack, because its entries are not indexed.
-        let found = self.context.verifier.verified_record(&blob)?;
+        let stored_record = self.context.verifier.verified_record(&blob)?;
         self.context.spares.set_spare(&blob, false)?;
-        let stored = found.is_some_and(|record| kind == FileKind::Loose || record.kind == FileKind::Pack);
+        let stored = stored_record.is_some_and(|record| kind == FileKind::Loose || record.kind == FileKind::Pack);
         if kind == FileKind::Pack
             && let Some(pending) = self.staged_files.iter_mut().find(|staged| staged.id == blob)
         {
@@ -428,8 +428,8 @@ impl Put {
                 contents,
                 resumed: false,
             });
-            match self.reservations.iter().find(|own| own.volume.number == reservation.volume.number) {
-                Some(own) => own.join(reservation),
+            match self.reservations.iter().find(|existing| existing.volume.number == reservation.volume.number) {
+                Some(existing) => existing.join(reservation),
                 None => self.reservations.push(reservation),
             }
         }

@@ -44,7 +44,7 @@ type Slots = BTreeMap<u8, Arc<Reference>>;
 #[derive(Debug, Default)]
 struct Table {
     locations: BTreeMap<BlobId, Slots>,
-    /// Each with its serial number.
+    /// Received files that are not registered yet, with serial numbers for dropping the oldest.
     held: HashMap<BlobId, (u64, Arc<Reference>)>,
     /// Files of the folder that could not be deleted yet.
     undeleted: BTreeSet<PathBuf>,
@@ -55,7 +55,7 @@ struct Table {
 impl Table {
     fn delete(&mut self, path: PathBuf) {
         if let Err(error) = remove_file(&path) {
-            tracing::warn!(%error, "a file of a reference is deleted later");
+            tracing::warn!(%error, "cannot delete a reference file; will retry");
             self.undeleted.insert(path);
         }
     }
@@ -187,7 +187,7 @@ impl References {
         match state {
             State::Absent => _ = self.table.lock().lost.insert(id),
             State::Touched | State::Suspect if reference.is_check_due() => self.checks.push(id),
-            // The last check could not clear it.
+            // The file is still suspect after its last check.
             State::Suspect => _ = self.table.lock().lost.insert(id),
             _ => {}
         }
@@ -225,8 +225,8 @@ impl References {
         let gap = self.record_path(id, slot);
         match slots.last_entry().filter(|last| *last.key() > slot) {
             Some(last) if table.rename(&self.record_path(id, *last.key()), &gap).is_ok() => {
-                let moved = last.remove();
-                slots.insert(slot, moved);
+                let last_reference = last.remove();
+                slots.insert(slot, last_reference);
             }
             _ => table.delete(gap),
         }
@@ -249,9 +249,9 @@ impl References {
 
     /// Holds a received and verified file open until its owner registers it.
     pub fn hold(&self, id: BlobId, file: Arc<File>, outboard: Option<&Outboard>) {
-        let Ok(found) = file.metadata() else { return };
+        let Ok(metadata) = file.metadata() else { return };
         let outboard = outboard.map(|outboard| outboard.encode().into());
-        let held = Reference::new(id, Stamp::of(&found), ReferencedFile::Held { file, outboard });
+        let held = Reference::new(id, Stamp::of(&metadata), ReferencedFile::Held { file, outboard });
         let mut table = self.table.lock();
         table.held.insert(id, (self.serial.fetch_add(1, Relaxed), Arc::new(held)));
         if table.held.len() > MAX_HELD
@@ -269,16 +269,16 @@ impl References {
         table.held.len() < before
     }
 
-    /// The outboard, if any, of a held file that has this stamp now. `mtime_ns` is the modification time that
-    /// its owner has set since, or 0. None if no transfer has verified this file.
-    pub fn received(&self, id: &BlobId, now: &Stamp, mtime_ns: u64) -> Option<Option<Arc<[u8]>>> {
+    /// Returns `Some` with the optional outboard if `stamp` matches a held file that a transfer has verified.
+    /// `mtime_ns` is the modification time that the owner set after the transfer, or 0.
+    pub fn received(&self, id: &BlobId, stamp: &Stamp, mtime_ns: u64) -> Option<Option<Arc<[u8]>>> {
         let table = self.table.lock();
         let (_, held) = table.held.get(id)?;
         let ReferencedFile::Held { outboard, .. } = &held.file else { return None };
-        let given = ((mtime_ns / 1_000_000_000) as i64, (mtime_ns % 1_000_000_000) as i64);
+        let owner_mtime = ((mtime_ns / 1_000_000_000) as i64, (mtime_ns % 1_000_000_000) as i64);
         let expected =
-            Stamp { modified: if mtime_ns == 0 { held.stamp.modified } else { given }, ..held.stamp };
-        now.has_content_of(&expected).then(|| outboard.clone())
+            Stamp { modified: if mtime_ns == 0 { held.stamp.modified } else { owner_mtime }, ..held.stamp };
+        stamp.has_content_of(&expected).then(|| outboard.clone())
     }
 
     /// Writes a reference and its outboard under temporary names.
@@ -316,7 +316,7 @@ impl References {
         }
         let (slot, is_new) =
             table.locations.get(&id).map_or((0, true), |slots| slot_for(slots, reference.path()));
-        // The outboard first: without a reference it is garbage, which the next start removes.
+        // Rename the outboard first. If a crash orphans it, the next start deletes it.
         let renames = [
             (&mut prepared.outboard, self.outboard_path(&id)),
             (&mut prepared.record, self.record_path(&id, slot)),
@@ -352,7 +352,7 @@ impl References {
         Some(outboard)
     }
 
-    /// The ids after `after`, in order. The table is not locked between two of them.
+    /// Iterates in order over the ids greater than `after`. Locks the table separately for each step.
     pub fn ids(&self, after: Option<BlobId>) -> impl Iterator<Item = BlobId> + '_ {
         let next = move |after: Option<BlobId>| {
             let range = (after.map_or(Bound::Unbounded, Bound::Excluded), Bound::Unbounded);

@@ -107,10 +107,10 @@ impl Remover {
                 return Ok(());
             }
             // The referenced file belongs to its owner and is not deleted.
-            let referred = self.references.remove_all(&id);
+            let was_referenced = self.references.remove_all(&id);
             if let Some(record) = self.catalog.index.file(&id)? {
                 self.unindex(id, record, &mut removed_files, &mut removed)?;
-            } else if referred {
+            } else if was_referenced {
                 in_place += 1;
             } else {
                 absent.push(id);
@@ -152,7 +152,7 @@ impl Remover {
     /// Deletes files that have left the index, continuing after errors, and returns the bytes freed. The
     /// caller holds the change lock.
     pub fn delete_files(&self, removed_files: &[IndexEntry]) -> Result<u64, StoreError> {
-        let (mut freed, mut failed) = (0, None);
+        let (mut freed, mut last_error) = (0, None);
         for volume in self.shared.volumes.all() {
             let on_volume: Vec<&IndexEntry> =
                 removed_files.iter().filter(|indexed| indexed.record.volume == volume.number).collect();
@@ -160,10 +160,10 @@ impl Remover {
                 let (bytes, error) = self.delete_from(volume, batch);
                 freed += bytes;
                 // Errors of a failed disk do not matter: all its files leave the store.
-                failed = error.filter(|_| volume.check().is_ok()).or(failed);
+                last_error = error.filter(|_| volume.check().is_ok()).or(last_error);
             }
         }
-        if let Some(error) = failed {
+        if let Some(error) = last_error {
             self.catalog.mark_stale();
             return Err(error);
         }
@@ -174,30 +174,30 @@ impl Remover {
     fn delete_from(&self, volume: &Volume, removed_files: &[&IndexEntry]) -> (u64, Option<StoreError>) {
         let space = &volume.space;
         let free_before = space.disk_bytes().map_or(0, |(free, _)| free);
-        let (mut freed, mut failed, mut folder) = (0, None, None);
+        let (mut freed, mut last_error, mut folder) = (0, None, None);
         // ext4 with `data=writeback` reuses the blocks of a deleted file before the deletion is durable.
         // After a power loss the file would be back with other bytes. An open file keeps its blocks, and the
         // flush of any folder commits the journal.
-        let mut open = Vec::new();
+        let mut open_files = Vec::new();
         for IndexEntry { id, record, .. } in removed_files {
             space.used_bytes.fetch_sub(record.stored_bytes, Relaxed);
             if self.pins.protects(id) {
                 space.pinned_bytes.fetch_sub(record.stored_bytes, Relaxed);
             }
             let path = self.catalog.path(id, record);
-            open.push(File::open(&path));
+            open_files.push(File::open(&path));
             let removed = remove_file(&path);
             // Close after the unlink, or a reader could put the file back into the cache.
             self.catalog.files.close(id);
             match removed.and_then(|()| remove_file(&self.catalog.outboard_path(id, record))) {
                 Ok(()) => freed += record.stored_bytes,
-                Err(error) => failed = Some(error),
+                Err(error) => last_error = Some(error),
             }
             folder = path.parent().map(Path::to_owned);
         }
-        failed = self.shared.volumes.flush_dirs(volume, folder.into_iter().collect()).err().or(failed);
-        drop(open);
+        last_error = self.shared.volumes.flush_dirs(volume, folder.into_iter().collect()).err().or(last_error);
+        drop(open_files);
         space.deleted(freed, free_before);
-        (freed, failed)
+        (freed, last_error)
     }
 }

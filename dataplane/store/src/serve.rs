@@ -128,7 +128,7 @@ fn serve_reference(reference: &Reference, range: Range<u64>) -> Result<ServedRan
 
 fn serve_partial(staging: &Staging, id: &BlobId, range: Range<u64>) -> Result<ServedRange, StoreError> {
     let range = clamp_range(id, &range, staging.size_bytes())?;
-    let not_here = StoreError::RangeUnavailable { blob: *id, start: range.start, end: range.end };
+    let unavailable = StoreError::RangeUnavailable { blob: *id, start: range.start, end: range.end };
     match staging.reader() {
         Some(file) if staging.covers(range.clone()) => {
             staging.note_reader();
@@ -140,7 +140,7 @@ fn serve_partial(staging: &Staging, id: &BlobId, range: Range<u64>) -> Result<Se
                 foreign: false,
             })
         }
-        _ => Err(not_here),
+        _ => Err(unavailable),
     }
 }
 

@@ -16,7 +16,8 @@ use crate::shared::Shared;
 use crate::staging::Staging;
 use crate::volumes::volume::{Volume, remove_staged};
 
-/// The state of a transfer: only on the volume with this number, claimed by one thread, or open.
+/// The state of a transfer. `Parked` is on disk but not loaded, and has the volume number. `Busy` is claimed
+/// by one thread. `Active` is open.
 #[derive(Debug, Clone)]
 pub(crate) enum Slot {
     Parked(u8),
@@ -149,8 +150,8 @@ impl TransferSlots {
     /// Ends the transfer of a blob that was committed from another file.
     pub fn supersede(&self, id: &BlobId) -> Result<(), StoreError> {
         let mut slots = self.table.lock();
-        let found = slots.get(id).cloned();
-        match found {
+        let slot = slots.get(id).cloned();
+        match slot {
             Some(Slot::Active(staging)) => {
                 drop(slots);
                 staging.supersede()
@@ -170,7 +171,7 @@ impl TransferSlots {
         let id = staging.id();
         let mut slots = self.table.lock();
         match slots.get(&id) {
-            Some(Slot::Active(present)) if std::ptr::eq(Arc::as_ptr(present), staging) => {
+            Some(Slot::Active(active)) if std::ptr::eq(Arc::as_ptr(active), staging) => {
                 slots.insert(id, Slot::Busy);
                 Some(Claim { slots: self, id, next: None })
             }

@@ -27,7 +27,7 @@ pub(crate) struct StagedFile {
     pub outboard: Option<Vec<u8>>,
     /// The verified entries of a pack.
     pub contents: Vec<PackEntry>,
-    /// An earlier process wrote a part of it, which may have changed since.
+    /// Whether the transfer was resumed from an earlier process, whose data may have changed since.
     pub resumed: bool,
 }
 

@@ -117,7 +117,7 @@ impl Staging {
                 .file
                 .as_ref()
                 .map(|file| PieceWriter::with_direct_io(file, init.size_bytes, direct_io)),
-            // After the writer, which may open the file again.
+            // Start watching after creating the writer, whose reopening of the file would trigger the watch.
             open_watch: init
                 .file
                 .as_ref()
@@ -265,7 +265,7 @@ impl Staging {
         if let Some(reservation) = &*self.reservation.lock() {
             if hole { reservation.release(len) } else { reservation.written(len) }
         }
-        let fresh = {
+        let is_new = {
             let mut state = self.state.lock();
             if hole {
                 state.holes.insert(index);
@@ -273,22 +273,22 @@ impl Staging {
             state.have.insert(index)
         };
         let counter =
-            if fresh { &self.shared.counts.received_pieces } else { &self.shared.counts.duplicate_pieces };
+            if is_new { &self.shared.counts.received_pieces } else { &self.shared.counts.duplicate_pieces };
         counter.fetch_add(1, Relaxed);
         self.shared.notifier.notify();
-        Ok(fresh)
+        Ok(is_new)
     }
 
     /// Reserves the remaining space once the size is proven.
     fn reserve_rest(&self) -> Result<(), StoreError> {
-        let mut rest = self.unreserved_bytes.lock();
-        if let Some(volume) = self.volume.as_ref().filter(|_| *rest > 0) {
+        let mut unreserved = self.unreserved_bytes.lock();
+        if let Some(volume) = self.volume.as_ref().filter(|_| *unreserved > 0) {
             let owner = self.owner.upgrade().ok_or(StoreError::Closed)?;
-            let more = owner.reserve(volume, *rest).inspect_err(|_| _ = volume.check())?;
+            let additional = owner.reserve(volume, *unreserved).inspect_err(|_| _ = volume.check())?;
             if let Some(reservation) = &*self.reservation.lock() {
-                reservation.join(more);
+                reservation.join(additional);
             }
-            *rest = 0;
+            *unreserved = 0;
         }
         Ok(())
     }
@@ -329,9 +329,9 @@ impl Staging {
     pub(crate) fn sink_is_intact(&self, hasher: &Hasher) -> Result<bool, StoreError> {
         let is_quiet = self.open_watch.as_ref().is_some_and(OpenWatch::is_quiet);
         let Some(file) = self.reader.as_ref().filter(|_| !is_quiet) else { return Ok(true) };
-        let all: Vec<u64> = (0..self.pieces.count()).collect();
+        let indexes: Vec<u64> = (0..self.pieces.count()).collect();
         Ok(file.metadata().at(self.path())?.len() == self.size_bytes()
-            && hasher.pieces_match(&self.id, file, self.pieces, self.outboard.as_ref(), &all)?)
+            && hasher.pieces_match(&self.id, file, self.pieces, self.outboard.as_ref(), &indexes)?)
     }
 
     /// Returns the file to publish. `None` for a sink or a committed transfer.
@@ -385,12 +385,12 @@ impl Staging {
         if self.is_sink() { Ok(()) } else { self.delete(Phase::Committed) }
     }
 
-    fn delete(&self, end: Phase) -> Result<(), StoreError> {
+    fn delete(&self, final_phase: Phase) -> Result<(), StoreError> {
         let mut phase = self.phase.lock();
         if *phase != Phase::Open {
             return Ok(());
         }
-        *phase = end;
+        *phase = final_phase;
         self.owner.upgrade().map_or(Ok(()), |owner| owner.discard(self))
     }
 

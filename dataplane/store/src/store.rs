@@ -35,10 +35,10 @@ impl Store {
         if options.content_dirs.len() > MAX_DIRS {
             return Err(StoreError::TooManyDirs);
         }
-        let (home, last) = Volume::open(HOME, &options.dir, options.durability)?;
-        let (dir, clean) = (home.dir.clone(), last.clean);
+        let (home, last_run) = Volume::open(HOME, &options.dir, options.durability)?;
+        let (dir, clean) = (home.dir.clone(), last_run.clean);
         let metadata_db = MetadataDb::open(&dir.folder("book"))?;
-        let (volumes, plan) = Volumes::open((home, last), &options, &metadata_db)?;
+        let (volumes, plan) = Volumes::open((home, last_run), &options, &metadata_db)?;
         if !plan.index_is_valid {
             drop_index(&dir)?;
         }
@@ -132,7 +132,7 @@ impl Store {
         Ok(maintenance)
     }
 
-    /// Hashes the files of a blob that show signs of a write, so that [`Store::has`] is right afterwards.
+    /// Rehashes any files of a blob that appear modified, so that [`Store::has`] is accurate afterwards.
     ///
     /// # Errors
     /// [`StoreError::Database`], [`StoreError::Io`].

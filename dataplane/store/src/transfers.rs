@@ -85,31 +85,31 @@ impl Transfers {
                 drop(claimed);
                 return self.ended(id, size_bytes, kind);
             }
-            let present = match claimed {
+            let existing = match claimed {
                 ClaimResult::Vacant(claim) => break claim,
-                ClaimResult::Present(present) => present,
+                ClaimResult::Present(existing) => existing,
             };
-            let proven = present.has(Pieces::new(present.size_bytes()).last());
-            // A sink replaces a transfer that no job uses: only the slot and `present` refer to it.
-            if sink.is_some() && !present.is_sink() && Arc::strong_count(&present) == 2 {
-                present.abandon()?;
+            let proven = existing.has(Pieces::new(existing.size_bytes()).last());
+            // A sink replaces a transfer that no job uses: only the slot and `existing` refer to it.
+            if sink.is_some() && !existing.is_sink() && Arc::strong_count(&existing) == 2 {
+                existing.abandon()?;
                 continue;
             }
-            if sink.is_some() || present.is_sink() {
+            if sink.is_some() || existing.is_sink() {
                 return Err(StoreError::InUse(id));
             }
-            if present.size_bytes() == size_bytes && present.kind() == kind {
-                return Ok(present);
+            if existing.size_bytes() == size_bytes && existing.kind() == kind {
+                return Ok(existing);
             }
-            if proven && present.size_bytes() != size_bytes {
+            if proven && existing.size_bytes() != size_bytes {
                 return Err(StoreError::SizeConflict {
                     blob: id,
-                    present_bytes: present.size_bytes(),
+                    present_bytes: existing.size_bytes(),
                     requested_bytes: size_bytes,
                 });
             }
             // The existing transfer has an unproven size or another kind.
-            present.abandon()?;
+            existing.abandon()?;
         };
         let pieces = Pieces::new(size_bytes);
         if pieces.count() > 1 && outboard.is_none() {
@@ -148,8 +148,8 @@ impl Transfers {
 
     /// Like [`Self::staging`], but returns `None` while another thread has claimed the slot.
     pub fn staging_unless_busy(&self, id: &BlobId) -> Option<Arc<Staging>> {
-        let found = self.slots.with_slot(id, |slot| slot.cloned());
-        match found {
+        let current_slot = self.slots.with_slot(id, |slot| slot.cloned());
+        match current_slot {
             Some(Slot::Active(staging)) => Some(staging),
             Some(Slot::Parked(_)) => self.staging(id),
             Some(Slot::Busy) | None => None,
@@ -160,7 +160,7 @@ impl Transfers {
     fn claim(&self, id: &BlobId) -> Result<ClaimResult<'_>, StoreError> {
         let mut claim = match self.slots.claim(id) {
             ClaimResult::Vacant(claim) => claim,
-            present => return Ok(present),
+            existing => return Ok(existing),
         };
         let Some(volume) = claim.parked_on().map(|number| self.shared.volumes.get(number)) else {
             return Ok(ClaimResult::Vacant(claim));
@@ -213,19 +213,19 @@ impl Transfers {
     ) -> Result<StagingInit, StoreError> {
         let volume = &reservation.volume;
         let path = volume.dir.staged(&id, Part::Data);
-        let failed =
+        let write_error =
             |error: std::io::Error| self.shared.volumes.write_error(Some(volume), error, &path, size_bytes);
         // Remove a stale have-map first, or it would describe the new file.
         remove_file(&volume.dir.staged(&id, Part::Map))?;
         if let Some(outboard) = &outboard {
-            fs::write(volume.dir.staged(&id, Part::Outboard), outboard.encode()).map_err(failed)?;
+            fs::write(volume.dir.staged(&id, Part::Outboard), outboard.encode()).map_err(write_error)?;
         }
         remove_file(&path)?;
         let file = open_data(&path, true)?;
-        file.set_len(size_bytes).map_err(failed)?;
+        file.set_len(size_bytes).map_err(write_error)?;
         let proven = outboard.as_ref().is_some_and(Outboard::is_confirmed);
         let map =
-            HaveMap::create(&volume.dir.staged(&id, Part::Map), kind, size_bytes, proven).map_err(failed)?;
+            HaveMap::create(&volume.dir.staged(&id, Part::Map), kind, size_bytes, proven).map_err(write_error)?;
         let count = Pieces::new(size_bytes).count();
         Ok(StagingInit {
             id,
@@ -253,9 +253,9 @@ impl Transfers {
         let name = "the destination";
         let count = Pieces::new(size_bytes).count();
         let mut have = PieceSet::new(count);
-        let found = sink.metadata().at(name)?.len();
+        let existing_bytes = sink.metadata().at(name)?.len();
         let readable = is_readable(&sink);
-        let dirty = found > 0;
+        let dirty = existing_bytes > 0;
         sink.set_len(size_bytes).at(name)?;
         if dirty && readable {
             let mut claimed = PieceSet::new(count);
@@ -305,8 +305,8 @@ impl Transfers {
     fn try_load(&self, volume: &Arc<Volume>, id: BlobId) -> Result<Option<StagingInit>, StoreError> {
         let path = volume.dir.staged(&id, Part::Data);
         let map_path = volume.dir.staged(&id, Part::Map);
-        let Some(mut loaded) = HaveMap::load(&map_path).at(&map_path)? else { return Ok(None) };
-        let size_bytes = loaded.size_bytes;
+        let Some(mut saved_map) = HaveMap::load(&map_path).at(&map_path)? else { return Ok(None) };
+        let size_bytes = saved_map.size_bytes;
         let outboard = if Pieces::new(size_bytes).count() > 1 {
             let path = volume.dir.staged(&id, Part::Outboard);
             let bytes = match fs::read(&path) {
@@ -315,7 +315,7 @@ impl Transfers {
             };
             match Outboard::decode(id, &bytes) {
                 Ok(mut outboard) if outboard.size_bytes() == size_bytes => {
-                    if loaded.proven {
+                    if saved_map.proven {
                         outboard.confirm();
                     }
                     Some(outboard)
@@ -335,37 +335,37 @@ impl Transfers {
         if file.metadata().at(&path)?.len() != size_bytes {
             return Ok(None);
         }
-        if !loaded.same_boot {
-            let proven = self.hasher.valid_pieces(
+        if !saved_map.same_boot {
+            let valid = self.hasher.valid_pieces(
                 id,
                 &file,
                 size_bytes,
                 outboard.as_ref(),
-                &loaded.have,
-                &loaded.holes,
+                &saved_map.have,
+                &saved_map.holes,
             )?;
-            let lost: Vec<u64> = loaded.have.iter().filter(|index| !proven.contains(*index)).collect();
-            loaded.map.clear(&lost).at(&map_path)?;
-            loaded.map.renew(loaded.kind, size_bytes, loaded.proven).at(&map_path)?;
-            lost.iter().for_each(|index| _ = loaded.holes.remove(*index));
-            loaded.have = proven;
+            let lost: Vec<u64> = saved_map.have.iter().filter(|index| !valid.contains(*index)).collect();
+            saved_map.map.clear(&lost).at(&map_path)?;
+            saved_map.map.renew(saved_map.kind, size_bytes, saved_map.proven).at(&map_path)?;
+            lost.iter().for_each(|index| _ = saved_map.holes.remove(*index));
+            saved_map.have = valid;
         }
         let pieces = Pieces::new(size_bytes);
         let reservation = Reservation::new(volume, size_bytes);
-        for index in loaded.have.iter() {
+        for index in saved_map.have.iter() {
             let len = pieces.len(index);
-            if loaded.holes.contains(index) { reservation.release(len) } else { reservation.written(len) }
+            if saved_map.holes.contains(index) { reservation.release(len) } else { reservation.written(len) }
         }
         Ok(Some(StagingInit {
             id,
             size_bytes,
-            kind: loaded.kind,
+            kind: saved_map.kind,
             outboard,
             file: Some(file),
             reader: Some(Arc::new(File::open(&path).at(&path)?)),
-            map: Some(loaded.map),
+            map: Some(saved_map.map),
             dirty: true,
-            state: ReceivedPieces { have: loaded.have, holes: loaded.holes },
+            state: ReceivedPieces { have: saved_map.have, holes: saved_map.holes },
             reservation: Some(reservation),
             unreserved_bytes: 0,
         }))

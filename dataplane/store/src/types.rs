@@ -266,7 +266,7 @@ pub struct Usage {
     pub packed: u64,
     /// Partial blobs.
     pub partial: u64,
-    /// Blobs outside the store of which no file can be read now.
+    /// Referenced blobs without an available location.
     pub unavailable: u64,
     /// The end of the last complete pass of the scrub in seconds since 1970, or 0.
     pub scrub_completed_s: u64,

@@ -75,8 +75,8 @@ impl Verifier {
         })
     }
 
-    /// The record of a stored file whose content is verified. Good bytes must not be dropped in favour of a
-    /// damaged file.
+    /// Verifies a stored file and returns its record if it is intact. Call this before discarding new data as
+    /// a duplicate.
     pub fn verified_record(&self, id: &BlobId) -> Result<Option<FileRecord>, StoreError> {
         let Some(record) = self.catalog.index.file(id)? else { return Ok(None) };
         let located = BlobLocation { file: *id, record, offset_bytes: 0, size_bytes: record.size_bytes };
@@ -108,7 +108,7 @@ impl Verifier {
     ) -> Result<Option<(Arc<OpenFile>, bool)>, StoreError> {
         match self.check_range(located, range) {
             Err(StoreError::Damaged(_)) => self.remove_damaged(located.file, located.record, Vec::new())?,
-            // It may only have been evicted or replaced.
+            // The file may have been evicted or replaced rather than lost, so check again.
             Err(StoreError::NotFound(_)) => {
                 self.scrub(located.file, located.record, &ScanControl::default())?
             }
@@ -129,7 +129,7 @@ impl Verifier {
         if self.catalog.index.verified(id)? == Some(Stamp::of(&metadata)) {
             return Ok((open, true));
         }
-        if !fs::metadata(&path).is_ok_and(|named| named.ino() == metadata.ino()) {
+        if !fs::metadata(&path).is_ok_and(|path_metadata| path_metadata.ino() == metadata.ino()) {
             self.catalog.files.close(id);
             open = self.catalog.open_located(located)?;
             metadata = open.file.metadata().at(&path)?;
@@ -143,13 +143,13 @@ impl Verifier {
         let wanted = pieces.covering(range.start.min(size_bytes)..range.end.min(size_bytes));
         let wanted = if range == ALL { 0..pieces.count() } else { wanted };
         for first in wanted.clone().step_by(BATCH_PIECES as usize) {
-            let mut step: Vec<u64> = (first..wanted.end.min(first + BATCH_PIECES)).collect();
-            step.retain(|index| !is_reliable || !progress.verified.lock().contains(*index));
-            if !self.hasher.pieces_match(id, &open.file, pieces, progress.outboard.as_ref(), &step)? {
+            let mut batch: Vec<u64> = (first..wanted.end.min(first + BATCH_PIECES)).collect();
+            batch.retain(|index| !is_reliable || !progress.verified.lock().contains(*index));
+            if !self.hasher.pieces_match(id, &open.file, pieces, progress.outboard.as_ref(), &batch)? {
                 return Err(StoreError::Damaged(*id));
             }
             if is_reliable {
-                step.into_iter().for_each(|index| _ = progress.verified.lock().insert(index));
+                batch.into_iter().for_each(|index| _ = progress.verified.lock().insert(index));
             }
         }
         let after = Stamp::of(&open.file.metadata().at(&path)?);
@@ -163,7 +163,7 @@ impl Verifier {
         if is_verified && self.record_verified(id, stamp) {
             open.progress.lock().take();
         } else if is_reliable && !is_verified {
-            // Readers get passthrough and long `sendfile` calls back when the rest is verified.
+            // Verify the rest in the background, which re-enables passthrough and long `sendfile` calls.
             self.shared.checks.push(*id);
         }
         Ok((open, is_verified || range == ALL))
@@ -247,7 +247,7 @@ impl Verifier {
         record: FileRecord,
         pieces: Vec<u64>,
     ) -> Result<Option<Damage>, StoreError> {
-        // The files of a failed disk leave the store together, and stay where they are.
+        // On a failed disk, skip the quarantine. Taking the lock removes all its files from the index.
         if self.catalog.volume(&record).check().is_err() {
             return self.change_lock.acquire().map(|_| None);
         }
@@ -290,7 +290,7 @@ impl Verifier {
                 Err(StoreError::Damaged(_)) if located.file == id => {
                     verifier.scrub(id, located.record, &ScanControl::default()).map(drop)
                 }
-                made => made.map(drop),
+                result => result.map(drop),
             };
             if let Err(error) = rebuilt {
                 tracing::warn!(blob = %id, %error, "cannot rebuild an outboard");

@@ -5,9 +5,9 @@
 //!
 //! The index records the volume number of each file. It is valid only if the same volumes return in the same
 //! order, and no other process has used one in between. A store with several volumes therefore writes a
-//! *seal* into each lock file when it closes: a token of this run, the volume's number and the volume count.
-//! Releases that support only one volume treat a sealed lock file as an unclean shutdown, and rebuild the
-//! index.
+//! *shutdown marker* into each lock file when it closes: a token of this run, the volume's number and the
+//! volume count. Releases that support only one volume treat such a lock file as an unclean shutdown, and
+//! rebuild the index.
 
 pub(crate) mod registry;
 pub(crate) mod reservation;
@@ -55,14 +55,15 @@ fn seal(token: &str, number: u8, count: usize) -> Option<String> {
 }
 
 impl Volumes {
-    /// Opens the other volumes. One that cannot be opened counts as failed, unless another process has it.
+    /// Opens the additional volumes. A volume that cannot be opened is marked as failed. It is an error if
+    /// another process has locked one.
     pub fn open(
-        (home, last): (Volume, LastRun),
+        (home, last_run): (Volume, LastRun),
         options: &StoreOptions,
         metadata_db: &MetadataDb,
     ) -> Result<(Self, RecoveryPlan), StoreError> {
         let home = Arc::new(home);
-        let (mut all, mut listed, mut last_runs) = (vec![home.clone()], Vec::new(), vec![(HOME, last)]);
+        let (mut all, mut listed, mut last_runs) = (vec![home.clone()], Vec::new(), vec![(HOME, last_run)]);
         for root in &options.content_dirs {
             if root == home.dir.root() {
                 listed.push(home.clone());
@@ -70,8 +71,8 @@ impl Volumes {
             }
             let number = all.len() as u8;
             let volume = match open_extra_volume(metadata_db, number, root, options.durability) {
-                Ok((volume, last)) => {
-                    last_runs.push((number, last));
+                Ok((volume, last_run)) => {
+                    last_runs.push((number, last_run));
                     volume
                 }
                 Err(error @ (StoreError::Locked { .. } | StoreError::Database { .. })) => return Err(error),
@@ -84,13 +85,13 @@ impl Volumes {
             listed.push(home);
         }
         let token =
-            last_runs[0].1.seal.as_deref().and_then(|seal| seal.split(' ').next()).unwrap_or_default();
-        let is_sealed = |(number, last): &(u8, LastRun)| {
-            last.clean && !last.suspect && last.seal == seal(token, *number, last_runs.len())
+            last_runs[0].1.seal.as_deref().and_then(|marker| marker.split(' ').next()).unwrap_or_default();
+        let was_closed_cleanly = |(number, last_run): &(u8, LastRun)| {
+            last_run.clean && !last_run.suspect && last_run.seal == seal(token, *number, last_runs.len())
         };
         let plan = RecoveryPlan {
-            index_is_valid: last_runs.iter().all(is_sealed),
-            suspect: last_runs.iter().filter(|(_, last)| last.suspect).map(|(number, _)| *number).collect(),
+            index_is_valid: last_runs.iter().all(was_closed_cleanly),
+            suspect: last_runs.iter().filter(|(_, last_run)| last_run.suspect).map(|(number, _)| *number).collect(),
         };
         let StoreOptions { capacity_bytes, durability, .. } = *options;
         Ok((Self { all, listed, capacity_bytes, durability, refused: AtomicU64::new(0) }, plan))
@@ -135,8 +136,8 @@ impl Volumes {
     }
 
     /// Sums a counter over the working volumes.
-    pub fn sum(&self, of: fn(&Space) -> &AtomicU64) -> u64 {
-        self.working().map(|volume| of(&volume.space).load(Relaxed)).sum()
+    pub fn sum(&self, counter: fn(&Space) -> &AtomicU64) -> u64 {
+        self.working().map(|volume| counter(&volume.space).load(Relaxed)).sum()
     }
 
     /// Returns the bytes of unpinned files.
@@ -144,10 +145,10 @@ impl Volumes {
         self.working().map(|volume| volume.space.unpinned_bytes()).sum()
     }
 
-    /// By how much the capacity would be exceeded with `more` bytes.
-    pub fn over_capacity(&self, more: u64) -> u64 {
+    /// Returns the bytes by which `extra_bytes` would exceed the capacity.
+    pub fn over_capacity(&self, extra_bytes: u64) -> u64 {
         let committed_bytes =
-            || self.sum(|space| &space.used_bytes) + self.sum(|space| &space.reserved_bytes) + more;
+            || self.sum(|space| &space.used_bytes) + self.sum(|space| &space.reserved_bytes) + extra_bytes;
         self.capacity_bytes.map_or(0, |capacity| committed_bytes().saturating_sub(capacity))
     }
 
@@ -163,7 +164,7 @@ impl Volumes {
         self.file_systems().iter().map(|(free, _)| free).sum()
     }
 
-    /// The state of each directory that takes new content, or would if it had not failed.
+    /// Returns the usage of each configured content directory, including failed ones.
     pub fn usage(&self) -> Vec<DiskUsage> {
         let usage = |volume: &Arc<Volume>| {
             let (dir, space) = (volume.dir.root().to_owned(), &volume.space);
@@ -193,8 +194,8 @@ impl Volumes {
         }
     }
 
-    /// An error of a write: with the sizes if the disk is full, and [`StoreError::DiskFailed`] if the volume
-    /// has failed.
+    /// Records a write error and converts it: to [`StoreError::Full`] if the disk is full, or to
+    /// [`StoreError::DiskFailed`] if the volume has failed.
     pub fn write_error(
         &self,
         volume: Option<&Volume>,
@@ -219,17 +220,17 @@ impl Volumes {
         &self,
         mut step: impl FnMut(&Arc<Volume>) -> Result<T, StoreError>,
     ) -> Result<Vec<T>, StoreError> {
-        let mut done = Vec::new();
+        let mut results = Vec::new();
         for volume in self.working() {
             match step(volume) {
-                Ok(result) => done.push(result),
+                Ok(result) => results.push(result),
                 Err(error) if volume.number == HOME || matches!(error, StoreError::Database { .. }) => {
                     return Err(error);
                 }
                 Err(error) => volume.fail(error.to_string()),
             }
         }
-        Ok(done)
+        Ok(results)
     }
 
     /// Flushes directories of one volume.

@@ -47,15 +47,15 @@ pub(crate) fn is_available() -> bool {
 #[target_feature(enable = "sse4.2")]
 pub(crate) fn copy(crc: u32, dst: &mut [u8], src: &[u8]) -> u32 {
     static ZEROS: OnceLock<[Zeros; 3]> = OnceLock::new();
-    assert_eq!(dst.len(), src.len(), "a copy is as long as what it copies");
+    assert_eq!(dst.len(), src.len(), "dst must be as long as src");
     let zeros = ZEROS.get_or_init(|| CHAINS.map(|len| Zeros::of(len)));
     let (mut dst, mut src) = (dst, src);
     let mut state = u64::from(!crc);
     for (len, zeros) in CHAINS.into_iter().zip(zeros) {
         while src.len() >= 3 * len {
-            let (to, rest) = dst.split_at_mut(3 * len);
-            let (from, more) = src.split_at(3 * len);
-            (dst, src) = (rest, more);
+            let (to, dst_rest) = dst.split_at_mut(3 * len);
+            let (from, src_rest) = src.split_at(3 * len);
+            (dst, src) = (dst_rest, src_rest);
             let (mut second, mut third) = (0, 0);
             let (to, from) = (to.as_mut_ptr(), from.as_ptr());
             for line in (0..len).step_by(LINE) {

@@ -77,7 +77,7 @@ macro_rules! vector {
                 unsafe { $madd($maddubs(self, $set32(0x0101_0101)), $set16(1)) }
             }
             #[inline(always)]
-            unsafe fn weigh4(self) -> Self {
+            unsafe fn weighted_sum4(self) -> Self {
                 // SAFETY: the caller guarantees the CPU features.
                 unsafe { $madd($maddubs(self, $set32(0x0102_0304)), $set16(1)) }
             }

@@ -95,7 +95,7 @@ impl Delta {
     /// [`DeltaError`] if the body is malformed.
     pub fn open(&self, piece: &ChangedPiece, body: &[u8]) -> Result<PieceBody, DeltaError> {
         const TRUNCATED: DeltaError =
-            DeltaError::Format("the extents of a piece are cut off, or of no known kind");
+            DeltaError::Format("truncated extent or unknown extent kind");
         let index = piece.index();
         let (len, unit) = (Pieces::new(self.target.size_bytes).len(index) as usize, unit(self.page_bytes()));
         let (count, mut rest) = body.split_first_chunk().ok_or(TRUNCATED)?;
@@ -108,11 +108,11 @@ impl Delta {
             if begin < end {
                 return Err(DeltaError::Overlap(index));
             }
-            let past = begin + usize::from(extent.pages) * unit;
-            if extent.pages == 0 || begin >= len || past >= len + unit {
+            let extent_end = begin + usize::from(extent.pages) * unit;
+            if extent.pages == 0 || begin >= len || extent_end >= len + unit {
                 return Err(DeltaError::PastEnd(index));
             }
-            let range = begin..past.min(len);
+            let range = begin..extent_end.min(len);
             if let Kind::Copy(source) = extent.kind {
                 let from = source.checked_mul(unit as u64);
                 let copied = from.and_then(|from| from.checked_add(range.len() as u64));
@@ -121,12 +121,12 @@ impl Delta {
                     return Err(DeltaError::Copy { piece: index, offset_bytes });
                 }
             }
-            end = past;
+            end = extent_end;
             packed_bytes += if extent.is_packed() { range.len() } else { 0 };
             extents.push((extent, range));
         }
         if (packed_bytes == 0) != rest.is_empty() {
-            return Err(DeltaError::Format("a piece has packed bytes for no extent, or none for one"));
+            return Err(DeltaError::Format("packed data does not match the extents"));
         }
         let mut bytes = Vec::new();
         if packed_bytes > 0 {
@@ -157,14 +157,14 @@ impl PieceBody {
         mut read: impl FnMut(u64, &mut [u8]) -> Result<(), E>,
     ) -> Result<(), E> {
         let window = start..start + part.len();
-        assert!(window.end <= self.len, "a part of the piece");
-        let touched = |range: &Range<usize>| range.start < window.end && window.start < range.end;
+        assert!(window.end <= self.len, "range exceeds the piece");
+        let overlaps = |range: &Range<usize>| range.start < window.end && window.start < range.end;
 
         // Read the unchanged and XOR ranges from the base, with one read per contiguous run.
         let at = self.piece * PIECE_BYTES + start as u64;
         let mut from = 0;
         for (_, range) in
-            self.extents.iter().filter(|(extent, range)| extent.kind != Kind::Xor && touched(range))
+            self.extents.iter().filter(|(extent, range)| extent.kind != Kind::Xor && overlaps(range))
         {
             let begin = range.start.max(window.start) - start;
             if begin > from {
@@ -176,16 +176,16 @@ impl PieceBody {
             read(at + from as u64, &mut part[from..])?;
         }
 
-        let mut taken = 0;
+        let mut consumed = 0;
         for (extent, range) in &self.extents {
-            let at = taken;
-            taken += if extent.is_packed() { range.len() } else { 0 };
-            if !touched(range) {
+            let at = consumed;
+            consumed += if extent.is_packed() { range.len() } else { 0 };
+            if !overlaps(range) {
                 continue;
             }
-            let within = range.start.max(window.start)..range.end.min(window.end);
-            let skipped = within.start - range.start;
-            let to = &mut part[within.start - start..within.end - start];
+            let overlap = range.start.max(window.start)..range.end.min(window.end);
+            let skipped = overlap.start - range.start;
+            let to = &mut part[overlap.start - start..overlap.end - start];
             match extent.kind {
                 Kind::Zero => to.fill(0),
                 Kind::Copy(source) => read(source * self.unit as u64 + skipped as u64, to)?,

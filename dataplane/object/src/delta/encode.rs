@@ -40,8 +40,8 @@ impl PieceEncoder {
         new: &[u8],
         mut find_in_base: impl FnMut(&[u8]) -> Option<u64>,
     ) {
-        assert_eq!(base.len(), new.len(), "the same part of both");
-        assert!(start.is_multiple_of(self.unit), "a part begins at a page");
+        assert_eq!(base.len(), new.len(), "base and new must have equal lengths");
+        assert!(start.is_multiple_of(self.unit), "start must be page-aligned");
         if !self.compare(base, new) {
             return;
         }
@@ -55,7 +55,7 @@ impl PieceEncoder {
         }
     }
 
-    /// Whether a page differed in the parts that were taken since the last [`PieceEncoder::finish`].
+    /// Whether any changed page was found since the last [`PieceEncoder::finish`].
     pub fn differs(&self) -> bool {
         !self.extents.is_empty()
     }
@@ -106,8 +106,8 @@ impl PieceEncoder {
         if kernels.is_zero(new) {
             return Kind::Zero;
         }
-        // Equal bytes are zeros of the XOR, which cost next to nothing; a page that was replaced packs better
-        // as it is.
+        // XOR turns equal bytes into zeros, which compress well. A mostly replaced page compresses better
+        // raw.
         let equal = kernels.equal_bytes(base, new);
         let at = self.data.len();
         if 2 * equal >= new.len() && equal >= zeros(new) {

@@ -155,8 +155,7 @@ fn first_duplicate(entries: &[PackEntry]) -> Option<BlobId> {
     ids.windows(2).find(|pair| pair[0] == pair[1]).map(|pair| *pair[0])
 }
 
-/// A whole pack: its bytes (a slice, a vector, a mapping, which must not change while this exists) and its
-/// index.
+/// A complete pack with its parsed index. `B` is a slice, vector or mapping, and must not change.
 #[derive(Debug, Clone)]
 pub struct PackReader<B> {
     bytes: B,
@@ -184,7 +183,7 @@ impl<B: AsRef<[u8]>> PackReader<B> {
         &self.index
     }
 
-    /// The bytes of one of the contents, hashed now.
+    /// Verifies and returns the data of one entry.
     ///
     /// # Errors
     /// [`PackError::Mismatch`].

@@ -18,7 +18,7 @@ pub(crate) struct PackPosition {
     pub pack: usize,
     /// The offset in that pack.
     pub offset_bytes: u64,
-    /// Whether the pack that was open has ended before it.
+    /// Whether the previous pack is closed before this blob.
     pub ends_before: bool,
     /// Whether the pack ends with it.
     pub ends_after: bool,
@@ -60,7 +60,7 @@ impl Layout {
     }
 }
 
-/// Whether a pack that weighs `pack_bytes` with this content in it ends here.
+/// Whether the pack ends after this blob. `pack_bytes` includes the blob.
 fn is_boundary(id: &BlobId, weight: u64, pack_bytes: u64) -> bool {
     let value = u64::from_le_bytes(id.as_bytes()[24..].try_into().expect("8 bytes"));
     match pack_bytes {
@@ -91,13 +91,13 @@ mod tests {
             if packs.last().is_none_or(|(pack, _)| *pack != position.pack) {
                 packs.push((position.pack, Vec::new()));
             }
-            packs.last_mut().expect("one").1.push(*id);
+            packs.last_mut().expect("a pack is open").1.push(*id);
         }
         packs
     }
 
     #[test]
-    fn packs_have_the_promised_sizes() {
+    fn pack_sizes_are_within_bounds() {
         let mut layout = Layout::default();
         let contents = contents(200_000);
         contents.iter().for_each(|(id, len)| {
@@ -106,7 +106,7 @@ mod tests {
         let sizes = layout.finish();
         let total: u64 = contents.iter().map(|(_, len)| len + INDEX_ENTRY_BYTES).sum();
         assert_eq!(sizes.iter().sum::<u64>(), total + PACK_TRAILER_BYTES * sizes.len() as u64);
-        let (last, closed) = sizes.split_last().expect("some");
+        let (last, closed) = sizes.split_last().expect("at least one pack");
         assert!(*last <= MAX_PACK_BYTES);
         assert!(closed.iter().all(|size| (MIN_PACK_BYTES..=MAX_PACK_BYTES).contains(size)), "{sizes:?}");
         let mean = closed.iter().sum::<u64>() / closed.len() as u64;
@@ -127,7 +127,7 @@ mod tests {
     }
 
     #[test]
-    fn a_pack_never_weighs_more_than_the_limit() {
+    fn packs_never_exceed_max_size() {
         // No id that ends in ones is a boundary, so only the limit ends these packs.
         let id = BlobId::from_bytes([0xff; 32]);
         let mut layout = Layout::default();

@@ -70,8 +70,8 @@ impl TreeBuilder {
     /// # Errors
     /// [`TreeError::Path`].
     pub fn directory(&mut self, path: &[u8], mtime_ns: u64) -> Result<(), TreeError> {
-        let nothing = SizedBlob { blob: BlobId::from_bytes([0; 32]), size_bytes: 0 };
-        self.push(path, EntryKind::Directory, nothing, mtime_ns)
+        let empty = SizedBlob { blob: BlobId::from_bytes([0; 32]), size_bytes: 0 };
+        self.push(path, EntryKind::Directory, empty, mtime_ns)
     }
 
     fn push(

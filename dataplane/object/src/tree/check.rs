@@ -26,17 +26,17 @@ pub(super) fn parse(bytes: &[u8]) -> Result<Tree<&[u8]>, TreeError> {
 }
 
 /// Checks the header and the total length.
-fn frame(all: &[u8]) -> Result<Tree<&[u8]>, TreeError> {
-    if all.len() < HEADER_BYTES || all[..3] != MAGIC {
+fn frame(bytes: &[u8]) -> Result<Tree<&[u8]>, TreeError> {
+    if bytes.len() < HEADER_BYTES || bytes[..3] != MAGIC {
         return Err(TreeError::Magic);
     }
-    if all[3] != VERSION {
-        return Err(TreeError::Version(all[3]));
+    if bytes[3] != VERSION {
+        return Err(TreeError::Version(bytes[3]));
     }
-    check_zero(all, header::ZERO.start, header::ZERO.end)?;
-    let entries = u64::from(u32_at(all, header::ENTRIES));
-    let packs = u64::from(u32_at(all, header::PACKS));
-    let names = u64::from(u32_at(all, header::NAMES));
+    check_zero(bytes, header::ZERO.start, header::ZERO.end)?;
+    let entries = u64::from(u32_at(bytes, header::ENTRIES));
+    let packs = u64::from(u32_at(bytes, header::PACKS));
+    let names = u64::from(u32_at(bytes, header::NAMES));
     if entries > MAX_ENTRIES {
         return Err(TreeError::TooManyEntries(entries));
     }
@@ -48,14 +48,14 @@ fn frame(all: &[u8]) -> Result<Tree<&[u8]>, TreeError> {
     let names_end = names_at + names;
     let packs_at = names_end.next_multiple_of(8);
     let expected = packs_at + PACK_BYTES as u64 * packs;
-    let found = all.len() as u64;
+    let found = bytes.len() as u64;
     if found != expected {
         return Err(TreeError::Length { expected, found });
     }
-    check_zero(all, names_end as usize, packs_at as usize)?;
-    let total_bytes = u64_at(all, header::TOTAL);
+    check_zero(bytes, names_end as usize, packs_at as usize)?;
+    let total_bytes = u64_at(bytes, header::TOTAL);
     Ok(Tree {
-        bytes: all,
+        bytes,
         entries: entries as usize,
         packs: packs as usize,
         offsets_at: offsets_at as usize,
@@ -80,11 +80,11 @@ fn check_offsets(tree: &Tree<&[u8]>) -> Result<(), TreeError> {
     let mut last = 0;
     for (index, offset) in bytes[tree.offsets_at..tree.names_at].chunks_exact(4).enumerate() {
         let offset = u32_at(offset, 0..4);
-        let right = match index {
+        let is_valid = match index {
             0 => offset == 0,
             _ => offset >= last && offset <= names,
         };
-        if !right || (index == tree.entries && offset != names) {
+        if !is_valid || (index == tree.entries && offset != names) {
             return Err(TreeError::NameOffset(index));
         }
         last = offset;
@@ -159,11 +159,11 @@ fn first_contents(tree: &Tree<&[u8]>) -> Result<Vec<u64>, TreeError> {
         .collect();
     order.sort_unstable_by(|a, b| a.0.cmp(&b.0).then_with(|| hash(a.1).cmp(hash(b.1))).then(a.1.cmp(&b.1)));
     let mut firsts = vec![0; tree.entries.div_ceil(64)];
-    for same in order.chunk_by(|a, b| a.0 == b.0 && hash(a.1) == hash(b.1)) {
-        let first = same[0].1 as usize;
+    for duplicates in order.chunk_by(|a, b| a.0 == b.0 && hash(a.1) == hash(b.1)) {
+        let first = duplicates[0].1 as usize;
         firsts[first / 64] |= 1 << (first % 64);
         // Entries are read only for duplicates: in this order each is a cache miss.
-        for &(_, index) in &same[1..] {
+        for &(_, index) in &duplicates[1..] {
             let (entry, size_bytes) = (tree.entry(index as usize), tree.entry(first).size_bytes);
             if entry.size_bytes != size_bytes {
                 let (blob, size_bytes) = (entry.blob, entry.size_bytes);

@@ -17,14 +17,14 @@ pub struct PackLocation {
 impl Tree<Vec<u8>> {
     /// Returns the pack location of each entry in tree order, or `None` for an entry that is not packed.
     pub fn pack_locations(&self) -> Vec<Option<PackLocation>> {
-        let mut known: HashMap<BlobId, Option<PackLocation>> = HashMap::new();
+        let mut locations: HashMap<BlobId, Option<PackLocation>> = HashMap::new();
         // A content is packed where it occurs first.
-        let mut firsts = self.packed().map(|packed| PackLocation {
+        let mut first_locations = self.packed().map(|packed| PackLocation {
             pack: packed.pack as u32,
             offset_bytes: packed.offset_bytes as u32,
         });
         let location = |entry: Entry<'_>| {
-            entry.is_packed().then(|| *known.entry(entry.blob).or_insert_with(|| firsts.next()))?
+            entry.is_packed().then(|| *locations.entry(entry.blob).or_insert_with(|| first_locations.next()))?
         };
         self.iter().map(location).collect()
     }
@@ -72,7 +72,7 @@ impl Lookup {
         Some((self.tree.entry(index), self.locations[index].map(in_pack)))
     }
 
-    /// The files in the byte order of their paths, without those at the start that `skip` selects.
+    /// Iterates over the files in bytewise path order, starting at the first for which `skip` is false.
     pub fn files_from(&self, skip: &dyn Fn(&[u8]) -> bool) -> impl Iterator<Item = Entry<'_>> + use<'_> {
         let start = self.files.partition_point(|&index| skip(self.tree.path(index as usize)));
         self.files[start..].iter().map(|&index| self.tree.entry(index as usize))

@@ -25,7 +25,7 @@ use crate::lmdb::{Env, Environment, Flush};
 
 /// Maximum size of the index. This reserves address space, not memory.
 const MAP_BYTES: usize = 16 << 30;
-/// Number of changed entries from which LMDB's page copies are freed. It keeps up to one page per entry.
+/// Minimum number of changed entries that triggers freeing LMDB's page copies (up to one per entry).
 const RELEASE_MEMORY_THRESHOLD: usize = 1024;
 
 type Table = Database<Bytes, Bytes>;
@@ -140,7 +140,7 @@ fn id_of(key: &[u8]) -> Option<BlobId> {
 /// page lookups take most of the time for a million entries.
 fn for_each_sorted(
     packs: &[IndexEntry],
-    mut each: impl FnMut(&[u8], &[u8]) -> heed::Result<()>,
+    mut visit: impl FnMut(&[u8], &[u8]) -> heed::Result<()>,
 ) -> heed::Result<()> {
     let sort_key = |id: &BlobId| u64::from_be_bytes(*id.as_bytes().first_chunk().expect("32 bytes"));
     let entries = packs.iter().enumerate().flat_map(|(pack, indexed)| {
@@ -156,7 +156,7 @@ fn for_each_sorted(
         let IndexEntry { id, contents, .. } = &packs[pack as usize];
         let entry = &contents[at as usize];
         let location = PackLocation { pack: *id, offset_bytes: entry.offset_bytes, len: entry.len };
-        each(entry.blob.as_bytes(), &location.encode())
+        visit(entry.blob.as_bytes(), &location.encode())
     })
 }
 
@@ -192,16 +192,16 @@ impl Index {
 
     fn read<T>(
         &self,
-        job: impl FnOnce(&Tables, &RoTxn<'_, heed::WithoutTls>) -> heed::Result<T>,
+        operation: impl FnOnce(&Tables, &RoTxn<'_, heed::WithoutTls>) -> heed::Result<T>,
     ) -> Result<T, StoreError> {
-        self.0.run(|env, tables| job(tables, &env.read_txn()?))
+        self.0.run(|env, tables| operation(tables, &env.read_txn()?))
     }
 
-    fn write(&self, job: impl FnOnce(&Tables, &mut RwTxn<'_>) -> heed::Result<()>) -> Result<(), StoreError> {
+    fn write(&self, operation: impl FnOnce(&Tables, &mut RwTxn<'_>) -> heed::Result<()>) -> Result<(), StoreError> {
         self.0.run(|env, tables| {
             self.0.renew_reserve(env);
             let mut txn = env.write_txn()?;
-            job(tables, &mut txn)?;
+            operation(tables, &mut txn)?;
             txn.commit()
         })
     }
@@ -210,10 +210,10 @@ impl Index {
     fn change(
         &self,
         changed: &[IndexEntry],
-        job: impl FnOnce(&Tables, &mut RwTxn<'_>) -> heed::Result<()>,
+        operation: impl FnOnce(&Tables, &mut RwTxn<'_>) -> heed::Result<()>,
     ) -> Result<(), StoreError> {
-        let written = self.write(job);
-        if changed.iter().map(|one| 1 + one.contents.len()).sum::<usize>() >= RELEASE_MEMORY_THRESHOLD {
+        let written = self.write(operation);
+        if changed.iter().map(|entry| 1 + entry.contents.len()).sum::<usize>() >= RELEASE_MEMORY_THRESHOLD {
             self.0.release_memory();
         }
         written
@@ -248,14 +248,14 @@ impl Index {
     }
 
     /// Visits each packed blob with the id of its pack.
-    fn each_location(&self, mut each: impl FnMut(&BlobId, PackEntry)) -> Result<(), StoreError> {
+    fn each_location(&self, mut visit: impl FnMut(&BlobId, PackEntry)) -> Result<(), StoreError> {
         self.read(|tables, txn| {
             for entry in tables.packed.iter(txn)? {
                 let (key, value) = entry?;
                 if let Some((blob, PackLocation { pack, offset_bytes, len })) =
                     id_of(key).zip(PackLocation::decode(value))
                 {
-                    each(&pack, PackEntry { blob, offset_bytes, len });
+                    visit(&pack, PackEntry { blob, offset_bytes, len });
                 }
             }
             Ok(())
@@ -271,12 +271,12 @@ impl Index {
         self.read(|tables, txn| {
             let lower: Bound<&[u8]> =
                 after.map_or(Bound::Unbounded, |id| Bound::Excluded(id.as_bytes().as_slice()));
-            let mut found = Vec::new();
+            let mut results = Vec::new();
             for entry in tables.files.range(txn, &(lower, Bound::Unbounded))?.take(limit) {
                 let (key, value) = entry?;
-                found.extend(id_of(key).zip(FileRecord::decode(value)));
+                results.extend(id_of(key).zip(FileRecord::decode(value)));
             }
-            Ok(found)
+            Ok(results)
         })
     }
 
@@ -301,13 +301,13 @@ impl Index {
     ) -> Result<Vec<BlobId>, StoreError> {
         self.read(|tables, txn| {
             let range = (Bound::Included(first.as_bytes().as_slice()), Bound::<&[u8]>::Unbounded);
-            let mut found = Vec::new();
+            let mut results = Vec::new();
             for table in [&tables.files, &tables.packed] {
                 let mut from_table = 0;
                 for entry in table.range(txn, &range)? {
                     let Some(id) = id_of(entry?.0).filter(&matches) else { break };
-                    if found.last() != Some(&id) {
-                        found.push(id);
+                    if results.last() != Some(&id) {
+                        results.push(id);
                         from_table += 1;
                     }
                     if from_table == limit {
@@ -315,10 +315,10 @@ impl Index {
                     }
                 }
             }
-            found.sort_unstable();
-            found.dedup();
-            found.truncate(limit);
-            Ok(found)
+            results.sort_unstable();
+            results.dedup();
+            results.truncate(limit);
+            Ok(results)
         })
     }
 
@@ -376,11 +376,11 @@ impl Index {
     }
 
     /// Records the last use of files.
-    pub fn touch(&self, used: &[(BlobId, u64)]) -> Result<(), StoreError> {
+    pub fn touch(&self, last_used: &[(BlobId, u64)]) -> Result<(), StoreError> {
         self.write(|tables, txn| {
-            for (id, used) in used {
+            for (id, last_used) in last_used {
                 if let Some(record) = tables.files.get(txn, id.as_bytes())?.and_then(FileRecord::decode) {
-                    tables.files.put(txn, id.as_bytes(), &FileRecord { used: *used, ..record }.encode())?;
+                    tables.files.put(txn, id.as_bytes(), &FileRecord { used: *last_used, ..record }.encode())?;
                 }
             }
             Ok(())

@@ -22,12 +22,12 @@ impl Catalog {
     /// Rebuilds the index, and hashes the files of the volumes in `hashed`. Returns the quarantined ids.
     pub fn rebuild_index(&self, hashed: &[u8]) -> Result<Vec<BlobId>, StoreError> {
         let mut damaged = Vec::new();
-        let found = self
+        let entries = self
             .shared
             .volumes
             .on_each_volume(|volume| self.scan(volume, hashed.contains(&volume.number), &mut damaged))?;
-        let found = self.deduplicate(found, hashed);
-        self.index.replace(&found)?;
+        let entries = self.deduplicate(entries, hashed);
+        self.index.replace(&entries)?;
         self.index.flush()?;
         Ok(damaged)
     }
@@ -49,9 +49,9 @@ impl Catalog {
         if volumes.len() == 1 {
             return volumes.remove(0);
         }
-        let mut kept: HashMap<BlobId, IndexEntry> = HashMap::new();
+        let mut unique: HashMap<BlobId, IndexEntry> = HashMap::new();
         for mut file in volumes.into_iter().flatten() {
-            match kept.entry(file.id) {
+            match unique.entry(file.id) {
                 Entry::Vacant(vacant) => _ = vacant.insert(file),
                 Entry::Occupied(mut first) => {
                     let is_intact = |IndexEntry { id, record, .. }: &IndexEntry| {
@@ -72,9 +72,9 @@ impl Catalog {
                 }
             }
         }
-        let mut kept: Vec<IndexEntry> = kept.into_values().collect();
-        kept.sort_unstable_by_key(|indexed| indexed.id);
-        kept
+        let mut unique: Vec<IndexEntry> = unique.into_values().collect();
+        unique.sort_unstable_by_key(|indexed| indexed.id);
+        unique
     }
 
     /// Returns the intact files of a volume. Quarantines the others and adds them to `damaged`.
@@ -84,8 +84,8 @@ impl Catalog {
         hash: bool,
         damaged: &mut Vec<BlobId>,
     ) -> Result<Vec<IndexEntry>, StoreError> {
-        let used = self.files.used();
-        let mut found = Vec::new();
+        let last_used = self.files.used();
+        let mut entries = Vec::new();
         for (kind, folder) in folders(&volume.dir) {
             for name in list_dir(&folder)? {
                 let path = folder.join(&name);
@@ -112,12 +112,12 @@ impl Catalog {
                     volume: volume.number,
                     size_bytes,
                     stored_bytes: metadata.blocks() * 512,
-                    used: used.get(&id).copied().unwrap_or(0),
+                    used: last_used.get(&id).copied().unwrap_or(0),
                 };
                 let examine = || self.examine(&id, &path, record, hash);
                 // Retry once, so that a transient read error does not quarantine a good file.
                 match examine().or_else(|error| if is_corruption(&error) { examine() } else { Err(error) }) {
-                    Ok(contents) => found.push(IndexEntry { id, record, contents }),
+                    Ok(contents) => entries.push(IndexEntry { id, record, contents }),
                     Err(error) if is_corruption(&error) => {
                         tracing::error!(blob = %id, %error, "moved a damaged file to quarantine");
                         self.quarantine(&id, &record)?;
@@ -127,7 +127,7 @@ impl Catalog {
                 }
             }
         }
-        Ok(found)
+        Ok(entries)
     }
 
     fn examine(

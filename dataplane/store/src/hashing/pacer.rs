@@ -42,7 +42,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn reads_keep_the_rate_and_idle_time_earns_no_burst() {
+    fn limits_rate_without_burst_after_idle() {
         let start = Instant::now();
         let pacer = Pacer { rate_bytes_per_s: 1 << 20, next: Mutex::new(start), checks: Arc::default() };
         for now in [start, start + Duration::from_secs(100)] {

@@ -15,7 +15,7 @@ use crate::{Damage, StoreError};
 
 /// The pause before the next background check of a file that is open for writing.
 const RETRY_BUSY: Duration = Duration::from_secs(2);
-/// The pause after an error, which may have come at the end of a long read.
+/// Retry delay after an error. It is long, because each attempt may read the entire file.
 const RETRY_FAILED: Duration = Duration::from_secs(300);
 
 impl InPlace {
@@ -31,7 +31,7 @@ impl InPlace {
             Ok(()) | Err(StoreError::NotFound(_) | StoreError::Closed) => reference.delay_check(RETRY_BUSY),
             Err(error) => {
                 let path = reference.path().display();
-                tracing::warn!(blob = %reference.id, %path, %error, "cannot check this file yet");
+                tracing::warn!(blob = %reference.id, %path, %error, "cannot verify a referenced file; will retry");
                 reference.delay_check(RETRY_FAILED);
             }
         }
@@ -49,7 +49,7 @@ impl InPlace {
             return Ok(());
         }
         if self.holds_blob(old, &file)? {
-            // After a change during the read, the file differs from this stamp too.
+            // If the file changed during hashing, the next probe detects that it differs from the new stamp.
             self.commit(vec![NewReference { reference, outboard: None, replaces: Some(old.clone()) }])?;
         } else if stamp.inode == old.stamp.inode {
             self.references.remove(old);
@@ -63,32 +63,32 @@ impl InPlace {
     fn holds_blob(&self, reference: &Reference, file: &File) -> Result<bool, StoreError> {
         let (pieces, outboard) =
             (Pieces::new(reference.size_bytes()), self.references.required_outboard(reference)?);
-        let all: Vec<u64> = (0..pieces.count()).collect();
-        self.hasher.pieces_match(&reference.id, file, pieces, outboard.as_ref(), &all)
+        let indexes: Vec<u64> = (0..pieces.count()).collect();
+        self.hasher.pieces_match(&reference.id, file, pieces, outboard.as_ref(), &indexes)
     }
 
-    /// Whether this very file is a location of the blob and still holds it. The file is hashed if its stamp
-    /// has changed, and on tmpfs, where a write through a mapping leaves no trace.
+    /// Whether `file` is a registered location of the blob and still contains it. The file is hashed if its
+    /// stamp has changed, and always on tmpfs, where mmap writes do not update timestamps.
     pub fn is_location(&self, id: &BlobId, file: &File) -> bool {
-        let Ok(stamp) = file.metadata().map(|found| Stamp::of(&found)) else { return false };
+        let Ok(stamp) = file.metadata().map(|metadata| Stamp::of(&metadata)) else { return false };
         let candidates = || {
             self.references.locations(id).into_iter().filter(|location| location.stamp.inode == stamp.inode)
         };
         candidates().for_each(|reference| self.recheck(&reference));
-        let same = candidates()
+        let unchanged = candidates()
             .find(|location| location.stamp == stamp && self.references.probe(location) == State::Same);
-        let Some(reference) = same else { return false };
+        let Some(reference) = unchanged else { return false };
         if !is_on_tmpfs(file) {
             return true;
         }
-        let holds = reference.open().and_then(|file| self.holds_blob(&reference, &file));
-        if matches!(holds, Ok(false)) {
+        let is_intact = reference.open().and_then(|file| self.holds_blob(&reference, &file));
+        if matches!(is_intact, Ok(false)) {
             self.references.remove(&reference);
         }
-        holds.unwrap_or(false)
+        is_intact.unwrap_or(false)
     }
 
-    /// Hashes a file outside the store again. A damaged one is no longer used, and stays where it is.
+    /// Rehashes a referenced file. If it is damaged, removes the reference but leaves the file untouched.
     pub fn scrub_reference(
         &self,
         reference: &Arc<Reference>,

@@ -86,32 +86,32 @@ pub(crate) fn read_sources(
     files: &[File],
     sizes: &[u64],
 ) -> Result<Vec<SourceContent>, StoreError> {
-    let mut smalls = Vec::new();
+    let mut small_files = Vec::new();
     let mut read = Vec::with_capacity(files.len());
     for (file, &size_bytes) in files.iter().zip(sizes) {
         if size_bytes <= PACKED_FILE_BYTES {
-            smalls.push(unchanged(file, size_bytes, read_small(file, size_bytes))?);
+            small_files.push(unchanged(file, size_bytes, read_small(file, size_bytes))?);
             read.push(None);
         } else {
             read.push(Some(read_source(spooler, file, size_bytes, 1)?));
         }
     }
-    let ids = BlobId::of_many(&smalls.iter().map(Vec::as_slice).collect::<Vec<_>>());
-    let mut smalls = ids.into_iter().zip(smalls).map(|(id, content)| SourceContent::Small(id, content));
-    Ok(read.into_iter().map(|large| large.or_else(|| smalls.next()).expect("one of the two")).collect())
+    let ids = BlobId::of_many(&small_files.iter().map(Vec::as_slice).collect::<Vec<_>>());
+    let mut small_files = ids.into_iter().zip(small_files).map(|(id, content)| SourceContent::Small(id, content));
+    Ok(read.into_iter().map(|large| large.or_else(|| small_files.next()).expect("each small file was hashed")).collect())
 }
 
-/// Returns `read` unless the size of the file has changed.
-fn unchanged<T>(file: &File, size_bytes: u64, read: Result<T, Option<StoreError>>) -> Result<T, StoreError> {
+/// Returns `result`, or an error if the size of the file has changed.
+fn unchanged<T>(file: &File, size_bytes: u64, result: Result<T, Option<StoreError>>) -> Result<T, StoreError> {
     let after_bytes = size_of(file)?;
-    match read {
+    match result {
         Ok(_) if after_bytes != size_bytes => {
             Err(StoreError::SourceChanged { before_bytes: size_bytes, after_bytes })
         }
         // The file ended early, even if it has its old size again.
         Err(None) => Err(StoreError::SourceChanged { before_bytes: size_bytes, after_bytes }),
         Err(Some(error)) => Err(error),
-        Ok(read) => Ok(read),
+        Ok(result) => Ok(result),
     }
 }
 
@@ -131,7 +131,7 @@ fn read_large(
     threads: usize,
 ) -> Result<SpooledBlob, Option<StoreError>> {
     let allocated = file.metadata().at("the source")?.blocks() * 512;
-    // Zeros between the blocks of a sparse file may cost a piece more.
+    // Reserve one extra piece, because small holes in the source may be written as zeros.
     let needed_bytes = size_bytes.min(allocated + PIECE_BYTES);
     let copy = |reservation: Reservation| {
         let (temp_file, target) = TempFile::create(spooler, &reservation.volume)?;
@@ -184,12 +184,12 @@ fn with_background_flush<T>(
         let flusher = scope.spawn(|| -> std::io::Result<()> {
             let mut flushed = 0;
             while !ended.load(Relaxed) {
-                let now = copied.load(Relaxed);
-                if now - flushed >= FLUSH_BYTES {
+                let copied_bytes = copied.load(Relaxed);
+                if copied_bytes - flushed >= FLUSH_BYTES {
                     // The kernel reports a lost write only once, so the flush before the commit would miss
                     // it.
                     flush()?;
-                    flushed = now;
+                    flushed = copied_bytes;
                 } else {
                     std::thread::park_timeout(Duration::from_millis(20));
                 }

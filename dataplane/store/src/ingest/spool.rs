@@ -64,16 +64,16 @@ impl TempFile {
     /// Hard-links a read-only file. The file must belong to this user, be on the file system of a volume that
     /// accepts content, and have had no failed flush.
     pub fn link(spooler: &Spooler, file: &File) -> Option<Self> {
-        let found = file.metadata().ok()?;
-        let ours = found.uid() == rustix::process::geteuid().as_raw();
-        let fixed = found.is_file() && found.mode() & 0o7777 == 0o444;
-        if !fixed || !ours {
+        let metadata = file.metadata().ok()?;
+        let is_owned = metadata.uid() == rustix::process::geteuid().as_raw();
+        let is_read_only = metadata.is_file() && metadata.mode() & 0o7777 == 0o444;
+        if !is_read_only || !is_owned {
             return None;
         }
         spooler.shared.volumes.accepting().find_map(|volume| {
             let path = volume.dir.put(spooler.next_put());
             let linked =
-                !volume.opened().ok()?.disk.has_lost_link(&found) && link_open_file(file, CWD, &path).is_ok();
+                !volume.opened().ok()?.disk.has_lost_link(&metadata) && link_open_file(file, CWD, &path).is_ok();
             linked.then(|| Self(Some(path), volume.clone()))
         })
     }
@@ -114,7 +114,7 @@ pub(crate) struct Spool {
     buffer: PageBuffer,
     filled: usize,
     values: Vec<[u8; 32]>,
-    /// Whether the last piece was zeros: they take no space, and the file does not reach that far yet.
+    /// Whether the last piece was skipped as a hole, so that the file must still be extended.
     ends_in_hole: bool,
 }
 
@@ -151,10 +151,10 @@ impl Spool {
             if self.filled == self.buffer.len() {
                 self.write_piece(spooler)?;
             }
-            let taken = bytes.len().min(self.buffer.len() - self.filled);
-            self.buffer[self.filled..self.filled + taken].copy_from_slice(&bytes[..taken]);
-            self.filled += taken;
-            bytes = &bytes[taken..];
+            let copy_len = bytes.len().min(self.buffer.len() - self.filled);
+            self.buffer[self.filled..self.filled + copy_len].copy_from_slice(&bytes[..copy_len]);
+            self.filled += copy_len;
+            bytes = &bytes[copy_len..];
         }
         Ok(())
     }

@@ -23,10 +23,10 @@ use crate::{ScrubOptions, StoreError};
 const TABLE: &str = "store.scrub";
 const KEY: &[u8] = b"position";
 const SAVE_INTERVAL: Duration = Duration::from_secs(60);
-/// The pause between two passes, and between two readings of the clock.
+/// Interval between checks of whether a pass is due.
 const IDLE: Duration = Duration::from_secs(1);
 
-/// Times are seconds since 1970.
+/// The persisted progress of the scrub. Times are Unix seconds.
 #[derive(Debug, Default, Serialize, Deserialize)]
 struct Position {
     /// The start of the last pass, or the first start of the scrub.
@@ -88,7 +88,7 @@ impl Scrubber {
         let control =
             ScanControl::paced(Pacer::new(options.rate_bytes_per_s.get(), self.shared.checks.clone()));
         while self.shared.checks.sleep(IDLE) {
-            // The distance counts in both directions, because the clock may have been wrong.
+            // Use the absolute difference, because the clock may have been set back.
             if position.after.is_none() && now_s().abs_diff(position.started_s) < options.interval.as_secs() {
                 continue;
             }
@@ -109,16 +109,16 @@ impl Scrubber {
             let Some(id) = stored.into_iter().chain(self.references.ids(position.after).next()).min() else {
                 break;
             };
-            let own = self.catalog.index.file(&id)?.map(|record| self.verifier.scrub(id, record, control));
+            let stored_result = self.catalog.index.file(&id)?.map(|record| self.verifier.scrub(id, record, control));
             let locations = self.references.locations(&id);
-            for result in own
+            for result in stored_result
                 .into_iter()
                 .chain(locations.iter().map(|location| self.in_place.scrub_reference(location, control)))
             {
                 match result {
                     Ok(damage) => _ = counts.scrub_damaged.fetch_add(damage.is_some().into(), Relaxed),
                     Err(StoreError::Ended(_)) => {}
-                    Err(error) => tracing::warn!(blob = %id, %error, "the scrub skips a file"),
+                    Err(error) => tracing::warn!(blob = %id, %error, "cannot scrub a file; skipping it"),
                 }
             }
             if self.shared.checks.is_closed() {
@@ -137,7 +137,7 @@ impl Scrubber {
     }
 
     fn save(&self, position: &Position) {
-        let bytes = postcard::to_stdvec(position).expect("plain data");
+        let bytes = postcard::to_stdvec(position).expect("the position is serialisable");
         if let Err(error) = self.metadata_db.put_if(TABLE, KEY, Some(&bytes), None) {
             tracing::debug!(%error, "cannot save the position of the scrub");
         }

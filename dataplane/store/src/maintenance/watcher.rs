@@ -45,9 +45,9 @@ struct Watches {
 impl Watches {
     /// Watches the directories of the references. Adds the blobs that were not watched before to `changed`.
     fn update(&mut self, references: &References, changed: &mut HashSet<BlobId>) {
-        let all = references.all();
-        if self.fd.is_none() && !all.is_empty() {
-            self.fd = open_inotify().inspect_err(|error| tracing::debug!(%error, "no inotify")).ok();
+        let locations = references.all();
+        if self.fd.is_none() && !locations.is_empty() {
+            self.fd = open_inotify().inspect_err(|error| tracing::debug!(%error, "cannot initialise inotify")).ok();
         }
         let Some(fd) = &self.fd else { return };
         let flags = WatchFlags::ATTRIB
@@ -57,9 +57,9 @@ impl Watches {
             | WatchFlags::MOVE
             | WatchFlags::MOVE_SELF
             | WatchFlags::ONLYDIR;
-        let before = std::mem::take(&mut self.directories);
+        let previous = std::mem::take(&mut self.directories);
         let mut by_path: HashMap<&Path, Option<i32>> = HashMap::new();
-        for reference in &all {
+        for reference in &locations {
             let Some((parent, name)) = reference.path().parent().zip(reference.path().file_name()) else {
                 continue;
             };
@@ -67,12 +67,12 @@ impl Watches {
             let add = || if has_capacity { inotify::add_watch(fd, parent, flags).ok() } else { None };
             let Some(watch) = *by_path.entry(parent).or_insert_with(add) else { continue };
             self.directories.entry(watch).or_default().entry(name.to_owned()).or_default().push(reference.id);
-            let known = before.get(&watch).and_then(|directory| directory.get(name));
-            if !known.is_some_and(|ids| ids.contains(&reference.id)) {
+            let watched_ids = previous.get(&watch).and_then(|directory| directory.get(name));
+            if !watched_ids.is_some_and(|ids| ids.contains(&reference.id)) {
                 changed.insert(reference.id);
             }
         }
-        for watch in before.keys().filter(|watch| !self.directories.contains_key(watch)) {
+        for watch in previous.keys().filter(|watch| !self.directories.contains_key(watch)) {
             // The kernel has already removed the watch of a deleted directory.
             let _ = inotify::remove_watch(fd, *watch);
         }
@@ -136,7 +136,7 @@ mod tests {
     use crate::{OfferedFile, Store, StoreOptions};
 
     #[test]
-    fn events_name_the_blobs_of_a_file_or_of_a_directory() {
+    fn maps_file_and_directory_events_to_blobs() {
         let dir = tempfile::tempdir_in("/dev/shm").expect("a directory");
         let (store, _) = Store::open(StoreOptions::new(dir.path().join("store"))).expect("opens");
         let model = dir.path().join("model");

@@ -97,13 +97,13 @@ impl Pins {
         // Without steps, the image is the base.
         let image = if steps.is_empty() { None } else { self.catalog.locate(&root.blob)? };
         let mut files: Vec<BlobId> = image.map(|located| located.file).into_iter().collect();
-        let (own, mut is_complete) = (files.len() + 1, true);
+        let (version_file_count, mut is_complete) = (files.len() + 1, true);
         for id in steps.iter().step_by(2).rev().chain(base).map(|id| BlobId::from_bytes(*id)) {
             let located = self.catalog.locate(&id)?;
             is_complete &= located.is_some();
             files.push(located.map_or(id, |located| located.file));
         }
-        let inherited = files.len() - own;
+        let inherited = files.len() - version_file_count;
         Ok(RootFiles { files, is_complete, unreadable: false, has_table: false, inherited })
     }
 

@@ -72,8 +72,8 @@ impl PinSet {
         if !root_files.is_complete {
             // The previous files stay protected until the root can be read again.
             let mut files: HashSet<BlobId> = root_files.files.iter().copied().collect();
-            let before = self.root_files.get(&root).into_iter().flatten();
-            root_files.files.extend(before.filter(|id| files.insert(**id)));
+            let previous_files = self.root_files.get(&root).into_iter().flatten();
+            root_files.files.extend(previous_files.filter(|id| files.insert(**id)));
         }
         let mut protected = Vec::new();
         for id in &root_files.files {

@@ -52,7 +52,7 @@ impl Spares {
         })
     }
 
-    /// Reads the list, without the blobs that have no file outside the store any more.
+    /// Loads the spare marks, and clears those of blobs that have no references left.
     pub fn load(&self) -> Result<(), StoreError> {
         for (key, _) in self.metadata_db.scan(TABLE, None, usize::MAX)? {
             let Ok(id) = key.try_into().map(BlobId::from_bytes) else { continue };
@@ -100,8 +100,8 @@ impl Spares {
         self.is_spare(id) && self.pins.protects(id) && !self.references.locations(id).iter().any(is_proven)
     }
 
-    /// Hashes the originals until one is intact, and returns whether one is. Drops the locations
-    /// of edited files. This is slow, so the caller must not hold the change lock.
+    /// Returns whether any original is intact, hashing each in turn. Removes references to modified files.
+    /// This is slow, so the caller must not hold the change lock.
     pub fn verify_original(&self, id: &BlobId) -> bool {
         self.references.locations(id).iter().filter(|location| location.state() == State::Same).any(
             |location| {
@@ -117,8 +117,8 @@ impl Spares {
     fn is_intact(&self, location: &Reference) -> Result<bool, StoreError> {
         let (file, outboard) = (location.open()?, self.references.required_outboard(location)?);
         let pieces = Pieces::new(location.size_bytes());
-        let all: Vec<u64> = (0..pieces.count()).collect();
-        self.hasher.pieces_match(&location.id, &file, pieces, outboard.as_ref(), &all)
+        let indexes: Vec<u64> = (0..pieces.count()).collect();
+        self.hasher.pieces_match(&location.id, &file, pieces, outboard.as_ref(), &indexes)
     }
 
     /// The spare copies as of the last probe of their files. The volumes count them as pinned.

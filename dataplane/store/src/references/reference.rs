@@ -52,7 +52,7 @@ pub(crate) struct Reference {
 struct ProbeHistory {
     unavailable_since: Option<Instant>,
     next_check: Option<Instant>,
-    /// Another file at the path, which was hashed and has other content.
+    /// Stamp of a replacement file at the same path that was found to have different content.
     rejected: Option<Stamp>,
 }
 
@@ -91,11 +91,11 @@ impl State {
 /// opened, because opening a device may have effects.
 pub(crate) fn open_same(path: &Path, stamp: &Stamp) -> std::io::Result<Option<File>> {
     let flags = OFlags::PATH | OFlags::NOFOLLOW | OFlags::CLOEXEC;
-    let found = File::from(rustix::fs::open(path, flags, Mode::empty())?);
-    if !Stamp::of(&found.metadata()?).has_content_of(stamp) {
+    let path_fd = File::from(rustix::fs::open(path, flags, Mode::empty())?);
+    if !Stamp::of(&path_fd.metadata()?).has_content_of(stamp) {
         return Ok(None);
     }
-    File::open(format!("/proc/self/fd/{}", found.as_raw_fd())).map(Some)
+    File::open(format!("/proc/self/fd/{}", path_fd.as_raw_fd())).map(Some)
 }
 
 impl Reference {
@@ -148,30 +148,31 @@ impl Reference {
     pub fn path(&self) -> &Path {
         match &self.file {
             ReferencedFile::Path(path) => path,
-            ReferencedFile::Held { .. } => Path::new("a file that was received just now"),
+            ReferencedFile::Held { .. } => Path::new("a newly received file"),
         }
     }
 
     pub fn state(&self) -> State {
         let path = match &self.file {
             ReferencedFile::Path(path) => path,
-            // Its owner gives it permissions, times and a name. Its bytes are verified when they are read.
+            // Compare only the size: the owner may still chmod, touch or rename the file. Readers verify the
+            // data.
             ReferencedFile::Held { file, .. } => {
-                let has_size = file.metadata().is_ok_and(|found| found.len() == self.size_bytes());
+                let has_size = file.metadata().is_ok_and(|current| current.len() == self.size_bytes());
                 return if has_size { State::Same } else { State::Changed };
             }
         };
-        let Some(found) = fs::symlink_metadata(path).ok().filter(fs::Metadata::is_file) else {
+        let Some(current) = fs::symlink_metadata(path).ok().filter(fs::Metadata::is_file) else {
             return State::Absent;
         };
-        let (found, rejected) = (Stamp::of(&found), self.observed.lock().rejected);
-        if found == self.stamp {
+        let (current, rejected) = (Stamp::of(&current), self.observed.lock().rejected);
+        if current == self.stamp {
             State::Same
-        } else if found.size_bytes != self.size_bytes() {
-            if found.inode == self.stamp.inode { State::Changed } else { State::Absent }
-        } else if rejected == Some(found) || accessat(CWD, path, Access::READ_OK, AtFlags::EACCESS).is_err() {
+        } else if current.size_bytes != self.size_bytes() {
+            if current.inode == self.stamp.inode { State::Changed } else { State::Absent }
+        } else if rejected == Some(current) || accessat(CWD, path, Access::READ_OK, AtFlags::EACCESS).is_err() {
             State::Absent
-        } else if found.has_content_of(&self.stamp) {
+        } else if current.has_content_of(&self.stamp) {
             State::Touched
         } else {
             State::Suspect
@@ -247,8 +248,8 @@ mod tests {
         let reference = Reference::at_path(id, stamp, path.to_owned());
         for flushed in [true, false] {
             let bytes = reference.encode(path, flushed);
-            let again = Reference::decode(id, &bytes).expect("it reads back");
-            assert_eq!((again.stamp, again.path()), (stamp, path));
+            let decoded = Reference::decode(id, &bytes).expect("record decodes");
+            assert_eq!((decoded.stamp, decoded.path()), (stamp, path));
             for at in 0..bytes.len() {
                 let mut changed = bytes.clone();
                 changed[at] ^= 1;
@@ -268,6 +269,6 @@ mod tests {
         bytes[56] ^= 1;
         let hash = *blake3::hash(&bytes[..end]).as_bytes();
         bytes[end..].copy_from_slice(&hash);
-        assert!(Reference::decode(id, &bytes).is_none(), "it was written under another boot");
+        assert!(Reference::decode(id, &bytes).is_none(), "boot id differs");
     }
 }

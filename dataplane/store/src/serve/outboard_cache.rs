@@ -46,8 +46,8 @@ impl OutboardCache {
 impl CacheState {
     fn get(&mut self, key: &(BlobId, u64)) -> Option<Arc<[u8]>> {
         self.clock += 1;
-        let (bytes, used) = self.entries.get_mut(key)?;
-        *used = self.clock;
+        let (bytes, last_used) = self.entries.get_mut(key)?;
+        *last_used = self.clock;
         Some(bytes.clone())
     }
 
@@ -58,7 +58,7 @@ impl CacheState {
             self.bytes -= old.len();
         }
         while self.bytes > MAX_BYTES && self.entries.len() > 1 {
-            let oldest = self.entries.iter().min_by_key(|(_, (_, used))| *used).map(|(key, _)| *key);
+            let oldest = self.entries.iter().min_by_key(|(_, (_, last_used))| *last_used).map(|(key, _)| *key);
             if let Some((old, _)) = oldest.and_then(|key| self.entries.remove(&key)) {
                 self.bytes -= old.len();
             }
@@ -74,14 +74,14 @@ mod tests {
     fn the_least_recently_used_outboard_is_evicted() {
         let outboards = OutboardCache::default();
         let is_miss = |n: u8| {
-            let mut made = false;
+            let mut computed = false;
             let make = || {
-                made = true;
+                computed = true;
                 Ok(vec![n; 7 << 20])
             };
             let bytes = outboards.get_or_insert_with(&BlobId::of(&[n]), 1, make).expect("infallible");
             assert_eq!(bytes[0], n);
-            made
+            computed
         };
         assert!(is_miss(1) && is_miss(2) && !is_miss(1));
         assert!(is_miss(3), "the third does not fit beside two others");

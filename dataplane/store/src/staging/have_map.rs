@@ -134,7 +134,7 @@ mod tests {
     fn a_map_round_trips_and_garbage_is_rejected() {
         let dir = tempfile::tempdir().expect("a directory");
         let path = dir.path().join("map");
-        let map = HaveMap::create(&path, StageKind::Pack, (5 << 20) + 1, true).expect("made");
+        let map = HaveMap::create(&path, StageKind::Pack, (5 << 20) + 1, true).expect("created");
         map.set(0, false).expect("set");
         map.set(5, true).expect("set");
         drop(map);

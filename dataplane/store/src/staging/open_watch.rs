@@ -1,7 +1,7 @@
 //! Detects that another program opens a destination file while a transfer writes it.
 //!
-//! The transfer's own writes hide a foreign one from the timestamps. A file that was opened, or that cannot
-//! be watched, is hashed again at the end.
+//! Timestamps cannot reveal external writes, because the transfer updates them too. A file that another
+//! program opened, or that cannot be watched, is rehashed at the end.
 
 use std::collections::HashSet;
 use std::fs::File;
@@ -41,31 +41,31 @@ pub(crate) struct OpenWatch {
 impl OpenWatch {
     /// None if the file cannot be watched.
     pub fn new(watches: &Arc<Mutex<OpenWatches>>, file: &File) -> Option<Self> {
-        let mut all = watches.lock();
-        all.drain();
-        if all.fd.is_none() {
-            all.fd = open_inotify().ok();
+        let mut state = watches.lock();
+        state.drain();
+        if state.fd.is_none() {
+            state.fd = open_inotify().ok();
         }
         let path = format!("/proc/self/fd/{}", file.as_raw_fd());
         let flags = WatchFlags::OPEN | WatchFlags::CLOSE_WRITE | WatchFlags::ONESHOT;
-        let watch = inotify::add_watch(all.fd.as_ref()?, path, flags).ok()?;
-        all.quiet.insert(watch);
+        let watch = inotify::add_watch(state.fd.as_ref()?, path, flags).ok()?;
+        state.quiet.insert(watch);
         Some(Self { watches: watches.clone(), watch })
     }
 
     /// Whether nobody has opened the file, or closed it after writing, since the watch began.
     pub fn is_quiet(&self) -> bool {
-        let mut all = self.watches.lock();
-        all.drain();
-        all.quiet.contains(&self.watch)
+        let mut state = self.watches.lock();
+        state.drain();
+        state.quiet.contains(&self.watch)
     }
 }
 
 impl Drop for OpenWatch {
     fn drop(&mut self) {
-        let mut all = self.watches.lock();
-        all.quiet.remove(&self.watch);
-        // The kernel has already removed a watch that had its event.
-        all.fd.iter().for_each(|fd| _ = inotify::remove_watch(fd, self.watch));
+        let mut state = self.watches.lock();
+        state.quiet.remove(&self.watch);
+        // The kernel removes a one-shot watch when it fires, so errors are ignored.
+        state.fd.iter().for_each(|fd| _ = inotify::remove_watch(fd, self.watch));
     }
 }

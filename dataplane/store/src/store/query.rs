@@ -65,7 +65,7 @@ impl Store {
     pub fn stat(&self, id: &BlobId) -> Result<Option<BlobStat>, StoreError> {
         // This includes files that were just received. Otherwise peers would fetch them from the origin
         // again.
-        Ok(self.0.lookup.find(id, || self.0.transfers.staging_unless_busy(id))?.map(|found| match found {
+        Ok(self.0.lookup.find(id, || self.0.transfers.staging_unless_busy(id))?.map(|source| match source {
             BlobSource::Complete(located) => self.stat_complete(id, located),
             BlobSource::Referenced(reference) => self.stat_reference(&reference),
             BlobSource::Partial(staging) => self.stat_partial(&staging),
@@ -79,7 +79,7 @@ impl Store {
     /// [`StoreError::Database`], [`StoreError::Io`].
     pub fn list(&self, after: Option<&BlobId>, limit: usize) -> Result<Vec<(BlobId, BlobStat)>, StoreError> {
         let files = self.0.catalog.index.files(after, limit)?;
-        let mut found: Vec<(BlobId, BlobStat)> = files
+        let mut entries: Vec<(BlobId, BlobStat)> = files
             .into_iter()
             .map(|(id, record)| {
                 let located =
@@ -87,20 +87,20 @@ impl Store {
                 (id, self.stat_complete(&id, located))
             })
             .collect();
-        let referred = self.0.references.ids(after.copied()).filter_map(|id| self.0.references.find(&id));
-        found.extend(referred.take(limit).map(|reference| (reference.id, self.stat_reference(&reference))));
+        let referenced = self.0.references.ids(after.copied()).filter_map(|id| self.0.references.find(&id));
+        entries.extend(referenced.take(limit).map(|reference| (reference.id, self.stat_reference(&reference))));
         let mut partial: Vec<BlobId> = self.0.slots.ids(|id| after.is_none_or(|after| id > after));
         partial.sort();
         for id in partial.into_iter().take(limit) {
             if let Some(staging) = self.0.transfers.staging_unless_busy(&id) {
-                found.push((id, self.stat_partial(&staging)));
+                entries.push((id, self.stat_partial(&staging)));
             }
         }
         // The sort is stable, so a stored file takes precedence over a reference or a transfer.
-        found.sort_by_key(|(id, _)| *id);
-        found.dedup_by_key(|(id, _)| *id);
-        found.truncate(limit);
-        Ok(found)
+        entries.sort_by_key(|(id, _)| *id);
+        entries.dedup_by_key(|(id, _)| *id);
+        entries.truncate(limit);
+        Ok(entries)
     }
 
     /// Returns up to `limit` ids with this prefix, including packed and partial blobs.
@@ -108,16 +108,16 @@ impl Store {
     /// # Errors
     /// [`StoreError::Database`].
     pub fn resolve(&self, prefix: &IdPrefix, limit: usize) -> Result<Vec<BlobId>, StoreError> {
-        let mut found = self.0.catalog.index.resolve(&prefix.first(), limit, |id| prefix.matches(id))?;
+        let mut ids = self.0.catalog.index.resolve(&prefix.first(), limit, |id| prefix.matches(id))?;
         let first = prefix.first();
-        let referred =
+        let referenced =
             self.0.references.ids_from(&first, limit).into_iter().take_while(|id| prefix.matches(id));
-        found.extend(referred);
-        found.extend(self.0.slots.ids(|id| prefix.matches(id)));
-        found.sort();
-        found.dedup();
-        found.truncate(limit);
-        Ok(found)
+        ids.extend(referenced);
+        ids.extend(self.0.slots.ids(|id| prefix.matches(id)));
+        ids.sort();
+        ids.dedup();
+        ids.truncate(limit);
+        Ok(ids)
     }
 
     /// Returns the available pieces of a blob, or `None` if the blob is unknown. A stored file that is
@@ -127,7 +127,7 @@ impl Store {
     /// [`StoreError::Database`], [`StoreError::Io`].
     pub fn have(&self, id: &BlobId) -> Result<Option<AvailablePieces>, StoreError> {
         self.0.checker.check_for_peer(id)?;
-        Ok(self.0.lookup.find(id, || self.0.transfers.staging_unless_busy(id))?.map(|found| match found {
+        Ok(self.0.lookup.find(id, || self.0.transfers.staging_unless_busy(id))?.map(|source| match source {
             BlobSource::Complete(located) => {
                 let (size_bytes, count) = (located.size_bytes, Pieces::new(located.size_bytes).count());
                 let holes = self.0.catalog.known_holes(located).unwrap_or_else(|_| PieceSet::new(count));
@@ -268,13 +268,13 @@ impl Store {
     }
 
     fn stat_complete(&self, id: &BlobId, located: BlobLocation) -> BlobStat {
-        let own = located.file == *id;
+        let is_entire_file = located.file == *id;
         BlobStat {
             size_bytes: located.size_bytes,
             complete: true,
             have: PieceSet::full(Pieces::new(located.size_bytes).count()),
             pinned: self.0.spares.must_keep(&located.file),
-            stored_bytes: if own { located.record.stored_bytes } else { located.size_bytes },
+            stored_bytes: if is_entire_file { located.record.stored_bytes } else { located.size_bytes },
         }
     }
 

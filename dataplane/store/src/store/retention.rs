@@ -104,7 +104,8 @@ impl Store {
         self.0.pins.pinned_by(BY_POLICY)
     }
 
-    /// The pinned roots that have lost content: by damage, with a disk, or with a file outside the store.
+    /// Returns the pinned roots that lost content through damage, a disk failure or a missing referenced
+    /// file.
     pub fn incomplete_pins(&self) -> Vec<ObjectId> {
         self.0.incomplete.list()
     }

@@ -67,21 +67,21 @@ pub(crate) fn open_extra_volume(
     let (store, existed) = (store_id(metadata_db)?, root.try_exists().at(root)?);
     let id = match read_owner(root)? {
         Some((owner, _)) if owner != store => return Err(StoreError::ForeignDisk(root.join(OWNER))),
-        found => found.map(|(_, id)| id),
+        owner_ids => owner_ids.map(|(_, id)| id),
     };
     let key = BlobId::of(root.as_os_str().as_bytes());
-    let before = metadata_db.get(DISKS, key.as_bytes())?.unwrap_or_default();
-    let mut fields = before.splitn(2, |byte| *byte == b'\n');
-    if let Some((known, mounted)) = fields.next().zip(fields.next()) {
-        let mounted = Path::new(OsStr::from_bytes(mounted));
-        let is_below = mounted != mount_point && mounted.starts_with(&mount_point);
+    let old_record = metadata_db.get(DISKS, key.as_bytes())?.unwrap_or_default();
+    let mut fields = old_record.splitn(2, |byte| *byte == b'\n');
+    if let Some((recorded_id, recorded_mount)) = fields.next().zip(fields.next()) {
+        let recorded_mount = Path::new(OsStr::from_bytes(recorded_mount));
+        let is_below = recorded_mount != mount_point && recorded_mount.starts_with(&mount_point);
         // The operator may have moved the volume here, or have made an empty directory for it.
-        let is_intended = id.as_ref().map_or(existed, |id| id.as_bytes() == known);
+        let is_intended = id.as_ref().map_or(existed, |id| id.as_bytes() == recorded_id);
         if is_below && !is_intended {
-            return Err(StoreError::NotMounted { mount_point: mounted.to_owned(), dir: root.to_owned() });
+            return Err(StoreError::NotMounted { mount_point: recorded_mount.to_owned(), dir: root.to_owned() });
         }
     }
-    let (mut volume, mut last) = Volume::open(number, root, durability)?;
+    let (mut volume, mut last_run) = Volume::open(number, root, durability)?;
     volume.id = id.clone().unwrap_or_else(token);
     if id.is_none() {
         if existed {
@@ -90,12 +90,12 @@ pub(crate) fn open_extra_volume(
         }
         write_owner(root, &store, &volume.id)?;
     }
-    let now = [volume.id.as_bytes(), b"\n", mount_point.as_os_str().as_bytes()].concat();
-    if now != before {
-        metadata_db.put_if(DISKS, key.as_bytes(), Some(&now), None)?;
+    let new_record = [volume.id.as_bytes(), b"\n", mount_point.as_os_str().as_bytes()].concat();
+    if new_record != old_record {
+        metadata_db.put_if(DISKS, key.as_bytes(), Some(&new_record), None)?;
     }
-    last.suspect |= metadata_db.get(FAILED, volume.id.as_bytes())?.is_some();
-    Ok((volume, last))
+    last_run.suspect |= metadata_db.get(FAILED, volume.id.as_bytes())?.is_some();
+    Ok((volume, last_run))
 }
 
 fn store_id(metadata_db: &MetadataDb) -> Result<String, StoreError> {
@@ -130,7 +130,7 @@ fn write_owner(root: &Path, store: &str, volume: &str) -> Result<(), StoreError>
 /// The directory at which the file system of `path` is mounted.
 fn mount_point(path: &Path) -> Result<PathBuf, StoreError> {
     let path = fs::canonicalize(path).at(path)?;
-    let device = |path: &Path| fs::metadata(path).map(|found| found.dev()).ok();
-    let same = path.ancestors().take_while(|above| device(above) == device(&path));
-    Ok(same.last().unwrap_or(&path).to_owned())
+    let device = |path: &Path| fs::metadata(path).map(|metadata| metadata.dev()).ok();
+    let same_device = path.ancestors().take_while(|ancestor| device(ancestor) == device(&path));
+    Ok(same_device.last().unwrap_or(&path).to_owned())
 }

@@ -24,15 +24,15 @@ impl Reservation {
 
     /// Records that `bytes` were written.
     pub fn written(&self, bytes: u64) {
-        let before = self.unwritten.fetch_update(Relaxed, Relaxed, |left| Some(left.saturating_sub(bytes)));
-        let taken = before.unwrap_or(0).min(bytes);
-        self.volume.space.unwritten_bytes.fetch_sub(taken, Relaxed);
+        let before = self.unwritten.fetch_update(Relaxed, Relaxed, |remaining| Some(remaining.saturating_sub(bytes)));
+        let deducted = before.unwrap_or(0).min(bytes);
+        self.volume.space.unwritten_bytes.fetch_sub(deducted, Relaxed);
     }
 
     /// Releases `bytes` that turned out to be a hole.
     pub fn release(&self, bytes: u64) {
         self.written(bytes);
-        let before = self.bytes.fetch_update(Relaxed, Relaxed, |left| Some(left.saturating_sub(bytes)));
+        let before = self.bytes.fetch_update(Relaxed, Relaxed, |remaining| Some(remaining.saturating_sub(bytes)));
         self.volume.space.reserved_bytes.fetch_sub(before.unwrap_or(0).min(bytes), Relaxed);
     }
 

@@ -19,8 +19,8 @@ const MARGIN_BYTES: u64 = 4 << 20;
 const RELEASE_TIMEOUT: Duration = Duration::from_secs(5);
 /// Interval between polls of the free space.
 const POLL_INTERVAL: Duration = Duration::from_millis(2);
-/// Polls without progress after which the file system's transaction is committed, and after which the wait
-/// ends.
+/// Number of polls without progress before the file system's transaction is committed. The wait ends after
+/// [`MAX_POLLS`].
 const POLLS_UNTIL_COMMIT: u32 = 25;
 const MAX_POLLS: u32 = 150;
 
@@ -72,10 +72,10 @@ impl Space {
         free.saturating_sub(self.unwritten_bytes.load(Relaxed) + MARGIN_BYTES)
     }
 
-    /// Returns the bytes that must be freed before `more` can be reserved. With `commit`, which commits the
-    /// file system's transaction, it first waits briefly for the space of deleted files.
-    pub fn shortfall(&self, more: u64, commit: Option<&impl Fn()>) -> Result<u64, StoreError> {
-        let wanted = self.unwritten_bytes.load(Relaxed) + more + MARGIN_BYTES;
+    /// Returns the bytes that must be freed before `extra_bytes` can be reserved. With `commit`, which
+    /// commits the file system's transaction, it first waits briefly for the space of deleted files.
+    pub fn shortfall(&self, extra_bytes: u64, commit: Option<&impl Fn()>) -> Result<u64, StoreError> {
+        let wanted = self.unwritten_bytes.load(Relaxed) + extra_bytes + MARGIN_BYTES;
         let free = || self.disk_bytes().map(|(free, _)| free);
         // Wait only once: later writes make the expected value obsolete.
         let releasing = self.releasing.lock().take();
@@ -102,7 +102,7 @@ impl Space {
     /// Deletes a temporary file and records the deletion.
     pub fn remove(&self, path: &Path) -> Result<(), StoreError> {
         let bytes =
-            fs::metadata(path).map_or(0, |found| if found.nlink() == 1 { found.blocks() * 512 } else { 0 });
+            fs::metadata(path).map_or(0, |metadata| if metadata.nlink() == 1 { metadata.blocks() * 512 } else { 0 });
         // The space of a small file is not worth waiting for.
         let free_before = if bytes < MARGIN_BYTES { None } else { self.disk_bytes().ok() };
         remove_file(path)?;
@@ -163,9 +163,9 @@ mod tests {
     }
 
     #[test]
-    fn deleted_space_that_comes_late_is_waited_for() {
+    fn waits_for_delayed_release_of_deleted_space() {
         let (polls, committed) = (Cell::new(0), Cell::new(false));
-        let later = || {
+        let poll_free_bytes = || {
             polls.set(polls.get() + 1);
             Ok(if committed.get() { 90 } else { 10 })
         };
@@ -173,14 +173,14 @@ mod tests {
         let wait = |free_bytes, timeout_s, wanted| {
             polls.set(0);
             let until = Instant::now() + Duration::from_secs(timeout_s);
-            wait_for_release(PendingRelease { free_bytes, until }, wanted, &later, &commit).expect("a disk")
+            wait_for_release(PendingRelease { free_bytes, until }, wanted, &poll_free_bytes, &commit).expect("a disk")
         };
         assert_eq!((wait(100, 60, 5), polls.get()), (10, 1), "enough is free");
         assert_eq!(wait(100, 60, 80), 90, "enough once the transaction has ended");
         assert!(committed.get());
         assert_eq!((wait(90, 60, 200), polls.get()), (90, 1), "all is released: no more will come");
-        assert_eq!((wait(100, 0, 200), polls.get()), (90, 1), "the time is over");
-        assert_eq!(wait(100, 60, 200), 90, "nothing changes any more");
+        assert_eq!((wait(100, 0, 200), polls.get()), (90, 1), "deadline has passed");
+        assert_eq!(wait(100, 60, 200), 90, "gives up without progress");
         assert!(polls.get() > POLLS_UNTIL_COMMIT);
     }
 }

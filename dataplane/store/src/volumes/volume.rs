@@ -41,7 +41,7 @@ pub(crate) enum Leftover {
     Unindexed(BlobId, FileKind),
 }
 
-/// The descriptors of a volume. Those of a failed one are closed, so that its file system can be unmounted.
+/// The open descriptors of a volume. They are closed on failure, so that the disk can be unmounted.
 #[derive(Debug)]
 pub(crate) struct VolumeHandles {
     pub disk: Disk,
@@ -50,7 +50,7 @@ pub(crate) struct VolumeHandles {
 
 #[derive(Debug)]
 pub(crate) struct Volume {
-    /// Identifies the volume in the index. Valid as long as the seal is (see [`crate::volumes`]).
+    /// Identifies the volume in the index. Valid while the shutdown markers match (see [`crate::volumes`]).
     pub number: u8,
     /// Identifies the volume in the metadata database (see [`super::registry`]). Empty for the home volume.
     pub id: String,
@@ -70,11 +70,11 @@ pub(crate) struct Volume {
 impl Volume {
     /// Locks the directory and creates its layout.
     pub fn open(number: u8, root: &Path, durability: Durability) -> Result<(Self, LastRun), StoreError> {
-        let (lock, last) = Lock::take(root, durability)?;
+        let (lock, last_run) = Lock::take(root, durability)?;
         let disk = Disk::open(root)?;
         let volume = Self::new(number, root, lock.identity()?, Some(VolumeHandles { disk, lock }));
         volume.dir.make()?;
-        Ok((volume, last))
+        Ok((volume, last_run))
     }
 
     /// A volume that could not be opened.
@@ -116,7 +116,7 @@ impl Volume {
         self.failure.get().map(String::as_str)
     }
 
-    /// Refuses a volume that is known to have failed.
+    /// Returns an error if the volume is marked as failed.
     pub fn ensure_usable(&self) -> Result<(), StoreError> {
         match self.failure() {
             Some(reason) => {
@@ -176,9 +176,9 @@ impl Volume {
     /// Checks that the directory is still the one that was opened, and that a write reaches the disk.
     fn probe(&self) -> io::Result<()> {
         let probed = || -> io::Result<()> {
-            let found = fs::metadata(self.dir.folder("LOCK"))?;
-            if (found.dev(), found.ino()) != self.identity {
-                return Err(io::Error::other("another directory has taken its place"));
+            let metadata = fs::metadata(self.dir.folder("LOCK"))?;
+            if (metadata.dev(), metadata.ino()) != self.identity {
+                return Err(io::Error::other("the directory was replaced"));
             }
             let path = self.dir.folder("probe");
             let file = OpenOptions::new().write(true).create(true).truncate(false).mode(0o600).open(path)?;
@@ -205,8 +205,8 @@ impl Volume {
         }
     }
 
-    /// Deletes the files of a transfer, now or later. The map goes first: without it the next start deletes
-    /// the rest.
+    /// Deletes the files of a transfer, and schedules a retry on failure. The have-map is deleted first, so
+    /// that the next start cleans up any remaining files.
     pub fn discard_staged(&self, id: &BlobId) -> Result<(), StoreError> {
         self.delete_staged(id).inspect_err(|_| self.delete_later(Leftover::Staged(*id)))
     }
