@@ -66,20 +66,20 @@ impl Commands {
 
 /// Returns whether a deletion and a creation conflict. Git cannot delete `a` and create `a/b` in one
 /// transaction.
-fn has_path_conflict(desired: &DesiredRefs<'_>, found: &StoredRefs) -> bool {
+fn has_path_conflict(desired: &DesiredRefs<'_>, stored: &StoredRefs) -> bool {
     let (mut created, mut deleted) = (BTreeSet::new(), Vec::new());
     for (name, target) in &desired.refs {
-        match (target, found.refs.contains_key(name)) {
+        match (target, stored.refs.contains_key(name)) {
             (Some(_), false) => _ = created.insert(decode_name(name)),
             (None, true) => deleted.push(decode_name(name)),
             _ => {}
         }
     }
     deleted.iter().any(|name| {
-        let below = [name.as_slice(), b"/"].concat();
-        let above = |(at, byte): (usize, &u8)| *byte == b'/' && created.contains(&name[..at]);
-        created.range(below.clone()..).next().is_some_and(|next| next.starts_with(&below))
-            || name.iter().enumerate().any(above)
+        let child_prefix = [name.as_slice(), b"/"].concat();
+        let parent_is_created = |(at, byte): (usize, &u8)| *byte == b'/' && created.contains(&name[..at]);
+        created.range(child_prefix.clone()..).next().is_some_and(|next| next.starts_with(&child_prefix))
+            || name.iter().enumerate().any(parent_is_created)
     })
 }
 
@@ -90,23 +90,23 @@ impl Git {
     /// [`GitError`]; nothing was changed then.
     pub fn apply(&self, desired: &DesiredRefs<'_>) -> Result<Applied, GitError> {
         let names: Vec<&str> = desired.refs.keys().map(String::as_str).collect();
-        let found = self.find_refs(Some(&names))?;
+        let stored = self.find_refs(Some(&names))?;
         let mut applied = Applied::default();
         let (mut conflicts, mut deletions, mut updates) =
             (Commands::default(), Commands::default(), Commands::default());
         let final_value =
-            |name: &String| desired.refs.get(name).map_or_else(|| found.refs.get(name).copied(), |to| *to);
+            |name: &String| desired.refs.get(name).map_or_else(|| stored.refs.get(name).copied(), |to| *to);
         let (mut links, mut unlinked) = (Vec::new(), BTreeSet::new());
         for (entry, target) in &desired.refs {
             let Some((name, to)) = symbolic_names(entry) else { continue };
-            let links_here = found.symbolic.get(&name) == Some(&to);
+            let is_linked = stored.symbolic.get(&name) == Some(&to);
             if target.is_some()
-                && !links_here
+                && !is_linked
                 && final_value(&name).is_some()
                 && final_value(&name) == final_value(&to)
             {
                 links.push((name, to));
-            } else if target.is_none() && links_here {
+            } else if target.is_none() && is_linked {
                 unlinked.insert(name);
             }
         }
@@ -114,10 +114,10 @@ impl Git {
             if symbolic_names(name).is_some() {
                 continue;
             }
-            let current = found.refs.get(name);
-            let to = found.symbolic.get(name).filter(|_| !unlinked.contains(name));
-            let follows = to.is_some_and(|to| target.is_some() && final_value(to) == *target);
-            if follows || current == target.as_ref() && !found.symbolic.contains_key(name) {
+            let current = stored.refs.get(name);
+            let to = stored.symbolic.get(name).filter(|_| !unlinked.contains(name));
+            let follows_target = to.is_some_and(|to| target.is_some() && final_value(to) == *target);
+            if follows_target || current == target.as_ref() && !stored.symbolic.contains_key(name) {
                 continue;
             }
             applied.changed += 1;
@@ -126,12 +126,12 @@ impl Git {
                 && desired.known.get(name) != Some(current)
                 && !target.is_some_and(|target| self.contains(target, *current))
             {
-                // The value in the name keeps it distinct from other conflicts of this ref, or of refs below
+                // The object id suffix avoids collisions with other conflicts of this ref or of refs below
                 // it.
                 let name = name.trim_start_matches("refs/");
-                let other = format!("{CONFLICTS}{}/{name}-{current}", desired.node);
-                conflicts.put(&other, *current);
-                applied.conflicts.push(other);
+                let conflict_ref = format!("{CONFLICTS}{}/{name}-{current}", desired.node);
+                conflicts.put(&conflict_ref, *current);
+                applied.conflicts.push(conflict_ref);
             }
             let commands = if target.is_some() { &mut updates } else { &mut deletions };
             commands.set(name, *target, current.copied());
@@ -141,11 +141,11 @@ impl Git {
             applied.changed += 1;
             updates.set(name, final_value(name), final_value(name));
         }
-        for (entry, oid) in found.entries.iter().filter(|(entry, _)| desired.refs.contains_key(*entry)) {
+        for (entry, oid) in stored.entries.iter().filter(|(entry, _)| desired.refs.contains_key(*entry)) {
             applied.changed += 1;
             deletions.set_raw(entry.as_bytes(), None, Some(*oid));
         }
-        if has_path_conflict(desired, &found) {
+        if has_path_conflict(desired, &stored) {
             self.update_refs(&[conflicts.0, deletions.0].concat(), desired.stale_lock_age, true)?;
             (conflicts, deletions) = (Commands::default(), Commands::default());
         }
@@ -184,17 +184,17 @@ impl Git {
         flush_refs(self.dir(), [name.as_bytes()])
     }
 
-    /// Returns whether `other` is an ancestor of `one`.
-    fn contains(&self, one: Oid, other: Oid) -> bool {
-        self.run(&["merge-base", "--is-ancestor", &other.to_string(), &one.to_string()], Input::Nothing)
+    /// Returns whether `ancestor` is reachable from `commit`.
+    fn contains(&self, commit: Oid, ancestor: Oid) -> bool {
+        self.run(&["merge-base", "--is-ancestor", &ancestor.to_string(), &commit.to_string()], Input::Nothing)
             .is_ok()
     }
 
     /// Runs one durable `git update-ref --stdin` transaction. Removes blocking locks that are older than
     /// `stale`.
     fn update_refs(&self, commands: &[u8], stale: Duration, commit: bool) -> Result<(), GitError> {
-        let final_value: &[u8] = if commit { b"commit" } else { b"abort" };
-        let commands = [b"start\n", commands, b"prepare\n", final_value, b"\n"].concat();
+        let final_command: &[u8] = if commit { b"commit" } else { b"abort" };
+        let commands = [b"start\n", commands, b"prepare\n", final_command, b"\n"].concat();
         for _ in 0..MAX_LOCKS {
             match self.run(&["update-ref", "--no-deref", "--stdin"], Input::Bytes(&commands)) {
                 Err(GitError::Failed { message, .. }) if RefLocks::new(self).unlock(&message, stale) => {}
@@ -203,10 +203,10 @@ impl Git {
                     let names = lines.filter_map(|line| line.split(|byte| *byte == b' ').nth(1));
                     return flush_refs(self.dir(), names);
                 }
-                done => return done.map(drop),
+                result => return result.map(drop),
             }
         }
-        Err(self.unusable("its refs are locked by many processes that have exited"))
+        Err(self.unusable("too many stale ref locks"))
     }
 }
 

@@ -17,11 +17,11 @@ use crate::error::io_error;
 /// The value of Git's setting `core.fsync`.
 pub(crate) const FSYNC: &str = "all";
 
-/// The folders that a change of these refs can modify, relative to the repository. The empty path has
-/// `packed-refs` and `HEAD`.
+/// Returns the directories that a change of these refs can modify, relative to the repository. The empty path
+/// is the root, which contains `packed-refs` and `HEAD`.
 fn folders<'a>(refs: impl IntoIterator<Item = &'a [u8]>) -> BTreeSet<&'a Path> {
-    let above = refs.into_iter().flat_map(|name| Path::new(OsStr::from_bytes(name)).ancestors().skip(1));
-    above.chain(["", "reftable"].map(Path::new)).collect()
+    let parents = refs.into_iter().flat_map(|name| Path::new(OsStr::from_bytes(name)).ancestors().skip(1));
+    parents.chain(["", "reftable"].map(Path::new)).collect()
 }
 
 /// Flushes the folders of refs that Git has just changed.
@@ -55,14 +55,14 @@ mod tests {
 
     #[test]
     fn each_folder_above_a_ref_is_flushed_once() {
-        let found = folders([&b"refs/heads/a/b"[..], b"refs/heads/c", b"HEAD"]);
-        assert_eq!(found, ["", "refs", "refs/heads", "refs/heads/a", "reftable"].map(Path::new).into());
+        let directories = folders([&b"refs/heads/a/b"[..], b"refs/heads/c", b"HEAD"]);
+        assert_eq!(directories, ["", "refs", "refs/heads", "refs/heads/a", "reftable"].map(Path::new).into());
     }
 
     #[test]
-    fn a_folder_that_is_gone_is_no_error() {
+    fn missing_directories_are_ignored() {
         let repository = tempfile::tempdir().expect("a folder");
-        std::fs::create_dir(repository.path().join("refs")).expect("made");
+        std::fs::create_dir(repository.path().join("refs")).expect("created");
         std::fs::write(repository.path().join("refs/file"), "").expect("written");
         flush_changes(repository.path(), b"1 0 refs/gone/a\n1 0 refs/file/a/b\n").expect("flushed");
     }

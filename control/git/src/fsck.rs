@@ -51,7 +51,8 @@ impl Git {
     /// # Errors
     /// [`GitError::Failed`] describes the damage.
     pub fn fsck(&self) -> Result<(), GitError> {
-        let settings: Vec<String> = IGNORED_CHECKS.iter().map(|form| format!("fsck.{form}=ignore")).collect();
+        let settings: Vec<String> =
+            IGNORED_CHECKS.iter().map(|check| format!("fsck.{check}=ignore")).collect();
         let settings = settings.iter().flat_map(|setting| ["-c", setting.as_str()]);
         let command = ["fsck", "--full", "--no-dangling", "--no-progress"];
         let arguments: Vec<&str> = settings.chain(command).collect();
@@ -59,19 +60,24 @@ impl Git {
         let mut output = tempfile::tempfile().map_err(io_error(&std::env::temp_dir()))?;
         match self.run_into(&arguments, Input::Nothing, Some(&output)) {
             Err(GitError::Failed { dir, message, .. }) => {
-                let mut found = Vec::new();
+                let mut stdout = Vec::new();
                 let read = output
                     .rewind()
-                    .and_then(|()| output.by_ref().take(MAX_FOUND_BYTES).read_to_end(&mut found));
-                let found = if read.is_ok() { String::from_utf8_lossy(&found) } else { String::new().into() };
-                if found.is_empty() && read.is_ok() && is_harmless(&message) {
+                    .and_then(|()| output.by_ref().take(MAX_FOUND_BYTES).read_to_end(&mut stdout));
+                let stdout =
+                    if read.is_ok() { String::from_utf8_lossy(&stdout) } else { String::new().into() };
+                if stdout.is_empty() && read.is_ok() && is_harmless(&message) {
                     return Ok(());
                 }
-                let words = found.split_whitespace().collect::<Vec<_>>().join(" ");
-                let message = if words.is_empty() { message } else { format!("{message}; {words}") };
+                let missing_objects = stdout.split_whitespace().collect::<Vec<_>>().join(" ");
+                let message = if missing_objects.is_empty() {
+                    message
+                } else {
+                    format!("{message}; {missing_objects}")
+                };
                 Err(GitError::Failed { command: "fsck".to_owned(), dir, message })
             }
-            done => done.map(drop),
+            result => result.map(drop),
         }
     }
 }

@@ -32,13 +32,13 @@ const KEEP_LIFETIME: Duration = Duration::from_secs(3600);
 /// than most commands here.
 pub fn git_program() -> PathBuf {
     static FOUND: OnceLock<PathBuf> = OnceLock::new();
-    if let Some(found) = FOUND.get() {
-        return found.clone();
+    if let Some(program) = FOUND.get() {
+        return program.clone();
     }
     let path = std::env::var_os("PATH").unwrap_or_else(|| DEFAULT_PATH.into());
-    let found = std::env::split_paths(&path).map(|dir| dir.join("git")).find(|git| git.is_file());
+    let program = std::env::split_paths(&path).map(|dir| dir.join("git")).find(|git| git.is_file());
     // A failure is not cached, because Git may be installed later.
-    found.map_or_else(|| "git".into(), |found| FOUND.get_or_init(|| found).clone())
+    program.map_or_else(|| "git".into(), |program| FOUND.get_or_init(|| program).clone())
 }
 
 /// The standard input of a command.
@@ -98,7 +98,7 @@ impl Git {
         let mut command = Command::new(git_program());
         command.env_clear().current_dir(&self.dir).env("GIT_DIR", &self.dir);
         command.env("PATH", std::env::var_os("PATH").unwrap_or_else(|| DEFAULT_PATH.into()));
-        let plain = [
+        let environment = [
             ("LC_ALL", "C"),
             ("HOME", "/nonexistent"),
             ("GIT_CONFIG_NOSYSTEM", "1"),
@@ -108,7 +108,7 @@ impl Git {
             ("GIT_NO_LAZY_FETCH", "1"),
             ("GIT_TERMINAL_PROMPT", "0"),
         ];
-        command.envs(plain);
+        command.envs(environment);
         if let Some(quarantine) = &self.quarantine {
             command.env("GIT_OBJECT_DIRECTORY", quarantine);
             command.env("GIT_ALTERNATE_OBJECT_DIRECTORIES", self.dir.join("objects"));
@@ -198,7 +198,7 @@ impl Git {
             ["true", "false", format] => format.parse().map_err(|_| self.unusable(format!("the object format {format} is not known"))),
             ["false", ..] => Err(self.unusable("it has a working tree: only bare repositories are replicated (`git clone --mirror` makes one)")),
             ["true", "true", ..] => Err(self.unusable("it is shallow: `git fetch --unshallow` fetches the rest of its history")),
-            _ => Err(self.unusable("this version of git does not say which object format it has")),
+            _ => Err(self.unusable("this version of git does not report the object format")),
         }
     }
 
@@ -227,11 +227,13 @@ impl Git {
         let dir = self.dir.join("objects/pack");
         let files = std::fs::read_dir(&dir).map_err(io_error(&dir))?;
         let files: Vec<PathBuf> = files.flatten().map(|file| file.path()).collect();
-        let of_kind = |kind: &'static str| {
-            files.iter().filter(move |path| path.extension().is_some_and(|of| of == kind))
+        let with_extension = |kind: &'static str| {
+            files.iter().filter(move |path| path.extension().is_some_and(|extension| extension == kind))
         };
         // A `.keep` file left by a crash would exclude its pack from repacking forever.
-        for keep in of_kind("keep").filter(|keep| std::fs::read(keep).is_ok_and(|text| text == KEEP_MARKER)) {
+        for keep in
+            with_extension("keep").filter(|keep| std::fs::read(keep).is_ok_and(|text| text == KEEP_MARKER))
+        {
             let age = std::fs::metadata(keep)
                 .and_then(|file| file.modified())
                 .ok()
@@ -240,7 +242,7 @@ impl Git {
                 let _ = std::fs::remove_file(keep);
             }
         }
-        if of_kind("pack").count() > MAX_PACKS {
+        if with_extension("pack").count() > MAX_PACKS {
             self.run(repack_command(&self.line(&["version"])?), Input::Nothing)?;
             self.run(&["pack-refs", "--all"], Input::Nothing)?;
         }

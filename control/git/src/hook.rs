@@ -90,7 +90,8 @@ fn quoted(path: &Path) -> Vec<u8> {
 
 /// Returns the hook script, which dispatches on the name by which it is called.
 fn script(program: &Path) -> Vec<u8> {
-    let (before, after) = include_str!("hook.sh").split_once("@VELO@").expect("a place for the program");
+    let (before, after) =
+        include_str!("hook.sh").split_once("@VELO@").expect("hook.sh contains the placeholder");
     [before.as_bytes(), &quoted(program), after.as_bytes()].concat()
 }
 
@@ -133,12 +134,12 @@ pub fn watchers(repository: &Path) -> Result<Vec<Watcher>, GitError> {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Vec::new()),
         read => read.map_err(io_error(&path))?,
     };
-    let of_line = |line: &[u8]| {
+    let parse_line = |line: &[u8]| {
         let at = line.iter().position(|byte| *byte == b' ')?;
         let name = std::str::from_utf8(&line[..at]).ok()?.parse().ok()?;
         Some(Watcher { name, data_dir: std::ffi::OsString::from_vec(line[at + 1..].to_vec()).into() })
     };
-    Ok(text.split(|byte| *byte == b'\n').filter_map(of_line).collect())
+    Ok(text.split(|byte| *byte == b'\n').filter_map(parse_line).collect())
 }
 
 /// Returns whether two paths resolve to the same location.
@@ -194,9 +195,9 @@ impl<'a> Installer<'a> {
     /// Writes a file durably if its content or mode differs. Returns whether it did.
     fn put(&self, name: &str, content: &[u8], mode: u32) -> Result<bool, GitError> {
         let path = self.dir.join(name);
-        let is_right = |found: &Metadata| found.permissions().mode() & 0o777 == mode;
+        let has_mode = |metadata: &Metadata| metadata.permissions().mode() & 0o777 == mode;
         if fs::read(&path).is_ok_and(|existing| existing == content)
-            && fs::metadata(&path).is_ok_and(|found| is_right(&found))
+            && fs::metadata(&path).is_ok_and(|metadata| has_mode(&metadata))
         {
             return Ok(false);
         }
@@ -208,8 +209,8 @@ impl<'a> Installer<'a> {
 
     /// Includes `velo/config` after all other hook settings. Returns whether the configuration changed.
     fn include(&self) -> Result<bool, GitError> {
-        let used = self.git.line(&["config", "--local", "--includes", "--get", "core.hooksPath"]);
-        if used.is_ok_and(|used| Path::new(&used) == self.dir.join(HOOKS)) {
+        let hooks_path = self.git.line(&["config", "--local", "--includes", "--get", "core.hooksPath"]);
+        if hooks_path.is_ok_and(|hooks_path| Path::new(&hooks_path) == self.dir.join(HOOKS)) {
             return Ok(false);
         }
         self.exclude()?;
@@ -234,7 +235,7 @@ impl<'a> Installer<'a> {
         let mut lock = config.clone().into_os_string();
         lock.push(".lock");
         let start = std::time::Instant::now();
-        let mut new = loop {
+        let mut lock_file = loop {
             match OpenOptions::new().write(true).create_new(true).open(&lock) {
                 Err(error)
                     if error.kind() == io::ErrorKind::AlreadyExists && start.elapsed() < LOCK_TIMEOUT =>
@@ -250,9 +251,9 @@ impl<'a> Installer<'a> {
                 text.push(b'\n');
             }
             text.extend(INCLUDE.as_bytes());
-            new.write_all(&text)?;
-            new.set_permissions(fs::metadata(&config)?.permissions())?;
-            new.sync_all()?;
+            lock_file.write_all(&text)?;
+            lock_file.set_permissions(fs::metadata(&config)?.permissions())?;
+            lock_file.sync_all()?;
             self.set_owner(Path::new(&lock));
             fs::rename(&lock, &config)
         })();
@@ -270,14 +271,14 @@ impl<'a> Installer<'a> {
     /// Returns whether it did.
     fn remove_old(&self, applies: impl Fn(&str) -> bool) -> Result<bool, GitError> {
         let dir = self.owners_hooks();
-        let (hook, before) = (dir.join(OLD_HOOK), dir.join(format!("{OLD_HOOK}{BACKUP_SUFFIX}")));
+        let (hook, backup) = (dir.join(OLD_HOOK), dir.join(format!("{OLD_HOOK}{BACKUP_SUFFIX}")));
         let text =
             fs::read(&hook).map(|text| String::from_utf8_lossy(&text).into_owned()).unwrap_or_default();
         if !text.contains(OLD_MARK) || !applies(&text) {
             return Ok(false);
         }
-        let done = if before.exists() { fs::rename(&before, &hook) } else { fs::remove_file(&hook) };
-        done.map_err(io_error(&hook)).map(|()| true)
+        let result = if backup.exists() { fs::rename(&backup, &hook) } else { fs::remove_file(&hook) };
+        result.map_err(io_error(&hook)).map(|()| true)
     }
 }
 
@@ -288,11 +289,11 @@ fn flush_parent(path: &Path) -> io::Result<()> {
 /// Writes a temporary file and renames it, because the existing path could be a symbolic link.
 fn write(path: &Path, content: &[u8], mode: u32, flush: fn(&File) -> io::Result<()>) -> io::Result<()> {
     let dir = path.parent().unwrap_or(path);
-    let mut new = tempfile::NamedTempFile::new_in(dir)?;
-    new.write_all(content)?;
-    new.as_file().set_permissions(fs::Permissions::from_mode(mode))?;
-    flush(new.as_file())?;
-    new.persist(path).map(drop).map_err(|error| error.error)
+    let mut temporary = tempfile::NamedTempFile::new_in(dir)?;
+    temporary.write_all(content)?;
+    temporary.as_file().set_permissions(fs::Permissions::from_mode(mode))?;
+    flush(temporary.as_file())?;
+    temporary.persist(path).map(drop).map_err(|error| error.error)
 }
 
 /// Installs or repairs the hooks, and adds this node to those that they notify. Replaces the hook of version
@@ -303,28 +304,35 @@ fn write(path: &Path, content: &[u8], mode: u32, flush: fn(&File) -> io::Result<
 pub fn install_hook(git: &Git, node: &HookNode, name: &RepositoryName) -> Result<bool, GitError> {
     let installer = Installer::new(git)?;
     let (dir, hooks) = (&installer.dir, installer.dir.join(HOOKS));
-    let own = Watcher { name: name.clone(), data_dir: node.data_dir.clone() };
-    let mut all = watchers(dir)?;
-    all.retain(|other| {
-        let is_own = other.name == own.name && is_same(&other.data_dir, &own.data_dir);
+    let local_watcher = Watcher { name: name.clone(), data_dir: node.data_dir.clone() };
+    let mut registered = watchers(dir)?;
+    registered.retain(|other| {
+        let is_own = other.name == local_watcher.name && is_same(&other.data_dir, &local_watcher.data_dir);
         !is_own && !other.is_gone(dir)
     });
-    all.push(own);
-    all.sort_by(|one, other| (&one.name, &one.data_dir).cmp(&(&other.name, &other.data_dir)));
+    registered.push(local_watcher);
+    registered.sort_by(|one, other| (&one.name, &one.data_dir).cmp(&(&other.name, &other.data_dir)));
     let mut changed = !hooks.is_dir();
     if changed {
         fs::create_dir_all(&hooks).map_err(io_error(&hooks))?;
-        for made in [&dir.join(FOLDER), &hooks] {
-            fs::set_permissions(made, fs::Permissions::from_mode(0o755)).map_err(io_error(made))?;
-            installer.set_owner(made);
+        for created_dir in [&dir.join(FOLDER), &hooks] {
+            fs::set_permissions(created_dir, fs::Permissions::from_mode(0o755))
+                .map_err(io_error(created_dir))?;
+            installer.set_owner(created_dir);
         }
     }
-    changed |= installer.put("velo/nodes", &list(&all), 0o644)?;
+    changed |= installer.put("velo/nodes", &list(&registered), 0o644)?;
     let existing = fs::read(hooks.join(SCRIPT)).ok().and_then(|text| program_in(&text));
-    let kept = existing.filter(|existing| keeps_program(existing, &node.program));
-    changed |= installer.put("velo/hooks/run", &script(kept.as_ref().unwrap_or(&node.program)), 0o755)?;
-    let owners = installer.owners_hooks();
-    let names = NAMES.into_iter().chain(OPTIONAL_HOOKS.into_iter().filter(|name| owners.join(name).exists()));
+    let retained_program = existing.filter(|existing| keeps_program(existing, &node.program));
+    changed |= installer.put(
+        "velo/hooks/run",
+        &script(retained_program.as_ref().unwrap_or(&node.program)),
+        0o755,
+    )?;
+    let owner_hooks_dir = installer.owners_hooks();
+    let names = NAMES
+        .into_iter()
+        .chain(OPTIONAL_HOOKS.into_iter().filter(|name| owner_hooks_dir.join(name).exists()));
     for name in names {
         let hook = hooks.join(name);
         if fs::read_link(&hook).is_ok_and(|to| to == Path::new(SCRIPT)) {
@@ -372,17 +380,17 @@ pub fn remove_hook(git: &Git, data_dir: &Path, name: &RepositoryName) -> Result<
     let installer = Installer::new(git)?;
     // The hook of version 0.1.0 has the repository name at the end of its command.
     installer.remove_old(|text| text.contains(&format!(" {name} \"$1\"")))?;
-    let mut left = watchers(&installer.dir)?;
-    left.retain(|other| {
+    let mut remaining = watchers(&installer.dir)?;
+    remaining.retain(|other| {
         !(other.is_gone(&installer.dir) || other.name == *name && is_same(&other.data_dir, data_dir))
     });
-    if !left.is_empty() {
-        return installer.put("velo/nodes", &list(&left), 0o644).map(drop);
+    if !remaining.is_empty() {
+        return installer.put("velo/nodes", &list(&remaining), 0o644).map(drop);
     }
     installer.exclude()?;
-    let own = installer.dir.join(FOLDER);
-    match fs::remove_dir_all(&own) {
-        Err(error) if error.kind() != io::ErrorKind::NotFound => Err(io_error(&own)(error)),
+    let velo_dir = installer.dir.join(FOLDER);
+    match fs::remove_dir_all(&velo_dir) {
+        Err(error) if error.kind() != io::ErrorKind::NotFound => Err(io_error(&velo_dir)(error)),
         _ => Ok(()),
     }
 }
@@ -392,9 +400,9 @@ pub(crate) fn owners_hook(folder: &Path, name: &str) -> Option<PathBuf> {
     let is_old = |path: &Path| {
         name == OLD_HOOK && fs::read(path).is_ok_and(|text| String::from_utf8_lossy(&text).contains(OLD_MARK))
     };
-    let is_program =
+    let is_executable =
         |path: &PathBuf| rustix::fs::access(path, rustix::fs::Access::EXEC_OK).is_ok() && !is_old(path);
-    [folder.join(format!("{name}{BACKUP_SUFFIX}")), folder.join(name)].into_iter().find(is_program)
+    [folder.join(format!("{name}{BACKUP_SUFFIX}")), folder.join(name)].into_iter().find(is_executable)
 }
 
 #[cfg(test)]

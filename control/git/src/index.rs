@@ -47,23 +47,23 @@ struct PackIndex {
     large_offsets: Option<u64>,
 }
 
-fn damaged(what: &'static str) -> io::Error {
-    io::Error::new(io::ErrorKind::InvalidData, what)
+fn damaged(reason: &'static str) -> io::Error {
+    io::Error::new(io::ErrorKind::InvalidData, reason)
 }
 
 impl PackIndex {
     fn open(path: &Path) -> io::Result<Self> {
         let file = File::open(path)?;
-        let mut head = [0; 12];
-        file.read_exact_at(&mut head, 0)?;
-        let format = match (&head[..4], head[5]) {
+        let mut header = [0; 12];
+        file.read_exact_at(&mut header, 0)?;
+        let format = match (&header[..4], header[5]) {
             (b"MIDX", 1) => ObjectFormat::Sha1,
             (b"MIDX", 2) => ObjectFormat::Sha256,
-            _ => return Err(damaged("it is not a supported multi-pack-index")),
+            _ => return Err(damaged("unsupported multi-pack-index format")),
         };
-        let chunks = usize::from(head[6]);
-        if chunks > MAX_CHUNKS || head[7] != 0 {
-            return Err(damaged("it has unsupported parts"));
+        let chunks = usize::from(header[6]);
+        if chunks > MAX_CHUNKS || header[7] != 0 {
+            return Err(damaged("too many chunks, or unsupported base files"));
         }
         let mut table = vec![0; (chunks + 1) * 12];
         file.read_exact_at(&mut table, 12)?;
@@ -74,15 +74,16 @@ impl PackIndex {
                 (id.try_into().expect("4 bytes"), u64::from_be_bytes(position.try_into().expect("8 bytes")))
             })
             .collect();
-        let find = |id: &[u8; 4]| entries.iter().position(|(found, _)| found == id);
-        let position =
-            |id| find(id).map(|position| entries[position].1).ok_or_else(|| damaged("it lacks a part"));
-        let names = find(b"PNAM").ok_or_else(|| damaged("it lacks the names of packs"))?;
+        let find = |id: &[u8; 4]| entries.iter().position(|(chunk_id, _)| chunk_id == id);
+        let position = |id| {
+            find(id).map(|position| entries[position].1).ok_or_else(|| damaged("missing required chunk"))
+        };
+        let names = find(b"PNAM").ok_or_else(|| damaged("missing pack name chunk"))?;
         let length = entries[names + 1].1.saturating_sub(entries[names].1);
         if length > MAX_NAMES_BYTES {
-            return Err(damaged("its list of packs is too long"));
+            return Err(damaged("pack name chunk is too long"));
         }
-        let mut text = vec![0; usize::try_from(length).expect("some MiB")];
+        let mut text = vec![0; usize::try_from(length).expect("at most MAX_NAMES_BYTES")];
         file.read_exact_at(&mut text, entries[names].1)?;
         let packs = text.split(|byte| *byte == 0).filter(|name| !name.is_empty());
         let packs = packs.map(|name| String::from_utf8_lossy(name).replace(".idx", ".pack")).collect();
@@ -133,14 +134,15 @@ impl PackIndex {
         let entry = self.offsets + u64::from(position) * 8;
         let (pack, offset) = (self.read_u32(entry)?, self.read_u32(entry + 4)?);
         let offset_bytes = match self.large_offsets {
-            Some(far) if offset & LARGE_OFFSET != 0 => {
+            Some(large_offsets_start) if offset & LARGE_OFFSET != 0 => {
                 let mut bytes = [0; 8];
-                self.file.read_exact_at(&mut bytes, far + u64::from(offset & !LARGE_OFFSET) * 8)?;
+                self.file
+                    .read_exact_at(&mut bytes, large_offsets_start + u64::from(offset & !LARGE_OFFSET) * 8)?;
                 u64::from_be_bytes(bytes)
             }
             _ => offset.into(),
         };
-        let pack = self.packs.get(pack as usize).ok_or_else(|| damaged("it has an invalid pack number"))?;
+        let pack = self.packs.get(pack as usize).ok_or_else(|| damaged("invalid pack number"))?;
         Ok(ObjectLocation::Packed { pack: pack.clone(), offset_bytes })
     }
 }
@@ -218,8 +220,8 @@ impl<'a> ObjectIndex<'a> {
             Input::Bytes(input.as_bytes()),
         )?;
         let text = String::from_utf8_lossy(&output);
-        let found = text.trim_end().split_once(' ');
-        Ok(found.and_then(|(kind, size)| Some((kind.to_owned(), size.parse().ok()?))))
+        let fields = text.trim_end().split_once(' ');
+        Ok(fields.and_then(|(kind, size)| Some((kind.to_owned(), size.parse().ok()?))))
     }
 
     /// Writes the content of an object to a file. Trees are pretty-printed.

@@ -88,17 +88,17 @@ pub fn install(
     check: bool,
 ) -> Result<(), GitError> {
     let files: Vec<(&FileBlob, &Source)> = snapshot.files.iter().zip(sources).collect();
-    let large = snapshot.lfs_files.iter().zip(sources.iter().skip(files.len()));
-    let put_large = |git: &Git| {
-        let mut large = large;
-        large.try_for_each(|(large, source)| {
-            LfsStore::new(git).insert(large.oid, &source.file, source.offset_bytes, large.content.size_bytes)
+    let lfs = snapshot.lfs_files.iter().zip(sources.iter().skip(files.len()));
+    let install_lfs_files = |git: &Git| {
+        let mut lfs = lfs;
+        lfs.try_for_each(|(lfs, source)| {
+            LfsStore::new(git).insert(lfs.oid, &source.file, source.offset_bytes, lfs.content.size_bytes)
         })
     };
     if destination.exists() {
         put_objects(destination, &files)?;
         flush(destination, &["objects/pack", "objects/info"])?;
-        return put_large(&Git::new(destination));
+        return install_lfs_files(&Git::new(destination));
     }
     let parent = destination.parent().unwrap_or(destination);
     fs::create_dir_all(parent).map_err(io_error(parent))?;
@@ -112,7 +112,7 @@ pub fn install(
     std::thread::scope(|scope| {
         // Running Git takes about as long as the remaining steps, so they overlap.
         let refs = scope.spawn(|| check_refs(&git, snapshot));
-        put_large(&git)?;
+        install_lfs_files(&git)?;
         put_hooks(staging.path(), &dir, node, &snapshot.repository)?;
         flush(staging.path(), &SKELETON)?;
         refs.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic))
@@ -133,10 +133,10 @@ fn in_parallel<T: Sync, R: Send>(
     work: impl Fn(&T) -> io::Result<R> + Sync,
 ) -> io::Result<Vec<R>> {
     std::thread::scope(|scope| {
-        let working: Vec<_> = batch.iter().map(|item| scope.spawn(|| work(item))).collect();
-        let done =
-            working.into_iter().map(|item| item.join().unwrap_or_else(|_| Err(io::ErrorKind::Other.into())));
-        done.collect()
+        let threads: Vec<_> = batch.iter().map(|item| scope.spawn(|| work(item))).collect();
+        let results =
+            threads.into_iter().map(|item| item.join().unwrap_or_else(|_| Err(io::ErrorKind::Other.into())));
+        results.collect()
     })
 }
 
@@ -156,9 +156,9 @@ fn has_failed_flush(file: &Metadata) -> bool {
 /// Hard-links a source file. Fails if it contains other data, is on another file system, belongs to another
 /// user, is writable, or has failed a flush.
 fn link(source: &Source, size_bytes: u64, to: &Path) -> io::Result<File> {
-    let found = source.file.metadata()?;
-    let complete = source.offset_bytes == 0 && found.len() == size_bytes;
-    if !complete || found.permissions().mode() & 0o777 != 0o444 || has_failed_flush(&found) {
+    let metadata = source.file.metadata()?;
+    let complete = source.offset_bytes == 0 && metadata.len() == size_bytes;
+    if !complete || metadata.permissions().mode() & 0o777 != 0o444 || has_failed_flush(&metadata) {
         return Err(io::ErrorKind::Unsupported.into());
     }
     link_open_file(&source.file, CWD, to)?;
@@ -174,9 +174,9 @@ fn id_of(file: &File, size_bytes: u64) -> io::Result<BlobId> {
     }
     let mut builder = OutboardBuilder::new(size_bytes);
     for index in 0..size_bytes.div_ceil(PIECE_BYTES) {
-        let at = index * PIECE_BYTES;
+        let offset = index * PIECE_BYTES;
         piece.clear();
-        copy_range(file, at, PIECE_BYTES.min(size_bytes - at), &mut piece)?;
+        copy_range(file, offset, PIECE_BYTES.min(size_bytes - offset), &mut piece)?;
         builder.set(index, chaining_value(index, &piece));
     }
     Ok(builder.finish().id())
@@ -191,26 +191,26 @@ fn put_file(
     flush: impl Fn(&File) -> io::Result<()>,
 ) -> io::Result<NamedTempFile> {
     let size_bytes = content.size_bytes;
-    let mut names = tempfile::Builder::new();
-    names.prefix("tmp_velo_");
-    if let Ok(new) = names.make_in(dir, |to| link(source, size_bytes, to)) {
-        let found = new.as_file().metadata()?;
+    let mut builder = tempfile::Builder::new();
+    builder.prefix("tmp_velo_");
+    if let Ok(temporary) = builder.make_in(dir, |to| link(source, size_bytes, to)) {
+        let metadata = temporary.as_file().metadata()?;
         // The store may have left flushing to the kernel, so this flush can be the first to report a lost
         // write.
-        if flush(new.as_file()).is_ok() {
-            return Ok(new);
+        if flush(temporary.as_file()).is_ok() {
+            return Ok(temporary);
         }
-        FAILED_FLUSHES.lock().insert((found.dev(), found.ino()));
+        FAILED_FLUSHES.lock().insert((metadata.dev(), metadata.ino()));
     }
-    let mut new = names.tempfile_in(dir)?;
-    copy_range(&source.file, source.offset_bytes, size_bytes, &mut new)?;
+    let mut temporary = builder.tempfile_in(dir)?;
+    copy_range(&source.file, source.offset_bytes, size_bytes, &mut temporary)?;
     // Some file systems also drop pages that they could not write.
-    if has_failed_flush(&source.file.metadata()?) && id_of(new.as_file(), size_bytes)? != content.blob {
+    if has_failed_flush(&source.file.metadata()?) && id_of(temporary.as_file(), size_bytes)? != content.blob {
         return Err(io::Error::new(io::ErrorKind::InvalidData, LOST_BYTES));
     }
-    new.as_file().set_permissions(fs::Permissions::from_mode(0o444))?;
-    flush(new.as_file())?;
-    Ok(new)
+    temporary.as_file().set_permissions(fs::Permissions::from_mode(0o444))?;
+    flush(temporary.as_file())?;
+    Ok(temporary)
 }
 
 /// Installs files below `objects/`. Hard links are safe, because neither the store nor Git modifies such
@@ -232,8 +232,8 @@ fn put_objects(repository: &Path, files: &[(&FileBlob, &Source)]) -> Result<(), 
         Ok((put_file(dir, source, &file.content, File::sync_data)?, path))
     };
     for batch in files.chunks(MAX_CONCURRENT_FILES) {
-        for (new, path) in in_parallel(batch, write).map_err(io_error(&objects))? {
-            new.persist(&path).map_err(|error| io_error(&path)(error.error))?;
+        for (temporary, path) in in_parallel(batch, write).map_err(io_error(&objects))? {
+            temporary.persist(&path).map_err(|error| io_error(&path)(error.error))?;
         }
     }
     Ok(())
@@ -245,7 +245,7 @@ fn check_refs(git: &Git, snapshot: &Snapshot) -> Result<(), GitError> {
     tips.sort();
     tips.dedup();
     if !tips.is_empty() && ObjectStore::new(git).existing(&tips)?.len() != tips.len() {
-        return Err(git.unusable("the snapshot has refs whose objects it lacks"));
+        return Err(git.unusable("the snapshot has refs to missing objects"));
     }
     Ok(())
 }
@@ -287,11 +287,11 @@ mod tests {
     fn stored(dir: &Path, bytes: &[u8]) -> (Source, SizedBlob) {
         let path = dir.join("stored");
         fs::write(&path, bytes).expect("enough space");
-        fs::set_permissions(&path, fs::Permissions::from_mode(0o444)).expect("ours");
-        let source = Source { file: File::open(&path).expect("there"), offset_bytes: 0 };
+        fs::set_permissions(&path, fs::Permissions::from_mode(0o444)).expect("owned by the test");
+        let source = Source { file: File::open(&path).expect("exists"), offset_bytes: 0 };
         // The inode may be reused from another test's file whose flush failed.
-        let found = source.file.metadata().expect("open");
-        FAILED_FLUSHES.lock().remove(&(found.dev(), found.ino()));
+        let metadata = source.file.metadata().expect("open");
+        FAILED_FLUSHES.lock().remove(&(metadata.dev(), metadata.ino()));
         (source, SizedBlob { blob: BlobId::of(bytes), size_bytes: bytes.len() as u64 })
     }
 
@@ -313,7 +313,7 @@ mod tests {
             false => Ok(()),
         };
         let copied = put_file(dir.path(), &source, &content, flush).expect("copied");
-        assert_eq!(fs::read(copied.path()).expect("there"), bytes);
+        assert_eq!(fs::read(copied.path()).expect("exists"), bytes);
         assert_eq!(copied.as_file().metadata().expect("open").mode() & 0o777, 0o444);
         assert_eq!(source.file.metadata().expect("open").nlink(), 1, "the linked name is gone");
     }
@@ -329,13 +329,14 @@ mod tests {
         assert_ne!(inode(copied.as_file()), inode(&source.file));
 
         let path = dir.path().join("stored");
-        fs::set_permissions(&path, fs::Permissions::from_mode(0o644)).expect("ours");
+        fs::set_permissions(&path, fs::Permissions::from_mode(0o644)).expect("owned by the test");
         File::options()
             .write(true)
             .open(&path)
             .and_then(|file| file.write_all_at(&[0; 3], 0))
             .expect("enough space");
-        let damaged = put_file(dir.path(), &source, &content, |_| Ok(())).expect_err("other bytes");
+        let damaged =
+            put_file(dir.path(), &source, &content, |_| Ok(())).expect_err("the content is damaged");
         assert_eq!(damaged.kind(), io::ErrorKind::InvalidData);
     }
 }

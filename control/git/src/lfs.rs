@@ -43,19 +43,19 @@ fn pointer(text: &[u8]) -> Option<LfsOid> {
 
 /// Splits the output of `git cat-file --batch` into object contents.
 fn contents(mut output: &[u8]) -> Vec<&[u8]> {
-    let mut found = Vec::new();
+    let mut objects = Vec::new();
     while let Some(end) = output.iter().position(|byte| *byte == b'\n') {
-        let (head, rest) = (String::from_utf8_lossy(&output[..end]), &output[end + 1..]);
-        let size = head.rsplit(' ').next().and_then(|size| size.parse::<usize>().ok());
+        let (header, rest) = (String::from_utf8_lossy(&output[..end]), &output[end + 1..]);
+        let size = header.rsplit(' ').next().and_then(|size| size.parse::<usize>().ok());
         // A missing object has no content.
         let Some(size) = size.filter(|size| *size < rest.len()) else {
             output = rest;
             continue;
         };
-        found.push(&rest[..size]);
+        objects.push(&rest[..size]);
         output = &rest[size + 1..];
     }
-    found
+    objects
 }
 
 /// The Git LFS files of a repository.
@@ -103,8 +103,8 @@ impl<'a> LfsStore<'a> {
             ["rev-list", "--objects", "--no-object-names", "--stdin", &filter, "--filter-provided-objects"];
         let listed = self.git.run(&command, Input::Bytes(&revision_input(wanted, &excluded)))?;
         let listed = String::from_utf8_lossy(&listed).into_owned();
-        let (mut oids, small) = (Vec::new(), listed.lines().collect::<Vec<_>>());
-        for batch in small.chunks(BATCH_SIZE) {
+        let (mut oids, small_blobs) = (Vec::new(), listed.lines().collect::<Vec<_>>());
+        for batch in small_blobs.chunks(BATCH_SIZE) {
             let input = batch.join("\n") + "\n";
             let output = self.git.run(&["cat-file", "--batch"], Input::Bytes(input.as_bytes()))?;
             oids.extend(contents(&output).into_iter().filter_map(pointer));
@@ -119,25 +119,25 @@ impl<'a> LfsStore<'a> {
     /// # Errors
     /// [`GitError`].
     pub fn list(&self) -> Result<Vec<LfsOid>, GitError> {
-        let mut found = Vec::new();
-        let inside = |dir: &Path| match fs::read_dir(dir) {
+        let mut oids = Vec::new();
+        let list_dir = |dir: &Path| match fs::read_dir(dir) {
             Ok(entries) => Ok(entries.flatten().map(|entry| entry.path()).collect::<Vec<PathBuf>>()),
             Err(error) if matches!(error.kind(), io::ErrorKind::NotFound | io::ErrorKind::NotADirectory) => {
                 Ok(Vec::new())
             }
             Err(error) => Err(io_error(dir)(error)),
         };
-        for one in inside(&self.dir)? {
-            for two in inside(&one)? {
-                let names = inside(&two)?
+        for outer_dir in list_dir(&self.dir)? {
+            for inner_dir in list_dir(&outer_dir)? {
+                let names = list_dir(&inner_dir)?
                     .into_iter()
                     .filter_map(|path| path.file_name()?.to_str().map(str::to_owned));
                 // Temporary files have other names.
-                found.extend(names.filter_map(|name| LfsOid::parse(&name)));
+                oids.extend(names.filter_map(|name| LfsOid::parse(&name)));
             }
         }
-        found.sort();
-        Ok(found)
+        oids.sort();
+        Ok(oids)
     }
 
     /// Stores a range of `from` as an LFS file, after verifying its hash.
@@ -158,13 +158,13 @@ impl<'a> LfsStore<'a> {
         let dir = path.parent().unwrap_or(&self.dir);
         let put = || {
             fs::create_dir_all(dir)?;
-            let mut new = tempfile::Builder::new().prefix("tmp_velo_").tempfile_in(dir)?;
-            if copy_hashed(from, offset_bytes, size_bytes, &mut new)? != oid {
+            let mut temporary = tempfile::Builder::new().prefix("tmp_velo_").tempfile_in(dir)?;
+            if copy_hashed(from, offset_bytes, size_bytes, &mut temporary)? != oid {
                 return Ok(false);
             }
-            new.as_file().set_permissions(std::os::unix::fs::PermissionsExt::from_mode(0o444))?;
-            new.as_file().sync_all()?;
-            new.persist(&path).map_err(|error| error.error)?;
+            temporary.as_file().set_permissions(std::os::unix::fs::PermissionsExt::from_mode(0o444))?;
+            temporary.as_file().sync_all()?;
+            temporary.persist(&path).map_err(|error| error.error)?;
             File::open(dir).and_then(|dir| dir.sync_all()).map(|()| true)
         };
         match put().map_err(io_error(&path))? {

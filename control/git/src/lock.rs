@@ -15,7 +15,7 @@ use crate::refs::decode_name;
 
 /// Age at which a lock may be stale. Git holds locks only briefly.
 const STALE_AGE: Duration = Duration::from_secs(10);
-/// The same age if Git processes may be invisible: in another container, or on another host.
+/// The stale age if Git may run in another PID namespace or on another host.
 const STALE_AGE_IF_HIDDEN: Duration = Duration::from_secs(3600);
 /// Maximum difference between file timestamps and the clock of process start times.
 const INACCURACY: Duration = Duration::from_millis(100);
@@ -30,21 +30,22 @@ fn age(lock: &Path) -> Option<Duration> {
     fs::metadata(lock).and_then(|file| file.modified()).ok()?.elapsed().ok()
 }
 
-/// Whether a lock was made before the clock of this machine was set back. Its age is unknown.
+/// Returns whether a lock's timestamp is in the future because the clock was set back. Its age is then
+/// unknown.
 fn is_from_the_future(lock: &Path) -> bool {
-    let made = fs::metadata(lock).and_then(|file| file.modified());
-    made.is_ok_and(|made| made.elapsed().is_err_and(|ahead| ahead.duration() >= STALE_AGE))
+    let modified = fs::metadata(lock).and_then(|file| file.modified());
+    modified.is_ok_and(|modified| modified.elapsed().is_err_and(|ahead| ahead.duration() >= STALE_AGE))
 }
 
 /// Collects the lock files below a directory.
-fn find(dir: &Path, depth: u32, found: &mut Vec<PathBuf>) {
+fn find(dir: &Path, depth: u32, locks: &mut Vec<PathBuf>) {
     let entries = fs::read_dir(dir).into_iter().flatten().flatten();
     for entry in entries {
         let path = entry.path();
         if depth < MAX_DEPTH && entry.file_type().is_ok_and(|kind| kind.is_dir()) {
-            find(&path, depth + 1, found);
+            find(&path, depth + 1, locks);
         } else if path.extension().is_some_and(|kind| kind == "lock") {
-            found.push(path);
+            locks.push(path);
         }
     }
 }
@@ -52,9 +53,10 @@ fn find(dir: &Path, depth: u32, found: &mut Vec<PathBuf>) {
 /// Returns whether all processes that may use this directory are visible.
 pub(crate) fn all_processes_visible(dir: &Path) -> bool {
     // If other users' processes are hidden, so is process 1.
-    let here = Path::new("/proc/1").exists()
-        && fs::read_link("/proc/self/ns/pid").is_ok_and(|space| space == Path::new(INITIAL_PID_NAMESPACE));
-    here && velo_files::disk::is_shared(dir).is_ok_and(|shared| !shared)
+    let in_host_namespace = Path::new("/proc/1").exists()
+        && fs::read_link("/proc/self/ns/pid")
+            .is_ok_and(|namespace| namespace == Path::new(INITIAL_PID_NAMESPACE));
+    in_host_namespace && velo_files::disk::is_shared(dir).is_ok_and(|shared| !shared)
 }
 
 /// Long-running Git commands that change no refs.
@@ -73,8 +75,8 @@ fn process_age(process: &Path) -> Option<Duration> {
 /// Returns the age of the oldest Git process that may be changing refs in a repository. It cannot hold a lock
 /// older than itself.
 fn oldest_git_age(dir: &Path) -> Option<Duration> {
-    let inode = |path: &Path| fs::metadata(path).map(|found| (found.dev(), found.ino()));
-    let own = inode(dir).ok();
+    let inode = |path: &Path| fs::metadata(path).map(|file| (file.dev(), file.ino()));
+    let repository_inode = inode(dir).ok();
     let may_hold_locks = |process: &Path| {
         let name = fs::read_to_string(process.join("comm")).unwrap_or_default();
         // `git daemon` leaves all work to child processes.
@@ -94,7 +96,9 @@ fn oldest_git_age(dir: &Path) -> Option<Duration> {
         let cwd = process.join("cwd");
         match inode(&cwd) {
             // Compare inodes too, because the repository has a different path in another container.
-            Ok(found) => Some(found) == own || fs::read_link(cwd).is_ok_and(|cwd| cwd.starts_with(dir)),
+            Ok(file) => {
+                Some(file) == repository_inode || fs::read_link(cwd).is_ok_and(|cwd| cwd.starts_with(dir))
+            }
             // An exiting process has no working directory.
             Err(error) => {
                 error.kind() != std::io::ErrorKind::NotFound
@@ -103,8 +107,8 @@ fn oldest_git_age(dir: &Path) -> Option<Duration> {
         }
     };
     let processes = fs::read_dir("/proc").into_iter().flatten().flatten().map(|process| process.path());
-    let working = processes.filter(|process| may_hold_locks(process));
-    working.map(|process| process_age(&process).unwrap_or(Duration::MAX)).max()
+    let git_processes = processes.filter(|process| may_hold_locks(process));
+    git_processes.map(|process| process_age(&process).unwrap_or(Duration::MAX)).max()
 }
 
 /// The state of a lock file.
@@ -202,23 +206,22 @@ impl<'a> RefLocks<'a> {
     }
 
     /// Removes the locks of a dead process: those of these refs that are at least as old as its transaction.
-    pub fn unlock_after(&self, refs: &[&str], age_of_change: Duration) {
+    pub fn unlock_after(&self, refs: &[&str], transaction_age: Duration) {
         let mut names: Vec<Vec<u8>> = refs.iter().map(|name| decode_name(name)).collect();
         // Git locks HEAD only if it points to one of them. Otherwise that lock belongs to another process.
         if names.contains(&self.git.head().into_bytes()) {
             names.push(b"HEAD".to_vec());
         }
-        names.into_iter().for_each(|name| self.unlock_old(OsString::from_vec(name), age_of_change));
+        names.into_iter().for_each(|name| self.unlock_old(OsString::from_vec(name), transaction_age));
     }
 
-    /// Does the same for the lock of `packed-refs`. Only to be called for a change that deletes a ref: Git
-    /// holds that lock for such a change alone, and an old one may otherwise belong to a running
-    /// `git pack-refs`.
-    pub fn unlock_packed_after(&self, age_of_change: Duration) {
-        self.unlock_old("packed-refs".into(), age_of_change);
+    /// Removes a dead process's lock of `packed-refs`. Call it only if the transaction deletes a ref. Git
+    /// does not take this lock for other changes, so it could belong to a running `git pack-refs`.
+    pub fn unlock_packed_after(&self, transaction_age: Duration) {
+        self.unlock_old("packed-refs".into(), transaction_age);
     }
 
-    /// Removes the lock of a file that is at least that old.
+    /// Removes the lock of a file if the lock is at least `min_age` old.
     fn unlock_old(&self, mut name: OsString, min_age: Duration) {
         name.push(".lock");
         let lock = self.git.dir().join(name);
@@ -248,10 +251,10 @@ mod tests {
     /// A repository with locks of this age.
     fn locked(names: &[&str], seconds: u64) -> (tempfile::TempDir, Git) {
         let dir = tempfile::tempdir().expect("a folder");
-        fs::create_dir_all(dir.path().join("refs/heads")).expect("made");
+        fs::create_dir_all(dir.path().join("refs/heads")).expect("created");
         for name in names {
-            let lock = File::create(dir.path().join(format!("{name}.lock"))).expect("made");
-            lock.set_modified(SystemTime::now() - Duration::from_secs(seconds)).expect("ours");
+            let lock = File::create(dir.path().join(format!("{name}.lock"))).expect("created");
+            lock.set_modified(SystemTime::now() - Duration::from_secs(seconds)).expect("owned by the test");
         }
         let git = Git::new(dir.path());
         (dir, git)
@@ -262,9 +265,9 @@ mod tests {
         let (dir, _) = locked(&[], 0);
         let lock = dir.path().join("HEAD.lock");
         File::create(&lock)
-            .expect("made")
+            .expect("created")
             .set_modified(SystemTime::now() + STALE_AGE_IF_HIDDEN)
-            .expect("ours");
+            .expect("owned by the test");
         assert_eq!(classify(&lock, Some(STALE_AGE), STALE_AGE), LockState::PossiblyHeld);
         assert_eq!(
             classify(&lock, None, STALE_AGE) == LockState::Abandoned,
@@ -280,10 +283,10 @@ mod tests {
             let program = dir.join("git-held");
             fs::copy("/bin/sleep", &program).expect("a program");
             let child = Command::new(&program).args(arguments).current_dir(dir).stdin(Stdio::null()).spawn();
-            let child = child.expect("it runs");
+            let child = child.expect("the process is running");
             // The kernel updates the process name shortly after the spawn.
             let name = format!("/proc/{}/comm", child.id());
-            while fs::read_to_string(&name).expect("it runs").trim_end() != "git-held" {
+            while fs::read_to_string(&name).expect("the process is running").trim_end() != "git-held" {
                 std::thread::yield_now();
             }
             Self(child)
@@ -292,16 +295,16 @@ mod tests {
 
     impl Drop for FakeGit {
         fn drop(&mut self) {
-            self.0.kill().and_then(|()| self.0.wait()).expect("ours");
+            self.0.kill().and_then(|()| self.0.wait()).expect("owned by the test");
         }
     }
 
     #[test]
-    fn a_lock_stays_while_a_process_runs_that_may_have_taken_it() {
+    fn keeps_locks_that_a_running_process_may_hold() {
         let (dir, _) = locked(&["refs/heads/main", "packed-refs"], 60);
         assert_eq!(unlock_older(dir.path(), STALE_AGE_IF_HIDDEN), 0, "in another container it may be held");
         let oldest_process = FakeGit::new(dir.path(), &["600"]);
-        fs::write(dir.path().join("refs/heads/new.lock"), "").expect("a lock that it may have taken");
+        fs::write(dir.path().join("refs/heads/new.lock"), "").expect("created a recent lock");
         assert_eq!(unlock_older(dir.path(), Duration::ZERO), 2, "these are older than the process");
         assert!(dir.path().join("refs/heads/new.lock").exists());
         drop(oldest_process);
@@ -312,14 +315,16 @@ mod tests {
     fn locks_of_a_killed_push_are_removed() {
         let (dir, _) = locked(&["refs/heads/old"], 60);
         let lock = |name: &str| dir.path().join(format!("refs/heads/{name}.lock"));
-        let young = File::create(lock("young")).expect("made");
-        young.set_modified(SystemTime::now() - (STALE_AGE - Duration::from_secs(1))).expect("ours");
+        let young = File::create(lock("young")).expect("created");
+        young
+            .set_modified(SystemTime::now() - (STALE_AGE - Duration::from_secs(1)))
+            .expect("owned by the test");
         let mut waited = false;
         free_locks(dir.path(), vec![lock("old"), lock("young")], || waited = true);
         assert!(waited && !lock("old").exists() && !lock("young").exists());
-        let _at_work = FakeGit::new(dir.path(), &["600"]);
-        File::create(lock("held")).expect("made");
-        free_locks(dir.path(), vec![lock("held")], || panic!("Git is to say that it is held"));
+        let _running_git = FakeGit::new(dir.path(), &["600"]);
+        File::create(lock("held")).expect("created");
+        free_locks(dir.path(), vec![lock("held")], || panic!("must not wait for a held lock"));
         assert!(lock("held").exists());
     }
 
@@ -327,9 +332,9 @@ mod tests {
     fn recovery_removes_only_the_locks_of_its_transaction() {
         let (dir, git) = locked(&["refs/heads/a", "refs/heads/b", "HEAD", "packed-refs"], 60);
         // The minimum that Git accepts as a repository.
-        fs::create_dir(dir.path().join("objects")).expect("made");
-        fs::write(dir.path().join("HEAD"), "ref: refs/heads/a\n").expect("made");
-        fs::write(dir.path().join("refs/heads/c.lock"), "").expect("a young one");
+        fs::create_dir(dir.path().join("objects")).expect("created");
+        fs::write(dir.path().join("HEAD"), "ref: refs/heads/a\n").expect("created");
+        fs::write(dir.path().join("refs/heads/c.lock"), "").expect("created a recent lock");
         let existing = || {
             ["refs/heads/a", "refs/heads/b", "refs/heads/c", "HEAD", "packed-refs"]
                 .map(|name| dir.path().join(format!("{name}.lock")).exists())
@@ -338,7 +343,7 @@ mod tests {
         RefLocks::new(&git).unlock_after(&["refs/heads/c"], min_age);
         assert_eq!(existing(), [true; 5], "HEAD points to another branch");
         RefLocks::new(&git).unlock_after(&["refs/heads/a", "refs/heads/c"], min_age);
-        assert_eq!(existing(), [false, true, true, false, true], "`git pack-refs` may be at work");
+        assert_eq!(existing(), [false, true, true, false, true], "`git pack-refs` may be running");
         RefLocks::new(&git).unlock_packed_after(min_age);
         assert_eq!(existing(), [false, true, true, false, false]);
     }

@@ -86,17 +86,17 @@ impl<'a> ObjectStore<'a> {
             let names = entries.filter_map(|entry| entry.file_name().into_string().ok());
             Ok(names.filter(|name| name.bytes().all(|byte| byte.is_ascii_hexdigit())).collect())
         };
-        let mut found = Vec::new();
-        for first in names(objects)?.into_iter().filter(|name| name.len() == 2) {
-            let rest = match names(&objects.join(&first)) {
+        let mut oids = Vec::new();
+        for prefix in names(objects)?.into_iter().filter(|name| name.len() == 2) {
+            let suffix = match names(&objects.join(&prefix)) {
                 // Git removes a folder that is empty.
                 Err(GitError::Io { source, .. }) if source.kind() == io::ErrorKind::NotFound => Vec::new(),
-                rest => rest?,
+                suffix => suffix?,
             };
-            let rest = rest.iter().filter(|rest| matches!(rest.len(), 38 | 62));
-            rest.for_each(|rest| found.extend(format!("{first}{rest}\n").into_bytes()));
+            let suffix = suffix.iter().filter(|suffix| matches!(suffix.len(), 38 | 62));
+            suffix.for_each(|suffix| oids.extend(format!("{prefix}{suffix}\n").into_bytes()));
         }
-        Ok(found)
+        Ok(oids)
     }
 
     /// Opens files that contain all objects reachable from `tips`: the existing packs with their auxiliary
@@ -118,41 +118,41 @@ impl<'a> ObjectStore<'a> {
             .ok_or_else(|| self.git.unusable("the path of the temporary directory is not UTF-8"))?;
         // Git writes a pack in its object directory and renames it, which works only within one file system.
         // The repository may be on another one, or read-only.
-        let new = scratch.path().join("objects");
-        fs::create_dir(&new).map_err(io_error(&new))?;
-        let scratch_git = Git { quarantine: Some(new), ..self.git.clone() };
+        let scratch_objects = scratch.path().join("objects");
+        fs::create_dir(&scratch_objects).map_err(io_error(&scratch_objects))?;
+        let scratch_git = Git { quarantine: Some(scratch_objects), ..self.git.clone() };
         // Not `--unpacked`: it skips loose trees of a packed commit, which `git maintenance` can leave.
-        let loose = ["pack-objects", "--incremental", "--non-empty", "--delta-base-offset", "-q", base];
-        let needed = ["pack-objects", "--revs", "--non-empty", "--delta-base-offset", "-q", base];
+        let pack_loose = ["pack-objects", "--incremental", "--non-empty", "--delta-base-offset", "-q", base];
+        let pack_reachable = ["pack-objects", "--revs", "--non-empty", "--delta-base-offset", "-q", base];
         let packed = if has_alternates {
             None
         } else {
-            scratch_git.run(&loose, Input::Bytes(&self.loose_objects()?)).ok()
+            scratch_git.run(&pack_loose, Input::Bytes(&self.loose_objects()?)).ok()
         };
         // Slower, but unaffected by unreachable objects that are damaged or were just pruned.
         if packed.is_none() {
-            scratch_git.run(&needed, Input::Bytes(&revision_input(tips, &[])))?;
+            scratch_git.run(&pack_reachable, Input::Bytes(&revision_input(tips, &[])))?;
         }
-        let (mut found, _) = open_packs(scratch.path())?;
+        let (mut files, _) = open_packs(scratch.path())?;
         if has_alternates {
-            return Ok(found);
+            return Ok(files);
         }
         // List the packs after the loose objects, so that an object that is packed meanwhile is not missed.
         let dir = objects.join("pack");
-        let mut known: BTreeSet<String> = found.iter().map(|file| file.path.clone()).collect();
-        let (mut gone, mut settled) = (BTreeSet::new(), false);
+        let mut opened_paths: BTreeSet<String> = files.iter().map(|file| file.path.clone()).collect();
+        let (mut previously_missing, mut is_stable) = (BTreeSet::new(), false);
         for _ in 0..MAX_ATTEMPTS {
             let (packs, missing) = open_packs(&dir)?;
-            found.extend(packs.into_iter().filter(|file| known.insert(file.path.clone())));
+            files.extend(packs.into_iter().filter(|file| opened_paths.insert(file.path.clone())));
             // A newly missing pack indicates a repack. An index whose pack stays missing is ignored, as Git
             // does.
-            settled = missing.is_subset(&gone);
-            if settled {
+            is_stable = missing.is_subset(&previously_missing);
+            if is_stable {
                 break;
             }
-            gone = missing;
+            previously_missing = missing;
         }
-        if !settled {
+        if !is_stable {
             return Err(self
                 .git
                 .unusable("its packs keep changing: Velo reads it when repacking has finished"));
@@ -160,23 +160,23 @@ impl<'a> ObjectStore<'a> {
         let graph = objects.join(COMMIT_GRAPH);
         if let Ok(file) = File::open(&graph) {
             let size_bytes = file.metadata().map_err(io_error(&graph))?.len();
-            found.push(ObjectFile { path: COMMIT_GRAPH.to_owned(), file, size_bytes });
+            files.push(ObjectFile { path: COMMIT_GRAPH.to_owned(), file, size_bytes });
         }
-        Ok(found)
+        Ok(files)
     }
 }
 
 /// Opens all packs in a directory that have an index, whatever their names. Also returns the indexes without
 /// a pack.
 fn open_packs(dir: &Path) -> Result<(Vec<ObjectFile>, BTreeSet<PathBuf>), GitError> {
-    let (mut found, mut gone) = (BTreeMap::new(), BTreeSet::new());
+    let (mut packs, mut orphan_indexes) = (BTreeMap::new(), BTreeSet::new());
     let entries = fs::read_dir(dir).map_err(io_error(dir))?;
     let indexes = entries.flatten().map(|entry| entry.path());
     for index in indexes.filter(|path| path.extension().is_some_and(|kind| kind == "idx")) {
         let pack = match File::open(index.with_extension("pack")) {
             Ok(pack) => pack,
             Err(error) if error.kind() == io::ErrorKind::NotFound => {
-                gone.insert(index);
+                orphan_indexes.insert(index);
                 continue;
             }
             Err(error) => return Err(io_error(&index)(error)),
@@ -198,23 +198,23 @@ fn open_packs(dir: &Path) -> Result<(Vec<ObjectFile>, BTreeSet<PathBuf>), GitErr
         let complete = ["pack", "idx"].iter().all(|kind| files.iter().any(|file| file.path.ends_with(kind)));
         if complete {
             // The same pack may exist under two names.
-            found.insert(stem, files);
+            packs.insert(stem, files);
         } else {
-            gone.insert(index);
+            orphan_indexes.insert(index);
         }
     }
-    Ok((found.into_values().flatten().collect(), gone))
+    Ok((packs.into_values().flatten().collect(), orphan_indexes))
 }
 
 /// Returns the name of a pack in a snapshot, `pack/pack-HASH`. `git maintenance` and other tools use other
 /// prefixes.
 fn snapshot_name(index: &Path, pack: &File) -> io::Result<String> {
-    let own = index.file_stem().and_then(|stem| stem.to_str()).map(|stem| format!("pack/{stem}"));
-    if let Some(own) = own.filter(|own| is_object_file(&format!("{own}.pack"))) {
-        return Ok(own);
+    let name = index.file_stem().and_then(|stem| stem.to_str()).map(|stem| format!("pack/{stem}"));
+    if let Some(name) = name.filter(|name| is_object_file(&format!("{name}.pack"))) {
+        return Ok(name);
     }
-    // The index ends with the pack's checksum and its own. Comparing them with the pack's trailer gives the
-    // hash length.
+    // The index ends with two checksums, of the pack and of the index. Comparing the first with the pack's
+    // trailer gives the hash length.
     let mut end = [0; 64];
     let file = File::open(index)?;
     let size_bytes = file.metadata()?.len();

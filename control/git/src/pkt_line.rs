@@ -62,7 +62,7 @@ mod tests {
     #[test]
     fn lines_round_trip() {
         let mut written = Vec::new();
-        write_list(&mut written, [&b"version=1\0atomic"[..], b""]).expect("memory");
+        write_list(&mut written, [&b"version=1\0atomic"[..], b""]).expect("in-memory write");
         assert_eq!(written, b"0015version=1\0atomic\n0005\n0000");
         let mut from = written.as_slice();
         assert_eq!(read_list(&mut from).expect("well formed"), [b"version=1\0atomic".to_vec(), Vec::new()]);
@@ -75,10 +75,10 @@ mod tests {
             assert!(read(&mut &*text).is_err(), "{}", String::from_utf8_lossy(text));
         }
         let mut long = Vec::new();
-        write(&mut long, &[b'x'; 100_000]).expect("memory");
+        write(&mut long, &[b'x'; 100_000]).expect("in-memory write");
         assert_eq!(long.len(), MAX_BYTES);
         assert_eq!(
-            read(&mut long.as_slice()).expect("it was cut").map(|line| line.len()),
+            read(&mut long.as_slice()).expect("a valid truncated line").map(|line| line.len()),
             Some(MAX_BYTES - 5)
         );
     }

@@ -75,7 +75,7 @@ impl Quarantine {
     /// [`GitError::Io`].
     pub fn migrate(self) -> Result<KeepGuard, GitError> {
         let (from, to) = (self.dir.path().join("pack"), self.objects.join("pack"));
-        let mut kept = KeepGuard(Vec::new());
+        let mut guard = KeepGuard(Vec::new());
         let files = fs::read_dir(&from).map_err(io_error(&from))?;
         for pack in files
             .flatten()
@@ -85,7 +85,7 @@ impl Quarantine {
             let Some(stem) = pack.file_stem().map(Path::new) else { continue };
             let keep = to.join(stem).with_extension("keep");
             fs::write(&keep, KEEP_MARKER).map_err(io_error(&keep))?;
-            kept.0.push(keep);
+            guard.0.push(keep);
             for kind in PACK_FILES {
                 let (from, to) = (pack.with_extension(kind), to.join(stem).with_extension(kind));
                 if from.exists() {
@@ -94,6 +94,6 @@ impl Quarantine {
             }
         }
         File::open(&to).and_then(|dir| dir.sync_all()).map_err(io_error(&to))?;
-        Ok(kept)
+        Ok(guard)
     }
 }

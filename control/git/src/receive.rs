@@ -69,8 +69,8 @@ impl Rules {
             }
         }
         // Drop Velo's own pattern, which comes last.
-        if let Some(own) = rules.relayed.iter().rposition(|value| value == "refs") {
-            rules.relayed.remove(own);
+        if let Some(index) = rules.relayed.iter().rposition(|value| value == "refs") {
+            rules.relayed.remove(index);
         }
         rules
     }
@@ -96,9 +96,9 @@ impl Rules {
 
 /// The reason for a failed transaction.
 enum Refusal {
-    /// Git cannot change at least one of them. The others may be changed without it.
+    /// At least one update was rejected. The others may succeed in a retry.
     Some(String),
-    /// None of them can be changed.
+    /// The entire push was rejected.
     All(String),
 }
 
@@ -149,13 +149,13 @@ impl Push<'_> {
             self.run_owner_hook("aborted", &changes);
             return Err(refusal);
         }
-        let done = transaction.commit();
-        self.run_owner_hook(if done.is_ok() { "committed" } else { "aborted" }, &changes);
+        let result = transaction.commit();
+        self.run_owner_hook(if result.is_ok() { "committed" } else { "aborted" }, &changes);
         // Flush before notifying the nodes: after a power loss, the refs must not be behind the log.
         let flushed = flush_changes(self.repository, &changes).map_err(|error| format!("error: {error}"));
         // Even a failed commit may have changed some refs, so the nodes must check.
         self.observer.committed(process, &changes);
-        done.and(flushed).map_err(Refusal::All)
+        result.and(flushed).map_err(Refusal::All)
     }
 
     /// Applies as many updates as possible. A failed transaction is split in half and retried.
@@ -163,9 +163,9 @@ impl Push<'_> {
         let outcome = match self.change(updates) {
             Ok(()) => Outcome::Changed,
             Err(Refusal::Some(_)) if updates.len() > 1 => {
-                let (some, others) = updates.split_at_mut(updates.len() / 2);
-                self.change_bisecting(some);
-                return self.change_bisecting(others);
+                let (first_half, second_half) = updates.split_at_mut(updates.len() / 2);
+                self.change_bisecting(first_half);
+                return self.change_bisecting(second_half);
             }
             Err(Refusal::Some(reason)) => {
                 self.print(&reason);
@@ -179,7 +179,7 @@ impl Push<'_> {
         updates.iter_mut().for_each(|update| update.outcome = outcome.clone());
     }
 
-    /// Checks the ref name and runs the owner's hook `hook`. Returns the reason for a refusal.
+    /// Checks the ref name and runs the owner's hook `update`. Returns the reason for a refusal.
     fn refusal_reason(&mut self, update: &RefUpdate) -> Option<String> {
         let name = String::from_utf8_lossy(&update.name);
         if let Err(reason) = check_ref_name(&name)
@@ -193,7 +193,7 @@ impl Push<'_> {
         (!allowed.is_ok_and(|status| status.success())).then(|| "hook declined".to_owned())
     }
 
-    /// Decides on all refs of the push.
+    /// Sets the outcome of each update: applied, refused, or left to Git.
     fn process(&mut self, rules: &Rules, updates: &mut [RefUpdate]) {
         let is_ancestor = |old: &str, new: &str| {
             let mut command = git(self.repository);
@@ -206,17 +206,17 @@ impl Push<'_> {
         let left_to_git: Vec<bool> =
             updates.iter().map(|update| rules.leaves_to_git(update, is_ancestor)).collect();
         let mut accepted = Vec::with_capacity(updates.len());
-        for (at, update) in updates.iter_mut().enumerate().filter(|(at, _)| !left_to_git[*at]) {
+        for (index, update) in updates.iter_mut().enumerate().filter(|(index, _)| !left_to_git[*index]) {
             match self.refusal_reason(update) {
                 Some(reason) => update.outcome = Outcome::Refused(reason),
-                None => accepted.push((at, update.clone())),
+                None => accepted.push((index, update.clone())),
             }
         }
         let (indexes, mut accepted): (Vec<usize>, Vec<RefUpdate>) = accepted.into_iter().unzip();
         if !accepted.is_empty() {
             self.change_bisecting(&mut accepted);
         }
-        indexes.into_iter().zip(accepted).for_each(|(at, update)| updates[at] = update);
+        indexes.into_iter().zip(accepted).for_each(|(index, update)| updates[index] = update);
     }
 }
 
@@ -278,9 +278,9 @@ pub fn receive(
     output: &mut impl Write,
 ) -> io::Result<()> {
     let version_line = pkt_line::read_list(input)?.into_iter().next().unwrap_or_default();
-    let owners = owners_hook(hooks, "proc-receive");
+    let owner_hook = owners_hook(hooks, "proc-receive");
     // Only the owner's hook needs push options.
-    let with_options = owners.is_some() && pkt_line::has_capability(&version_line, b"push-options");
+    let with_options = owner_hook.is_some() && pkt_line::has_capability(&version_line, b"push-options");
     let response = if with_options { &b"version=1\0push-options"[..] } else { b"version=1" };
     pkt_line::write_list(output, [response])?;
     let updates = pkt_line::read_list(input)?;
@@ -293,17 +293,18 @@ pub fn receive(
     let mut rules = Rules::parse(&settings.output()?.stdout);
     rules.all |= std::env::var_os("GIT_NAMESPACE").is_some_and(|namespace| !namespace.is_empty());
     rules.all |= repository.join("shallow").exists();
-    rules.branches = fs::read_dir(repository.join("worktrees")).is_ok_and(|mut some| some.next().is_some());
+    rules.branches =
+        fs::read_dir(repository.join("worktrees")).is_ok_and(|mut entries| entries.next().is_some());
     rules.head = target(repository, b"HEAD");
 
     remove_stale_locks(repository, &rules, &updates);
 
     let mut reports = Vec::new();
-    if let Some(hook) = owners {
+    if let Some(hook) = owner_hook {
         let patterns: Vec<Pattern> = rules.relayed.iter().map(|text| Pattern::parse(text)).collect();
-        let is_theirs = |update: &RefUpdate| patterns.iter().any(|pattern| pattern.matches(update));
-        let (theirs, others): (Vec<RefUpdate>, Vec<RefUpdate>) = updates.into_iter().partition(is_theirs);
-        reports = relay::run(&hook, &version_line, &theirs, &options)?;
+        let is_relayed = |update: &RefUpdate| patterns.iter().any(|pattern| pattern.matches(update));
+        let (relayed, others): (Vec<RefUpdate>, Vec<RefUpdate>) = updates.into_iter().partition(is_relayed);
+        reports = relay::run(&hook, &version_line, &relayed, &options)?;
         updates = others;
     }
     // Git applies an atomic push in one transaction, so the nodes are notified only once anyway.

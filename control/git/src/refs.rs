@@ -73,12 +73,12 @@ fn symbolic_entry(name: &str, target: &str) -> Option<String> {
     (read && check_ref_name(&entry).is_ok()).then_some(entry)
 }
 
-/// Decodes such an entry into the symbolic ref and its target.
+/// Decodes a [`symbolic_entry`] into the symbolic ref and its target.
 pub(crate) fn symbolic_names(entry: &str) -> Option<(String, String)> {
     let (name, target) = entry.strip_prefix(SYMBOLIC)?.split_once(TARGET_SEPARATOR)?;
     let (name, target) = (format!("refs/{name}"), format!("refs/{target}"));
-    let plain = |name: &str| check_ref_name(name).is_ok() && !name.starts_with("refs/velo/");
-    (!target.contains(TARGET_SEPARATOR) && name != target && plain(&name) && plain(&target))
+    let is_ordinary = |name: &str| check_ref_name(name).is_ok() && !name.starts_with("refs/velo/");
+    (!target.contains(TARGET_SEPARATOR) && name != target && is_ordinary(&name) && is_ordinary(&target))
         .then_some((name, target))
 }
 
@@ -102,8 +102,11 @@ pub fn with_symbolic(refs: &Refs, mut changes: Vec<RefChange>) -> Vec<RefChange>
     let mut added = Vec::new();
     for (name, target) in symbolic_refs(refs) {
         // A ref that stops being symbolic no longer follows its target.
-        let ends = symbolic_entry(&name, &target).is_some_and(|entry| new.contains_key(entry.as_str()));
-        if let Some(new) = new.get(target.as_str()).filter(|_| !ends && !new.contains_key(name.as_str())) {
+        let is_unlinked =
+            symbolic_entry(&name, &target).is_some_and(|entry| new.contains_key(entry.as_str()));
+        if let Some(new) =
+            new.get(target.as_str()).filter(|_| !is_unlinked && !new.contains_key(name.as_str()))
+        {
             let old = refs.get(&name).copied();
             added.push(RefChange { name, old, new: *new });
         }
@@ -140,25 +143,25 @@ pub(crate) struct StoredRefs {
 
 impl StoredRefs {
     fn parse(output: &[u8]) -> Result<Self, String> {
-        let mut found = Self::default();
+        let mut stored = Self::default();
         for line in output.split(|byte| *byte == b'\n').filter(|line| !line.is_empty()) {
-            let wrong = || String::from_utf8_lossy(line).into_owned();
+            let invalid_line = || String::from_utf8_lossy(line).into_owned();
             let mut words = line.splitn(3, |byte| *byte == b' ');
             let oid = words.next().and_then(|oid| std::str::from_utf8(oid).ok()?.parse::<Oid>().ok());
-            let (oid, name) = oid.zip(words.next()).ok_or_else(wrong)?;
+            let (oid, name) = oid.zip(words.next()).ok_or_else(invalid_line)?;
             let utf8 = std::str::from_utf8(name).is_ok();
             let name = encode_name(name);
             if utf8 && (is_byte_encoded(&name) || symbolic_names(&name).is_some()) {
-                found.entries.insert(name, oid);
+                stored.entries.insert(name, oid);
                 continue;
             }
             let target = words.next().filter(|target| !target.is_empty());
             if let Some(target) = target.and_then(|target| std::str::from_utf8(target).ok()) {
-                found.symbolic.insert(name.clone(), target.to_owned());
+                stored.symbolic.insert(name.clone(), target.to_owned());
             }
-            found.refs.insert(name, oid);
+            stored.refs.insert(name, oid);
         }
-        Ok(found)
+        Ok(stored)
     }
 
     /// Converts the refs to their form in the log.
@@ -202,7 +205,7 @@ impl Git {
         Ok(refs)
     }
 
-    /// Looks refs up: at least those with these names.
+    /// Reads the named refs, or all refs. The result may include additional ones.
     pub(crate) fn find_refs(&self, names: Option<&[&str]>) -> Result<StoredRefs, GitError> {
         if names.is_some_and(<[&str]>::is_empty) {
             return Ok(StoredRefs::default());
@@ -252,10 +255,10 @@ mod tests {
     #[test]
     fn symbolic_refs_follow_their_target_in_the_same_update() {
         let [old, new] = [1, 2].map(|byte| Oid::Sha1([byte; 20]));
-        let entry = symbolic_entry("refs/heads/master", "refs/heads/main").expect("it can be logged");
+        let entry = symbolic_entry("refs/heads/master", "refs/heads/main").expect("an encodable name");
         assert_eq!(entry, "refs/velo/symbolic/heads/master/=/heads/main");
         for (name, target) in [("refs/heads/=/x", "refs/heads/y"), ("refs/heads/=", "refs/heads/y")] {
-            assert_eq!(symbolic_entry(name, target), None, "it would be ambiguous");
+            assert_eq!(symbolic_entry(name, target), None, "ambiguous encoding");
         }
         assert_eq!(symbolic_names("refs/velo/symbolic/../x/=/heads/main"), None);
         let tree = empty_tree(ObjectFormat::Sha1);
@@ -263,9 +266,9 @@ mod tests {
         let refs: Refs = refs.map(|(name, oid)| (name.to_owned(), oid)).into();
         let change = |name: &str, old, new| RefChange { name: name.to_owned(), old, new };
         let moved = change("refs/heads/main", Some(old), Some(new));
-        let with = with_symbolic(&refs, vec![moved.clone()]);
-        assert_eq!(with, [moved.clone(), change("refs/heads/master", Some(old), Some(new))]);
-        assert_eq!(with_symbolic(&refs, with.clone()), with, "both are there already");
+        let expanded = with_symbolic(&refs, vec![moved.clone()]);
+        assert_eq!(expanded, [moved.clone(), change("refs/heads/master", Some(old), Some(new))]);
+        assert_eq!(with_symbolic(&refs, expanded.clone()), expanded, "expansion is idempotent");
         let ended = vec![moved, change(&entry, Some(tree), None)];
         assert_eq!(with_symbolic(&refs, ended.clone()), ended);
     }

@@ -23,7 +23,7 @@ impl Transaction {
     pub(crate) fn prepare(mut git: Command, commands: impl Iterator<Item = Vec<u8>>) -> Result<Self, String> {
         git.args(["-c", "core.hooksPath=/dev/null", "update-ref", "-m", "push", "--stdin"]);
         git.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
-        let mut child = git.spawn().map_err(|error| format!("`git` does not run: {error}"))?;
+        let mut child = git.spawn().map_err(|error| format!("cannot run `git`: {error}"))?;
         let (stdin, stdout, stderr) = (child.stdin.take(), child.stdout.take(), child.stderr.take());
         let (stdin, stdout, stderr) =
             (stdin.expect("a pipe"), stdout.expect("a pipe"), stderr.expect("a pipe"));
@@ -47,9 +47,9 @@ impl Transaction {
     /// # Errors
     /// Git's message. Some refs may have been changed.
     pub(crate) fn commit(mut self) -> Result<(), String> {
-        let done = self.send("commit");
+        let committed = self.send("commit");
         let message = self.end();
-        if done { Ok(()) } else { Err(message) }
+        if committed { Ok(()) } else { Err(message) }
     }
 
     /// Changes nothing, and releases the locks.
@@ -61,9 +61,9 @@ impl Transaction {
     /// Sends a command, and returns whether Git confirms it.
     fn send(&mut self, command: &str) -> bool {
         let written = writeln!(self.stdin, "{command}").and_then(|()| self.stdin.flush());
-        let (done, mut line) = (format!("{command}: ok\n"), String::new());
+        let (confirmation, mut line) = (format!("{command}: ok\n"), String::new());
         while written.is_ok() && self.stdout.read_line(&mut line).is_ok_and(|read| read > 0) {
-            if line == done {
+            if line == confirmation {
                 return true;
             }
             line.clear();

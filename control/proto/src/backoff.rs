@@ -33,9 +33,9 @@ impl Backoff {
 
     /// Like [`Backoff::next_delay`], but limits this delay to `limit`.
     pub fn next_delay_within(&mut self, limit: Duration) -> Duration {
-        let pause = self.next.min(limit);
-        self.next = (pause * 2).min(self.max);
-        pause
+        let delay = self.next.min(limit);
+        self.next = (delay * 2).min(self.max);
+        delay
     }
 }
 
@@ -44,7 +44,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn pauses_double_up_to_the_limit() {
+    fn delays_double_up_to_the_limit() {
         let s = Duration::from_secs;
         let mut backoff = Backoff::new(s(1), s(5));
         assert_eq!([(); 5].map(|()| backoff.next_delay()), [s(1), s(2), s(4), s(5), s(5)]);

@@ -15,7 +15,7 @@ use crate::readers::Key;
 const URL_LIFETIME: Duration = Duration::from_secs(15 * 60);
 /// Time for which other members wait for one member's request to the hub.
 const HUB_RESPONSE_TIMEOUT: Duration = Duration::from_secs(10);
-/// Their polling interval.
+/// Polling interval of the waiting members.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// Maximum number of tracked files, and of accounts.
 const MAX_ENTRIES: usize = 4096;
@@ -54,7 +54,7 @@ pub enum HubRequest {
 pub enum HubLocation {
     /// The hub did not report it.
     Unknown,
-    /// The hub sends them itself: each range is a request to it.
+    /// The hub serves the file without a redirect, so each range request counts against the limit.
     Hub,
     /// At this temporary URL.
     Redirect(String),
@@ -87,7 +87,7 @@ struct Account {
 enum File {
     /// A member is querying the hub.
     Requested(Instant),
-    /// The hub sends it itself.
+    /// The hub serves the file without a redirect.
     Hub(Instant),
     Redirect(Instant, String),
 }
@@ -102,7 +102,7 @@ impl File {
     }
 }
 
-/// The accounts that a member keeps.
+/// The rate limits and redirect URLs that one member tracks.
 #[derive(Debug, Default)]
 pub struct Budget {
     accounts: HashMap<Key, Account>,
@@ -124,19 +124,21 @@ impl Budget {
                 let state = match location {
                     HubLocation::Unknown => None,
                     HubLocation::Hub => Some(File::Hub(now)),
-                    HubLocation::Redirect(address) => Some(File::Redirect(now, address)),
+                    HubLocation::Redirect(url) => Some(File::Redirect(now, url)),
                 };
                 match state.filter(|_| self.files.len() < MAX_ENTRIES) {
                     Some(state) => _ = self.files.insert((account, file), state),
                     None => _ = self.files.remove(&(account, file)),
                 }
-                if let Some((left, ms)) = rate_limit.filter(|_| self.accounts.len() < MAX_ENTRIES) {
+                if let Some((remaining, ms)) = rate_limit.filter(|_| self.accounts.len() < MAX_ENTRIES) {
                     let until = now + Duration::from_millis(ms.min(3_600_000));
-                    let known = self.accounts.entry(account).or_insert(Account { remaining: left, until });
+                    let limit = self.accounts.entry(account).or_insert(Account { remaining, until });
                     // Reports may be reordered, so the budget only decreases within a period.
-                    let is_same = known.until > now && known.until + Duration::from_secs(2) > until;
-                    *known =
-                        Account { remaining: if is_same { left.min(known.remaining) } else { left }, until };
+                    let same_period = limit.until > now && limit.until + Duration::from_secs(2) > until;
+                    *limit = Account {
+                        remaining: if same_period { remaining.min(limit.remaining) } else { remaining },
+                        until,
+                    };
                 }
                 HubResponse::Recorded
             }
@@ -148,20 +150,18 @@ impl Budget {
 
     fn permit(&mut self, now: Instant, account: Key, file: Key, refused: Option<Key>) -> HubResponse {
         match self.files.get(&(account, file)).filter(|file| file.is_current(now)) {
-            Some(File::Redirect(_, address))
-                if refused != Some(*blake3::hash(address.as_bytes()).as_bytes()) =>
-            {
-                return HubResponse::Redirect(address.clone());
+            Some(File::Redirect(_, url)) if refused != Some(*blake3::hash(url.as_bytes()).as_bytes()) => {
+                return HubResponse::Redirect(url.clone());
             }
             Some(File::Requested(_)) => return HubResponse::Pending(POLL_INTERVAL.as_millis() as u64),
             _ => {}
         }
-        if let Some(known) = self.accounts.get_mut(&account).filter(|known| known.until > now) {
-            match known.remaining.checked_sub(1) {
-                Some(left) => known.remaining = left,
+        if let Some(limit) = self.accounts.get_mut(&account).filter(|limit| limit.until > now) {
+            match limit.remaining.checked_sub(1) {
+                Some(remaining) => limit.remaining = remaining,
                 None => {
                     return HubResponse::RateLimited(
-                        (known.until.duration_since(now).as_millis() as u64).max(1),
+                        (limit.until.duration_since(now).as_millis() as u64).max(1),
                     );
                 }
             }
@@ -189,24 +189,24 @@ mod tests {
     }
 
     #[test]
-    fn one_member_asks_for_a_file_and_the_others_get_its_address() {
+    fn redirect_urls_are_shared_between_members() {
         let (mut budget, now) = (Budget::default(), Instant::now());
         assert_eq!(budget.handle(now, permit(1)), HubResponse::Granted);
         assert_eq!(budget.handle(now, permit(1)), HubResponse::Pending(100));
         assert_eq!(
             budget.handle(now + HUB_RESPONSE_TIMEOUT, permit(1)),
             HubResponse::Granted,
-            "the first has died"
+            "the first permit has expired"
         );
         let at = |url: &str| HubLocation::Redirect(url.to_owned());
         budget.handle(now, report(1, at("a"), None));
         assert_eq!(budget.handle(now, permit(1)), HubResponse::Redirect("a".to_owned()));
         // The URL has expired. The first member to notice gets a new one, which the others reuse.
         let refused = Some(*blake3::hash(b"a").as_bytes());
-        let again = HubRequest::Permit { account: ACCOUNT, file: [1; 32], refused };
-        assert_eq!(budget.handle(now, again.clone()), HubResponse::Granted);
+        let retry = HubRequest::Permit { account: ACCOUNT, file: [1; 32], refused };
+        assert_eq!(budget.handle(now, retry.clone()), HubResponse::Granted);
         budget.handle(now, report(1, at("b"), None));
-        assert_eq!(budget.handle(now, again), HubResponse::Redirect("b".to_owned()));
+        assert_eq!(budget.handle(now, retry), HubResponse::Redirect("b".to_owned()));
         assert_eq!(budget.handle(now + URL_LIFETIME, permit(1)), HubResponse::Granted);
         // URLs are not shared between tokens.
         let other = HubRequest::Permit { account: [2; 32], file: [1; 32], refused: None };
@@ -214,7 +214,7 @@ mod tests {
     }
 
     #[test]
-    fn a_hub_that_sends_files_itself_is_asked_by_all_at_once() {
+    fn permits_are_concurrent_without_redirects() {
         let (mut budget, now) = (Budget::default(), Instant::now());
         assert_eq!(budget.handle(now, permit(1)), HubResponse::Granted);
         budget.handle(now, report(1, HubLocation::Hub, None));

@@ -42,25 +42,25 @@ pub fn expired_keys<'a>(
     now_ms: u64,
     trusted: impl Fn(&NodeId) -> bool,
 ) -> Vec<&'a [u8]> {
-    let (mut expired, mut dated) = (Vec::new(), Vec::new());
+    let (mut expired, mut by_age) = (Vec::new(), Vec::new());
     for (key, value) in entries {
         // Signatures are verified before a mapping is stored and before it is used.
         let signed = postcard::from_bytes::<Signed>(value).ok();
         let Some((mapping, signed)) =
             signed.and_then(|signed| Some((signed.read::<Mapping>().ok()?, signed)))
         else {
-            dated.push((0, key));
+            by_age.push((0, key));
             continue;
         };
         if mapping.attestations.iter().chain([&signed]).all(|statement| trusted(&statement.signer)) {
-            dated.push((mapping.read_ms.min(now_ms), key));
+            by_age.push((mapping.read_ms.min(now_ms), key));
         } else {
             expired.push(key);
         }
     }
-    if dated.len() > MAX_MAPPINGS {
-        dated.sort();
-        expired.extend(dated[..dated.len() - MAX_MAPPINGS * 3 / 4].iter().map(|(_, key)| *key));
+    if by_age.len() > MAX_MAPPINGS {
+        by_age.sort();
+        expired.extend(by_age[..by_age.len() - MAX_MAPPINGS * 3 / 4].iter().map(|(_, key)| *key));
     }
     expired
 }

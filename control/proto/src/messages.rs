@@ -109,7 +109,7 @@ pub enum PeerRequest {
         /// The content that it lacks.
         keys: Vec<Key>,
     },
-    /// Anti-entropy of policies: the caller's hashes, one for each part. [`PeerResponse::Policies`].
+    /// Anti-entropy of policies: the caller's hash of each partition. [`PeerResponse::Policies`].
     Policies(Vec<[u8; 8]>),
     /// Queries the state of the callee's copies. [`PeerResponse::Copies`].
     Copies(Vec<ObjectId>),
@@ -146,7 +146,7 @@ pub enum PeerRequest {
         #[serde(with = "serde_bytes")]
         outboard: Vec<u8>,
     },
-    /// About requests to the Hugging Face hub, whose account the callee keeps. [`PeerResponse::Hub`].
+    /// A request about a Hugging Face rate limit that the callee tracks. [`PeerResponse::Hub`].
     Hub(HubRequest),
     /// Controls warming on the callee. [`PeerResponse::Warm`], or [`PeerResponse::Drained`].
     Warm(WarmingRequest),
@@ -159,7 +159,7 @@ pub enum PeerRequest {
 pub struct SyncSummary {
     /// The members, and the versions of their records.
     pub members: Vec<(NodeId, u64)>,
-    /// Number of the revocation list.
+    /// Serial number of the revocation list.
     pub revoked_serial: u64,
     /// Epoch of the gossip key.
     pub gossip_epoch: Option<u32>,
@@ -211,8 +211,8 @@ impl HolderLists {
     /// Appends the list for the next key.
     pub fn push(&mut self, nodes: &[NodeId]) {
         let index = |node: &NodeId| {
-            let known = self.nodes.iter().position(|known| known == node);
-            let index = known.unwrap_or_else(|| {
+            let existing = self.nodes.iter().position(|existing| existing == node);
+            let index = existing.unwrap_or_else(|| {
                 self.nodes.push(*node);
                 self.nodes.len() - 1
             });
@@ -229,10 +229,12 @@ impl HolderLists {
 
     /// Pairs the requested `keys` with their members, at most `max` for each key.
     pub fn iter<'a>(&'a self, keys: &'a [Key], max: usize) -> impl Iterator<Item = (Key, NodeId)> + 'a {
-        let named = move |indexes: &'a Vec<u16>| {
+        let resolve = move |indexes: &'a Vec<u16>| {
             indexes.iter().take(max).filter_map(|index| self.nodes.get(usize::from(*index)))
         };
-        keys.iter().zip(&self.lists).flat_map(move |(key, indexes)| named(indexes).map(|node| (*key, *node)))
+        keys.iter()
+            .zip(&self.lists)
+            .flat_map(move |(key, indexes)| resolve(indexes).map(|node| (*key, *node)))
     }
 }
 
@@ -254,7 +256,7 @@ pub enum PeerResponse {
         records: Vec<SignedRecord>,
         /// Whether the caller has newer member records, which it should push.
         want_members: bool,
-        /// The callee's number of the revocation list.
+        /// Serial number of the callee's revocation list.
         revoked_serial: u64,
         /// The callee's epoch.
         gossip_epoch: Option<u32>,
@@ -274,7 +276,7 @@ pub enum PeerResponse {
     Done,
     /// The new record, or why there is none.
     Changed(Result<Signed, RefError>),
-    /// One for each id.
+    /// The state of each requested blob.
     Have(Vec<Option<Holding>>),
     /// The ids with the prefix, each with its kind if known.
     Ids(Vec<(BlobId, Option<ObjectId>)>),
@@ -299,7 +301,7 @@ pub enum PeerResponse {
     Policies {
         /// The policies for the caller to merge.
         policies: Vec<Signed>,
-        /// One for each part.
+        /// The hash of each partition.
         digests: Vec<[u8; 8]>,
     },
     /// One entry for each id, or `None` if the callee has nothing of it.
@@ -322,19 +324,19 @@ pub enum PeerResponse {
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum MessageError {
     /// It has another protocol version.
-    #[error("it speaks version {0} of the control protocol, this node speaks {VERSION}")]
+    #[error("the peer speaks version {0} of the control protocol, this node speaks {VERSION}")]
     Version(u8),
     /// It cannot be read, or exceeds a limit.
     #[error("a message that cannot be read or is too long")]
     Format,
 }
 
-/// Writes a message.
+/// Encodes a message.
 pub fn encode<T: Serialize>(message: &T) -> Vec<u8> {
     postcard::to_io(message, vec![VERSION]).expect("plain data")
 }
 
-/// Reads a message.
+/// Decodes a message.
 ///
 /// # Errors
 /// [`MessageError`].
@@ -354,7 +356,7 @@ impl PeerRequest {
     /// Returns whether the request is within the size limits.
     pub fn within_limits(&self) -> bool {
         match self {
-            Self::Sync(knowledge) => knowledge.members.len() <= crate::membership::MAX_MEMBERS,
+            Self::Sync(summary) => summary.members.len() <= crate::membership::MAX_MEMBERS,
             Self::Names { page, .. } => page.len() <= PAGE_NAMES,
             Self::Push(records) => records.len() <= MAX_RECORDS,
             Self::Have { ids, .. } => ids.len() <= MAX_IDS,
@@ -368,7 +370,7 @@ impl PeerRequest {
             | Self::Warm(WarmingRequest::Begin(WarmContent::Url { url, .. })) => url.len() <= MAX_URL_BYTES,
             Self::TestContent { count, size_bytes } => {
                 (1..=MAX_TEST_BLOBS).contains(count)
-                    && size_bytes.checked_mul(u64::from(*count)).is_some_and(|all| all <= MAX_TEST_BYTES)
+                    && size_bytes.checked_mul(u64::from(*count)).is_some_and(|total| total <= MAX_TEST_BYTES)
             }
             Self::Find { keys, .. } | Self::Invalidate { keys, .. } => keys.len() <= MAX_IDS,
             Self::Policies(digests) => digests.len() <= PARTITIONS,

@@ -52,7 +52,9 @@ impl SourceFile {
             Version::Sha256(digest) => part(digest),
             Version::Git(digest) => part(digest),
             Version::Tag(tag) => [self.url.as_bytes(), b"tag", tag.as_bytes()].into_iter().for_each(part),
-            Version::Weak(when) => [self.url.as_bytes(), b"seen", when.as_bytes()].into_iter().for_each(part),
+            Version::Weak(validator) => {
+                [self.url.as_bytes(), b"seen", validator.as_bytes()].into_iter().for_each(part)
+            }
         }
         if let Some((start, end)) = self.part {
             hasher.update(&start.to_le_bytes()).update(&end.to_le_bytes());

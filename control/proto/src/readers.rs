@@ -128,8 +128,8 @@ impl ReaderTracker {
     }
 
     /// Declares that the requester has access, so that it takes over early if others have none.
-    pub fn with_requester(self, own: NodeId) -> Self {
-        Self { requester: Some(own), ..self }
+    pub fn with_requester(self, requester: NodeId) -> Self {
+        Self { requester: Some(requester), ..self }
     }
 
     /// Returns the current reader.
@@ -166,8 +166,8 @@ impl ReaderTracker {
         if self.timeouts >= MAX_TIMEOUTS || now.duration_since(self.since) >= READER_STALL_TIMEOUT {
             return self.next(now);
         }
-        if let Some(left) = self.time_remaining(now, state) {
-            return Step::Poll((left / 2).clamp(POLL_INTERVALS[0], POLL_INTERVALS[1]));
+        if let Some(remaining) = self.time_remaining(now, state) {
+            return Step::Poll((remaining / 2).clamp(POLL_INTERVALS[0], POLL_INTERVALS[1]));
         }
         Step::Poll(self.backoff.next_delay())
     }
@@ -175,17 +175,17 @@ impl ReaderTracker {
     /// Estimates the remaining time from the reader's rate.
     fn time_remaining(&mut self, now: Instant, state: ReaderState) -> Option<Duration> {
         let ReaderState::Reading(bytes) = state else { return None };
-        let (at, before) = *self.first.get_or_insert((now, bytes));
-        let rate = bytes.checked_sub(before).filter(|progress| *progress > 0)? as f64
-            / now.duration_since(at).as_secs_f64();
-        let left = self.size_bytes.saturating_sub(bytes) as f64 / rate;
-        Some(Duration::from_secs_f64(left.clamp(0.0, 3600.0)))
+        let (first_time, first_bytes) = *self.first.get_or_insert((now, bytes));
+        let rate = bytes.checked_sub(first_bytes).filter(|progress| *progress > 0)? as f64
+            / now.duration_since(first_time).as_secs_f64();
+        let remaining = self.size_bytes.saturating_sub(bytes) as f64 / rate;
+        Some(Duration::from_secs_f64(remaining.clamp(0.0, 3600.0)))
     }
 
     fn put_own_next(&mut self) {
-        let after = &mut self.order[self.current + 1..];
-        if let Some(index) = after.iter().position(|node| Some(*node) == self.requester) {
-            after[..=index].rotate_right(1);
+        let untried = &mut self.order[self.current + 1..];
+        if let Some(index) = untried.iter().position(|node| Some(*node) == self.requester) {
+            untried[..=index].rotate_right(1);
         }
     }
 
@@ -260,7 +260,7 @@ mod tests {
         };
         assert_eq!(after(0, ReaderState::NoResponse), (Step::Poll(POLL_INTERVALS[0]), order[0]));
         assert_eq!(after(0, ReaderState::Busy).1, order[0]);
-        assert_eq!(after(0, ReaderState::NoResponse).1, order[0], "not one after the other");
+        assert_eq!(after(0, ReaderState::NoResponse).1, order[0], "timeouts were not consecutive");
         assert_eq!(after(0, ReaderState::NoResponse), (Step::Poll(Duration::ZERO), order[1]));
         for bytes in 0..10 {
             assert_eq!(after(READER_STALL_TIMEOUT.as_secs() - 1, ReaderState::Queued(bytes)).1, order[1]);
@@ -279,15 +279,15 @@ mod tests {
         let now = Instant::now();
         let many: Vec<NodeId> = (0..100).map(|number| NodeId::from_bytes([number; 32])).collect();
         let order = rank_readers(&[7; 32], many.clone());
-        let own = order[90];
-        let mut tracker = ReaderTracker::new(now, &[7; 32], 1000, many.clone()).with_requester(own);
+        let requester = order[90];
+        let mut tracker = ReaderTracker::new(now, &[7; 32], 1000, many.clone()).with_requester(requester);
         let mut polled = vec![tracker.reader()];
         while tracker.handle_state(now, ReaderState::Refused) != Step::GiveUp {
             polled.push(tracker.reader());
         }
-        assert_eq!(polled, [order[0], order[1], order[2], own]);
+        assert_eq!(polled, [order[0], order[1], order[2], requester]);
         // Failures still end the read, regardless of refusals.
-        let mut tracker = ReaderTracker::new(now, &[7; 32], 1000, many).with_requester(own);
+        let mut tracker = ReaderTracker::new(now, &[7; 32], 1000, many).with_requester(requester);
         let state = [ReaderState::Refused, ReaderState::Failed, ReaderState::Refused, ReaderState::Failed];
         assert_eq!(
             state.map(|state| tracker.handle_state(now, state))[2..],
@@ -308,13 +308,13 @@ mod tests {
     }
 
     #[test]
-    fn a_reader_is_asked_again_when_it_should_soon_be_done() {
+    fn poll_interval_follows_the_estimated_remaining_time() {
         let now = Instant::now();
         let mut tracker = ReaderTracker::new(now, &[7; 32], 1000, nodes());
         let mut after =
             |ms, bytes| tracker.handle_state(now + Duration::from_millis(ms), ReaderState::Reading(bytes));
         assert_eq!(after(0, 0), Step::Poll(POLL_INTERVALS[0]));
-        assert_eq!(after(100, 200), Step::Poll(Duration::from_millis(200)), "it needs 400 more");
+        assert_eq!(after(100, 200), Step::Poll(Duration::from_millis(200)), "half of the remaining 400 ms");
         assert_eq!(after(490, 980), Step::Poll(POLL_INTERVALS[0]));
     }
 
@@ -323,12 +323,12 @@ mod tests {
         for parts in [1, 32, 1000] {
             let (mut sampler, mut state, mut chosen) = (SpotCheckSampler::default(), 1u64, 0);
             for _ in 0..1_000_000 / parts {
-                let of_part = sampler.choose(parts, || {
+                let sampled = sampler.choose(parts, || {
                     state = state.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1);
                     state >> 33
                 });
-                assert!(of_part.iter().all(|range| *range < parts) && of_part.is_sorted());
-                chosen += of_part.len();
+                assert!(sampled.iter().all(|range| *range < parts) && sampled.is_sorted());
+                chosen += sampled.len();
             }
             assert!((9_500..10_500).contains(&chosen), "{chosen}");
         }

@@ -65,8 +65,7 @@ impl Signer {
 
     /// Derives a deterministic secret for `purpose` from the private key.
     pub fn secret(&self, purpose: &str) -> [u8; 32] {
-        // A signature of ed25519 depends on nothing but the key and the message; this one never leaves the
-        // process.
+        // Ed25519 signatures are deterministic. This signature never leaves the process.
         let signature = self.0.sign(&message("velo/secret/1", purpose.as_bytes()));
         blake3::derive_key("velo 2026-12 secret of a node", signature.as_ref())
     }
@@ -87,9 +86,9 @@ pub fn open_all<T: Statement>(
 ) -> Vec<Result<(NodeId, T), SignatureError>> {
     let mut opened = Vec::with_capacity(statements.len());
     for chunk in statements.chunks(batch.max(1)) {
-        let good = chunk.len() > 1 && verify_batch(chunk, T::DOMAIN);
+        let batch_valid = chunk.len() > 1 && verify_batch(chunk, T::DOMAIN);
         opened.extend(chunk.iter().map(|signed| {
-            let statement = if good { signed.read() } else { signed.open() };
+            let statement = if batch_valid { signed.read() } else { signed.open() };
             statement.map(|statement| (signed.signer, statement))
         }));
     }
@@ -121,7 +120,7 @@ fn verify_batch(statements: &[Signed], domain: &str) -> bool {
     let mut signatures = Vec::with_capacity(statements.len());
     let mut last = None;
     for signed in statements {
-        // Unpacking a key costs as much as a part of the check, and neighbours often have the same signer.
+        // Decompressing a key is expensive, and consecutive statements often have the same signer.
         let key = match last {
             Some((signer, key)) if signer == signed.signer => Ok(key),
             _ => ed25519_dalek::VerifyingKey::from_bytes(signed.signer.as_bytes()),

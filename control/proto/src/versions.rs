@@ -95,7 +95,8 @@ impl Link {
         matches!(self.name, Name::Own | Name::Other)
     }
 
-    /// This link under a free permanent name, unless it has one among the `published` links to its target.
+    /// Returns this link with an unused permanent name, or `None` if its delta already has one. `published`
+    /// are the existing links to its target.
     pub fn to_publish(self, published: &[Self]) -> Option<Self> {
         if published.iter().any(|link| link.is_permanent() && link.delta == self.delta) {
             return None;
@@ -217,19 +218,21 @@ pub fn cheapest(target: BlobId, links: &[Link], cost: impl Fn(&BlobId) -> Option
         }
     }
     for _ in 0..MAX_STEPS {
-        let mut better = false;
+        let mut improved = false;
         for link in links {
-            let (Some(&(bytes, steps, _)), Some(more)) = (best.get(&link.base), cost(&link.delta)) else {
+            let (Some(&(bytes, steps, _)), Some(delta_bytes)) = (best.get(&link.base), cost(&link.delta))
+            else {
                 continue;
             };
-            let (bytes, steps) = (bytes.saturating_add(more), steps + 1);
-            let worse = |&(known, known_steps, _): &(u64, usize, _)| (bytes, steps) < (known, known_steps);
-            if steps <= MAX_STEPS && best.get(&link.target).is_none_or(worse) {
+            let (bytes, steps) = (bytes.saturating_add(delta_bytes), steps + 1);
+            let is_costlier =
+                |&(best_bytes, best_steps, _): &(u64, usize, _)| (bytes, steps) < (best_bytes, best_steps);
+            if steps <= MAX_STEPS && best.get(&link.target).is_none_or(is_costlier) {
                 best.insert(link.target, (bytes, steps, Some(*link)));
-                better = true;
+                improved = true;
             }
         }
-        if !better {
+        if !improved {
             break;
         }
     }
@@ -265,7 +268,8 @@ mod tests {
     fn two_encodings_of_a_change_get_different_names() {
         let first = link(1, 2);
         assert_eq!((first.to_publish(&[]), first.to_publish(&[first])), (Some(first), None));
-        let second = Link { delta: id(9), ..first }.to_publish(&[first]).expect("it has no name");
+        let second =
+            Link { delta: id(9), ..first }.to_publish(&[first]).expect("the second delta is unpublished");
         assert_ne!(second.name(), first.name());
         assert!(second.name().parse::<crate::refs::RefName>().is_ok());
         assert_eq!(Link::parse(&second.name(), &[(id(9), 1)]), Some(second));
@@ -278,13 +282,13 @@ mod tests {
         assert_eq!(Link::parse("deltas/my/own", &[(link.delta, 1)]), None);
         let beside = Link { name: Name::Beside, ..link };
         assert_eq!(Link::parse(&beside.name(), &[(link.delta, 1)]), Some(beside));
-        assert_eq!(dependents(&[beside], id(1)).count(), 0, "its target is whole");
+        assert_eq!(dependents(&[beside], id(1)).count(), 0, "a complete target has no dependency");
         assert_eq!(dependents(&[link], id(1)).collect::<Vec<_>>(), [id(2)]);
         assert_eq!(dependents(&[link], id(2)).count(), 0);
     }
 
     #[test]
-    fn a_name_of_a_ring_means_a_delta_when_all_of_it_is_written() {
+    fn ring_name_parses_only_when_fully_written() {
         let link = Link { name: Name::Ring { ring: 0xfeed, slot: 31 }, ..link(1, 2) };
         let old = [(id(7), 3), (id(8), 2), (id(9), 1)];
         // Version 4 deleted the name's previous value.
@@ -305,18 +309,30 @@ mod tests {
             let deltas = deltas.iter().map(|(base, target, bytes)| (link(*base, *target).delta, *bytes));
             complete.chain(deltas).collect::<HashMap<BlobId, u64>>()
         };
-        let way = |costs: &HashMap<BlobId, u64>| {
-            let way = cheapest(id(3), &links, |blob| costs.get(blob).copied())?;
-            Some((way.start, way.links.len()))
+        let best_chain = |costs: &HashMap<BlobId, u64>| {
+            let best_chain = cheapest(id(3), &links, |blob| costs.get(blob).copied())?;
+            Some((best_chain.start, best_chain.links.len()))
         };
         let chain = [(0, 1, 5), (1, 2, 5), (2, 3, 5)];
-        assert_eq!(way(&costs(&[(0, 0), (3, 1000)], &chain)), Some((id(0), 3)), "deltas beat the image");
-        assert_eq!(way(&costs(&[(0, 0), (3, 14)], &chain)), Some((id(3), 0)), "a small image beats them");
-        assert_eq!(way(&costs(&[(0, 0), (2, 0)], &chain)), Some((id(2), 1)), "the nearest version");
-        assert_eq!(way(&costs(&[(0, 900)], &chain)), Some((id(0), 3)), "the base comes first");
+        assert_eq!(
+            best_chain(&costs(&[(0, 0), (3, 1000)], &chain)),
+            Some((id(0), 3)),
+            "deltas beat the image"
+        );
+        assert_eq!(
+            best_chain(&costs(&[(0, 0), (3, 14)], &chain)),
+            Some((id(3), 0)),
+            "a small image beats them"
+        );
+        assert_eq!(best_chain(&costs(&[(0, 0), (2, 0)], &chain)), Some((id(2), 1)), "the nearest version");
+        assert_eq!(best_chain(&costs(&[(0, 900)], &chain)), Some((id(0), 3)), "the base comes first");
         let with_short = [chain[0], chain[1], chain[2], (0, 3, 15)];
-        assert_eq!(way(&costs(&[(0, 0)], &with_short)), Some((id(0), 1)), "fewer deltas for the same bytes");
-        assert_eq!(way(&costs(&[(0, 0)], &chain[1..])), None, "a delta that nobody has");
-        assert_eq!(way(&costs(&[], &chain)), None, "no version that anybody has");
+        assert_eq!(
+            best_chain(&costs(&[(0, 0)], &with_short)),
+            Some((id(0), 1)),
+            "fewer deltas for the same bytes"
+        );
+        assert_eq!(best_chain(&costs(&[(0, 0)], &chain[1..])), None, "unavailable delta");
+        assert_eq!(best_chain(&costs(&[], &chain)), None, "no complete version is available");
     }
 }

@@ -13,9 +13,9 @@ struct VelodJson {
 }
 
 /// Returns velod's listening addresses from `run/velod.json`.
-pub(crate) fn listen_addresses(ready: &Path, own: NodeId) -> Option<Vec<SocketAddr>> {
+pub(crate) fn listen_addresses(ready: &Path, local_node: NodeId) -> Option<Vec<SocketAddr>> {
     let ready: VelodJson = serde_json::from_slice(&std::fs::read(ready).ok()?).ok()?;
-    (ready.node == own.to_hex()).then_some(ready.listen)
+    (ready.node == local_node.to_hex()).then_some(ready.listen)
 }
 
 /// Converts listening addresses to advertised ones.
@@ -33,8 +33,9 @@ impl AddressResolver {
         let peer = peer.copied().unwrap_or_else(|| SocketAddr::from(([192, 0, 2, 1], 9)));
         let routes = || std::fs::read_to_string("/proc/net/route").unwrap_or_default();
         // An isolated network has no default route.
-        let found = own_address(peer).or_else(|| own_address((local_network_address(&routes())?, 9).into()));
-        Self { configured: configured.to_vec(), outward: found.unwrap_or(Ipv4Addr::LOCALHOST.into()) }
+        let source_ip =
+            own_address(peer).or_else(|| own_address((local_network_address(&routes())?, 9).into()));
+        Self { configured: configured.to_vec(), outward: source_ip.unwrap_or(Ipv4Addr::LOCALHOST.into()) }
     }
 
     /// Returns the address at which peers reach a listener.
@@ -44,17 +45,17 @@ impl AddressResolver {
     }
 
     /// Returns the configured addresses, or else those of the listeners.
-    pub(crate) fn advertised(&self, listens: &[SocketAddr]) -> Vec<SocketAddr> {
+    pub(crate) fn advertised(&self, listeners: &[SocketAddr]) -> Vec<SocketAddr> {
         if !self.configured.is_empty() {
             return self.configured.clone();
         }
-        let mut addresses: Vec<SocketAddr> = listens.iter().map(|listen| self.resolve(*listen)).collect();
+        let mut addresses: Vec<SocketAddr> = listeners.iter().map(|listen| self.resolve(*listen)).collect();
         addresses.dedup();
         addresses
     }
 }
 
-/// The address that the kernel would send to `peer` from.
+/// Returns the source address that the kernel selects for `peer`.
 fn own_address(peer: SocketAddr) -> Option<IpAddr> {
     let any: SocketAddr = if peer.is_ipv4() { ([0; 4], 0).into() } else { ([0u16; 8], 0).into() };
     let socket = UdpSocket::bind(any).ok()?;
@@ -62,7 +63,7 @@ fn own_address(peer: SocketAddr) -> Option<IpAddr> {
     socket.local_addr().ok().map(|address| address.ip())
 }
 
-/// An address in the first network that this host is in, from the text of `/proc/net/route`.
+/// Returns an address in the first directly connected network, from the text of `/proc/net/route`.
 fn local_network_address(routes: &str) -> Option<Ipv4Addr> {
     let networks = routes.lines().skip(1).filter_map(|line| {
         let number = |field: &str| u32::from_str_radix(field, 16).ok().map(u32::from_be);
@@ -80,11 +81,11 @@ mod tests {
     #[test]
     fn configured_addresses_take_precedence() {
         let address = |text: &str| text.parse::<SocketAddr>().expect("an address");
-        let found = AddressResolver::new(&[], Some(&address("127.0.0.1:9")));
-        let listens = [address("0.0.0.0:7440"), address("127.0.0.1:7440"), address("[::1]:7440")];
-        assert_eq!(found.advertised(&listens), [address("127.0.0.1:7440"), address("[::1]:7440")]);
+        let resolver = AddressResolver::new(&[], Some(&address("127.0.0.1:9")));
+        let listeners = [address("0.0.0.0:7440"), address("127.0.0.1:7440"), address("[::1]:7440")];
+        assert_eq!(resolver.advertised(&listeners), [address("127.0.0.1:7440"), address("[::1]:7440")]);
         let configured = AddressResolver::new(&[address("10.1.2.3:1")], None);
-        assert_eq!(configured.advertised(&listens), [address("10.1.2.3:1")]);
+        assert_eq!(configured.advertised(&listeners), [address("10.1.2.3:1")]);
         assert_eq!(configured.resolve(address("10.9.9.9:5")), address("10.9.9.9:5"));
     }
 
@@ -97,16 +98,22 @@ mod tests {
     }
 
     #[test]
-    fn only_this_nodes_velod_counts() {
+    fn ignores_the_ready_file_of_another_node() {
         let dir = tempfile::tempdir().expect("a directory");
         let path = dir.path().join("velod.json");
-        let own = NodeId::from_bytes([7; 32]);
-        assert_eq!(listen_addresses(&path, own), None);
-        std::fs::write(&path, format!("{{\"pid\":1,\"node\":\"{own}\",\"listen\":[\"127.0.0.1:5\"]}}"))
-            .expect("written");
-        assert_eq!(listen_addresses(&path, own), Some(vec!["127.0.0.1:5".parse().expect("an address")]));
+        let local_node = NodeId::from_bytes([7; 32]);
+        assert_eq!(listen_addresses(&path, local_node), None);
+        std::fs::write(
+            &path,
+            format!("{{\"pid\":1,\"node\":\"{local_node}\",\"listen\":[\"127.0.0.1:5\"]}}"),
+        )
+        .expect("written");
+        assert_eq!(
+            listen_addresses(&path, local_node),
+            Some(vec!["127.0.0.1:5".parse().expect("an address")])
+        );
         assert_eq!(listen_addresses(&path, NodeId::from_bytes([8; 32])), None);
         std::fs::write(&path, "{").expect("written");
-        assert_eq!(listen_addresses(&path, own), None);
+        assert_eq!(listen_addresses(&path, local_node), None);
     }
 }

@@ -31,8 +31,7 @@ const EXPIRED_RETRY_DELAY: Duration = Duration::from_secs(10);
 const LAST_RESORT_MS: u64 = 5 * 24 * 3600 * 1000;
 /// Timeout for renewing an expired certificate.
 const RENEWAL_TIMEOUT: Duration = Duration::from_secs(30);
-/// In place of [`JOIN_VERSION`] in a request whose body is a [`Renewal`]. Releases that do not know it refuse
-/// it by its number.
+/// Protocol version that marks a join request as a [`Renewal`]. Older releases reject it.
 const RENEWAL_VERSION: u32 = 2;
 
 /// The request to renew an expired certificate.
@@ -93,7 +92,7 @@ impl Admission {
         self.authority().ok_or_else(not_local)
     }
 
-    /// Makes a token.
+    /// Creates a join token.
     ///
     /// # Errors
     /// [`AuthorityError`].
@@ -220,7 +219,7 @@ impl Admission {
                     let new = self.cluster.identity.load_full();
                     if new.renew_at_ms() <= now_ms() || !new.is_valid(now_ms()) {
                         tracing::warn!(
-                            "the new certificate must already be renewed: the clock of a node is wrong"
+                            "the new certificate is already due for renewal: the clock of a node is wrong"
                         );
                         tokio::time::sleep(CHECK_INTERVAL).await;
                     }
@@ -228,9 +227,9 @@ impl Admission {
                 Err(error) => {
                     let left_s = identity.expires_ms.saturating_sub(now_ms()) / 1000;
                     tracing::warn!(error, left_s, "the certificate was not renewed; retrying soon");
-                    // Without a certificate the node is of no use.
-                    let pause = if identity.is_valid(now_ms()) { RETRY_DELAY } else { EXPIRED_RETRY_DELAY };
-                    tokio::time::sleep(pause).await;
+                    // Retry sooner without a valid certificate, because the node cannot open sessions.
+                    let delay = if identity.is_valid(now_ms()) { RETRY_DELAY } else { EXPIRED_RETRY_DELAY };
+                    tokio::time::sleep(delay).await;
                 }
             }
         }
@@ -239,14 +238,13 @@ impl Admission {
     /// Gets a new certificate for the same key, from the authority here or on another node.
     pub(crate) async fn renew(&self) -> Result<(), String> {
         let key = authority::read(&self.cluster.files.node_key()).map_err(|error| error.to_string())?;
-        let request =
-            authority::request(&String::from_utf8_lossy(&key)).map_err(|error| error.to_string())?;
+        let csr = authority::request(&String::from_utf8_lossy(&key)).map_err(|error| error.to_string())?;
         let certificate = match self.authority().as_deref() {
             Some((authority, _)) => {
-                let issued = authority.issue(&request, CERTIFICATE_LIFETIME);
+                let issued = authority.issue(&csr, CERTIFICATE_LIFETIME);
                 issued.map_err(|error| error.to_string())?.1.to_vec()
             }
-            None => self.request_certificate(request).await?,
+            None => self.request_certificate(csr).await?,
         };
         let path = self.cluster.files.node_certificate();
         authority::replace(&path, authority::pem(&certificate).as_bytes(), 0o644)
@@ -257,42 +255,43 @@ impl Admission {
     }
 
     /// Asks one holder of the authority after the other, until one issues a certificate that is valid now.
-    async fn request_certificate(&self, request: Vec<u8>) -> Result<Vec<u8>, String> {
+    async fn request_certificate(&self, csr: Vec<u8>) -> Result<Vec<u8>, String> {
         let nodes: Vec<NodeId> = {
             let roster = self.cluster.roster();
             roster.authority_holders().map(|entry| entry.member.node()).collect()
         };
-        let mut last = "no known member holds the cluster's authority".to_owned();
+        let mut last_error = "no known member holds the cluster's authority".to_owned();
         let mut not_yet_valid = None;
         for node in nodes {
-            let checked = self.request_from_holder(node, &request).await.and_then(|certificate| {
-                let begins_ms = self.check_certificate(&certificate).map_err(|error| error.to_string())?;
-                Ok((certificate, begins_ms))
+            let checked = self.request_from_holder(node, &csr).await.and_then(|certificate| {
+                let not_before_ms =
+                    self.check_certificate(&certificate).map_err(|error| error.to_string())?;
+                Ok((certificate, not_before_ms))
             });
             match checked {
-                Ok((certificate, begins_ms)) if begins_ms <= now_ms() => return Ok(certificate),
+                Ok((certificate, not_before_ms)) if not_before_ms <= now_ms() => return Ok(certificate),
                 Ok((certificate, _)) => {
                     not_yet_valid = Some(certificate);
-                    last =
-                        "the new certificate begins in the future: run `velo doctor` to find the wrong clock"
+                    last_error =
+                        "the new certificate is not yet valid: run `velo doctor` to find the wrong clock"
                             .to_owned();
                 }
-                Err(error) => last = error,
+                Err(error) => last_error = error,
             }
         }
         // If this node's own clock is wrong, such a certificate is valid. So accept it before the current one
         // expires.
-        let ends_soon = self.cluster.identity.load().expires_ms <= now_ms() + LAST_RESORT_MS;
-        not_yet_valid.filter(|_| ends_soon).ok_or(last)
+        let expires_soon = self.cluster.identity.load().expires_ms <= now_ms() + LAST_RESORT_MS;
+        not_yet_valid.filter(|_| expires_soon).ok_or(last_error)
     }
 
-    async fn request_from_holder(&self, node: NodeId, request: &[u8]) -> Result<Vec<u8>, String> {
-        let peer_request = PeerRequest::Renew { request: request.to_vec() };
+    async fn request_from_holder(&self, node: NodeId, csr: &[u8]) -> Result<Vec<u8>, String> {
+        let peer_request = PeerRequest::Renew { request: csr.to_vec() };
         match self.cluster.peers.request(node, &peer_request, CALL_TIMEOUT).await {
             Ok(PeerResponse::Certificate(certificate)) => Ok(certificate),
-            Ok(_) => Err(format!("node {} sent an unexpected answer", node.short())),
+            Ok(_) => Err(format!("node {} sent an unexpected response", node.short())),
             Err(_) if !self.cluster.identity.load().is_valid(now_ms()) => {
-                self.request_unauthenticated(node, request.to_vec()).await
+                self.request_unauthenticated(node, csr.to_vec()).await
             }
             Err(error) => Err(error.to_string()),
         }
@@ -324,10 +323,10 @@ impl Admission {
         if !authority::signed_by(der, &identity.authority_certificate) {
             return Err(refused("the cluster's authority has not signed it"));
         }
-        let (begins_ms, expires_ms) = validity_ms(&self.cluster.files.node_certificate(), der)?;
+        let (not_before_ms, expires_ms) = validity_ms(&self.cluster.files.node_certificate(), der)?;
         if expires_ms <= now_ms() {
             return Err(refused("it has expired"));
         }
-        Ok(begins_ms)
+        Ok(not_before_ms)
     }
 }

@@ -95,18 +95,18 @@ impl DuplicateMonitor {
     }
 
     /// Handles a probe from a duplicate.
-    pub(super) async fn handle_probe(&self, found: Duplicate) {
-        if found.older {
+    pub(super) async fn handle_probe(&self, duplicate: Duplicate) {
+        if duplicate.older {
             // A probe may be replayed, so confirm it with a fresh nonce.
-            self.yield_if_older(found.gossip).await;
+            self.yield_if_older(duplicate.gossip).await;
         } else {
-            self.note_duplicate(found.gossip);
+            self.note_duplicate(duplicate.gossip);
         }
     }
 
     fn note_duplicate(&self, gossip: SocketAddr) {
-        let before = self.younger.lock().replace((gossip, Instant::now()));
-        if before.is_none_or(|(known, at)| known != gossip || at.elapsed() > REPORT_DURATION) {
+        let previous = self.younger.lock().replace((gossip, Instant::now()));
+        if previous.is_none_or(|(address, at)| address != gossip || at.elapsed() > REPORT_DURATION) {
             tracing::warn!(
                 %gossip,
                 "another node was started with the identity of this one, from a copy of its data directory; that one has to stop"
@@ -132,11 +132,11 @@ impl DuplicateMonitor {
     /// Probes an address. If an older duplicate runs there, yields to it and returns true.
     async fn yield_if_older(&self, gossip: SocketAddr) -> bool {
         let prober = self.prober.get().filter(|prober| !prober.is_here(gossip));
-        let found = match prober {
+        let duplicate = match prober {
             Some(prober) => prober.probe(gossip).await,
             None => None,
         };
-        match found {
+        match duplicate {
             Some(Duplicate { older: true, .. }) => {
                 let address = gossip.to_string().into_bytes();
                 let _ = self.velod.metadata_put(CLUSTER, YIELDED_TO, Some(address)).await;
@@ -155,7 +155,7 @@ impl DuplicateMonitor {
     pub(super) async fn displaced(&self) -> DuplicateIdentity {
         let mut older = self.older.subscribe();
         let address = match older.wait_for(Option::is_some).await {
-            Ok(found) => *found,
+            Ok(duplicate) => *duplicate,
             Err(_) => None,
         };
         let Some(address) = address else { return std::future::pending().await };

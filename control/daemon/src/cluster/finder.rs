@@ -30,7 +30,7 @@ const TIE_MS: u64 = 2000;
 /// Minimum interval between two verified probes, which limits the cost of forged ones.
 const MIN_PROBE_INTERVAL: Duration = Duration::from_millis(20);
 
-/// "Does anybody run here with my identity?"
+/// Checks whether the recipient has the same identity as the sender.
 #[derive(Debug, Serialize, Deserialize)]
 struct Probe {
     cluster: [u8; 32],
@@ -45,7 +45,7 @@ impl Statement for Probe {
     const DOMAIN: &'static str = "velo/duplicate-question/1";
 }
 
-/// "I do."
+/// Confirms that the recipient of a [`Probe`] has the same identity.
 #[derive(Debug, Serialize, Deserialize)]
 struct ProbeResponse {
     nonce: [u8; 16],
@@ -109,10 +109,10 @@ impl DuplicateProber {
 
     /// Decides which process is older. Returns `None` if a probe has looped back to this process.
     fn compare(&self, other: Process, gossip: SocketAddr) -> Option<Duplicate> {
-        let own = self.process();
+        let local = self.process();
         // Both sides must agree, although each sees the other's uptime with a delay.
-        let together = other.up_ms.abs_diff(own.up_ms) < TIE_MS;
-        let older = if together { other.instance > own.instance } else { other.up_ms > own.up_ms };
+        let is_tie = other.up_ms.abs_diff(local.up_ms) < TIE_MS;
+        let older = if is_tie { other.instance > local.instance } else { other.up_ms > local.up_ms };
         (other.instance != self.instance).then_some(Duplicate { gossip, older })
     }
 
@@ -198,11 +198,11 @@ mod tests {
         let address = socket.local_addr().expect("its address");
         let process =
             Arc::new(DuplicateProber::new(Arc::clone(identity), address, started).expect("randomness"));
-        let answering = Arc::clone(&process);
+        let responder = Arc::clone(&process);
         tokio::spawn(async move {
             let mut buffer = [0; 2048];
             while let Ok((len, from)) = socket.recv_from(&mut buffer).await {
-                if let Some((response, _)) = answering.respond(&buffer[..len]) {
+                if let Some((response, _)) = responder.respond(&buffer[..len]) {
                     socket.send_to(&response, from).await.expect("sent");
                 }
             }
@@ -216,7 +216,10 @@ mod tests {
         let start = Instant::now() - Duration::from_secs(60);
         let original = process(&identity, start).await;
         let copy = process(&identity, Instant::now()).await;
-        assert!(original.respond(&original.encode_probe([1; 16])).is_none(), "it is no duplicate of itself");
+        assert!(
+            original.respond(&original.encode_probe([1; 16])).is_none(),
+            "a looped-back probe is ignored"
+        );
         assert_eq!(
             copy.probe(original.gossip).await,
             Some(Duplicate { gossip: original.gossip, older: true })
@@ -225,17 +228,18 @@ mod tests {
         assert!(original.is_here(original.gossip) && !copy.is_here(original.gossip));
         let twin = process(&identity, copy.started).await;
         let (one, other) = (twin.probe(copy.gossip).await, copy.probe(twin.gossip).await);
-        assert_ne!(one.expect("found").older, other.expect("found").older, "one of them gives way");
+        assert_ne!(one.expect("found").older, other.expect("found").older, "exactly one process yields");
     }
 
     #[tokio::test]
     async fn other_nodes_and_closed_ports_are_not_duplicates() {
-        let (own, other) = (identity(), identity());
-        let copy = process(&own, Instant::now()).await;
+        let (local, other) = (identity(), identity());
+        let copy = process(&local, Instant::now()).await;
         let outsider = process(&other, Instant::now()).await;
         assert!(outsider.respond(&copy.encode_probe([1; 16])).is_none(), "another node listens there now");
-        let nobody = StdSocket::bind("127.0.0.1:0").and_then(|socket| socket.local_addr()).expect("a port");
-        assert_eq!(copy.probe(nobody).await, None);
+        let closed_port =
+            StdSocket::bind("127.0.0.1:0").and_then(|socket| socket.local_addr()).expect("a port");
+        assert_eq!(copy.probe(closed_port).await, None);
         assert!(copy.respond(b"VELODUP1").is_none() && !DuplicateProber::is_probe(b"VG\x01\x00"));
     }
 }

@@ -100,9 +100,9 @@ impl Gossip {
 
     /// Announces that this node leaves, and ends the task.
     pub async fn leave(&self) {
-        let (done, left) = oneshot::channel();
+        let (done, finished) = oneshot::channel();
         if self.commands.send(Command::Leave(done)).await.is_ok() {
-            let _ = left.await;
+            let _ = finished.await;
         }
     }
 }
@@ -127,8 +127,8 @@ impl Task {
                         self.handle_probe(from, &buffer[..len]).await;
                     }
                     Ok((len, _)) => self.machine.handle_datagram(Instant::now(), now_ms(), &buffer[..len]),
-                    // An ICMP error of an earlier send; the next probe finds out.
-                    Err(error) => tracing::debug!(%error, "gossip socket"),
+                    // An ICMP error from an earlier send. Failure detection handles the unreachable peer.
+                    Err(error) => tracing::debug!(%error, "cannot receive on the gossip socket"),
                 },
                 command = inbox.recv() => match command {
                     Some(Command::Leave(done)) => {
@@ -150,7 +150,7 @@ impl Task {
         let response = self.duplicates.as_ref().and_then(|duplicates| duplicates.respond(request));
         let Some((response, requester)) = response else { return };
         if let Err(error) = self.socket.send_to(&response, from).await {
-            tracing::debug!(%error, %from, "gossip: answering a duplicate");
+            tracing::debug!(%error, %from, "cannot respond to a duplicate probe");
         }
         let _ = self.events.try_send(GossipEvent::Duplicate(requester));
     }
@@ -173,7 +173,7 @@ impl Task {
     async fn flush(&mut self) {
         while let Some((to, sealed)) = self.machine.poll_transmit() {
             if let Err(error) = self.socket.send_to(&sealed, to).await {
-                tracing::debug!(%error, %to, "gossip: sending");
+                tracing::debug!(%error, %to, "cannot send a gossip datagram");
             }
         }
         while let Some(event) = self.machine.poll_event() {
@@ -251,7 +251,9 @@ mod tests {
             }
             panic!("gossip ended");
         };
-        tokio::time::timeout(Duration::from_secs(10), wait).await.expect("heard in time");
+        tokio::time::timeout(Duration::from_secs(10), wait)
+            .await
+            .expect("the event arrives before the timeout");
     }
 
     #[tokio::test]
@@ -267,9 +269,9 @@ mod tests {
         until(&mut a, up).await;
         until(&mut b, up).await;
         c.gossip.spread(&record(&c, 7)).await;
-        let known = |event: &GossipEvent| matches!(event, GossipEvent::Record(m) if m.node() == c_node && m.record.version == 7);
-        until(&mut a, known).await;
-        until(&mut b, known).await;
+        let is_record = |event: &GossipEvent| matches!(event, GossipEvent::Record(m) if m.node() == c_node && m.record.version == 7);
+        until(&mut a, is_record).await;
+        until(&mut b, is_record).await;
         c.gossip.leave().await;
         let down =
             |event: &GossipEvent| matches!(event, GossipEvent::Liveness(n, Liveness::Down) if *n == c_node);
@@ -293,6 +295,6 @@ mod tests {
         let mut buffer = [0; 2000];
         let response =
             tokio::time::timeout(Duration::from_millis(500), outsider.recv_from(&mut buffer)).await;
-        assert!(response.is_err(), "answered");
+        assert!(response.is_err(), "an unauthenticated sender got a response");
     }
 }

@@ -26,11 +26,11 @@ const RECORD_TIMEOUT: Duration = Duration::from_secs(5);
 /// The result of a revocation.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct RevocationOutcome {
-    /// Number of the list.
+    /// Serial number of the new revocation list.
     pub serial: u64,
     /// Members that have confirmed it.
     pub confirmed: Vec<NodeId>,
-    /// Members that have not.
+    /// Members that have not confirmed it.
     pub unconfirmed: Vec<NodeId>,
 }
 
@@ -49,14 +49,17 @@ impl Admission {
         self.sign_revocations(Some(node)).await
     }
 
-    /// Signs and broadcasts a list of all revoked nodes plus `more`, with its gossip key.
-    async fn sign_revocations(&self, more: Option<NodeId>) -> Result<RevocationOutcome, AuthorityError> {
+    /// Signs and broadcasts a list of all revoked nodes plus `newly_revoked`, with its gossip key.
+    async fn sign_revocations(
+        &self,
+        newly_revoked: Option<NodeId>,
+    ) -> Result<RevocationOutcome, AuthorityError> {
         let local = self.own_authority()?;
         let (authority, _) = &*local;
         let failed = |reason: String| AuthorityError::Malformed { what: "the revocation".to_owned(), reason };
         // Hold the lock until the key is installed. Two lists with one serial would never converge.
         let guard = self.cluster.revocation_lock.lock().await;
-        let list = self.cluster.revocations().next(more, now_ms())?;
+        let list = self.cluster.revocations().next(newly_revoked, now_ms())?;
         let epoch = authority::next_epoch(self.cluster.keyring.lock().epoch(), now_ms());
         let revoked_nodes: Vec<NodeId> = list.revoked.iter().map(|revoked| revoked.node).collect();
         let key = authority.gossip_key(epoch, &revoked_nodes, list.serial);
@@ -77,7 +80,7 @@ impl Admission {
 
     /// Merges diverged revocation lists, and rotates the gossip key monthly. Never returns.
     pub(crate) async fn holders_loop(self: Arc<Self>) {
-        let mut seen = (None, Instant::now());
+        let mut epoch_since = (None, Instant::now());
         loop {
             tokio::select! {
                 () = self.cluster.revocations_diverged.notified() => {}
@@ -85,10 +88,10 @@ impl Admission {
             }
             self.merge_revocations().await;
             let epoch = self.cluster.keyring.lock().epoch();
-            if seen.0 != epoch {
-                seen = (epoch, Instant::now());
+            if epoch_since.0 != epoch {
+                epoch_since = (epoch, Instant::now());
             }
-            self.rotate_gossip_key(seen.1.elapsed()).await;
+            self.rotate_gossip_key(epoch_since.1.elapsed()).await;
         }
     }
 
@@ -97,7 +100,7 @@ impl Admission {
         let Some(lists) = self.cluster.revocations().diverged() else { return };
         if self.authority().is_some() {
             match self.sign_revocations(None).await {
-                Ok(done) => tracing::warn!(serial = done.serial, "merged the revocation lists"),
+                Ok(outcome) => tracing::warn!(serial = outcome.serial, "merged the revocation lists"),
                 Err(error) => tracing::warn!(%error, "cannot merge the revocation lists"),
             }
             return;
@@ -119,12 +122,12 @@ impl Admission {
         }
     }
 
-    async fn rotate_gossip_key(&self, used: Duration) {
+    async fn rotate_gossip_key(&self, in_use_for: Duration) {
         let Some(local) = self.authority() else { return };
         let key = {
             let guard = self.cluster.revocation_lock.lock().await;
             let Some(last) = self.cluster.keyring.lock().epoch() else { return };
-            if !authority::is_old(last, used, now_ms()) {
+            if !authority::is_old(last, in_use_for, now_ms()) {
                 return;
             }
             let (revoked_nodes, serial) = {
@@ -165,12 +168,12 @@ impl Admission {
                 self.wait_for_record(node).await;
                 Ok(())
             }
-            Ok(_) => Err(refused("it sent an unexpected answer".to_owned())),
+            Ok(_) => Err(refused("unexpected response".to_owned())),
             Err(error) => Err(refused(error.to_string())),
         }
     }
 
-    /// Waits until the new record of a holder has come, so that this node lists it from now on.
+    /// Waits until the roster lists `node` as a holder of the authority, or until the timeout.
     async fn wait_for_record(&self, node: NodeId) {
         let start = tokio::time::Instant::now();
         while !self.cluster.roster().authority_holders().any(|entry| entry.member.node() == node) {

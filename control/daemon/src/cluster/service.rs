@@ -107,7 +107,7 @@ pub(crate) struct Cluster {
     pub(crate) started: Instant,
     /// The start time, raised if necessary to exceed all earlier starts.
     pub(crate) started_ms: u64,
-    /// Whether this node begins no transfers and is no source for new ones, because it is to be stopped.
+    /// Whether this node is drained for shutdown: it neither starts nor serves new transfers.
     pub(crate) drained: AtomicBool,
     pub(crate) duplicates: DuplicateMonitor,
     /// Cursor for sending member records in rotation.
@@ -129,7 +129,7 @@ pub(crate) struct Cluster {
     addresses: ArcSwap<Vec<SocketAddr>>,
 }
 
-/// The right to change the revocation list and the gossip key.
+/// The guard of the lock that protects the revocation list and the gossip key.
 pub(crate) type RevocationGuard<'a> = tokio::sync::MutexGuard<'a, ()>;
 
 impl Cluster {
@@ -154,7 +154,7 @@ impl Cluster {
         let seal = Seal::new(&identity.signer);
         let is_revoked = |node: &NodeId| revocations.contains(node);
         let StoredState { refs, roster, policies } = metadata::load(&velod, &seal, &id, is_revoked).await?;
-        let last_ms = roster.get(&node).map_or(0, |own| own.member.record.version);
+        let last_ms = roster.get(&node).map_or(0, |local_member| local_member.member.record.version);
         let started_ms = stamp::next(&velod, last_ms).await?;
         let mut keyring = Keyring::default();
         if let Some(value) = velod.metadata_get(CLUSTER, GOSSIP_KEY).await?
@@ -176,7 +176,7 @@ impl Cluster {
         let identity = ArcSwap::from_pointee(identity);
         let expires_ms = Arc::new(AtomicU64::new(identity.load().expires_ms));
         let peers = Peers { node, expires_ms, velod: velod.clone(), metrics };
-        let doubles = DuplicateMonitor::new(velod.clone());
+        let duplicates = DuplicateMonitor::new(velod.clone());
         let cluster = Self {
             node,
             id,
@@ -191,7 +191,7 @@ impl Cluster {
             started: Instant::now(),
             started_ms,
             drained: AtomicBool::new(false),
-            duplicates: doubles,
+            duplicates,
             member_cursor: AtomicUsize::new(0),
             gossip: OnceLock::new(),
             keyring: Arc::new(Mutex::new(keyring)),
@@ -309,12 +309,12 @@ impl Cluster {
         let available_bytes = if drained { 0 } else { velod::store_available_bytes(&status) };
         let members = self.roster().len();
         let member = {
-            let mut own = self.own.lock();
-            let before = own.as_ref().map(|own| &own.record);
-            let known = self.roster().get(&self.node).map_or(0, |entry| entry.member.record.version);
+            let mut local_member = self.own.lock();
+            let previous = local_member.as_ref().map(|local_member| &local_member.record);
+            let last_version = self.roster().get(&self.node).map_or(0, |entry| entry.member.record.version);
             let record = MemberRecord {
                 cluster: self.id,
-                version: now_ms().max(known + 1),
+                version: now_ms().max(last_version + 1),
                 name: self.profile.name.chars().filter(|c| !c.is_control()).take(32).collect(),
                 addresses: self.addresses().into_iter().take(MAX_ADDRESSES).collect(),
                 gossip: self.profile.gossip,
@@ -327,17 +327,17 @@ impl Cluster {
                 available_bytes,
                 left,
             };
-            let same = before.is_some_and(|before| {
-                before.left == left
-                    && !before.needs_refresh(record.version)
-                    && !before.space_differs(&record, &self.node, members)
+            let unchanged = previous.is_some_and(|previous| {
+                previous.left == left
+                    && !previous.needs_refresh(record.version)
+                    && !previous.space_differs(&record, &self.node, members)
             });
-            if same && !force {
+            if unchanged && !force {
                 return;
             }
             let signed = self.identity.load().signer.sign(&record);
             let member = CheckedMember { record, signed };
-            *own = Some(member.clone());
+            *local_member = Some(member.clone());
             member
         };
         self.roster().set_liveness(self.node, velo_proto::membership::Liveness::Alive);
@@ -357,9 +357,9 @@ impl Cluster {
 
     /// Publishes new addresses if velod has restarted on another port.
     pub(crate) async fn refresh_addresses(&self) {
-        let Some(reach) = &self.profile.address_resolver else { return };
-        let Some(listens) = address::listen_addresses(&self.files.velod_ready(), self.node) else { return };
-        let addresses = reach.advertised(&listens);
+        let Some(resolver) = &self.profile.address_resolver else { return };
+        let Some(listeners) = address::listen_addresses(&self.files.velod_ready(), self.node) else { return };
+        let addresses = resolver.advertised(&listeners);
         if addresses != self.addresses() {
             self.addresses.store(Arc::new(addresses));
             self.publish(false, true).await;
@@ -368,7 +368,7 @@ impl Cluster {
 
     /// This node's record.
     pub(crate) fn own_record(&self) -> Option<Signed> {
-        self.own.lock().as_ref().map(|own| own.signed.clone())
+        self.own.lock().as_ref().map(|local_member| local_member.signed.clone())
     }
 
     pub(crate) async fn store_member(&self, member: &CheckedMember) {
@@ -436,7 +436,7 @@ impl Cluster {
                 self.apply_member(&member).await;
             }
             GossipEvent::Liveness(node, liveness) => {
-                let known = {
+                let has_record = {
                     let mut roster = self.roster();
                     roster.set_liveness(node, liveness);
                     roster.get(&node).is_some()
@@ -448,7 +448,7 @@ impl Cluster {
                     Liveness::Unknown => "not heard",
                 };
                 tracing::info!(node = %node.short(), name, "a member is {state}");
-                if liveness == Liveness::Alive && !known {
+                if liveness == Liveness::Alive && !has_record {
                     self.sync_wanted.notify_one();
                 }
             }
@@ -458,9 +458,9 @@ impl Cluster {
                     let _ = holdings.try_send((node, announcement));
                 }
             }
-            GossipEvent::Duplicate(found) => {
+            GossipEvent::Duplicate(duplicate) => {
                 let this = Arc::clone(self);
-                tokio::spawn(async move { this.duplicates.handle_probe(found).await });
+                tokio::spawn(async move { this.duplicates.handle_probe(duplicate).await });
             }
             GossipEvent::UnknownEpoch => self.sync_wanted.notify_one(),
             GossipEvent::RevokedSerial(serial) => {
@@ -494,9 +494,9 @@ impl Cluster {
     pub(crate) async fn displaced(&self) -> DuplicateIdentity {
         let error = self.duplicates.displaced().await;
         let members = self.members().into_iter().map(|member| member.node);
-        let everybody = members.filter(|node| *node != self.node).collect();
-        if let Err(error) = self.velod.revoked(everybody).await {
-            tracing::debug!(%error, "velod keeps its sessions");
+        let peers = members.filter(|node| *node != self.node).collect();
+        if let Err(error) = self.velod.revoked(peers).await {
+            tracing::debug!(%error, "cannot close the sessions of velod");
         }
         error
     }

@@ -1,5 +1,5 @@
-//! A number for each start of this node that always increases, even if the clock was set back. Other members
-//! ignore records with a lower number.
+//! A persistent start timestamp that always increases, even if the clock was set back. Other members ignore
+//! records with a lower one.
 
 use std::time::Duration;
 
@@ -15,7 +15,7 @@ const STAMP: &[u8] = b"stamp";
 /// Interval at which the timestamp is saved.
 pub(crate) const SAVE_INTERVAL: Duration = Duration::from_secs(600);
 
-/// Returns and stores the number of this start. It also exceeds `known_ms`.
+/// Returns and stores the timestamp of this start, which also exceeds `known_ms`.
 pub(crate) async fn next(velod: &Velod, known_ms: u64) -> Result<u64, VelodError> {
     let stored = velod.metadata_get(CLUSTER, STAMP).await?;
     let stored = stored.and_then(|value| Some(u64::from_le_bytes(value.try_into().ok()?)));
@@ -30,13 +30,14 @@ pub(crate) async fn save(velod: &Velod, stamp_ms: u64) -> Result<(), VelodError>
 }
 
 /// Returns the current time if it exceeds the stored one. Otherwise skips the timestamps that may have been
-/// used since the last save, without letting repeated starts add up to more skew than peers tolerate.
-fn after(kept_ms: u64, now_ms: u64) -> u64 {
-    if now_ms > kept_ms {
+/// used since the last save. The skip is capped, so that repeated restarts stay within the tolerated clock
+/// skew.
+fn after(stored_ms: u64, now_ms: u64) -> u64 {
+    if now_ms > stored_ms {
         return now_ms;
     }
-    let beyond = kept_ms.saturating_add(SAVE_INTERVAL.as_millis() as u64);
-    beyond.min(now_ms.saturating_add(CLOCK_SKEW_MS / 2)).max(kept_ms.saturating_add(1))
+    let after_unsaved = stored_ms.saturating_add(SAVE_INTERVAL.as_millis() as u64);
+    after_unsaved.min(now_ms.saturating_add(CLOCK_SKEW_MS / 2)).max(stored_ms.saturating_add(1))
 }
 
 #[cfg(test)]

@@ -58,18 +58,19 @@ impl Cluster {
 
     /// Publishes a higher version if a peer has a newer or conflicting record of this node.
     async fn correct_own_record(&self, member: &CheckedMember) -> bool {
-        let behind = self.own.lock().as_ref().is_some_and(|own| {
-            own.record.version < member.record.version
-                || own.record.version == member.record.version && own.record != member.record
+        let is_outdated = self.own.lock().as_ref().is_some_and(|local_member| {
+            local_member.record.version < member.record.version
+                || local_member.record.version == member.record.version
+                    && local_member.record != member.record
         });
-        if behind {
+        if is_outdated {
             if member.record.started_ms != self.started_ms {
                 self.duplicates.suspect(&member.record);
             }
             self.roster().merge(member);
             self.publish(false, true).await;
         }
-        behind
+        is_outdated
     }
 
     /// Stores new records of other members.
@@ -198,7 +199,7 @@ impl Cluster {
         }
         // If velod is down, it gets the list when it reconnects.
         if let Err(error) = self.velod.revoked(nodes).await {
-            tracing::warn!(%error, "velod does not know of the revocation yet");
+            tracing::warn!(%error, "cannot send the revocation list to velod; retrying when it reconnects");
         }
         self.members_changed.notify_one();
         if outcome == MergeOutcome::Diverged {

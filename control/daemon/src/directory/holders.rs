@@ -26,7 +26,7 @@ pub(crate) trait Holders: Send + Sync {
     fn lookup_local(&self, requester: NodeId, keys: &[Key], pulling: bool, max: usize) -> HolderLists;
 
     /// Looks up a 32-bit id prefix in the local index.
-    fn find_prefix(&self, first: u32) -> Vec<NodeId>;
+    fn find_prefix(&self, prefix: u32) -> Vec<NodeId>;
 
     /// The index holders of a key.
     fn indexers(&self, key: Key) -> Vec<NodeId>;
@@ -49,8 +49,8 @@ impl Holders for Arc<DirectoryService> {
         DirectoryService::lookup_local(self, requester, keys, pulling, max)
     }
 
-    fn find_prefix(&self, first: u32) -> Vec<NodeId> {
-        self.index().find_prefix(Instant::now(), first)
+    fn find_prefix(&self, prefix: u32) -> Vec<NodeId> {
+        self.index().find_prefix(Instant::now(), prefix)
     }
 
     fn indexers(&self, key: Key) -> Vec<NodeId> {

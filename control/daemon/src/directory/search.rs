@@ -78,17 +78,17 @@ impl DirectoryService {
     /// Returns the members that any index holder lists for each key, or all members if none is listed.
     pub(crate) async fn lookup_all(self: &Arc<Self>, keys: &[Key]) -> HashMap<Key, Vec<NodeId>> {
         let mut listed: HashMap<Key, BTreeSet<NodeId>> = HashMap::new();
-        let mut note = |keys: &[Key], found: &HolderLists| {
-            let known =
-                found.iter(keys, MAX_LISTED_HOLDERS).filter(|(_, node)| self.cluster.was_member(node));
-            known.for_each(|(key, node)| _ = listed.entry(key).or_default().insert(node));
+        let mut add_holders = |keys: &[Key], lists: &HolderLists| {
+            let members =
+                lists.iter(keys, MAX_LISTED_HOLDERS).filter(|(_, node)| self.cluster.was_member(node));
+            members.for_each(|(key, node)| _ = listed.entry(key).or_default().insert(node));
         };
-        note(keys, &self.lookup_local(self.node, keys, false, MAX_LISTED_HOLDERS));
+        add_holders(keys, &self.lookup_local(self.node, keys, false, MAX_LISTED_HOLDERS));
         let mut lookup = self.lookup(keys);
         let requests = lookup.next(|_| true, true).into_iter();
         let requests: Vec<(NodeId, Vec<Key>)> = requests
             .flat_map(|(node, keys)| {
-                keys.chunks(MAX_IDS).map(|some| (node, some.to_vec())).collect::<Vec<_>>()
+                keys.chunks(MAX_IDS).map(|chunk| (node, chunk.to_vec())).collect::<Vec<_>>()
             })
             .collect();
         let calls = requests.into_iter().map(|(node, keys)| async move {
@@ -98,18 +98,18 @@ impl DirectoryService {
         });
         let mut replies = futures_util::stream::iter(calls).buffer_unordered(MAX_CONCURRENT_REQUESTS);
         while let Some((keys, reply)) = replies.next().await {
-            if let Ok(PeerResponse::HolderLists(found)) = reply {
-                note(&keys, &found);
+            if let Ok(PeerResponse::HolderLists(lists)) = reply {
+                add_holders(&keys, &lists);
             }
         }
-        let everybody = self.cluster.reachable();
-        let of = |key: &Key| {
+        let all_members = self.cluster.reachable();
+        let holders_of = |key: &Key| {
             let nodes =
-                listed.get(key).map_or_else(|| everybody.clone(), |nodes| nodes.iter().copied().collect());
+                listed.get(key).map_or_else(|| all_members.clone(), |nodes| nodes.iter().copied().collect());
             // An index never lists the requester.
             nodes.into_iter().chain([self.node]).collect()
         };
-        keys.iter().map(|key| (*key, of(key))).collect()
+        keys.iter().map(|key| (*key, holders_of(key))).collect()
     }
 
     /// Starts a lookup over the remote index holders of these keys.
@@ -152,14 +152,14 @@ impl Search {
     async fn run(mut self) {
         let directory = Arc::clone(&self.directory);
         let keys: Vec<Key> = self.ids.iter().map(Key::of).collect();
-        let here = directory.lookup_local(directory.node, &keys, self.pulling(), self.limit());
+        let local_lists = directory.lookup_local(directory.node, &keys, self.pulling(), self.limit());
         let mut lookup = directory.lookup(&keys);
-        let (mut requests, mut held, mut everybody) = (Requests::new(), HashSet::new(), false);
-        self.query_listed(&mut requests, &keys, &here);
+        let (mut requests, mut located, mut has_broadcast) = (Requests::new(), HashSet::new(), false);
+        self.query_listed(&mut requests, &keys, &local_lists);
         loop {
             if requests.is_empty() || self.pulling() {
                 // A fetch registers with all index holders, even if the content is already found.
-                for (node, keys) in lookup.next(|key| !held.contains(&key), self.pulling()) {
+                for (node, keys) in lookup.next(|key| !located.contains(&key), self.pulling()) {
                     requests.push(self.query_index(node, keys));
                 }
             }
@@ -168,7 +168,9 @@ impl Search {
                 Some(Outcome::Has((node, holdings))) => {
                     for (key, holding) in keys.iter().zip(holdings.iter().flatten()) {
                         match holding {
-                            Some(holding) if holding.complete || holding.pieces > 0 => _ = held.insert(*key),
+                            Some(holding) if holding.complete || holding.pieces > 0 => {
+                                _ = located.insert(*key)
+                            }
                             Some(_) => {}
                             None => _ = self.lacking.insert((node, *key)),
                         }
@@ -183,15 +185,16 @@ impl Search {
                     }
                 }
                 None => {
-                    let missing: Vec<Key> = keys.iter().filter(|key| !held.contains(key)).copied().collect();
-                    let may_ask_all = || {
-                        let again = directory.index().may_broadcast(Instant::now(), &missing);
-                        again || self.purpose != Purpose::ContinuePull
+                    let missing: Vec<Key> =
+                        keys.iter().filter(|key| !located.contains(key)).copied().collect();
+                    let may_broadcast = || {
+                        let within_rate_limit = directory.index().may_broadcast(Instant::now(), &missing);
+                        within_rate_limit || self.purpose != Purpose::ContinuePull
                     };
-                    if everybody || missing.is_empty() || !may_ask_all() {
+                    if has_broadcast || missing.is_empty() || !may_broadcast() {
                         break;
                     }
-                    everybody = true;
+                    has_broadcast = true;
                     directory
                         .cluster
                         .reachable()
@@ -249,7 +252,7 @@ impl Search {
                 Ok(PeerResponse::Drained) => return Outcome::Drained(node),
                 Ok(_) => None,
                 Err(error) => {
-                    tracing::debug!(%error, "directory");
+                    tracing::debug!(%error, "directory: cannot query a holder");
                     None
                 }
             };

@@ -154,29 +154,29 @@ impl DirectoryService {
         self.wakeup.notify_one();
         match receiver.await {
             Ok(Ok(())) => Ok(PeerResponse::Done),
-            Ok(Err(Refusal::TooFast(pause))) => {
-                Ok(PeerResponse::RetryAfter(u64::try_from(pause.as_millis()).unwrap_or(u64::MAX)))
+            Ok(Err(Refusal::TooFast(delay))) => {
+                Ok(PeerResponse::RetryAfter(u64::try_from(delay.as_millis()).unwrap_or(u64::MAX)))
             }
             Ok(Err(refusal)) => {
                 tracing::debug!(%refusal, from = %from.short(), "rejected an announcement");
                 Err(refusal.to_string())
             }
-            Err(_) => Err("this node stops".to_owned()),
+            Err(_) => Err("this node is shutting down".to_owned()),
         }
     }
 
     /// Reports the local content to the state machine whenever it changes.
     async fn holdings_loop(self: Arc<Self>) {
-        let mut seen = None;
+        let mut last_counters = None;
         loop {
             let start = Instant::now();
             match self.store_changes().await {
-                Ok(changes) if seen.as_ref() != Some(&changes) => match self.velod.list().await {
-                    Ok(held) => {
-                        let keys = held.iter().map(Key::of).collect();
+                Ok(changes) if last_counters.as_ref() != Some(&changes) => match self.velod.list().await {
+                    Ok(blobs) => {
+                        let keys = blobs.iter().map(Key::of).collect();
                         self.index().handle_holdings(Instant::now(), keys);
                         self.wakeup.notify_one();
-                        seen = Some(changes);
+                        last_counters = Some(changes);
                     }
                     Err(error) => tracing::debug!(%error, "cannot list the store"),
                 },
@@ -244,15 +244,15 @@ impl DirectoryService {
 
     /// Indexes gossiped announcements, and periodically saves the latest timestamp.
     pub(crate) async fn hot_loop(self: Arc<Self>, mut holdings: mpsc::Receiver<HotHoldings>) {
-        let mut keep = tokio::time::interval(stamp::SAVE_INTERVAL);
-        keep.tick().await;
+        let mut save_timer = tokio::time::interval(stamp::SAVE_INTERVAL);
+        save_timer.tick().await;
         loop {
             tokio::select! {
                 held = holdings.recv() => match held {
                     Some((node, announcement)) => self.index().note_hot_holdings(Instant::now(), node, &announcement),
                     None => return,
                 },
-                _ = keep.tick() => self.save_stamp().await,
+                _ = save_timer.tick() => self.save_stamp().await,
             }
         }
     }

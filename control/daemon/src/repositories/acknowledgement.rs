@@ -45,10 +45,12 @@ impl AckQuorum {
                 groups.entry(zone).or_default().push(node);
             }
         }
-        let own = groups.remove(own_zone).unwrap_or_default();
+        let same_zone_nodes = groups.remove(own_zone).unwrap_or_default();
         match update.acknowledgement {
             Acknowledgement::Local => Self { groups, needed: 0 },
-            Acknowledgement::Zone => Self { groups: BTreeMap::from([(own_zone.to_owned(), own)]), needed: 1 },
+            Acknowledgement::Zone => {
+                Self { groups: BTreeMap::from([(own_zone.to_owned(), same_zone_nodes)]), needed: 1 }
+            }
             // The primary's own zone already counts towards the majority.
             Acknowledgement::Quorum => Self { needed: groups.len().div_ceil(2), groups },
         }
@@ -74,14 +76,14 @@ impl Acknowledgements {
         if self.heads.etcd().is_some() {
             return Ok(true);
         }
-        let known = repository.state.lock().acknowledgement;
-        let level = match known {
+        let cached_level = repository.state.lock().acknowledgement;
+        let level = match cached_level {
             Some(level) => level,
             None => {
                 let head = self.heads.own_head(&repository.name)?;
                 let mut log = repository.log.lock().await;
                 self.follower.ensure_loaded(repository, &mut log, head).await?;
-                log.last.as_ref().expect("recalled").update.acknowledgement
+                log.last.as_ref().expect("the log is loaded").update.acknowledgement
             }
         };
         Ok(level != Acknowledgement::Local)
@@ -108,10 +110,10 @@ impl Acknowledgements {
                 changes.iter().map(change).filter(|change| change.old != change.new).collect();
             changes.sort_by(|one, other| one.name.cmp(&other.name));
             if !changes.is_empty() {
-                let head_target = log.last.as_ref().expect("recalled").update.head.clone();
+                let head_target = log.last.as_ref().expect("the log is loaded").update.head.clone();
                 self.primary.append_changes(repository, &mut log, changes, head_target).await?;
             }
-            log.last.clone().expect("recalled")
+            log.last.clone().expect("the log is loaded")
         };
         self.wait_for_acknowledgement(&repository.name, &link, from).await
     }
@@ -177,8 +179,8 @@ impl Acknowledgements {
         update: Position,
     ) -> Result<BlobId, RepositoryError> {
         self.heads.get(name)?;
-        let mut reached = self.registry.get_or_insert(name).recent.subscribe();
-        let result = timeout(LONG_POLL_TIMEOUT, reached.wait_for(|reached| reached.contains(update))).await;
+        let mut recent = self.registry.get_or_insert(name).recent.subscribe();
+        let result = timeout(LONG_POLL_TIMEOUT, recent.wait_for(|recent| recent.contains(update))).await;
         match result {
             Ok(Ok(_)) => Ok(update.id),
             _ => Err(RepositoryError::Refused(format!("update {} has not arrived yet", update.sequence))),
@@ -205,7 +207,7 @@ impl Acknowledgements {
         let repository = self.registry.get_or_insert(name);
         let mut log = repository.log.lock().await;
         self.follower.ensure_loaded(&repository, &mut log, head).await?;
-        let last = &log.last.as_ref().expect("recalled").update;
+        let last = &log.last.as_ref().expect("the log is loaded").update;
         if last.acknowledgement == level {
             return Ok(());
         }

@@ -35,7 +35,7 @@ impl Client {
         {
             PeerResponse::Repository(RepositoryResponse::Refused(reason)) => Err(reason),
             PeerResponse::Repository(response) => Ok(response),
-            _ => Err("it sent an unexpected answer".to_owned()),
+            _ => Err("unexpected response".to_owned()),
         }
     }
 }

@@ -74,6 +74,6 @@ pub(crate) enum RepositoryError {
 pub(super) async fn blocking<T: Send + 'static>(
     work: impl FnOnce() -> Result<T, GitError> + Send + 'static,
 ) -> Result<T, RepositoryError> {
-    let done = tokio::task::spawn_blocking(work).await;
-    done.map_err(|error| RepositoryError::Refused(error.to_string()))?.map_err(RepositoryError::from)
+    let result = tokio::task::spawn_blocking(work).await;
+    result.map_err(|error| RepositoryError::Refused(error.to_string()))?.map_err(RepositoryError::from)
 }

@@ -87,11 +87,11 @@ fn client_for(config: &velo_config::Repositories) -> Result<Client, EtcdError> {
     if !authorities.as_os_str().is_empty() {
         let invalid = |error: &dyn std::fmt::Display| invalid("etcd_authorities", authorities, error);
         let pem = std::fs::read(authorities).map_err(|error| invalid(&error))?;
-        let loaded = Certificate::from_pem_bundle(&pem).map_err(|error| invalid(&error))?;
-        if loaded.is_empty() {
-            return Err(invalid(&"it has no certificate"));
+        let certificates = Certificate::from_pem_bundle(&pem).map_err(|error| invalid(&error))?;
+        if certificates.is_empty() {
+            return Err(invalid(&"no certificate found"));
         }
-        builder = builder.tls_certs_only(loaded);
+        builder = builder.tls_certs_only(certificates);
     }
     builder.build().map_err(|error| EtcdError(error.to_string()))
 }
@@ -140,7 +140,7 @@ impl Etcd {
         };
         match response.await {
             Ok((status, text)) if status.is_success() => serde_json::from_slice(&text)
-                .map_err(|error| failed(format!("{url} answers something else: {error}"))),
+                .map_err(|error| failed(format!("{url} returned invalid JSON: {error}"))),
             Ok((status, text)) => {
                 let message = String::from_utf8_lossy(&text).chars().take(300).collect::<String>();
                 Err((status, format!("{url}: {status}: {}", message.trim())))
@@ -157,8 +157,8 @@ impl Etcd {
         }
         let body = json!({ "name": name, "password": password });
         match self.post(&format!("{url}/v3/auth/authenticate"), &body, None).await {
-            Ok(loaded) => {
-                let token = loaded["token"].as_str().map(str::to_owned);
+            Ok(response) => {
+                let token = response["token"].as_str().map(str::to_owned);
                 self.token.lock().clone_from(&token);
                 Ok(token)
             }
@@ -174,11 +174,11 @@ impl Etcd {
         for index in (0..self.urls.len()).map(|offset| (first + offset) % self.urls.len()) {
             let url = &self.urls[index];
             // An expired token is replaced once.
-            for last in [false, true] {
+            for is_last_attempt in [false, true] {
                 let token = match self.log_in(url).await {
                     Ok(token) => token,
-                    Err((_, refused)) => {
-                        reason = refused;
+                    Err((_, login_error)) => {
+                        reason = login_error;
                         break;
                     }
                 };
@@ -188,7 +188,7 @@ impl Etcd {
                         return Ok(response);
                     }
                     Err((status, message)) => {
-                        let retry = !last && token.is_some() && is_stale(status, &message);
+                        let retry = !is_last_attempt && token.is_some() && is_stale(status, &message);
                         reason = message;
                         if !retry {
                             break;
@@ -211,8 +211,8 @@ impl Etcd {
 
     /// Returns the entry of a repository.
     pub(super) async fn read(&self, name: &RepositoryName) -> Result<Option<Entry>, EtcdError> {
-        let found = self.call("kv/range", &json!({ "key": self.key(name) })).await?;
-        Ok(Entry::decode(&found["kvs"][0]["value"]))
+        let response = self.call("kv/range", &json!({ "key": self.key(name) })).await?;
+        Ok(Entry::decode(&response["kvs"][0]["value"]))
     }
 
     /// Atomically replaces `from` by `to`, provided that the node `absent` is not alive. The inner error is
@@ -225,14 +225,14 @@ impl Etcd {
         absent: Option<&NodeId>,
     ) -> Result<Result<(), Option<Entry>>, EtcdError> {
         let key = self.key(name);
-        let before = match from {
+        let precondition = match from {
             Some(from) => json!({ "key": key, "target": "VALUE", "value": from.encode() }),
             None => json!({ "key": key, "target": "VERSION", "version": "0" }),
         };
         let absent =
             absent.map(|node| json!({ "key": self.node_key(node), "target": "VERSION", "version": "0" }));
         let body = json!({
-            "compare": std::iter::once(before).chain(absent).collect::<Vec<_>>(),
+            "compare": std::iter::once(precondition).chain(absent).collect::<Vec<_>>(),
             "success": [{ "requestPut": { "key": key, "value": to.encode() } }],
             "failure": [{ "requestRange": { "key": key } }],
         });
@@ -240,9 +240,9 @@ impl Etcd {
         if response["succeeded"] == true {
             return Ok(Ok(()));
         }
-        let found = Entry::decode(&response["responses"][0]["response_range"]["kvs"][0]["value"]);
+        let current = Entry::decode(&response["responses"][0]["response_range"]["kvs"][0]["value"]);
         // An earlier attempt may have succeeded although its response was lost.
-        Ok(if found == Some(to) { Ok(()) } else { Err(found) })
+        Ok(if current == Some(to) { Ok(()) } else { Err(current) })
     }
 
     /// Deletes the entry of a repository.
@@ -275,7 +275,8 @@ impl Etcd {
 
     async fn grant_lease(&self, node: &NodeId) -> Result<String, EtcdError> {
         let granted = self.call("lease/grant", &json!({ "TTL": LEASE_S.to_string() })).await?;
-        let id = granted["ID"].as_str().ok_or_else(|| EtcdError("it granted no lease".to_owned()))?;
+        let id =
+            granted["ID"].as_str().ok_or_else(|| EtcdError("the response has no lease ID".to_owned()))?;
         let put = json!({ "key": self.node_key(node), "value": "", "lease": id });
         self.call("kv/put", &put).await?;
         Ok(id.to_owned())

@@ -36,7 +36,7 @@ impl Exporter {
         Self { velod, cluster, store }
     }
 
-    /// Stores and pins a snapshot. Files of the `known` previous snapshot are reused.
+    /// Stores and pins a snapshot. Files of the `previous` snapshot are reused.
     pub(super) async fn write_snapshot(
         &self,
         repository: &LocalRepository,
@@ -44,24 +44,24 @@ impl Exporter {
         format: ObjectFormat,
         head: &str,
         refs: &Refs,
-        known: Option<&Snapshot>,
+        previous: Option<&Snapshot>,
     ) -> Result<SizedBlob, RepositoryError> {
         let (git, tips) = (repository.git.clone(), refs.values().copied().collect::<BTreeSet<Oid>>());
-        let found = move || {
+        let list_files = move || {
             Ok((
                 ObjectStore::new(&git).object_files(&tips.into_iter().collect::<Vec<_>>())?,
                 LfsStore::new(&git).list()?,
             ))
         };
-        let (found, lfs_files) = blocking(found).await?;
+        let (object_files, lfs_files) = blocking(list_files).await?;
         // A pack's name is the hash of its content.
-        let named = known.map(|known| known.files.as_slice()).unwrap_or_default();
+        let previous_files = previous.map(|previous| previous.files.as_slice()).unwrap_or_default();
         let packs: HashMap<&str, SizedBlob> =
-            named.iter().map(|file| (file.path.as_str(), file.content)).collect();
+            previous_files.iter().map(|file| (file.path.as_str(), file.content)).collect();
         // Concurrency lets small files finish during the large pack, and lets the disk combine flushes.
-        let files = futures_util::stream::iter(found).map(|file| self.store_file(file, &packs));
+        let files = futures_util::stream::iter(object_files).map(|file| self.store_file(file, &packs));
         let files: Vec<FileBlob> = files.buffered(MAX_CONCURRENT_FILES).try_collect().await?;
-        let lfs_files = self.snapshot_lfs_files(repository, lfs_files, known).await?;
+        let lfs_files = self.snapshot_lfs_files(repository, lfs_files, previous).await?;
         let snapshot = Snapshot {
             version: velo_git::SNAPSHOT_VERSION,
             cluster: self.cluster.id,
@@ -86,12 +86,12 @@ impl Exporter {
     async fn store_file(
         &self,
         file: ObjectFile,
-        known: &HashMap<&str, SizedBlob>,
+        previous: &HashMap<&str, SizedBlob>,
     ) -> Result<FileBlob, RepositoryError> {
-        let same = known
+        let unchanged = previous
             .get(file.path.as_str())
-            .filter(|known| known.size_bytes == file.size_bytes && file.path.starts_with("pack/"));
-        let content = match self.if_stored(same).await? {
+            .filter(|previous| previous.size_bytes == file.size_bytes && file.path.starts_with("pack/"));
+        let content = match self.if_stored(unchanged).await? {
             Some(content) => content,
             None => {
                 let ingested = self.velod.adopt(file.size_bytes, file.file.into()).await?;
@@ -103,44 +103,45 @@ impl Exporter {
     }
 
     /// Returns a blob of the previous snapshot if it is stored here. A new primary may never have had it.
-    async fn if_stored(&self, known: Option<&SizedBlob>) -> Result<Option<SizedBlob>, RepositoryError> {
-        let Some(known) = known else { return Ok(None) };
-        let stats = self.velod.stat(vec![known.blob]).await?;
-        Ok(stats.iter().flatten().any(|stat| stat.complete).then_some(*known))
+    async fn if_stored(&self, previous: Option<&SizedBlob>) -> Result<Option<SizedBlob>, RepositoryError> {
+        let Some(previous) = previous else { return Ok(None) };
+        let stats = self.velod.stat(vec![previous.blob]).await?;
+        Ok(stats.iter().flatten().any(|stat| stat.complete).then_some(*previous))
     }
 
     async fn snapshot_lfs_files(
         &self,
         repository: &LocalRepository,
         existing: Vec<LfsOid>,
-        known: Option<&Snapshot>,
+        previous: Option<&Snapshot>,
     ) -> Result<Vec<LfsFile>, RepositoryError> {
-        let named = known.map(|known| known.lfs_files.as_slice()).unwrap_or_default();
-        let named: HashMap<LfsOid, SizedBlob> = named.iter().map(|file| (file.oid, file.content)).collect();
-        let mut all = Vec::with_capacity(existing.len());
+        let previous_files = previous.map(|previous| previous.lfs_files.as_slice()).unwrap_or_default();
+        let previous_files: HashMap<LfsOid, SizedBlob> =
+            previous_files.iter().map(|file| (file.oid, file.content)).collect();
+        let mut lfs_files = Vec::with_capacity(existing.len());
         for oid in existing {
-            if let Some(content) = self.if_stored(named.get(&oid)).await? {
-                all.push(LfsFile { oid, content });
+            if let Some(content) = self.if_stored(previous_files.get(&oid)).await? {
+                lfs_files.push(LfsFile { oid, content });
                 continue;
             }
             let git = repository.git.clone();
-            let found = blocking(move || LfsStore::new(&git).open(oid)).await?;
-            all.extend(self.store_lfs_files(&repository.name, found.into_iter().collect()).await?);
+            let stored = blocking(move || LfsStore::new(&git).open(oid)).await?;
+            lfs_files.extend(self.store_lfs_files(&repository.name, stored.into_iter().collect()).await?);
         }
-        for file in &all {
+        for file in &lfs_files {
             self.velod.pin(blob(file.content.blob), true).await?;
         }
-        Ok(all)
+        Ok(lfs_files)
     }
 
     /// Stores Git LFS files. Damaged files are skipped, because replicas would reject them.
     async fn store_lfs_files(
         &self,
         name: &RepositoryName,
-        found: Vec<StoredFile>,
+        files: Vec<StoredFile>,
     ) -> Result<Vec<LfsFile>, RepositoryError> {
-        let mut lfs_files = Vec::with_capacity(found.len());
-        for stored in found {
+        let mut lfs_files = Vec::with_capacity(files.len());
+        for stored in files {
             let (stored, is_intact) = blocking(move || {
                 let is_intact = stored.is_intact().unwrap_or(false);
                 Ok((stored, is_intact))

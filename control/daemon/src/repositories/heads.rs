@@ -119,7 +119,7 @@ impl Heads {
     ) -> Result<(Head, NodeId), RepositoryError> {
         let head = self.get(name)?;
         let Some(etcd) = &self.etcd else { return Ok((head, head.primary)) };
-        let primary = etcd.read(name).await?.map_or(head.primary, |found| found.primary);
+        let primary = etcd.read(name).await?.map_or(head.primary, |entry| entry.primary);
         if primary == head.primary || primary == self.node {
             return Ok((head, primary));
         }
@@ -179,7 +179,7 @@ impl Heads {
         Ok(self.names.take_over_ref(&change).await?)
     }
 
-    /// Ends a log. The repository stays where it is on the primary; replicas are deleted.
+    /// Removes a repository from replication. The primary keeps its copy; replicas are deleted.
     pub(super) async fn remove_repository(&self, name: &RepositoryName) -> Result<(), RepositoryError> {
         self.get(name)?;
         // A leftover entry in etcd would prevent reuse of the name.

@@ -14,11 +14,11 @@ use super::registry::LocalRepository;
 /// Restricts a replica to its owner and group. Version 0.1.0 made it world-readable, even if the original was
 /// private.
 fn restrict_access(replica: &Path) -> Result<(), GitError> {
-    let closed = || {
+    let restrict = || {
         let mode = std::fs::metadata(replica)?.permissions().mode();
         std::fs::set_permissions(replica, Permissions::from_mode(mode & 0o7750))
     };
-    closed().map_err(|source| GitError::Io { path: replica.to_owned(), source })
+    restrict().map_err(|source| GitError::Io { path: replica.to_owned(), source })
 }
 
 /// Keeps the hooks of local repositories pointed at this node.
@@ -34,10 +34,10 @@ impl Hooks {
 
     /// Returns the executable and data directory that hooks use to reach this node.
     pub(super) fn hook_node(&self) -> HookNode {
-        let own = std::env::current_exe().unwrap_or_default();
+        let executable = std::env::current_exe().unwrap_or_default();
         // After an upgrade the running executable is unlinked, and the new one has its path.
-        let own = PathBuf::from(own.to_string_lossy().trim_end_matches(" (deleted)"));
-        let program = if own.is_file() { own } else { "velo".into() };
+        let executable = PathBuf::from(executable.to_string_lossy().trim_end_matches(" (deleted)"));
+        let program = if executable.is_file() { executable } else { "velo".into() };
         let data_dir = std::path::absolute(&self.data_dir);
         HookNode { program, data_dir: data_dir.unwrap_or_else(|_| self.data_dir.clone()) }
     }
@@ -48,26 +48,26 @@ impl Hooks {
         let Ok(path) = std::fs::canonicalize(repository.git.dir()) else { return };
         let is_replica = !repository.git.dir().is_symlink();
         let (git, node, name) = (Git::new(path), self.hook_node(), repository.name.clone());
-        let renewed = blocking(move || {
+        let installed = blocking(move || {
             if is_replica && !git.dir().join("velo").exists() {
                 restrict_access(git.dir())?;
             }
             install_hook(&git, &node, &name).map(|changed| (changed, git))
         });
-        let renewed = match renewed.await {
+        let installed = match installed.await {
             // The repository was removed concurrently, so the installation is undone.
             Ok((_, git)) if self.heads.get(&repository.name).is_err() => {
                 let (data_dir, name) = (self.hook_node().data_dir, repository.name.clone());
                 blocking(move || remove_hook(&git, &data_dir, &name)).await.map(|()| false)
             }
-            done => done.map(|(changed, _)| changed),
+            result => result.map(|(changed, _)| changed),
         };
         let failures = {
             let mut intents = repository.intents.lock();
-            intents.hook_failures = if renewed.is_ok() { 0 } else { intents.hook_failures + 1 };
+            intents.hook_failures = if installed.is_ok() { 0 } else { intents.hook_failures + 1 };
             intents.hook_failures
         };
-        match renewed {
+        match installed {
             Ok(true) => tracing::info!(repository = %repository.name, "installed the hooks of a repository"),
             // Not on the first failure: `velo repo add` may be about to install them with its user's rights.
             Err(error) if failures == 2 => {
@@ -75,7 +75,7 @@ impl Hooks {
                     "`velo repo verify {}` updates the hooks with the permissions of the user who runs it",
                     repository.name
                 );
-                tracing::warn!(repository = %repository.name, %error, remedy, "the hooks of a repository are old, and this node may not change them");
+                tracing::warn!(repository = %repository.name, %error, remedy, "cannot update the hooks of a repository");
             }
             _ => {}
         }

@@ -27,32 +27,32 @@ const LOSS_THRESHOLD: usize = 10;
 
 /// Returns whether the missing refs were more likely lost than deleted. Tools that bypass hooks delete single
 /// refs.
-fn is_loss(gone: usize, all: usize) -> bool {
-    gone == all || gone >= LOSS_THRESHOLD || gone > 1 && gone * 4 >= all
+fn is_loss(missing: usize, total: usize) -> bool {
+    missing == total || missing >= LOSS_THRESHOLD || missing > 1 && missing * 4 >= total
 }
 
 /// Drops unreported deletions from `changes` if there are many, because a damaged `packed-refs` looks the
 /// same. In that case, returns the number of missing refs and of all refs.
 pub(super) fn suppress_mass_deletion(
-    known: &Refs,
+    logged: &Refs,
     reported: &BTreeSet<String>,
     changes: &mut Vec<RefChange>,
 ) -> Option<(usize, usize)> {
-    let all = known.keys().filter(|name| !is_reserved(name)).count();
+    let total = logged.keys().filter(|name| !is_reserved(name)).count();
     let lost = |change: &RefChange| change.new.is_none() && !reported.contains(&change.name);
-    let gone = changes.iter().filter(|change| lost(change) && !is_reserved(&change.name)).count();
-    if gone == 0 || !is_loss(gone, all) {
+    let missing = changes.iter().filter(|change| lost(change) && !is_reserved(&change.name)).count();
+    if missing == 0 || !is_loss(missing, total) {
         return None;
     }
     changes.retain(|change| !lost(change));
-    Some((gone, all))
+    Some((missing, total))
 }
 
 impl LocalRepository {
-    fn set_integrity(&self, found: Option<&str>) {
+    fn set_integrity(&self, damage: Option<&str>) {
         let mut state = self.state.lock();
-        state.unchecked = found.is_some_and(str::is_empty);
-        state.damage = found.filter(|found| !found.is_empty()).map(str::to_owned);
+        state.unchecked = damage.is_some_and(str::is_empty);
+        state.damage = damage.filter(|damage| !damage.is_empty()).map(str::to_owned);
     }
 }
 
@@ -70,22 +70,22 @@ impl Integrity {
     pub(super) async fn record(
         &self,
         repository: &LocalRepository,
-        found: Option<&str>,
+        damage: Option<&str>,
     ) -> Result<(), RepositoryError> {
-        let value = found.map(|found| found.as_bytes().to_vec());
+        let value = damage.map(|damage| damage.as_bytes().to_vec());
         self.velod.metadata_put(FSCK_RESULTS, repository.name.as_str().as_bytes(), value).await?;
-        repository.set_integrity(found);
+        repository.set_integrity(damage);
         Ok(())
     }
 
     /// Loads the stored results, and schedules the outstanding checks.
     pub(super) async fn load(self: &Arc<Self>, registry: &Registry) -> Result<(), RepositoryError> {
-        for (name, found) in self.velod.metadata_scan(FSCK_RESULTS).await? {
+        for (name, damage) in self.velod.metadata_scan(FSCK_RESULTS).await? {
             let Ok(name) = String::from_utf8_lossy(&name).parse::<RepositoryName>() else { continue };
             let repository = registry.get_or_insert(&name);
-            let found = String::from_utf8_lossy(&found).into_owned();
-            repository.set_integrity(Some(&found));
-            if found.is_empty() {
+            let damage = String::from_utf8_lossy(&damage).into_owned();
+            repository.set_integrity(Some(&damage));
+            if damage.is_empty() {
                 tokio::spawn(Arc::clone(self).check_in_background(repository));
             }
         }
@@ -109,23 +109,23 @@ impl Integrity {
         &self,
         repository: &LocalRepository,
     ) -> Result<Option<String>, RepositoryError> {
-        let mut found = None;
+        let mut damage = None;
         for attempt in 0..2 {
             let git = repository.git.clone();
-            found = match blocking(move || git.fsck()).await {
+            damage = match blocking(move || git.fsck()).await {
                 Ok(()) => None,
                 Err(RepositoryError::Git(GitError::Failed { message, .. })) => Some(message),
                 Err(error) => return Err(error),
             };
-            if found.is_none() {
+            if damage.is_none() {
                 break;
             }
             if attempt == 0 {
                 tokio::time::sleep(RETRY_DELAY).await;
             }
         }
-        self.record(repository, found.as_deref()).await?;
-        Ok(found)
+        self.record(repository, damage.as_deref()).await?;
+        Ok(damage)
     }
 
     /// Fails if the copy is damaged. An unchecked copy is checked first.
@@ -155,20 +155,20 @@ mod tests {
         let refs = |names: std::ops::Range<usize>| -> Refs {
             names.map(|name| (format!("refs/heads/{name}"), Oid::Sha1([1; 20]))).collect()
         };
-        let left = |known: usize, gone: usize, reported: usize| {
-            let (known, now) = (refs(0..known), refs(gone..known));
+        let run_case = |logged: usize, missing: usize, reported: usize| {
+            let (logged, now) = (refs(0..logged), refs(missing..logged));
             let reported = refs(0..reported).into_keys().collect();
-            let mut changes = RefChange::between(&known, &now);
-            (suppress_mass_deletion(&known, &reported, &mut changes), changes.len())
+            let mut changes = RefChange::between(&logged, &now);
+            (suppress_mass_deletion(&logged, &reported, &mut changes), changes.len())
         };
-        assert_eq!(left(1, 1, 0), (Some((1, 1)), 0));
-        assert_eq!(left(1, 1, 1), (None, 1), "a push deleted it");
-        assert_eq!(left(2, 1, 0), (None, 1));
-        assert_eq!(left(3, 2, 0), (Some((2, 3)), 0));
-        assert_eq!(left(8, 4, 0), (Some((4, 8)), 0), "those in packed-refs; the others are files");
-        assert_eq!(left(100, 9, 0), (None, 9));
-        assert_eq!(left(100, 10, 0), (Some((10, 100)), 0));
-        assert_eq!(left(100, 100, 60), (Some((40, 100)), 60), "what a push deleted is logged all the same");
-        assert_eq!(left(5, 0, 0), (None, 0));
+        assert_eq!(run_case(1, 1, 0), (Some((1, 1)), 0));
+        assert_eq!(run_case(1, 1, 1), (None, 1), "a push deleted it");
+        assert_eq!(run_case(2, 1, 0), (None, 1));
+        assert_eq!(run_case(3, 2, 0), (Some((2, 3)), 0));
+        assert_eq!(run_case(8, 4, 0), (Some((4, 8)), 0), "only the packed refs are lost");
+        assert_eq!(run_case(100, 9, 0), (None, 9));
+        assert_eq!(run_case(100, 10, 0), (Some((10, 100)), 0));
+        assert_eq!(run_case(100, 100, 60), (Some((40, 100)), 60), "reported deletions are still logged");
+        assert_eq!(run_case(5, 0, 0), (None, 0));
     }
 }

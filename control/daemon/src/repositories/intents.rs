@@ -10,7 +10,7 @@ use velo_object::BlobId;
 
 use crate::now_ms;
 
-/// Time after which a process that is invisible from here counts as dead.
+/// Time after which a process in another PID namespace is assumed dead.
 const INVISIBLE_PROCESS_TIMEOUT: Duration = Duration::from_secs(600);
 
 /// Time for the hook's final report to arrive.
@@ -100,8 +100,8 @@ impl Intents {
 
     /// Returns the refs that Git is about to change.
     pub(super) fn pending(&self) -> BTreeSet<String> {
-        let start = self.active.values().filter(|intent| !intent.committed);
-        start.flat_map(|intent| intent.changes.iter().map(|(name, ..)| name.clone())).collect()
+        let pending = self.active.values().filter(|intent| !intent.committed);
+        pending.flat_map(|intent| intent.changes.iter().map(|(name, ..)| name.clone())).collect()
     }
 
     /// Registers a transaction that this process runs itself, and may log ahead.
@@ -110,8 +110,8 @@ impl Intents {
         id: BlobId,
         changes: Vec<(String, Option<Oid>, Option<Oid>)>,
     ) -> IntentKey {
-        let (key, own) = (key_of(id), std::process::id());
-        let process = start_time(own).map(|started_at| (own, started_at));
+        let (key, pid) = (key_of(id), std::process::id());
+        let process = start_time(pid).map(|started_at| (pid, started_at));
         let intent = Intent { logged: true, ..Intent::new(process, changes) };
         self.active.insert(key, intent);
         key
@@ -139,7 +139,7 @@ pub(super) fn key_of(id: BlobId) -> IntentKey {
     id.as_bytes()[..16].try_into().expect("16 of 32 bytes")
 }
 
-/// Returns the start time of a process in clock ticks, or `None` if it is gone or invisible.
+/// Returns the start time of a process in clock ticks, or `None` if `/proc` does not list it.
 fn start_time(process: u32) -> Option<u64> {
     let stat = std::fs::read_to_string(format!("/proc/{process}/stat")).ok()?;
     // The program name in parentheses may contain any character.
@@ -159,19 +159,15 @@ mod tests {
 
     #[test]
     fn a_process_is_identified_by_its_start_time() {
-        let own = std::process::id();
+        let pid = std::process::id();
         let intent = |process| Intent {
             created: Instant::now() - 2 * REPORT_GRACE,
             ..Intent::new(process, Vec::new())
         };
-        let start = start_time(own).expect("this process");
-        assert!(!intent(Some((own, start))).is_dead());
-        assert!(intent(Some((own, start + 1))).is_dead(), "another one has its number now");
-        assert!(!Intent { written_ms: 0, ..intent(None) }.is_dead(), "the clock has only moved");
-        assert_eq!(
-            git_start_time(own),
-            None,
-            "no process of Git, so one of another container has its number"
-        );
+        let start = start_time(pid).expect("this process");
+        assert!(!intent(Some((pid, start))).is_dead());
+        assert!(intent(Some((pid, start + 1))).is_dead(), "PID was reused");
+        assert!(!Intent { written_ms: 0, ..intent(None) }.is_dead(), "a wall clock step is ignored");
+        assert_eq!(git_start_time(pid), None, "a process other than Git is ignored");
     }
 }

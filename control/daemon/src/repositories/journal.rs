@@ -66,9 +66,9 @@ impl Journal {
     pub(super) async fn load(&self, registry: &Registry) -> Result<(), RepositoryError> {
         for (key, value) in self.velod.metadata_scan(INTENTS).await? {
             let intent: Option<Intent> = postcard::from_bytes(&value).ok();
-            let at = key.iter().position(|byte| *byte == 0).unwrap_or(0);
-            let name = String::from_utf8_lossy(&key[..at]).parse::<RepositoryName>();
-            let hash = key.get(at + 1..).and_then(|hash| IntentKey::try_from(hash).ok());
+            let separator = key.iter().position(|byte| *byte == 0).unwrap_or(0);
+            let name = String::from_utf8_lossy(&key[..separator]).parse::<RepositoryName>();
+            let hash = key.get(separator + 1..).and_then(|hash| IntentKey::try_from(hash).ok());
             let (Some(mut intent), Ok(name), Some(hash)) = (intent, name, hash) else { continue };
             let age = Duration::from_millis(now_ms().saturating_sub(intent.written_ms));
             intent.created = intent.created.checked_sub(age).unwrap_or(intent.created);
@@ -85,17 +85,18 @@ impl Journal {
     ) -> Result<bool, RepositoryError> {
         let dead: Vec<(IntentKey, Intent)> = {
             let intents = repository.intents.lock();
-            let left = intents.active.iter().filter(|(_, intent)| !intent.committed && intent.is_dead());
-            left.map(|(key, intent)| (*key, intent.clone())).collect()
+            let unfinished =
+                intents.active.iter().filter(|(_, intent)| !intent.committed && intent.is_dead());
+            unfinished.map(|(key, intent)| (*key, intent.clone())).collect()
         };
         for (key, intent) in &dead {
             let (git, changes) = (repository.git.clone(), intent.changes.clone());
-            let stale = intent.age();
+            let transaction_age = intent.age();
             let finished = blocking(move || {
                 let names: Vec<&str> = changes.iter().map(|(name, ..)| name.as_str()).collect();
-                RefLocks::new(&git).unlock_after(&names, stale);
+                RefLocks::new(&git).unlock_after(&names, transaction_age);
                 if changes.iter().any(|(_, _, new)| new.is_none()) {
-                    RefLocks::new(&git).unlock_packed_after(stale);
+                    RefLocks::new(&git).unlock_packed_after(transaction_age);
                 }
                 let current = git.refs(Some(&names))?;
                 let is_applied = |(name, old, new): &(String, Option<Oid>, Option<Oid>)| {
@@ -106,20 +107,26 @@ impl Journal {
                 }
                 // Refs that no longer have their old value stay as they are. Deletions are skipped, because
                 // no client was told that they succeeded.
-                let left = changes
+                let unfinished = changes
                     .iter()
                     .filter(|(name, old, new)| new.is_some() && current.get(name) == old.as_ref());
-                let refs = left.map(|(name, _, new)| (name.clone(), *new)).collect();
+                let refs = unfinished.map(|(name, _, new)| (name.clone(), *new)).collect();
                 let known: Refs = current;
-                git.apply(&DesiredRefs { known: &known, refs, head: "", node: "", stale_lock_age: stale })
+                git.apply(&DesiredRefs {
+                    known: &known,
+                    refs,
+                    head: "",
+                    node: "",
+                    stale_lock_age: transaction_age,
+                })
             });
             match finished.await {
                 Ok(applied) => {
-                    tracing::info!(repository = %repository.name, refs = applied.changed, "finished a change whose process had ended");
+                    tracing::info!(repository = %repository.name, refs = applied.changed, "completed an interrupted ref transaction");
                 }
                 // Its objects may never have arrived.
                 Err(error) => {
-                    tracing::warn!(repository = %repository.name, %error, "a change whose process had ended is dropped");
+                    tracing::warn!(repository = %repository.name, %error, "dropped an interrupted ref transaction");
                 }
             }
             if let Some(intent) = repository.intents.lock().active.get_mut(key) {

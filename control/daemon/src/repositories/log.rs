@@ -147,9 +147,10 @@ impl LogStore {
         id: BlobId,
     ) -> Result<Snapshot, RepositoryError> {
         let (_, snapshot) = self.read_entry::<Snapshot>(name, id).await?;
-        let own = snapshot.cluster == self.cluster.id && snapshot.repository == *name;
+        let is_for_repository = snapshot.cluster == self.cluster.id && snapshot.repository == *name;
         let checked = snapshot.check().and_then(|()| {
-            own.then_some(())
+            is_for_repository
+                .then_some(())
                 .ok_or(UpdateError::Invalid("the snapshot belongs to another repository or cluster"))
         });
         checked.map_err(|source| RepositoryError::Update { name: name.clone(), id, source })?;
@@ -160,10 +161,11 @@ impl LogStore {
     pub(super) fn log_sources(&self, primary: NodeId) -> Vec<NodeId> {
         let zone = &self.cluster.profile.zone;
         let roster = self.cluster.roster();
-        let near =
+        let same_zone =
             roster.iter().filter(|entry| entry.member.record.zone == *zone && self.cluster.is_active(entry));
-        let near = near.map(|entry| entry.member.node()).filter(|node| *node != primary).take(MAX_SOURCES);
-        std::iter::once(primary).chain(near).filter(|node| *node != self.node).collect()
+        let same_zone =
+            same_zone.map(|entry| entry.member.node()).filter(|node| *node != primary).take(MAX_SOURCES);
+        std::iter::once(primary).chain(same_zone).filter(|node| *node != self.node).collect()
     }
 
     /// Fetches missing blobs into the store. `description` describes them in errors.
@@ -189,7 +191,7 @@ impl LogStore {
         let job = self.velod.pull(roots, sizes, false, sources.to_vec(), Priority::Interactive).await?;
         let mut progress = self.transfers.follow(job, POLL_INTERVAL).await?;
         let mut searching = false;
-        while progress.poll().await.map_err(|ended| missing(ended.to_string()))? {
+        while progress.poll().await.map_err(|error| missing(error.to_string()))? {
             if progress.idle() > SEARCH_DELAY && !searching {
                 searching = true;
                 let this = Arc::clone(self);
@@ -212,7 +214,7 @@ impl LogStore {
         sources: &[NodeId],
     ) -> Result<(), RepositoryError> {
         let blobs: Vec<(BlobId, Option<u64>)> =
-            content.map(|named| (named.blob, Some(named.size_bytes))).collect();
+            content.map(|sized_blob| (sized_blob.blob, Some(sized_blob.size_bytes))).collect();
         self.fetch_blobs(name, description, &blobs, sources).await
     }
 
@@ -245,9 +247,10 @@ impl LogStore {
     ) -> Result<Log, RepositoryError> {
         self.fetch_blobs(name, "the last update", &[(last, None)], sources).await?;
         let mut links = vec![self.read_update(name, last).await?];
-        let named = links[0].update.snapshot;
-        self.fetch_blobs(name, "the snapshot", &[(named.blob, Some(named.size_bytes))], sources).await?;
-        let snapshot = self.read_snapshot(name, named.blob).await?;
+        let sized_blob = links[0].update.snapshot;
+        self.fetch_blobs(name, "the snapshot", &[(sized_blob.blob, Some(sized_blob.size_bytes))], sources)
+            .await?;
+        let snapshot = self.read_snapshot(name, sized_blob.blob).await?;
         loop {
             let oldest = links.last().expect("not empty");
             if oldest.update.sequence <= snapshot.sequence + 1 {
@@ -255,10 +258,10 @@ impl LogStore {
             }
             let max =
                 usize::try_from(oldest.update.sequence - snapshot.sequence - 1).unwrap_or(MAX_PREDECESSORS);
-            let earlier: Vec<BlobId> = oldest.update.predecessors.iter().take(max).copied().collect();
-            let wanted: Vec<(BlobId, Option<u64>)> = earlier.iter().map(|id| (*id, None)).collect();
+            let predecessors: Vec<BlobId> = oldest.update.predecessors.iter().take(max).copied().collect();
+            let wanted: Vec<(BlobId, Option<u64>)> = predecessors.iter().map(|id| (*id, None)).collect();
             self.fetch_blobs(name, "a part of the log", &wanted, sources).await?;
-            for id in earlier {
+            for id in predecessors {
                 links.push(self.read_update(name, id).await?);
             }
         }

@@ -293,7 +293,7 @@ impl Repositories {
         self.primary.add_repository(name, zones, acknowledgement).await
     }
 
-    /// Ends a log. The repository stays where it is on the primary; replicas are deleted.
+    /// Removes a repository from replication. The primary keeps its copy; replicas are deleted.
     pub(crate) async fn remove_repository(&self, name: &RepositoryName) -> Result<(), RepositoryError> {
         self.heads.remove_repository(name).await
     }
@@ -357,16 +357,16 @@ impl Repositories {
         let mut log = repository.log.lock().await;
         self.follower.ensure_loaded(&repository, &mut log, head).await?;
         // Refs with a transaction in progress may differ.
-        let mut changing = repository.intents.lock().pending();
-        let (git, known, own) =
+        let mut pending_refs = repository.intents.lock().pending();
+        let (git, logged_refs, conflict_prefix) =
             (repository.git.clone(), log.refs.clone(), format!("{CONFLICTS}{}/", self.node.short()));
-        let differing = blocking(move || Ok(RefChange::between(&known, &git.refs(None)?))).await?;
+        let differing = blocking(move || Ok(RefChange::between(&logged_refs, &git.refs(None)?))).await?;
         drop(log);
-        changing.extend(repository.intents.lock().pending());
+        pending_refs.extend(repository.intents.lock().pending());
         let value = |oid: Option<Oid>| oid.map_or("gone".to_owned(), |oid| oid.to_string());
-        let differing = differing
-            .into_iter()
-            .filter(|change| !change.name.starts_with(&own) && !changing.contains(&change.name));
+        let differing = differing.into_iter().filter(|change| {
+            !change.name.starts_with(&conflict_prefix) && !pending_refs.contains(&change.name)
+        });
         let mut problems: Vec<String> = differing
             .map(|change| {
                 format!("{} is {} here, and {} in the log", change.name, value(change.new), value(change.old))

@@ -42,7 +42,7 @@ impl<'a> ForwardGuard<'a> {
         Self { repository, key, left_to_git: false }
     }
 
-    /// Keeps the hold until Git reports the end of its transaction, or until the timeout.
+    /// Keeps replication paused until Git reports the end of its transaction, or until the timeout.
     fn leave_to_git(mut self, timeout: Duration) {
         self.repository.intents.lock().forwarded.insert(self.key, Instant::now() + timeout);
         self.left_to_git = true;
@@ -50,7 +50,7 @@ impl<'a> ForwardGuard<'a> {
 }
 
 impl Drop for ForwardGuard<'_> {
-    /// Releases the hold if the push was refused or cancelled.
+    /// Resumes replication if the push was refused or cancelled.
     fn drop(&mut self) {
         if !self.left_to_git {
             self.repository.intents.lock().forwarded.remove(&self.key);
@@ -128,11 +128,11 @@ impl Offers {
     ) -> Result<BlobId, RepositoryError> {
         let last = log.last.as_ref().ok_or_else(|| RepositoryError::NoLocalCopy(repository.name.clone()))?;
         let (pack, lfs_files) = self.exporter.pack_changes(repository, log, &changes).await?;
-        let (sequence, earlier) = (last.update.sequence + 1, log.earlier());
+        let (sequence, predecessors) = (last.update.sequence + 1, log.earlier());
         let update = Update {
             epoch: head.epoch,
             sequence,
-            predecessors: earlier,
+            predecessors,
             written_ms: now_ms(),
             pack,
             lfs_files,
@@ -165,7 +165,7 @@ impl Offers {
             self.write_offer(repository, &log, head, resolve_symbolic(&log.refs, changes)).await?
         };
         let request = RepositoryRequest::Push(name.clone(), offer);
-        let hold = ForwardGuard::new(repository, key, PUSH_TIMEOUT);
+        let guard = ForwardGuard::new(repository, key, PUSH_TIMEOUT);
         let result = self.client.request(head.primary, request, PUSH_TIMEOUT).await;
         let refused = |reason| {
             RepositoryError::Refused(format!(
@@ -174,12 +174,12 @@ impl Offers {
             ))
         };
         let RepositoryResponse::Head(last) = result.map_err(refused)? else {
-            return Err(refused("it sent an unexpected answer".to_owned()));
+            return Err(refused("unexpected response".to_owned()));
         };
         // With an outdated head, this node would revert the change that Git is about to make.
         self.heads.wait_for(name, last, head.primary).await?;
         // Git reports the outcome soon, unless it is killed.
-        hold.leave_to_git(CALL_TIMEOUT);
+        guard.leave_to_git(CALL_TIMEOUT);
         Ok(())
     }
 
@@ -195,9 +195,9 @@ impl Offers {
             let git = repository.git.clone();
             let local: Refs = blocking(move || git.refs(None)).await?;
             let kept: Refs = local.into_iter().filter(|(name, _)| name.starts_with(&own_prefix)).collect();
-            let known = log.refs.iter().filter(|(name, _)| name.starts_with(&own_prefix));
-            let known: Refs = known.map(|(name, oid)| (name.clone(), *oid)).collect();
-            let mut changes = RefChange::between(&known, &kept);
+            let logged = log.refs.iter().filter(|(name, _)| name.starts_with(&own_prefix));
+            let logged: Refs = logged.map(|(name, oid)| (name.clone(), *oid)).collect();
+            let mut changes = RefChange::between(&logged, &kept);
             changes.retain(|change| change.new.is_some());
             if changes.is_empty() {
                 return Ok(());

@@ -99,8 +99,8 @@ impl Primary {
                 let format = scope.spawn(|| git.format());
                 let head = scope.spawn(|| git.head());
                 let refs = git.refs(None)?;
-                let found = (joined(format)?, refs, joined(head));
-                joined(checked).map(|()| found)
+                let inspected = (joined(format)?, refs, joined(head));
+                joined(checked).map(|()| inspected)
             })
         };
         let (format, refs, head) = blocking(inspect).await?;
@@ -174,41 +174,42 @@ impl Primary {
         let entry = self.store.write_entry(&update).await?;
         let next_entry = Entry { primary: self.node, head: entry.blob };
         // Pin before publishing, so that the head is never evicted.
-        for named in std::iter::once(entry).chain(update.content()) {
-            self.store.pin(named.blob).await?;
+        for sized_blob in std::iter::once(entry).chain(update.content()) {
+            self.store.pin(sized_blob.blob).await?;
         }
         if let Some(etcd) = self.heads.etcd() {
-            let before = head.map(|head| Entry { primary: self.node, head: head.id });
-            let mut result = etcd.compare_and_swap(&repository.name, before, next_entry, None).await?;
+            let expected = head.map(|head| Entry { primary: self.node, head: head.id });
+            let mut result = etcd.compare_and_swap(&repository.name, expected, next_entry, None).await?;
             if matches!(result, Err(None)) {
                 // The repository was added before etcd was configured.
                 result = etcd.compare_and_swap(&repository.name, None, next_entry, None).await?;
             }
-            if let Err(found) = result {
+            if let Err(current) = result {
                 // This node's last update may be in etcd but unpublished. Reloading the log repairs that.
                 *log = Log::default();
-                let other = found.filter(|found| found.primary != self.node);
+                let other = current.filter(|current| current.primary != self.node);
                 return Err(match other {
-                    Some(found) => self.heads.not_primary(&repository.name, found.primary),
+                    Some(current) => self.heads.not_primary(&repository.name, current.primary),
                     None => RepositoryError::HandoverInProgress(repository.name.clone()),
                 });
             }
         }
         let version = head.map_or(0, |head| head.version);
         // If this future is cancelled, the log stays empty and is reloaded.
-        let known = std::mem::take(log);
+        let saved_log = std::mem::take(log);
         let written = self.heads.publish(&repository.name, entry.blob, version).await;
-        *log = known;
+        *log = saved_log;
         written?;
         log.advance(VerifiedUpdate { id: entry.blob, signer: self.node, update });
         self.registry.save_checkpoint(repository, log).await
     }
 
-    /// Logs the changes since the last update: those that the hook has reported, or those of `all` refs.
+    /// Logs the changes that the hook has reported since the last update. With `full_scan`, compares all
+    /// refs.
     pub(super) async fn log_changes(
         &self,
         repository: &Arc<LocalRepository>,
-        all: bool,
+        full_scan: bool,
     ) -> Result<(), RepositoryError> {
         let mut log = repository.log.lock().await;
         let head = self.heads.own_head(&repository.name)?;
@@ -222,13 +223,13 @@ impl Primary {
             };
             let names: BTreeSet<String> =
                 reported.iter().flat_map(|(_, names)| names.iter().cloned()).collect();
-            self.log_current_refs(repository, &mut log, &names, all, &pending).await?;
+            self.log_current_refs(repository, &mut log, &names, full_scan, &pending).await?;
             self.journal.remove(repository, reported.into_iter().map(|(key, _)| key).collect()).await?;
             if repository.intents.lock().committed().is_empty() {
                 break;
             }
         }
-        let last = log.last.as_ref().expect("recalled");
+        let last = log.last.as_ref().expect("the log is loaded");
         // A former primary may be the only holder of its snapshot.
         if last.update.sequence - log.snapshot_sequence >= SNAPSHOT_INTERVAL
             || log.snapshot_signer != Some(self.node)
@@ -257,9 +258,9 @@ impl Primary {
         let mut changes = if all {
             RefChange::between(&log.refs, &current)
         } else {
-            let known =
+            let logged =
                 reported.iter().filter_map(|name| Some((name.clone(), *log.refs.get(name)?))).collect();
-            RefChange::between(&known, &current)
+            RefChange::between(&logged, &current)
         };
         changes.retain(|change| reported.contains(&change.name) || !pending.contains(&change.name));
         if all {
@@ -269,7 +270,7 @@ impl Primary {
                 tracing::error!(repository = %repository.name, gone, all, "refs have disappeared without a push; the log keeps them");
             }
         }
-        let last = &log.last.as_ref().expect("recalled").update;
+        let last = &log.last.as_ref().expect("the log is loaded").update;
         if changes.is_empty() && last.head == head_target {
             return Ok(());
         }
@@ -286,7 +287,7 @@ impl Primary {
     ) -> Result<(), RepositoryError> {
         let changes = with_symbolic(&log.refs, changes);
         let (pack, lfs_files) = self.exporter.pack_changes(repository, log, &changes).await?;
-        let last = &log.last.as_ref().expect("recalled").update;
+        let last = &log.last.as_ref().expect("the log is loaded").update;
         let draft = UpdateDraft { head: head_target, pack, lfs_files, changes, ..UpdateDraft::after(last) };
         let (refs, head) = (draft.changes.len(), self.heads.own_head(&repository.name)?);
         self.append(repository, log, Some(head), draft).await?;
@@ -309,12 +310,19 @@ impl Primary {
         log: &mut Log,
     ) -> Result<(), RepositoryError> {
         let head = self.heads.own_head(&repository.name)?;
-        let last = log.last.clone().expect("recalled");
-        let known = self.store.read_snapshot(&repository.name, last.update.snapshot.blob).await.ok();
+        let last = log.last.clone().expect("the log is loaded");
+        let previous = self.store.read_snapshot(&repository.name, last.update.snapshot.blob).await.ok();
         let (format, head_target) = (last.update.format, &last.update.head);
         let snapshot = self
             .exporter
-            .write_snapshot(repository, Some(last.position()), format, head_target, &log.refs, known.as_ref())
+            .write_snapshot(
+                repository,
+                Some(last.position()),
+                format,
+                head_target,
+                &log.refs,
+                previous.as_ref(),
+            )
             .await?;
         self.append(repository, log, Some(head), UpdateDraft { snapshot, ..UpdateDraft::after(&last.update) })
             .await

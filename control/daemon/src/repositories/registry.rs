@@ -48,8 +48,9 @@ impl LocalRepository {
         let mut state = self.state.lock();
         (state.sequence, state.newest) = (last.update.sequence, last.update.sequence);
         state.acknowledgement = Some(last.update.acknowledgement);
-        let from = log.refs.range(CONFLICTS.to_owned()..).take_while(|(name, _)| name.starts_with(CONFLICTS));
-        state.conflicts = from.map(|(name, _)| name.clone()).collect();
+        let conflicts =
+            log.refs.range(CONFLICTS.to_owned()..).take_while(|(name, _)| name.starts_with(CONFLICTS));
+        state.conflicts = conflicts.map(|(name, _)| name.clone()).collect();
     }
 }
 
@@ -174,9 +175,10 @@ impl Registry {
     ) -> Vec<(NodeId, Arc<LocalRepository>)> {
         let mut repositories = self.repositories.lock();
         let idle = |repository: &LocalRepository| !repository.state.lock().busy;
-        let gone = repositories.iter().filter(|(_, repository)| idle(repository));
-        let gone: Vec<_> = gone.filter_map(|(name, _)| Some((removed_by(name)?, name.clone()))).collect();
-        gone.into_iter().filter_map(|(writer, name)| Some((writer, repositories.remove(&name)?))).collect()
+        let removed = repositories.iter().filter(|(_, repository)| idle(repository));
+        let removed: Vec<_> =
+            removed.filter_map(|(name, _)| Some((removed_by(name)?, name.clone()))).collect();
+        removed.into_iter().filter_map(|(writer, name)| Some((writer, repositories.remove(&name)?))).collect()
     }
 
     /// Returns the repositories that have a checkpoint.
@@ -217,11 +219,11 @@ mod tests {
     #[test]
     fn old_updates_count_as_applied() {
         let id = |number: u64| BlobId::of(&number.to_le_bytes());
-        let reached = RecentUpdates { sequence: 20, ids: (12..=20).rev().map(id).collect() };
+        let recent = RecentUpdates { sequence: 20, ids: (12..=20).rev().map(id).collect() };
         let at = |sequence| Position { sequence, id: id(sequence) };
-        assert!(reached.contains(at(20)) && reached.contains(at(12)) && reached.contains(at(3)));
-        assert!(!reached.contains(at(21)));
-        assert!(!reached.contains(Position { id: id(99), ..at(19) }), "another one of that number");
+        assert!(recent.contains(at(20)) && recent.contains(at(12)) && recent.contains(at(3)));
+        assert!(!recent.contains(at(21)));
+        assert!(!recent.contains(Position { id: id(99), ..at(19) }), "same sequence number, different id");
         assert!(!RecentUpdates::default().contains(at(1)));
     }
 }

@@ -36,8 +36,8 @@ pub(super) struct Cleanup {
 impl Cleanup {
     pub(super) fn clean_up_removed(self: &Arc<Self>) {
         let Some(no_additions) = self.registry.try_block_additions().map(Arc::new) else { return };
-        let gone = self.registry.take_removed(|name| self.heads.removed_by(name));
-        for (writer, repository) in gone {
+        let removed = self.registry.take_removed(|name| self.heads.removed_by(name));
+        for (writer, repository) in removed {
             let (this, no_additions) = (Arc::clone(self), Arc::clone(&no_additions));
             tokio::spawn(async move {
                 let _no_additions = no_additions;
@@ -54,13 +54,13 @@ impl Cleanup {
         let mut log = repository.log.lock().await;
         if log.last.is_none()
             && let Ok(Some(last)) = self.registry.checkpoint(&repository.name).await
-            && let Ok(known) = self.store.load_log(&repository.name, last, &[]).await
+            && let Ok(logged) = self.store.load_log(&repository.name, last, &[]).await
         {
-            *log = known;
+            *log = logged;
         }
-        let followed = log.last.as_ref().is_some_and(|last| last.signer != self.node);
-        let (git, keep) = (repository.git.clone(), primary == self.node || !followed);
-        let (known, name, data_dir) =
+        let is_replica = log.last.as_ref().is_some_and(|last| last.signer != self.node);
+        let (git, keep) = (repository.git.clone(), primary == self.node || !is_replica);
+        let (logged, name, data_dir) =
             (log.refs.clone(), repository.name.clone(), self.hooks.hook_node().data_dir);
         let result = blocking(move || {
             let path = git.dir();
@@ -72,7 +72,7 @@ impl Cleanup {
             };
             let is_link = path.is_symlink();
             // Refs that differ from the log were written here.
-            let keep = keep || !is_link && path.is_dir() && git.refs(None)? != known;
+            let keep = keep || !is_link && path.is_dir() && git.refs(None)? != logged;
             if !keep && !is_link {
                 return ignore_missing(std::fs::remove_dir_all(path));
             }
@@ -93,25 +93,26 @@ impl Cleanup {
     /// Unpins the log before the newest snapshot once all reachable copies are past it. Later replicas start
     /// from the snapshot.
     pub(super) async fn release_old(&self, repository: &LocalRepository) -> Result<(), RepositoryError> {
-        let (since, snapshot) = {
+        let (snapshot_sequence, snapshot) = {
             let log = repository.log.lock().await;
             let Some(last) = &log.last else { return Ok(()) };
             (log.snapshot_sequence, last.update.snapshot.blob)
         };
-        if repository.state.lock().released >= since {
+        if repository.state.lock().released >= snapshot_sequence {
             return Ok(());
         }
         let copies = self.status.repository_status(&repository.name).await?.copies;
-        if copies.iter().any(|(_, copy)| copy.as_ref().map_or(true, |copy| copy.sequence < since)) {
+        if copies.iter().any(|(_, copy)| copy.as_ref().map_or(true, |copy| copy.sequence < snapshot_sequence))
+        {
             return Ok(());
         }
         let snapshot = self.store.read_snapshot(&repository.name, snapshot).await?;
         if let Some(last) = snapshot.last {
             // Unchanged packs belong to both snapshots.
-            let kept = snapshot.content().map(|content| content.blob).collect();
-            self.release_log(&repository.name, last, &kept).await;
+            let retained = snapshot.content().map(|content| content.blob).collect();
+            self.release_log(&repository.name, last, &retained).await;
         }
-        repository.state.lock().released = since;
+        repository.state.lock().released = snapshot_sequence;
         Ok(())
     }
 
@@ -140,25 +141,25 @@ impl Cleanup {
         for (key, _) in self.velod.metadata_scan(FORMER_LOGS).await? {
             let id = key.strip_prefix(prefix.as_slice()).and_then(|id| id.try_into().ok());
             let Some(last) = id.map(BlobId::from_bytes) else { continue };
-            let own = self.store.read_update(name, last).await;
-            if own.as_ref().is_ok_and(|own| own.update.snapshot.blob == newest) {
+            let last_written = self.store.read_update(name, last).await;
+            if last_written.as_ref().is_ok_and(|last_written| last_written.update.snapshot.blob == newest) {
                 continue;
             }
-            let kept = match self.store.read_snapshot(name, newest).await {
+            let retained = match self.store.read_snapshot(name, newest).await {
                 Ok(snapshot) if self.heads.own_head(name).is_ok() => {
                     snapshot.content().map(|content| content.blob).collect()
                 }
                 _ => HashSet::new(),
             };
-            self.release_log(name, last, &kept).await;
+            self.release_log(name, last, &retained).await;
             self.velod.metadata_put(FORMER_LOGS, &key, None).await?;
             tracing::info!(repository = %name, "content that this node kept as the former primary can now be evicted");
         }
         Ok(())
     }
 
-    /// Unpins the blobs of a log, except `kept`, from `last` back to the first update that is not pinned.
-    async fn release_log(&self, name: &RepositoryName, last: BlobId, kept: &HashSet<BlobId>) {
+    /// Unpins the blobs of a log, except `retained`, from `last` back to the first update that is not pinned.
+    async fn release_log(&self, name: &RepositoryName, last: BlobId, retained: &HashSet<BlobId>) {
         let mut next = Some(last);
         let mut snapshot = None;
         while let Some(id) = next {
@@ -167,17 +168,18 @@ impl Cleanup {
                 break;
             }
             let Ok(link) = self.store.read_update(name, id).await else { break };
-            let mut free = vec![id];
+            let mut to_unpin = vec![id];
             // Git LFS files stay pinned: a user or another repository may have pinned the same file.
-            free.extend(link.update.pack.map(|pack| pack.blob));
+            to_unpin.extend(link.update.pack.map(|pack| pack.blob));
             if snapshot != Some(link.update.snapshot.blob) {
-                let named = link.update.snapshot.blob;
-                snapshot = Some(named);
-                free.push(named);
-                let files = self.store.read_snapshot(name, named).await;
-                free.extend(files.iter().flat_map(|snapshot| &snapshot.files).map(|file| file.content.blob));
+                let snapshot_id = link.update.snapshot.blob;
+                snapshot = Some(snapshot_id);
+                to_unpin.push(snapshot_id);
+                let files = self.store.read_snapshot(name, snapshot_id).await;
+                to_unpin
+                    .extend(files.iter().flat_map(|snapshot| &snapshot.files).map(|file| file.content.blob));
             }
-            for id in free.into_iter().filter(|id| !kept.contains(id)) {
+            for id in to_unpin.into_iter().filter(|id| !retained.contains(id)) {
                 // A failure only wastes space.
                 let _ = self.velod.pin(blob(id), false).await;
             }

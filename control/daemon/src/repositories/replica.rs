@@ -65,7 +65,7 @@ impl Follower {
         full_scan: bool,
     ) -> Result<bool, RepositoryError> {
         let mut log = repository.log.lock().await;
-        // Take the intents before reading the head: that head includes them, or no head ever will.
+        // Read the intents before the head. A change that this head lacks will then never be logged.
         let committed = repository.intents.lock().committed();
         let head = self.heads.get(&repository.name)?;
         // The previous holder of the lock may have made this node the primary.
@@ -75,10 +75,10 @@ impl Follower {
         let sources = self.store.log_sources(head.primary);
         self.store.fetch_blobs(&repository.name, "the newest update", &[(head.id, None)], &sources).await?;
         let newest = self.store.read_update(&repository.name, head.id).await?;
-        let loaded = self.ensure_loaded(repository, &mut log, head).await;
+        let load_result = self.ensure_loaded(repository, &mut log, head).await;
         repository.state.lock().newest = newest.update.sequence;
-        if loaded.is_err() || log.last.is_none() || !repository.git.dir().exists() {
-            if let Err(error) = loaded {
+        if load_result.is_err() || log.last.is_none() || !repository.git.dir().exists() {
+            if let Err(error) = load_result {
                 tracing::info!(repository = %repository.name, %error, "the last state of this replica is unknown");
             }
             *log = Log::default();
@@ -115,7 +115,7 @@ impl Follower {
         let mut chain = chain.map_err(|source| self.chain_error(repository, source))?;
         let mut is_complete = false;
         let mut plan = match self.plan(repository, log, &mut chain, &sources).await {
-            // Old updates may be gone, or signed by an expired member. The newest snapshot is neither.
+            // Old updates may be evicted, or signed by an expired member. Fall back to the newest snapshot.
             Err(
                 RepositoryError::Missing { .. }
                 | RepositoryError::Update { source: UpdateError::Invalid(UNKNOWN_SIGNER), .. },
@@ -131,11 +131,13 @@ impl Follower {
                         && update.head == snapshot.head
                 };
                 // Encoded refs (symbolic or not UTF-8) are decoded only when refs are applied.
-                let plain = snapshot.refs.iter().all(|(name, _)| !name.starts_with(RESERVED_PREFIX));
-                is_complete = !exists && plain && links.iter().all(|link| changes_nothing(&link.update));
+                let no_encoded_refs =
+                    snapshot.refs.iter().all(|(name, _)| !name.starts_with(RESERVED_PREFIX));
+                is_complete =
+                    !exists && no_encoded_refs && links.iter().all(|link| changes_nothing(&link.update));
                 UpdatePlan { base: snapshot.refs(), from: None, links, undone: BTreeSet::new() }
             }
-            plan => plan?.expect("not none"),
+            plan => plan?.expect("None is handled above"),
         };
         // Changes that this node accepted as primary but did not log are kept as conflicts.
         plan.undone.extend(unlogged);
@@ -143,8 +145,8 @@ impl Follower {
             true => Applied::default(),
             false => self.apply_updates(repository, &plan, full_scan, &sources).await?,
         };
-        if let Some(own) = log.last.as_ref().filter(|last| last.signer == self.node) {
-            self.cleanup.record_former_log(&repository.name, own.id).await?;
+        if let Some(local_update) = log.last.as_ref().filter(|last| last.signer == self.node) {
+            self.cleanup.record_former_log(&repository.name, local_update.id).await?;
         }
         let mut next = Log {
             last: plan.from,
@@ -157,7 +159,7 @@ impl Follower {
         self.registry.save_checkpoint(repository, log).await?;
         // Refs that this node lost as primary are restored now.
         repository.state.lock().lost_refs = None;
-        let last = log.last.as_ref().expect("the log has an end");
+        let last = log.last.as_ref().expect("the log is not empty");
         if applied.changed > 0 {
             tracing::info!(repository = %repository.name, sequence = last.update.sequence, refs = applied.changed, "the replica is updated");
         }
@@ -179,23 +181,23 @@ impl Follower {
         chain: &mut Chain,
         sources: &[NodeId],
     ) -> Result<Option<UpdatePlan>, RepositoryError> {
-        let Some(mut own) = log.last.clone() else { return Ok(None) };
+        let Some(mut local_update) = log.last.clone() else { return Ok(None) };
         let (mut base, mut undone) = (log.refs.clone(), BTreeSet::new());
         loop {
-            match chain.ancestry(Some(own.position())) {
+            match chain.ancestry(Some(local_update.position())) {
                 Ancestry::Continues => break,
                 Ancestry::Undecided => self.extend(repository, chain, sources).await?,
                 // This node wrote the update as a primary that had been replaced.
                 Ancestry::Diverged => {
-                    own.update.undo(&mut base);
-                    undone.extend(own.update.changes.iter().map(|change| change.name.clone()));
-                    let Some(before) = own.previous() else { return Ok(None) };
-                    own = self.store.read_update(&repository.name, before.id).await?;
+                    local_update.update.undo(&mut base);
+                    undone.extend(local_update.update.changes.iter().map(|change| change.name.clone()));
+                    let Some(previous) = local_update.previous() else { return Ok(None) };
+                    local_update = self.store.read_update(&repository.name, previous.id).await?;
                 }
             }
         }
-        let links = chain.after(Some(own.position())).cloned().collect();
-        Ok(Some(UpdatePlan { base, from: Some(own), links, undone }))
+        let links = chain.after(Some(local_update.position())).cloned().collect();
+        Ok(Some(UpdatePlan { base, from: Some(local_update), links, undone }))
     }
 
     /// Fetches the next batch of older updates into the chain.
@@ -219,13 +221,13 @@ impl Follower {
         &self,
         repository: &LocalRepository,
         chain: &mut Chain,
-        known: Option<Position>,
+        position: Option<Position>,
         sources: &[NodeId],
     ) -> Result<Vec<VerifiedUpdate>, RepositoryError> {
-        while chain.ancestry(known) == Ancestry::Undecided {
+        while chain.ancestry(position) == Ancestry::Undecided {
             self.extend(repository, chain, sources).await?;
         }
-        Ok(chain.after(known).cloned().collect())
+        Ok(chain.after(position).cloned().collect())
     }
 
     /// Fetches and installs the newest snapshot.
@@ -236,9 +238,11 @@ impl Follower {
         from: &[NodeId],
     ) -> Result<Arc<Snapshot>, RepositoryError> {
         let (name, start) = (&repository.name, Instant::now());
-        let named = newest.update.snapshot;
-        self.store.fetch_blobs(name, "the snapshot", &[(named.blob, Some(named.size_bytes))], from).await?;
-        let snapshot = self.store.read_snapshot(name, named.blob).await?;
+        let snapshot_blob = newest.update.snapshot;
+        self.store
+            .fetch_blobs(name, "the snapshot", &[(snapshot_blob.blob, Some(snapshot_blob.size_bytes))], from)
+            .await?;
+        let snapshot = self.store.read_snapshot(name, snapshot_blob.blob).await?;
         self.store.fetch_content(name, "the packs", snapshot.content(), from).await?;
         let mut sources = Vec::new();
         for content in snapshot.content() {
@@ -253,14 +257,14 @@ impl Follower {
                 path = path.display()
             )));
         }
-        let first = !path.exists();
-        if first {
+        let is_new = !path.exists();
+        if is_new {
             self.integrity.record(repository, Some("")).await?;
         }
         let snapshot: Arc<Snapshot> = Arc::new(snapshot);
         let installed = Arc::clone(&snapshot);
         blocking(move || install(&path, &installed, &sources, &hook, check)).await?;
-        if first && check {
+        if is_new && check {
             self.integrity.record(repository, None).await?;
         }
         let bytes: u64 = snapshot.content().map(|content| content.size_bytes).sum();
@@ -294,7 +298,7 @@ impl Follower {
         let mut names: BTreeSet<String> = changed.chain(&plan.undone).cloned().collect();
         let last = plan.links.last().or(plan.from.as_ref());
         let head = last.map(|last| last.update.head.clone()).unwrap_or_default();
-        let (git, node, known) = (repository.git.clone(), self.node.short(), plan.base.clone());
+        let (git, node, base_refs) = (repository.git.clone(), self.node.short(), plan.base.clone());
         blocking(move || {
             if full_scan {
                 names.extend(refs.keys().cloned());
@@ -314,7 +318,7 @@ impl Follower {
             quarantine.check(&wanted.values().flatten().copied().collect::<Vec<_>>())?;
             let keep_guard = quarantine.migrate()?;
             let applied = git.apply(&DesiredRefs {
-                known: &known,
+                known: &base_refs,
                 refs: wanted,
                 head: &head,
                 node: &node,
@@ -367,10 +371,10 @@ impl Follower {
         head: Head,
     ) -> Result<BlobId, RepositoryError> {
         let Some(etcd) = self.heads.etcd() else { return Ok(head.id) };
-        let found = etcd.read(&repository.name).await?.filter(|found| found.primary == self.node);
-        let Some(found) = found.filter(|found| found.head != head.id) else { return Ok(head.id) };
-        let next = self.store.read_update(&repository.name, found.head).await?;
-        if next.previous().map(|before| before.id) != Some(head.id) {
+        let entry = etcd.read(&repository.name).await?.filter(|entry| entry.primary == self.node);
+        let Some(entry) = entry.filter(|entry| entry.head != head.id) else { return Ok(head.id) };
+        let next = self.store.read_update(&repository.name, entry.head).await?;
+        if next.previous().map(|previous| previous.id) != Some(head.id) {
             return Ok(head.id);
         }
         self.heads.publish(&repository.name, next.id, head.version).await?;

@@ -70,12 +70,12 @@ impl Scheduler {
     /// Synchronises the repositories for as long as the node runs.
     pub(super) async fn run(self: Arc<Self>) {
         while let Err(error) = self.load().await {
-            tracing::debug!(%error, "the repositories of this node are not known yet");
+            tracing::debug!(%error, "cannot load the local repositories; retrying");
             tokio::time::sleep(POLL_INTERVAL).await;
         }
         velo_git::remove_unfinished(&self.cluster.files.repositories_dir());
         if let Err(error) = std::fs::create_dir_all(self.cluster.files.repositories_dir()) {
-            tracing::warn!(%error, "there is no folder for repositories");
+            tracing::warn!(%error, "cannot create the directory for repositories");
         }
         if self.heads.etcd().is_some() {
             let this = Arc::clone(&self);
@@ -105,7 +105,7 @@ impl Scheduler {
     /// Returns whether work is due. If so, the repository is marked busy and the caller must do the work.
     fn claim_if_due(&self, repository: &LocalRepository, head: Head) -> bool {
         let primary = head.primary == self.node;
-        let (reported, held) = {
+        let (reported, paused) = {
             let intents = repository.intents.lock();
             let reported = !intents.committed().is_empty() || primary && intents.is_abandoned();
             // While another node takes over, nothing is added to the log.
@@ -118,7 +118,7 @@ impl Scheduler {
             state.behind_since.get_or_insert(now);
         }
         let scan = state.last_scan.is_none_or(|at| at.elapsed() >= SCAN_INTERVAL);
-        let blocked = held || state.busy || state.retry_at.is_some_and(|retry_at| now < retry_at);
+        let blocked = paused || state.busy || state.retry_at.is_some_and(|retry_at| now < retry_at);
         let due = (behind || reported || scan) && !blocked;
         state.busy |= due;
         due
@@ -152,8 +152,8 @@ impl Scheduler {
                 }
                 state.problem = Some(text);
                 let backoff = state.backoff.get_or_insert(Backoff::new(RETRY_DELAYS[0], RETRY_DELAYS[1]));
-                let pause = backoff.next_delay();
-                state.retry_at = Some(Instant::now() + pause);
+                let delay = backoff.next_delay();
+                state.retry_at = Some(Instant::now() + delay);
             }
         }
         drop(state);
@@ -168,8 +168,8 @@ impl Scheduler {
         if !repository.git.dir().is_dir() {
             return Err(RepositoryError::NoLocalCopy(repository.name.clone()));
         }
-        let finished = self.journal.complete_abandoned(repository).await?;
-        self.primary.log_changes(repository, scan || finished).await?;
+        let recovered = self.journal.complete_abandoned(repository).await?;
+        self.primary.log_changes(repository, scan || recovered).await?;
         if scan {
             self.hooks.refresh(repository).await;
             self.cleanup.release_old(repository).await?;
@@ -191,13 +191,13 @@ impl Scheduler {
         repository: &Arc<LocalRepository>,
         scan: bool,
     ) -> Result<(), RepositoryError> {
-        let new = !repository.git.dir().exists();
-        if new && !self.is_wanted_here(repository, scan).await? {
+        let is_new = !repository.git.dir().exists();
+        if is_new && !self.is_wanted_here(repository, scan).await? {
             return Ok(());
         }
         // A primary follows a new one only if etcd agrees.
-        let was_primary = !new && self.was_primary(repository).await;
-        if was_primary || !new && scan {
+        let was_primary = !is_new && self.was_primary(repository).await;
+        if was_primary || !is_new && scan {
             match self.takeovers.reclaim(repository).await {
                 Ok(true) => return Ok(()),
                 Err(error) if was_primary => return Err(error),
@@ -209,7 +209,7 @@ impl Scheduler {
         if self.heads.get(&repository.name)?.primary == self.node {
             return Ok(());
         }
-        if new {
+        if is_new {
             tokio::spawn(Arc::clone(&self.integrity).check_in_background(Arc::clone(repository)));
         }
         if scan || has_conflicts {
@@ -240,8 +240,8 @@ impl Scheduler {
             return Ok(false);
         }
         let head = self.heads.get(&repository.name)?;
-        let from = self.store.log_sources(head.primary);
-        self.store.fetch_blobs(&repository.name, "the newest update", &[(head.id, None)], &from).await?;
+        let sources = self.store.log_sources(head.primary);
+        self.store.fetch_blobs(&repository.name, "the newest update", &[(head.id, None)], &sources).await?;
         let zones = self.store.read_update(&repository.name, head.id).await?.update.zones;
         let wanted = zones.is_empty() || zones.contains(&self.cluster.profile.zone);
         repository.state.lock().other_zones_only = !wanted;

@@ -51,9 +51,12 @@ impl StatusReporter {
         // A damaged copy reports sequence 0, so that failover skips it, even on nodes of version 0.1.0.
         let sequence = if state.damage.is_some() { 0 } else { state.sequence };
         let lost = || {
-            let (gone, all) = state.lost_refs?;
-            let (all, have) = (plural::count(all as u64, "ref"), plural::agree(gone as u64, "has", "have"));
-            Some(format!("{gone} of {all} {have} disappeared here without a push; the replicas keep them"))
+            let (missing, total) = state.lost_refs?;
+            let (total, have) =
+                (plural::count(total as u64, "ref"), plural::agree(missing as u64, "has", "have"));
+            Some(format!(
+                "{missing} of {total} {have} disappeared here without a push; the replicas keep them"
+            ))
         };
         Some(CopyStatus {
             sequence,
@@ -94,8 +97,8 @@ impl StatusReporter {
         });
         let responses: Vec<_> =
             stream::iter(responses).buffer_unordered(MAX_CONCURRENT_REQUESTS).collect().await;
-        let own = self.local_copy(name).map(|copy| (self.node, Ok(copy)));
-        let mut copies: Vec<_> = own.into_iter().chain(responses.into_iter().flatten()).collect();
+        let local = self.local_copy(name).map(|copy| (self.node, Ok(copy)));
+        let mut copies: Vec<_> = local.into_iter().chain(responses.into_iter().flatten()).collect();
         copies.sort_by_key(|(node, _)| (*node != primary, *node));
         Ok(ClusterStatus { primary, copies })
     }
@@ -118,13 +121,13 @@ impl StatusReporter {
                 continue;
             }
             let state = repository.state.lock();
-            if let Some((gone, all)) = state.lost_refs.filter(|_| primary) {
-                let (all, have) =
-                    (plural::count(all as u64, "ref"), plural::agree(gone as u64, "has", "have"));
+            if let Some((missing, total)) = state.lost_refs.filter(|_| primary) {
+                let (total, have) =
+                    (plural::count(total as u64, "ref"), plural::agree(missing as u64, "has", "have"));
                 problems.push((
                     Severity::Error,
                     format!(
-                        "{gone} of {all} of the repository `{name}` {have} disappeared from {} without a push (is `packed-refs` damaged?): the replicas keep them, and `velo repo promote {name}` on another node brings them back here; to give them up, remove the repository from Velo and add it again",
+                        "{missing} of {total} of the repository `{name}` {have} disappeared from {} without a push (is `packed-refs` damaged?): the replicas keep them, and `velo repo promote {name}` on another node brings them back here; to give them up, remove the repository from Velo and add it again",
                         path.display()
                     ),
                 ));

@@ -107,9 +107,9 @@ impl Takeovers {
             let last = self.heads.own_head(&repository.name)?.id;
             let all_logged = {
                 let mut intents = repository.intents.lock();
-                let all = intents.is_closed() && !intents.is_busy() && intents.committed().is_empty();
+                let is_idle = intents.is_closed() && !intents.is_busy() && intents.committed().is_empty();
                 intents.closed_until = Some(Instant::now() + HANDOVER_WINDOW);
-                all
+                is_idle
             };
             if all_logged {
                 repository.state.lock().handed_over = Some((to, std::time::Instant::now() + HANDOVER_WINDOW));
@@ -125,8 +125,8 @@ impl Takeovers {
         name: &RepositoryName,
         mode: TakeoverMode,
     ) -> Result<(), RepositoryError> {
-        let (before, primary) = self.heads.current_primary(name).await?;
-        if before.primary == self.node && primary == self.node {
+        let (initial_head, primary) = self.heads.current_primary(name).await?;
+        if initial_head.primary == self.node && primary == self.node {
             return Ok(());
         }
         let repository = self.registry.get_or_insert(name);
@@ -165,8 +165,9 @@ impl Takeovers {
                 let primary = self.heads.describe_node(&primary);
                 return Err(RepositoryError::PrimaryUnreachable { name: name.clone(), primary, reason });
             }
-            // This node knows only its own log, and keeps its unlogged changes.
-            _ if before.primary == self.node => {}
+            // This node still considers itself the primary, so there is no log to follow. It keeps its
+            // unlogged changes.
+            _ if initial_head.primary == self.node => {}
             _ => {
                 // A local failure, such as a ref lock, must not drop updates that have arrived. After other
                 // errors, continue with the current state.
@@ -177,34 +178,37 @@ impl Takeovers {
             }
         }
         let mut log = repository.log.lock().await;
-        self.follower.ensure_loaded(&repository, &mut log, before).await?;
+        self.follower.ensure_loaded(&repository, &mut log, initial_head).await?;
         let last = log.position().ok_or_else(|| RepositoryError::NoLocalCopy(name.clone()))?;
         let head = self.heads.get(name)?;
-        if head.primary == self.node && before.primary != self.node {
+        if head.primary == self.node && initial_head.primary != self.node {
             // A concurrent promotion has succeeded.
             return Ok(());
         }
         // This node must have the complete log before the former primary accepts pushes again.
-        let all = |handed_over_head| {
+        let is_caught_up = |handed_over_head| {
             handed_over_head == last.id && head.id == last.id && start.elapsed() <= HANDOVER_WINDOW / 2
         };
-        if !handed_over_head.is_none_or(all) {
+        if !handed_over_head.is_none_or(is_caught_up) {
             return Err(RepositoryError::Busy(name.clone()));
         }
         if let Some(etcd) = self.heads.etcd() {
-            let found = etcd.read(name).await?;
+            let etcd_entry = etcd.read(name).await?;
             let next = Entry { primary: self.node, head: last.id };
-            if mode == TakeoverMode::Failover && found.is_some_and(|found| found.head != last.id) {
+            if mode == TakeoverMode::Failover
+                && etcd_entry.is_some_and(|etcd_entry| etcd_entry.head != last.id)
+            {
                 return Err(RepositoryError::Refused(format!(
                     "the newest update of `{name}` has not reached this node: `velo repo promote --force {name}` continues without it"
                 )));
             }
-            let other = found.map(|found| found.primary).filter(|primary| *primary != self.node);
+            let other =
+                etcd_entry.map(|etcd_entry| etcd_entry.primary).filter(|primary| *primary != self.node);
             let absent = other.filter(|_| mode == TakeoverMode::Failover);
-            if let Err(current) = etcd.compare_and_swap(name, found, next, absent.as_ref()).await? {
-                if absent.is_some() && current == found {
+            if let Err(current) = etcd.compare_and_swap(name, etcd_entry, next, absent.as_ref()).await? {
+                if absent.is_some() && current == etcd_entry {
                     return Err(RepositoryError::Refused(
-                        "it contacted etcd in the last few seconds".to_owned(),
+                        "the primary still holds its etcd lease".to_owned(),
                     ));
                 }
                 let primary = current.map_or(primary, |current| current.primary);
@@ -243,7 +247,8 @@ impl Takeovers {
             return Ok(false);
         }
         let mut log = repository.log.lock().await;
-        let Some(found) = etcd.read(name).await?.filter(|found| found.primary == self.node) else {
+        let Some(etcd_entry) = etcd.read(name).await?.filter(|etcd_entry| etcd_entry.primary == self.node)
+        else {
             return Ok(false);
         };
         // The head may have changed during the wait for the lock or for etcd.
@@ -251,13 +256,13 @@ impl Takeovers {
         if head.primary == self.node {
             return Ok(true);
         }
-        if log.position().is_none_or(|last| last.id != found.head) {
+        if log.position().is_none_or(|last| last.id != etcd_entry.head) {
             *log = self
                 .store
-                .load_log(&repository.name, found.head, &self.store.log_sources(head.primary))
+                .load_log(&repository.name, etcd_entry.head, &self.store.log_sources(head.primary))
                 .await?;
         }
-        self.become_primary(repository, found.head, head.version).await?;
+        self.become_primary(repository, etcd_entry.head, head.version).await?;
         tracing::warn!(repository = %name, "this node is the primary according to etcd");
         self.primary.renew_snapshot(repository, &mut log).await.map(|()| true)
     }

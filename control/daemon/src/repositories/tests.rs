@@ -83,7 +83,7 @@ impl Pair {
         let name = "x".parse().expect("a name");
         let [one, other] = [primary, replica].map(|at| &self.nodes[at].services);
         until("the replica hears of the update", || {
-            one.repositories.heads.get(&name).expect("there").id
+            one.repositories.heads.get(&name).expect("exists").id
                 == other.repositories.heads.get(&name).map_or(BlobId::of(b""), |head| head.id)
         })
         .await;
@@ -104,8 +104,8 @@ impl Pair {
             .await
             .last
             .clone()
-            .expect("there is one");
-        let good = primary.repositories.heads.get(&name).expect("there").id;
+            .expect("the log is not empty");
+        let good = primary.repositories.heads.get(&name).expect("exists").id;
         let mut update = last.update.clone();
         update.sequence += 1;
         update.predecessors.insert(0, last.id);
@@ -113,7 +113,7 @@ impl Pair {
         corrupt(&mut update);
         let entry = primary.repositories.scheduler.store.write_entry(&update).await.expect("written");
         self.point(entry.blob).await;
-        let error = self.follow().await.expect_err("it does harm").to_string();
+        let error = self.follow().await.expect_err("the update is invalid").to_string();
         assert_eq!(git(&self.copy, &["for-each-ref"]), before, "nothing changes");
         self.point(good).await;
         error
@@ -122,7 +122,13 @@ impl Pair {
     async fn point(&self, id: BlobId) {
         let change =
             Change { name: ref_name(&"x".parse().expect("a name")), id: Some(blob(id)), expect: None };
-        self.nodes[0].services.names.write_ref(&change).await.expect("written").expect("its own");
+        self.nodes[0]
+            .services
+            .names
+            .write_ref(&change)
+            .await
+            .expect("written")
+            .expect("this node is the writer");
     }
 }
 
@@ -138,7 +144,7 @@ async fn invalid_updates_are_rejected_and_change_nothing() {
         assert!(message.contains(name), "{message}");
     }
     let message = pair.refuse(|update| main(update, "refs/heads/next", next)).await;
-    assert!(message.contains("git"), "its objects are nowhere: {message}");
+    assert!(message.contains("git"), "missing objects: {message}");
     let message = pair.refuse(|update| update.sequence += 5).await;
     assert!(message.contains("does not name the updates before it"), "{message}");
     let message = pair.refuse(|update| update.cluster = [0; 32]).await;
@@ -155,7 +161,7 @@ async fn invalid_updates_are_rejected_and_change_nothing() {
     // A valid update, followed by a replay of its predecessor.
     let name = "x".parse().expect("a name");
     let primary = &pair.nodes[0].services;
-    let old = primary.repositories.heads.get(&name).expect("there").id;
+    let old = primary.repositories.heads.get(&name).expect("exists").id;
     primary
         .repositories
         .primary
@@ -180,7 +186,7 @@ async fn a_former_primary_unpins_its_log_after_the_next_snapshot() {
     other.services.repositories.promote_repository(&name, TakeoverMode::Handover).await.expect("promoted");
     let repository = one.services.repositories.registry.get_or_insert(&name);
     one.services.repositories.scheduler.cleanup.release_former_logs(&repository).await.expect("checked");
-    assert!(!pins(one).is_empty(), "the next one may not have it yet");
+    assert!(!pins(one).is_empty(), "the new primary may still need the log");
     pair.follow_from(1, 0).await.expect("followed");
     one.services.repositories.scheduler.cleanup.release_former_logs(&repository).await.expect("released");
     assert_eq!(pins(one).len(), 0);
@@ -194,7 +200,7 @@ async fn a_former_primary_unpins_its_log_after_the_next_snapshot() {
         .await
         .last
         .clone()
-        .expect("there is one");
+        .expect("the log is not empty");
     let snapshot = other
         .services
         .repositories
@@ -222,20 +228,24 @@ async fn etcd_fences_a_primary_that_was_replaced_during_a_partition() {
         .primary
         .log_changes(&one.repositories.registry.get_or_insert(&name), true)
         .await
-        .expect("it is the primary");
+        .expect("the primary can append");
     pair.follow().await.expect("followed");
 
     // The primary is partitioned from the other node, but not from etcd.
     net.cut(pair.nodes[0].id(), true);
     other.repositories.promote_repository(&name, TakeoverMode::Forced).await.expect("promoted");
-    assert_eq!(one.repositories.heads.get(&name).expect("there").primary, one.node, "it does not know");
+    assert_eq!(
+        one.repositories.heads.get(&name).expect("exists").primary,
+        one.node,
+        "the old primary has missed the takeover"
+    );
     commit(&pair.origin, "three");
     let refused = one
         .repositories
         .primary
         .log_changes(&one.repositories.registry.get_or_insert(&name), true)
         .await
-        .expect_err("it was replaced");
+        .expect_err("the old primary is fenced");
     assert!(
         matches!(&refused, RepositoryError::NotPrimary { primary, .. } if primary.contains(&other.node.short())),
         "{refused}"
@@ -246,40 +256,40 @@ async fn etcd_fences_a_primary_that_was_replaced_during_a_partition() {
         .primary
         .log_changes(&other.repositories.registry.get_or_insert(&name), true)
         .await
-        .expect("it is the primary now");
+        .expect("the new primary can append");
 
     // The former primary trusts etcd rather than its own table of names.
-    let silent = one
+    let unreachable = one
         .repositories
         .promote_repository(&name, TakeoverMode::Handover)
         .await
-        .expect_err("the other one is");
+        .expect_err("the new primary is unreachable");
     assert!(
-        matches!(&silent, RepositoryError::PrimaryUnreachable { primary, .. } if primary.contains(&other.node.short())),
-        "{silent}"
+        matches!(&unreachable, RepositoryError::PrimaryUnreachable { primary, .. } if primary.contains(&other.node.short())),
+        "{unreachable}"
     );
     net.cut(pair.nodes[0].id(), false);
     share(&pair.nodes[1], &pair.nodes[0]);
     let three = git(&pair.origin, &["rev-parse", "main"]);
     one.repositories.promote_repository(&name, TakeoverMode::Handover).await.expect("promoted");
-    assert_eq!(one.repositories.heads.get(&name).expect("there").primary, one.node);
+    assert_eq!(one.repositories.heads.get(&name).expect("exists").primary, one.node);
     assert_eq!(git(&pair.origin, &["rev-parse", "main"]), git(&pair.copy, &["rev-parse", "main"]));
-    let kept = format!("refs/velo/conflict/{}/heads/main-{three}", one.node.short());
-    assert_eq!(git(&pair.origin, &["rev-parse", &kept]), three, "nothing is lost");
+    let conflict_ref = format!("refs/velo/conflict/{}/heads/main-{three}", one.node.short());
+    assert_eq!(git(&pair.origin, &["rev-parse", &conflict_ref]), three, "nothing is lost");
     one.repositories
         .primary
         .log_changes(&one.repositories.registry.get_or_insert(&name), true)
         .await
-        .expect("it is the primary");
+        .expect("the primary can append");
     pair.follow().await.expect("followed");
 
     // After a crash between the writes to etcd and to the name, the node in etcd continues.
     let service = other.repositories.heads.etcd().expect("configured");
-    let found = service.read(&name).await.expect("it answers").expect("an entry");
+    let found = service.read(&name).await.expect("etcd responds").expect("an entry");
     let next = Entry { primary: other.node, head: found.head };
-    service.compare_and_swap(&name, Some(found), next, None).await.expect("it answers").expect("changed");
+    service.compare_and_swap(&name, Some(found), next, None).await.expect("etcd responds").expect("changed");
     other.repositories.promote_repository(&name, TakeoverMode::Handover).await.expect("promoted");
-    assert_eq!(other.repositories.heads.get(&name).expect("there").primary, other.node);
+    assert_eq!(other.repositories.heads.get(&name).expect("exists").primary, other.node);
 
     drop(etcd);
     commit(&pair.copy, "four");
@@ -288,6 +298,6 @@ async fn etcd_fences_a_primary_that_was_replaced_during_a_partition() {
         .primary
         .log_changes(&other.repositories.registry.get_or_insert(&name), true)
         .await
-        .expect_err("nobody knows who may write");
+        .expect_err("etcd is down");
     assert!(refused.to_string().contains("etcd"), "{refused}");
 }

@@ -28,13 +28,13 @@ pub(crate) struct Transaction {
 }
 
 fn parse(lines: &str) -> Vec<(String, Option<Oid>, Option<Oid>)> {
-    let of_line = |line: &str| {
+    let parse_line = |line: &str| {
         let mut words = line.splitn(3, ' ');
         let (old, new, name) = (words.next()?, words.next()?, words.next()?);
         // Symbolic values do not parse and are skipped. Every update checks those refs.
         Some((name.to_owned(), Oid::optional(old).ok()?, Oid::optional(new).ok()?))
     };
-    lines.lines().filter_map(of_line).filter(|(name, ..)| name.starts_with("refs/")).collect()
+    lines.lines().filter_map(parse_line).filter(|(name, ..)| name.starts_with("refs/")).collect()
 }
 
 /// Accepts, forwards or refuses the ref transactions of local repositories.
@@ -116,14 +116,14 @@ impl Transactions {
                 Ok(())
             }
             ChangePhase::Aborted => {
-                let logged = {
+                let logged_ahead = {
                     let mut intents = repository.intents.lock();
                     intents.forwarded.remove(&key);
                     // If it was logged ahead, the next update reverts it.
                     intents.active.get(&key).is_some_and(|intent| intent.logged) && intents.mark_ended(&key)
                 };
                 self.wakeup.notify_one();
-                if logged { Ok(()) } else { self.journal.remove(&repository, vec![key]).await }
+                if logged_ahead { Ok(()) } else { self.journal.remove(&repository, vec![key]).await }
             }
         }
     }

@@ -70,8 +70,8 @@ pub(crate) struct ReplicatedTable<T> {
 }
 
 impl<T> ReplicatedTable<T> {
-    pub(crate) fn new(known: Arc<Mutex<T>>, sink: impl RecordSink + 'static) -> Self {
-        Self { table: known, sink: Box::new(sink) }
+    pub(crate) fn new(table: Arc<Mutex<T>>, sink: impl RecordSink + 'static) -> Self {
+        Self { table, sink: Box::new(sink) }
     }
 }
 
@@ -109,21 +109,21 @@ impl AntiEntropy {
     }
 
     /// Responds to a peer's summary with the records that it lacks. The revocation list comes first.
-    pub(crate) fn handle_sync(&self, theirs: &SyncSummary) -> PeerResponse {
+    pub(crate) fn handle_sync(&self, remote: &SyncSummary) -> PeerResponse {
         let mut updates = Vec::new();
         let revoked_serial = {
             let revocations = self.cluster.revocations();
-            let newer = revocations.serial() > theirs.revoked_serial;
+            let newer = revocations.serial() > remote.revoked_serial;
             updates.extend(revocations.signed().filter(|_| newer).cloned().map(SignedRecord::Revoked));
             revocations.serial()
         };
         let gossip_epoch = {
             let keyring = self.cluster.keyring.lock();
-            let newer = keyring.epoch() > theirs.gossip_epoch;
+            let newer = keyring.epoch() > remote.gossip_epoch;
             updates.extend(keyring.signed().filter(|_| newer).cloned().map(SignedRecord::GossipKey));
             keyring.epoch()
         };
-        let (members, want_members) = self.cluster.roster().compare(&theirs.members);
+        let (members, want_members) = self.cluster.roster().compare(&remote.members);
         updates.extend(members.into_iter().take(MAX_RECORDS).map(SignedRecord::Member));
         let refs = self.names.table.lock().digest(now_ms());
         let policies = self.policies.table.lock().digest(now_ms());
@@ -143,9 +143,9 @@ impl AntiEntropy {
     /// # Errors
     /// [`PeerError`].
     pub(crate) async fn sync_with(&self, node: NodeId) -> Result<(), PeerError> {
-        let mine = self.summary();
+        let local = self.summary();
         let reply =
-            self.peers.request(node, &PeerRequest::Sync(Box::new(mine.clone())), CALL_TIMEOUT).await?;
+            self.peers.request(node, &PeerRequest::Sync(Box::new(local.clone())), CALL_TIMEOUT).await?;
         let PeerResponse::Sync {
             records: updates,
             want_members,
@@ -160,10 +160,10 @@ impl AntiEntropy {
         let updates = updates.into_iter().take(MAX_RECORDS + 2).collect();
         log_rejected(node, &self.apply_records(node, updates).await);
         let mut push = Vec::new();
-        if mine.revoked_serial > revoked_serial {
+        if local.revoked_serial > revoked_serial {
             push.extend(self.cluster.revocations().signed().cloned().map(SignedRecord::Revoked));
         }
-        if mine.gossip_epoch > gossip_epoch {
+        if local.gossip_epoch > gossip_epoch {
             push.extend(self.cluster.keyring.lock().signed().cloned().map(SignedRecord::GossipKey));
         }
         if want_members {
@@ -195,9 +195,9 @@ impl AntiEntropy {
         }
     }
 
-    /// Tries the members until one comparison is complete, or until [`INITIAL_SYNC_TIMEOUT`] has passed. Most
-    /// members may have vanished long ago, and gossip finds the others only meanwhile. So each attempt
-    /// chooses anew: the least tried member, then one that is alive, then the newest record.
+    /// Retries until one synchronisation succeeds or [`INITIAL_SYNC_TIMEOUT`] passes. Most stored members may
+    /// be gone, and gossip is still discovering the live ones. So each attempt ranks the members again: by
+    /// fewest attempts, then liveness, then newest record.
     pub(crate) async fn catch_up_after_start(&self) {
         let members = self.cluster.other_members();
         let concurrency = members.len().clamp(1, CATCH_UP_PEERS);
@@ -222,9 +222,7 @@ impl AntiEntropy {
         let attempts = futures_util::stream::iter(std::iter::from_fn(next)).map(attempt);
         let one_success = attempts.buffer_unordered(concurrency).any(std::future::ready);
         if tokio::time::timeout(INITIAL_SYNC_TIMEOUT, one_success).await.is_err() {
-            tracing::info!(
-                "no member answered after the start; this node continues with the names that it has"
-            );
+            tracing::info!("initial synchronisation timed out; continuing with the stored names");
         }
     }
 
@@ -242,7 +240,7 @@ impl AntiEntropy {
                 return Err(PeerError::Unexpected(node));
             };
             // If the response was truncated, continue after its last name.
-            let cut = (records.len() >= MAX_RECORDS)
+            let truncated_at = (records.len() >= MAX_RECORDS)
                 .then(|| records.last()?.read::<RefRecord>().ok().map(|record| record.name))
                 .flatten()
                 .filter(|name| after.as_ref().is_none_or(|after| name > after));
@@ -256,7 +254,7 @@ impl AntiEntropy {
             if !wanted.is_empty() {
                 self.peers.request(node, &PeerRequest::Push(wanted), PUSH_TIMEOUT).await?;
             }
-            after = match cut {
+            after = match truncated_at {
                 Some(name) => Some(name),
                 None if last => return Ok(()),
                 None => until,
@@ -276,13 +274,13 @@ impl AntiEntropy {
                 // this node.
                 nodes = self.cluster.other_members();
             }
-            let mut pause = Duration::from_millis(if keyless { 300 } else { 4000 });
+            let mut delay = Duration::from_millis(if keyless { 300 } else { 4000 });
             if !nodes.is_empty() {
                 let node = nodes[round % nodes.len()];
                 round += 1;
                 if let Err(error) = self.sync_with(node).await {
-                    tracing::debug!(%error, "anti-entropy");
-                    pause = pause.min(Duration::from_secs(1));
+                    tracing::debug!(%error, "anti-entropy failed");
+                    delay = delay.min(Duration::from_secs(1));
                 }
             }
             // Jitter keeps nodes that start together from synchronising in step.
@@ -290,7 +288,7 @@ impl AntiEntropy {
             let _ = getrandom::fill(&mut random);
             let jitter = Duration::from_millis(u64::from(u16::from_le_bytes(random) % 500));
             tokio::select! {
-                () = tokio::time::sleep(pause + jitter) => {}
+                () = tokio::time::sleep(delay + jitter) => {}
                 () = self.cluster.sync_wanted.notified() => tokio::time::sleep(Duration::from_millis(50)).await,
             }
         }

@@ -45,9 +45,9 @@ impl Fixture {
 
     fn program(&self, name: &str, script: &str) -> PathBuf {
         let path = self.path(name);
-        fs::create_dir_all(path.parent().expect("a folder")).expect("made");
+        fs::create_dir_all(path.parent().expect("a folder")).expect("created");
         fs::write(&path, format!("#!/bin/sh\n{script}\n")).expect("written");
-        fs::set_permissions(&path, fs::Permissions::from_mode(0o755)).expect("ours");
+        fs::set_permissions(&path, fs::Permissions::from_mode(0o755)).expect("owned by the test");
         path
     }
 
@@ -58,7 +58,7 @@ impl Fixture {
     /// Links the repository into the data directory and installs the hooks, like `velo repo add`.
     fn install(&self, name: &str) -> bool {
         let link = self.path(&format!("data/repositories/{name}.git"));
-        fs::create_dir_all(link.parent().expect("a folder")).expect("made");
+        fs::create_dir_all(link.parent().expect("a folder")).expect("created");
         let _ = fs::remove_file(&link);
         symlink(self.origin().dir(), link).expect("a link");
         install_hook(&self.origin(), &self.node(), &name.parse().expect("a name")).expect("installed")
@@ -92,7 +92,7 @@ fn git_flushes_refs_and_objects_in_a_repository_with_hooks() {
 fn no_git_setting_bypasses_the_hooks() {
     let fixture = Fixture::new();
     assert!(fixture.install("x"));
-    assert!(!fixture.install("x"), "nothing to do any more");
+    assert!(!fixture.install("x"), "installation is idempotent");
     let refused = || {
         assert!(!fixture.push());
         fixture.take_calls()
@@ -103,7 +103,7 @@ fn no_git_setting_bypasses_the_hooks() {
     let global = format!("[core]\n\thooksPath = {}\n", fixture.path("global").display());
     fs::write(fixture.path("gitconfig"), global).expect("written");
     assert!(refused().contains("repo receive"));
-    assert!(fs::read_to_string(fixture.path("seen")).expect("it ran").contains("refs/heads/main"));
+    assert!(fs::read_to_string(fixture.path("seen")).expect("the hook ran").contains("refs/heads/main"));
     // So do the hooks in the repository's `core.hooksPath`.
     fixture.program("shared/pre-receive", "exit 1");
     let shared = fixture.path("shared");
@@ -112,14 +112,14 @@ fn no_git_setting_bypasses_the_hooks() {
     // Velo's folder is not used at all.
     let origin = fixture.path("origin.git");
     fs::write(origin.join("velo/config"), "[receive]\n\tprocReceiveRefs = refs\n").expect("written");
-    fs::remove_file(fixture.path("shared/pre-receive")).expect("it was there");
+    fs::remove_file(fixture.path("shared/pre-receive")).expect("the hook exists");
     assert_eq!(refused(), "", "git finds no hook, and refuses");
-    assert!(fixture.install("x"), "that is mended");
+    assert!(fixture.install("x"), "installation repairs the hooks");
     assert!(refused().contains("repo receive"));
     remove_hook(&fixture.origin(), &fixture.path("data"), &"x".parse().expect("a name")).expect("removed");
     assert!(fixture.push());
     assert!(!origin.join("velo").exists());
-    let config = fs::read_to_string(origin.join("config")).expect("there");
+    let config = fs::read_to_string(origin.join("config")).expect("exists");
     assert!(config.contains("shared") && !config.contains("velo"), "{config}");
 }
 
@@ -148,20 +148,23 @@ fn the_hook_of_version_0_1_0_is_replaced_and_the_owners_hook_restored() {
         format!("{OLD_MARK}\nexec '/gone/velo' --data-dir '/gone' repo hook --process \"$PPID\" x \"$1\"");
     let hook = fixture.program("origin.git/hooks/reference-transaction", &old);
     let before = fixture.program("origin.git/hooks/reference-transaction.before-velo", "exit 0");
-    // Another name's removal leaves it.
+    // Removing a different repository name keeps the old hook.
     remove_hook(&fixture.origin(), &fixture.path("data"), &"y".parse().expect("a name")).expect("removed");
-    assert!(fs::read_to_string(&hook).expect("there").contains(OLD_MARK));
+    assert!(fs::read_to_string(&hook).expect("exists").contains(OLD_MARK));
     assert!(fixture.install("x"));
-    assert!(fs::read_to_string(&hook).expect("there").contains(OLD_MARK), "a push may be using it");
+    assert!(
+        fs::read_to_string(&hook).expect("exists").contains(OLD_MARK),
+        "the old hook stays for running pushes"
+    );
     assert_eq!(owners_hook(hook.parent().expect("a folder"), OLD_HOOK), Some(before.clone()));
     assert!(fixture.install("x") && !fixture.install("x"));
-    assert_eq!(fs::read_to_string(&hook).expect("there"), "#!/bin/sh\nexit 0\n");
+    assert_eq!(fs::read_to_string(&hook).expect("exists"), "#!/bin/sh\nexit 0\n");
     assert!(!before.exists());
     assert!(!fixture.push() && fixture.take_calls().contains("repo receive"));
 }
 
 #[test]
-fn hooks_follow_a_repository_a_node_and_a_program_that_move() {
+fn reinstalling_hooks_updates_moved_paths() {
     let fixture = Fixture::new();
     fixture.install("x");
     fs::rename(fixture.path("data"), fixture.path("moved")).expect("moved");
@@ -171,7 +174,7 @@ fn hooks_follow_a_repository_a_node_and_a_program_that_move() {
     let node = HookNode { program: fixture.path("velo-2"), data_dir: fixture.path("moved") };
     install_hook(&git, &node, &"x".parse().expect("a name")).expect("installed");
     let watcher = Watcher { name: "x".parse().expect("a name"), data_dir: fixture.path("moved") };
-    assert_eq!(watchers(git.dir()).expect("a list"), [watcher], "the former place is forgotten");
+    assert_eq!(watchers(git.dir()).expect("a list"), [watcher], "the old data directory is unregistered");
     assert!(!fixture.git(&["-C", "work", "push", "../elsewhere.git", "main"]).status.success());
     assert!(fixture.take_calls().contains("elsewhere.git"));
 }
@@ -182,12 +185,12 @@ fn a_valid_link_to_the_executable_is_kept() {
     let link = fixture.path("it's linked");
     symlink(fixture.path("velo"), &link).expect("a link");
     let (git, name) = (fixture.origin(), "x".parse().expect("a name"));
-    let program = || program_in(&fs::read(fixture.path("origin.git/velo/hooks/run")).expect("there"));
+    let program = || program_in(&fs::read(fixture.path("origin.git/velo/hooks/run")).expect("exists"));
     install_hook(&git, &HookNode { program: link.clone(), ..fixture.node() }, &name).expect("installed");
     install_hook(&git, &fixture.node(), &name).expect("installed");
     assert_eq!(program(), Some(link.clone()));
     let new = fixture.program("velo-2", "exit 1");
-    fs::remove_file(&link).expect("ours");
+    fs::remove_file(&link).expect("owned by the test");
     install_hook(&git, &HookNode { program: new.clone(), ..fixture.node() }, &name).expect("installed");
     assert_eq!(program(), Some(new));
 }

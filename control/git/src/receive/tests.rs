@@ -72,21 +72,21 @@ impl Repository {
     fn hook(&self, name: &str, script: &str) -> PathBuf {
         let path = self.dir.path().join("hooks").join(name);
         fs::write(&path, format!("#!/bin/sh\n{script}\n")).expect("written");
-        fs::set_permissions(&path, fs::Permissions::from_mode(0o755)).expect("ours");
+        fs::set_permissions(&path, fs::Permissions::from_mode(0o755)).expect("owned by the test");
         path
     }
 
     /// Simulates a push, and returns the hook's report.
     fn push(&self, observer: &mut Recorder, version_line: &str, lines: &[String]) -> Vec<String> {
         let mut input = Vec::new();
-        pkt_line::write_list(&mut input, [version_line.as_bytes()]).expect("memory");
-        pkt_line::write_list(&mut input, lines.iter().map(String::as_bytes)).expect("memory");
+        pkt_line::write_list(&mut input, [version_line.as_bytes()]).expect("in-memory write");
+        pkt_line::write_list(&mut input, lines.iter().map(String::as_bytes)).expect("in-memory write");
         let (mut input, mut output) = (input.as_slice(), Vec::new());
         let hooks = self.dir.path().join("hooks");
         receive(self.dir.path(), &hooks, Some(observer), &mut input, &mut output).expect("answered");
-        assert!(input.is_empty(), "all was read");
+        assert!(input.is_empty(), "the input was consumed");
         let mut output = output.as_slice();
-        assert_eq!(pkt_line::read_list(&mut output).expect("an answer"), [b"version=1".to_vec()]);
+        assert_eq!(pkt_line::read_list(&mut output).expect("a response"), [b"version=1".to_vec()]);
         let reports = pkt_line::read_list(&mut output).expect("reports");
         reports.into_iter().map(|line| String::from_utf8(line).expect("UTF-8")).collect()
     }
@@ -99,8 +99,8 @@ fn a_push_of_many_refs_is_reported_once() {
         (0..300).map(|tag| format!("{NONE} {} refs/tags/t{tag}", repository.commits[0])).collect();
     let mut observer = Recorder::default();
     let reports = repository.push(&mut observer, "version=1", &lines);
-    let wanted: Vec<String> = (0..300).map(|tag| format!("ok refs/tags/t{tag}")).collect();
-    assert_eq!(reports, wanted, "in the order in which Git looks for them");
+    let expected: Vec<String> = (0..300).map(|tag| format!("ok refs/tags/t{tag}")).collect();
+    assert_eq!(reports, expected, "reports are in request order");
     let reported = lines.join("\n") + "\n";
     assert_eq!(observer.calls, [("prepared", reported.clone()), ("committed", reported)]);
     assert_eq!(repository.git(&["tag"]).lines().count(), 300);
@@ -125,7 +125,7 @@ fn a_failing_ref_does_not_block_the_others() {
         format!("{NONE} {second} refs/heads/b"),
     ];
     let reports = repository.push(&mut Recorder::default(), "version=1", &lines);
-    let wanted = [
+    let expected = [
         "ok refs/heads/a",
         "ng refs/heads/moved failed to update ref",
         "ng refs/heads/frozen hook declined",
@@ -134,12 +134,12 @@ fn a_failing_ref_does_not_block_the_others() {
         "ok refs/heads/dir/file",
         "ok refs/heads/b",
     ];
-    assert_eq!(reports, wanted);
+    assert_eq!(reports, expected);
     assert_eq!(repository.refs(), "heads/a heads/b heads/dir/file heads/moved");
 }
 
 #[test]
-fn a_node_that_refuses_a_push_refuses_all_of_it() {
+fn observer_refusal_rejects_the_entire_push() {
     let repository = Repository::new();
     let lines = ["a", "b", "c"].map(|name| format!("{NONE} {} refs/heads/{name}", repository.commits[0]));
     let mut observer = Recorder { refused: "refs/heads/b", ..Recorder::default() };
@@ -152,15 +152,15 @@ fn a_node_that_refuses_a_push_refuses_all_of_it() {
 }
 
 #[test]
-fn a_push_gets_the_refs_that_a_killed_one_has_left_locked() {
+fn a_push_removes_stale_ref_locks() {
     let repository = Repository::new();
     if !crate::lock::all_processes_visible(repository.dir.path()) {
         return eprintln!("SKIP: locks of killed pushes: processes of Git may be hidden here");
     }
     repository.git(&["update-ref", "refs/heads/main", &repository.commits[0]]);
     for name in ["refs/heads/main", "HEAD", "packed-refs"] {
-        let lock = fs::File::create(repository.dir.path().join(format!("{name}.lock"))).expect("made");
-        lock.set_modified(SystemTime::now() - Duration::from_secs(60)).expect("ours");
+        let lock = fs::File::create(repository.dir.path().join(format!("{name}.lock"))).expect("created");
+        lock.set_modified(SystemTime::now() - Duration::from_secs(60)).expect("owned by the test");
     }
     let [first, second] = &repository.commits;
     let lines = [format!("{first} {second} refs/heads/main"), format!("{first} {NONE} refs/tags/none")];
@@ -192,7 +192,7 @@ fn an_atomic_push_is_left_to_git() {
 }
 
 #[test]
-fn the_owners_hook_gets_the_refs_that_it_is_for() {
+fn matching_refs_are_relayed_to_the_owners_hook() {
     let repository = Repository::new();
     repository.git(&["config", "receive.procReceiveRefs", "refs/for"]);
     repository.git(&["config", "--add", "receive.procReceiveRefs", "refs"]);
@@ -204,7 +204,7 @@ fn the_owners_hook_gets_the_refs_that_it_is_for() {
     let reports = repository.push(&mut Recorder::default(), "version=1", &lines);
     assert_eq!(reports, ["ok refs/for/main", "ok refs/heads/a"]);
     assert_eq!(repository.refs(), "heads/a");
-    let log = fs::read_to_string(log).expect("it ran");
+    let log = fs::read_to_string(log).expect("the hook ran");
     assert!(log.contains("refs/for/main") && !log.contains("refs/heads/a"), "{log}");
 }
 
@@ -216,22 +216,32 @@ fn configured_restrictions_are_left_to_git() {
     };
     let (created, deleted, moved) =
         (update(0, 1, "refs/heads/x"), update(1, 0, "refs/heads/x"), update(1, 2, "refs/heads/x"));
-    let left = |output: &str, update: &RefUpdate, forward: bool| {
+    let falls_through = |output: &str, update: &RefUpdate, forward: bool| {
         let rules = Rules { head: b"refs/heads/main".to_vec(), ..Rules::parse(output.as_bytes()) };
         rules.leaves_to_git(update, |_, _| forward)
     };
     for update in [&created, &deleted, &moved] {
-        assert!(!left("", update, false));
-        assert!(left("receive.shallowupdate\nyes\0", update, true));
+        assert!(!falls_through("", update, false));
+        assert!(falls_through("receive.shallowupdate\nyes\0", update, true));
     }
-    assert!(left("receive.denydeletes\0", &deleted, true) && !left("receive.denydeletes\0", &created, true));
     assert!(
-        !left("receive.denydeletes\0receive.denydeletes\nfalse\0", &deleted, true),
-        "the last one counts"
+        falls_through("receive.denydeletes\0", &deleted, true)
+            && !falls_through("receive.denydeletes\0", &created, true)
+    );
+    assert!(
+        !falls_through("receive.denydeletes\0receive.denydeletes\nfalse\0", &deleted, true),
+        "the last setting wins"
     );
     let deny = "receive.denynonfastforwards\ntrue\0";
-    assert!(left(deny, &moved, false) && !left(deny, &moved, true) && !left(deny, &created, false));
-    assert!(!left(deny, &update(1, 2, "refs/tags/x"), false));
-    assert!(left("", &update(1, 0, "refs/heads/main"), true), "the current branch");
-    assert!(left("", &update(0, 1, "refs/x"), true) && left("", &update(0, 0, "refs/heads/x"), true));
+    assert!(
+        falls_through(deny, &moved, false)
+            && !falls_through(deny, &moved, true)
+            && !falls_through(deny, &created, false)
+    );
+    assert!(!falls_through(deny, &update(1, 2, "refs/tags/x"), false));
+    assert!(falls_through("", &update(1, 0, "refs/heads/main"), true), "the current branch");
+    assert!(
+        falls_through("", &update(0, 1, "refs/x"), true)
+            && falls_through("", &update(0, 0, "refs/heads/x"), true)
+    );
 }

@@ -53,7 +53,7 @@ pub struct Announcement {
     pub sent_ms: u64,
     /// The ids that the member holds, completely or in part.
     pub holds: Vec<Key>,
-    /// The ids that it no longer holds.
+    /// The ids that the member no longer holds.
     pub dropped: Vec<Key>,
 }
 

@@ -39,7 +39,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_nearest_are_asked_first_and_each_once() {
+    fn queries_each_index_holder_once_nearest_first() {
         let node = |n| NodeId::from_bytes([n; 32]);
         let (x, y) = (Key::of(&BlobId::of(b"x")), Key::of(&BlobId::of(b"y")));
         let ids = || [(x, vec![node(1), node(2)]), (y, vec![node(1), node(3)])];

@@ -63,9 +63,9 @@ pub const MAX_EXTRA_RESULTS: usize = READERS + ZONE_GATEWAYS + HOLDERS;
 /// The outcome of sending an announcement.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Delivery {
-    /// It is in the index.
+    /// The recipient has indexed the announcement.
     Accepted,
-    /// It must be sent again after at least this delay.
+    /// The announcement must be sent again after at least this delay.
     RetryAfter(Duration),
 }
 
@@ -73,7 +73,7 @@ pub enum Delivery {
 #[derive(Debug)]
 struct Pending {
     changes: BTreeMap<Key, bool>,
-    /// Sent and not answered.
+    /// The changes in flight.
     sent: Vec<(Key, bool)>,
     /// The last key sent. The next announcement continues after it, so that repeatedly refused keys do not
     /// starve the others.
@@ -95,7 +95,7 @@ pub struct Directory {
     node: NodeId,
     zone: String,
     cluster: [u8; 8],
-    /// Based on the current live members.
+    /// The placement for the current live members.
     placement: Placement,
     /// The placement for which the content has been announced.
     announced: Placement,
@@ -147,9 +147,8 @@ impl Directory {
         }
     }
 
-    /// Makes the announcements later than `stamp_ms`, which this node may have used before its clock was set
-    /// back. A time that is more than a day ahead is ignored, because members of release 0.1.0 refuse such
-    /// announcements.
+    /// Keeps future timestamps above `stamp_ms`, which this node may have used before its clock was set back.
+    /// A value more than a day ahead is ignored, because release 0.1.0 refuses such announcements.
     pub fn begin_after(&mut self, stamp_ms: u64, wall_ms: u64) {
         if stamp_ms <= wall_ms.saturating_add(CLOCK_SKEW_MS) {
             self.last_ms = stamp_ms.max(self.last_ms);
@@ -174,12 +173,12 @@ impl Directory {
     pub fn handle_holdings(&mut self, now: Instant, mut keys: Vec<Key>) {
         keys.sort_unstable();
         keys.dedup();
-        let lacks = |in_these: &[Key], of: &[Key]| {
-            of.iter().copied().filter(|key| in_these.binary_search(key).is_err()).collect::<Vec<_>>()
+        let missing_from = |sorted: &[Key], candidates: &[Key]| {
+            candidates.iter().copied().filter(|key| sorted.binary_search(key).is_err()).collect::<Vec<_>>()
         };
-        let (new, gone) = (lacks(&self.own, &keys), lacks(&keys, &self.own));
+        let (new, dropped) = (missing_from(&self.own, &keys), missing_from(&keys, &self.own));
         self.own = keys;
-        for (keys, holds) in [(gone, false), (new, true)] {
+        for (keys, holds) in [(dropped, false), (new, true)] {
             self.enqueue(now, &keys, holds, |placement, range, zone| placement.holders(range, zone));
         }
     }
@@ -220,22 +219,22 @@ impl Directory {
         if pending.changes.len() <= MAX_KEYS {
             pending.sent = std::mem::take(&mut pending.changes).into_iter().collect();
         } else {
-            let behind = (pending.last.map_or(Unbounded, Excluded), Unbounded);
-            let next = pending.changes.range(behind).chain(&pending.changes).take(MAX_KEYS);
+            let after_last = (pending.last.map_or(Unbounded, Excluded), Unbounded);
+            let next = pending.changes.range(after_last).chain(&pending.changes).take(MAX_KEYS);
             pending.sent = next.map(|(key, holds)| (*key, *holds)).collect();
             pending.sent.iter().for_each(|(key, _)| _ = pending.changes.remove(key));
         }
         pending.last = pending.sent.last().map(|(key, _)| *key);
         self.in_flight += 1;
         self.last_ms = wall_ms.max(self.last_ms + 1);
-        let of = |holds: bool| {
+        let keys_where = |holds: bool| {
             pending.sent.iter().filter(|(_, held)| *held == holds).map(|(key, _)| *key).collect()
         };
         let announcement = Announcement {
             cluster: self.cluster,
             sent_ms: self.last_ms,
-            holds: of(true),
-            dropped: of(false),
+            holds: keys_where(true),
+            dropped: keys_where(false),
         };
         Some((*node, announcement))
     }
@@ -247,16 +246,16 @@ impl Directory {
         };
         self.in_flight -= 1;
         let sent = std::mem::take(&mut pending.sent);
-        if let Delivery::RetryAfter(pause) = delivery {
+        if let Delivery::RetryAfter(delay) = delivery {
             for (key, holds) in sent {
                 pending.changes.entry(key).or_insert(holds);
             }
-            pending.not_before = now + pause.max(pending.backoff.next_delay()).min(MAX_PAUSE);
+            pending.not_before = now + delay.max(pending.backoff.next_delay()).min(MAX_PAUSE);
         } else {
             pending.backoff.reset();
         }
-        let listed = self.announced.is_member(&node) || self.placement.is_member(&node);
-        if pending.changes.is_empty() || !listed {
+        let is_listed = self.announced.is_member(&node) || self.placement.is_member(&node);
+        if pending.changes.is_empty() || !is_listed {
             self.pending.remove(&node);
         }
     }
@@ -279,12 +278,12 @@ impl Directory {
     /// Returns when to call [`Directory::handle_timeout`].
     pub fn poll_timeout(&self) -> Instant {
         let waiting = self.pending.values().filter(|pending| pending.sent.is_empty());
-        let again = if self.in_flight < MAX_IN_FLIGHT {
+        let retry_at = if self.in_flight < MAX_IN_FLIGHT {
             waiting.map(|pending| pending.not_before).min()
         } else {
             None
         };
-        let due = [self.check_at, self.settle_at, again].into_iter().flatten();
+        let due = [self.check_at, self.settle_at, retry_at].into_iter().flatten();
         due.fold(self.renew_at.min(self.purge_at), Instant::min)
     }
 
@@ -299,9 +298,9 @@ impl Directory {
         }
         if self.renew_at <= now {
             self.renew_at = now + RENEW_INTERVAL;
-            let own = std::mem::take(&mut self.own);
-            self.enqueue(now, &own, true, |placement, range, zone| placement.holders(range, zone));
-            self.own = own;
+            let local_keys = std::mem::take(&mut self.own);
+            self.enqueue(now, &local_keys, true, |placement, range, zone| placement.holders(range, zone));
+            self.own = local_keys;
         }
         if self.purge_at <= now {
             self.purge_at = now + PURGE_INTERVAL;
@@ -315,15 +314,15 @@ impl Directory {
         self.check_at = None;
         let received = std::mem::take(&mut self.received);
         let (tickets, signed): (Vec<_>, Vec<_>) =
-            received.into_iter().map(|one| ((one.ticket, one.from), one.signed)).unzip();
+            received.into_iter().map(|entry| ((entry.ticket, entry.from), entry.signed)).unzip();
         for ((ticket, from), opened) in
             tickets.into_iter().zip(signed::open_all::<Announcement>(&signed, BATCH))
         {
-            let good = opened.ok().filter(|(signer, announcement)| {
+            let valid = opened.ok().filter(|(signer, announcement)| {
                 let ids = announcement.holds.len() + announcement.dropped.len();
                 *signer == from && announcement.cluster == self.cluster && ids <= MAX_KEYS
             });
-            let verdict = match good {
+            let verdict = match valid {
                 None => Err(Refusal::Signature),
                 Some((_, verified)) => {
                     self.table.expire_replay_guard(now, from);
@@ -336,15 +335,15 @@ impl Directory {
 
     /// Announces the local content to its new index holders after a membership change.
     fn announce_to_new_indexers(&mut self, now: Instant) {
-        let before = std::mem::replace(&mut self.announced, self.placement.clone());
-        let own = std::mem::take(&mut self.own);
-        self.enqueue(now, &own, true, |placement, range, zone| {
-            let known = before.holders(range, zone);
+        let previous_placement = std::mem::replace(&mut self.announced, self.placement.clone());
+        let local_keys = std::mem::take(&mut self.own);
+        self.enqueue(now, &local_keys, true, |placement, range, zone| {
+            let previous_holders = previous_placement.holders(range, zone);
             let mut holders = placement.holders(range, zone);
-            holders.retain(|holder| !known.contains(holder));
+            holders.retain(|holder| !previous_holders.contains(holder));
             holders
         });
-        self.own = own;
+        self.own = local_keys;
         let placement = &self.announced;
         self.pending.retain(|node, pending| !pending.sent.is_empty() || placement.is_member(node));
     }
@@ -403,47 +402,48 @@ impl Directory {
         pulling: bool,
         max: usize,
     ) -> Vec<NodeId> {
-        let (mut found, mut pullers) = self.table.find(now, key);
+        let (mut nodes, mut pullers) = self.table.find(now, key);
         if pulling {
             self.table.record_pull(now, requester, key, PULL_LEASE);
         }
         if self.own.binary_search(&key).is_ok() {
-            found.push(self.node);
+            nodes.push(self.node);
         }
         let is_eligible = |node: &NodeId| *node != requester && self.placement.is_member(node);
-        found.retain(is_eligible);
+        nodes.retain(is_eligible);
         pullers.retain(is_eligible);
-        // The selection varies by requester, except for the nodes that all must know.
+        // The selection varies by requester, but always includes the origin readers and zone gateways.
         let (zone, requester_key) = (self.placement.zone(&requester), node_key(&requester));
-        let is_near = |node: &NodeId| self.placement.zone(node) == zone;
-        let order = |node: &NodeId| (!is_near(node), weight(requester_key, node_key(node)));
-        found.sort_by_cached_key(order);
-        let mut always: Vec<NodeId> = found.iter().copied().take(HOLDERS).collect();
+        let is_same_zone = |node: &NodeId| self.placement.zone(node) == zone;
+        let order = |node: &NodeId| (!is_same_zone(node), weight(requester_key, node_key(node)));
+        nodes.sort_by_cached_key(order);
+        let mut required: Vec<NodeId> = nodes.iter().copied().take(HOLDERS).collect();
         pullers.sort_by_cached_key(|node| std::cmp::Reverse(weight(key.number(), node_key(node))));
-        always.extend(pullers.iter().take(READERS));
-        always.extend(pullers.iter().filter(|node| is_near(node)).take(ZONE_GATEWAYS));
-        found.extend(pullers);
-        found.sort();
-        found.dedup();
-        if found.len() <= max {
-            return found;
+        required.extend(pullers.iter().take(READERS));
+        required.extend(pullers.iter().filter(|node| is_same_zone(node)).take(ZONE_GATEWAYS));
+        nodes.extend(pullers);
+        nodes.sort();
+        nodes.dedup();
+        if nodes.len() <= max {
+            return nodes;
         }
         // Prefer the requester's zone, but take a quarter from other zones.
-        found.sort_by_cached_key(order);
-        let near = found.partition_point(is_near);
-        let from_near = near.min((max * 3 / 4).max(max.saturating_sub(found.len() - near)));
-        let far = found.split_off(near);
-        found.truncate(from_near);
-        found.extend(far.into_iter().take(max - from_near));
-        found.extend(always);
-        found.sort();
-        found.dedup();
-        found
+        nodes.sort_by_cached_key(order);
+        let same_zone_count = nodes.partition_point(is_same_zone);
+        let same_zone_limit =
+            same_zone_count.min((max * 3 / 4).max(max.saturating_sub(nodes.len() - same_zone_count)));
+        let other_zones = nodes.split_off(same_zone_count);
+        nodes.truncate(same_zone_limit);
+        nodes.extend(other_zones.into_iter().take(max - same_zone_limit));
+        nodes.extend(required);
+        nodes.sort();
+        nodes.dedup();
+        nodes
     }
 
     /// Returns the live holders of ids with this 32-bit prefix.
-    pub fn find_prefix(&self, now: Instant, first: u32) -> Vec<NodeId> {
-        let mut nodes = self.table.find_prefix(now, first);
+    pub fn find_prefix(&self, now: Instant, prefix: u32) -> Vec<NodeId> {
+        let mut nodes = self.table.find_prefix(now, prefix);
         nodes.retain(|node| self.placement.is_member(node));
         nodes
     }
@@ -451,21 +451,21 @@ impl Directory {
     /// Removes the entry of a holder that, according to `reporter`, lacks the content. Returns whether it was
     /// removed.
     pub fn invalidate(&mut self, reporter: NodeId, node: NodeId, key: Key) -> bool {
-        let disproved = self.invalidated.entry(reporter).or_default();
+        let invalidations = self.invalidated.entry(reporter).or_default();
         // The limit keeps a member from emptying the index.
-        if *disproved >= MAX_INVALIDATIONS && reporter != self.node {
+        if *invalidations >= MAX_INVALIDATIONS && reporter != self.node {
             return false;
         }
-        let listed = self.table.invalidate(node, key);
-        *disproved += usize::from(listed);
-        listed
+        let is_listed = self.table.invalidate(node, key);
+        *invalidations += usize::from(is_listed);
+        is_listed
     }
 
     /// Rate-limits broadcast queries for keys without a known holder. The interval grows with the cluster.
     pub fn may_broadcast(&mut self, now: Instant, keys: &[Key]) -> bool {
-        let pause = (BROADCAST_INTERVAL_PER_MEMBER * self.placement.members() as u32).min(PURGE_INTERVAL);
-        let fresh = |at: &Instant| now.saturating_duration_since(*at) < pause;
-        if keys.iter().all(|key| self.last_broadcast.get(key).is_some_and(fresh)) {
+        let delay = (BROADCAST_INTERVAL_PER_MEMBER * self.placement.members() as u32).min(PURGE_INTERVAL);
+        let is_recent = |at: &Instant| now.saturating_duration_since(*at) < delay;
+        if keys.iter().all(|key| self.last_broadcast.get(key).is_some_and(is_recent)) {
             return false;
         }
         self.last_broadcast.extend(keys.iter().map(|key| (*key, now)));
@@ -509,17 +509,17 @@ mod tests {
         directory.handle_holdings(now, keys.clone());
         let mut sent = BTreeSet::new();
         for _ in 0..3 {
-            let (node, announcement) = directory.poll_transmit(now, 0).expect("something to say");
+            let (node, announcement) = directory.poll_transmit(now, 0).expect("a pending announcement");
             assert_eq!((node, announcement.holds.len()), (other, MAX_KEYS));
             sent.extend(announcement.holds);
             directory.handle_delivery(now, node, Delivery::RetryAfter(Duration::ZERO));
             now += MAX_PAUSE;
         }
-        assert_eq!(sent.len(), keys.len(), "each of them was sent once");
+        assert_eq!(sent.len(), keys.len(), "each key was sent once");
     }
 
     #[test]
-    fn announcements_are_later_than_those_before_the_start() {
+    fn announcement_timestamps_increase_across_restarts() {
         let (now, own, other) = (Instant::now(), NodeId::from_bytes([1; 32]), NodeId::from_bytes([2; 32]));
         let first = |stamp_ms| {
             let mut directory = Directory::new(now, own, "zone", &[7; 32], 0.5);
@@ -530,9 +530,9 @@ mod tests {
             );
             directory.handle_timeout(now + DEBOUNCE);
             directory.handle_holdings(now, vec![Key::of(&BlobId::of(b"x"))]);
-            directory.poll_transmit(now, 1000).expect("something to say").1.sent_ms
+            directory.poll_transmit(now, 1000).expect("a pending announcement").1.sent_ms
         };
         assert_eq!((first(0), first(5000)), (1000, 5001));
-        assert_eq!(first(2 * CLOCK_SKEW_MS), 1000, "no clock of a member can have said that");
+        assert_eq!(first(2 * CLOCK_SKEW_MS), 1000, "an implausible timestamp is ignored");
     }
 }

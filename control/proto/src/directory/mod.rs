@@ -9,7 +9,7 @@
 //!   the content.
 //! - Holders also announce frequently requested content by gossip.
 //!
-//! This module decides; `velo-control` carries it out.
+//! This module has no I/O; `velo-control` performs it.
 //!
 //! When members change, holders announce their content again. Index holders hand nothing over: a dead one
 //! could not, and its entries may be out of date.

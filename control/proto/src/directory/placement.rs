@@ -9,7 +9,7 @@ use crate::directory::Key;
 
 /// Index holders of an id in each zone.
 pub const PER_ZONE: usize = 2;
-/// Maximum number of zones that index an id. Hashing chooses among more.
+/// Maximum number of zones that index an id. If there are more, they are chosen by rendezvous weight.
 const MAX_ZONES: usize = 8;
 
 /// A live member. The start time is part of its identity, because a restart empties its index.
@@ -54,9 +54,9 @@ impl Placement {
 
     /// Returns the zone of a member.
     pub fn zone(&self, node: &NodeId) -> Option<&str> {
-        let holds =
+        let contains_node =
             |candidates: &[Holder]| candidates.binary_search_by_key(node, |member| member.node).is_ok();
-        self.zones.iter().find(|(_, candidates)| holds(candidates)).map(|(zone, _)| zone.as_str())
+        self.zones.iter().find(|(_, candidates)| contains_node(candidates)).map(|(zone, _)| zone.as_str())
     }
 
     /// Returns whether a node is in this placement.
@@ -66,20 +66,21 @@ impl Placement {
 
     /// Returns the index holders of a range with their start times, those of the zone `near` first.
     pub fn holders(&self, range: u16, near: &str) -> Vec<(NodeId, u64)> {
-        let heaviest = |candidates: &[Holder]| {
+        let top_by_weight = |candidates: &[Holder]| {
             let mut best = [(0, None); PER_ZONE];
             for member in candidates {
                 let weight = weight(u64::from(range), member.key);
-                let Some(at) = best.iter().position(|(other, held)| held.is_none() || weight > *other) else {
+                let Some(index) = best.iter().position(|(other, held)| held.is_none() || weight > *other)
+                else {
                     continue;
                 };
-                best[at..].rotate_right(1);
-                best[at] = (weight, Some((member.node, member.started_ms)));
+                best[index..].rotate_right(1);
+                best[index] = (weight, Some((member.node, member.started_ms)));
             }
             best
         };
         let mut zones: Vec<_> =
-            self.zones.iter().map(|(zone, candidates)| (zone != near, heaviest(candidates))).collect();
+            self.zones.iter().map(|(zone, candidates)| (zone != near, top_by_weight(candidates))).collect();
         zones.sort_by_key(|(_, best)| std::cmp::Reverse(best[0].0));
         zones.truncate(MAX_ZONES);
         zones.sort_by_key(|(far, _)| *far);
@@ -102,10 +103,10 @@ mod tests {
     }
 
     #[test]
-    fn two_of_each_zone_index_a_range_and_few_change_when_one_goes() {
+    fn placement_is_balanced_and_stable_when_a_member_leaves() {
         let all = Placement::new((0..60).map(member));
         let without = Placement::new((1..60).map(member));
-        let gone = member(0).node;
+        let removed = member(0).node;
         let mut load: BTreeMap<NodeId, u32> = BTreeMap::new();
         for range in 0..u16::MAX {
             let holders = all.holders(range, "z1");
@@ -115,16 +116,16 @@ mod tests {
             holders.iter().for_each(|(node, _)| *load.entry(*node).or_default() += 1);
             let after = without.holders(range, "z1");
             let changed = after.iter().filter(|holder| !holders.contains(holder)).count();
-            assert_eq!(changed, usize::from(holders.iter().any(|(node, _)| *node == gone)));
+            assert_eq!(changed, usize::from(holders.iter().any(|(node, _)| *node == removed)));
         }
-        let fair = 65_535 * 6 / 60;
-        assert!(load.values().all(|load| load.abs_diff(fair) < fair / 10), "{load:?}");
+        let mean_load = 65_535 * 6 / 60;
+        assert!(load.values().all(|load| load.abs_diff(mean_load) < mean_load / 10), "{load:?}");
     }
 
     #[test]
     fn a_restarted_member_is_a_new_index_holder() {
-        let again = Indexer { started_ms: 1, ..member(0) };
-        assert_ne!(Placement::new([member(0)]).holders(7, ""), Placement::new([again]).holders(7, ""));
+        let restarted = Indexer { started_ms: 1, ..member(0) };
+        assert_ne!(Placement::new([member(0)]).holders(7, ""), Placement::new([restarted]).holders(7, ""));
         assert!(Placement::default().holders(7, "").is_empty());
     }
 }

@@ -9,17 +9,18 @@ use velo_object::NodeId;
 use crate::directory::{Announcement, Key};
 use crate::limits::MAX_MEMBERS;
 
-/// Maximum number of entries. Members have equal shares; in a larger cluster each needs less here.
+/// Maximum number of entries. Each member has an equal quota. In a larger cluster, each index holder covers
+/// fewer ids, so smaller quotas suffice.
 pub const MAX_ENTRIES: usize = 4 << 20;
 /// Maximum number of recorded fetches of one member.
 const MAX_PULLS: u32 = 4096;
 /// Maximum number of recorded fetches in total.
 const MAX_ALL_PULLS: usize = 256 << 10;
-/// Cost of verifying an announcement, in ids of the rate limit.
+/// Rate-limit tokens charged for verifying an announcement. Each id costs one more.
 const ANNOUNCEMENT_COST: u64 = 32;
 /// Time in which a member's token bucket refills completely.
 const REFILL_PERIOD: Duration = Duration::from_secs(600);
-/// The longest time that an announcement in a session can be delayed. Its call has ended by then.
+/// Maximum delivery delay of an announcement. Its request has timed out by then.
 const MAX_DELAY: Duration = Duration::from_secs(30);
 
 /// The reason for refusing an announcement.
@@ -35,7 +36,7 @@ pub enum Refusal {
     #[error("too many announcements: retry in {0:?}")]
     TooFast(Duration),
     /// The sender exceeds its share of the table.
-    #[error("there is no room here for more ids of this member")]
+    #[error("this member has exceeded its index quota")]
     Full,
 }
 
@@ -119,9 +120,8 @@ impl Table {
         Some(slot)
     }
 
-    /// Lets the next announcement of a member have any time, if its last one is so old that none before it
-    /// can still arrive. Call this only for announcements that the signer itself has sent: its clock may have
-    /// been set back since.
+    /// Resets a member's replay protection after [`MAX_DELAY`] without an accepted announcement, because its
+    /// clock may have been set back. Call this only for announcements received directly from their signer.
     pub fn expire_replay_guard(&mut self, now: Instant, node: NodeId) {
         let Some(&slot) = self.slots.get(&node) else { return };
         let sender = &mut self.senders[usize::from(slot)];
@@ -142,7 +142,7 @@ impl Table {
         lease: Duration,
         members: usize,
     ) -> Result<(), Refusal> {
-        let share = (MAX_ENTRIES / members.max(4)) as u64;
+        let quota = (MAX_ENTRIES / members.max(4)) as u64;
         let expiry = self.seconds(now + lease);
         let slot = self.slot_of(now, node).ok_or(Refusal::Full)?;
         let sender = &mut self.senders[usize::from(slot)];
@@ -150,9 +150,9 @@ impl Table {
             return Err(Refusal::Replay);
         }
         // The burst is twice the share, so that a change of placement can directly follow a renewal.
-        let burst = 2 * share + 64 * ANNOUNCEMENT_COST;
-        let passed = now.saturating_duration_since(sender.refilled).as_millis() as u64;
-        let refill = burst.saturating_mul(passed) / REFILL_PERIOD.as_millis() as u64;
+        let burst = 2 * quota + 64 * ANNOUNCEMENT_COST;
+        let elapsed_ms = now.saturating_duration_since(sender.refilled).as_millis() as u64;
+        let refill = burst.saturating_mul(elapsed_ms) / REFILL_PERIOD.as_millis() as u64;
         if refill > 0 {
             (sender.allowance, sender.refilled) = (sender.allowance.saturating_add(refill).min(burst), now);
         }
@@ -169,9 +169,9 @@ impl Table {
         }
         let mut refused = false;
         for key in &announcement.holds {
-            if let Some(known) = self.held.get_mut(&entry_key(*key, slot)) {
-                *known = expiry.max(*known);
-            } else if u64::from(sender.entries) < share {
+            if let Some(stored_expiry) = self.held.get_mut(&entry_key(*key, slot)) {
+                *stored_expiry = expiry.max(*stored_expiry);
+            } else if u64::from(sender.entries) < quota {
                 self.held.insert(entry_key(*key, slot), expiry);
                 sender.entries += 1;
             } else {
@@ -186,8 +186,8 @@ impl Table {
         let expiry = self.seconds(now + lease);
         let Some(slot) = self.slot_of(now, node) else { return };
         let sender = &mut self.senders[usize::from(slot)];
-        if let Some(known) = self.pulled.get_mut(&entry_key(key, slot)) {
-            *known = expiry;
+        if let Some(stored_expiry) = self.pulled.get_mut(&entry_key(key, slot)) {
+            *stored_expiry = expiry;
         } else if sender.pulls < MAX_PULLS && self.pulled.len() < MAX_ALL_PULLS {
             self.pulled.insert(entry_key(key, slot), expiry);
             sender.pulls += 1;
@@ -197,22 +197,22 @@ impl Table {
     /// Returns the holders of an id, and the members that fetch it.
     pub fn find(&self, now: Instant, key: Key) -> (Vec<NodeId>, Vec<NodeId>) {
         let now = self.seconds(now);
-        let of = |entries: &BTreeMap<u64, u32>| {
-            let found = entries
+        let live_nodes = |entries: &BTreeMap<u64, u32>| {
+            let unexpired = entries
                 .range(entry_key(key, 0)..=entry_key(key, u16::MAX))
                 .filter(|(_, expiry)| **expiry > now);
-            found.map(|(word, _)| self.senders[usize::from(*word as u16)].node).collect()
+            unexpired.map(|(packed_key, _)| self.senders[usize::from(*packed_key as u16)].node).collect()
         };
-        (of(&self.held), of(&self.pulled))
+        (live_nodes(&self.held), live_nodes(&self.pulled))
     }
 
     /// Returns the holders of ids with this 32-bit prefix.
-    pub fn find_prefix(&self, now: Instant, first: u32) -> Vec<NodeId> {
+    pub fn find_prefix(&self, now: Instant, prefix: u32) -> Vec<NodeId> {
         let now = self.seconds(now);
-        let from = u64::from(first) << 32;
-        let found = self.held.range(from..=from | 0xffff_ffff).filter(|(_, expiry)| **expiry > now);
+        let from = u64::from(prefix) << 32;
+        let unexpired = self.held.range(from..=from | 0xffff_ffff).filter(|(_, expiry)| **expiry > now);
         let mut nodes: Vec<NodeId> =
-            found.map(|(word, _)| self.senders[usize::from(*word as u16)].node).collect();
+            unexpired.map(|(packed_key, _)| self.senders[usize::from(*packed_key as u16)].node).collect();
         nodes.sort();
         nodes.dedup();
         nodes
@@ -223,36 +223,36 @@ impl Table {
     pub fn invalidate(&mut self, node: NodeId, key: Key) -> bool {
         let Some(&slot) = self.slots.get(&node) else { return false };
         let sender = &mut self.senders[usize::from(slot)];
-        let held = self.held.remove(&entry_key(key, slot)).is_some();
-        sender.entries -= u32::from(held);
-        held
+        let removed = self.held.remove(&entry_key(key, slot)).is_some();
+        sender.entries -= u32::from(removed);
+        removed
     }
 
     /// Removes expired entries, and senders without entries.
     pub fn purge(&mut self, now: Instant) {
         let seconds = self.seconds(now);
         let senders = &mut self.senders;
-        self.held.retain(|word, expiry| {
-            let stays = *expiry > seconds;
-            senders[usize::from(*word as u16)].entries -= u32::from(!stays);
-            stays
+        self.held.retain(|packed_key, expiry| {
+            let retain = *expiry > seconds;
+            senders[usize::from(*packed_key as u16)].entries -= u32::from(!retain);
+            retain
         });
-        self.pulled.retain(|word, expiry| {
-            let stays = *expiry > seconds;
-            senders[usize::from(*word as u16)].pulls -= u32::from(!stays);
-            stays
+        self.pulled.retain(|packed_key, expiry| {
+            let retain = *expiry > seconds;
+            senders[usize::from(*packed_key as u16)].pulls -= u32::from(!retain);
+            retain
         });
         self.slots.retain(|_, slot| {
             let sender = &senders[usize::from(*slot)];
             // Keep a sender for a while, so that it can neither replay announcements nor reset its rate
             // limit.
-            let stays = sender.entries > 0
+            let retain = sender.entries > 0
                 || sender.pulls > 0
                 || now.saturating_duration_since(sender.refilled) < 2 * REFILL_PERIOD;
-            if !stays {
+            if !retain {
                 senders.remove(usize::from(*slot));
             }
-            stays
+            retain
         });
     }
 }
@@ -291,14 +291,14 @@ mod tests {
         let now = Instant::now();
         let mut table = Table::new(now);
         for (number, holds) in [(1, 0..10), (2, 5..15)] {
-            table.apply(now, node(number), &announcement(1, holds, 0..0), LEASE, 4).expect("taken");
+            table.apply(now, node(number), &announcement(1, holds, 0..0), LEASE, 4).expect("accepted");
         }
         assert_eq!(table.find(now, key(7)).0, [node(1), node(2)]);
         assert_eq!(table.find(now, key(15)).0, []);
-        let first = (key(7).number() >> 16) as u32;
-        assert_eq!(table.find_prefix(now, first), [node(1), node(2)]);
+        let prefix = (key(7).number() >> 16) as u32;
+        assert_eq!(table.find_prefix(now, prefix), [node(1), node(2)]);
         assert_eq!(table.apply(now, node(1), &announcement(1, 0..20, 0..0), LEASE, 4), Err(Refusal::Replay));
-        table.apply(now, node(1), &announcement(2, 0..0, 7..8), LEASE, 4).expect("taken");
+        table.apply(now, node(1), &announcement(2, 0..0, 7..8), LEASE, 4).expect("accepted");
         assert!(table.invalidate(node(2), key(8)) && !table.invalidate(node(2), key(8)));
         assert_eq!((table.find(now, key(7)).0, table.find(now, key(8)).0), (vec![node(2)], vec![node(1)]));
         table.record_pull(now, node(3), key(7), LEASE / 10);
@@ -309,7 +309,7 @@ mod tests {
         assert_eq!(table.counts(), TableCounts { senders: 3, entries: 0, pulls: 0 });
         table.purge(now + 3 * REFILL_PERIOD);
         assert_eq!(table.counts(), TableCounts::default());
-        table.apply(now + LEASE, node(9), &announcement(1, 0..1, 0..0), LEASE, 4).expect("a place is free");
+        table.apply(now + LEASE, node(9), &announcement(1, 0..1, 0..0), LEASE, 4).expect("a slot is free");
         assert_eq!(table.find(now + LEASE, key(0)).0, [node(9)]);
     }
 
@@ -317,14 +317,14 @@ mod tests {
     fn announcements_resume_after_a_clock_is_set_back() {
         let now = Instant::now();
         let mut table = Table::new(now);
-        let mut take = |at, sent_ms| {
+        let mut announce = |at, sent_ms| {
             table.expire_replay_guard(at, node(1));
             table.apply(at, node(1), &announcement(sent_ms, 0..1, 0..0), LEASE, 4)
         };
-        assert_eq!(take(now, u64::MAX), Ok(()));
-        assert_eq!(take(now + MAX_DELAY, 5), Err(Refusal::Replay));
-        assert_eq!(take(now + 2 * MAX_DELAY, 6), Ok(()));
-        assert_eq!(take(now + 2 * MAX_DELAY, 5), Err(Refusal::Replay));
+        assert_eq!(announce(now, u64::MAX), Ok(()));
+        assert_eq!(announce(now + MAX_DELAY, 5), Err(Refusal::Replay));
+        assert_eq!(announce(now + 2 * MAX_DELAY, 6), Ok(()));
+        assert_eq!(announce(now + 2 * MAX_DELAY, 5), Err(Refusal::Replay));
     }
 
     #[test]
@@ -332,24 +332,24 @@ mod tests {
         let now = Instant::now();
         let mut table = Table::new(now);
         let members = 4096;
-        let share = (MAX_ENTRIES / members) as u32;
-        let result = table.apply(now, node(1), &announcement(1, 0..share + 10, 0..0), LEASE, members);
-        assert_eq!((result, table.counts().entries), (Err(Refusal::Full), share as usize));
+        let quota = (MAX_ENTRIES / members) as u32;
+        let result = table.apply(now, node(1), &announcement(1, 0..quota + 10, 0..0), LEASE, members);
+        assert_eq!((result, table.counts().entries), (Err(Refusal::Full), quota as usize));
         let mut sent = 1;
         let refused = loop {
             sent += 1;
             match table.apply(now, node(1), &announcement(sent, 0..100, 0..0), LEASE, members) {
-                Ok(()) => assert!(sent < 1000, "it may go on for ever"),
+                Ok(()) => assert!(sent < 1000, "the rate limit never applied"),
                 Err(refused) => break refused,
             }
         };
         let Refusal::TooFast(wait) = refused else { panic!("{refused:?}") };
         table
             .apply(now + wait, node(1), &announcement(sent, 0..100, 0..0), LEASE, members)
-            .expect("then it may");
+            .expect("accepted after the delay");
         table
             .apply(now, node(2), &announcement(1, 0..100, 0..0), LEASE, members)
-            .expect("the others may at once");
+            .expect("other members are not rate-limited");
         for number in 0..MAX_PULLS + 10 {
             table.record_pull(now, node(3), key(number), LEASE);
         }

@@ -48,7 +48,7 @@ impl Admission {
         }
     }
 
-    /// The datagram that is read next was sealed by `sender`.
+    /// Sets the authenticated sender of the next datagram.
     pub fn begin(&mut self, sender: NodeId) {
         self.sender = sender;
     }
@@ -79,9 +79,9 @@ impl Admission {
     pub fn recount(&mut self, members: impl Iterator<Item = NodeId>) {
         self.known = members.collect();
         self.direct.retain(|node| self.known.contains(node));
-        let (proven, spoken) = (&self.proven, &self.direct);
+        let (proven, direct) = (&self.proven, &self.direct);
         self.indirect =
-            self.known.iter().filter(|node| !proven.contains(node) && !spoken.contains(node)).count();
+            self.known.iter().filter(|node| !proven.contains(node) && !direct.contains(node)).count();
     }
 
     pub fn unproven(&self) -> usize {
@@ -129,9 +129,9 @@ impl Admission {
 pub(super) enum DecodeError {
     #[error(transparent)]
     Format(#[from] postcard::Error),
-    #[error("it claims to be from {}, but is not", .0.short())]
+    #[error("claimed sender {} differs from the authenticated sender", .0.short())]
     Sender(NodeId),
-    #[error("there is no room for another member, {}", .0.short())]
+    #[error("member limit reached: cannot admit {}", .0.short())]
     Full(NodeId),
 }
 

@@ -4,14 +4,14 @@ use serde::{Deserialize, Serialize};
 
 use super::CheckedMember;
 
-/// Whether a member answers.
+/// The result of failure detection for a member.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Liveness {
     /// Gossip has not reported on it since this node started.
     Unknown,
-    /// It answers.
+    /// The member responds to probes.
     Alive,
-    /// It does not answer any more.
+    /// The member has stopped responding.
     Down,
 }
 
@@ -20,7 +20,7 @@ pub enum Liveness {
 pub struct RosterEntry {
     /// Its newest record.
     pub member: CheckedMember,
-    /// Whether it answers.
+    /// The result of failure detection.
     pub liveness: Liveness,
 }
 

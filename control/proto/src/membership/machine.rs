@@ -70,11 +70,11 @@ pub enum GossipEvent {
 pub struct GossipCounts {
     /// Members, including those that are down.
     pub members: usize,
-    /// Of these, members whose record has not come yet.
+    /// Members whose record has not arrived yet.
     pub unproven: usize,
-    /// Updates of members that are still to be spread.
+    /// Membership updates queued for broadcast.
     pub updates: usize,
-    /// Records that are still to be spread.
+    /// Records queued for broadcast.
     pub records: usize,
     /// Timers.
     pub timers: usize,
@@ -149,9 +149,9 @@ impl BroadcastHandler<Peer> for Items {
             Item::Holds(signed) => {
                 let node = signed.signer;
                 let announcement: Announcement = signed.open().map_err(|error| Refused(error.to_string()))?;
-                let old = newest.holds.get(&node).is_some_and(|&last| last >= announcement.sent_ms);
+                let is_stale = newest.holds.get(&node).is_some_and(|&last| last >= announcement.sent_ms);
                 // Requiring a known record bounds the size of this map.
-                if old || announcement.holds.len() > MAX_HOT || !newest.versions.contains_key(&node) {
+                if is_stale || announcement.holds.len() > MAX_HOT || !newest.versions.contains_key(&node) {
                     return Ok(None);
                 }
                 newest.holds.insert(node, announcement.sent_ms);
@@ -160,7 +160,7 @@ impl BroadcastHandler<Peer> for Items {
             Item::Record(signed) => {
                 let member = CheckedMember::check(signed, &self.cluster).map_err(Refused)?;
                 let (node, version) = (member.node(), member.record.version);
-                if newest.versions.get(&node).is_some_and(|&known| known >= version) {
+                if newest.versions.get(&node).is_some_and(|&stored_version| stored_version >= version) {
                     return Ok(None);
                 }
                 if newest.versions.len() >= MAX_MEMBERS && !newest.versions.contains_key(&node) {
@@ -183,22 +183,22 @@ impl BroadcastHandler<Peer> for Items {
 }
 
 fn settings() -> foca::Config {
-    let few = |number| NonZeroUsize::new(number).unwrap_or(NonZeroUsize::MIN);
-    let every = |ms, members| {
-        Some(PeriodicParams { frequency: Duration::from_millis(ms), num_members: few(members) })
+    let non_zero = |number| NonZeroUsize::new(number).unwrap_or(NonZeroUsize::MIN);
+    let periodic = |ms, members| {
+        Some(PeriodicParams { frequency: Duration::from_millis(ms), num_members: non_zero(members) })
     };
     foca::Config {
         probe_period: Duration::from_millis(1000),
         probe_rtt: Duration::from_millis(400),
-        num_indirect_probes: few(3),
+        num_indirect_probes: non_zero(3),
         max_transmissions: NonZeroU8::new(10).unwrap_or(NonZeroU8::MIN),
         suspect_to_down_after: Duration::from_secs(4),
         remove_down_after: Some(Duration::from_secs(3600)),
-        max_packet_size: few(MAX_PACKET_BYTES),
+        max_packet_size: non_zero(MAX_PACKET_BYTES),
         notify_down_members: true,
-        periodic_announce: every(30_000, 1),
-        periodic_announce_to_down_members: every(5_000, 3),
-        periodic_gossip: every(200, 3),
+        periodic_announce: periodic(30_000, 1),
+        periodic_announce_to_down_members: periodic(5_000, 3),
+        periodic_gossip: periodic(200, 3),
     }
 }
 
@@ -261,9 +261,9 @@ impl Machine {
         let opened = self.sealer.open(&self.keyring.lock(), datagram, wall_ms);
         match opened {
             Ok((sender, _)) if self.blocked.contains(&sender) => {}
-            Ok((sender, plain)) => {
+            Ok((sender, plaintext)) => {
                 self.admission.lock().begin(sender);
-                self.act(now, "a datagram", |foca, runtime| foca.handle_data(&plain, runtime));
+                self.act(now, "a datagram", |foca, runtime| foca.handle_data(&plaintext, runtime));
             }
             Err(OpenError::Epoch(epoch)) => {
                 if self.warned.is_none_or(|at| now.saturating_duration_since(at) > WARNING_INTERVAL) {

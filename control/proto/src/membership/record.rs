@@ -27,7 +27,7 @@ pub const RECORD_CHECK_INTERVAL: Duration = Duration::from_secs(15);
 pub struct MemberRecord {
     /// The cluster.
     pub cluster: [u8; 32],
-    /// Increases with every change; milliseconds since the epoch, but never less than one more than before.
+    /// Time of the change in ms since the Unix epoch, raised if necessary to exceed the previous version.
     pub version: u64,
     /// Its display name.
     pub name: String,
@@ -45,7 +45,7 @@ pub struct MemberRecord {
     pub software: String,
     /// Whether it holds the cluster's authority.
     pub authority: bool,
-    /// Start time of its control service, in ms since the Unix epoch. Its index has nothing older.
+    /// Start time of its control service, in ms since the Unix epoch. A restart empties its index.
     pub started_ms: u64,
     /// Free plus evictable space in its store, or 0 while it is drained.
     pub available_bytes: u64,
@@ -60,19 +60,19 @@ impl MemberRecord {
         now_ms.saturating_sub(self.version) >= REFRESH_MS
     }
 
-    /// Whether the space in the `newer` record of `node` is worth a message to all `members`. A change of
-    /// more than a sixteenth is.
+    /// Returns whether the free space in the `newer` record has changed enough to broadcast it: by more than
+    /// 1/16.
     ///
     /// A gain of more than 1/1024 is announced too, because a copy may be waiting for space. Members use time
     /// slots for that, so that a cluster announces at most about one such gain each second, and each member
     /// one each minute.
     pub fn space_differs(&self, newer: &Self, node: &NodeId, members: usize) -> bool {
-        let moved = |before: u64, now: u64| before.abs_diff(now) > before / 16;
+        let changed_enough = |before: u64, now: u64| before.abs_diff(now) > before / 16;
         let gained = newer.available_bytes.saturating_sub(self.available_bytes) > self.available_bytes / 1024;
         let slots = (members as u64).max(60).div_ceil(RECORD_CHECK_INTERVAL.as_secs());
         let slot = newer.version / 1000 / RECORD_CHECK_INTERVAL.as_secs();
-        moved(self.free_bytes, newer.free_bytes)
-            || moved(self.available_bytes, newer.available_bytes)
+        changed_enough(self.free_bytes, newer.free_bytes)
+            || changed_enough(self.available_bytes, newer.available_bytes)
             || gained && slot % slots == node_key(node) % slots
     }
 }
@@ -107,13 +107,13 @@ impl CheckedMember {
         if signed.body_bytes() > MAX_RECORD_BYTES {
             return refused("it is too large");
         }
-        let plain = |text: &str| text.len() <= MAX_TEXT_BYTES && !text.chars().any(char::is_control);
+        let is_valid_text = |text: &str| text.len() <= MAX_TEXT_BYTES && !text.chars().any(char::is_control);
         let texts = [&record.name, &record.zone, &record.software];
         if record.cluster != *cluster {
             return refused("it belongs to another cluster");
         }
-        if !texts.into_iter().chain(&record.fabrics).all(|text| plain(text)) {
-            return refused("a text is too long or has control characters");
+        if !texts.into_iter().chain(&record.fabrics).all(|text| is_valid_text(text)) {
+            return refused("a text field is too long or has control characters");
         }
         if record.addresses.len() > MAX_ADDRESSES || record.fabrics.len() > MAX_FABRICS {
             return refused("too many addresses or fabrics");

@@ -169,16 +169,19 @@ impl Roster {
 
     /// Returns the records that a peer with the versions `theirs` lacks, and whether it has newer ones.
     pub fn compare(&self, theirs: &[(NodeId, u64)]) -> (Vec<Signed>, bool) {
-        let known: HashMap<&NodeId, u64> = theirs.iter().map(|(node, version)| (node, *version)).collect();
-        let lacks = |entry: &&RosterEntry| {
-            known.get(&entry.member.node()).is_none_or(|&version| version < entry.member.record.version)
+        let peer_versions: HashMap<&NodeId, u64> =
+            theirs.iter().map(|(node, version)| (node, *version)).collect();
+        let peer_lacks = |entry: &&RosterEntry| {
+            peer_versions
+                .get(&entry.member.node())
+                .is_none_or(|&version| version < entry.member.record.version)
         };
-        let to_send = self.forwarded().filter(lacks).map(|entry| entry.member.signed.clone()).collect();
-        let newer = theirs.iter().any(|(node, version)| {
+        let to_send = self.forwarded().filter(peer_lacks).map(|entry| entry.member.signed.clone()).collect();
+        let peer_has_newer = theirs.iter().any(|(node, version)| {
             self.cutoff.keeps(node, *version)
                 && self.get(node).is_none_or(|entry| entry.member.record.version < *version)
         });
-        (to_send, newer)
+        (to_send, peer_has_newer)
     }
 
     /// Returns the members that match a name, or an id prefix of at least 8 digits.
@@ -237,13 +240,13 @@ mod tests {
 
     #[test]
     fn small_gains_of_space_are_announced_in_time_slots() {
-        let with =
-            |version, room_bytes| MemberRecord { available_bytes: room_bytes, ..record(version, false) };
+        let with_space =
+            |version, space_bytes| MemberRecord { available_bytes: space_bytes, ..record(version, false) };
         // Counts the checks, out of 40, in which a member announces the change.
-        let checks = |room_bytes, members| {
+        let checks = |space_bytes, members| {
             let node = NodeId::from_bytes([1; 32]);
             let differs = |check: &u64| {
-                with(0, 100_000).space_differs(&with(check * 15_000, room_bytes), &node, members)
+                with_space(0, 100_000).space_differs(&with_space(check * 15_000, space_bytes), &node, members)
             };
             (0..40).filter(differs).count()
         };
@@ -257,25 +260,25 @@ mod tests {
     }
 
     #[test]
-    fn only_newer_records_count_and_liveness_may_come_first() {
+    fn merges_newer_records_and_keeps_early_liveness() {
         let (a, b) = (signer(), signer());
         let mut roster = Roster::default();
         assert!(!roster.set_liveness(a.public(), Liveness::Alive));
-        let second = checked(&a, &record(2, false)).expect("good");
+        let second = checked(&a, &record(2, false)).expect("valid");
         assert!(roster.merge(&second) && !roster.merge(&second));
-        assert!(!roster.merge(&checked(&a, &record(1, false)).expect("good")));
-        assert_eq!(roster.get(&a.public()).expect("there").state(), "alive");
+        assert!(!roster.merge(&checked(&a, &record(1, false)).expect("valid")));
+        assert_eq!(roster.get(&a.public()).expect("exists").state(), "alive");
         assert_eq!(roster.compare(&[(a.public(), 3)]), (vec![], true));
         assert_eq!(roster.compare(&[(a.public(), 1)]), (vec![second.signed.clone()], false));
-        assert!(roster.compare(&[(a.public(), 2), (b.public(), 1)]).1, "somebody unknown");
+        assert!(roster.compare(&[(a.public(), 2), (b.public(), 1)]).1, "the peer has an unknown member");
 
-        roster.merge(&checked(&b, &record(1, false)).expect("good"));
+        roster.merge(&checked(&b, &record(1, false)).expect("valid"));
         assert_eq!(roster.reachable(a.public()), [b.public()]);
         assert!(roster.set_liveness(b.public(), Liveness::Down));
         assert!(roster.reachable(a.public()).is_empty());
-        assert_eq!(roster.iter().count(), 2, "velod may still reach one that gossip does not");
-        roster.merge(&checked(&b, &record(2, true)).expect("good"));
-        assert_eq!((roster.iter().count(), roster.get(&b.public()).expect("there").state()), (2, "left"));
+        assert_eq!(roster.iter().count(), 2, "members that are down stay in the roster");
+        roster.merge(&checked(&b, &record(2, true)).expect("valid"));
+        assert_eq!((roster.iter().count(), roster.get(&b.public()).expect("exists").state()), (2, "left"));
         assert_eq!(roster.find("n").len(), 2);
         assert_eq!(roster.find(&a.public().to_hex()[..8]), [a.public()]);
         assert!(roster.find("nobody").is_empty());
@@ -290,8 +293,8 @@ mod tests {
             roster.set_liveness(NodeId::from_bytes(node), Liveness::Down);
         }
         roster.set_liveness(last.public(), Liveness::Alive);
-        roster.merge(&checked(&last, &record(1, false)).expect("good"));
-        assert_eq!(roster.get(&last.public()).expect("there").state(), "alive");
+        roster.merge(&checked(&last, &record(1, false)).expect("valid"));
+        assert_eq!(roster.get(&last.public()).expect("exists").state(), "alive");
     }
 
     const LIFETIME_MS: u64 = RECORD_LIFETIME.as_millis() as u64;
@@ -331,20 +334,24 @@ mod tests {
 
     #[test]
     fn an_expired_record_does_not_circulate_but_its_member_can_return() {
-        let (mut tidy, members) = roster_of(KEPT_ABSENT + 1);
-        let (untidy, _) = roster_of(KEPT_ABSENT + 1);
-        let forget = |roster: &mut Roster| roster.expire_absent(2 * LIFETIME_MS, |_| false, &HashSet::new());
+        let (mut pruned, members) = roster_of(KEPT_ABSENT + 1);
+        let (unpruned, _) = roster_of(KEPT_ABSENT + 1);
+        let expire = |roster: &mut Roster| roster.expire_absent(2 * LIFETIME_MS, |_| false, &HashSet::new());
         let (mut oldest, node) = (members[0].clone(), members[0].node());
-        assert_eq!(forget(&mut tidy), [node]);
-        let known = tidy.versions();
-        assert_eq!(tidy.compare(&untidy.versions()), (vec![], false), "it is not asked for");
-        assert!(tidy.merge(&oldest), "another node may store something that this member has signed");
-        assert_eq!(tidy.compare(&known), (vec![], false), "it is not passed on");
-        assert_eq!(forget(&mut tidy), [node]);
+        assert_eq!(expire(&mut pruned), [node]);
+        let peer_versions = pruned.versions();
+        assert_eq!(
+            pruned.compare(&unpruned.versions()),
+            (vec![], false),
+            "an expired record is not requested"
+        );
+        assert!(pruned.merge(&oldest), "an expired record is still accepted");
+        assert_eq!(pruned.compare(&peer_versions), (vec![], false), "an expired record is not forwarded");
+        assert_eq!(expire(&mut pruned), [node]);
 
         oldest.record.version = 2 * LIFETIME_MS;
-        assert!(tidy.compare(&[(node, oldest.record.version)]).1 && tidy.merge(&oldest));
-        assert_eq!((forget(&mut tidy), tidy.compare(&known).0.len()), (vec![], 1));
+        assert!(pruned.compare(&[(node, oldest.record.version)]).1 && pruned.merge(&oldest));
+        assert_eq!((expire(&mut pruned), pruned.compare(&peer_versions).0.len()), (vec![], 1));
     }
 
     #[test]
@@ -363,6 +370,6 @@ mod tests {
         assert!(bad.iter().all(|record| checked(&a, record).is_err()));
         let mut signed = a.sign(&record(1, false));
         signed.signer = signer().public();
-        assert!(CheckedMember::check(signed, &[0; 32]).is_err(), "signed by another");
+        assert!(CheckedMember::check(signed, &[0; 32]).is_err(), "wrong signer");
     }
 }

@@ -98,11 +98,11 @@ impl Keyring {
     ) -> Result<GossipKey, String> {
         let key = signed.open_by::<GossipKey>(authority).map_err(|error| error.to_string())?;
         if key.cluster != *cluster {
-            return Err("a gossip key of another cluster".to_owned());
+            return Err("the gossip key belongs to another cluster".to_owned());
         }
         if key.revoked_serial > revocation_serial {
             return Err(format!(
-                "a gossip key that goes with list {} of revocations; only list {revocation_serial} is known here",
+                "the gossip key requires revocation list {}, but this node has list {revocation_serial}",
                 key.revoked_serial
             ));
         }
@@ -217,16 +217,16 @@ impl Sealer {
     }
 
     /// Encrypts a datagram with the current key, if there is one.
-    pub fn seal(&mut self, keyring: &Keyring, plain: &[u8]) -> Option<Vec<u8>> {
+    pub fn seal(&mut self, keyring: &Keyring, plaintext: &[u8]) -> Option<Vec<u8>> {
         let key = keyring.current()?;
         self.counter += 1;
-        let mut datagram = Vec::with_capacity(plain.len() + MAX_SEALED_OVERHEAD_BYTES);
+        let mut datagram = Vec::with_capacity(plaintext.len() + MAX_SEALED_OVERHEAD_BYTES);
         datagram.extend_from_slice(b"VG\x01\x00");
         datagram.extend_from_slice(&key.epoch.to_le_bytes());
         datagram.extend_from_slice(self.node.as_bytes());
         datagram.extend_from_slice(&self.generation.to_le_bytes());
         datagram.extend_from_slice(&self.counter.to_le_bytes());
-        let mut sealed = plain.to_vec();
+        let mut sealed = plaintext.to_vec();
         let nonce = nonce(self.counter);
         self.key(key, self.node, self.generation)
             .seal_in_place_append_tag(nonce, Aad::from(&datagram), &mut sealed)
@@ -249,40 +249,40 @@ impl Sealer {
         if &header[..4] != b"VG\x01\x00" {
             return Err(OpenError::Format);
         }
-        let number = |at: usize| u64::from_le_bytes(header[at..at + 8].try_into().expect("8 bytes"));
+        let read_u64 = |at: usize| u64::from_le_bytes(header[at..at + 8].try_into().expect("8 bytes"));
         let epoch = u32::from_le_bytes(header[4..8].try_into().expect("4 bytes"));
         let sender = NodeId::from_bytes(header[8..40].try_into().expect("32 bytes"));
-        let (generation, counter) = (number(40), number(48));
+        let (generation, counter) = (read_u64(40), read_u64(48));
         if sender == self.node {
             return Err(OpenError::Own);
         }
         let key = keyring.by_epoch(epoch, now_ms).ok_or(OpenError::Epoch(epoch))?;
         // A derived key is cached only after successful authentication.
-        let known = self.keys.get(&sender).is_some_and(|(of, _)| *of == (epoch, generation));
-        let fresh = (!known).then(|| sender_key(key, &sender, generation));
-        let opener = fresh.as_ref().unwrap_or_else(|| &self.keys[&sender].1);
-        let mut plain = sealed.to_vec();
+        let is_cached = self.keys.get(&sender).is_some_and(|(key_id, _)| *key_id == (epoch, generation));
+        let derived_key = (!is_cached).then(|| sender_key(key, &sender, generation));
+        let opener = derived_key.as_ref().unwrap_or_else(|| &self.keys[&sender].1);
+        let mut plaintext = sealed.to_vec();
         let len = opener
-            .open_in_place(nonce(counter), Aad::from(header), &mut plain)
+            .open_in_place(nonce(counter), Aad::from(header), &mut plaintext)
             .map_err(|_| OpenError::Seal)?
             .len();
-        plain.truncate(len);
+        plaintext.truncate(len);
         if self.windows.len() >= MAX_SENDERS && !self.windows.contains_key(&sender) {
             return Err(OpenError::Replay);
         }
         if !self.windows.entry(sender).or_default().admit(generation, counter) {
             return Err(OpenError::Replay);
         }
-        if !known {
+        if !is_cached {
             self.key(key, sender, generation);
         }
-        Ok((sender, plain))
+        Ok((sender, plaintext))
     }
 
     fn key(&mut self, key: &GossipKey, sender: NodeId, generation: u64) -> &LessSafeKey {
         let wanted = (key.epoch, generation);
-        if self.keys.get(&sender).is_none_or(|(of, _)| *of != wanted) {
-            // Senders of an earlier epoch have gone, or are about to change their key.
+        if self.keys.get(&sender).is_none_or(|(key_id, _)| *key_id != wanted) {
+            // When this node changes its key, drop the cached keys of earlier epochs.
             if sender == self.node {
                 self.keys.retain(|_, ((epoch, _), _)| *epoch >= key.epoch);
             }
@@ -326,12 +326,12 @@ mod tests {
         assert_eq!(from.open(&keyring, &datagram, 0), Err(OpenError::Own));
         let later: Vec<_> = (0..200).map(|_| from.seal(&keyring, b"x").expect("a key")).collect();
         assert!(to.open(&keyring, &later[150], 0).is_ok());
-        assert!(to.open(&keyring, &later[149], 0).is_ok(), "overtaken");
-        assert_eq!(to.open(&keyring, &later[0], 0), Err(OpenError::Replay), "too old to know");
+        assert!(to.open(&keyring, &later[149], 0).is_ok(), "reordered within the window");
+        assert_eq!(to.open(&keyring, &later[0], 0), Err(OpenError::Replay), "outside the replay window");
         let old = later[199].clone();
         let mut restarted = Sealer::new(a, 2);
         assert!(to.open(&keyring, &restarted.seal(&keyring, b"x").expect("a key"), 0).is_ok());
-        assert_eq!(to.open(&keyring, &old, 0), Err(OpenError::Replay), "of an earlier start");
+        assert_eq!(to.open(&keyring, &old, 0), Err(OpenError::Replay), "stale generation");
     }
 
     #[test]
@@ -352,7 +352,7 @@ mod tests {
     }
 
     #[test]
-    fn epochs_follow_each_other() {
+    fn key_rotation_validates_keys_and_has_a_grace_period() {
         let (authority, other) = (signer(), signer());
         let [a, b] = [1, 2].map(|n| NodeId::from_bytes([n; 32]));
         let (old, keys) = keyring(&authority, 1..=1);
@@ -363,12 +363,12 @@ mod tests {
         assert!(!new.merge(&authority.sign(&next), &[1; 32], authority.public(), 1, 100), "another cluster");
         assert!(
             !new.merge(&authority.sign(&next), &[0; 32], authority.public(), 0, 100),
-            "its list is not known"
+            "unknown revocation list"
         );
         assert!(new.merge(&authority.sign(&next), &[0; 32], authority.public(), 1, 100));
-        assert!(!new.merge(&keys[0], &[0; 32], authority.public(), 1, 100), "an older one");
+        assert!(!new.merge(&keys[0], &[0; 32], authority.public(), 1, 100), "older epoch");
         let datagram = from.seal(&old, b"x").expect("a key");
-        assert!(to.open(&new, &datagram, 101).is_ok(), "for a short time");
+        assert!(to.open(&new, &datagram, 101).is_ok(), "accepted during the grace period");
         let datagram = from.seal(&old, b"x").expect("a key");
         assert_eq!(to.open(&new, &datagram, 100 + GRACE_MS), Err(OpenError::Epoch(1)));
         let datagram = from.seal(&new, b"x").expect("a key");

@@ -12,7 +12,7 @@ pub const PROFILES: &str = "profiles/";
 /// Returns whether Velo manages this name.
 pub fn is_internal(name: &str) -> bool {
     let is_profile = |rest: &str| BlobId::from_hex(rest).is_ok();
-    [DELTAS, REPOSITORIES].iter().any(|begins| name.starts_with(begins))
+    [DELTAS, REPOSITORIES].iter().any(|prefix| name.starts_with(prefix))
         || name.strip_prefix(PROFILES).is_some_and(is_profile)
 }
 

@@ -46,8 +46,8 @@ pub const TOMBSTONE_LIFETIME_MS: u64 = 90 * 24 * 3600 * 1000;
 /// Maximum clock difference between two members: a day.
 pub const CLOCK_SKEW_MS: u64 = 24 * 3600 * 1000;
 
-/// The highest number that a record of another node may contain: the time in 1,000 years. The clock of Linux
-/// ends in the year 2262.
+/// Returns the upper limit for numbers in a received record: the timestamp 1,000 years from now. No Linux
+/// clock reaches it, because they overflow in 2262.
 pub fn highest_number(now_ms: u64) -> u64 {
     now_ms.saturating_add(1000 * 365 * 24 * 3600 * 1000)
 }
@@ -112,7 +112,7 @@ pub enum Step {
     Forward(NodeId),
 }
 
-/// A creation that lost against another of the same name.
+/// The loser of two concurrent creations of a name.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Lost {
     /// Its value.
@@ -263,16 +263,16 @@ impl Refs {
         self.cached_digest.set(None);
     }
 
-    /// Returns the tombstones that this node may remove. Those written by `own` stay, unless there are too
-    /// many.
-    pub fn expired_tombstones(&self, own: NodeId, now_ms: u64) -> Vec<RefName> {
+    /// Returns the tombstones that this node may remove. Those that it wrote itself stay, unless there are
+    /// too many.
+    pub fn expired_tombstones(&self, local_node: NodeId, now_ms: u64) -> Vec<RefName> {
         let mut deleted: Vec<&RefState> = self.all().filter(|state| !state.is_live()).collect();
         // Tombstones from the future go first. Otherwise they would displace all others for ever.
         let latest_ms = now_ms.saturating_add(CLOCK_SKEW_MS);
         deleted.sort_by_key(|state| (state.latest_ms() <= latest_ms, state.latest_ms()));
-        let beyond = deleted.len().saturating_sub(MAX_TOMBSTONES);
+        let excess = deleted.len().saturating_sub(MAX_TOMBSTONES);
         let expired = deleted.iter().enumerate().filter(|(at, state)| {
-            *at < beyond || (state.is_expired(now_ms) && state.current.writer() != own)
+            *at < excess || (state.is_expired(now_ms) && state.current.writer() != local_node)
         });
         expired.map(|(_, state)| state.current.record.name.clone()).collect()
     }
@@ -342,19 +342,19 @@ impl Refs {
         writer_revoked: impl Fn(&NodeId) -> bool,
     ) -> Result<Step, RefError> {
         let name = &change.name;
-        let known = self.get(name);
-        let live = known.filter(|state| state.is_live());
+        let existing = self.get(name);
+        let live = existing.filter(|state| state.is_live());
         if let Some(state) = live
             && state.current.writer() != signer.public()
             && !writer_revoked(&state.current.writer())
         {
             return Ok(Step::Forward(state.current.writer()));
         }
-        let found = live.map_or(0, |state| state.current.value().version);
+        let current_version = live.map_or(0, |state| state.current.value().version);
         if let Some(expected) = change.expect
-            && expected != found
+            && expected != current_version
         {
-            return Err(RefError::Conflict { name: name.to_string(), found, expected });
+            return Err(RefError::Conflict { name: name.to_string(), found: current_version, expected });
         }
         if live.is_none() && change.id.is_none() {
             return Err(RefError::Absent(name.to_string()));
@@ -362,15 +362,16 @@ impl Refs {
         if live.is_none() && self.live >= MAX_REFS {
             return Err(RefError::Full);
         }
-        let mut values = known.map(|state| state.current.record.values.clone()).unwrap_or_default();
+        let mut values = existing.map(|state| state.current.record.values.clone()).unwrap_or_default();
         let exhausted = || RefError::OutOfVersions(name.to_string());
-        // A takeover from itself also starts a new epoch: this node has lost the name without noticing.
+        // A forced takeover starts a new epoch even if this node appears to be the writer: it may have been
+        // replaced without noticing.
         let same_epoch =
             |current: &CheckedRef| current.writer() == signer.public() && !writer_revoked(&current.writer());
         let version = values.first().map_or(0, |value| value.version).checked_add(1).ok_or_else(exhausted)?;
         values.insert(0, Value { id: change.id, version, written_ms: now_ms });
         values.truncate(HISTORY);
-        let (epoch, created_ms) = match known {
+        let (epoch, created_ms) = match existing {
             Some(state) if live.is_some() && same_epoch(&state.current) => {
                 (state.current.record.epoch, state.current.record.created_ms)
             }
@@ -392,11 +393,11 @@ impl Refs {
             writer: lost.writer(),
             created_ms: lost.record.created_ms,
         };
-        let known = self.get(&new.record.name);
-        if new.id().is_some() && self.live >= MAX_REFS && !known.is_some_and(RefState::is_live) {
+        let existing = self.get(&new.record.name);
+        if new.id().is_some() && self.live >= MAX_REFS && !existing.is_some_and(RefState::is_live) {
             return (Merged::Full, None);
         }
-        let Some(state) = known else {
+        let Some(state) = existing else {
             let state = RefState { current: new.clone(), lost: None };
             if state.is_expired(now_ms) || (!state.is_live() && self.has_excess_tombstones()) {
                 return (Merged::Known, None);
@@ -460,8 +461,8 @@ impl Refs {
 
     /// Up to `limit` digests after a name, in order.
     pub fn page(&self, after: Option<&RefName>, limit: usize, now_ms: u64) -> Vec<RefDigest> {
-        let known = self.between(after, None).filter(|entry| !entry.state.is_expired(now_ms));
-        known.take(limit).map(Entry::summary).collect()
+        let unexpired = self.between(after, None).filter(|entry| !entry.state.is_expired(now_ms));
+        unexpired.take(limit).map(Entry::summary).collect()
     }
 
     /// Compares a peer's page of digests with the local names. The page covers the names after `after` up to
@@ -475,11 +476,11 @@ impl Refs {
         max: usize,
         now_ms: u64,
     ) -> (Vec<Signed>, Vec<RefName>) {
-        let theirs: HashMap<&RefName, &[u8; 16]> = page.iter().map(|d| (&d.name, &d.digest)).collect();
+        let remote: HashMap<&RefName, &[u8; 16]> = page.iter().map(|d| (&d.name, &d.digest)).collect();
         let until = if last { None } else { page.last().map(|d| &d.name) };
         let to_send = self
             .between(after, until)
-            .filter(|entry| match theirs.get(&entry.state.current.record.name) {
+            .filter(|entry| match remote.get(&entry.state.current.record.name) {
                 Some(digest) => digest[..] != entry.digest[..16],
                 None => !entry.state.is_expired(now_ms),
             })
@@ -488,10 +489,10 @@ impl Refs {
             .collect();
         let want = page
             .iter()
-            .filter(|theirs| {
-                self.entries.get(&theirs.name).is_none_or(|entry| entry.digest[..16] != theirs.digest)
+            .filter(|remote| {
+                self.entries.get(&remote.name).is_none_or(|entry| entry.digest[..16] != remote.digest)
             })
-            .map(|theirs| theirs.name.clone())
+            .map(|remote| remote.name.clone())
             .collect();
         (to_send, want)
     }

@@ -78,7 +78,7 @@ fn fault(name: &str) -> Option<&'static str> {
     }
     // A name must not be mistaken for an id or an id prefix.
     if matches!(path, "blob" | "tree") && tag.is_some() {
-        return Some("`blob:` and `tree:` begin ids");
+        return Some("the prefixes `blob:` and `tree:` are reserved for ids");
     }
     if name.len() >= 8 && name.bytes().all(|b| b.is_ascii_hexdigit()) {
         return Some("it looks like the beginning of an id: add a prefix that is not hexadecimal");
@@ -91,7 +91,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn names_that_pass_and_names_that_do_not() {
+    fn validates_name_syntax() {
         for good in ["a", "models/llama-3:prod", "x.y/z_9/A:v1.2-rc", "deadbee", "cafe/deadbeef", "0123456g"]
         {
             assert!(good.parse::<RefName>().is_ok(), "{good}");
@@ -125,6 +125,6 @@ mod tests {
             assert!(bad.parse::<RefName>().is_err(), "{bad:?}");
         }
         let bytes = postcard::to_stdvec("../x").expect("a string");
-        assert!(postcard::from_bytes::<RefName>(&bytes).is_err(), "checked when it is read, too");
+        assert!(postcard::from_bytes::<RefName>(&bytes).is_err(), "deserialisation validates the name");
     }
 }

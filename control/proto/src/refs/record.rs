@@ -82,11 +82,11 @@ impl CheckedRef {
         if signed.body_bytes() > MAX_RECORD_BYTES {
             return Err("the name record is too long".to_owned());
         }
-        let falling = record.values.windows(2).all(|pair| pair[0].version > pair[1].version);
+        let descending = record.values.windows(2).all(|pair| pair[0].version > pair[1].version);
         if record.cluster != *cluster {
             return Err(format!("the record of `{}` belongs to another cluster", record.name));
         }
-        if record.values.is_empty() || record.values.len() > HISTORY || !falling {
+        if record.values.is_empty() || record.values.len() > HISTORY || !descending {
             return Err(format!("the record of `{}` has an invalid history", record.name));
         }
         Ok(Self { record, signed })
@@ -121,8 +121,8 @@ impl CheckedRef {
         self.value().id
     }
 
-    /// Greater wins. A total order, so that all nodes that have seen the same records keep the same one,
-    /// whatever came first.
+    /// Returns the sort key for merging; the greater record wins. The order is total, so the result does not
+    /// depend on the order of arrival.
     fn rank(&self) -> impl Ord + use<> {
         let record = &self.record;
         (
@@ -139,13 +139,13 @@ impl CheckedRef {
         self.rank().cmp(&other.rank()) == Ordering::Greater
     }
 
-    /// Whether both are states of one creation.
+    /// Returns whether both records have the same epoch, creation time and writer.
     pub fn same_creation(&self, other: &Self) -> bool {
         let key = |of: &Self| (of.record.epoch, of.record.created_ms, of.writer());
         key(self) == key(other)
     }
 
-    /// Whether both were created without knowledge of each other.
+    /// Returns whether the records come from concurrent creations of the name.
     pub fn conflicts_with(&self, other: &Self) -> bool {
         self.record.epoch == other.record.epoch && !self.same_creation(other)
     }

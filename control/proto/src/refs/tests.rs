@@ -29,28 +29,28 @@ fn write(refs: &mut Refs, change: &Change, signer: &Signer, now: u64) -> Checked
 }
 
 #[test]
-fn versions_rise_and_the_last_ten_stay() {
+fn versions_increase_and_history_is_bounded() {
     let [a, ..] = &*SIGNERS;
     let mut refs = Refs::new([0; 32]);
     for n in 1..=12u8 {
         let record = write(&mut refs, &change("x", Some(id(n)), Some(u64::from(n) - 1)), a, u64::from(n));
         assert_eq!(record.value().version, u64::from(n));
     }
-    let state = refs.live(&"x".parse().expect("a name")).expect("there").clone();
+    let state = refs.live(&"x".parse().expect("a name")).expect("exists").clone();
     assert_eq!(state.current.record.values.len(), HISTORY);
     assert_eq!(state.current.record.values[9].id, Some(id(3)));
-    let kept = state.encode();
-    let values = [(&kept[..], false), (&kept[..9], false), (&kept[..], true)];
+    let encoded = state.encode();
+    let values = [(&encoded[..], false), (&encoded[..9], false), (&encoded[..], true)];
     let read = RefState::decode_all(&values, &[0; 32]);
     assert_eq!((read[0].as_ref(), read[2].as_ref()), (Ok(&state), Ok(&state)));
-    assert!(read[1].is_err(), "cut");
+    assert!(read[1].is_err(), "truncated value");
     assert!(RefState::decode_all(&values, &[1; 32]).iter().all(Result::is_err), "another cluster");
     let stale = refs.change(&change("x", Some(id(1)), Some(3)), a, 20, |_| false);
     assert!(matches!(stale, Err(RefError::Conflict { found: 12, expected: 3, .. })));
 }
 
 #[test]
-fn deleting_and_creating_anew() {
+fn recreating_a_deleted_name_starts_a_new_epoch() {
     let [a, b, _] = &*SIGNERS;
     let mut refs = Refs::new([0; 32]);
     assert!(matches!(refs.change(&change("x", None, None), a, 1, |_| false), Err(RefError::Absent(_))));
@@ -59,8 +59,8 @@ fn deleting_and_creating_anew() {
     write(&mut refs, &change("x", None, None), a, 2);
     assert!(refs.live(&"x".parse().expect("a name")).is_none());
     assert_eq!(refs.merge(&first, 0).0, Merged::Known, "the tombstone wins against what it deleted");
-    let again = write(&mut refs, &change("x", Some(id(2)), Some(0)), b, 3);
-    assert_eq!((again.record.epoch, again.value().version, again.writer()), (2, 3, b.public()));
+    let recreated = write(&mut refs, &change("x", Some(id(2)), Some(0)), b, 3);
+    assert_eq!((recreated.record.epoch, recreated.value().version, recreated.writer()), (2, 3, b.public()));
 }
 
 #[test]
@@ -71,12 +71,12 @@ fn a_revoked_writers_names_can_be_taken_over() {
     let step = refs.change(&change("x", Some(id(2)), Some(1)), b, 9, |node| *node == a.public());
     let Ok(Step::Write(record)) = step else { panic!("{step:?}") };
     refs.merge(&record, 0);
-    let live = refs.live(&"x".parse().expect("a name")).expect("there");
+    let live = refs.live(&"x".parse().expect("a name")).expect("exists");
     assert_eq!((live.current.writer(), live.current.value().version), (b.public(), 2));
 }
 
 #[test]
-fn of_two_creations_the_older_wins_and_the_other_is_reported() {
+fn older_creation_wins_and_the_conflict_is_reported() {
     let [a, b, _] = &*SIGNERS;
     let (mut one, mut two) = (Refs::new([0; 32]), Refs::new([0; 32]));
     let older = write(&mut one, &change("x", Some(id(1)), Some(0)), a, 5);
@@ -86,7 +86,7 @@ fn of_two_creations_the_older_wins_and_the_other_is_reported() {
     assert_eq!(two.merge(&older, 0).0, Merged::Lost(lost.clone()));
     assert_eq!(one.merge(&newer, 0).0, Merged::Known, "reported once");
     for refs in [&one, &two] {
-        let state = refs.live(&"x".parse().expect("a name")).expect("there");
+        let state = refs.live(&"x".parse().expect("a name")).expect("exists");
         assert_eq!((state.current.id(), state.lost.clone()), (Some(id(1)), Some(lost.clone())));
     }
     // The loser's writer now hands its changes to the winner's.
@@ -128,13 +128,13 @@ fn implausibly_high_numbers_are_rejected() {
     assert_eq!(check(&good), Ok(()));
     assert_eq!(check(&RefRecord { epoch: highest_number(now), ..good.clone() }), Ok(()));
     let value = |version, written_ms| vec![Value { id: Some(id(1)), version, written_ms }];
-    let far = highest_number(now) + 1;
+    let too_high = highest_number(now) + 1;
     for bad in [
-        RefRecord { epoch: far, ..good.clone() },
+        RefRecord { epoch: too_high, ..good.clone() },
         RefRecord { epoch: u64::MAX, ..good.clone() },
-        RefRecord { created_ms: far, ..good.clone() },
+        RefRecord { created_ms: too_high, ..good.clone() },
         RefRecord { values: value(u64::MAX, now), ..good.clone() },
-        RefRecord { values: value(1, far), ..good.clone() },
+        RefRecord { values: value(1, too_high), ..good.clone() },
     ] {
         assert!(check(&bad).is_err(), "{bad:?}");
     }
@@ -149,8 +149,8 @@ fn implausibly_high_numbers_are_rejected() {
     let deleted = vec![Value { id: None, version: 3, written_ms: now }];
     let last = RefRecord { epoch: u64::MAX, values: deleted, ..good };
     refs.restore(RefState { current: CheckedRef { signed: a.sign(&last), record: last }, lost: None });
-    let anew = refs.change(&change("x", Some(id(1)), None), a, now, |_| false);
-    assert_eq!(anew, Err(RefError::OutOfVersions("x".to_owned())));
+    let recreated = refs.change(&change("x", Some(id(1)), None), a, now, |_| false);
+    assert_eq!(recreated, Err(RefError::OutOfVersions("x".to_owned())));
 }
 
 /// Returns a full table of live names or of tombstones.
@@ -180,7 +180,7 @@ fn tombstones_do_not_count_against_the_limit() {
     assert_eq!(full.change(&one_more, a, 2, |_| false), Err(RefError::Full));
     let mut other = Refs::new([0; 32]);
     let theirs = write(&mut other, &one_more, b, 2);
-    assert_eq!(full.merge(&theirs, 2), (Merged::Full, None), "nor by another's record");
+    assert_eq!(full.merge(&theirs, 2), (Merged::Full, None), "the limit applies to merged records too");
     write(&mut full, &change("many/7", None, None), a, 3);
     write(&mut full, &one_more, a, 4);
     assert_eq!(full.change(&change("many/7", Some(id(3)), None), a, 5, |_| false), Err(RefError::Full));
@@ -190,12 +190,12 @@ fn tombstones_do_not_count_against_the_limit() {
     write(&mut deleted, &change("one-more", None, None), a, 3);
     assert!(
         deleted.has_excess_tombstones() && deleted.expired_tombstones(a.public(), 4).len() == 1,
-        "the oldest goes"
+        "the oldest tombstone expires"
     );
     let late = TOMBSTONE_LIFETIME_MS + 2;
-    assert_eq!(deleted.expired_tombstones(a.public(), late).len(), 1, "the writer remembers what it deleted");
+    assert_eq!(deleted.expired_tombstones(a.public(), late).len(), 1, "the writer keeps its tombstones");
     let expired = deleted.expired_tombstones(b.public(), late);
-    assert_eq!(expired.len(), MAX_REFS, "the others do not");
+    assert_eq!(expired.len(), MAX_REFS, "other members expire the tombstones");
     expired.iter().for_each(|name| deleted.remove_tombstone(name));
     assert!(!deleted.has_excess_tombstones() && deleted.get(&"one-more".parse().expect("a name")).is_some());
 }
@@ -204,9 +204,9 @@ fn tombstones_do_not_count_against_the_limit() {
 fn an_expired_tombstone_neither_revives_nor_deletes_a_name() {
     let [a, b, _] = &*SIGNERS;
     let (begin, name) = (1_800_000_000_000, "x".parse::<RefName>().expect("a name"));
-    let [mut writer, mut other, mut away] = [0; 3].map(|_| Refs::new([0; 32]));
+    let [mut writer, mut other, mut absent] = [0; 3].map(|_| Refs::new([0; 32]));
     let live = write(&mut writer, &change("x", Some(id(1)), None), a, begin);
-    for refs in [&mut other, &mut away] {
+    for refs in [&mut other, &mut absent] {
         refs.merge(&live, begin);
     }
     let deleted = write(&mut writer, &change("x", None, None), a, begin + 1);
@@ -214,10 +214,10 @@ fn an_expired_tombstone_neither_revives_nor_deletes_a_name() {
     let now = begin + 2 + TOMBSTONE_LIFETIME_MS;
     assert!(writer.expired_tombstones(a.public(), now).is_empty());
     assert_eq!(other.expired_tombstones(b.public(), now), std::slice::from_ref(&name));
-    assert_eq!(other.digest(now), writer.digest(now), "members agree before and after they forget");
+    assert_eq!(other.digest(now), writer.digest(now), "expired tombstones do not affect the digest");
     other.remove_tombstone(&name);
     assert_eq!(other.digest(now), writer.digest(now));
-    assert_eq!(other.merge(&deleted, now), (Merged::Known, None), "and do not learn it again");
+    assert_eq!(other.merge(&deleted, now), (Merged::Known, None), "an expired tombstone is not merged");
 
     // An absent member reintroduces the name, until the writer responds with its tombstone.
     assert_eq!(other.merge(&live, now).0, Merged::New);
@@ -229,9 +229,9 @@ fn an_expired_tombstone_neither_revives_nor_deletes_a_name() {
 
     // A name recreated without knowledge of the old one wins against both old records.
     other.remove_tombstone(&name);
-    let anew = write(&mut other, &change("x", Some(id(2)), Some(0)), b, now);
-    for refs in [&mut writer, &mut away] {
-        assert_eq!(refs.merge(&anew, now).0, Merged::New);
+    let recreated = write(&mut other, &change("x", Some(id(2)), Some(0)), b, now);
+    for refs in [&mut writer, &mut absent] {
+        assert_eq!(refs.merge(&recreated, now).0, Merged::New);
     }
     assert_eq!(other.merge(&live, now).0, Merged::Known);
     assert_eq!(other.merge(&deleted, now).0, Merged::Known);
@@ -299,7 +299,7 @@ fn replicate(
 ) {
     let change = Change { name: "x".parse().expect("a name"), id, expect: None };
     let Ok(Step::Write(record)) = writer.change(&change, &SIGNERS[0], writer_ms, |_| false) else {
-        panic!("the writer does not write");
+        panic!("expected Step::Write");
     };
     writer.merge(&record, writer_ms);
     record.check_numbers(reader_ms).expect("accepted");
@@ -320,6 +320,6 @@ fn a_name_that_was_created_under_a_wrong_clock_spreads_and_can_be_deleted() {
         let epoch = reader.all().next().expect("the tombstone").current.record.epoch;
         let days = (0..).map(|days| now + days * day);
         let mut expiry = days.filter(|at| !reader.expired_tombstones(SIGNERS[1].public(), *at).is_empty());
-        assert!(initial_epoch(expiry.next().expect("some day")) > epoch, "{wrong_ms}");
+        assert!(initial_epoch(expiry.next().expect("an expiry time")) > epoch, "{wrong_ms}");
     }
 }

@@ -29,10 +29,10 @@ pub(super) struct GracePeriod {
 }
 
 impl GracePeriod {
-    pub(super) fn new(now: Instant, timeout: Duration) -> Self {
-        let at = now + STARTUP_GRACE.min(timeout);
+    pub(super) fn new(now: Instant, repair_delay: Duration) -> Self {
+        let at = now + STARTUP_GRACE.min(repair_delay);
         Self {
-            repair_delay: timeout,
+            repair_delay,
             join_deadline: at,
             departed: BTreeMap::new(),
             deadline: at,
@@ -51,11 +51,12 @@ impl GracePeriod {
         self.deadline = self.departed.values().copied().fold(self.join_deadline, Instant::max);
     }
 
-    /// The shortest time for which one of the absent members may have been gone. None: no member is absent.
-    pub(super) fn handle_absent(&mut self, now: Instant, gone_for: Option<Duration>) {
-        let left = gone_for.map_or(Duration::ZERO, |gone_for| self.repair_delay.saturating_sub(gone_for));
+    /// Sets the minimum downtime of the absent members, or `None` if no member is absent.
+    pub(super) fn handle_absent(&mut self, now: Instant, downtime: Option<Duration>) {
+        let remaining =
+            downtime.map_or(Duration::ZERO, |downtime| self.repair_delay.saturating_sub(downtime));
         // Departures after this node's start are handled by `handle_change`.
-        self.absent_deadline = (now + left).min(self.started + self.repair_delay);
+        self.absent_deadline = (now + remaining).min(self.started + self.repair_delay);
     }
 
     /// Returns whether all deadlines have passed.
@@ -69,7 +70,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn each_member_is_waited_for_until_it_is_back() {
+    fn grace_period_tracks_each_departed_member() {
         let members = |numbers: &[u8]| numbers.iter().map(|n| NodeId::from_bytes([*n; 32])).collect();
         let start = Instant::now();
         let at = |seconds| start + Duration::from_secs(seconds);
@@ -92,13 +93,13 @@ mod tests {
     }
 
     #[test]
-    fn a_member_that_went_before_the_start_is_waited_for() {
+    fn grace_period_covers_departures_before_startup() {
         let start = Instant::now();
         let at = |seconds| start + Duration::from_secs(seconds);
         let mut grace = GracePeriod::new(start, Duration::from_secs(3600));
-        for (gone_for, ends) in [(Some(610), 3000), (Some(0), 3600), (Some(4000), 90), (None, 90)] {
-            grace.handle_absent(at(10), gone_for.map(Duration::from_secs));
-            assert!(!grace.has_elapsed(at(ends - 1)) && grace.has_elapsed(at(ends)), "{gone_for:?}");
+        for (downtime, ends) in [(Some(610), 3000), (Some(0), 3600), (Some(4000), 90), (None, 90)] {
+            grace.handle_absent(at(10), downtime.map(Duration::from_secs));
+            assert!(!grace.has_elapsed(at(ends - 1)) && grace.has_elapsed(at(ends)), "{downtime:?}");
         }
     }
 }

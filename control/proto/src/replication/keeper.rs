@@ -37,7 +37,7 @@ pub struct VerifiedCopy {
 #[derive(Debug, Default)]
 pub struct Keeper {
     copies: BTreeMap<ObjectId, Stage>,
-    /// Only of ids in `held`.
+    /// The last successful checks of ids in `copies`.
     verified: HashMap<ObjectId, VerifiedCopy>,
 }
 
@@ -69,7 +69,7 @@ impl Keeper {
         unwanted
     }
 
-    /// Remembers the last check of a copy until the copy is released. None: it is incomplete or not pinned.
+    /// Caches the last check of a copy until the copy is released. `None` means incomplete or not pinned.
     pub fn set_verified(&mut self, id: ObjectId, verified: Option<VerifiedCopy>) {
         match verified.filter(|_| self.copies.contains_key(&id)) {
             Some(verified) => self.verified.insert(id, verified),
@@ -94,9 +94,9 @@ impl Keeper {
     }
 
     /// Handles the outcome of a fetch. Returns whether the copy is still required.
-    pub fn handle_done(&mut self, now: Instant, id: &ObjectId, done: bool) -> bool {
+    pub fn handle_done(&mut self, now: Instant, id: &ObjectId, succeeded: bool) -> bool {
         let Some(stage) = self.copies.get_mut(id) else { return false };
-        *stage = if done { Stage::Kept } else { Stage::Failed(now + RETRY_DELAY) };
+        *stage = if succeeded { Stage::Kept } else { Stage::Failed(now + RETRY_DELAY) };
         true
     }
 

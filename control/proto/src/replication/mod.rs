@@ -11,7 +11,7 @@
 //! Members that do not respond, lack space or fail to fetch are skipped. A member's report of its own copies
 //! is trusted, so a false report can cause another copy to be released.
 //!
-//! This module decides; `velo-control` carries it out.
+//! This module has no I/O; `velo-control` performs it.
 
 mod grace_period;
 mod keeper;

@@ -51,19 +51,19 @@ pub fn place(
     let seed = u64::from_le_bytes([a, b, c, d, e, f, g, h]);
     let mut remaining: Vec<&Candidate> = candidates.iter().collect();
     remaining.sort_by_cached_key(|candidate| std::cmp::Reverse(weight(seed, node_key(&candidate.node))));
-    let mut placing = CopyPlacement::default();
+    let mut placement = CopyPlacement::default();
     let mut in_zone: HashMap<&str, u16> = HashMap::new();
     // Prefer existing and complete copies, then the zone with the fewest, then pinned copies, then rendezvous
     // weight.
-    let mut choose = |zone: Option<&str>, placing: &mut CopyPlacement| {
+    let mut choose = |zone: Option<&str>, placement: &mut CopyPlacement| {
         let fits = |candidate: &Candidate| {
             copies.contains_key(&candidate.node) || candidate.free_bytes >= size_bytes
         };
-        let is_eligible = remaining
+        let eligible = remaining
             .iter()
             .enumerate()
             .filter(|(_, candidate)| zone.is_none_or(|zone| candidate.zone == zone) && fits(candidate));
-        let best = is_eligible.min_by_key(|(_, candidate)| {
+        let best = eligible.min_by_key(|(_, candidate)| {
             let copy = copies.get(&candidate.node);
             let zone_copies = in_zone.get(candidate.zone.as_str()).copied().unwrap_or_default();
             (
@@ -73,20 +73,20 @@ pub fn place(
                 std::cmp::Reverse(copy),
             )
         });
-        let Some((at, _)) = best else {
-            *placing.unplaced.entry(zone.map(str::to_owned)).or_default() += 1;
+        let Some((index, _)) = best else {
+            *placement.unplaced.entry(zone.map(str::to_owned)).or_default() += 1;
             return;
         };
-        let candidate = remaining.remove(at);
+        let candidate = remaining.remove(index);
         *in_zone.entry(candidate.zone.as_str()).or_default() += 1;
-        placing.chosen.push(candidate.node);
+        placement.chosen.push(candidate.node);
     };
     for (zone, count) in &requirement.zones {
-        (0..*count).for_each(|_| choose(Some(zone), &mut placing));
+        (0..*count).for_each(|_| choose(Some(zone), &mut placement));
     }
-    let free = requirement.copies - requirement.zones.values().sum::<u16>();
-    (0..free).for_each(|_| choose(None, &mut placing));
-    placing
+    let any_zone_copies = requirement.copies - requirement.zones.values().sum::<u16>();
+    (0..any_zone_copies).for_each(|_| choose(None, &mut placement));
+    placement
 }
 
 #[cfg(test)]
@@ -107,15 +107,15 @@ mod tests {
         (0..9).map(candidate).collect()
     }
 
-    fn zones(placing: &CopyPlacement) -> Vec<u8> {
-        let mut zones: Vec<u8> = placing.chosen.iter().map(|node| node.as_bytes()[0] / 3).collect();
+    fn zones(placement: &CopyPlacement) -> Vec<u8> {
+        let mut zones: Vec<u8> = placement.chosen.iter().map(|node| node.as_bytes()[0] / 3).collect();
         zones.sort_unstable();
         zones
     }
 
     fn wanted(copies: u16, zones: &[(&str, u16)]) -> CopyRequirement {
         CopyRequirement::new(copies, zones.iter().map(|(zone, n)| ((*zone).to_owned(), *n)).collect())
-            .expect("good")
+            .expect("valid")
     }
 
     fn of(
@@ -135,8 +135,8 @@ mod tests {
             2
         );
         let existing = [(0, CopyStage::Kept), (1, CopyStage::Kept), (2, CopyStage::Kept)];
-        let placing = of(&wanted(3, &[]), &candidates(), &existing);
-        assert_eq!(zones(&placing), [0, 0, 0], "nothing is moved for the sake of order");
+        let placement = of(&wanted(3, &[]), &candidates(), &existing);
+        assert_eq!(zones(&placement), [0, 0, 0], "existing copies are not rebalanced");
         // The surplus copy is one that shares its zone.
         let existing =
             [(0, CopyStage::Kept), (1, CopyStage::Kept), (3, CopyStage::Kept), (8, CopyStage::Kept)];
@@ -149,14 +149,14 @@ mod tests {
     #[test]
     fn unplaced_copies_are_reported() {
         let each = wanted(3, &[("a", 1), ("b", 1), ("c", 1)]);
-        let placing = of(&each, &candidates()[..6], &[]);
+        let placement = of(&each, &candidates()[..6], &[]);
         assert_eq!(
-            (placing.chosen.len(), placing.unplaced),
+            (placement.chosen.len(), placement.unplaced),
             (2, BTreeMap::from([(Some("c".to_owned()), 1)]))
         );
         let mut full = candidates();
         full.iter_mut().for_each(|candidate| candidate.free_bytes = 4);
-        let placing = of(&wanted(3, &[]), &full, &[(4, CopyStage::Kept)]);
-        assert_eq!((placing.chosen, placing.unplaced), (vec![node(4)], BTreeMap::from([(None, 2)])));
+        let placement = of(&wanted(3, &[]), &full, &[(4, CopyStage::Kept)]);
+        assert_eq!((placement.chosen, placement.unplaced), (vec![node(4)], BTreeMap::from([(None, 2)])));
     }
 }

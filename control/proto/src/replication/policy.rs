@@ -54,17 +54,18 @@ impl CopyRequirement {
     /// [`CopyRequirementError`].
     pub fn new(copies: u16, zones: BTreeMap<String, u16>) -> Result<Self, CopyRequirementError> {
         let in_zones: u32 = zones.values().map(|copies| u32::from(*copies)).sum();
-        let all = in_zones.max(u32::from(copies));
-        let plain = |zone: &String| zone.len() <= MAX_ZONE_BYTES && !zone.chars().any(char::is_control);
+        let total = in_zones.max(u32::from(copies));
+        let is_valid_name =
+            |zone: &String| zone.len() <= MAX_ZONE_BYTES && !zone.chars().any(char::is_control);
         if zones.len() > MAX_POLICY_ZONES
             || zones.values().any(|copies| *copies == 0)
-            || !zones.keys().all(plain)
+            || !zones.keys().all(is_valid_name)
         {
             return Err(CopyRequirementError::Zones);
         }
-        match u16::try_from(all) {
+        match u16::try_from(total) {
             Ok(copies @ 1..=MAX_COPIES) => Ok(Self { copies, zones }),
-            _ => Err(CopyRequirementError::Copies(all)),
+            _ => Err(CopyRequirementError::Copies(total)),
         }
     }
 }
@@ -76,8 +77,7 @@ pub struct PolicyRecord {
     pub cluster: [u8; 32],
     /// The content to keep.
     pub id: ObjectId,
-    /// Increases with every change: milliseconds since the Unix epoch, but never less than one more than
-    /// before.
+    /// Time of the change in ms since the Unix epoch, raised if necessary to exceed the previous version.
     pub version: u64,
     /// The requirement, or `None` if the policy is removed.
     pub wanted: Option<CopyRequirement>,
@@ -122,9 +122,9 @@ impl Policy {
             return Err(format!("the policy for {} belongs to another cluster", record.id));
         }
         if let Some(requirement) = &record.wanted {
-            let again = CopyRequirement::new(requirement.copies, requirement.zones.clone())
+            let normalized = CopyRequirement::new(requirement.copies, requirement.zones.clone())
                 .map_err(|error| error.to_string())?;
-            if again != *requirement {
+            if normalized != *requirement {
                 return Err(format!("the policy for {} asks for fewer copies than its zones", record.id));
             }
         }
@@ -176,18 +176,18 @@ struct Digest {
 
 impl Partition {
     fn digest(&self, now_ms: u64) -> [u8; 8] {
-        if let Some(known) = self.known.get()
-            && (known.from_ms..known.until_ms).contains(&now_ms)
+        if let Some(cached) = self.known.get()
+            && (cached.from_ms..cached.until_ms).contains(&now_ms)
         {
-            return known.digest;
+            return cached.digest;
         }
-        let mut found = Digest { digest: [0; 8], from_ms: 0, until_ms: u64::MAX };
+        let mut computed = Digest { digest: [0; 8], from_ms: 0, until_ms: u64::MAX };
         for policy in self.all.values() {
             match policy.expires_at_ms() {
-                Some(at) if at <= now_ms => found.from_ms = at.max(found.from_ms),
+                Some(at) if at <= now_ms => computed.from_ms = at.max(computed.from_ms),
                 expiry => {
-                    found.until_ms = expiry.unwrap_or(u64::MAX).min(found.until_ms);
-                    found
+                    computed.until_ms = expiry.unwrap_or(u64::MAX).min(computed.until_ms);
+                    computed
                         .digest
                         .iter_mut()
                         .zip(policy.signed.digest())
@@ -195,8 +195,8 @@ impl Partition {
                 }
             }
         }
-        self.known.set(Some(found));
-        found.digest
+        self.known.set(Some(computed));
+        computed.digest
     }
 }
 
@@ -225,12 +225,12 @@ impl Policies {
         signer: &Signer,
         now_ms: u64,
     ) -> Result<Policy, String> {
-        let known = self.known(&id);
-        if known.is_none() && self.remaining_capacity() == 0 {
+        let existing = self.known(&id);
+        if existing.is_none() && self.remaining_capacity() == 0 {
             return Err(format!("the cluster has reached the limit of {MAX_POLICIES} policies: remove some"));
         }
-        let known = known.map_or(0, |policy| policy.record.version);
-        let record = PolicyRecord { cluster, id, version: now_ms.max(known + 1), wanted: requirement };
+        let last_version = existing.map_or(0, |policy| policy.record.version);
+        let record = PolicyRecord { cluster, id, version: now_ms.max(last_version + 1), wanted: requirement };
         let signed = signer.sign(&record);
         Ok(Policy { record, signed })
     }
@@ -242,17 +242,17 @@ impl Policies {
 
     /// Returns whether a policy should be merged.
     pub fn should_merge(&self, policy: &Policy, now_ms: u64) -> bool {
-        let known = self.known(&policy.record.id);
+        let existing = self.known(&policy.record.id);
         // A removal may look old because the clock of its writer is behind.
-        let is_needed =
-            known.is_some_and(|known| known.record.wanted.is_some()) || !self.can_expire(policy, now_ms);
-        let in_time = policy.record.version <= highest_number(now_ms) && is_needed;
-        let has_capacity = known.is_some() || self.remaining_capacity() > 0;
-        in_time && has_capacity && known.is_none_or(|known| policy.rank() > known.rank())
+        let is_needed = existing.is_some_and(|existing| existing.record.wanted.is_some())
+            || !self.can_expire(policy, now_ms);
+        let is_current = policy.record.version <= highest_number(now_ms) && is_needed;
+        let has_capacity = existing.is_some() || self.remaining_capacity() > 0;
+        is_current && has_capacity && existing.is_none_or(|existing| policy.rank() > existing.rank())
     }
 
-    /// Whether this is a removal that need not be remembered. Removals from the future are kept only while
-    /// half of the table is free. Otherwise they could fill it for ever.
+    /// Returns whether this is a tombstone that may be dropped. Tombstones with a future timestamp are kept
+    /// only while half of the table is free, so that they cannot fill it permanently.
     fn can_expire(&self, policy: &Policy, now_ms: u64) -> bool {
         let is_ahead = policy.record.version > now_ms.saturating_add(CLOCK_SKEW_MS);
         policy.is_expired(now_ms)
@@ -262,15 +262,15 @@ impl Policies {
     /// Inserts a policy that has passed [`Policies::should_merge`].
     pub fn merge(&mut self, policy: Policy) {
         self.changes += 1;
-        let part = &mut self.parts[part_of(&policy.record.id)];
-        part.known.set(None);
-        self.count += usize::from(part.all.insert(policy.record.id, policy).is_none());
+        let partition = &mut self.parts[part_of(&policy.record.id)];
+        partition.known.set(None);
+        self.count += usize::from(partition.all.insert(policy.record.id, policy).is_none());
     }
 
-    /// Whether this very statement is known here.
+    /// Returns whether an identical signed policy is stored.
     pub fn has(&self, signed: &Signed) -> bool {
         let id = signed.read::<PolicyRecord>().map(|record| record.id);
-        id.is_ok_and(|id| self.known(&id).is_some_and(|known| known.signed == *signed))
+        id.is_ok_and(|id| self.known(&id).is_some_and(|existing| existing.signed == *signed))
     }
 
     /// Returns the policy or tombstone of an id.
@@ -285,7 +285,7 @@ impl Policies {
 
     /// Returns all policies and tombstones.
     fn all(&self) -> impl Iterator<Item = &Policy> {
-        self.parts.iter().flat_map(|part| part.all.values())
+        self.parts.iter().flat_map(|partition| partition.all.values())
     }
 
     /// Returns all active policies, each with its version, which is a time in ms.
@@ -301,22 +301,22 @@ impl Policies {
 
     /// Removes expired tombstones, and returns their ids.
     pub fn expire_tombstones(&mut self, now_ms: u64) -> Vec<ObjectId> {
-        let old: Vec<ObjectId> = self
+        let expired: Vec<ObjectId> = self
             .all()
             .filter(|policy| self.can_expire(policy, now_ms))
             .map(|policy| policy.record.id)
             .collect();
-        for id in &old {
-            let part = &mut self.parts[part_of(id)];
-            part.known.set(None);
-            self.count -= usize::from(part.all.remove(id).is_some());
+        for id in &expired {
+            let partition = &mut self.parts[part_of(id)];
+            partition.known.set(None);
+            self.count -= usize::from(partition.all.remove(id).is_some());
         }
-        old
+        expired
     }
 
     /// Returns the hash of each partition.
     pub fn digests(&self, now_ms: u64) -> Vec<[u8; 8]> {
-        self.parts.iter().map(|part| part.digest(now_ms)).collect()
+        self.parts.iter().map(|partition| partition.digest(now_ms)).collect()
     }
 
     /// Returns a hash of all partitions.
@@ -327,20 +327,21 @@ impl Policies {
     /// Returns at most `max` policies of the partitions whose hashes differ from `theirs`. They are ordered
     /// by partition, newest first, so that partitions converge one after the other.
     pub fn differing(&self, theirs: &[[u8; 8]], max: usize, now_ms: u64) -> Vec<Signed> {
-        let mut found: Vec<Signed> = Vec::new();
-        for (number, part) in self.parts.iter().enumerate() {
-            if found.len() >= max {
+        let mut policies: Vec<Signed> = Vec::new();
+        for (number, partition) in self.parts.iter().enumerate() {
+            if policies.len() >= max {
                 break;
             }
-            if theirs.get(number) == Some(&part.digest(now_ms)) {
+            if theirs.get(number) == Some(&partition.digest(now_ms)) {
                 continue;
             }
             let mut differing: Vec<&Policy> =
-                part.all.values().filter(|policy| !policy.is_expired(now_ms)).collect();
+                partition.all.values().filter(|policy| !policy.is_expired(now_ms)).collect();
             differing.sort_by_key(|policy| Reverse(policy.record.version));
-            found.extend(differing.into_iter().take(max - found.len()).map(|policy| policy.signed.clone()));
+            policies
+                .extend(differing.into_iter().take(max - policies.len()).map(|policy| policy.signed.clone()));
         }
-        found
+        policies
     }
 }
 
@@ -361,13 +362,13 @@ mod tests {
     }
 
     fn wanted(copies: u16) -> Option<CopyRequirement> {
-        Some(CopyRequirement::new(copies, BTreeMap::new()).expect("good"))
+        Some(CopyRequirement::new(copies, BTreeMap::new()).expect("valid"))
     }
 
     #[test]
-    fn limits_are_kept() {
+    fn rejects_invalid_requirements() {
         let zones = |list: &[(&str, u16)]| list.iter().map(|(zone, n)| ((*zone).to_owned(), *n)).collect();
-        assert_eq!(CopyRequirement::new(1, zones(&[("a", 2), ("b", 1)])).expect("good").copies, 3);
+        assert_eq!(CopyRequirement::new(1, zones(&[("a", 2), ("b", 1)])).expect("valid").copies, 3);
         assert_eq!(CopyRequirement::new(0, BTreeMap::new()), Err(CopyRequirementError::Copies(0)));
         assert_eq!(CopyRequirement::new(65, BTreeMap::new()), Err(CopyRequirementError::Copies(65)));
         assert_eq!(
@@ -410,20 +411,20 @@ mod tests {
         exchange(&one, &mut two);
         exchange(&two, &mut one);
         assert_eq!((one.digests(9), one.iter().count()), (two.digests(9), 20));
-        assert_eq!(one.get(&id(3)).expect("there").writer(), b.public());
+        assert_eq!(one.get(&id(3)).expect("exists").writer(), b.public());
         let removed = one.set([0; 32], id(3), None, &a, 7).expect("enough space");
-        assert!(two.should_merge(&removed, 9), "later than what it removes, whatever the clock says");
+        assert!(two.should_merge(&removed, 9), "the removal wins despite a slow clock");
         two.merge(removed.clone());
         assert!(two.get(&id(3)).is_none() && !two.should_merge(&removed, 9));
         let late = 11 + TOMBSTONE_LIFETIME_MS;
         assert_eq!(two.expire_tombstones(late), [id(3)]);
-        assert!(!two.should_merge(&removed, late), "and is not learnt again");
-        let far = PolicyRecord { version: u64::MAX, ..removed.record };
-        assert!(!two.should_merge(&Policy { signed: a.sign(&far), record: far }, 9));
+        assert!(!two.should_merge(&removed, late), "an expired tombstone is not merged");
+        let future_record = PolicyRecord { version: u64::MAX, ..removed.record };
+        assert!(!two.should_merge(&Policy { signed: a.sign(&future_record), record: future_record }, 9));
     }
 
     #[test]
-    fn a_policy_that_was_set_under_a_clock_in_the_future_spreads_and_can_be_removed() {
+    fn future_dated_policy_is_merged_and_can_be_removed() {
         let (mut policies, now, writer) = (Policies::default(), 1_800_000_000_000, signer());
         for (requirement, clock_ms) in [(wanted(2), now + 10 * TOMBSTONE_LIFETIME_MS), (None, now)] {
             let policy = policies.set([0; 32], id(1), requirement, &writer, clock_ms).expect("enough space");
@@ -433,11 +434,15 @@ mod tests {
         assert!(policies.get(&id(1)).is_none());
         assert_eq!(policies.expire_tombstones(now), []);
         policies.count += MAX_POLICIES / 2;
-        assert_eq!(policies.expire_tombstones(now), [id(1)], "it gives way when room is short");
+        assert_eq!(
+            policies.expire_tombstones(now),
+            [id(1)],
+            "a future tombstone expires in a half-full table"
+        );
     }
 
     #[test]
-    fn a_removal_by_a_clock_in_the_past_removes_an_old_policy() {
+    fn backdated_removal_applies_to_an_old_policy() {
         let (mut policies, now, writer) = (Policies::default(), 1_800_000_000_000, signer());
         let set = policies.set([0; 32], id(1), wanted(2), &writer, now - 2 * TOMBSTONE_LIFETIME_MS);
         policies.merge(set.expect("enough space"));

@@ -142,14 +142,14 @@ pub fn reconciler_of(id: &ObjectId, members: &Members) -> Option<NodeId> {
 }
 
 impl Reconciler {
-    /// Creates a reconciler that replaces the copies of a dead member after `timeout`.
-    pub fn new(now: Instant, wall_ms: u64, node: NodeId, timeout: Duration) -> Self {
+    /// Creates a reconciler that replaces the copies of a dead member after `repair_delay`.
+    pub fn new(now: Instant, wall_ms: u64, node: NodeId, repair_delay: Duration) -> Self {
         Self {
             node,
-            repair_delay: timeout,
+            repair_delay,
             candidates: Vec::new(),
             policies_seen: None,
-            grace: GracePeriod::new(now, timeout),
+            grace: GracePeriod::new(now, repair_delay),
             last_change_ms: wall_ms,
             tasks: BTreeMap::new(),
             unplaced_bytes: BTreeSet::new(),
@@ -168,8 +168,9 @@ impl Reconciler {
         policies: &Policies,
     ) {
         let live: BTreeSet<NodeId> = candidates.iter().map(|candidate| candidate.node).collect();
-        let stayed = self.candidates.iter().filter(|candidate| live.contains(&candidate.node)).count();
-        if stayed < candidates.len().max(self.candidates.len()) {
+        let retained_count =
+            self.candidates.iter().filter(|candidate| live.contains(&candidate.node)).count();
+        if retained_count < candidates.len().max(self.candidates.len()) {
             self.grace.handle_change(
                 now,
                 &self.candidates.iter().map(|candidate| candidate.node).collect(),
@@ -180,8 +181,7 @@ impl Reconciler {
         let changed = self.candidates.len() != candidates.len()
             || self.candidates.iter().zip(&candidates).any(|(a, b)| a.node != b.node || a.zone != b.zone);
         if !changed && self.candidates.iter().zip(&candidates).any(|(old, new)| self.gained_space(old, new)) {
-            // Not sooner: resetting the space that a round has reserved for its orders also looks like a
-            // gain.
+            // Not immediately: discarding the last round's space reservations also looks like a gain.
             self.next_round = self.next_round.min(now + BUSY_INTERVAL);
         }
         self.candidates = candidates;
@@ -192,10 +192,10 @@ impl Reconciler {
         let mut old = std::mem::take(&mut self.tasks);
         let mut needs_round = changed;
         for (id, requirement, set_ms) in policies.iter() {
-            let mine = reconciler_of(&id, &members) == Some(self.node);
-            let known = old.remove(&id).filter(|task| task.wanted == *requirement);
-            needs_round |= known.is_none() && mine;
-            if mine {
+            let is_responsible = reconciler_of(&id, &members) == Some(self.node);
+            let existing_task = old.remove(&id).filter(|task| task.wanted == *requirement);
+            needs_round |= existing_task.is_none() && is_responsible;
+            if is_responsible {
                 let new = || Task {
                     wanted: requirement.clone(),
                     // The clock of its writer may have been ahead.
@@ -205,7 +205,7 @@ impl Reconciler {
                     moved: None,
                     ordered: Vec::new(),
                 };
-                self.tasks.insert(id, known.unwrap_or_else(new));
+                self.tasks.insert(id, existing_task.unwrap_or_else(new));
             }
         }
         if needs_round {
@@ -215,8 +215,8 @@ impl Reconciler {
 
     /// Sets the shortest time for which an absent member may have been gone, or `None` if all are live. Call
     /// it with [`Reconciler::handle_members`], which misses departures before this node's start.
-    pub fn handle_absent(&mut self, now: Instant, gone_for: Option<Duration>) {
-        self.grace.handle_absent(now, gone_for);
+    pub fn handle_absent(&mut self, now: Instant, downtime: Option<Duration>) {
+        self.grace.handle_absent(now, downtime);
     }
 
     /// Returns whether a member has gained enough space for an unplaced copy.
@@ -249,18 +249,18 @@ impl Reconciler {
     }
 
     /// Handles the result of [`Step::Find`].
-    pub fn handle_found(&mut self, now: Instant, found: &BTreeMap<ObjectId, Vec<NodeId>>) {
+    pub fn handle_found(&mut self, now: Instant, holders: &BTreeMap<ObjectId, Vec<NodeId>>) {
         let Some(round) = &mut self.round else { return };
         let live: BTreeSet<NodeId> = self.candidates.iter().map(|candidate| candidate.node).collect();
         for id in &round.ids {
             let ordered = self.tasks.get(id).into_iter().flat_map(|task| &task.ordered);
             let nodes: BTreeSet<NodeId> =
-                found.get(id).into_iter().flatten().chain(ordered).copied().collect();
+                holders.get(id).into_iter().flatten().chain(ordered).copied().collect();
             for node in nodes.intersection(&live) {
                 round.pending.entry(*node).or_default().push(*id);
             }
         }
-        round.found = found.clone();
+        round.found = holders.clone();
         self.steps.extend(round.pending.iter().map(|(node, ids)| Step::Query(*node, ids.clone())));
         self.decide_if_all_answered(now);
     }
@@ -288,13 +288,13 @@ impl Reconciler {
     fn decide_if_all_answered(&mut self, now: Instant) {
         let Some(mut round) = self.round.take_if(|round| round.pending.is_empty()) else { return };
         let mut orders: BTreeMap<NodeId, (Vec<ObjectId>, Vec<ObjectId>)> = BTreeMap::new();
-        let mut unsettled = false;
+        let mut retry_soon = false;
         self.unplaced_bytes.clear();
         for id in std::mem::take(&mut round.ids) {
             let state = round.states.remove(&id).unwrap_or_default();
-            unsettled |= self.decide(now, id, &state, &round, &mut orders);
+            retry_soon |= self.decide(now, id, &state, &round, &mut orders);
         }
-        if unsettled {
+        if retry_soon {
             self.next_round = self.next_round.min(now + BUSY_INTERVAL);
         }
         let orders = orders.into_iter().map(|(node, (keep, release))| Step::Order { node, keep, release });
@@ -329,51 +329,51 @@ impl Reconciler {
         let is_eligible = |candidate: &&Candidate| {
             !failed.contains(&candidate.node) && !round.unresponsive.contains(&candidate.node)
         };
-        let placing = if failed.is_empty() && round.unresponsive.is_empty() {
+        let placement = if failed.is_empty() && round.unresponsive.is_empty() {
             place(&id.blob, &task.wanted, &self.candidates, &copies, size_bytes)
         } else {
             let candidates: Vec<Candidate> = self.candidates.iter().filter(is_eligible).cloned().collect();
             place(&id.blob, &task.wanted, &candidates, &copies, size_bytes)
         };
         let (existing, new): (Vec<NodeId>, Vec<NodeId>) =
-            placing.chosen.iter().partition(|node| copies.contains_key(node));
+            placement.chosen.iter().partition(|node| copies.contains_key(node));
 
-        let unsure = round.unsure.contains(&id);
-        let first = *task.postponed.get_or_insert(now);
+        let holder_unresponsive = round.unsure.contains(&id);
+        let postponed_since = *task.postponed.get_or_insert(now);
         // A policy that was set after the last membership change needs no grace period.
-        let unsettled = !self.grace.has_elapsed(now) && task.set_ms <= self.last_change_ms;
-        let waits = (unsure || unsettled)
-            && now.saturating_duration_since(first) < self.repair_delay * MAX_GRACE_PERIODS;
+        let in_grace_period = !self.grace.has_elapsed(now) && task.set_ms <= self.last_change_ms;
+        let postpone = (holder_unresponsive || in_grace_period)
+            && now.saturating_duration_since(postponed_since) < self.repair_delay * MAX_GRACE_PERIODS;
         if new.is_empty() {
             task.postponed = None;
         }
         let has_source = copies.values().any(|copy| *copy >= CopyStage::Complete);
-        let make = !waits && has_source;
+        let create_copies = !postpone && has_source;
         for node in &existing {
             if copies[node] == CopyStage::Complete {
                 orders.entry(*node).or_default().0.push(id);
             }
         }
-        for node in new.iter().filter(|_| make) {
+        for node in new.iter().filter(|_| create_copies) {
             orders.entry(*node).or_default().0.push(id);
             // Reserve the space, so that later policies in this round do not count on it.
             if let Some(candidate) = self.candidates.iter_mut().find(|candidate| candidate.node == *node) {
                 candidate.free_bytes = candidate.free_bytes.saturating_sub(size_bytes);
             }
         }
-        task.ordered = if make { new.clone() } else { Vec::new() };
-        let kept = existing.iter().filter(|node| copies[node] == CopyStage::Kept).count();
-        if kept == placing.chosen.len() && placing.unplaced.is_empty() {
-            let spare = copies
+        task.ordered = if create_copies { new.clone() } else { Vec::new() };
+        let pinned_count = existing.iter().filter(|node| copies[node] == CopyStage::Kept).count();
+        if pinned_count == placement.chosen.len() && placement.unplaced.is_empty() {
+            let surplus = copies
                 .iter()
-                .filter(|(node, copy)| **copy != CopyStage::Complete && !placing.chosen.contains(node));
-            let spare = spare.map(|(node, _)| node).chain(&failed);
-            spare.for_each(|node| orders.entry(*node).or_default().1.push(id));
+                .filter(|(node, copy)| **copy != CopyStage::Complete && !placement.chosen.contains(node));
+            let surplus = surplus.map(|(node, _)| node).chain(&failed);
+            surplus.for_each(|node| orders.entry(*node).or_default().1.push(id));
         }
 
-        let present = existing.iter().filter(|node| copies[node] >= CopyStage::Complete).count();
+        let complete_count = existing.iter().filter(|node| copies[node] >= CopyStage::Complete).count();
         let mut deficit = Vec::new();
-        for (zone, count) in &placing.unplaced {
+        for (zone, count) in &placement.unplaced {
             let copies = plural::count(*count as u64, "copy");
             let reason = match zone {
                 Some(zone) if !self.candidates.iter().any(|candidate| candidate.zone == *zone) => {
@@ -382,28 +382,30 @@ impl Reconciler {
                 Some(zone) => format!("no other member of zone {zone} has room"),
                 None => "no other member has room".to_owned(),
             };
-            let may_have = |candidate: &&Candidate| zone.as_ref().is_none_or(|zone| candidate.zone == *zone);
-            let up: Vec<&Candidate> = self.candidates.iter().filter(may_have).collect();
+            let matches_zone =
+                |candidate: &&Candidate| zone.as_ref().is_none_or(|zone| candidate.zone == *zone);
+            let live: Vec<&Candidate> = self.candidates.iter().filter(matches_zone).collect();
             // Each member keeps one copy at most.
-            let reason = if !up.is_empty()
-                && up.iter().all(|candidate| placing.chosen.contains(&candidate.node))
+            let reason = if !live.is_empty()
+                && live.iter().all(|candidate| placement.chosen.contains(&candidate.node))
             {
-                let up = up.len() as u64;
-                let members = format!("{} {}", plural::count(up, "member"), plural::agree(up, "is", "are"));
-                let of = zone.as_ref().map_or_else(String::new, |zone| format!(" in zone {zone}"));
-                format!("only {members} up{of}, and each keeps one copy")
+                let live = live.len() as u64;
+                let members =
+                    format!("{} {}", plural::count(live, "member"), plural::agree(live, "is", "are"));
+                let zone_suffix = zone.as_ref().map_or_else(String::new, |zone| format!(" in zone {zone}"));
+                format!("only {members} up{zone_suffix}, and each keeps one copy")
             } else {
                 reason
             };
             deficit.push(format!("{copies} missing: {reason}"));
         }
-        if !failed.is_empty() && !placing.unplaced.is_empty() {
+        if !failed.is_empty() && !placement.unplaced.is_empty() {
             deficit.push(format!("{} could not store it or is drained: see the log there", failed.len()));
         }
         if !has_source {
             deficit.push("no running member has a complete copy".to_owned());
-        } else if waits && !new.is_empty() {
-            let reason = if unsure {
+        } else if postpone && !new.is_empty() {
+            let reason = if holder_unresponsive {
                 "a member that has it does not answer"
             } else {
                 "members have just joined or left, and may have a copy"
@@ -411,34 +413,35 @@ impl Reconciler {
             deficit.push(format!("{} missing for the moment: {reason}", new.len()));
         }
         let fetching = existing.iter().filter(|node| copies[node] == CopyStage::Moving);
-        let moving = fetching.clone().count() + if make { new.len() } else { 0 };
-        let done: u64 = fetching.filter_map(|node| state.get(node)).map(|state| state.done_bytes).sum();
-        let left_bytes = (size_bytes * moving as u64).saturating_sub(done);
-        let rate = task.moved.filter(|(_, before)| done > *before).map(|(at, before)| {
-            (done - before) as f64 / now.saturating_duration_since(at).as_secs_f64().max(0.001)
+        let fetching_count = fetching.clone().count() + if create_copies { new.len() } else { 0 };
+        let fetched_bytes: u64 =
+            fetching.filter_map(|node| state.get(node)).map(|state| state.done_bytes).sum();
+        let left_bytes = (size_bytes * fetching_count as u64).saturating_sub(fetched_bytes);
+        let rate = task.moved.filter(|(_, before)| fetched_bytes > *before).map(|(at, before)| {
+            (fetched_bytes - before) as f64 / now.saturating_duration_since(at).as_secs_f64().max(0.001)
         });
-        task.moved = (moving > 0).then_some((now, done));
+        task.moved = (fetching_count > 0).then_some((now, fetched_bytes));
         task.report = Some(Report {
-            present: u16::try_from(present).unwrap_or(u16::MAX),
-            moving: u16::try_from(moving).unwrap_or(u16::MAX),
+            present: u16::try_from(complete_count).unwrap_or(u16::MAX),
+            moving: u16::try_from(fetching_count).unwrap_or(u16::MAX),
             deficit,
             left_bytes,
             left_ms: rate.map(|rate| (left_bytes as f64 / rate * 1000.0) as u64),
         });
-        if placing.unplaced.is_empty() {
-            return kept < placing.chosen.len();
+        if placement.unplaced.is_empty() {
+            return pinned_count < placement.chosen.len();
         }
         self.unplaced_bytes.insert(size_bytes);
         // No event signals that an unresponsive member has recovered, so keep polling.
         let is_suitable = |candidate: &Candidate| {
             round.unresponsive.contains(&candidate.node)
                 && candidate.free_bytes >= size_bytes
-                && placing
+                && placement
                     .unplaced
                     .keys()
                     .any(|zone| zone.as_ref().is_none_or(|zone| candidate.zone == *zone))
         };
-        kept < placing.chosen.len() || self.candidates.iter().any(is_suitable)
+        pinned_count < placement.chosen.len() || self.candidates.iter().any(is_suitable)
     }
 
     /// Returns the status of a policy, if this node has reconciled it.

@@ -161,13 +161,13 @@ impl Chain {
     }
 
     /// Compares the chain with a local position. `None` stands for an empty repository.
-    pub fn ancestry(&self, known: Option<Position>) -> Ancestry {
+    pub fn ancestry(&self, local: Option<Position>) -> Ancestry {
         let oldest = self.oldest();
-        if oldest.previous() == known || self.links.iter().any(|link| Some(link.position()) == known) {
+        if oldest.previous() == local || self.links.iter().any(|link| Some(link.position()) == local) {
             return Ancestry::Continues;
         }
-        match known {
-            Some(known) if known.sequence + 1 >= oldest.update.sequence => Ancestry::Diverged,
+        match local {
+            Some(local) if local.sequence + 1 >= oldest.update.sequence => Ancestry::Diverged,
             _ => Ancestry::Undecided,
         }
     }

@@ -45,13 +45,13 @@ impl From<RepositoryName> for String {
 impl TryFrom<String> for RepositoryName {
     type Error = RepositoryNameError;
     fn try_from(name: String) -> Result<Self, RepositoryNameError> {
-        let good = |part: &str| {
+        let valid = |part: &str| {
             part.bytes().next().is_some_and(|first| first.is_ascii_alphanumeric())
                 && part.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"._-".contains(&byte))
                 && !part.ends_with(".git")
                 && !part.ends_with(".lock")
         };
-        if name.len() <= MAX_NAME_BYTES && name.split('/').all(good) {
+        if name.len() <= MAX_NAME_BYTES && name.split('/').all(valid) {
             Ok(Self(name))
         } else {
             Err(RepositoryNameError(name.chars().take(MAX_NAME_BYTES).collect()))
@@ -80,10 +80,10 @@ pub fn check_ref_name(name: &str) -> Result<(), &'static str> {
         return Err("it contains a character that is not allowed in refs");
     }
     if name.contains("..") || name.contains("@{") || name.ends_with('.') {
-        return Err("`..`, `@{` and a dot at the end mean something else to Git");
+        return Err("Git does not allow `..`, `@{` or a trailing dot");
     }
-    let good = |part: &str| !part.is_empty() && !part.starts_with('.') && !part.ends_with(".lock");
-    if !rest.split('/').all(good) {
+    let valid = |part: &str| !part.is_empty() && !part.starts_with('.') && !part.ends_with(".lock");
+    if !rest.split('/').all(valid) {
         return Err("one of its parts is empty, begins with a dot or ends with `.lock`");
     }
     Ok(())
@@ -95,8 +95,8 @@ mod tests {
 
     #[test]
     fn repository_names_cannot_traverse_paths() {
-        for good in ["a", "team/project", "linux-6.1", "a/b/c_d"] {
-            assert!(good.parse::<RepositoryName>().is_ok(), "{good}");
+        for valid in ["a", "team/project", "linux-6.1", "a/b/c_d"] {
+            assert!(valid.parse::<RepositoryName>().is_ok(), "{valid}");
         }
         let long = "a".repeat(151);
         for bad in
@@ -107,11 +107,11 @@ mod tests {
     }
 
     #[test]
-    fn names_of_refs() {
-        for good in
+    fn validates_ref_names() {
+        for valid in
             ["refs/heads/main", "refs/tags/v1.0", "refs/notes/commits", "refs/heads/ä/@", "refs/heads/a.b"]
         {
-            assert_eq!(check_ref_name(good), Ok(()), "{good}");
+            assert_eq!(check_ref_name(valid), Ok(()), "{valid}");
         }
         let long = format!("refs/{}", "a".repeat(1024));
         for bad in [

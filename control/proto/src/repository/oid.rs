@@ -86,14 +86,14 @@ impl fmt::Display for Oid {
 impl FromStr for Oid {
     type Err = OidError;
     fn from_str(text: &str) -> Result<Self, OidError> {
-        let wrong = |_| OidError(text.chars().take(80).collect());
+        let invalid = |_| OidError(text.chars().take(80).collect());
         if text.len() == 64 {
             let mut bytes = [0; 32];
-            hex::decode_to_slice(text, &mut bytes).map_err(wrong)?;
+            hex::decode_to_slice(text, &mut bytes).map_err(invalid)?;
             return Ok(Self::Sha256(bytes));
         }
         let mut bytes = [0; 20];
-        hex::decode_to_slice(text, &mut bytes).map_err(wrong)?;
+        hex::decode_to_slice(text, &mut bytes).map_err(invalid)?;
         Ok(Self::Sha1(bytes))
     }
 }
@@ -103,13 +103,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn names_of_objects() {
+    fn parses_object_ids() {
         let text = "deadbeef".repeat(5);
         let oid: Oid = text.parse().expect("40 digits");
         assert_eq!((oid.to_string(), oid.format()), (text, ObjectFormat::Sha1));
         assert_eq!(Oid::optional(&"0".repeat(64)), Ok(None));
-        for wrong in ["", "deadbeef", &"g".repeat(40), &"0".repeat(41), &"é".repeat(20)] {
-            assert!(wrong.parse::<Oid>().is_err(), "{wrong}");
+        for invalid in ["", "deadbeef", &"g".repeat(40), &"0".repeat(41), &"é".repeat(20)] {
+            assert!(invalid.parse::<Oid>().is_err(), "{invalid}");
         }
     }
 }

@@ -86,7 +86,7 @@ impl Snapshot {
             return Err(UpdateError::Invalid("a ref uses a different hash algorithm"));
         }
         if !self.files.iter().all(|file| is_object_file(&file.path)) {
-            return Err(UpdateError::Invalid("it names a file that does not belong to Git's packs"));
+            return Err(UpdateError::Invalid("the snapshot contains an invalid pack file path"));
         }
         Ok(())
     }
@@ -94,7 +94,7 @@ impl Snapshot {
     /// Returns its blobs: Git's files, then the LFS files.
     pub fn content(&self) -> impl Iterator<Item = SizedBlob> + '_ {
         let files = self.files.iter().map(|file| file.content);
-        files.chain(self.lfs_files.iter().map(|large| large.content))
+        files.chain(self.lfs_files.iter().map(|lfs_file| lfs_file.content))
     }
 
     /// Its refs.

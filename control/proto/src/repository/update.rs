@@ -99,13 +99,13 @@ pub struct Update {
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum UpdateError {
     /// It cannot be decoded.
-    #[error("it cannot be read")]
+    #[error("invalid encoding")]
     Malformed,
     /// It has another format version.
     #[error("it has version {0} of the format, and this node reads version {VERSION}: update this node")]
     Version(u8),
     /// It contains an invalid ref name.
-    #[error("it names the ref {name:?}: {reason}")]
+    #[error("invalid ref name {name:?}: {reason}")]
     Name {
         /// The name.
         name: String,
@@ -119,14 +119,14 @@ pub enum UpdateError {
 
 /// Checks that ref names are valid and strictly ascending.
 pub(super) fn check_names<'a>(names: impl Iterator<Item = &'a str>) -> Result<(), UpdateError> {
-    let mut before = "";
+    let mut previous = "";
     for name in names {
         check_ref_name(name)
             .map_err(|reason| UpdateError::Name { name: name.chars().take(200).collect(), reason })?;
-        if name <= before {
-            return Err(UpdateError::Invalid("its refs are not in order"));
+        if name <= previous {
+            return Err(UpdateError::Invalid("refs are not sorted"));
         }
-        before = name;
+        previous = name;
     }
     Ok(())
 }
@@ -139,7 +139,7 @@ pub(super) fn check_head(head: &str) -> Result<(), UpdateError> {
 /// Decodes a value that starts with its version. Rejects trailing bytes.
 pub(super) fn parse<'a, T: Deserialize<'a>>(bytes: &'a [u8], version: u8) -> Result<T, UpdateError> {
     match bytes.first() {
-        Some(found) if *found == version => {}
+        Some(first_byte) if *first_byte == version => {}
         Some(&other) => return Err(UpdateError::Version(other)),
         None => return Err(UpdateError::Malformed),
     }
@@ -178,9 +178,9 @@ impl Update {
         }
         check_names(self.changes.iter().map(|change| change.name.as_str()))?;
         check_head(&self.head)?;
-        let known =
+        let expected_predecessors =
             usize::try_from(self.sequence.saturating_sub(1)).unwrap_or(usize::MAX).min(MAX_PREDECESSORS);
-        if self.sequence == 0 || self.predecessors.len() != known {
+        if self.sequence == 0 || self.predecessors.len() != expected_predecessors {
             return Err(UpdateError::Invalid("it does not name the updates before it"));
         }
         let zone = |zone: &String| {
@@ -189,12 +189,10 @@ impl Update {
         if self.zones.len() > MAX_ZONES || !self.zones.iter().all(zone) {
             return Err(UpdateError::Invalid("it has too many zones, or an invalid zone name"));
         }
-        let of_format = |oid: &Option<Oid>| oid.is_none_or(|oid| oid.format() == self.format);
-        if !self
-            .changes
-            .iter()
-            .all(|change| change.old != change.new && of_format(&change.old) && of_format(&change.new))
-        {
+        let matches_format = |oid: &Option<Oid>| oid.is_none_or(|oid| oid.format() == self.format);
+        if !self.changes.iter().all(|change| {
+            change.old != change.new && matches_format(&change.old) && matches_format(&change.new)
+        }) {
             return Err(UpdateError::Invalid(
                 "one of its changes is empty or uses a different hash algorithm",
             ));
@@ -204,7 +202,7 @@ impl Update {
 
     /// Returns its blobs: the pack, then the LFS files.
     pub fn content(&self) -> impl Iterator<Item = SizedBlob> + '_ {
-        self.pack.into_iter().chain(self.lfs_files.iter().map(|large| large.content))
+        self.pack.into_iter().chain(self.lfs_files.iter().map(|lfs_file| lfs_file.content))
     }
 
     /// Applies its changes to `refs`.
@@ -228,8 +226,8 @@ fn set(refs: &mut Refs, name: &str, value: Option<Oid>) {
 impl RefChange {
     /// Returns the changes from `old` to `new`, sorted by name.
     pub fn between(old: &Refs, new: &Refs) -> Vec<Self> {
-        let gone = old.keys().filter(|name| !new.contains_key(*name));
-        let mut changes: Vec<Self> = gone
+        let deleted = old.keys().filter(|name| !new.contains_key(*name));
+        let mut changes: Vec<Self> = deleted
             .chain(new.keys())
             .map(|name| Self { name: name.clone(), old: old.get(name).copied(), new: new.get(name).copied() })
             .filter(|change| change.old != change.new)

@@ -39,7 +39,7 @@ fn key(header: &[u8], passphrase: &str) -> Result<LessSafeKey, AuthorityError> {
     let number = |at: usize| u32::from_le_bytes(header[at..at + 4].try_into().expect("4 bytes"));
     let (memory, passes, lanes) = (number(8), number(12), number(16));
     if memory > MAX_MEMORY_KIB || passes > 64 || lanes > 16 {
-        return Err(malformed("it asks for more memory or time than any backup of Velo"));
+        return Err(malformed("the Argon2 parameters exceed the supported limits"));
     }
     let params = Params::new(memory, passes, lanes, Some(32)).map_err(|e| malformed(&e.to_string()))?;
     let mut bytes = [0; 32];

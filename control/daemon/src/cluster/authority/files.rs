@@ -18,7 +18,7 @@ pub(crate) fn read(path: &Path) -> Result<Vec<u8>, AuthorityError> {
     if bytes > MAX_BYTES {
         return Err(AuthorityError::Malformed {
             what: path.display().to_string(),
-            reason: format!("it has {bytes} bytes"),
+            reason: format!("the file is too large ({bytes} bytes)"),
         });
     }
     fs::read(path).map_err(error)
@@ -49,8 +49,8 @@ pub(crate) fn replace(path: &Path, bytes: &[u8], mode: u32) -> Result<(), Author
 /// is below it.
 pub(crate) fn private_folder(path: &Path) -> Result<(), AuthorityError> {
     use std::os::unix::fs::DirBuilderExt;
-    let make = |path: &Path, mode| fs::DirBuilder::new().recursive(true).mode(mode).create(path);
-    let above = path.parent().map_or(Ok(()), |parent| make(parent, 0o711));
-    let made = above.and_then(|()| make(path, 0o700));
-    made.map_err(|source| AuthorityError::Io { path: path.to_owned(), source })
+    let create = |path: &Path, mode| fs::DirBuilder::new().recursive(true).mode(mode).create(path);
+    let parent_created = path.parent().map_or(Ok(()), |parent| create(parent, 0o711));
+    let created = parent_created.and_then(|()| create(path, 0o700));
+    created.map_err(|source| AuthorityError::Io { path: path.to_owned(), source })
 }

@@ -24,10 +24,11 @@ pub(crate) fn next_epoch(last: Option<u32>, now_ms: u64) -> u32 {
     now.min(LATEST_S).max(last.unwrap_or(0).saturating_add(1))
 }
 
-/// Returns whether a key is due for rotation. `used` is how long this process has known it, because an epoch
-/// from a fast clock hides the age.
-pub(crate) fn is_old(epoch: u32, used: Duration, now_ms: u64) -> bool {
-    used.as_secs() > u64::from(LIFETIME_S) || next_epoch(None, now_ms) > epoch.saturating_add(LIFETIME_S)
+/// Returns whether a key is due for rotation. `in_use_for` is measured by this process, because an epoch from
+/// a fast clock understates the age.
+pub(crate) fn is_old(epoch: u32, in_use_for: Duration, now_ms: u64) -> bool {
+    in_use_for.as_secs() > u64::from(LIFETIME_S)
+        || next_epoch(None, now_ms) > epoch.saturating_add(LIFETIME_S)
 }
 
 impl Authority {
@@ -45,7 +46,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn two_holders_make_the_same_keys_and_a_revocation_makes_another() {
+    fn keys_are_deterministic_and_change_on_revocation() {
         let dir = tempfile::tempdir().expect("a directory");
         super::super::init(dir.path(), "lab").expect("a cluster");
         let open = || Authority::open(dir.path()).expect("the authority");

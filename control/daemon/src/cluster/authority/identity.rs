@@ -60,13 +60,13 @@ impl Identity {
         let files = Paths::new(data_dir.to_owned());
         let (key_path, path) = (files.node_key(), files.node_certificate());
         let signer = Signer::from_pem(&authority::read(&key_path)?).map_err(|e| malformed(&key_path, e))?;
-        let own = certificate(&path)?;
+        let node_certificate = certificate(&path)?;
         let node = signer.public();
-        if authority::public_key(&own)? != node {
+        if authority::public_key(&node_certificate)? != node {
             return Err(malformed(&path, "it does not match node.key"));
         }
         let authority_certificate = certificate(&files.ca_certificate())?;
-        let (begins_ms, expires_ms) = validity_ms(&path, &own)?;
+        let (begins_ms, expires_ms) = validity_ms(&path, &node_certificate)?;
         Ok(Self {
             node,
             signer,

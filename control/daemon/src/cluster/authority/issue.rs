@@ -69,7 +69,7 @@ fn node_of(key: &impl PublicKeyData) -> Result<NodeId, AuthorityError> {
     let raw: Result<[u8; 32], _> = key.der_bytes().try_into();
     match raw {
         Ok(bytes) if *key.algorithm() == rcgen::PKCS_ED25519 => Ok(NodeId::from_bytes(bytes)),
-        _ => Err(malformed("the request for a certificate", "its key is not ed25519")),
+        _ => Err(malformed("the certificate signing request", "its key is not ed25519")),
     }
 }
 
@@ -153,12 +153,12 @@ impl Authority {
     /// [`AuthorityError::Malformed`].
     pub fn issue(
         &self,
-        request: &[u8],
+        csr: &[u8],
         lifetime: Duration,
     ) -> Result<(NodeId, CertificateDer<'static>), AuthorityError> {
-        let request = CertificateSigningRequestParams::from_der(&CertificateSigningRequestDer::from(request))
-            .map_err(|e| malformed("the request for a certificate", e))?;
-        let (node, certificate) = self.sign(&request.public_key, lifetime)?;
+        let csr = CertificateSigningRequestParams::from_der(&CertificateSigningRequestDer::from(csr))
+            .map_err(|e| malformed("the certificate signing request", e))?;
+        let (node, certificate) = self.sign(&csr.public_key, lifetime)?;
         Ok((node, certificate.der().clone()))
     }
 
@@ -202,8 +202,8 @@ pub(crate) fn request(key_pem: &str) -> Result<Vec<u8>, AuthorityError> {
     let key = KeyPair::from_pem(key_pem).map_err(|e| malformed("the node's key", e))?;
     let mut params = CertificateParams::default();
     params.distinguished_name = DistinguishedName::new();
-    let request = params.serialize_request(&key).map_err(|e| malformed("a signing request", e))?;
-    Ok(request.der().to_vec())
+    let csr = params.serialize_request(&key).map_err(|e| malformed("a signing request", e))?;
+    Ok(csr.der().to_vec())
 }
 
 /// Returns whether `authority` has signed `certificate`. Both are in DER.

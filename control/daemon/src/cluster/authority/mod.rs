@@ -105,7 +105,7 @@ pub(crate) fn copy(files: &Paths) -> Result<AuthorityCopy, AuthorityError> {
     Ok(AuthorityCopy { key: text(files.authority_key())?, certificate: text(files.authority_certificate())? })
 }
 
-/// Writes a copy that came from another member. It must be of this cluster.
+/// Stores a copy of the authority from another member, after checking its cluster id.
 pub(crate) fn hold(
     files: &Paths,
     cluster: &[u8; 32],
@@ -190,8 +190,8 @@ pub fn import(data_dir: &Path, backup: &[u8], passphrase: &str) -> Result<Initia
     }
     let contents = backup::open(backup, passphrase)?;
     let authority = Authority::from_pem(&contents.key, &contents.certificate)?;
-    let member = files.node_certificate().exists();
-    if member && identity::Identity::load(data_dir)?.cluster != authority.cluster() {
+    let is_member = files.node_certificate().exists();
+    if is_member && identity::Identity::load(data_dir)?.cluster != authority.cluster() {
         return Err(AuthorityError::Exists(files.identity_dir()));
     }
     files::private_folder(&files.authority_dir())?;
@@ -202,7 +202,7 @@ pub fn import(data_dir: &Path, backup: &[u8], passphrase: &str) -> Result<Initia
         _ => {}
     }
     write_authority(&files, &contents.key, &contents.certificate)?;
-    let node = if member {
+    let node = if is_member {
         identity::Identity::load(data_dir)?.node
     } else {
         files::private_folder(&files.identity_dir())?;
@@ -226,9 +226,9 @@ mod tests {
     #[test]
     fn init_makes_a_cluster_once() {
         let dir = tempfile::tempdir().expect("a directory");
-        let made = init(dir.path(), "lab").expect("a cluster");
+        let created = init(dir.path(), "lab").expect("a cluster");
         let identity = Identity::load(dir.path()).expect("its identity");
-        assert_eq!((identity.node, hex::encode(identity.cluster)), (made.node, made.cluster.clone()));
+        assert_eq!((identity.node, hex::encode(identity.cluster)), (created.node, created.cluster.clone()));
         assert!(identity.expires_ms > crate::now_ms() + 29 * 24 * 3_600_000);
         let mode = |path: PathBuf| {
             use std::os::unix::fs::PermissionsExt;
@@ -240,14 +240,14 @@ mod tests {
 
         // After an interruption before the node's certificate, the next call resumes with the same authority.
         fs::remove_file(files.node_certificate()).expect("removed");
-        assert_eq!(init(dir.path(), "other").expect("finished"), made);
+        assert_eq!(init(dir.path(), "other").expect("finished"), created);
     }
 
     #[test]
     fn restoring_a_backup_requires_its_passphrase() {
         let (dir, other) =
             (tempfile::tempdir().expect("a directory"), tempfile::tempdir().expect("a directory"));
-        let made = init(dir.path(), "lab").expect("a cluster");
+        let created = init(dir.path(), "lab").expect("a cluster");
         let backup = export(dir.path(), "correct horse", vec![]).expect("a backup");
         assert!(!backup.windows(11).any(|w| w == b"PRIVATE KEY"), "encrypted");
         assert!(matches!(import(other.path(), &backup, "wrong"), Err(AuthorityError::Passphrase)));
@@ -255,9 +255,9 @@ mod tests {
         *changed.last_mut().expect("bytes") ^= 1;
         assert!(matches!(import(other.path(), &changed, "correct horse"), Err(AuthorityError::Passphrase)));
         assert!(import(other.path(), b"VELOBAK", "correct horse").is_err());
-        let back = import(other.path(), &backup, "correct horse").expect("imported");
-        assert_eq!(back.cluster, made.cluster);
-        assert_ne!(back.node, made.node, "a node of its own");
+        let restored = import(other.path(), &backup, "correct horse").expect("imported");
+        assert_eq!(restored.cluster, created.cluster);
+        assert_ne!(restored.node, created.node, "the import creates a new identity");
         assert!(import(other.path(), &backup, "correct horse").is_err(), "overwrites nothing");
         assert!(matches!(export(Path::new("/nonexistent"), "x", vec![]), Err(AuthorityError::Absent(_))));
     }
@@ -266,11 +266,11 @@ mod tests {
     fn a_token_that_was_used_after_the_backup_stays_used() {
         let (dir, other) =
             (tempfile::tempdir().expect("a directory"), tempfile::tempdir().expect("a directory"));
-        let made = init(dir.path(), "lab").expect("a cluster");
+        let created = init(dir.path(), "lab").expect("a cluster");
         let files = Paths::new(dir.path().to_owned());
-        let tokens = Tokens::open(&files).expect("none yet");
+        let tokens = Tokens::open(&files).expect("a missing file loads as empty");
         tokens.add(b"secret", 1, u64::MAX, 0).expect("a token");
-        // As earlier releases wrote it, with the tokens.
+        // Earlier releases included the tokens in the backup.
         let text = |path: PathBuf| fs::read_to_string(path).expect("a file");
         let contents = backup::Contents {
             key: text(files.authority_key()),
@@ -280,10 +280,10 @@ mod tests {
             members: vec![],
         };
         let backup = backup::seal(&contents, "correct horse").expect("a backup");
-        tokens.redeem(b"secret", made.node, 1).expect("its only use");
-        let back = import(other.path(), &backup, "correct horse").expect("imported");
+        tokens.redeem(b"secret", created.node, 1).expect("its only use");
+        let restored = import(other.path(), &backup, "correct horse").expect("imported");
         let tokens = Tokens::open(&Paths::new(other.path().to_owned())).expect("none");
-        assert!(tokens.redeem(b"secret", back.node, 1).is_err());
+        assert!(tokens.redeem(b"secret", restored.node, 1).is_err());
     }
 
     #[test]
@@ -302,7 +302,7 @@ mod tests {
         let names = parsed
             .subject_alternative_name()
             .expect("well formed")
-            .expect("there")
+            .expect("exists")
             .value
             .general_names
             .clone();
@@ -313,7 +313,7 @@ mod tests {
 
         let mut forged = csr.der().to_vec();
         *forged.last_mut().expect("bytes") ^= 1;
-        assert!(authority.issue(&forged, CERTIFICATE_LIFETIME).is_err(), "no proof of the key");
+        assert!(authority.issue(&forged, CERTIFICATE_LIFETIME).is_err(), "invalid CSR signature");
         let p256 = rcgen::KeyPair::generate().expect("a key");
         let csr = rcgen::CertificateParams::default().serialize_request(&p256).expect("a request");
         assert!(authority.issue(csr.der(), CERTIFICATE_LIFETIME).is_err(), "another kind of key");

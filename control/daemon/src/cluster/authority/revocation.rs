@@ -46,7 +46,7 @@ pub enum MergeOutcome {
     Known,
     /// It has diverged from the current list, because two holders of the authority signed concurrently.
     Diverged,
-    /// It is not of this cluster's authority.
+    /// The list is invalid, or not signed by this cluster's authority.
     Foreign,
 }
 
@@ -89,7 +89,7 @@ impl Revocations {
             while revocations.signed.is_none() || !rest.is_empty() {
                 let signed;
                 (signed, rest) =
-                    postcard::take_from_bytes(rest).map_err(|_| malformed("it cannot be read"))?;
+                    postcard::take_from_bytes(rest).map_err(|_| malformed("invalid encoding"))?;
                 if revocations.merge(&signed) == MergeOutcome::Foreign {
                     return Err(malformed("it is not signed by this cluster's authority"));
                 }
@@ -106,10 +106,10 @@ impl Revocations {
         let Some(signed) = &self.signed else { return Ok(()) };
         let mut bytes = postcard::to_stdvec(signed).expect("plain data");
         for other in &self.others {
-            let more = postcard::to_stdvec(other).expect("plain data");
+            let encoded = postcard::to_stdvec(other).expect("plain data");
             // Anti-entropy delivers an omitted list again.
-            if (bytes.len() + more.len()) as u64 <= files::MAX_BYTES {
-                bytes.extend(more);
+            if (bytes.len() + encoded.len()) as u64 <= files::MAX_BYTES {
+                bytes.extend(encoded);
             }
         }
         files::replace(&files.revoked(), &bytes, 0o644)
@@ -146,36 +146,36 @@ impl Revocations {
         if list.cluster != self.cluster || list.serial == 0 || list.revoked.len() > MAX_REVOKED {
             return MergeOutcome::Foreign;
         }
-        let theirs: BTreeMap<NodeId, u64> =
+        let received: BTreeMap<NodeId, u64> =
             list.revoked.iter().map(|revoked| (revoked.node, revoked.at_ms)).collect();
         let newer = list.serial > self.serial;
-        if newer && self.revoked.keys().all(|node| theirs.contains_key(node)) {
+        if newer && self.revoked.keys().all(|node| received.contains_key(node)) {
             self.serial = list.serial;
-            self.revoked = theirs;
+            self.revoked = received;
             self.signed = Some(signed.clone());
             self.others.clear();
             return MergeOutcome::Newer;
         }
-        let known = theirs.keys().all(|node| self.contains(node));
-        if known && (!newer || self.others.contains(signed)) {
+        let adds_no_nodes = received.keys().all(|node| self.contains(node));
+        if adds_no_nodes && (!newer || self.others.contains(signed)) {
             return MergeOutcome::Known;
         }
-        for (node, at_ms) in theirs {
+        for (node, at_ms) in received {
             self.revoked.entry(node).or_insert(at_ms);
         }
         self.others.push(signed.clone());
         MergeOutcome::Diverged
     }
 
-    /// Returns the next list for the authority to sign: all revoked nodes, plus `more`.
+    /// Returns the next list for the authority to sign: all revoked nodes, plus `newly_revoked`.
     ///
     /// The serial is derived from the time, so that two holders do not use the same one for different lists.
     ///
     /// # Errors
     /// [`AuthorityError::Refused`] if the list is full.
-    pub fn next(&self, more: Option<NodeId>, now_ms: u64) -> Result<RevocationList, AuthorityError> {
+    pub fn next(&self, newly_revoked: Option<NodeId>, now_ms: u64) -> Result<RevocationList, AuthorityError> {
         let mut revoked = self.revoked.clone();
-        if let Some(node) = more {
+        if let Some(node) = newly_revoked {
             revoked.entry(node).or_insert(now_ms);
         }
         if revoked.len() > MAX_REVOKED {
@@ -206,21 +206,32 @@ mod tests {
     }
 
     #[test]
-    fn only_newer_lists_of_the_authority_count() {
+    fn accepts_only_newer_lists_signed_by_the_authority() {
         let (authority, other) = (signer(), signer());
         let (_dir, files) = files();
-        let mut known = Revocations::load(&files, [1; 32], authority.public()).expect("none yet");
+        let mut revocations =
+            Revocations::load(&files, [1; 32], authority.public()).expect("a missing file loads as empty");
         let [a, b] = [1, 2].map(|n| NodeId::from_bytes([n; 32]));
-        let first = authority.sign(&known.next(Some(a), 5).expect("enough space"));
-        let foreign = other.sign(&known.next(Some(a), 5).expect("enough space"));
-        assert_eq!(known.merge(&foreign), MergeOutcome::Foreign, "another signer");
-        assert_eq!([known.merge(&first), known.merge(&first)], [MergeOutcome::Newer, MergeOutcome::Known]);
-        let second = authority.sign(&known.next(Some(b), 5).expect("enough space"));
-        assert_eq!([known.merge(&second), known.merge(&first)], [MergeOutcome::Newer, MergeOutcome::Known]);
-        assert_eq!((known.serial(), known.nodes()), (6, vec![a, b]), "a number more, where the clock stands");
-        known.store(&files).expect("written");
-        let again = Revocations::load(&files, [1; 32], authority.public()).expect("read");
-        assert!(again.contains(&a) && again.contains(&b) && again.serial() == 6);
+        let first = authority.sign(&revocations.next(Some(a), 5).expect("enough space"));
+        let foreign = other.sign(&revocations.next(Some(a), 5).expect("enough space"));
+        assert_eq!(revocations.merge(&foreign), MergeOutcome::Foreign, "another signer");
+        assert_eq!(
+            [revocations.merge(&first), revocations.merge(&first)],
+            [MergeOutcome::Newer, MergeOutcome::Known]
+        );
+        let second = authority.sign(&revocations.next(Some(b), 5).expect("enough space"));
+        assert_eq!(
+            [revocations.merge(&second), revocations.merge(&first)],
+            [MergeOutcome::Newer, MergeOutcome::Known]
+        );
+        assert_eq!(
+            (revocations.serial(), revocations.nodes()),
+            (6, vec![a, b]),
+            "the serial increases even if the clock does not"
+        );
+        revocations.store(&files).expect("written");
+        let reloaded = Revocations::load(&files, [1; 32], authority.public()).expect("read");
+        assert!(reloaded.contains(&a) && reloaded.contains(&b) && reloaded.serial() == 6);
         assert!(Revocations::load(&files, [2; 32], authority.public()).is_err(), "another cluster");
         assert!(Revocations::load(&files, [1; 32], other.public()).is_err(), "another authority");
     }
@@ -229,27 +240,30 @@ mod tests {
     fn the_union_of_diverged_lists_is_revoked() {
         let authority = signer();
         let (_dir, files) = files();
-        let none = Revocations::new([1; 32], authority.public());
+        let empty = Revocations::new([1; 32], authority.public());
         let [a, b, c] = [1, 2, 3].map(|n| NodeId::from_bytes([n; 32]));
-        let one = authority.sign(&none.next(Some(a), 5).expect("enough space"));
-        let other = authority.sign(&none.next(Some(b), 7).expect("enough space"));
+        let one = authority.sign(&empty.next(Some(a), 5).expect("enough space"));
+        let other = authority.sign(&empty.next(Some(b), 7).expect("enough space"));
         for lists in [[&one, &other], [&other, &one]] {
-            let mut known = none.clone();
-            assert_eq!(lists.map(|list| known.merge(list)), [MergeOutcome::Newer, MergeOutcome::Diverged]);
+            let mut revocations = empty.clone();
             assert_eq!(
-                lists.map(|list| known.merge(list)),
+                lists.map(|list| revocations.merge(list)),
+                [MergeOutcome::Newer, MergeOutcome::Diverged]
+            );
+            assert_eq!(
+                lists.map(|list| revocations.merge(list)),
                 [MergeOutcome::Known, MergeOutcome::Known],
                 "each counts once"
             );
-            assert_eq!((known.nodes(), known.signed()), (vec![a, b], Some(lists[0])));
-            assert_eq!(known.diverged().expect("two lists").len(), 2);
-            known.store(&files).expect("written");
-            let mut known = Revocations::load(&files, [1; 32], authority.public()).expect("read");
-            assert_eq!(known.nodes(), [a, b], "after a restart, too");
+            assert_eq!((revocations.nodes(), revocations.signed()), (vec![a, b], Some(lists[0])));
+            assert_eq!(revocations.diverged().expect("two lists").len(), 2);
+            revocations.store(&files).expect("written");
+            let mut revocations = Revocations::load(&files, [1; 32], authority.public()).expect("read");
+            assert_eq!(revocations.nodes(), [a, b], "after a restart, too");
             // A holder of the authority signs one list.
-            let both = authority.sign(&known.next(Some(c), 0).expect("enough space"));
-            assert_eq!((known.merge(&both), known.serial()), (MergeOutcome::Newer, 8));
-            assert_eq!((known.nodes(), known.diverged()), (vec![a, b, c], None));
+            let both = authority.sign(&revocations.next(Some(c), 0).expect("enough space"));
+            assert_eq!((revocations.merge(&both), revocations.serial()), (MergeOutcome::Newer, 8));
+            assert_eq!((revocations.nodes(), revocations.diverged()), (vec![a, b, c], None));
         }
     }
 }

@@ -133,7 +133,7 @@ mod tests {
         let files = Paths::new(dir.path().to_owned());
         std::fs::create_dir(files.authority_dir()).expect("a folder");
         let [a, b, c] = [1, 2, 3].map(|n| NodeId::from_bytes([n; 32]));
-        let tokens = Tokens::open(&files).expect("none yet");
+        let tokens = Tokens::open(&files).expect("a missing file loads as empty");
         tokens.add(b"secret of sixteen", 2, 1000, 0).expect("a token");
         assert!(tokens.add(b"other", 0, 1000, 0).is_err() && tokens.add(b"other", 1, 5, 5).is_err());
         tokens.redeem(b"secret of sixteen", a, 10).expect("first use");
@@ -153,10 +153,10 @@ mod tests {
         let dir = tempfile::tempdir().expect("a directory");
         let files = Paths::new(dir.path().to_owned());
         std::fs::create_dir(files.authority_dir()).expect("a folder");
-        let tokens = Tokens::open(&files).expect("none yet");
+        let tokens = Tokens::open(&files).expect("a missing file loads as empty");
         tokens.add(b"secret", 1, 1000, 0).expect("a token");
-        let taken = std::thread::scope(|scope| {
-            let takers: Vec<_> = (0..8u8)
+        let redeemed = std::thread::scope(|scope| {
+            let threads: Vec<_> = (0..8u8)
                 .map(|n| {
                     scope.spawn({
                         let tokens = &tokens;
@@ -164,8 +164,8 @@ mod tests {
                     })
                 })
                 .collect();
-            takers.into_iter().map(|taker| taker.join().expect("no panic")).filter(|&ok| ok).count()
+            threads.into_iter().map(|thread| thread.join().expect("no panic")).filter(|&ok| ok).count()
         });
-        assert_eq!(taken, 1);
+        assert_eq!(redeemed, 1);
     }
 }

@@ -21,21 +21,22 @@ impl Server {
         Self::start_with("http", &[])
     }
 
-    fn start_with(scheme: &str, more: &[&str]) -> Option<Self> {
-        let free = TcpListener::bind("127.0.0.1:0").and_then(|socket| socket.local_addr()).expect("a port");
-        let (url, dir) = (format!("{scheme}://{free}"), tempfile::tempdir().expect("a folder"));
+    fn start_with(scheme: &str, extra_arguments: &[&str]) -> Option<Self> {
+        let address =
+            TcpListener::bind("127.0.0.1:0").and_then(|socket| socket.local_addr()).expect("a port");
+        let (url, dir) = (format!("{scheme}://{address}"), tempfile::tempdir().expect("a folder"));
         let mut command = Command::new("etcd");
-        command.arg("--data-dir").arg(dir.path()).args(["--listen-client-urls", &url]).args(more);
+        command.arg("--data-dir").arg(dir.path()).args(["--listen-client-urls", &url]).args(extra_arguments);
         command.args(["--advertise-client-urls", &url, "--listen-peer-urls", "http://127.0.0.1:0"]);
         let child = command.stdout(Stdio::null()).stderr(Stdio::null()).spawn().ok()?;
         let server = Self { child, url, _dir: dir };
         for _ in 0..500 {
-            if std::net::TcpStream::connect(free).is_ok() {
+            if std::net::TcpStream::connect(address).is_ok() {
                 return Some(server);
             }
             std::thread::sleep(Duration::from_millis(20));
         }
-        panic!("etcd does not listen on {free}");
+        panic!("etcd does not listen on {address}");
     }
 }
 
@@ -71,7 +72,7 @@ fn certificates(dir: &Path) -> velo_config::Repositories {
 }
 
 fn open(config: &velo_config::Repositories) -> Etcd {
-    Etcd::new(config, &[7; 32]).expect("it is configured")
+    Etcd::new(config, &[7; 32]).expect("etcd is configured")
 }
 
 fn entry() -> Entry {
@@ -97,30 +98,34 @@ async fn authenticates_with_password_and_client_certificate() {
     config.etcd = vec![server.url.clone()];
     let name: RepositoryName = "project".parse().expect("a name");
     let outsider = velo_config::Repositories { etcd_identity: Default::default(), ..config.clone() };
-    assert!(open(&outsider).read(&name).await.is_err(), "a certificate is asked for");
+    assert!(open(&outsider).read(&name).await.is_err(), "a client certificate is required");
     let missing = velo_config::Repositories { etcd_identity: "/none".into(), ..config.clone() };
     let error = open(&missing).read(&name).await.expect_err("there is no such file").to_string();
     assert!(error.contains("repositories.etcd_identity") && error.contains("/none"), "{error}");
 
-    let anybody = open(&config);
-    anybody.compare_and_swap(&name, None, entry(), None).await.expect("an answer").expect("it was free");
+    let anonymous = open(&config);
+    anonymous
+        .compare_and_swap(&name, None, entry(), None)
+        .await
+        .expect("a response")
+        .expect("the key was absent");
     for (path, body) in [
         ("auth/user/add", json!({ "name": "root", "password": "first" })),
         ("auth/role/add", json!({ "name": "root" })),
         ("auth/user/grant", json!({ "user": "root", "role": "root" })),
         ("auth/enable", json!({})),
     ] {
-        anybody.call(path, &body).await.expect("etcd takes users");
+        anonymous.call(path, &body).await.expect("authentication setup succeeds");
     }
-    assert!(anybody.read(&name).await.is_err(), "a user is asked for");
+    assert!(anonymous.read(&name).await.is_err(), "authentication is required");
 
     (config.etcd_user, config.etcd_password) = ("root".to_owned(), "wrong".to_owned());
     let error = open(&config).read(&name).await.expect_err("a wrong password").to_string();
     assert!(error.contains("etcd_password") && !error.contains("wrong"), "{error}");
     config.etcd_password = "first".to_owned();
     let node = open(&config);
-    assert_eq!(node.read(&name).await.expect("an answer"), Some(entry()));
+    assert_eq!(node.read(&name).await.expect("a response"), Some(entry()));
     // An expired token is replaced.
     *node.token.lock() = Some("ended.1".to_owned());
-    assert_eq!(node.read(&name).await.expect("an answer"), Some(entry()));
+    assert_eq!(node.read(&name).await.expect("a response"), Some(entry()));
 }

@@ -24,7 +24,7 @@ async fn push(node: &Arc<Services>, repository: &Path, branch: &str, message: &s
         node.repositories
             .handle_transaction(&name, Transaction { phase, process: std::process::id(), changes })
     };
-    report(ChangePhase::Prepared).await.expect("taken");
+    report(ChangePhase::Prepared).await.expect("accepted");
     git(repository, &["-c", "core.hooksPath=/dev/null", "update-ref", &reference, &new]);
     report(ChangePhase::Committed).await.expect("noted");
     new.parse().expect("a commit")
@@ -35,7 +35,7 @@ fn refs(repository: &Path) -> String {
 }
 
 #[tokio::test]
-async fn a_new_primary_keeps_what_it_confirms_before_it_is_logged() {
+async fn a_new_primary_keeps_confirmed_but_unlogged_pushes() {
     let pair = pair().await;
     let [one, other] = [0, 1].map(|at: usize| &pair.nodes[at].services);
     other.repositories.promote_repository(&name(), TakeoverMode::Handover).await.expect("promoted");
@@ -67,7 +67,7 @@ async fn a_primary_appends_nothing_during_a_handover() {
     let pair = pair().await;
     let [one, other] = [0, 1].map(|at: usize| &pair.nodes[at].services);
     let request = |from| one.repositories.handle_request(from, RepositoryRequest::HandOver(name()));
-    let last = one.repositories.heads.get(&name()).expect("there").id;
+    let last = one.repositories.heads.get(&name()).expect("exists").id;
     assert!(matches!(request(other.node).await, RepositoryResponse::Head(id) if id == last));
     commit(&pair.origin, "past the hook");
     let refused = one
@@ -75,9 +75,12 @@ async fn a_primary_appends_nothing_during_a_handover() {
         .primary
         .log_changes(&one.repositories.registry.get_or_insert(&name()), true)
         .await
-        .expect_err("it would be lost");
+        .expect_err("a handover is in progress");
     assert!(matches!(refused, RepositoryError::HandoverInProgress(_)), "{refused}");
-    assert!(matches!(request(one.node).await, RepositoryResponse::Refused(_)), "one takes over at a time");
+    assert!(
+        matches!(request(one.node).await, RepositoryResponse::Refused(_)),
+        "a concurrent handover is refused"
+    );
     // A repeated request includes the changes made since.
     assert!(matches!(request(other.node).await, RepositoryResponse::Head(id) if id != last));
 }
@@ -115,7 +118,7 @@ async fn refs_that_disappear_without_a_push_stay_on_replicas() {
         message.contains("`x` have disappeared") && message.contains("packed-refs"),
         "{severity:?} {message}"
     );
-    let copy = one.repositories.status.local_copy(&name()).expect("it is here");
+    let copy = one.repositories.status.local_copy(&name()).expect("a local copy");
     assert!(copy.problem.is_some_and(|problem| problem.starts_with("5 of 5 refs have disappeared")));
     assert!(!one.repositories.verify_repository(&name()).await.expect("checked").is_empty());
 
@@ -135,21 +138,21 @@ async fn refs_that_disappear_without_a_push_stay_on_replicas() {
 async fn a_damaged_copy_is_not_promoted_and_its_state_survives_a_restart() {
     let mut pair = pair().await;
     let other = Arc::clone(&pair.nodes[1].services);
-    let copy = |services: &Services| services.repositories.status.local_copy(&name()).expect("it is here");
+    let copy = |services: &Services| services.repositories.status.local_copy(&name()).expect("a local copy");
     assert_eq!(copy(&other).sequence, 1);
     let packs = pair.copy.join("objects/pack");
     let aside = pair.copy.join("aside");
     fs::rename(&packs, &aside).expect("moved");
-    fs::create_dir(&packs).expect("made");
+    fs::create_dir(&packs).expect("created");
     let refused =
         other.repositories.promote_repository(&name(), TakeoverMode::Forced).await.expect_err("damaged");
     assert!(refused.to_string().contains("is damaged"), "{refused}");
-    assert_eq!(copy(&other).sequence, 0, "no other node waits for it to take over");
+    assert_eq!(copy(&other).sequence, 0, "failover skips a damaged copy");
 
     pair.nodes[1].restart().await;
     let other = Arc::clone(&pair.nodes[1].services);
     other.repositories.scheduler.load().await.expect("read");
-    assert!(copy(&other).problem.is_some(), "it is still damaged");
+    assert!(copy(&other).problem.is_some(), "the damage is reported after a restart");
     fs::remove_dir(&packs).expect("empty");
     fs::rename(&aside, &packs).expect("moved back");
     assert_eq!(other.repositories.verify_repository(&name()).await.expect("checked"), Vec::<String>::new());
@@ -159,5 +162,5 @@ async fn a_damaged_copy_is_not_promoted_and_its_state_survives_a_restart() {
     pair.nodes[1].restart().await;
     let other = &pair.nodes[1].services;
     other.repositories.scheduler.load().await.expect("read");
-    assert_eq!(copy(other).sequence, 2, "before there is anything to do");
+    assert_eq!(copy(other).sequence, 2, "the sequence is restored from the checkpoint");
 }
