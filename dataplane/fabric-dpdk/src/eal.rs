@@ -15,7 +15,7 @@ pub(crate) struct Eal(());
 
 static STARTED: Mutex<Option<Eal>> = Mutex::new(None);
 
-/// EALREADY, as the table returns it.
+/// `-EALREADY`.
 const ALREADY: c_int = -114;
 
 impl Eal {
@@ -30,12 +30,12 @@ impl Eal {
         // EAL reorders the array; the strings stay as they are.
         let mut arguments = vec![ptr::null_mut(); argc as usize + 1];
         for (index, argument) in arguments[..argc as usize].iter_mut().enumerate() {
-            // SAFETY: the caller vouches for `argc` entries.
+            // SAFETY: the caller guarantees that `argv` has `argc` entries.
             *argument = unsafe { *argv.add(index) }.cast_mut();
         }
         // SAFETY: `argc` strings and a null pointer.
         let rc = unsafe { shim::rte_eal_init(argc, arguments.as_mut_ptr()) };
-        // SAFETY: reads a thread-local number.
+        // SAFETY: this only reads the thread-local `rte_errno`.
         if rc < 0 { Err(-unsafe { shim::velo_errno() }) } else { Ok(Self(())) }
     }
 }

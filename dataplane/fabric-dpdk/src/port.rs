@@ -57,8 +57,8 @@ impl Port {
         let device = Device { number, started: false };
         info.stage = STAGE_MEMPOOL;
         // SAFETY: the device is configured.
-        let held = unsafe { shim::velo_port_mbufs(number, info) };
-        let mbufs = mbufs_of_queue(request, held).saturating_mul(request.queues);
+        let ring_mbufs = unsafe { shim::velo_port_mbufs(number, info) };
+        let mbufs = mbufs_of_queue(request, ring_mbufs).saturating_mul(request.queues);
         let mempool = match Mempool::new(mbufs, request.data_bytes, info.numa_node) {
             Ok(mempool) => mempool,
             Err(error) => {
@@ -114,11 +114,11 @@ impl Port {
     }
 }
 
-/// Returns the number of mbufs for each queue. The request covers two rings and the mbufs in flight, but the
-/// driver's rings, which take `held`, may be larger.
-fn mbufs_of_queue(request: &PortRequest, held: u32) -> u32 {
+/// Returns the number of mbufs for each queue. The request covers two rings and the mbufs in flight. It is
+/// raised if the driver's rings need more than assumed (`ring_mbufs`).
+fn mbufs_of_queue(request: &PortRequest, ring_mbufs: u32) -> u32 {
     let in_flight = request.mbufs.saturating_sub(request.descriptors.saturating_mul(2));
-    request.mbufs.max(held.saturating_add(in_flight))
+    request.mbufs.max(ring_mbufs.saturating_add(in_flight))
 }
 
 /// Index into [`STAGES`](velo_fabric::packet::port::dpdk::table::STAGES).

@@ -149,7 +149,7 @@ impl Device {
             let error = crate::verbs::errno();
             return if error == -libc::EAGAIN { Ok(None) } else { Err(error) };
         }
-        // SAFETY: the library has filled it in.
+        // SAFETY: libibverbs has initialised the event.
         let translated = unsafe { translate(&event, self.port) };
         // SAFETY: the event was received above, and is acknowledged once.
         unsafe { rdma_sys::ibv_ack_async_event(&mut event) };
@@ -163,8 +163,8 @@ impl Device {
 /// `event.element` must be valid for the event's type.
 unsafe fn translate(event: &ibv_async_event, port: u8) -> AsyncEvent {
     use ibv_event_type as Kind;
-    let of_the_port = |kind| {
-        // SAFETY: these events name a port.
+    let if_local_port = |kind| {
+        // SAFETY: `port_num` is the valid union member for port events.
         let other = c_int::from(port) != unsafe { event.element.port_num };
         if other { ASYNC_OTHER } else { kind }
     };
@@ -173,11 +173,11 @@ unsafe fn translate(event: &ibv_async_event, port: u8) -> AsyncEvent {
             // SAFETY: these are events of a queue pair, which is not destroyed before they are acknowledged.
             return AsyncEvent { kind: ASYNC_PAIR, number: unsafe { (*event.element.qp).qp_num } };
         }
-        Kind::IBV_EVENT_PORT_ERR => of_the_port(ASYNC_PORT_DOWN),
-        Kind::IBV_EVENT_PORT_ACTIVE => of_the_port(ASYNC_PORT_UP),
+        Kind::IBV_EVENT_PORT_ERR => if_local_port(ASYNC_PORT_DOWN),
+        Kind::IBV_EVENT_PORT_ACTIVE => if_local_port(ASYNC_PORT_UP),
         Kind::IBV_EVENT_DEVICE_FATAL => ASYNC_DEVICE,
         Kind::IBV_EVENT_GID_CHANGE | Kind::IBV_EVENT_LID_CHANGE | Kind::IBV_EVENT_PKEY_CHANGE => {
-            of_the_port(ASYNC_ADDRESSES)
+            if_local_port(ASYNC_ADDRESSES)
         }
         _ => ASYNC_OTHER,
     };
@@ -201,13 +201,13 @@ fn find(name: &CStr) -> Result<NonNull<ibv_context>, c_int> {
     unsafe {
         let list = non_null(ibv_get_device_list(&mut count))?.as_ptr();
         let devices = std::slice::from_raw_parts(list, count.max(0) as usize);
-        let found =
+        let matching_device =
             devices.iter().copied().find(|device| CStr::from_ptr(ibv_get_device_name(*device)) == name);
-        let context = found.map_or(ptr::null_mut(), |device| ibv_open_device(device));
+        let context = matching_device.map_or(ptr::null_mut(), |device| ibv_open_device(device));
         let error = crate::verbs::errno();
         ibv_free_device_list(list);
         let Some(context) = NonNull::new(context) else {
-            return Err(if found.is_none() { -libc::ENODEV } else { error });
+            return Err(if matching_device.is_none() { -libc::ENODEV } else { error });
         };
         let descriptor = (*context.as_ptr()).async_fd;
         let flags = libc::fcntl(descriptor, libc::F_GETFL);
@@ -221,14 +221,14 @@ fn find(name: &CStr) -> Result<NonNull<ibv_context>, c_int> {
 }
 
 /// # Safety
-/// Made by [`Device::register`], and is not used by any device any more.
+/// `region` must come from [`Device::register`] and must no longer be in use.
 pub unsafe fn deregister(region: *mut ibv_mr) -> c_int {
     // SAFETY: guaranteed by the caller.
     check_status(unsafe { ibv_dereg_mr(region) }).err().unwrap_or(0)
 }
 
 /// # Safety
-/// Made by [`Device::window`].
+/// `window` must come from [`Device::window`].
 pub unsafe fn drop_window(window: *mut ibv_mw) -> c_int {
     // SAFETY: guaranteed by the caller.
     check_status(unsafe { rdma_sys::ibv_dealloc_mw(window) }).err().unwrap_or(0)
@@ -267,7 +267,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_port_that_asks_for_global_headers_gets_them() {
+    fn ethernet_and_grh_required_ports_use_global_headers() {
         const INFINIBAND: u8 = 1;
         assert!(!needs_global_header(INFINIBAND, 0) && !needs_global_header(INFINIBAND, !GLOBAL_ONLY));
         assert!(needs_global_header(INFINIBAND, GLOBAL_ONLY) && needs_global_header(ETHERNET, 0));
@@ -285,13 +285,13 @@ mod tests {
         ];
         // SAFETY: all zeros are a valid value.
         let mut event: ibv_async_event = unsafe { zeroed() };
-        for (kind, of_ours) in cases {
+        for (kind, local_kind) in cases {
             event.event_type = kind;
-            for (port, meant) in [(1, ASYNC_OTHER), (2, of_ours), (3, ASYNC_OTHER)] {
+            for (port, expected) in [(1, ASYNC_OTHER), (2, local_kind), (3, ASYNC_OTHER)] {
                 event.element.port_num = port;
-                // SAFETY: an event of a port, which it names.
+                // SAFETY: `port_num` is set for this port event.
                 let translated = unsafe { translate(&event, 2) };
-                assert_eq!((translated.kind, translated.number), (meant, 0), "{kind:?} of port {port}");
+                assert_eq!((translated.kind, translated.number), (expected, 0), "{kind:?} of port {port}");
             }
         }
         // A device event has no port number.

@@ -44,9 +44,9 @@ fn code(result: Result<(), c_int>) -> c_int {
 }
 
 /// Boxes a new object as an opaque handle, or sets `error` and returns null.
-fn handle<T, H>(non_null: Result<T, c_int>, error: &mut c_int) -> *mut H {
-    match non_null {
-        Ok(non_null) => Box::into_raw(Box::new(non_null)).cast(),
+fn handle<T, H>(object: Result<T, c_int>, error: &mut c_int) -> *mut H {
+    match object {
+        Ok(object) => Box::into_raw(Box::new(object)).cast(),
         Err(reason) => {
             *error = reason;
             ptr::null_mut()
@@ -128,24 +128,24 @@ unsafe extern "C" fn pair(
     device: *mut DeviceHandle,
     queue: *mut QueueHandle,
     request: *const PairRequest,
-    end: *mut ConnectionInfo,
+    connection_info: *mut ConnectionInfo,
     error: *mut c_int,
 ) -> *mut PairHandle {
     // SAFETY: the device is open, the queue belongs to it, and the structs are valid and not aliased.
     unsafe {
         let (device, queue) = (&*device.cast::<Device>(), &*queue.cast::<Queue>());
-        handle(Pair::new(device, queue, &*request, &mut *end), &mut *error)
+        handle(Pair::new(device, queue, &*request, &mut *connection_info), &mut *error)
     }
 }
 
 unsafe extern "C" fn connect(
     pair: *mut PairHandle,
     gid_index: u32,
-    ours: *const ConnectionInfo,
-    theirs: *const ConnectionInfo,
+    local: *const ConnectionInfo,
+    remote: *const ConnectionInfo,
 ) -> c_int {
     // SAFETY: the handle came from `pair`, and both pointers are valid.
-    unsafe { code((*pair.cast::<Pair>()).connect(gid_index, &*ours, &*theirs)) }
+    unsafe { code((*pair.cast::<Pair>()).connect(gid_index, &*local, &*remote)) }
 }
 
 unsafe extern "C" fn fail(pair: *mut PairHandle) -> c_int {

@@ -1,7 +1,7 @@
 //! A reliable-connected queue pair.
 //!
-//! Memory windows are deallocated before their queue pair is destroyed. Those of soft-RoCE hold a reference
-//! to it, and the other order takes most of a minute.
+//! Memory windows are deallocated before their queue pair is destroyed. In soft-RoCE they hold a reference to
+//! the queue pair, so the reverse order blocks for almost a minute.
 
 use std::ffi::c_int;
 use std::mem::zeroed;
@@ -42,7 +42,7 @@ impl Pair {
         device: &Device,
         queue: &Queue,
         request: &PairRequest,
-        end: &mut ConnectionInfo,
+        connection_info: &mut ConnectionInfo,
     ) -> Result<Self, c_int> {
         // SAFETY: zeroed attributes are valid. The domain and the queue outlive the queue pair.
         let pair = unsafe {
@@ -75,46 +75,46 @@ impl Pair {
             unsafe { this.destroy() };
             return Err(error);
         }
-        // SAFETY: it was made above.
+        // SAFETY: the queue pair was created above.
         let number = unsafe { (*pair.as_ptr()).qp_num };
-        *end = ConnectionInfo {
+        *connection_info = ConnectionInfo {
             number,
-            sequence: end.sequence & 0x00ff_ffff,
+            sequence: connection_info.sequence & 0x00ff_ffff,
             mtu: device.mtu,
             lid: device.lid.into(),
             reads_in: device.reads_in.into(),
-            gid: end.gid,
+            gid: connection_info.gid,
         };
         Ok(this)
     }
 
     fn modify(&self, attr: &mut ibv_qp_attr, mask: Mask) -> Result<(), c_int> {
-        // SAFETY: the pair lives as long as we do.
+        // SAFETY: the queue pair lives as long as `self`.
         check_status(unsafe { ibv_modify_qp(self.pair.as_ptr(), attr, mask.0 as c_int) })
     }
 
     pub fn connect(
         &self,
         gid_index: u32,
-        ours: &ConnectionInfo,
-        theirs: &ConnectionInfo,
+        local: &ConnectionInfo,
+        remote: &ConnectionInfo,
     ) -> Result<(), c_int> {
         let gid_index = u8::try_from(gid_index).map_err(|_| -libc::EINVAL)?;
         // SAFETY: zeroed attributes are valid.
         let mut attr: ibv_qp_attr = unsafe { zeroed() };
         attr.qp_state = ibv_qp_state::IBV_QPS_RTR;
-        attr.path_mtu = ours.mtu.min(theirs.mtu);
-        attr.dest_qp_num = theirs.number;
-        attr.rq_psn = theirs.sequence & 0x00ff_ffff;
+        attr.path_mtu = local.mtu.min(remote.mtu);
+        attr.dest_qp_num = remote.number;
+        attr.rq_psn = remote.sequence & 0x00ff_ffff;
         attr.max_dest_rd_atomic = self.reads_in;
         attr.min_rnr_timer = NOT_READY_TIMER;
         attr.ah_attr.port_num = self.port;
-        attr.ah_attr.dlid = theirs.lid as u16;
-        if self.global || theirs.lid == 0 {
+        attr.ah_attr.dlid = remote.lid as u16;
+        if self.global || remote.lid == 0 {
             attr.ah_attr.is_global = 1;
             attr.ah_attr.grh.sgid_index = gid_index;
             attr.ah_attr.grh.hop_limit = HOPS;
-            attr.ah_attr.grh.dgid.raw = theirs.gid;
+            attr.ah_attr.grh.dgid.raw = remote.gid;
         }
         let mask = Mask::IBV_QP_STATE
             | Mask::IBV_QP_AV
@@ -130,8 +130,8 @@ impl Pair {
         attr.timeout = TIMEOUT;
         attr.retry_cnt = RETRIES;
         attr.rnr_retry = NOT_READY_RETRIES;
-        attr.sq_psn = ours.sequence & 0x00ff_ffff;
-        attr.max_rd_atomic = self.reads_out.min(theirs.reads_in.min(u8::MAX.into()) as u8);
+        attr.sq_psn = local.sequence & 0x00ff_ffff;
+        attr.max_rd_atomic = self.reads_out.min(remote.reads_in.min(u8::MAX.into()) as u8);
         let mask = Mask::IBV_QP_STATE
             | Mask::IBV_QP_TIMEOUT
             | Mask::IBV_QP_RETRY_CNT
@@ -248,7 +248,7 @@ impl Pair {
 fn post<T>(
     requests: &mut [T],
     link: impl Fn(&mut T, *mut T),
-    with: impl FnOnce(*mut T, *mut *mut T) -> c_int,
+    submit: impl FnOnce(*mut T, *mut *mut T) -> c_int,
 ) -> usize {
     if requests.is_empty() {
         return 0;
@@ -259,7 +259,7 @@ fn post<T>(
     }
     let first = requests.as_mut_ptr();
     let mut bad = ptr::null_mut();
-    if with(first, &mut bad) == 0 {
+    if submit(first, &mut bad) == 0 {
         return requests.len();
     }
     (0..requests.len()).find(|i| ptr::eq(first.wrapping_add(*i), bad)).unwrap_or(0)

@@ -27,8 +27,9 @@ impl Queue {
             let channel = non_null(ibv_create_comp_channel(context))?;
             let descriptor = (*channel.as_ptr()).fd;
             let flags = libc::fcntl(descriptor, libc::F_GETFL);
-            let waits = flags < 0 || libc::fcntl(descriptor, libc::F_SETFL, flags | libc::O_NONBLOCK) < 0;
-            let queue = if waits {
+            let fcntl_failed =
+                flags < 0 || libc::fcntl(descriptor, libc::F_SETFL, flags | libc::O_NONBLOCK) < 0;
+            let queue = if fcntl_failed {
                 Err(errno())
             } else {
                 non_null(ibv_create_cq(context, entries, ptr::null_mut(), channel.as_ptr(), 0))
@@ -44,7 +45,7 @@ impl Queue {
     }
 
     pub fn descriptor(&self) -> c_int {
-        // SAFETY: the channel lives as long as we do.
+        // SAFETY: the channel lives as long as `self`.
         unsafe { (*self.channel.as_ptr()).fd }
     }
 

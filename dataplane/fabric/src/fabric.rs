@@ -82,7 +82,8 @@ pub enum Completion {
         /// The number of bytes received.
         result: Result<u32, ReadError>,
     },
-    /// The path has carried traffic in both directions. Reported at most once, and never by `tcp`.
+    /// The path was validated: it has carried traffic in both directions. Reported at most once, and never by
+    /// `tcp`.
     PathProven {
         /// The path.
         path: PathId,
@@ -103,19 +104,19 @@ pub enum Completion {
 #[non_exhaustive]
 pub enum ReadError {
     /// The peer does not hold that range.
-    #[error("the peer does not hold that range: ask another source")]
+    #[error("the peer does not hold that range: try another source")]
     NotHere,
     /// The peer refuses to serve the range.
-    #[error("the peer refused: it may be busy or not allowed to serve this; ask another source")]
+    #[error("the peer refused: it may be busy or not allowed to serve this; try another source")]
     Refused,
     /// The peer has reached its sending limit.
-    #[error("the peer has reached a limit: ask it again in a moment")]
+    #[error("the peer has reached a limit: retry shortly")]
     Busy,
     /// The peer sent nothing for the stall timeout.
-    #[error("the peer stalled: ask another source")]
+    #[error("the peer stalled: try another source")]
     Stalled,
     /// The path was closed.
-    #[error("the path was closed: ask again on another path")]
+    #[error("the path was closed: retry on another path")]
     PathClosed,
     /// The read was cancelled by [`Fabric::cancel`].
     #[error("cancelled")]
@@ -154,7 +155,7 @@ pub enum PathError {
     #[error("the port failed: {0}")]
     Port(std::io::Error),
     /// The local store could not read content after the response had begun.
-    #[error("this node could not read what it serves ({0}): run `velo verify`")]
+    #[error("this node could not read the requested content ({0}): run `velo verify`")]
     Source(std::io::Error),
 }
 
@@ -163,13 +164,13 @@ pub enum PathError {
 #[non_exhaustive]
 pub enum ProtocolError {
     /// The first message is not a greeting.
-    #[error("it does not begin with a greeting")]
+    #[error("the first frame is not a greeting")]
     NoGreeting,
     /// The peer sent a second greeting.
-    #[error("it greeted twice")]
+    #[error("duplicate greeting")]
     SecondGreeting,
     /// The peer uses another protocol version.
-    #[error("it speaks version {0} of the data protocol: run the same release of velo on both nodes")]
+    #[error("unsupported version {0} of the data protocol: run the same release of velo on both nodes")]
     Version(u16),
     /// An unknown frame kind.
     #[error("unknown frame kind {0}")]
@@ -183,13 +184,13 @@ pub enum ProtocolError {
         field: &'static str,
     },
     /// A response without a matching request.
-    #[error("it responded to read {tag}, which was not requested")]
+    #[error("unsolicited response for read {tag}")]
     Unrequested {
         /// The tag of the response.
         tag: u64,
     },
     /// A response is longer than its request.
-    #[error("it sent {len} bytes for read {tag}, which requested {requested}")]
+    #[error("received {len} bytes for read {tag}, which requested {requested}")]
     TooLong {
         /// The tag.
         tag: u64,
@@ -199,7 +200,7 @@ pub enum ProtocolError {
         requested: u32,
     },
     /// More concurrent requests than the protocol allows.
-    #[error("it has more than {limit} reads outstanding")]
+    #[error("more than {limit} reads outstanding")]
     TooManyReads {
         /// The limit.
         limit: usize,
@@ -208,7 +209,7 @@ pub enum ProtocolError {
     #[error("a TLS record is not valid: {0}")]
     Record(&'static str),
     /// A TLS alert.
-    #[error("it sent TLS alert {0}")]
+    #[error("received TLS alert {0}")]
     Alert(u8),
 }
 

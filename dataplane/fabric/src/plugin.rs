@@ -30,7 +30,7 @@ pub(crate) struct PluginSpec {
 #[non_exhaustive]
 pub enum PluginError {
     /// The file was not found.
-    #[error("the {library} plugin is missing ({}): install it beside velod, or name it in {variable}", list(.searched))]
+    #[error("the {library} plugin is missing ({}): install it beside velod, or set its path in {variable}", list(.searched))]
     Missing {
         /// The library that the plugin wraps.
         library: &'static str,
@@ -51,7 +51,7 @@ pub enum PluginError {
     },
     /// The plugin was built without its library, or for another version of Velo.
     #[error(
-        "{} has no table {symbol}: it was built without its library ({build} builds it with), or for another version of Velo",
+        "{} has no table {symbol}: it was built without its library (rebuild with {build}), or for another version of Velo",
         .plugin.display()
     )]
     NoTable {
@@ -80,10 +80,11 @@ pub enum PluginError {
 /// # Safety
 /// The exported symbol must start with its version and size as two `u32`, and must be a `T` if both match.
 /// The library's initialisers must be safe to run.
-pub(crate) unsafe fn open<T>(names: &PluginSpec, path: Option<&Path>) -> Result<&'static T, PluginError> {
-    let PluginSpec { library, file, variable, symbol, abi: wanted, install, build } = *names;
-    let named = path.map(Path::to_path_buf).or_else(|| env::var_os(variable).map(PathBuf::from));
-    let candidates = named.map_or_else(|| beside_executable(file), |named| vec![named]);
+pub(crate) unsafe fn open<T>(spec: &PluginSpec, path: Option<&Path>) -> Result<&'static T, PluginError> {
+    let PluginSpec { library, file, variable, symbol, abi: expected_abi, install, build } = *spec;
+    let explicit_path = path.map(Path::to_path_buf).or_else(|| env::var_os(variable).map(PathBuf::from));
+    let candidates =
+        explicit_path.map_or_else(|| beside_executable(file), |explicit_path| vec![explicit_path]);
     let Some(plugin) = candidates.iter().find(|candidate| candidate.is_file()).cloned() else {
         return Err(PluginError::Missing { library, variable, searched: candidates });
     };
@@ -98,9 +99,9 @@ pub(crate) unsafe fn open<T>(names: &PluginSpec, path: Option<&Path>) -> Result<
         Err(_) => return Err(PluginError::NoTable { plugin, symbol, build }),
     };
     // SAFETY: every version of the table starts with these two fields.
-    let (found, size) = unsafe { (table.cast::<u32>().read(), table.cast::<u32>().add(1).read()) };
-    if found != wanted || size as usize != size_of::<T>() {
-        return Err(PluginError::WrongAbi { plugin, found, wanted });
+    let (plugin_abi, size) = unsafe { (table.cast::<u32>().read(), table.cast::<u32>().add(1).read()) };
+    if plugin_abi != expected_abi || size as usize != size_of::<T>() {
+        return Err(PluginError::WrongAbi { plugin, found: plugin_abi, wanted: expected_abi });
     }
     std::mem::forget(opened);
     // SAFETY: it is a table of this version, and the library is never closed.
@@ -110,9 +111,9 @@ pub(crate) unsafe fn open<T>(names: &PluginSpec, path: Option<&Path>) -> Result<
 fn beside_executable(file: &str) -> Vec<PathBuf> {
     let Ok(executable) = env::current_exe() else { return vec![file.into()] };
     // The parent directory is for tests and examples, and `lib/velo` is for packages.
-    let above: Vec<&Path> = executable.ancestors().skip(1).take(2).collect();
-    let beside = above.iter().map(|dir| dir.join(file));
-    beside.chain(above.last().map(|dir| dir.join("lib/velo").join(file))).collect()
+    let parent_dirs: Vec<&Path> = executable.ancestors().skip(1).take(2).collect();
+    let beside = parent_dirs.iter().map(|dir| dir.join(file));
+    beside.chain(parent_dirs.last().map(|dir| dir.join("lib/velo").join(file))).collect()
 }
 
 /// Formats an error with all its sources.

@@ -35,7 +35,7 @@ const NONE: u32 = u32::MAX;
 pub enum PoolError {
     /// Less than one buffer, or more than 2^32 of them.
     #[error(
-        "a pool of {bytes} bytes: give it at least {BUFFER_BYTES} and at most 4 PiB (`dataplane.memory`)"
+        "invalid pool size of {bytes} bytes: must be at least {BUFFER_BYTES} and at most 4 PiB (`dataplane.memory`)"
     )]
     Size {
         /// The requested size.
@@ -127,15 +127,15 @@ impl Pool {
         Some(Buffer { slab: self.slab.clone(), index, len: BUFFER_BYTES, leaked: false })
     }
 
-    /// Returns the memory of all buffers to the system. False if one of them is in use.
+    /// Releases the pool's memory to the system. Returns false if any buffer is in use.
     fn release(&self) -> bool {
         let slab = &self.slab;
         if slab.resident.load(Ordering::Acquire) {
             return true;
         }
         let mut free: Vec<u32> = std::iter::from_fn(|| slab.pop()).collect();
-        let all = free.len() == self.capacity();
-        if all {
+        let all_free = free.len() == self.capacity();
+        if all_free {
             let (start, bytes) = (slab.memory.start.as_ptr().cast(), self.capacity() * BUFFER_BYTES);
             // SAFETY: the range lies in the mapping, and this thread has taken every buffer in it. It reads
             // as zeros afterwards. If the kernel refuses, the memory stays.
@@ -144,7 +144,7 @@ impl Pool {
             free.sort_unstable();
         }
         free.into_iter().rev().for_each(|index| slab.push(index));
-        all
+        all_free
     }
 
     /// Whether the pool uses reserved huge pages.
@@ -157,8 +157,8 @@ impl Pool {
         self.slab.next.len()
     }
 
-    /// Returns the address and size of the memory, for registration with a device. The pages then stay
-    /// resident, because the device would not see replacements.
+    /// Keeps the pages resident and returns their address and size, for registration with a device. The
+    /// device would otherwise keep using pages that an idle pool has released.
     pub(crate) fn memory(&self) -> (usize, usize) {
         self.slab.resident.store(true, Ordering::Release);
         (self.slab.memory.start.as_ptr() as usize, self.capacity() * BUFFER_BYTES)
@@ -198,7 +198,7 @@ impl IdleWatch {
         let takes = pool.slab.takes.load(Ordering::Relaxed);
         if std::mem::replace(&mut self.takes, takes) != takes {
             self.used = Some(now);
-        } else if self.used.is_some_and(|used| now.duration_since(used) >= IDLE_TIMEOUT) {
+        } else if self.used.is_some_and(|last_used| now.duration_since(last_used) >= IDLE_TIMEOUT) {
             self.used = (!pool.release()).then_some(now);
         }
     }
@@ -267,9 +267,9 @@ impl fmt::Debug for Buffer {
     }
 }
 
-/// Copies received bytes into a part of a buffer. Large parts bypass the caches: the buffer is not in them,
-/// and another thread reads it next. Ordinary stores would first fetch each line, which takes about three
-/// times as long.
+/// Copies received bytes into a part of a buffer. Large copies use non-temporal stores, because the buffer is
+/// not cached and another thread reads it next. Ordinary stores would first fetch each cache line, which
+/// takes about three times as long.
 #[inline]
 pub(crate) fn fill(part: &mut [u8], bytes: &[u8]) {
     if bytes.len() >= UNCACHED_MIN_BYTES {
@@ -306,7 +306,7 @@ impl Slab {
             let new = next_head(head, below);
             match self.head.compare_exchange_weak(head, new, Ordering::Acquire, Ordering::Acquire) {
                 Ok(_) => return Some(top),
-                Err(now) => head = now,
+                Err(current) => head = current,
             }
         }
     }
@@ -319,7 +319,7 @@ impl Slab {
             // Release: the next user sees all that we wrote to the buffer and to `next`.
             match self.head.compare_exchange_weak(head, new, Ordering::Release, Ordering::Relaxed) {
                 Ok(_) => return,
-                Err(now) => head = now,
+                Err(current) => head = current,
             }
         }
     }
@@ -436,10 +436,10 @@ mod tests {
         drop(a);
     }
 
-    /// The first byte of a buffer that was filled with 7, after the pool has not been used for `unused`.
-    fn after_idle(unused: Duration, before: impl FnOnce(&Pool) -> Option<Buffer>) -> u8 {
+    /// Writes 7 to a buffer, leaves the pool idle for `unused`, and reads the byte back.
+    fn after_idle(unused: Duration, setup: impl FnOnce(&Pool) -> Option<Buffer>) -> u8 {
         let pool = Pool::with(PoolOptions { bytes: 4 << 20, huge_pages: false, populate: false }).unwrap();
-        let kept = before(&pool);
+        let kept = setup(&pool);
         pool.take().unwrap().as_mut()[0] = 7;
         let (mut watch, now) = (IdleWatch::default(), Instant::now());
         watch.check(&pool, now);
@@ -456,7 +456,7 @@ mod tests {
     }
 
     #[test]
-    fn memory_stays_while_a_thread_or_a_device_may_use_it() {
+    fn an_active_or_registered_pool_keeps_its_memory() {
         assert_eq!(after_idle(IDLE_TIMEOUT / 2, |_| None), 7);
         assert_eq!(after_idle(IDLE_TIMEOUT, Pool::take), 7);
         let register = |pool: &Pool| {
@@ -469,10 +469,10 @@ mod tests {
     #[test]
     fn a_leaked_buffer_is_never_reused() {
         let pool = Pool::new(2 << 20).unwrap();
-        let mut lost = pool.take().unwrap();
-        let memory = lost.as_ref().as_ptr();
-        lost.leak();
-        drop(lost);
+        let mut leaked = pool.take().unwrap();
+        let memory = leaked.as_ref().as_ptr();
+        leaked.leak();
+        drop(leaked);
         let other = pool.take().unwrap();
         assert!(other.as_ref().as_ptr() != memory && pool.take().is_none());
         drop((pool, other));
@@ -496,7 +496,7 @@ mod tests {
     }
 
     #[test]
-    fn sizes_out_of_range() {
+    fn rejects_out_of_range_sizes() {
         for bytes in [0, BUFFER_BYTES as u64 - 1, u64::MAX] {
             assert!(matches!(Pool::new(bytes), Err(PoolError::Size { .. })), "{bytes}");
         }
@@ -505,10 +505,10 @@ mod tests {
     #[test]
     fn buffers_are_exclusive_across_threads() {
         let pool = Pool::new(4 << 20).unwrap();
-        let wrong = AtomicBool::new(false);
+        let overwritten = AtomicBool::new(false);
         thread::scope(|scope| {
             for id in 1..=4u64 {
-                let (pool, wrong) = (pool.clone(), &wrong);
+                let (pool, overwritten) = (pool.clone(), &overwritten);
                 scope.spawn(move || {
                     for round in 0..if cfg!(miri) { 40 } else { 20_000u64 } {
                         let Some(mut buffer) = pool.take() else { continue };
@@ -518,13 +518,13 @@ mod tests {
                             thread::yield_now();
                         }
                         if buffer.as_ref()[..8] != mark {
-                            wrong.store(true, Ordering::Relaxed);
+                            overwritten.store(true, Ordering::Relaxed);
                         }
                     }
                 });
             }
         });
-        assert!(!wrong.into_inner());
+        assert!(!overwritten.into_inner());
         assert_eq!(pool.counters().in_use, 0);
         assert_eq!(std::iter::from_fn(|| pool.take()).collect::<Vec<_>>().len(), 4);
     }

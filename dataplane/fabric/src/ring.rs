@@ -68,8 +68,8 @@ impl<T> Producer<T> {
     }
 }
 
-/// Wakes when it is dropped. A `Drop` of [`Producer`] would run while the ring still has its producer: the
-/// consumer would wake, find the ring in use, and sleep for ever.
+/// Wakes the consumer on drop. A `Drop` impl on [`Producer`] would run before the ring is marked abandoned,
+/// so the consumer could wake too early and then sleep forever.
 #[derive(Debug)]
 struct WakeOnDrop(Waker);
 
@@ -221,11 +221,11 @@ impl Sleeper {
     }
 
     fn wait(&self, descriptors: &[BorrowedFd<'_>], timeout: Option<Duration>) -> io::Result<()> {
-        /// More descriptors than a worker has.
+        /// An upper bound for the descriptors of a worker.
         const MAX_DESCRIPTORS: usize = 8;
         debug_assert!(descriptors.len() < MAX_DESCRIPTORS);
-        let own = PollFd::from_borrowed_fd(self.shared.event.as_fd(), PollFlags::IN);
-        let mut polled: [PollFd<'_>; MAX_DESCRIPTORS] = std::array::from_fn(|_| own.clone());
+        let event_fd = PollFd::from_borrowed_fd(self.shared.event.as_fd(), PollFlags::IN);
+        let mut polled: [PollFd<'_>; MAX_DESCRIPTORS] = std::array::from_fn(|_| event_fd.clone());
         for (slot, descriptor) in polled[1..].iter_mut().zip(descriptors) {
             *slot = PollFd::from_borrowed_fd(*descriptor, PollFlags::IN);
         }
@@ -257,7 +257,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn batches_keep_their_order_and_stop_when_it_is_full() {
+    fn batches_preserve_order_and_respect_capacity() {
         let sleeper = Sleeper::new().unwrap();
         let (mut producer, mut consumer) = ring(4, sleeper.waker());
         let mut items: Vec<u32> = (0..6).collect();
@@ -275,7 +275,7 @@ mod tests {
     }
 
     #[test]
-    fn work_that_is_there_already_keeps_the_thread_awake() {
+    fn pending_work_prevents_sleep() {
         let sleeper = Sleeper::new().unwrap();
         let start = Instant::now();
         sleeper.sleep_unless(|| true, &[], Some(Duration::from_secs(60))).unwrap();
@@ -293,7 +293,7 @@ mod tests {
             poll(&mut fds, Some(&Timespec { tv_sec: 0, tv_nsec: 0 })).unwrap() == 1
         };
         sleeper.waker().wake();
-        assert!(!readable(), "it is awake");
+        assert!(!readable(), "an unarmed sleeper is not signalled");
         assert!(!sleeper.arm(|| true) && !readable());
         for _ in 0..3 {
             assert!(sleeper.arm(|| false) && !readable());
@@ -315,36 +315,36 @@ mod tests {
     #[test]
     fn a_readable_descriptor_ends_the_sleep() {
         let sleeper = Sleeper::new().unwrap();
-        let (ours, theirs) = std::os::unix::net::UnixStream::pair().unwrap();
-        let waiting = thread::spawn(move || sleeper.sleep_unless(|| false, &[ours.as_fd()], None));
+        let (local, remote) = std::os::unix::net::UnixStream::pair().unwrap();
+        let waiting = thread::spawn(move || sleeper.sleep_unless(|| false, &[local.as_fd()], None));
         thread::sleep(Duration::from_millis(5));
-        std::io::Write::write_all(&mut &theirs, b"x").unwrap();
+        std::io::Write::write_all(&mut &remote, b"x").unwrap();
         waiting.join().unwrap().unwrap();
     }
 
     /// The consumer that sleeps on an empty ring always learns that its producer is gone.
     #[test]
-    fn the_end_of_the_producer_wakes_the_consumer() {
+    fn dropping_the_producer_wakes_the_consumer() {
         for _ in 0..if cfg!(miri) { 20 } else { 5_000 } {
             let sleeper = Sleeper::new().unwrap();
             let (producer, consumer) = ring::<u8>(4, sleeper.waker());
             let waiting = thread::spawn(move || {
-                let asleep = Instant::now();
+                let start = Instant::now();
                 while !consumer.is_abandoned() {
-                    let unless = || consumer.is_abandoned();
-                    sleeper.sleep_unless(unless, &[], Some(Duration::from_secs(20))).unwrap();
+                    let has_work = || consumer.is_abandoned();
+                    sleeper.sleep_unless(has_work, &[], Some(Duration::from_secs(20))).unwrap();
                 }
-                asleep.elapsed()
+                start.elapsed()
             });
             thread::yield_now();
             drop(producer);
-            assert!(waiting.join().unwrap() < Duration::from_secs(20), "nobody woke the consumer");
+            assert!(waiting.join().unwrap() < Duration::from_secs(20), "the consumer was not woken");
         }
     }
 
     /// No wake-up is lost: the consumer sleeps without a timeout whenever the ring is empty.
     #[test]
-    fn everything_arrives_though_the_consumer_sleeps() {
+    fn no_wakeup_is_lost() {
         const COUNT: u64 = 200_000;
         let sleeper = Sleeper::new().unwrap();
         let (mut producer, mut consumer) = ring(64, sleeper.waker());

@@ -214,17 +214,17 @@ impl ThreadedSource {
         Self::start(serve, pool, threads, true)
     }
 
-    fn start(serve: Arc<dyn Serve>, pool: Pool, threads: usize, copies: bool) -> io::Result<Self> {
+    fn start(serve: Arc<dyn Serve>, pool: Pool, threads: usize, copy_to_pool: bool) -> io::Result<Self> {
         let sleeper = Sleeper::new()?;
         let mut io_threads = Vec::new();
         for i in 0..threads.max(1) {
-            let own = Sleeper::new()?;
-            let (jobs, job_consumer) = ring(JOBS_PER_THREAD, own.waker());
+            let thread_sleeper = Sleeper::new()?;
+            let (jobs, job_consumer) = ring(JOBS_PER_THREAD, thread_sleeper.waker());
             let (response_producer, responses) = ring(JOBS_PER_THREAD, sleeper.waker());
             let serve = serve.clone();
-            let thread = thread::Builder::new()
-                .name(format!("velo-read-{i}"))
-                .spawn(move || read(&*serve, job_consumer, response_producer, &own, copies))?;
+            let thread = thread::Builder::new().name(format!("velo-read-{i}")).spawn(move || {
+                read(&*serve, job_consumer, response_producer, &thread_sleeper, copy_to_pool)
+            })?;
             let busy = VecDeque::with_capacity(JOBS_PER_THREAD);
             io_threads.push(IoThread { jobs: Some(jobs), responses, busy, thread: Some(thread) });
         }
@@ -234,9 +234,9 @@ impl ThreadedSource {
     }
 
     /// Updates the usage of a path, and removes the entry when it reaches zero.
-    fn reduce_usage(usage: &mut HashMap<PathId, Usage>, path: PathId, buffer: impl FnOnce(&mut Usage)) {
+    fn reduce_usage(usage: &mut HashMap<PathId, Usage>, path: PathId, update: impl FnOnce(&mut Usage)) {
         if let Some(path_usage) = usage.get_mut(&path) {
-            buffer(path_usage);
+            update(path_usage);
             if path_usage.buffers() == 0 {
                 usage.remove(&path);
             }
@@ -305,8 +305,8 @@ impl DataSource for ThreadedSource {
             self.waiting.remove(at);
             return;
         }
-        let mut with_threads = self.io_threads.iter_mut().flat_map(|io_thread| &mut io_thread.busy);
-        let loading = with_threads.find(|loading| loading.id == id && !loading.released);
+        let mut dispatched = self.io_threads.iter_mut().flat_map(|io_thread| &mut io_thread.busy);
+        let loading = dispatched.find(|loading| loading.id == id && !loading.released);
         let released = usize::from(loading.is_some());
         if let Some(loading) = loading {
             loading.released = true;
@@ -351,13 +351,13 @@ fn read(
     mut jobs: Consumer<Job>,
     mut responses: Producer<LoadResponse>,
     sleeper: &Sleeper,
-    copies: bool,
+    copy_to_pool: bool,
 ) {
     let mut logged = false;
     loop {
         while let Some(Job { request, buffer }) = jobs.pop() {
             let response =
-                LoadResponse { id: request.id, result: load(serve, &request, Some(buffer), copies) };
+                LoadResponse { id: request.id, result: load(serve, &request, Some(buffer), copy_to_pool) };
             // The ring has space, because the worker limits unfinished jobs to its capacity.
             if responses.push(response).is_err() {
                 return;
@@ -370,7 +370,7 @@ fn read(
         if let Err(error) = sleeper.sleep_unless(has_work, &[], None)
             && !std::mem::replace(&mut logged, true)
         {
-            tracing::error!(%error, "a thread that reads for peers cannot sleep: it polls every millisecond");
+            tracing::error!(%error, "an I/O thread cannot sleep: polling every millisecond instead");
         }
     }
 }
@@ -379,7 +379,7 @@ fn load(
     serve: &dyn Serve,
     request: &LoadRequest,
     buffer: Option<Buffer>,
-    copies: bool,
+    copy_to_pool: bool,
 ) -> Result<Loaded, Refusal> {
     let end = request.offset_bytes.checked_add(request.len.into()).ok_or(Refusal::NotHere)?;
     let Served { content, len, lease } =
@@ -388,7 +388,7 @@ fn load(
         return Err(Refusal::Refused);
     }
     let bytes = match content {
-        ServedContent::Bytes(bytes) if bytes.len() >= len as usize && copies => {
+        ServedContent::Bytes(bytes) if bytes.len() >= len as usize && copy_to_pool => {
             let mut buffer = buffer.ok_or(Refusal::Refused)?;
             buffer.set_len(len as usize);
             buffer.as_mut().copy_from_slice(&bytes[..len as usize]);
@@ -400,7 +400,7 @@ fn load(
             let mut buffer = buffer.ok_or(Refusal::Refused)?;
             buffer.set_len(len as usize);
             if let Err(error) = file.read_exact_at(buffer.as_mut(), offset_bytes) {
-                tracing::error!(blob = %request.blob, %error, "cannot read what this node serves: run `velo verify`");
+                tracing::error!(blob = %request.blob, %error, "cannot read the requested content: run `velo verify`");
                 return Err(Refusal::NotHere);
             }
             LoadedBytes::Buffer(buffer)

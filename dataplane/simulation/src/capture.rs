@@ -1,5 +1,5 @@
-//! A port that wraps another port and writes its traffic to a pcap file, for Wireshark with
-//! `deploy/velo.lua`. The datagrams get new headers of IP and UDP, whatever the wrapped port is.
+//! A port wrapper that writes all traffic to a pcap file, for Wireshark with `deploy/velo.lua`. It
+//! synthesises the IP and UDP headers.
 //!
 //! Format: <https://www.ietf.org/archive/id/draft-ietf-opsawg-pcap-03.html>, with nanoseconds and link type
 //! RAW.
@@ -14,7 +14,7 @@ use zerocopy::little_endian::{U16, U32};
 use zerocopy::{Immutable, IntoBytes};
 
 const MAGIC_NANOSECONDS: u32 = 0xa1b2_3c4d;
-/// Packets begin with their IP header, which says its version.
+/// The link type for raw IPv4 and IPv6 packets.
 const LINKTYPE_RAW: u32 = 101;
 const SNAP_BYTES: u32 = 1 << 18;
 
@@ -51,10 +51,10 @@ pub struct PcapWriter<W> {
 }
 
 impl<W: Write> PcapWriter<W> {
-    /// Begins a file.
+    /// Writes the file header.
     ///
     /// # Errors
-    /// Those of writing.
+    /// Returns the writer's error.
     pub fn new(mut to: W) -> io::Result<Self> {
         let header = FileHeader {
             magic: MAGIC_NANOSECONDS.into(),
@@ -71,7 +71,7 @@ impl<W: Write> PcapWriter<W> {
     /// Adds a datagram that passed at `since_epoch` (since 1970).
     ///
     /// # Errors
-    /// Those of writing.
+    /// Returns the writer's error.
     pub fn datagram(
         &mut self,
         since_epoch: std::time::Duration,
@@ -94,18 +94,18 @@ impl<W: Write> PcapWriter<W> {
         self.to.write_all(datagram)
     }
 
-    /// Writes what is still buffered.
+    /// Flushes the writer.
     ///
     /// # Errors
-    /// Those of writing.
+    /// Returns the writer's error.
     pub fn flush(&mut self) -> io::Result<()> {
         self.to.flush()
     }
 }
 
-/// The headers of IP and UDP for the datagram. If only one address is of IPv6, the other is mapped to IPv6.
+/// Builds the IP and UDP headers. If the address families differ, the IPv4 address is mapped to IPv6.
 fn fill_headers<'a>(
-    space: &'a mut [u8; IPV6_BYTES + UDP_BYTES],
+    buffer: &'a mut [u8; IPV6_BYTES + UDP_BYTES],
     from: SocketAddr,
     to: SocketAddr,
     ecn: Ecn,
@@ -119,7 +119,7 @@ fn fill_headers<'a>(
     let udp_len = (UDP_BYTES + datagram.len()) as u16;
     let ip = match (from.ip(), to.ip()) {
         (IpAddr::V4(source), IpAddr::V4(destination)) => {
-            let ip = &mut space[..IPV4_BYTES];
+            let ip = &mut buffer[..IPV4_BYTES];
             ip[0] = 0x45;
             ip[1] = ecn;
             ip[2..4].copy_from_slice(&(IPV4_BYTES as u16 + udp_len).to_be_bytes());
@@ -133,7 +133,7 @@ fn fill_headers<'a>(
             IPV4_BYTES
         }
         (source, destination) => {
-            let ip = &mut space[..IPV6_BYTES];
+            let ip = &mut buffer[..IPV6_BYTES];
             ip[..2].copy_from_slice(&[0x60, ecn << 4]);
             ip[4..6].copy_from_slice(&udp_len.to_be_bytes());
             ip[6..8].copy_from_slice(&[UDP, HOPS]);
@@ -142,12 +142,13 @@ fn fill_headers<'a>(
             IPV6_BYTES
         }
     };
-    let (head, udp) = space.split_at_mut(ip);
+    let (head, udp) = buffer.split_at_mut(ip);
     let udp = &mut udp[..UDP_BYTES];
     udp[..2].copy_from_slice(&from.port().to_be_bytes());
     udp[2..4].copy_from_slice(&to.port().to_be_bytes());
     udp[4..6].copy_from_slice(&udp_len.to_be_bytes());
-    // The pseudo-header is the addresses, which end both headers of IP, the protocol and the length.
+    // The pseudo-header has the addresses, the protocol and the length. The addresses are the last fields of
+    // both IP headers.
     let addresses = if ip == IPV4_BYTES { &head[12..] } else { &head[8..] };
     let protocol_and_len = [u16::from(UDP).to_be_bytes(), udp_len.to_be_bytes()].concat();
     // A computed 0 is sent as all ones: 0 means that there is no checksum.
@@ -156,7 +157,7 @@ fn fill_headers<'a>(
         sum => sum,
     };
     udp[6..8].copy_from_slice(&checksum.to_be_bytes());
-    &space[..ip + UDP_BYTES]
+    &buffer[..ip + UDP_BYTES]
 }
 
 /// The internet checksum (RFC 1071) of these parts. All but the last have an even length.
@@ -190,7 +191,7 @@ impl<P: Port, W: Write + Send> Capture<P, W> {
     /// Writes the traffic of `port` to `to`, which should be buffered.
     ///
     /// # Errors
-    /// Those of writing the header.
+    /// Fails if the file header cannot be written.
     pub fn new(port: P, to: W) -> io::Result<Self> {
         Ok(Self { port, writer: Some(PcapWriter::new(to)?), error: None })
     }
@@ -205,10 +206,10 @@ impl<P: Port, W: Write + Send> Capture<P, W> {
         &self.port
     }
 
-    /// Writes what is still buffered.
+    /// Flushes the capture file.
     ///
     /// # Errors
-    /// Those of writing.
+    /// Returns the writer's error.
     pub fn flush(&mut self) -> io::Result<()> {
         self.writer.as_mut().map_or(Ok(()), PcapWriter::flush)
     }
@@ -217,7 +218,7 @@ impl<P: Port, W: Write + Send> Capture<P, W> {
 /// Writes a datagram. After an error nothing more is written.
 fn note<W: Write>(
     writer: &mut Option<PcapWriter<W>>,
-    failed: &mut Option<io::Error>,
+    first_error: &mut Option<io::Error>,
     [from, to]: [SocketAddr; 2],
     ecn: Ecn,
     datagram: &[u8],
@@ -225,7 +226,7 @@ fn note<W: Write>(
     let Some(pcap) = writer else { return };
     let since_epoch = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
     if let Err(error) = pcap.datagram(since_epoch, from, to, ecn, datagram) {
-        *failed = Some(error);
+        *first_error = Some(error);
         *writer = None;
     }
 }
@@ -246,20 +247,20 @@ impl<P: Port, W: Write + Send> Port for Capture<P, W> {
     fn rx_burst(&mut self, callback: &mut dyn FnMut(RxDatagram<'_>)) -> io::Result<usize> {
         let local = self.port.local();
         let Self { port, writer, error } = self;
-        port.rx_burst(&mut |arrival| {
-            // Before the receiver decrypts it in place.
-            note(writer, error, [arrival.from, local], arrival.ecn, arrival.datagram);
-            callback(arrival);
+        port.rx_burst(&mut |rx_datagram| {
+            // Record the datagram before the receiver decrypts it in place.
+            note(writer, error, [rx_datagram.from, local], rx_datagram.ecn, rx_datagram.datagram);
+            callback(rx_datagram);
         })
     }
 
     fn tx_burst(&mut self, fill: &mut dyn FnMut(&mut [u8]) -> Option<TxDatagram>) -> io::Result<usize> {
         let local = self.port.local();
         let Self { port, writer, error } = self;
-        port.tx_burst(&mut |space| {
-            let departure = fill(space)?;
-            note(writer, error, [local, departure.to], departure.ecn, &space[..departure.len]);
-            Some(departure)
+        port.tx_burst(&mut |buffer| {
+            let tx_datagram = fill(buffer)?;
+            note(writer, error, [local, tx_datagram.to], tx_datagram.ecn, &buffer[..tx_datagram.len]);
+            Some(tx_datagram)
         })
     }
 

@@ -47,7 +47,7 @@ pub struct FaultCounters {
     pub blacked_out: u64,
 }
 
-/// Interrupts a [`FaultyPort`] and lets it continue, from any thread.
+/// A thread-safe switch that makes a [`FaultyPort`] drop all traffic.
 #[derive(Debug, Clone, Default)]
 pub struct Blackout(Arc<AtomicBool>);
 
@@ -69,7 +69,7 @@ enum Envelope {
     In { from: SocketAddr, ecn: Ecn },
 }
 
-/// A datagram that is delivered after `after` others, or at `until` at the latest.
+/// A delayed datagram. It is released at a given delivery count or at a deadline, whichever comes first.
 #[derive(Debug)]
 struct Delayed {
     after: u64,
@@ -85,7 +85,7 @@ enum Outcome {
     HeldBack,
 }
 
-/// One direction.
+/// The fault injection state of one direction.
 #[derive(Debug)]
 struct Direction {
     faults: Faults,
@@ -124,15 +124,15 @@ impl Direction {
             self.counters.corrupted += 1;
             self.random.damage(bytes);
         }
-        let others = u64::from(reordering_frames.max(1));
+        let max_distance = u64::from(reordering_frames.max(1));
         if self.random.happens(duplication) && self.delayed.len() < MAX_DELAYED {
             self.counters.duplicated += 1;
-            let after = self.passed + 1 + self.random.below(others);
+            let after = self.passed + 1 + self.random.below(max_distance);
             self.hold(after, envelope, bytes);
         }
         if reordering_frames > 0 && self.random.happens(reordering) && self.delayed.len() < MAX_DELAYED {
             self.counters.reordered += 1;
-            let after = self.passed + 1 + self.random.below(others);
+            let after = self.passed + 1 + self.random.below(max_distance);
             self.hold(after, envelope, bytes);
             return Outcome::HeldBack;
         }
@@ -173,17 +173,17 @@ pub struct FaultyPort<P> {
 }
 
 impl<P: Port> FaultyPort<P> {
-    /// Adds the faults `out` to what `port` sends and `into` to what it receives.
-    pub fn new(port: P, seed: u64, out: Faults, into: Faults) -> Self {
+    /// Wraps `port` with separate faults for outgoing and incoming datagrams.
+    pub fn new(port: P, seed: u64, outgoing: Faults, incoming: Faults) -> Self {
         Self {
             port,
-            out: Direction::new(out, seed),
-            into: Direction::new(into, !seed),
+            out: Direction::new(outgoing, seed),
+            into: Direction::new(incoming, !seed),
             blackout: Blackout::default(),
         }
     }
 
-    /// The switch that interrupts it.
+    /// Returns the blackout switch.
     pub fn blackout(&self) -> Blackout {
         self.blackout.clone()
     }
@@ -214,7 +214,7 @@ impl<P: Port> Port for FaultyPort<P> {
     }
 
     fn rx_burst(&mut self, callback: &mut dyn FnMut(RxDatagram<'_>)) -> io::Result<usize> {
-        let Self { port, into, blackout, .. } = self;
+        let Self { port, into: incoming, blackout, .. } = self;
         let mut late = 0;
         let mut deliver_late = |direction: &mut Direction, callback: &mut dyn FnMut(RxDatagram<'_>)| {
             while let Some(mut delayed) = direction.release() {
@@ -226,37 +226,37 @@ impl<P: Port> Port for FaultyPort<P> {
             }
         };
         let mut arrived = 0;
-        port.rx_burst(&mut |arrival| {
-            let envelope = Envelope::In { from: arrival.from, ecn: arrival.ecn };
-            if let Outcome::Passes = into.decide(blackout.is_on(), envelope, arrival.datagram) {
+        port.rx_burst(&mut |rx_datagram| {
+            let envelope = Envelope::In { from: rx_datagram.from, ecn: rx_datagram.ecn };
+            if let Outcome::Passes = incoming.decide(blackout.is_on(), envelope, rx_datagram.datagram) {
                 arrived += 1;
-                callback(arrival);
+                callback(rx_datagram);
             }
-            deliver_late(into, callback);
+            deliver_late(incoming, callback);
         })?;
-        deliver_late(into, callback);
+        deliver_late(incoming, callback);
         Ok(late + arrived)
     }
 
     fn tx_burst(&mut self, fill: &mut dyn FnMut(&mut [u8]) -> Option<TxDatagram>) -> io::Result<usize> {
-        let Self { port, out, blackout, .. } = self;
+        let Self { port, out: outgoing, blackout, .. } = self;
         let mut dropped = 0;
-        let sent = port.tx_burst(&mut |space| {
-            // Bounded, because losing every datagram would never end.
+        let sent = port.tx_burst(&mut |buffer| {
+            // Without this bound, 100 % loss would loop forever.
             while dropped < MAX_DELAYED {
-                if let Some(delayed) = out.release() {
-                    space[..delayed.bytes.len()].copy_from_slice(&delayed.bytes);
+                if let Some(delayed) = outgoing.release() {
+                    buffer[..delayed.bytes.len()].copy_from_slice(&delayed.bytes);
                     let envelope = delayed.envelope;
-                    out.recycle(delayed);
-                    if let Envelope::Out(departure) = envelope {
-                        return Some(departure);
+                    outgoing.recycle(delayed);
+                    if let Envelope::Out(tx_datagram) = envelope {
+                        return Some(tx_datagram);
                     }
                     continue;
                 }
-                let departure = fill(space)?;
-                let bytes = &mut space[..departure.len];
-                match out.decide(blackout.is_on(), Envelope::Out(departure), bytes) {
-                    Outcome::Passes => return Some(departure),
+                let tx_datagram = fill(buffer)?;
+                let bytes = &mut buffer[..tx_datagram.len];
+                match outgoing.decide(blackout.is_on(), Envelope::Out(tx_datagram), bytes) {
+                    Outcome::Passes => return Some(tx_datagram),
                     Outcome::Lost | Outcome::HeldBack => dropped += 1,
                 }
             }

@@ -63,11 +63,11 @@ impl Port for RecordingPort {
         }
         let mut recording = recording.0.lock();
         *full = recording.len() >= RECORDED_DATAGRAMS;
-        port.rx_burst(&mut |arrival| {
+        port.rx_burst(&mut |rx_datagram| {
             if recording.len() < RECORDED_DATAGRAMS {
-                recording.push(arrival.datagram[..arrival.datagram.len().min(1500)].to_vec());
+                recording.push(rx_datagram.datagram[..rx_datagram.datagram.len().min(1500)].to_vec());
             }
-            callback(arrival);
+            callback(rx_datagram);
         })
     }
 
@@ -88,7 +88,7 @@ impl Port for RecordingPort {
     }
 }
 
-/// Numbers from a seed (xorshift64).
+/// A xorshift64 random number generator.
 struct Xorshift(u64);
 
 impl Xorshift {
@@ -119,7 +119,7 @@ impl Flooder {
     /// If the socket cannot be opened or the recording is empty.
     pub fn new(recording: &Recording) -> Self {
         let recording = recording.0.lock().clone();
-        assert!(!recording.is_empty(), "nothing was overheard");
+        assert!(!recording.is_empty(), "the recording is empty");
         let options = UdpOptions { offload: false, ..UdpOptions::default() };
         let port = Udp::bind("127.0.0.1:0".parse().expect("an address"), &options).expect("a socket");
         let mut random = Xorshift(0x9e37_79b9_7f4a_7c15);
@@ -140,44 +140,44 @@ impl Flooder {
             if sent >= due {
                 thread::sleep(Duration::from_micros(100));
             }
-            port.tx_burst(&mut |space| {
+            port.tx_burst(&mut |buffer| {
                 let len =
-                    (sent < due && should_continue(sent)).then(|| write(random, recording, noise, space))?;
+                    (sent < due && should_continue(sent)).then(|| write(random, recording, noise, buffer))?;
                 sent += 1;
                 Some(TxDatagram { to, len, ecn: Ecn::Capable, probe: false })
             })
-            .expect("the socket is there");
+            .expect("the socket is open");
         }
         port.rx_burst(&mut |_| panic!("an unauthenticated sender got a response"))
-            .expect("the socket is there");
+            .expect("the socket is open");
         assert_eq!(port.counters().rx_datagrams, 0);
         sent
     }
 }
 
 /// Writes a packet of the flood; returns its length.
-fn write(random: &mut Xorshift, recording: &[Vec<u8>], noise: &[u8], space: &mut [u8]) -> usize {
+fn write(random: &mut Xorshift, recording: &[Vec<u8>], noise: &[u8], buffer: &mut [u8]) -> usize {
     if random.next().is_multiple_of(2) {
         let len = 1 + random.below(1472);
         let at = random.below(noise.len() - len);
-        space[..len].copy_from_slice(&noise[at..at + len]);
+        buffer[..len].copy_from_slice(&noise[at..at + len]);
         if len >= 8 && random.next().is_multiple_of(2) {
             // Start with a real header.
-            space[..8].copy_from_slice(&recording[random.below(recording.len())][..8]);
+            buffer[..8].copy_from_slice(&recording[random.below(recording.len())][..8]);
         }
         return len;
     }
     let real = &recording[random.below(recording.len())];
-    space[..real.len()].copy_from_slice(real);
+    buffer[..real.len()].copy_from_slice(real);
     match random.below(5) {
-        0 => space[random.below(real.len())] ^= 1 << random.below(8),
+        0 => buffer[random.below(real.len())] ^= 1 << random.below(8),
         1 => return 1 + random.below(real.len()),
-        2 => space[8..16].copy_from_slice(&random.next().to_le_bytes()),
-        3 => space[random.below(16)] = random.next() as u8,
+        2 => buffer[8..16].copy_from_slice(&random.next().to_le_bytes()),
+        3 => buffer[random.below(16)] = random.next() as u8,
         _ => {
             let other = &recording[random.below(recording.len())];
             let cut = random.below(real.len().min(other.len()));
-            space[..cut].copy_from_slice(&other[..cut]);
+            buffer[..cut].copy_from_slice(&other[..cut]);
         }
     }
     real.len()

@@ -21,7 +21,7 @@ const PATH: u64 = 9;
 const DATAGRAM_BYTES: usize = 9_000;
 const BLOB: BlobId = BlobId::from_bytes([7; 32]);
 
-/// Bytes that are read as numbers. When they are used up, all numbers are 0.
+/// Decodes numbers from the fuzz input. Returns zeros once the input is exhausted.
 struct Input<'a>(&'a [u8]);
 
 impl Input<'_> {
@@ -163,12 +163,12 @@ impl Harness {
                     let _ = body.push(&Message::Pong { stamp: 1 });
                 });
                 let mut bytes = self.frame[..len.unwrap_or(0)].to_vec();
-                let mut again = bytes.clone();
+                let mut duplicate = bytes.clone();
                 self.arrive(&mut bytes, 1);
-                if let Some(byte) = again.get_mut(usize::from(input.byte())) {
+                if let Some(byte) = duplicate.get_mut(usize::from(input.byte())) {
                     *byte ^= input.byte();
                 }
-                self.arrive(&mut again, 1);
+                self.arrive(&mut duplicate, 1);
             }
         }
         self.events();
@@ -273,7 +273,7 @@ impl Harness {
         self.send(len, 1);
     }
 
-    /// Sends granted data, mostly in the right way.
+    /// Sends valid DATA frames for granted segments, in arbitrary order.
     fn honest_data(&mut self, input: &mut Input<'_>) {
         for _ in 0..1 + input.byte() % 32 {
             if self.credits.is_empty() {
@@ -327,22 +327,22 @@ impl Harness {
     }
 
     fn arrive(&mut self, bytes: &mut [u8], from: u8) {
-        let arrival = RxDatagram { from: address(from), datagram: bytes, ecn: Ecn::Congested };
-        self.endpoint.handle_datagram(self.now(), arrival);
+        let rx_datagram = RxDatagram { from: address(from), datagram: bytes, ecn: Ecn::Congested };
+        self.endpoint.handle_datagram(self.now(), rx_datagram);
     }
 
-    /// The peer reads what the endpoint sends.
+    /// Decodes the endpoint's outgoing datagrams on behalf of the peer.
     fn transmit(&mut self, max: usize) {
         for _ in 0..=max {
-            let mut space = vec![0; DATAGRAM_BYTES];
-            let Some(departure) = self.endpoint.poll_transmit(self.now(), &mut space) else { return };
-            assert!((1..=DATAGRAM_BYTES).contains(&departure.len));
-            let opened = self.peer.opener.open(&mut space[..departure.len]);
-            match opened.expect("what it sends can be opened").frame {
+            let mut buffer = vec![0; DATAGRAM_BYTES];
+            let Some(tx_datagram) = self.endpoint.poll_transmit(self.now(), &mut buffer) else { return };
+            assert!((1..=DATAGRAM_BYTES).contains(&tx_datagram.len));
+            let opened = self.peer.opener.open(&mut buffer[..tx_datagram.len]);
+            match opened.expect("the endpoint sends authentic frames").frame {
                 Frame::Data(data, payload) => {
                     let requested =
                         self.pending_loads.keys().any(|id| id.slot == data.slot && id.read == data.read);
-                    assert!(requested, "data of a read that is not there");
+                    assert!(requested, "DATA for an unknown read");
                     assert!(payload.len() <= DATAGRAM_BYTES);
                 }
                 Frame::Control(messages) => {
@@ -357,7 +357,7 @@ impl Harness {
                     }
                     self.credits.drain(..self.credits.len().saturating_sub(1_000));
                 }
-                Frame::Probe { nonce } => self.nonces.push((nonce, departure.len)),
+                Frame::Probe { nonce } => self.nonces.push((nonce, tx_datagram.len)),
                 Frame::Probed { .. } => {}
             }
             self.nonces.drain(..self.nonces.len().saturating_sub(20));
@@ -370,10 +370,13 @@ impl Harness {
             count += 1;
             match event {
                 Event::Request(request) => {
-                    assert!(self.pending_loads.insert(request.id, request).is_none(), "asked twice")
+                    assert!(
+                        self.pending_loads.insert(request.id, request).is_none(),
+                        "duplicate load request"
+                    )
                 }
                 Event::Release { id, .. } => {
-                    assert!(self.pending_loads.remove(&id).is_some(), "released unasked")
+                    assert!(self.pending_loads.remove(&id).is_some(), "release of an unknown request")
                 }
                 Event::Completion(Completion::Read { tag, result, buffer, .. }) => {
                     assert!(self.reads.remove(&tag), "read {tag} ended twice");
@@ -412,7 +415,7 @@ impl Harness {
                 self.endpoint.handle_timeout(self.now());
             }
         }
-        assert_eq!(self.endpoint.poll_timeout(), None, "a closed path still wants something");
-        assert_eq!(self.pool.counters().in_use, 0, "a buffer is lost");
+        assert_eq!(self.endpoint.poll_timeout(), None, "a closed path still has a timer");
+        assert_eq!(self.pool.counters().in_use, 0, "a buffer leaked");
     }
 }

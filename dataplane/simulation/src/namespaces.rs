@@ -1,5 +1,5 @@
-//! Network namespaces, two joined by a pair of virtual Ethernet devices or more by a bridge, for tests and
-//! measurements that need a network of their own.
+//! Network namespaces for tests and benchmarks that need an isolated network. A veth pair connects two
+//! namespaces, and a bridge connects more.
 
 use std::fs;
 use std::io::{self, Write};
@@ -46,20 +46,21 @@ impl End {
         &self.name
     }
 
-    /// Runs `work` on a thread in the namespace. Sockets that it makes stay there wherever they are used.
+    /// Runs `work` on a thread in the namespace. Sockets created there stay in the namespace, even on other
+    /// threads.
     ///
     /// # Panics
-    /// If `work` does, or the namespace is gone.
+    /// If `work` panics, or the namespace was deleted.
     pub fn run<T: Send>(&self, work: impl FnOnce() -> T + Send) -> T {
         let enter = || {
             let namespace =
-                fs::File::open(format!("/run/netns/{}", self.name)).expect("the namespace is there");
+                fs::File::open(format!("/run/netns/{}", self.name)).expect("the namespace exists");
             move_into_link_name_space(namespace.as_fd(), Some(LinkNameSpaceType::Network))
-                .expect("whoever may make a namespace may enter it");
+                .expect("the creator of a namespace can enter it");
             work()
         };
         thread::scope(|scope| match scope.spawn(enter).join() {
-            Ok(done) => done,
+            Ok(result) => result,
             Err(panic) => std::panic::resume_unwind(panic),
         })
     }
@@ -72,7 +73,7 @@ impl End {
         ip(&[&["-n", &self.name], arguments].concat())
     }
 
-    /// Gives the device its addresses, and turns it on.
+    /// Assigns the addresses and brings the device up.
     ///
     /// # Errors
     /// Fails if the device does not exist.
@@ -133,7 +134,7 @@ impl Link {
     /// A link whose end `a` is a bond with one member.
     ///
     /// # Errors
-    /// As [`new`](Self::new), and where the kernel has no bonds.
+    /// As for [`new`](Self::new), or if the kernel lacks bonding support.
     pub fn bonded() -> io::Result<Self> {
         const MEMBER: &str = "member0";
         let name = |end| format!("velo-{}-bond-{end}", std::process::id());
@@ -191,21 +192,26 @@ impl Hub {
         Ok(hub)
     }
 
-    /// Disconnects or reconnects the end with index `at`.
+    /// Disconnects or reconnects the end with index `index`.
     ///
     /// # Errors
-    /// Without `ip`.
-    pub fn cut(&self, at: usize, off: bool) -> io::Result<()> {
-        self.bridge.ip(&["link", "set", &format!("port{}", at + 1), if off { "down" } else { "up" }])
+    /// Fails if `ip` is missing.
+    pub fn cut(&self, index: usize, disconnected: bool) -> io::Result<()> {
+        self.bridge.ip(&[
+            "link",
+            "set",
+            &format!("port{}", index + 1),
+            if disconnected { "down" } else { "up" },
+        ])
     }
 
-    /// Limits the end with index `at` to `mbit` Mbit/s in both directions.
+    /// Limits the end with index `index` to `mbit` Mbit/s in both directions.
     ///
     /// # Errors
-    /// Without `tc`, or the kernel's `tbf`.
-    pub fn limit(&self, at: usize, mbit: u32) -> io::Result<()> {
-        let port = format!("port{}", at + 1);
-        for (namespace, device) in [(self.ends[at].name(), DEVICE), (self.bridge.name(), &port)] {
+    /// Fails if `tc` or the `tbf` queueing discipline is missing.
+    pub fn limit(&self, index: usize, mbit: u32) -> io::Result<()> {
+        let port = format!("port{}", index + 1);
+        for (namespace, device) in [(self.ends[index].name(), DEVICE), (self.bridge.name(), &port)] {
             let mut command = Command::new("ip");
             command
                 .args(["netns", "exec", namespace, "tc", "qdisc", "replace", "dev", device, "root", "tbf"]);

@@ -1,4 +1,4 @@
-//! A small random number generator. All its numbers follow from the seed.
+//! A small deterministic random number generator.
 
 /// SplitMix64 (Steele, Lea and Flood, OOPSLA 2014).
 #[derive(Debug, Clone)]
@@ -19,7 +19,7 @@ impl Random {
         z ^ (z >> 31)
     }
 
-    /// From 0 to 1, without 1. It has 53 bits, as many as an `f64` can hold.
+    /// Returns a uniform value in `[0, 1)` with 53 bits of precision.
     #[inline]
     pub(crate) fn fraction(&mut self) -> f64 {
         (self.number() >> 11) as f64 / (1u64 << 53) as f64
@@ -31,18 +31,18 @@ impl Random {
         probability > 0.0 && self.fraction() < probability
     }
 
-    /// True once in `of` calls on average.
-    pub(crate) fn one_in(&mut self, of: u64) -> bool {
-        self.number().is_multiple_of(of)
+    /// True once in `n` calls on average.
+    pub(crate) fn one_in(&mut self, n: u64) -> bool {
+        self.number().is_multiple_of(n)
     }
 
-    /// From 0 to `end`, without `end`, which must not be 0.
+    /// Returns a uniform value in `0..end`. `end` must not be 0.
     #[inline]
     pub(crate) fn below(&mut self, end: u64) -> u64 {
         ((u128::from(self.number()) * u128::from(end)) >> 64) as u64
     }
 
-    /// Between two positive numbers. Every order of magnitude is equally likely.
+    /// Returns a log-uniform value between two positive bounds.
     pub(crate) fn magnitude(&mut self, min: f64, max: f64) -> f64 {
         min * (max / min).powf(self.fraction())
     }
@@ -52,7 +52,7 @@ impl Random {
         if bytes.is_empty() {
             return;
         }
-        // The first flip always stays. Later flips skip its bit, so they can only undo each other.
+        // Later flips skip the first flipped bit, so the data always changes.
         let first = self.below(bytes.len() as u64 * 8);
         bytes[(first / 8) as usize] ^= 1 << (first % 8);
         for _ in 0..self.below(3) {

@@ -1,6 +1,5 @@
-//! RDMA devices and the network between them, in virtual time, with random faults. [`Network::leased`] tells
-//! which memory is leased, which no real device does, so that a test can check that nobody uses it for
-//! anything else.
+//! Simulated RDMA devices and their network, in virtual time and with random faults. [`Network::leased`]
+//! lists the leased memory, so that tests can check that it is not reused.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::io;
@@ -72,7 +71,7 @@ struct Pair {
     peer: Option<(usize, u32)>,
     queue: VecDeque<(u64, Work)>,
     failed: bool,
-    /// It accepts no more work and will be destroyed. Until then its peer can read what it has leased.
+    /// Whether the queue pair awaits destruction. It accepts no work, but its leases stay readable.
     retired: bool,
     /// Work that has not been reported.
     outstanding: usize,
@@ -149,20 +148,20 @@ impl State {
         if self.happens(late) { self.random.number() % LATE_NS } else { 0 }
     }
 
-    /// When a work request completes that is posted now: not before the earlier ones.
+    /// Returns the completion time of a new work request. Requests complete in order.
     fn completion_time(&mut self, device: usize, qp: u32) -> u64 {
         let slow = self.devices[device].faults.slow;
-        let mut took = self.trip_ns / 2 + self.random.number() % self.trip_ns.max(1);
+        let mut duration_ns = self.trip_ns / 2 + self.random.number() % self.trip_ns.max(1);
         if self.happens(slow) {
-            took *= 100;
+            duration_ns *= 100;
         }
-        let at = self.now_ns + took;
+        let at = self.now_ns + duration_ns;
         let Some(pair) = self.devices[device].pairs.get_mut(&qp) else { return at };
         pair.last_ns = pair.last_ns.max(at);
         pair.last_ns
     }
 
-    /// Does everything that is due.
+    /// Executes all work that is due.
     fn advance(&mut self) {
         for device in 0..self.devices.len() {
             if self.devices[device].faults.device_gone_ns.is_some_and(|at| at <= self.now_ns)
@@ -228,11 +227,11 @@ impl State {
             }
             Work::Read { tag, from, mut buffer } => {
                 let lease = self.devices[other].leases.get(&from.rkey);
-                let right = lease.filter(|lease| {
+                let valid_lease = lease.filter(|lease| {
                     let bound = self.devices[other].lease_mode == LeaseMode::WholePool || lease.qp == number;
                     bound && lease.memory as u64 == from.address && lease.bytes.len() >= from.len as usize
                 });
-                let Some(lease) = right else {
+                let Some(lease) = valid_lease else {
                     self.fail(other, number, WorkError::RemoteAccess);
                     self.fail(device, qp, WorkError::RemoteAccess);
                     let result = Err(WorkError::RemoteAccess);
@@ -259,7 +258,7 @@ impl State {
         }
     }
 
-    /// Reports work that is not done.
+    /// Completes a work request without executing it.
     fn flush(&mut self, device: usize, qp: u32, work: Work) {
         let now = self.now_ns;
         match work {
@@ -295,8 +294,11 @@ impl State {
             self.flush(device, qp, work);
         }
         // After all other reports of this queue pair.
-        let last =
-            self.devices[device].reports.iter().filter(|(_, (of, _))| *of == qp).map(|((at, _), _)| *at);
+        let last = self.devices[device]
+            .reports
+            .iter()
+            .filter(|(_, (report_qp, _))| *report_qp == qp)
+            .map(|((at, _), _)| *at);
         let at = last.max().unwrap_or(0).max(at);
         self.report(at, device, qp, Report::Gone);
     }
@@ -317,10 +319,10 @@ impl Network {
     }
 
     /// Adds a device.
-    pub fn device(&self, lending: LeaseMode, faults: Faults) -> Device {
+    pub fn device(&self, lease_mode: LeaseMode, faults: Faults) -> Device {
         let mut net = self.0.lock();
         net.devices.push(DeviceState {
-            lease_mode: lending,
+            lease_mode,
             faults,
             pairs: BTreeMap::new(),
             leases: BTreeMap::new(),
@@ -334,8 +336,8 @@ impl Network {
     /// Connects two devices by a pair of queue pairs.
     pub fn connect(&self, a: &Device, b: &Device) -> (QueuePair, QueuePair) {
         let mut net = self.0.lock();
-        let (one, two) = (net.number() as u32, net.number() as u32);
-        for (device, qp, peer) in [(a.device, one, (b.device, two)), (b.device, two, (a.device, one))] {
+        let (qp_a, qp_b) = (net.number() as u32, net.number() as u32);
+        for (device, qp, peer) in [(a.device, qp_a, (b.device, qp_b)), (b.device, qp_b, (a.device, qp_a))] {
             let pair = Pair {
                 peer: Some(peer),
                 queue: VecDeque::new(),
@@ -347,7 +349,7 @@ impl Network {
             };
             net.devices[device].pairs.insert(qp, pair);
         }
-        (QueuePair(one), QueuePair(two))
+        (QueuePair(qp_a), QueuePair(qp_b))
     }
 
     /// Advances the time.
@@ -396,7 +398,7 @@ impl Device {
         self.network.0.lock().clock(self.device)
     }
 
-    /// The time of the network (ns) at which the clock of its host shows `moment`.
+    /// Converts `moment` from the host's clock to network time in nanoseconds.
     pub fn network_time(&self, moment: Instant) -> u64 {
         let net = self.network.0.lock();
         let elapsed = moment.saturating_duration_since(net.started).as_nanos() as i128;

@@ -26,8 +26,8 @@ const BURSTS_PER_ROUND: usize = 4;
 /// Timers normally run only when the port is drained. Under load they run once in this many rounds.
 const MAX_UNDRAINED_ROUNDS: u32 = 16;
 
-/// This many unauthenticated datagrams within [`FLOOD_SPAN`] count as a flood. Wake-ups by the port are then
-/// disabled for another such span, so that not every datagram causes one.
+/// Number of unauthenticated datagrams within [`FLOOD_SPAN`] that counts as a flood. The port's wake-ups are
+/// then disabled for the same duration, to avoid one wake-up per datagram.
 const FLOOD_DATAGRAMS: usize = 8;
 const FLOOD_SPAN: Duration = Duration::from_millis(1);
 /// Maximum sleep during a flood.
@@ -41,7 +41,7 @@ pub enum PacketPathError {
     #[error(transparent)]
     Refused(#[from] AddPathError),
     /// The port has failed.
-    #[error("port {0} has failed and carries no paths any more")]
+    #[error("port {0} has failed and accepts no new paths")]
     PortFailed(&'static str),
 }
 
@@ -53,7 +53,7 @@ pub struct Packet<P> {
     data_source: Box<dyn DataSource>,
     endpoint: Endpoint,
     clock: Clock,
-    /// Readable when the port or the data source is. `None` if the port needs busy polling.
+    /// An epoll set of the port and the data source. `None` if the port needs busy polling.
     epoll: Option<OwnedFd>,
     /// The error with which the port failed.
     failed: Option<io::Error>,
@@ -156,25 +156,25 @@ impl<P: Port> Packet<P> {
         self.endpoint.counters()
     }
 
-    /// Receives up to [`BURSTS_PER_ROUND`] bursts. Returns the number of authenticated datagrams, because
-    /// others should not keep the worker awake.
+    /// Receives up to [`BURSTS_PER_ROUND`] bursts. Returns the number of authenticated datagrams only, so
+    /// that unauthenticated traffic does not keep the worker awake.
     fn receive(&mut self) -> io::Result<usize> {
         let before = self.endpoint.counters();
-        let (mut taken, mut delivered) = (0, 0);
+        let (mut received, mut delivered) = (0, 0);
         self.undrained += 1;
         for _ in 0..BURSTS_PER_ROUND {
             let (endpoint, clock) = (&mut self.endpoint, &mut self.clock);
             let mut sink = EndpointSink { endpoint, clock, now: None, delivered: &mut delivered };
             let count = self.port.rx_scatter(&mut sink)?;
-            taken += count;
+            received += count;
             if count == 0 {
                 self.undrained = 0;
                 break;
             }
         }
         let after = self.endpoint.counters();
-        let refused = (after.unknown - before.unknown) + (after.rejected - before.rejected);
-        self.flood.record(self.clock.poll_time, refused as usize + taken - delivered);
+        let unauthenticated = (after.unknown - before.unknown) + (after.rejected - before.rejected);
+        self.flood.record(self.clock.poll_time, unauthenticated as usize + received - delivered);
         Ok((after.datagrams_in - before.datagrams_in) as usize)
     }
 
@@ -187,7 +187,7 @@ impl<P: Port> Packet<P> {
             let count = if self.gathers {
                 self.port.tx_gather(&mut EndpointSource { endpoint, now })?
             } else {
-                self.port.tx_burst(&mut |space| endpoint.poll_transmit(now, space))?
+                self.port.tx_burst(&mut |buffer| endpoint.poll_transmit(now, buffer))?
             };
             sent += count;
             if count == 0 {
@@ -257,26 +257,26 @@ impl<P: Port> Packet<P> {
 
     /// Receives, runs timers, handles events and sends. Returns the amount of work done.
     fn round(&mut self, completions: &mut Vec<Completion>) -> usize {
-        let mut done = 0;
+        let mut work_done = 0;
         if self.failed.is_none() {
             match self.receive() {
-                Ok(count) => done += count,
+                Ok(count) => work_done += count,
                 Err(error) => self.fail(error),
             }
         }
         self.expire();
-        done += self.handle_events(completions);
+        work_done += self.handle_events(completions);
         if self.failed.is_none() {
             match self.send() {
-                Ok(count) => done += count,
+                Ok(count) => work_done += count,
                 Err(error) => {
                     self.fail(error);
                     // The next round reports the closed paths.
-                    done += 1;
+                    work_done += 1;
                 }
             }
         }
-        done
+        work_done
     }
 
     /// Disables wake-ups by the port during a flood, and enables them afterwards.
@@ -308,16 +308,16 @@ impl<P: Port> Fabric for Packet<P> {
 
     fn poll(&mut self, now: Instant, completions: &mut Vec<Completion>) -> usize {
         self.clock.begin(now);
-        let mut done = 0;
+        let mut work_done = 0;
         for _ in 0..ROUNDS_PER_POLL {
             let count = self.round(completions);
-            done += count;
+            work_done += count;
             if count == 0 {
                 break;
             }
         }
         self.deadline = self.endpoint.poll_timeout().map(|at| self.clock.instant(at));
-        done
+        work_done
     }
 
     fn arm(&mut self, now: Instant) -> bool {
@@ -378,10 +378,10 @@ impl DatagramSink for EndpointSink<'_> {
         self.endpoint.is_expected(nth, head)
     }
 
-    fn arrive(&mut self, arrival: RxDatagram<'_>, stride: usize, scattered: usize) {
+    fn arrive(&mut self, rx_datagram: RxDatagram<'_>, stride: usize, scattered: usize) {
         let now = *self.now.get_or_insert_with(|| self.clock.read());
-        *self.delivered += arrival.datagram.len().div_ceil(stride).max(1);
-        self.endpoint.handle_batch(now, arrival, stride, scattered);
+        *self.delivered += rx_datagram.datagram.len().div_ceil(stride).max(1);
+        self.endpoint.handle_batch(now, rx_datagram, stride, scattered);
     }
 }
 
@@ -392,8 +392,8 @@ struct EndpointSource<'a> {
 }
 
 impl DatagramSource for EndpointSource<'_> {
-    fn next(&mut self, space: &mut [u8], max: usize) -> Option<(TxDatagram, Option<PayloadRef>)> {
-        self.endpoint.poll_gather(self.now, space, max)
+    fn next(&mut self, buffer: &mut [u8], max: usize) -> Option<(TxDatagram, Option<PayloadRef>)> {
+        self.endpoint.poll_gather(self.now, buffer, max)
     }
 
     fn payload_ref(&self, payload_ref: &PayloadRef) -> &[u8] {

@@ -84,7 +84,7 @@ pub const CLOSE_TRANSMISSIONS: u32 = 3;
 // The replay window must accept every packet that does not count as lost yet.
 const _: () = assert!(*REORDERING_PACKETS.end() as u64 <= REPLAY_WINDOW_PACKETS / 2);
 const _: () = assert!(GRANTS_PER_PATH < u16::MAX as usize && GRANTS_PER_SLOT <= GRANTS_PER_PATH);
-// Every segment of a full window can be granted in whole masks.
+// The grant queue can cover a full window with 64 segments per grant.
 const _: () = assert!(WINDOW_MAX_BYTES / (SEGMENT_MIN_BYTES as u64 * 64) <= GRANTS_PER_PATH as u64);
 const _: () = assert!(GRANTS_PER_SLOT >= SEGMENTS_PER_READ / 64);
 const _: () =

@@ -26,9 +26,9 @@ pub struct Rdma<V> {
     options: RdmaOptions,
     paths: IntMap<PathId, Path>,
     by_qp: IntMap<QueuePair, PathId>,
-    /// Returns the error with which the device failed, if any.
+    /// The error with which the device failed, if any.
     failed: Option<io::Error>,
-    /// Readable when the device or the data source is. `None` if the device needs busy polling.
+    /// An epoll set of the device and the data source. `None` if the device needs busy polling.
     epoll: Option<OwnedFd>,
     deadline: Option<Instant>,
     /// Retired queue pairs whose paths must be removed, and whether their destruction failed.
@@ -121,7 +121,7 @@ impl<V: Verbs> Rdma<V> {
         self.paths.len()
     }
 
-    /// The error with which the device failed.
+    /// Returns the error with which the device failed, if any.
     pub fn failure(&self) -> Option<&io::Error> {
         self.failed.as_ref()
     }
@@ -213,9 +213,9 @@ impl<V: Verbs> Fabric for Rdma<V> {
 
     fn poll(&mut self, now: Instant, completions: &mut Vec<Completion>) -> usize {
         self.now = now;
-        let mut done = self.early.len();
+        let mut work_done = self.early.len();
         completions.append(&mut self.early);
-        done += self.take_events(completions);
+        work_done += self.take_events(completions);
         for (qp, leaked) in self.gone.drain(..) {
             if let Some(path) = self.by_qp.remove(&qp).and_then(|id| self.paths.remove(&id)) {
                 path.gone(now, leaked, &mut self.shared, completions);
@@ -223,7 +223,7 @@ impl<V: Verbs> Fabric for Rdma<V> {
         }
         let Self { paths, shared, .. } = self;
         let Shared { data_source, counters, .. } = shared;
-        done += data_source.poll(&mut |response| {
+        work_done += data_source.poll(&mut |response| {
             if let Some(path) = paths.get_mut(&response.id.path) {
                 path.respond(response, counters);
             }
@@ -245,7 +245,7 @@ impl<V: Verbs> Fabric for Rdma<V> {
         let stall_timeout = self.options.stall_timeout;
         self.deadline = self.paths.values().filter_map(|path| path.next_timeout(stall_timeout)).min();
         self.verbs.flush();
-        done
+        work_done
     }
 
     fn arm(&mut self, _: Instant) -> bool {

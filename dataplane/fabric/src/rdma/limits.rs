@@ -24,8 +24,8 @@ pub const LEASES_PER_READ: u32 = 4;
 pub const LEASE: Duration = Duration::from_secs(10);
 /// The maximum duration of a lease.
 pub const LEASE_MAX: Duration = Duration::from_secs(600);
-/// The reader leaves one part in this many of a lease unused, to allow for clock drift. chrony slews a clock
-/// by at most a twelfth (`maxslewrate`), and the two clocks may be slewed in opposite directions.
+/// The reader shortens a lease by its duration divided by this value, to allow for clock drift. chrony slews
+/// a clock by at most 1/12 (`maxslewrate`), and the two clocks may be slewed in opposite directions.
 pub const LEASE_MARGIN_DIVISOR: u32 = 6;
 /// Maximum size of a registered region. It must fit into the length field of a work request.
 pub const REGION_MAX_BYTES: usize = 1 << 30;

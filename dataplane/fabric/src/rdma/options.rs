@@ -75,6 +75,6 @@ pub enum AddPathError {
     #[error("a worker has at most {} paths", limits::PATHS)]
     TooMany,
     /// The device has failed.
-    #[error("the device has failed and carries no paths any more")]
+    #[error("the device has failed and accepts no new paths")]
     DeviceFailed,
 }

@@ -41,23 +41,23 @@ pub(super) struct Path {
     welcome: bool,
     greeted: bool,
     proven: bool,
-    /// Whether this side sends the first HELLO. The other side waits for it, because this one may not be
-    /// connected yet.
+    /// Whether this side sends the first HELLO. The responder waits for that HELLO, because the initiator's
+    /// queue pair may not be connected before.
     is_initiator: bool,
     closing: Option<Closing>,
 }
 
 impl Path {
     pub(super) fn new(path: NewPath, now: Instant, provider: Provider) -> Self {
-        let NewPath { id, peer, qp, is_initiator: begins } = path;
+        let NewPath { id, peer, qp, is_initiator } = path;
         Self {
             id,
             qp,
             peer,
             reader: Reader::new(now),
             provider,
-            hello: begins,
-            is_initiator: begins,
+            hello: is_initiator,
+            is_initiator,
             welcome: false,
             greeted: false,
             proven: false,
@@ -104,7 +104,7 @@ impl Path {
         if self.closing.is_some() {
             return;
         }
-        let reads = match &error {
+        let read_error = match &error {
             PathError::Stalled { .. } => {
                 shared.counters.fabric.stalls += 1;
                 ReadError::Stalled
@@ -116,9 +116,9 @@ impl Path {
             _ => ReadError::PathClosed,
         };
         shared.counters.fabric.paths_closed += 1;
-        self.closing = Some(Closing { error, reads, retired: false });
+        self.closing = Some(Closing { error, reads: read_error, retired: false });
         let (reader, mut context) = self.reader_with_context(&mut shared.counters, completions);
-        reader.fail(reads, &mut context);
+        reader.fail(read_error, &mut context);
         let (provider, mut context) = self.provider_with_context(shared);
         provider.close(now, &mut context);
     }
@@ -158,8 +158,8 @@ impl Path {
         }
         shared.counters.messages_in += 1;
         shared.counters.fabric.bytes_in += bytes.len() as u64;
-        let taken = Message::decode(bytes).and_then(|message| self.take(now, &message, shared, completions));
-        if let Err(error) = taken {
+        let result = Message::decode(bytes).and_then(|message| self.take(now, &message, shared, completions));
+        if let Err(error) = result {
             self.close(now, error.into(), shared, completions);
         }
     }
@@ -237,7 +237,7 @@ impl Path {
         }
         let (provider, mut context) = self.provider_with_context(shared);
         provider.transmit(now, qp, verbs, &mut context);
-        // Requests wait until the path is proven.
+        // Requests wait until the path is validated.
         if self.proven {
             let (reader, mut context) = self.reader_with_context(&mut shared.counters, completions);
             reader.transmit(now, qp, verbs, &mut context);

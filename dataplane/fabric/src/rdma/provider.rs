@@ -78,15 +78,15 @@ pub(super) struct Provider {
 }
 
 impl Provider {
-    pub(super) fn new(now: Instant, lending: LeaseMode, options: &RdmaOptions) -> Self {
-        let RdmaOptions { lease, stall_timeout: timeout, max_leased_bytes: lent_max_bytes } = *options;
-        let max_leases = (lent_max_bytes / BUFFER_BYTES as u64).clamp(1, u32::MAX.into()) as u32;
+    pub(super) fn new(now: Instant, lease_mode: LeaseMode, options: &RdmaOptions) -> Self {
+        let RdmaOptions { lease, stall_timeout: timeout, max_leased_bytes } = *options;
+        let max_leases = (max_leased_bytes / BUFFER_BYTES as u64).clamp(1, u32::MAX.into()) as u32;
         let slot =
             || Slot { state: State::Vacant, read: 0, requested: now, due: now, ended: true, next: None };
         let slots = std::array::from_fn(|_| slot());
         Self {
             slots,
-            lease_mode: lending,
+            lease_mode,
             lease,
             revoke_timeout: timeout,
             max_leases,
@@ -314,8 +314,8 @@ impl Provider {
             self.last = *context.epoch;
             *context.leased.entry(context.peer).or_default() += 1;
             // The REQUEST may have arrived after the start of this poll.
-            let begins = now.max(slot.requested);
-            let held = begins - slot.requested;
+            let lease_start = now.max(slot.requested);
+            let held = lease_start - slot.requested;
             let grant = Message::Grant(Grant {
                 slot: index as u16,
                 read: slot.read,
@@ -330,7 +330,7 @@ impl Provider {
                 State::Loaded(loaded) => State::Leased(loaded),
                 other => other,
             };
-            slot.due = begins + self.lease;
+            slot.due = lease_start + self.lease;
             self.grant &= !(1 << index);
             self.leased |= 1 << index;
             if !sent {

@@ -380,7 +380,7 @@ mod tests {
             true
         }
         fn send(&mut self, _: QueuePair, message: &[u8]) -> bool {
-            self.messages.push(Message::decode(message).expect("one of ours"));
+            self.messages.push(Message::decode(message).expect("a valid message"));
             true
         }
         fn read(&mut self, _: QueuePair, _: u32, _: Span, to: Buffer) -> Result<(), Buffer> {
@@ -412,15 +412,11 @@ mod tests {
 
     /// Returns a reader whose read 1 in slot 0 was granted at `now`, with its READ posted.
     fn granted(now: Instant, context: &mut Context<'_>) -> (Reader, Idle) {
-        let pool = Pool::new(1 << 20).expect("memory");
+        let pool = Pool::new(1 << 20).expect("the pool can be allocated");
         let (mut reader, mut device) = (Reader::new(now), Idle::default());
         let buffer = pool.take().expect("a buffer");
         let (blob, read_kind) = (BlobId::from_bytes([1; 32]), ReadKind::Blob);
-        assert!(
-            reader
-                .post(Read { tag: 9, blob, read_kind: read_kind, offset_bytes: 0, len: 4096, buffer })
-                .is_ok()
-        );
+        assert!(reader.post(Read { tag: 9, blob, read_kind, offset_bytes: 0, len: 4096, buffer }).is_ok());
         reader.begin_poll(now);
         reader.transmit(now, QueuePair(1), &mut device, context);
         assert!(matches!(
@@ -429,20 +425,20 @@ mod tests {
         ));
         let span = Span { address: 1 << 20, rkey: 1, len: 4096 };
         let grant = Grant { slot: 0, read: 1, span, lease_ms: LEASE_MS, held_us: 0, epoch: 1 };
-        reader.granted(now, &grant, context).expect("it was asked for");
+        reader.granted(now, &grant, context).expect("the grant matches a request");
         reader.transmit(now, QueuePair(1), &mut device, context);
         (reader, device)
     }
 
-    /// Returns the outcome of a READ that completes `taken` after its grant.
-    fn read_that_takes(taken: Duration) -> (Vec<Completion>, RdmaCounters, Vec<Message>) {
+    /// Returns the outcome of a READ that completes `elapsed` after its grant.
+    fn read_that_takes(elapsed: Duration) -> (Vec<Completion>, RdmaCounters, Vec<Message>) {
         let (mut completions, mut counters) = (Vec::new(), RdmaCounters::default());
         let mut context = Context { path: 1, completions: &mut completions, counters: &mut counters };
         let start = Instant::now();
         let (mut reader, mut device) = granted(start, &mut context);
         let buffer = device.reads.pop().expect("a READ was posted");
-        reader.read(start + taken, 0, buffer, Ok(()), None, &mut context);
-        reader.transmit(start + taken, QueuePair(1), &mut device, &mut context);
+        reader.read(start + elapsed, 0, buffer, Ok(()), None, &mut context);
+        reader.transmit(start + elapsed, QueuePair(1), &mut device, &mut context);
         (completions, counters, device.messages)
     }
 
@@ -461,7 +457,7 @@ mod tests {
     }
 
     #[test]
-    fn bytes_that_came_within_the_lease_are_delivered() {
+    fn data_received_within_the_lease_is_delivered() {
         let (completions, counters, messages) = read_that_takes(USED - Duration::from_millis(1));
         assert!(matches!(completions[..], [Completion::Read { tag: 9, result: Ok(4096), .. }]));
         assert_eq!(counters.leases_ran_out, 0);

@@ -43,10 +43,10 @@ pub enum LeaseMode {
 #[non_exhaustive]
 pub enum WorkError {
     /// The queue pair had failed, or was being destroyed.
-    #[error("the queue pair had failed before")]
+    #[error("work request flushed: the queue pair is in the error state")]
     Flushed,
     /// The peer's device does not respond.
-    #[error("the peer's device does not answer")]
+    #[error("the peer's device is unreachable")]
     Unreachable,
     /// The peer's device denied access: the lease had ended, or the key is wrong.
     #[error("the peer's device refused access: the lease had ended, or the key is wrong")]
@@ -55,7 +55,7 @@ pub enum WorkError {
     #[error("the operation failed on the peer's device")]
     Remote,
     /// The local device rejected the request, because of a bug or a fault.
-    #[error("this device refused the work (status {0})")]
+    #[error("the local device rejected the work request (status {0})")]
     Local(u32),
 }
 
@@ -148,9 +148,9 @@ pub trait Verbs: Send {
     /// Destroys a queue pair asynchronously.
     fn retire(&mut self, qp: QueuePair);
 
-    /// Passes a bounded number of events to the callback, and returns that number. Each event comes with a
-    /// time by which it had occurred. A time from before the poll is no such bound, because the worker may
-    /// have been descheduled.
+    /// Passes a bounded number of events to the callback, and returns that number. Each event has a timestamp
+    /// taken after it occurred. The start time of the poll could be too early, because the worker may be
+    /// descheduled.
     fn poll(&mut self, callback: &mut dyn FnMut(Instant, Event<'_>)) -> usize;
 
     /// Makes [`descriptor`](Self::descriptor) readable on the next event. Call [`poll`](Self::poll)

@@ -60,14 +60,14 @@ type Summary = (u32, Result<(u8, u32), Refusal>);
 fn responses(data_source: &mut dyn DataSource, count: usize) -> Vec<Summary> {
     let mut responses = Vec::new();
     let end = Instant::now() + Duration::from_secs(20);
-    let mut over = Vec::new();
+    let mut finished = Vec::new();
     while responses.len() < count && Instant::now() < end {
         data_source.poll(&mut |response| {
             let result = response.result.map(|loaded| (loaded.bytes.as_ref()[0], loaded.len));
             responses.push((response.id.read, result));
-            over.push(response.id);
+            finished.push(response.id);
         });
-        over.drain(..).for_each(|id| data_source.release(id));
+        finished.drain(..).for_each(|id| data_source.release(id));
     }
     responses.sort_by_key(|response| response.0);
     responses
@@ -91,7 +91,7 @@ fn the_inline_source_serves_memory_and_refuses_files() {
 #[test]
 fn excess_requests_are_returned() {
     let pool = Pool::new(1 << 20).unwrap();
-    let hold = pool.take();
+    let only_buffer = pool.take();
     for mut data_source in [
         Box::new(InlineSource::new(TestContent::new())) as Box<dyn DataSource>,
         // The only buffer of the pool is in use.
@@ -105,7 +105,7 @@ fn excess_requests_are_returned() {
             Err(request(77, ReadKind::Outboard, 1))
         );
     }
-    drop(hold);
+    drop(only_buffer);
 }
 
 #[test]
@@ -129,7 +129,7 @@ fn threads_serve_more_requests_than_they_have_buffers() {
 }
 
 #[test]
-fn a_reader_that_stops_leaves_buffers_to_the_others() {
+fn a_stalled_reader_does_not_starve_other_paths() {
     let mut threads = ThreadedSource::new(TestContent::new(), Pool::new(8 << 20).unwrap(), 1).unwrap();
     let request =
         |path, slot| LoadRequest { id: RequestId { path, slot, read: 1 }, ..request(1, ReadKind::Blob, 10) };
@@ -181,21 +181,21 @@ fn a_cancelled_request_counts_until_its_thread_has_finished() {
         threads.request(request(read, ReadKind::Outboard, 10)).unwrap();
         threads.release(RequestId { path: 1, slot: 0, read });
     }
-    let its_share = pool.counters().in_use;
+    let in_use_one_path = pool.counters().in_use;
     let other = RequestId { path: 2, slot: 0, read: 1 };
     threads.request(LoadRequest { id: other, ..request(1, ReadKind::Outboard, 10) }).unwrap();
-    let with_the_other = pool.counters().in_use;
+    let in_use_two_paths = pool.counters().in_use;
 
     // Open the gate before asserting. Otherwise a failure would hang while joining the threads.
     *gate.open.lock() = true;
     gate.opened.notify_all();
     assert_eq!(
-        (its_share, with_the_other),
+        (in_use_one_path, in_use_two_paths),
         (4, 5),
-        "a peer has more than its share, or nothing was left for the other one"
+        "a path exceeded its share or starved the other path"
     );
     assert_eq!(responses(&mut threads, 5).len(), 5);
-    assert!(threads.usage.is_empty(), "all buffers are back");
+    assert!(threads.usage.is_empty(), "all buffers are released");
     assert_eq!(pool.counters().in_use, 0);
 }
 
@@ -209,7 +209,7 @@ fn a_response_wakes_an_armed_worker() {
             let descriptor = threads.descriptor().unwrap();
             let mut fds = [PollFd::from_borrowed_fd(descriptor, PollFlags::IN)];
             let timeout = Timespec { tv_sec: 20, tv_nsec: 0 };
-            assert_eq!(poll(&mut fds, Some(&timeout)), Ok(1), "nobody woke it");
+            assert_eq!(poll(&mut fds, Some(&timeout)), Ok(1), "the worker was not woken");
         }
         let mut count = 0;
         threads.poll(&mut |_| count += 1);

@@ -102,11 +102,11 @@ impl Incoming {
     pub(super) fn payload(&mut self) -> Option<(&mut [u8], usize)> {
         let payload = self.payload.as_mut()?;
         let missing = payload.len - payload.filled;
-        let space = match &mut payload.buffer {
+        let destination = match &mut payload.buffer {
             Some(buffer) => &mut buffer.as_mut()[payload.filled..payload.len],
             None => &mut [],
         };
-        Some((space, missing))
+        Some((destination, missing))
     }
 
     /// Returns a lower bound for the missing bytes of the current frame header.
@@ -140,10 +140,10 @@ impl Incoming {
         mut on_event: impl FnMut(Event) -> Result<(), ProtocolError>,
     ) -> Result<(), ProtocolError> {
         while !bytes.is_empty() {
-            if let Some((space, missing)) = self.payload() {
+            if let Some((buffer, missing)) = self.payload() {
                 let count = missing.min(bytes.len());
-                if !space.is_empty() {
-                    fill(&mut space[..count], &bytes[..count]);
+                if !buffer.is_empty() {
+                    fill(&mut buffer[..count], &bytes[..count]);
                 }
                 bytes = &bytes[count..];
                 if let Some(event) = self.filled(count) {
@@ -216,18 +216,18 @@ pub fn fuzz(input: &[u8]) {
     }
     incoming.cancel(3);
     let mut outgoing = Outgoing::new();
-    let (mut left, mut ended) = (input, 0);
-    if let Some((flag, rest)) = left.split_first() {
-        left = rest;
+    let (mut remaining, mut ended) = (input, 0);
+    if let Some((flag, rest)) = remaining.split_first() {
+        remaining = rest;
         if flag & 1 == 0 {
             let mut greeting = Vec::new();
             Frame::Greeting.encode(&mut greeting);
             assert_eq!(incoming.parse(&greeting, |_| Ok(())), Ok(()));
         }
     }
-    while let Some((len, rest)) = left.split_first() {
+    while let Some((len, rest)) = remaining.split_first() {
         let (part, rest) = rest.split_at(rest.len().min(1 + usize::from(*len)));
-        left = rest;
+        remaining = rest;
         let parsed = incoming.parse(part, |event| match event {
             Event::Request(request) => {
                 assert!(request.offset_bytes.checked_add(request.len.into()).is_some());
@@ -238,7 +238,7 @@ pub fn fuzz(input: &[u8]) {
                 Ok(())
             }
             Event::Done { tag, buffer, result } => {
-                assert!(tag < 3, "cancelled, or never asked");
+                assert!(tag < 3, "completion of a cancelled or unknown read");
                 assert!(result.is_err() || result == Ok(buffer.len() as u32));
                 ended += 1;
                 Ok(())
@@ -248,8 +248,8 @@ pub fn fuzz(input: &[u8]) {
             break;
         }
     }
-    let unanswered = incoming.take_reads().count();
-    assert_eq!(ended + unanswered, 3, "each read that was not cancelled ends once");
+    let outstanding = incoming.take_reads().count();
+    assert_eq!(ended + outstanding, 3, "each read that was not cancelled ends once");
 }
 
 #[cfg(test)]
@@ -323,12 +323,12 @@ mod tests {
         }
 
         #[test]
-        fn arbitrary_bytes_do_no_harm(input in prop::collection::vec(any::<u8>(), 0..3000)) {
+        fn arbitrary_bytes_do_not_panic(input in prop::collection::vec(any::<u8>(), 0..3000)) {
             fuzz(&input);
         }
 
         #[test]
-        fn malformed_frames_do_no_harm(
+        fn malformed_frames_do_not_panic(
             parts in prop::collection::vec((1..6u8, 0..3u8, any::<u8>(), 0..4u64), 0..40),
             len in 0..200u32,
         ) {
@@ -348,7 +348,7 @@ mod tests {
     }
 
     #[test]
-    fn the_frames_are_fixed() {
+    fn frames_match_the_wire_format() {
         let mut bytes = Vec::new();
         Frame::Greeting.encode(&mut bytes);
         assert_eq!(bytes, b"\x01\x01\0\0\0\0\0\0VELODATA");

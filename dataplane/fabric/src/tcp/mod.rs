@@ -15,7 +15,7 @@
 //! |---|---|---|---|---|
 //! | GREETING | version, 1 | 0 | `VELODATA` | |
 //! | READ | 0 content, 1 outboard, 2 content that may be compressed | 1 to 2^20 | new | 32 bytes blob id, 8 bytes offset |
-//! | DATA | 0 | 1 to what was asked | of the READ | that many bytes |
+//! | DATA | 0 | 1 to the requested length | of the READ | that many bytes |
 //! | REFUSE | 0 not here, 1 refused, 2 cancelled, 3 busy | 0 | of the READ | |
 //! | CANCEL | 0 | 0 | of the READ | |
 //!
@@ -231,37 +231,37 @@ impl Tcp {
 
     /// Handles the epoll events and returns their number.
     fn take_events(&mut self) -> usize {
-        let mut taken = 0;
+        let mut total = 0;
         // Stop after about two events for each path, so that the poll is bounded.
         for _ in 0..=2 * self.paths.len() / EVENTS {
             let now = Timespec { tv_sec: 0, tv_nsec: 0 };
-            let mut space = [const { MaybeUninit::uninit() }; EVENTS];
-            // Fails only by a signal; the next poll sees the events.
-            let Ok((events, _)) = epoll::wait(&self.epoll, &mut space, Some(&now)) else { break };
+            let mut buffer = [const { MaybeUninit::uninit() }; EVENTS];
+            // Only a signal makes this fail. The next poll then gets the events.
+            let Ok((events, _)) = epoll::wait(&self.epoll, &mut buffer, Some(&now)) else { break };
             let count = events.len();
             for event in events {
                 let flags = event.flags;
                 let Some(path) = self.paths.get_mut(&event.data.u64()) else { continue };
-                let gone = flags.intersects(epoll::EventFlags::ERR | epoll::EventFlags::HUP);
-                path.hung_up |= gone || flags.intersects(epoll::EventFlags::RDHUP);
+                let disconnected = flags.intersects(epoll::EventFlags::ERR | epoll::EventFlags::HUP);
+                path.hung_up |= disconnected || flags.intersects(epoll::EventFlags::RDHUP);
                 path.readable |= path.hung_up || flags.intersects(epoll::EventFlags::IN);
-                path.writable |= gone || flags.intersects(epoll::EventFlags::OUT);
+                path.writable |= disconnected || flags.intersects(epoll::EventFlags::OUT);
                 if !path.queued {
                     path.queued = true;
                     self.run_queue.push_back(path.id);
                 }
             }
-            taken += count;
+            total += count;
             if count < EVENTS {
                 break;
             }
         }
-        taken
+        total
     }
 
     /// Serves the paths in the run queue. Returns the number of bytes transferred.
     fn poll_paths(&mut self, now: Instant, completions: &mut Vec<Completion>) -> usize {
-        let mut moved = 0;
+        let mut transferred = 0;
         for _ in 0..self.run_queue.len().min(PATHS_PER_POLL) {
             let Some(id) = self.run_queue.pop_front() else { break };
             let Some(path) = self.paths.get_mut(&id) else { continue };
@@ -278,7 +278,7 @@ impl Tcp {
             };
             match path.poll(&mut context) {
                 Ok(count) => {
-                    moved += count;
+                    transferred += count;
                     let starved = self.chunks.starved;
                     if let Some(deadline) = path.deadline(&self.options) {
                         self.next_expiry = Some(self.next_expiry.map_or(deadline, |next| next.min(deadline)));
@@ -295,7 +295,7 @@ impl Tcp {
             }
             self.wake_starved();
         }
-        moved
+        transferred
     }
 
     /// Schedules a path that waits for a chunk, if one is free.
@@ -342,9 +342,9 @@ impl Tcp {
             self.wake_starved();
         }
         // An overdue path with unread input has not expired. Check it again after a delay, to avoid spinning.
-        let soon = now + self.options.stall_timeout / 16;
+        let earliest_check = now + self.options.stall_timeout / 16;
         self.next_expiry = self.paths.values().filter_map(|path| path.deadline(&self.options)).min();
-        self.next_expiry = self.next_expiry.map(|next| next.max(soon));
+        self.next_expiry = self.next_expiry.map(|next| next.max(earliest_check));
     }
 }
 
@@ -354,30 +354,38 @@ impl Fabric for Tcp {
     }
 
     fn post_read(&mut self, path: PathId, read: Read) -> Result<(), Read> {
-        let fits = (1..=MAX_READ_BYTES).contains(&read.len)
+        let is_valid = (1..=MAX_READ_BYTES).contains(&read.len)
             && read.offset_bytes.checked_add(read.len.into()).is_some();
-        let Some(to) = self.paths.get_mut(&path).filter(|to| {
-            fits && to.closing.is_none()
-                && to.incoming.outstanding() < READS_PER_PATH
-                && to.outgoing.has_space()
-                && !to.incoming.has_tag(read.tag)
+        let Some(path_state) = self.paths.get_mut(&path).filter(|path_state| {
+            is_valid
+                && path_state.closing.is_none()
+                && path_state.incoming.outstanding() < READS_PER_PATH
+                && path_state.outgoing.has_space()
+                && !path_state.incoming.has_tag(read.tag)
         }) else {
             return Err(read);
         };
         let Read { tag, blob, read_kind, offset_bytes, len, mut buffer } = read;
         buffer.set_len(len as usize);
-        to.incoming.expect(tag, len, buffer);
-        to.outgoing.push(&Frame::Read(Request { tag, blob, read_kind, offset_bytes, len, cancelled: false }));
+        path_state.incoming.expect(tag, len, buffer);
+        path_state.outgoing.push(&Frame::Read(Request {
+            tag,
+            blob,
+            read_kind,
+            offset_bytes,
+            len,
+            cancelled: false,
+        }));
         self.counters.reads_posted += 1;
         self.schedule(path);
         Ok(())
     }
 
     fn cancel(&mut self, path: PathId, tag: u64) {
-        let Some(from) = self.paths.get_mut(&path) else { return };
-        let Some((buffer, send_cancel)) = from.incoming.cancel(tag) else { return };
+        let Some(path_state) = self.paths.get_mut(&path) else { return };
+        let Some((buffer, send_cancel)) = path_state.incoming.cancel(tag) else { return };
         if send_cancel {
-            from.outgoing.push(&Frame::Cancel { tag });
+            path_state.outgoing.push(&Frame::Cancel { tag });
         }
         self.counters.reads_failed += 1;
         self.early.push(Completion::Read { path, tag, buffer, result: Err(ReadError::Cancelled) });
@@ -389,10 +397,10 @@ impl Fabric for Tcp {
         let early = self.early.len();
         completions.append(&mut self.early);
         let events = self.take_events();
-        let moved = self.poll_paths(now, completions);
+        let transferred = self.poll_paths(now, completions);
         let before = completions.len();
         self.expire(now, completions);
-        early + events + moved + (completions.len() - before) + self.run_queue.len()
+        early + events + transferred + (completions.len() - before) + self.run_queue.len()
     }
 
     fn arm(&mut self, _: Instant) -> bool {

@@ -118,7 +118,7 @@ impl Path {
         Ok(received + sent)
     }
 
-    /// Whether it has more to do without waiting for the kernel or for memory.
+    /// Whether the path can make progress without waiting for the socket or for a chunk.
     pub(super) fn is_runnable(&self, starved: bool) -> bool {
         self.closing.is_some() || self.readable || (self.writable && !starved && self.has_output())
     }
@@ -140,16 +140,16 @@ impl Path {
 
     /// Returns the error if the path has timed out.
     pub(super) fn expired(&self, now: Instant, options: &TcpOptions) -> Option<PathError> {
-        let over = |since: Option<Instant>, timeout| since.is_some_and(|since| now >= since + timeout);
+        let timed_out = |since: Option<Instant>, timeout| since.is_some_and(|since| now >= since + timeout);
         let ms = |timeout: std::time::Duration| u64::try_from(timeout.as_millis()).unwrap_or(u64::MAX);
         if self.readable {
             // There may be unread input.
             return None;
         }
-        if over(self.waiting_since, options.stall_timeout) {
+        if timed_out(self.waiting_since, options.stall_timeout) {
             return Some(PathError::Stalled { ms: ms(options.stall_timeout) });
         }
-        if over(self.blocked_since, options.send_timeout) {
+        if timed_out(self.blocked_since, options.send_timeout) {
             return Some(PathError::NotReading { ms: ms(options.send_timeout) });
         }
         None
@@ -166,22 +166,22 @@ impl Path {
     /// Reads from the socket once. Returns `None` if no data is available.
     fn receive(
         &mut self,
-        space: Space<'_>,
+        target: Space<'_>,
         counters: &mut FabricCounters,
     ) -> Result<Option<usize>, PathError> {
-        let space = match space {
-            Space::Scratch(space) => space,
+        let target = match target {
+            Space::Scratch(target) => target,
             Space::Payload => match self.incoming.payload() {
-                Some((space, _)) => space,
+                Some((target, _)) => target,
                 None => return Ok(None),
             },
         };
         loop {
-            match (&self.stream).read(space) {
+            match (&self.stream).read(target) {
                 Ok(0) => return Err(PathError::Peer),
                 Ok(count) => {
                     // A short read means that the socket is drained, so the next input causes a new edge.
-                    self.readable = count == space.len() || self.hung_up;
+                    self.readable = count == target.len() || self.hung_up;
                     counters.bytes_in += count as u64;
                     return Ok(Some(count));
                 }
@@ -199,11 +199,11 @@ impl Path {
         let mut received = 0;
         while self.readable && received < context.options.quantum_bytes {
             let into_buffer = match self.incoming.payload() {
-                Some((space, _)) if !space.is_empty() => true,
+                Some((buffer, _)) if !buffer.is_empty() => true,
                 Some((_, missing)) => {
-                    let space = missing.min(context.scratch.len());
+                    let read_len = missing.min(context.scratch.len());
                     let Some(count) =
-                        self.receive(Space::Scratch(&mut context.scratch[..space]), context.counters)?
+                        self.receive(Space::Scratch(&mut context.scratch[..read_len]), context.counters)?
                     else {
                         break;
                     };
@@ -222,12 +222,12 @@ impl Path {
                 continue;
             }
             // If a payload may follow, read only one header, so that the payload goes directly to its buffer.
-            let space = match self.incoming.outstanding() {
+            let read_len = match self.incoming.outstanding() {
                 0 => FRAMES_BYTES,
                 _ => self.incoming.missing_header_bytes(),
             };
             let Some(count) =
-                self.receive(Space::Scratch(&mut context.scratch[..space]), context.counters)?
+                self.receive(Space::Scratch(&mut context.scratch[..read_len]), context.counters)?
             else {
                 break;
             };
@@ -299,8 +299,8 @@ impl Path {
     fn receive_sealed(&mut self, context: &mut PollContext<'_>) -> Result<usize, PathError> {
         let mut received = 0;
         while self.readable && received < context.options.quantum_bytes {
-            let space = &mut context.scratch[CARRY_BYTES..];
-            let Some(count) = self.receive(Space::Scratch(space), context.counters)? else { break };
+            let buffer = &mut context.scratch[CARRY_BYTES..];
+            let Some(count) = self.receive(Space::Scratch(buffer), context.counters)? else { break };
             received += count;
             let Some(tls) = &mut self.tls else { break };
             let mut at = CARRY_BYTES - tls.carry.len();
@@ -381,18 +381,18 @@ impl Path {
             let content = &mut record[HEADER_BYTES..HEADER_BYTES + CONTENT_BYTES];
             let mut filled = 0;
             while filled < content.len() {
-                let space = &mut content[filled..];
-                let count = match self.outgoing.next(space.len(), self.peer, context.serve, context.counters)
+                let buffer = &mut content[filled..];
+                let count = match self.outgoing.next(buffer.len(), self.peer, context.serve, context.counters)
                 {
                     Next::Nothing => break,
                     Next::Frames(bytes, _) => {
-                        let count = bytes.len().min(space.len());
-                        space[..count].copy_from_slice(&bytes[..count]);
+                        let count = bytes.len().min(buffer.len());
+                        buffer[..count].copy_from_slice(&bytes[..count]);
                         count
                     }
                     Next::Payload(served, range) => {
                         let count = (range.end - range.start) as usize;
-                        copy_served(served, range.start, &mut space[..count]).map_err(PathError::Source)?;
+                        copy_served(served, range.start, &mut buffer[..count]).map_err(PathError::Source)?;
                         context.counters.payload_bytes_out += count as u64;
                         context.serve.sent(self.peer, count as u64);
                         count

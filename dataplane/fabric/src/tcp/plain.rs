@@ -41,7 +41,7 @@ pub enum PreambleError {
     #[error("a data stream with a wrong MAC")]
     Mac,
     /// The stream number is a duplicate, or older than the replay window.
-    #[error("data stream {0} was opened before")]
+    #[error("data stream {0} is replayed or too old")]
     Replayed(u64),
 }
 
@@ -166,7 +166,7 @@ mod tests {
     }
 
     #[test]
-    fn the_format_is_fixed() {
+    fn the_preamble_matches_the_wire_format() {
         let bytes = preamble(0x0102).encode(&[1; 32]);
         assert_eq!(bytes[..8], *b"VELO\x01\0\0\0");
         assert_eq!(bytes[8..40], [7; 32]);
@@ -177,7 +177,7 @@ mod tests {
     }
 
     #[test]
-    fn every_changed_bit_is_noticed_and_leaves_the_number_usable() {
+    fn bit_flips_are_rejected_without_consuming_the_stream_number() {
         let key = [1; 32];
         let mut seen = StreamNumbers::default();
         let good = preamble(0).encode(&key);
@@ -191,7 +191,7 @@ mod tests {
     }
 
     #[test]
-    fn numbers_may_come_a_little_out_of_order() {
+    fn accepts_reordered_numbers_within_the_window() {
         let mut seen = StreamNumbers::default();
         let admitted: Vec<bool> =
             [3, 1, 3, 2, 1, 100, 3, 36, 37, 99, 100, u64::MAX].map(|n| seen.admit(n)).to_vec();

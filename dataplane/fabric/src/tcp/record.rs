@@ -96,7 +96,7 @@ impl Generation {
         let key = &mut key[..self.algorithm.key_len()];
         expand_label(&secret, b"key", key);
         expand_label(&secret, b"iv", &mut self.iv);
-        let key = UnboundKey::new(self.algorithm, key).expect("the key is as long as the algorithm says");
+        let key = UnboundKey::new(self.algorithm, key).expect("the key length matches the algorithm");
         self.key = LessSafeKey::new(key);
         self.sequence = 0;
     }
@@ -116,7 +116,7 @@ fn expand_label(secret: &[u8; 32], label: &[u8], out: &mut [u8]) {
     hkdf::Prk::new_less_safe(hkdf::HKDF_SHA256, secret)
         .expand(&info, Length(out.len()))
         .and_then(|okm| okm.fill(out))
-        .expect("a few bytes are within what HKDF gives");
+        .expect("the length is within the HKDF output limit");
 }
 
 /// Encrypts outgoing records.
@@ -170,7 +170,7 @@ impl Sealer {
             .generation
             .key
             .seal_in_place_separate_tag(nonce, Aad::from(header), sealed)
-            .expect("a record is far shorter than what the cipher allows");
+            .expect("a record is within the AEAD input limit");
         tag_space.copy_from_slice(tag.as_ref());
         HEADER_BYTES + body
     }
@@ -197,10 +197,10 @@ pub(super) fn body_bytes(header: &[u8; HEADER_BYTES]) -> Result<usize, ProtocolE
     let [kind, _, _, high, low] = *header;
     let len = usize::from(u16::from_be_bytes([high, low]));
     if kind != APPLICATION_DATA {
-        return Err(ProtocolError::Record("its type is not application data"));
+        return Err(ProtocolError::Record("outer type is not application data"));
     }
     if !(1 + TAG_BYTES..=MAX_BODY_BYTES).contains(&len) {
-        return Err(ProtocolError::Record("its length is out of range"));
+        return Err(ProtocolError::Record("length out of range"));
     }
     Ok(len)
 }
@@ -210,40 +210,40 @@ impl Opener {
         Ok(Self { generation: Generation::new(keys)? })
     }
 
-    /// Decrypts the record body at `space[from..]`, and moves its content to the start of `space`.
+    /// Decrypts the record body at `space[from..]`, and moves its content to the start of `buffer`.
     pub(super) fn open(
         &mut self,
         header: &[u8; HEADER_BYTES],
-        space: &mut [u8],
+        buffer: &mut [u8],
         from: usize,
     ) -> Result<Opened, ProtocolError> {
         if self.generation.sequence > RECORDS_PER_KEY {
-            return Err(ProtocolError::Record("too many under one key"));
+            return Err(ProtocolError::Record("record limit exceeded without KeyUpdate"));
         }
         let nonce = self.generation.next_nonce();
         let plain = self
             .generation
             .key
-            .open_within(nonce, Aad::from(header), space, from..)
-            .map_err(|_| ProtocolError::Record("it does not decrypt"))?;
+            .open_within(nonce, Aad::from(header), buffer, from..)
+            .map_err(|_| ProtocolError::Record("decryption failed"))?;
         let Some(last) = plain.iter().rposition(|&byte| byte != 0) else {
-            return Err(ProtocolError::Record("it has no inner type"));
+            return Err(ProtocolError::Record("missing inner content type"));
         };
         let (kind, content) = (plain[last], &plain[..last]);
         match kind {
             APPLICATION_DATA if content.len() <= CONTENT_BYTES => Ok(Opened::Data(content.len())),
-            APPLICATION_DATA => Err(ProtocolError::Record("its content is too long")),
+            APPLICATION_DATA => Err(ProtocolError::Record("plaintext too long")),
             HANDSHAKE if content == KEY_UPDATE || content == KEY_UPDATE_REQUESTED => {
                 self.generation.update();
                 Ok(Opened::Nothing)
             }
-            HANDSHAKE => Err(ProtocolError::Record("a handshake message that data streams do not have")),
+            HANDSHAKE => Err(ProtocolError::Record("unexpected handshake message")),
             ALERT => match *content {
                 [_, 0] => Ok(Opened::Closed),
                 [_, alert] => Err(ProtocolError::Alert(alert)),
-                _ => Err(ProtocolError::Record("an alert of a wrong length")),
+                _ => Err(ProtocolError::Record("invalid alert length")),
             },
-            _ => Err(ProtocolError::Record("an inner type that does not exist")),
+            _ => Err(ProtocolError::Record("unknown inner content type")),
         }
     }
 }
@@ -270,16 +270,16 @@ mod tests {
     fn open(opener: &mut Opener, record: &[u8]) -> Result<(Opened, Vec<u8>), ProtocolError> {
         let header = record.first_chunk().unwrap();
         assert_eq!(body_bytes(header), Ok(record.len() - HEADER_BYTES));
-        // The content must move over the gap before it.
-        let mut space = [&[0xcc; 7], &record[HEADER_BYTES..]].concat();
-        let opened = opener.open(header, &mut space, 7)?;
+        // Decryption must shift the content to the start of the buffer.
+        let mut buffer = [&[0xcc; 7], &record[HEADER_BYTES..]].concat();
+        let opened = opener.open(header, &mut buffer, 7)?;
         let len = if let Opened::Data(len) = opened { len } else { 0 };
-        space.truncate(len);
-        Ok((opened, space))
+        buffer.truncate(len);
+        Ok((opened, buffer))
     }
 
     #[test]
-    fn records_open_in_their_order_only() {
+    fn rejects_reordered_and_replayed_records() {
         let (mut sealer, mut opener) = (Sealer::new(&keys(9)).unwrap(), Opener::new(&keys(9)).unwrap());
         for len in [1, 15, 16, 17, 1000, CONTENT_BYTES] {
             let content: Vec<u8> = (0..len).map(|i| i as u8).collect();
@@ -293,7 +293,7 @@ mod tests {
     }
 
     #[test]
-    fn every_changed_byte_is_noticed() {
+    fn detects_tampering_with_any_byte() {
         let record = sealed(&mut Sealer::new(&keys(0)).unwrap(), b"content");
         for at in 0..record.len() {
             let mut bad = record.clone();
@@ -305,16 +305,16 @@ mod tests {
     }
 
     #[test]
-    fn keys_change_in_time_and_again() {
+    fn rekeys_at_each_record_limit() {
         let (mut sealer, mut opener) = (Sealer::new(&keys(0)).unwrap(), Opener::new(&keys(0)).unwrap());
-        let mut space = [0; 64];
+        let mut buffer = [0; 64];
         let mut seen = Vec::new();
         for _ in 0..3 {
-            assert_eq!(sealer.key_update(&mut space), 0, "not yet");
+            assert_eq!(sealer.key_update(&mut buffer), 0, "no key update is due");
             sealer.generation.sequence = RECORDS_PER_KEY;
             opener.generation.sequence = RECORDS_PER_KEY;
-            let len = sealer.key_update(&mut space);
-            assert_eq!(open(&mut opener, &space[..len]), Ok((Opened::Nothing, Vec::new())));
+            let len = sealer.key_update(&mut buffer);
+            assert_eq!(open(&mut opener, &buffer[..len]), Ok((Opened::Nothing, Vec::new())));
             let record = sealed(&mut sealer, b"under the new key");
             assert_eq!(open(&mut opener, &record).unwrap().1, b"under the new key");
             assert!(!seen.contains(&record), "the key did not change");
@@ -325,28 +325,31 @@ mod tests {
     }
 
     #[test]
-    fn a_peer_that_does_not_change_its_key_is_refused() {
+    fn rejects_a_peer_that_does_not_rekey() {
         let (mut sealer, mut opener) =
             (Sealer::new(&keys(RECORDS_PER_KEY)).unwrap(), Opener::new(&keys(RECORDS_PER_KEY)).unwrap());
         assert!(open(&mut opener, &sealed(&mut sealer, b"the last")).is_ok());
         assert_eq!(
             open(&mut opener, &sealed(&mut sealer, b"one too many")),
-            Err(ProtocolError::Record("too many under one key"))
+            Err(ProtocolError::Record("record limit exceeded without KeyUpdate"))
         );
     }
 
     #[test]
-    fn alerts_and_other_types() {
+    fn reports_alerts_and_rejects_invalid_records() {
         let (mut sealer, mut opener) = (Sealer::new(&keys(0)).unwrap(), Opener::new(&keys(0)).unwrap());
-        let mut space = [0; 64];
-        let len = sealer.seal_alert(&mut space, CLOSE_NOTIFY);
-        assert_eq!(open(&mut opener, &space[..len]).unwrap().0, Opened::Closed);
-        let len = sealer.seal_alert(&mut space, [2, 80]);
-        assert_eq!(open(&mut opener, &space[..len]), Err(ProtocolError::Alert(80)));
+        let mut buffer = [0; 64];
+        let len = sealer.seal_alert(&mut buffer, CLOSE_NOTIFY);
+        assert_eq!(open(&mut opener, &buffer[..len]).unwrap().0, Opened::Closed);
+        let len = sealer.seal_alert(&mut buffer, [2, 80]);
+        assert_eq!(open(&mut opener, &buffer[..len]), Err(ProtocolError::Alert(80)));
         for (kind, content) in [(HANDSHAKE, [4, 0]), (0, [0, 0]), (99, [1, 1])] {
-            space[HEADER_BYTES..HEADER_BYTES + 2].copy_from_slice(&content);
-            let len = sealer.seal_as(kind, &mut space, 2);
-            assert!(matches!(open(&mut opener, &space[..len]), Err(ProtocolError::Record(_))), "type {kind}");
+            buffer[HEADER_BYTES..HEADER_BYTES + 2].copy_from_slice(&content);
+            let len = sealer.seal_as(kind, &mut buffer, 2);
+            assert!(
+                matches!(open(&mut opener, &buffer[..len]), Err(ProtocolError::Record(_))),
+                "type {kind}"
+            );
         }
         for header in [[22, 3, 3, 0, 40], [23, 3, 3, 0, 16], [23, 3, 3, 0x41, 1], [0; 5], [0xff; 5]] {
             assert!(body_bytes(&header).is_err(), "{header:?}");

@@ -163,7 +163,7 @@ fn a_key_update_from_another_secret_is_an_error() {
     let (_, mut opener, mut peer) = with_rustls_server();
     peer.refresh_traffic_keys().unwrap();
     let result = open(&mut opener, &rustls_send(&mut peer, b"content"));
-    assert_eq!(result, Err(ProtocolError::Record("it does not decrypt")));
+    assert_eq!(result, Err(ProtocolError::Record("decryption failed")));
 }
 
 #[test]
@@ -174,7 +174,7 @@ fn oversized_records_are_rejected_as_by_rustls() {
         let keys = TlsKeys::take(client).unwrap();
         let record = seal(&mut Sealer::new(&keys.send).unwrap(), &content);
         assert_eq!(rustls_receive(&mut peer, &record), Err(rustls::Error::PeerSentOversizedRecord));
-        let reason = if excess == 1 { "its content is too long" } else { "its length is out of range" };
+        let reason = if excess == 1 { "plaintext too long" } else { "length out of range" };
         assert_eq!(open(&mut Opener::new(&keys.send).unwrap(), &record), Err(ProtocolError::Record(reason)));
     }
 }

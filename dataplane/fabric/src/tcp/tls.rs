@@ -9,7 +9,7 @@ use rustls::ConnectionTrafficSecrets;
 #[non_exhaustive]
 pub enum TlsError {
     /// The handshake is incomplete or not flushed.
-    #[error("the handshake is not over: complete it and flush before taking the keys")]
+    #[error("the handshake is incomplete: finish and flush it before extracting the keys")]
     NotFinished,
     /// Application data arrived together with the handshake.
     #[error("the peer sent data before this side's greeting")]
@@ -18,10 +18,10 @@ pub enum TlsError {
     #[error("data streams need TLS 1.3")]
     Version,
     /// The cipher suite is not supported.
-    #[error("data streams do not have this cipher suite")]
+    #[error("data streams do not support this cipher suite")]
     Suite,
     /// An error of rustls.
-    #[error("taking the keys of a data stream: {0}")]
+    #[error("cannot extract the keys of a data stream: {0}")]
     Rustls(#[from] rustls::Error),
 }
 
@@ -62,9 +62,10 @@ pub fn prepare_client(config: &mut rustls::ClientConfig) {
 }
 
 impl TlsKeys {
-    /// Takes the keys out of a connection whose handshake is over and flushed, and which has received nothing
-    /// since (tokio-rustls: `stream.into_inner().1`, once `connect` or `accept` has returned and `flush` was
-    /// awaited). Its configuration must have been through [`prepare_server`] or [`prepare_client`].
+    /// Extracts the keys of a connection. The handshake must be complete and flushed, no data may have
+    /// arrived since, and the configuration must come from [`prepare_server`] or [`prepare_client`].
+    ///
+    /// With tokio-rustls, await `connect` or `accept` and then `flush`, and pass `stream.into_inner().1`.
     ///
     /// # Errors
     /// [`TlsError`].

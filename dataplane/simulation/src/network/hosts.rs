@@ -84,13 +84,12 @@ pub struct Network {
     /// Packets in flight, and free ones.
     packets: Vec<Packet>,
     free: Vec<u32>,
-    /// Future events: for each link only the arrival of its first packet, and packets that are out of order.
-    /// So it stays small, however many packets are in flight. The serial number keeps simultaneous events in
-    /// order.
+    /// The event queue. It holds only the first packet of each link and out-of-order packets, so it stays
+    /// small. The serial number orders simultaneous events.
     events: BinaryHeap<Reverse<(u64, u64, Event)>>,
     serial: u64,
     in_flight: usize,
-    /// The packet that the last delivery lent to the caller.
+    /// The packet that the last [`Delivery`] borrows.
     borrowed: Option<u32>,
     datagram_max_bytes: usize,
     unroutable: u64,
@@ -188,7 +187,7 @@ impl Network {
         self.addresses.remove(&old);
     }
 
-    /// The time.
+    /// Returns the virtual time.
     pub fn now(&self) -> Timestamp {
         self.now
     }
@@ -198,8 +197,8 @@ impl Network {
         self.in_flight
     }
 
-    /// When the host's up link has room for a datagram of the largest size. A time in the past means that it
-    /// has room now. A datagram that is [sent](Self::send) earlier may be dropped.
+    /// Returns the earliest time at which the host's uplink can queue a maximum-size datagram. The time may
+    /// be in the past. A datagram that is [sent](Self::send) earlier may be dropped.
     pub fn writable_at(&self, host: Host) -> Timestamp {
         let up = &self.links[self.hosts[host.index()].up.0 as usize];
         up.writable_at(self.datagram_max_bytes)
@@ -229,17 +228,17 @@ impl Network {
             (self.packets.len() - 1) as u32
         });
         let packet = &mut self.packets[id as usize];
-        let Some(departure) = fill(&mut packet.bytes) else {
+        let Some(tx_datagram) = fill(&mut packet.bytes) else {
             self.free.push(id);
             return false;
         };
-        let Some(&host) = self.addresses.get(&departure.to) else {
+        let Some(&host) = self.addresses.get(&tx_datagram.to) else {
             self.unroutable += 1;
             self.free.push(id);
             return true;
         };
-        (packet.len, packet.from, packet.to, packet.host) = (departure.len, address, departure.to, host);
-        (packet.ecn, packet.stage) = (departure.ecn, Stage::Middle);
+        (packet.len, packet.from, packet.to, packet.host) = (tx_datagram.len, address, tx_datagram.to, host);
+        (packet.ecn, packet.stage) = (tx_datagram.ecn, Stage::Middle);
         self.enter(self.now, up, id);
         true
     }
@@ -250,7 +249,7 @@ impl Network {
         self.events.peek().map(|Reverse((at, ..))| Timestamp(*at))
     }
 
-    /// The next datagram that arrives by `until`. If there is none, the time is then `until`.
+    /// Returns the next datagram that arrives by `until`. If there is none, advances the clock to `until`.
     pub fn poll(&mut self, until: Timestamp) -> Option<Delivery<'_>> {
         self.recycle();
         let (at, id) = loop {
@@ -278,15 +277,15 @@ impl Network {
         };
         self.borrowed = Some(id);
         let Packet { bytes, len, from, host, ecn, .. } = &mut self.packets[id as usize];
-        let arrival = RxDatagram { from: *from, datagram: &mut bytes[..*len], ecn: *ecn };
-        Some(Delivery { at, to: *host, arrival })
+        let rx_datagram = RxDatagram { from: *from, datagram: &mut bytes[..*len], ecn: *ecn };
+        Some(Delivery { at, to: *host, arrival: rx_datagram })
     }
 
     fn recycle(&mut self) {
         self.free.extend(self.borrowed.take());
     }
 
-    /// A packet reaches the beginning of a link.
+    /// Queues a packet on a link and applies the link's faults.
     fn enter(&mut self, now: Timestamp, link: LinkId, id: u32) {
         let packet = &mut self.packets[id as usize];
         let state = &mut self.links[link.0 as usize];
@@ -311,7 +310,7 @@ impl Network {
         self.in_flight += 1;
         if let Some(link) = on {
             let in_transit = &mut self.links[link.0 as usize].in_transit;
-            // If the link was made shorter in the meantime, a later packet may arrive earlier.
+            // If the link's delay was reduced, a later packet may arrive earlier.
             if in_transit.back().is_none_or(|(last, ..)| *last <= at.0) {
                 if in_transit.is_empty() {
                     self.events.push(Reverse((at.0, self.serial, Event::First(link))));
@@ -358,7 +357,7 @@ impl Network {
         let [from, to] = self
             .packets
             .get_disjoint_mut([id as usize, copy as usize])
-            .expect("a packet under way is not free");
+            .expect("a packet in flight is not on the free list");
         to.bytes[..from.len].copy_from_slice(&from.bytes[..from.len]);
         (to.len, to.from, to.to, to.host, to.ecn, to.stage) =
             (from.len, from.from, from.to, from.host, from.ecn, from.stage);

@@ -43,7 +43,7 @@ pub struct Link {
 }
 
 impl Link {
-    /// A link without faults. Its queue holds what the link sends in `delay_ns` and 100 µs.
+    /// Creates a link without faults. Its queue holds `delay_ns` plus 100 µs of traffic.
     pub fn new(rate_bytes_per_s: u64, delay_ns: u64) -> Self {
         let queue_bytes = u128::from(rate_bytes_per_s) * u128::from(delay_ns + 100_000) / 1_000_000_000;
         Self {
@@ -111,7 +111,7 @@ impl LinkState {
         Self { link, counters: LinkCounters::default(), in_transit: VecDeque::new(), busy_until_ps: 0 }
     }
 
-    /// When the queue has room for `bytes` more.
+    /// Returns the time at which the queue has space for `bytes` more.
     pub(super) fn writable_at(&self, bytes: usize) -> Timestamp {
         let data_bytes = self.link.queue_bytes.saturating_sub(bytes as u64);
         let wait_ps = data_bytes as f64 * 1e12 / self.link.rate_bytes_per_s as f64;
@@ -149,7 +149,7 @@ impl LinkState {
         // A datagram has less than 2^24 bytes: this does not overflow.
         let frame_ps = len as u64 * 1_000_000_000_000 / link.rate_bytes_per_s.max(1);
         self.busy_until_ps = self.busy_until_ps.max(now_ps) + frame_ps;
-        // Loss happens behind the queue: a lost datagram has used the link, too.
+        // Random loss is applied after the queue, so a lost datagram still uses bandwidth.
         if random.happens(link.loss) {
             counters.lost += 1;
             return Outcome::Dropped;
@@ -162,7 +162,7 @@ impl LinkState {
         {
             counters.reordered += 1;
             held_back = true;
-            // Half a frame more, so that exactly this many arrive before it.
+            // Add half a frame time to avoid a tie with the last overtaking datagram.
             at_ps += (1 + random.below(frames.into())) * frame_ps + frame_ps / 2;
         }
         let corrupted = random.happens(link.corruption);

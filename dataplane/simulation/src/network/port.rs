@@ -18,7 +18,7 @@ const BURST: usize = 64;
 /// The time source of a network with ports.
 #[derive(Debug, Clone, Copy)]
 pub enum Clock {
-    /// The caller, by [`SimulatedPort::advance`].
+    /// Virtual time, advanced by [`SimulatedPort::advance`].
     Virtual,
     /// Real time since this moment. Threads use the network like a real one.
     Real(Instant),
@@ -146,11 +146,11 @@ impl Port for SimulatedPort {
                 break;
             }
             let counters = &mut self.counters;
-            let sent = shared.network.send(now, self.host, |space| {
-                let departure = fill(space)?;
+            let sent = shared.network.send(now, self.host, |buffer| {
+                let tx_datagram = fill(buffer)?;
                 counters.tx_datagrams += 1;
-                counters.tx_bytes += departure.len as u64;
-                Some(departure)
+                counters.tx_bytes += tx_datagram.len as u64;
+                Some(tx_datagram)
             });
             if !sent {
                 break;

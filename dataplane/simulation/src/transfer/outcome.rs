@@ -7,7 +7,7 @@ use velo_fabric::packet::protocol::EndpointCounters;
 /// The result of a transfer.
 #[derive(Debug, Clone, Default)]
 pub struct Outcome {
-    /// Whether all bytes have arrived and are right.
+    /// Whether all bytes arrived intact.
     pub complete: bool,
     /// The error of the first read or path that failed.
     pub error: Option<String>,
@@ -15,13 +15,13 @@ pub struct Outcome {
     pub wrong: Option<String>,
     /// Bytes received.
     pub bytes: u64,
-    /// From the proof of the first path to the last byte.
+    /// Time from the validation of the first path to the last byte.
     pub elapsed: Duration,
     /// Bytes per second of each sender, until it was done.
     pub rates: Vec<f64>,
     /// The receiver's counters.
     pub receiver: EndpointCounters,
-    /// Payload bytes that all senders sent, repetitions included.
+    /// Payload bytes that all senders sent, including retransmissions.
     pub payload_bytes_sent: u64,
     /// The longest queue at the receiver's link.
     pub queue_max_bytes: u64,

@@ -37,8 +37,8 @@ impl Transfer {
         }
         transfer.datagram_max_bytes = [1_472, 1_472, 8_972, 65_487][(random.number() % 4) as usize];
         if random.one_in(4) {
-            let carried = random.magnitude(1_232.0, 9_000.0) as usize;
-            (transfer.down.datagram_max_bytes, transfer.up.datagram_max_bytes) = (carried, carried);
+            let path_mtu = random.magnitude(1_232.0, 9_000.0) as usize;
+            (transfer.down.datagram_max_bytes, transfer.up.datagram_max_bytes) = (path_mtu, path_mtu);
         }
         if random.one_in(3) {
             // A queue that is short compared with the bytes in flight.

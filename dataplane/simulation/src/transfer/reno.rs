@@ -101,10 +101,10 @@ impl Reno {
         };
         let (number, stamp) = (word(0), word(8));
         if to == self.receiver {
-            let back = network.address(self.sender);
-            network.send(Timestamp(now), self.receiver, |space| {
-                space[..HEADER_BYTES].copy_from_slice(&bytes[..HEADER_BYTES]);
-                Some(TxDatagram { to: back, len: ACK_BYTES, ecn: Ecn::NotCapable, probe: false })
+            let sender_address = network.address(self.sender);
+            network.send(Timestamp(now), self.receiver, |buffer| {
+                buffer[..HEADER_BYTES].copy_from_slice(&bytes[..HEADER_BYTES]);
+                Some(TxDatagram { to: sender_address, len: ACK_BYTES, ecn: Ecn::NotCapable, probe: false })
             });
         } else if to == self.sender {
             self.again.remove(&number);
@@ -120,15 +120,15 @@ impl Reno {
             }
             self.window = self.window.min(self.flow.window_max);
             // A segment counts as lost when three later ones have arrived.
-            let passed: Vec<u64> = self.outstanding.range(..number.saturating_sub(3)).copied().collect();
-            if !passed.is_empty() {
-                if passed.iter().any(|lost| *lost >= self.recover) {
+            let overtaken: Vec<u64> = self.outstanding.range(..number.saturating_sub(3)).copied().collect();
+            if !overtaken.is_empty() {
+                if overtaken.iter().any(|lost| *lost >= self.recover) {
                     self.losses += 1;
                     self.window = (self.window / 2.0).max(2.0);
                     self.threshold = self.window;
                     self.recover = self.next;
                 }
-                for lost in passed {
+                for lost in overtaken {
                     self.outstanding.remove(&lost);
                     self.again.insert(lost);
                 }
@@ -145,9 +145,9 @@ impl Reno {
             let number = self.next;
             self.next += 1;
             self.outstanding.insert(number);
-            network.send(Timestamp(now), self.sender, |space| {
-                space[..8].copy_from_slice(&number.to_le_bytes());
-                space[8..16].copy_from_slice(&now.to_le_bytes());
+            network.send(Timestamp(now), self.sender, |buffer| {
+                buffer[..8].copy_from_slice(&number.to_le_bytes());
+                buffer[8..16].copy_from_slice(&now.to_le_bytes());
                 Some(TxDatagram { to, len: SEGMENT_BYTES + HEADER_BYTES, ecn: Ecn::NotCapable, probe: false })
             });
         }

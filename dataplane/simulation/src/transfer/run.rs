@@ -12,15 +12,15 @@ impl Transfer {
         let mut world = World::new(self.seed, self.datagram_max_bytes);
         let down = world.network.add_link(self.down.clone());
         let up = world.network.add_link(self.up.clone());
-        // Links count datagrams. The rate of a line also covers the headers around them.
+        // Link rates count only datagram bytes, whereas the line rate includes network headers.
         let datagram = self.datagram_max_bytes as u64;
-        let around = limits::WIRE_OVERHEAD_BYTES - limits::DATA_OVERHEAD_BYTES as u64;
-        let line_rate = self.down.rate_bytes_per_s / datagram * (datagram + around);
+        let header_bytes = limits::WIRE_OVERHEAD_BYTES - limits::DATA_OVERHEAD_BYTES as u64;
+        let line_rate = self.down.rate_bytes_per_s / datagram * (datagram + header_bytes);
         let receiver = world.add_station(up, down, self, self.paced.then_some(line_rate));
         for _ in 0..self.senders {
-            let (there, back) = (self.sender.clone(), self.sender.clone());
-            let (there, back) = (world.network.add_link(there), world.network.add_link(back));
-            let sender = world.add_station(there, back, self, None);
+            let (uplink, downlink) = (self.sender.clone(), self.sender.clone());
+            let (uplink, downlink) = (world.network.add_link(uplink), world.network.add_link(downlink));
+            let sender = world.add_station(uplink, downlink, self, None);
             world.connect(receiver, sender, self);
             world.fetch(receiver, sender, self.bytes, self.reads);
         }

@@ -75,7 +75,7 @@ pub fn incast(seed: u64) -> Outcome {
 /// Two flows that share one link.
 #[derive(Debug, Clone, Copy)]
 pub struct TwoFlows {
-    /// All random decisions follow from it.
+    /// The random seed.
     pub seed: u64,
     /// The rate of the shared link.
     pub rate_bytes_per_s: u64,
@@ -96,9 +96,9 @@ impl TwoFlows {
         let shared = world.network.add_link(transfer.down.clone());
         let fast = || Link::new(4 * self.rate_bytes_per_s, transfer.sender.delay_ns);
         for flow in 0..2 {
-            let [up, there, back] = [(); 3].map(|()| world.network.add_link(fast()));
+            let [up, uplink, downlink] = [(); 3].map(|()| world.network.add_link(fast()));
             let receiver = world.add_station(up, shared, &transfer, None);
-            let sender = world.add_station(there, back, &transfer, None);
+            let sender = world.add_station(uplink, downlink, &transfer, None);
             if flow == 1 {
                 world.run_until(self.later.as_nanos() as u64);
             }
@@ -123,9 +123,9 @@ pub fn beside_tcp(seed: u64, rate_bytes_per_s: u64, rtt: Duration) -> (f64, Reno
     let mut world = World::new(seed, transfer.datagram_max_bytes);
     let shared = world.network.add_link(transfer.down.clone());
     let mut fast = || world.network.add_link(Link::new(4 * rate_bytes_per_s, transfer.sender.delay_ns));
-    let [up, there, back, a, b, c] = [(); 6].map(|()| fast());
+    let [up, uplink, downlink, a, b, c] = [(); 6].map(|()| fast());
     let receiver = world.add_station(up, shared, &transfer, None);
-    let sender = world.add_station(there, back, &transfer, None);
+    let sender = world.add_station(uplink, downlink, &transfer, None);
     world.connect(receiver, sender, &transfer);
     world.fetch(receiver, sender, transfer.bytes, transfer.reads);
     let tcp = world.add_reno((a, b), (c, shared), RenoFlow { start_ns: 500_000_000, window_max: 2_000.0 });

@@ -11,7 +11,7 @@ use crate::network::Link;
 /// receiver.
 #[derive(Debug, Clone)]
 pub struct Transfer {
-    /// All random decisions follow from it.
+    /// The random seed.
     pub seed: u64,
     /// Number of senders.
     pub senders: usize,
@@ -41,7 +41,7 @@ pub struct Transfer {
     pub stall_timeout: Duration,
     /// The target queueing delay.
     pub queue_target: Duration,
-    /// The virtual time after which the run is given up.
+    /// The timeout of the run, in virtual time.
     pub limit: Duration,
 }
 

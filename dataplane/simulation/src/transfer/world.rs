@@ -29,13 +29,13 @@ struct Fetch {
     next: u64,
     outstanding: usize,
     done: u64,
-    /// When the path was proven and when the last byte came.
+    /// When the path was validated and when the last byte came.
     started: Option<u64>,
     ended: Option<u64>,
 }
 
-/// The content that a station serves. It has a limited number of buffers. Loading one takes time, and the
-/// read keeps it until its end.
+/// A simulated data source with a limited number of buffers and a load delay. A read holds its buffer until
+/// it is released.
 struct Content {
     buffers: usize,
     load_ns: u64,
@@ -61,7 +61,7 @@ impl Content {
         self.start_loading(now);
     }
 
-    /// When the next answer is ready.
+    /// Returns the time at which the next response is ready.
     fn next_response(&self) -> u64 {
         self.loading.front().map_or(u64::MAX, |(at, _)| *at)
     }
@@ -83,9 +83,9 @@ struct Station {
     host: Host,
     endpoint: Endpoint,
     content: Content,
-    /// When it must run next if nothing arrives.
+    /// Time of the next poll, unless a datagram arrives earlier.
     wake: u64,
-    /// When its device has room again.
+    /// Time at which the uplink has space again.
     writable_at: u64,
 }
 
@@ -182,16 +182,16 @@ impl World {
         let number = |station: usize| (id as u32) << 8 | station as u32 & 0xff;
         let name = PathName { fabric: "sim", dialler: number(a), accepter: number(b) };
         let secret = PathSecret([id as u8; 32]);
-        for (this, that, role) in [(a, b, Role::Dialler), (b, a, Role::Accepter)] {
+        for (local, other, role) in [(a, b, Role::Dialler), (b, a, Role::Accepter)] {
             let path = NewPath {
                 id,
-                peer: NodeId::from_bytes([that as u8 + 1; 32]),
-                remote: self.network.address(self.stations[that].host),
+                peer: NodeId::from_bytes([other as u8 + 1; 32]),
+                remote: self.network.address(self.stations[other].host),
                 keys: PathKeys::derive(&secret, &name, role, transfer.protection),
                 datagram_max_bytes: transfer.datagram_max_bytes,
             };
-            let added = self.stations[this].endpoint.add_path(Timestamp(self.now), path);
-            added.expect("few paths");
+            let added = self.stations[local].endpoint.add_path(Timestamp(self.now), path);
+            added.expect("the path limit is not reached");
         }
         id
     }
@@ -319,7 +319,7 @@ impl World {
         true
     }
 
-    /// Lets a station do everything that it can do now.
+    /// Runs a station's timers, handles its events and sends its datagrams.
     fn poll_station(&mut self, index: usize) {
         let now = Timestamp(self.now);
         let station = &mut self.stations[index];
@@ -345,7 +345,7 @@ impl World {
                 break;
             }
             let endpoint = &mut station.endpoint;
-            if !self.network.send(now, station.host, |space| endpoint.poll_transmit(now, space)) {
+            if !self.network.send(now, station.host, |buffer| endpoint.poll_transmit(now, buffer)) {
                 break;
             }
         }
@@ -376,7 +376,7 @@ impl World {
                         let expected =
                             (fetch.bytes - tag * BUFFER_BYTES as u64).min(BUFFER_BYTES as u64) as usize;
                         if buffer.as_ref() != &piece(tag)[..expected] || len as usize != expected {
-                            self.wrong = Some(format!("piece {tag} of fetch {number} is not what was sent"));
+                            self.wrong = Some(format!("piece {tag} of fetch {number} is corrupted"));
                             return;
                         }
                         fetch.done += u64::from(len);
@@ -423,7 +423,10 @@ impl World {
         let Some(info) = self.stations[station].endpoint.path_info(path) else { return };
         let largest = self.datagram_max_bytes as u64;
         if info.window_bytes > WINDOW_MAX_BYTES || info.inflight_bytes > WINDOW_MAX_BYTES + largest {
-            self.wrong = Some(format!("a window of {} with {}", info.window_bytes, info.inflight_bytes));
+            self.wrong = Some(format!(
+                "window limit exceeded: window {}, in flight {}",
+                info.window_bytes, info.inflight_bytes
+            ));
         }
     }
 
@@ -456,18 +459,18 @@ impl World {
     }
 }
 
-/// Receives like a port that writes payloads directly to their destination: it writes whatever arrives, and
-/// may overwrite the space behind.
-fn receive(endpoint: &mut Endpoint, now: Timestamp, arrival: RxDatagram<'_>) {
-    let RxDatagram { from, datagram, ecn } = arrival;
-    if let Some(ScatterTarget { head_bytes, payload_bytes, space }) = endpoint.scatter_target()
+/// Emulates scatter receive: writes every payload to the predicted destination, even an unexpected one, and
+/// clobbers the last byte of the remaining buffer.
+fn receive(endpoint: &mut Endpoint, now: Timestamp, rx_datagram: RxDatagram<'_>) {
+    let RxDatagram { from, datagram, ecn } = rx_datagram;
+    if let Some(ScatterTarget { head_bytes, payload_bytes, space: buffer }) = endpoint.scatter_target()
         && let Some((head, payload)) = datagram.split_at_mut_checked(head_bytes)
     {
         let (scattered, fits) =
-            (payload.len().min(space.len()), payload.len() <= payload_bytes.min(space.len()));
-        space[..scattered].copy_from_slice(&payload[..scattered]);
-        if scattered < space.len()
-            && let Some(last) = space.last_mut()
+            (payload.len().min(buffer.len()), payload.len() <= payload_bytes.min(buffer.len()));
+        buffer[..scattered].copy_from_slice(&payload[..scattered]);
+        if scattered < buffer.len()
+            && let Some(last) = buffer.last_mut()
         {
             *last = 0xee;
         }

@@ -72,12 +72,12 @@ impl PayloadRef {
 
 /// Produces datagrams for a port that supports gather I/O.
 pub trait DatagramSource {
-    /// Writes the next datagram to the start of `space`.
+    /// Writes the next datagram to the start of `buffer`.
     ///
     /// If a [`PayloadRef`] is returned, only headers are written, for up to `max` consecutive datagrams, each
     /// followed by a gap for its payload. The returned length includes the payload, and applies to all
     /// datagrams but the last.
-    fn next(&mut self, space: &mut [u8], max: usize) -> Option<(TxDatagram, Option<PayloadRef>)>;
+    fn next(&mut self, buffer: &mut [u8], max: usize) -> Option<(TxDatagram, Option<PayloadRef>)>;
 
     /// Resolves a payload reference that [`next`](Self::next) returned.
     fn payload_ref(&self, payload_ref: &PayloadRef) -> &[u8];
@@ -90,8 +90,8 @@ pub struct ScatterTarget<'a> {
     pub head_bytes: usize,
     /// Length of each payload. The last one may be shorter.
     pub payload_bytes: usize,
-    /// Memory for consecutive payloads. The port may write anything here, because the bytes only count once
-    /// the expected datagram has arrived.
+    /// Memory for consecutive payloads. The port may overwrite it freely: a range becomes valid only when its
+    /// expected datagram is delivered.
     pub space: &'a mut [u8],
 }
 
@@ -106,7 +106,7 @@ pub trait DatagramSink {
 
     /// Delivers consecutive datagrams of `stride` bytes, of which the last may be shorter. The payloads of
     /// the first `scattered` datagrams are already at their destination, and left gaps in the buffer.
-    fn arrive(&mut self, arrival: RxDatagram<'_>, stride: usize, scattered: usize);
+    fn arrive(&mut self, rx_datagram: RxDatagram<'_>, stride: usize, scattered: usize);
 }
 
 /// The constant capabilities of a port.
@@ -154,7 +154,7 @@ counters! {
 /// One queue of a device or one socket, owned by one worker. No method blocks, and none allocates after
 /// warm-up.
 pub trait Port: Send {
-    /// Its name in logs and metrics: `udp`, `xdp`, `dpdk`.
+    /// Returns the name for logs and metrics: `udp`, `xdp` or `dpdk`.
     fn name(&self) -> &'static str;
 
     /// Returns the capabilities.
@@ -176,9 +176,9 @@ pub trait Port: Send {
     /// # Errors
     /// As [`rx_burst`](Self::rx_burst).
     fn rx_scatter(&mut self, sink: &mut dyn DatagramSink) -> io::Result<usize> {
-        self.rx_burst(&mut |arrival| {
-            let stride = arrival.datagram.len().max(1);
-            sink.arrive(arrival, stride, 0);
+        self.rx_burst(&mut |rx_datagram| {
+            let stride = rx_datagram.datagram.len().max(1);
+            sink.arrive(rx_datagram, stride, 0);
         })
     }
 
@@ -198,13 +198,13 @@ pub trait Port: Send {
     /// # Errors
     /// As [`rx_burst`](Self::rx_burst).
     fn tx_gather(&mut self, source: &mut dyn DatagramSource) -> io::Result<usize> {
-        self.tx_burst(&mut |space| {
-            let (departure, payload_ref) = source.next(space, 1)?;
+        self.tx_burst(&mut |buffer| {
+            let (tx_datagram, payload_ref) = source.next(buffer, 1)?;
             if let Some(payload_ref) = payload_ref {
                 let bytes = source.payload_ref(&payload_ref);
-                space[departure.len - bytes.len()..departure.len].copy_from_slice(bytes);
+                buffer[tx_datagram.len - bytes.len()..tx_datagram.len].copy_from_slice(bytes);
             }
-            Some(departure)
+            Some(tx_datagram)
         })
     }
 

@@ -1,11 +1,12 @@
 //! Congestion control: a window for the bytes in flight of each path. It grows until a queue builds up, marks
 //! arrive, or loss rises.
 //!
-//! The window changes once in each round, the time from a grant to its data. The queue is the shortest round
-//! trip of the round minus the shortest recent one, so that a standing queue counts and a burst does not. As
-//! in Swift (Kumar et al., SIGCOMM 2020), the window shrinks in proportion to the excess over a target, and
-//! smaller windows have a larger target, which makes flows equal. Marks count as in DCTCP (RFC 8257).
-//! Constant loss does not count as congestion; additional loss does.
+//! The window is updated once per round, which is the time from a grant to its data. The queueing delay is
+//! the round's minimum RTT minus the path's minimum RTT, so it detects a standing queue but ignores bursts.
+//!
+//! As in Swift (Kumar et al., SIGCOMM 2020), the window shrinks in proportion to the delay above a target.
+//! Smaller windows get a larger target, so that flows converge to equal shares. ECN marks are handled as in
+//! DCTCP (RFC 8257). Only loss above the baseline counts as congestion.
 
 use super::rtt::RttEstimator;
 
@@ -20,7 +21,7 @@ const LOSS_PACKETS: u64 = 256;
 const ROUND_PACKETS: u64 = 8;
 /// Minimum RTT at which grants are paced.
 const PACED_RTT_NS: u64 = 1_000_000;
-/// Fractions are in 1/1024.
+/// The fixed-point representation of 1.0.
 const ONE: u64 = 1_024;
 
 /// Measurements of the current round.
@@ -67,11 +68,11 @@ pub(super) struct Congestion {
 }
 
 impl Congestion {
-    /// `first` is the initial window.
-    pub(super) fn new(fixed: bool, first: u64, max: u64, queue_target_ns: u64) -> Self {
+    /// Creates a controller in slow start.
+    pub(super) fn new(fixed: bool, initial_window: u64, max: u64, queue_target_ns: u64) -> Self {
         Self {
             fixed,
-            window: if fixed { max } else { first.min(max) },
+            window: if fixed { max } else { initial_window.min(max) },
             max,
             segment: 1,
             queue_target: queue_target_ns,
@@ -139,8 +140,8 @@ impl Congestion {
         }
     }
 
-    /// Records a packet for the grant `credit`. `next` is the number of the next grant. Returns whether the
-    /// round ended.
+    /// Records a packet for the grant `credit`. `next_credit` is the number of the next grant. Returns
+    /// whether the round ended.
     #[expect(clippy::too_many_arguments, reason = "they are independent properties of one packet")]
     pub(super) fn arrived(
         &mut self,
@@ -148,7 +149,7 @@ impl Congestion {
         bytes: u64,
         rtt_ns: u64,
         credit: u32,
-        next: u32,
+        next_credit: u32,
         marked: bool,
         rtt: &RttEstimator,
     ) -> bool {
@@ -173,10 +174,10 @@ impl Congestion {
         }
         // A few delayed packets are no evidence of congestion.
         if self.round.packets < ROUND_PACKETS {
-            self.round.end = next;
+            self.round.end = next_credit;
             return true;
         }
-        self.end_round(now, next, rtt);
+        self.end_round(now, next_credit, rtt);
         true
     }
 
@@ -200,9 +201,9 @@ impl Congestion {
     }
 
     /// Restarts slow start after the peer's address has changed.
-    pub(super) fn restart(&mut self, first: u64) {
+    pub(super) fn restart(&mut self, initial_window: u64) {
         let (segment, end) = (self.segment, self.round.end);
-        *self = Self::new(self.fixed, first, self.max, self.queue_target);
+        *self = Self::new(self.fixed, initial_window, self.max, self.queue_target);
         self.round.end = end;
         self.set_segment(segment);
     }
@@ -224,9 +225,10 @@ impl Congestion {
         self.cuts += 1;
         self.growth_rounds = 0;
         // Scale the window by the ratio of the target RTT to the measured RTT.
-        let wanted = rtt.min_rtt() + self.target(rtt.min_rtt()) / 2;
-        let fits = (u128::from(self.window) * u128::from(wanted) / u128::from(min_rtt.max(1))) as u64;
-        self.window = fits.clamp(self.window / 2, self.window).max(2 * self.segment);
+        let target_rtt = rtt.min_rtt() + self.target(rtt.min_rtt()) / 2;
+        let scaled_window =
+            (u128::from(self.window) * u128::from(target_rtt) / u128::from(min_rtt.max(1))) as u64;
+        self.window = scaled_window.clamp(self.window / 2, self.window).max(2 * self.segment);
         self.rounds_since_drain = DRAIN_ROUNDS / 2;
     }
 
@@ -235,10 +237,10 @@ impl Congestion {
         (u128::from(self.rate) * u128::from(ns) / 1_000_000_000) as u64
     }
 
-    fn end_round(&mut self, now: u64, next: u32, rtt: &RttEstimator) {
+    fn end_round(&mut self, now: u64, next_credit: u32, rtt: &RttEstimator) {
         let round = self.round;
         self.round = Round {
-            end: next,
+            end: next_credit,
             started: now,
             bytes: 0,
             packets: 0,
@@ -257,29 +259,30 @@ impl Congestion {
             return;
         }
         self.marked = self.marked - self.marked / 16 + (round.marked * ONE / round.packets.max(1)) / 16;
-        let queue = round.min_rtt.saturating_sub(rtt.min_rtt());
+        let queue_delay = round.min_rtt.saturating_sub(rtt.min_rtt());
         let target = self.target(rtt.min_rtt());
-        let mut cut = if round.marked > 0 { (self.marked / 2).max(1) } else { 0 };
-        if queue > target {
-            cut = cut.max((queue - target) * ONE / 2 / round.min_rtt.max(1));
+        let mut reduction = if round.marked > 0 { (self.marked / 2).max(1) } else { 0 };
+        if queue_delay > target {
+            reduction = reduction.max((queue_delay - target) * ONE / 2 / round.min_rtt.max(1));
         }
         // The delivery rate under loss is the path's capacity. Stay slightly below it, so that other flows
         // can catch up.
         let floor = self.delivered_in(rtt.min_rtt()) / 8 * 7;
         // Overflow implies a standing queue. Without one, only heavy loss indicates congestion, for example
         // at a policer.
-        let excess = if queue > target / 8 || excess > ONE / 4 { excess } else { 0 };
-        let by_loss = self.window - self.window * excess.clamp(ONE / 4, ONE) / 2 / ONE;
-        if excess > 0 && by_loss.max(floor) < self.window {
-            cut = cut.max((self.window - by_loss.max(floor)) * ONE / self.window.max(1));
+        let excess = if queue_delay > target / 8 || excess > ONE / 4 { excess } else { 0 };
+        let window_after_loss = self.window - self.window * excess.clamp(ONE / 4, ONE) / 2 / ONE;
+        if excess > 0 && window_after_loss.max(floor) < self.window {
+            reduction =
+                reduction.max((self.window - window_after_loss.max(floor)) * ONE / self.window.max(1));
         }
         self.rounds_since_drain += 1;
-        if cut > 0 {
+        if reduction > 0 {
             if self.slow_start {
                 self.leave_slow_start(round.min_rtt, rtt);
                 return;
             }
-            self.window -= self.window * cut.min(ONE / 2) / ONE;
+            self.window -= self.window * reduction.min(ONE / 2) / ONE;
             self.window = self.window.max(2 * self.segment);
             self.cuts += 1;
             self.growth_rounds = 0;
@@ -288,7 +291,7 @@ impl Congestion {
             // Grow faster after more rounds without congestion.
             let step = match self.growth_rounds {
                 // Sublinear growth lets the smaller of two flows catch up.
-                _ if queue > target / 8 => (self.window * self.segment).isqrt() / 8,
+                _ if queue_delay > target / 8 => (self.window * self.segment).isqrt() / 8,
                 0..3 => (self.window * self.segment).isqrt() / 8,
                 3..6 => self.window / 16,
                 _ => self.window / 8,
@@ -307,22 +310,22 @@ impl Congestion {
     /// Returns the loss rate above the baseline, or 0 if it is not significant.
     fn loss_excess(&mut self, packets: u64) -> u64 {
         self.packets_in_span += packets;
-        let all = self.packets_in_span + self.lost_in_span;
-        if all < LOSS_PACKETS {
+        let total = self.packets_in_span + self.lost_in_span;
+        if total < LOSS_PACKETS {
             return 0;
         }
         let lost = std::mem::take(&mut self.lost_in_span);
         self.packets_in_span = 0;
-        let loss = lost * ONE / all;
+        let loss = lost * ONE / total;
         // The baseline is between the minimum and the mean, so persistent congestion raises it only slowly.
-        let known = &self.losses[..self.spans.min(LOSS_SPANS)];
-        let min = known.iter().copied().min().unwrap_or(loss);
-        let mean = known.iter().sum::<u64>().checked_div(known.len() as u64).unwrap_or(loss);
+        let history = &self.losses[..self.spans.min(LOSS_SPANS)];
+        let min = history.iter().copied().min().unwrap_or(loss);
+        let mean = history.iter().sum::<u64>().checked_div(history.len() as u64).unwrap_or(loss);
         let baseline = ((min + mean) / 2).min(loss);
         self.losses[self.spans % LOSS_SPANS] = loss;
         self.spans += 1;
         // Ignore up to 2 % as in BBRv2, and random variation up to four standard deviations.
-        let expected = baseline * all / ONE;
+        let expected = baseline * total / ONE;
         let tolerance = 4 * (expected + 4).isqrt();
         if lost > expected + tolerance && loss > baseline + ONE / 50 { loss - baseline } else { 0 }
     }

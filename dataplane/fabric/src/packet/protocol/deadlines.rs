@@ -15,28 +15,28 @@ pub(super) struct Deadlines {
 impl Deadlines {
     /// Returns the earliest deadline.
     pub(super) fn first(&self) -> Option<u64> {
-        self.heap.first().map(|(when, _)| *when)
+        self.heap.first().map(|(deadline, _)| *deadline)
     }
 
     /// Removes the earliest deadline if it has expired, and returns its path.
     pub(super) fn take_due(&mut self, now: u64) -> Option<u32> {
-        let (_, path) = *self.heap.first().filter(|(when, _)| *when <= now)?;
+        let (_, path) = *self.heap.first().filter(|(deadline, _)| *deadline <= now)?;
         self.clear(path);
         Some(path)
     }
 
     /// Sets the deadline of a path, unless it has an earlier one.
-    pub(super) fn set_if_earlier(&mut self, path: u32, when: u64) {
+    pub(super) fn set_if_earlier(&mut self, path: u32, deadline: u64) {
         if self.positions.len() <= path as usize {
             self.positions.resize(path as usize + 1, ABSENT);
         }
         match self.positions[path as usize] {
             ABSENT => {
-                self.heap.push((when, path));
+                self.heap.push((deadline, path));
                 self.sift_up(self.heap.len() - 1);
             }
-            position if when < self.heap[position as usize].0 => {
-                self.heap[position as usize].0 = when;
+            position if deadline < self.heap[position as usize].0 => {
+                self.heap[position as usize].0 = deadline;
                 self.sift_up(position as usize);
             }
             _ => {}
@@ -98,7 +98,7 @@ mod tests {
     proptest! {
         /// Compares the heap with a sorted map.
         #[test]
-        fn is_a_heap(steps in prop::collection::vec((0u8..3, 0u32..12, 0u64..50), 1..200)) {
+        fn matches_a_reference_map(steps in prop::collection::vec((0u8..3, 0u32..12, 0u64..50), 1..200)) {
             let (mut deadlines, mut model) = (Deadlines::default(), BTreeMap::<u32, u64>::new());
             for (step, path, when) in steps {
                 match step {

@@ -38,7 +38,7 @@ pub struct Endpoint {
     numbers: PathIndex<u32>,
     /// The wire number and index of the path that received the last datagram.
     last: (u32, u32),
-    /// Paths with something to send, each once.
+    /// The send queue: paths with pending output, without duplicates.
     ready: VecDeque<u32>,
     /// Paths that wait for the pacer, without duplicates.
     awaiting_pacer: VecDeque<u32>,
@@ -55,12 +55,12 @@ impl Endpoint {
     pub fn new(options: EndpointOptions) -> Self {
         let mut nonce_key = [0; 32];
         nonce_key[..8].copy_from_slice(&options.seed.to_le_bytes());
-        let largest = options.datagram_max_bytes + limits::WIRE_OVERHEAD_BYTES as usize;
+        let max_packet_bytes = options.datagram_max_bytes + limits::WIRE_OVERHEAD_BYTES as usize;
         let rate = options.line_rate_bytes_per_s.filter(|_| !options.lossless);
         let rate = rate.map(|rate| (rate / u64::from(options.line_shares.max(1))).max(1));
         let shared = Shared {
             options,
-            pacer: Pacer::new(rate, largest),
+            pacer: Pacer::new(rate, max_packet_bytes),
             events: VecDeque::with_capacity(limits::EVENTS),
             spare: Vec::new(),
             counters: EndpointCounters::default(),
@@ -137,22 +137,23 @@ impl Endpoint {
         Ok(())
     }
 
-    /// Posts a read. It waits until the path is proven.
+    /// Posts a read. It waits until the path is validated.
     ///
     /// # Errors
     /// Returns the read if the path is unknown or has too many outstanding reads, if the tag is in use, if
     /// the length is 0 or exceeds the buffer, or if the range overflows.
     pub fn post_read(&mut self, now: Timestamp, path: PathId, mut read: Read) -> Result<(), Read> {
         read.buffer.set_len(read.len as usize);
-        let fits = read.len > 0
+        let is_valid = read.len > 0
             && read.buffer.len() == read.len as usize
             && read.offset_bytes.checked_add(read.len.into()).is_some();
-        let index = self.ids.get(&path).copied().filter(|_| fits);
-        let Some((index, to)) = index.and_then(|index| Some((index, self.paths.get_mut(index as usize)?)))
+        let index = self.ids.get(&path).copied().filter(|_| is_valid);
+        let Some((index, path_state)) =
+            index.and_then(|index| Some((index, self.paths.get_mut(index as usize)?)))
         else {
             return Err(read);
         };
-        to.post(now.0, read, &mut self.shared)?;
+        path_state.post(now.0, read, &mut self.shared)?;
         self.shared.counters.fabric.reads_posted += 1;
         self.reschedule(now.0, index);
         Ok(())
@@ -199,17 +200,17 @@ impl Endpoint {
     }
 
     /// Handles a received datagram. Unauthenticated datagrams are dropped.
-    pub fn handle_datagram(&mut self, now: Timestamp, arrival: RxDatagram<'_>) {
-        let stride = arrival.datagram.len().max(1);
-        self.handle_batch(now, arrival, stride, 0);
+    pub fn handle_datagram(&mut self, now: Timestamp, rx_datagram: RxDatagram<'_>) {
+        let stride = rx_datagram.datagram.len().max(1);
+        self.handle_batch(now, rx_datagram, stride, 0);
     }
 
     /// Returns the destination of the next payloads on the path that received last. Only unencrypted paths
     /// have one. It does not change until a datagram is handled.
     pub fn scatter_target(&mut self) -> Option<ScatterTarget<'_>> {
         let index = self.last.1 as usize;
-        let (space, payload_bytes) = self.paths.get_mut(index)?.scatter_target()?;
-        Some(ScatterTarget { head_bytes: limits::DATA_OVERHEAD_BYTES, payload_bytes, space })
+        let (buffer, payload_bytes) = self.paths.get_mut(index)?.scatter_target()?;
+        Some(ScatterTarget { head_bytes: limits::DATA_OVERHEAD_BYTES, payload_bytes, space: buffer })
     }
 
     /// Whether `head` is the header of the `nth` datagram that [`scatter_target`](Self::scatter_target)
@@ -221,8 +222,14 @@ impl Endpoint {
 
     /// Handles consecutive datagrams of `stride` bytes, of which the last may be shorter. The first
     /// `scattered` are [expected](Self::is_expected) ones, whose payloads are already at their destination.
-    pub fn handle_batch(&mut self, now: Timestamp, arrival: RxDatagram<'_>, stride: usize, scattered: usize) {
-        let RxDatagram { from, datagram, ecn } = arrival;
+    pub fn handle_batch(
+        &mut self,
+        now: Timestamp,
+        rx_datagram: RxDatagram<'_>,
+        stride: usize,
+        scattered: usize,
+    ) {
+        let RxDatagram { from, datagram, ecn } = rx_datagram;
         if datagram.is_empty() {
             self.shared.counters.unknown += 1;
             return;
@@ -249,8 +256,9 @@ impl Endpoint {
 
     /// Dispatches a datagram, of which `scattered` bytes are already at their destination. Returns the index
     /// of its path, which the caller must reschedule.
-    fn handle(&mut self, now: Timestamp, arrival: RxDatagram<'_>, scattered: usize) -> Option<u32> {
-        let Ok(header) = Header::parse_prefix(arrival.datagram, arrival.datagram.len() + scattered) else {
+    fn handle(&mut self, now: Timestamp, rx_datagram: RxDatagram<'_>, scattered: usize) -> Option<u32> {
+        let Ok(header) = Header::parse_prefix(rx_datagram.datagram, rx_datagram.datagram.len() + scattered)
+        else {
             self.shared.counters.unknown += 1;
             return None;
         };
@@ -264,7 +272,7 @@ impl Endpoint {
             self.last = (header.path, index);
             index
         };
-        self.paths.get_mut(index as usize)?.handle(now.0, arrival, scattered, &mut self.shared);
+        self.paths.get_mut(index as usize)?.handle(now.0, rx_datagram, scattered, &mut self.shared);
         Some(index)
     }
 
@@ -274,7 +282,8 @@ impl Endpoint {
         match (self.grace_ns, self.deadlines.first()) {
             (Some(grace), _) if now < grace => return,
             (None, Some(first)) if first.saturating_add(LATE_NS) < now => {
-                // Wait as long as the delay, but with a bound, so that a dead peer is still detected.
+                // The grace period equals the timer's lateness. It is capped, so that a dead peer is still
+                // detected.
                 self.grace_ns = Some(now + (now - first).min(limits::TAIL_MAX_NS));
                 return;
             }
@@ -303,10 +312,10 @@ impl Endpoint {
         next.map(Timestamp)
     }
 
-    /// Writes the next datagram, if any, to the start of `space`, which must hold the port's largest
+    /// Writes the next datagram, if any, to the start of `buffer`, which must hold the port's largest
     /// datagram.
-    pub fn poll_transmit(&mut self, now: Timestamp, space: &mut [u8]) -> Option<TxDatagram> {
-        self.transmit(now.0, space, 0).map(|(departure, _)| departure)
+    pub fn poll_transmit(&mut self, now: Timestamp, buffer: &mut [u8]) -> Option<TxDatagram> {
+        self.transmit(now.0, buffer, 0).map(|(tx_datagram, _)| tx_datagram)
     }
 
     /// Like [`poll_transmit`](Self::poll_transmit), but for up to `max` datagrams with gather I/O.
@@ -314,10 +323,10 @@ impl Endpoint {
     pub fn poll_gather(
         &mut self,
         now: Timestamp,
-        space: &mut [u8],
+        buffer: &mut [u8],
         max: usize,
     ) -> Option<(TxDatagram, Option<PayloadRef>)> {
-        self.transmit(now.0, space, max)
+        self.transmit(now.0, buffer, max)
     }
 
     /// Resolves a payload reference. It is only valid until a method other than
@@ -330,8 +339,8 @@ impl Endpoint {
     fn transmit(
         &mut self,
         now: u64,
-        space: &mut [u8],
-        gathers: usize,
+        buffer: &mut [u8],
+        max_gathered: usize,
     ) -> Option<(TxDatagram, Option<PayloadRef>)> {
         if !self.awaiting_pacer.is_empty() {
             self.resume_paced(now);
@@ -341,14 +350,14 @@ impl Endpoint {
                 self.ready.pop_front();
                 continue;
             };
-            let departure = path.transmit(now, space, gathers, &mut self.shared);
+            let tx_datagram = path.transmit(now, buffer, max_gathered, &mut self.shared);
             if path.is_paced() && !path.awaiting_pacer {
                 path.awaiting_pacer = true;
                 self.awaiting_pacer.push_back(index);
             }
-            if departure.is_none() || path.end_quantum() {
+            if tx_datagram.is_none() || path.end_quantum() {
                 self.ready.pop_front();
-                path.queued = departure.is_some();
+                path.queued = tx_datagram.is_some();
                 if path.queued {
                     self.ready.push_back(index);
                 }
@@ -357,12 +366,12 @@ impl Endpoint {
                 self.deadlines
                     .set_if_earlier(index, path.earliest_timeout(now, &self.shared.options).max(now));
             }
-            if let Some((departure, payload_ref)) = departure {
+            if let Some((tx_datagram, payload_ref)) = tx_datagram {
                 let payload_ref = payload_ref.map(|payload_ref| PayloadRef {
                     buffer_id: u64::from(index) << 16 | payload_ref.buffer_id,
                     ..payload_ref
                 });
-                return Some((departure, payload_ref));
+                return Some((tx_datagram, payload_ref));
             }
             if path.is_closed() {
                 self.remove(index);

@@ -76,13 +76,13 @@ pub enum AddPathError {
     #[error("path {0} exists already")]
     Exists(PathId),
     /// The number on the wire is in use.
-    #[error("there is a path with number {0:#x} on the wire")]
+    #[error("path number {0:#x} is already in use")]
     NumberInUse(u32),
     /// The endpoint has too many paths.
-    #[error("there are {0} paths already")]
+    #[error("the limit of {0} paths is reached")]
     TooMany(usize),
     /// The maximum datagram size is below the minimum of the protocol.
-    #[error("a port that carries datagrams of at most {0} bytes cannot be used")]
+    #[error("the maximum datagram size of {0} bytes is below the protocol minimum")]
     DatagramTooSmall(usize),
 }
 

@@ -1,4 +1,4 @@
-//! One token bucket for all paths of an endpoint: together they are granted no more than the line carries.
+//! A token bucket that limits the grants of all paths of an endpoint to the line rate.
 
 use crate::packet::limits::{LINE_SHARE_PERCENT, PACER_BURST_NS, WIRE_OVERHEAD_BYTES};
 
@@ -77,7 +77,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn no_more_is_granted_than_the_line_carries() {
+    fn grants_stay_within_the_line_rate() {
         let rate = 1_250_000_000;
         let mut pacer = Pacer::new(Some(rate), 1_500);
         let (mut spent, mut now) = (0, pacer.ready_at());
@@ -95,7 +95,7 @@ mod tests {
     }
 
     #[test]
-    fn without_a_rate_nothing_waits() {
+    fn pacing_is_disabled_without_a_rate() {
         let mut pacer = Pacer::new(None, 1_500);
         pacer.spend(1 << 40);
         assert_eq!((pacer.available(), pacer.is_ready(), pacer.ready_at()), (u64::MAX, true, 0));

@@ -213,11 +213,11 @@ impl Path {
     pub(super) fn handle(
         &mut self,
         now: u64,
-        arrival: RxDatagram<'_>,
+        rx_datagram: RxDatagram<'_>,
         scattered: usize,
         shared: &mut Shared,
     ) {
-        let RxDatagram { from, datagram, ecn } = arrival;
+        let RxDatagram { from, datagram, ecn } = rx_datagram;
         let len = datagram.len() + scattered;
         let opened = match self.opener.open_scattered(datagram, scattered) {
             Ok(opened) => opened,
@@ -350,7 +350,8 @@ impl Path {
         self.may_send_data() || self.has_messages() || self.probing.is_due(now)
     }
 
-    /// Whether data may be sent. The address must be proven, or a peer could direct a flood at a third party.
+    /// Whether data may be sent. The address must be validated, or a peer could direct a flood at a third
+    /// party.
     fn may_send_data(&self) -> bool {
         self.sender.has_data() && self.probing.proven() != 0
     }
@@ -381,17 +382,18 @@ impl Path {
         true
     }
 
-    /// Writes the next datagram, if any. If `gathers` is not 0, it may instead write the headers of up to
-    /// that many datagrams, and return a reference to their payloads with the slot as the buffer id.
+    /// Writes the next datagram, if any. If `max_gathered` is not 0, it may instead write the headers of up
+    /// to that many datagrams, and return a reference to their payloads with the slot as the buffer id.
     pub(super) fn transmit(
         &mut self,
         now: u64,
-        space: &mut [u8],
-        gathers: usize,
+        buffer: &mut [u8],
+        max_gathered: usize,
         shared: &mut Shared,
     ) -> Option<(TxDatagram, Option<PayloadRef>)> {
         self.rearm = true;
-        let mut departure = TxDatagram { to: self.probing.remote(), len: 0, ecn: Ecn::Capable, probe: false };
+        let mut tx_datagram =
+            TxDatagram { to: self.probing.remote(), len: 0, ecn: Ecn::Capable, probe: false };
         if let Some(closing) = &mut self.closing {
             if closing.sent >= limits::CLOSE_TRANSMISSIONS || closing.next_ns > now {
                 return None;
@@ -399,27 +401,27 @@ impl Path {
             let reason = closing.reason;
             closing.sent += 1;
             closing.next_ns = now + (2 * self.reader.rtt.smoothed()).max(limits::PROBE_INITIAL_NS / 4);
-            departure.len = self.sealer.control(space, |body| {
+            tx_datagram.len = self.sealer.control(buffer, |body| {
                 put(body, &Message::Close { reason });
             })?;
-            return Some((self.sent(departure, shared), None));
+            return Some((self.sent(tx_datagram, shared), None));
         }
         while let Some(outgoing) = self.probing.next(now, self.reader.rtt.smoothed()) {
             let (to, written) = match outgoing {
-                Outgoing::Probe { nonce, bytes, to } => (to, self.sealer.probe(space, nonce, bytes)),
-                Outgoing::Probed { nonce, bytes, to } => (to, self.sealer.probed(space, nonce, bytes)),
+                Outgoing::Probe { nonce, bytes, to } => (to, self.sealer.probe(buffer, nonce, bytes)),
+                Outgoing::Probed { nonce, bytes, to } => (to, self.sealer.probed(buffer, nonce, bytes)),
             };
             if let Some(len) = written {
-                departure = TxDatagram { to, len, ecn: Ecn::NotCapable, probe: true };
-                return Some((self.sent(departure, shared), None));
+                tx_datagram = TxDatagram { to, len, ecn: Ecn::NotCapable, probe: true };
+                return Some((self.sent(tx_datagram, shared), None));
             }
         }
         let has_messages = self.has_messages();
         if has_messages {
-            let max = space.len().min(CONTROL_BYTES);
+            let max = buffer.len().min(CONTROL_BYTES);
             let Self { sealer, reader, sender, pongs, ping, probing, .. } = self;
             let pacer = &mut shared.pacer;
-            let written = sealer.control(&mut space[..max], |body| {
+            let written = sealer.control(&mut buffer[..max], |body| {
                 for stamp in pongs.iter_mut().filter_map(Option::take) {
                     put(body, &Message::Pong { stamp });
                 }
@@ -429,8 +431,8 @@ impl Path {
                 fill(body, now, sender, reader, pacer, probing.proven() != 0);
             });
             if let Some(len) = written {
-                departure.len = len;
-                return Some((self.sent(departure, shared), None));
+                tx_datagram.len = len;
+                return Some((self.sent(tx_datagram, shared), None));
             }
         }
         // A delayed grant may have set a deadline.
@@ -438,20 +440,20 @@ impl Path {
         if !self.may_send_data() {
             return None;
         }
-        let gathers = if self.sealer.is_sealed() { 0 } else { gathers };
-        let run = self.sender.next_run(now, space.len(), gathers.max(1), &mut shared.counters)?;
+        let max_gathered = if self.sealer.is_sealed() { 0 } else { max_gathered };
+        let run = self.sender.next_run(now, buffer.len(), max_gathered.max(1), &mut shared.counters)?;
         let Run { mut data, payload, offset, stride, omit_checksum } = run;
-        let first = payload.len().min(stride);
-        departure.len = limits::DATA_OVERHEAD_BYTES + first;
-        let sum = !(omit_checksum && shared.options.checksums);
-        if gathers == 0 || first < limits::GATHER_MIN_BYTES {
-            if sum || self.sealer.is_sealed() {
-                self.sealer.data(space, &data, payload)?;
+        let first_len = payload.len().min(stride);
+        tx_datagram.len = limits::DATA_OVERHEAD_BYTES + first_len;
+        let with_checksum = !(omit_checksum && shared.options.checksums);
+        if max_gathered == 0 || first_len < limits::GATHER_MIN_BYTES {
+            if with_checksum || self.sealer.is_sealed() {
+                self.sealer.data(buffer, &data, payload)?;
             } else {
-                self.sealer.data_head(space, &data, payload, sum)?;
-                space[limits::DATA_OVERHEAD_BYTES..departure.len].copy_from_slice(payload);
+                self.sealer.data_head(buffer, &data, payload, with_checksum)?;
+                buffer[limits::DATA_OVERHEAD_BYTES..tx_datagram.len].copy_from_slice(payload);
             }
-            return Some((self.sent(departure, shared), None));
+            return Some((self.sent(tx_datagram, shared), None));
         }
         let payload_ref = PayloadRef {
             buffer_id: data.slot.into(),
@@ -459,13 +461,13 @@ impl Path {
             len: payload.len() as u32,
             stride: stride as u32,
         };
-        for (payload, space) in payload.chunks(stride).zip(space.chunks_mut(departure.len)) {
-            self.sealer.data_head(space, &data, payload, sum)?;
+        for (payload, buffer) in payload.chunks(stride).zip(buffer.chunks_mut(tx_datagram.len)) {
+            self.sealer.data_head(buffer, &data, payload, with_checksum)?;
             data.segment += 1;
         }
         let overhead = payload_ref.datagrams() * limits::DATA_OVERHEAD_BYTES;
         self.count_sent(payload_ref.datagrams(), overhead + payload_ref.len as usize, shared);
-        Some((departure, Some(payload_ref)))
+        Some((tx_datagram, Some(payload_ref)))
     }
 
     /// Resolves a payload reference. It is only valid until a method other than `transmit` changes the path.
@@ -474,9 +476,9 @@ impl Path {
         self.sender.loaded(payload_ref.buffer_id as u16, begin..begin + payload_ref.len as usize)
     }
 
-    fn sent(&mut self, departure: TxDatagram, shared: &mut Shared) -> TxDatagram {
-        self.count_sent(1, departure.len, shared);
-        departure
+    fn sent(&mut self, tx_datagram: TxDatagram, shared: &mut Shared) -> TxDatagram {
+        self.count_sent(1, tx_datagram.len, shared);
+        tx_datagram
     }
 
     fn count_sent(&mut self, datagrams: usize, bytes: usize, shared: &mut Shared) {
@@ -574,9 +576,9 @@ fn fill(
     {
         put(body, &Message::Read(request));
     }
-    let mut left = pacer.quantum();
+    let mut budget = pacer.quantum();
     while fits(body)
-        && let Some(credit) = reader.next_credit(now, &mut left, pacer)
+        && let Some(credit) = reader.next_credit(now, &mut budget, pacer)
     {
         put(body, &Message::Credit(credit));
     }

@@ -111,7 +111,7 @@ impl Probing {
         probing
     }
 
-    /// Returns the largest confirmed datagram size, or 0 if the path is not proven.
+    /// Returns the largest confirmed datagram size, or 0 if the path is not validated.
     pub(super) fn proven(&self) -> usize {
         self.proven
     }
@@ -134,8 +134,9 @@ impl Probing {
 
     fn probe_common_sizes(&mut self, now: u64) {
         for bytes in COMMON_SIZES.into_iter().chain([self.max]) {
-            let between = self.proven.max(DATAGRAM_MIN_BYTES) < bytes && bytes < self.failed_size;
-            if between && bytes <= self.max && (bytes == self.max || bytes + RESOLUTION_BYTES <= self.max) {
+            let is_untested = self.proven.max(DATAGRAM_MIN_BYTES) < bytes && bytes < self.failed_size;
+            if is_untested && bytes <= self.max && (bytes == self.max || bytes + RESOLUTION_BYTES <= self.max)
+            {
                 self.start_probe(now, Purpose::Size, bytes, self.remote);
             }
         }
@@ -156,9 +157,9 @@ impl Probing {
         if from == self.remote || self.proven == 0 {
             return;
         }
-        let known =
+        let is_validating =
             self.probes.iter().flatten().any(|probe| probe.purpose == Purpose::Move && probe.to == from);
-        if !known {
+        if !is_validating {
             // Only the most recent address is validated.
             self.cancel_if(|probe| probe.purpose == Purpose::Move);
             self.start_probe(now, Purpose::Move, DATAGRAM_MIN_BYTES, from);
@@ -175,9 +176,9 @@ impl Probing {
         }
     }
 
-    fn cancel_if(&mut self, which: impl Fn(&Probe) -> bool) {
+    fn cancel_if(&mut self, predicate: impl Fn(&Probe) -> bool) {
         for slot in &mut self.probes {
-            if slot.as_ref().is_some_and(&which) {
+            if slot.as_ref().is_some_and(&predicate) {
                 *slot = None;
             }
         }
@@ -349,22 +350,24 @@ mod tests {
     #[test]
     fn probe_nonces_are_unpredictable() {
         assert_eq!(unmix(mix(77)), 77);
-        let [here, spoofed] = [1, 2].map(|host| SocketAddr::from(([10, 0, 0, host], 7442)));
-        let mut probing = Probing::new(0, here, 1_472, Nonces::new(&[7; 32], 5, 9));
+        let [peer_address, spoofed] = [1, 2].map(|host| SocketAddr::from(([10, 0, 0, host], 7442)));
+        let mut probing = Probing::new(0, peer_address, 1_472, Nonces::new(&[7; 32], 5, 9));
         let mut seen = Vec::new();
         while let Some(Outgoing::Probe { nonce, bytes, .. }) = probing.next(0, 0) {
             seen.push((nonce, bytes));
         }
         for (nonce, bytes) in &seen {
-            probing.on_response(1, *nonce, *bytes, here);
+            probing.on_response(1, *nonce, *bytes, peer_address);
         }
         // The peer spoofs another address, and guesses the nonce of the probe that is sent there.
         probing.on_packet_from(2, spoofed);
-        let Some(Outgoing::Probe { nonce, bytes, to }) = probing.next(2, 0) else { panic!("it is probed") };
+        let Some(Outgoing::Probe { nonce, bytes, to }) = probing.next(2, 0) else {
+            panic!("expected a probe to the new address")
+        };
         assert_eq!(to, spoofed);
-        for (known, _) in seen {
+        for (seen_nonce, _) in seen {
             for steps in 0..100 {
-                let guess = mix(unmix(known).wrapping_add(STEP.wrapping_mul(steps)));
+                let guess = mix(unmix(seen_nonce).wrapping_add(STEP.wrapping_mul(steps)));
                 assert_eq!(probing.on_response(3, guess, bytes, spoofed), ProbeResult::default());
             }
         }

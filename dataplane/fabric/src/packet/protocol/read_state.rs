@@ -56,11 +56,11 @@ pub(super) struct ReadState {
     wanted_count: u32,
     /// A lower bound for the wanted segments.
     wanted_from: u32,
-    /// Segments from this index were never granted.
+    /// Index of the first segment that was never granted.
     fresh_from: u32,
     first: u16,
     last: u16,
-    /// The end of the list's prefix of overtaken segments.
+    /// The last overtaken segment. Overtaken segments form a prefix of the list.
     last_overtaken: u16,
     granted_bytes: u64,
     granted: Box<[Granted; SEGMENTS_PER_READ]>,
@@ -129,8 +129,8 @@ impl ReadState {
             let from = segment * segment_bytes;
             let to = (from + segment_bytes).min(self.len) - 1;
             // The old segment size is 0 before the first request.
-            let before = |byte: u32| byte.checked_div(self.segment_bytes);
-            if let (Some(from), Some(to)) = (before(from), before(to))
+            let old_segment_of = |byte: u32| byte.checked_div(self.segment_bytes);
+            if let (Some(from), Some(to)) = (old_segment_of(from), old_segment_of(to))
                 && self.arrived.contains_all(from..=to)
             {
                 arrived.insert(segment);
@@ -202,14 +202,14 @@ impl ReadState {
     /// mask and the granted bytes.
     pub(super) fn grant(&mut self, credit: u32, at_us: u32, max: u32) -> Option<(u16, u64, u64)> {
         let first = self.wanted.next(self.wanted_from)?;
-        let mut left = self.wanted.mask(first);
+        let mut candidates = self.wanted.mask(first);
         let (mut mask, mut bytes, mut last) = (0u64, 0u64, first);
         for _ in 0..max.min(64) {
-            if left == 0 {
+            if candidates == 0 {
                 break;
             }
-            let bit = left.trailing_zeros();
-            left &= left - 1;
+            let bit = candidates.trailing_zeros();
+            candidates &= candidates - 1;
             mask |= 1 << bit;
             last = first + bit;
             bytes += u64::from(self.bytes_of(last));
@@ -293,7 +293,7 @@ impl ReadState {
         }
         let from = segment as usize * self.segment_bytes as usize;
         match self.buffer.as_mut().and_then(|buffer| buffer.as_mut().get_mut(from..from + len)) {
-            Some(space) => SegmentSpace::Free(space),
+            Some(destination) => SegmentSpace::Free(destination),
             None => SegmentSpace::Invalid,
         }
     }
@@ -462,7 +462,7 @@ mod tests {
         assert_eq!(state.arrive(2, 1, 100), PreviousState::Granted);
         assert!(state.has_overtaken());
         assert_eq!(state.detect_loss(102, 3, 0, 1_000, |_| {}), 0);
-        assert_eq!(state.arrive(1, 1, 99), PreviousState::Granted, "it was only late");
+        assert_eq!(state.arrive(1, 1, 99), PreviousState::Granted, "a reordered segment is not lost");
         assert_eq!(state.detect_loss(103, 3, 0, 1_000, |_| {}), 1);
         assert!(state.has_lost() && !state.has_overtaken());
         // A lost segment is granted first, and a late original is still accepted.
@@ -479,17 +479,20 @@ mod tests {
         state.grant(1, 0, 5);
         assert!(state.set_reported_len(2 * 1_024 + 7));
         assert!(matches!(state.segment_space(3, 1_024), SegmentSpace::Invalid));
-        assert!(matches!(state.segment_space(2, 1_024), SegmentSpace::Invalid), "the last one is short");
+        assert!(
+            matches!(state.segment_space(2, 1_024), SegmentSpace::Invalid),
+            "the last segment is shorter"
+        );
         assert!(matches!(state.segment_space(2, 7), SegmentSpace::Free(_)));
         for segment in 0..3 {
             state.arrive(segment, 1, 1);
         }
         state.confirmed = true;
         state.check();
-        assert!(state.is_complete() && !state.set_reported_len(7), "it said otherwise before");
+        assert!(state.is_complete() && !state.set_reported_len(7), "the reported length must not change");
     }
 
-    /// Otherwise a read could become complete without being reported.
+    /// A later change of the length could complete a read without reporting it.
     #[test]
     fn the_length_is_fixed_after_the_first_segment() {
         let mut state = state(10 * 1_024, 1_024);
@@ -503,7 +506,7 @@ mod tests {
         state.check();
     }
 
-    /// A sender could guess the number of a read that waits for the path to be proven.
+    /// A sender could guess the number of a read that waits for the path to be validated.
     #[test]
     fn data_before_the_request_is_rejected() {
         let mut state = ReadState::vacant();

@@ -74,7 +74,7 @@ pub(super) struct Reader {
     grantable: u64,
     /// Slots with lost segments that must be granted again.
     lossy: u64,
-    /// Slots whose data the sender has loaded, and slots that got credit before that was known.
+    /// Slots whose data the sender has loaded, and unconfirmed slots that already have credit.
     confirmed: u64,
     tentative: u64,
     /// Nonzero while the sender seems short of buffers. Set by the timeout of an unconfirmed read, and
@@ -96,7 +96,7 @@ pub(super) struct Reader {
     pub(super) rtt: RttEstimator,
     pub(super) congestion: Congestion,
     pub(super) reordering: Reordering,
-    /// The segment size for new reads. 0 until the path is proven.
+    /// The segment size for new reads. 0 until the path is validated.
     segment_bytes: u32,
     line_rate: Option<u64>,
     /// Whether the payload checksum may be omitted.
@@ -229,8 +229,8 @@ impl Reader {
     /// Raises the initial window to the bandwidth-delay product, if the line rate is known.
     pub(super) fn open_window(&mut self) {
         if let Some(rate) = self.line_rate {
-            let fits = u128::from(rate) * u128::from(self.rtt.min_rtt()) / 1_000_000_000;
-            self.congestion.open((fits as u64).min(limits::INITIAL_WINDOW_MAX_BYTES));
+            let bdp_bytes = u128::from(rate) * u128::from(self.rtt.min_rtt()) / 1_000_000_000;
+            self.congestion.open((bdp_bytes as u64).min(limits::INITIAL_WINDOW_MAX_BYTES));
         }
     }
 
@@ -358,19 +358,19 @@ impl Reader {
             }
             return;
         };
-        let (before, segment) = (state.granted_bytes(), u32::from(data.segment));
+        let (granted_before, segment) = (state.granted_bytes(), u32::from(data.segment));
         let stored = state.set_reported_len(data.len)
             && match state.segment_space(segment, payload.len()) {
-                SegmentSpace::Free(space) => payload.copy_to(space).is_ok(),
+                SegmentSpace::Free(buffer) => payload.copy_to(buffer).is_ok(),
                 SegmentSpace::Filled => {
-                    self.inflight -= before - state.granted_bytes();
+                    self.inflight -= granted_before - state.granted_bytes();
                     context.counters.segments_spurious += 1;
                     return;
                 }
                 SegmentSpace::Invalid => false,
             };
         if !stored {
-            self.inflight -= before - state.granted_bytes();
+            self.inflight -= granted_before - state.granted_bytes();
             context.counters.rejected += 1;
             return;
         }
@@ -382,7 +382,7 @@ impl Reader {
             context.counters.segments_spurious += 1;
             self.reordering.on_spurious_loss();
         }
-        self.inflight -= before - state.granted_bytes();
+        self.inflight -= granted_before - state.granted_bytes();
         if !state.confirmed {
             self.sender_backlog = self.sender_backlog.saturating_sub(1);
         }

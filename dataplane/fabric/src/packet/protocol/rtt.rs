@@ -86,7 +86,7 @@ mod tests {
     }
 
     #[test]
-    fn the_tail_waits_for_the_slowest_response_of_two_rounds() {
+    fn the_tail_timeout_covers_the_slowest_response_of_two_rounds() {
         let mut rtt = RttEstimator::new(1_000);
         rtt.sample(0, 80, 8_000);
         rtt.end_round();

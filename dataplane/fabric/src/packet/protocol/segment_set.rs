@@ -103,7 +103,7 @@ mod tests {
     proptest! {
         /// Compares the set with a `BTreeSet`.
         #[test]
-        fn is_a_set(steps in prop::collection::vec((0u8..4, 0..ALL, any::<u64>()), 1..80)) {
+        fn matches_a_reference_set(steps in prop::collection::vec((0u8..4, 0..ALL, any::<u64>()), 1..80)) {
             let (mut set, mut model) = (SegmentSet::default(), BTreeSet::new());
             for (step, segment, mask) in steps {
                 let masked = (0..64u32).filter(|i| mask >> i & 1 == 1).map(|i| segment + i).filter(|i| *i < ALL);

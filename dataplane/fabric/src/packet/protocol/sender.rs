@@ -66,7 +66,7 @@ pub(super) struct Sender {
     free: u16,
     /// Slots that hold a read.
     held: u64,
-    /// Slots with bytes and grants.
+    /// Slots with loaded data and at least one grant.
     ready: u64,
     /// The slot whose first grant is being sent.
     current: Option<u8>,
@@ -221,20 +221,20 @@ impl Sender {
         let number = self.grants[usize::from(grant_index)].number;
         let slot = &mut self.slots[index];
         slot.count += 1;
-        let before = |grants: &[Grant], other: u16| {
+        let precedes = |grants: &[Grant], other: u16| {
             (grants[usize::from(other)].number.wrapping_sub(number) as i32) < 0
         };
         if slot.last == NONE {
             (slot.first, slot.last) = (grant_index, grant_index);
-        } else if before(&self.grants, slot.last) {
+        } else if precedes(&self.grants, slot.last) {
             self.grants[usize::from(slot.last)].next = grant_index;
             slot.last = grant_index;
-        } else if !before(&self.grants, slot.first) {
+        } else if !precedes(&self.grants, slot.first) {
             self.grants[usize::from(grant_index)].next = slot.first;
             slot.first = grant_index;
         } else {
             let mut at = slot.first;
-            while before(&self.grants, self.grants[usize::from(at)].next) {
+            while precedes(&self.grants, self.grants[usize::from(at)].next) {
                 at = self.grants[usize::from(at)].next;
             }
             self.grants[usize::from(grant_index)].next = self.grants[usize::from(at)].next;
@@ -377,13 +377,13 @@ impl Sender {
         Some((index as u16, self.slots[index].read))
     }
 
-    /// Returns the next segments in grant order: at most `max`, and as many as fit into `space` bytes.
+    /// Returns the next segments in grant order: at most `max`, and as many as fit into `capacity` bytes.
     pub(super) fn next_run(
         &mut self,
         now: u64,
-        space: usize,
+        capacity: usize,
         max: usize,
-        context: &mut EndpointCounters,
+        counters: &mut EndpointCounters,
     ) -> Option<Run<'_>> {
         loop {
             let index = match self.current {
@@ -393,9 +393,9 @@ impl Sender {
                         let first = self.slots[*index].first;
                         self.grants.get(usize::from(first)).map_or(0, |grant| grant.number)
                     };
-                    let any = number(&set_bits(self.ready).next()?);
-                    let index =
-                        set_bits(self.ready).min_by_key(|index| number(index).wrapping_sub(any) as i32)?;
+                    let base_number = number(&set_bits(self.ready).next()?);
+                    let index = set_bits(self.ready)
+                        .min_by_key(|index| number(index).wrapping_sub(base_number) as i32)?;
                     self.current = Some(index as u8);
                     index
                 }
@@ -407,8 +407,8 @@ impl Sender {
             let grant = self.grants.get_mut(usize::from(first))?;
             let skipped = grant.mask.trailing_zeros();
             let segment = u32::from(grant.first) + skipped;
-            let fits = space / (segment_bytes as usize + DATA_OVERHEAD_BYTES);
-            let count = ((grant.mask >> skipped).trailing_ones()).min(max.min(fits).max(1) as u32);
+            let max_segments = capacity / (segment_bytes as usize + DATA_OVERHEAD_BYTES);
+            let count = ((grant.mask >> skipped).trailing_ones()).min(max.min(max_segments).max(1) as u32);
             grant.mask &= !(u64::MAX >> (u64::BITS - count) << skipped);
             let Grant { mask, arrived_ns, number, stamp, .. } = *grant;
             if mask == 0 {
@@ -423,7 +423,7 @@ impl Sender {
             let slot = &mut self.slots[index];
             let bytes = u64::from(to_byte - from);
             slot.sent_bytes += bytes;
-            context.fabric.payload_bytes_out += bytes;
+            counters.fabric.payload_bytes_out += bytes;
             let held = u32::try_from(now.saturating_sub(arrived_ns) / 1_000).unwrap_or(u32::MAX);
             let State::Loaded(loaded) = &slot.state else { return None };
             return Some(Run {
@@ -503,20 +503,20 @@ mod tests {
         };
         let credit = |read, number| Credit { slot: 3, read, number, stamp: 0, first: 0, mask: 1 };
         sender.read(0, &read(1), &mut context);
-        assert_eq!(sender.next_ready(), None, "they are not there yet");
+        assert_eq!(sender.next_ready(), None, "the data is not loaded yet");
         sender.respond(response(1), &mut context);
         assert!(sender.has_messages() && !sender.has_data());
         assert_eq!(sender.next_ready(), Some((3, 1)));
         assert_eq!(sender.next_ready(), None);
         sender.read(1, &read(1), &mut context);
-        assert_eq!(sender.next_ready(), Some((3, 1)), "the first was lost");
+        assert_eq!(sender.next_ready(), Some((3, 1)), "a duplicate READ repeats the READY");
         sender.read(2, &read(1), &mut context);
         sender.credit(2, &credit(1, 1), &mut context);
-        assert!(!sender.has_messages() && sender.has_data(), "data say it, too");
+        assert!(!sender.has_messages() && sender.has_data(), "DATA makes READY unnecessary");
         assert!(sender.next_run(2, 2_000, 1, context.counters).is_some());
         sender.read(3, &read(1), &mut context);
         sender.end(3, 1, &mut context);
-        assert!(!sender.has_messages(), "what has ended");
+        assert!(!sender.has_messages(), "no READY after END");
         sender.read(4, &read(2), &mut context);
         sender.credit(4, &credit(2, 2), &mut context);
         sender.respond(response(2), &mut context);
@@ -530,11 +530,11 @@ mod tests {
         let mut sender = Sender::new();
         sender.read(0, &read(5), &mut context);
         sender.end(3, 4, &mut context);
-        assert!(sender.is_active(), "that was another");
+        assert!(sender.is_active(), "the END of an earlier read is ignored");
         sender.end(3, 7, &mut context);
-        assert!(!sender.is_active(), "its own end, and the READs of two more, were lost");
+        assert!(!sender.is_active(), "the END of a later read also ends this one");
         sender.read(0, &read(7), &mut context);
-        assert!(!sender.is_active(), "it has ended before it came");
+        assert!(!sender.is_active(), "a READ after its END is ignored");
         sender.read(0, &read(8), &mut context);
         assert!(sender.is_active());
         sender.end(3, 8, &mut context);

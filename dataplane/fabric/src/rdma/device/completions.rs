@@ -57,8 +57,8 @@ pub struct Completions {
     /// The thread that destroys queue pairs, and its results.
     reaper: Option<(Sender<DestroyRequest>, JoinHandle<()>)>,
     destroyed: Receiver<Destroyed>,
-    /// Destroyed queue pairs that may still have queued completions, each with the value of `taken` at that
-    /// time.
+    /// Destroyed queue pairs that may still have queued completions, each with the number of completions
+    /// polled before its destruction.
     draining: VecDeque<(Destroyed, u64)>,
     /// Number of completions polled so far, and the capacity of the queue.
     taken: u64,
@@ -112,12 +112,12 @@ impl Device {
         let queue = Arc::new(Queue::new(self.clone(), handle));
         let (send, requests) = channel::<DestroyRequest>();
         let (results, destroyed) = channel();
-        let fault = |reason: io::Error| {
+        let device_error = |reason: io::Error| {
             RdmaError::device(self.port(), stage, -reason.raw_os_error().unwrap_or(libc::EIO))
         };
         let flags = eventfd_flags();
-        let wake = Arc::new(rustix::event::eventfd(0, flags).map_err(|error| fault(error.into()))?);
-        let wakes = wake.clone();
+        let wake = Arc::new(rustix::event::eventfd(0, flags).map_err(|error| device_error(error.into()))?);
+        let reaper_wake = wake.clone();
         let reaper = move || {
             for (prepared, awaited) in requests {
                 let number = prepared.queue_pair().0;
@@ -125,12 +125,13 @@ impl Device {
                 if awaited {
                     // This only fails if the worker has exited.
                     let _ = results.send((number, leaked));
-                    let _ = rustix::io::write(&wakes, &1u64.to_ne_bytes());
+                    let _ = rustix::io::write(&reaper_wake, &1u64.to_ne_bytes());
                 }
             }
         };
-        let thread = thread::Builder::new().name("velo-rdma-end".to_owned()).spawn(reaper).map_err(fault)?;
-        let epoll = epoll::create(epoll::CreateFlags::CLOEXEC).map_err(|error| fault(error.into()))?;
+        let thread =
+            thread::Builder::new().name("velo-rdma-end".to_owned()).spawn(reaper).map_err(device_error)?;
+        let epoll = epoll::create(epoll::CreateFlags::CLOEXEC).map_err(|error| device_error(error.into()))?;
         // SAFETY: both descriptors live as long as the queue and the device, which the result holds.
         let (queue_fd, device_fd) = unsafe {
             (
@@ -141,7 +142,7 @@ impl Device {
         for (number, descriptor) in [(0, queue_fd), (1, device_fd), (2, wake.as_fd())] {
             let data = epoll::EventData::new_u64(number);
             epoll::add(&epoll, descriptor, data, epoll::EventFlags::IN)
-                .map_err(|error| fault(error.into()))?;
+                .map_err(|error| device_error(error.into()))?;
         }
         Ok(Completions {
             name: self.port().to_string(),
@@ -190,16 +191,16 @@ impl Completions {
         let early = std::mem::take(&mut self.early);
         let (count, now) = (early.len(), Instant::now());
         // Completions for queue pairs that are still expected are queued again. Orphans are dropped.
-        early.iter().for_each(|done| self.completed(done, &mut |event| callback(now, event)));
+        early.iter().for_each(|completion| self.completed(completion, &mut |event| callback(now, event)));
         count - self.early.len()
     }
 
-    /// Calls `with` if the queue pair is usable and has space for `needed` work requests.
+    /// Calls `enqueue` if the queue pair is usable and has space for `needed` work requests.
     fn post(
         &mut self,
         qp: QueuePair,
         needed: usize,
-        with: impl FnOnce(&mut Pair, &[Arc<Region>]) -> bool,
+        enqueue: impl FnOnce(&mut Pair, &[Arc<Region>]) -> bool,
     ) -> bool {
         let Some(pair) = self.pairs.get_mut(&qp.0) else { return false };
         if pair.free_entries() < needed || pair.failed || pair.prepared.is_none() {
@@ -208,24 +209,24 @@ impl Completions {
         if pair.pending.is_empty() {
             self.dirty.push(qp.0);
         }
-        with(pair, &self.regions)
+        enqueue(pair, &self.regions)
     }
 
     /// Translates one work completion into events.
-    fn completed(&mut self, done: &WorkCompletion, callback: &mut dyn FnMut(Event<'_>)) {
-        let qp = QueuePair(done.number);
-        let Some(pair) = self.pairs.get_mut(&done.number) else {
-            if self.queue.expected().contains(&done.number) {
-                self.early.push(*done);
+    fn completed(&mut self, completion: &WorkCompletion, callback: &mut dyn FnMut(Event<'_>)) {
+        let qp = QueuePair(completion.number);
+        let Some(pair) = self.pairs.get_mut(&completion.number) else {
+            if self.queue.expected().contains(&completion.number) {
+                self.early.push(*completion);
             }
             return;
         };
-        let error = error_of(done.status);
-        if done.id & RECEIVED != 0 {
-            let index = (done.id & !RECEIVED) as usize;
+        let error = error_of(completion.status);
+        if completion.id & RECEIVED != 0 {
+            let index = (completion.id & !RECEIVED) as usize;
             match (error, &mut pair.prepared) {
                 (None, Some(prepared)) => {
-                    callback(Event::Received { qp, bytes: prepared.message(index, done.len as usize) });
+                    callback(Event::Received { qp, bytes: prepared.message(index, completion.len as usize) });
                     // Reposting each buffer costs a doorbell, which is acceptable because messages are few.
                     if prepared.receive(&[index]) == 0 {
                         fail(pair, qp, WorkError::Local(0), callback);
@@ -236,9 +237,9 @@ impl Completions {
             }
             return;
         }
-        let (kind, tag) = (done.id >> 56, (done.id >> 32 & 0xff_ffff) as u32);
+        let (kind, tag) = (completion.id >> 56, (completion.id >> 32 & 0xff_ffff) as u32);
         // Work requests complete in order.
-        pair.completed = done.id as u32;
+        pair.completed = completion.id as u32;
         if kind == Kind::Read as u64
             && let Some(buffer) = pair.reads.get_mut(tag as usize).and_then(Option::take)
         {
@@ -284,7 +285,7 @@ impl Completions {
             (1, ASYNC_PORT_DOWN) => "its port is down",
             (1, ASYNC_DEVICE) => "it was removed or has stopped working",
             (1, _) => return,
-            _ => "it can no longer be queried",
+            _ => "cannot read asynchronous events",
         };
         self.fail_device(failed);
     }
@@ -398,14 +399,14 @@ impl Verbs for Completions {
     }
 
     fn grant_lease(&mut self, qp: QueuePair, tag: u32, memory: &Buffer, len: u32) -> Option<Span> {
-        let lending = self.lease_mode();
+        let lease_mode = self.lease_mode();
         let address = memory.as_ref().as_ptr();
         let mut span = None;
         // Reserve space for the bind and for the GRANT message.
         self.post(qp, 2, |pair, regions| {
             let Some(region) = regions::of(regions, memory, Purpose::Leased) else { return false };
             let mut rkey = region.keys.rkey;
-            if lending == LeaseMode::Windows {
+            if lease_mode == LeaseMode::Windows {
                 let window =
                     pair.prepared.as_mut().and_then(|prepared| prepared.windows.get_mut(tag as usize));
                 let Some(window) = window else { return false };
@@ -503,17 +504,17 @@ impl Verbs for Completions {
         let mut count = if self.early.is_empty() { 0 } else { self.report_early(callback) };
         let (mut now, mut empty) = (Instant::now(), false);
         while count < MAX_COMPLETIONS_PER_POLL && !empty {
-            let mut done = [WorkCompletion::default(); BATCH];
-            // SAFETY: the queue is valid, and `done` has `BATCH` entries.
-            let polled = unsafe { (table.poll)(queue, done.as_mut_ptr(), BATCH as u32) };
+            let mut batch = [WorkCompletion::default(); BATCH];
+            // SAFETY: the queue is valid, and `batch` has `BATCH` entries.
+            let polled = unsafe { (table.poll)(queue, batch.as_mut_ptr(), BATCH as u32) };
             if polled < 0 && !std::mem::replace(&mut self.device_failed, true) {
                 let error = io::Error::from_raw_os_error(-polled);
                 self.deferred.push_back(Deferred::DeviceFailed(error));
             }
             let polled = polled.max(0) as usize;
             now = Instant::now();
-            for done in &done[..polled] {
-                self.completed(done, &mut |event| callback(now, event));
+            for completion in &batch[..polled] {
+                self.completed(completion, &mut |event| callback(now, event));
             }
             count += polled;
             self.taken += polled as u64;

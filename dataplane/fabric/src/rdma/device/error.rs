@@ -1,4 +1,4 @@
-//! The errors of RDMA devices, each with a remedy.
+//! Errors of RDMA devices.
 
 use std::ffi::c_int;
 use std::io;
@@ -49,7 +49,7 @@ pub enum RdmaError {
 }
 
 impl RdmaError {
-    /// A step failed with this negative error number.
+    /// Creates the error for a failed step from a negative error number.
     pub(super) fn device(port: &DevicePort, stage: &'static str, error: c_int) -> Self {
         let reason = io::Error::from_raw_os_error(error.saturating_neg());
         Self::Device { device: port.device.clone(), port: port.number, stage, reason }

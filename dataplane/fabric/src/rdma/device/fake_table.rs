@@ -29,7 +29,7 @@ pub(super) struct Fake {
     async_events: Mutex<VecDeque<AsyncEvent>>,
     busy: AtomicBool,
     stuck: AtomicBool,
-    /// Whether it has datagrams only.
+    /// Whether the device lacks reliable connections.
     unconnected: AtomicBool,
     /// Whether the device advertises memory windows, and whether it can create them.
     windows: [AtomicBool; 2],
@@ -93,7 +93,7 @@ impl Fake {
         self.async_events.lock().push_back(AsyncEvent { kind, number: 0 });
     }
 
-    /// From now on its completion queue is never empty.
+    /// Makes every later poll return completions.
     pub(super) fn set_busy(&self) {
         self.busy.store(true, Ordering::Relaxed);
     }
@@ -131,7 +131,7 @@ impl Fake {
 }
 
 /// # Safety
-/// The handle of an open fake.
+/// `handle` must refer to an open fake device.
 unsafe fn fake<'a, H>(handle: *mut H) -> &'a Fake {
     // SAFETY: the handle came from `open` or `queue`, and is not closed yet.
     unsafe { &*handle.cast::<Fake>() }
@@ -176,7 +176,7 @@ unsafe extern "C" fn deregister(region: *mut RegionHandle) -> c_int {
     // SAFETY: the handle came from `register`.
     let region = unsafe { Box::from_raw(region.cast::<FakeRegion>()) };
     let live = &mut region.0.registrations.lock().live;
-    live.swap_remove(live.iter().position(|live| *live == region.1).expect("it is deregistered once"));
+    live.swap_remove(live.iter().position(|live| *live == region.1).expect("the region is registered"));
     0
 }
 
@@ -189,12 +189,12 @@ unsafe extern "C" fn drop_queue(_: *mut QueueHandle) -> c_int {
 }
 
 unsafe extern "C" fn queue_descriptor(queue: *mut QueueHandle) -> c_int {
-    // SAFETY: an open fake.
+    // SAFETY: the handle refers to an open fake device.
     rustix::io::dup(unsafe { &fake(queue).descriptor }).map_or(-1, std::os::fd::IntoRawFd::into_raw_fd)
 }
 
 unsafe extern "C" fn async_descriptor(device: *mut DeviceHandle) -> c_int {
-    // SAFETY: an open fake.
+    // SAFETY: the handle refers to an open fake device.
     unsafe { fake(device) }.descriptor.as_raw_fd()
 }
 
@@ -223,7 +223,7 @@ unsafe extern "C" fn take_async(device: *mut DeviceHandle, to: *mut AsyncEvent) 
 }
 
 unsafe extern "C" fn window(device: *mut DeviceHandle, _: *mut u32) -> *mut WindowHandle {
-    // SAFETY: an open fake.
+    // SAFETY: the handle refers to an open fake device.
     if unsafe { fake(device) }.windows[1].load(Ordering::Relaxed) { device.cast() } else { ptr::null_mut() }
 }
 
@@ -231,14 +231,14 @@ unsafe extern "C" fn drop_window(_: *mut WindowHandle) -> c_int {
     0
 }
 
-/// The number of each queue pair: a test has one.
+/// The queue pair number. Each test uses a single queue pair.
 const PAIR: u32 = 1;
 
 unsafe extern "C" fn pair(
     device: *mut DeviceHandle,
     _: *mut QueueHandle,
     _: *const PairRequest,
-    end: *mut ConnectionInfo,
+    connection_info: *mut ConnectionInfo,
     error: *mut c_int,
 ) -> *mut PairHandle {
     // SAFETY: the fake is open, and the output pointer is valid.
@@ -249,7 +249,7 @@ unsafe extern "C" fn pair(
         }
     }
     // SAFETY: the caller passes valid pointers.
-    unsafe { (*end).number = PAIR };
+    unsafe { (*connection_info).number = PAIR };
     device.cast()
 }
 
@@ -267,12 +267,12 @@ unsafe extern "C" fn of_pair(_: *mut PairHandle) -> c_int {
 }
 
 unsafe extern "C" fn drop_pair(pair: *mut PairHandle) -> c_int {
-    // SAFETY: an open fake.
+    // SAFETY: the handle refers to an open fake device.
     if unsafe { fake(pair) }.stuck.load(Ordering::Relaxed) { -libc::EBUSY } else { 0 }
 }
 
 unsafe extern "C" fn work(pair: *mut PairHandle, _: *const WorkRequest, count: u32) -> u32 {
-    // SAFETY: an open fake.
+    // SAFETY: the handle refers to an open fake device.
     if unsafe { fake(pair) }.stuck.load(Ordering::Relaxed) { count } else { 0 }
 }
 
@@ -324,7 +324,7 @@ mod tests {
         fake.push_event(ASYNC_DEVICE);
         let (started, mut failed) = (Instant::now(), false);
         while !failed {
-            assert!(started.elapsed() < Duration::from_secs(5), "it is never heard");
+            assert!(started.elapsed() < Duration::from_secs(5), "the device failure was not reported");
             assert!(
                 completions.poll(&mut |_, event| failed |= matches!(event, Event::DeviceFailed { .. })) > 0
             );
@@ -347,7 +347,7 @@ mod tests {
     #[test]
     fn unusable_memory_windows_are_not_used() {
         let fake = Fake::new("windows");
-        for (advertised, works, lending) in [
+        for (advertised, works, lease_mode) in [
             (true, true, LeaseMode::Windows),
             (true, false, LeaseMode::WholePool),
             (false, true, LeaseMode::WholePool),
@@ -355,7 +355,7 @@ mod tests {
         ] {
             fake.has_windows(advertised, works);
             let device = fake.device();
-            assert_eq!(device.lease_mode(), lending);
+            assert_eq!(device.lease_mode(), lease_mode);
             // Creating a queue pair works in both modes.
             let completions = device.completions(1).unwrap();
             device.prepare(completions.queue(), 1).unwrap();
@@ -373,9 +373,9 @@ mod tests {
         completions.retire(qp);
         let (started, mut gone) = (Instant::now(), false);
         while !gone {
-            assert!(started.elapsed() < Duration::from_secs(5), "the queue pair is never gone");
+            assert!(started.elapsed() < Duration::from_secs(5), "the queue pair was not destroyed");
             let count = completions.poll(&mut |_, event| gone |= matches!(event, Event::Gone { .. }));
-            assert!(count <= 10 * BATCH, "{count} in one turn");
+            assert!(count <= 10 * BATCH, "{count} completions in one poll");
         }
     }
 
@@ -393,7 +393,7 @@ mod tests {
         completions.retire(qp);
         let (started, mut events) = (Instant::now(), Vec::new());
         while events.len() < 2 {
-            assert!(started.elapsed() < Duration::from_secs(20), "it never ends: {events:?}");
+            assert!(started.elapsed() < Duration::from_secs(20), "timed out waiting for events: {events:?}");
             completions.poll(&mut |_, event| match event {
                 Event::Read { tag: 3, result: Err(_), .. } => events.push("read"),
                 Event::Gone { leaked: true, .. } => events.push("gone"),
@@ -401,6 +401,6 @@ mod tests {
             });
         }
         assert_eq!(events, ["read", "gone"]);
-        assert_eq!(pool.counters().in_use, 1, "the device may still write there");
+        assert_eq!(pool.counters().in_use, 1, "the device may still write to the buffer");
     }
 }

@@ -117,12 +117,12 @@ impl Device {
     /// # Errors
     /// [`RdmaError`] if the device is missing, inaccessible or unsuitable.
     pub fn open(plugin: Plugin, port: &DevicePort) -> Result<Self, RdmaError> {
-        let fault = |error| RdmaError::device(port, "opening it", error);
-        let name = CString::new(port.device.as_str()).map_err(|_| fault(-libc::EINVAL))?;
+        let device_error = |error| RdmaError::device(port, "opening it", error);
+        let name = CString::new(port.device.as_str()).map_err(|_| device_error(-libc::EINVAL))?;
         let mut info = DeviceInfo::default();
         // SAFETY: `name` is a C string, and the other pointers are valid.
         let handle = unsafe { (plugin.table.open)(name.as_ptr(), port.number, &mut info) };
-        let handle = NonNull::new(handle).ok_or_else(|| fault(info.error))?;
+        let handle = NonNull::new(handle).ok_or_else(|| device_error(info.error))?;
         let (table, port) = (plugin.table, port.clone());
         if info.windows != 0 && !supports_windows(table, handle) {
             tracing::info!(%port, "the driver has no memory windows although the device does: peers can read the whole lease pool");
@@ -144,7 +144,7 @@ impl Device {
     fn has_connections(&self) -> bool {
         let Shared { table, handle, .. } = &*self.shared;
         let request = PairRequest { sends: 1, receives: 1, inline_bytes: 0 };
-        let (mut end, mut error) = (ConnectionInfo::default(), 0);
+        let (mut connection_info, mut error) = (ConnectionInfo::default(), 0);
         // SAFETY: the device is open and all pointers are valid. This block destroys everything that it
         // creates.
         unsafe {
@@ -153,7 +153,7 @@ impl Device {
                 // The error is reported when the first real queue is created.
                 return true;
             }
-            let pair = (table.pair)(handle.as_ptr(), queue, &request, &mut end, &mut error);
+            let pair = (table.pair)(handle.as_ptr(), queue, &request, &mut connection_info, &mut error);
             if !pair.is_null() {
                 (table.drop_pair)(pair);
             }

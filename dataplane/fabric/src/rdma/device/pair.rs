@@ -42,7 +42,7 @@ pub struct PreparedPair {
     region: NonNull<RegionHandle>,
     keys: Keys,
     pub(super) windows: Vec<Window>,
-    /// Whether it is destroyed.
+    /// Whether destruction was already attempted.
     destroy_attempted: bool,
 }
 
@@ -57,7 +57,7 @@ impl Device {
     /// [`RdmaError`].
     pub fn prepare(&self, queue: &Arc<Queue>, sequence: u32) -> Result<PreparedPair, RdmaError> {
         let shared: &Shared = &self.shared;
-        let fault = |stage| move |error: c_int| RdmaError::device(&shared.port, stage, error);
+        let device_error = |stage| move |error: c_int| RdmaError::device(&shared.port, stage, error);
         let (table, device) = (shared.table, shared.handle.as_ptr());
         let mut memory = vec![[0; MESSAGE_BYTES]; RECEIVES_PER_PATH].into_boxed_slice();
         let (mut keys, mut error) = (Keys::default(), 0);
@@ -66,25 +66,27 @@ impl Device {
         let region =
             unsafe { (table.register)(device, start, bytes, REGION_LOCAL_WRITE, &mut keys, &mut error) };
         let locked = |stage| move |error: c_int| shared.lock_error(PAIR_LOCKED_BYTES as usize, stage, error);
-        let region = NonNull::new(region).ok_or(error).map_err(locked("registering messages"))?;
+        let region = NonNull::new(region).ok_or(error).map_err(locked("registering message buffers"))?;
         let request = PairRequest {
             sends: SENDS_PER_PATH as u32,
             receives: RECEIVES_PER_PATH as u32,
             inline_bytes: MESSAGE_BYTES as u32,
         };
-        let mut end = ConnectionInfo { sequence, ..ConnectionInfo::default() };
+        let mut connection_info = ConnectionInfo { sequence, ..ConnectionInfo::default() };
         // SAFETY: the device is open, the queue belongs to it, and all pointers are valid.
-        let handle = unsafe { (table.pair)(device, queue.handle.as_ptr(), &request, &mut end, &mut error) };
+        let handle = unsafe {
+            (table.pair)(device, queue.handle.as_ptr(), &request, &mut connection_info, &mut error)
+        };
         let Some(handle) = NonNull::new(handle) else {
             // SAFETY: registered above, and used by nothing.
             unsafe { (table.deregister)(region.as_ptr()) };
             return Err(locked("creating a queue pair")(error));
         };
-        queue.expected().insert(end.number);
+        queue.expected().insert(connection_info.number);
         let mut prepared = PreparedPair {
             queue: queue.clone(),
             handle,
-            end,
+            end: connection_info,
             memory,
             region,
             keys,
@@ -96,13 +98,13 @@ impl Device {
                 let mut rkey = 0;
                 // SAFETY: the device is open, and the output pointer is valid.
                 let window = NonNull::new(unsafe { (table.window)(device, &mut rkey) });
-                let handle = window.ok_or(-libc::ENOMEM).map_err(fault("creating a memory window"))?;
+                let handle = window.ok_or(-libc::ENOMEM).map_err(device_error("creating a memory window"))?;
                 prepared.windows.push(Window { handle, rkey });
             }
         }
         let indices: Vec<usize> = (0..RECEIVES_PER_PATH).collect();
         if prepared.receive(&indices) < indices.len() {
-            return Err(fault("allocating message buffers")(-libc::ENOMEM));
+            return Err(device_error("allocating message buffers")(-libc::ENOMEM));
         }
         Ok(prepared)
     }
@@ -128,10 +130,10 @@ impl PreparedPair {
     ///
     /// # Errors
     /// [`RdmaError`] if the peer is unreachable.
-    pub fn connect(&self, gid_index: u32, theirs: &ConnectionInfo) -> Result<(), RdmaError> {
+    pub fn connect(&self, gid_index: u32, remote: &ConnectionInfo) -> Result<(), RdmaError> {
         let shared = self.queue.device();
         // SAFETY: the queue pair and both pointers are valid.
-        match unsafe { (shared.table.connect)(self.handle.as_ptr(), gid_index, &self.end, theirs) } {
+        match unsafe { (shared.table.connect)(self.handle.as_ptr(), gid_index, &self.end, remote) } {
             0 => Ok(()),
             error => Err(RdmaError::device(&shared.port, "connecting a queue pair", error)),
         }
@@ -202,7 +204,7 @@ impl PreparedPair {
             }
             if refused(error) {
                 let (device, error) = (self.device().port(), std::io::Error::from_raw_os_error(-error));
-                tracing::error!(%device, %error, "a queue pair cannot be destroyed: its memory is not used again");
+                tracing::error!(%device, %error, "a queue pair cannot be destroyed: leaking its memory");
                 return false;
             }
             (table.deregister)(self.region.as_ptr());

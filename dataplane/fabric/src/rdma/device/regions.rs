@@ -99,7 +99,7 @@ impl Device {
             .collect();
         let shared = &*self.shared;
         let threads = thread::available_parallelism().map_or(1, usize::from).min(slices.len());
-        let mut made = Vec::new();
+        let mut new_regions = Vec::new();
         for group in slices.chunks(threads.max(1)) {
             let group = thread::scope(|scope| {
                 let slices: Vec<_> = group
@@ -113,12 +113,12 @@ impl Device {
                 };
                 slices.into_iter().map(join).collect::<Result<Vec<_>, _>>()
             });
-            made.extend(group.map_err(|error| self.cannot_register(len, error))?);
+            new_regions.extend(group.map_err(|error| self.cannot_register(len, error))?);
         }
-        let (bytes, regions, took) = (len as u64, made.len(), started.elapsed());
+        let (bytes, regions, took) = (len as u64, new_regions.len(), started.elapsed());
         let registered = Registered { bytes, regions, took, on_demand: extra_flags & REGION_ON_DEMAND != 0 };
         let mut regions = self.shared.regions.lock();
-        regions.extend(made.into_iter().map(Arc::new));
+        regions.extend(new_regions.into_iter().map(Arc::new));
         Ok(registered)
     }
 
@@ -148,20 +148,21 @@ impl Shared {
     /// Converts the error of an operation that tried to lock `len` more bytes.
     pub(super) fn lock_error(&self, len: usize, stage: &'static str, error: c_int) -> RdmaError {
         let limit = rustix::process::getrlimit(rustix::process::Resource::Memlock).current;
-        let held = self.regions.lock();
-        let held: usize = held.iter().map(|region| region.len).sum();
-        let wanted = self.planned_lock_bytes.load(Ordering::Relaxed).max((held + len) as u64);
-        memlock_error(&self.port.device, wanted, limit, error)
+        let already_registered = self.regions.lock();
+        let already_registered: usize = already_registered.iter().map(|region| region.len).sum();
+        let required_bytes =
+            self.planned_lock_bytes.load(Ordering::Relaxed).max((already_registered + len) as u64);
+        memlock_error(&self.port.device, required_bytes, limit, error)
             .unwrap_or_else(|| RdmaError::device(&self.port, stage, error))
     }
 }
 
 /// Returns [`RdmaError::Locked`] if `limit` explains the error.
-fn memlock_error(device: &str, wanted: u64, limit: Option<u64>, error: c_int) -> Option<RdmaError> {
-    let limit = limit.filter(|limit| *limit < wanted)?;
+fn memlock_error(device: &str, required_bytes: u64, limit: Option<u64>, error: c_int) -> Option<RdmaError> {
+    let limit = limit.filter(|limit| *limit < required_bytes)?;
     matches!(-error, libc::ENOMEM | libc::EAGAIN | libc::EPERM).then(|| RdmaError::Locked {
         device: device.to_owned(),
-        wanted_mib: wanted.div_ceil(1 << 20),
+        wanted_mib: required_bytes.div_ceil(1 << 20),
         limit_mib: limit >> 20,
     })
 }
@@ -173,8 +174,8 @@ fn register(
     purpose: Purpose,
     extra_flags: u32,
 ) -> Result<Region, c_int> {
-    let lending = if shared.info.windows != 0 { LeaseMode::Windows } else { LeaseMode::WholePool };
-    let flags = match (purpose, lending) {
+    let lease_mode = if shared.info.windows != 0 { LeaseMode::Windows } else { LeaseMode::WholePool };
+    let flags = match (purpose, lease_mode) {
         (Purpose::ReadTarget, _) => REGION_LOCAL_WRITE,
         (Purpose::Leased, LeaseMode::WholePool) => REGION_REMOTE_READ,
         (Purpose::Leased, LeaseMode::Windows) => REGION_WINDOWS,
@@ -224,29 +225,29 @@ mod tests {
         live.sort();
         let mut next = start;
         for (from, bytes, purpose) in live {
-            assert_eq!((from, purpose), (next, REGION_LOCAL_WRITE), "nothing left out, nothing twice");
+            assert_eq!((from, purpose), (next, REGION_LOCAL_WRITE), "no gaps or overlaps");
             assert!(bytes < 4 * GIB && bytes > 0);
             next = from + bytes;
         }
         assert_eq!(next, start + len);
         let cores = thread::available_parallelism().map_or(1, usize::from);
-        assert_eq!(fake.max_concurrent(), cores.min(6), "as many at once as there are cores");
+        assert_eq!(fake.max_concurrent(), cores.min(6), "one concurrent registration per core");
         // Only the leased registration is remotely readable.
         device.register(&pool, Purpose::Leased).unwrap();
         assert_eq!(fake.live().iter().filter(|(.., purpose)| *purpose == REGION_REMOTE_READ).count(), 6);
         drop(device);
-        assert_eq!(fake.live(), [], "closed with the device");
+        assert_eq!(fake.live(), [], "closing the device deregisters all regions");
     }
 
     #[test]
-    fn an_error_undoes_what_was_registered() {
+    fn a_failed_registration_is_rolled_back() {
         for nth in [0, 1, 4, 5] {
             let fake = Fake::new(&format!("error-{nth}"));
             let (device, pool) = (fake.device(), pool(6 * GIB));
             fake.fail(nth, libc::EIO);
             let error = device.register(&pool, Purpose::ReadTarget).unwrap_err();
             assert!(error.to_string().contains("registering memory"), "{error}");
-            assert_eq!(fake.live(), [], "something is left of {nth}");
+            assert_eq!(fake.live(), [], "regions leaked after failure {nth}");
             assert!(device.regions().is_empty());
             // A retry succeeds.
             assert_eq!(device.register(&pool, Purpose::ReadTarget).unwrap().regions, 6);
@@ -254,16 +255,19 @@ mod tests {
     }
 
     #[test]
-    fn the_limit_that_is_needed_is_named() {
-        let wanted = locked_bytes(2, 96 << 20, 100);
-        assert_eq!(wanted, 2 * (96 << 20) + 200 * PAIR_LOCKED_BYTES);
+    fn a_memlock_error_states_the_required_limit() {
+        let required_bytes = locked_bytes(2, 96 << 20, 100);
+        assert_eq!(required_bytes, 2 * (96 << 20) + 200 * PAIR_LOCKED_BYTES);
         const { assert!(PAIR_LOCKED_BYTES as usize > RECEIVES_PER_PATH * MESSAGE_BYTES) };
         let message = memlock_error("rxe0", 2 << 30, Some(64 << 20), -libc::ENOMEM).unwrap().to_string();
         assert!(
             message.contains("may lock 64 MiB") && message.contains("RLIMIT_MEMLOCK to 2097152 KiB"),
             "{message}"
         );
-        assert!(memlock_error("rxe0", 2 << 30, Some(2 << 30), -libc::ENOMEM).is_none(), "that is enough");
+        assert!(
+            memlock_error("rxe0", 2 << 30, Some(2 << 30), -libc::ENOMEM).is_none(),
+            "the limit is sufficient"
+        );
         assert!(memlock_error("rxe0", 2 << 30, None, -libc::ENOMEM).is_none(), "there is no limit");
         assert!(memlock_error("rxe0", 2 << 30, Some(0), -libc::EIO).is_none(), "another error");
     }
@@ -273,12 +277,14 @@ mod tests {
         let fake = Fake::new("limit");
         let (device, pool) = (fake.device(), pool(GIB));
         // Exceeds any finite limit.
-        let all = 1 << 60;
-        device.set_planned_lock_bytes(all);
+        let planned_bytes = 1 << 60;
+        device.set_planned_lock_bytes(planned_bytes);
         fake.fail(0, libc::ENOMEM);
         let error = device.register(&pool, Purpose::ReadTarget).unwrap_err();
         match rustix::process::getrlimit(rustix::process::Resource::Memlock).current {
-            Some(_) => assert!(error.to_string().contains(&format!("to {} KiB", all >> 10)), "{error}"),
+            Some(_) => {
+                assert!(error.to_string().contains(&format!("to {} KiB", planned_bytes >> 10)), "{error}")
+            }
             None => assert!(matches!(error, RdmaError::Device { .. }), "{error}"),
         }
     }

@@ -1,8 +1,8 @@
 //! Selects the local GID that reaches a peer. The kernel must have a route from that address through its own
 //! interface.
 //!
-//! So two devices in one subnet are both used, although the kernel prefers one, and a VLAN counts as a
-//! separate interface. The tables are read again for each connection, so they may change at run time.
+//! Two devices in one subnet are therefore both usable, although the kernel prefers one. A VLAN counts as a
+//! separate interface. The tables are reread for each connection, so they may change at run time.
 #![forbid(unsafe_code)]
 
 use std::collections::HashSet;
@@ -50,27 +50,27 @@ pub fn addresses() -> Vec<Address> {
 /// Returns the current addresses of one port. This reads up to 1,024 table entries, so callers should reuse
 /// the result.
 pub fn addresses_of(port: &DevicePort) -> Vec<Address> {
-    let mut found = Vec::new();
-    read_port(Path::new("/sys/class/infiniband"), port, &mut found);
-    sort_and_dedup(found)
+    let mut entries = Vec::new();
+    read_port(Path::new("/sys/class/infiniband"), port, &mut entries);
+    sort_and_dedup(entries)
 }
 
 fn addresses_below(root: &Path) -> Vec<Address> {
-    let mut found = Vec::new();
+    let mut entries = Vec::new();
     for device in names(root) {
         for number in names(&root.join(&device).join("ports")) {
             let Ok(number) = number.parse() else { continue };
-            read_port(root, &DevicePort { device: device.clone(), number }, &mut found);
+            read_port(root, &DevicePort { device: device.clone(), number }, &mut entries);
         }
     }
-    sort_and_dedup(found)
+    sort_and_dedup(entries)
 }
 
-fn read_port(root: &Path, port: &DevicePort, found: &mut Vec<Address>) {
-    let folder = root.join(&port.device).join("ports").join(port.number.to_string());
-    for index in names(&folder.join("gids")) {
+fn read_port(root: &Path, port: &DevicePort, entries: &mut Vec<Address>) {
+    let dir = root.join(&port.device).join("ports").join(port.number.to_string());
+    for index in names(&dir.join("gids")) {
         let Ok(gid_index) = index.parse() else { continue };
-        let read = |table: &str| fs::read_to_string(folder.join(table).join(&index)).ok();
+        let read = |table: &str| fs::read_to_string(dir.join(table).join(&index)).ok();
         let Some(gid) = read("gids").and_then(|gid| gid.trim().parse::<Ipv6Addr>().ok()) else {
             continue;
         };
@@ -79,18 +79,18 @@ fn read_port(root: &Path, port: &DevicePort, found: &mut Vec<Address>) {
         }
         let kind = match read("gid_attrs/types").as_deref().map(str::trim) {
             Some("RoCE v2") => AddressKind::RoceV2,
-            Some("IB/RoCE v1") if is_ethernet(&folder) => AddressKind::RoceV1,
+            Some("IB/RoCE v1") if is_ethernet(&dir) => AddressKind::RoceV1,
             _ => AddressKind::InfiniBand,
         };
         let interface = read("gid_attrs/ndevs").map(|name| name.trim().to_owned());
         let (ip, gid) = (gid.to_canonical(), gid.octets());
-        found.push(Address { port: port.clone(), gid_index, gid, ip, kind, interface });
+        entries.push(Address { port: port.clone(), gid_index, gid, ip, kind, interface });
     }
 }
 
 /// Sorts addresses by preference and removes duplicates.
-fn sort_and_dedup(mut found: Vec<Address>) -> Vec<Address> {
-    found.sort_by(|a, b| {
+fn sort_and_dedup(mut entries: Vec<Address>) -> Vec<Address> {
+    entries.sort_by(|a, b| {
         // Link-local addresses come last.
         let local = |ip: IpAddr| matches!(ip, IpAddr::V6(ip) if ip.is_unicast_link_local());
         let key = |address: &Address| {
@@ -101,8 +101,8 @@ fn sort_and_dedup(mut found: Vec<Address>) -> Vec<Address> {
     // Most devices list an address once for each GID type, so keep the best. VLANs may share an address with
     // their parent.
     let mut seen = HashSet::new();
-    found.retain(|address| seen.insert((address.port.clone(), address.gid, address.interface.clone())));
-    found
+    entries.retain(|address| seen.insert((address.port.clone(), address.gid, address.interface.clone())));
+    entries
 }
 
 /// Returns the uverbs entry of a device in sysfs.
@@ -124,12 +124,12 @@ fn is_ethernet(port: &Path) -> bool {
     fs::read_to_string(port.join("link_layer")).is_ok_and(|layer| layer.trim() == "Ethernet")
 }
 
-fn names(folder: &Path) -> Vec<String> {
-    let entries = fs::read_dir(folder).into_iter().flatten().flatten();
+fn names(dir: &Path) -> Vec<String> {
+    let entries = fs::read_dir(dir).into_iter().flatten().flatten();
     entries.filter_map(|entry| entry.file_name().into_string().ok()).collect()
 }
 
-/// The address from which the kernel would send to a peer.
+/// Returns the source address that the kernel selects for `peer`.
 ///
 /// # Errors
 /// Fails if there is no route.
@@ -148,13 +148,13 @@ type Reaches<'a> = &'a mut dyn FnMut(&Address, IpAddr) -> Option<bool>;
 
 /// Implements [`Reaches`] with the kernel's routing table. Of two devices in one subnet, both reach the peer,
 /// but only one is preferred.
-fn kernel_reaches(netlink: &mut Option<Netlink>, own: &Address, peer: IpAddr) -> Option<bool> {
-    let (Some(netlink), Some(name)) = (netlink, &own.interface) else {
-        return source_towards(peer).is_ok_and(|source| source == own.ip).then_some(true);
+fn kernel_reaches(netlink: &mut Option<Netlink>, local: &Address, peer: IpAddr) -> Option<bool> {
+    let (Some(netlink), Some(name)) = (netlink, &local.interface) else {
+        return source_towards(peer).is_ok_and(|source| source == local.ip).then_some(true);
     };
     let index = netlink.index(name).ok()?;
     let route = netlink.route(Some(index), peer).ok()??;
-    if route.source.is_some_and(|source| source != own.ip) {
+    if route.source.is_some_and(|source| source != local.ip) {
         return None;
     }
     Some(netlink.route(None, peer).ok().flatten().is_some_and(|first| first.interface == Some(index)))
@@ -162,33 +162,33 @@ fn kernel_reaches(netlink: &mut Option<Netlink>, own: &Address, peer: IpAddr) ->
 
 /// Returns the best pair of a local address and a remote GID that reach each other. RoCE uses the routing
 /// table, and InfiniBand the subnet prefix.
-pub fn select_route<'a>(own: &'a [Address], theirs: &[[u8; 16]]) -> Option<(&'a Address, [u8; 16])> {
+pub fn select_route<'a>(local: &'a [Address], remote: &[[u8; 16]]) -> Option<(&'a Address, [u8; 16])> {
     let mut netlink = Netlink::open().ok();
-    reaching_by(own, theirs, &mut |own, peer| kernel_reaches(&mut netlink, own, peer))
+    reaching_by(local, remote, &mut |local, peer| kernel_reaches(&mut netlink, local, peer))
 }
 
 fn reaching_by<'a>(
-    own: &'a [Address],
-    theirs: &[[u8; 16]],
+    local: &'a [Address],
+    remote: &[[u8; 16]],
     reaches: Reaches<'_>,
 ) -> Option<(&'a Address, [u8; 16])> {
-    let mut second = None;
-    for own in own {
-        for theirs in theirs {
-            let ip = Ipv6Addr::from(*theirs).to_canonical();
-            let reached = match own.kind {
-                AddressKind::InfiniBand => (own.gid[..8] == theirs[..8]).then_some(true),
-                _ if own.ip.is_ipv4() != ip.is_ipv4() => None,
-                _ => reaches(own, ip),
+    let mut fallback = None;
+    for local in local {
+        for remote in remote {
+            let ip = Ipv6Addr::from(*remote).to_canonical();
+            let reached = match local.kind {
+                AddressKind::InfiniBand => (local.gid[..8] == remote[..8]).then_some(true),
+                _ if local.ip.is_ipv4() != ip.is_ipv4() => None,
+                _ => reaches(local, ip),
             };
             match reached {
-                Some(true) => return Some((own, *theirs)),
-                Some(false) => drop(second.get_or_insert((own, *theirs))),
+                Some(true) => return Some((local, *remote)),
+                Some(false) => drop(fallback.get_or_insert((local, *remote))),
                 None => {}
             }
         }
     }
-    second
+    fallback
 }
 
 #[cfg(test)]
@@ -198,9 +198,9 @@ mod tests {
     /// Writes the sysfs tables of a port.
     fn write_tables(root: &Path, gids: &[(&str, &str, &str, &str)]) {
         let port = root.join("mlx5_0/ports/1");
-        for folder in ["gids", "gid_attrs/types", "gid_attrs/ndevs"] {
-            let _ = fs::remove_dir_all(port.join(folder));
-            fs::create_dir_all(port.join(folder)).unwrap();
+        for dir in ["gids", "gid_attrs/types", "gid_attrs/ndevs"] {
+            let _ = fs::remove_dir_all(port.join(dir));
+            fs::create_dir_all(port.join(dir)).unwrap();
         }
         fs::write(port.join("link_layer"), "Ethernet\n").unwrap();
         for (index, gid, kind, interface) in gids {
@@ -228,24 +228,25 @@ mod tests {
             ("6", LOCAL, "RoCE v2", "eth0.7"),
         ];
         write_tables(root.path(), &gids);
-        let found = addresses_below(root.path());
-        let of = |ip: &str| found.iter().find(|address| address.ip == ip.parse::<IpAddr>().unwrap()).unwrap();
-        assert_eq!(found.len(), 4, "each address of each interface once");
-        assert_eq!((of("10.1.0.1").gid_index, of("10.1.0.1").kind), (3, AddressKind::RoceV2));
-        assert_eq!(of("10.2.0.1").interface.as_deref(), Some("eth0.7"));
-        assert_eq!(of("fe80::202:3ff:fe04:506").gid_index, 1);
+        let entries = addresses_below(root.path());
+        let entry_for =
+            |ip: &str| entries.iter().find(|address| address.ip == ip.parse::<IpAddr>().unwrap()).unwrap();
+        assert_eq!(entries.len(), 4, "each address of each interface once");
+        assert_eq!((entry_for("10.1.0.1").gid_index, entry_for("10.1.0.1").kind), (3, AddressKind::RoceV2));
+        assert_eq!(entry_for("10.2.0.1").interface.as_deref(), Some("eth0.7"));
+        assert_eq!(entry_for("fe80::202:3ff:fe04:506").gid_index, 1);
     }
 
     /// Looks up routes of the form (network, interface, source). The first match is the preferred one.
     fn by_table<'a>(
         routes: &'a [([u8; 3], &'a str, [u8; 4])],
     ) -> impl FnMut(&Address, IpAddr) -> Option<bool> + 'a {
-        move |own, peer| {
+        move |local, peer| {
             let IpAddr::V4(peer) = peer else { return None };
-            let mut there = routes.iter().filter(|(network, ..)| peer.octets()[..3] == *network);
-            let first = there.clone().next()?;
-            let (_, interface, _) = there.find(|(_, interface, source)| {
-                own.interface.as_deref() == Some(interface) && own.ip == IpAddr::from(*source)
+            let mut matching = routes.iter().filter(|(network, ..)| peer.octets()[..3] == *network);
+            let first = matching.clone().next()?;
+            let (_, interface, _) = matching.find(|(_, interface, source)| {
+                local.interface.as_deref() == Some(interface) && local.ip == IpAddr::from(*source)
             })?;
             Some(*interface == first.1)
         }
@@ -256,42 +257,43 @@ mod tests {
     }
 
     #[test]
-    fn the_tables_are_read_anew_and_a_vlan_is_an_interface_of_its_own() {
+    fn route_selection_follows_vlan_changes_in_the_gid_table() {
         let root = tempfile::tempdir().unwrap();
         let routes = [([10, 1, 0], "eth0", [10, 1, 0, 1]), ([10, 2, 0], "eth0.7", [10, 2, 0, 1])];
         let index = || {
-            let own = addresses_below(root.path());
+            let local = addresses_below(root.path());
             let peer = [gid("10.2.0.9")];
-            let found = reaching_by(&own, &peer, &mut by_table(&routes));
-            found.map(|(own, to)| (own.gid_index, own.interface.clone(), to == peer[0]))
+            let selected = reaching_by(&local, &peer, &mut by_table(&routes));
+            selected.map(|(local, to)| (local.gid_index, local.interface.clone(), to == peer[0]))
         };
         write_tables(root.path(), &[("0", LOCAL, "RoCE v2", "eth0"), ("1", PLAIN, "RoCE v2", "eth0")]);
-        assert_eq!(index(), None, "the VLAN is not there yet");
+        assert_eq!(index(), None, "the VLAN does not exist yet");
         let vlan = |index| [("1", PLAIN, "RoCE v2", "eth0"), (index, VLAN, "RoCE v2", "eth0.7")];
         write_tables(root.path(), &vlan("4"));
         assert_eq!(index(), Some((4, Some("eth0.7".to_owned()), true)));
         write_tables(root.path(), &vlan("2"));
-        assert_eq!(index(), Some((2, Some("eth0.7".to_owned()), true)), "its place has changed");
+        assert_eq!(index(), Some((2, Some("eth0.7".to_owned()), true)), "the GID index changed");
         write_tables(root.path(), &vlan("4")[..1]);
-        assert_eq!(index(), None, "it is gone again");
+        assert_eq!(index(), None, "the VLAN was removed");
     }
 
     #[test]
     fn all_devices_of_a_subnet_are_usable_and_the_preferred_route_wins() {
-        let on = |interface: &str, ip: &str| Address {
+        let address_on = |interface: &str, ip: &str| Address {
             interface: Some(interface.to_owned()),
             ..address(AddressKind::RoceV2, ip)
         };
-        let (one, two) = (on("eth0", "10.1.0.1"), on("eth1", "10.1.0.2"));
+        let (one, two) = (address_on("eth0", "10.1.0.1"), address_on("eth1", "10.1.0.2"));
         let routes = [([10, 1, 0], "eth1", [10, 1, 0, 2]), ([10, 1, 0], "eth0", [10, 1, 0, 1])];
-        let theirs = [gid("10.3.0.9"), gid("10.1.0.9")];
-        let chosen =
-            |own: &[Address]| reaching_by(own, &theirs, &mut by_table(&routes)).map(|(own, to)| (own.ip, to));
-        assert_eq!(chosen(&[one.clone(), two.clone()]), Some((two.ip, theirs[1])));
+        let remote = [gid("10.3.0.9"), gid("10.1.0.9")];
+        let chosen = |local: &[Address]| {
+            reaching_by(local, &remote, &mut by_table(&routes)).map(|(local, to)| (local.ip, to))
+        };
+        assert_eq!(chosen(&[one.clone(), two.clone()]), Some((two.ip, remote[1])));
         // The other device also works on its own.
-        assert_eq!(chosen(std::slice::from_ref(&one)), Some((one.ip, theirs[1])));
+        assert_eq!(chosen(std::slice::from_ref(&one)), Some((one.ip, remote[1])));
         // An address on the wrong interface reaches nothing.
-        assert_eq!(chosen(&[on("eth0", "10.1.0.2")]), None);
+        assert_eq!(chosen(&[address_on("eth0", "10.1.0.2")]), None);
     }
 
     fn address(kind: AddressKind, ip: &str) -> Address {
@@ -305,15 +307,15 @@ mod tests {
     }
 
     #[test]
-    fn the_route_names_the_addresses() {
+    fn selects_a_reachable_address_pair() {
         let (far, local) =
             (address(AddressKind::RoceV2, "10.1.2.3"), address(AddressKind::RoceV2, "127.0.0.1"));
         let both = [far, local.clone()];
-        let theirs = [gid("fe80::1"), gid("127.0.0.9")];
-        assert_eq!(select_route(&both, &theirs), Some((&local, gid("127.0.0.9"))));
-        assert_eq!(select_route(&both[..1], &theirs), None);
+        let remote = [gid("fe80::1"), gid("127.0.0.9")];
+        assert_eq!(select_route(&both, &remote), Some((&local, gid("127.0.0.9"))));
+        assert_eq!(select_route(&both[..1], &remote), None);
         let infiniband = [address(AddressKind::InfiniBand, "fe80::a:b:c:d")];
-        let theirs = [gid("fe80:1::1"), gid("fe80::1:2:3:4")];
-        assert_eq!(select_route(&infiniband, &theirs), Some((&infiniband[0], theirs[1])));
+        let remote = [gid("fe80:1::1"), gid("fe80::1:2:3:4")];
+        assert_eq!(select_route(&infiniband, &remote), Some((&infiniband[0], remote[1])));
     }
 }

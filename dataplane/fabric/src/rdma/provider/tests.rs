@@ -43,11 +43,11 @@ impl Verbs for Recorder {
     }
 
     fn send(&mut self, _: QueuePair, message: &[u8]) -> bool {
-        let remaining = self.has_space();
-        if remaining {
+        let accepted = self.has_space();
+        if accepted {
             self.messages.push(message.to_vec());
         }
-        remaining
+        accepted
     }
 
     fn read(&mut self, _: QueuePair, _: u32, _: Span, to: Buffer) -> Result<(), Buffer> {
@@ -60,11 +60,11 @@ impl Verbs for Recorder {
     }
 
     fn revoke(&mut self, _: QueuePair, tag: u32) -> bool {
-        let remaining = self.has_space();
-        if remaining {
+        let accepted = self.has_space();
+        if accepted {
             self.revoked.push(tag);
         }
-        remaining
+        accepted
     }
 
     fn flush(&mut self) {}
@@ -122,17 +122,17 @@ struct Fixture {
 }
 
 impl Fixture {
-    fn new(lending: LeaseMode) -> Self {
+    fn new(lease_mode: LeaseMode) -> Self {
         let now = Instant::now();
         Self {
-            provider: Provider::new(now, lending, &OPTIONS),
+            provider: Provider::new(now, lease_mode, &OPTIONS),
             data_source: RecordingSource::default(),
             counters: RdmaCounters::default(),
             epoch: 0,
             leased: LeaseCounts::new(),
-            pool: Pool::new(4 << 20).expect("memory"),
+            pool: Pool::new(4 << 20).expect("the pool can be allocated"),
             now,
-            device: Recorder { lease_mode: lending, messages: Vec::new(), revoked: Vec::new(), leases: 0 },
+            device: Recorder { lease_mode, messages: Vec::new(), revoked: Vec::new(), leases: 0 },
         }
     }
 
@@ -155,7 +155,7 @@ impl Fixture {
 
     /// Responds to the last request with a buffer.
     fn load(&mut self) {
-        let id = self.data_source.0.last().expect("it was asked").id;
+        let id = self.data_source.0.last().expect("a load was requested").id;
         let bytes = LoadedBytes::Buffer(self.pool.take().expect("a buffer"));
         let result = Ok(Loaded { bytes, len: 4096, lease: Box::new(()) });
         self.provider.respond(LoadResponse { id, result }, &mut self.counters);
@@ -187,7 +187,7 @@ impl Fixture {
     }
 
     fn leased(&mut self, read: u32) {
-        self.request(read).expect("there is room");
+        self.request(read).expect("the slot is free");
         self.load();
         self.transmit();
         assert_eq!(self.grants(), [read]);
@@ -200,9 +200,9 @@ fn an_end_cancels_a_request_that_waits_for_its_slot() {
     fixture.leased(1);
     // The second request is cancelled before the slot is free, and a third one follows.
     fixture.end(1);
-    fixture.request(2).expect("it waits");
+    fixture.request(2).expect("the request is queued");
     fixture.end(2);
-    fixture.request(3).expect("nothing waits any more");
+    fixture.request(3).expect("the queued request was cancelled");
     fixture.transmit();
     fixture.start_revocation();
     assert_eq!(fixture.data_source.0.iter().map(|request| request.id.read).collect::<Vec<_>>(), [3]);
@@ -210,11 +210,11 @@ fn an_end_cancels_a_request_that_waits_for_its_slot() {
     fixture.transmit();
     assert_eq!(fixture.grants(), [3]);
     fixture.end(3);
-    fixture.request(4).expect("it waits");
+    fixture.request(4).expect("the request is queued");
     fixture.end(4);
     fixture.transmit();
     fixture.start_revocation();
-    assert!(fixture.data_source.0.is_empty(), "nobody wants anything: {:?}", fixture.data_source.0);
+    assert!(fixture.data_source.0.is_empty(), "unexpected pending loads: {:?}", fixture.data_source.0);
     assert_eq!(fixture.pool.counters().in_use, 0);
 }
 
@@ -243,10 +243,10 @@ fn a_late_revocation_closes_the_path_and_keeps_the_buffer() {
 
 #[test]
 fn leased_buffers_are_leaked_if_a_queue_pair_cannot_be_destroyed() {
-    for being_taken_back in [false, true] {
+    for is_revoking in [false, true] {
         let mut fixture = Fixture::new(LeaseMode::Windows);
         fixture.leased(1);
-        if being_taken_back {
+        if is_revoking {
             fixture.end(1);
             fixture.transmit();
         }

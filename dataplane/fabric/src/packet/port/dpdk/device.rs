@@ -89,7 +89,7 @@ impl Device {
         }
     }
 
-    /// Whether it needs every mempool in one file, which its peer maps.
+    /// Whether the device needs all mempools in a single file, which the peer process maps.
     pub(super) fn single_file(&self) -> bool {
         match self {
             Self::VirtioUser { .. } | Self::Memif { zero_copy: true, .. } => true,
@@ -238,13 +238,13 @@ impl FromStr for Device {
     type Err = DpdkError;
 
     fn from_str(text: &str) -> Result<Self, DpdkError> {
-        let wrong = || {
+        let invalid_device = || {
             DpdkError::Option {
             option: "a device",
             value: text.into(),
             range: "a PCI address such as 0000:17:00.0, memif:server:SOCKET, memif:client:SOCKET, memif:zero-copy:SOCKET, \
-                    af_packet:INTERFACE, af_xdp:INTERFACE, virtio_user:SOCKET, vhost:SOCKET, tap:INTERFACE, or DPDK's own words \
-                    for a virtual device, such as net_ring0; `exclusive:` before a PCI address, af_xdp or DPDK's own words takes all traffic of the \
+                    af_packet:INTERFACE, af_xdp:INTERFACE, virtio_user:SOCKET, vhost:SOCKET, tap:INTERFACE, or a --vdev string \
+                    for a virtual device, such as net_ring0; `exclusive:` before a PCI address, af_xdp or a --vdev string takes all traffic of the \
                     device from the host"
                 .into(),
         }
@@ -255,24 +255,25 @@ impl FromStr for Device {
         }
         // EAL treats commas as separators.
         if text.is_empty() || text.contains([',', ' ', '\0', '\n']) {
-            return Err(wrong());
+            return Err(invalid_device());
         }
         if is_pci_address(text) {
             return Ok(Self::Pci { address: text.into(), exclusive });
         }
         if exclusive && !text.starts_with("af_xdp:") {
-            return Err(wrong());
+            return Err(invalid_device());
         }
-        let (kind, rest) = text.split_once(':').filter(|(_, rest)| !rest.is_empty()).ok_or_else(wrong)?;
+        let (kind, rest) =
+            text.split_once(':').filter(|(_, rest)| !rest.is_empty()).ok_or_else(invalid_device)?;
         Ok(match kind {
             "memif" => {
                 let (role, socket) =
-                    rest.split_once(':').filter(|(_, path)| !path.is_empty()).ok_or_else(wrong)?;
+                    rest.split_once(':').filter(|(_, path)| !path.is_empty()).ok_or_else(invalid_device)?;
                 let (role, zero_copy) = match role {
                     "server" => (Role::Server, false),
                     "client" => (Role::Client, false),
                     "zero-copy" => (Role::Client, true),
-                    _ => return Err(wrong()),
+                    _ => return Err(invalid_device()),
                 };
                 Self::Memif { role, socket: socket.into(), zero_copy }
             }
@@ -281,7 +282,7 @@ impl FromStr for Device {
             "virtio_user" => Self::VirtioUser { socket: rest.into() },
             "vhost" => Self::Vhost { socket: rest.into() },
             "tap" => Self::Tap { interface: rest.into() },
-            _ => return Err(wrong()),
+            _ => return Err(invalid_device()),
         })
     }
 }
@@ -297,24 +298,24 @@ const NON_CAPTURING_DRIVERS: [&str; 5] =
 /// Returns the host interfaces that a `--vdev` string captures. Devices can be nested:
 /// `net_failsafe0,dev(net_af_xdp0,iface=eth0)`.
 fn captured_by(vdev: &str) -> Vec<&str> {
-    let (mut driver, mut taken) = ("", Vec::new());
+    let (mut driver, mut captured) = ("", Vec::new());
     for word in vdev.split([',', '(', ')']) {
         match word.split_once('=') {
             None if word.starts_with("net_") => driver = word,
             Some(("iface", interface))
-                if !NON_CAPTURING_DRIVERS.iter().any(|harmless| driver.starts_with(harmless)) =>
+                if !NON_CAPTURING_DRIVERS.iter().any(|prefix| driver.starts_with(prefix)) =>
             {
-                taken.push(interface);
+                captured.push(interface);
             }
             // The incoming traffic of a `remote` interface is redirected to the TAP.
-            Some(("remote", interface)) if driver.starts_with("net_tap") => taken.push(interface),
+            Some(("remote", interface)) if driver.starts_with("net_tap") => captured.push(interface),
             _ => {}
         }
     }
-    taken
+    captured
 }
 
-/// `dddd:bb:dd.f`, in hexadecimal digits.
+/// Whether `text` has the form `dddd:bb:dd.f` in hexadecimal digits.
 fn is_pci_address(text: &str) -> bool {
     let shape = "xxxx:xx:xx.x";
     text.len() == shape.len()
@@ -368,8 +369,8 @@ mod tests {
     }
 
     #[test]
-    fn interfaces_that_dpdk_takes_are_known() {
-        for (text, taken) in [
+    fn lists_captured_interfaces() {
+        for (text, captured) in [
             ("af_xdp:eth0", &["eth0"][..]),
             ("exclusive:af_xdp:eth0", &[]),
             ("af_packet:eth0", &[]),
@@ -384,7 +385,7 @@ mod tests {
             ("net_vhost0,iface=/run/vhost.sock", &[]),
             ("net_ring0", &[]),
         ] {
-            assert_eq!(text.parse::<Device>().unwrap().captured_interfaces(), taken, "{text}");
+            assert_eq!(text.parse::<Device>().unwrap().captured_interfaces(), captured, "{text}");
         }
     }
 

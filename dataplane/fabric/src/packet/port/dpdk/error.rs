@@ -1,4 +1,4 @@
-//! The errors of DPDK, each with a remedy.
+//! DPDK errors. Their messages suggest a fix.
 
 use std::io;
 use std::path::PathBuf;
@@ -32,14 +32,14 @@ pub enum DpdkError {
         path: PathBuf,
         /// The error of the check.
         reason: io::Error,
-        /// The remedy.
+        /// The suggested fix.
         advice: &'static str,
     },
     /// EAL was started before. It can start only once in a process.
     #[error("DPDK can start only once in a process: restart velod to change its devices")]
     StartedBefore,
     /// EAL did not start.
-    #[error("DPDK did not start: {reason} (its arguments: {arguments}){}", logged(.log))]
+    #[error("DPDK did not start: {reason} (EAL arguments: {arguments}){}", logged(.log))]
     Eal {
         /// The error.
         reason: io::Error,
@@ -88,5 +88,5 @@ impl DpdkError {
 }
 
 fn logged(log: &[String]) -> String {
-    if log.is_empty() { String::new() } else { format!("; DPDK said: {}", log.join(" / ")) }
+    if log.is_empty() { String::new() } else { format!("; DPDK log: {}", log.join(" / ")) }
 }

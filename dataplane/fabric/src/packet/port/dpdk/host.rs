@@ -17,15 +17,15 @@ const REMOTE_ADDRESSES: [IpAddr; 2] =
 /// A network interface of the kernel that belongs to a device.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct HostInterface {
-    /// The interface name, or that of its bond or bridge if that has the addresses.
+    /// The interface name. If the IP addresses are on a bond or bridge, this is the name of that master.
     pub name: String,
     /// The interface index.
     pub index: u32,
-    /// The MAC address at which the IP addresses are reached.
+    /// The MAC address that the IP addresses resolve to.
     pub mac: Mac,
     /// The IP addresses, except link-local ones.
     pub addresses: Vec<IpAddr>,
-    /// The device's own interface: this one, or a member of it.
+    /// The physical interface. It differs from this interface if that is a bond or bridge.
     pub card: Card,
     /// Descriptions of the host's uses of the interface: addresses, the default route, memberships. Empty if
     /// it is unused.
@@ -55,16 +55,16 @@ impl HostInterface {
 
     /// Queries the interface called `name`.
     pub(super) fn read(netlink: &mut Netlink, name: &str) -> io::Result<Self> {
-        let own = netlink.link(name)?;
+        let device_link = netlink.link(name)?;
         let links = netlink.links()?;
         let mut default_interfaces = Vec::new();
         for remote in REMOTE_ADDRESSES {
             default_interfaces.extend(netlink.route(None, remote)?.and_then(|route| route.interface));
         }
-        let Link { index, mac, mtu, is_up, master, .. } = own;
+        let Link { index, mac, mtu, is_up, master, .. } = device_link;
         let card = Card { index, mac: mac.unwrap_or_default(), mtu, is_up, master };
         let mut uses = Vec::new();
-        for link in std::iter::once(&own).chain(stacked_on(&links, own.index)) {
+        for link in std::iter::once(&device_link).chain(stacked_on(&links, device_link.index)) {
             // A master that is down counts too: Open vSwitch forwards traffic in that state.
             if let Some(master) = link.master {
                 let master = links.iter().find(|link| link.index == master);
@@ -81,49 +81,49 @@ impl HostInterface {
                 uses.push(format!("the default route by {}", link.name));
             }
         }
-        let (mut addressed, mut addresses) = (&own, netlink.all_addresses(own.index)?);
-        for link in masters(&links, &own) {
+        let (mut address_owner, mut addresses) = (&device_link, netlink.all_addresses(device_link.index)?);
+        for link in masters(&links, &device_link) {
             let master_addresses = netlink.all_addresses(link.index)?;
             if !master_addresses.is_empty() {
-                (addressed, addresses) = (link, master_addresses);
+                (address_owner, addresses) = (link, master_addresses);
             }
         }
-        let Link { index, ref name, mac, .. } = *addressed;
+        let Link { index, ref name, mac, .. } = *address_owner;
         Ok(Self { name: name.clone(), index, mac: mac.unwrap_or_default(), addresses, card, uses })
     }
 }
 
-/// Returns all interfaces that are stacked on the interface `lowest`, without duplicates.
-fn stacked_on(links: &[Link], lowest: u32) -> Vec<&Link> {
-    let mut found: Vec<&Link> = Vec::new();
-    let mut below = vec![lowest];
-    while let Some(lower) = below.pop() {
+/// Returns all interfaces that are stacked on the interface `base_index`, without duplicates.
+fn stacked_on(links: &[Link], base_index: u32) -> Vec<&Link> {
+    let mut uppers: Vec<&Link> = Vec::new();
+    let mut pending = vec![base_index];
+    while let Some(lower) = pending.pop() {
         let master = links.iter().find(|link| link.index == lower).and_then(|link| link.master);
         for link in links {
             let is_above = link.lower == Some(lower) || master == Some(link.index);
-            let is_new = link.index != lowest && found.iter().all(|known| known.index != link.index);
+            let is_new = link.index != base_index && uppers.iter().all(|visited| visited.index != link.index);
             if is_above && is_new {
-                found.push(link);
-                below.push(link.index);
+                uppers.push(link);
+                pending.push(link.index);
             }
         }
     }
-    found
+    uppers
 }
 
 /// Returns the bond of `member`, the bridge of that bond, and so on. They all use the member's untagged
 /// frames.
 fn masters<'a>(links: &'a [Link], member: &Link) -> Vec<&'a Link> {
-    let mut found: Vec<&Link> = Vec::new();
+    let mut chain: Vec<&Link> = Vec::new();
     let mut next = member.master;
     while let Some(master) = next.and_then(|index| links.iter().find(|link| link.index == index)) {
-        if found.iter().any(|known| known.index == master.index) {
+        if chain.iter().any(|visited| visited.index == master.index) {
             break;
         }
-        found.push(master);
+        chain.push(master);
         next = master.master;
     }
-    found
+    chain
 }
 
 #[cfg(test)]
@@ -141,7 +141,7 @@ mod tests {
     }
 
     #[test]
-    fn all_interfaces_above_are_found() {
+    fn finds_all_stacked_interfaces() {
         let links = [
             link(1, "lo", None, None),
             link(2, "eth0", None, Some(4)),
@@ -170,7 +170,7 @@ mod tests {
     #[test]
     fn the_loopback_interface_is_read() {
         let interface = HostInterface::read(&mut Netlink::open().unwrap(), "lo").unwrap();
-        // Its addresses are valid on this host only.
+        // Loopback addresses have host scope and are excluded.
         assert_eq!((interface.name.as_str(), interface.addresses.len()), ("lo", 0));
         assert!(!interface.is_used(), "{interface:?}");
     }

@@ -96,8 +96,8 @@ impl OpenedDevice {
         // SAFETY: the port is open.
         unsafe { (self.table.link)(self.port, &mut info) };
         // The speed that virtual devices report is meaningless.
-        let known = matches!(self.device, Device::Pci { .. }) && info.megabits_per_s != 0;
-        let rate_bytes_per_s = known.then(|| u64::from(info.megabits_per_s) * 1_000_000 / 8);
+        let has_speed = matches!(self.device, Device::Pci { .. }) && info.megabits_per_s != 0;
+        let rate_bytes_per_s = has_speed.then(|| u64::from(info.megabits_per_s) * 1_000_000 / 8);
         Link { up: info.up != 0, rate_bytes_per_s }
     }
 
@@ -112,8 +112,8 @@ impl OpenedDevice {
 
 impl Drop for OpenedDevice {
     fn drop(&mut self) {
-        // SAFETY: the handle came from `open`; every queue's owner holds this value, and has given its mbufs
-        // back.
+        // SAFETY: the handle came from `open`. Every `DpdkPort` holds a reference to this device, so all have
+        // been dropped and have freed their mbufs.
         unsafe { (self.table.close)(self.port) };
     }
 }

@@ -49,7 +49,7 @@ pub struct DpdkOptions {
     /// Maximum frame size including the Ethernet header, capped by the device. The default follows the MTU
     /// for a kernel interface, and is 9014 for a PCI device and [`FRAME_MAX_BYTES`] for shared memory.
     pub frame_max_bytes: Option<usize>,
-    /// Descriptors of a queue in each direction, a power of two. `None` chooses by the size of frames.
+    /// Descriptors of a queue in each direction, a power of two. The default depends on the frame size.
     pub descriptors: Option<usize>,
     /// The UDP port of queue 0. Further queues use the following ports, through flow rules if the device has
     /// them.
@@ -73,30 +73,30 @@ impl DpdkOptions {
     }
 
     pub(super) fn validate(&self) -> Result<(), DpdkError> {
-        let within = |option, value: usize, range: std::ops::RangeInclusive<usize>| {
+        let check_range = |option, value: usize, range: std::ops::RangeInclusive<usize>| {
             if range.contains(&value) {
                 return Ok(());
             }
             let range = format!("between {} and {}", range.start(), range.end());
             Err(DpdkError::Option { option, value: value.to_string(), range })
         };
-        within("the number of devices", self.devices.len(), 1..=DEVICES_MAX)?;
-        within("the number of queues", self.queues(), 1..=QUEUES_MAX)?;
+        check_range("the number of devices", self.devices.len(), 1..=DEVICES_MAX)?;
+        check_range("the number of queues", self.queues(), 1..=QUEUES_MAX)?;
         if let Some(bytes) = self.frame_max_bytes {
-            within("the largest frame in bytes", bytes, FRAME_MIN_BYTES..=FRAME_MAX_BYTES)?;
+            check_range("the largest frame in bytes", bytes, FRAME_MIN_BYTES..=FRAME_MAX_BYTES)?;
         }
         if let Some(descriptors) = self.descriptors {
-            within("the number of descriptors", descriptors, 16..=DESCRIPTORS_MAX)?;
+            check_range("the number of descriptors", descriptors, 16..=DESCRIPTORS_MAX)?;
             if !descriptors.is_power_of_two() {
                 let (value, range) = (descriptors.to_string(), "a power of two".into());
                 return Err(DpdkError::Option { option: "the number of descriptors", value, range });
             }
         }
         if let Some(port) = self.udp_port {
-            within("the last UDP port", usize::from(port) + self.queues() - 1, 1..=65_535)?;
+            check_range("the last UDP port", usize::from(port) + self.queues() - 1, 1..=65_535)?;
         }
-        let zero = |text: &&String| text.contains('\0');
-        if let Some(text) = self.arguments.iter().chain(&self.file_prefix).find(zero) {
+        let has_nul = |text: &&String| text.contains('\0');
+        if let Some(text) = self.arguments.iter().chain(&self.file_prefix).find(has_nul) {
             let range = "text without a zero byte".into();
             return Err(DpdkError::Option { option: "an argument", value: format!("{text:?}"), range });
         }
@@ -109,22 +109,24 @@ impl DpdkOptions {
 
     /// Returns the maximum frame size for `device`.
     pub(super) fn frame_max_bytes(&self, device: &Device) -> usize {
-        let wanted = self.frame_max_bytes;
+        let configured = self.frame_max_bytes;
         match (device, device.interface()) {
             (_, Some(interface)) => {
                 let link_limit = interface_mtu(interface).unwrap_or(1_500) as usize + 14;
                 // A slot of the kernel's ring is limited to 32 KiB, including headers.
-                wanted.map_or(link_limit, |wanted| wanted.min(link_limit)).clamp(FRAME_MIN_BYTES, 32_000)
+                configured
+                    .map_or(link_limit, |configured| configured.min(link_limit))
+                    .clamp(FRAME_MIN_BYTES, 32_000)
             }
-            (Device::Pci { .. }, _) => wanted.unwrap_or(9_014),
-            (Device::Tap { .. }, _) => wanted.unwrap_or(1_514),
-            _ => wanted.unwrap_or(FRAME_MAX_BYTES),
+            (Device::Pci { .. }, _) => configured.unwrap_or(9_014),
+            (Device::Tap { .. }, _) => configured.unwrap_or(1_514),
+            _ => configured.unwrap_or(FRAME_MAX_BYTES),
         }
     }
 
     pub(super) fn descriptors(&self, frame_max_bytes: usize) -> usize {
-        let fitting = (RING_BYTES / frame_max_bytes.next_multiple_of(64)).next_power_of_two();
-        self.descriptors.unwrap_or(fitting.clamp(32, 1_024))
+        let ring_capacity = (RING_BYTES / frame_max_bytes.next_multiple_of(64)).next_power_of_two();
+        self.descriptors.unwrap_or(ring_capacity.clamp(32, 1_024))
     }
 
     pub(super) fn sizes(&self, device: &Device) -> Sizes {
@@ -142,14 +144,14 @@ impl DpdkOptions {
         2 * sizes.descriptors + 8 * BURST as u32
     }
 
-    /// EAL's memory.
+    /// Returns the memory size for EAL in MB.
     pub(super) fn memory_mb(&self) -> u64 {
-        let of_device = |device: &Device| {
+        let device_bytes = |device: &Device| {
             let sizes = self.sizes(device);
             let mbuf_bytes = u64::from(device.data_bytes(&sizes).next_multiple_of(64)) + MBUF_OVERHEAD_BYTES;
             u64::from(self.mbufs(&sizes)) * mbuf_bytes * u64::from(sizes.queues)
         };
-        let needed = self.devices.iter().map(of_device).sum::<u64>() + OVERHEAD_BYTES;
+        let needed = self.devices.iter().map(device_bytes).sum::<u64>() + OVERHEAD_BYTES;
         self.memory_mb.unwrap_or(needed.div_ceil(1 << 20))
     }
 
@@ -190,7 +192,7 @@ mod tests {
     }
 
     #[test]
-    fn arguments_name_the_device_and_pin_nothing() {
+    fn eal_arguments_include_the_device_without_cpu_pinning() {
         let options = DpdkOptions { frame_max_bytes: Some(9_000), file_prefix: Some("x".into()), ..memif() };
         let arguments = options.eal_arguments(false, "0-1").join(" ");
         assert!(
@@ -204,21 +206,27 @@ mod tests {
     }
 
     #[test]
-    fn a_pci_device_is_the_only_one_that_is_taken() {
+    fn only_the_configured_pci_device_is_allowlisted() {
         let arguments =
             DpdkOptions::device("0000:17:00.0".parse().unwrap()).eal_arguments(true, "0").join(" ");
         assert!(arguments.ends_with("-a 0000:17:00.0") && !arguments.contains("--no-pci"), "{arguments}");
     }
 
     #[test]
-    fn invalid_options_are_refused_by_name() {
-        let refused = |options: DpdkOptions| options.validate().unwrap_err().to_string();
-        assert!(refused(DpdkOptions::default()).contains("number of devices"));
-        assert!(refused(DpdkOptions { frame_max_bytes: Some(70_000), ..memif() }).contains("largest frame"));
-        assert!(refused(DpdkOptions { descriptors: Some(100), ..memif() }).contains("power of two"));
-        assert!(refused(DpdkOptions { queues: 65, ..memif() }).contains("queues"));
-        assert!(refused(DpdkOptions { udp_port: Some(65_535), queues: 2, ..memif() }).contains("UDP port"));
-        assert!(refused(DpdkOptions { arguments: vec!["a\0b".into()], ..memif() }).contains("argument"));
+    fn validation_errors_name_the_option() {
+        let error_message = |options: DpdkOptions| options.validate().unwrap_err().to_string();
+        assert!(error_message(DpdkOptions::default()).contains("number of devices"));
+        assert!(
+            error_message(DpdkOptions { frame_max_bytes: Some(70_000), ..memif() }).contains("largest frame")
+        );
+        assert!(error_message(DpdkOptions { descriptors: Some(100), ..memif() }).contains("power of two"));
+        assert!(error_message(DpdkOptions { queues: 65, ..memif() }).contains("queues"));
+        assert!(
+            error_message(DpdkOptions { udp_port: Some(65_535), queues: 2, ..memif() }).contains("UDP port")
+        );
+        assert!(
+            error_message(DpdkOptions { arguments: vec!["a\0b".into()], ..memif() }).contains("argument")
+        );
         memif().validate().unwrap();
     }
 

@@ -30,12 +30,12 @@ pub(super) fn free_huge_mb() -> u64 {
 /// Decides whether EAL uses huge pages.
 pub(super) fn huge_pages(options: &DpdkOptions) -> Result<bool, DpdkError> {
     let (wanted_mb, free_mb) = (options.memory_mb(), free_huge_mb());
-    let needing = options.devices.iter().find(|device| device.needs_huge_pages());
-    match (options.huge_pages, needing) {
+    let huge_page_device = options.devices.iter().find(|device| device.needs_huge_pages());
+    match (options.huge_pages, huge_page_device) {
         (HugePages::No, Some(device)) => Err(DpdkError::Option {
             option: "huge_pages",
             value: "no".into(),
-            range: format!("yes or auto, as {device} works with them only"),
+            range: format!("yes or auto, because {device} requires huge pages"),
         }),
         (HugePages::No, None) => Ok(false),
         _ if free_mb >= wanted_mb => Ok(true),
@@ -53,7 +53,7 @@ pub(super) fn prerequisites(device: &Device) -> Result<(), DpdkError> {
     if let Some(interface) = device.interface()
         && let Err(reason) = interface_mtu(interface)
     {
-        return failed(interface.into(), reason, "name an interface that `ip link` shows");
+        return failed(interface.into(), reason, "specify an interface that `ip link` shows");
     }
     if let Some(socket) = device.listening_socket()
         && let Err(reason) = remove_stale(socket)
@@ -61,7 +61,7 @@ pub(super) fn prerequisites(device: &Device) -> Result<(), DpdkError> {
         return failed(
             socket.clone(),
             reason,
-            "name an unused socket in a directory that velod can write to",
+            "specify an unused socket in a directory that velod can write to",
         );
     }
     match device {
@@ -74,12 +74,12 @@ pub(super) fn prerequisites(device: &Device) -> Result<(), DpdkError> {
         }
         Device::VirtioUser { socket } => match UnixStream::connect(socket) {
             Ok(_) => Ok(()),
-            Err(reason) => failed(socket.clone(), reason, "start the vhost end of it first"),
+            Err(reason) => failed(socket.clone(), reason, "start the vhost back end first"),
         },
         // Do not connect: the server would accept the check as its client.
         Device::Memif { role: Role::Client, socket, .. } => match fs::metadata(socket) {
             Ok(_) => Ok(()),
-            Err(reason) => failed(socket.clone(), reason, "start the server's end of it first"),
+            Err(reason) => failed(socket.clone(), reason, "start the memif server first"),
         },
         _ => Ok(()),
     }
@@ -95,7 +95,7 @@ fn remove_stale(socket: &Path) -> io::Result<()> {
             Ok(())
         }
         Err(error) => Err(error),
-        Ok(found) if !found.file_type().is_socket() => Err(io::ErrorKind::AlreadyExists.into()),
+        Ok(metadata) if !metadata.file_type().is_socket() => Err(io::ErrorKind::AlreadyExists.into()),
         Ok(_) => match UnixStream::connect(socket) {
             Err(error) if error.kind() == io::ErrorKind::ConnectionRefused => fs::remove_file(socket),
             Err(error) => Err(error),
@@ -153,10 +153,10 @@ mod tests {
         assert!(!huge_pages(&options(HugePages::No, &device)).unwrap());
         let error = huge_pages(&options(HugePages::Yes, &device)).unwrap_err().to_string();
         assert!(error.contains("vm.nr_hugepages"), "{error}");
-        let needing = "virtio_user:/tmp/v".parse().unwrap();
-        let error = huge_pages(&options(HugePages::Auto, &needing)).unwrap_err().to_string();
+        let huge_page_device = "virtio_user:/tmp/v".parse().unwrap();
+        let error = huge_pages(&options(HugePages::Auto, &huge_page_device)).unwrap_err().to_string();
         assert!(error.contains("vm.nr_hugepages"), "{error}");
-        let error = huge_pages(&options(HugePages::No, &needing)).unwrap_err().to_string();
-        assert!(error.contains("virtio_user:/tmp/v works with them only"), "{error}");
+        let error = huge_pages(&options(HugePages::No, &huge_page_device)).unwrap_err().to_string();
+        assert!(error.contains("virtio_user:/tmp/v requires huge pages"), "{error}");
     }
 }

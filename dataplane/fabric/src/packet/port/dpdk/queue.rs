@@ -27,8 +27,7 @@ const BURST_MIN: usize = 4;
 pub struct DpdkPort {
     table: &'static Table,
     queue: *mut QueueHandle,
-    /// The transmit mbufs. The first `waiting` are filled and wait for space in the device; the others are
-    /// empty.
+    /// The transmit mbufs. The filled ones come first and wait for space in the device. The others are empty.
     tx_batch: Batch,
     waiting: usize,
     /// Number of frames that the next receive burst requests.
@@ -102,7 +101,7 @@ impl DpdkPort {
             return;
         }
         let frames = &mut self.tx_batch.frames;
-        // SAFETY: the first `waiting` frames are ours.
+        // SAFETY: this port owns the filled frames at the start of the batch.
         let sent =
             unsafe { (self.table.tx_burst)(self.queue, frames.as_mut_ptr(), self.waiting as u32) } as usize;
         self.counters.tx_datagrams += sent as u64;
@@ -142,8 +141,8 @@ impl FramePort for DpdkPort {
         }
         let bytes: usize = frames[..count].iter().map(|frame| frame.len as usize).sum();
         self.rx_burst_size = (BURST_BYTES * count / bytes.max(1)).clamp(BURST_MIN, BURST);
-        let arrived = RxGuard { table: self.table, queue: self.queue, frames: &mut frames[..count] };
-        for frame in &mut *arrived.frames {
+        let rx_guard = RxGuard { table: self.table, queue: self.queue, frames: &mut frames[..count] };
+        for frame in &mut *rx_guard.frames {
             self.counters.rx_datagrams += 1;
             self.counters.rx_bytes += u64::from(frame.len);
             let checksum = match frame.flags {
@@ -155,7 +154,7 @@ impl FramePort for DpdkPort {
             let frame = unsafe { slice::from_raw_parts_mut(frame.data, frame.len as usize) };
             callback(RxFrame { frame, checksum });
         }
-        drop(arrived);
+        drop(rx_guard);
         Ok(count)
     }
 
@@ -189,10 +188,10 @@ impl FramePort for DpdkPort {
             let frame = &mut self.tx_batch.frames[self.waiting];
             // SAFETY: this port owns the mbuf, which holds a frame of maximum size. EAL has zeroed the
             // memory.
-            let space = unsafe { slice::from_raw_parts_mut(frame.data, self.caps.frame_max_bytes) };
-            let Some(departure) = fill(space) else { break };
-            frame.len = departure.len.min(space.len()) as u32;
-            frame.flags = fill_flags(departure.checksum);
+            let buffer = unsafe { slice::from_raw_parts_mut(frame.data, self.caps.frame_max_bytes) };
+            let Some(tx_frame) = fill(buffer) else { break };
+            frame.len = tx_frame.len.min(buffer.len()) as u32;
+            frame.flags = fill_flags(tx_frame.checksum);
             bytes += frame.len as usize;
             self.waiting += 1;
             filled += 1;
@@ -222,7 +221,7 @@ impl FramePort for DpdkPort {
 impl Drop for DpdkPort {
     fn drop(&mut self) {
         let Batch { frames, len } = &mut self.tx_batch;
-        // SAFETY: the first `len` frames are ours.
+        // SAFETY: this port owns the first `len` frames.
         unsafe { (self.table.free)(self.queue, frames.as_mut_ptr(), *len as u32) };
     }
 }

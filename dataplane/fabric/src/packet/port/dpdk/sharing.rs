@@ -42,21 +42,21 @@ impl Sharing {
     /// [`DpdkError::Prerequisite`] if the device is missing or unusable, or if the host would lose its
     /// network.
     pub fn of(device: &Device) -> Result<Self, DpdkError> {
-        let found = match device {
+        let sharing = match device {
             Device::Pci { address, exclusive } => {
                 of_pci(Path::new("/sys/bus/pci/devices"), address, *exclusive)
             }
             _ => {
                 // An argument that names no interface is harmless to the host. DPDK validates its own syntax.
                 let allow_missing = matches!(device, Device::Virtual { .. });
-                let free = device
+                let unused = device
                     .captured_interfaces()
                     .into_iter()
                     .try_for_each(|name| check_unused(name, allow_missing));
-                free.map(|()| Self::Exclusive { port: None })
+                unused.map(|()| Self::Exclusive { port: None })
             }
         };
-        found.map_err(|(path, reason, advice)| DpdkError::Prerequisite {
+        sharing.map_err(|(path, reason, advice)| DpdkError::Prerequisite {
             device: device.to_string(),
             path,
             reason,
@@ -64,7 +64,7 @@ impl Sharing {
         })
     }
 
-    /// The interface of the port, where it is known.
+    /// Returns the kernel interface of the selected port, if known.
     pub(super) fn port(&self) -> Option<Card> {
         match self {
             Self::Exclusive { port } => *port,
@@ -72,7 +72,7 @@ impl Sharing {
         }
     }
 
-    /// The interface whose traffic stays with the kernel.
+    /// Returns the interface that is shared with the kernel, if any.
     pub fn shared(&self) -> Option<&HostInterface> {
         match self {
             Self::Shared(interface) => Some(interface),
@@ -81,7 +81,7 @@ impl Sharing {
     }
 }
 
-/// A failed prerequisite: the path, the error and the remedy.
+/// A failed prerequisite: the path, the error and the suggested fix.
 type Unmet = (PathBuf, io::Error, &'static str);
 
 /// Checks that DPDK may take all traffic of the interface `name`. `allow_missing` accepts a missing
@@ -102,27 +102,27 @@ fn check_unused(name: &str, allow_missing: bool) -> Result<(), Unmet> {
             Ok(())
         }
         Err(reason) => {
-            let advice = netlink_advice(&reason, "name an interface that `ip link` shows");
+            let advice = netlink_advice(&reason, "specify an interface that `ip link` shows");
             Err((name.into(), reason, advice))
         }
     }
 }
 
-/// Returns the remedy for a failed netlink query.
-fn netlink_advice(reason: &io::Error, otherwise: &'static str) -> &'static str {
+/// Returns the suggested fix for a failed netlink query.
+fn netlink_advice(reason: &io::Error, fallback: &'static str) -> &'static str {
     match reason.raw_os_error() {
         Some(libc::EAFNOSUPPORT) => {
             "let velod use rtnetlink: the drop-in velod-dpdk.conf allows it in systemd"
         }
-        _ => otherwise,
+        _ => fallback,
     }
 }
 
-/// Decides about a PCI device. `devices` is the sysfs directory of PCI devices.
+/// Determines the sharing mode of a PCI device. `devices` is the sysfs directory of PCI devices.
 fn of_pci(devices: &Path, address: &str, exclusive: bool) -> Result<Sharing, Unmet> {
     let path = devices.join(address);
     if let Err(reason) = fs::metadata(&path) {
-        return Err((path, reason, "name a device that `lspci -D` shows"));
+        return Err((path, reason, "specify a device that `lspci -D` shows"));
     }
     let driver = fs::read_link(path.join("driver")).ok();
     let driver = driver.as_deref().and_then(Path::file_name).and_then(|name| name.to_str());
@@ -146,26 +146,26 @@ fn of_pci(devices: &Path, address: &str, exclusive: bool) -> Result<Sharing, Unm
 }
 
 /// Returns the interfaces of a device, without the representors of its virtual functions.
-fn interface_names(folder: &Path) -> Vec<String> {
+fn interface_names(dir: &Path) -> Vec<String> {
     let is_representor = |name: &String| {
-        let port = fs::read_to_string(folder.join(name).join("phys_port_name")).unwrap_or_default();
+        let port = fs::read_to_string(dir.join(name).join("phys_port_name")).unwrap_or_default();
         port.contains("vf") || port.contains("sf")
     };
-    let names = fs::read_dir(folder).into_iter().flatten().flatten();
+    let names = fs::read_dir(dir).into_iter().flatten().flatten();
     let mut names: Vec<_> = names.filter_map(|entry| entry.file_name().into_string().ok()).collect();
     names.retain(|name| !is_representor(name));
     names.sort_unstable();
     names
 }
 
-/// Decides about a device that stays bound to its kernel driver.
+/// Determines the sharing mode of a device that stays bound to its kernel driver.
 fn decide(
     driver: &str,
     exclusive: bool,
     mut interfaces: Vec<HostInterface>,
 ) -> Result<Sharing, (String, &'static str)> {
     if interfaces.is_empty() {
-        let reason = format!("{driver} has no network interface for it here");
+        let reason = format!("{driver} has no network interface for the device in this namespace");
         return Err((reason, "run velod in the network namespace that has the interface"));
     }
     // Prefer a port that the host does not use.
@@ -196,10 +196,11 @@ fn check_driver(path: &Path, driver: Option<&str>) -> Result<(), Unmet> {
             let Some(group) = group.as_deref().and_then(Path::file_name).map(Path::new) else {
                 return Ok(());
             };
-            let plain = Path::new("/dev/vfio").join(group);
-            let mut unprotected = std::ffi::OsString::from("noiommu-");
-            unprotected.push(group);
-            let file = if plain.exists() { plain } else { Path::new("/dev/vfio").join(unprotected) };
+            let group_path = Path::new("/dev/vfio").join(group);
+            let mut noiommu_name = std::ffi::OsString::from("noiommu-");
+            noiommu_name.push(group);
+            let file =
+                if group_path.exists() { group_path } else { Path::new("/dev/vfio").join(noiommu_name) };
             match fs::OpenOptions::new().read(true).write(true).open(&file) {
                 // Opening fails if another process is using the group.
                 Ok(_) => Ok(()),
@@ -244,10 +245,10 @@ mod tests {
             assert_eq!(decide(driver, false, vec![used.clone()]), Ok(Sharing::Shared(used.clone())));
             assert_eq!(decide(driver, true, vec![used.clone()]), Ok(Sharing::Exclusive { port }));
             // An unused interface can be taken exclusively.
-            let free = interface("ens1f1", true, &[]);
-            let port = Some(free.card);
-            assert_eq!(decide(driver, false, vec![free.clone()]), Ok(Sharing::Exclusive { port }));
-            assert_eq!(decide(driver, false, vec![used.clone(), free]), Ok(Sharing::Exclusive { port }));
+            let unused = interface("ens1f1", true, &[]);
+            let port = Some(unused.card);
+            assert_eq!(decide(driver, false, vec![unused.clone()]), Ok(Sharing::Exclusive { port }));
+            assert_eq!(decide(driver, false, vec![used.clone(), unused]), Ok(Sharing::Exclusive { port }));
         }
     }
 
@@ -289,22 +290,22 @@ mod tests {
     }
 
     #[test]
-    fn interfaces_of_virtual_functions_are_left_out() {
-        let folder = tempfile::tempdir().unwrap();
+    fn skips_representor_interfaces() {
+        let dir = tempfile::tempdir().unwrap();
         for (name, port) in [("ens1f0np0", "p0"), ("ens1f0r0", "pf0vf0"), ("ens1", ""), ("en3f0s1", "pf0sf1")]
         {
-            fs::create_dir(folder.path().join(name)).unwrap();
-            fs::write(folder.path().join(name).join("phys_port_name"), port).unwrap();
+            fs::create_dir(dir.path().join(name)).unwrap();
+            fs::write(dir.path().join(name).join("phys_port_name"), port).unwrap();
         }
-        assert_eq!(interface_names(folder.path()), ["ens1", "ens1f0np0"]);
+        assert_eq!(interface_names(dir.path()), ["ens1", "ens1f0np0"]);
     }
 
     #[test]
     fn a_netlink_error_names_the_systemd_drop_in() {
         let advice = netlink_advice(&io::Error::from_raw_os_error(libc::EAFNOSUPPORT), "");
         let name = advice.split(' ').find(|word| word.ends_with(".conf")).unwrap();
-        let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../deploy/systemd");
-        let text = fs::read_to_string(folder.join(name)).unwrap();
+        let dir = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../deploy/systemd");
+        let text = fs::read_to_string(dir.join(name)).unwrap();
         let families = text.lines().find_map(|line| line.strip_prefix("RestrictAddressFamilies="));
         assert!(families.is_some_and(|families| families.split(' ').any(|family| family == "AF_NETLINK")));
     }

@@ -45,7 +45,7 @@ impl Dpdk {
     /// Loads the plugin and returns DPDK's version, without starting EAL.
     ///
     /// # Errors
-    /// [`DpdkError`], whose message includes a remedy.
+    /// [`DpdkError`], whose message suggests a fix.
     pub fn probe(plugin: Option<&std::path::Path>) -> Result<String, DpdkError> {
         Ok(Plugin::open(plugin)?.version())
     }
@@ -94,7 +94,7 @@ impl Dpdk {
         self.0.plugin.version()
     }
 
-    /// Whether its memory is in huge pages.
+    /// Whether DPDK uses huge pages.
     pub fn huge_pages(&self) -> bool {
         self.0.huge
     }
@@ -156,7 +156,7 @@ impl Dpdk {
         let opened = Arc::new(OpenedDevice { port, info, device, frame_max_bytes, interface, table });
         (0..sizes.queues)
             .map(|queue| {
-                // SAFETY: the port is open, and `opened` keeps it so.
+                // SAFETY: the port stays open while `opened` exists.
                 let handle = unsafe { (table.queue)(port, queue) };
                 if handle.is_null() {
                     let reason = io::ErrorKind::NotFound.into();

@@ -41,7 +41,7 @@ pub const STEERING_HASH: u32 = 2;
 #[repr(C)]
 #[derive(Debug, Clone, Copy)]
 pub struct Frame {
-    /// Its first byte.
+    /// The start of the frame data.
     pub data: *mut u8,
     /// The length, or the capacity of a newly allocated frame.
     pub len: u32,
@@ -52,7 +52,7 @@ pub struct Frame {
 }
 
 impl Frame {
-    /// No frame.
+    /// An empty placeholder.
     pub const NONE: Self = Self { data: std::ptr::null_mut(), len: 0, flags: 0, mbuf: std::ptr::null_mut() };
 }
 
@@ -62,7 +62,7 @@ pub struct PortHandle {
     _opaque: [u8; 0],
 }
 
-/// One of its queues, in both directions. Opaque; lives as long as the port.
+/// An opaque handle to a receive and transmit queue. It lives as long as its port.
 #[repr(C)]
 pub struct QueueHandle {
     _opaque: [u8; 0],
@@ -129,7 +129,7 @@ pub const STAGES: [&str; 11] = [
     "finding the device",
     "querying its capabilities",
     "configuring its queues",
-    "making its mempool",
+    "creating its mempool",
     "setting up a receiving queue",
     "setting up a sending queue",
     "starting it",

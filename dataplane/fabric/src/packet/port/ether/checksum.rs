@@ -30,7 +30,7 @@ impl Sum {
         !self.folded()
     }
 
-    /// As [`checksum`](Self::checksum) for UDP, where zero means that there is none.
+    /// Like [`checksum`](Self::checksum), but maps 0 to 0xffff, because 0 means "no checksum" in UDP.
     pub(in crate::packet::port) fn udp_checksum(self) -> u16 {
         match self.checksum() {
             0 => 0xffff,
@@ -64,14 +64,14 @@ mod tests {
     }
 
     #[test]
-    fn the_example_of_the_rfc() {
+    fn matches_the_rfc_1071_example() {
         let sum = Sum::default().add(&[0x00, 0x01, 0xf2, 0x03, 0xf4, 0xf5, 0xf6, 0xf7]);
         assert_eq!(sum.folded(), 0xddf2);
         assert_eq!(sum.checksum(), 0x220d);
     }
 
     #[test]
-    fn a_checksum_of_udp_is_never_zero() {
+    fn a_udp_checksum_is_never_zero() {
         assert_eq!(Sum::default().add(&[0xff, 0xff]).udp_checksum(), 0xffff);
         assert_eq!(Sum::default().add(&[0xff, 0xfe]).udp_checksum(), 1);
     }

@@ -13,7 +13,7 @@ use super::header::{
 };
 use crate::packet::port::Ecn;
 
-/// The longest frame that is written here.
+/// Maximum size of an outgoing discovery frame.
 pub(super) const FRAME_MAX_BYTES: usize =
     super::header::ETHERNET_BYTES + VLAN_BYTES + IPV6_BYTES + size_of::<Neighbour>();
 
@@ -43,7 +43,7 @@ struct Arp {
     target: [u8; 4],
 }
 
-/// A solicitation or an advertisement with the one option that both may have.
+/// A neighbour solicitation or advertisement with a link-layer address option.
 #[derive(FromBytes, IntoBytes, KnownLayout, Immutable, Unaligned)]
 #[repr(C)]
 struct Neighbour {
@@ -151,8 +151,8 @@ pub(super) fn handle_icmpv6(headers: &Headers, source: Ipv6Addr, message: &[u8])
             let requester = link_option(options, OPTION_SOURCE)?;
             if source.is_unspecified() {
                 // Duplicate address detection: reply to all nodes.
-                let all = Ipv6Addr::new(0xff02, 0, 0, 0, 0, 0, 0, 1);
-                let to = (multicast_mac(all), all);
+                let all_nodes = Ipv6Addr::new(0xff02, 0, 0, 0, 0, 0, 0, 1);
+                let to = (multicast_mac(all_nodes), all_nodes);
                 let response =
                     neighbour(headers, to, (ADVERTISEMENT, OVERRIDE, OPTION_TARGET), (local, local));
                 return requester.is_none().then_some(Outcome { learned: None, response });
@@ -174,17 +174,17 @@ pub(super) fn handle_icmpv6(headers: &Headers, source: Ipv6Addr, message: &[u8])
 
 /// Returns the unicast MAC address in the option `kind`, if any. The outer `None` means malformed options.
 fn link_option(mut options: &[u8], kind: u8) -> Option<Option<Mac>> {
-    let mut found = None;
+    let mut link_address = None;
     while !options.is_empty() {
         let len = usize::from(*options.get(1)?) * 8;
         let option = options.get(..len).filter(|option| !option.is_empty())?;
         if option[0] == kind {
             let mac = Mac(LinkOption::ref_from_bytes(option).ok()?.mac);
-            found = Some(mac).filter(|mac| is_unicast(*mac));
+            link_address = Some(mac).filter(|mac| is_unicast(*mac));
         }
         options = &options[len..];
     }
-    Some(found)
+    Some(link_address)
 }
 
 fn is_unicast(mac: Mac) -> bool {
@@ -283,7 +283,7 @@ mod tests {
     }
 
     #[test]
-    fn two_stations_find_each_other() {
+    fn request_and_reply_resolve_both_addresses() {
         for (a, b) in [("10.0.0.1:1", "10.0.0.2:2"), ("[fd00::1]:1", "[fd00::2:3]:2")] {
             for vlan in [None, Some(7)] {
                 let (a, b) = (headers(a, 1, vlan), headers(b, 2, vlan));
@@ -303,7 +303,7 @@ mod tests {
     }
 
     #[test]
-    fn the_bytes_of_a_request() {
+    fn requests_match_the_wire_format() {
         let solicitation = request(&headers("10.0.0.1:1", 1, None), "10.0.0.2".parse().unwrap()).unwrap();
         let expected =
             hex("ffffffffffff0200000000010806 0001080006040001 020000000001 0a000001 000000000000 0a000002");
@@ -322,13 +322,17 @@ mod tests {
 
     #[test]
     fn duplicate_address_detection_gets_a_multicast_reply() {
-        let ours = headers("[fd00::1]:1", 1, None);
+        let local_headers = headers("[fd00::1]:1", 1, None);
         let mut message =
-            request(&headers("[fd00::2]:1", 2, None), ours.local.ip()).unwrap().as_bytes()[54..].to_vec();
+            request(&headers("[fd00::2]:1", 2, None), local_headers.local.ip()).unwrap().as_bytes()[54..]
+                .to_vec();
         let unspecified = Ipv6Addr::UNSPECIFIED;
-        assert!(handle_icmpv6(&ours, unspecified, &message).is_none(), "a probe may name no station");
+        assert!(
+            handle_icmpv6(&local_headers, unspecified, &message).is_none(),
+            "a DAD probe must not have a source link-layer option"
+        );
         message.truncate(NEIGHBOUR_FIXED_BYTES);
-        let outcome = handle_icmpv6(&ours, unspecified, &message).unwrap();
+        let outcome = handle_icmpv6(&local_headers, unspecified, &message).unwrap();
         assert!(outcome.learned.is_none());
         assert_eq!(outcome.response.unwrap().as_bytes()[..6], [0x33, 0x33, 0, 0, 0, 1]);
     }

@@ -1,5 +1,5 @@
-//! [`FramePort`]: a queue of a network device that carries raw Ethernet frames without the kernel's network stack. [`Ether`](super::Ether)
-//! does what all such ports have in common: headers, address resolution and checks.
+//! [`FramePort`]: a device queue for raw Ethernet frames that bypasses the kernel's network stack.
+//! [`Ether`](super::Ether) adds headers, address resolution and validation.
 
 use std::io;
 use std::os::fd::BorrowedFd;
@@ -91,7 +91,7 @@ pub struct ChecksumRequest {
 
 /// One queue of a device, owned by one worker. No method blocks, and none allocates after warm-up.
 pub trait FramePort: Send {
-    /// Its name in logs and metrics: `xdp`, `dpdk`.
+    /// Returns the name for logs and metrics: `xdp` or `dpdk`.
     fn name(&self) -> &'static str;
 
     /// Returns the capabilities.

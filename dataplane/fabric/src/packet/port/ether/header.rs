@@ -132,23 +132,23 @@ impl Headers {
 
     /// Writes the headers in front of a datagram. Returns `None` if the datagram is too long, or if its
     /// destination has port 0 or another address family.
-    pub(super) fn write(&self, frame: &mut [u8], next_hop: Mac, departure: &TxDatagram) -> Option<TxFrame> {
-        if departure.to.port() == 0 {
+    pub(super) fn write(&self, frame: &mut [u8], next_hop: Mac, tx_datagram: &TxDatagram) -> Option<TxFrame> {
+        if tx_datagram.to.port() == 0 {
             return None;
         }
-        let len = self.bytes().checked_add(departure.len)?;
+        let len = self.bytes().checked_add(tx_datagram.len)?;
         let frame = frame.get_mut(..len)?;
-        let udp_bytes = u16::try_from(UDP_BYTES + departure.len).ok()?;
-        let (kind, pseudo) = match (self.local.ip(), departure.to.ip()) {
+        let udp_bytes = u16::try_from(UDP_BYTES + tx_datagram.len).ok()?;
+        let (kind, pseudo) = match (self.local.ip(), tx_datagram.to.ip()) {
             (IpAddr::V4(source), IpAddr::V4(destination)) => {
                 let packet = frame.get_mut(self.link_bytes()..)?;
-                write_ipv4(packet, source, destination, udp_bytes, departure.ecn)?;
+                write_ipv4(packet, source, destination, udp_bytes, tx_datagram.ecn)?;
                 (TYPE_IPV4, pseudo(&source.octets(), &destination.octets(), PROTOCOL_UDP, udp_bytes))
             }
             (IpAddr::V6(source), IpAddr::V6(destination)) => {
                 let packet = frame.get_mut(self.link_bytes()..)?;
-                let ends = (source, destination);
-                write_ipv6(packet, ends, PROTOCOL_UDP, (TTL, departure.ecn), udp_bytes)?;
+                let addresses = (source, destination);
+                write_ipv6(packet, addresses, PROTOCOL_UDP, (TTL, tx_datagram.ecn), udp_bytes)?;
                 (TYPE_IPV6, pseudo(&source.octets(), &destination.octets(), PROTOCOL_UDP, udp_bytes))
             }
             _ => return None,
@@ -158,7 +158,7 @@ impl Headers {
         let (udp, _) = Udp::mut_from_prefix(segment).ok()?;
         *udp = Udp {
             source: self.local.port().into(),
-            destination: departure.to.port().into(),
+            destination: tx_datagram.to.port().into(),
             bytes: udp_bytes.into(),
             checksum: 0.into(),
         };
@@ -186,8 +186,8 @@ impl Headers {
     }
 
     /// Parses a frame. Returns `None` if it is malformed, fragmented or not addressed to this port.
-    pub(super) fn read(&self, frame: &[u8], verdict: ChecksumStatus) -> Option<ParsedFrame> {
-        if verdict == ChecksumStatus::Bad {
+    pub(super) fn read(&self, frame: &[u8], checksum_status: ChecksumStatus) -> Option<ParsedFrame> {
+        if checksum_status == ChecksumStatus::Bad {
             return None;
         }
         let (ethernet, rest) = Ethernet::ref_from_prefix(frame).ok()?;
@@ -196,7 +196,7 @@ impl Headers {
             return None;
         }
         let mut kind = ethernet.kind.get();
-        let mut at = ETHERNET_BYTES;
+        let mut offset = ETHERNET_BYTES;
         if kind == TYPE_VLAN {
             let (tag, _) = Vlan::ref_from_prefix(rest).ok()?;
             // VLAN id 0 only carries a priority, and counts as untagged.
@@ -204,18 +204,18 @@ impl Headers {
                 return None;
             }
             kind = tag.kind.get();
-            at += VLAN_BYTES;
+            offset += VLAN_BYTES;
         } else if self.vlan.is_some() {
             return None;
         }
-        let packet = frame.get(at..)?;
+        let packet = frame.get(offset..)?;
         match (kind, self.local.ip()) {
-            (TYPE_ARP, IpAddr::V4(_)) => Some(ParsedFrame::Arp { packet: at..frame.len() }),
+            (TYPE_ARP, IpAddr::V4(_)) => Some(ParsedFrame::Arp { packet: offset..frame.len() }),
             (TYPE_IPV4, IpAddr::V4(local)) if destination == self.mac => {
-                self.read_ipv4(packet, at, local, verdict)
+                self.read_ipv4(packet, offset, local, checksum_status)
             }
             (TYPE_IPV6, IpAddr::V6(local)) => {
-                self.read_ipv6(packet, at, local, destination == self.mac, verdict)
+                self.read_ipv6(packet, offset, local, destination == self.mac, checksum_status)
             }
             _ => None,
         }
@@ -224,9 +224,9 @@ impl Headers {
     fn read_ipv4(
         &self,
         packet: &[u8],
-        at: usize,
+        offset: usize,
         local: Ipv4Addr,
-        verdict: ChecksumStatus,
+        checksum_status: ChecksumStatus,
     ) -> Option<ParsedFrame> {
         let (header, _) = Ipv4::ref_from_prefix(packet).ok()?;
         let header_bytes = usize::from(header.version_and_words & 0xf) * 4;
@@ -244,16 +244,16 @@ impl Headers {
         {
             return None;
         }
-        if verdict == ChecksumStatus::Unknown
+        if checksum_status == ChecksumStatus::Unknown
             && Sum::default().add(&packet[..header_bytes]).folded() != 0xffff
         {
             return None;
         }
         let sum = |bytes| pseudo(&header.source, &header.destination, PROTOCOL_UDP, bytes);
-        let (port, payload) = self.read_udp(segment, sum, true, verdict)?;
+        let (port, payload) = self.read_udp(segment, sum, true, checksum_status)?;
         Some(ParsedFrame::Datagram {
             from: SocketAddr::new(source.into(), port),
-            payload: payload.start + at + header_bytes..payload.end + at + header_bytes,
+            payload: payload.start + offset + header_bytes..payload.end + offset + header_bytes,
             ecn: ecn_of(header.service),
         })
     }
@@ -261,10 +261,10 @@ impl Headers {
     fn read_ipv6(
         &self,
         packet: &[u8],
-        at: usize,
+        offset: usize,
         local: Ipv6Addr,
         unicast: bool,
-        verdict: ChecksumStatus,
+        checksum_status: ChecksumStatus,
     ) -> Option<ParsedFrame> {
         let (header, rest) = Ipv6::ref_from_prefix(packet).ok()?;
         let payload = rest.get(..usize::from(header.payload_bytes.get()))?;
@@ -272,7 +272,7 @@ impl Headers {
         if header.version_class_flow.get() >> 28 != 6 || source.is_multicast() {
             return None;
         }
-        let at = at + IPV6_BYTES;
+        let offset = offset + IPV6_BYTES;
         // Extension headers, and therefore fragments, are not supported.
         match header.next {
             PROTOCOL_UDP => {
@@ -280,10 +280,10 @@ impl Headers {
                     return None;
                 }
                 let sum = |bytes| pseudo(&header.source, &header.destination, PROTOCOL_UDP, bytes);
-                let (port, range) = self.read_udp(payload, sum, false, verdict)?;
+                let (port, range) = self.read_udp(payload, sum, false, checksum_status)?;
                 Some(ParsedFrame::Datagram {
                     from: SocketAddr::new(source.into(), port),
-                    payload: range.start + at..range.end + at,
+                    payload: range.start + offset..range.end + offset,
                     ecn: ecn_of((header.version_class_flow.get() >> 20) as u8),
                 })
             }
@@ -291,7 +291,7 @@ impl Headers {
                 let bytes = header.payload_bytes.get();
                 let sum = pseudo(&header.source, &header.destination, PROTOCOL_ICMPV6, bytes).add(payload);
                 (header.hop_limit == 255 && sum.folded() == 0xffff)
-                    .then_some(ParsedFrame::Icmpv6 { source, message: at..at + payload.len() })
+                    .then_some(ParsedFrame::Icmpv6 { source, message: offset..offset + payload.len() })
             }
             _ => None,
         }
@@ -303,7 +303,7 @@ impl Headers {
         segment: &[u8],
         pseudo: impl Fn(u16) -> Sum,
         checksum_optional: bool,
-        verdict: ChecksumStatus,
+        checksum_status: ChecksumStatus,
     ) -> Option<(u16, Range<usize>)> {
         let (udp, _) = Udp::ref_from_prefix(segment).ok()?;
         let bytes = udp.bytes.get();
@@ -315,7 +315,7 @@ impl Headers {
         if checksum == 0 && !checksum_optional {
             return None;
         }
-        if checksum != 0 && verdict == ChecksumStatus::Unknown {
+        if checksum != 0 && checksum_status == ChecksumStatus::Unknown {
             let pseudo = pseudo(bytes);
             // Also accept the bare pseudo-header sum: on a veth, no device completes an offloaded checksum.
             if checksum != pseudo.folded() && pseudo.add(segment).folded() != 0xffff {
@@ -351,10 +351,10 @@ fn write_ipv4(
     Some(())
 }
 
-/// Writes an IPv6 header. `ends` are the source and the destination.
+/// Writes an IPv6 header. `addresses` are the source and the destination.
 pub(super) fn write_ipv6(
     packet: &mut [u8],
-    ends: (Ipv6Addr, Ipv6Addr),
+    addresses: (Ipv6Addr, Ipv6Addr),
     next: u8,
     (hop_limit, ecn): (u8, Ecn),
     payload_bytes: u16,
@@ -365,8 +365,8 @@ pub(super) fn write_ipv6(
         payload_bytes: payload_bytes.into(),
         next,
         hop_limit,
-        source: ends.0.octets(),
-        destination: ends.1.octets(),
+        source: addresses.0.octets(),
+        destination: addresses.1.octets(),
     };
     Some(())
 }

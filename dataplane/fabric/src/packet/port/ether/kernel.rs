@@ -119,8 +119,8 @@ impl ResolverThread {
             if changed {
                 self.notifications.drain();
                 self.watched.retain(|_, watched| watched.requested.elapsed() < WATCH_DURATION);
-                let all: Vec<_> = self.watched.keys().copied().collect();
-                for destination in all {
+                let destinations: Vec<_> = self.watched.keys().copied().collect();
+                for destination in destinations {
                     self.update(destination, false);
                 }
                 thread::sleep(REFRESH_INTERVAL);

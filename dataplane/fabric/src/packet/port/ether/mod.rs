@@ -54,7 +54,7 @@ pub enum Resolution {
 /// Options of an [`Ether`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct EtherOptions {
-    /// Our address and UDP port. Only peers of the same family are reached.
+    /// The local address and UDP port. Only peers of the same address family are reachable.
     pub local: SocketAddr,
     /// The VLAN id for tagged frames.
     pub vlan: Option<u16>,
@@ -132,12 +132,12 @@ pub struct Ether<F> {
 }
 
 impl<F: FramePort> Ether<F> {
-    /// Sends and receives datagrams in the frames of `frames`.
+    /// Creates a datagram port on top of `frames`.
     ///
     /// # Errors
     /// [`EtherError`].
     pub fn new(frames: F, options: EtherOptions) -> Result<Self, EtherError> {
-        let EtherOptions { local, vlan, resolution: neighbourhood, ipv4_checksum } = options;
+        let EtherOptions { local, vlan, resolution, ipv4_checksum } = options;
         if local.ip().is_unspecified() || local.ip().is_multicast() || local.port() == 0 {
             return Err(EtherError::Local { local });
         }
@@ -153,7 +153,7 @@ impl<F: FramePort> Ether<F> {
         if datagram_max_bytes < limits::DATAGRAM_MIN_BYTES {
             return Err(EtherError::Mtu { frame_max_bytes: caps.frame_max_bytes });
         }
-        let neighbourhood = match (neighbourhood, caps.interface) {
+        let resolution = match (resolution, caps.interface) {
             (Resolution::Own { .. }, Some(interface)) => {
                 let addresses = Netlink::open().and_then(|mut netlink| netlink.all_addresses(interface));
                 let addresses = addresses.map_err(EtherError::Kernel)?;
@@ -162,18 +162,18 @@ impl<F: FramePort> Ether<F> {
                 }
                 Resolution::Kernel { interface }
             }
-            (neighbourhood, _) => neighbourhood,
+            (resolution, _) => resolution,
         };
-        let resolver = match neighbourhood {
+        let resolver = match resolution {
             Resolution::Kernel { interface } => {
                 Resolver::Kernel(Kernel::start(interface, local.ip()).map_err(EtherError::Kernel)?)
             }
             Resolution::Own { prefix_bits, gateway } => {
-                let longest = if local.is_ipv4() { 32 } else { 128 };
+                let max_prefix_bits = if local.is_ipv4() { 32 } else { 128 };
                 let reachable = gateway.is_none_or(|gateway| {
                     is_on_link(local.ip(), prefix_bits, gateway) && gateway != local.ip()
                 });
-                if prefix_bits > longest || !reachable {
+                if prefix_bits > max_prefix_bits || !reachable {
                     return Err(EtherError::Gateway { local: local.ip(), prefix_bits, gateway });
                 }
                 Resolver::Own { prefix_bits, gateway }
@@ -204,8 +204,8 @@ impl<F: FramePort> Ether<F> {
     /// Sends as many queued discovery frames as the device accepts.
     fn flush_discovery(&mut self) -> io::Result<()> {
         let discovery_queue = &mut self.discovery_queue;
-        self.frames.tx_burst(&mut |space| {
-            discovery_queue.pop_front().map(|discovery_frame| write_discovery(space, &discovery_frame))
+        self.frames.tx_burst(&mut |buffer| {
+            discovery_queue.pop_front().map(|discovery_frame| write_discovery(buffer, &discovery_frame))
         })?;
         Ok(())
     }
@@ -234,8 +234,8 @@ impl<F: FramePort> Port for Ether<F> {
             lossless: caps.lossless,
             line_rate_bytes_per_s: caps.line_rate_bytes_per_s,
             gathers: false,
-            // Lossless ports are shared memory. On a real link, IPv4 datagrams may have no UDP checksum, and
-            // computing one would cost CPU time too.
+            // Only shared memory, which is lossless, needs no payload checksum. On a physical link, IPv4
+            // datagrams may lack a UDP checksum, and adding one would also cost CPU time.
             checksums: caps.lossless,
             wakes: caps.wakes,
         }
@@ -247,9 +247,9 @@ impl<F: FramePort> Port for Ether<F> {
 
     fn rx_burst(&mut self, callback: &mut dyn FnMut(RxDatagram<'_>)) -> io::Result<usize> {
         let Self { frames, headers, resolver, neighbours, discovery_queue, started, counters, .. } = self;
-        let own = matches!(resolver, Resolver::Own { .. });
-        let taken = frames.rx_burst(&mut |arrival| {
-            let RxFrame { frame, checksum } = arrival;
+        let resolves_in_process = matches!(resolver, Resolver::Own { .. });
+        let received = frames.rx_burst(&mut |rx_frame| {
+            let RxFrame { frame, checksum } = rx_frame;
             let outcome = match headers.read(frame, checksum) {
                 Some(ParsedFrame::Datagram { from, payload, ecn }) => {
                     counters.rx_datagrams += 1;
@@ -257,8 +257,10 @@ impl<F: FramePort> Port for Ether<F> {
                     callback(RxDatagram { from, datagram: &mut frame[payload], ecn });
                     return;
                 }
-                Some(ParsedFrame::Arp { packet }) if own => discovery::handle_arp(headers, &frame[packet]),
-                Some(ParsedFrame::Icmpv6 { source, message }) if own => {
+                Some(ParsedFrame::Arp { packet }) if resolves_in_process => {
+                    discovery::handle_arp(headers, &frame[packet])
+                }
+                Some(ParsedFrame::Icmpv6 { source, message }) if resolves_in_process => {
                     discovery::handle_icmpv6(headers, source, &frame[message])
                 }
                 _ => None,
@@ -281,7 +283,7 @@ impl<F: FramePort> Port for Ether<F> {
         if !self.discovery_queue.is_empty() {
             self.flush_discovery()?;
         }
-        Ok(taken)
+        Ok(received)
     }
 
     fn tx_burst(&mut self, fill: &mut dyn FnMut(&mut [u8]) -> Option<TxDatagram>) -> io::Result<usize> {
@@ -291,27 +293,27 @@ impl<F: FramePort> Port for Ether<F> {
             frames, headers, resolver, neighbours, discovery_queue, counters, datagram_max_bytes, ..
         } = self;
         let payload_range = headers.bytes()..headers.bytes() + *datagram_max_bytes;
-        let (mut datagrams, mut lost) = (0, 0);
-        frames.tx_burst(&mut |space| {
+        let (mut datagrams, mut dropped) = (0, 0);
+        frames.tx_burst(&mut |buffer| {
             loop {
                 if let Some(discovery_frame) = discovery_queue.pop_front() {
-                    return Some(write_discovery(space, &discovery_frame));
+                    return Some(write_discovery(buffer, &discovery_frame));
                 }
-                if lost >= MAX_DROPS_PER_BURST {
+                if dropped >= MAX_DROPS_PER_BURST {
                     return None;
                 }
-                let departure = fill(&mut space[payload_range.clone()])?;
+                let tx_datagram = fill(&mut buffer[payload_range.clone()])?;
                 let sent =
-                    next_hop_mac(resolver, neighbours, headers, discovery_queue, now_ms, departure.to.ip())
-                        .and_then(|mac| headers.write(space, mac, &departure));
+                    next_hop_mac(resolver, neighbours, headers, discovery_queue, now_ms, tx_datagram.to.ip())
+                        .and_then(|mac| headers.write(buffer, mac, &tx_datagram));
                 if let Some(sent) = sent {
                     datagrams += 1;
                     counters.tx_datagrams += 1;
-                    counters.tx_bytes += departure.len as u64;
+                    counters.tx_bytes += tx_datagram.len as u64;
                     return Some(sent);
                 }
                 counters.tx_dropped += 1;
-                lost += 1;
+                dropped += 1;
             }
         })?;
         Ok(datagrams)
@@ -381,9 +383,9 @@ fn next_hop_mac(
     }
 }
 
-fn write_discovery(space: &mut [u8], discovery_frame: &DiscoveryFrame) -> TxFrame {
+fn write_discovery(buffer: &mut [u8], discovery_frame: &DiscoveryFrame) -> TxFrame {
     let bytes = discovery_frame.as_bytes();
-    space[..bytes.len()].copy_from_slice(bytes);
+    buffer[..bytes.len()].copy_from_slice(bytes);
     TxFrame { len: bytes.len(), checksum: None }
 }
 
@@ -391,12 +393,12 @@ fn write_discovery(space: &mut [u8], discovery_frame: &DiscoveryFrame) -> TxFram
 fn is_on_link(local: IpAddr, prefix_bits: u8, other: IpAddr) -> bool {
     match (local, other) {
         (IpAddr::V4(local), IpAddr::V4(other)) => {
-            let differing = (local.to_bits() ^ other.to_bits()).leading_zeros();
-            differing >= u32::from(prefix_bits)
+            let common_prefix_bits = (local.to_bits() ^ other.to_bits()).leading_zeros();
+            common_prefix_bits >= u32::from(prefix_bits)
         }
         (IpAddr::V6(local), IpAddr::V6(other)) => {
-            let differing = (local.to_bits() ^ other.to_bits()).leading_zeros();
-            differing >= u32::from(prefix_bits) || other.is_unicast_link_local()
+            let common_prefix_bits = (local.to_bits() ^ other.to_bits()).leading_zeros();
+            common_prefix_bits >= u32::from(prefix_bits) || other.is_unicast_link_local()
         }
         _ => false,
     }

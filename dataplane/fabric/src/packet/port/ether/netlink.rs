@@ -216,7 +216,9 @@ impl Netlink {
             let mut request = route_request(Some(interface), destination);
             request.header.flags = RouteFlags::FibMatch;
             let entry = self.get_route(request)?.and_then(usable_route);
-            if entry.is_none_or(|entry| entry.interface.is_some_and(|found| found != interface)) {
+            if entry.is_none_or(|entry| {
+                entry.interface.is_some_and(|output_interface| output_interface != interface)
+            }) {
                 return Ok(None);
             }
         }
@@ -397,7 +399,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_loopback_interface() {
+    fn queries_the_loopback_interface() {
         let mut netlink = Netlink::open().unwrap();
         let link = netlink.link("lo").unwrap();
         assert_eq!((link.name.as_str(), link.kind.as_deref(), link.program), ("lo", None, None));
@@ -405,24 +407,24 @@ mod tests {
         let error = netlink.link("velo-none").unwrap_err();
         assert_eq!(error.raw_os_error(), Some(libc::ENODEV));
         // A local address has no next hop.
-        let here = "127.0.0.1".parse().unwrap();
-        assert_eq!(netlink.next_hop(link.index, here, here).unwrap(), None);
+        let loopback = "127.0.0.1".parse().unwrap();
+        assert_eq!(netlink.next_hop(link.index, loopback, loopback).unwrap(), None);
     }
 
     #[test]
-    fn routes_out_of_an_interface() {
+    fn looks_up_routes_by_output_interface() {
         let mut netlink = Netlink::open().unwrap();
         let lo = netlink.index("lo").unwrap();
-        let here = "127.0.0.9".parse().unwrap();
+        let loopback = "127.0.0.9".parse().unwrap();
         let route = Route { interface: Some(lo), source: Some("127.0.0.1".parse().unwrap()) };
-        assert_eq!(netlink.route(Some(lo), here).unwrap(), Some(route));
-        assert_eq!(netlink.route(None, here).unwrap(), Some(route));
-        // The kernel would send this out of the loopback interface if it were told to, but has no such route.
+        assert_eq!(netlink.route(Some(lo), loopback).unwrap(), Some(route));
+        assert_eq!(netlink.route(None, loopback).unwrap(), Some(route));
+        // The routing table has no such route, although the kernel would accept a forced output interface.
         assert_eq!(netlink.route(Some(lo), "192.0.2.1".parse().unwrap()).unwrap(), None);
     }
 
     #[test]
-    fn attributes_end_where_they_are_malformed() {
+    fn parsing_stops_at_a_malformed_attribute() {
         let good = [8u8, 0, 4, 0x80, 1, 0, 0, 0, 6, 0, 1, 0, b'h', 0, 0, 0];
         let read: Vec<_> = attributes(&good).collect();
         let read: Vec<_> = read.iter().map(|attribute| (attribute.kind(), attribute.value())).collect();

@@ -17,7 +17,7 @@ fn headers(local: &str, mac: Mac, vlan: Option<u16>) -> Headers {
     Headers { mac, vlan, local: local.parse().unwrap(), ipv4_checksum: true, device_checksums: false }
 }
 
-/// Both ends of the same family.
+/// Returns the headers of two hosts with the same address family.
 fn ends(ipv6: bool, vlan: Option<u16>) -> (Headers, Headers) {
     let (a, b) = if ipv6 { ("[fd00::1]:4000", "[fd00::2]:4001") } else { ("10.0.0.1:4000", "10.0.0.2:4001") };
     (headers(a, LOCAL_MAC, vlan), headers(b, OTHER_MAC, vlan))
@@ -26,8 +26,8 @@ fn ends(ipv6: bool, vlan: Option<u16>) -> (Headers, Headers) {
 fn frame(from: &Headers, to: &Headers, payload: &[u8], ecn: Ecn) -> Vec<u8> {
     let mut frame = vec![0xee; from.bytes() + payload.len()];
     frame[from.bytes()..].copy_from_slice(payload);
-    let departure = TxDatagram { to: to.local, len: payload.len(), ecn, probe: false };
-    let sent = from.write(&mut frame, to.mac, &departure).unwrap();
+    let tx_datagram = TxDatagram { to: to.local, len: payload.len(), ecn, probe: false };
+    let sent = from.write(&mut frame, to.mac, &tx_datagram).unwrap();
     assert_eq!(sent, TxFrame { len: frame.len(), checksum: None });
     frame
 }
@@ -50,7 +50,7 @@ fn ecns() -> impl Strategy<Value = Ecn> {
 }
 
 #[test]
-fn the_bytes_of_a_datagram_over_ipv4() {
+fn an_ipv4_datagram_matches_the_wire_format() {
     let (mut a, b) = ends(false, None);
     a.ipv4_checksum = false;
     let frame = frame(&a, &b, b"velo", Ecn::Capable);
@@ -64,7 +64,7 @@ fn the_bytes_of_a_datagram_over_ipv4() {
 }
 
 #[test]
-fn the_bytes_of_a_datagram_over_ipv6_with_a_tag() {
+fn a_vlan_tagged_ipv6_datagram_matches_the_wire_format() {
     let (a, b) = ends(true, Some(7));
     let frame = frame(&a, &b, b"velo", Ecn::Congested);
     assert_eq!(frame[12..18], [0x81, 0x00, 0, 7, 0x86, 0xdd]);
@@ -80,8 +80,8 @@ fn checksums_are_offloaded_to_the_device() {
         let (mut a, b) = ends(ipv6, None);
         a.device_checksums = true;
         let mut frame = vec![7; a.bytes() + 5];
-        let departure = TxDatagram { to: b.local, len: 5, ecn: Ecn::NotCapable, probe: false };
-        let sent = a.write(&mut frame, b.mac, &departure).unwrap();
+        let tx_datagram = TxDatagram { to: b.local, len: 5, ecn: Ecn::NotCapable, probe: false };
+        let sent = a.write(&mut frame, b.mac, &tx_datagram).unwrap();
         let network_bytes = if ipv6 { 40 } else { 20 };
         assert_eq!(sent.checksum, Some(ChecksumRequest { ipv4: !ipv6, link_bytes: 14, network_bytes }));
         if !ipv6 {
@@ -104,10 +104,10 @@ fn checksums_are_offloaded_to_the_device() {
 }
 
 #[test]
-fn fragments_options_and_extensions() {
+fn rejects_fragments_and_bad_headers_but_accepts_ipv4_options() {
     let (a, b) = ends(false, None);
     let intact = frame(&a, &b, b"velo", Ecn::NotCapable);
-    let with = |change: &dyn Fn(&mut Vec<u8>)| {
+    let parse_modified = |change: &dyn Fn(&mut Vec<u8>)| {
         let mut frame = intact.clone();
         change(&mut frame);
         frame[24..26].fill(0);
@@ -116,16 +116,18 @@ fn fragments_options_and_extensions() {
         frame[24..26].copy_from_slice(&sum.to_be_bytes());
         b.read(&frame, ChecksumStatus::Unknown)
     };
-    let Some(ParsedFrame::Datagram { payload, .. }) = with(&|_| {}) else { panic!("it is whole") };
+    let Some(ParsedFrame::Datagram { payload, .. }) = parse_modified(&|_| {}) else {
+        panic!("an intact frame must parse")
+    };
     assert_eq!(&intact[payload], b"velo");
-    assert_eq!(with(&|f| f[20] = 0x20), None, "the first of several fragments");
-    assert_eq!(with(&|f| f[21] = 1), None, "a later fragment");
-    assert_eq!(with(&|f| f[23] = 6), None, "TCP");
-    assert_eq!(with(&|f| f[14] = 0x44), None, "a header that is too short");
-    assert_eq!(with(&|f| f[14] = 0x4f), None, "a header that is longer than the packet");
-    assert_eq!(with(&|f| f[14] = 0x65), None, "another version");
-    assert_eq!(with(&|f| f[26] = 224), None, "from a group");
-    let options = with(&|f| {
+    assert_eq!(parse_modified(&|f| f[20] = 0x20), None, "the first of several fragments");
+    assert_eq!(parse_modified(&|f| f[21] = 1), None, "a later fragment");
+    assert_eq!(parse_modified(&|f| f[23] = 6), None, "TCP");
+    assert_eq!(parse_modified(&|f| f[14] = 0x44), None, "a header that is too short");
+    assert_eq!(parse_modified(&|f| f[14] = 0x4f), None, "a header that is longer than the packet");
+    assert_eq!(parse_modified(&|f| f[14] = 0x65), None, "another version");
+    assert_eq!(parse_modified(&|f| f[26] = 224), None, "multicast source");
+    let options = parse_modified(&|f| {
         f.splice(34..34, [1, 1, 1, 1]);
         (f[14], f[17]) = (0x46, f[17] + 4);
     });
@@ -181,7 +183,7 @@ proptest! {
     }
 
     #[test]
-    fn one_flipped_bit_is_noticed(payload in prop::collection::vec(any::<u8>(), 1..300), ipv6: bool, bit: prop::sample::Index) {
+    fn detects_a_single_bit_flip(payload in prop::collection::vec(any::<u8>(), 1..300), ipv6: bool, bit: prop::sample::Index) {
         let (a, b) = ends(ipv6, None);
         let good = frame(&a, &b, &payload, Ecn::Capable);
         let bit = bit.index(good.len() * 8);
@@ -206,7 +208,7 @@ proptest! {
     }
 
     #[test]
-    fn hostile_frames(
+    fn malformed_frames_never_yield_out_of_bounds_ranges(
         noise in prop::collection::vec(any::<u8>(), 0..200),
         edits in prop::collection::vec((any::<prop::sample::Index>(), any::<u8>()), 0..8),
         ipv6: bool, tagged: bool, cut: prop::sample::Index,
@@ -276,10 +278,10 @@ impl FramePort for Wire {
     fn tx_burst(&mut self, fill: &mut dyn FnMut(&mut [u8]) -> Option<TxFrame>) -> io::Result<usize> {
         let mut count = 0;
         while count < 32 {
-            let mut space = vec![0xdd; 1514];
-            let Some(sent) = fill(&mut space) else { break };
-            space.truncate(sent.len);
-            self.tx.lock().push_back(space);
+            let mut buffer = vec![0xdd; 1514];
+            let Some(sent) = fill(&mut buffer) else { break };
+            buffer.truncate(sent.len);
+            self.tx.lock().push_back(buffer);
             count += 1;
         }
         Ok(count)
@@ -309,19 +311,22 @@ fn own(local: &str, gateway: Option<&str>) -> EtherOptions {
 
 /// Sends one datagram. Returns whether it reached the device.
 fn send(port: &mut impl Port, to: SocketAddr, bytes: &[u8]) -> bool {
-    let mut left = Some(bytes);
-    let sent = port.tx_burst(&mut |space| {
-        let bytes = left.take()?;
-        space[..bytes.len()].copy_from_slice(bytes);
+    let mut unsent = Some(bytes);
+    let sent = port.tx_burst(&mut |buffer| {
+        let bytes = unsent.take()?;
+        buffer[..bytes.len()].copy_from_slice(bytes);
         Some(TxDatagram { to, len: bytes.len(), ecn: Ecn::Capable, probe: false })
     });
     sent.unwrap() == 1
 }
 
 fn receive(port: &mut impl Port) -> Vec<(SocketAddr, Vec<u8>)> {
-    let got = RefCell::new(Vec::new());
-    port.rx_burst(&mut |arrival| got.borrow_mut().push((arrival.from, arrival.datagram.to_vec()))).unwrap();
-    got.into_inner()
+    let received = RefCell::new(Vec::new());
+    port.rx_burst(&mut |rx_datagram| {
+        received.borrow_mut().push((rx_datagram.from, rx_datagram.datagram.to_vec()))
+    })
+    .unwrap();
+    received.into_inner()
 }
 
 #[test]
@@ -330,13 +335,13 @@ fn ports_resolve_each_other() {
         let (wire_a, wire_b) = Wire::pair();
         let mut a = Ether::new(wire_a, own(a, None)).unwrap();
         let mut b = Ether::new(wire_b, own(b, None)).unwrap();
-        assert!(!send(&mut a, b.local(), b"lost"), "nobody knows yet where it goes");
+        assert!(!send(&mut a, b.local(), b"lost"), "the neighbour is not resolved yet");
         assert_eq!(a.counters().tx_dropped, 1);
-        assert!(receive(&mut b).is_empty(), "a question");
-        assert!(receive(&mut a).is_empty(), "its answer");
+        assert!(receive(&mut b).is_empty(), "a resolution request is not a datagram");
+        assert!(receive(&mut a).is_empty(), "a resolution reply is not a datagram");
         assert!(send(&mut a, b.local(), b"found"));
         assert_eq!(receive(&mut b), [(a.local(), b"found".to_vec())]);
-        assert!(!send(&mut b, a.local(), b"lost"), "a question alone makes no entry");
+        assert!(!send(&mut b, a.local(), b"lost"), "a request must not create a neighbour entry");
         receive(&mut a);
         receive(&mut b);
         assert!(send(&mut b, a.local(), b"back"));
@@ -348,23 +353,23 @@ fn ports_resolve_each_other() {
 
 #[test]
 fn remote_destinations_use_the_gateway() {
-    let far: SocketAddr = "192.168.7.7:9".parse().unwrap();
+    let remote: SocketAddr = "192.168.7.7:9".parse().unwrap();
     let (wire, other) = Wire::pair();
-    let mut alone = Ether::new(wire, own("10.0.0.1:4000", None)).unwrap();
-    assert!(!send(&mut alone, far, b"x"));
-    assert!(other.rx.lock().is_empty(), "there is nobody to ask for");
+    let mut without_gateway = Ether::new(wire, own("10.0.0.1:4000", None)).unwrap();
+    assert!(!send(&mut without_gateway, remote, b"x"));
+    assert!(other.rx.lock().is_empty(), "no ARP request without a gateway");
 
     let (wire, other) = Wire::pair();
     let mut port = Ether::new(wire, own("10.0.0.1:4000", Some("10.0.0.2"))).unwrap();
     let mut gateway = Ether::new(other, own("10.0.0.2:4000", None)).unwrap();
-    assert!(!send(&mut port, far, b"x"));
+    assert!(!send(&mut port, remote, b"x"));
     receive(&mut gateway);
     receive(&mut port);
-    assert!(send(&mut port, far, b"x"));
+    assert!(send(&mut port, remote, b"x"));
     let frame = gateway.frames.rx.lock().pop_front().unwrap();
     assert_eq!(frame[..6], OTHER_MAC.0);
     assert_eq!(frame[30..34], [192, 168, 7, 7]);
-    assert!(!send(&mut port, "[fd00::2]:1".parse().unwrap(), b"x"), "another family");
+    assert!(!send(&mut port, "[fd00::2]:1".parse().unwrap(), b"x"), "address family mismatch");
 }
 
 #[test]
@@ -392,11 +397,13 @@ fn replies_to_an_arp_flood_are_bounded() {
 
 #[test]
 fn invalid_options_are_reported() {
-    let make = |options| Ether::new(Wire::pair().0, options).map(|_| ()).unwrap_err().to_string();
-    assert!(make(own("0.0.0.0:4000", None)).starts_with("0.0.0.0:4000 cannot be the address"));
-    assert!(make(own("10.0.0.1:0", None)).contains("10.0.0.1:0"));
-    assert!(make(EtherOptions { vlan: Some(4095), ..own("10.0.0.1:1", None) }).starts_with("VLAN 4095"));
-    assert!(make(own("10.0.0.1:1", Some("10.0.1.1"))).contains("gateway"));
+    let error_message = |options| Ether::new(Wire::pair().0, options).map(|_| ()).unwrap_err().to_string();
+    assert!(error_message(own("0.0.0.0:4000", None)).starts_with("0.0.0.0:4000 cannot be the address"));
+    assert!(error_message(own("10.0.0.1:0", None)).contains("10.0.0.1:0"));
+    assert!(
+        error_message(EtherOptions { vlan: Some(4095), ..own("10.0.0.1:1", None) }).starts_with("VLAN 4095")
+    );
+    assert!(error_message(own("10.0.0.1:1", Some("10.0.1.1"))).contains("gateway"));
     let long = Resolution::Own { prefix_bits: 33, gateway: None };
-    assert!(make(EtherOptions { resolution: long, ..own("10.0.0.1:1", None) }).contains("33 bits"));
+    assert!(error_message(EtherOptions { resolution: long, ..own("10.0.0.1:1", None) }).contains("33 bits"));
 }

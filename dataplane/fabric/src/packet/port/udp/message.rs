@@ -92,9 +92,9 @@ pub(super) fn receive(
     let mut vectors = [const { MaybeUninit::<libc::iovec>::uninit() }; RX_IOVECS];
     let mut controls = [const { MaybeUninit::<Control>::uninit() }; RX_MESSAGES];
     let messages = if scatter_target.is_some() { 1 } else { slab.messages };
-    let spaces = slab.bytes.chunks_exact_mut(RX_STRIDE_BYTES);
-    for (i, space) in spaces.take(messages).enumerate() {
-        vectors[i].write(libc::iovec { iov_base: space.as_mut_ptr().cast(), iov_len: RX_SPACE_BYTES });
+    let buffers = slab.bytes.chunks_exact_mut(RX_STRIDE_BYTES);
+    for (i, buffer) in buffers.take(messages).enumerate() {
+        vectors[i].write(libc::iovec { iov_base: buffer.as_mut_ptr().cast(), iov_len: RX_SPACE_BYTES });
         // SAFETY: these are C structures of integers and pointers, for which zeros are a valid value.
         let (header, name) = unsafe { (headers[i].write(mem::zeroed()), names[i].write(mem::zeroed())) };
         let header = &mut header.msg_hdr;
@@ -105,13 +105,13 @@ pub(super) fn receive(
         header.msg_control = controls[i].as_mut_ptr().cast();
         header.msg_controllen = CONTROL_BYTES as _;
     }
-    if let Some(ScatterTarget { head_bytes, payload_bytes, space }) = &mut scatter_target {
+    if let Some(ScatterTarget { head_bytes, payload_bytes, space: buffer }) = &mut scatter_target {
         let (mut iovecs, mut rest) = (0, &mut slab.bytes[..RX_SPACE_BYTES]);
         let mut push_iovec = |bytes: &mut [u8]| {
             vectors[iovecs].write(libc::iovec { iov_base: bytes.as_mut_ptr().cast(), iov_len: bytes.len() });
             iovecs += 1;
         };
-        for payload in space.chunks_mut(*payload_bytes).take(max_scattered(*head_bytes, *payload_bytes)) {
+        for payload in buffer.chunks_mut(*payload_bytes).take(max_scattered(*head_bytes, *payload_bytes)) {
             let (complete, after) = mem::take(&mut rest).split_at_mut(*head_bytes + payload.len());
             push_iovec(&mut complete[..*head_bytes]);
             push_iovec(payload);
@@ -292,10 +292,10 @@ pub(super) fn send(
     // SAFETY: as above.
     let mut names: [libc::sockaddr_in6; TX_MESSAGES] = unsafe { mem::zeroed() };
     let mut vectors = [MaybeUninit::<libc::iovec>::uninit(); TX_IOVECS];
-    let (mut iovecs, mut firsts) = (0, [0; TX_MESSAGES]);
+    let (mut iovecs, mut first_iovecs) = (0, [0; TX_MESSAGES]);
     let mut controls = [EMPTY_CONTROL; TX_MESSAGES];
     for (i, message) in messages.iter().enumerate() {
-        firsts[i] = iovecs;
+        first_iovecs[i] = iovecs;
         gather.iovecs(&message.range, |bytes| {
             vectors[iovecs]
                 .write(libc::iovec { iov_base: bytes.as_ptr().cast_mut().cast(), iov_len: bytes.len() });
@@ -304,12 +304,12 @@ pub(super) fn send(
         let header = &mut headers[i].msg_hdr;
         header.msg_namelen = write_address(&mut names[i], message.to, mapped);
         header.msg_name = ptr::from_mut(&mut names[i]).cast();
-        header.msg_iovlen = (iovecs - firsts[i]) as _;
+        header.msg_iovlen = (iovecs - first_iovecs[i]) as _;
         header.msg_controllen = write_control(&mut controls[i], message) as _;
         header.msg_control = controls[i].0.as_mut_ptr().cast();
     }
     let vectors = vectors.as_mut_ptr();
-    for (header, first) in headers.iter_mut().zip(firsts) {
+    for (header, first) in headers.iter_mut().zip(first_iovecs) {
         header.msg_hdr.msg_iov = vectors.wrapping_add(first).cast();
     }
     loop {
@@ -351,20 +351,20 @@ fn write_control(control: &mut Control, message: &Outgoing) -> usize {
 fn put_control<T: Copy>(control: &mut Control, len: &mut usize, level: c_int, kind: c_int, value: T) {
     const HEADER_BYTES: usize = size_of::<libc::cmsghdr>();
     let size = HEADER_BYTES + size_of::<T>();
-    let space = size.next_multiple_of(align_of::<libc::cmsghdr>());
-    assert!(*len + space <= CONTROL_BYTES);
+    let padded_len = size.next_multiple_of(align_of::<libc::cmsghdr>());
+    assert!(*len + padded_len <= CONTROL_BYTES);
     // SAFETY: zeros are a valid value of this C structure of integers.
     let mut header: libc::cmsghdr = unsafe { mem::zeroed() };
     header.cmsg_len = size as _;
     header.cmsg_level = level;
     header.cmsg_type = kind;
     let at = control.0[*len..].as_mut_ptr();
-    // SAFETY: `space` bytes at `at` lie in the buffer, as asserted; the writes are unaligned.
+    // SAFETY: `padded_len` bytes at `at` lie in the buffer, as asserted; the writes are unaligned.
     unsafe {
         at.cast::<libc::cmsghdr>().write_unaligned(header);
         at.add(HEADER_BYTES).cast::<T>().write_unaligned(value);
     }
-    *len += space;
+    *len += padded_len;
 }
 
 fn bits_of(ecn: Ecn) -> u8 {

@@ -58,8 +58,8 @@ const GROUP_MAX: usize = 256;
 struct CallbackSource<'a>(&'a mut dyn FnMut(&mut [u8]) -> Option<TxDatagram>);
 
 impl DatagramSource for CallbackSource<'_> {
-    fn next(&mut self, space: &mut [u8], _: usize) -> Option<(TxDatagram, Option<PayloadRef>)> {
-        (self.0)(space).map(|departure| (departure, None))
+    fn next(&mut self, buffer: &mut [u8], _: usize) -> Option<(TxDatagram, Option<PayloadRef>)> {
+        (self.0)(buffer).map(|tx_datagram| (tx_datagram, None))
     }
 
     fn payload_ref(&self, _: &PayloadRef) -> &[u8] {
@@ -90,7 +90,7 @@ pub struct Udp {
     /// Successful receive calls since the last `arm`.
     busy_calls: u32,
     local: SocketAddr,
-    /// Whether IPv4 addresses are written as mapped ones.
+    /// Whether IPv4 destinations are converted to IPv4-mapped IPv6 addresses.
     mapped: bool,
     gso: bool,
     /// Destinations for which GSO failed.
@@ -108,7 +108,7 @@ pub struct Udp {
 }
 
 impl Udp {
-    /// A port on a socket of its own. Port 0 lets the kernel choose.
+    /// Binds a port to a dedicated socket. Port 0 lets the kernel choose.
     ///
     /// # Errors
     /// [`UdpError`].
@@ -193,24 +193,24 @@ impl Udp {
 
     /// Queues the datagrams at `at..end` of the slab, and merges them into the last message if possible. All
     /// but the last have the given length.
-    fn append(&mut self, departure: TxDatagram, path: u8, mut at: usize, end: usize) {
-        let TxDatagram { to, len, ecn, probe } = departure;
+    fn append(&mut self, tx_datagram: TxDatagram, path: u8, mut at: usize, end: usize) {
+        let TxDatagram { to, len, ecn, probe } = tx_datagram;
         if self.gso
             && !probe
             && let Some(last) = self.outgoing.last_mut()
         {
-            let open = last.range.len() == last.count * last.segment && last.range.end == at;
+            let is_extendable = last.range.len() == last.count * last.segment && last.range.end == at;
             // A GSO message may arrive unsegmented, and is then steered by its first datagram.
             let same_flow = last.to == to && last.ecn == ecn && last.path == path;
             // A shorter datagram must be the last of its message.
-            let fits = (DATAGRAM_MAX_BYTES - last.range.len().min(DATAGRAM_MAX_BYTES)) / len.max(1);
-            let fits = fits.min(SEGMENTS_MAX - last.count.min(SEGMENTS_MAX));
-            let fits = if len == last.segment { fits } else { fits.min(1) };
-            if open && same_flow && (1..=last.segment).contains(&len) && !last.probe {
-                let joined = (end - at).min(fits * len);
-                last.range.end += joined;
-                last.count += joined.div_ceil(len);
-                at += joined;
+            let max_segments = (DATAGRAM_MAX_BYTES - last.range.len().min(DATAGRAM_MAX_BYTES)) / len.max(1);
+            let max_segments = max_segments.min(SEGMENTS_MAX - last.count.min(SEGMENTS_MAX));
+            let max_segments = if len == last.segment { max_segments } else { max_segments.min(1) };
+            if is_extendable && same_flow && (1..=last.segment).contains(&len) && !last.probe {
+                let merged_bytes = (end - at).min(max_segments * len);
+                last.range.end += merged_bytes;
+                last.count += merged_bytes.div_ceil(len);
+                at += merged_bytes;
             }
         }
         if at < end {
@@ -228,10 +228,10 @@ impl Udp {
         let max = if self.gso { SEGMENTS_MAX } else { 1 };
         while self.outgoing.len() < TX_MESSAGES
             && payload_refs + max <= MAX_GATHERED
-            && let Some(space) = self.tx.get_mut(at..at + DATAGRAM_MAX_BYTES)
-            && let Some((departure, payload_ref)) = source.next(space, max)
+            && let Some(buffer) = self.tx.get_mut(at..at + DATAGRAM_MAX_BYTES)
+            && let Some((tx_datagram, payload_ref)) = source.next(buffer, max)
         {
-            let len = departure.len.min(DATAGRAM_MAX_BYTES);
+            let len = tx_datagram.len.min(DATAGRAM_MAX_BYTES);
             let path = self.tx[at..at + len].get(socket::PATH_OFFSET).copied().unwrap_or(0);
             let (mut end, mut count) = (at + len, 1);
             if let Some(payload_ref) = payload_ref {
@@ -247,7 +247,7 @@ impl Udp {
                 self.payload_refs.push(gaps);
                 payload_refs += count;
             }
-            self.append(TxDatagram { len, ..departure }, path, at, end);
+            self.append(TxDatagram { len, ..tx_datagram }, path, at, end);
             at = end;
             datagrams += count;
         }
@@ -344,29 +344,30 @@ impl Udp {
             Outgoing { range, count: 1, ..self.outgoing[self.sent].clone() }
         };
         let singles: Vec<Outgoing> = range.clone().step_by(segment).map(single).collect();
-        let mut done = 0;
-        while done < singles.len() {
+        let mut processed = 0;
+        while processed < singles.len() {
             self.counters.calls += 1;
-            let next = &singles[done..singles.len().min(done + TX_MESSAGES)];
+            let next = &singles[processed..singles.len().min(processed + TX_MESSAGES)];
             let gather = Gather { slab: &self.tx, payload_refs: &[], source: &EmptySource };
             match message::send(self.socket.as_fd(), &gather, next, self.mapped) {
                 Ok(count) => {
                     self.counters.tx_datagrams += count as u64;
                     self.counters.tx_bytes +=
                         next[..count].iter().map(|single| single.range.len() as u64).sum::<u64>();
-                    done += count;
+                    processed += count;
                 }
                 Err(error) => match Errno::from_io_error(&error) {
                     Some(Errno::BADF | Errno::NOTSOCK) => return Err(error),
                     Some(Errno::AGAIN) => {
                         self.counters.tx_full += 1;
                         let rest = &mut self.outgoing[self.sent];
-                        (rest.range.start, rest.count) = (singles[done].range.start, singles.len() - done);
+                        (rest.range.start, rest.count) =
+                            (singles[processed].range.start, singles.len() - processed);
                         return Ok(true);
                     }
                     _ => {
                         self.counters.tx_dropped += 1;
-                        done += 1;
+                        processed += 1;
                     }
                 },
             }
@@ -505,14 +506,14 @@ impl Port for Udp {
     }
 
     fn rx_scatter(&mut self, sink: &mut dyn DatagramSink) -> io::Result<usize> {
-        let mut taken = 0;
+        let mut total = 0;
         for _ in 0..SCATTER_CALLS_PER_BURST {
             let scatter_enabled = self.short_receives_left > 0;
             let Some(scatter_target) = sink
                 .scatter_target()
                 .filter(|to| scatter_enabled && to.payload_bytes >= SCATTER_MIN_PAYLOAD_BYTES)
             else {
-                return Ok(taken + self.receive_many(sink)?);
+                return Ok(total + self.receive_many(sink)?);
             };
             let layout = ScatterLayout::of(&scatter_target);
             let mut message = None;
@@ -520,16 +521,16 @@ impl Port for Udp {
                 message = Some(received);
                 0
             })?;
-            taken += dropped;
+            total += dropped;
             if let Some(received) = message {
                 let count = self.deliver_scattered(&received, &layout, sink);
                 self.counters.rx_datagrams += count as u64;
-                taken += count;
+                total += count;
             } else if dropped == 0 {
                 break;
             }
         }
-        Ok(taken)
+        Ok(total)
     }
 
     fn tx_burst(&mut self, fill: &mut dyn FnMut(&mut [u8]) -> Option<TxDatagram>) -> io::Result<usize> {

@@ -18,16 +18,16 @@ pub(super) struct ScatterLayout {
 
 impl ScatterLayout {
     pub(super) fn of(scatter_target: &ScatterTarget<'_>) -> Self {
-        let ScatterTarget { head_bytes, payload_bytes, ref space } = *scatter_target;
+        let ScatterTarget { head_bytes, payload_bytes, space: ref buffer } = *scatter_target;
         let max = message::max_scattered(head_bytes, payload_bytes) * payload_bytes;
-        Self { head_bytes, payload_bytes, space_bytes: space.len().min(max) }
+        Self { head_bytes, payload_bytes, space_bytes: buffer.len().min(max) }
     }
 
     /// Returns the gap that the `nth` payload left in a message of `len` bytes, if the message is that long.
     pub(super) fn gap(&self, nth: usize, len: usize) -> Option<Range<usize>> {
-        let space = self.space_bytes.checked_sub(nth * self.payload_bytes)?.min(self.payload_bytes);
+        let gap_len = self.space_bytes.checked_sub(nth * self.payload_bytes)?.min(self.payload_bytes);
         let from = nth * (self.head_bytes + self.payload_bytes) + self.head_bytes;
-        let gap = from..(from + space).min(len);
+        let gap = from..(from + gap_len).min(len);
         (!gap.is_empty()).then_some(gap)
     }
 

@@ -36,16 +36,16 @@ pub(super) fn make(
     if shared {
         socket.set_reuse_port(true).map_err(failed("cannot share its port"))?;
     }
-    never_fragment(&socket, address).map_err(failed("cannot forbid fragments"))?;
-    report_ecn(&socket, address).map_err(failed("cannot report congestion marks"))?;
-    for (which, forced, wanted) in [
+    never_fragment(&socket, address).map_err(failed("cannot disable fragmentation"))?;
+    report_ecn(&socket, address).map_err(failed("cannot enable ECN reporting"))?;
+    for (option, force_option, size) in [
         (libc::SO_RCVBUF, libc::SO_RCVBUFFORCE, options.receive_buffer_bytes),
         (libc::SO_SNDBUF, libc::SO_SNDBUFFORCE, options.send_buffer_bytes),
     ] {
-        let wanted = c_int::try_from(wanted).unwrap_or(c_int::MAX);
+        let size = c_int::try_from(size).unwrap_or(c_int::MAX);
         // The forced option needs CAP_NET_ADMIN. The normal one is silently capped by a sysctl.
-        if set(&socket, libc::SOL_SOCKET, forced, &wanted).is_err() {
-            set(&socket, libc::SOL_SOCKET, which, &wanted).map_err(failed("cannot set its buffer sizes"))?;
+        if set(&socket, libc::SOL_SOCKET, force_option, &size).is_err() {
+            set(&socket, libc::SOL_SOCKET, option, &size).map_err(failed("cannot set its buffer sizes"))?;
         }
     }
     if let Some(us) = options.busy_poll_us {
@@ -127,7 +127,7 @@ fn set<T>(socket: &Socket, level: c_int, name: c_int, value: &T) -> io::Result<(
     if result == 0 { Ok(()) } else { Err(io::Error::last_os_error()) }
 }
 
-/// `net.core.rmem_max`, where it can be read.
+/// Returns `net.core.rmem_max`, if it is readable.
 pub(super) fn receive_buffer_limit() -> Option<usize> {
     std::fs::read_to_string("/proc/sys/net/core/rmem_max").ok()?.trim().parse().ok()
 }

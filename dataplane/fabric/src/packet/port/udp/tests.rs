@@ -24,18 +24,18 @@ fn datagram(number: usize, len: usize) -> Vec<u8> {
 
 /// Sends the datagrams in order, and returns the number that the port accepted.
 fn send(from: &mut Udp, datagrams: &[(SocketAddr, Vec<u8>, Ecn)]) -> usize {
-    let (mut next, mut taken) = (0, 0);
+    let (mut next, mut accepted) = (0, 0);
     while next < datagrams.len() {
-        taken += from
-            .tx_burst(&mut |space| {
+        accepted += from
+            .tx_burst(&mut |buffer| {
                 let (to, bytes, ecn) = datagrams.get(next)?;
-                space[..bytes.len()].copy_from_slice(bytes);
+                buffer[..bytes.len()].copy_from_slice(bytes);
                 next += 1;
                 Some(TxDatagram { to: *to, len: bytes.len(), ecn: *ecn, probe: false })
             })
             .unwrap();
     }
-    taken
+    accepted
 }
 
 /// Receives `count` datagrams, or fewer after a timeout.
@@ -43,8 +43,10 @@ fn receive(port: &mut Udp, count: usize) -> Vec<ReceivedDatagram> {
     let mut delivered = Vec::new();
     let end = Instant::now() + Duration::from_secs(5);
     while delivered.len() < count && Instant::now() < end {
-        port.rx_burst(&mut |arrival| delivered.push((arrival.from, arrival.datagram.to_vec(), arrival.ecn)))
-            .unwrap();
+        port.rx_burst(&mut |rx_datagram| {
+            delivered.push((rx_datagram.from, rx_datagram.datagram.to_vec(), rx_datagram.ecn))
+        })
+        .unwrap();
     }
     delivered
 }
@@ -56,7 +58,7 @@ fn datagrams_of_every_size_arrive_in_order_and_whole() {
             let options = UdpOptions { offload, ..UdpOptions::default() };
             let (mut a, mut b) = (port(ip, &options), port(ip, &options));
             let (from, to) = (a.local(), b.local());
-            // Runs of one size, a shorter end, a longer one after it, single ones, and the largest.
+            // Mixes runs of equal size with shorter, longer and maximum-size datagrams.
             let mut sizes = vec![1472; 100];
             sizes.extend([500, 1472, 1472, 1473, 16, 1, 20, DATAGRAM_MAX_BYTES, DATAGRAM_MAX_BYTES, 9000]);
             sizes.extend([8972; 30]);
@@ -81,7 +83,7 @@ fn datagrams_of_every_size_arrive_in_order_and_whole() {
 }
 
 #[test]
-fn marks_of_congestion_are_written_and_read() {
+fn ecn_marks_round_trip() {
     for ip in [V4, V6] {
         let options = UdpOptions::default();
         let (mut a, mut b) = (port(ip, &options), port(ip, &options));
@@ -95,26 +97,29 @@ fn marks_of_congestion_are_written_and_read() {
 }
 
 #[test]
-fn a_socket_of_ipv6_speaks_ipv4_too() {
+fn an_ipv6_socket_is_dual_stack() {
     let options = UdpOptions::default();
-    let mut both = Udp::bind((Ipv6Addr::UNSPECIFIED, 0).into(), &options).unwrap();
-    let mut old = port(V4, &options);
-    let to_both = SocketAddr::from((V4, both.local().port()));
-    let run: Vec<_> = (0..20).map(|i| (to_both, datagram(i, 700), Ecn::Congested)).collect();
-    send(&mut old, &run);
-    let delivered = receive(&mut both, 20);
+    let mut dual_stack = Udp::bind((Ipv6Addr::UNSPECIFIED, 0).into(), &options).unwrap();
+    let mut ipv4_only = port(V4, &options);
+    let dual_stack_address = SocketAddr::from((V4, dual_stack.local().port()));
+    let run: Vec<_> = (0..20).map(|i| (dual_stack_address, datagram(i, 700), Ecn::Congested)).collect();
+    send(&mut ipv4_only, &run);
+    let delivered = receive(&mut dual_stack, 20);
     assert!(
         delivered.iter().zip(&run).all(|(delivered, sent)| delivered.1 == sent.1 && delivered.2 == sent.2)
     );
     // The reported address works for replies, with ECN and GSO.
-    assert_eq!(delivered[0].0, old.local());
-    let back: Vec<_> = (0..20).map(|i| (delivered[0].0, datagram(i, 900), Ecn::Capable)).collect();
-    send(&mut both, &back);
-    let delivered = receive(&mut old, 20);
+    assert_eq!(delivered[0].0, ipv4_only.local());
+    let replies: Vec<_> = (0..20).map(|i| (delivered[0].0, datagram(i, 900), Ecn::Capable)).collect();
+    send(&mut dual_stack, &replies);
+    let delivered = receive(&mut ipv4_only, 20);
     assert!(
-        delivered.len() == 20 && delivered.iter().zip(&back).all(|(delivered, sent)| delivered.1 == sent.1)
+        delivered.len() == 20
+            && delivered.iter().zip(&replies).all(|(delivered, sent)| delivered.1 == sent.1)
     );
-    assert!(delivered.iter().all(|delivered| delivered.2 == Ecn::Capable && delivered.0 == to_both));
+    assert!(
+        delivered.iter().all(|delivered| delivered.2 == Ecn::Capable && delivered.0 == dual_stack_address)
+    );
 }
 
 #[test]
@@ -155,9 +160,9 @@ fn unsendable_datagrams_are_counted_and_skipped() {
     let options = UdpOptions::default();
     let (mut a, mut b) = (port(V4, &options), port(V4, &options));
     // An IPv4 socket cannot send to an IPv6 address.
-    let nowhere = SocketAddr::from((V6, b.local().port()));
+    let unroutable = SocketAddr::from((V6, b.local().port()));
     let good = |i| (b.local(), datagram(i, 300), Ecn::Capable);
-    let bad = |i| (nowhere, datagram(i, 300), Ecn::Capable);
+    let bad = |i| (unroutable, datagram(i, 300), Ecn::Capable);
     let sent = [good(0), bad(1), bad(2), good(3), bad(4), good(5)];
     send(&mut a, &sent);
     let delivered: Vec<_> = receive(&mut b, 3).into_iter().map(|delivered| delivered.1).collect();
@@ -228,7 +233,7 @@ fn blocked_datagrams_are_sent_before_new_ones() {
 }
 
 #[test]
-fn the_descriptor_is_readable_when_something_has_come() {
+fn the_descriptor_is_readable_when_a_datagram_is_queued() {
     use rustix::event::{PollFd, PollFlags, Timespec, poll};
     let options = UdpOptions::default();
     let (mut a, mut b) = (port(V4, &options), port(V4, &options));
@@ -251,19 +256,19 @@ fn the_descriptor_is_readable_when_something_has_come() {
     }
     assert!(b.epoll_events.is_none());
     send(&mut a, &[(b.local(), vec![1; 10], Ecn::Capable)]);
-    assert!(readable(&mut b, 0), "it came before");
+    assert!(readable(&mut b, 0), "a datagram queued before arming must wake");
     assert_eq!(receive(&mut b, 1).len(), 1);
     assert!(!readable(&mut b, 0));
 }
 
 #[test]
 fn a_capped_receive_buffer_is_reported() {
-    let greedy = UdpOptions { receive_buffer_bytes: 1 << 40, ..UdpOptions::default() };
-    let port = port(V4, &greedy);
-    let warning = port.receive_buffer_warning(&greedy).unwrap();
+    let oversized = UdpOptions { receive_buffer_bytes: 1 << 40, ..UdpOptions::default() };
+    let port = port(V4, &oversized);
+    let warning = port.receive_buffer_warning(&oversized).unwrap();
     assert!(warning.contains("net.core.rmem_max"), "{warning}");
-    let modest = UdpOptions { receive_buffer_bytes: 64 << 10, ..UdpOptions::default() };
-    assert_eq!(port.receive_buffer_warning(&modest), None);
+    let small = UdpOptions { receive_buffer_bytes: 64 << 10, ..UdpOptions::default() };
+    assert_eq!(port.receive_buffer_warning(&small), None);
 }
 
 #[test]
@@ -300,17 +305,17 @@ impl TestSource {
 }
 
 impl DatagramSource for TestSource {
-    fn next(&mut self, space: &mut [u8], max: usize) -> Option<(TxDatagram, Option<PayloadRef>)> {
+    fn next(&mut self, buffer: &mut [u8], max: usize) -> Option<(TxDatagram, Option<PayloadRef>)> {
         let (len, payload_ref) =
             self.datagrams.get(self.next).map(|(bytes, payload_ref)| (bytes.len(), *payload_ref))?;
         let rest = self.datagrams[self.next..].iter().take(if payload_ref > 0 {
-            max.min(space.len() / len)
+            max.min(buffer.len() / len)
         } else {
             1
         });
         let run = rest.take_while(|(bytes, other)| (bytes.len(), *other) == (len, payload_ref));
         let mut count = 0;
-        for ((bytes, _), to) in run.zip(space.chunks_mut(len)) {
+        for ((bytes, _), to) in run.zip(buffer.chunks_mut(len)) {
             // The bytes in the gap must not be sent.
             to.fill(0xee);
             to[..len - payload_ref].copy_from_slice(&bytes[..len - payload_ref]);
@@ -368,11 +373,11 @@ fn gathered_payloads_survive_a_full_send_buffer() {
     let (mut a, mut b) = (port(V4, &UdpOptions::default()), port(V4, &UdpOptions::default()));
     let mut source = TestSource::new(b.local(), &[(2000, 1900), (2000, 1900), (3000, 2900)]);
     let mut at = 0;
-    while let Some((departure, payload_ref)) = source.next(&mut a.tx[at..], 4) {
+    while let Some((tx_datagram, payload_ref)) = source.next(&mut a.tx[at..], 4) {
         let payload_ref = payload_ref.unwrap();
         let gaps = Gaps { at, head_bytes: 100, payload_ref };
         a.payload_refs.push(gaps);
-        a.append(departure, 0, at, gaps.end());
+        a.append(tx_datagram, 0, at, gaps.end());
         at = gaps.end();
     }
     a.copy_payloads(&source);
@@ -405,16 +410,16 @@ fn numbered(number: usize, len: usize) -> Vec<u8> {
 
 impl DatagramSink for TestSink {
     fn scatter_target(&mut self) -> Option<ScatterTarget<'_>> {
-        let space = self.memory.get_mut(self.next * self.payload_bytes..)?;
-        Some(ScatterTarget { head_bytes: HEAD, payload_bytes: self.payload_bytes, space })
+        let buffer = self.memory.get_mut(self.next * self.payload_bytes..)?;
+        Some(ScatterTarget { head_bytes: HEAD, payload_bytes: self.payload_bytes, space: buffer })
     }
 
     fn is_expected(&self, nth: usize, head: &[u8]) -> bool {
         head == numbered(self.next + nth, HEAD)
     }
 
-    fn arrive(&mut self, arrival: RxDatagram<'_>, stride: usize, scattered: usize) {
-        for (nth, received) in arrival.datagram.chunks(stride).enumerate() {
+    fn arrive(&mut self, rx_datagram: RxDatagram<'_>, stride: usize, scattered: usize) {
+        for (nth, received) in rx_datagram.datagram.chunks(stride).enumerate() {
             let mut bytes = received.to_vec();
             if nth < scattered {
                 let payload = &self.memory[self.next * self.payload_bytes..][..bytes.len() - HEAD];
@@ -457,16 +462,17 @@ fn run_scatter(ip: IpAddr, sent: &[(usize, usize)], payload_bytes: usize, count:
 #[test]
 fn expected_payloads_are_scattered_and_others_stay_intact() {
     const FULL_BYTES: usize = HEAD + 40_000;
-    // The expected one, others of its length, shorter than its head, shorter, longer, many in one message.
+    // An expected datagram, then unexpected ones: equal in length, truncated, shorter, longer, and a GRO
+    // batch.
     let mut sent = vec![(0, FULL_BYTES), (90, FULL_BYTES), (1, 20), (2, HEAD), (3, 700), (1, FULL_BYTES)];
     sent.extend([(2, FULL_BYTES - 1), (2, DATAGRAM_MAX_BYTES), (2, FULL_BYTES + 1), (91, FULL_BYTES)]);
     sent.extend((0..60).map(|number| (number, 1_472)));
     sent.push((2, FULL_BYTES));
     for ip in [V4, V6] {
         let scattered = run_scatter(ip, &sent, 40_000, 3);
-        assert!(scattered[0], "{ip}: the first one is received where it belongs");
+        assert!(scattered[0], "{ip}: the first payload must be scattered");
         for i in [1, 2, 3, 7, 8, 9] {
-            assert!(!scattered[i], "{ip}: nobody waits for {i}");
+            assert!(!scattered[i], "{ip}: unexpected datagram {i} was scattered");
         }
     }
 }
@@ -474,15 +480,21 @@ fn expected_payloads_are_scattered_and_others_stay_intact() {
 #[test]
 fn gro_payloads_are_scattered() {
     const FULL_BYTES: usize = HEAD + 8_896;
-    // Some are missing, and between the others come one of their length, a shorter and a longer one.
+    // Drop some datagrams, and insert unexpected ones of equal, shorter and longer size.
     let mut sent: Vec<_> =
         (0..90).filter(|i| ![20, 21, 40, 63].contains(i)).map(|i| (i, FULL_BYTES)).collect();
     sent.splice(30..30, [(200, FULL_BYTES)]);
     sent.splice(55..55, [(2, 300), (3, FULL_BYTES + 9)]);
     for ip in [V4, V6] {
         let scattered = run_scatter(ip, &sent, 8_896, 90);
-        assert!(scattered[..14].iter().all(|scattered| *scattered), "{ip}: whole messages");
-        assert!(!scattered[30] && !scattered[55] && !scattered[56], "{ip}: nobody waits for them");
+        assert!(
+            scattered[..14].iter().all(|scattered| *scattered),
+            "{ip}: complete GRO messages must be scattered"
+        );
+        assert!(
+            !scattered[30] && !scattered[55] && !scattered[56],
+            "{ip}: unexpected datagrams were scattered"
+        );
     }
 }
 

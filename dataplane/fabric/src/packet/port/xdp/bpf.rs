@@ -125,7 +125,7 @@ impl SocketMap {
     pub(super) fn new(queues: u32) -> io::Result<Self> {
         let mut attributes =
             MapCreate { kind: MAP_OF_XDP_SOCKETS, key_bytes: 4, value_bytes: 4, entries: queues };
-        // SAFETY: these are the attributes of this command; there is no address in them.
+        // SAFETY: the attributes match the command and contain no pointers.
         unsafe { bpf_open(MAP_CREATE, &mut attributes) }.map(Self)
     }
 
@@ -205,7 +205,7 @@ impl Program {
     /// Returns the name of a program, if it exists and is accessible.
     pub(super) fn name_of(id: u32) -> Option<String> {
         let mut attributes = ById { id, next: 0, flags: 0 };
-        // SAFETY: these are the attributes of this command; there is no address in them.
+        // SAFETY: the attributes match the command and contain no pointers.
         let program = unsafe { bpf_open(PROGRAM_BY_ID, &mut attributes) }.ok()?;
         let mut info = ProgramInfo::default();
         let mut attributes = ObjectInfo {
@@ -233,7 +233,7 @@ impl Link {
             attach_type: ATTACH_XDP,
             flags: if generic { ATTACH_GENERIC } else { ATTACH_NATIVE },
         };
-        // SAFETY: these are the attributes of this command; there is no address in them.
+        // SAFETY: the attributes match the command and contain no pointers.
         unsafe { bpf_open(LINK_CREATE, &mut attributes) }.map(Self)
     }
 }

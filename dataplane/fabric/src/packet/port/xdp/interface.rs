@@ -43,12 +43,12 @@ impl Interface {
         let socket =
             rustix::net::socket_with(AddressFamily::INET, SocketType::DGRAM, SocketFlags::CLOEXEC, None)?;
         let driver = driver(&socket, &link.name).unwrap_or_default();
-        let through_others = AGGREGATE_DRIVERS.contains(&driver.as_str());
+        let is_aggregate = AGGREGATE_DRIVERS.contains(&driver.as_str());
         // Without ethtool channels, assume one queue. Aggregates, and `veth` (which reports no channels on
         // Linux 5.10), have the number that they were created with.
-        let counts = through_others || link.kind.as_deref() == Some("veth");
-        let created_with = if counts { link.receive_queues } else { None };
-        let queues = channels(&socket, &link.name).ok().or(created_with).unwrap_or(1).max(1);
+        let uses_link_queue_count = is_aggregate || link.kind.as_deref() == Some("veth");
+        let link_queues = if uses_link_queue_count { link.receive_queues } else { None };
+        let queues = channels(&socket, &link.name).ok().or(link_queues).unwrap_or(1).max(1);
         let has_speed = link.kind.as_deref().is_none_or(|kind| !WITHOUT_SPEED.contains(&kind));
         let rate_bytes_per_s =
             if has_speed { megabits_per_s(&socket, &link.name).ok().flatten() } else { None }
@@ -61,7 +61,7 @@ impl Interface {
             program: link.program,
             queues,
             rate_bytes_per_s,
-            is_aggregate: through_others,
+            is_aggregate,
         })
     }
 }

@@ -246,7 +246,7 @@ impl Xdp {
         Self::open_for(options, &interface, mac, frame_max_bytes.min(SINGLE_BUFFER_MAX_BYTES))
     }
 
-    /// Opens it for frames of at most `frame_max_bytes`.
+    /// Opens the port for frames of at most `frame_max_bytes`.
     fn open_for(
         options: &XdpOptions,
         interface: &Interface,
@@ -264,16 +264,17 @@ impl Xdp {
         };
 
         let mut queues = (0..count).map(|queue| Queue::new(size(queue))).collect::<Result<Vec<_>, _>>()?;
-        let map = SocketMap::new(count).map_err(|error| XdpError::from_call("a map of sockets", error))?;
+        let map =
+            SocketMap::new(count).map_err(|error| XdpError::from_call("setting up the socket map", error))?;
         let verdict = program::Verdict::ToSocket { map: map.descriptor() };
         let instructions = program::steer(local, vlan, verdict);
         let shortened = !fragments && interface.mtu + ETHERNET_BYTES > frame_max_bytes;
-        let in_driver = if shortened { attach_multi_buffer(&instructions, interface) } else { None };
-        let (link, generic) = match in_driver {
+        let native_link = if shortened { attach_multi_buffer(&instructions, interface) } else { None };
+        let (link, generic) = match native_link {
             Some(link) => (link, false),
             None => {
                 let program = Program::load(&instructions, fragments)
-                    .map_err(|error| XdpError::from_call("an XDP program", error))?;
+                    .map_err(|error| XdpError::from_call("loading an XDP program", error))?;
                 attach(&program, options, interface)?
             }
         };
@@ -290,7 +291,7 @@ impl Xdp {
             .map_err(|error| XdpError::from_call("waiting on sockets", error.into()))?;
         for (i, queue) in queues.iter().enumerate() {
             map.set(i as u32, queue.as_fd())
-                .map_err(|error| XdpError::from_call("a map of sockets", error))?;
+                .map_err(|error| XdpError::from_call("setting up the socket map", error))?;
         }
         let zero_copy = queues.iter().all(|queue| queue.socket().is_zero_copy().unwrap_or(false));
         let mode = XdpMode {
@@ -313,17 +314,17 @@ impl Xdp {
         Ok(Self { _link: link, _map: map, queues, ready, caps, mode, next: 0, full: false })
     }
 
-    /// The addresses of an interface that peers can send to, those of IPv4 first.
+    /// Returns the addresses of an interface that peers can send to, IPv4 first.
     ///
     /// # Errors
     /// [`XdpError::Interface`].
     pub fn addresses(interface: &str) -> Result<Vec<IpAddr>, XdpError> {
-        let of = || {
+        let query = || {
             let mut netlink = Netlink::open()?;
             let index = netlink.link(interface)?.index;
             netlink.addresses(index)
         };
-        of().map_err(|error| XdpError::Interface { interface: interface.to_owned(), error })
+        query().map_err(|error| XdpError::Interface { interface: interface.to_owned(), error })
     }
 
     /// Returns the operating mode.
@@ -375,19 +376,19 @@ impl FramePort for Xdp {
     }
 
     fn counters(&self) -> PortCounters {
-        let mut all = PortCounters::default();
+        let mut total = PortCounters::default();
         for queue in &self.queues {
-            let one = queue.counters;
-            all.rx_datagrams += one.rx_datagrams;
-            all.rx_bytes += one.rx_bytes;
-            all.rx_dropped += one.rx_dropped + queue.socket().dropped();
-            all.tx_datagrams += one.tx_datagrams;
-            all.tx_bytes += one.tx_bytes;
-            all.tx_dropped += one.tx_dropped;
-            all.tx_full += one.tx_full;
-            all.calls += one.calls;
+            let queue_counters = queue.counters;
+            total.rx_datagrams += queue_counters.rx_datagrams;
+            total.rx_bytes += queue_counters.rx_bytes;
+            total.rx_dropped += queue_counters.rx_dropped + queue.socket().dropped();
+            total.tx_datagrams += queue_counters.tx_datagrams;
+            total.tx_bytes += queue_counters.tx_bytes;
+            total.tx_dropped += queue_counters.tx_dropped;
+            total.tx_full += queue_counters.tx_full;
+            total.calls += queue_counters.calls;
         }
-        all
+        total
     }
 }
 
@@ -433,7 +434,7 @@ fn attach(program: &Program, options: &XdpOptions, interface: &Interface) -> Res
             let program = match id.map(|id| (id, Program::name_of(id))) {
                 Some((id, Some(name))) => format!("`{name}`, id {id}"),
                 Some((id, None)) => format!("id {id}"),
-                None => "one that is not shown".into(),
+                None => "unknown id".into(),
             };
             return Err(XdpError::Occupied { interface: options.interface.clone(), program });
         }

@@ -60,7 +60,7 @@ pub(super) enum Verdict {
 /// the last loaded value.
 struct Writer {
     instructions: Vec<Instruction>,
-    /// Jumps that lead to the end, where the frame is passed.
+    /// Indices of the jumps to patch with the offset of the final `XDP_PASS`.
     to_pass: Vec<usize>,
 }
 
@@ -74,26 +74,26 @@ impl Writer {
         self.put(code, destination, source, 0, immediate);
     }
 
-    /// Passes the frame unless the byte at `offset`, masked, is `wanted`.
-    fn match_byte(&mut self, offset: i16, mask: u8, wanted: u8) {
+    /// Passes the frame unless the byte at `offset`, masked, is `expected`.
+    fn match_byte(&mut self, offset: i16, mask: u8, expected: u8) {
         self.put(LOAD_BYTE, 5, 2, offset, 0);
         if mask != 0xff {
             self.put(AND_IMMEDIATE, 5, 0, 0, i32::from(mask));
         }
-        self.pass_if(JUMP_NOT_EQUAL_32, 5, 0, i32::from(wanted));
+        self.pass_if(JUMP_NOT_EQUAL_32, 5, 0, i32::from(expected));
     }
 
-    /// Passes the frame unless the big-endian 16-bit field at `offset`, masked, is `wanted`.
-    fn match_half(&mut self, offset: i16, mask: u16, wanted: u16) {
+    /// Passes the frame unless the big-endian 16-bit field at `offset`, masked, is `expected`.
+    fn match_half(&mut self, offset: i16, mask: u16, expected: u16) {
         self.put(LOAD_HALF, 5, 2, offset, 0);
         if mask != 0xffff {
             self.put(AND_IMMEDIATE, 5, 0, 0, i32::from(mask.to_be()));
         }
-        self.pass_if(JUMP_NOT_EQUAL_32, 5, 0, i32::from(wanted.to_be()));
+        self.pass_if(JUMP_NOT_EQUAL_32, 5, 0, i32::from(expected.to_be()));
     }
 
-    fn match_bytes(&mut self, offset: i16, wanted: &[u8]) {
-        for (i, word) in wanted.as_chunks::<4>().0.iter().enumerate() {
+    fn match_bytes(&mut self, offset: i16, expected: &[u8]) {
+        for (i, word) in expected.as_chunks::<4>().0.iter().enumerate() {
             self.put(LOAD_WORD, 5, 2, offset + 4 * i as i16, 0);
             self.pass_if(JUMP_NOT_EQUAL_32, 5, 0, i32::from_ne_bytes(*word));
         }
@@ -102,9 +102,9 @@ impl Writer {
 
 /// Returns the program that matches datagrams to `local`, with the tag `vlan` if given.
 pub(super) fn steer(local: SocketAddr, vlan: Option<u16>, verdict: Verdict) -> Vec<Instruction> {
-    let link_bytes = ETHERNET_BYTES + if vlan.is_some() { VLAN_BYTES } else { 0 };
-    let (kind, network_bytes) = if local.is_ipv4() { (0x0800, 20) } else { (0x86dd, 40) };
-    let udp = link_bytes + network_bytes;
+    let l2_len = ETHERNET_BYTES + if vlan.is_some() { VLAN_BYTES } else { 0 };
+    let (kind, l3_len) = if local.is_ipv4() { (0x0800, 20) } else { (0x86dd, 40) };
+    let udp = l2_len + l3_len;
     let mut program = Writer { instructions: Vec::new(), to_pass: Vec::new() };
     program.put(MOVE, 6, 1, 0, 0);
     program.put(LOAD_WORD, 2, 1, CONTEXT_DATA, 0);
@@ -116,20 +116,20 @@ pub(super) fn steer(local: SocketAddr, vlan: Option<u16>, verdict: Verdict) -> V
         program.match_half(ETHERNET_TYPE, 0xffff, 0x8100);
         program.match_half(ETHERNET_BYTES, 0x0fff, id);
     }
-    program.match_half(link_bytes - 2, 0xffff, kind);
+    program.match_half(l2_len - 2, 0xffff, kind);
     match local.ip() {
         IpAddr::V4(address) => {
             // Packets with options, fragments and other protocols go to the kernel.
-            program.match_byte(link_bytes, 0xff, 0x45);
-            program.match_half(link_bytes + 6, 0x3fff, 0);
-            program.match_byte(link_bytes + 9, 0xff, 17);
-            program.match_bytes(link_bytes + 16, &address.octets());
+            program.match_byte(l2_len, 0xff, 0x45);
+            program.match_half(l2_len + 6, 0x3fff, 0);
+            program.match_byte(l2_len + 9, 0xff, 17);
+            program.match_bytes(l2_len + 16, &address.octets());
         }
         IpAddr::V6(address) => {
             // Packets with extension headers go to the kernel.
-            program.match_byte(link_bytes, 0xf0, 0x60);
-            program.match_byte(link_bytes + 6, 0xff, 17);
-            program.match_bytes(link_bytes + 24, &address.octets());
+            program.match_byte(l2_len, 0xf0, 0x60);
+            program.match_byte(l2_len + 6, 0xff, 17);
+            program.match_bytes(l2_len + 24, &address.octets());
         }
     }
     program.match_half(udp + UDP_DESTINATION, 0xffff, local.port());

@@ -105,9 +105,9 @@ impl Queue {
         if available == 0 {
             return Ok(0);
         }
-        let (taken, mut frames) = (available.min(BURST), 0);
-        for ahead in 0..taken {
-            let fragment = self.rings.receive.peek(ahead);
+        let (count, mut frames) = (available.min(BURST), 0);
+        for index in 0..count {
+            let fragment = self.rings.receive.peek(index);
             let continued = fragment.options & CONTINUED != 0;
             let bytes = self.umem.bytes_mut(fragment.address, fragment.len as usize);
             let frame = if continued || self.reassembly.in_progress() {
@@ -130,7 +130,7 @@ impl Queue {
                 self.rings.fill.push(chunk);
             }
         }
-        self.rings.receive.release(taken);
+        self.rings.receive.release(count);
         if self.rings.fill.submit() && self.rings.fill.needs_wakeup() {
             self.counters.calls += 1;
             self.socket.wake_receiver()?;
@@ -151,16 +151,16 @@ impl Queue {
                 break;
             }
             let start = self.umem.group_address(group);
-            let Some(space) = self.umem.bytes_mut(start, self.frame_max_bytes) else { break };
-            let Some(departure) = fill(space) else { break };
-            if departure.len == 0 || departure.len > self.frame_max_bytes {
+            let Some(buffer) = self.umem.bytes_mut(start, self.frame_max_bytes) else { break };
+            let Some(tx_frame) = fill(buffer) else { break };
+            if tx_frame.len == 0 || tx_frame.len > self.frame_max_bytes {
                 self.counters.tx_dropped += 1;
                 continue;
             }
             self.free.pop();
-            self.in_flight[group as usize] = self.push(start, departure.len);
+            self.in_flight[group as usize] = self.push(start, tx_frame.len);
             self.counters.tx_datagrams += 1;
-            self.counters.tx_bytes += departure.len as u64;
+            self.counters.tx_bytes += tx_frame.len as u64;
             frames += 1;
         }
         self.rings.send.submit();
@@ -172,10 +172,10 @@ impl Queue {
     fn push(&mut self, start: u64, len: usize) -> u32 {
         let fragment_count = len.div_ceil(CHUNK_BYTES);
         for fragment in 0..fragment_count {
-            let done = fragment * CHUNK_BYTES;
+            let offset = fragment * CHUNK_BYTES;
             self.rings.send.push(Descriptor {
-                address: start + done as u64,
-                len: (len - done).min(CHUNK_BYTES) as u32,
+                address: start + offset as u64,
+                len: (len - offset).min(CHUNK_BYTES) as u32,
                 options: if fragment + 1 < fragment_count { CONTINUED } else { 0 },
             });
         }
@@ -202,8 +202,8 @@ impl Queue {
 
     /// Reclaims the groups whose transmission has completed.
     fn reap(&mut self) {
-        let done = self.rings.completion.refresh();
-        for i in 0..done {
+        let completed = self.rings.completion.refresh();
+        for i in 0..completed {
             let address = self.rings.completion.peek(i);
             if let Some(group) = self.umem.group_of(address)
                 && let Some(fragment_count) = self.in_flight.get_mut(group as usize)
@@ -215,8 +215,8 @@ impl Queue {
                 }
             }
         }
-        if done > 0 {
-            self.rings.completion.release(done);
+        if completed > 0 {
+            self.rings.completion.release(completed);
         }
     }
 
@@ -263,11 +263,11 @@ impl Reassembly {
     /// Adds the next buffer. `None` stands for an invalid descriptor.
     fn add(&mut self, fragment: Option<&[u8]>, continued: bool) -> Reassembled<'_> {
         let start = self.len.unwrap_or(0);
-        let space = fragment
+        let buffer = fragment
             .and_then(|fragment| Some((fragment, self.bytes.get_mut(start..start + fragment.len())?)));
-        match space {
-            Some((fragment, space)) => {
-                space.copy_from_slice(fragment);
+        match buffer {
+            Some((fragment, buffer)) => {
+                buffer.copy_from_slice(fragment);
                 self.len = Some(start + fragment.len());
             }
             None => (self.len, self.damaged) = (Some(start), true),

@@ -21,7 +21,7 @@ pub(super) struct Descriptor {
     /// Offset within the UMEM.
     pub(super) address: u64,
     pub(super) len: u32,
-    /// [`CONTINUED`] or nothing.
+    /// [`CONTINUED`] or 0.
     pub(super) options: u32,
 }
 
@@ -48,11 +48,11 @@ struct Ring<T> {
 unsafe impl<T: Entry> Send for Ring<T> {}
 
 impl<T: Entry> Ring<T> {
-    /// Maps the ring of `entries` entries, a power of two, that `socket` has at `page`.
-    fn map(socket: BorrowedFd<'_>, page: u64, at: &XdpRingOffset, entries: u32) -> io::Result<Self> {
+    /// Maps the ring at mmap offset `page` of `socket`. `entries` must be a power of two.
+    fn map(socket: BorrowedFd<'_>, page: u64, offsets: &XdpRingOffset, entries: u32) -> io::Result<Self> {
         assert!(entries.is_power_of_two());
-        let flags_at = at.flags.ok_or(io::ErrorKind::Unsupported)?;
-        let bytes = usize::try_from(at.desc).map_err(|_| io::ErrorKind::InvalidData)?
+        let flags_at = offsets.flags.ok_or(io::ErrorKind::Unsupported)?;
+        let bytes = usize::try_from(offsets.desc).map_err(|_| io::ErrorKind::InvalidData)?
             + entries as usize * size_of::<T>();
         // SAFETY: a new mapping at an address of the kernel's choice touches no existing memory.
         let base = unsafe {
@@ -65,10 +65,10 @@ impl<T: Entry> Ring<T> {
         // they are within the mapping.
         let (producer, consumer, flags, first) = unsafe {
             (
-                ring.add(at.producer as usize).cast(),
-                ring.add(at.consumer as usize).cast(),
+                ring.add(offsets.producer as usize).cast(),
+                ring.add(offsets.consumer as usize).cast(),
                 ring.add(flags_at as usize).cast(),
-                ring.add(at.desc as usize).cast(),
+                ring.add(offsets.desc as usize).cast(),
             )
         };
         Ok(Self { base, bytes, producer, consumer, flags, entries: first, mask: entries - 1 })
@@ -118,13 +118,13 @@ impl<T: Entry> ProducerRing<T> {
     pub(super) fn map(
         socket: BorrowedFd<'_>,
         page: u64,
-        at: &XdpRingOffset,
+        offsets: &XdpRingOffset,
         entries: u32,
     ) -> io::Result<Self> {
-        let ring = Ring::map(socket, page, at, entries)?;
+        let ring = Ring::map(socket, page, offsets, entries)?;
         let next = ring.producer().load(Ordering::Relaxed);
-        let taken = ring.consumer().load(Ordering::Acquire);
-        Ok(Self { ring, next, submitted: next, taken })
+        let cached_consumer = ring.consumer().load(Ordering::Acquire);
+        Ok(Self { ring, next, submitted: next, taken: cached_consumer })
     }
 
     /// Whether `count` entries fit.
@@ -151,12 +151,12 @@ impl<T: Entry> ProducerRing<T> {
 
     /// Publishes the pushed entries to the kernel. Returns whether there were any.
     pub(super) fn submit(&mut self) -> bool {
-        let any = self.next != self.submitted;
-        if any {
+        let has_new = self.next != self.submitted;
+        if has_new {
             self.submitted = self.next;
             self.ring.producer().store(self.next, Ordering::Release);
         }
-        any
+        has_new
     }
 
     /// Returns the number of submitted entries that the kernel has not consumed.
@@ -183,13 +183,13 @@ impl<T: Entry> ConsumerRing<T> {
     pub(super) fn map(
         socket: BorrowedFd<'_>,
         page: u64,
-        at: &XdpRingOffset,
+        offsets: &XdpRingOffset,
         entries: u32,
     ) -> io::Result<Self> {
-        let ring = Ring::map(socket, page, at, entries)?;
+        let ring = Ring::map(socket, page, offsets, entries)?;
         let next = ring.consumer().load(Ordering::Relaxed);
-        let known = ring.producer().load(Ordering::Acquire);
-        Ok(Self { ring, next, known })
+        let cached_producer = ring.producer().load(Ordering::Acquire);
+        Ok(Self { ring, next, known: cached_producer })
     }
 
     /// Returns the number of available entries. Reloads the producer index only if none are known.
@@ -212,8 +212,8 @@ impl<T: Entry> ConsumerRing<T> {
     /// If that entry is not available.
     pub(super) fn peek(&self, ahead: u32) -> T {
         assert!(ahead < self.known.wrapping_sub(self.next), "the entry is not available");
-        // SAFETY: the entry lies in the ring, the kernel has released it to us, and it writes there only
-        // after we give it back.
+        // SAFETY: the entry is within the ring. The kernel has published it, and does not overwrite it before
+        // `release`.
         unsafe { self.ring.entry(self.next.wrapping_add(ahead)).read() }
     }
 

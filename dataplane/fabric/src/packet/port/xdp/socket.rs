@@ -67,7 +67,8 @@ impl Socket {
         if fragments {
             flags |= SocketAddrXdpFlags::XDP_USE_SG;
         }
-        let bind = |copies| rustix::net::bind(&self.0, &SocketAddrXdp::new(flags | copies, interface, queue));
+        let bind =
+            |copy_mode| rustix::net::bind(&self.0, &SocketAddrXdp::new(flags | copy_mode, interface, queue));
         match bind(SocketAddrXdpFlags::XDP_ZEROCOPY) {
             Ok(()) => Ok(()),
             Err(error @ (Errno::BUSY | Errno::NODEV | Errno::NETDOWN | Errno::PERM)) => Err(error.into()),
@@ -130,7 +131,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_kernel_whose_sockets_cannot_receive_is_polled() {
+    fn falls_back_to_poll_if_recv_is_unsupported() {
         let polled = |received| {
             let mut polled = false;
             let result = ignore_transient(or_poll(received, || {

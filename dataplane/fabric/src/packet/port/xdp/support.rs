@@ -67,22 +67,13 @@ fn predict(release: &str, interface: &Interface) -> XdpSupport {
 mod tests {
     use super::*;
 
-    fn interface(mtu: usize, queues: u32, through_others: bool) -> Interface {
+    fn interface(mtu: usize, queues: u32, is_aggregate: bool) -> Interface {
         let (mac, program, rate_bytes_per_s) = (None, None, None);
-        Interface {
-            index: 1,
-            mac,
-            mtu,
-            is_up: true,
-            program,
-            queues,
-            rate_bytes_per_s,
-            is_aggregate: through_others,
-        }
+        Interface { index: 1, mac, mtu, is_up: true, program, queues, rate_bytes_per_s, is_aggregate }
     }
 
     #[test]
-    fn old_kernels_take_short_frames() {
+    fn old_kernels_limit_the_frame_size() {
         let shortened = |release, mtu| predict(release, &interface(mtu, 1, false)).shortened_to;
         assert_eq!(shortened("6.1.0-28-amd64", 9_000), Some(3_520));
         assert_eq!(shortened("6.1.0-28-amd64", 1_500), None);

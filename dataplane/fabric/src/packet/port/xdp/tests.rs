@@ -23,7 +23,7 @@ fn load(local: SocketAddr, vlan: Option<u16>, fragments: bool) -> Option<Program
             }
             None
         }
-        Err(error) => panic!("the kernel does not take the program: {error}"),
+        Err(error) => panic!("the kernel rejected the program: {error}"),
     }
 }
 
@@ -92,13 +92,13 @@ fn the_program_loads_and_matches_local_datagrams() {
         for vlan in [None, Some(5), Some(4094)] {
             for fragments in [false, true] {
                 let Some(program) = load(local, vlan, fragments) else { return };
-                let ours = frame(local, vlan, 100);
-                assert_eq!(program.run(&ours).unwrap(), TAKEN as u32);
-                let others = SocketAddr::new(local.ip(), local.port() ^ 1);
-                assert_eq!(program.run(&frame(others, vlan, 100)).unwrap(), PASS as u32);
-                let headers = ours.len() - 100;
-                assert_eq!(program.run(&ours[..headers]).unwrap(), TAKEN as u32);
-                assert_eq!(program.run(&ours[..headers - 1]).unwrap(), PASS as u32);
+                let matching_frame = frame(local, vlan, 100);
+                assert_eq!(program.run(&matching_frame).unwrap(), TAKEN as u32);
+                let other_port = SocketAddr::new(local.ip(), local.port() ^ 1);
+                assert_eq!(program.run(&frame(other_port, vlan, 100)).unwrap(), PASS as u32);
+                let headers = matching_frame.len() - 100;
+                assert_eq!(program.run(&matching_frame[..headers]).unwrap(), TAKEN as u32);
+                assert_eq!(program.run(&matching_frame[..headers - 1]).unwrap(), PASS as u32);
             }
         }
     }
@@ -106,7 +106,7 @@ fn the_program_loads_and_matches_local_datagrams() {
 
 #[test]
 fn the_program_matches_the_reference_filter() {
-    let mut taken = 0;
+    let mut cases_run = 0;
     for local in locals() {
         for vlan in [None, Some(5)] {
             let Some(program) = load(local, vlan, false) else { return };
@@ -126,19 +126,19 @@ fn the_program_matches_the_reference_filter() {
                 if cut {
                     frame.truncate(len);
                 }
-                let ours = is_ours(&frame, local, vlan);
-                prop_assert_eq!(program.run(&frame).unwrap(), if ours { TAKEN } else { PASS } as u32);
+                let should_match = is_ours(&frame, local, vlan);
+                prop_assert_eq!(program.run(&frame).unwrap(), if should_match { TAKEN } else { PASS } as u32);
                 Ok(())
             });
             run.unwrap();
-            taken += 1;
+            cases_run += 1;
         }
     }
-    assert_eq!(taken, 4);
+    assert_eq!(cases_run, 4);
 }
 
 #[test]
-fn many_queues_share_the_memory_to_receive_into() {
+fn receive_memory_is_divided_among_queues() {
     let chunks = [1, 32, 33, 128, 200, 256].map(super::chunks_per_queue);
     assert_eq!(chunks, [65_536, 2_048, 1_024, 512, 256, 256]);
 }

@@ -27,8 +27,7 @@ pub(super) struct Umem {
 }
 
 impl Umem {
-    /// Memory for `receive_chunks` chunks to receive into, and `groups` frames of `frame_max_bytes` to send
-    /// from.
+    /// Allocates `receive_chunks` receive chunks and `groups` transmit groups of `frame_max_bytes` each.
     pub(super) fn new(receive_chunks: u32, groups: u32, frame_max_bytes: usize) -> io::Result<Self> {
         let chunks_per_group =
             u32::try_from(frame_max_bytes.div_ceil(CHUNK_BYTES)).map_err(|_| io::ErrorKind::InvalidInput)?;

@@ -375,9 +375,9 @@ pub struct Body<'a> {
 }
 
 impl<'a> Body<'a> {
-    /// Writes to `space`.
-    pub fn new(space: &'a mut [u8]) -> Self {
-        Self { space, len: 0 }
+    /// Writes to `buffer`.
+    pub fn new(buffer: &'a mut [u8]) -> Self {
+        Self { space: buffer, len: 0 }
     }
 
     /// Appends a message without validating it. Returns false if it does not fit.

@@ -76,10 +76,10 @@ pub enum Reject {
     #[error("invalid length")]
     Length,
     /// Another version.
-    #[error("another version")]
+    #[error("unsupported version")]
     Version,
     /// No such kind.
-    #[error("no such kind")]
+    #[error("unknown frame kind")]
     Kind,
     /// A reserved bit is set, or a flag does not match the path.
     #[error("invalid flags")]
@@ -88,7 +88,7 @@ pub enum Reject {
     #[error("a packet number out of range")]
     Number,
     /// The number of another path.
-    #[error("the number of another path")]
+    #[error("path number mismatch")]
     Path,
     /// Authentication failed.
     #[error("forged or damaged")]
@@ -177,8 +177,8 @@ impl Header {
         })
     }
 
-    /// Encodes the header at the start of `space`, which must be long enough.
-    pub(super) fn emit(&self, space: &mut [u8]) {
+    /// Encodes the header at the start of `buffer`, which must be long enough.
+    pub(super) fn emit(&self, buffer: &mut [u8]) {
         let flags = if self.phase { PHASE } else { 0 } | if self.sealed { SEALED } else { 0 };
         let bytes = HeaderBytes {
             version_kind: VERSION << 4 | self.kind as u8,
@@ -187,7 +187,7 @@ impl Header {
             path: self.path.into(),
             number: self.number.into(),
         };
-        space[..HEADER_BYTES].copy_from_slice(bytes.as_bytes());
+        buffer[..HEADER_BYTES].copy_from_slice(bytes.as_bytes());
     }
 }
 

@@ -66,8 +66,8 @@ impl Reader {
     /// Passes the slot and read number of each pending END to `push`, until it returns false.
     pub(in crate::packet::protocol) fn write_ends(&mut self, mut push: impl FnMut(u16, u32) -> bool) {
         // Each END is repeated in the next frame, in case this one is lost.
-        let again = self.end_repeat & !self.end;
-        for slot in set_bits(self.end).chain(set_bits(again)) {
+        let repeats = self.end_repeat & !self.end;
+        for slot in set_bits(self.end).chain(set_bits(repeats)) {
             if !push(slot as u16, self.numbers[slot]) {
                 return;
             }
@@ -84,11 +84,11 @@ impl Reader {
         }
     }
 
-    /// Returns the next grant that the window, the pacer and the byte budget `left` allow.
+    /// Returns the next grant that the window, the pacer and the byte budget `budget` allow.
     pub(in crate::packet::protocol) fn next_credit(
         &mut self,
         now: u64,
-        left: &mut u64,
+        budget: &mut u64,
         pacer: &mut Pacer,
     ) -> Option<Credit> {
         // Prefer reads whose data the sender has loaded.
@@ -96,12 +96,12 @@ impl Reader {
         let slot =
             self.first_of(self.grantable & self.confirmed).or_else(|| self.first_of(self.grantable))?;
         let state = self.slots[slot].as_mut()?;
-        let next = u64::from(state.next_bytes()?);
+        let next_bytes = u64::from(state.next_bytes()?);
         let window = self.congestion.window();
         if self.inflight == 0 {
-            available_window = available_window.max(next);
+            available_window = available_window.max(next_bytes);
         }
-        if available_window < next {
+        if available_window < next_bytes {
             self.congestion.on_window_limited();
             return None;
         }
@@ -110,20 +110,20 @@ impl Reader {
             let max = (window / 8).max(4 * u64::from(self.segment_bytes));
             self.allowance = (added as u64).saturating_add(self.allowance).min(max);
             self.allowed_ns = now;
-            if self.allowance < next && self.inflight > 0 {
+            if self.allowance < next_bytes && self.inflight > 0 {
                 // Wait for a sixteenth of the window at a time, to limit the number of timers.
-                let missing = u128::from((window / 16).max(next) - self.allowance);
+                let missing = u128::from((window / 16).max(next_bytes) - self.allowance);
                 self.paced_until = Some(now + (missing * 1_000_000_000 / u128::from(rate.max(1))) as u64 + 1);
                 return None;
             }
-            available_window = available_window.min(self.allowance.max(next));
+            available_window = available_window.min(self.allowance.max(next_bytes));
         }
-        let cost = Pacer::cost(next, 1);
-        if pacer.available().min(*left) < cost {
+        let cost = Pacer::cost(next_bytes, 1);
+        if pacer.available().min(*budget) < cost {
             self.paced = true;
             return None;
         }
-        let max = available_window.min(pacer.available()).min(*left)
+        let max = available_window.min(pacer.available()).min(*budget)
             / Pacer::cost(u64::from(state.segment_bytes), 1).max(1);
         let max = (max.max(1)).min(MASK.into()) as u32;
         let (number, stamp) = (self.next_credit, (now / 1_000) as u32);
@@ -137,7 +137,7 @@ impl Reader {
         }
         let cost = Pacer::cost(bytes, mask.count_ones().into());
         pacer.spend(cost);
-        *left = left.saturating_sub(cost);
+        *budget = budget.saturating_sub(cost);
         self.update(slot);
         Some(Credit { slot: slot as u16, read: self.numbers[slot], number, stamp, first, mask })
     }

@@ -25,7 +25,7 @@ impl Reader {
         context: &mut ReaderContext<'_>,
     ) {
         let Some(state) = &mut self.slots[slot] else { return };
-        let before = state.granted_bytes();
+        let granted_before = state.granted_bytes();
         let (now_us, wait_us) = ((now / 1_000) as u32, (self.rtt.tail_timeout() / 1_000) as u32);
         let (delivered_credits, congestion) = (&self.delivered_credits, &mut self.congestion);
         let lost = state.detect_loss(newest, self.reordering.threshold(), now_us, wait_us, |credit| {
@@ -35,7 +35,7 @@ impl Reader {
                 congestion.lost(1);
             }
         });
-        self.inflight -= before - state.granted_bytes();
+        self.inflight -= granted_before - state.granted_bytes();
         self.lost += u64::from(lost);
         context.counters.segments_lost += u64::from(lost);
         self.update(slot);
@@ -47,7 +47,7 @@ impl Reader {
         now: u64,
         context: &mut ReaderContext<'_>,
     ) -> bool {
-        let mut silent = false;
+        let mut unresponsive = false;
         self.paced_until = self.paced_until.filter(|until| *until > now);
         for slot in set_bits(self.active) {
             let wait = self.wait(slot);
@@ -62,22 +62,22 @@ impl Reader {
                 continue;
             }
             context.counters.tail_timeouts += 1;
-            let before = state.granted_bytes();
+            let granted_before = state.granted_bytes();
             let lost = state.mark_all_lost();
-            self.inflight -= before;
+            self.inflight -= granted_before;
             self.lost += u64::from(lost);
             context.counters.segments_lost += u64::from(lost);
             state.timeouts += 1;
             state.active_ns = now;
-            silent |= state.timeouts > 1;
+            unresponsive |= state.timeouts > 1;
             // The READ may be lost or expired, or may wait for a buffer that other reads hold. So repeat it,
             // let other reads go first, and repeat the ENDs that free buffers.
             if !state.confirmed || state.timeouts > 1 {
-                let waits = !state.confirmed;
+                let unconfirmed = !state.confirmed;
                 state.confirmed &= state.timeouts < limits::MAX_TAIL_TIMEOUTS;
                 state.started &= state.confirmed;
                 self.request |= 1 << slot;
-                if waits {
+                if unconfirmed {
                     self.move_to_back(slot);
                     self.sender_backlog = SLOTS as u32;
                 }
@@ -85,11 +85,11 @@ impl Reader {
             }
             self.update(slot);
         }
-        let silent = silent && now > self.progress_ns.saturating_add(2 * self.rtt.tail_timeout());
-        if silent {
+        let unresponsive = unresponsive && now > self.progress_ns.saturating_add(2 * self.rtt.tail_timeout());
+        if unresponsive {
             self.congestion.on_timeout();
         }
-        silent
+        unresponsive
     }
 
     /// Returns the timeout of a slot: the tail loss timeout, or the repeat interval if no segment is in

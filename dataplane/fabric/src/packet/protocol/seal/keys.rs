@@ -193,7 +193,7 @@ impl Generation {
         let sealed = self
             .key
             .seal_in_place_separate_tag(self.nonce(number), Aad::from(&*clear), text)
-            .expect("a datagram is shorter than what an AEAD seals at once");
+            .expect("a datagram is within the AEAD input limit");
         tag.copy_from_slice(sealed.as_ref());
     }
 

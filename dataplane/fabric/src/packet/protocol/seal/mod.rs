@@ -5,10 +5,10 @@
 //!
 //! Keys change with the packet number, every 2^22 packets, so an update needs no agreement between the sides.
 //!
-//! On a trusted path, payloads have no CRC32C where the UDP checksum of the kernel covers them or the device
-//! is shared memory (memif, vhost). The READ of the reader allows that. Summing cold memory takes 38 % of a
-//! sender's time, and TCP has no better check. BLAKE3 finds the remaining damage, for which the peer is then
-//! blamed. Other ports keep the CRC, and headers always have one.
+//! On a trusted path, the reader's READ may waive the payload CRC32C if the kernel's UDP checksum covers the
+//! payload or the device is shared memory (memif, vhost). Checksumming uncached memory takes 38 % of a
+//! sender's time, and TCP's checksum is no stronger than UDP's. BLAKE3 verification catches any remaining
+//! corruption and attributes it to the peer. Other ports keep the payload CRC, and headers always have a CRC.
 
 mod keys;
 mod opener;
@@ -40,12 +40,12 @@ pub struct PathKeys {
 impl PathKeys {
     /// Derives the keys for one side of a path. Both sides must use the same secret, name and protection.
     pub fn derive(secret: &PathSecret, name: &PathName<'_>, role: Role, protection: Protection) -> Self {
-        let (sends, receives) = keys::derive(secret, name, role, protection);
+        let (send_keys, receive_keys) = keys::derive(secret, name, role, protection);
         let (local, remote) = match role {
             Role::Dialler => (name.dialler, name.accepter),
             Role::Accepter => (name.accepter, name.dialler),
         };
-        Self { sealer: Sealer::new(remote, sends), opener: Opener::new(local, receives) }
+        Self { sealer: Sealer::new(remote, send_keys), opener: Opener::new(local, receive_keys) }
     }
 
     /// Returns the local wire number of the path.
@@ -94,14 +94,14 @@ impl Sealer {
         matches!(self.keys, DirectionKeys::Sealed(_))
     }
 
-    /// Writes a DATA frame to `space` and returns its length, which is the payload plus
+    /// Writes a DATA frame to `buffer` and returns its length, which is the payload plus
     /// [`DATA_OVERHEAD_BYTES`]. Returns `None` if the payload is empty or does not fit.
-    pub fn data(&mut self, space: &mut [u8], data: &Data, payload: &[u8]) -> Option<usize> {
+    pub fn data(&mut self, buffer: &mut [u8], data: &Data, payload: &[u8]) -> Option<usize> {
         let len = DATA_OVERHEAD_BYTES + payload.len();
-        if payload.is_empty() || len > DATAGRAM_MAX_BYTES || len > space.len() {
+        if payload.is_empty() || len > DATAGRAM_MAX_BYTES || len > buffer.len() {
             return None;
         }
-        let frame = &mut space[..len];
+        let frame = &mut buffer[..len];
         self.begin(Kind::Data, frame)?;
         data.emit(frame);
         match &self.keys {
@@ -118,50 +118,57 @@ impl Sealer {
         Some(len)
     }
 
-    /// Like [`data`](Self::data), but writes only the header, for gather I/O. Reads the payload only if `sum`
-    /// requests its checksum. The returned length includes the payload. Returns `None` on an encrypted path.
-    pub fn data_head(&mut self, space: &mut [u8], data: &Data, payload: &[u8], sum: bool) -> Option<usize> {
+    /// Like [`data`](Self::data), but writes only the header, for gather I/O. Reads the payload only if
+    /// `with_checksum` requests its checksum. The returned length includes the payload. Returns `None` on an
+    /// encrypted path.
+    pub fn data_head(
+        &mut self,
+        buffer: &mut [u8],
+        data: &Data,
+        payload: &[u8],
+        with_checksum: bool,
+    ) -> Option<usize> {
         let len = DATA_OVERHEAD_BYTES + payload.len();
         if self.is_sealed() || payload.is_empty() || len > DATAGRAM_MAX_BYTES {
             return None;
         }
-        let head = space.get_mut(..DATA_OVERHEAD_BYTES)?;
+        let head = buffer.get_mut(..DATA_OVERHEAD_BYTES)?;
         self.begin(Kind::Data, head)?;
         data.emit(head);
         if let DirectionKeys::Trusted(trusted) = &self.keys {
-            trusted.finish_head(head, if sum { velo_simd::crc32c(payload) } else { 0 });
+            trusted.finish_head(head, if with_checksum { velo_simd::crc32c(payload) } else { 0 });
         }
         Some(len)
     }
 
     /// Writes a CONTROL frame with the messages that `fill` pushes, and returns its length. Returns `None` if
     /// there are no messages.
-    pub fn control(&mut self, space: &mut [u8], fill: impl FnOnce(&mut Body<'_>)) -> Option<usize> {
-        let max = space.len().min(DATAGRAM_MAX_BYTES);
-        let mut body = Body::new(space.get_mut(HEADER_BYTES..max.saturating_sub(TAG_BYTES))?);
+    pub fn control(&mut self, buffer: &mut [u8], fill: impl FnOnce(&mut Body<'_>)) -> Option<usize> {
+        let max = buffer.len().min(DATAGRAM_MAX_BYTES);
+        let mut body = Body::new(buffer.get_mut(HEADER_BYTES..max.saturating_sub(TAG_BYTES))?);
         fill(&mut body);
         if body.is_empty() {
             return None;
         }
         let len = CONTROL_OVERHEAD_BYTES + body.len();
-        self.finish(Kind::Control, &mut space[..len])
+        self.finish(Kind::Control, &mut buffer[..len])
     }
 
     /// Writes a PROBE of `len` bytes. Returns `None` if `len` is below [`PROBE_MIN_BYTES`] or does not fit.
-    pub fn probe(&mut self, space: &mut [u8], nonce: u64, len: usize) -> Option<usize> {
-        self.nonce(Kind::Probe, space, nonce, len)
+    pub fn probe(&mut self, buffer: &mut [u8], nonce: u64, len: usize) -> Option<usize> {
+        self.nonce(Kind::Probe, buffer, nonce, len)
     }
 
     /// Like [`probe`](Self::probe), but writes a PROBED.
-    pub fn probed(&mut self, space: &mut [u8], nonce: u64, len: usize) -> Option<usize> {
-        self.nonce(Kind::Probed, space, nonce, len)
+    pub fn probed(&mut self, buffer: &mut [u8], nonce: u64, len: usize) -> Option<usize> {
+        self.nonce(Kind::Probed, buffer, nonce, len)
     }
 
-    fn nonce(&mut self, kind: Kind, space: &mut [u8], nonce: u64, len: usize) -> Option<usize> {
+    fn nonce(&mut self, kind: Kind, buffer: &mut [u8], nonce: u64, len: usize) -> Option<usize> {
         if !(PROBE_MIN_BYTES..=DATAGRAM_MAX_BYTES).contains(&len) {
             return None;
         }
-        let frame = space.get_mut(..len)?;
+        let frame = buffer.get_mut(..len)?;
         frame[HEADER_BYTES..].fill(0);
         frame[HEADER_BYTES..][..size_of::<U64>()].copy_from_slice(&nonce.to_le_bytes());
         self.finish(kind, frame)

@@ -69,7 +69,7 @@ pub enum Frame<'a> {
 
 /// The payload of a DATA frame; never empty.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-#[expect(clippy::len_without_is_empty, reason = "it never is")]
+#[expect(clippy::len_without_is_empty, reason = "a payload is never empty")]
 pub struct Payload<'a> {
     bytes: &'a [u8],
     /// The length of a payload that was received at its destination. `bytes` is then empty.

@@ -14,15 +14,15 @@ fn pair(protection: Protection) -> (Sealer, Opener) {
 }
 
 fn frame(sealer: &mut Sealer) -> Vec<u8> {
-    let mut space = vec![0; 100];
-    let len = sealer.control(&mut space, |body| assert!(body.push(&Message::Ping { stamp: 5 }))).unwrap();
-    space.truncate(len);
-    space
+    let mut buffer = vec![0; 100];
+    let len = sealer.control(&mut buffer, |body| assert!(body.push(&Message::Ping { stamp: 5 }))).unwrap();
+    buffer.truncate(len);
+    buffer
 }
 
 /// Packets from before and after an update open in any order within the replay window.
 #[test]
-fn a_key_update_loses_nothing() {
+fn reordered_packets_open_across_a_key_update() {
     for cipher in CIPHERS {
         let (mut sealer, mut opener) = pair(Protection::Sealed(cipher));
         for generation in 1..=3 {
@@ -41,27 +41,27 @@ fn a_key_update_loses_nothing() {
 
 /// The key phase must match the packet number.
 #[test]
-fn a_phase_that_does_not_fit_the_number_is_refused() {
+fn rejects_a_mismatched_key_phase() {
     let (mut sealer, mut opener) = pair(Protection::Sealed(Cipher::Aes128Gcm));
-    let mut made = frame(&mut sealer);
-    made[1] ^= 1;
-    assert_eq!(opener.open(&mut made).unwrap_err(), Reject::Flags.into());
+    let mut packet = frame(&mut sealer);
+    packet[1] ^= 1;
+    assert_eq!(opener.open(&mut packet).unwrap_err(), Reject::Flags.into());
 }
 
 /// Only the generations next to the current one are kept. Others are rejected without deriving a key.
 #[test]
-fn keys_that_are_far_away_are_refused() {
+fn rejects_non_adjacent_key_generations() {
     let (mut sealer, mut opener) = pair(Protection::Sealed(Cipher::ChaCha20Poly1305));
     let mut first = frame(&mut sealer);
     for generation in 1..=2 {
         sealer.number = generation * KEY_UPDATE_PACKETS - 1;
-        let mut made = frame(&mut sealer);
+        let mut packet = frame(&mut sealer);
         if generation == 2 {
-            let mut far = made.clone();
+            let mut future_packet = packet.clone();
             let mut fresh = pair(Protection::Sealed(Cipher::ChaCha20Poly1305)).1;
-            assert_eq!(fresh.open(&mut far).unwrap_err(), Reject::Number.into());
+            assert_eq!(fresh.open(&mut future_packet).unwrap_err(), Reject::Number.into());
         }
-        assert_eq!(opener.open(&mut made).unwrap().number, generation * KEY_UPDATE_PACKETS);
+        assert_eq!(opener.open(&mut packet).unwrap().number, generation * KEY_UPDATE_PACKETS);
     }
     assert_eq!(opener.open(&mut first).unwrap_err(), Reject::Number.into());
 }
@@ -71,11 +71,11 @@ fn keys_that_are_far_away_are_refused() {
 fn a_packet_behind_the_window_is_refused() {
     for protection in [Protection::Sealed(Cipher::Aes128Gcm), Protection::Trusted] {
         let (mut sealer, mut opener) = pair(protection);
-        let [mut old, mut kept] = [frame(&mut sealer), frame(&mut sealer)];
+        let [mut old, mut in_window] = [frame(&mut sealer), frame(&mut sealer)];
         sealer.number = REPLAY_WINDOW_PACKETS;
         opener.open(&mut frame(&mut sealer)).unwrap();
         assert_eq!(opener.open(&mut old).unwrap_err(), Reject::Replayed.into());
-        let opened = opener.open(&mut kept).unwrap();
+        let opened = opener.open(&mut in_window).unwrap();
         assert!(!opened.newest);
         assert_eq!((opened.number, opener.newest()), (2, REPLAY_WINDOW_PACKETS + 1));
     }
@@ -85,7 +85,7 @@ fn a_packet_behind_the_window_is_refused() {
 #[test]
 fn a_forgery_updates_no_key() {
     let (mut sealer, mut opener) = pair(Protection::Sealed(Cipher::Aes128Gcm));
-    let mut honest = frame(&mut sealer);
+    let mut authentic = frame(&mut sealer);
     for _ in 0..3 {
         sealer.number = KEY_UPDATE_PACKETS - 1;
         let mut forged = frame(&mut sealer);
@@ -93,7 +93,7 @@ fn a_forgery_updates_no_key() {
         assert_eq!(opener.open(&mut forged).unwrap_err(), Reject::Forged.into());
     }
     assert_eq!(opener.newest(), 0);
-    assert_eq!(opener.open(&mut honest).unwrap().number, 1);
+    assert_eq!(opener.open(&mut authentic).unwrap().number, 1);
 }
 
 #[test]
@@ -114,15 +114,15 @@ fn packet_numbers_do_not_wrap() {
     for protection in [Protection::Sealed(Cipher::Aes128Gcm), Protection::Trusted] {
         let (mut sealer, _) = pair(protection);
         sealer.number = u64::MAX;
-        let mut space = [0; 100];
-        assert_eq!(sealer.probe(&mut space, 1, 60), None);
+        let mut buffer = [0; 100];
+        assert_eq!(sealer.probe(&mut buffer, 1, 60), None);
         assert_eq!(sealer.number(), u64::MAX);
     }
 }
 
 /// A missing checksum is only accepted if that is allowed. A checksum that is present is always verified.
 #[test]
-fn a_checksum_is_left_out_only_where_it_may_be() {
+fn an_omitted_checksum_is_accepted_only_if_allowed() {
     let data = Data { slot: 1, segment: 2, read: 3, len: 4_000, credit: 5, echo: 6, held: 7 };
     let payload = [9; 2_000];
     for (allowed, sum, damaged) in
@@ -137,17 +137,17 @@ fn a_checksum_is_left_out_only_where_it_may_be() {
         // First with the payload in the datagram, then with the payload at its destination.
         let mut datagram = [&frame[..], &payload[..]].concat();
         datagram[DATA_OVERHEAD_BYTES] ^= u8::from(damaged);
-        let mut there = datagram[DATA_OVERHEAD_BYTES..].to_vec();
-        let right = !damaged && (sum || allowed);
+        let mut destination = datagram[DATA_OVERHEAD_BYTES..].to_vec();
+        let should_accept = !damaged && (sum || allowed);
         let Frame::Data(_, arrived) = opener.open(&mut datagram).unwrap().frame else {
-            panic!("another frame")
+            panic!("expected a DATA frame")
         };
-        assert_eq!(arrived.copy_to(&mut [0; 2_000]).is_ok(), right, "{allowed} {sum} {damaged}");
+        assert_eq!(arrived.copy_to(&mut [0; 2_000]).is_ok(), should_accept, "{allowed} {sum} {damaged}");
         sealer.data_head(&mut frame, &data, &payload, sum).unwrap();
-        let opened = opener.open_scattered(&mut frame, there.len()).unwrap();
+        let opened = opener.open_scattered(&mut frame, destination.len()).unwrap();
         assert_eq!(opened.proof, Proof::Token);
-        let Frame::Data(_, arrived) = opened.frame else { panic!("another frame") };
-        assert_eq!((arrived.len(), arrived.copy_to(&mut there).is_ok()), (2_000, right));
+        let Frame::Data(_, arrived) = opened.frame else { panic!("expected a DATA frame") };
+        assert_eq!((arrived.len(), arrived.copy_to(&mut destination).is_ok()), (2_000, should_accept));
     }
 }
 
