@@ -26,7 +26,7 @@ pub(crate) struct RdmaPath {
     pub(crate) id: PathId,
     pub(crate) peer: NodeId,
     pub(crate) prepared: PreparedPair,
-    /// Whether this side sends the first greeting.
+    /// Whether this side sends the first handshake message.
     pub(crate) initiator: bool,
 }
 
@@ -52,7 +52,7 @@ pub(crate) struct PortInfo {
     /// The `port` label in the metrics.
     pub(crate) name: String,
     pub(crate) rate_bytes_per_s: Option<u64>,
-    /// Memory that is registered with its device, and how long that took.
+    /// Bytes registered with the device, and the duration of the registration.
     pub(crate) registered_bytes: u64,
     pub(crate) registered_us: u64,
 }
@@ -118,7 +118,7 @@ fn refused(error: impl Into<Box<dyn std::error::Error + Send + Sync>>) -> PathEr
 
 /// The engine never sends a worker a path of another fabric.
 fn wrong_fabric() -> PathError {
-    refused("a path of another fabric")
+    refused("the path belongs to another fabric")
 }
 
 impl Carrier for Tcp {

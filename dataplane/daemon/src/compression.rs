@@ -4,7 +4,7 @@ use std::os::unix::fs::FileExt as _;
 
 use velo_fabric::ServedContent;
 
-/// Size of a sample from the middle that is tried first, because most large content is incompressible.
+/// Size of the sample that is compressed first as a test, because most large content is incompressible.
 const SAMPLE_BYTES: usize = 32 << 10;
 
 /// Above this link rate in bytes per second, compression would be the bottleneck.
@@ -24,11 +24,11 @@ pub(crate) fn compress(content: &ServedContent, len: u32) -> Option<Vec<u8>> {
     Some(compressed)
 }
 
-fn read(content: &ServedContent, from: usize, to: &mut [u8]) -> Option<()> {
+fn read(content: &ServedContent, offset: usize, buffer: &mut [u8]) -> Option<()> {
     match content {
-        ServedContent::Bytes(bytes) => to.copy_from_slice(bytes.get(from..from + to.len())?),
+        ServedContent::Bytes(bytes) => buffer.copy_from_slice(bytes.get(offset..offset + buffer.len())?),
         ServedContent::File { file, offset_bytes } => {
-            file.read_exact_at(to, offset_bytes + from as u64).ok()?;
+            file.read_exact_at(buffer, offset_bytes + offset as u64).ok()?;
         }
     }
     Some(())
@@ -54,7 +54,7 @@ mod tests {
 
     #[test]
     fn round_trips_and_skips_incompressible_data() {
-        let text: Vec<u8> = (0..100_000u32).flat_map(|at| (at / 7).to_le_bytes()).collect();
+        let text: Vec<u8> = (0..100_000u32).flat_map(|index| (index / 7).to_le_bytes()).collect();
         for len in [1, 100, SAMPLE_BYTES, SAMPLE_BYTES + 1, text.len()] {
             let Some(compressed) = compress_bytes(&text[..len]) else {
                 assert!(len < 100, "{len} bytes do not compress");
@@ -72,9 +72,9 @@ mod tests {
         let mut noise = vec![0; 1 << 20];
         blake3::Hasher::new().finalize_xof().fill(&mut noise);
         assert!(compress_bytes(&noise).is_none());
-        // Only its middle compresses.
+        // The sample from the middle is compressible, but the piece as a whole is not.
         noise[(1 << 19) - SAMPLE_BYTES..(1 << 19) + SAMPLE_BYTES].fill(7);
         assert!(compress_bytes(&noise).is_none());
-        assert!(!decompress(&noise[..5000], &mut vec![0; 1 << 20]), "garbage does no harm");
+        assert!(!decompress(&noise[..5000], &mut vec![0; 1 << 20]), "invalid input must be rejected");
     }
 }

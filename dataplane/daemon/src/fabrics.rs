@@ -159,9 +159,9 @@ fn open_xdp(config: &FabricOptions) -> Result<Ports, String> {
     let local = SocketAddr::new(*address, xdp.port);
     let frames = Xdp::open(&XdpOptions::new(interface, local)).map_err(|error| error.to_string())?;
     let mode = frames.mode();
-    let index = frames.caps().interface.ok_or("the kernel does not share its device")?;
-    let neighbourhood = Resolution::Kernel { interface: index };
-    let options = EtherOptions { local, vlan: None, resolution: neighbourhood, ipv4_checksum: false };
+    let index = frames.caps().interface.ok_or("the device has no kernel interface index")?;
+    let resolution = Resolution::Kernel { interface: index };
+    let options = EtherOptions { local, vlan: None, resolution, ipv4_checksum: false };
     let port = Ether::new(frames, options).map_err(|error| error.to_string())?;
     let datagram_max_bytes = port.caps().datagram_max_bytes as u32;
     let node = fs::read_to_string(format!("/sys/class/net/{interface}/device/numa_node"));
@@ -194,8 +194,8 @@ fn open_dpdk(config: &FabricOptions) -> Result<Ports, String> {
             return Err("the device cannot steer packets by port: set `fabric.dpdk.queues = 1`".to_owned());
         }
         let local = worker_address(SocketAddr::new(subnet.address, dpdk.port), index)?;
-        let neighbourhood = Resolution::Own { prefix_bits: subnet.prefix_bits, gateway: dpdk.gateway };
-        let options = EtherOptions { local, vlan: None, resolution: neighbourhood, ipv4_checksum: false };
+        let resolution = Resolution::Own { prefix_bits: subnet.prefix_bits, gateway: dpdk.gateway };
+        let options = EtherOptions { local, vlan: None, resolution, ipv4_checksum: false };
         let port = Ether::new(queue, options).map_err(|error| error.to_string())?;
         datagram_max_bytes = datagram_max_bytes.min(port.caps().datagram_max_bytes as u32);
         let description = format!("at {local}, queue {index} of {}", device.device());
@@ -212,14 +212,14 @@ fn choose_rdma(
     addresses: &[rdma::Address],
 ) -> Result<Vec<rdma::DevicePort>, String> {
     let mut chosen_ports: Vec<rdma::DevicePort> = Vec::new();
-    let mut known = Vec::new();
+    let mut device_names = Vec::new();
     for address in addresses {
         let rdma::DevicePort { device, number } = &address.port;
-        let named = |name: &String| *name == *device || *name == format!("{device}:{number}");
-        if !known.contains(device) {
-            known.push(device.clone());
+        let matches_name = |name: &String| *name == *device || *name == format!("{device}:{number}");
+        if !device_names.contains(device) {
+            device_names.push(device.clone());
         }
-        let chosen = settings.devices.is_empty() || settings.devices.iter().any(named);
+        let chosen = settings.devices.is_empty() || settings.devices.iter().any(matches_name);
         if chosen && !chosen_ports.contains(&address.port) {
             chosen_ports.push(address.port.clone());
         }
@@ -230,14 +230,14 @@ fn choose_rdma(
         }
         return Err(format!(
             "nothing is encrypted on the network of {}; set `fabric.rdma.trusted = true` where it is trusted",
-            known.join(", "),
+            device_names.join(", "),
         ));
     }
     if chosen_ports.is_empty() {
-        return Err(if known.is_empty() {
+        return Err(if device_names.is_empty() {
             "this host has no RDMA device with an address".to_owned()
         } else {
-            format!("`fabric.rdma.devices` names none of {}", known.join(", "))
+            format!("`fabric.rdma.devices` names none of {}", device_names.join(", "))
         });
     }
     Ok(chosen_ports)
@@ -273,7 +273,7 @@ pub(crate) fn open_device(
     }
     let node = fs::read_to_string(format!("/sys/class/infiniband/{}/device/numa_node", device_port.device));
     let numa = node.ok().and_then(|node| node.trim().parse().ok());
-    let lending = match device.lease_mode() {
+    let access_mode = match device.lease_mode() {
         LeaseMode::Windows => "lends by memory windows",
         LeaseMode::WholePool => "lends whole slabs",
     };
@@ -286,7 +286,7 @@ pub(crate) fn open_device(
     Ok(OpenDevice {
         plugin,
         device,
-        description: format!("{device_port}{location}, {rate}, {lending}"),
+        description: format!("{device_port}{location}, {rate}, {access_mode}"),
         numa,
     })
 }
@@ -297,12 +297,12 @@ fn worker_address(address: SocketAddr, index: usize) -> Result<SocketAddr, Strin
         return Ok(address);
     }
     let port = usize::from(address.port()) + index;
-    let port = u16::try_from(port).map_err(|_| format!("there is no port {port} for worker {index}"))?;
+    let port = u16::try_from(port).map_err(|_| format!("port {port} for worker {index} is out of range"))?;
     Ok(SocketAddr::new(address.ip(), port))
 }
 
 fn carrier_factory<P: Port + 'static>(port: P) -> CarrierFactory {
-    Box::new(move |supply, options| Ok(Box::new(Packet::new(port, supply, options)?)))
+    Box::new(move |data_source, options| Ok(Box::new(Packet::new(port, data_source, options)?)))
 }
 
 #[cfg(test)]

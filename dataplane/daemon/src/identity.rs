@@ -110,8 +110,8 @@ pub fn certificate_info(der: &[u8]) -> Option<CertificateInfo> {
 }
 
 /// Returns the cluster id for an authority's DER certificate: the BLAKE3 hash of its SubjectPublicKeyInfo.
-pub fn cluster_of(authority: &[u8]) -> Option<[u8; 32]> {
-    let (_, certificate) = x509_parser::parse_x509_certificate(authority).ok()?;
+pub fn cluster_of(ca_certificate: &[u8]) -> Option<[u8; 32]> {
+    let (_, certificate) = x509_parser::parse_x509_certificate(ca_certificate).ok()?;
     Some(*velo_object::BlobId::of(certificate.tbs_certificate.subject_pki.raw).as_bytes())
 }
 
@@ -179,51 +179,51 @@ impl Identity {
     /// [`IdentityError`]. An invalid revocation list is an error too, because ignoring it would admit revoked
     /// nodes.
     pub fn load(paths: &Paths, revoked: &RevokedNodes) -> Result<Self, IdentityError> {
-        let (key_path, own_path, ca_path) =
+        let (key_path, certificate_path, ca_path) =
             (paths.node_key(), paths.node_certificate(), paths.ca_certificate());
         let key = read(&key_path)?;
         let certificate = |path: &Path| {
             CertificateDer::from_pem_slice(&read(path)?).map_err(|error| malformed(path, error))
         };
-        let own = certificate(&own_path)?;
-        let authority = certificate(&ca_path)?;
+        let node_certificate = certificate(&certificate_path)?;
+        let ca_certificate = certificate(&ca_path)?;
         let key = PrivateKeyDer::from_pem_slice(&key).map_err(|error| malformed(&key_path, error))?;
-        let info = certificate_info(&own)
-            .ok_or_else(|| malformed(&own_path, "it is not a certificate of an ed25519 key"))?;
-        let listed = read_revoked(&paths.revoked(), &authority)?;
-        if !listed.is_empty() {
-            revoked.set(revoked.nodes().into_iter().chain(listed));
+        let info = certificate_info(&node_certificate)
+            .ok_or_else(|| malformed(&certificate_path, "not an ed25519 certificate"))?;
+        let revoked_on_disk = read_revoked(&paths.revoked(), &ca_certificate)?;
+        if !revoked_on_disk.is_empty() {
+            revoked.set(revoked.nodes().into_iter().chain(revoked_on_disk));
         }
-        Self::new(info, own, key, &authority, revoked.clone()).map_err(|reason| malformed(&own_path, reason))
+        Self::new(info, node_certificate, key, &ca_certificate, revoked.clone()).map_err(|reason| malformed(&certificate_path, reason))
     }
 
     fn new(
         info: CertificateInfo,
-        own: CertificateDer<'static>,
+        node_certificate: CertificateDer<'static>,
         key: PrivateKeyDer<'static>,
-        authority: &CertificateDer<'static>,
+        ca_certificate: &CertificateDer<'static>,
         revoked: RevokedNodes,
     ) -> Result<Self, String> {
-        let text = |error: &dyn fmt::Display| error.to_string();
+        let error_text = |error: &dyn fmt::Display| error.to_string();
         let crypto = crypto_provider();
-        let cluster = cluster_of(authority).ok_or("the authority's certificate cannot be read")?;
+        let cluster = cluster_of(ca_certificate).ok_or("the authority's certificate cannot be read")?;
         let mut roots = RootCertStore::empty();
-        roots.add(authority.clone()).map_err(|e| text(&e))?;
+        roots.add(ca_certificate.clone()).map_err(|e| error_text(&e))?;
         let roots = Arc::new(roots);
-        let clients = WebPkiClientVerifier::builder_with_provider(roots.clone(), crypto.clone())
+        let client_verifier = WebPkiClientVerifier::builder_with_provider(roots.clone(), crypto.clone())
             .build()
-            .map_err(|e| text(&e))?;
-        let clients = Arc::new(NotRevoked { inner: clients, revoked: revoked.clone() });
-        let servers = WebPkiServerVerifier::builder_with_provider(roots, crypto.clone())
+            .map_err(|e| error_text(&e))?;
+        let client_verifier = Arc::new(NotRevoked { inner: client_verifier, revoked: revoked.clone() });
+        let server_verifier = WebPkiServerVerifier::builder_with_provider(roots, crypto.clone())
             .build()
-            .map_err(|e| text(&e))?;
-        let servers = Arc::new(NotRevoked { inner: servers, revoked: revoked.clone() });
-        let chain = vec![own, authority.clone()];
+            .map_err(|e| error_text(&e))?;
+        let server_verifier = Arc::new(NotRevoked { inner: server_verifier, revoked: revoked.clone() });
+        let chain = vec![node_certificate, ca_certificate.clone()];
         let server = |alpn: &[u8], mutual: bool| -> Result<ServerConfig, rustls::Error> {
             let builder = ServerConfig::builder_with_provider(crypto.clone())
                 .with_protocol_versions(&[&rustls::version::TLS13])?;
             let builder = if mutual {
-                builder.with_client_cert_verifier(clients.clone())
+                builder.with_client_cert_verifier(client_verifier.clone())
             } else {
                 builder.with_no_client_auth()
             };
@@ -237,7 +237,7 @@ impl Identity {
             let builder = ClientConfig::builder_with_provider(crypto.clone())
                 .with_protocol_versions(&[&rustls::version::TLS13])?
                 .dangerous()
-                .with_custom_certificate_verifier(servers.clone());
+                .with_custom_certificate_verifier(server_verifier.clone());
             let mut config = if client_auth {
                 builder.with_client_auth_cert(chain.clone(), key.clone_key())?
             } else {
@@ -265,7 +265,7 @@ impl Identity {
                 join_client: Arc::new(client(JOIN_ALPN, false)?),
             })
         })();
-        configs.map_err(|e| text(&e))
+        configs.map_err(|e| error_text(&e))
     }
 
     /// This node.
@@ -329,20 +329,20 @@ struct RevocationList {
     revoked: Vec<(NodeId, u64)>,
 }
 
-fn read_revoked(path: &Path, authority: &[u8]) -> Result<Vec<NodeId>, IdentityError> {
+fn read_revoked(path: &Path, ca_certificate: &[u8]) -> Result<Vec<NodeId>, IdentityError> {
     let bytes = match read(path) {
         Ok(bytes) => bytes,
         Err(IdentityError::Absent(_)) => return Ok(Vec::new()),
         Err(error) => return Err(error),
     };
-    parse_revoked(&bytes, authority).ok_or_else(|| {
+    parse_revoked(&bytes, ca_certificate).ok_or_else(|| {
         malformed(path, "it is not a list of revoked nodes signed by this cluster's authority")
     })
 }
 
-fn parse_revoked(bytes: &[u8], authority: &[u8]) -> Option<Vec<NodeId>> {
+fn parse_revoked(bytes: &[u8], ca_certificate: &[u8]) -> Option<Vec<NodeId>> {
     let signed: SignedList = postcard::from_bytes(bytes).ok()?;
-    let key = certificate_info(authority)?.node;
+    let key = certificate_info(ca_certificate)?.node;
     if signed.signer != key {
         return None;
     }
@@ -351,7 +351,7 @@ fn parse_revoked(bytes: &[u8], authority: &[u8]) -> Option<Vec<NodeId>> {
         .verify(&message, &signed.signature)
         .ok()?;
     let list: RevocationList = postcard::from_bytes(&signed.body).ok()?;
-    (list.cluster == cluster_of(authority)?).then(|| list.revoked.into_iter().map(|(node, _)| node).collect())
+    (list.cluster == cluster_of(ca_certificate)?).then(|| list.revoked.into_iter().map(|(node, _)| node).collect())
 }
 
 /// Adds the revocation check to a WebPKI verifier.

@@ -71,7 +71,7 @@ pub enum JoinError {
         reason: String,
     },
     /// The response is invalid.
-    #[error("{address} sent an invalid answer: {reason}")]
+    #[error("{address} sent an invalid response: {reason}")]
     InvalidResponse {
         /// The server's address as given.
         address: String,
@@ -87,7 +87,7 @@ pub enum JoinError {
         error: io::Error,
     },
     /// Generating the key or the certificate signing request failed.
-    #[error("making a key: {0}")]
+    #[error("cannot generate a key: {0}")]
     Key(#[from] rcgen::Error),
 }
 
@@ -115,7 +115,7 @@ pub fn join(data_dir: &Path, address: &str, token: &Token) -> Result<NodeId, Joi
         |reason: &str| JoinError::InvalidResponse { address: address.to_owned(), reason: reason.to_owned() };
     let node = verify_certificate(&joined, token, &key).map_err(|reason| invalid_response(&reason))?;
     let members =
-        postcard::to_stdvec(&joined.members).map_err(|_| invalid_response("its list of members"))?;
+        postcard::to_stdvec(&joined.members).map_err(|_| invalid_response("cannot encode the member list"))?;
     write_atomically(&paths.identity_dir().join(SEEDS_FILE), &members, 0o644)?;
     write_atomically(&paths.ca_certificate(), encode_pem(&joined.authority).as_bytes(), 0o644)?;
     write_atomically(&paths.node_certificate(), encode_pem(&joined.certificate).as_bytes(), 0o644)?;
@@ -132,9 +132,9 @@ fn load_or_create_key(paths: &Paths) -> Result<rcgen::KeyPair, JoinError> {
     }
     let dir = paths.identity_dir();
     // Other users must be able to traverse the parent directory to reach the local socket.
-    let make = |path: &Path, mode| fs::DirBuilder::new().recursive(true).mode(mode).create(path);
-    let parent_created = dir.parent().map_or(Ok(()), |parent| make(parent, 0o711));
-    let created = parent_created.and_then(|()| make(&dir, 0o700));
+    let create_dir = |path: &Path, mode| fs::DirBuilder::new().recursive(true).mode(mode).create(path);
+    let parent_created = dir.parent().map_or(Ok(()), |parent| create_dir(parent, 0o711));
+    let created = parent_created.and_then(|()| create_dir(&dir, 0o700));
     created.map_err(|error| JoinError::Io { path: dir, error })?;
     let key = rcgen::KeyPair::generate_for(&rcgen::PKCS_ED25519)?;
     write_atomically(&path, key.serialize_pem().as_bytes(), 0o600)?;
@@ -163,30 +163,30 @@ fn encode_pem(der: &[u8]) -> String {
 
 /// Verifies the issued certificate in the same way as peers will.
 fn verify_certificate(joined: &Joined, token: &Token, key: &rcgen::KeyPair) -> Result<NodeId, String> {
-    let (own, authority) =
+    let (node_certificate, ca_certificate) =
         (CertificateDer::from(joined.certificate.clone()), CertificateDer::from(joined.authority.clone()));
-    if cluster_of(&authority) != Some(token.cluster) {
+    if cluster_of(&ca_certificate) != Some(token.cluster) {
         return Err("the authority's certificate does not match".to_owned());
     }
-    let info = certificate_info(&own).ok_or("its certificate cannot be read")?;
+    let info = certificate_info(&node_certificate).ok_or("cannot parse the issued certificate")?;
     if info.node.as_bytes()[..] != *key.public_key_raw() {
-        return Err("it certifies another key".to_owned());
+        return Err("the certificate is for a different key".to_owned());
     }
-    let roots = roots(&authority).map_err(|error| error.to_string())?;
+    let roots = roots(&ca_certificate).map_err(|error| error.to_string())?;
     let verifier = WebPkiClientVerifier::builder_with_provider(roots, identity::crypto_provider());
     let verifier = verifier.build().map_err(|error| error.to_string())?;
-    verifier.verify_client_cert(&own, &[], UnixTime::now()).map_err(|error| error.to_string())?;
+    verifier.verify_client_cert(&node_certificate, &[], UnixTime::now()).map_err(|error| error.to_string())?;
     Ok(info.node)
 }
 
-fn roots(authority: &CertificateDer<'_>) -> Result<Arc<RootCertStore>, rustls::Error> {
+fn roots(ca_certificate: &CertificateDer<'_>) -> Result<Arc<RootCertStore>, rustls::Error> {
     let mut roots = RootCertStore::empty();
-    roots.add(authority.clone().into_owned())?;
+    roots.add(ca_certificate.clone().into_owned())?;
     Ok(Arc::new(roots))
 }
 
 fn connect(address: &str) -> io::Result<TcpStream> {
-    let mut failure = io::Error::new(io::ErrorKind::NotFound, "the name has no address");
+    let mut last_error = io::Error::new(io::ErrorKind::NotFound, "the host name resolves to no address");
     let addresses: Vec<SocketAddr> = address.to_socket_addrs()?.take(16).collect();
     for address in addresses {
         match TcpStream::connect_timeout(&address, CONNECT_TIMEOUT) {
@@ -195,10 +195,10 @@ fn connect(address: &str) -> io::Result<TcpStream> {
                 stream.set_write_timeout(Some(IO_TIMEOUT))?;
                 return Ok(stream);
             }
-            Err(error) => failure = error,
+            Err(error) => last_error = error,
         }
     }
-    Err(failure)
+    Err(last_error)
 }
 
 fn send_request(address: &str, token: &Token, request: &JoinRequest) -> Result<Joined, JoinError> {
@@ -233,16 +233,16 @@ fn send_request(address: &str, token: &Token, request: &JoinRequest) -> Result<J
         stream.read_exact(&mut len)?;
         let len = u32::from_le_bytes(len) as usize;
         if len > MAX_JOIN_BYTES + ENVELOPE_BYTES {
-            return Err(io::Error::new(io::ErrorKind::InvalidData, format!("an answer of {len} bytes")));
+            return Err(io::Error::new(io::ErrorKind::InvalidData, format!("response too large: {len} bytes")));
         }
         let mut bytes = vec![0; len];
         stream.read_exact(&mut bytes)?;
         Ok(bytes)
     })();
     let reply: Result<Vec<u8>, String> = postcard::from_bytes(&response.map_err(unreachable)?)
-        .map_err(|_| invalid_response("it is malformed".to_owned()))?;
+        .map_err(|_| invalid_response("malformed message".to_owned()))?;
     let joined = reply.map_err(|reason| JoinError::Refused { address: address.to_owned(), reason })?;
-    postcard::from_bytes(&joined).map_err(|_| invalid_response("it speaks another version".to_owned()))
+    postcard::from_bytes(&joined).map_err(|_| invalid_response("incompatible protocol version".to_owned()))
 }
 
 fn client_config(cluster: [u8; 32]) -> Result<Arc<ClientConfig>, rustls::Error> {
@@ -258,7 +258,7 @@ fn client_config(cluster: [u8; 32]) -> Result<Arc<ClientConfig>, rustls::Error> 
     Ok(Arc::new(config))
 }
 
-/// Accepts a server whose certificate was issued by an authority in its chain that has the token's
+/// Accepts a server only if the CA that issued its certificate is in its chain and matches the token's
 /// fingerprint.
 #[derive(Debug)]
 struct FingerprintVerifier {
@@ -275,12 +275,12 @@ impl ServerCertVerifier for FingerprintVerifier {
         ocsp_response: &[u8],
         now: UnixTime,
     ) -> Result<ServerCertVerified, rustls::Error> {
-        let authority =
+        let ca_certificate =
             intermediates.iter().find(|certificate| cluster_of(certificate) == Some(self.cluster));
-        let authority = authority.ok_or(CertificateError::UnknownIssuer)?;
+        let ca_certificate = ca_certificate.ok_or(CertificateError::UnknownIssuer)?;
         let info = certificate_info(end_entity).ok_or(CertificateError::BadEncoding)?;
         // Any node is acceptable, but the name in the certificate must match its key.
-        WebPkiServerVerifier::builder_with_provider(roots(authority)?, self.provider.clone())
+        WebPkiServerVerifier::builder_with_provider(roots(ca_certificate)?, self.provider.clone())
             .build()
             .map_err(|error| rustls::Error::General(error.to_string()))?
             .verify_server_cert(end_entity, &[], &server_name(&info.node), ocsp_response, now)
@@ -334,7 +334,7 @@ mod tests {
         let dir = tempfile::tempdir().expect("a directory");
         let expired = Token { cluster: [1; 32], secret: [2; 16], expires_s: 1 };
         assert!(matches!(join(dir.path(), "127.0.0.1:9", &expired), Err(JoinError::Expired)));
-        fs::create_dir(dir.path().join("identity")).expect("made");
+        fs::create_dir(dir.path().join("identity")).expect("created");
         fs::write(dir.path().join("identity/node.crt"), "x").expect("written");
         let good = Token { expires_s: u64::MAX, ..expired };
         assert!(matches!(join(dir.path(), "127.0.0.1:9", &good), Err(JoinError::Member(_))));

@@ -139,11 +139,11 @@ impl FallbackReason {
 
     pub(crate) fn description(self) -> &'static str {
         match self {
-            Self::Unanswered => "it does not answer offers",
+            Self::Unanswered => "the peer does not respond to offers",
             Self::Unproven => "no reply arrived",
             Self::Stalled => "packets stopped arriving",
             Self::Closed => "the peer closed it",
-            Self::Protocol => "it broke the protocol",
+            Self::Protocol => "the peer violated the protocol",
             Self::Device => "a device or socket of this node has failed",
         }
     }
@@ -249,14 +249,14 @@ impl PeerCounters {
         let get = |value: &AtomicU64| value.load(Ordering::Relaxed);
         let fabric = self.fabric();
         // Only packet fabrics report round-trip time and loss.
-        let packets = Some(fabric).filter(|fabric| !matches!(fabric, Fabric::Rdma | Fabric::Tcp));
+        let packet_fabric = Some(fabric).filter(|fabric| !matches!(fabric, Fabric::Rdma | Fabric::Tcp));
         PeerTraffic {
             received_bytes: get(&self.received_bytes),
             sent_bytes: get(&self.sent_bytes),
             bad_pieces: get(&self.bad_pieces),
             fabric,
-            rtt_us: packets.map(|_| get(&self.rtt_us)),
-            loss_ppm: packets.map(|_| get(&self.loss_ppm)),
+            rtt_us: packet_fabric.map(|_| get(&self.rtt_us)),
+            loss_ppm: packet_fabric.map(|_| get(&self.loss_ppm)),
         }
     }
 }

@@ -115,20 +115,20 @@ mod tests {
         };
         let blob = BlobId::of(b"x");
         let get = |start: u64, len| cache.get((blob, start), &file, start, len);
-        assert_eq!(get(0, 10), None, "one peer wants it");
+        assert_eq!(get(0, 10), None, "the first request is not cached");
         assert_eq!(get(0, 10).as_deref(), Some(&[0, 1, 2, 3, 4, 5, 6, 7, 8, 9][..]));
         assert_eq!(counts(), [0, 2, 10]);
         assert_eq!(get(0, 3).as_deref(), Some(&[0, 1, 2][..]));
-        assert_eq!(get(0, 12).map(|piece| piece.len()), Some(12), "more of it than was kept");
+        assert_eq!(get(0, 12).map(|piece| piece.len()), Some(12), "a longer read reloads the piece");
         assert_eq!(counts(), [1, 3, 12]);
         for start in [20, 20, 40, 40] {
             get(start, 10);
         }
-        assert_eq!(counts(), [1, 7, 20], "the oldest went");
+        assert_eq!(counts(), [1, 7, 20], "the oldest piece is evicted");
         assert_eq!(get(20, 10).map(|piece| piece[0]), Some(20));
         assert_eq!(counts(), [2, 7, 20]);
-        assert_eq!(get(0, 26), None, "larger than the room");
+        assert_eq!(get(0, 26), None, "the piece exceeds the capacity");
         assert_eq!(get(95, 10), None);
-        assert_eq!(get(95, 10), None, "the file ends before");
+        assert_eq!(get(95, 10), None, "the range exceeds the file");
     }
 }

@@ -29,7 +29,7 @@ pub fn run(config: Config) -> anyhow::Result<()> {
     // Install the handlers first, so that a signal during startup also causes a clean shutdown.
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     let signals = {
-        let _inside = runtime.enter();
+        let _runtime_guard = runtime.enter();
         (signal(SignalKind::terminate())?, signal(SignalKind::interrupt())?)
     };
 
@@ -49,9 +49,9 @@ pub fn run(config: Config) -> anyhow::Result<()> {
     if config.net.trusted {
         handle.note("`net.trusted` is on: content may be sent unencrypted to peers that also set it");
     }
-    let (engine, notified) = (handle.clone(), handle.clone());
+    let (engine, notifier) = (handle.clone(), handle.clone());
     let maintenance =
-        store.maintain(scrub_options(&config), move |blob, bytes| notified.notify_stored(blob, bytes))?;
+        store.maintain(scrub_options(&config), move |blob, bytes| notifier.notify_stored(blob, bytes))?;
     let local = LocalSocket::start(&paths.socket(), store.clone(), sessions.clone(), handle)?;
     let listen = sessions.listen_addresses();
     let ready = ReadyFile::write(&paths.velod_ready(), &node, &listen)?;
@@ -113,9 +113,9 @@ fn open_store(config: &Config) -> anyhow::Result<Store> {
         direct_io: direct_io(config.store.direct_io, crate::topology::online_processors()),
         threads: 0,
     };
-    let new = !options.dir.join("index").exists();
+    let is_new_store = !options.dir.join("index").exists();
     let (store, recovery) = Store::open(options)?;
-    if !recovery.clean && !new {
+    if !recovery.clean && !is_new_store {
         tracing::warn!(
             files = recovery.files,
             resumable = recovery.resumable,

@@ -27,17 +27,17 @@ impl Serve for StoreServe {
         &self,
         peer: NodeId,
         blob: &BlobId,
-        what: ReadKind,
+        read_kind: ReadKind,
         range: Range<u64>,
     ) -> Result<Served, Refusal> {
-        let wanted = match what {
+        let part = match read_kind {
             ReadKind::Blob | ReadKind::Packed => velo_store::BlobPart::Blob,
             ReadKind::Outboard => velo_store::BlobPart::Outboard,
         };
         // Look up the content before applying limits: "busy" invites a retry, which is useless for missing
         // content.
         let (start, bytes) = (range.start, range.end - range.start);
-        let served = self.store.serve(blob, wanted, range).map_err(|error| {
+        let served = self.store.serve(blob, part, range).map_err(|error| {
             add(&self.metrics.counters.serve_refused_total, 1);
             match error {
                 StoreError::NotFound(_) | StoreError::RangeUnavailable { .. } => Refusal::NotHere,
@@ -45,14 +45,14 @@ impl Serve for StoreServe {
                     tracing::warn!(%blob, peer = peer.short(), "cannot serve: {error}");
                     // A deleted file will not return. `NotHere` makes the requester use other sources and
                     // report this one.
-                    let gone =
+                    let is_deleted =
                         matches!(&error, StoreError::Io { error, .. } if error.kind() == ErrorKind::NotFound);
-                    if gone { Refusal::NotHere } else { Refusal::Refused }
+                    if is_deleted { Refusal::NotHere } else { Refusal::Refused }
                 }
             }
         })?;
         // Outboards are exempt: deferring one part would restart the whole outboard.
-        if !self.uploads.admit(peer, bytes, what == ReadKind::Outboard) {
+        if !self.uploads.admit(peer, bytes, read_kind == ReadKind::Outboard) {
             add(&self.metrics.counters.serve_put_off_total, 1);
             return Err(Refusal::Busy);
         }
@@ -70,7 +70,7 @@ impl Serve for StoreServe {
             }
             velo_store::ServedContent::Bytes(bytes) => ServedContent::Bytes(Bytes::from_owner(bytes)),
         };
-        if what == ReadKind::Packed
+        if read_kind == ReadKind::Packed
             && let Some(compressed) = compression::compress(&content, len)
         {
             let saved = u64::from(len) - compressed.len() as u64;

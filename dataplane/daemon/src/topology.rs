@@ -46,8 +46,8 @@ pub(crate) fn plan(
                 if free.is_empty() {
                     free = cores.to_vec();
                 }
-                let near = |core: &Core| numa.is_none_or(|numa| core.numa == numa);
-                free.remove(free.iter().position(near).unwrap_or(0))
+                let on_same_node = |core: &Core| numa.is_none_or(|numa| core.numa == numa);
+                free.remove(free.iter().position(on_same_node).unwrap_or(0))
             };
             Ok(workers.iter().map(pick).collect())
         }
@@ -59,14 +59,14 @@ pub(crate) fn plan(
 pub(crate) fn on_numa_node<T>(numa: Option<usize>, cores: &[Core], work: impl FnOnce() -> T) -> T {
     let mut set = CpuSet::new();
     cores.iter().filter(|core| numa.is_none_or(|numa| core.numa == numa)).for_each(|core| set.set(core.cpu));
-    let before = sched_getaffinity(None).ok().filter(|_| set.count() > 0 && set.count() < cores.len() as u32);
-    let moved = before.filter(|_| sched_setaffinity(None, &set).is_ok());
-    let done = work();
-    if let Some(before) = moved {
+    let previous_affinity = sched_getaffinity(None).ok().filter(|_| set.count() > 0 && set.count() < cores.len() as u32);
+    let affinity_to_restore = previous_affinity.filter(|_| sched_setaffinity(None, &set).is_ok());
+    let result = work();
+    if let Some(previous_affinity) = affinity_to_restore {
         // The previous affinity was allowed, so restoring it succeeds.
-        let _ = sched_setaffinity(None, &before);
+        let _ = sched_setaffinity(None, &previous_affinity);
     }
-    done
+    result
 }
 
 /// Pins the calling thread.
@@ -82,7 +82,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn small_machines_are_not_pinned_unless_told_to() {
+    fn auto_pinning_is_off_on_small_machines() {
         let cores: Vec<_> = (0..3).map(|cpu| Core { cpu, numa: 0, sibling: false }).collect();
         assert!(plan(Pin::Auto, &[None], &cores, 3).is_err_and(|reason| reason.contains("3 cores")));
         assert_eq!(plan(Pin::On, &[None], &cores, 3).map(|cores| cores.len()), Ok(1));
@@ -91,7 +91,7 @@ mod tests {
     }
 
     #[test]
-    fn a_container_with_a_quota_is_not_pinned_unless_told_to() {
+    fn auto_pinning_is_off_under_a_cpu_quota() {
         let cores: Vec<_> = (0..64).map(|cpu| Core { cpu, numa: 0, sibling: false }).collect();
         assert!(plan(Pin::Auto, &[None], &cores, 4).is_err_and(|reason| reason.contains("quota of 4 of 64")));
         assert_eq!(plan(Pin::On, &[None], &cores, 4).map(|cores| cores.len()), Ok(1));
@@ -99,19 +99,19 @@ mod tests {
     }
 
     #[test]
-    fn workers_are_near_their_devices() {
+    fn workers_prefer_the_numa_node_of_their_device() {
         let cores: Vec<_> = (0..6).map(|cpu| Core { cpu, numa: cpu / 3, sibling: false }).collect();
         let planned = |workers: &[Option<usize>]| -> Vec<usize> {
             plan(Pin::On, workers, &cores, cores.len()).expect("cores").iter().map(|core| core.cpu).collect()
         };
         assert_eq!(planned(&[None, Some(1), Some(1), None]), [0, 3, 4, 1]);
-        assert_eq!(planned(&[Some(1); 4]), [3, 4, 5, 0], "more than there are cores near");
-        assert_eq!(planned(&[None; 8]), [0, 1, 2, 3, 4, 5, 0, 1], "more than there are cores");
-        assert_eq!(planned(&[Some(7)]), [0], "no core is near");
+        assert_eq!(planned(&[Some(1); 4]), [3, 4, 5, 0], "more workers than cores on the NUMA node");
+        assert_eq!(planned(&[None; 8]), [0, 1, 2, 3, 4, 5, 0, 1], "more workers than cores");
+        assert_eq!(planned(&[Some(7)]), [0], "no core on that NUMA node");
     }
 
     #[test]
-    fn this_machine_has_cores_and_they_can_be_pinned_to() {
+    fn pins_a_thread_to_a_detected_core() {
         let cores = cores();
         assert!(!cores.is_empty());
         std::thread::spawn(move || pin_this_thread(cores[0]))

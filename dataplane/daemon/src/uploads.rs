@@ -9,8 +9,8 @@ use velo_object::{NodeId, PIECE_BYTES};
 
 /// Reads up to this size, such as the table of a small tree, are never deferred.
 const SMALL_BYTES: u64 = 64 << 10;
-/// Bucket capacity as a time at the full rate (at least two pieces). It covers the retry delay of a deferred
-/// peer.
+/// Burst duration at the full rate. It covers the retry delay of a deferred peer. A bucket holds at least two
+/// pieces.
 const BURST: Duration = Duration::from_millis(400);
 /// A peer that is idle for this long loses its slot.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(3);
@@ -101,14 +101,14 @@ impl Readers {
         if self.peers.len() >= PRUNE_THRESHOLD && !self.peers.contains_key(&peer) {
             self.peers.retain(|_, reader| now.saturating_duration_since(reader.last_active) < TIME_SLICE);
         }
-        let UploadLimits { total: all, per_peer, slots } = self.limits;
+        let UploadLimits { total: total_rate, per_peer, slots } = self.limits;
         let has_slot = slots == 0 || self.acquire_slot(now, peer);
         let reader = self.peers.entry(peer).or_insert_with(|| Reader::new(now));
         reader.last_active = now;
-        let has_tokens = self.total.has_tokens(now, all) & reader.bucket.has_tokens(now, per_peer);
+        let has_tokens = self.total.has_tokens(now, total_rate) & reader.bucket.has_tokens(now, per_peer);
         let admitted = has_slot && has_tokens || exempt || bytes <= SMALL_BYTES;
         if admitted {
-            self.total.spend(bytes, all);
+            self.total.spend(bytes, total_rate);
             reader.bucket.spend(bytes, per_peer);
         }
         admitted
@@ -120,20 +120,20 @@ impl Readers {
         for reader in self.peers.values_mut().filter(|reader| since(reader.last_active) >= IDLE_TIMEOUT) {
             (reader.slot_since, reader.waiting_since) = (None, None);
         }
-        let own = self.peers.get(&peer).and_then(|reader| reader.waiting_since);
-        let longer = |waited: Option<Instant>| waited.is_some_and(|at| own.is_none_or(|own| at < own));
+        let peer_waiting_since = self.peers.get(&peer).and_then(|reader| reader.waiting_since);
+        let has_waited_longer = |waited: Option<Instant>| waited.is_some_and(|at| peer_waiting_since.is_none_or(|start| at < start));
         let waiting_ahead = self
             .peers
             .iter()
-            .filter(|(other, reader)| **other != peer && longer(reader.waiting_since))
+            .filter(|(other, reader)| **other != peer && has_waited_longer(reader.waiting_since))
             .count();
-        let taken = self.peers.values().filter(|reader| reader.slot_since.is_some()).count();
+        let used_slots = self.peers.values().filter(|reader| reader.slot_since.is_some()).count();
         let reader = self.peers.entry(peer).or_insert_with(|| Reader::new(now));
         match reader.slot_since {
             Some(at) if since(at) < TIME_SLICE || waiting_ahead == 0 => return true,
             // The time slice is over: the peer moves to the end of the queue.
             Some(_) => reader.slot_since = None,
-            None if taken + waiting_ahead < self.limits.slots => {
+            None if used_slots + waiting_ahead < self.limits.slots => {
                 (reader.slot_since, reader.waiting_since) = (Some(now), None);
                 return true;
             }
@@ -183,10 +183,10 @@ mod tests {
         for round in 0..ms / 20 {
             *now += Duration::from_millis(20);
             for offset in 0..peers.len() {
-                let at = (offset + round as usize) % peers.len();
+                let index = (offset + round as usize) % peers.len();
                 // A batch of reads, which continues after a refusal.
                 for _ in 0..16 {
-                    received[at] += u64::from(readers.admit(*now, node(peers[at]), PIECE_BYTES, false));
+                    received[index] += u64::from(readers.admit(*now, node(peers[index]), PIECE_BYTES, false));
                 }
             }
         }
@@ -199,10 +199,10 @@ mod tests {
         let limits = UploadLimits { total: 25 * PIECE_BYTES, per_peer: 10 * PIECE_BYTES, slots: 0 };
         let mut readers = Readers::new(now, limits);
         let received = pieces(&mut readers, &mut now, &[1], 10_000)[0];
-        assert!((98..=106).contains(&received), "{received} to one");
+        assert!((98..=106).contains(&received), "{received} pieces sent to one peer");
         let received: u64 = pieces(&mut readers, &mut now, &[1, 2, 3, 4, 5], 10_000).iter().sum();
-        assert!((245..=265).contains(&received), "{received} to five");
-        assert!(readers.admit(now, node(1), 1000, false), "what is small is not worth a limit");
+        assert!((245..=265).contains(&received), "{received} pieces sent to five peers");
+        assert!(readers.admit(now, node(1), 1000, false), "small reads are exempt");
         assert!(readers.admit(now, node(1), PIECE_BYTES, true));
     }
 
@@ -216,6 +216,6 @@ mod tests {
         let received = pieces(&mut readers, &mut now, &[1, 2, 3, 4], 40_000);
         assert!(received.iter().all(|received| *received > 0), "{received:?}");
         let received = pieces(&mut readers, &mut now, &[5, 6], 8_000);
-        assert!(received.iter().all(|received| *received > 0), "those that had them have gone: {received:?}");
+        assert!(received.iter().all(|received| *received > 0), "idle peers must lose their slots: {received:?}");
     }
 }

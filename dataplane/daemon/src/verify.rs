@@ -66,9 +66,9 @@ impl BusyTime {
     }
 
     /// Appends the sums over all verifiers.
-    pub(crate) fn samples(all: &[Arc<Self>], counters: &mut Vec<(String, u64)>) {
+    pub(crate) fn samples(verifiers: &[Arc<Self>], counters: &mut Vec<(String, u64)>) {
         let sum = |field: fn(&Self) -> &AtomicU64| {
-            all.iter().map(|times| field(times).load(Relaxed)).sum::<u64>() / 1000
+            verifiers.iter().map(|times| field(times).load(Relaxed)).sum::<u64>() / 1000
         };
         counters.push(("verifier_hash_microseconds_total".to_owned(), sum(|busy| &busy.hashing)));
         counters.push(("verifier_write_microseconds_total".to_owned(), sum(|busy| &busy.writing)));
@@ -89,15 +89,15 @@ impl Verifier {
     pub(crate) fn run(mut self, note: impl Fn(String)) {
         let mut scratch = Vec::new();
         loop {
-            let mut work = false;
-            for at in 0..self.inputs.len() {
-                if let Some(check) = self.inputs[at].pop() {
-                    work = true;
+            let mut did_work = false;
+            for index in 0..self.inputs.len() {
+                if let Some(check) = self.inputs[index].pop() {
+                    did_work = true;
                     let Some(verdict) = run_check(check, &mut scratch, &self.busy) else { return };
                     self.send(verdict);
                 }
             }
-            if work {
+            if did_work {
                 continue;
             }
             if self.inputs.iter().all(Consumer::is_abandoned) && self.inputs.iter().all(Consumer::is_empty) {
@@ -106,7 +106,7 @@ impl Verifier {
             let has_work = || self.inputs.iter().any(|input| !input.is_empty());
             // Keep running after an error, or the producers would wait forever.
             if let Err(error) = self.sleeper.sleep_unless(has_work, &[], Some(MAX_SLEEP)) {
-                note(format!("a verifier cannot wait ({error}): it looks for work every millisecond"));
+                note(format!("a verifier cannot wait ({error}): polling every millisecond instead"));
             }
         }
     }

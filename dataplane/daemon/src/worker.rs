@@ -196,12 +196,12 @@ impl Worker {
         if !self.fabric.arm(now) {
             return Ok(());
         }
-        let until = self.fabric.next_deadline().map_or(MAX_SLEEP, |at| at.saturating_duration_since(now));
+        let timeout = self.fabric.next_deadline().map_or(MAX_SLEEP, |at| at.saturating_duration_since(now));
         let descriptor = self.fabric.descriptor();
         self.sleeper.sleep_unless(
             || !self.commands.is_empty() || self.commands.is_abandoned(),
             descriptor.as_slice(),
-            Some(until.min(MAX_SLEEP)),
+            Some(timeout.min(MAX_SLEEP)),
         )
     }
 
@@ -271,7 +271,7 @@ impl Worker {
                 }
                 (None, Ok(_)) => {}
             },
-            // TCP streams never report this: their handshake proves them.
+            // TCP streams never report this, because their handshake validates them.
             Completion::PathProven { path } => self.send(WorkerEvent::PathProven { path }),
             Completion::PathClosed { path, peer, error } => {
                 paths.remove(&path);
@@ -340,8 +340,8 @@ mod tests {
 
     /// Checks that a worker still handles commands when poll(2) fails.
     fn works_without_waiting() {
-        let (own, engine) = (Sleeper::new().expect("descriptors"), Sleeper::new().expect("descriptors"));
-        let (mut commands, received) = ring(8, own.waker());
+        let (worker_sleeper, engine) = (Sleeper::new().expect("descriptors"), Sleeper::new().expect("descriptors"));
+        let (mut commands, received) = ring(8, worker_sleeper.waker());
         let (events, mut consumer) = ring(8, engine.waker());
         let fabric = Box::new(Tcp::new(TcpOptions::default(), Arc::new(EmptyStore)).expect("descriptors"));
         let stats = Arc::new(WorkerStats::new(&*fabric, String::new(), None));
@@ -352,7 +352,7 @@ mod tests {
             commands: received,
             events,
             verifiers,
-            sleeper: own,
+            sleeper: worker_sleeper,
             poll,
             spin: false,
             stats,
@@ -360,10 +360,10 @@ mod tests {
         let buffer = Pool::new(1 << 20).expect("memory").take().expect("a buffer");
         // With this limit, poll(2) rejects two descriptors.
         let limit = rustix::process::Rlimit { current: Some(1), ..getrlimit(Resource::Nofile) };
-        setrlimit(Resource::Nofile, limit).expect("lower is allowed");
+        setrlimit(Resource::Nofile, limit).expect("lower the descriptor limit");
         let (sender, notes) = mpsc::channel();
         let thread = std::thread::spawn(move || worker.run(move |note| drop(sender.send(note))));
-        assert!(notes.recv().expect("it says so").contains("worker 3"));
+        assert!(notes.recv().expect("a warning from the worker").contains("worker 3"));
         let read = Read {
             tag: 7,
             blob: BlobId::of(b""),
@@ -390,7 +390,7 @@ mod tests {
             return works_without_waiting();
         }
         // The limit is process-wide, so the test runs in a child process.
-        let mut child = Process::new(std::env::current_exe().expect("this test"));
+        let mut child = Process::new(std::env::current_exe().expect("path of the test executable"));
         child.args(["--exact", "worker::tests::a_worker_keeps_running_if_poll_fails"]);
         let output = child.env(CHILD, "1").output().expect("run");
         assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stdout));

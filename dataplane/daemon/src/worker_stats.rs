@@ -104,16 +104,16 @@ impl WorkerStats {
     }
 
     /// Records the length of the current idle period, and whether it has ended. Only the worker calls this.
-    pub(crate) fn record_idle(&self, pause: Duration, ended: bool) {
-        let idle = self.idle_before_us.load(Relaxed) + pause.as_micros() as u64;
+    pub(crate) fn record_idle(&self, idle_time: Duration, ended: bool) {
+        let idle = self.idle_before_us.load(Relaxed) + idle_time.as_micros() as u64;
         self.idle_us.store(idle, Relaxed);
         if ended {
             self.idle_before_us.store(idle, Relaxed);
         }
     }
 
-    pub(crate) fn idle_sample(&self, at: usize) -> (String, u64) {
-        let labels = format!("{{fabric=\"{}\",worker=\"{at}\"}}", self.fabric);
+    pub(crate) fn idle_sample(&self, worker_index: usize) -> (String, u64) {
+        let labels = format!("{{fabric=\"{}\",worker=\"{worker_index}\"}}", self.fabric);
         (format!("worker_idle_microseconds_total{labels}"), self.idle_us.load(Relaxed))
     }
 
@@ -137,12 +137,12 @@ impl WorkerStats {
     }
 
     fn value(&self, name: &str) -> u64 {
-        let at = self.names.iter().position(|own| *own == name);
-        at.map_or(0, |at| self.values[at].load(Relaxed))
+        let index = self.names.iter().position(|candidate| *candidate == name);
+        index.map_or(0, |index| self.values[index].load(Relaxed))
     }
 
     /// Formats the status line. For a port it includes the peak rates and the share of the fabric's traffic.
-    pub(crate) fn status_line(&self, all: &[Arc<Self>]) -> String {
+    pub(crate) fn status_line(&self, workers: &[Arc<Self>]) -> String {
         let description = self.description.lock().clone();
         let mut line = format!("{description}: {}", self.placement.get().map_or("starting", String::as_str));
         let port = self.port.lock();
@@ -151,13 +151,13 @@ impl WorkerStats {
         for (direction, name, meter) in
             [("received", "received_bytes", &self.received), ("sent", "sent_bytes", &self.sent)]
         {
-            let (own, peak) = (self.value(name), meter.peak_bytes_per_s.load(Relaxed));
+            let (port_bytes, peak) = (self.value(name), meter.peak_bytes_per_s.load(Relaxed));
             let total: u64 =
-                all.iter().filter(|other| other.fabric == self.fabric).map(|other| other.value(name)).sum();
-            if own == 0 {
+                workers.iter().filter(|other| other.fabric == self.fabric).map(|other| other.value(name)).sum();
+            if port_bytes == 0 {
                 continue;
             }
-            let share = own as f64 * 100.0 / total.max(own) as f64;
+            let share = port_bytes as f64 * 100.0 / total.max(port_bytes) as f64;
             line += &format!("; {direction} up to {:.2} Gbit/s", peak as f64 * 8.0 / 1e9);
             if let Some(rate) = rate.filter(|rate| *rate > 0) {
                 line += &format!(" ({:.1} % of its rate)", peak as f64 * 100.0 / rate as f64);
@@ -173,7 +173,7 @@ impl WorkerStats {
     /// Appends the per-port metrics, if the worker has a port.
     pub(crate) fn port_samples(&self, counters: &mut Vec<(String, u64)>, gauges: &mut Vec<(String, u64)>) {
         let port = self.port.lock();
-        let Some(Port { info, failure: failed }) = &*port else { return };
+        let Some(Port { info, failure }) = &*port else { return };
         let labels = format!("{{fabric=\"{}\",port=\"{}\"}}", self.fabric, info.name);
         for name in ["received_bytes", "sent_bytes"] {
             counters.push((format!("fabric_port_{name}_total{labels}"), self.value(name)));
@@ -185,7 +185,7 @@ impl WorkerStats {
             ("best_sent_bytes_per_second", peak(&self.sent)),
             ("registered_bytes", Some(info.registered_bytes)),
             ("registration_microseconds", Some(info.registered_us)),
-            ("usable", Some(u64::from(failed.is_none()))),
+            ("usable", Some(u64::from(failure.is_none()))),
         ] {
             gauges.extend(value.map(|value| (format!("fabric_port_{name}{labels}"), value)));
         }
@@ -267,24 +267,24 @@ mod tests {
     }
 
     #[test]
-    fn a_ports_rate_and_share_are_shown_and_outlive_its_device() {
+    fn port_statistics_survive_a_device_replacement() {
         let stats =
             |name| Arc::new(WorkerStats::new(&FakeFabric(0, 0), "a port".to_owned(), Some(info(name))));
         let (one, other) = (stats("rxe0:1"), stats("rxe1:1"));
-        let all = [one.clone(), other.clone()];
+        let workers = [one.clone(), other.clone()];
         let at = |ms| one.started.max(other.started) + Duration::from_millis(ms);
         for (ms, bytes) in [(300, 0), (800, 50_000_000), (900, 51_000_000), (1_300, 100_000_000)] {
             one.publish(&FakeFabric(bytes, 0), at(ms));
         }
         other.publish(&FakeFabric(300_000_000, 0), at(1_000));
-        let line = one.status_line(&all);
+        let line = one.status_line(&workers);
         assert!(
             line.contains("received up to 0.80 Gbit/s (10.0 % of its rate), 25 % of what rdma"),
             "{line}"
         );
         assert!(!line.contains("sent"), "{line}");
         one.set_failed("its port is down");
-        assert!(one.status_line(&all).ends_with("currently unusable: its port is down"));
+        assert!(one.status_line(&workers).ends_with("currently unusable: its port is down"));
         one.carrier_replaced("the port again".to_owned(), info("rxe0:1"));
         // A long gap between samples does not affect the peak rate.
         one.publish(&FakeFabric(7, 0), at(9_000));
@@ -296,7 +296,7 @@ mod tests {
         assert!(
             gauges.iter().any(|(name, value)| *name == peak && (99_000_000..=100_100_000).contains(value))
         );
-        let line = one.status_line(&all);
+        let line = one.status_line(&workers);
         assert!(line.starts_with("the port again") && !line.contains("currently unusable"), "{line}");
     }
 }

@@ -1,4 +1,4 @@
-//! Encodes byte strings inside other types as a whole, for `#[serde(with = "…")]`.
+//! Serialises nested byte vectors as byte strings, for `#[serde(with = "…")]`.
 //!
 //! serde treats a `Vec<u8>` as a sequence and makes several calls for each byte. postcard writes both forms
 //! alike, so the format does not depend on this.
@@ -13,12 +13,12 @@ pub type MetadataEntry = (Vec<u8>, Vec<u8>);
 pub(crate) mod list {
     use super::*;
 
-    pub(crate) fn serialize<S: Serializer>(list: &[Vec<u8>], to: S) -> Result<S::Ok, S::Error> {
-        to.collect_seq(list.iter().map(|bytes| Bytes::new(bytes)))
+    pub(crate) fn serialize<S: Serializer>(list: &[Vec<u8>], serializer: S) -> Result<S::Ok, S::Error> {
+        serializer.collect_seq(list.iter().map(|bytes| Bytes::new(bytes)))
     }
 
-    pub(crate) fn deserialize<'de, D: Deserializer<'de>>(from: D) -> Result<Vec<Vec<u8>>, D::Error> {
-        Ok(Vec::<ByteBuf>::deserialize(from)?.into_iter().map(ByteBuf::into_vec).collect())
+    pub(crate) fn deserialize<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Vec<Vec<u8>>, D::Error> {
+        Ok(Vec::<ByteBuf>::deserialize(deserializer)?.into_iter().map(ByteBuf::into_vec).collect())
     }
 }
 
@@ -26,30 +26,30 @@ pub(crate) mod list {
 pub(crate) mod pairs {
     use super::*;
 
-    pub(crate) fn serialize<S: Serializer>(pairs: &[MetadataEntry], to: S) -> Result<S::Ok, S::Error> {
-        to.collect_seq(pairs.iter().map(|(key, value)| (Bytes::new(key), Bytes::new(value))))
+    pub(crate) fn serialize<S: Serializer>(pairs: &[MetadataEntry], serializer: S) -> Result<S::Ok, S::Error> {
+        serializer.collect_seq(pairs.iter().map(|(key, value)| (Bytes::new(key), Bytes::new(value))))
     }
 
-    pub(crate) fn deserialize<'de, D: Deserializer<'de>>(from: D) -> Result<Vec<MetadataEntry>, D::Error> {
-        let pairs = Vec::<(ByteBuf, ByteBuf)>::deserialize(from)?;
+    pub(crate) fn deserialize<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Vec<MetadataEntry>, D::Error> {
+        let pairs = Vec::<(ByteBuf, ByteBuf)>::deserialize(deserializer)?;
         Ok(pairs.into_iter().map(|(key, value)| (key.into_vec(), value.into_vec())).collect())
     }
 }
 
-/// The reply to a call, or the reason why there is none.
+/// The response to a call, or an error message.
 pub mod reply {
     use super::*;
 
     /// # Errors
     /// Those of the serializer.
-    pub fn serialize<S: Serializer>(reply: &Result<Vec<u8>, String>, to: S) -> Result<S::Ok, S::Error> {
-        reply.as_deref().map(Bytes::new).serialize(to)
+    pub fn serialize<S: Serializer>(reply: &Result<Vec<u8>, String>, serializer: S) -> Result<S::Ok, S::Error> {
+        reply.as_deref().map(Bytes::new).serialize(serializer)
     }
 
     /// # Errors
     /// Those of the deserializer.
-    pub fn deserialize<'de, D: Deserializer<'de>>(from: D) -> Result<Result<Vec<u8>, String>, D::Error> {
-        Ok(Result::<ByteBuf, String>::deserialize(from)?.map(ByteBuf::into_vec))
+    pub fn deserialize<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Result<Vec<u8>, String>, D::Error> {
+        Ok(Result::<ByteBuf, String>::deserialize(deserializer)?.map(ByteBuf::into_vec))
     }
 }
 
@@ -73,10 +73,10 @@ mod tests {
         #![proptest_config(ProptestConfig::with_cases(32))]
 
         #[test]
-        fn the_format_is_that_of_plain_vectors(plain in any::<(Option<Vec<u8>>, Vec<Vec<u8>>, Vec<MetadataEntry>, Reply)>()) {
-            let encoded = postcard::to_stdvec(&plain).expect("plain data");
+        fn encoding_matches_plain_vectors(plain in any::<(Option<Vec<u8>>, Vec<Vec<u8>>, Vec<MetadataEntry>, Reply)>()) {
+            let encoded = postcard::to_stdvec(&plain).expect("serialise");
             let bulk = Bulk(plain.0, plain.1, plain.2, plain.3);
-            prop_assert_eq!(&postcard::to_stdvec(&bulk).expect("plain data"), &encoded);
+            prop_assert_eq!(&postcard::to_stdvec(&bulk).expect("serialise"), &encoded);
             prop_assert_eq!(postcard::from_bytes::<Bulk>(&encoded), Ok(bulk));
         }
     }

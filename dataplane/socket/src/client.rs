@@ -13,7 +13,7 @@ use crate::{ErrorCode, FrameError};
 /// Timeout of the handshake.
 const HELLO_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// A connection to velod. Requests are answered in order; open several to do several things at once.
+/// A connection to velod. Requests are handled in order, so concurrent requests need separate connections.
 #[derive(Debug)]
 pub struct Client {
     pub(crate) connection: Connection,
@@ -45,7 +45,7 @@ impl Client {
     ///
     /// # Errors
     /// [`ClientError`].
-    pub fn connect_within(path: &Path, name: &str, limit: Duration) -> Result<Self, ClientError> {
+    pub fn connect_within(path: &Path, name: &str, timeout: Duration) -> Result<Self, ClientError> {
         let stream = UnixStream::connect(path).map_err(|source| {
             let path = path.to_owned();
             match source.kind() {
@@ -55,7 +55,7 @@ impl Client {
                 _ => ClientError::Connect { path, source },
             }
         })?;
-        Self::greet(stream, name, limit)
+        Self::greet(stream, name, timeout)
     }
 
     /// Performs the handshake over a connected socket.
@@ -66,11 +66,11 @@ impl Client {
         Self::greet(stream, name, HELLO_TIMEOUT)
     }
 
-    fn greet(stream: UnixStream, name: &str, limit: Duration) -> Result<Self, ClientError> {
+    fn greet(stream: UnixStream, name: &str, timeout: Duration) -> Result<Self, ClientError> {
         let mut connection = Connection::new(stream);
         connection
             .send_request(&Request::Hello { version: PROTOCOL_VERSION, client: name.to_owned() }, &[])?;
-        match connection.receive_response(Some(limit))?.0 {
+        match connection.receive_response(Some(timeout))?.0 {
             Response::Hello { version: PROTOCOL_VERSION, node, pid } => {
                 Ok(Self { connection, timeout: None, node, pid, is_old_release: false })
             }
@@ -169,17 +169,17 @@ impl Iterator for Responses<'_> {
         if self.ended {
             return None;
         }
-        let answer = match self.client.connection.receive_response(self.client.timeout) {
+        let result = match self.client.connection.receive_response(self.client.timeout) {
             Ok((Response::Error(error), _)) => Err(ClientError::Velod(error)),
             Ok((response, _)) => Ok(response),
             Err(error) => Err(error.into()),
         };
-        self.ended = match &answer {
+        self.ended = match &result {
             Ok(Response::Progress(status)) => !matches!(status.state, JobState::Running | JobState::Waiting),
             Ok(Response::Verifying { last, .. }) => *last,
             _ => true,
         };
-        Some(answer)
+        Some(result)
     }
 }
 

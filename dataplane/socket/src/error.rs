@@ -10,8 +10,8 @@ use crate::{Error, ErrorCode};
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum FrameError {
-    /// The other side closed the connection.
-    #[error("the other side closed the connection{}", if *.midway { " in the middle of a message" } else { "" })]
+    /// The peer closed the connection.
+    #[error("the peer closed the connection{}", if *.midway { " in the middle of a message" } else { "" })]
     Closed {
         /// Whether a frame was partly transferred.
         midway: bool,
@@ -24,13 +24,13 @@ pub enum FrameError {
     Malformed(String),
     /// A frame has more than [`MAX_DESCRIPTORS`](crate::MAX_DESCRIPTORS) descriptors, or has some after its
     /// start. They are closed.
-    #[error("a message came with more descriptors than are allowed, or with descriptors in its middle")]
+    #[error("a message has too many descriptors, or descriptors after its first byte")]
     Descriptors,
     /// The kernel could not hand over all descriptors: this process has too many open.
     #[error("descriptors were lost because too many files are open: raise the limit (`ulimit -n`)")]
     DescriptorsLost,
-    /// The other side did not send or take the rest of a frame in time.
-    #[error("the other side took longer than {0:?} over one message")]
+    /// Sending or receiving a frame timed out.
+    #[error("the message timed out after {0:?}")]
     Slow(Duration),
     /// A system call failed.
     #[error("local socket: {0}")]
@@ -46,7 +46,7 @@ pub enum ClientError {
     NotRunning {
         /// The socket.
         path: PathBuf,
-        /// Whether there is a socket that a former velod left.
+        /// Whether a stale socket file exists.
         stale: bool,
     },
     /// This user may not use the socket.
@@ -77,7 +77,7 @@ pub enum ClientError {
     #[error("the connection to velod was lost: {0}")]
     Frame(#[from] FrameError),
     /// The response does not match the request.
-    #[error("velod sent the unexpected answer {0}: run the same release of velo")]
+    #[error("velod sent the unexpected response {0}: run the same release of velo")]
     Unexpected(String),
     /// velod returned an error.
     #[error(transparent)]

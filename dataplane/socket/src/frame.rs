@@ -39,7 +39,7 @@ impl Connection {
         Self { stream, frame_timeout: FRAME_TIMEOUT }
     }
 
-    /// Sets how long the rest of a frame may take once it has begun.
+    /// Sets the timeout for completing a partly transferred frame.
     pub fn set_frame_timeout(&mut self, timeout: Duration) {
         self.frame_timeout = timeout;
     }
@@ -49,10 +49,10 @@ impl Connection {
         &self.stream
     }
 
-    /// A second end of the same connection: one may receive while the other sends.
+    /// Clones the connection, so that one thread can receive while another sends.
     ///
     /// # Errors
-    /// [`FrameError::Io`] where no more descriptors may be opened.
+    /// [`FrameError::Io`] if the process is out of file descriptors.
     pub fn try_clone(&self) -> Result<Self, FrameError> {
         Ok(Self { stream: self.stream.try_clone()?, frame_timeout: self.frame_timeout })
     }
@@ -103,11 +103,11 @@ impl Connection {
         }
         frame[..4].copy_from_slice(&(len as u32).to_le_bytes());
         let deadline = Instant::now() + self.frame_timeout;
-        let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(MAX_DESCRIPTORS))];
+        let mut control_buffer = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(MAX_DESCRIPTORS))];
         let mut fds = Some(fds).filter(|fds| !fds.is_empty());
         let mut rest = &frame[..];
         while !rest.is_empty() {
-            let mut control = SendAncillaryBuffer::new(&mut space);
+            let mut control = SendAncillaryBuffer::new(&mut control_buffer);
             if let Some(fds) = fds {
                 control.push(SendAncillaryMessage::ScmRights(fds));
             }
@@ -137,21 +137,21 @@ impl Connection {
         let mut fds = Vec::new();
         let mut header = [0; 4];
         let idle = idle.map(|idle| Instant::now() + idle);
-        let first = self.receive_some(&mut header, &mut fds, idle)?;
-        if first == 0 {
+        let header_bytes = self.receive_some(&mut header, &mut fds, idle)?;
+        if header_bytes == 0 {
             return Err(FrameError::Closed { midway: false });
         }
         let deadline = Some(Instant::now() + self.frame_timeout);
-        self.receive_exactly(&mut header[first..], deadline)?;
+        self.receive_exactly(&mut header[header_bytes..], deadline)?;
         let len = u32::from_le_bytes(header) as usize;
         if len > MAX_FRAME_BYTES {
             return Err(FrameError::TooLarge(len));
         }
         let mut body = Vec::new();
         while body.len() < len {
-            let at = body.len();
-            body.resize(len.min(at + STEP_BYTES), 0);
-            self.receive_exactly(&mut body[at..], deadline)?;
+            let offset = body.len();
+            body.resize(len.min(offset + STEP_BYTES), 0);
+            self.receive_exactly(&mut body[offset..], deadline)?;
         }
         match postcard::take_from_bytes(&body) {
             Ok((message, [])) => Ok((message, fds)),
@@ -185,9 +185,9 @@ impl Connection {
         fds: &mut Vec<OwnedFd>,
         deadline: Option<Instant>,
     ) -> Result<usize, FrameError> {
-        let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(KERNEL_DESCRIPTORS))];
+        let mut control_buffer = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(KERNEL_DESCRIPTORS))];
         loop {
-            let mut control = RecvAncillaryBuffer::new(&mut space);
+            let mut control = RecvAncillaryBuffer::new(&mut control_buffer);
             let flags = RecvFlags::CMSG_CLOEXEC | RecvFlags::DONTWAIT;
             match recvmsg(&self.stream, &mut [IoSliceMut::new(buffer)], &mut control, flags) {
                 Ok(received) => {
@@ -213,12 +213,12 @@ impl Connection {
     }
 
     fn wait(&self, events: PollFlags, deadline: Option<Instant>) -> Result<(), FrameError> {
-        let left = deadline.map(|deadline| deadline.saturating_duration_since(Instant::now()));
-        if left == Some(Duration::ZERO) {
+        let remaining = deadline.map(|deadline| deadline.saturating_duration_since(Instant::now()));
+        if remaining == Some(Duration::ZERO) {
             return Err(FrameError::Slow(self.frame_timeout));
         }
-        let timeout = left
-            .map(|left| Timespec { tv_sec: left.as_secs() as i64, tv_nsec: i64::from(left.subsec_nanos()) });
+        let timeout = remaining
+            .map(|remaining| Timespec { tv_sec: remaining.as_secs() as i64, tv_nsec: i64::from(remaining.subsec_nanos()) });
         match poll(&mut [PollFd::from_borrowed_fd(self.stream.as_fd(), events)], timeout.as_ref()) {
             Ok(_) | Err(rustix::io::Errno::INTR) => Ok(()),
             Err(error) => Err(FrameError::Io(io::Error::from(error))),
@@ -227,7 +227,7 @@ impl Connection {
 }
 
 impl Request {
-    /// The body of its frame, for a caller that does not use a [`Connection`].
+    /// Encodes the request as a frame body, for callers that do not use a [`Connection`].
     ///
     /// # Errors
     /// [`FrameError::Malformed`].

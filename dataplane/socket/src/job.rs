@@ -7,7 +7,7 @@ use velo_object::{BlobId, NodeId, ObjectId};
 
 use crate::Error;
 
-/// A running or ended job.
+/// Identifies a job.
 pub type JobId = u64;
 
 /// Priority of a job. Higher priorities are received first.
@@ -24,7 +24,7 @@ pub enum Priority {
 }
 
 impl Priority {
-    /// All of them, the most urgent last.
+    /// All priorities, in ascending order.
     pub const ALL: [Self; 3] = [Self::Background, Self::Normal, Self::Interactive];
 
     /// `background`, `normal` or `interactive`.
@@ -46,7 +46,7 @@ pub enum JobState {
     Waiting,
     /// All content has arrived.
     Complete,
-    /// It was cancelled.
+    /// The job was cancelled.
     Cancelled,
     /// The job ended with an error.
     Failed(Error),
@@ -81,15 +81,15 @@ pub struct JobStatus {
     pub state: JobState,
     /// The total size, as far as it is known.
     pub total_bytes: u64,
-    /// Bytes that are here and verified (also those that were here before).
+    /// Verified local bytes, including those stored before the job started.
     pub done_bytes: u64,
     /// Bytes that this job received.
     pub received_bytes: u64,
-    /// Pieces that came and did not verify.
+    /// Received pieces that failed verification.
     pub bad_pieces: u64,
-    /// Verified pieces that were received though they were here already.
+    /// Received pieces that were already stored.
     pub duplicate_pieces: u64,
-    /// Milliseconds since it began.
+    /// Milliseconds since the job started.
     pub elapsed_ms: u64,
     /// Bytes from each source.
     pub sources: Vec<(NodeId, u64)>,

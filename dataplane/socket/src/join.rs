@@ -57,8 +57,8 @@ impl FromStr for Token {
     fn from_str(text: &str) -> Result<Self, TokenError> {
         let digits = text.trim().strip_prefix(PREFIX).ok_or(TokenError)?;
         let bytes = hex::decode(digits).map_err(|_| TokenError)?;
-        let (body, check) = bytes.split_at_checked(56).ok_or(TokenError)?;
-        if check != checksum(body) {
+        let (body, expected_checksum) = bytes.split_at_checked(56).ok_or(TokenError)?;
+        if expected_checksum != checksum(body) {
             return Err(TokenError);
         }
         Ok(Self {
@@ -81,7 +81,7 @@ pub struct JoinRequest {
     pub version: u32,
     /// From the token.
     pub secret: [u8; 16],
-    /// A signing request (PKCS#10, DER) for the newcomer's ed25519 key.
+    /// Certificate signing request (PKCS#10, DER) for the joining node's ed25519 key.
     pub request: Vec<u8>,
 }
 
@@ -107,12 +107,12 @@ mod tests {
         assert_eq!(text.parse::<Token>(), Ok(token.clone()));
         assert_eq!(format!(" {text}\n").parse::<Token>(), Ok(token.clone()));
         assert!(!format!("{token:?}").contains(&hex::encode(token.secret)));
-        for at in 0..text.len() {
+        for index in 0..text.len() {
             let mut changed = text.clone().into_bytes();
-            changed[at] = if changed[at] == b'0' { b'1' } else { b'0' };
+            changed[index] = if changed[index] == b'0' { b'1' } else { b'0' };
             let changed = String::from_utf8(changed).expect("ASCII");
             assert!(changed.parse::<Token>().is_err(), "{changed}");
-            assert!(text[..at].parse::<Token>().is_err());
+            assert!(text[..index].parse::<Token>().is_err());
         }
         assert!("".parse::<Token>().is_err() && "velo1.é".parse::<Token>().is_err());
     }

@@ -17,14 +17,14 @@ use crate::{Attribute, Error, JobId, JobStatus, Location, Preparation, Priority,
 #[cfg(doc)]
 use crate::{ErrorCode, JobState};
 
-/// Version of the messages; both sides refuse another.
+/// Protocol version. Both sides reject a mismatch.
 pub const PROTOCOL_VERSION: u32 = 4;
 /// The largest frame, in bytes.
 pub const MAX_FRAME_BYTES: usize = 8 << 20;
 /// Maximum number of descriptors in one frame (the kernel's SCM_MAX_FD is 253).
 pub const MAX_DESCRIPTORS: usize = 250;
 
-/// A put that has begun and is not committed.
+/// Identifies an uncommitted put.
 pub type PutId = u64;
 
 /// A request to velod. Each variant names its response.
@@ -41,9 +41,9 @@ pub enum Request {
     Stat(Vec<BlobId>),
     /// Up to `limit` complete or partial blobs after `after`, in order of ids. [`Response::List`].
     List {
-        /// Begin after this one.
+        /// Pagination cursor: the last id of the previous page.
         after: Option<BlobId>,
-        /// At most this many.
+        /// Maximum number of blobs.
         limit: u32,
     },
     /// Returns up to 16 local ids with this prefix. [`Response::Ids`].
@@ -78,13 +78,12 @@ pub enum Request {
     PutCommit {
         /// The put.
         put: PutId,
-        /// The root; a tree's bytes come as a descriptor (memfd or file) unless the tree is here already.
+        /// The root. A tree's table is attached as a descriptor (memfd or file), unless it is already stored.
         root: ObjectId,
     },
-    /// Ingests one blob from a descriptor (a pipe or a file) that should have this id, as cache.
-    /// [`Response::Ingested`].
+    /// Stores one blob from a pipe or file as cache, and verifies its id. [`Response::Ingested`].
     Ingest {
-        /// The id it must have.
+        /// The expected id.
         expected: BlobId,
     },
 
@@ -146,14 +145,14 @@ pub enum Request {
         /// The job.
         job: JobId,
     },
-    /// All running jobs, and those that ended lately. [`Response::Jobs`].
+    /// Lists running and recently ended jobs. [`Response::Jobs`].
     Jobs,
 
     /// Pins (or unpins) roots. [`Response::Done`].
     Pin {
         /// The blob or tree.
         root: ObjectId,
-        /// Whether it is to be pinned.
+        /// True to pin, false to unpin.
         pinned: bool,
     },
     /// The pinned roots. [`Response::Pins`].
@@ -181,7 +180,7 @@ pub enum Request {
         /// At most 4 MiB.
         #[serde(with = "serde_bytes")]
         payload: Vec<u8>,
-        /// Give up after this long.
+        /// Timeout of the call.
         timeout_ms: u64,
     },
     /// From control: dedicates this connection to calls from other nodes. velod sends [`Response::Incoming`]
@@ -191,7 +190,7 @@ pub enum Request {
     Respond {
         /// The call.
         call: u64,
-        /// The reply, or why there is none.
+        /// The response, or an error message.
         #[serde(with = "crate::bulk::reply")]
         reply: Result<Vec<u8>, String>,
     },
@@ -203,14 +202,14 @@ pub enum Request {
         /// The key.
         key: Vec<u8>,
     },
-    /// Writes a value durably (or deletes it), if the present one is what the caller expects.
-    /// [`Response::Done`] or [`ErrorCode::Conflict`].
+    /// Writes or deletes a value durably, with an optional compare-and-set. [`Response::Done`] or
+    /// [`ErrorCode::Conflict`].
     MetadataPut {
         /// The table.
         table: String,
         /// The key.
         key: Vec<u8>,
-        /// The new value; none deletes.
+        /// The new value, or `None` to delete the key.
         #[serde(with = "serde_bytes")]
         value: Option<Vec<u8>>,
         /// The expected current value. An outer `None` skips the check.
@@ -220,9 +219,9 @@ pub enum Request {
     MetadataScan {
         /// The table.
         table: String,
-        /// Begin after this key.
+        /// Pagination cursor: the last key of the previous page.
         after: Option<Vec<u8>>,
-        /// At most this many.
+        /// Maximum number of entries.
         limit: u32,
     },
     /// Evicts blobs, except those that are pinned or in use. [`Response::Removed`].
@@ -235,10 +234,10 @@ pub enum Request {
     Keep {
         /// The blob or tree.
         root: ObjectId,
-        /// Whether it is needed.
+        /// True to set the pin, false to release it.
         kept: bool,
     },
-    /// The roots that policies keep here. [`Response::Pins`].
+    /// Lists the roots pinned by replication policies. [`Response::Pins`].
     Kept,
     /// Stores a blob of unknown id from a pipe or file, as cache. A different size is an error, and nothing
     /// is stored. [`Response::Ingested`].
@@ -246,8 +245,8 @@ pub enum Request {
         /// The expected size.
         size_bytes: u64,
     },
-    /// The outboard of a complete blob, as `velo_object::Outboard` encodes it, in a descriptor:
-    /// [`Response::Opened`]. [`Response::Done`] for a blob of one piece, which has none.
+    /// Returns a descriptor with the encoded outboard of a complete blob. [`Response::Opened`], or
+    /// [`Response::Done`] for a single-piece blob, which has no outboard.
     Outboard {
         /// The blob.
         blob: BlobId,
@@ -296,7 +295,7 @@ pub enum Request {
         /// Number of attached descriptors.
         count: u32,
     },
-    /// Keeps blobs from eviction until this connection ends, also those that are not here yet.
+    /// Protects blobs from eviction until this connection closes, including blobs that are not stored yet.
     /// [`Response::Done`].
     Hold(Vec<BlobId>),
     /// Like [`Request::Wait`], but also fetches the range before everything else.
@@ -417,7 +416,7 @@ pub enum Response {
         offset_bytes: u64,
         /// Its size.
         size_bytes: u64,
-        /// Whether all of it is there and verified.
+        /// Whether the blob is complete and verified.
         complete: bool,
     },
     /// To [`Request::Pull`].
@@ -434,7 +433,7 @@ pub enum Response {
         blobs: u64,
         /// Bytes freed.
         bytes: u64,
-        /// Blobs that other roots still name.
+        /// Blobs kept because other roots reference them.
         kept: u64,
     },
     /// To [`Request::Verify`], several times.
@@ -443,11 +442,11 @@ pub enum Response {
         blobs: u64,
         /// Bytes hashed.
         bytes: u64,
-        /// Bytes to hash in all.
+        /// Total bytes to hash.
         total_bytes: u64,
-        /// Damaged ones, newly found.
+        /// Damaged blobs found since the previous response.
         damaged: Vec<BlobId>,
-        /// Whether this is the last.
+        /// Whether this is the final response.
         last: bool,
     },
     /// To [`Request::Status`].
@@ -456,7 +455,7 @@ pub enum Response {
     Reply(#[serde(with = "serde_bytes")] Vec<u8>),
     /// A call from another node, after [`Request::Serve`].
     Incoming {
-        /// To be repeated in [`Request::Respond`].
+        /// The call id to pass to [`Request::Respond`].
         call: u64,
         /// The sender.
         from: Caller,
@@ -481,7 +480,7 @@ pub enum Caller {
     Unauthenticated(SocketAddr),
 }
 
-/// One ingested content.
+/// An ingested blob.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Ingested {
     /// Its id.
@@ -495,17 +494,17 @@ pub struct Ingested {
 pub struct BlobStat {
     /// Its size, if known.
     pub size_bytes: Option<u64>,
-    /// Whether all of it is here.
+    /// Whether the blob is complete.
     pub complete: bool,
-    /// Verified pieces that are here (holes among them).
+    /// Verified local pieces, including holes.
     pub have: PieceSet,
-    /// Whether a pin keeps it.
+    /// Whether the blob is pinned.
     pub pinned: bool,
-    /// Bytes it takes on disk.
+    /// Disk usage in bytes.
     pub stored_bytes: u64,
 }
 
-/// A member as velod needs to know it.
+/// A cluster member and its addresses.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Member {
     /// Its key.

@@ -2,8 +2,8 @@
 
 use crate::JobStatus;
 
-/// Follows one job. [`JobStatus::done_bytes`] includes content that was already here, so a rate computed from
-/// it is too high for an update.
+/// Counts the transferred bytes of one job. [`JobStatus::done_bytes`] includes content that was already
+/// local, so it would overstate the rate of an update.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct TransferCounter {
     total: u64,
@@ -13,27 +13,27 @@ pub struct TransferCounter {
 }
 
 impl TransferCounter {
-    /// Takes the job's next status.
+    /// Updates the counts from the job's latest status.
     pub fn update(&mut self, status: &JobStatus) {
         self.count(status.total_bytes, status.done_bytes, status.received_bytes);
     }
 
-    /// Bytes that are done and that no peer sent were either present or came from a cache or an origin. They
-    /// count as present if peers are sending, or if they are done as soon as the job learns of them.
+    /// Completed bytes that no peer sent were either already local, or came from a cache or an origin. They
+    /// count as already local if peers sent data in the same interval, or if the total grew by that amount.
     fn count(&mut self, total: u64, done: u64, received: u64) {
-        let sent = received.saturating_sub(self.received);
-        let unsent = done.saturating_sub(self.done).saturating_sub(sent);
-        let found = if sent > 0 { unsent } else { unsent.min(total.saturating_sub(self.total)) };
-        let present = (self.present + found).min(done);
-        *self = Self { total, done, received, present };
+        let from_peers = received.saturating_sub(self.received);
+        let not_from_peers = done.saturating_sub(self.done).saturating_sub(from_peers);
+        let newly_local = if from_peers > 0 { not_from_peers } else { not_from_peers.min(total.saturating_sub(self.total)) };
+        let already_local = (self.present + newly_local).min(done);
+        *self = Self { total, done, received, present: already_local };
     }
 
-    /// The bytes that the job has moved.
+    /// Returns the bytes transferred so far.
     pub fn done_bytes(&self) -> u64 {
         self.done - self.present
     }
 
-    /// The bytes that the job has to move in all.
+    /// Returns the total bytes to transfer.
     pub fn total_bytes(&self) -> u64 {
         self.total.saturating_sub(self.present)
     }
@@ -44,16 +44,16 @@ mod tests {
     use super::*;
 
     fn after(statuses: &[(u64, u64, u64)]) -> (u64, u64) {
-        let mut moved = TransferCounter::default();
-        statuses.iter().for_each(|&(total, done, received)| moved.count(total, done, received));
-        (moved.done_bytes(), moved.total_bytes())
+        let mut counter = TransferCounter::default();
+        statuses.iter().for_each(|&(total, done, received)| counter.count(total, done, received));
+        (counter.done_bytes(), counter.total_bytes())
     }
 
     #[test]
     fn an_update_counts_only_the_new_part() {
         assert_eq!(after(&[(1000, 910, 10)]), (10, 100));
         assert_eq!(after(&[(0, 0, 0), (1, 1, 1), (1001, 901, 1), (1001, 951, 51)]), (51, 101));
-        assert_eq!(after(&[(1000, 0, 0), (1000, 410, 10), (1000, 920, 20)]), (20, 100), "found later");
+        assert_eq!(after(&[(1000, 0, 0), (1000, 410, 10), (1000, 920, 20)]), (20, 100), "local content discovered after the start");
     }
 
     #[test]
@@ -62,7 +62,7 @@ mod tests {
     }
 
     #[test]
-    fn lost_content_is_moved_again() {
+    fn lost_content_counts_as_transferred_again() {
         assert_eq!(after(&[(1000, 900, 0), (1000, 0, 0), (1000, 50, 50)]), (50, 1000));
     }
 }

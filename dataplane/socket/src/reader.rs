@@ -15,24 +15,24 @@ const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Checks that `file` is still velod's file for a partial blob. Call it after each [`Client::wait`].
 ///
-/// `now` is the result of opening the blob again. Identities are compared because velod cannot delete an
+/// `reopened` is the result of opening the blob again. Identities are compared because velod cannot delete an
 /// abandoned file on a failed disk.
 ///
 /// # Errors
 /// [`ErrorCode::Conflict`] if the blob must be opened again, or [`ErrorCode::Io`].
-pub fn check_current(file: &File, now: Option<OwnedFd>, blob: &BlobId) -> Result<(), Error> {
-    let identity = |file: &File| file.metadata().map(|found| (found.dev(), found.ino()));
-    match now.map_or(Ok(false), |now| Ok::<_, io::Error>(identity(file)? == identity(&now.into())?)) {
+pub fn check_current(file: &File, reopened: Option<OwnedFd>, blob: &BlobId) -> Result<(), Error> {
+    let identity = |file: &File| file.metadata().map(|metadata| (metadata.dev(), metadata.ino()));
+    match reopened.map_or(Ok(false), |reopened| Ok::<_, io::Error>(identity(file)? == identity(&reopened.into())?)) {
         Ok(true) => Ok(()),
         Ok(false) => Err(Error {
             code: ErrorCode::Conflict,
             message: format!("the received part of {blob} was replaced by another transfer: open it again"),
         }),
-        Err(error) => Err(Error { code: ErrorCode::Io, message: format!("the file of {blob}: {error}") }),
+        Err(error) => Err(Error { code: ErrorCode::Io, message: format!("cannot stat the file of {blob}: {error}") }),
     }
 }
 
-/// A blob, as `Read` and `Seek`. Nothing is copied by velod: reads go to the file itself.
+/// Implements `Read` and `Seek` for a blob. It reads the file directly, without a copy through velod.
 #[derive(Debug)]
 pub struct BlobReader {
     client: Client,
@@ -87,15 +87,15 @@ impl BlobReader {
         &self.file
     }
 
-    /// The client, for something else.
+    /// Consumes the reader and returns its client.
     pub fn into_client(self) -> Client {
         self.client
     }
 
-    /// Waits until the pieces of a range are there.
+    /// Waits until all pieces of a range are readable.
     ///
     /// # Errors
-    /// [`ClientError`]; velod's `TimedOut` where nothing came in time.
+    /// [`ClientError`], with the code `TimedOut` if a piece does not arrive in time.
     pub fn ready(&mut self, range: std::ops::Range<u64>) -> Result<(), ClientError> {
         let end = range.end.min(self.size_bytes);
         let Some(ready) = &mut self.ready else { return Ok(()) };
@@ -107,11 +107,11 @@ impl BlobReader {
         for index in first..=last {
             if !ready.contains(index) {
                 self.client.wait(self.blob, pieces.range(index), self.timeout)?;
-                let now = match self.client.open(self.blob, true) {
+                let reopened = match self.client.open(self.blob, true) {
                     Err(error) if error.code() == Some(ErrorCode::NotFound) => None,
                     opened => Some(opened?.0),
                 };
-                check_current(&self.file, now, &self.blob)?;
+                check_current(&self.file, reopened, &self.blob)?;
                 ready.insert(index);
             }
         }
@@ -123,8 +123,8 @@ impl BlobReader {
     /// # Errors
     /// Those of the wait and of the read.
     pub fn read_at(&mut self, buffer: &mut [u8], at_bytes: u64) -> io::Result<usize> {
-        let left = self.size_bytes.saturating_sub(at_bytes);
-        let len = (buffer.len() as u64).min(left);
+        let remaining = self.size_bytes.saturating_sub(at_bytes);
+        let len = (buffer.len() as u64).min(remaining);
         if len == 0 {
             return Ok(0);
         }
@@ -156,8 +156,8 @@ impl Seek for BlobReader {
     fn seek(&mut self, to: SeekFrom) -> io::Result<u64> {
         let position = match to {
             SeekFrom::Start(at) => Some(at),
-            SeekFrom::End(by) => self.size_bytes.checked_add_signed(by),
-            SeekFrom::Current(by) => self.position_bytes.checked_add_signed(by),
+            SeekFrom::End(delta) => self.size_bytes.checked_add_signed(delta),
+            SeekFrom::Current(delta) => self.position_bytes.checked_add_signed(delta),
         };
         self.position_bytes = position.ok_or_else(|| {
             io::Error::new(io::ErrorKind::InvalidInput, "the position is before the start of the blob")

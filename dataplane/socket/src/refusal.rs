@@ -10,6 +10,6 @@ pub use velo_object::ErrorCode;
 pub struct Error {
     /// The kind of error.
     pub code: ErrorCode,
-    /// The cause and its remedy, for display.
+    /// The cause and a suggested fix, for display.
     pub message: String,
 }

@@ -14,8 +14,8 @@ use crate::{
 };
 
 macro_rules! expect {
-    ($answer:expr, $pattern:pat => $value:expr) => {
-        match $answer?.0 {
+    ($response:expr, $pattern:pat => $value:expr) => {
+        match $response?.0 {
             $pattern => Ok($value),
             other => Err(unexpected(other)),
         }
@@ -33,10 +33,10 @@ pub struct Pull<'a> {
     pub sources: Vec<NodeId>,
     /// Priority among this node's jobs.
     pub priority: Priority,
-    /// Blobs that go to files of the caller, which must be open for reading and writing, and are not kept by
-    /// velod.
+    /// Blobs to receive into the caller's files instead of the store. The files must be open for reading and
+    /// writing.
     pub sinks: Vec<(BlobId, BorrowedFd<'a>)>,
-    /// Sizes of `roots`, where known for certain.
+    /// The trusted size of each root, if known.
     pub sizes: Vec<Option<u64>>,
 }
 
@@ -45,7 +45,7 @@ fn milliseconds(timeout: Duration) -> u64 {
 }
 
 /// All methods fail with [`ClientError`]. Errors returned by velod are [`ClientError::Velod`].
-#[allow(clippy::missing_errors_doc, reason = "said once, above")]
+#[allow(clippy::missing_errors_doc, reason = "documented on the impl block")]
 impl Client {
     /// Returns the local state of each blob, in order.
     pub fn stat(&mut self, blobs: Vec<BlobId>) -> Result<Vec<Option<BlobStat>>, ClientError> {
@@ -78,30 +78,30 @@ impl Client {
 
     /// Ingests files in tree order, in as many requests as are needed.
     pub fn put_files(&mut self, put: PutId, files: &[BorrowedFd<'_>]) -> Result<Vec<Ingested>, ClientError> {
-        let mut all = Vec::with_capacity(files.len());
+        let mut blobs = Vec::with_capacity(files.len());
         for files in files.chunks(MAX_DESCRIPTORS) {
             let request = Request::PutFiles { put, count: files.len() as u32 };
             let ingested: Vec<Ingested> =
                 expect!(self.call(&request, files), Response::Ingested(ingested) => ingested)?;
-            all.extend(ingested);
+            blobs.extend(ingested);
         }
-        Ok(all)
+        Ok(blobs)
     }
 
-    /// Ingests files in tree order as [`Client::put_files`] does; large ones stay where they are.
+    /// Like [`Client::put_files`], but keeps large files in place.
     pub fn put_in_place(
         &mut self,
         put: PutId,
         files: &[BorrowedFd<'_>],
     ) -> Result<Vec<Ingested>, ClientError> {
-        let mut all = Vec::with_capacity(files.len());
+        let mut blobs = Vec::with_capacity(files.len());
         for files in files.chunks(MAX_DESCRIPTORS) {
             let request = Request::PutInPlace { put, count: files.len() as u32 };
             let ingested: Vec<Ingested> =
                 expect!(self.call(&request, files), Response::Ingested(ingested) => ingested)?;
-            all.extend(ingested);
+            blobs.extend(ingested);
         }
-        Ok(all)
+        Ok(blobs)
     }
 
     /// Registers up to [`MAX_DESCRIPTORS`] files as locations of their blobs. See [`Request::Refer`].
@@ -136,7 +136,7 @@ impl Client {
         expect!(self.call(&Request::PutPacks { put }, &[]), Response::Packs(packs) => packs)
     }
 
-    /// Commits a put; `table` has the bytes of a tree that is the root.
+    /// Commits a put. If the root is a tree, `table` contains its encoded table.
     pub fn put_commit(
         &mut self,
         put: PutId,
@@ -148,8 +148,8 @@ impl Client {
     }
 
     /// Ingests one blob from a pipe or a file, as cache.
-    pub fn ingest(&mut self, expected: BlobId, from: BorrowedFd<'_>) -> Result<Ingested, ClientError> {
-        let response = self.call(&Request::Ingest { expected }, &[from]);
+    pub fn ingest(&mut self, expected: BlobId, input: BorrowedFd<'_>) -> Result<Ingested, ClientError> {
+        let response = self.call(&Request::Ingest { expected }, &[input]);
         let ingested = expect!(response, Response::Ingested(ingested) => ingested)?;
         ingested.first().copied().ok_or_else(|| ClientError::Unexpected("nothing".to_owned()))
     }
@@ -174,16 +174,16 @@ impl Client {
         }
     }
 
-    /// The outboard of a complete blob; none where it has only one piece.
+    /// Returns the outboard of a complete blob, or `None` for a single-piece blob.
     pub fn outboard(&mut self, blob: BlobId) -> Result<Option<Outboard>, ClientError> {
-        let damaged = || ClientError::Unexpected("an outboard that cannot be read".to_owned());
+        let invalid_outboard = || ClientError::Unexpected("an outboard that cannot be read".to_owned());
         match self.call(&Request::Outboard { blob }, &[])? {
             (Response::Done, _) => Ok(None),
             (Response::Opened { size_bytes, .. }, fds) => {
-                let file = std::fs::File::from(fds.into_iter().next().ok_or_else(damaged)?);
+                let file = std::fs::File::from(fds.into_iter().next().ok_or_else(invalid_outboard)?);
                 let mut bytes = vec![0; size_bytes as usize];
-                file.read_exact_at(&mut bytes, 0).map_err(|_| damaged())?;
-                let mut outboard = Outboard::decode(blob, &bytes).map_err(|_| damaged())?;
+                file.read_exact_at(&mut bytes, 0).map_err(|_| invalid_outboard())?;
+                let mut outboard = Outboard::decode(blob, &bytes).map_err(|_| invalid_outboard())?;
                 // The blob is complete: its last piece has verified.
                 outboard.confirm();
                 Ok(Some(outboard))
@@ -204,7 +204,7 @@ impl Client {
         expect!(self.call(&request, &[]), Response::Done => ())
     }
 
-    /// Keeps blobs from eviction until this connection ends.
+    /// Protects blobs from eviction until this connection closes.
     pub fn hold(&mut self, blobs: Vec<BlobId>) -> Result<(), ClientError> {
         expect!(self.call(&Request::Hold(blobs), &[]), Response::Done => ())
     }
@@ -245,8 +245,8 @@ impl Client {
     }
 
     /// A stream of [`Response::Progress`] until the job has ended.
-    pub fn watch(&mut self, job: JobId, every: Duration) -> Result<Responses<'_>, ClientError> {
-        let every_ms = u32::try_from(every.as_millis()).unwrap_or(u32::MAX);
+    pub fn watch(&mut self, job: JobId, interval: Duration) -> Result<Responses<'_>, ClientError> {
+        let every_ms = u32::try_from(interval.as_millis()).unwrap_or(u32::MAX);
         self.stream(&Request::Watch { job, every_ms })
     }
 
@@ -255,7 +255,7 @@ impl Client {
         expect!(self.call(&Request::Cancel { job }, &[]), Response::Done => ())
     }
 
-    /// Running jobs, and those that ended lately.
+    /// Lists running and recently ended jobs.
     pub fn jobs(&mut self) -> Result<Vec<JobStatus>, ClientError> {
         expect!(self.call(&Request::Jobs, &[]), Response::Jobs(jobs) => jobs)
     }
@@ -299,8 +299,8 @@ impl Client {
     }
 
     /// Profiles velod for `seconds`, and writes a flame graph.
-    pub fn profile(&mut self, seconds: u32, into: BorrowedFd<'_>) -> Result<(), ClientError> {
-        expect!(self.call(&Request::Profile { seconds }, &[into]), Response::Done => ())
+    pub fn profile(&mut self, seconds: u32, output: BorrowedFd<'_>) -> Result<(), ClientError> {
+        expect!(self.call(&Request::Profile { seconds }, &[output]), Response::Done => ())
     }
 
     /// Replaces the list of members.

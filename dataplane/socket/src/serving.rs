@@ -7,10 +7,10 @@ use std::sync::Arc;
 use crate::client::unexpected;
 use crate::{Caller, Client, ClientError, Connection, Request, Response};
 
-/// A call of another node.
+/// A call from another node.
 #[derive(Debug)]
 pub struct Call {
-    /// To be repeated in the answer.
+    /// The call id to pass to [`Responder::respond`].
     pub call: u64,
     /// The sender.
     pub from: Caller,
@@ -22,7 +22,7 @@ pub struct Call {
 #[derive(Debug)]
 pub struct Calls(Connection);
 
-/// Answers calls; from any thread, in any order.
+/// Responds to calls from any thread, in any order.
 #[derive(Debug, Clone)]
 pub struct Responder(Arc<Mutex<Connection>>);
 

@@ -11,7 +11,7 @@ pub struct Status {
     /// Monotonic counters by Prometheus name without the `velo_` prefix, labels as in the exposition format
     /// (`fabric_received_bytes_total{fabric="tcp"}`).
     pub counters: Vec<(String, u64)>,
-    /// Values that go up and down, named likewise.
+    /// Gauges, named like the counters.
     pub gauges: Vec<(String, u64)>,
     /// The open sessions.
     pub sessions: Vec<SessionStatus>,
@@ -19,11 +19,11 @@ pub struct Status {
     pub workers: Vec<String>,
     /// Notices for the operator, such as a fabric fallback or a full disk.
     pub notes: Vec<String>,
-    /// Nodes from which nothing is read for a while.
+    /// Peers that are temporarily excluded as sources.
     pub quarantined: Vec<Quarantined>,
 }
 
-/// A node from which nothing is read for a while.
+/// A peer that is temporarily excluded as a source.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Quarantined {
     /// The node.
@@ -55,7 +55,7 @@ pub struct SessionStatus {
     pub received_bytes: u64,
     /// Content bytes sent to it.
     pub sent_bytes: u64,
-    /// Pieces from it that did not verify.
+    /// Received pieces that failed verification.
     pub bad_pieces: u64,
 }
 

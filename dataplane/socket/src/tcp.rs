@@ -5,7 +5,7 @@ use std::os::fd::AsFd;
 
 use rustix::net::{getpeername, getsockname, sockopt};
 
-/// Congestion control that every Linux has, and that sends as fast as the receiver reads.
+/// A congestion control algorithm without pacing that every Linux kernel has.
 const WITHOUT_PACING: &str = "reno";
 
 /// Sets `TCP_NODELAY`, and disables pacing if both ends are on this machine, where BBR costs a third of the
@@ -18,9 +18,9 @@ pub fn set_tcp_options(stream: impl AsFd) {
 }
 
 fn is_within_machine(stream: impl AsFd) -> bool {
-    let own = getsockname(&stream).ok().and_then(|own| SocketAddr::try_from(own).ok());
+    let local = getsockname(&stream).ok().and_then(|local| SocketAddr::try_from(local).ok());
     let peer = getpeername(&stream).ok().flatten().and_then(|peer| SocketAddr::try_from(peer).ok());
-    own.zip(peer).is_some_and(|(own, peer)| own.ip() == peer.ip() || peer.ip().is_loopback())
+    local.zip(peer).is_some_and(|(local, peer)| local.ip() == peer.ip() || peer.ip().is_loopback())
 }
 
 #[cfg(test)]

@@ -21,7 +21,7 @@ pub struct Limits {
     /// Time to wait for pieces assigned to another puller before reading them from a seed. It grows
     /// automatically if seeds are slow.
     pub puller_timeout_us: u64,
-    /// Request window of a source, as the time that the source needs to deliver it.
+    /// Pipeline depth: a source's request window covers this much time at its current rate.
     pub pipeline_us: u64,
     /// Maximum number of sources.
     pub sources: usize,
@@ -247,7 +247,7 @@ pub enum Failure {
 /// Progress of one blob.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct Progress {
-    /// Its size, once proven or stated by an outboard that merges to its id.
+    /// The size, if it is proven or comes from an outboard whose root hash matches the blob's id.
     pub size_bytes: Option<u64>,
     /// Number of pieces, or 0 while the size is unknown.
     pub pieces: u64,
@@ -255,8 +255,8 @@ pub struct Progress {
     pub verified: u64,
     /// Reads outstanding for it.
     pub in_flight: u32,
-    /// Number of usable sources that announce missing pieces, excluding sources that sent all of those
-    /// corrupt. 0 means that the blob needs a new source.
+    /// Number of usable sources that have missing pieces. A source does not count if it has sent corrupt
+    /// copies of all of them. 0 means that the blob needs a new source.
     pub sources: u32,
     /// Whether the outboard waits for the last piece to prove the size.
     pub provisional: bool,

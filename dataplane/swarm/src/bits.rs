@@ -47,7 +47,7 @@ impl Bits {
         }
         let summary = |below: &[u64]| -> Vec<u64> {
             let group = |words: &[u64]| {
-                words.iter().enumerate().fold(0, |sum, (at, &word)| sum | u64::from(word != 0) << at)
+                words.iter().enumerate().fold(0, |sum, (position, &word)| sum | u64::from(word != 0) << position)
             };
             below.chunks(64).map(group).collect()
         };
@@ -107,10 +107,10 @@ impl Bits {
             Self::Small { word, .. } => *word |= 1 << index,
             Self::Big(big) => {
                 big.count += 1;
-                let mut at = index;
+                let mut position = index;
                 for level in &mut big.levels {
-                    level[(at / 64) as usize] |= 1 << (at % 64);
-                    at /= 64;
+                    level[(position / 64) as usize] |= 1 << (position % 64);
+                    position /= 64;
                 }
             }
         }
@@ -126,14 +126,14 @@ impl Bits {
             Self::Small { word, .. } => *word &= !(1 << index),
             Self::Big(big) => {
                 big.count -= 1;
-                let mut at = index;
+                let mut position = index;
                 for level in &mut big.levels {
-                    let word = &mut level[(at / 64) as usize];
-                    *word &= !(1 << (at % 64));
+                    let word = &mut level[(position / 64) as usize];
+                    *word &= !(1 << (position % 64));
                     if *word != 0 {
                         break;
                     }
-                    at /= 64;
+                    position /= 64;
                 }
             }
         }
@@ -159,29 +159,29 @@ impl Bits {
         self.next(from).or_else(|| self.next(0))
     }
 
-    /// The first index at or after `from` that is in this set and in `other`, and not in `without`.
-    pub(crate) fn next_common(&self, other: &Self, without: Option<&Self>, from: u64) -> Option<u64> {
-        let without = without.map_or(&[][..], Self::words);
-        let both = |at: usize| self.words()[at] & other.words()[at] & !without.get(at).copied().unwrap_or(0);
+    /// The first index at or after `from` that is in this set and in `other`, and not in `excluded`.
+    pub(crate) fn next_common(&self, other: &Self, excluded: Option<&Self>, from: u64) -> Option<u64> {
+        let excluded = excluded.map_or(&[][..], Self::words);
+        let common_word = |word_index: usize| self.words()[word_index] & other.words()[word_index] & !excluded.get(word_index).copied().unwrap_or(0);
         let (begin, end) = ((from / 64) as usize, self.words().len().min(other.words().len()));
-        let found = |at: usize, word: u64| at as u64 * 64 + u64::from(word.trailing_zeros());
+        let first_index = |word_index: usize, word: u64| word_index as u64 * 64 + u64::from(word.trailing_zeros());
         if begin >= end {
             return None;
         }
-        let first = both(begin) & u64::MAX << (from % 64);
+        let first = common_word(begin) & u64::MAX << (from % 64);
         if first != 0 {
-            return Some(found(begin, first));
+            return Some(first_index(begin, first));
         }
         // Most blocks have no match, so test a whole block with a single branch first.
-        let (one, another) = (&self.words()[..end], &other.words()[..end]);
+        let (own_words, other_words) = (&self.words()[..end], &other.words()[..end]);
         let mut from = begin + 1;
         while from < end {
             let to = (from + BLOCK_WORDS).min(end);
-            let any = one[from..to].iter().zip(&another[from..to]).fold(0, |sum, (a, b)| sum | a & b);
+            let any = own_words[from..to].iter().zip(&other_words[from..to]).fold(0, |sum, (a, b)| sum | a & b);
             if any != 0
-                && let Some(at) = (from..to).find(|&at| both(at) != 0)
+                && let Some(word_index) = (from..to).find(|&word_index| common_word(word_index) != 0)
             {
-                return Some(found(at, both(at)));
+                return Some(first_index(word_index, common_word(word_index)));
             }
             from = to;
         }
@@ -198,30 +198,30 @@ impl Bits {
 impl Big {
     fn next(&self, from: u64) -> Option<u64> {
         // Climb until a word has a bit at or after the position, then descend to the lowest bit below it.
-        let mut at = from;
+        let mut position = from;
         let mut level = 0;
         loop {
-            let word = self.levels[level].get((at / 64) as usize).copied().unwrap_or(0) >> (at % 64);
+            let word = self.levels[level].get((position / 64) as usize).copied().unwrap_or(0) >> (position % 64);
             if word != 0 {
-                at += u64::from(word.trailing_zeros());
+                position += u64::from(word.trailing_zeros());
                 break;
             }
-            at = at / 64 + 1;
+            position = position / 64 + 1;
             if level == 2 {
                 // Scan the top level linearly. Each of its words covers 2^18 indexes.
                 let top = &self.levels[2];
-                let start = at as usize;
+                let start = position as usize;
                 let offset = top.get(start..)?.iter().position(|&word| word != 0)?;
-                at = (start + offset) as u64 * 64 + u64::from(top[start + offset].trailing_zeros());
+                position = (start + offset) as u64 * 64 + u64::from(top[start + offset].trailing_zeros());
                 break;
             }
             level += 1;
         }
         while level > 0 {
             level -= 1;
-            at = at * 64 + u64::from(self.levels[level][at as usize].trailing_zeros());
+            position = position * 64 + u64::from(self.levels[level][position as usize].trailing_zeros());
         }
-        Some(at)
+        Some(position)
     }
 }
 

@@ -290,7 +290,7 @@ impl Blob {
             self.holders.iter().filter(|h| h.matches_size(self.size)).filter_map(|h| h.holes.as_ref())
         {
             words.resize(words.len().max(holes.words().len()), 0);
-            words.iter_mut().zip(holes.words()).for_each(|(all, one)| *all |= one);
+            words.iter_mut().zip(holes.words()).for_each(|(merged, word)| *merged |= word);
         }
         self.holes = (!words.is_empty()).then(|| Box::new(Bits::from_words(self.pieces().count(), &words)));
     }

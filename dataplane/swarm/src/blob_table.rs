@@ -27,7 +27,7 @@ pub(crate) struct BlobTable {
     by_id: HashMap<BlobId, BlobSlot>,
     added: u64,
     unfinished: usize,
-    /// Blobs with unrequested pieces that some holder could not be used for. Ticks retry them.
+    /// Blobs with unrequested pieces for which a holder was parked or removed. They are retried periodically.
     blocked: BTreeSet<BlobSlot>,
     blocked_cursor: BlobSlot,
     /// Holders with unchecked holes.

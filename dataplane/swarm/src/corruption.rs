@@ -7,8 +7,8 @@ use velo_object::NodeId;
 
 /// Initial pause. It doubles each time that the same item is corrupt again, up to a factor of 256.
 const BACKOFF_US: u64 = 1_000_000;
-/// From this many corrupt items, a source is banned unless [`GOOD_PER_CORRUPT`] pieces were verified for
-/// each.
+/// A source with at least this many corrupt items is banned, unless the blob has [`GOOD_PER_CORRUPT`]
+/// verified pieces per corrupt item.
 const SOFT_LIMIT: usize = 16;
 const GOOD_PER_CORRUPT: u64 = 4;
 const HARD_LIMIT: usize = 1024;

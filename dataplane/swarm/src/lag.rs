@@ -8,7 +8,7 @@ use crate::source_table::SourceTable;
 
 /// All counts are halved when the median reaches this value, so that old pieces weigh less.
 const DECAY_AT: u64 = 64;
-/// Nodes are compared only from this median on.
+/// Minimum median piece count for a meaningful comparison.
 const MIN_MEDIAN: u64 = 16;
 /// A node starts lagging below 1/n of the median, and stops at 2/n.
 const LAG_RATIO: u64 = 4;
@@ -41,11 +41,11 @@ impl LagDetector {
             return false;
         }
         let mut changed = false;
-        let own = (true, &mut self.lagging, &mut self.recent_pieces);
+        let local_entry = (true, &mut self.lagging, &mut self.recent_pieces);
         let others = sources
             .iter_mut()
             .map(|source| (is_puller(source), &mut source.lagging, &mut source.recent_pieces));
-        for (is_puller, lagging, count) in others.chain([own]) {
+        for (is_puller, lagging, count) in others.chain([local_entry]) {
             let lags = is_puller && *count * LAG_RATIO < median * (1 + u64::from(*lagging));
             changed |= std::mem::replace(lagging, lags) != lags;
             *count >>= u64::from(median >= DECAY_AT);

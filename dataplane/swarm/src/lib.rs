@@ -41,7 +41,7 @@
 //!      [`Planner::handle_failed`].
 //!    - `ReadPiece`: [`Planner::handle_failed`] or [`Planner::handle_piece_read`]. If the latter returns
 //!      [`Arrival::Check`], follow with [`Planner::handle_verified`] or [`Planner::handle_bad_piece`].
-//!    - `TryHole`: [`Planner::handle_verified`] or [`Planner::handle_bad_piece`].
+//!    - `CheckHole`: [`Planner::handle_verified`] or [`Planner::handle_bad_piece`].
 //!
 //! Reports for a tag are ignored after [`Action::Cancel`], `remove_source` or `remove_blob`.
 #![forbid(unsafe_code)]

@@ -45,44 +45,44 @@ impl Gateways {
     }
 }
 
-/// Returns the gateways of the zone and the neighbours of node `me` for the content `topic`. Nodes that
-/// choose `me` become additional neighbours. Each `round` gives other random neighbours.
+/// Returns the gateways of the zone and the neighbours of node `local_node` for the content `topic`. Nodes
+/// that choose `local_node` become additional neighbours. Each `round` gives other random neighbours.
 pub fn neighbours(
-    me: &NodeId,
+    local_node: &NodeId,
     topic: &BlobId,
     candidates: &[Candidate],
     round: u64,
 ) -> (Gateways, Vec<NodeId>) {
-    let full = candidates.iter().filter(|candidate| candidate.full).count();
+    let seed_count = candidates.iter().filter(|candidate| candidate.full).count();
     if candidates.len() <= MAX_FULL_MESH {
         return (Gateways::ALL, candidates.iter().map(|candidate| candidate.node).collect());
     }
     // The directory uses the same weights, and returns the highest-ranked nodes to every requester.
-    let (topic, own) = (blob_number(topic), node_key(me));
-    let best = |pool: &mut dyn Iterator<Item = &Candidate>, count: usize, salt: u64| -> Vec<(u64, NodeId)> {
+    let (topic, local_key) = (blob_number(topic), node_key(local_node));
+    let top_ranked = |pool: &mut dyn Iterator<Item = &Candidate>, count: usize, salt: u64| -> Vec<(u64, NodeId)> {
         let mut scored: Vec<_> =
             pool.map(|candidate| (weight(salt, node_key(&candidate.node)), candidate.node)).collect();
         scored.sort_unstable_by(|a, b| b.cmp(a));
         scored.truncate(count);
         scored
     };
-    let near = |candidate: &&Candidate| candidate.distance <= 1;
+    let is_in_zone = |candidate: &&Candidate| candidate.distance <= 1;
     let mut gateways =
-        best(&mut candidates.iter().filter(near).filter(|c| !c.full), GATEWAYS_PER_ZONE, topic);
-    let random = best(&mut candidates.iter().filter(near), RANDOM_NEIGHBOURS, mix(own ^ mix(round)));
+        top_ranked(&mut candidates.iter().filter(is_in_zone).filter(|c| !c.full), GATEWAYS_PER_ZONE, topic);
+    let random = top_ranked(&mut candidates.iter().filter(is_in_zone), RANDOM_NEIGHBOURS, mix(local_key ^ mix(round)));
     // If there are many seeds, their load need not be limited.
-    let all_are_gateways = full * 4 >= candidates.len() || gateways.len() < GATEWAYS_PER_ZONE;
-    let (own_weight, last) = (weight(topic, own), gateways.last().map_or(0, |last| last.0));
-    if !all_are_gateways && own_weight < last {
+    let all_are_gateways = seed_count * 4 >= candidates.len() || gateways.len() < GATEWAYS_PER_ZONE;
+    let (local_weight, last) = (weight(topic, local_key), gateways.last().map_or(0, |last| last.0));
+    if !all_are_gateways && local_weight < last {
         return (Gateways { topic, min_weight: last }, random.into_iter().map(|(_, node)| node).collect());
     }
     // This node is a gateway, so it displaces the last one.
     gateways.truncate(GATEWAYS_PER_ZONE - 1);
     let min_weight =
-        if all_are_gateways { 0 } else { gateways.last().map_or(own_weight, |last| last.0.min(own_weight)) };
-    let holders = best(&mut candidates.iter().filter(|c| c.full), UPSTREAM_NEIGHBOURS, own);
-    let others = best(&mut candidates.iter().filter(|c| !near(c) && !c.full), UPSTREAM_NEIGHBOURS, topic);
-    let chosen = random.into_iter().chain(gateways).chain(holders).chain(others);
+        if all_are_gateways { 0 } else { gateways.last().map_or(local_weight, |last| last.0.min(local_weight)) };
+    let holders = top_ranked(&mut candidates.iter().filter(|c| c.full), UPSTREAM_NEIGHBOURS, local_key);
+    let remote_gateways = top_ranked(&mut candidates.iter().filter(|c| !is_in_zone(c) && !c.full), UPSTREAM_NEIGHBOURS, topic);
+    let chosen = random.into_iter().chain(gateways).chain(holders).chain(remote_gateways);
     let nodes: BTreeSet<NodeId> = chosen.map(|(_, node)| node).collect();
     (Gateways { topic, min_weight }, nodes.into_iter().collect())
 }

@@ -53,8 +53,8 @@ pub(crate) struct Picker {
 }
 
 impl Picker {
-    pub(crate) fn new(me: &NodeId, random_seed: u64) -> Self {
-        Self { lag: LagDetector::default(), node_key: node_key(me), random_seed, epoch: 1, fallback_reads: 0 }
+    pub(crate) fn new(local_node: &NodeId, random_seed: u64) -> Self {
+        Self { lag: LagDetector::default(), node_key: node_key(local_node), random_seed, epoch: 1, fallback_reads: 0 }
     }
 
     pub(crate) fn epoch(&self) -> u64 {
@@ -163,19 +163,19 @@ impl Picker {
         };
         let next = |from| available.next_common(&blob.unrequested, blob.holes.as_deref(), from);
         let mut sample = [0; RARITY_SAMPLE];
-        let mut found = 0;
+        let mut sample_len = 0;
         let mut from = blob.cursor;
-        while found < RARITY_SAMPLE {
+        while sample_len < RARITY_SAMPLE {
             let Some(index) = next(from).or_else(|| next(0)) else { break };
-            if sample[..found].contains(&index) {
+            if sample[..sample_len].contains(&index) {
                 break;
             }
-            sample[found] = index;
-            found += 1;
+            sample[sample_len] = index;
+            sample_len += 1;
             from = index + 1;
         }
         let copies = |index: &&u64| blob.holders.iter().filter(|holder| holder.has(**index)).count();
-        let index = *sample[..found].iter().min_by_key(copies)?;
+        let index = *sample[..sample_len].iter().min_by_key(copies)?;
         blob.cursor = mix(blob.cursor ^ self.random_seed ^ index) % blob.unrequested.len();
         Some(index)
     }
@@ -249,12 +249,12 @@ impl Picker {
     pub(crate) fn should_import(&self, now: u64, blob: &Blob, index: u64, sources: &SourceTable) -> bool {
         let provides = |holder: &Holder| {
             // A lagging puller is slow to pass pieces on, until it has finished its own download.
-            let is_prompt = |source: &Source| {
+            let can_relay_quickly = |source: &Source| {
                 source.is_near() && source.is_responsive(now) && (!source.lagging || holder.is_complete())
             };
             holder.is_puller
                 && holder.can_serve(now, blob.size, index)
-                && sources.get(holder.source).is_some_and(is_prompt)
+                && sources.get(holder.source).is_some_and(can_relay_quickly)
         };
         !blob.holders.iter().any(provides) && self.is_assigned_here(now, blob, index, sources)
     }

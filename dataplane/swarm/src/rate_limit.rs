@@ -5,7 +5,7 @@
 
 use velo_object::PIECE_BYTES;
 
-/// Bucket capacity as a time at the full rate. A bucket holds at least one piece.
+/// Burst duration at the full rate. A bucket holds at least one piece.
 const BURST_US: u64 = 100_000;
 
 /// Download limits in bytes per second. 0 means unlimited.
@@ -33,9 +33,9 @@ impl TokenBucket {
     }
 
     fn refill(&mut self, now: u64) {
-        let in_us = |us: u64| i128::from(self.rate) * i128::from(us);
-        let capacity = in_us(BURST_US).max(i128::from(PIECE_BYTES) * TOKENS_PER_BYTE);
-        self.level = (self.level + in_us(now.saturating_sub(self.filled_us))).min(capacity);
+        let tokens_for = |us: u64| i128::from(self.rate) * i128::from(us);
+        let capacity = tokens_for(BURST_US).max(i128::from(PIECE_BYTES) * TOKENS_PER_BYTE);
+        self.level = (self.level + tokens_for(now.saturating_sub(self.filled_us))).min(capacity);
         self.filled_us = self.filled_us.max(now);
     }
 

@@ -15,7 +15,7 @@ const SEED_PIPELINE_BYTES: u64 = 3 * PIECE_BYTES;
 const STALLED_LATENCY_US: u64 = 1_000_000;
 /// Minimum duration of a rate sample.
 const MIN_SAMPLE_US: u64 = 20_000;
-/// A measured latency decays to zero after this many times its length without a read.
+/// An idle source's latency estimate decays to zero within this multiple of the latency.
 const DECAY_FACTOR: u64 = 2;
 const BACKOFF_US: u64 = 100_000;
 /// Initial delay after a source responds "busy". It doubles each time, up to a factor of 16.
@@ -181,9 +181,9 @@ impl Source {
     }
 
     pub(crate) fn has_capacity(&self, limits: &WindowLimits) -> bool {
-        let proven = self.backoff_level == 0;
+        let has_recovered = self.backoff_level == 0;
         self.reads < limits.reads_per_source
-            && (self.reads == 0 || (proven && self.bytes < self.window_bytes(limits)))
+            && (self.reads == 0 || (has_recovered && self.bytes < self.window_bytes(limits)))
     }
 
     pub(crate) fn start_read(&mut self, now: u64, bytes: u64, limits: &WindowLimits) {

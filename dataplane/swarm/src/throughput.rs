@@ -2,8 +2,8 @@
 //! bytes.
 
 const SAMPLE_US: u64 = 250_000;
-/// The budget as a time at the current rate, and its minimum. More would only queue at uplinks that other
-/// nodes need.
+/// The budget covers this many seconds at the current rate. Further requests would only queue at uplinks that
+/// other nodes need.
 const BUDGET_S: u64 = 2;
 const MIN_BUDGET_BYTES: u64 = 16 << 20;
 /// The budget while readers are active. It is small because an urgent piece is verified and written after all

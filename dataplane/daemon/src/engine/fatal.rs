@@ -33,11 +33,11 @@ impl Serve for AbortingServe {
         &self,
         peer: NodeId,
         blob: &BlobId,
-        what: ReadKind,
+        read_kind: ReadKind,
         range: Range<u64>,
     ) -> Result<Served, Refusal> {
         let _guard = AbortOnPanic;
-        self.0.serve(peer, blob, what, range)
+        self.0.serve(peer, blob, read_kind, range)
     }
 
     fn sent(&self, peer: NodeId, bytes: u64) {
@@ -58,7 +58,7 @@ mod tests {
         let run = |name: &str, panics: bool| {
             let guarded = move || {
                 let _guard = AbortOnPanic;
-                assert!(!panics, "as the test wants it");
+                assert!(!panics, "intentional panic");
             };
             std::thread::Builder::new().name(name.to_owned()).spawn(guarded).expect("a thread").join()
         };
@@ -68,7 +68,7 @@ mod tests {
             return;
         }
         run("sound", false).expect("no panic");
-        let mut child = Command::new(std::env::current_exe().expect("this test"));
+        let mut child = Command::new(std::env::current_exe().expect("path of the test executable"));
         child.args(["--exact", "engine::fatal::tests::a_panic_ends_the_process_and_a_return_does_not"]);
         let output = child.env(CHILD, "1").output().expect("run");
         let signal = std::os::unix::process::ExitStatusExt::signal(&output.status);

@@ -53,8 +53,8 @@ impl Shared {
     /// Allocates a job id: the start time in milliseconds, or the next free number. So an id shows when its
     /// job started, and is not reused after a restart.
     fn next_job_id(&self) -> JobId {
-        let since = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
-        let now = since.as_millis() as u64;
+        let since_epoch = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
+        let now = since_epoch.as_millis() as u64;
         let advance = |next: u64| Some(next.max(now) + 1);
         let next = self.next_job.fetch_update(Ordering::Relaxed, Ordering::Relaxed, advance);
         next.unwrap_or_else(|next| next).max(now)
@@ -233,5 +233,5 @@ fn error(code: ErrorCode, message: impl Into<String>) -> Error {
 }
 
 fn stopping() -> Error {
-    error(ErrorCode::Cancelled, "velod is stopping: ask again when it runs")
+    error(ErrorCode::Cancelled, "velod is stopping: retry after it restarts")
 }

@@ -56,7 +56,7 @@ impl Neighbourhood {
         for node in nodes {
             let has_capacity = self.candidates.len() < MAX_CANDIDATES;
             match self.candidates.get_mut(node) {
-                Some(known) => changed |= complete && !std::mem::replace(known, complete),
+                Some(is_complete) => changed |= complete && !std::mem::replace(is_complete, complete),
                 None if has_capacity => changed |= self.candidates.insert(*node, complete).is_none(),
                 None => {}
             }
@@ -77,7 +77,7 @@ impl Neighbourhood {
         }
     }
 
-    /// Returns to the regular selection next time, so that not all nodes end up at the complete holders.
+    /// Resets the rotation, so that the complete holders do not become the neighbours of every node.
     pub(super) fn record_progress(&mut self) {
         self.rotation = 0;
     }
@@ -86,7 +86,7 @@ impl Neighbourhood {
     pub(super) fn select(
         &mut self,
         now: u64,
-        me: &NodeId,
+        local_node: &NodeId,
         topic: &BlobId,
         distance: impl Fn(&NodeId) -> u8,
         is_available: impl Fn(&NodeId) -> bool,
@@ -95,10 +95,10 @@ impl Neighbourhood {
         let candidate =
             |(node, full): (&NodeId, &bool)| Candidate { node: *node, distance: distance(node), full: *full };
         let mut candidates: Vec<Candidate> = self.candidates.iter().map(candidate).collect();
-        let (mut gateways, mut chosen) = self.choose(me, topic, candidates.clone());
+        let (mut gateways, mut chosen) = self.choose(local_node, topic, candidates.clone());
         if chosen.len() < candidates.len() {
             candidates.retain(|candidate| is_available(&candidate.node));
-            (gateways, chosen) = self.choose(me, topic, candidates);
+            (gateways, chosen) = self.choose(local_node, topic, candidates);
         }
         let change = SelectionChange {
             added: chosen.difference(&self.neighbours).copied().collect(),
@@ -111,11 +111,11 @@ impl Neighbourhood {
 
     fn choose(
         &self,
-        me: &NodeId,
+        local_node: &NodeId,
         topic: &BlobId,
         mut candidates: Vec<Candidate>,
     ) -> (Gateways, BTreeSet<NodeId>) {
-        let (gateways, chosen) = neighbours(me, topic, &candidates, self.rotation);
+        let (gateways, chosen) = neighbours(local_node, topic, &candidates, self.rotation);
         if self.rotation == 0 || chosen.len() == candidates.len() {
             return (gateways, chosen.into_iter().collect());
         }

@@ -170,9 +170,9 @@ impl DataPlane {
         let Self { options, store, shared, sleeper, mut threads } = self;
         let metrics = shared.metrics.clone();
         let cores = topology::cores();
-        let usable = topology::usable(&cores);
-        let worker_count = options.workers.unwrap_or_else(|| topology::auto_workers(usable)).max(1);
-        let verifier_count = options.verifiers.unwrap_or(usable.min(8)).max(1);
+        let usable_cores = topology::usable(&cores);
+        let worker_count = options.workers.unwrap_or_else(|| topology::auto_workers(usable_cores)).max(1);
+        let verifier_count = options.verifiers.unwrap_or(usable_cores.min(8)).max(1);
         let pool = Pool::new((options.memory_bytes / POOL_SHARE).clamp(8 * PIECE_BYTES, MAX_POOL_BYTES))?;
         let buffers = pool.capacity();
         *metrics.pool.lock() = Some(pool.clone());
@@ -195,11 +195,11 @@ impl DataPlane {
         });
         let (carriers, fabrics) = plan_workers(&options, worker_count, &cores, (&serve, &pool), &metrics)?;
         let numa_nodes: Vec<_> = carriers.iter().map(|worker| worker.numa).collect();
-        let pins = topology::plan(options.pin, &numa_nodes, &cores, usable);
+        let pins = topology::plan(options.pin, &numa_nodes, &cores, usable_cores);
         if let Err(reason) = &pins {
             tracing::info!("{reason}");
         }
-        let spin = usable >= 2 * (carriers.len() + 1);
+        let spin = usable_cores >= 2 * (carriers.len() + 1);
         let mut worker_channels = Vec::new();
         for (index, PlannedWorker { fabric, description, port, .. }) in carriers.into_iter().enumerate() {
             let thread_sleeper = Sleeper::new()?;
@@ -229,9 +229,9 @@ impl DataPlane {
             let (metrics, poll) = (metrics.clone(), options.poll);
             threads.push(Builder::new().name(format!("velod-worker-{index}")).spawn(move || {
                 let _guard = AbortOnPanic;
-                let line = pin_and_describe(core, &metrics);
+                let placement = pin_and_describe(core, &metrics);
                 let poll = if poll == Poll::Busy { "busy" } else { "adaptive" };
-                let _ = worker.stats.placement.set(format!("{line}, poll {poll}"));
+                let _ = worker.stats.placement.set(format!("{placement}, poll {poll}"));
                 worker.run(|note| metrics.note(note));
             })?);
         }
@@ -256,7 +256,7 @@ impl DataPlane {
             let shared = shared.clone();
             move |result| shared.inbox.push(Input::StoreResult(Box::new(result)))
         };
-        let tasks = store_tasks::start(usable.clamp(2, 4), &store, send.clone())?;
+        let tasks = store_tasks::start(usable_cores.clamp(2, 4), &store, send.clone())?;
         let copy_tasks = store_tasks::start(COPY_THREADS, &store, send)?;
         if let Some(rdma) = &fabrics.rdma {
             let shared = shared.clone();
@@ -326,7 +326,7 @@ fn plan_workers(
     let mut packets = Vec::new();
     for fabric in opened.packets {
         let (kind, count) = (fabric.kind, fabric.ports.len());
-        let mut ends = Vec::new();
+        let mut endpoints = Vec::new();
         for (index, port) in fabric.ports.into_iter().enumerate() {
             let endpoint = EndpointOptions {
                 stall_timeout: options.stall_timeout,
@@ -344,11 +344,11 @@ fn plan_workers(
                 )?;
                 Ok((port.make)(Box::new(source), endpoint)?)
             })?;
-            ends.push((carriers.len(), port.address));
+            endpoints.push((carriers.len(), port.address));
             let description = format!("{} {index} {}", kind.fabric(), port.description);
             carriers.push(PlannedWorker { fabric: carrier, numa: port.numa, description, port: None });
         }
-        packets.push(PacketFabric::new(kind, fabric.rank, ends, fabric.datagram_max_bytes));
+        packets.push(PacketFabric::new(kind, fabric.rank, endpoints, fabric.datagram_max_bytes));
     }
     let rdma = opened.rdma.map(|opened| {
         let settings = &config.settings.rdma;

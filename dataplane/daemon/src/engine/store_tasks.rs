@@ -139,15 +139,15 @@ fn dequeue(tasks: &mut VecDeque<StoreTask>) -> Option<StoreTask> {
 /// Merges queued commits of small blobs into one group commit, which needs hardly more flushing than a single
 /// one.
 fn group_commits(mut batch: Vec<PendingCommit>, tasks: &mut VecDeque<StoreTask>) -> Vec<PendingCommit> {
-    let small = |commits: &[PendingCommit]| {
+    let all_small = |commits: &[PendingCommit]| {
         commits.iter().all(|commit| commit.staging.size_bytes() <= MAX_GROUPED_BLOB_BYTES)
     };
-    if !small(&batch) {
+    if !all_small(&batch) {
         return batch;
     }
     for task in std::mem::take(tasks) {
         match task {
-            StoreTask::Commit(more) if batch.len() + more.len() <= MAX_GROUP_COMMIT_BLOBS && small(&more) => {
+            StoreTask::Commit(more) if batch.len() + more.len() <= MAX_GROUP_COMMIT_BLOBS && all_small(&more) => {
                 batch.extend(more);
             }
             other => tasks.push_back(other),
@@ -213,9 +213,9 @@ fn open(
     let stored = match &sink {
         // A blob that is stored already is copied into the sink.
         Some(Sink { file, copied }) if store.can_copy(&blob).map_err(convert)? => {
-            let step = |bytes| copied.upgrade().map(|copied| copied.fetch_add(bytes, Relaxed)).is_some();
+            let report_progress = |bytes| copied.upgrade().map(|copied| copied.fetch_add(bytes, Relaxed)).is_some();
             let copied =
-                if step(0) { store.copy_to(&blob, file, &step) } else { Err(StoreError::Ended(blob)) };
+                if report_progress(0) { store.copy_to(&blob, file, &report_progress) } else { Err(StoreError::Ended(blob)) };
             match copied {
                 // The blob was removed in the meantime.
                 Err(StoreError::NotFound(_)) => None,
@@ -257,9 +257,9 @@ fn open(
         }
     }
     let one_piece = trusted_bytes.is_some_and(|size_bytes| size_bytes <= PIECE_BYTES);
-    let unknown = trusted_bytes.is_none();
+    let size_unknown = trusted_bytes.is_none();
     let target =
-        (one_piece || unknown).then(|| Arc::new(Target::single_piece(store.clone(), blob, kind, sink)));
+        (one_piece || size_unknown).then(|| Arc::new(Target::single_piece(store.clone(), blob, kind, sink)));
     Ok(Opened::Absent { target })
 }
 
@@ -281,13 +281,13 @@ fn stage_with_outboard(store: &Store, outboard: UncheckedOutboard) -> Result<Arc
 
 fn read_table(store: &Store, blob: BlobId) -> Result<Vec<TreeChild>, Error> {
     let tree = store.tree(&blob).map_err(|error| store_error(&error))?;
-    let named = |named: velo_object::SizedBlob, kind| TreeChild {
-        blob: named.blob,
-        size_bytes: named.size_bytes,
+    let to_child = |sized: velo_object::SizedBlob, kind| TreeChild {
+        blob: sized.blob,
+        size_bytes: sized.size_bytes,
         kind,
     };
-    let packs = tree.packs().map(|pack| named(pack, StageKind::Pack));
-    Ok(packs.chain(tree.blobs().map(|blob| named(blob, StageKind::Blob))).collect())
+    let packs = tree.packs().map(|pack| to_child(pack, StageKind::Pack));
+    Ok(packs.chain(tree.blobs().map(|blob| to_child(blob, StageKind::Blob))).collect())
 }
 
 fn have(store: &Store, blob: &BlobId) -> Option<HaveMap> {
@@ -310,7 +310,7 @@ mod tests {
     use super::*;
 
     fn store_in(dir: &tempfile::TempDir) -> Store {
-        Store::open(StoreOptions::new(dir.path())).expect("opens").0
+        Store::open(StoreOptions::new(dir.path())).expect("open the store").0
     }
 
     fn opened(store: &Store, blob: BlobId, trusted_bytes: Option<u64>) -> Opened {
@@ -318,13 +318,13 @@ mod tests {
     }
 
     #[test]
-    fn the_only_piece_of_a_blob_that_was_not_committed_is_not_fetched_again() {
+    fn open_commits_a_staged_single_piece_blob() {
         let dir = tempfile::tempdir().expect("a directory");
         let content = vec![7; 1000];
         let blob = BlobId::of(&content);
         {
             let staging = store_in(&dir).stage(blob, 1000, None, None, StageKind::Blob).expect("free space");
-            let piece = Verified::check(&content[..], 1000, Expected::Blob(blob)).expect("it is");
+            let piece = Verified::check(&content[..], 1000, Expected::Blob(blob)).expect("valid piece");
             staging.write(&piece).expect("free space");
         }
         let store = store_in(&dir);
@@ -333,7 +333,7 @@ mod tests {
     }
 
     #[test]
-    fn a_size_that_a_tree_proved_is_proven_after_a_restart() {
+    fn trusted_size_survives_a_restart() {
         for trusted in [true, false] {
             let dir = tempfile::tempdir().expect("a directory");
             let content: Vec<u8> = (0..(2 << 20) + 5).map(|at: u32| at as u8).collect();
@@ -354,15 +354,15 @@ mod tests {
                     sink: None,
                 };
                 let target = stage_with_outboard(&store_in(&dir), unchecked).expect("free space");
-                let staging = target.staging().expect("just made");
+                let staging = target.staging().expect("the blob is staged");
                 let expected = target.expected(0);
                 staging
-                    .write(&Verified::check(bytes_of(0), 1 << 20, expected).expect("it is"))
+                    .write(&Verified::check(bytes_of(0), 1 << 20, expected).expect("valid piece"))
                     .expect("free space");
             }
             match opened(&store_in(&dir), blob, None) {
                 Opened::Partial { staging, .. } => assert!(trusted && staging.has(0)),
-                Opened::Absent { .. } => assert!(!trusted, "what had arrived was thrown away"),
+                Opened::Absent { .. } => assert!(!trusted, "received pieces were discarded despite a trusted size"),
                 Opened::Complete { .. } => panic!("two pieces are missing"),
             }
         }

@@ -80,9 +80,9 @@ impl Want {
 
     /// Returns false for a stale target: the blob is complete, or was restarted under another outboard.
     pub(super) fn receives_into(&self, target: &Arc<Target>) -> bool {
-        let is_same = |own: &Arc<Target>| match (own.staging(), target.staging()) {
-            (Some(own), Some(other)) => Arc::ptr_eq(&own, &other),
-            _ => Arc::ptr_eq(own, target),
+        let is_same = |current: &Arc<Target>| match (current.staging(), target.staging()) {
+            (Some(current), Some(other)) => Arc::ptr_eq(&current, &other),
+            _ => Arc::ptr_eq(current, target),
         };
         self.stage == Stage::Active && self.target.as_ref().is_some_and(is_same)
     }

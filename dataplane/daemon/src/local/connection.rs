@@ -26,7 +26,7 @@ const HELLO_TIMEOUT: Duration = Duration::from_secs(10);
 const MAX_RESOLVED: usize = 16;
 /// Maximum number of entries in a list or scan.
 const MAX_LISTED: usize = 10_000;
-/// Number of a connection's jobs with sinks above which expired ones are released.
+/// Once a connection has this many jobs with sinks, the sinks of expired jobs are released.
 const MAX_SINK_JOBS: usize = 256;
 /// Maximum size of an accepted outboard, that of a 2 TiB blob.
 const OUTBOARD_BYTES: u64 = 64 << 20;
@@ -76,8 +76,8 @@ pub(super) fn serve_client(context: &Context, mut connection: Connection, creden
             Request::Verify => stream::verify(context, &mut connection, None),
             Request::VerifyBlobs(blobs) => stream::verify(context, &mut connection, Some(&blobs)),
             request => {
-                let answer = handle(context, &connection, &mut puts, &mut state, request, fds);
-                let (response, file) = answer.unwrap_or_else(|failure| (Response::Error(failure), None));
+                let result = handle(context, &connection, &mut puts, &mut state, request, fds);
+                let (response, file) = result.unwrap_or_else(|failure| (Response::Error(failure), None));
                 send(&mut connection, &response, file.as_ref())
             }
         };
@@ -90,7 +90,8 @@ pub(super) fn serve_client(context: &Context, mut connection: Connection, creden
 /// State that is released when the connection ends.
 struct ClientState<'a> {
     context: &'a Context,
-    /// Jobs that write to the client's files. Only the client can give these their final names.
+    /// Jobs that write to the client's files. They end with the connection, because only the client can
+    /// rename the files into place.
     jobs: Vec<(JobId, Vec<BlobId>)>,
     /// Blobs that the client protects from eviction.
     hold: Hold,
@@ -116,8 +117,8 @@ impl ClientState<'_> {
     fn read_over(&mut self, node: NodeId, fabric: Option<&str>) -> Result<(), Error> {
         let fabric =
             fabric.map(str::parse).transpose().map_err(|message| error(ErrorCode::Invalid, message))?;
-        if let Some(before) = self.measured.take() {
-            self.context.engine.force_fabric(before, None)?;
+        if let Some(previous_node) = self.measured.take() {
+            self.context.engine.force_fabric(previous_node, None)?;
         }
         self.context.engine.force_fabric(node, fabric)?;
         self.measured = fabric.map(|_| node);
@@ -142,7 +143,7 @@ fn send(connection: &mut Connection, response: &Response, file: Option<&File>) -
     let fd = file.map(AsFd::as_fd);
     match connection.send_response(response, fd.as_slice()) {
         Err(FrameError::TooLarge(bytes)) => {
-            let message = format!("the answer would have {bytes} bytes: ask for less at a time");
+            let message = format!("response too large ({bytes} bytes): request fewer items");
             connection.send_response(&Response::Error(error(ErrorCode::Limit, message)), &[])
         }
         sent => sent,
@@ -157,8 +158,8 @@ fn announce_put(context: &Context, root: ObjectId) {
     if root.kind == ObjectKind::Tree
         && let Ok(tree) = context.store.tree(&root.blob)
     {
-        for named in tree.packs().chain(tree.blobs()) {
-            context.engine.notify_stored(named.blob, named.size_bytes);
+        for sized_blob in tree.packs().chain(tree.blobs()) {
+            context.engine.notify_stored(sized_blob.blob, sized_blob.size_bytes);
         }
     }
 }
@@ -175,7 +176,7 @@ fn handle(
     fds: Vec<OwnedFd>,
 ) -> Reply {
     let store = &context.store;
-    let wanted = match &request {
+    let expected_fds = match &request {
         Request::Refer { files, .. } => files.len()..=files.len(),
         Request::PutFiles { count, .. } | Request::PutInPlace { count, .. } => {
             *count as usize..=*count as usize
@@ -189,11 +190,11 @@ fn handle(
         | Request::Profile { .. } => 1..=1,
         _ => 0..=0,
     };
-    if !wanted.contains(&fds.len()) {
+    if !expected_fds.contains(&fds.len()) {
         let message = format!(
             "received {} with a request that takes {}",
             plural::count(fds.len() as u64, "descriptor"),
-            wanted.end()
+            expected_fds.end()
         );
         return Err(error(ErrorCode::Invalid, message));
     }
@@ -225,18 +226,18 @@ fn handle(
             Response::Done
         }
         request @ (Request::Ingest { .. } | Request::IngestSized { .. } | Request::Adopt { .. }) => {
-            let mut from = fds.into_iter().map(File::from);
+            let mut attached_files = fds.into_iter().map(File::from);
             let mut file =
-                from.next().ok_or_else(|| error(ErrorCode::Invalid, "the request needs a descriptor"))?;
-            let done = match request {
+                attached_files.next().ok_or_else(|| error(ErrorCode::Invalid, "the request needs a descriptor"))?;
+            let result = match request {
                 Request::IngestSized { size_bytes } => store.ingest_sized(&mut file, size_bytes),
                 Request::Adopt { size_bytes } => store.adopt(&file, size_bytes),
                 Request::Ingest { expected } => store.ingest_expected(&mut file, expected),
                 _ => return Err(error(ErrorCode::Invalid, "nothing to ingest")),
             };
-            let done = done.map_err(|e| store_error(&e))?;
-            context.engine.notify_stored(done.blob, done.size_bytes);
-            Response::Ingested(vec![ingested(done)])
+            let result = result.map_err(|e| store_error(&e))?;
+            context.engine.notify_stored(result.blob, result.size_bytes);
+            Response::Ingested(vec![ingested(result)])
         }
         Request::TakeOutboard { blob, size_bytes } => {
             take_outboard(context, blob, size_bytes, fds)?;
@@ -308,20 +309,20 @@ fn handle(
         }
         Request::Pin { root, pinned } => pin(context, root, pinned)?,
         Request::Keep { root, kept } => {
-            let done = if kept {
+            let result = if kept {
                 context.store.pin_for_policy(root)
             } else {
                 context.store.unpin_for_policy(root).map(drop)
             };
-            done.map_err(|e| store_error(&e))?;
+            result.map_err(|e| store_error(&e))?;
             Response::Done
         }
         Request::IncompletePins => Response::Pins(store.incomplete_pins()),
         Request::Locations(blobs) => {
-            let found = blobs.iter().flat_map(|blob| store.locations(blob));
+            let locations = blobs.iter().flat_map(|blob| store.locations(blob));
             Response::Locations(
-                found
-                    .map(|one| Location { path: one.path.display().to_string(), available: one.available })
+                locations
+                    .map(|location| Location { path: location.path.display().to_string(), available: location.available })
                     .collect(),
             )
         }
@@ -382,10 +383,10 @@ fn handle(
             Response::MetadataEntries(entries.map_err(|e| store_error(&e))?)
         }
         Request::Respond { .. } => {
-            return Err(error(ErrorCode::Invalid, "answers belong on the connection that serves"));
+            return Err(error(ErrorCode::Invalid, "`Respond` is valid only after `Serve`"));
         }
         Request::Serve | Request::Watch { .. } | Request::Verify | Request::VerifyBlobs(_) => {
-            return Err(error(ErrorCode::Invalid, "this request is answered elsewhere"));
+            return Err(error(ErrorCode::Invalid, "unexpected streaming request"));
         }
     };
     Ok((response, None))
@@ -450,8 +451,8 @@ fn take_outboard(context: &Context, blob: BlobId, size_bytes: u64, fds: Vec<Owne
     let mut encoded = vec![0; bytes as usize];
     let read = file.read_exact_at(&mut encoded, 0);
     let outboard = read.ok().and_then(|()| Outboard::decode(blob, &encoded).ok());
-    let fits = |outboard: &Outboard| outboard.size_bytes() == size_bytes;
-    let Some(mut outboard) = outboard.filter(fits) else {
+    let size_matches = |outboard: &Outboard| outboard.size_bytes() == size_bytes;
+    let Some(mut outboard) = outboard.filter(size_matches) else {
         return Err(error(ErrorCode::Mismatch, format!("the received data is not the outboard of {blob}")));
     };
     outboard.confirm();
@@ -476,8 +477,8 @@ fn stats(context: &Context, blobs: &[BlobId]) -> Result<Vec<Option<BlobStat>>, E
     if blobs.len() > MAX_STAT_IDS {
         return Err(error(ErrorCode::Limit, format!("at most {MAX_STAT_IDS} ids at a time")));
     }
-    let one = |blob| context.store.stat(blob).map(|stat| stat.map(blob_stat)).map_err(|e| store_error(&e));
-    blobs.iter().map(one).collect()
+    let stat_blob = |blob| context.store.stat(blob).map(|stat| stat.map(blob_stat)).map_err(|e| store_error(&e));
+    blobs.iter().map(stat_blob).collect()
 }
 
 fn pin(context: &Context, root: ObjectId, pinned: bool) -> Result<Response, Error> {

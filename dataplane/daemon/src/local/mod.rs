@@ -47,7 +47,7 @@ const STOP_TIMEOUT: Duration = Duration::from_secs(2);
 #[non_exhaustive]
 pub enum LocalError {
     /// A system call failed.
-    #[error("{}: {error}{}", path.display(), remedy(error))]
+    #[error("{}: {error}{}", path.display(), error_hint(error))]
     Io {
         /// The socket's path.
         path: PathBuf,
@@ -59,7 +59,7 @@ pub enum LocalError {
     NotASocket(PathBuf),
 }
 
-fn remedy(error: &std::io::Error) -> &'static str {
+fn error_hint(error: &std::io::Error) -> &'static str {
     match error.raw_os_error() {
         Some(libc::EPERM | libc::EOPNOTSUPP | libc::ENOSYS) => {
             ": the file system does not support Unix sockets; put `node.data_dir` on a local file system"
@@ -92,7 +92,7 @@ fn error(code: ErrorCode, message: impl Into<String>) -> Error {
     Error { code, message: message.into() }
 }
 
-/// The socket and its threads; ends on drop.
+/// The listening socket and its threads. Dropping it stops them.
 pub struct LocalSocket {
     path: PathBuf,
     context: Arc<Context>,
@@ -130,13 +130,13 @@ impl LocalSocket {
             stopping: AtomicBool::new(false),
             counters: LocalCounters::default(),
         });
-        let open = Arc::new(Open::default());
+        let connections = Arc::new(Open::default());
         let acceptor = {
-            let (context, open) = (context.clone(), open.clone());
-            let accept = move || accept(&context, &open, &listener, group);
+            let (context, connections) = (context.clone(), connections.clone());
+            let accept = move || accept(&context, &connections, &listener, group);
             Builder::new().name("velod-local".to_owned()).spawn(accept).map_err(io)?
         };
-        Ok(Self { path: path.to_owned(), context, open, acceptor: Some(acceptor) })
+        Ok(Self { path: path.to_owned(), context, open: connections, acceptor: Some(acceptor) })
     }
 
     /// Returns the socket's path.
@@ -166,12 +166,12 @@ impl Drop for LocalSocket {
 fn listen(path: &Path) -> Result<UnixListener, LocalError> {
     let io = |error| LocalError::Io { path: path.to_owned(), error };
     match std::fs::symlink_metadata(path) {
-        Ok(there) if there.file_type().is_socket() => std::fs::remove_file(path).map_err(io)?,
+        Ok(metadata) if metadata.file_type().is_socket() => std::fs::remove_file(path).map_err(io)?,
         Ok(_) => return Err(LocalError::NotASocket(path.to_owned())),
         Err(error) if error.kind() == std::io::ErrorKind::NotFound => {}
         Err(error) => return Err(io(error)),
     }
-    let made = (|| {
+    let listener = (|| {
         let socket = socket2::Socket::new(socket2::Domain::UNIX, socket2::Type::STREAM, None)?;
         socket.bind(&socket2::SockAddr::unix(path)?)?;
         // No client can connect before `listen`, so the initial mode is harmless.
@@ -180,15 +180,15 @@ fn listen(path: &Path) -> Result<UnixListener, LocalError> {
         socket.set_nonblocking(true)?;
         Ok(UnixListener::from(std::os::fd::OwnedFd::from(socket)))
     })();
-    made.map_err(io)
+    listener.map_err(io)
 }
 
-fn accept(context: &Arc<Context>, open: &Arc<Open>, listener: &UnixListener, group: u32) {
-    let _end = crate::engine::fatal::AbortOnPanic;
-    let mut next = 0;
+fn accept(context: &Arc<Context>, connections: &Arc<Open>, listener: &UnixListener, group: u32) {
+    let _guard = crate::engine::fatal::AbortOnPanic;
+    let mut last_id = 0;
     while !context.stopping.load(Ordering::Acquire) {
-        let mut waiting = [PollFd::from_borrowed_fd(listener.as_fd(), PollFlags::IN)];
-        let _ = poll(&mut waiting, Some(&STOP_POLL));
+        let mut poll_fds = [PollFd::from_borrowed_fd(listener.as_fd(), PollFlags::IN)];
+        let _ = poll(&mut poll_fds, Some(&STOP_POLL));
         context.jobs.expire(Instant::now());
         let stream = match listener.accept() {
             Ok((stream, _)) => stream,
@@ -207,16 +207,16 @@ fn accept(context: &Arc<Context>, open: &Arc<Open>, listener: &UnixListener, gro
                 continue;
             }
         };
-        let Ok(other_end) = stream.try_clone() else { continue };
-        if stream.set_nonblocking(false).is_err() || open.lock().len() >= MAX_CONNECTIONS {
-            tracing::warn!(pid = credentials.pid, "{MAX_CONNECTIONS} programs use the local socket already");
+        let Ok(shutdown_handle) = stream.try_clone() else { continue };
+        if stream.set_nonblocking(false).is_err() || connections.lock().len() >= MAX_CONNECTIONS {
+            tracing::warn!(pid = credentials.pid, "local socket connection limit reached ({MAX_CONNECTIONS})");
             continue;
         }
-        next += 1;
-        let id = next;
-        open.lock().insert(id, other_end);
+        last_id += 1;
+        let id = last_id;
+        connections.lock().insert(id, shutdown_handle);
         context.counters.connections.fetch_add(1, Ordering::Relaxed);
-        let registered = Registered { open: open.clone(), id };
+        let registered = Registered { open: connections.clone(), id };
         let context = context.clone();
         let spawned = Builder::new().name("velod-client".to_owned()).spawn(move || {
             let _registered = registered;

@@ -21,16 +21,16 @@ pub(super) struct Credentials {
 pub(super) fn check(stream: &UnixStream, group: u32) -> Result<Credentials, String> {
     let peer = getsockopt(stream, PeerCredentials).map_err(|error| format!("no credentials: {error}"))?;
     let (pid, uid, gid) = (peer.pid(), peer.uid(), peer.gid());
-    let others = || supplementary_groups(pid);
-    if allowed(uid, gid, others, geteuid().as_raw(), group) {
+    let load_groups = || supplementary_groups(pid);
+    if allowed(uid, gid, load_groups, geteuid().as_raw(), group) {
         Ok(Credentials { pid, uid })
     } else {
         Err(format!("process {pid} of user {uid} runs neither as velod's user nor in group {group}"))
     }
 }
 
-fn allowed(uid: u32, gid: u32, others: impl FnOnce() -> Vec<u32>, own_uid: u32, group: u32) -> bool {
-    uid == 0 || uid == own_uid || gid == group || others().contains(&group)
+fn allowed(uid: u32, gid: u32, load_groups: impl FnOnce() -> Vec<u32>, daemon_uid: u32, group: u32) -> bool {
+    uid == 0 || uid == daemon_uid || gid == group || load_groups().contains(&group)
 }
 
 /// Reads the supplementary groups from /proc, because `SO_PEERCRED` has only the primary one. This repeats
@@ -53,21 +53,21 @@ mod tests {
     use super::*;
 
     #[test]
-    fn user_root_or_group() {
-        let none = Vec::new;
-        assert!(allowed(0, 0, none, 1000, 50), "root");
-        assert!(allowed(1000, 1000, none, 1000, 50), "velod's user");
-        assert!(allowed(1001, 50, none, 1000, 50), "first group");
-        assert!(allowed(1001, 1001, || vec![7, 50], 1000, 50), "another group");
-        assert!(!allowed(1001, 1001, || vec![7, 51], 1000, 50), "a stranger");
-        assert!(!allowed(1001, 0, none, 1000, 50), "root's group is not root");
+    fn allows_only_daemon_user_root_and_group_members() {
+        let no_groups = Vec::new;
+        assert!(allowed(0, 0, no_groups, 1000, 50), "root");
+        assert!(allowed(1000, 1000, no_groups, 1000, 50), "velod's user");
+        assert!(allowed(1001, 50, no_groups, 1000, 50), "primary group");
+        assert!(allowed(1001, 1001, || vec![7, 50], 1000, 50), "supplementary group");
+        assert!(!allowed(1001, 1001, || vec![7, 51], 1000, 50), "unrelated user");
+        assert!(!allowed(1001, 0, no_groups, 1000, 50), "root's group is not root");
     }
 
     #[test]
     fn groups_are_read_from_proc() {
         assert_eq!(groups_in(b"Name:\tx\nGroups:\t4 24 1000 \nNgid:\t0\n"), [4, 24, 1000]);
         assert!(groups_in(b"Name:\tx\n").is_empty());
-        let (here, _there) = UnixStream::pair().expect("a pair");
-        assert_eq!(check(&here, u32::MAX).expect("ourselves").pid, std::process::id() as i32);
+        let (stream, _peer) = UnixStream::pair().expect("a pair");
+        assert_eq!(check(&stream, u32::MAX).expect("this process is authorised").pid, std::process::id() as i32);
     }
 }

@@ -32,7 +32,7 @@ impl Puts {
         if self.open.len() >= MAX_PUTS {
             return Err(error(
                 ErrorCode::Limit,
-                format!("{MAX_PUTS} puts have begun here: commit one first"),
+                format!("this connection has {MAX_PUTS} open puts: commit one first"),
             ));
         }
         let put = store.begin_put().map_err(|e| store_error(&e))?;
@@ -48,21 +48,21 @@ impl Puts {
     pub(super) fn files(&mut self, put: PutId, files: Vec<OwnedFd>) -> Result<Vec<Ingested>, Error> {
         let put = self.get(put)?;
         let files: Vec<File> = files.into_iter().map(File::from).collect();
-        let all = put.files(&files).map_err(|e| store_error(&e))?;
-        Ok(all.into_iter().map(ingested).collect())
+        let blobs = put.files(&files).map_err(|e| store_error(&e))?;
+        Ok(blobs.into_iter().map(ingested).collect())
     }
 
     pub(super) fn in_place(&mut self, put: PutId, files: Vec<OwnedFd>) -> Result<Vec<Ingested>, Error> {
         let put = self.get(put)?;
         let files: Vec<File> = files.into_iter().map(File::from).collect();
-        let all = put.files_in_place(&files).map_err(|e| store_error(&e))?;
-        Ok(all.into_iter().map(ingested).collect())
+        let blobs = put.files_in_place(&files).map_err(|e| store_error(&e))?;
+        Ok(blobs.into_iter().map(ingested).collect())
     }
 
     pub(super) fn small(&mut self, put: PutId, contents: &[Vec<u8>]) -> Result<Vec<Ingested>, Error> {
         let contents: Vec<&[u8]> = contents.iter().map(Vec::as_slice).collect();
-        let all = self.get(put)?.small_batch(&contents).map_err(|e| store_error(&e))?;
-        Ok(all.into_iter().map(ingested).collect())
+        let blobs = self.get(put)?.small_batch(&contents).map_err(|e| store_error(&e))?;
+        Ok(blobs.into_iter().map(ingested).collect())
     }
 
     pub(super) fn packs(&mut self, put: PutId) -> Result<Vec<Ingested>, Error> {
@@ -78,12 +78,12 @@ impl Puts {
 }
 
 fn unknown(put: PutId) -> Error {
-    error(ErrorCode::NotFound, format!("no put {put} has begun on this connection"))
+    error(ErrorCode::NotFound, format!("unknown put {put} on this connection"))
 }
 
 /// Reads a tree table from a regular or memory file, regardless of the file position.
 fn read_table(file: &File) -> Result<Vec<u8>, Error> {
-    let io = |e: std::io::Error| error(ErrorCode::Io, format!("the descriptor of the tree's table: {e}"));
+    let io = |e: std::io::Error| error(ErrorCode::Io, format!("cannot read the tree's table: {e}"));
     let metadata = file.metadata().map_err(io)?;
     if !metadata.is_file() || metadata.len() > MAX_TABLE_BYTES {
         let message = format!("a tree's table must be a file of at most {MAX_TABLE_BYTES} bytes");

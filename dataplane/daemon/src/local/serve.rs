@@ -1,4 +1,4 @@
-//! The connection on which velo-control answers calls of other nodes.
+//! The connection that forwards calls from other nodes to velo-control, and receives the responses.
 
 use std::collections::HashMap;
 use std::net::Shutdown;
@@ -43,7 +43,7 @@ impl Pending {
                 waiting.retain(|_, reply| !reply.is_closed());
             }
             if waiting.len() >= MAX_CALLS {
-                let _ = reply.send(Err("velo-control is busy there: try again".to_owned()));
+                let _ = reply.send(Err("velo-control is busy on that node: try again".to_owned()));
                 return;
             }
             waiting.insert(call, reply);
@@ -51,7 +51,7 @@ impl Pending {
         if self.queue.try_send(Response::Incoming { call, from, payload }).is_err()
             && let Some(reply) = self.waiting.lock().remove(&call)
         {
-            let _ = reply.send(Err("velo-control is busy there: try again".to_owned()));
+            let _ = reply.send(Err("velo-control is busy on that node: try again".to_owned()));
         }
     }
 }
@@ -59,50 +59,50 @@ impl Pending {
 impl Serving {
     /// Closes the current connection.
     pub(super) fn end(&self, sessions: &Sessions) {
-        let mut present = self.present.lock();
-        if let Some((_, stream)) = present.take() {
+        let mut current = self.present.lock();
+        if let Some((_, stream)) = current.take() {
             sessions.set_call_handler(None);
             let _ = stream.shutdown(Shutdown::Both);
         }
     }
 
     fn take(&self, sessions: &Sessions, stream: UnixStream, pending: &Arc<Pending>) -> u64 {
-        let number = self.next.fetch_add(1, Ordering::Relaxed);
-        let mut present = self.present.lock();
-        if let Some((_, old)) = present.replace((number, stream)) {
+        let connection_id = self.next.fetch_add(1, Ordering::Relaxed);
+        let mut current = self.present.lock();
+        if let Some((_, old)) = current.replace((connection_id, stream)) {
             let _ = old.shutdown(Shutdown::Both);
         }
         let pending = pending.clone();
         sessions.set_call_handler(Some(Arc::new(move |from, payload, reply| {
             pending.call(from, payload, reply);
         })));
-        number
+        connection_id
     }
 
-    fn leave(&self, sessions: &Sessions, number: u64) {
-        let mut present = self.present.lock();
-        if present.as_ref().is_some_and(|(present, _)| *present == number) {
-            *present = None;
+    fn leave(&self, sessions: &Sessions, connection_id: u64) {
+        let mut current = self.present.lock();
+        if current.as_ref().is_some_and(|(id, _)| *id == connection_id) {
+            *current = None;
             sessions.set_call_handler(None);
         }
     }
 }
 
-/// Serves until the connection ends: this thread reads answers, another writes calls.
+/// Runs until the connection closes. This thread reads responses, and a second thread writes calls.
 pub(super) fn serve(context: &Context, mut connection: Connection) {
     let (Ok(mut writer), Ok(stream)) = (connection.try_clone(), connection.stream().try_clone()) else {
         return;
     };
-    let Ok(shutter) = stream.try_clone() else { return };
+    let Ok(shutdown_handle) = stream.try_clone() else { return };
     let (queue, calls) = sync_channel(QUEUED_CALLS);
     let pending = Arc::new(Pending { waiting: Mutex::default(), next: AtomicU64::new(1), queue });
-    let number = context.serving.take(&context.sessions, stream, &pending);
+    let connection_id = context.serving.take(&context.sessions, stream, &pending);
     // The handler is installed before this acknowledgement, and calls are sent only after it.
     let started = writer.send_response(&Response::Done, &[]);
     let write = move || {
         while let Ok(call) = calls.recv() {
             if writer.send_response(&call, &[]).is_err() {
-                let _ = shutter.shutdown(Shutdown::Both);
+                let _ = shutdown_handle.shutdown(Shutdown::Both);
                 return;
             }
         }
@@ -111,7 +111,7 @@ pub(super) fn serve(context: &Context, mut connection: Connection) {
     if spawned {
         read_responses(&mut connection, &pending);
     }
-    context.serving.leave(&context.sessions, number);
+    context.serving.leave(&context.sessions, connection_id);
     pending.waiting.lock().clear();
 }
 
@@ -124,7 +124,7 @@ fn read_responses(connection: &mut Connection, pending: &Pending) {
                 }
             }
             Ok(_) => {
-                tracing::warn!("velo-control asked something on the connection on which it answers");
+                tracing::warn!("unexpected request from velo-control on the response connection");
                 return;
             }
             Err(_) => return,

@@ -13,7 +13,7 @@ pub(super) fn status(context: &Context) -> Status {
     let store = context.store.counters();
     let sessions = context.sessions.counters();
     let local = &context.counters;
-    let more = [
+    let extra_counters = [
         ("store_ingested_bytes_total", store.ingested_bytes),
         ("store_received_pieces_total", store.received_pieces),
         ("store_duplicate_pieces_total", store.duplicate_pieces),
@@ -36,7 +36,7 @@ pub(super) fn status(context: &Context) -> Status {
         ("local_denied_total", local.denied.load(Ordering::Relaxed)),
         ("local_requests_total", local.requests.load(Ordering::Relaxed)),
     ];
-    counters.extend(more.map(|(name, value)| (name.to_owned(), value)));
+    counters.extend(extra_counters.map(|(name, value)| (name.to_owned(), value)));
     match context.store.usage() {
         Ok(usage) => gauges.extend(
             [
@@ -59,7 +59,7 @@ pub(super) fn status(context: &Context) -> Status {
         Err(failure) => notes.push(failure.to_string()),
     }
     let disks = context.store.disks();
-    let several = disks.len() > 1;
+    let has_multiple_disks = disks.len() > 1;
     for (number, disk) in (1..).zip(disks) {
         let failed = u64::from(disk.failure.is_some());
         for (name, value) in
@@ -69,19 +69,19 @@ pub(super) fn status(context: &Context) -> Status {
         }
         let name = format!("disk {number} ({})", disk.dir.display());
         notes.extend(disk.failure.map(|reason| format!("{name} is out of use: {reason}")));
-        let refusal = disk.refusal.filter(|_| several);
+        let refusal = disk.refusal.filter(|_| has_multiple_disks);
         notes.extend(
             refusal
                 .map(|reason| format!("{name} has refused a write, so other disks are preferred: {reason}")),
         );
     }
-    let up = context.sessions.status();
-    gauges.push(("sessions".to_owned(), up.len() as u64));
+    let active_sessions = context.sessions.status();
+    gauges.push(("sessions".to_owned(), active_sessions.len() as u64));
     let traffic = |node| {
-        let found = report.peers.iter().find(|(peer, _)| *peer == node);
-        found.map(|(_, traffic)| *traffic).unwrap_or_default()
+        let entry = report.peers.iter().find(|(peer, _)| *peer == node);
+        entry.map(|(_, traffic)| *traffic).unwrap_or_default()
     };
-    let sessions = up.into_iter().map(|session| {
+    let sessions = active_sessions.into_iter().map(|session| {
         let PeerTraffic { received_bytes, sent_bytes, bad_pieces, fabric, rtt_us, loss_ppm } =
             traffic(session.node);
         SessionStatus {

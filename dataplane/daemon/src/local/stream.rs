@@ -31,10 +31,10 @@ fn is_disconnected(context: &Context, connection: &Connection) -> bool {
 }
 
 fn cancelled() -> Error {
-    error(ErrorCode::Cancelled, "velod is stopping, or the caller has gone away")
+    error(ErrorCode::Cancelled, "velod is stopping, or the client has disconnected")
 }
 
-/// Waits until a range is verified and readable, also of a blob that no job has begun to receive yet.
+/// Waits until a range is verified and readable. The transfer of the blob need not have started yet.
 pub(super) fn wait(
     context: &Context,
     connection: &Connection,
@@ -50,8 +50,8 @@ pub(super) fn wait(
             Ok(()) => return Ok(Response::Done),
             Err(failure) => failure,
         };
-        let over = Instant::now() >= deadline;
-        if over || !matches!(failure, StoreError::TimedOut { .. }) {
+        let timed_out = Instant::now() >= deadline;
+        if timed_out || !matches!(failure, StoreError::TimedOut { .. }) {
             return Err(store_error(&failure));
         }
         if is_disconnected(context, connection) {
@@ -67,9 +67,9 @@ pub(super) fn profile(
     seconds: u32,
     fds: Vec<OwnedFd>,
 ) -> Result<Response, Error> {
-    let into =
+    let output =
         fds.into_iter().next().ok_or_else(|| error(ErrorCode::Invalid, "the request needs a descriptor"))?;
-    profile::write(seconds, into.into(), || is_disconnected(context, connection)).map(|()| Response::Done)
+    profile::write(seconds, output.into(), || is_disconnected(context, connection)).map(|()| Response::Done)
 }
 
 /// Streams the status of a job until it ends.
@@ -79,32 +79,32 @@ pub(super) fn watch(
     job: JobId,
     every_ms: u32,
 ) -> Result<(), FrameError> {
-    let every = Duration::from_millis(every_ms.clamp(10, 60_000).into());
-    let mut seen = 0;
+    let interval = Duration::from_millis(every_ms.clamp(10, 60_000).into());
+    let mut seen_version = 0;
     loop {
-        let Some((version, status)) = context.jobs.wait_change(job, seen, Duration::ZERO) else {
+        let Some((version, status)) = context.jobs.wait_change(job, seen_version, Duration::ZERO) else {
             let message = format!("there is no job {job}: it may have ended long ago");
             return connection.send_response(&Response::Error(error(ErrorCode::NotFound, message)), &[]);
         };
-        seen = version;
+        seen_version = version;
         let ended = !matches!(status.state, JobState::Running | JobState::Waiting);
         connection.send_response(&Response::Progress(status), &[])?;
         if ended {
             return Ok(());
         }
         // Wait for the next interval, or for the end of the job.
-        let next = Instant::now() + every;
+        let next_report_at = Instant::now() + interval;
         loop {
-            let left = next.saturating_duration_since(Instant::now());
-            if left.is_zero() {
+            let remaining = next_report_at.saturating_duration_since(Instant::now());
+            if remaining.is_zero() {
                 break;
             }
             if is_disconnected(context, connection) {
                 return connection.send_response(&Response::Error(cancelled()), &[]);
             }
-            match context.jobs.wait_change(job, seen, left.min(POLL_INTERVAL)) {
+            match context.jobs.wait_change(job, seen_version, remaining.min(POLL_INTERVAL)) {
                 Some((version, status)) if matches!(status.state, JobState::Running | JobState::Waiting) => {
-                    seen = version;
+                    seen_version = version;
                 }
                 _ => break,
             }
@@ -116,10 +116,10 @@ pub(super) fn watch(
 pub(super) fn verify(
     context: &Context,
     connection: &mut Connection,
-    only: Option<&[BlobId]>,
+    selected_blobs: Option<&[BlobId]>,
 ) -> Result<(), FrameError> {
-    let (mut reported, mut next) = (0, Instant::now());
-    let mut failed = None;
+    let (mut reported, mut next_report_at) = (0, Instant::now());
+    let mut send_error = None;
     let mut report = |connection: &mut Connection, state: &Verification, last| {
         let damaged = state.damaged[reported..].iter().map(|damage| damage.blob).collect();
         reported = state.damaged.len();
@@ -132,23 +132,23 @@ pub(super) fn verify(
         };
         connection.send_response(&response, &[])
     };
-    let verified = context.store.verify_only(only, |state| {
-        if Instant::now() < next {
+    let verified = context.store.verify_only(selected_blobs, |state| {
+        if Instant::now() < next_report_at {
             return ControlFlow::Continue(());
         }
-        next = Instant::now() + REPORT_INTERVAL;
+        next_report_at = Instant::now() + REPORT_INTERVAL;
         if is_disconnected(context, connection) {
             return ControlFlow::Break(());
         }
         match report(connection, state, false) {
             Ok(()) => ControlFlow::Continue(()),
             Err(error) => {
-                failed = Some(error);
+                send_error = Some(error);
                 ControlFlow::Break(())
             }
         }
     });
-    match (failed, verified) {
+    match (send_error, verified) {
         (Some(error), _) => Err(error),
         (None, Ok(state)) => report(connection, &state, true),
         (None, Err(error)) => connection.send_response(&Response::Error(store_error(&error)), &[]),

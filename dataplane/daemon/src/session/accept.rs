@@ -90,8 +90,8 @@ impl AcceptLimits {
     fn may_join(&self) -> bool {
         let mut tokens = self.join_tokens.lock();
         let now = Instant::now();
-        let gained = now.duration_since(tokens.1).as_secs_f64() * JOINS_PER_S;
-        *tokens = ((tokens.0 + gained).min(JOIN_BURST), now);
+        let new_tokens = now.duration_since(tokens.1).as_secs_f64() * JOINS_PER_S;
+        *tokens = ((tokens.0 + new_tokens).min(JOIN_BURST), now);
         let allowed = tokens.0 >= 1.0;
         if allowed {
             tokens.0 -= 1.0;
@@ -171,7 +171,7 @@ async fn handle_connection(
 ) -> Result<(), String> {
     let connection = timeout(HANDSHAKE_TIMEOUT, handshake(shared, stream, address))
         .await
-        .map_err(|_| "the handshake took too long".to_owned())??;
+        .map_err(|_| "the handshake timed out".to_owned())??;
     match connection {
         Incoming::PortCheck => Ok(()),
         Incoming::Session(peer) => {
@@ -201,45 +201,45 @@ async fn handle_connection(
 }
 
 async fn handshake(shared: &Shared, mut stream: TcpStream, address: SocketAddr) -> Result<Incoming, String> {
-    let text = |error: std::io::Error| error.to_string();
-    let mut first = [0];
-    if stream.peek(&mut first).await.map_err(text)? == 0 {
+    let error_text = |error: std::io::Error| error.to_string();
+    let mut first_byte = [0];
+    if stream.peek(&mut first_byte).await.map_err(error_text)? == 0 {
         return Ok(Incoming::PortCheck);
     }
-    match first[0] {
+    match first_byte[0] {
         TLS_HANDSHAKE => {}
         b'V' => {
             let mut preamble = Box::new([0; PREAMBLE_BYTES]);
-            stream.read_exact(&mut preamble[..]).await.map_err(text)?;
+            stream.read_exact(&mut preamble[..]).await.map_err(error_text)?;
             return Ok(Incoming::Plain(stream, preamble));
         }
-        other => return Err(format!("its first byte is {other:#04x}")),
+        other => return Err(format!("unknown protocol: first byte {other:#04x}")),
     }
-    let start = LazyConfigAcceptor::new(Acceptor::default(), stream).await.map_err(text)?;
+    let start = LazyConfigAcceptor::new(Acceptor::default(), stream).await.map_err(error_text)?;
     let identity = shared.identity();
     let alpn: Vec<Vec<u8>> =
         start.client_hello().alpn().into_iter().flatten().take(4).map(<[u8]>::to_vec).collect();
     let offers = |wanted: &[u8]| alpn.iter().any(|protocol| protocol == wanted);
     if offers(SESSION_ALPN) {
-        let stream = start.into_stream(identity.session_server()).await.map_err(text)?;
+        let stream = start.into_stream(identity.session_server()).await.map_err(error_text)?;
         let peer = Authenticated::new(TlsStream::Server(stream), address)?;
         Ok(Incoming::Session(Box::new(peer)))
     } else if offers(DATA_ALPN) {
-        let stream = start.into_stream(identity.data_server()).await.map_err(text)?;
+        let stream = start.into_stream(identity.data_server()).await.map_err(error_text)?;
         let peer = Authenticated::new(TlsStream::Server(stream), address)?;
         Ok(Incoming::Data(Box::new(peer)))
     } else if offers(JOIN_ALPN) {
-        let stream = start.into_stream(identity.join_server()).await.map_err(text)?;
+        let stream = start.into_stream(identity.join_server()).await.map_err(error_text)?;
         Ok(Incoming::Join(Box::new(stream)))
     } else {
-        Err("it does not use a Velo protocol".to_owned())
+        Err("no supported ALPN protocol".to_owned())
     }
 }
 
 /// Accepts a TLS data stream if its peer has a session.
 fn accept_data(shared: &Shared, peer: Authenticated) -> Result<(), String> {
     let session = shared.registry.get(&peer.node).ok_or("a data stream without a session")?;
-    let TlsStream::Server(stream) = peer.stream else { return Err("not a server's stream".to_owned()) };
+    let TlsStream::Server(stream) = peer.stream else { return Err("expected a server-side TLS stream".to_owned()) };
     let (tcp, tls) = stream.into_inner();
     let keys = TlsKeys::take(Connection::Server(tls)).map_err(|error| error.to_string())?;
     let tcp = tcp.into_std().map_err(|error| error.to_string())?;
@@ -269,11 +269,11 @@ async fn accept_join(
     mut stream: tokio_rustls::server::TlsStream<TcpStream>,
     address: SocketAddr,
 ) -> Result<(), String> {
-    let text = |error: std::io::Error| error.to_string();
+    let error_text = |error: std::io::Error| error.to_string();
     let request = timeout(HANDSHAKE_TIMEOUT, read_bytes(&mut stream, MAX_JOIN_BYTES))
         .await
-        .map_err(|_| "the request to join took too long".to_owned())?
-        .map_err(text)?;
+        .map_err(|_| "timed out reading the join request".to_owned())?
+        .map_err(error_text)?;
     let reply: CallReply = match limits.joins.try_acquire() {
         Ok(_permit) if limits.may_join() => {
             timeout(JOIN_TIMEOUT, shared.handle_call(Caller::Unauthenticated(address), request))
@@ -292,6 +292,6 @@ async fn accept_join(
     };
     timeout(HANDSHAKE_TIMEOUT, response)
         .await
-        .map_err(|_| "it did not read the response".to_owned())?
-        .map_err(text)
+        .map_err(|_| "timed out sending the join response".to_owned())?
+        .map_err(error_text)
 }

@@ -36,7 +36,7 @@ pub(super) async fn call(shared: &Shared, node: NodeId, payload: &[u8]) -> Resul
             Err(reason) => reasons.push(format!("{address}: {reason}")),
         }
     }
-    Err(if reasons.is_empty() { "its address is unknown".to_owned() } else { reasons.join("; ") })
+    Err(if reasons.is_empty() { "the peer's address is unknown".to_owned() } else { reasons.join("; ") })
 }
 
 async fn call_address(
@@ -49,7 +49,7 @@ async fn call_address(
     let connector = TlsConnector::from(shared.identity().join_client());
     let mut stream = timeout(HANDSHAKE_TIMEOUT, connector.connect(server_name(&node), tcp))
         .await
-        .map_err(|_| "the handshake took too long".to_owned())?
+        .map_err(|_| "the handshake timed out".to_owned())?
         .map_err(|error| error.to_string())?;
     let response = async {
         write_bytes(&mut stream, payload).await?;
@@ -57,7 +57,7 @@ async fn call_address(
     };
     let response = timeout(RESPONSE_TIMEOUT, response)
         .await
-        .map_err(|_| "it did not answer in time".to_owned())?
+        .map_err(|_| "timed out waiting for the response".to_owned())?
         .map_err(|error| error.to_string())?;
-    postcard::from_bytes(&response).map_err(|_| "its answer has an unknown format".to_owned())
+    postcard::from_bytes(&response).map_err(|_| "malformed response".to_owned())
 }

@@ -23,7 +23,8 @@ use super::{PathKeying, PeerMessage, SessionEvent, Shared};
 use crate::identity::certificate_info;
 
 pub(super) const HELLO_TIMEOUT: Duration = Duration::from_secs(5);
-/// Time for which the node with the smaller id delays an incoming connection in favour of its own dial.
+/// Time that the node with the smaller id waits for its outgoing connection before it accepts an incoming
+/// one.
 const OWN_DIAL_GRACE: Duration = Duration::from_secs(2);
 /// A session on which nothing is sent for this long gets a ping.
 const PING_AFTER: Duration = Duration::from_secs(5);
@@ -51,7 +52,7 @@ impl Authenticated {
     pub(super) fn new(stream: Tls, address: SocketAddr) -> Result<Self, String> {
         let certificates = stream.get_ref().1.peer_certificates();
         let info = certificates.and_then(|chain| certificate_info(chain.first()?));
-        let info = info.ok_or("it has no certificate of an ed25519 key")?;
+        let info = info.ok_or("the peer has no ed25519 certificate")?;
         Ok(Self { stream, address, node: info.node, expires: info.expires })
     }
 }
@@ -81,7 +82,7 @@ pub(super) async fn establish_outgoing(
         read_frame(&mut peer.stream, MAX_HELLO_BYTES).await
     })
     .await
-    .map_err(|_| EstablishError::Failed("it did not send a hello in time".to_owned()))??;
+    .map_err(|_| EstablishError::Failed("timed out waiting for the peer's hello".to_owned()))??;
     match response {
         Frame::Hello(hello) => {
             check_hello(shared, &peer, &hello)?;
@@ -94,7 +95,7 @@ pub(super) async fn establish_outgoing(
         }
         Frame::Refuse(Refusal::Duplicate) => Err(EstablishError::Duplicate),
         Frame::Refuse(refusal) => Err(EstablishError::Failed(describe_refusal(refusal))),
-        _ => Err(EstablishError::Failed("its first message was not a hello".to_owned())),
+        _ => Err(EstablishError::Failed("the peer's first message was not a hello".to_owned())),
     }
 }
 
@@ -106,9 +107,9 @@ pub(super) async fn establish_incoming(
 ) -> Result<(), EstablishError> {
     let frame = timeout(HELLO_TIMEOUT, read_frame(&mut peer.stream, MAX_HELLO_BYTES))
         .await
-        .map_err(|_| EstablishError::Failed("it did not send a hello in time".to_owned()))??;
+        .map_err(|_| EstablishError::Failed("timed out waiting for the peer's hello".to_owned()))??;
     let Frame::Hello(hello) = frame else {
-        return Err(EstablishError::Failed("its first message was not a hello".to_owned()));
+        return Err(EstablishError::Failed("the peer's first message was not a hello".to_owned()));
     };
     if hello.version != VERSION {
         // Respond with a hello instead of a refusal: every version can decode it, and it names this node's
@@ -144,7 +145,7 @@ async fn send_final_frame(stream: &mut Tls, frame: Frame) {
 
 fn describe_refusal(refusal: Refusal) -> String {
     match refusal {
-        Refusal::Duplicate => "there is another session with it",
+        Refusal::Duplicate => "a session with this peer already exists",
         Refusal::Full => "the session limit is reached (net.max_sessions)",
         Refusal::Version => "it speaks another version: run the same release of velo on all nodes",
     }
@@ -162,11 +163,11 @@ fn check_hello(shared: &Shared, peer: &Authenticated, hello: &Hello) -> Result<(
         });
         reason
     } else if hello.cluster != shared.identity().cluster() {
-        "it belongs to another cluster".to_owned()
+        "the peer belongs to another cluster".to_owned()
     } else if hello.node != peer.node {
         "its certificate belongs to another node".to_owned()
     } else if hello.node == shared.node() {
-        "it is this node itself".to_owned()
+        "a node cannot connect to itself".to_owned()
     } else {
         return Ok(());
     };
@@ -232,11 +233,11 @@ fn register(
         seen_streams: Mutex::default(),
     });
     if !dialled {
-        // First in the queue, hence first on the wire.
+        // Queue the hello first, so that it is the first frame sent.
         let _ = session.send(&Frame::Hello(shared.hello()));
     }
     let _order = shared.registry.order.lock();
-    // Between the handshake and here the list of revoked nodes may have changed.
+    // The peer may have been revoked since the handshake.
     if shared.identity().revoked().contains(&peer.node) || shared.stopping() {
         return Err(Box::new((Refusal::Full, peer)));
     }
@@ -344,7 +345,7 @@ async fn transmit(
         match written.await {
             Ok(Ok(())) => {}
             Ok(Err(error)) => return describe_io_error(&error),
-            Err(_) => return "it does not read from the connection".to_owned(),
+            Err(_) => return "the peer does not read from the connection".to_owned(),
         }
     }
 }
@@ -362,28 +363,28 @@ fn describe_io_error(error: &std::io::Error) -> String {
 /// Handles incoming frames. Returns the reason for ending the session.
 async fn receive(shared: &Arc<Shared>, session: &Arc<Session>, reader: ReadHalf<Tls>) -> String {
     let mut reader = BufReader::with_capacity(16 << 10, reader);
-    let served = Arc::new(Semaphore::new(MAX_INCOMING_CALLS));
-    let opening = Arc::new(Semaphore::new(MAX_REQUESTED_STREAMS));
+    let call_permits = Arc::new(Semaphore::new(MAX_INCOMING_CALLS));
+    let stream_permits = Arc::new(Semaphore::new(MAX_REQUESTED_STREAMS));
     loop {
         match timeout(IDLE_TIMEOUT, reader.fill_buf()).await {
-            Ok(Ok([])) => return "it closed the connection".to_owned(),
+            Ok(Ok([])) => return "the peer closed the connection".to_owned(),
             Ok(Ok(_)) => {}
             Ok(Err(error)) => return describe_io_error(&error),
-            Err(_) => return format!("it sent nothing for {} s", IDLE_TIMEOUT.as_secs()),
+            Err(_) => return format!("the peer sent nothing for {} s", IDLE_TIMEOUT.as_secs()),
         }
         let frame = match timeout(WRITE_TIMEOUT, read_frame(&mut reader, MAX_FRAME_BYTES)).await {
             Ok(Ok(frame)) => frame,
             Ok(Err(error)) => return describe_io_error(&error),
-            Err(_) => return "it stopped in the middle of a message".to_owned(),
+            Err(_) => return "timed out reading a frame".to_owned(),
         };
         let sent = match frame {
             Frame::Message(message) => {
                 let checked = if let PeerMessage::Paths(paths) = &message { paths.check() } else { Ok(()) };
                 checked
                     .map(|()| shared.event(SessionEvent::Message { node: session.node, message }))
-                    .map_err(|violation| format!("it broke the protocol: {violation}"))
+                    .map_err(|violation| format!("the peer violated the protocol: {violation}"))
             }
-            Frame::Call { seq, payload } => serve_call(shared, session, &served, seq, payload),
+            Frame::Call { seq, payload } => serve_call(shared, session, &call_permits, seq, payload),
             Frame::Reply { seq, reply } => {
                 if let Some(waiting) = session.calls.lock().remove(&seq) {
                     let _ = waiting.send(reply);
@@ -391,12 +392,12 @@ async fn receive(shared: &Arc<Shared>, session: &Arc<Session>, reader: ReadHalf<
                 Ok(())
             }
             Frame::OpenStreams(count) => {
-                shared.open_requested_streams(session, count, &opening);
+                shared.open_requested_streams(session, count, &stream_permits);
                 Ok(())
             }
             Frame::Ping => session.send(&Frame::Pong),
             Frame::Pong => Ok(()),
-            Frame::Hello(_) | Frame::Refuse(_) => Err("it broke the protocol".to_owned()),
+            Frame::Hello(_) | Frame::Refuse(_) => Err("the peer violated the protocol".to_owned()),
         };
         if let Err(reason) = sent {
             return reason;
@@ -407,11 +408,11 @@ async fn receive(shared: &Arc<Shared>, session: &Arc<Session>, reader: ReadHalf<
 fn serve_call(
     shared: &Arc<Shared>,
     session: &Arc<Session>,
-    served: &Arc<Semaphore>,
+    call_permits: &Arc<Semaphore>,
     seq: u64,
     payload: Vec<u8>,
 ) -> Result<(), String> {
-    let Ok(permit) = served.clone().try_acquire_owned() else {
+    let Ok(permit) = call_permits.clone().try_acquire_owned() else {
         let reply = Err(format!("{MAX_INCOMING_CALLS} calls of this node are being served: try again"));
         return session.send(&Frame::Reply { seq, reply });
     };

@@ -58,7 +58,7 @@ pub(super) fn connect(shared: &Arc<Shared>, node: NodeId) {
                 if wait_for_incoming(&shared, node).await {
                     return;
                 }
-                "it refused this connection in favour of another one, which never arrived".to_owned()
+                "the peer refused this connection as a duplicate, but did not connect itself".to_owned()
             }
             Err(EstablishError::Failed(reason)) => reason,
         };
@@ -72,29 +72,29 @@ pub(super) fn connect(shared: &Arc<Shared>, node: NodeId) {
 
 /// Waits briefly for a session that the peer establishes.
 async fn wait_for_incoming(shared: &Shared, node: NodeId) -> bool {
-    let up = async {
+    let session_established = async {
         while shared.registry.get(&node).is_none() {
             tokio::time::sleep(Duration::from_millis(20)).await;
         }
     };
-    timeout(DUPLICATE_GRACE, up).await.is_ok()
+    timeout(DUPLICATE_GRACE, session_established).await.is_ok()
 }
 
 async fn dial_member(shared: &Arc<Shared>, node: NodeId) -> Result<(), EstablishError> {
     if node == shared.node() {
-        return Err(EstablishError::Failed("it is this node itself".to_owned()));
+        return Err(EstablishError::Failed("a node cannot connect to itself".to_owned()));
     }
     if shared.revoked.contains(&node) {
         return Err(EstablishError::Failed("its certificate is revoked".to_owned()));
     }
     let addresses = shared.members.lock().get(&node).map(|member| member.addresses.clone());
     let Some(addresses) = addresses.filter(|addresses| !addresses.is_empty()) else {
-        return Err(EstablishError::Failed("its address is unknown".to_owned()));
+        return Err(EstablishError::Failed("the peer's address is unknown".to_owned()));
     };
     let mut reasons = Vec::new();
     for address in addresses.into_iter().take(MAX_ADDRESSES) {
         if shared.registry.get(&node).is_some() {
-            // Meanwhile the other side has dialled.
+            // The peer has connected in the meantime.
             return Ok(());
         }
         match dial_address(shared, node, address).await {
@@ -110,7 +110,7 @@ async fn dial_address(shared: &Arc<Shared>, node: NodeId, address: SocketAddr) -
     let connector = TlsConnector::from(shared.identity().session_client());
     let stream = timeout(HANDSHAKE_TIMEOUT, connector.connect(server_name(&node), stream))
         .await
-        .map_err(|_| EstablishError::Failed("the handshake took too long".to_owned()))??;
+        .map_err(|_| EstablishError::Failed("the handshake timed out".to_owned()))??;
     let peer = Authenticated::new(TlsStream::Client(stream), address).map_err(EstablishError::Failed)?;
     connection::establish_outgoing(shared, peer).await
 }
@@ -142,7 +142,7 @@ pub(super) async fn call(shared: &Arc<Shared>, node: NodeId, payload: Vec<u8>) -
             session.register_call().map_err(|message| Error { code: ErrorCode::Limit, message })?;
         let sent = session.send(&Frame::Call { seq, payload });
         let replied = match sent {
-            Ok(()) => receiver.await.map_err(|_| "the session ended before the answer".to_owned()),
+            Ok(()) => receiver.await.map_err(|_| "the session ended before the response".to_owned()),
             Err(reason) => Err(reason),
         };
         match replied {
@@ -175,10 +175,10 @@ async fn session_with(shared: &Arc<Shared>, node: NodeId) -> Result<Arc<Session>
     shared.dial_ended(node).await;
     match shared.registry.get(&node) {
         Some(session) => Ok(session),
-        // Perhaps the other side's connection becomes the session.
+        // The peer's incoming connection may still become the session.
         None => {
             tokio::time::sleep(Duration::from_millis(100)).await;
-            shared.registry.get(&node).ok_or_else(|| "it cannot be reached".to_owned())
+            shared.registry.get(&node).ok_or_else(|| "the peer cannot be reached".to_owned())
         }
     }
 }
@@ -192,16 +192,16 @@ impl Shared {
         }
     }
 
-    /// Opens data streams at the peer's request, limited by the permits of `opening`. The excess is ignored,
-    /// because each stream costs a local socket to an address that the peer chose.
+    /// Opens data streams at the peer's request, limited by the permits of `stream_permits`. The excess is
+    /// ignored, because each stream costs a local socket to an address that the peer chose.
     pub(super) fn open_requested_streams(
         self: &Arc<Self>,
         session: &Arc<Session>,
         count: u8,
-        opening: &Arc<Semaphore>,
+        stream_permits: &Arc<Semaphore>,
     ) {
         for _ in 0..count {
-            let Ok(permit) = opening.clone().try_acquire_owned() else { return };
+            let Ok(permit) = stream_permits.clone().try_acquire_owned() else { return };
             self.open_one(session, false, Some(permit));
         }
     }
@@ -219,11 +219,11 @@ impl Shared {
             match open_stream(&shared, &session).await {
                 Ok(stream) => {
                     if let Err(reason) = shared.stream_ready(&session, stream) {
-                        tracing::debug!(%peer, reason, "a data stream is dropped");
+                        tracing::debug!(%peer, reason, "dropping a data stream");
                     }
                 }
                 Err(reason) => {
-                    tracing::debug!(%peer, %reason, "no data stream");
+                    tracing::debug!(%peer, %reason, "cannot open a data stream");
                     if may_reverse && let Err(reason) = session.send(&Frame::OpenStreams(1)) {
                         session.close(reason);
                     }
@@ -250,9 +250,9 @@ impl Shared {
 
 async fn open_stream(shared: &Shared, session: &Session) -> Result<DataStream, String> {
     let mut reasons = Vec::new();
-    let known = shared.members.lock().get(&session.node).map(|member| member.addresses.clone());
+    let member_addresses = shared.members.lock().get(&session.node).map(|member| member.addresses.clone());
     let mut targets = session.stream_addresses.clone();
-    for address in known.unwrap_or_default().into_iter().take(MAX_ADDRESSES) {
+    for address in member_addresses.unwrap_or_default().into_iter().take(MAX_ADDRESSES) {
         if !targets.contains(&address) {
             targets.push(address);
         }
@@ -263,7 +263,7 @@ async fn open_stream(shared: &Shared, session: &Session) -> Result<DataStream, S
             Err(reason) => reasons.push(format!("{address}: {reason}")),
         }
     }
-    Err(if reasons.is_empty() { "its address is unknown".to_owned() } else { reasons.join("; ") })
+    Err(if reasons.is_empty() { "the peer's address is unknown".to_owned() } else { reasons.join("; ") })
 }
 
 async fn open_at(shared: &Shared, session: &Session, address: SocketAddr) -> Result<DataStream, String> {
@@ -275,14 +275,14 @@ async fn open_at(shared: &Shared, session: &Session, address: SocketAddr) -> Res
         let preamble = Preamble { node: shared.node(), session: session.id, stream, nonce };
         timeout(HANDSHAKE_TIMEOUT, tcp.write_all(&preamble.encode(&session.stream_key)))
             .await
-            .map_err(|_| "it accepts no data".to_owned())?
+            .map_err(|_| "timed out sending the preamble".to_owned())?
             .map_err(|error| error.to_string())?;
         return Ok(DataStream { tcp: tcp.into_std().map_err(|error| error.to_string())?, tls: None });
     }
     let connector = TlsConnector::from(shared.identity().data_client());
     let stream = timeout(HANDSHAKE_TIMEOUT, connector.connect(server_name(&session.node), tcp))
         .await
-        .map_err(|_| "the handshake took too long".to_owned())?
+        .map_err(|_| "the handshake timed out".to_owned())?
         .map_err(|error| error.to_string())?;
     let (tcp, tls) = stream.into_inner();
     let keys = TlsKeys::take(Connection::Client(tls)).map_err(|error| error.to_string())?;

@@ -233,7 +233,7 @@ impl Sessions {
             .build()
             .map_err(SessionError::Runtime)?;
         let listeners = {
-            let _inside = runtime.enter();
+            let _runtime_guard = runtime.enter();
             accept::listen(&options.listen)?
         };
         let listening = listeners.iter().filter_map(|listener| listener.local_addr().ok()).collect();

@@ -81,7 +81,7 @@ pub struct PathAccept {
 pub enum AcceptedFabric {
     /// A packet fabric.
     Packets(AcceptedPackets),
-    /// RDMA, over these pairs: 1 to as many as were offered, none of them twice.
+    /// The accepted RDMA queue pairs: at least one, and each offered pair at most once.
     Rdma(Vec<AcceptedPair>),
 }
 
@@ -254,8 +254,8 @@ impl AcceptedFabric {
 
 impl PairEnd {
     fn check(&self) -> Result<(), &'static str> {
-        let numbers = self.number.max(self.sequence) < 1 << 24;
-        let valid = numbers && (1..=5).contains(&self.mtu) && self.reads_in > 0;
+        let fits_24_bits = self.number.max(self.sequence) < 1 << 24;
+        let valid = fits_24_bits && (1..=5).contains(&self.mtu) && self.reads_in > 0;
         if valid { Ok(()) } else { Err("invalid queue pair parameters") }
     }
 }
@@ -284,7 +284,7 @@ fn distinct<T: PartialEq>(
         return Err(reason);
     }
     let duplicate =
-        items.clone().enumerate().any(|(at, item)| items.clone().take(at).any(|other| other == item));
+        items.clone().enumerate().any(|(index, item)| items.clone().take(index).any(|other| other == item));
     if duplicate { Err(reason) } else { Ok(()) }
 }
 
@@ -329,7 +329,7 @@ mod tests {
     fn packets(offer: &mut PathOffer) -> &mut OfferedPackets {
         match &mut offer.fabrics[0] {
             OfferedFabric::Packets(packets) => packets,
-            OfferedFabric::Rdma(_) => panic!("it offers packets first"),
+            OfferedFabric::Rdma(_) => panic!("expected a packet fabric"),
         }
     }
 
@@ -338,7 +338,7 @@ mod tests {
     }
 
     #[test]
-    fn pairs_within_the_limits_pass_and_all_others_do_not() {
+    fn validates_queue_pair_limits() {
         let offered = |change: fn(&mut OfferedPair), count: u32| {
             let addresses = vec![[1; 16], [2; 16]];
             let mut pairs: Vec<_> =
@@ -360,8 +360,8 @@ mod tests {
             |pair| pair.addresses = (0..=MAX_PAIR_ADDRESSES as u8).map(|n| [n; 16]).collect(),
             |pair| pair.addresses = vec![[7; 16]; 100_000],
         ];
-        for (at, change) in bad.into_iter().enumerate() {
-            assert!(offered(change, 1).is_err(), "change {at}");
+        for (index, change) in bad.into_iter().enumerate() {
+            assert!(offered(change, 1).is_err(), "change {index}");
         }
         assert_eq!(offered(|pair| pair.end.number = 9, 2), Ok(()), "pairs of two devices");
         let accepted =
@@ -373,7 +373,7 @@ mod tests {
     }
 
     #[test]
-    fn offers_within_the_limits_pass_and_all_others_do_not() {
+    fn validates_packet_offer_limits() {
         assert_eq!(offer(|_| {}).check(), Ok(()));
         let max = offer(|offer| {
             packets(offer).ends = (0..MAX_ENDS as u32).map(|n| end(n, "[2001:db8::1]:1")).collect();
@@ -399,8 +399,8 @@ mod tests {
             |offer| packets(offer).ends[0] = end(7, "255.255.255.255:1"),
             |offer| packets(offer).ends[0] = end(7, "[ff02::1]:1"),
         ];
-        for (at, change) in bad.into_iter().enumerate() {
-            assert!(offer(change).check().is_err(), "change {at}");
+        for (index, change) in bad.into_iter().enumerate() {
+            assert!(offer(change).check().is_err(), "change {index}");
         }
         let accept = |ends| {
             let (kind, protection) = (PacketKind::Udp, PathProtection::Trusted);

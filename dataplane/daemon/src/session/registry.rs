@@ -26,7 +26,7 @@ pub(super) struct Session {
     pub(super) node: NodeId,
     /// The same on both sides, from the TLS exporter.
     pub(super) id: [u8; 16],
-    /// Keys the preambles of plain data streams; from the TLS exporter.
+    /// Key that authenticates the preambles of plaintext data streams. Comes from the TLS exporter.
     pub(super) stream_key: [u8; 32],
     pub(super) address: SocketAddr,
     /// Whether this node dialled.
@@ -65,7 +65,7 @@ impl Session {
     }
 
     fn close_on_overflow(&self) -> String {
-        let reason = "it does not read from the connection".to_owned();
+        let reason = "the peer does not read from the connection".to_owned();
         self.close(reason.clone());
         reason
     }
@@ -116,16 +116,16 @@ impl Registry {
     /// connection also wins if the same side dialled both, or if the peer has restarted.
     pub(super) fn admit(
         &self,
-        own: NodeId,
+        local_node: NodeId,
         session: &Arc<Session>,
-        max: usize,
+        max_sessions: usize,
     ) -> Result<Option<Arc<Session>>, Refusal> {
         let mut sessions = self.sessions.lock();
         match sessions.get(&session.node) {
-            None if sessions.len() >= max => return Err(Refusal::Full),
+            None if sessions.len() >= max_sessions => return Err(Refusal::Full),
             None => {}
             Some(old) => {
-                let dialled_by_smaller = session.dialled == (own < session.node);
+                let dialled_by_smaller = session.dialled == (local_node < session.node);
                 let same_dialler = old.dialled == session.dialled;
                 if old.boot == session.boot && !same_dialler && !dialled_by_smaller {
                     return Err(Refusal::Duplicate);
@@ -137,16 +137,16 @@ impl Registry {
 
     /// Returns whether this session has neither ended nor been replaced.
     pub(super) fn is_up(&self, session: &Arc<Session>) -> bool {
-        self.sessions.lock().get(&session.node).is_some_and(|present| Arc::ptr_eq(present, session))
+        self.sessions.lock().get(&session.node).is_some_and(|registered| Arc::ptr_eq(registered, session))
     }
 
     /// Removes a session. Returns false if it was replaced already.
     pub(super) fn remove(&self, session: &Arc<Session>) -> bool {
         let mut sessions = self.sessions.lock();
-        let present = sessions.get(&session.node).is_some_and(|present| Arc::ptr_eq(present, session));
-        if present {
+        let registered = sessions.get(&session.node).is_some_and(|current| Arc::ptr_eq(current, session));
+        if registered {
             sessions.remove(&session.node);
         }
-        present
+        registered
     }
 }

@@ -16,7 +16,7 @@ pub(super) const MAX_ADDRESSES: usize = 16;
 pub(super) async fn connect_tcp(address: SocketAddr) -> Result<TcpStream, String> {
     let stream = timeout(CONNECT_TIMEOUT, TcpStream::connect(address))
         .await
-        .map_err(|_| "it does not answer".to_owned())?
+        .map_err(|_| "the peer does not answer".to_owned())?
         .map_err(|error| error.to_string())?;
     set_tcp_options(&stream);
     Ok(stream)

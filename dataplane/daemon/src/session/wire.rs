@@ -88,44 +88,44 @@ impl Frame {
 
 /// Reads a length and that many bytes.
 pub(super) async fn read_bytes(
-    from: &mut (impl AsyncRead + Unpin),
-    max: usize,
+    reader: &mut (impl AsyncRead + Unpin),
+    max_bytes: usize,
 ) -> Result<Vec<u8>, io::Error> {
-    let len = from.read_u32_le().await? as usize;
-    if len > max {
-        return Err(io::Error::new(io::ErrorKind::InvalidData, format!("a message of {len} bytes")));
+    let len = reader.read_u32_le().await? as usize;
+    if len > max_bytes {
+        return Err(io::Error::new(io::ErrorKind::InvalidData, format!("message too large: {len} bytes")));
     }
     let mut bytes = Vec::new();
     while bytes.len() < len {
-        let at = bytes.len();
-        bytes.resize(len.min(at + STEP_BYTES), 0);
-        from.read_exact(&mut bytes[at..]).await?;
+        let offset = bytes.len();
+        bytes.resize(len.min(offset + STEP_BYTES), 0);
+        reader.read_exact(&mut bytes[offset..]).await?;
     }
     Ok(bytes)
 }
 
 /// Writes a length and these bytes.
-pub(super) async fn write_bytes(to: &mut (impl AsyncWrite + Unpin), bytes: &[u8]) -> Result<(), io::Error> {
+pub(super) async fn write_bytes(writer: &mut (impl AsyncWrite + Unpin), bytes: &[u8]) -> Result<(), io::Error> {
     let len = u32::try_from(bytes.len()).map_err(io::Error::other)?;
-    to.write_all(&len.to_le_bytes()).await?;
-    to.write_all(bytes).await?;
-    to.flush().await
+    writer.write_all(&len.to_le_bytes()).await?;
+    writer.write_all(bytes).await?;
+    writer.flush().await
 }
 
-/// Reads a frame of at most `max` bytes.
-pub(super) async fn read_frame(from: &mut (impl AsyncRead + Unpin), max: usize) -> Result<Frame, io::Error> {
-    let bytes = read_bytes(from, max).await?;
+/// Reads a frame of at most `max_bytes` bytes.
+pub(super) async fn read_frame(reader: &mut (impl AsyncRead + Unpin), max_bytes: usize) -> Result<Frame, io::Error> {
+    let bytes = read_bytes(reader, max_bytes).await?;
     match postcard::take_from_bytes(&bytes) {
         Ok((frame, [])) => Ok(frame),
-        Ok(_) => Err(io::Error::new(io::ErrorKind::InvalidData, "bytes after the end of a message")),
+        Ok(_) => Err(io::Error::new(io::ErrorKind::InvalidData, "trailing bytes after a message")),
         Err(error) => Err(io::Error::new(io::ErrorKind::InvalidData, error)),
     }
 }
 
 /// Writes and flushes a frame.
-pub(super) async fn write_frame(to: &mut (impl AsyncWrite + Unpin), frame: &Frame) -> Result<(), io::Error> {
-    to.write_all(&frame.encode()?).await?;
-    to.flush().await
+pub(super) async fn write_frame(writer: &mut (impl AsyncWrite + Unpin), frame: &Frame) -> Result<(), io::Error> {
+    writer.write_all(&frame.encode()?).await?;
+    writer.flush().await
 }
 
 #[cfg(test)]
@@ -163,7 +163,7 @@ mod tests {
             Frame::Ping,
             Frame::Pong,
         ]);
-        let wire: Vec<u8> = frames.iter().flat_map(|frame| frame.encode().expect("small")).collect();
+        let wire: Vec<u8> = frames.iter().flat_map(|frame| frame.encode().expect("encode")).collect();
         runtime().block_on(async {
             let mut wire = &wire[..];
             for frame in &frames {
@@ -183,17 +183,17 @@ mod tests {
     #[test]
     fn hello_and_refusals_are_compatible_with_version_1() {
         let lines = std::fs::read_to_string(golden(1)).expect("the golden file");
-        let line = |at: usize| {
-            let line = lines.lines().nth(at).expect("a line");
-            let byte = |at| u8::from_str_radix(&line[at..at + 2], 16).expect("two digits");
+        let line = |index: usize| {
+            let line = lines.lines().nth(index).expect("a line");
+            let byte = |index| u8::from_str_radix(&line[index..index + 2], 16).expect("two digits");
             (0..line.len()).step_by(2).map(byte).collect::<Vec<_>>()
         };
         runtime().block_on(async {
             let hello = read_frame(&mut &line(0)[..], MAX_HELLO_BYTES).await.expect("a frame");
             assert!(matches!(hello, Frame::Hello(hello) if hello.version == 1 && hello.listen.len() == 2));
         });
-        for (at, refusal) in [(1, Refusal::Duplicate), (2, Refusal::Full), (3, Refusal::Version)] {
-            assert_eq!(Frame::Refuse(refusal).encode().expect("small"), line(at));
+        for (index, refusal) in [(1, Refusal::Duplicate), (2, Refusal::Full), (3, Refusal::Version)] {
+            assert_eq!(Frame::Refuse(refusal).encode().expect("encode"), line(index));
         }
     }
 
@@ -265,17 +265,17 @@ mod tests {
         ];
         let encoded: String = frames
             .iter()
-            .map(|frame| frame.encode().expect("small").iter().map(|byte| format!("{byte:02x}")).collect())
+            .map(|frame| frame.encode().expect("encode").iter().map(|byte| format!("{byte:02x}")).collect())
             .map(|line: String| line + "\n")
             .collect();
         let path = golden(4);
-        if std::env::var_os("VELO_GOLDEN").is_some_and(|description| description == "write") && !path.exists()
+        if std::env::var_os("VELO_GOLDEN").is_some_and(|value| value == "write") && !path.exists()
         {
             std::fs::write(&path, &encoded).expect("the folder can be written");
         }
         let golden = std::fs::read_to_string(&path).expect("the golden file");
         for ((encoded, golden), frame) in encoded.lines().zip(golden.lines()).zip(&frames) {
-            assert_eq!(encoded, golden, "other bytes than in version 4: {frame:?}");
+            assert_eq!(encoded, golden, "encoding differs from version 4: {frame:?}");
         }
         assert_eq!(encoded, golden, "a frame was added: add its line to the file");
     }

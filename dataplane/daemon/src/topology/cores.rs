@@ -7,7 +7,7 @@ use rustix::thread::{CpuSet, sched_getaffinity};
 /// A logical processor.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Core {
-    /// The kernel's number.
+    /// The kernel's CPU number.
     pub cpu: usize,
     /// The NUMA node, or 0 if unknown.
     pub numa: usize,
@@ -15,8 +15,8 @@ pub struct Core {
     pub sibling: bool,
 }
 
-/// The cores that this process may use, best for a worker first: one of each physical core, core 0 and
-/// siblings last.
+/// Returns the cores that this process may use, in order of preference for workers. Core 0 and hyper-thread
+/// siblings come last.
 pub fn cores() -> Vec<Core> {
     let Ok(set) = sched_getaffinity(None) else {
         let count = std::thread::available_parallelism().map_or(1, usize::from);

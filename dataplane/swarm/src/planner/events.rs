@@ -31,9 +31,9 @@ impl Planner {
             have = Have::default();
         }
         let count = have.size_bytes.map_or(0, |size| Pieces::new(size.min(MAX_BLOB_BYTES)).count());
-        let fits = have.have.len() == count && (have.holes.len() == count || have.holes.is_empty());
-        let size_fits = !state.size_proven || have.size_bytes.is_none() || have.size_bytes == state.size;
-        if !fits || !size_fits || have.size_bytes.is_some_and(|size| size > MAX_BLOB_BYTES) {
+        let lengths_match = have.have.len() == count && (have.holes.len() == count || have.holes.is_empty());
+        let size_matches = !state.size_proven || have.size_bytes.is_none() || have.size_bytes == state.size;
+        if !lengths_match || !size_matches || have.size_bytes.is_some_and(|size| size > MAX_BLOB_BYTES) {
             self.ban(now, slot, source_slot, DropReason::WrongSize);
             return;
         }
@@ -113,8 +113,8 @@ impl Planner {
         source.last_announcement_us = now;
         source.active = true;
         holder.outboard_not_before_us = 0;
-        let sized = if holder.size.is_some() { holder.size } else { state.size };
-        let Some(size) = sized.filter(|_| state.size.is_none() || holder.matches_size(state.size)) else {
+        let assumed_size = if holder.size.is_some() { holder.size } else { state.size };
+        let Some(size) = assumed_size.filter(|_| state.size.is_none() || holder.matches_size(state.size)) else {
             let capacity = MAX_EARLY_PIECES - holder.early.len().min(MAX_EARLY_PIECES);
             holder.early.extend(pieces.iter().take(capacity));
             return;
@@ -137,9 +137,9 @@ impl Planner {
                 if state.verified.contains(index) {
                     continue;
                 }
-                let open = state.unrequested.contains(index);
-                useful |= open;
-                if hole && (state.size.is_none() || open) {
+                let is_unrequested = state.unrequested.contains(index);
+                useful |= is_unrequested;
+                if hole && (state.size.is_none() || is_unrequested) {
                     holes = true;
                     holder.holes.get_or_insert_with(|| Box::new(Bits::new(count))).insert(index);
                 }

@@ -49,16 +49,16 @@ pub struct Planner {
 }
 
 impl Planner {
-    /// Creates a planner for the node `me`. `seed` determines its random choices.
-    pub fn new(me: NodeId, limits: Limits, seed: u64) -> Self {
+    /// Creates a planner for the node `local_node`. `seed` determines its random choices.
+    pub fn new(local_node: NodeId, limits: Limits, seed: u64) -> Self {
         let window =
             WindowLimits { reads_per_source: limits.reads_per_source, pipeline_us: limits.pipeline_us };
         Self {
-            me,
+            me: local_node,
             blobs: BlobTable::default(),
             sources: SourceTable::new(window),
             requests: Requests::default(),
-            picker: Picker::new(&me, seed),
+            picker: Picker::new(&local_node, seed),
             urgent: UrgentPieces::default(),
             limiter: RateLimiter::new(limits.rates),
             throughput: Throughput::default(),

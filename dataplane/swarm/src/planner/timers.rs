@@ -210,7 +210,7 @@ impl Planner {
             return None;
         }
         let waited_us = now.saturating_sub(request.started_us);
-        let is_prompt = |source: &&Source| {
+        let is_fast_enough = |source: &&Source| {
             source.is_responsive(now)
                 && source.has_capacity(&self.sources.window)
                 && LATE_FACTOR * source.latency_us < waited_us
@@ -220,7 +220,7 @@ impl Planner {
             .filter(|holder| {
                 holder.source != request.source && holder.can_serve(now, blob.size, request.index)
             })
-            .filter_map(|holder| Some((holder.source, self.sources.get(holder.source).filter(is_prompt)?)))
+            .filter_map(|holder| Some((holder.source, self.sources.get(holder.source).filter(is_fast_enough)?)))
             .min_by_key(|(_, source)| source.latency_us)
             .map(|(slot, _)| slot)
     }

@@ -55,7 +55,7 @@ pub(super) struct Trial {
 #[derive(Debug)]
 struct Slice {
     fabric: Fabric,
-    /// Bytes count from this time on.
+    /// Start of the measurement. Earlier bytes are ignored.
     from_us: u64,
     bytes: u64,
     other_bytes: u64,
@@ -155,7 +155,7 @@ mod tests {
     }
 
     #[test]
-    fn pauses_and_one_slow_second_decide_nothing() {
+    fn pauses_and_brief_slowdowns_do_not_affect_the_result() {
         let paused = run(|tick, fabric| (fabric, if tick % 9 == 0 { 0 } else { 1000 }));
         assert!(matches!(paused, Calibration::Done(Rates { udp: 1_000_000_000, tcp: 1_000_000_000 })));
         let disturbed =

@@ -71,7 +71,7 @@ impl Calibrator {
                 udp = rates.udp,
                 tcp = rates.tcp,
                 fabric = %rates.preferred_fabric(),
-                "measured the bytes per second within the zone"
+                "measured UDP and TCP throughput within the zone"
             );
             self.measured_at = unix_time();
             CalibrationResult { key: self.key, rates }

@@ -59,7 +59,7 @@ impl Engine {
     pub(super) fn run(mut self) {
         while self.step() {
             if self.sleep().is_err() {
-                self.shared.metrics.note("the engine cannot wait for its descriptors; it polls");
+                self.shared.metrics.note("the engine cannot wait for its descriptors: falling back to polling");
             }
         }
         self.shared.inbox.close();

@@ -83,20 +83,20 @@ impl Engine {
 
     fn post(&mut self, now: u64, node: NodeId, Reservation { tag, path, buffer }: Reservation) {
         let rate = self.swarm.rate_of(&node);
-        // Compression pays only on slow links between zones.
+        // Compression helps only on slow links between zones.
         let compress =
             self.compress && rate < compression::MAX_LINK_RATE && self.swarm.is_in_other_zone(&node);
         let Some(outstanding) = self.swarm.reads.get_mut(tag) else { return };
         let blob = outstanding.blob;
-        let (what, offset_bytes, len, on_complete) = match &outstanding.kind {
+        let (read_kind, offset_bytes, len, on_complete) = match &outstanding.kind {
             &ReadPurpose::Piece { index, len } => {
                 let Some(target) = self.transfers.wants().target(&blob) else {
                     // The outboard was discarded while the read was queued.
                     self.transport.release_slot(path);
                     return self.swarm.fail_read(now, tag, Failure::Local);
                 };
-                let what = if compress { ReadKind::Packed } else { ReadKind::Blob };
-                (what, index * PIECE_BYTES, len, OnComplete::Verify(target, index, compress.then_some(len)))
+                let read_kind = if compress { ReadKind::Packed } else { ReadKind::Blob };
+                (read_kind, index * PIECE_BYTES, len, OnComplete::Verify(target, index, compress.then_some(len)))
             }
             ReadPurpose::Outboard { encoded_bytes, received, .. } => {
                 let offset = received.len() as u64;
@@ -108,7 +108,7 @@ impl Engine {
                 )
             }
         };
-        let read = Read { tag, blob, read_kind: what, offset_bytes, len, buffer };
+        let read = Read { tag, blob, read_kind, offset_bytes, len, buffer };
         outstanding.fabric = self.transport.post(path, read, on_complete);
     }
 

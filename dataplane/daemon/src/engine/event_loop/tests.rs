@@ -89,18 +89,18 @@ impl Drop for Fixture {
 impl Fixture {
     fn new(workers: usize) -> Self {
         let dir = tempfile::tempdir().expect("a directory");
-        let (store, _) = Store::open(StoreOptions::new(dir.path())).expect("opens");
+        let (store, _) = Store::open(StoreOptions::new(dir.path())).expect("open the store");
         let sleeper = Sleeper::new().expect("descriptors");
-        let me = NodeId::from_bytes([1; 32]);
-        let shared = Arc::new(Shared::new(me, sleeper.waker(), Arc::new(Metrics::default())));
+        let local_node = NodeId::from_bytes([1; 32]);
+        let shared = Arc::new(Shared::new(local_node, sleeper.waker(), Arc::new(Metrics::default())));
         let fakes = (0..workers).map(|_| {
-            let own = Sleeper::new().expect("descriptors");
-            let (commands, received) = ring(64, own.waker());
+            let worker_sleeper = Sleeper::new().expect("descriptors");
+            let (commands, received) = ring(64, worker_sleeper.waker());
             let (events, consumer) = ring(64, sleeper.waker());
-            let port = Channel::new(commands, consumer);
-            (port, FakeWorker { commands: received, events })
+            let channel = Channel::new(commands, consumer);
+            (channel, FakeWorker { commands: received, events })
         });
-        let (ports, workers) = fakes.unzip();
+        let (channels, workers) = fakes.unzip();
         let recorded = FakeSessions::default();
         let sessions = Arc::new(recorded.clone());
         let send = {
@@ -109,12 +109,12 @@ impl Fixture {
         };
         let tasks = store_tasks::start(1, &store, send.clone()).expect("a thread");
         let copy_tasks = store_tasks::start(0, &store, send).expect("no thread");
-        let planner = Planner::new(me, Limits::default(), 1);
+        let planner = Planner::new(local_node, Limits::default(), 1);
         let engine = Engine {
             transfers: Transfers::new(store.clone(), tasks.clone(), copy_tasks, shared.clone()),
             swarm: Swarm::new(planner, sessions.clone(), tasks.clone(), shared.clone()),
             transport: Transport::new(
-                Workers::new(ports, 1, 8),
+                Workers::new(channels, 1, 8),
                 LocalFabrics { packets: Vec::new(), rdma: None, tcp_rank: TCP, streams_per_peer: 2 },
                 Calibrator::disabled(),
                 Pool::new(16 << 20).expect("memory"),
@@ -140,24 +140,24 @@ impl Fixture {
 
     /// Steps the engine until `condition` returns a value.
     fn until<T>(&mut self, description: &str, mut condition: impl FnMut(&mut Self) -> Option<T>) -> T {
-        let end = Instant::now() + Duration::from_secs(30);
+        let deadline = Instant::now() + Duration::from_secs(30);
         loop {
-            assert!(self.engine.step(), "it has ended");
-            if let Some(found) = condition(self) {
-                return found;
+            assert!(self.engine.step(), "the engine stopped unexpectedly");
+            if let Some(value) = condition(self) {
+                return value;
             }
-            assert!(Instant::now() < end, "never: {description}");
+            assert!(Instant::now() < deadline, "timed out waiting for: {description}");
             std::thread::yield_now();
         }
     }
 
-    /// Returns the next read sent to a worker. Other commands are appended to `others`.
-    fn read(&mut self, worker: usize, others: &mut Vec<Command>) -> (PathId, u64) {
+    /// Returns the next read sent to a worker. Other commands are appended to `other_commands`.
+    fn read(&mut self, worker: usize, other_commands: &mut Vec<Command>) -> (PathId, u64) {
         self.until("a read", |fixture| {
             while let Some(command) = fixture.workers[worker].commands.pop() {
                 match command {
                     Command::Read(path, read, _) => return Some((path, read.tag)),
-                    other => others.push(other),
+                    other => other_commands.push(other),
                 }
             }
             None
@@ -181,7 +181,7 @@ impl Fixture {
         let roots = vec![ObjectId { kind: ObjectKind::Blob, blob }];
         let request = PullRequest { roots, sizes: vec![size], sources: vec![PEER], ..PullRequest::default() };
         self.handle.pull(request).expect("a job");
-        self.until("the peer is asked", |fixture| {
+        self.until("the subscription is sent", |fixture| {
             fixture.recorded.0.lock().blobs.contains(&blob).then_some(())
         });
         let message =
@@ -191,24 +191,24 @@ impl Fixture {
 }
 
 #[test]
-fn a_queue_pair_that_refuses_a_read_gets_no_more_and_the_peer_is_not_blamed() {
+fn queue_pair_failure_reroutes_reads_without_penalising_the_peer() {
     let mut fixture = Fixture::new(3);
     fixture.connect();
     fixture.until("the session is up", |fixture| fixture.engine.swarm.is_up(&PEER).then_some(()));
     let first = fixture.add_path(1, Fabric::Rdma);
     let second = fixture.add_path(2, Fabric::Rdma);
 
-    let (mut commands, mut others) = (Vec::new(), Vec::new());
+    let (mut commands, mut other_commands) = (Vec::new(), Vec::new());
     fixture.want(b"one");
     let (path, tag) = fixture.read(1, &mut commands);
     assert_eq!(path, first);
     // The queue pair has failed but is slow to be destroyed, so no `PathClosed` arrives.
     fixture.refuse(1, path, tag);
-    assert_eq!(fixture.read(2, &mut others), (second, tag), "the same read goes over the other");
+    assert_eq!(fixture.read(2, &mut other_commands), (second, tag), "the read must be retried on the second path");
     fixture.want(b"two");
-    let (path, next) = fixture.read(2, &mut others);
-    assert_eq!(path, second, "with nothing outstanding the first would come first");
-    fixture.until("it is closed", |fixture| {
+    let (path, next) = fixture.read(2, &mut other_commands);
+    assert_eq!(path, second, "the broken path must be skipped although it is idle");
+    fixture.until("the broken path is closed", |fixture| {
         commands.extend(std::iter::from_fn(|| fixture.workers[1].commands.pop()));
         (!commands.is_empty()).then_some(())
     });
@@ -219,11 +219,11 @@ fn a_queue_pair_that_refuses_a_read_gets_no_more_and_the_peer_is_not_blamed() {
     fixture.refuse(2, second, next);
     fixture.until("streams", |fixture| (fixture.recorded.0.lock().streams == 2).then_some(()));
     fixture.add_path(0, Fabric::Tcp);
-    let mut tags = [fixture.read(0, &mut others).1, fixture.read(0, &mut others).1];
+    let mut tags = [fixture.read(0, &mut other_commands).1, fixture.read(0, &mut other_commands).1];
     tags.sort_unstable();
     assert_eq!(tags, [tag, next]);
     let counters = fixture.engine.swarm.planner.counters();
-    assert_eq!((counters.retries, counters.stalls), (0, 0), "the planner leaves a healthy peer alone");
+    assert_eq!((counters.retries, counters.stalls), (0, 0), "the planner must not penalise the peer");
 }
 
 #[test]
@@ -254,16 +254,16 @@ fn unavailable_blobs_rotate_and_do_not_block_other_jobs() {
     let request = |roots| PullRequest { roots, sources: vec![PEER], ..PullRequest::default() };
     fixture.handle.pull(request(roots(0..UNAVAILABLE))).expect("a job");
     // The engine's time runs faster than real time.
-    let mut later_us = 0;
+    let mut clock_offset_us = 0;
     let mut rotate_until = |fixture: &mut Fixture,
                             description: &str,
                             recorded: &dyn Fn(&[BlobId]) -> bool| {
         fixture.until(description, |fixture| {
-            let now = fixture.engine.shared.clock.now() + later_us;
+            let now = fixture.engine.shared.clock.now() + clock_offset_us;
             let Engine { transfers, swarm, .. } = &mut fixture.engine;
             if !transfers.wants().admitted().any(|blob| transfers.wants().stage(blob) == Some(Stage::Opening))
             {
-                later_us += 600_000;
+                clock_offset_us += 600_000;
                 transfers.find_sourceless(now, swarm);
                 transfers.admit_queued(now, swarm);
             }
@@ -274,11 +274,11 @@ fn unavailable_blobs_rotate_and_do_not_block_other_jobs() {
     // A new job is admitted in the next round.
     fixture.handle.pull(request(roots(UNAVAILABLE..UNAVAILABLE + 1))).expect("a job");
     let before = fixture.recorded.0.lock().blobs.len();
-    rotate_until(&mut fixture, "the other job's blob is asked for", &|recorded| {
+    rotate_until(&mut fixture, "the second job's blob is requested", &|recorded| {
         recorded.contains(&blob(UNAVAILABLE))
     });
     let recorded = fixture.recorded.0.lock().blobs.len();
-    assert!(recorded <= before + 3 * 128, "{recorded} blobs were asked for before it, {before} when it came");
+    assert!(recorded <= before + 3 * 128, "second job admitted late: requested blobs grew from {before} to {recorded}");
     rotate_until(&mut fixture, "every blob was admitted", &|recorded| {
         recorded.iter().collect::<std::collections::HashSet<_>>().len() > UNAVAILABLE as usize
     });

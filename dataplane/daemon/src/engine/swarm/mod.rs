@@ -33,7 +33,7 @@ use super::task_queue::TaskQueue;
 use super::wants::{Stage, Wants};
 use crate::metrics::QuarantinedPeer;
 
-/// Maximum number of peers that get a subscription merely because they have a session.
+/// Maximum number of connected peers that are queried for a blob although they are not neighbours.
 const MAX_OPPORTUNISTIC_PEERS: usize = 32;
 /// Maximum number of sources in the status of a waiting job.
 const MAX_LISTED_OUTCOMES: usize = 64;
@@ -273,8 +273,8 @@ impl Swarm {
         }
     }
 
-    /// Unsubscribes at a former neighbour, unless another job needs the blob from it or it has subscribed to
-    /// the blob here.
+    /// Ends this node's subscriptions to a former neighbour. Keeps those that another job needs, and those
+    /// that are mutual.
     fn drop_neighbour(&mut self, now: u64, node: NodeId, blobs: &[BlobId], jobs: &Jobs) {
         let other_jobs = jobs.running().filter(|job| job.neighbours().contains(&node));
         let needed: HashSet<&BlobId> = other_jobs.flat_map(|job| &job.missing).collect();

@@ -118,8 +118,8 @@ mod tests {
         let mut record_fault = |now, fault| quarantine.record_fault(now, NODE, fault, format!("at {now}"));
         assert!(!record_fault(1, Fault::InvalidData) && !record_fault(2, Fault::InvalidData));
         assert!(record_fault(3, Fault::InvalidData));
-        assert!(!record_fault(4, Fault::InvalidData), "it is quarantined already");
-        let record = quarantine.get(&NODE).expect("it is quarantined").clone();
+        assert!(!record_fault(4, Fault::InvalidData), "the peer is already quarantined");
+        let record = quarantine.get(&NODE).expect("the peer is quarantined").clone();
         assert_eq!((record.reason.as_str(), record.until, record.times), ("at 3", 60_000_003, 1));
         assert_eq!(quarantine.release_expired(60_000_002), []);
         assert_eq!((quarantine.release_expired(60_000_003), quarantine.all().count()), (vec![NODE], 0));

@@ -17,10 +17,10 @@ const MAX_RECEIVING: usize = 128;
 const MAX_SOURCELESS: usize = 1024;
 /// Time that peers have to announce a blob before it counts as sourceless.
 const DISCOVERY_US: u64 = 500_000;
-/// Time for which a sourceless blob stays admitted before another probably sourceless one may replace it.
+/// Minimum time before a job with sourceless blobs may evict an admitted sourceless blob.
 const ROTATION_US: u64 = 5_000_000;
-/// When all slots are taken, the next round waits for this many free ones. A round costs more than a small
-/// blob.
+/// When all slots are taken, the next round waits until this many are free. Running a round costs more than
+/// receiving a small blob.
 const MIN_FREED: usize = MAX_RECEIVING / 8;
 
 #[derive(Debug, Default)]

@@ -88,7 +88,7 @@ impl Transfers {
         }
     }
 
-    /// Wants a blob again after its previous want was removed. The first demand determines the destination.
+    /// Adds a blob to the want list again. The first demand determines the destination.
     fn resubmit(
         &mut self,
         swarm: &mut Swarm,
@@ -294,7 +294,7 @@ impl Transfers {
             self.set_size(blob, Some(size_bytes));
             self.index_or_finish(now, swarm, blob);
         } else if want.stage == Stage::Active {
-            // Opening copies the blob into the sink. A want in an earlier stage gets there by itself.
+            // Reopen the blob to copy it into the sink. A want in an earlier stage is opened anyway.
             want.release_targets();
             swarm.planner.remove_blob(now, &blob);
             self.reset_progress(now, swarm, blob);
@@ -357,7 +357,7 @@ impl Transfers {
             Some((staging, moves)) if *moves < MAX_DISK_MOVES && staging.abandon().is_ok() => *moves += 1,
             _ => return self.fail_blob(now, swarm, blob, &error),
         }
-        tracing::warn!(%blob, %error, "receiving it again on another disk");
+        tracing::warn!(%blob, %error, "restarting the blob's transfer on another disk");
         self.restart(now, swarm, blob, None);
     }
 

@@ -29,15 +29,14 @@ use super::wants::{Stage, Wants};
 
 /// Minimum time without progress before a job is reported as waiting.
 const WAITING_AFTER_US: u64 = 500_000;
-/// Time that unreachable sources get to announce an acceptable size, after all others announced one that is
-/// too large.
+/// Time to wait for unreachable sources when all connected sources announce a size above the limit.
 const SIZE_ERROR_GRACE_US: u64 = 10_000_000;
 
 pub(super) struct Transfers {
     jobs: Jobs,
     wants: Wants,
     admission: Admission,
-    /// Callers' files for blobs that their job does not want yet.
+    /// Callers' files for blobs that their job has not added to the want list yet.
     sinks: HashMap<(JobId, BlobId), File>,
     store: Store,
     tasks: Arc<TaskQueue<StoreTask>>,
@@ -211,11 +210,11 @@ impl Transfers {
 
     /// Marks each job as running or waiting, and fails jobs whose sources announce only unacceptable sizes.
     fn update_job_states(&mut self, now: u64, swarm: &mut Swarm) {
-        let queue_moves = self.wants.admitted().any(|blob| self.can_blob_progress(swarm, blob));
+        let queue_can_progress = self.wants.admitted().any(|blob| self.can_blob_progress(swarm, blob));
         let mut failed = Vec::new();
         for id in self.jobs.running().map(|job| job.id).collect::<Vec<_>>() {
             let Some(job) = self.jobs.get(id) else { continue };
-            if self.can_job_progress(now, swarm, job, queue_moves) {
+            if self.can_job_progress(now, swarm, job, queue_can_progress) {
                 if job.state != JobState::Running {
                     self.jobs.update_status(&[id], |job| job.state = JobState::Running);
                 }
@@ -244,14 +243,14 @@ impl Transfers {
                 .is_some_and(|progress| progress.in_flight > 0 || progress.sources > 0)
     }
 
-    /// `queue_moves` means that some admitted blob can progress, so a job that is queued behind it is not
-    /// stuck.
-    fn can_job_progress(&self, now: u64, swarm: &Swarm, job: &Job, queue_moves: bool) -> bool {
+    /// `queue_can_progress` means that some admitted blob can progress, so a job that is queued behind it is
+    /// not stuck.
+    fn can_job_progress(&self, now: u64, swarm: &Swarm, job: &Job, queue_can_progress: bool) -> bool {
         let mut admitted = self.wants.admitted().filter(|blob| job.missing.contains(*blob)).peekable();
         let is_queued = admitted.peek().is_none() && !job.missing.is_empty();
         now < job.progress_at + WAITING_AFTER_US
             || job.tables_to_read > 0
-            || (is_queued && queue_moves)
+            || (is_queued && queue_can_progress)
             || admitted.any(|blob| self.can_blob_progress(swarm, blob))
             || job.neighbours().iter().any(|node| swarm.may_respond(now, node))
     }

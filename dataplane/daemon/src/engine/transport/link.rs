@@ -37,7 +37,7 @@ pub(super) struct Path {
     max_reads: u32,
     /// The fabric's position in the order of preference. Lower is better.
     rank: u8,
-    /// Whether the path takes reads. A TCP stream does so immediately, other paths once they are proven.
+    /// Whether the path takes reads. A TCP stream does so immediately, other paths once they are validated.
     pub(super) usable: bool,
     /// Whether the path has rejected a read and is being closed.
     pub(super) broken: bool,

@@ -5,8 +5,8 @@
 //! 1. When there is something to read from a peer, this node offers it the fabrics that rank above TCP. The
 //!    peer accepts the first one that it has too. TCP streams wait at most 150 ms for this, and only in the
 //!    first attempt of a session.
-//! 2. Both sides add the same paths. A path takes no reads until it is *proven*: traffic has passed in both
-//!    directions. From then on all reads use that fabric.
+//! 2. Both sides add the same paths. A path takes no reads until it is *validated*: traffic has passed in
+//!    both directions. From then on all reads use that fabric.
 //! 3. If the fabric fails, its reads are queued again and TCP streams take over. It is offered again after a
 //!    backoff of 2 s to 5 min, if there is something to read.
 //! 4. The end of a session closes its paths.
@@ -241,7 +241,7 @@ impl Transport {
         match self.links.get_mut(&node).filter(|link| link.is_up()) {
             Some(link) => self.connector.add_stream(now, link, stream),
             // Streams are closed when their session ends, so this one would stay open forever.
-            None => tracing::debug!(peer = node.short(), "a data stream without a session is dropped"),
+            None => tracing::debug!(peer = node.short(), "dropping a data stream that has no session"),
         }
     }
 
@@ -267,7 +267,7 @@ impl Transport {
 
     pub(super) fn handle_path_closed(&mut self, now: u64, path: PathId, node: NodeId, error: &PathError) {
         let route = self.connector.workers.remove_route(path);
-        tracing::debug!(peer = node.short(), path, %error, "a path has ended");
+        tracing::debug!(peer = node.short(), path, %error, "path closed");
         let link = self.links.get_or_insert(node);
         link.paths.retain(|other| other.id != path);
         if let Some(route) = route.filter(|route| route.fabric != Fabric::Tcp) {

@@ -45,13 +45,13 @@ impl PacketFabric {
         Self { kind, rank, ports, datagram_max_bytes, next_port: 0, failed: 0 }
     }
 
-    fn is_alive(&self, end: usize) -> bool {
-        self.failed >> end & 1 == 0
+    fn is_alive(&self, port_index: usize) -> bool {
+        self.failed >> port_index & 1 == 0
     }
 
     /// Returns the number of paths to offer to a peer.
     pub(super) fn path_count(&self) -> usize {
-        (0..self.ports.len()).filter(|&end| self.is_alive(end)).count().min(MAX_ENDS)
+        (0..self.ports.len()).filter(|&port_index| self.is_alive(port_index)).count().min(MAX_ENDS)
     }
 
     /// Returns whether the address family suits this session. An unspecified address means the session's
@@ -62,12 +62,12 @@ impl PacketFabric {
     }
 
     pub(super) fn can_accept(&self, offered: &OfferedPackets, session: &SessionParams) -> bool {
-        let (_, own) = self.ports[0];
-        let fits = |end: &PathEnd| remote_address(end, session).is_ipv4() == uses_ipv4(own, session);
+        let (_, local_address) = self.ports[0];
+        let same_family = |end: &PathEnd| remote_address(end, session).is_ipv4() == uses_ipv4(local_address, session);
         self.kind == offered.kind
             && self.path_count() > 0
             && self.reaches(session)
-            && offered.ends.iter().all(fits)
+            && offered.ends.iter().all(same_family)
     }
 
     /// Allocates `count` path endpoints, up to the limit of one offer, each with its worker index.
@@ -80,8 +80,8 @@ impl PacketFabric {
         count: usize,
     ) -> Option<Vec<(usize, PathEnd)>> {
         let ends = (0..count.min(MAX_ENDS)).map(|_| {
-            let mut following = (0..self.ports.len()).map(|end| (self.next_port + end) % self.ports.len());
-            let index = following.find(|&end| self.is_alive(end))?;
+            let mut candidates = (0..self.ports.len()).map(|end| (self.next_port + end) % self.ports.len());
+            let index = candidates.find(|&end| self.is_alive(end))?;
             self.next_port = index + 1;
             *serial += 1;
             if *serial - first_serial >= SERIALS {
@@ -115,8 +115,8 @@ fn remote_address(end: &PathEnd, session: &SessionParams) -> SocketAddr {
     SocketAddr::new(ip, end.address.port())
 }
 
-fn uses_ipv4(own: SocketAddr, session: &SessionParams) -> bool {
-    if own.ip().is_unspecified() { session.address.is_ipv4() } else { own.is_ipv4() }
+fn uses_ipv4(local_address: SocketAddr, session: &SessionParams) -> bool {
+    if local_address.ip().is_unspecified() { session.address.is_ipv4() } else { local_address.is_ipv4() }
 }
 
 /// Returns the frame protections that this node supports, best first.
@@ -138,14 +138,14 @@ pub(super) fn protections(trusted: bool) -> Vec<PathProtection> {
 /// Chooses a protection: plaintext if both sides trust the network, AES if both have it in hardware,
 /// otherwise ChaCha20.
 pub(super) fn choose_protection(
-    own: &[PathProtection],
+    supported: &[PathProtection],
     offered: &[PathProtection],
 ) -> Option<PathProtection> {
-    if own.first() == offered.first() {
-        return own.first().copied();
+    if supported.first() == offered.first() {
+        return supported.first().copied();
     }
-    let both = |wanted: &PathProtection| own.contains(wanted) && offered.contains(wanted);
-    [PathProtection::ChaCha20Poly1305, PathProtection::Aes128Gcm].into_iter().find(both)
+    let supported_by_both = |protection: &PathProtection| supported.contains(protection) && offered.contains(protection);
+    [PathProtection::ChaCha20Poly1305, PathProtection::Aes128Gcm].into_iter().find(supported_by_both)
 }
 
 /// Builds a path between two endpoints and derives its keys.
@@ -154,12 +154,12 @@ pub(super) fn new_path(
     peer: NodeId,
     session: &SessionParams,
     (kind, protection, datagram_max_bytes): (PacketKind, PathProtection, u32),
-    (own, remote_end): (PathEnd, PathEnd),
+    (local_end, remote_end): (PathEnd, PathEnd),
 ) -> NewPath {
     let (role, dialler, accepter) = if session.dialled {
-        (Role::Dialler, own.number, remote_end.number)
+        (Role::Dialler, local_end.number, remote_end.number)
     } else {
-        (Role::Accepter, remote_end.number, own.number)
+        (Role::Accepter, remote_end.number, local_end.number)
     };
     let name = PathName { fabric: kind.fabric().name(), dialler, accepter };
     NewPath {
@@ -178,18 +178,18 @@ mod tests {
     #[test]
     fn chooses_a_protection_that_both_sides_support() {
         use PathProtection::{Aes128Gcm, ChaCha20Poly1305, Trusted};
-        let (with, without) = ([Aes128Gcm, ChaCha20Poly1305], [ChaCha20Poly1305, Aes128Gcm]);
-        assert_eq!(choose_protection(&with, &with), Some(Aes128Gcm));
-        assert_eq!(choose_protection(&with, &without), Some(ChaCha20Poly1305));
-        assert_eq!(choose_protection(&without, &without), Some(ChaCha20Poly1305));
+        let (aes_first, chacha_first) = ([Aes128Gcm, ChaCha20Poly1305], [ChaCha20Poly1305, Aes128Gcm]);
+        assert_eq!(choose_protection(&aes_first, &aes_first), Some(Aes128Gcm));
+        assert_eq!(choose_protection(&aes_first, &chacha_first), Some(ChaCha20Poly1305));
+        assert_eq!(choose_protection(&chacha_first, &chacha_first), Some(ChaCha20Poly1305));
         let trusting = [Trusted, Aes128Gcm, ChaCha20Poly1305];
         assert_eq!(choose_protection(&trusting, &trusting), Some(Trusted));
         assert_eq!(
-            choose_protection(&with, &trusting),
+            choose_protection(&aes_first, &trusting),
             Some(ChaCha20Poly1305),
             "only one side trusts the network"
         );
-        assert_eq!(choose_protection(&with, &[Trusted]), None);
+        assert_eq!(choose_protection(&aes_first, &[Trusted]), None);
         assert!(protections(true).starts_with(&[Trusted]) && !protections(false).contains(&Trusted));
     }
 
@@ -206,7 +206,7 @@ mod tests {
             failed: 0,
         };
         let mut serial = 0;
-        let ends = fabric.allocate_endpoints(&mut serial, 0, 3).expect("numbers");
+        let ends = fabric.allocate_endpoints(&mut serial, 0, 3).expect("free path numbers");
         let numbers: Vec<_> = ends.iter().map(|(worker, end)| (*worker, end.number)).collect();
         assert_eq!(numbers, [(3, 0x100), (4, 0x201), (3, 0x300)]);
         assert_eq!(fabric.allocate_endpoints(&mut serial, 0, 100).map(|ends| ends.len()), Some(MAX_ENDS));
@@ -215,7 +215,7 @@ mod tests {
         assert_eq!(fabric.allocate_endpoints(&mut serial, 0, 1), None);
         assert!(
             fabric.allocate_endpoints(&mut serial, SERIALS, 2).is_some(),
-            "a new session may begin again"
+            "a new session may reuse path numbers"
         );
     }
 
@@ -233,7 +233,7 @@ mod tests {
             failed: 0b010,
         };
         assert_eq!(fabric.path_count(), 2);
-        let ends = fabric.allocate_endpoints(&mut 0, 0, 4).expect("numbers");
+        let ends = fabric.allocate_endpoints(&mut 0, 0, 4).expect("free path numbers");
         let workers: Vec<_> = ends.iter().map(|(worker, end)| (*worker, end.number & 0xff)).collect();
         assert_eq!(workers, [(3, 0), (5, 2), (3, 0), (5, 2)]);
         fabric.failed = 0b111;

@@ -51,7 +51,7 @@ pub(super) struct PathSet {
     pub(super) paths: Vec<PathId>,
     /// Whether traffic has passed in both directions on at least one path.
     pub(super) proven: bool,
-    /// Time of the proof, or of the creation until then.
+    /// Time of the validation, or the creation time if the set is not validated yet.
     pub(super) since: u64,
 }
 
@@ -69,7 +69,7 @@ pub(super) struct PeerFabrics {
     pub(super) pair_step: Option<PairStep>,
     /// Time at which an offer from the peer was last considered.
     pub(super) last_incoming_offer: Option<u64>,
-    /// At most one set per fabric, except that RDMA may have a proven set and its unproven replacement.
+    /// At most one set per fabric, except that RDMA may have a validated set and its unvalidated replacement.
     pub(super) sets: Vec<PathSet>,
     /// Start of the session's first negotiation, while it is in progress.
     first_attempt_at: Option<u64>,
@@ -234,12 +234,12 @@ mod tests {
                 && !fabrics.is_replacement_due(second - 1, all)
                 && fabrics.is_replacement_due(second, all)
         );
-        // While the new ones are being proven there is no further attempt.
+        // No further attempt starts while the new queue pairs are being validated.
         fabrics.sets.push(set(Fabric::Rdma, false, second));
         assert!(!fabrics.is_replacement_due(second, all));
         fabrics.sets.pop();
         fabrics.reset_backoff(first, Fabric::Rdma);
-        assert!(fabrics.is_replacement_due(first, all), "its port is back");
+        assert!(fabrics.is_replacement_due(first, all), "the port has recovered");
         fabrics.pair_replaced(3);
         assert!(fabrics.is_replacement_due(first, all), "another worker");
         fabrics.pair_replaced(7);

@@ -20,10 +20,10 @@ impl Flames {
     /// Adds samples with these frames, the outermost first.
     pub(super) fn add(&mut self, frames: impl IntoIterator<Item = String>, samples: u64) {
         self.samples += samples;
-        let mut at = self;
+        let mut node = self;
         for frame in frames {
-            at = at.above.entry(frame).or_default();
-            at.samples += samples;
+            node = node.above.entry(frame).or_default();
+            node.samples += samples;
         }
     }
 
@@ -47,39 +47,39 @@ impl Flames {
         svg + SCRIPT + "</svg>\n"
     }
 
-    fn draw(&self, svg: &mut String, name: &str, (x, y): (f64, f64), all: f64) {
-        let width = self.samples as f64 / all;
+    fn draw(&self, svg: &mut String, name: &str, (x, y): (f64, f64), total_samples: f64) {
+        let width = self.samples as f64 / total_samples;
         if width < MIN_SHARE {
             return;
         }
         let colour = name.bytes().fold(7u32, |hash, byte| hash.wrapping_mul(31).wrapping_add(byte.into()));
-        let (hue, light) = (10 + colour % 45, 62 + colour / 45 % 16);
+        let (hue, lightness) = (10 + colour % 45, 62 + colour / 45 % 16);
         let name = escaped(name);
         let _ = writeln!(
             svg,
             "<g data-x=\"{x:.6}\" data-w=\"{width:.6}\"><title>{name}: {:.2} %, samples: {}</title><rect y=\"{y}\" height=\"{ROW}\" \
-             fill=\"hsl({hue},85%,{light}%)\"/><text y=\"{}\">{name}</text></g>",
+             fill=\"hsl({hue},85%,{lightness}%)\"/><text y=\"{}\">{name}</text></g>",
             100.0 * width,
             self.samples,
             y + 12.0,
         );
-        let mut from = x;
+        let mut child_x = x;
         for (name, flames) in &self.above {
-            flames.draw(svg, name, (from, y - ROW), all);
-            from += flames.samples as f64 / all;
+            flames.draw(svg, name, (child_x, y - ROW), total_samples);
+            child_x += flames.samples as f64 / total_samples;
         }
     }
 }
 
-/// Places all frames, so that the one that was clicked is as wide as the picture.
+/// Lays out the frames, and zooms a clicked frame to the full width.
 const SCRIPT: &str = r#"<script><![CDATA[
 const frames = [...document.querySelectorAll("g")].map(g => ({ g, x: +g.dataset.x, w: +g.dataset.w, rect: g.querySelector("rect"), text: g.querySelector("text"), name: g.querySelector("text").textContent }));
 function show(from, share) {
   for (const { g, x, w, rect, text, name } of frames) {
-    const left = Math.max((x - from) / share, 0) * 1200, right = Math.min((x + w - from) / share, 1) * 1200, room = Math.floor((right - left - 6) / 6.7);
+    const left = Math.max((x - from) / share, 0) * 1200, right = Math.min((x + w - from) / share, 1) * 1200, maxChars = Math.floor((right - left - 6) / 6.7);
     g.style.display = right - left < 0.2 ? "none" : "";
     rect.setAttribute("x", left); rect.setAttribute("width", Math.max(right - left, 0)); text.setAttribute("x", left + 3);
-    text.textContent = room < 3 ? "" : name.length > room ? name.slice(0, room - 1) + "…" : name;
+    text.textContent = maxChars < 3 ? "" : name.length > maxChars ? name.slice(0, maxChars - 1) + "…" : name;
   }
 }
 for (const { g, x, w } of frames) g.addEventListener("click", () => show(x, w));
@@ -96,7 +96,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_frame_is_as_wide_as_its_samples_and_stands_above_its_caller() {
+    fn frame_layout_follows_sample_count_and_depth() {
         let mut flames = Flames::default();
         let mut add =
             |frames: &[&str], samples| flames.add(frames.iter().map(|&frame| frame.to_owned()), samples);
@@ -106,7 +106,7 @@ mod tests {
         let svg = flames.svg("velod & co");
         let frame = |name: &str| {
             let line =
-                svg.lines().find(|line| line.contains(&format!("<title>{name}:"))).expect("it is there");
+                svg.lines().find(|line| line.contains(&format!("<title>{name}:"))).expect("the frame is in the SVG");
             let value = |key: &str| -> f64 {
                 let rest = line.split(&format!("{key}=\"")).nth(1).expect("the attribute");
                 rest.split('"').next().and_then(|value| value.parse().ok()).expect("a number")

@@ -27,43 +27,43 @@ const NAMELESS: &str = "assembly (who called it is not known)";
 const UNSAFE: [&str; 3] = ["libgcc", "ld-linux", "vdso"];
 
 /// Samples for `seconds` and writes the graph. Stops early if the callback returns true.
-pub(super) fn write(seconds: u32, mut into: File, gone: impl Fn() -> bool) -> Result<(), Error> {
+pub(super) fn write(seconds: u32, mut output: File, is_cancelled: impl Fn() -> bool) -> Result<(), Error> {
     if !(1..=MAX_SECONDS).contains(&seconds) {
         return Err(error(
             ErrorCode::Invalid,
             format!("a profile takes 1 to {MAX_SECONDS} seconds, not {seconds}"),
         ));
     }
-    let failed = |failure: pprof::Error| match failure {
+    let to_error = |failure: pprof::Error| match failure {
         pprof::Error::Running => {
-            error(ErrorCode::InUse, "velod is being profiled already: try again when that is over")
+            error(ErrorCode::InUse, "velod is being profiled already: try again later")
         }
         other => error(
             ErrorCode::Io,
             format!(
-                "velod cannot sample itself ({other}): it needs a timer, and a place for temporary files"
+                "cannot start the profiler ({other}): it needs a timer and a temporary directory"
             ),
         ),
     };
     let guard =
-        ProfilerGuardBuilder::default().frequency(FREQUENCY).blocklist(&UNSAFE).build().map_err(failed)?;
+        ProfilerGuardBuilder::default().frequency(FREQUENCY).blocklist(&UNSAFE).build().map_err(to_error)?;
     let end = Instant::now() + Duration::from_secs(seconds.into());
     while Instant::now() < end {
-        if gone() {
-            return Err(error(ErrorCode::Cancelled, "velod is stopping, or the caller has gone away"));
+        if is_cancelled() {
+            return Err(error(ErrorCode::Cancelled, "velod is stopping, or the client has disconnected"));
         }
         std::thread::sleep(POLL_INTERVAL.min(end.saturating_duration_since(Instant::now())));
     }
-    let report = guard.report().build().map_err(failed)?;
+    let report = guard.report().build().map_err(to_error)?;
     drop(guard);
-    let (mut flames, mut named) = (Flames::default(), 0);
+    let (mut flames, mut symbolized_samples) = (Flames::default(), 0);
     for (frames, samples) in &report.data {
         let samples = u64::try_from(*samples).unwrap_or(0);
         let mut functions = functions(frames);
         if functions.is_empty() {
             functions.push(NAMELESS.to_owned());
         } else {
-            named += samples;
+            symbolized_samples += samples;
         }
         // Merge numbered threads of one kind.
         let thread = frames.thread_name.trim_end_matches(|end: char| end.is_ascii_digit() || end == '-');
@@ -73,7 +73,7 @@ pub(super) fn write(seconds: u32, mut into: File, gone: impl Fn() -> bool) -> Re
         let message = format!("velod was idle for {seconds} s: profile it during a transfer");
         return Err(error(ErrorCode::NotFound, message));
     }
-    if named == 0 {
+    if symbolized_samples == 0 {
         let message = "this velod has no symbols for function names: use a build that was not stripped";
         return Err(error(ErrorCode::Invalid, message));
     }
@@ -82,7 +82,7 @@ pub(super) fn write(seconds: u32, mut into: File, gone: impl Fn() -> bool) -> Re
         env!("CARGO_PKG_VERSION"),
         plural::count(flames.samples(), "sample")
     );
-    into.write_all(flames.svg(&title).as_bytes())
+    output.write_all(flames.svg(&title).as_bytes())
         .map_err(|failure| error(ErrorCode::Io, format!("writing the profile: {failure}")))
 }
 
@@ -94,8 +94,8 @@ fn functions(frames: &Frames) -> Vec<String> {
 
 /// Strips the frames of the thread's startup code.
 fn without_startup(mut functions: Vec<String>) -> Vec<String> {
-    let before = functions.iter().position(|name| name.starts_with("__rust_begin_short_backtrace"));
-    functions.split_off(before.map_or(0, |before| before + 1))
+    let marker_index = functions.iter().position(|name| name.starts_with("__rust_begin_short_backtrace"));
+    functions.split_off(marker_index.map_or(0, |marker_index| marker_index + 1))
 }
 
 #[cfg(test)]
@@ -105,8 +105,8 @@ mod tests {
     #[test]
     fn startup_frames_are_stripped() {
         let names = |names: &[&str]| names.iter().map(|&name| name.to_owned()).collect::<Vec<_>>();
-        let all = names(&["clone3", "__rust_begin_short_backtrace<velod::run>", "serve", "copy"]);
-        assert_eq!(without_startup(all), ["serve", "copy"]);
+        let stack = names(&["clone3", "__rust_begin_short_backtrace<velod::run>", "serve", "copy"]);
+        assert_eq!(without_startup(stack), ["serve", "copy"]);
         assert_eq!(without_startup(names(&["copy"])), ["copy"]);
         assert!(without_startup(Vec::new()).is_empty());
     }

@@ -22,7 +22,7 @@ fn pair(authority: &Authority) -> (Velod, Velod) {
 
 fn put(velod: &Velod, content: &[u8]) -> ObjectId {
     let mut client = velod.client();
-    let put = client.put_begin().expect("begun");
+    let put = client.put_begin().expect("started");
     let blob = client.put_files(put, &[file(content).as_fd()]).expect("ingested")[0].blob;
     let root = ObjectId { kind: ObjectKind::Blob, blob };
     client.put_packs(put).expect("packs");
@@ -38,7 +38,7 @@ fn ended(client: &mut Client, job: u64) -> JobStatus {
 }
 
 #[test]
-fn a_pull_with_a_reader_that_waits() {
+fn reader_blocks_until_the_pull_delivers() {
     let (a, b) = pair(&Authority::new());
     let content = noise(5 * PIECE_BYTES as usize + 77, 3);
     let root = put(&a, &content);
@@ -51,7 +51,7 @@ fn a_pull_with_a_reader_that_waits() {
         std::thread::spawn(move || waiter.wait(root.blob, 0..10, SOON))
     };
     client.add_sources(job, vec![a.node]).expect("added");
-    waiting.join().expect("no panic").expect("the range came");
+    waiting.join().expect("no panic").expect("the range is readable");
     let mut reader = b.client().reader(root.blob, true).expect("a reader");
     let mut read = Vec::new();
     reader.read_to_end(&mut read).expect("read");
@@ -59,13 +59,13 @@ fn a_pull_with_a_reader_that_waits() {
     let status = ended(&mut client, job);
     assert_eq!(status.state, JobState::Complete, "{status:?}");
     assert_eq!(status.received_bytes, content.len() as u64);
-    let up = client.status().expect("a status").sessions;
-    assert_eq!((up.len(), up[0].node), (1, a.node));
-    // The outboard comes from it, too.
-    let received = up[0].received_bytes - content.len() as u64;
+    let sessions = client.status().expect("a status").sessions;
+    assert_eq!((sessions.len(), sessions[0].node), (1, a.node));
+    // The session's byte count also includes the outboard.
+    let received = sessions[0].received_bytes - content.len() as u64;
     assert!(received < 1000, "{received}");
     assert!(client.jobs().expect("jobs").iter().any(|status| status.job == job));
-    assert!(!client.stat_one(root.blob).expect("a stat").expect("there").pinned, "only cache");
+    assert!(!client.stat_one(root.blob).expect("a stat").expect("exists").pinned, "cached content must not be pinned");
 }
 
 #[test]
@@ -76,8 +76,8 @@ fn a_put_completes_the_waiting_job_of_a_peer() {
     let mut client = b.client();
     let job =
         client.pull(Pull { roots: vec![root], sources: vec![a.node], ..Pull::default() }).expect("a job");
-    // The source has been asked, and has nothing of it.
-    eventually("it waits", || {
+    // The source has responded that it lacks the blob.
+    eventually("the job is waiting", || {
         let jobs = client.jobs().expect("jobs");
         jobs.iter().any(|status| status.job == job && status.state == JobState::Waiting)
     });
@@ -86,7 +86,7 @@ fn a_put_completes_the_waiting_job_of_a_peer() {
 }
 
 #[test]
-fn a_sink_receives_and_nothing_is_kept() {
+fn pull_into_a_sink_bypasses_the_store() {
     let (a, b) = pair(&Authority::new());
     let content = noise(2 * PIECE_BYTES as usize + 1, 4);
     let root = put(&a, &content);
@@ -105,12 +105,12 @@ fn a_sink_receives_and_nothing_is_kept() {
     sink.read_exact_at(&mut received, 0).expect("read");
     assert!(received == content);
     // Peers can read the sink until its owner disconnects or releases it.
-    assert_eq!(client.evict(vec![root.blob]).expect("an answer").0, 0, "the store had a copy");
+    assert_eq!(client.evict(vec![root.blob]).expect("a response").0, 0, "the store had a copy");
     assert_eq!(code(client.open(root.blob, false)), ErrorCode::NotFound);
 }
 
 #[test]
-fn a_job_into_a_sink_ends_with_its_caller() {
+fn client_disconnect_cancels_its_sink_jobs() {
     let (a, b) = pair(&Authority::new());
     drop(a);
     let missing = ObjectId { kind: ObjectKind::Blob, blob: BlobId::of(b"nobody has it") };
@@ -122,19 +122,19 @@ fn a_job_into_a_sink_ends_with_its_caller() {
     drop(caller);
     let mut client = b.client();
     assert_eq!(ended(&mut client, job).state, JobState::Cancelled);
-    let kept = client.jobs().expect("jobs").into_iter().find(|status| status.job == kept).expect("there");
+    let kept = client.jobs().expect("jobs").into_iter().find(|status| status.job == kept).expect("exists");
     assert!(matches!(kept.state, JobState::Running | JobState::Waiting), "{kept:?}");
 }
 
 #[test]
-fn waits_end_with_time_with_the_caller_and_with_velod() {
+fn waits_end_on_timeout_and_shutdown() {
     let (a, b) = pair(&Authority::new());
     drop(a);
     let mut client = b.client();
     let missing = ObjectId { kind: ObjectKind::Blob, blob: BlobId::of(b"nobody has it") };
     let job = client.pull(Pull { roots: vec![missing], ..Pull::default() }).expect("a job");
     let started = Instant::now();
-    client.wait(missing.blob, 0..1, Duration::from_millis(200)).expect_err("it never comes");
+    client.wait(missing.blob, 0..1, Duration::from_millis(200)).expect_err("the wait times out");
     assert!(started.elapsed() >= Duration::from_millis(200));
     client.cancel(job).expect("cancelled");
     assert_eq!(ended(&mut client, job).state, JobState::Cancelled);
@@ -145,16 +145,16 @@ fn waits_end_with_time_with_the_caller_and_with_velod() {
     std::thread::sleep(Duration::from_millis(100));
     let started = Instant::now();
     drop(b);
-    assert!(started.elapsed() < Duration::from_secs(10), "velod stops though somebody waits");
-    waiting.join().expect("no panic").expect_err("velod has gone");
+    assert!(started.elapsed() < Duration::from_secs(10), "a waiting client must not block shutdown");
+    waiting.join().expect("no panic").expect_err("velod has stopped");
 }
 
 #[test]
-fn control_calls_control() {
+fn forwards_calls_between_control_services() {
     let (a, b) = pair(&Authority::new());
     let mut caller = a.client();
-    let nobody = caller.call_node(b.node, vec![1], SOON).expect_err("nobody serves");
-    assert_eq!(nobody.code(), Some(ErrorCode::Denied), "{nobody}");
+    let error = caller.call_node(b.node, vec![1], SOON).expect_err("no call handler");
+    assert_eq!(error.code(), Some(ErrorCode::Denied), "{error}");
     let (mut calls, responses) = b.client().serve().expect("serving");
     let serving = std::thread::spawn(move || {
         while let Ok(call) = calls.next_call() {
@@ -167,18 +167,18 @@ fn control_calls_control() {
             }
         }
     });
-    eventually("it serves", || caller.call_node(b.node, vec![1], SOON).is_ok());
+    eventually("the call handler is installed", || caller.call_node(b.node, vec![1], SOON).is_ok());
     assert_eq!(caller.call_node(b.node, vec![4], SOON).expect("a reply"), [4, 9]);
     assert_eq!(code(caller.call_node(b.node, vec![0], SOON)), ErrorCode::Denied);
-    // A call to the own node takes the same route.
+    // A node's call to itself takes the same route.
     assert_eq!(b.client().call_node(b.node, vec![5], SOON).expect("a reply"), [5, 9]);
     // A second serving connection replaces the first.
     let (mut calls, responses) = b.client().serve().expect("serving");
-    serving.join().expect("the first one's connection has ended");
+    serving.join().expect("the first connection is closed");
     let second = std::thread::spawn(move || {
         let call = calls.next_call().expect("a call");
         responses.respond(call.call, Ok(vec![2])).expect("answered");
-        // Then it dies, with the next call unanswered.
+        // Disconnect without responding to the next call.
         calls.next_call().expect("another call");
     });
     assert_eq!(caller.call_node(b.node, vec![1], SOON).expect("a reply"), [2]);
@@ -187,18 +187,18 @@ fn control_calls_control() {
 }
 
 #[test]
-fn a_revoked_node_is_cut_off_through_the_socket() {
+fn revocation_request_blocks_the_peer() {
     let (a, b) = pair(&Authority::new());
     let root = put(&a, &noise(1000, 1));
     let mut client = b.client();
     let pull = |sources| Pull { roots: vec![root], sources, ..Pull::default() };
-    a.client().revoked(vec![b.node]).expect("told");
+    a.client().revoked(vec![b.node]).expect("revocation list set");
     let job = client.pull(pull(vec![a.node])).expect("a job");
     std::thread::sleep(Duration::from_millis(300));
     assert!(client.status().expect("a status").sessions.is_empty());
     assert_eq!(client.stat_one(root.blob).expect("a stat"), None);
-    a.client().revoked(Vec::new()).expect("told");
-    assert_eq!(ended(&mut client, job).state, JobState::Complete, "pardoned");
+    a.client().revoked(Vec::new()).expect("revocation list set");
+    assert_eq!(ended(&mut client, job).state, JobState::Complete, "the revocation was lifted");
     a.client().reload_identity().expect("reloaded");
 }
 

@@ -23,7 +23,7 @@ fn named(ingested: &velo_socket::Ingested) -> velo_object::SizedBlob {
 }
 
 fn put_one(client: &mut Client, content: &[u8]) -> BlobId {
-    let put = client.put_begin().expect("begun");
+    let put = client.put_begin().expect("started");
     let ingested = client.put_files(put, &[file(content).as_fd()]).expect("ingested");
     assert_eq!(ingested[0].blob, BlobId::of(content));
     client.put_packs(put).expect("packs");
@@ -49,13 +49,13 @@ fn a_put_stays_pinned_until_it_is_removed() {
     for content in [noise(3 * PIECE_BYTES as usize + 5, 1), noise(200_000, 2)] {
         let id = put_one(&mut client, &content);
         assert_eq!(read_opened(&mut client, id), content);
-        let stat = client.stat_one(id).expect("a stat").expect("there");
+        let stat = client.stat_one(id).expect("a stat").expect("exists");
         assert!(stat.complete && stat.pinned);
         assert_eq!(stat.size_bytes, Some(content.len() as u64));
         assert!(client.pins().expect("pins").contains(&blob(id)));
         let prefix = id.to_hex()[..12].parse().expect("a prefix");
         assert_eq!(client.resolve(prefix).expect("resolved"), [id]);
-        client.wait(id, 0..content.len() as u64, SOON).expect("all there");
+        client.wait(id, 0..content.len() as u64, SOON).expect("the blob is complete");
     }
     let listed = client.list(None, 10).expect("a list");
     assert_eq!(listed.len(), 2);
@@ -76,7 +76,7 @@ fn a_tree_is_put_as_one_unit() {
     let mut client = velod.client();
     let contents = [noise(10, 1), noise(2 * PIECE_BYTES as usize, 2), noise(5000, 3)];
     let files: Vec<File> = contents.iter().map(|content| file(content)).collect();
-    let put = client.put_begin().expect("begun");
+    let put = client.put_begin().expect("started");
     let fds: Vec<BorrowedFd<'_>> = files.iter().map(AsFd::as_fd).collect();
     let ingested = client.put_files(put, &fds).expect("ingested");
     let link = client.put_small(put, vec![b"a".to_vec()]).expect("ingested");
@@ -92,7 +92,7 @@ fn a_tree_is_put_as_one_unit() {
     let tree = builder.finish(&packs).expect("a tree").into_bytes();
     let root = ObjectId { kind: ObjectKind::Tree, blob: BlobId::of(&tree) };
     let table = memory_file("tree", &tree).expect("a memory file");
-    // Before the commit nothing of it is pinned; after it all is.
+    // The tree is pinned only by the commit.
     assert!(client.pins().expect("pins").is_empty());
     client.put_commit(put, root, Some(table.as_fd())).expect("committed");
     assert_eq!(client.pins().expect("pins"), [root]);
@@ -111,12 +111,12 @@ fn an_uncommitted_put_ends_with_its_connection() {
     let velod = Velod::new(&Authority::new());
     let content = noise(2 * PIECE_BYTES as usize, 9);
     let mut client = velod.client();
-    let put = client.put_begin().expect("begun");
+    let put = client.put_begin().expect("started");
     client.put_files(put, &[file(&content).as_fd()]).expect("ingested");
     let mut other = velod.client();
     assert_eq!(code(other.put_commit(put, blob(BlobId::of(&content)), None)), ErrorCode::NotFound);
     drop(client);
-    eventually("its space is given back", || velod.store.usage().expect("a usage").staged_bytes == 0);
+    eventually("the staged bytes are freed", || velod.store.usage().expect("a usage").staged_bytes == 0);
     assert!(other.stat_one(BlobId::of(&content)).expect("a stat").is_none_or(|stat| !stat.pinned));
     assert!(other.pins().expect("pins").is_empty());
 }
@@ -127,12 +127,12 @@ fn an_ingest_checks_the_id() {
     let mut client = velod.client();
     let content = noise(300_000, 4);
     let (reader, writer) = rustix::pipe::pipe_with(rustix::pipe::PipeFlags::CLOEXEC).expect("a pipe");
-    let fed = content.clone();
-    let feeding = std::thread::spawn(move || File::from(writer).write_all(&fed));
+    let input = content.clone();
+    let writer_thread = std::thread::spawn(move || File::from(writer).write_all(&input));
     let ingested = client.ingest(BlobId::of(&content), reader.as_fd()).expect("from a pipe");
-    feeding.join().expect("no panic").expect("fed");
+    writer_thread.join().expect("no panic").expect("written");
     assert_eq!(ingested.size_bytes, content.len() as u64);
-    assert!(!client.stat_one(ingested.blob).expect("a stat").expect("there").pinned, "only cache");
+    assert!(!client.stat_one(ingested.blob).expect("a stat").expect("exists").pinned, "cached content must not be pinned");
     let other = BlobId::of(b"something else");
     assert_eq!(code(client.ingest(other, file(b"this").as_fd())), ErrorCode::Mismatch);
     assert_eq!(client.stat_one(other).expect("a stat"), None);
@@ -160,33 +160,33 @@ fn metadata_supports_compare_and_set() {
 fn invalid_requests_fail_without_affecting_others() {
     let velod = Velod::new(&Authority::new());
     let mut client = velod.client();
-    let (nothing, one) = (BlobId::of(b"nothing"), file(b"1"));
-    assert_eq!(code(client.call(&Request::Jobs, &[one.as_fd()])), ErrorCode::Invalid);
+    let (missing_blob, extra_file) = (BlobId::of(b"nothing"), file(b"1"));
+    assert_eq!(code(client.call(&Request::Jobs, &[extra_file.as_fd()])), ErrorCode::Invalid);
     assert_eq!(
-        code(client.call(&Request::PutFiles { put: 1, count: 2 }, &[one.as_fd()])),
+        code(client.call(&Request::PutFiles { put: 1, count: 2 }, &[extra_file.as_fd()])),
         ErrorCode::Invalid
     );
-    assert_eq!(code(client.call(&Request::Ingest { expected: nothing }, &[])), ErrorCode::Invalid);
+    assert_eq!(code(client.call(&Request::Ingest { expected: missing_blob }, &[])), ErrorCode::Invalid);
     assert_eq!(code(client.put_packs(77)), ErrorCode::NotFound);
-    assert_eq!(code(client.open(nothing, true)), ErrorCode::NotFound);
-    assert_eq!(code(client.wait(nothing, 0..1, Duration::ZERO)), ErrorCode::TimedOut);
+    assert_eq!(code(client.open(missing_blob, true)), ErrorCode::NotFound);
+    assert_eq!(code(client.wait(missing_blob, 0..1, Duration::ZERO)), ErrorCode::TimedOut);
     assert_eq!(code(client.cancel(12)), ErrorCode::NotFound);
     assert_eq!(code(client.add_sources(12, vec![velod.node])), ErrorCode::NotFound);
-    assert_eq!(code(client.pin(blob(nothing), false)), ErrorCode::NotFound);
+    assert_eq!(code(client.pin(blob(missing_blob), false)), ErrorCode::NotFound);
     assert_eq!(code(client.pull(velo_socket::Pull::default())), ErrorCode::Invalid);
     let response = Request::Respond { call: 1, reply: Ok(Vec::new()) };
     assert_eq!(code(client.call(&response, &[])), ErrorCode::Invalid);
     let again = Request::Hello { version: 1, client: String::new() };
     assert_eq!(code(client.call(&again, &[])), ErrorCode::Invalid);
     let mut stream = client.watch(12, Duration::from_millis(10)).expect("sent");
-    assert_eq!(code(stream.next().expect("an answer")), ErrorCode::NotFound);
+    assert_eq!(code(stream.next().expect("a response")), ErrorCode::NotFound);
     assert!(stream.next().is_none());
     let folder = File::open("/").expect("a folder");
-    let put = client.put_begin().expect("begun");
+    let put = client.put_begin().expect("started");
     assert_eq!(code(client.put_files(put, &[folder.as_fd()])), ErrorCode::Invalid);
-    let commit = client.put_commit(put, blob(nothing), Some(folder.as_fd()));
+    let commit = client.put_commit(put, blob(missing_blob), Some(folder.as_fd()));
     assert_eq!(code(commit), ErrorCode::Invalid);
-    assert_eq!(code(client.put_commit(put, blob(nothing), None)), ErrorCode::NotFound);
+    assert_eq!(code(client.put_commit(put, blob(missing_blob), None)), ErrorCode::NotFound);
     let puts: Vec<_> = std::iter::repeat_with(|| client.put_begin()).take(17).collect();
     assert!(puts[..16].iter().all(Result::is_ok));
     assert_eq!(puts[16].as_ref().expect_err("too many").code(), Some(ErrorCode::Limit));
@@ -197,11 +197,11 @@ fn invalid_requests_fail_without_affecting_others() {
     garbage.write_all(&[9, 0, 0, 0, 255, 255, 255, 255, 255, 1, 1, 1, 1]).expect("sent");
     let mut rest = Vec::new();
     garbage.read_to_end(&mut rest).expect("closed");
-    let mut hasty = Connection::new(UnixStream::connect(&velod.socket).expect("a connection"));
-    hasty.send_request(&Request::Jobs, &[]).expect("sent");
-    let (response, _) = hasty.receive_response(Some(SOON)).expect("an answer");
+    let mut without_hello = Connection::new(UnixStream::connect(&velod.socket).expect("a connection"));
+    without_hello.send_request(&Request::Jobs, &[]).expect("sent");
+    let (response, _) = without_hello.receive_response(Some(SOON)).expect("a response");
     assert!(matches!(response, Response::Error(error) if error.message.contains("hello")));
-    client.status().expect("others go on");
+    client.status().expect("other connections are unaffected");
 }
 
 #[test]
@@ -209,7 +209,7 @@ fn verify_streams_its_result() {
     let velod = Velod::new(&Authority::new());
     let mut client = velod.client();
     let good = put_one(&mut client, &noise(2 * PIECE_BYTES as usize, 5));
-    let last = |client: &mut Client| match client.verify().expect("begun").last() {
+    let last = |client: &mut Client| match client.verify().expect("started").last() {
         Some(Ok(Response::Verifying { blobs, damaged, last: true, .. })) => (blobs, damaged),
         other => panic!("{other:?}"),
     };

@@ -91,10 +91,10 @@ impl Authority {
         }
         let revoked = nodes.iter().map(|node| (*node, 1)).collect();
         let list = List { cluster: self.cluster(), serial: 1, revoked };
-        let body = postcard::to_stdvec(&list).expect("plain data");
+        let body = postcard::to_stdvec(&list).expect("serialise");
         let signature = self.signer.sign(&[b"velo/revoked/1\0", &body[..]].concat()).as_ref().to_vec();
         let signer = NodeId::from_bytes(self.signer.public_key().as_ref().try_into().expect("32 bytes"));
-        postcard::to_stdvec(&Signed { signer, body, signature }).expect("plain data")
+        postcard::to_stdvec(&Signed { signer, body, signature }).expect("serialise")
     }
 
     /// Returns a certificate chain and key for a rustls client.
@@ -104,9 +104,9 @@ impl Authority {
         age_s: i64,
         expires_in_s: i64,
     ) -> (Vec<rustls_pki_types::CertificateDer<'static>>, PrivatePkcs8KeyDer<'static>) {
-        let own = self.issue(key, age_s, expires_in_s);
+        let certificate = self.issue(key, age_s, expires_in_s);
         (
-            vec![own.der().clone(), self.certificate.der().clone()],
+            vec![certificate.der().clone(), self.certificate.der().clone()],
             PrivatePkcs8KeyDer::from(key.serialize_der()),
         )
     }

@@ -69,9 +69,9 @@ fn data_streams_are_sealed_unless_both_trust_the_network() {
         for (opener, other) in [(&a, &b), (&b, &a)] {
             opener.sessions.open_streams(other.node, 3);
             for _ in 0..3 {
-                let (here, there) = (stream(opener), stream(other));
-                assert_eq!(here.tls.is_none(), a_trusts && b_trusts);
-                assert_eq!(there.tls.is_none(), a_trusts && b_trusts);
+                let (outgoing, incoming) = (stream(opener), stream(other));
+                assert_eq!(outgoing.tls.is_none(), a_trusts && b_trusts);
+                assert_eq!(incoming.tls.is_none(), a_trusts && b_trusts);
             }
         }
     }
@@ -80,8 +80,8 @@ fn data_streams_are_sealed_unless_both_trust_the_network() {
 #[test]
 fn an_unreachable_peer_opens_the_streams_itself() {
     let authority = Authority::new();
-    let nowhere = "127.0.0.1:1".parse().expect("an address");
-    let hidden = Node::with(&authority, key(), 3600, |options| options.advertise = vec![nowhere]);
+    let closed_port = "127.0.0.1:1".parse().expect("an address");
+    let hidden = Node::with(&authority, key(), 3600, |options| options.advertise = vec![closed_port]);
     let open = Node::new(&authority);
     hidden.sessions.set_members(vec![open.member()]);
     hidden.sessions.connect(open.node);
@@ -99,7 +99,7 @@ fn calls_are_answered_refused_or_time_out() {
     let (a, b) = (Node::new(&authority), Node::new(&authority));
     a.sessions.set_members(vec![b.member()]);
     let identity = a.node;
-    let unanswered = a.sessions.call(b.node, vec![1], TIMEOUT).expect_err("nobody serves there");
+    let unanswered = a.sessions.call(b.node, vec![1], TIMEOUT).expect_err("no call handler");
     assert_eq!(unanswered.code, ErrorCode::Denied, "{unanswered}");
     b.sessions.set_call_handler(Some(Arc::new(move |from, payload, reply| {
         assert_eq!(from, Caller::Member(identity));
@@ -111,19 +111,19 @@ fn calls_are_answered_refused_or_time_out() {
         }
     })));
     let large: Vec<u8> = (0..4 << 20).map(|at| (at % 251) as u8 | 2).collect();
-    assert_eq!(a.sessions.call(b.node, large.clone(), TIMEOUT).expect("an answer"), large);
+    assert_eq!(a.sessions.call(b.node, large.clone(), TIMEOUT).expect("a response"), large);
     let refused = a.sessions.call(b.node, vec![0], TIMEOUT).expect_err("refused");
     assert_eq!((refused.code, refused.message.as_str()), (ErrorCode::Denied, "no"));
     let started = Instant::now();
-    let late = a.sessions.call(b.node, vec![1], Duration::from_millis(100)).expect_err("never answered");
-    assert_eq!(late.code, ErrorCode::TimedOut);
+    let timed_out = a.sessions.call(b.node, vec![1], Duration::from_millis(100)).expect_err("never answered");
+    assert_eq!(timed_out.code, ErrorCode::TimedOut);
     assert!(started.elapsed() < TIMEOUT);
     let too_large = a.sessions.call(b.node, vec![2; 5 << 20], TIMEOUT).expect_err("too large");
     assert_eq!(too_large.code, ErrorCode::Limit);
-    assert!(a.sessions.is_up(&b.node), "the session stands");
+    assert!(a.sessions.is_up(&b.node), "the session must stay up");
 
-    let nobody = super::authority::node_of(&key());
-    assert_eq!(a.sessions.call(nobody, vec![], TIMEOUT).expect_err("unknown").code, ErrorCode::Unreachable);
+    let unknown_node = super::authority::node_of(&key());
+    assert_eq!(a.sessions.call(unknown_node, vec![], TIMEOUT).expect_err("unknown").code, ErrorCode::Unreachable);
 
     a.sessions.set_call_handler(Some(Arc::new(|_, payload, reply| drop(reply.send(Ok(payload))))));
     assert_eq!(a.sessions.call(a.node, vec![9], TIMEOUT).expect("to itself"), [9]);
@@ -140,7 +140,7 @@ fn calls_are_answered_refused_or_time_out() {
 }
 
 #[test]
-fn of_two_simultaneous_dials_the_smaller_ids_wins() {
+fn simultaneous_dials_result_in_one_session() {
     let authority = Authority::new();
     let (a, b) = (Node::new(&authority), Node::new(&authority));
     let (small, large) = if a.node < b.node { (&a, &b) } else { (&b, &a) };
@@ -180,21 +180,21 @@ fn a_hanging_dial_only_delays_an_incoming_connection() {
     let (a, b) = (Node::new(&authority), Node::new(&authority));
     let (small, large) = if a.node < b.node { (&a, &b) } else { (&b, &a) };
     // The smaller id's dial hangs at addresses that accept but never respond. Only the last address works.
-    let silent = std::net::TcpListener::bind("127.0.0.1:0").expect("a listener");
+    let unresponsive = std::net::TcpListener::bind("127.0.0.1:0").expect("a listener");
     let mut member = large.member();
     for _ in 0..4 {
-        member.addresses.insert(0, silent.local_addr().expect("an address"));
+        member.addresses.insert(0, unresponsive.local_addr().expect("an address"));
     }
     small.sessions.set_members(vec![member]);
     large.sessions.set_members(vec![small.member()]);
     small.sessions.connect(large.node);
-    silent.accept().expect("the smaller one dials");
+    unresponsive.accept().expect("the node with the smaller id dials");
     large.sessions.connect(small.node);
-    assert!(!large.wait_up(small.node), "the larger one's own connection");
+    assert!(!large.wait_up(small.node), "the session must be outgoing for the larger id");
     assert!(small.wait_up(large.node));
     eventually("no dial is left", || small.sessions.shared.dialling.lock().is_empty());
     small.sessions.send(large.node, have(1));
-    assert_eq!(message(large), have(1), "and the session is still that one");
+    assert_eq!(message(large), have(1), "the session must remain usable");
     assert!(small.quiet_for(Duration::from_millis(100)));
 }
 
@@ -205,19 +205,19 @@ fn a_restarted_peer_replaces_its_old_session() {
     connected(&a, &b);
     let key = rcgen::KeyPair::from_pem(&b.key.serialize_pem()).expect("the same key");
     // The old process hangs: it neither answers nor closes.
-    let again = Node::with(&authority, key, 3600, |_| {});
-    again.sessions.set_members(vec![a.member()]);
-    again.sessions.connect(a.node);
-    again.wait_up(a.node);
-    assert!(a.wait_up(b.node), "the new one");
+    let restarted = Node::with(&authority, key, 3600, |_| {});
+    restarted.sessions.set_members(vec![a.member()]);
+    restarted.sessions.connect(a.node);
+    restarted.wait_up(a.node);
+    assert!(a.wait_up(b.node), "the restarted peer's session must be incoming");
     a.sessions.send(b.node, have(1));
-    assert_eq!(message(&again), have(1));
+    assert_eq!(message(&restarted), have(1));
     b.wait_down(a.node);
     assert!(a.sessions.is_up(&b.node));
 }
 
 #[test]
-fn no_more_sessions_than_configured() {
+fn enforces_max_sessions() {
     let authority = Authority::new();
     let small = Node::with(&authority, key(), 3600, |options| options.max_sessions = 1);
     let (a, b) = (Node::new(&authority), Node::new(&authority));
@@ -235,14 +235,14 @@ fn no_more_sessions_than_configured() {
 fn a_failed_dial_reports_its_reason() {
     let authority = Authority::new();
     let a = Node::new(&authority);
-    let mut gone = Node::new(&authority).member();
-    a.sessions.set_members(vec![gone.clone()]);
-    a.sessions.connect(gone.node);
-    assert!(a.wait_down(gone.node).contains(&gone.addresses[0].to_string()));
-    gone.addresses.clear();
-    a.sessions.set_members(vec![gone.clone()]);
-    a.sessions.connect(gone.node);
-    assert!(a.wait_down(gone.node).contains("address is unknown"));
+    let mut stopped_member = Node::new(&authority).member();
+    a.sessions.set_members(vec![stopped_member.clone()]);
+    a.sessions.connect(stopped_member.node);
+    assert!(a.wait_down(stopped_member.node).contains(&stopped_member.addresses[0].to_string()));
+    stopped_member.addresses.clear();
+    a.sessions.set_members(vec![stopped_member.clone()]);
+    a.sessions.connect(stopped_member.node);
+    assert!(a.wait_down(stopped_member.node).contains("address is unknown"));
     a.sessions.connect(a.node);
     assert!(a.wait_down(a.node).contains("itself"));
 }
@@ -265,6 +265,6 @@ fn listens_on_ipv4_and_ipv6_and_reports_a_busy_port() {
     let dir = tempfile::tempdir().expect("a directory");
     authority.write(dir.path(), &key(), 3600);
     let taken = crate::session::SessionOptions { listen: vec![v4], ..super::options(&dir) };
-    let error = crate::session::Sessions::start(taken, |_| {}).expect_err("taken");
+    let error = crate::session::Sessions::start(taken, |_| {}).expect_err("port in use");
     assert!(error.to_string().contains("net.listen"), "{error}");
 }

@@ -31,7 +31,7 @@ fn raw_session_advertising(authority: &Authority, target: &Node, listen: Vec<Soc
     let mut stream = StreamOwned::new(tls, dial(target.address()));
     let hello =
         Hello { version: VERSION, cluster: authority.cluster(), node, boot: 1, listen, trusted: false };
-    stream.write_all(&Frame::Hello(hello).encode().expect("small")).expect("sent");
+    stream.write_all(&Frame::Hello(hello).encode().expect("encode")).expect("sent");
     assert!(matches!(read(&mut stream), Frame::Hello(hello) if hello.node == target.node));
     assert!(target.wait_up(node));
     (node, stream)
@@ -52,11 +52,11 @@ fn bad_frames_end_the_session() {
     let too_large = (MAX_FRAME_BYTES as u32 + 1).to_le_bytes().to_vec();
     let unknown = [&2u32.to_le_bytes()[..], &[99, 0]].concat();
     let trailing =
-        [&2u32.to_le_bytes()[..], &postcard::to_stdvec(&Frame::Ping).expect("small"), &[0]].concat();
-    let again = Frame::Refuse(crate::session::wire::Refusal::Full).encode().expect("small");
-    let paths = |message| Frame::Message(PeerMessage::Paths(message)).encode().expect("small");
+        [&2u32.to_le_bytes()[..], &postcard::to_stdvec(&Frame::Ping).expect("encode"), &[0]].concat();
+    let late_refusal = Frame::Refuse(crate::session::wire::Refusal::Full).encode().expect("encode");
+    let paths = |message| Frame::Message(PeerMessage::Paths(message)).encode().expect("encode");
     let no_paths = paths(PathMessage::Offer(PathOffer { offer: 1, fabrics: Vec::new() }));
-    for bad in [too_large, unknown, trailing, again, no_paths, vec![0; 4]] {
+    for bad in [too_large, unknown, trailing, late_refusal, no_paths, vec![0; 4]] {
         let (node, mut stream) = raw_session(&authority, &target);
         stream.write_all(&bad).expect("sent");
         target.wait_down(node);
@@ -65,14 +65,14 @@ fn bad_frames_end_the_session() {
 }
 
 #[test]
-fn a_hello_that_does_not_fit_the_certificate_is_refused() {
+fn rejects_invalid_hellos() {
     let authority = Authority::new();
     let target = Node::new(&authority);
-    let (mine, other) = (key(), node_of(&key()));
+    let (client_key, other) = (key(), node_of(&key()));
     let good = Hello {
         version: VERSION,
         cluster: authority.cluster(),
-        node: node_of(&mine),
+        node: node_of(&client_key),
         boot: 1,
         listen: Vec::new(),
         trusted: false,
@@ -85,20 +85,20 @@ fn a_hello_that_does_not_fit_the_certificate_is_refused() {
         Hello { listen: vec!["127.0.0.1:1".parse().expect("an address"); 2000], ..good },
     ];
     for hello in bad {
-        let config = client(SESSION_ALPN, Some((&authority, &mine, 60, 3600)));
+        let config = client(SESSION_ALPN, Some((&authority, &client_key, 60, 3600)));
         let tls = ClientConnection::new(config, server_name(&target.node)).expect("a client");
         let mut stream = StreamOwned::new(tls, dial(target.address()));
-        stream.write_all(&Frame::Hello(hello.clone()).encode().expect("small")).expect("sent");
+        stream.write_all(&Frame::Hello(hello.clone()).encode().expect("encode")).expect("sent");
         let mut received = Vec::new();
         let _ = stream.read_to_end(&mut received);
         // Only a version mismatch gets a response.
         assert_eq!(received.is_empty(), hello.version == VERSION);
         if hello.version != VERSION {
-            let SessionEvent::VersionMismatch { message } = target.next() else { panic!("nobody is told") };
-            let both = [hello.version, VERSION].map(|version| format!("version {version}"));
-            assert!(both.iter().all(|version| message.contains(version)), "{message}");
+            let SessionEvent::VersionMismatch { message } = target.next() else { panic!("expected a VersionMismatch event") };
+            let versions = [hello.version, VERSION].map(|version| format!("version {version}"));
+            assert!(versions.iter().all(|version| message.contains(version)), "{message}");
             let frame: Frame = postcard::from_bytes(&received[4..]).expect("a frame");
-            assert!(matches!(frame, Frame::Hello(own) if own.version == VERSION), "it can say both, too");
+            assert!(matches!(frame, Frame::Hello(response) if response.version == VERSION), "the response must carry the server's version");
         }
     }
     assert!(target.quiet_for(Duration::from_millis(50)));
@@ -106,21 +106,21 @@ fn a_hello_that_does_not_fit_the_certificate_is_refused() {
 }
 
 #[test]
-fn streams_that_a_peer_asks_for_are_bounded() {
+fn limits_streams_requested_by_a_peer() {
     let authority = Authority::new();
     let target = Node::new(&authority);
     let listener = TcpListener::bind("127.0.0.1:0").expect("a port");
-    listener.set_nonblocking(true).expect("possible");
+    listener.set_nonblocking(true).expect("set nonblocking");
     let (_, mut stream) =
         raw_session_advertising(&authority, &target, vec![listener.local_addr().expect("bound")]);
     for _ in 0..50 {
-        stream.write_all(&Frame::OpenStreams(16).encode().expect("small")).expect("sent");
+        stream.write_all(&Frame::OpenStreams(16).encode().expect("encode")).expect("sent");
     }
     // The listener never completes a handshake, so all attempts stay pending.
-    let (began, mut first) = (std::time::Instant::now(), None);
+    let (started, mut first) = (std::time::Instant::now(), None);
     let mut connections = Vec::new();
     // Wait as long as needed for the first connection. Excess connections would follow shortly.
-    while first.map_or(began.elapsed() < Duration::from_secs(60), |at: std::time::Instant| {
+    while first.map_or(started.elapsed() < Duration::from_secs(60), |at: std::time::Instant| {
         at.elapsed() < Duration::from_millis(500)
     }) {
         connections.extend(listener.accept().ok());
@@ -141,8 +141,8 @@ fn a_peer_that_does_not_read_is_dropped() {
     // postcard copies a string in one step. The queue must overflow before the idle timeout.
     let reply = Frame::Reply { seq: 0, reply: Err("x".repeat(1 << 20)) };
     let sent = (0..).take_while(|_| session.send(&reply).is_ok()).count();
-    assert!((32..200).contains(&sent), "{sent} MiB are taken for a peer that reads nothing");
-    session.close("the first reason stands".to_owned());
+    assert!((32..200).contains(&sent), "{sent} MiB queued for a peer that reads nothing");
+    session.close("second reason, which is ignored".to_owned());
     assert!(target.wait_down(node).contains("does not read"));
 }
 
@@ -151,22 +151,22 @@ fn pings_are_answered_and_stray_replies_ignored() {
     let authority = Authority::new();
     let target = Node::new(&authority);
     let (node, mut stream) = raw_session(&authority, &target);
-    stream.write_all(&Frame::Reply { seq: 77, reply: Ok(vec![1]) }.encode().expect("small")).expect("sent");
-    stream.write_all(&Frame::Ping.encode().expect("small")).expect("sent");
+    stream.write_all(&Frame::Reply { seq: 77, reply: Ok(vec![1]) }.encode().expect("encode")).expect("sent");
+    stream.write_all(&Frame::Ping.encode().expect("encode")).expect("sent");
     assert_eq!(read(&mut stream), Frame::Pong);
     // Exceed the limit of concurrent calls. Each gets a reply, and handlers block until one call is refused.
     let gate = std::sync::Arc::new(std::sync::RwLock::new(()));
-    let mut closed = Some(gate.write().expect("a lock"));
-    let passed = gate.clone();
+    let mut gate_guard = Some(gate.write().expect("a lock"));
+    let handler_gate = gate.clone();
     target.sessions.set_call_handler(Some(std::sync::Arc::new(move |_, _, reply| {
-        let passed = passed.clone();
+        let handler_gate = handler_gate.clone();
         std::thread::spawn(move || {
-            drop(passed.read());
+            drop(handler_gate.read());
             let _ = reply.send(Ok(Vec::new()));
         });
     })));
     for seq in 0..200 {
-        stream.write_all(&Frame::Call { seq, payload: vec![] }.encode().expect("small")).expect("sent");
+        stream.write_all(&Frame::Call { seq, payload: vec![] }.encode().expect("encode")).expect("sent");
     }
     let (mut served, mut refused) = (0, 0);
     while served + refused < 200 {
@@ -174,7 +174,7 @@ fn pings_are_answered_and_stray_replies_ignored() {
             Frame::Reply { reply: Ok(_), .. } => served += 1,
             Frame::Reply { reply: Err(_), .. } => {
                 refused += 1;
-                drop(closed.take());
+                drop(gate_guard.take());
             }
             Frame::Ping => {}
             other => panic!("{other:?}"),
@@ -186,7 +186,7 @@ fn pings_are_answered_and_stray_replies_ignored() {
 }
 
 #[test]
-fn a_data_stream_that_is_ready_after_its_session_is_dropped() {
+fn drops_data_streams_of_an_ended_session() {
     let authority = Authority::new();
     let target = Node::new(&authority);
     let (node, stream) = raw_session(&authority, &target);
@@ -194,20 +194,20 @@ fn a_data_stream_that_is_ready_after_its_session_is_dropped() {
     let session = shared.registry.get(&node).expect("a session");
     let listener = TcpListener::bind("127.0.0.1:0").expect("a port");
     let pair = || {
-        let far = TcpStream::connect(listener.local_addr().expect("bound")).expect("loopback");
-        (DataStream { tcp: listener.accept().expect("connected").0, tls: None }, far)
+        let remote = TcpStream::connect(listener.local_addr().expect("bound")).expect("loopback");
+        (DataStream { tcp: listener.accept().expect("connected").0, tls: None }, remote)
     };
-    let (near, _far) = pair();
-    shared.stream_ready(&session, near).expect("its session is up");
-    let given = target.wait(|event| match event {
+    let (local, _remote) = pair();
+    shared.stream_ready(&session, local).expect("its session is up");
+    let stream_peer = target.wait(|event| match event {
         SessionEvent::Stream { node, .. } => Some(node),
         _ => None,
     });
-    assert_eq!(given, node);
+    assert_eq!(stream_peer, node);
     drop(stream);
     target.wait_down(node);
-    let (near, mut far) = pair();
-    shared.stream_ready(&session, near).expect_err("its session has ended");
-    assert_eq!(far.read(&mut [0; 1]).expect("closed"), 0);
+    let (local, mut remote) = pair();
+    shared.stream_ready(&session, local).expect_err("its session has ended");
+    assert_eq!(remote.read(&mut [0; 1]).expect("closed"), 0);
     assert!(target.quiet_for(Duration::from_millis(50)));
 }

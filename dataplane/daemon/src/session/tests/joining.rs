@@ -32,7 +32,7 @@ fn admit(server: &Node, authority: &Arc<Authority>) -> Arc<AtomicUsize> {
                 authority: authority.certificate.der().to_vec(),
                 members: vec![member.clone()],
             };
-            Ok(postcard::to_stdvec(&joined).expect("plain data"))
+            Ok(postcard::to_stdvec(&joined).expect("serialise"))
         } else {
             Err("the token is not one of this cluster".to_owned())
         };
@@ -42,7 +42,7 @@ fn admit(server: &Node, authority: &Arc<Authority>) -> Arc<AtomicUsize> {
 }
 
 #[test]
-fn a_token_makes_a_member() {
+fn joins_with_a_valid_token() {
     let authority = Arc::new(Authority::new());
     let server = Node::new(&authority);
     let requests = admit(&server, &authority);
@@ -58,7 +58,7 @@ fn a_token_makes_a_member() {
     let key = std::fs::read(paths.node_key()).expect("the key of the first attempt");
 
     let node = join(dir.path(), &address, &token).expect("joined");
-    assert_eq!(std::fs::read(paths.node_key()).expect("a key"), key, "used again");
+    assert_eq!(std::fs::read(paths.node_key()).expect("a key"), key, "the key must be reused");
     use std::os::unix::fs::PermissionsExt;
     let mode = std::fs::metadata(paths.node_key()).expect("a key").permissions().mode();
     assert_eq!(mode & 0o777, 0o600);
@@ -94,12 +94,12 @@ fn another_cluster_never_learns_the_secret() {
     let requests = admit(&impostor, &authority);
     let paths = Paths::new(impostor.dir.path().to_owned());
     std::fs::write(paths.ca_certificate(), authority.certificate.pem()).expect("written");
-    impostor.sessions.reload_identity().expect("it believes what it likes");
+    impostor.sessions.reload_identity().expect("the impostor loads the foreign CA certificate");
     let error = join(dir.path(), &impostor.address().to_string(), &token).expect_err("an impostor");
     assert!(matches!(error, JoinError::WrongCluster { .. }), "{error}");
     assert_eq!(requests.load(Ordering::Relaxed), 0);
-    let nobody = join(dir.path(), "127.0.0.1:1", &token).expect_err("nobody");
-    assert!(matches!(nobody, JoinError::Unreachable { .. }), "{nobody}");
+    let connect_error = join(dir.path(), "127.0.0.1:1", &token).expect_err("closed port");
+    assert!(matches!(connect_error, JoinError::Unreachable { .. }), "{connect_error}");
 }
 
 #[test]

@@ -95,16 +95,16 @@ impl Node {
         }
     }
 
-    pub(crate) fn wait_up(&self, with: NodeId) -> bool {
+    pub(crate) fn wait_up(&self, peer: NodeId) -> bool {
         self.wait(|event| match event {
-            SessionEvent::Up { node, incoming, .. } if node == with => Some(incoming),
+            SessionEvent::Up { node, incoming, .. } if node == peer => Some(incoming),
             _ => None,
         })
     }
 
-    pub(crate) fn wait_down(&self, with: NodeId) -> String {
+    pub(crate) fn wait_down(&self, peer: NodeId) -> String {
         self.wait(|event| match event {
-            SessionEvent::Down { node, reason } if node == with => Some(reason),
+            SessionEvent::Down { node, reason } if node == peer => Some(reason),
             _ => None,
         })
     }
@@ -117,9 +117,9 @@ impl Drop for Node {
 }
 
 /// Polls until the condition holds.
-pub(crate) fn eventually(description: &str, mut holds: impl FnMut() -> bool) {
+pub(crate) fn eventually(description: &str, mut condition: impl FnMut() -> bool) {
     let deadline = Instant::now() + TIMEOUT;
-    while !holds() {
+    while !condition() {
         assert!(Instant::now() < deadline, "{description}");
         std::thread::sleep(Duration::from_millis(10));
     }

@@ -70,7 +70,7 @@ pub(super) fn client(alpn: &[u8], identity: Option<(&Authority, &KeyPair, i64, i
 }
 
 pub(super) fn dial(address: SocketAddr) -> TcpStream {
-    let stream = TcpStream::connect(address).expect("it listens");
+    let stream = TcpStream::connect(address).expect("connect");
     stream.set_read_timeout(Some(TIMEOUT)).expect("a timeout");
     stream
 }
@@ -85,7 +85,7 @@ fn application_bytes(address: SocketAddr, config: Arc<ClientConfig>, payload: &[
     let mut received = 0;
     let started = Instant::now();
     loop {
-        assert!(started.elapsed() < TIMEOUT, "it is not let go");
+        assert!(started.elapsed() < TIMEOUT, "the server did not close the connection");
         while tls.wants_write() {
             if tls.write_tls(&mut tcp).is_err() {
                 break;
@@ -108,8 +108,8 @@ fn application_bytes(address: SocketAddr, config: Arc<ClientConfig>, payload: &[
 fn hello(authority: &Authority, node: NodeId, version: u32) -> Vec<u8> {
     let hello =
         Hello { version, cluster: authority.cluster(), node, boot: 1, listen: Vec::new(), trusted: true };
-    let hello = Frame::Hello(hello).encode().expect("small");
-    let ping = Frame::Ping.encode().expect("small");
+    let hello = Frame::Hello(hello).encode().expect("encode");
+    let ping = Frame::Ping.encode().expect("encode");
     [hello, ping].concat()
 }
 
@@ -117,14 +117,14 @@ fn hello(authority: &Authority, node: NodeId, version: u32) -> Vec<u8> {
 fn unauthenticated_peers_receive_no_data() {
     let (authority, foreign) = (Authority::new(), Authority::new());
     let target = Node::new(&authority);
-    let (known, outsider, revoked) = (key(), key(), key());
+    let (member_key, outsider, revoked) = (key(), key(), key());
     target.sessions.set_revoked(vec![node_of(&revoked)]);
     type Case<'a> = (&'a str, Option<(&'a Authority, &'a KeyPair, i64, i64)>, NodeId);
     let cases: [Case<'_>; 5] = [
         ("no certificate", None, node_of(&outsider)),
         ("another cluster", Some((&foreign, &outsider, 60, 3600)), node_of(&outsider)),
         ("expired", Some((&authority, &outsider, 60, -10)), node_of(&outsider)),
-        ("not yet good", Some((&authority, &outsider, -600, 3600)), node_of(&outsider)),
+        ("not yet valid", Some((&authority, &outsider, -600, 3600)), node_of(&outsider)),
         ("revoked", Some((&authority, &revoked, 60, 3600)), node_of(&revoked)),
     ];
     for (description, identity, node) in cases {
@@ -138,11 +138,11 @@ fn unauthenticated_peers_receive_no_data() {
         }
     }
     assert!(target.sessions.status().is_empty());
-    assert!(target.quiet_for(Duration::from_millis(50)), "nothing was told to the engine");
+    assert!(target.quiet_for(Duration::from_millis(50)), "the engine must receive no events");
 
     // Positive control: with a valid certificate the same client does receive bytes.
-    let identity = Some((&authority, &known, 60, 3600));
-    let payload = hello(&authority, node_of(&known), VERSION + 1);
+    let identity = Some((&authority, &member_key, 60, 3600));
+    let payload = hello(&authority, node_of(&member_key), VERSION + 1);
     assert!(application_bytes(target.address(), client(SESSION_ALPN, identity), &payload) > 0);
     // A data stream still needs a session.
     assert_eq!(application_bytes(target.address(), client(DATA_ALPN, identity), b"x"), 0);
@@ -170,7 +170,7 @@ fn non_tls_connections_receive_no_data() {
 }
 
 #[test]
-fn a_preamble_must_come_from_its_session_and_only_once() {
+fn rejects_forged_and_replayed_preambles() {
     let authority = Authority::new();
     let trusting = || Node::with(&authority, key(), 3600, |options| options.trusted = true);
     let (a, b) = (trusting(), trusting());
@@ -264,28 +264,28 @@ fn a_session_ends_on_certificate_expiry_and_resumes_after_renewal() {
 }
 
 #[test]
-fn too_many_half_open_connections_are_closed_and_slow_ones_too() {
+fn half_open_connections_are_limited_and_time_out() {
     let authority = Authority::new();
     let target = Node::new(&authority);
     let idle: Vec<_> = (0..200).map(|_| dial(target.address())).collect();
-    eventually("some are turned away", || {
+    eventually("excess connections are rejected", || {
         target.sessions.counters().half_open_limited.load(std::sync::atomic::Ordering::Relaxed) >= 60
     });
     // The handshake timeout closes them, and then other nodes can connect.
     for mut stream in idle {
         match stream.read(&mut [0; 1]) {
             Ok(read) => assert_eq!(read, 0),
-            Err(error) => assert_ne!(error.kind(), std::io::ErrorKind::WouldBlock, "it is not let go"),
+            Err(error) => assert_ne!(error.kind(), std::io::ErrorKind::WouldBlock, "the server did not close the connection"),
         }
     }
-    let friend = Node::new(&authority);
-    connected(&friend, &target);
+    let member = Node::new(&authority);
+    connected(&member, &target);
 }
 
 #[test]
 fn an_expired_node_requests_renewal_only_from_members() {
     let (authority, foreign) = (Authority::new(), Authority::new());
-    let late = Node::with(&authority, key(), -10, |_| {});
+    let expired_node = Node::with(&authority, key(), -10, |_| {});
     let (member, outsider) = (Node::new(&authority), Node::new(&foreign));
     for node in [&member, &outsider] {
         node.sessions.set_call_handler(Some(Arc::new(|from, payload, reply| {
@@ -294,14 +294,14 @@ fn an_expired_node_requests_renewal_only_from_members() {
                 reply.send(if payload == b"renew" { Ok(b"renewed".to_vec()) } else { Err("what?".into()) });
         })));
     }
-    late.sessions.set_members(vec![member.member(), outsider.member()]);
-    let call = |node: &Node, description: &[u8]| late.sessions.call(node.node, description.to_vec(), TIMEOUT);
-    assert_eq!(call(&member, b"renew").expect("an answer"), b"renewed");
+    expired_node.sessions.set_members(vec![member.member(), outsider.member()]);
+    let call = |node: &Node, payload: &[u8]| expired_node.sessions.call(node.node, payload.to_vec(), TIMEOUT);
+    assert_eq!(call(&member, b"renew").expect("a response"), b"renewed");
     assert_eq!(call(&member, b"else").expect_err("refused").code, ErrorCode::Denied);
     let large = call(&member, &[0; MAX_JOIN_BYTES + 1]).expect_err("too large").message;
     assert!(large.contains("has expired"), "{large}");
     // Foreign and revoked nodes do not receive the request.
     assert_eq!(call(&outsider, b"renew").expect_err("another cluster").code, ErrorCode::Unreachable);
-    late.sessions.set_revoked(vec![member.node]);
+    expired_node.sessions.set_revoked(vec![member.node]);
     assert_eq!(call(&member, b"renew").expect_err("revoked").code, ErrorCode::Unreachable);
 }

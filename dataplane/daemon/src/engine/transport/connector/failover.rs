@@ -1,8 +1,8 @@
-//! Handles the proof and the failure of negotiated paths.
+//! Handles the validation and the failure of negotiated paths.
 //!
 //! - A path that rejects a read gets no more reads, and is closed.
-//! - If one of several queue pairs fails or is never proven, the others continue (`fabric_paths_lost_total`).
-//!   After a backoff all ports are offered again.
+//! - If one of several queue pairs fails or is never validated, the others continue
+//!   (`fabric_paths_lost_total`). After a backoff all ports are offered again.
 //! - If a packet path or the last queue pair fails, all paths of that fabric to the peer are closed, and TCP
 //!   streams open immediately (`fabric_fallbacks_total`).
 
@@ -66,7 +66,7 @@ impl Connector {
         let mut sets = link.fabrics.sets.iter().filter(|set| set.fabric == fabric);
         let replacing = sets.clone().count() > 1;
         if replacing && sets.next_back().is_some_and(|newest| !newest.paths.contains(&id)) {
-            // The peer has seen the proof of the replacement first, and closed the old path.
+            // The peer validated the replacement first, and closed the old path.
             link.fabrics.remove_path(id);
             return self.fall_back(now, link);
         }
@@ -188,7 +188,7 @@ impl Connector {
         }
     }
 
-    /// Expires offers and unproven paths, closes redundant paths, and retries fabrics after their backoff.
+    /// Expires offers and unvalidated paths, closes redundant paths, and retries fabrics after their backoff.
     pub(crate) fn maintain(&mut self, now: u64, link: &mut Link) {
         if let Some(offer) = link.fabrics.offer.take_if(|offer| now >= offer.sent_at + OFFER_TIMEOUT_US) {
             let fabrics: Vec<_> = offer.fabrics.iter().map(|(fabric, _)| *fabric).collect();
@@ -199,7 +199,7 @@ impl Connector {
                     link,
                     fabric,
                     FallbackReason::Unanswered,
-                    "the offer was not answered",
+                    "the offer timed out",
                 );
             }
         }
@@ -211,7 +211,7 @@ impl Connector {
     }
 
     fn close_unproven(&mut self, now: u64, link: &mut Link) {
-        const DETAIL: &str = "no reply arrived in time";
+        const DETAIL: &str = "path validation timed out";
         let timed_out =
             |path: &&Path| !path.usable && !path.broken && now >= path.created_at + PROOF_TIMEOUT_US;
         let (mut fabrics, mut pairs) = (Vec::new(), Vec::new());
@@ -233,7 +233,7 @@ impl Connector {
         }
     }
 
-    /// Closes idle fabrics that rank below a proven one.
+    /// Closes idle fabrics that rank below a validated one.
     fn close_redundant(&mut self, link: &mut Link) {
         let sets = &link.fabrics.sets;
         let Some(best) = sets.iter().filter(|set| set.proven).map(|set| set.rank).min() else { return };

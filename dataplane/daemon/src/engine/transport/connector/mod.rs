@@ -1,7 +1,7 @@
 //! [`Connector`]: owns this node's fabrics, and opens and closes the paths of one [`Link`] at a time.
 //!
 //! This file handles sessions and TCP streams. `negotiation` establishes other paths, and `failover` handles
-//! their proof and their failure.
+//! their validation and their failure.
 
 mod failover;
 mod negotiation;

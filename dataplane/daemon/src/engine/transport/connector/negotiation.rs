@@ -70,13 +70,13 @@ impl Connector {
 
     fn send_offer(&mut self, now: u64, link: &mut Link, pairs: Vec<PendingPair>) {
         let Some(session) = &link.fabrics.session else { return self.local.discard_pairs(pairs) };
-        let best = link.fabrics.best_rank(self.local.tcp_rank);
+        let best_rank = link.fabrics.best_rank(self.local.tcp_rank);
         let mut fabrics = Vec::new();
         for fabric in &mut self.local.packets {
             let (kind, count) = (fabric.kind.fabric(), fabric.path_count());
             let wanted = match link.forced {
                 Some((forced, _)) => forced == kind && link.fabrics.sets.is_empty(),
-                None => fabric.rank < best,
+                None => fabric.rank < best_rank,
             };
             let eligible = wanted && link.fabrics.may_offer(now, kind) && fabric.reaches(session);
             if !eligible || count == 0 || count > self.workers.free_paths() {
@@ -96,7 +96,7 @@ impl Connector {
         }
         match self.local.rank_of(Fabric::Rdma) {
             // An equal rank is allowed, because the new queue pairs may replace existing ones.
-            Some(rank) if rank <= best && rank < self.local.tcp_rank && !pairs.is_empty() => {
+            Some(rank) if rank <= best_rank && rank < self.local.tcp_rank && !pairs.is_empty() => {
                 let offered = OfferedFabric::Rdma(pairs.iter().map(PendingPair::to_offer).collect());
                 fabrics.push((rank, offered, LocalEndpoints::Pairs(pairs)));
             }
@@ -137,8 +137,8 @@ impl Connector {
         }
     }
 
-    /// Decides whether to consider the peer's offer, and withdraws this node's own if so. Of two simultaneous
-    /// offers, that of the session's dialler wins.
+    /// Decides whether to consider the peer's offer, and if so withdraws the local offer. If both sides offer
+    /// at once, the side that dialled the session wins.
     fn admit_offer(&mut self, now: u64, link: &mut Link) -> Result<(), PathRefusal> {
         let fabrics = &mut link.fabrics;
         let Some(session) = &fabrics.session else { return Err(PathRefusal::NoneInCommon) };
@@ -152,8 +152,8 @@ impl Connector {
         fabrics.pair_step = None;
         fabrics.last_incoming_offer = Some(now);
         fabrics.start_attempt(now);
-        if let Some(own) = fabrics.offer.take() {
-            self.local.discard_offer(own);
+        if let Some(local_offer) = fabrics.offer.take() {
+            self.local.discard_offer(local_offer);
         }
         Ok(())
     }
@@ -200,7 +200,7 @@ impl Connector {
         }
         let first_serial = link.fabrics.session.as_ref().map_or(0, |session| session.first_serial);
         let fabric = &mut self.local.packets[fabric_index];
-        let Some(ends) = fabric.allocate_endpoints(&mut self.path_serial, first_serial, offered.ends.len())
+        let Some(endpoints) = fabric.allocate_endpoints(&mut self.path_serial, first_serial, offered.ends.len())
         else {
             return self.refuse(link, offer, PathRefusal::Full);
         };
@@ -208,10 +208,10 @@ impl Connector {
             kind: offered.kind,
             datagram_max_bytes: fabric.datagram_max_bytes,
             protection,
-            ends: ends.iter().map(|(_, end)| *end).collect(),
+            ends: endpoints.iter().map(|(_, end)| *end).collect(),
         });
         let parameters = (offered.kind, protection, offered.datagram_max_bytes);
-        self.add_packet_paths(now, link, parameters, ends, &offered.ends);
+        self.add_packet_paths(now, link, parameters, endpoints, &offered.ends);
         self.send(link, PathMessage::Accept(PathAccept { offer, fabric: accepted }));
     }
 
@@ -248,7 +248,7 @@ impl Connector {
             _ => false,
         };
         if !valid {
-            let detail = "its answer does not match the offer";
+            let detail = "the peer's response does not match the offer";
             self.attempt_failed(now, link, fabric, FallbackReason::Protocol, detail);
         }
     }
@@ -359,7 +359,7 @@ impl Connector {
         self.add_set(now, link, parameters.0.fabric(), paths.collect());
     }
 
-    /// The side that connected last is the `initiator`, and sends the first greeting.
+    /// The side that connected last is the `initiator`, and sends the first handshake message.
     fn add_rdma_paths(&mut self, now: u64, link: &mut Link, pairs: Vec<PendingPair>, initiator: bool) {
         let Some(rdma) = &self.local.rdma else { return };
         let peer = link.node;
@@ -372,7 +372,7 @@ impl Connector {
     }
 
     /// Passes new paths to their workers, and closes the fabric's previous ones. Proven queue pairs stay in
-    /// use until their replacements are proven.
+    /// use until their replacements are validated.
     fn add_set(
         &mut self,
         now: u64,
