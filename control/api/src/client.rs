@@ -46,7 +46,7 @@ pub enum ClientError {
     #[error("velo-control answered {0} with status {1}")]
     Status(String, StatusCode),
     /// The response for this path is not the expected JSON.
-    #[error("the answer of velo-control to {0} cannot be read")]
+    #[error("cannot parse the response of velo-control to {0}")]
     Decode(String, #[source] serde_json::Error),
     /// The request body cannot be serialised.
     #[error(transparent)]

@@ -17,11 +17,11 @@ impl FromStr for PathPattern {
     type Err = String;
 
     fn from_str(text: &str) -> Result<Self, String> {
-        let bare = text.strip_prefix("./").unwrap_or(text).trim_matches('/');
-        if bare.is_empty() {
+        let trimmed = text.strip_prefix("./").unwrap_or(text).trim_matches('/');
+        if trimmed.is_empty() {
             return Err("the pattern is empty: write a name or a glob such as '*.json'".to_owned());
         }
-        let glob = bare.parse().map_err(|error| format!("`{text}` is not a valid pattern: {error}"))?;
+        let glob = trimmed.parse().map_err(|error| format!("`{text}` is not a valid pattern: {error}"))?;
         Ok(Self { text: text.to_owned(), glob })
     }
 }

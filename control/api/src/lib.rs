@@ -28,7 +28,7 @@
 //! | `GET /v1/imports/N/snapshot` | → [`SnapshotView`], for an import from the Hugging Face hub |
 //! | `POST /v1/warm` | [`WarmRequest`] → [`WarmView`]: fetches content to several nodes |
 //! | `GET /v1/warm/N`, `DELETE /v1/warm/N` | → [`WarmView`] |
-//! | `GET /v1/live` | server-sent events; see [`Moment`] |
+//! | `GET /v1/live` | server-sent events; see [`LiveSnapshot`] |
 //! | `GET /v1/clocks` | → [`ClocksView`] |
 //! | `POST /v1/trial` | [`SpeedTestRequest`] → [`SpeedTestReply`] |
 //! | `POST /v1/drain` | [`Drain`] → [`Drain`] |
@@ -39,11 +39,11 @@
 //! | `GET /v1/repositories`, `GET /v1/repositories/NAME` | → `[`[`RepositoryView`]`]`, [`RepositoryView`] |
 //! | `PUT /v1/repositories/NAME` | [`RepositoryPut`] → [`RepositoryView`] |
 //! | `DELETE /v1/repositories/NAME` | → [`RepositoryView`] (before the deletion) |
-//! | `POST /v1/repositories/NAME` | [`RepositoryAction`] → [`RepositoryDone`] |
+//! | `POST /v1/repositories/NAME` | [`RepositoryAction`] → [`RepositoryActionReply`] |
 //! | `POST /v1/cluster/token` | [`TokenRequest`] → [`TokenReply`] (on a node that holds the authority) |
 //! | `POST /v1/cluster/revoke` | [`RevokeRequest`] → [`RevokeReply`] (on a node that holds the authority) |
-//! | `POST /v1/cluster/authority` | [`HolderRequest`] → [`HolderReply`]: another member holds the authority, too |
-//! | `DELETE /v1/cluster/authority` | → [`HolderReply`]: this node no longer holds the authority |
+//! | `POST /v1/cluster/authority` | [`AuthorityRequest`] → [`AuthorityReply`]: another member holds the authority, too |
+//! | `DELETE /v1/cluster/authority` | → [`AuthorityReply`]: this node no longer holds the authority |
 //! | `GET /v1/blobs/ID`, `GET /v1/trees/ID`, `GET /v1/trees/ID/PATH` | bytes, with `Range`; a tree alone gives its [`TreeView`] |
 //!
 //! A response whose status is not 2xx carries an [`ErrorBody`].

@@ -16,35 +16,35 @@ pub fn redact_url(url: &str) -> String {
     // An empty query or fragment contains no secret.
     let query = query.filter(|at| at + 1 < rest.len());
     let mut base = &rest[..query.unwrap_or(rest.len())];
-    let mut clean = format!("{scheme}://");
+    let mut redacted = format!("{scheme}://");
     // The path of a proxy may contain another URL.
     while let Some((before, inner)) = base.split_once("://") {
-        clean.extend([before, "://"]);
+        redacted.extend([before, "://"]);
         base = without_user("", inner);
     }
-    clean += base;
+    redacted += base;
     if let Some(at) = query {
-        clean.extend([&rest[at..=at], "…"]);
+        redacted.extend([&rest[at..=at], "…"]);
     }
-    clean
+    redacted
 }
 
 /// Applies [`redact_url`] to every URL in a text, such as the error message of a library or server.
 pub fn redact_urls_in(text: &str) -> String {
-    let ends = |c: char| c.is_whitespace() || matches!(c, '"' | '\'' | '`' | '<' | '>');
-    let mut clean = String::with_capacity(text.len());
-    for word in text.split_inclusive(ends) {
-        let letters = |c: char| c.is_ascii_alphanumeric() || matches!(c, '+' | '-' | '.');
+    let is_delimiter = |c: char| c.is_whitespace() || matches!(c, '"' | '\'' | '`' | '<' | '>');
+    let mut redacted = String::with_capacity(text.len());
+    for word in text.split_inclusive(is_delimiter) {
+        let is_scheme_char = |c: char| c.is_ascii_alphanumeric() || matches!(c, '+' | '-' | '.');
         let Some(colon) = word.find("://") else {
-            clean += word;
+            redacted += word;
             continue;
         };
-        let start = word[..colon].trim_end_matches(letters).len();
-        let url = word[start..].trim_end_matches(ends);
+        let start = word[..colon].trim_end_matches(is_scheme_char).len();
+        let url = word[start..].trim_end_matches(is_delimiter);
         let url = url.trim_end_matches([')', ']', '}', ',', ';', ':', '.']);
-        clean.extend([&word[..start], &redact_url(url), &word[start + url.len()..]]);
+        redacted.extend([&word[..start], &redact_url(url), &word[start + url.len()..]]);
     }
-    clean
+    redacted
 }
 
 /// Strips the user name and password from the part of a URL after `://`.

@@ -31,12 +31,12 @@ pub fn open(root: BorrowedFd<'_>, path: &[u8], flags: OFlags, mode: Mode) -> Res
     let (parents, name) = split(path);
     let mut dir = None::<OwnedFd>;
     for component in parents.split(|byte| *byte == b'/').filter(|component| !component.is_empty()) {
-        let at = dir.as_ref().map_or(root, AsFd::as_fd);
+        let parent_fd = dir.as_ref().map_or(root, AsFd::as_fd);
         let flags = OFlags::PATH | OFlags::DIRECTORY | OFlags::NOFOLLOW | OFlags::CLOEXEC;
-        dir = Some(rustix::fs::openat(at, OsStr::from_bytes(component), flags, Mode::empty())?);
+        dir = Some(rustix::fs::openat(parent_fd, OsStr::from_bytes(component), flags, Mode::empty())?);
     }
-    let at = dir.as_ref().map_or(root, AsFd::as_fd);
-    rustix::fs::openat(at, OsStr::from_bytes(name), flags, mode)
+    let parent_fd = dir.as_ref().map_or(root, AsFd::as_fd);
+    rustix::fs::openat(parent_fd, OsStr::from_bytes(name), flags, mode)
 }
 
 /// Splits a path into its parent (possibly empty) and its last component.

@@ -4,7 +4,7 @@ use velo_object::BlobId;
 use velo_proto::versions::{CHAINS, Chain};
 use velo_socket::Client;
 
-/// Records in one response. Each has up to 4 KiB.
+/// Number of records per response. Each has up to 4 KiB.
 const PAGE: u32 = 500;
 
 /// The chain of a version that is pinned on this node.

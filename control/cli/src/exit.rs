@@ -148,7 +148,7 @@ mod tests {
     use anyhow::Context;
 
     #[test]
-    fn a_status_survives_its_context() {
+    fn error_context_preserves_exit_status() {
         let wrapped = Err::<(), _>(Failure::not_found("no such name")).context("while getting");
         assert_eq!(status(&wrapped.unwrap_err()), NOT_FOUND);
         let response = velo_api::ErrorView { code: "ambiguous".into(), message: "two ids".into() };

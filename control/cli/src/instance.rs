@@ -72,22 +72,22 @@ mod tests {
     #[test]
     fn each_instance_has_a_directory_a_name_and_ports_of_its_own() {
         let mut config = configured();
-        select(&mut config, 2, false).expect("ports for it");
+        select(&mut config, 2, false).expect("ports are in range");
         assert_eq!(config.node.data_dir, PathBuf::from("/var/lib/velo-2"));
         assert_eq!(config.node.name, "host-2");
         let ports =
             [config.net.listen[0], config.fabric.udp.listen, config.gossip.listen, config.http.listen];
         assert_eq!(ports.map(|address| address.port()), [7640, 7642, 7640, 7641]);
-        assert_eq!(config.hub.listen.map(|address| address.port()), Some(0), "any free port stays that");
+        assert_eq!(config.hub.listen.map(|address| address.port()), Some(0), "port 0 is not offset");
         let mut config = configured();
-        select(&mut config, 0, false).expect("nothing to do");
+        select(&mut config, 0, false).expect("instance 0 is valid");
         assert_eq!(config, configured());
-        select(&mut config, 1, true).expect("ports for it");
-        assert_eq!(config.node.data_dir, configured().node.data_dir, "the directory was given");
+        select(&mut config, 1, true).expect("ports are in range");
+        assert_eq!(config.node.data_dir, configured().node.data_dir, "explicit data_dir is kept");
     }
 
     #[test]
-    fn an_instance_without_ports_is_refused() {
+    fn rejects_instance_with_port_overflow() {
         let mut config = configured();
         config.http.listen.set_port(65_000);
         let error = select(&mut config, 6, false).expect_err("there is no port 65600").to_string();

@@ -24,14 +24,14 @@ impl Interrupt {
                 Arc::clone(&flag),
             )
             .and_then(|_| signal_hook::flag::register(signal, Arc::clone(&flag)))
-            .context("cannot catch signals")?;
+            .context("cannot install signal handlers")?;
         }
         Ok(Self(flag))
     }
 
     /// Also handles SIGHUP, for commands that must clean up when their terminal closes.
     pub fn catch_hangup(&self) -> anyhow::Result<()> {
-        signal_hook::flag::register(SIGHUP, Arc::clone(&self.0)).context("cannot catch signals")?;
+        signal_hook::flag::register(SIGHUP, Arc::clone(&self.0)).context("cannot install signal handlers")?;
         Ok(())
     }
 

@@ -23,20 +23,20 @@ pub struct Limits<'a> {
     pub timeout: Duration,
 }
 
-/// Follows a job to its end, and passes each status to `step`. An interrupt or a timeout cancels the job;
-/// received data is kept.
+/// Follows a job to its end, and passes each status to `on_progress`. An interrupt or a timeout cancels the
+/// job; received data is kept.
 pub fn follow(
     socket: &Path,
     job: JobId,
     limits: Limits<'_>,
-    mut step: impl FnMut(&JobStatus),
+    mut on_progress: impl FnMut(&JobStatus),
 ) -> anyhow::Result<JobStatus> {
     let Limits { interrupt, timeout, .. } = limits;
     let mut client = Client::connect(socket)?;
-    let mut moved = Instant::now();
+    let mut last_running_at = Instant::now();
     for response in client.watch(job, PROGRESS_INTERVAL)? {
         let Response::Progress(status) = response? else { continue };
-        step(&status);
+        on_progress(&status);
         match status.state {
             JobState::Complete => return Ok(status),
             JobState::Failed(Error { code, message }) => {
@@ -46,10 +46,10 @@ pub fn follow(
                 interrupt.check()?;
                 bail!("another user cancelled this transfer (job {job})");
             }
-            JobState::Running => moved = Instant::now(),
+            JobState::Running => last_running_at = Instant::now(),
             JobState::Waiting => {}
         }
-        if moved.elapsed() >= timeout {
+        if last_running_at.elapsed() >= timeout {
             Client::connect(socket)?.cancel(job)?;
             let missing = status.missing.first().map_or_else(String::new, |blob| format!(" ({blob})"));
             return Err(Failure::unreachable(format!(
@@ -74,21 +74,21 @@ fn outcomes(tried: &[SourceOutcome]) -> String {
         .collect()
 }
 
-/// Verifies the store. `step` receives the done and total bytes. Returns the blob count, the byte count and
-/// the damaged blobs.
+/// Verifies the store. `on_progress` receives the done and total bytes. Returns the blob count, the byte
+/// count and the damaged blobs.
 pub fn verify(
     socket: &Path,
     interrupt: &Interrupt,
-    mut step: impl FnMut(u64, u64),
+    mut on_progress: impl FnMut(u64, u64),
 ) -> anyhow::Result<(u64, u64, Vec<BlobId>)> {
     let mut client = Client::connect(socket)?;
-    let mut all = Vec::new();
+    let mut all_damaged = Vec::new();
     for response in client.verify()? {
         let Response::Verifying { blobs, bytes, total_bytes, damaged, last } = response? else { continue };
-        all.extend(damaged);
-        step(bytes, total_bytes);
+        all_damaged.extend(damaged);
+        on_progress(bytes, total_bytes);
         if last {
-            return Ok((blobs, bytes, all));
+            return Ok((blobs, bytes, all_damaged));
         }
         interrupt.check()?;
     }

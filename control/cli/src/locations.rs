@@ -15,9 +15,11 @@ const LISTED: usize = 10;
 /// The locations of a blob, or of the files of a tree, in the order of their paths.
 pub fn of(node: &Node, id: ObjectId, tree: Option<&Tree<Vec<u8>>>) -> anyhow::Result<Vec<Location>> {
     let blobs: Vec<BlobId> = match tree {
-        Some(tree) => {
-            tree.blobs().filter(|named| named.size_bytes > PIECE_BYTES).map(|named| named.blob).collect()
-        }
+        Some(tree) => tree
+            .blobs()
+            .filter(|sized_blob| sized_blob.size_bytes > PIECE_BYTES)
+            .map(|sized_blob| sized_blob.blob)
+            .collect(),
         None => vec![id.blob],
     };
     let (mut velod, mut locations) = (node.velod()?, Vec::new());
@@ -25,7 +27,7 @@ pub fn of(node: &Node, id: ObjectId, tree: Option<&Tree<Vec<u8>>>) -> anyhow::Re
         match velod.locations(batch.to_vec()) {
             // An earlier release refuses the request and closes the connection.
             Err(error) if error.code() == Some(ErrorCode::Invalid) => break,
-            found => locations.extend(found?),
+            result => locations.extend(result?),
         }
     }
     locations.sort();
@@ -35,18 +37,21 @@ pub fn of(node: &Node, id: ObjectId, tree: Option<&Tree<Vec<u8>>>) -> anyhow::Re
 
 /// The path of the only available file, or the deepest directory that contains all of them.
 pub fn common_path(locations: &[Location]) -> Option<String> {
-    let paths = locations.iter().filter(|one| one.available).map(|one| Path::new(&one.path));
-    let common = paths
-        .reduce(|common, path| common.ancestors().find(|above| path.starts_with(above)).unwrap_or(common));
+    let paths =
+        locations.iter().filter(|location| location.available).map(|location| Path::new(&location.path));
+    let common = paths.reduce(|common, path| {
+        common.ancestors().find(|ancestor| path.starts_with(ancestor)).unwrap_or(common)
+    });
     Some(common?.display().to_string())
 }
 
 /// One line for each of the first locations, the unavailable ones first.
 pub fn lines(locations: &[Location]) -> String {
     let mut sorted: Vec<&Location> = locations.iter().collect();
-    sorted.sort_by_key(|one| one.available);
-    let line =
-        |one: &&Location| format!("  {}{}\n", one.path, if one.available { "" } else { " (unavailable)" });
+    sorted.sort_by_key(|location| location.available);
+    let line = |location: &&Location| {
+        format!("  {}{}\n", location.path, if location.available { "" } else { " (unavailable)" })
+    };
     let mut text: String = sorted.iter().take(LISTED).map(line).collect();
     if locations.len() > LISTED {
         text.push_str(&format!("  and {} more, which --json lists\n", locations.len() - LISTED));

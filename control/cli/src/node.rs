@@ -89,10 +89,12 @@ impl Node {
             return Ok(id);
         }
         let control = self.control()?;
-        let found: Resolved = control
+        let resolved: Resolved = control
             .get("/v1/resolve", &[("what", content)])
             .map_err(|error| with_tags(&control, content, error))?;
-        found.id.parse().with_context(|| format!("velo-control answered `{}` for `{content}`", found.id))
+        resolved.id.parse().with_context(|| {
+            format!("velo-control returned the invalid id `{}` for `{content}`", resolved.id)
+        })
     }
 }
 

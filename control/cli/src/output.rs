@@ -107,9 +107,9 @@ impl Output {
 fn remedy(error: &anyhow::Error) -> &'static str {
     use std::io::ErrorKind::{QuotaExceeded, ReadOnlyFilesystem, StorageFull};
     let cause = error.root_cause().downcast_ref::<std::io::Error>();
-    let of_a_disk =
+    let disk_error =
         cause.filter(|cause| matches!(cause.kind(), ReadOnlyFilesystem | StorageFull | QuotaExceeded));
-    of_a_disk.map_or("", velo_files::disk::remedy)
+    disk_error.map_or("", velo_files::disk::remedy)
 }
 
 /// Prints the JSON object for an error.
@@ -166,8 +166,8 @@ pub fn name_list<'a>(names: impl IntoIterator<Item = &'a str>) -> String {
 }
 
 /// Formats whole seconds: `26 s`, `4 min 10 s`.
-pub fn duration(whole: u64) -> String {
-    if whole < 60 { format!("{whole} s") } else { seconds(whole as f64) }
+pub fn duration(whole_seconds: u64) -> String {
+    if whole_seconds < 60 { format!("{whole_seconds} s") } else { seconds(whole_seconds as f64) }
 }
 
 /// Formats fractional seconds: `3.20 s`, `4 min 10 s`.
@@ -175,11 +175,11 @@ pub fn seconds(seconds: f64) -> String {
     if seconds < 60.0 {
         return format!("{seconds:.2} s");
     }
-    let whole = seconds as u64;
-    match whole {
-        ..3600 => format!("{} min {} s", whole / 60, whole % 60),
-        3600..86_400 => format!("{} h {} min", whole / 3600, whole / 60 % 60),
-        _ => format!("{} d {} h", whole / 86_400, whole / 3600 % 24),
+    let whole_seconds = seconds as u64;
+    match whole_seconds {
+        ..3600 => format!("{} min {} s", whole_seconds / 60, whole_seconds % 60),
+        3600..86_400 => format!("{} h {} min", whole_seconds / 3600, whole_seconds / 60 % 60),
+        _ => format!("{} d {} h", whole_seconds / 86_400, whole_seconds / 3600 % 24),
     }
 }
 
@@ -188,8 +188,8 @@ pub fn seconds(seconds: f64) -> String {
 pub fn link(rtt_us: Option<u64>, loss_ppm: Option<u64>) -> String {
     let rtt = rtt_us.map(|us| format!("{:.2} ms", us as f64 / 1000.0));
     let loss = loss_ppm.filter(|ppm| *ppm >= 50).map(|ppm| format!("{:.2} % retries", ppm as f64 / 10_000.0));
-    let known: Vec<_> = rtt.into_iter().chain(loss).collect();
-    if known.is_empty() { String::new() } else { format!(" ({})", known.join(", ")) }
+    let parts: Vec<_> = rtt.into_iter().chain(loss).collect();
+    if parts.is_empty() { String::new() } else { format!(" ({})", parts.join(", ")) }
 }
 
 /// Formats milliseconds since the Unix epoch as UTC: `2026-11-21 09:15:00`.
@@ -245,7 +245,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn numbers_in_words() {
+    fn formats_sizes_counts_and_times() {
         assert_eq!(bytes(999), "999 B");
         assert_eq!(bytes(1_250_000_000), "1.25 GB");
         assert_eq!(bytes(999_999), "1.00 MB");

@@ -122,11 +122,11 @@ impl Progress {
         if self.lines && self.last_line.elapsed() >= LINE_INTERVAL {
             self.last_line = Instant::now();
             let rate = done as f64 / self.started.elapsed().as_secs_f64();
-            let of =
+            let total_text =
                 if self.total > 0 { format!(" of {}", output::bytes(self.total)) } else { String::new() };
             let message = if message.is_empty() { String::new() } else { format!(", {message}") };
             eprintln!(
-                "{}: {}{of}, {}/s{message}",
+                "{}: {}{total_text}, {}/s{message}",
                 self.phase,
                 output::bytes(done),
                 output::bytes(rate as u64)
@@ -145,12 +145,12 @@ impl Progress {
         work: impl FnOnce(&(dyn Fn(u64) -> bool + Sync)) -> T + Send,
     ) -> anyhow::Result<T> {
         let done = AtomicU64::new(0);
-        let step = |bytes: u64| {
+        let on_progress = |bytes: u64| {
             done.fetch_add(bytes, Relaxed);
             !interrupt.is_set()
         };
         let result = std::thread::scope(|scope| {
-            let worker = scope.spawn(|| work(&step));
+            let worker = scope.spawn(|| work(&on_progress));
             let mut pause = Duration::from_micros(200);
             while !worker.is_finished() {
                 std::thread::sleep(pause);

@@ -55,7 +55,7 @@ pub fn start(node: &Node) -> anyhow::Result<Ready> {
     owner(node)?;
     let status = Command::new("systemctl").arg("start").args(UNITS).status();
     if !status.context("cannot run systemctl: --service needs systemd")?.success() {
-        bail!("the services do not start: `journalctl -u velod -u velo-control` says why");
+        bail!("the services failed to start: see `journalctl -u velod -u velo-control`");
     }
     let paths = node.paths();
     Ok(Ready { velod: read(&paths.velod_ready())?, control: read(&paths.control_ready())? })
@@ -68,8 +68,9 @@ fn read<T: DeserializeOwned>(path: &Path) -> anyhow::Result<T> {
 
 /// Warns if root runs a node that belongs to the service user, who could not modify the new files afterwards.
 pub fn warn_root(node: &Node) {
-    let is_others = || std::fs::metadata(node.data_dir()).is_ok_and(|dir| dir.uid() != 0);
-    if rustix::process::geteuid().is_root() && Path::new("/run/systemd/system").is_dir() && is_others() {
+    let has_other_owner = || std::fs::metadata(node.data_dir()).is_ok_and(|dir| dir.uid() != 0);
+    if rustix::process::geteuid().is_root() && Path::new("/run/systemd/system").is_dir() && has_other_owner()
+    {
         node.output.warn(format!(
             "{} belongs to another user, who may not read what root writes there: `velo up --service` starts the services",
             node.data_dir().display()

@@ -21,7 +21,7 @@ const FILE: &str = "settings.json";
 /// secrets.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct Settings {
-    /// The process that uses them.
+    /// Process id of velod.
     pid: u32,
     /// `net.limits`.
     pub limits: Limits,
@@ -35,7 +35,7 @@ impl Settings {
         Self { pid: std::process::id(), limits, dirs }
     }
 
-    /// The settings of the running velod. Without a record of them, those of the configuration.
+    /// Returns the recorded settings of the running velod, or else the configured ones.
     pub fn of(node: &Node) -> Self {
         Self::recorded(node).unwrap_or_else(|| Self::configured(node))
     }

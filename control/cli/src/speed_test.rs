@@ -48,10 +48,11 @@ impl SpeedTest {
     pub fn new(node: &Node, peer: &str) -> anyhow::Result<Self> {
         let control = node.control()?;
         let peers: Vec<PeerView> = control.get("/v1/peers", &[])?;
-        let fits = |found: &PeerView| found.name == peer || (peer.len() >= 8 && found.node.starts_with(peer));
-        let mut found = peers.into_iter().filter(|found| fits(found) && found.state != "revoked");
-        let peer = match (found.next(), found.next()) {
-            (Some(one), None) => one,
+        let is_match =
+            |view: &PeerView| view.name == peer || (peer.len() >= 8 && view.node.starts_with(peer));
+        let mut matches = peers.into_iter().filter(|view| is_match(view) && view.state != "revoked");
+        let peer = match (matches.next(), matches.next()) {
+            (Some(member), None) => member,
             (None, _) => {
                 return Err(Failure::not_found(format!(
                     "there is no node `{peer}`: `velo peers` lists all nodes"

@@ -136,8 +136,8 @@ impl Daemon {
 
     fn start(&mut self, node: &Node) -> anyhow::Result<()> {
         // Remove the ready file of a dead process: it would look valid if the process id were reused.
-        let alive = self.ready_pid().and_then(|pid| Pid::from_raw(pid as i32));
-        if alive.is_none_or(|pid| rustix::process::test_kill_process(pid).is_err()) {
+        let recorded_pid = self.ready_pid().and_then(|pid| Pid::from_raw(pid as i32));
+        if recorded_pid.is_none_or(|pid| rustix::process::test_kill_process(pid).is_err()) {
             match std::fs::remove_file(&self.ready_file) {
                 Err(error) if error.kind() != std::io::ErrorKind::NotFound => {
                     return Err(error)

@@ -19,21 +19,26 @@ const GAP: usize = 2;
 /// Maximum indent that aligns continuation lines with the value of a `key  value` line.
 const MAX_INDENT: usize = 26;
 
-/// Formats a table. `right` lists the right-aligned columns. If the table is wider than `columns`, text in
-/// the last column is wrapped. Other long cells, and words wider than the last column, are shortened in the
-/// middle.
-pub fn lay_out(headings: &[&str], right: &[usize], rows: &[Vec<String>], columns: Option<usize>) -> String {
-    let natural = |column: usize| {
+/// Formats a table. `right_aligned` lists the right-aligned columns. If the table is wider than `columns`,
+/// text in the last column is wrapped. Other long cells, and words wider than the last column, are shortened
+/// in the middle.
+pub fn lay_out(
+    headings: &[&str],
+    right_aligned: &[usize],
+    rows: &[Vec<String>],
+    columns: Option<usize>,
+) -> String {
+    let content_width = |column: usize| {
         let cells = rows.iter().filter_map(|row| row.get(column)).map(|cell| width(cell));
         cells.chain([width(headings[column])]).max().unwrap_or(0)
     };
-    let mut widths: Vec<usize> = (0..headings.len()).map(natural).collect();
+    let mut widths: Vec<usize> = (0..headings.len()).map(content_width).collect();
     let last = headings.len() - 1;
-    let is_text = !right.contains(&last)
+    let is_text = !right_aligned.contains(&last)
         && rows.iter().filter_map(|row| row.get(last)).any(|cell| cell.trim().contains(' '));
     if let Some(columns) = columns {
-        let all = widths.iter().sum::<usize>() + GAP * last;
-        let mut excess = all.saturating_sub(columns);
+        let total_width = widths.iter().sum::<usize>() + GAP * last;
+        let mut excess = total_width.saturating_sub(columns);
         if is_text {
             let reduction = excess.min(widths[last].saturating_sub(MIN_TEXT_WIDTH));
             widths[last] -= reduction;
@@ -42,7 +47,7 @@ pub fn lay_out(headings: &[&str], right: &[usize], rows: &[Vec<String>], columns
         while excess > 0 {
             let shrinkable = (0..widths.len()).filter(|column| {
                 let min = width(headings[*column]).max(MIN_WIDTH);
-                !right.contains(column) && widths[*column] > min
+                !right_aligned.contains(column) && widths[*column] > min
             });
             let Some(widest) = shrinkable.max_by_key(|column| widths[*column]) else { break };
             widths[widest] -= 1;
@@ -64,7 +69,8 @@ pub fn lay_out(headings: &[&str], right: &[usize], rows: &[Vec<String>], columns
             if column > 0 {
                 row.push_str("  ");
             }
-            let (before, after) = if right.contains(&column) { (&pad, "") } else { (&String::new(), &*pad) };
+            let (before, after) =
+                if right_aligned.contains(&column) { (&pad, "") } else { (&String::new(), &*pad) };
             row.extend([before, cell.as_str(), after]);
         }
         text.push_str(row.trim_end());
@@ -94,11 +100,11 @@ pub fn wrap(text: &str, columns: usize) -> String {
         }
         let start = line.len() - line.trim_start().len();
         // The value starts after the last run of several spaces near the start of the line.
-        let texts = line[start..].match_indices("  ").map(|(gap, _)| {
+        let value_columns = line[start..].match_indices("  ").map(|(gap, _)| {
             let rest = &line[start + gap..];
             width(&line[..start + gap]) + rest.len() - rest.trim_start().len()
         });
-        let indent = texts.filter(|text| *text <= MAX_INDENT).max().unwrap_or(start);
+        let indent = value_columns.filter(|column| *column <= MAX_INDENT).max().unwrap_or(start);
         for part in wrap_line(line, columns, indent) {
             wrapped.extend([&*part, "\n"]);
         }
@@ -209,7 +215,7 @@ mod tests {
     }
 
     #[test]
-    fn long_lines_are_broken_under_their_text() {
+    fn wrapped_lines_align_with_the_value() {
         let text = wrap("warning   one two three four five\nshort\n", 20);
         assert_eq!(text, "warning   one two\n          three four\n          five\nshort\n");
         assert_eq!(wrap("https://host/very/long/address", 10), "https://host/very/long/address\n");

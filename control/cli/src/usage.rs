@@ -79,18 +79,18 @@ mod tests {
 
     fn error_for(arguments: &[&str]) -> String {
         let all = ["velo"].iter().chain(arguments);
-        let error = crate::Cli::try_parse_from(all).expect_err("it is wrong");
+        let error = crate::Cli::try_parse_from(all).expect_err("invalid arguments");
         message(&with_suggestion(error, arguments.iter().map(OsString::from)))
     }
 
     #[test]
-    fn a_missing_subcommand_is_named() {
-        let error = crate::Cli::try_parse_from(["velo", "--json", "ref"]).expect_err("it is incomplete");
+    fn reports_missing_subcommand() {
+        let error = crate::Cli::try_parse_from(["velo", "--json", "ref"]).expect_err("missing subcommand");
         assert!(message(&error).starts_with("a subcommand is missing"), "{}", message(&error));
     }
 
     #[test]
-    fn common_words_name_the_command() {
+    fn synonyms_suggest_subcommands() {
         for (arguments, command) in [
             (vec!["delete", "x"], "'rm'"),
             (vec!["list"], "'ls'"),
@@ -104,7 +104,7 @@ mod tests {
     }
 
     #[test]
-    fn every_guess_leads_to_a_command() {
+    fn every_synonym_maps_to_an_existing_command() {
         let commands = crate::Cli::command();
         for (words, candidates) in SYNONYMS {
             let exists = candidates.iter().any(|name| commands.find_subcommand(name).is_some());
@@ -117,7 +117,7 @@ mod tests {
     }
 
     #[test]
-    fn an_error_is_one_sentence() {
+    fn error_message_is_one_line() {
         let text = error_for(&["get"]);
         assert!(!text.contains('\n') && !text.starts_with("error") && !text.contains("Usage"), "{text}");
         assert!(text.contains("required"), "{text}");

@@ -33,21 +33,26 @@ impl Bench {
         let mut speed_test = SpeedTest::new(node, &self.peer)?;
         self.fabric.map_or(Ok(()), |fabric| speed_test.only(fabric))?;
         node.output.note(format!("receiving test data from {} into memory…", self.peer));
-        let measured = match self.size {
+        let throughput = match self.size {
             Some(size) => speed_test.throughput(size.0)?,
             None => speed_test.throughput_for_two_seconds()?,
         };
         interrupt.check()?;
         let elapsed = speed_test.latencies(LATENCY_SAMPLES, SMALL_BYTES, &interrupt)?;
-        let at = |share: f64| elapsed[((elapsed.len() - 1) as f64 * share).round() as usize];
+        let percentile = |fraction: f64| elapsed[((elapsed.len() - 1) as f64 * fraction).round() as usize];
         let ms = |elapsed: Duration| elapsed.as_secs_f64() * 1e3;
-        let percentiles = [("p50", at(0.5)), ("p90", at(0.9)), ("p99", at(0.99)), ("max", at(1.0))];
+        let percentiles = [
+            ("p50", percentile(0.5)),
+            ("p90", percentile(0.9)),
+            ("p99", percentile(0.99)),
+            ("max", percentile(1.0)),
+        ];
         let result = json!({
             "ok": true,
             "peer": self.peer,
-            "fabric": measured.fabric,
-            "bytes": measured.bytes,
-            "bytes_per_s": measured.bytes_per_s as u64,
+            "fabric": throughput.fabric,
+            "bytes": throughput.bytes,
+            "bytes_per_s": throughput.bytes_per_s as u64,
             "small_bytes": SMALL_BYTES,
             "latency_ms": percentiles.map(|(name, elapsed)| (name, ms(elapsed))).into_iter().collect::<std::collections::BTreeMap<_, _>>(),
         });
@@ -55,10 +60,10 @@ impl Bench {
             let percentiles = percentiles.map(|(name, elapsed)| format!("{name} {:.2} ms", ms(elapsed))).join(", ");
             format!(
                 "{}/s ({:.2} Gbit/s) over {}, measured with {}\nlatency of a 4 KiB file, {LATENCY_SAMPLES} transfers: {percentiles}",
-                output::bytes(measured.bytes_per_s as u64),
-                measured.bytes_per_s * 8.0 / 1e9,
-                measured.fabric,
-                output::bytes(measured.bytes),
+                output::bytes(throughput.bytes_per_s as u64),
+                throughput.bytes_per_s * 8.0 / 1e9,
+                throughput.fabric,
+                output::bytes(throughput.bytes),
             )
         })
     }

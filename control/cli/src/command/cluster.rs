@@ -149,8 +149,8 @@ pub fn join(node: &Node, address: &str, token: &str) -> anyhow::Result<String> {
             "{address} is not an address: give HOST:PORT, where velod of a member listens"
         )));
     }
-    let joined = velod::join(node.data_dir(), address, &token)?;
-    Ok(format!("Joined cluster {} as node {}.", hex::encode(&token.cluster[..6]), joined.short()))
+    let node_id = velod::join(node.data_dir(), address, &token)?;
+    Ok(format!("Joined cluster {} as node {}.", hex::encode(&token.cluster[..6]), node_id.short()))
 }
 
 fn revoke(node: &Node, member: String) -> anyhow::Result<()> {
@@ -162,9 +162,9 @@ fn revoke(node: &Node, member: String) -> anyhow::Result<()> {
         let confirmed = output::count(reply.confirmed.len() as u64, "member");
         let mut text = format!("Revoked {} ({}). {confirmed} confirmed.", reply.name, short(&reply.node));
         if !reply.unreached.is_empty() {
-            let silent = reply.unreached.join(", ");
+            let unreached = reply.unreached.join(", ");
             text.push_str(&format!(
-                "\nNot reached yet: {silent}. These nodes are informed when they reconnect."
+                "\nNot reached yet: {unreached}. These nodes are informed when they reconnect."
             ));
         }
         text
@@ -253,7 +253,7 @@ fn import(node: &Node, file: &Path, passphrase_file: Option<&Path>) -> anyhow::R
 }
 
 /// Reads the passphrase from the file, the environment or the terminal. A new one must be typed twice.
-fn passphrase(file: Option<&Path>, new: bool) -> anyhow::Result<String> {
+fn passphrase(file: Option<&Path>, confirm: bool) -> anyhow::Result<String> {
     let text = match (file, std::env::var("VELO_PASSPHRASE")) {
         (Some(file), _) => {
             let text = std::fs::read_to_string(file);
@@ -262,7 +262,7 @@ fn passphrase(file: Option<&Path>, new: bool) -> anyhow::Result<String> {
         (None, Ok(text)) => text,
         (None, Err(_)) => {
             let text = prompt("passphrase: ")?;
-            if new && prompt("repeat the passphrase: ")? != text {
+            if confirm && prompt("repeat the passphrase: ")? != text {
                 return Err(Failure::usage("the two passphrases differ"));
             }
             text
@@ -283,9 +283,9 @@ fn prompt(label: &str) -> anyhow::Result<String> {
     }
     eprint!("{label}");
     let original = tcgetattr(&stdin)?;
-    let mut hidden = original.clone();
-    hidden.local_modes -= LocalModes::ECHO;
-    tcsetattr(&stdin, OptionalActions::Flush, &hidden)?;
+    let mut no_echo = original.clone();
+    no_echo.local_modes -= LocalModes::ECHO;
+    tcsetattr(&stdin, OptionalActions::Flush, &no_echo)?;
     let mut line = String::new();
     let read = stdin.lock().read_line(&mut line);
     tcsetattr(&stdin, OptionalActions::Flush, &original)?;

@@ -48,8 +48,8 @@ impl Csi {
         let driver = Arc::new(Driver::new(mounts, node.config.node_name(), endpoint.clone()));
         let interrupt = Interrupt::catch()?;
         for socket in [&endpoint, &registration] {
-            let served = velo_csi::serve(Arc::clone(&driver), socket);
-            served.with_context(|| format!("cannot listen at {}", socket.display()))?;
+            let result = velo_csi::serve(Arc::clone(&driver), socket);
+            result.with_context(|| format!("cannot listen at {}", socket.display()))?;
         }
         tracing::info!(endpoint = %endpoint.display(), "pods can mount content");
         while !interrupt.is_set() {
@@ -83,7 +83,7 @@ impl Mounts {
         let mut child = command.stdin(Stdio::null()).stdout(Stdio::piped()).spawn().map_err(internal)?;
         self.mounting.lock().insert(volume.target.clone(), Pid::from_child(&child));
         let mut result = String::new();
-        let read = child.stdout.take().map(|read| BufReader::new(read).read_line(&mut result));
+        let read = child.stdout.take().map(|stdout| BufReader::new(stdout).read_line(&mut result));
         self.mounting.lock().remove(&volume.target);
         read.transpose().map_err(internal)?;
         let result: Value = serde_json::from_str(&result).unwrap_or_default();
@@ -93,7 +93,7 @@ impl Mounts {
             return Ok(());
         }
         child.wait().map_err(internal)?;
-        let reason = result["error"].as_str().unwrap_or("the process that serves the mount has ended");
+        let reason = result["error"].as_str().unwrap_or("the mount process exited");
         let code = match result["status"].as_u64().and_then(|status| u8::try_from(status).ok()) {
             Some(USAGE) => Code::InvalidArgument,
             Some(NOT_FOUND) => Code::NotFound,
@@ -130,9 +130,8 @@ impl Volumes for Mounts {
             _ => {}
         }
         let (content, target) = (redact_url(&volume.content), volume.target.display());
-        self.mount(volume).inspect_err(
-            |refusal| tracing::warn!(content, %target, error = refusal.message, "not mounted"),
-        )?;
+        self.mount(volume)
+            .inspect_err(|status| tracing::warn!(content, %target, error = status.message, "not mounted"))?;
         tracing::info!(content, %target, "mounted");
         Ok(())
     }

@@ -28,10 +28,10 @@ impl Parent {
     pub fn exit_with_parent(&self) -> anyhow::Result<()> {
         let Some(parent) = self.with_parent else { return Ok(()) };
         rustix::process::set_parent_process_death_signal(Some(Signal::TERM))
-            .context("cannot follow the parent process")?;
+            .context("cannot set the parent-death signal")?;
         // The parent may have exited before the signal was set up.
         if rustix::process::getppid().map(Pid::as_raw_nonzero).map(i32::from) != Some(parent) {
-            anyhow::bail!("the process that started this one has ended");
+            anyhow::bail!("the parent process has exited");
         }
         Ok(())
     }

@@ -38,18 +38,18 @@ impl Drain {
             });
         }
         let interrupt = Interrupt::catch()?;
-        let (started, mut idle_samples, mut busy) =
+        let (started, mut idle_samples, mut busy_reason) =
             (Instant::now(), 0, "the state of its transfers is not known yet".to_owned());
         let timeout = self.timeout.checked_add(GRACE);
-        let followed = control.follow("/v1/live", timeout, |event, data| {
+        let result = control.follow("/v1/live", timeout, |event, data| {
             if event == "now" {
-                let moment: LiveSnapshot = serde_json::from_str(data)?;
+                let snapshot: LiveSnapshot = serde_json::from_str(data)?;
                 let running =
-                    moment.transfers.iter().filter(|transfer| transfer.state == "running").count() as u64;
-                let sent: u64 = moment.rates.sent.values().sum();
+                    snapshot.transfers.iter().filter(|transfer| transfer.state == "running").count() as u64;
+                let sent: u64 = snapshot.rates.sent.values().sum();
                 idle_samples =
-                    if moment.measured && running == 0 && sent == 0 { idle_samples + 1 } else { 0 };
-                busy = if moment.measured {
+                    if snapshot.measured && running == 0 && sent == 0 { idle_samples + 1 } else { 0 };
+                busy_reason = if snapshot.measured {
                     let transfers = output::count(running, "transfer");
                     format!("still busy: {transfers} here, {}/s to others", output::bytes(sent))
                 } else {
@@ -58,12 +58,16 @@ impl Drain {
             }
             Ok(idle_samples < IDLE_SAMPLES && started.elapsed() < self.timeout && !interrupt.is_set())
         });
-        followed?;
+        result?;
         interrupt.check()?;
-        let done = idle_samples >= IDLE_SAMPLES;
-        let failed = (!done).then(|| (FAILED, busy.clone()));
-        node.output.result_with_status(&json!({ "drained": true, "idle": done }), failed, || {
-            if done { "All transfers have ended. The node can be stopped.".to_owned() } else { busy }
+        let is_idle = idle_samples >= IDLE_SAMPLES;
+        let failed = (!is_idle).then(|| (FAILED, busy_reason.clone()));
+        node.output.result_with_status(&json!({ "drained": true, "idle": is_idle }), failed, || {
+            if is_idle {
+                "All transfers have ended. The node can be stopped.".to_owned()
+            } else {
+                busy_reason
+            }
         })
     }
 }

@@ -140,34 +140,34 @@ impl Get {
         let explain = self.explain.then(|| Explain::begin(&mut node.velod()?)).transpose()?;
         let timeout = self.wait.unwrap_or(job::SOURCE_TIMEOUT);
         let limits = Limits { priority: self.priority, interrupt: &interrupt, timeout };
-        let (mut known, mut left_out) = (None, Vec::new());
+        let (mut resolved_id, mut skipped_files) = (None, Vec::new());
         let mut keep = self.keep(node);
         if import::is_url(&self.what) {
-            let before = committed(node)?;
+            let committed_before = committed(node)?;
             let imported = import::import(node, &self.what, &request.filter, &interrupt, &mut progress)?;
             // An import passes through the store. Move it out only if it was not stored before.
-            if keep == Keep::Received && committed(node)? != before {
+            if keep == Keep::Received && committed(node)? != committed_before {
                 keep = Keep::Moved;
             }
             if !self.no_keep {
                 imported::remember(&mut node.velod()?, imported.id, &self.what)?;
             }
-            known = Some(imported.id);
-            left_out = imported.left_out;
-            if request.delete && !left_out.is_empty() {
+            resolved_id = Some(imported.id);
+            skipped_files = imported.left_out;
+            if request.delete && !skipped_files.is_empty() {
                 node.output.warn("nothing is deleted, because some files of the URL could not be read");
                 request.delete = false;
             }
         }
-        let (imported, importing) = (known, started.elapsed().as_secs_f64());
+        let (imported, import_seconds) = (resolved_id, started.elapsed().as_secs_f64());
         if naming::is_folder(&dest) {
-            let id = known.map_or_else(|| node.resolve(&self.what), Ok)?;
+            let id = resolved_id.map_or_else(|| node.resolve(&self.what), Ok)?;
             if id.kind == ObjectKind::Blob {
                 dest = naming::in_folder(&dest, &self.what, id)?;
             }
-            known = Some(id);
+            resolved_id = Some(id);
         }
-        if let Some(id) = known {
+        if let Some(id) = resolved_id {
             self.what = id.to_string();
         }
         if !self.dry_run
@@ -183,11 +183,16 @@ impl Get {
                 limits,
                 progress: &mut progress,
             };
-            let mut got = get.run(&self.what, &dest, None)?;
-            got.seconds = started.elapsed().as_secs_f64();
-            return answer(node, explain, progress, &got.traffic, (&got, left_out.as_slice()), || {
-                got.text(&dest)
-            });
+            let mut outcome = get.run(&self.what, &dest, None)?;
+            outcome.seconds = started.elapsed().as_secs_f64();
+            return answer(
+                node,
+                explain,
+                progress,
+                &outcome.traffic,
+                (&outcome, skipped_files.as_slice()),
+                || outcome.text(&dest),
+            );
         }
         let options = get::Options { link: self.link, keep, force: self.force };
         let get = get::Get::new(node, options, limits, &mut progress);
@@ -197,9 +202,9 @@ impl Get {
         }
         done.seconds = started.elapsed().as_secs_f64();
         if imported.is_some() {
-            done.transfer_seconds += importing;
+            done.transfer_seconds += import_seconds;
         }
-        answer(node, explain, progress, &done.traffic, (&done, left_out.as_slice()), || {
+        answer(node, explain, progress, &done.traffic, (&done, skipped_files.as_slice()), || {
             if !done.extra_paths.is_empty() {
                 let (dest, paths) = (dest.display(), get::list_paths(done.extra_paths.iter().cloned()));
                 node.output.note(format!(
@@ -256,12 +261,12 @@ impl Get {
         let timeout = self.wait.unwrap_or(job::SOURCE_TIMEOUT);
         let limits = Limits { priority: self.priority, interrupt: &interrupt, timeout };
         let options = get::Options { link: true, keep: Keep::Moved, force: self.force };
-        let mut done = get::Get::new(node, options, limits, &mut progress).repairing(&request, |get| {
+        let mut summary = get::Get::new(node, options, limits, &mut progress).repairing(&request, |get| {
             hub_cache::place(node, imported.id, &snapshot, limits, get.progress)
         })?;
-        done.seconds = started.elapsed().as_secs_f64();
-        let answered = (&done, imported.left_out.as_slice());
-        answer(node, explain, progress, &Traffic::default(), answered, || done.text())
+        summary.seconds = started.elapsed().as_secs_f64();
+        let result = (&summary, imported.left_out.as_slice());
+        answer(node, explain, progress, &Traffic::default(), result, || summary.text())
     }
 }
 
@@ -271,37 +276,37 @@ fn committed(node: &Node) -> anyhow::Result<Option<u64>> {
     Ok(counters.into_iter().find(|(name, _)| name == "store_committed_total").map(|(_, count)| count))
 }
 
-fn text(dest: &Path, done: &get::Summary) -> String {
-    if let Some(paths) = &done.would_write {
+fn text(dest: &Path, summary: &get::Summary) -> String {
+    if let Some(paths) = &summary.would_write {
         let written = paths.iter().map(|path| format!("write  {path}\n"));
-        let deleted = done.deleted_paths.iter().map(|path| format!("delete {path}\n"));
+        let deleted = summary.deleted_paths.iter().map(|path| format!("delete {path}\n"));
         return format!(
             "{}{}: {} of {} would be written, {} deleted",
             written.chain(deleted).collect::<String>(),
             dest.display(),
             paths.len(),
-            done.entries,
-            done.deleted_paths.len(),
+            summary.entries,
+            summary.deleted_paths.len(),
         );
     }
     let mut text = format!(
         "{} in {}: {} of {} written, {}",
         dest.display(),
-        output::seconds(done.seconds),
-        done.written_entries,
-        done.entries,
-        output::bytes(done.written_bytes),
+        output::seconds(summary.seconds),
+        summary.written_entries,
+        summary.entries,
+        output::bytes(summary.written_bytes),
     );
-    if done.linked_entries > 0 {
-        text.push_str(&format!(", {} linked", done.linked_entries));
+    if summary.linked_entries > 0 {
+        text.push_str(&format!(", {} linked", summary.linked_entries));
     }
-    if done.unchanged_entries > 0 {
-        text.push_str(&format!(", {} unchanged", done.unchanged_entries));
+    if summary.unchanged_entries > 0 {
+        text.push_str(&format!(", {} unchanged", summary.unchanged_entries));
     }
-    if !done.deleted_paths.is_empty() {
-        text.push_str(&format!(", {} deleted", done.deleted_paths.len()));
+    if !summary.deleted_paths.is_empty() {
+        text.push_str(&format!(", {} deleted", summary.deleted_paths.len()));
     }
-    let traffic = &done.traffic;
+    let traffic = &summary.traffic;
     if traffic.received_bytes > 0 {
         let nodes = output::count(traffic.sources, "node");
         text.push_str(&format!("; {} received from {nodes}", output::bytes(traffic.received_bytes)));

@@ -113,7 +113,7 @@ struct FormerName {
 }
 
 impl Root {
-    /// Its names, else an earlier name with its version, else its URL.
+    /// Returns the display name: the current names, else a former name with its version, else the URL.
     fn title(&self) -> Option<(String, Option<u64>)> {
         match (self.names.as_slice(), self.former_names.first()) {
             ([], Some(former)) => Some((former.name.clone(), Some(former.version))),
@@ -192,15 +192,15 @@ impl Catalog {
         pins: &BTreeSet<ObjectId>,
         urls: &BTreeMap<ObjectId, String>,
     ) -> anyhow::Result<()> {
-        let is_known =
+        let has_name_or_url =
             |id| self.names.contains_key(id) || self.former.contains_key(id) || urls.contains_key(id);
         let unnamed: Vec<ObjectId> =
-            pins.iter().filter(|id| id.kind == ObjectKind::Blob && !is_known(*id)).copied().collect();
-        let mut others = unnamed.iter().map(|id| id.blob).collect();
+            pins.iter().filter(|id| id.kind == ObjectKind::Blob && !has_name_or_url(*id)).copied().collect();
+        let mut non_repository_blobs = unnamed.iter().map(|id| id.blob).collect();
         for head in &self.repositories {
-            super::repo::blobs::remove_from(&mut others, velod, *head)?;
+            super::repo::blobs::remove_from(&mut non_repository_blobs, velod, *head)?;
         }
-        self.internal.extend(unnamed.into_iter().filter(|id| !others.contains(&id.blob)));
+        self.internal.extend(unnamed.into_iter().filter(|id| !non_repository_blobs.contains(&id.blob)));
         Ok(())
     }
 }
@@ -218,7 +218,7 @@ pub fn stats(velod: &mut Client, blobs: &[BlobId]) -> anyhow::Result<Vec<Option<
 pub fn policy_roots(velod: &mut Client) -> anyhow::Result<Vec<ObjectId>> {
     match velod.call(&Request::Kept, &[])?.0 {
         Response::Pins(roots) => Ok(roots),
-        other => anyhow::bail!("velod gave an unexpected answer: {other:?}"),
+        other => anyhow::bail!("unexpected response from velod: {other:?}"),
     }
 }
 
@@ -257,15 +257,16 @@ fn roots(node: &Node) -> anyhow::Result<()> {
         let mut is_in_place = local.as_ref().is_some_and(get::is_in_place);
         if let Some(table) = &table {
             (bytes, entries) = (Some(table.total_bytes()), table.len() as u64);
-            let named: Vec<BlobId> = table.packs().chain(table.blobs()).map(|named| named.blob).collect();
-            let parts = stats(&mut velod, &named)?;
+            let part_ids: Vec<BlobId> = table.packs().chain(table.blobs()).map(|part| part.blob).collect();
+            let parts = stats(&mut velod, &part_ids)?;
             is_in_place = parts.iter().flatten().any(get::is_in_place);
             complete = parts.iter().all(|stat| stat.as_ref().is_some_and(|s| s.complete));
         }
         if !complete && !current.contains(&id) {
             continue; // Only parts of an old version remain.
         }
-        let outside = if is_in_place { locations::of(node, id, table.as_ref())? } else { Vec::new() };
+        let in_place_locations =
+            if is_in_place { locations::of(node, id, table.as_ref())? } else { Vec::new() };
         items.push(Root {
             id: id.to_string(),
             bytes,
@@ -277,7 +278,7 @@ fn roots(node: &Node) -> anyhow::Result<()> {
             delta,
             internal: catalog.internal.contains(&id),
             url: urls.remove(&id),
-            in_place: locations::common_path(&outside),
+            in_place: locations::common_path(&in_place_locations),
         });
     }
     node.output.result(&json!({ "ok": true, "items": items }), || {
@@ -333,9 +334,9 @@ pub fn every_blob(velod: &mut Client) -> anyhow::Result<Vec<(BlobId, BlobStat)>>
     let mut all = Vec::new();
     loop {
         let page = velod.list(all.last().map(|(blob, _)| *blob), PAGE)?;
-        let more = page.len() == PAGE as usize;
+        let has_more = page.len() == PAGE as usize;
         all.extend(page);
-        if !more {
+        if !has_more {
             return Ok(all);
         }
     }
@@ -361,8 +362,8 @@ fn object(node: &Node, content: &str, path: &str) -> anyhow::Result<()> {
 }
 
 fn tree(node: &Node, id: ObjectId, table: &Tree<Vec<u8>>, path: &[u8]) -> anyhow::Result<()> {
-    let own = table.find(path);
-    let entries = own.into_iter().chain(table.under(path).map(|index| table.entry(index)));
+    let exact_match = table.find(path);
+    let entries = exact_match.into_iter().chain(table.under(path).map(|index| table.entry(index)));
     if entries.clone().next().is_none() && !path.is_empty() {
         return Err(Failure::not_found(format!("{id} has nothing at `{}`", path_text(path))));
     }

@@ -114,9 +114,9 @@ impl Mount {
 
     /// Returns the arguments for another serving process, without the directory.
     fn arguments(&self) -> anyhow::Result<Vec<OsString>> {
-        let mut all: Vec<OsString> = vec![format!("--timeout={}ms", self.timeout.as_millis()).into()];
+        let mut args: Vec<OsString> = vec![format!("--timeout={}ms", self.timeout.as_millis()).into()];
         if let Some(changes) = &self.writable {
-            all.extend(["--writable".into(), std::path::absolute(changes)?.into()]);
+            args.extend(["--writable".into(), std::path::absolute(changes)?.into()]);
         }
         let flags = [
             (self.lazy, "--lazy"),
@@ -124,24 +124,24 @@ impl Mount {
             (self.no_passthrough, "--no-passthrough"),
             (self.no_profile, "--no-profile"),
         ];
-        all.extend(flags.into_iter().filter(|(is_set, _)| *is_set).map(|(_, flag)| flag.into()));
-        all.extend(["--".into(), self.what.clone().into()]);
-        Ok(all)
+        args.extend(flags.into_iter().filter(|(is_set, _)| *is_set).map(|(_, flag)| flag.into()));
+        args.extend(["--".into(), self.what.clone().into()]);
+        Ok(args)
     }
 
-    /// Serves the mount if the process that has started this one is killed.
+    /// Runs as the standby: takes over the mount if the parent process is killed.
     fn take_over(&self, node: &Node) -> anyhow::Result<()> {
         crate::mount::start_logging(node)?;
-        let Some(left) = standby::wait(&self.dir)? else { return Ok(()) };
+        let Some(handover) = standby::wait(&self.dir)? else { return Ok(()) };
         let interrupt = Interrupt::catch()?;
         interrupt.catch_hangup()?;
-        tracing::warn!(dir = %self.dir.display(), "the process that served the mount was killed, and this one takes over");
-        let id: ObjectId = left.id().parse()?;
-        let until = Instant::now() + self.timeout;
-        // Programs that read wait meanwhile.
+        tracing::warn!(dir = %self.dir.display(), "the mount process was killed; the standby takes over");
+        let id: ObjectId = handover.id().parse()?;
+        let deadline = Instant::now() + self.timeout;
+        // Reads block until the takeover is complete.
         let (subject, options) = loop {
             let mut progress = Progress::begin(&node.output, "finding", 0);
-            let found = node.velod().and_then(|mut velod| {
+            let attempt = node.velod().and_then(|mut velod| {
                 velod.set_timeout(Some(REQUEST_TIMEOUT));
                 let subject = self.subject(node, &mut velod, id, &interrupt, &mut progress)?;
                 let mut options = self.options(&mut velod, id)?;
@@ -149,11 +149,11 @@ impl Mount {
                 options.fetching.profile = false;
                 Ok((subject, options))
             });
-            match found {
-                Ok(found) => break found,
-                Err(_) if left.is_unmounted() => return Ok(()),
-                Err(_) if interrupt.is_set() => return Ok(left.unmount(&self.dir)?),
-                Err(_) if Instant::now() < until => std::thread::sleep(RETRY_INTERVAL),
+            match attempt {
+                Ok(attempt) => break attempt,
+                Err(_) if handover.is_unmounted() => return Ok(()),
+                Err(_) if interrupt.is_set() => return Ok(handover.unmount(&self.dir)?),
+                Err(_) if Instant::now() < deadline => std::thread::sleep(RETRY_INTERVAL),
                 Err(error) => {
                     let dir = self.dir.display();
                     return Err(error.context(format!("the mount at {dir} has lost its server process")));
@@ -162,8 +162,9 @@ impl Mount {
         };
         let (socket, store) = (node.paths().socket(), node.paths().store_dir());
         let control = Arc::new(ControlClient::new(node, id));
-        let mounted = velo_mount::take_over(&self.dir, subject, (&socket, &store), control, &options, &left)?;
-        drop(left);
+        let mounted =
+            velo_mount::take_over(&self.dir, subject, (&socket, &store), control, &options, &handover)?;
+        drop(handover);
         self.serve(node, mounted, &interrupt)
     }
 
@@ -181,7 +182,7 @@ impl Mount {
         let id = if import::is_url(&self.what) {
             let imported = import::import(node, &self.what, &Default::default(), interrupt, &mut progress)?;
             imported::remember(&mut velod, imported.id, &self.what)?;
-            // The rest can be used, and the user was warned.
+            // Skipped files only cause a warning, because the other files can still be mounted.
             let _ = import::report(node, &imported.left_out);
             imported.id
         } else {
@@ -244,7 +245,8 @@ impl Mount {
 
     fn start_successor(&self, node: &Node, mounted: &Mounted) -> Option<Standby> {
         let has_log = self.detached || self.successor;
-        let start = |legacy| Standby::start(node, &self.dir, &self.arguments()?, legacy, has_log);
+        let start =
+            |handover_state| Standby::start(node, &self.dir, &self.arguments()?, handover_state, has_log);
         let started = mounted.handover_state().map(start).transpose();
         started.unwrap_or_else(|error| {
             tracing::warn!(
@@ -257,7 +259,8 @@ impl Mount {
 
     /// Serves the mount until an interrupt or an unmount.
     fn serve(&self, node: &Node, mut mounted: Mounted, interrupt: &Interrupt) -> anyhow::Result<()> {
-        let (mut start_at, mut pause, mut successor) = (Instant::now() + STANDBY_DELAY, STANDBY_DELAY, None);
+        let (mut start_at, mut restart_delay, mut successor) =
+            (Instant::now() + STANDBY_DELAY, STANDBY_DELAY, None);
         while !mounted.has_ended() && !interrupt.is_set() {
             if successor.as_mut().is_some_and(Standby::has_ended) {
                 tracing::warn!("the standby process has exited; starting a new one");
@@ -265,8 +268,8 @@ impl Mount {
             }
             if successor.is_none() && Instant::now() >= start_at {
                 successor = self.start_successor(node, &mounted);
-                pause *= 2;
-                start_at = Instant::now() + pause;
+                restart_delay *= 2;
+                start_at = Instant::now() + restart_delay;
             }
             std::thread::sleep(POLL_INTERVAL);
         }

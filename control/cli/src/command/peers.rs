@@ -28,12 +28,12 @@ impl Peers {
                 ]
             };
             let rows: Vec<Vec<String>> = peers.iter().map(row).collect();
-            let names = ["name", "id", "state", "zone", "free", "connection"];
+            let headings = ["name", "id", "state", "zone", "free", "connection"];
             let addresses = peers
                 .iter()
                 .filter(|_| output::is_long())
                 .map(|peer| format!("{} listens on {}\n", peer.name, peer.addresses.join(" ")));
-            output::table(&names, &[4], &rows)
+            output::table(&headings, &[4], &rows)
                 + &peers.iter().filter_map(quarantine).chain(addresses).collect::<String>()
         })
     }
@@ -42,11 +42,11 @@ impl Peers {
 /// Describes the quarantine of a peer, if any.
 fn quarantine(peer: &PeerView) -> Option<String> {
     let quarantine = peer.quarantine.as_ref()?;
-    let left = output::seconds(quarantine.left_ms as f64 / 1000.0);
-    let again =
+    let remaining = output::seconds(quarantine.left_ms as f64 / 1000.0);
+    let repeats =
         if quarantine.times > 1 { format!(", {} times recently", quarantine.times) } else { String::new() };
     Some(format!(
-        "nothing is read from {} ({}) for {left}{again}: {}\n",
+        "nothing is read from {} ({}) for {remaining}{repeats}: {}\n",
         peer.name,
         short(&peer.node),
         quarantine.reason

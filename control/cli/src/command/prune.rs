@@ -67,33 +67,34 @@ impl Prune {
         // The control service is required, because it knows which content has a name.
         let (mut velod, control) = (node.velod()?, node.control()?);
         let refs: Vec<RefView> = control.get("/v1/refs", &[("history", "true")])?;
-        let named = refs.iter().filter(|view| !view.name.starts_with(DELTAS));
-        let named: Vec<ObjectId> = named.filter_map(|view| view.id.parse().ok()).collect();
+        let named_roots = refs.iter().filter(|view| !view.name.starts_with(DELTAS));
+        let named_roots: Vec<ObjectId> = named_roots.filter_map(|view| view.id.parse().ok()).collect();
         let mut links = vm::known(&control)?;
         let absent = BTreeSet::from_iter(get::absent(&mut velod, links.iter().map(|link| link.delta))?);
         links.retain(|link| !absent.contains(&link.delta));
         let pins = velod.pins()?;
-        let old = old_versions(&control, &refs, &pins)?;
+        let old_roots = old_versions(&control, &refs, &pins)?;
         let mut pruned = Pruned { ok: true, dry_run: self.dry_run, ..Pruned::default() };
-        // Files that only old versions need are cache once these are not pinned any more.
-        let others: Vec<ObjectId> = pins.into_iter().filter(|id| !old.contains(id)).collect();
-        let by_policies = policy_roots(&mut velod)?;
-        let by_policies = files(&mut velod, by_policies.iter())?;
-        let mut only_old = files(&mut velod, old.iter())?;
-        let needed = files(&mut velod, others.iter())?;
-        only_old.retain(|blob| !needed.contains(blob) && !by_policies.contains(blob));
+        // Unpinning old versions makes the blobs that only they reference evictable.
+        let other_pins: Vec<ObjectId> = pins.into_iter().filter(|id| !old_roots.contains(id)).collect();
+        let policy_content = policy_roots(&mut velod)?;
+        let policy_content = files(&mut velod, policy_content.iter())?;
+        let mut only_old = files(&mut velod, old_roots.iter())?;
+        let needed = files(&mut velod, other_pins.iter())?;
+        only_old.retain(|blob| !needed.contains(blob) && !policy_content.contains(blob));
         if self.old_versions {
-            pruned.old_versions = old.iter().map(ToString::to_string).collect();
+            pruned.old_versions = old_roots.iter().map(ToString::to_string).collect();
             if !self.dry_run {
-                old.iter().try_for_each(|id| velod.pin(*id, false))?;
+                old_roots.iter().try_for_each(|id| velod.pin(*id, false))?;
             }
         }
-        let mut names = files(&mut velod, named.iter())?;
-        names.extend(vm::ancestors(&links, named.iter().map(|id| id.blob).collect()));
-        names.extend(links.iter().map(|link| link.delta).filter(|delta| !only_old.contains(delta)));
+        let mut named_blobs = files(&mut velod, named_roots.iter())?;
+        named_blobs.extend(vm::ancestors(&links, named_roots.iter().map(|id| id.blob).collect()));
+        named_blobs.extend(links.iter().map(|link| link.delta).filter(|delta| !only_old.contains(delta)));
         // Partial blobs may belong to an active job.
-        let busy = velod.jobs()?.iter().any(|job| matches!(job.state.name(), "running" | "waiting"));
-        let mut gone = Vec::new();
+        let has_active_jobs =
+            velod.jobs()?.iter().any(|job| matches!(job.state.name(), "running" | "waiting"));
+        let mut removable = Vec::new();
         for (blob, stat) in every_blob(&mut velod)? {
             // In-place content takes no space in the store.
             if get::is_in_place(&stat) {
@@ -102,22 +103,22 @@ impl Prune {
             let bytes = stat.stored_bytes;
             if only_old.contains(&blob) && !self.old_versions {
                 pruned.left.old_versions_bytes += bytes;
-            } else if (stat.pinned && !only_old.contains(&blob)) || (!stat.complete && busy) {
+            } else if (stat.pinned && !only_old.contains(&blob)) || (!stat.complete && has_active_jobs) {
                 pruned.left.pinned_bytes += bytes;
-                if by_policies.contains(&blob) {
+                if policy_content.contains(&blob) {
                     pruned.left.policy_bytes += bytes;
                 }
-            } else if names.contains(&blob) && !self.all {
+            } else if named_blobs.contains(&blob) && !self.all {
                 pruned.left.named_bytes += bytes;
             } else {
-                gone.push((blob, stat));
+                removable.push((blob, stat));
             }
         }
         if self.dry_run {
-            pruned.blobs = gone.len() as u64;
-            pruned.bytes = gone.iter().map(|(_, stat)| stat.stored_bytes).sum();
+            pruned.blobs = removable.len() as u64;
+            pruned.bytes = removable.iter().map(|(_, stat)| stat.stored_bytes).sum();
         } else {
-            (pruned.blobs, pruned.bytes) = remove(&mut velod, &gone)?;
+            (pruned.blobs, pruned.bytes) = remove(&mut velod, &removable)?;
             let removed = BTreeSet::from_iter(get::absent(&mut velod, links.iter().map(|link| link.delta))?);
             vm::retire(&mut velod, &control, links.iter().filter(|link| removed.contains(&link.delta)))?;
         }
@@ -142,7 +143,7 @@ fn old_versions(
     Ok(past.filter(|id| pins.contains(id)).collect())
 }
 
-/// The files of the store that these roots need, as far as their tables are here.
+/// Returns the blobs that `roots` reference. A tree is expanded only if its file table is local.
 fn files<'a>(
     velod: &mut Client,
     roots: impl Iterator<Item = &'a ObjectId>,
@@ -157,23 +158,23 @@ fn files<'a>(
             && velod.stat_one(root.blob)?.is_some_and(|stat| stat.complete)
             && let Ok(table) = get::table(velod, *root)
         {
-            files.extend(table.packs().chain(table.blobs()).map(|named| named.blob));
+            files.extend(table.packs().chain(table.blobs()).map(|sized_blob| sized_blob.blob));
         }
     }
     Ok(files)
 }
 
 /// Removes cached and partial blobs. Returns their number and bytes.
-fn remove(velod: &mut Client, gone: &[(BlobId, BlobStat)]) -> anyhow::Result<(u64, u64)> {
-    let (complete, partial): (Vec<_>, Vec<_>) = gone.iter().partition(|(_, stat)| stat.complete);
+fn remove(velod: &mut Client, removable: &[(BlobId, BlobStat)]) -> anyhow::Result<(u64, u64)> {
+    let (complete, partial): (Vec<_>, Vec<_>) = removable.iter().partition(|(_, stat)| stat.complete);
     let (mut blobs, mut bytes) = (0, 0);
     for batch in complete.chunks(4096) {
-        let (more, freed, _) = velod.evict(batch.iter().map(|(blob, _)| *blob).collect())?;
-        blobs += more;
+        let (evicted, freed, _) = velod.evict(batch.iter().map(|(blob, _)| *blob).collect())?;
+        blobs += evicted;
         bytes += freed;
     }
     for (blob, stat) in partial {
-        // A transfer that has just begun may have it complete by now.
+        // A new transfer may have completed the blob since it was listed.
         if velod.remove(ObjectId { kind: ObjectKind::Blob, blob: *blob }).is_ok() {
             blobs += 1;
             bytes += stat.stored_bytes;
@@ -191,7 +192,7 @@ impl Pruned {
             (_, false) => format!("{freed} freed ({files}).\n"),
         };
         let Left { pinned_bytes, policy_bytes, named_bytes, old_versions_bytes } = self.left;
-        for (bytes, what) in [
+        for (bytes, description) in [
             (
                 pinned_bytes - policy_bytes,
                 "is pinned or in use: see `velo ls`; `velo rm` removes pinned content",
@@ -201,7 +202,7 @@ impl Pruned {
             (old_versions_bytes, "is in old versions of names: `velo prune --old-versions` removes it"),
         ] {
             if bytes > 0 {
-                text.push_str(&format!("{:>8} {what}\n", output::bytes(bytes)));
+                text.push_str(&format!("{:>8} {description}\n", output::bytes(bytes)));
             }
         }
         text

@@ -18,7 +18,7 @@ use crate::patterns::Patterns;
 use crate::progress::Progress;
 use crate::{put, readers, vm};
 
-/// The wait for a node that has the base. It is short, because deltas are only an optimisation.
+/// Timeout for finding a node with the base. It is short, because deltas are only an optimisation.
 const BASE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Put a file or a directory into this node's store
@@ -82,12 +82,12 @@ impl Put {
             in_place: self.in_place,
             filter: self.patterns.below(""),
         };
-        let done = put::put(&mut velod, &self.path, options, &interrupt, &mut progress)?;
+        let summary = put::put(&mut velod, &self.path, options, &interrupt, &mut progress)?;
         let mut deltas = None;
         if let Some(base) = base {
             let limits = Limits { priority: Priority::Normal, interrupt: &interrupt, timeout: BASE_TIMEOUT };
             deltas = Some(
-                match vm::create_deltas(node, done.id, base, self.delta_options, limits, &mut progress) {
+                match vm::create_deltas(node, summary.id, base, self.delta_options, limits, &mut progress) {
                     Err(error) if matches!(exit::status(&error), exit::UNREACHABLE | exit::NOT_FOUND) => {
                         let base = output::id(base);
                         node.output.warn(format!(
@@ -95,7 +95,7 @@ impl Put {
                         ));
                         Default::default()
                     }
-                    paired => paired?,
+                    result => result?,
                 },
             );
         }
@@ -104,22 +104,22 @@ impl Put {
         let (mut origin, mut name) = (None, None);
         if self.origin {
             progress.phase("to origin");
-            let put = OriginPut { id: done.id.to_string() };
+            let put = OriginPut { id: summary.id.to_string() };
             origin = Some(to_origin(node.control()?, put, &interrupt)?);
         }
-        if let (Some(given), Some(control)) = (&self.name, &control) {
-            let put = RefPut { id: done.id.to_string(), expect: None };
-            name = Some(control.put::<RefView>(&format!("/v1/refs/{}", encode_path(given)), &put)?);
+        if let (Some(ref_name), Some(control)) = (&self.name, &control) {
+            let put = RefPut { id: summary.id.to_string(), expect: None };
+            name = Some(control.put::<RefView>(&format!("/v1/refs/{}", encode_path(ref_name)), &put)?);
         }
         drop(progress);
         let response = json!({
             "ok": true,
-            "id": done.id.to_string(),
-            "files": done.files,
-            "links": done.links,
-            "links_outside": done.links_outside,
-            "bytes": done.bytes,
-            "in_place_bytes": done.in_place_bytes,
+            "id": summary.id.to_string(),
+            "files": summary.files,
+            "links": summary.links,
+            "links_outside": summary.links_outside,
+            "bytes": summary.bytes,
+            "in_place_bytes": summary.in_place_bytes,
             "seconds": seconds,
             "name": name.as_ref().map(|view| &view.name),
             "version": name.as_ref().map(|view| view.version),
@@ -128,12 +128,12 @@ impl Put {
         });
         let mut note = format!(
             "{}, {} in {}",
-            output::count(done.files, "file"),
-            output::bytes(done.bytes),
+            output::count(summary.files, "file"),
+            output::bytes(summary.bytes),
             output::seconds(seconds),
         );
-        if done.in_place_bytes > 0 {
-            note.push_str(&format!("; {} left in place", output::bytes(done.in_place_bytes)));
+        if summary.in_place_bytes > 0 {
+            note.push_str(&format!("; {} left in place", output::bytes(summary.in_place_bytes)));
         }
         if let Some(deltas) = deltas.filter(|deltas| deltas.files > 0) {
             note.push_str(&format!(
@@ -150,24 +150,24 @@ impl Put {
             note.push_str(&format!("; {} written to the origin", output::bytes(origin.bytes)));
         }
         node.output.note(note);
-        if done.copied > 0 {
+        if summary.copied > 0 {
             node.output.note(format!(
                 "{} copied despite --in-place: the store already has the content, a program is writing to the file, or the daemon cannot detect changes there",
-                output::count(done.copied, "file"),
+                output::count(summary.copied, "file"),
             ));
         }
-        if done.needs_mtimes {
+        if summary.needs_mtimes {
             node.output.note("the Python bytecode in this directory depends on modification times: add --mtime, or Python compiles the modules again");
         }
-        if let Some(first) = &done.first_outside {
+        if let Some(first) = &summary.first_outside {
             node.output.warn(format!(
                 "{} to something outside {}, which was not stored (the first: {first}): --follow-links stores it",
-                output::count(done.links_outside, "link"),
+                output::count(summary.links_outside, "link"),
                 self.path.display(),
             ));
         }
-        readers::warn(&node.output, &self.path, done.readers);
-        node.output.result(&response, || done.id.to_string())
+        readers::warn(&node.output, &self.path, summary.readers);
+        node.output.result(&response, || summary.id.to_string())
     }
 }
 

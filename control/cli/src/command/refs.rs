@@ -53,8 +53,8 @@ impl Refs {
         let control = node.control()?;
         match self {
             Self::Ls { prefix } => {
-                let begins = prefix.as_deref().unwrap_or_default();
-                let mut refs: Vec<RefView> = control.get("/v1/refs", &[("prefix", begins)])?;
+                let name_prefix = prefix.as_deref().unwrap_or_default();
+                let mut refs: Vec<RefView> = control.get("/v1/refs", &[("prefix", name_prefix)])?;
                 // Internal names are listed only with an explicit prefix.
                 refs.retain(|view| prefix.is_some() || !is_internal(&view.name));
                 node.output.result(&json!({ "ok": true, "refs": refs }), || list(&refs))
@@ -100,8 +100,9 @@ fn history(view: &RefView) -> String {
     let rows: Vec<Vec<String>> = view.history.iter().map(row).collect();
     let mut text = output::table(&["version", "changed (UTC)", "id"], &[0], &rows);
     text.push_str(&format!("Node {} is responsible for this name and makes its changes.\n", writer(view)));
-    if let Some(lost) = &view.lost_to_this {
-        let (writer, date, id) = (short(&lost.writer), output::date(lost.created_ms), output::id(&lost.id));
+    if let Some(conflict) = &view.lost_to_this {
+        let (writer, date, id) =
+            (short(&conflict.writer), output::date(conflict.created_ms), output::id(&conflict.id));
         text.push_str(&format!(
             "Node {writer} also created this name, on {date} UTC, for {id}. The older name won.\n"
         ));

@@ -194,9 +194,10 @@ fn list(views: &[ReplicationView], names: &HashMap<String, String>) -> String {
         let zones = view.zones.iter().map(|(zone, copies)| format!("at least {copies} in {zone}"));
         let state = match (view.present, view.left_ms) {
             (None, _) => "not checked yet".to_owned(),
-            (_, Some(left)) if view.moving > 0 => {
-                let (bytes, left) = (output::bytes(view.left_bytes), output::duration(left.div_ceil(1000)));
-                format!("copying {}, {bytes} and about {left} left", view.moving)
+            (_, Some(remaining)) if view.moving > 0 => {
+                let (bytes, remaining) =
+                    (output::bytes(view.left_bytes), output::duration(remaining.div_ceil(1000)));
+                format!("copying {}, {bytes} and about {remaining} left", view.moving)
             }
             _ if view.moving > 0 => {
                 format!("copying {}, {} left", view.moving, output::bytes(view.left_bytes))
@@ -222,7 +223,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn zones_are_read() {
+    fn parses_zone_arguments() {
         assert_eq!(zone("eu=2"), Ok(("eu".to_owned(), 2)));
         assert_eq!(zone("a=b=1"), Ok(("a=b".to_owned(), 1)));
         assert!(zone("eu").is_err() && zone("eu=x").is_err());

@@ -143,8 +143,8 @@ impl Repo {
             }
             Self::Hook { name, phase, process } => {
                 let path = repository(node, &name);
-                let own = Watcher { name, data_dir: node.data_dir().to_owned() };
-                hook::report(Nodes::new(vec![own], node.output), &path, &phase, process)
+                let watcher = Watcher { name, data_dir: node.data_dir().to_owned() };
+                hook::report(Nodes::new(vec![watcher], node.output), &path, &phase, process)
             }
             Self::Add { from, name, zone, ack } => {
                 let put = RepositoryPut { zones: zone, acknowledgement: ack };
@@ -167,14 +167,14 @@ impl Repo {
             }
             Self::Remove { name } => {
                 let link = repository(node, &name);
-                let kept = fs::canonicalize(&link).ok().filter(|_| link.is_symlink());
+                let link_target = fs::canonicalize(&link).ok().filter(|_| link.is_symlink());
                 let view: RepositoryView = node.control()?.delete(&api_path(&name))?;
-                if let Some(path) = &kept {
+                if let Some(path) = &link_target {
                     // The user may have write access to the repository that the daemon lacks.
                     let _ = remove_hook(&Git::new(path), node.data_dir(), &name);
                     let _ = fs::remove_file(&link);
                 }
-                node.output.result(&json!({ "ok": true, "removed": view }), || match kept {
+                node.output.result(&json!({ "ok": true, "removed": view }), || match link_target {
                     Some(path) => {
                         format!("`{name}` is no longer replicated. It stays at {}.", path.display())
                     }
@@ -182,14 +182,14 @@ impl Repo {
                 })
             }
             Self::Verify { name } => {
-                let done: RepositoryActionReply =
+                let reply: RepositoryActionReply =
                     node.control()?.post_long(&api_path(&name), &RepositoryAction::Verify {})?;
                 // The user may have write access to the repository that the daemon lacks.
                 let _ = install_hook(&Git::new(repository(node, &name)), &hook_node(node)?, &name);
-                if !done.problems.is_empty() {
+                if !reply.problems.is_empty() {
                     return Err(Failure::integrity(format!(
                         "`{name}` is damaged here: {}",
-                        done.problems.join("; ")
+                        reply.problems.join("; ")
                     )));
                 }
                 node.output.result(&json!({ "ok": true }), || {
@@ -197,12 +197,12 @@ impl Repo {
                 })
             }
             Self::Index { name } => {
-                let done: RepositoryActionReply =
+                let reply: RepositoryActionReply =
                     node.control()?.post_long(&api_path(&name), &RepositoryAction::Index {})?;
-                node.output.result(&json!({ "ok": true, "objects": done.objects }), || {
+                node.output.result(&json!({ "ok": true, "objects": reply.objects }), || {
                     format!(
                         "Indexed {} of `{name}`. New ones will be indexed, too.",
-                        output::count(done.objects, "packed object")
+                        output::count(reply.objects, "packed object")
                     )
                 })
             }
@@ -231,10 +231,10 @@ fn hook_node(node: &Node) -> anyhow::Result<HookNode> {
     let path = std::env::var_os("PATH").unwrap_or_default();
     let folders = std::env::split_paths(&path).filter(|_| argv0.components().count() == 1);
     let candidates = folders.map(|folder| folder.join(&argv0)).chain([argv0.clone()]);
-    let mut candidates = candidates.filter_map(|candidates| std::path::absolute(candidates).ok());
-    let same =
-        candidates.find(|candidates| fs::canonicalize(candidates).is_ok_and(|candidates| candidates == file));
-    Ok(HookNode { program: same.unwrap_or(file), data_dir: std::path::absolute(node.data_dir())? })
+    let mut candidates = candidates.filter_map(|candidate| std::path::absolute(candidate).ok());
+    let stable_path =
+        candidates.find(|candidate| fs::canonicalize(candidate).is_ok_and(|target| target == file));
+    Ok(HookNode { program: stable_path.unwrap_or(file), data_dir: std::path::absolute(node.data_dir())? })
 }
 
 /// Returns the path of a repository in the data directory.
@@ -253,8 +253,8 @@ fn add(
     let parent = link.parent().unwrap_or(&link);
     fs::create_dir_all(parent).with_context(|| format!("cannot create {}", parent.display()))?;
     if link.symlink_metadata().is_ok() {
-        let known: Result<RepositoryView, _> = control.get(&api_path(name), &[]);
-        if known.is_ok() || !link.is_symlink() {
+        let existing: Result<RepositoryView, _> = control.get(&api_path(name), &[]);
+        if existing.is_ok() || !link.is_symlink() {
             return Err(Failure::usage(format!("this node already has a repository `{name}`")));
         }
         fs::remove_file(&link).with_context(|| format!("cannot replace {}", link.display()))?;
@@ -269,13 +269,13 @@ fn add(
                 "{from} has a working tree, and only bare repositories are replicated: `git clone --mirror` makes one"
             );
         }
-        let refused = || {
+        let error_context = || {
             format!(
                 "cannot create {}: only the owner of the node and root may add repositories",
                 link.display()
             )
         };
-        std::os::unix::fs::symlink(&path, &link).with_context(refused)?;
+        std::os::unix::fs::symlink(&path, &link).with_context(error_context)?;
     }
     let path = fs::canonicalize(&link)?;
     let git = Git::new(&path);
@@ -298,12 +298,12 @@ fn cat(
     node: &Node,
     control: &Control,
     oid: &Oid,
-    only: Option<&RepositoryName>,
+    name_filter: Option<&RepositoryName>,
     stat: bool,
 ) -> anyhow::Result<()> {
     let views: Vec<RepositoryView> = control.get("/v1/repositories", &[])?;
-    let wanted = |view: &&RepositoryView| only.is_none_or(|only| only.as_str() == view.name);
-    for view in views.iter().filter(wanted) {
+    let is_selected = |view: &&RepositoryView| name_filter.is_none_or(|name| name.as_str() == view.name);
+    for view in views.iter().filter(is_selected) {
         let Some(path) = &view.path else { continue };
         let git = Git::new(path);
         let Some((kind, size_bytes)) = ObjectIndex::new(&git).object(oid)? else { continue };
@@ -333,8 +333,8 @@ fn cat(
             format!("{kind}, {size_bytes} bytes, of `{}`, {location}", view.name)
         });
     }
-    let reason = only.map_or("no repository on this node has it".to_owned(), |only| {
-        format!("`{only}` does not have it here")
+    let reason = name_filter.map_or("no repository on this node has it".to_owned(), |name_filter| {
+        format!("`{name_filter}` does not have it here")
     });
     Err(Failure::not_found(format!("there is no object {oid}: {reason}")))
 }
@@ -395,8 +395,13 @@ fn list(views: &[RepositoryView]) -> String {
         return "There are no repositories yet: `velo repo add PATH --name NAME` replicates one.".into();
     }
     let row = |view: &RepositoryView| {
-        let here = view.copies.first().map_or("not here".to_owned(), state);
-        vec![view.name.clone(), primary_name(view).to_owned(), here, view.path.clone().unwrap_or_default()]
+        let local_state = view.copies.first().map_or("not here".to_owned(), state);
+        vec![
+            view.name.clone(),
+            primary_name(view).to_owned(),
+            local_state,
+            view.path.clone().unwrap_or_default(),
+        ]
     };
     let rows: Vec<Vec<String>> = views.iter().map(row).collect();
     output::table(&["name", "primary", "here", "path"], &[], &rows)

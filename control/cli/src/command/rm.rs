@@ -42,18 +42,18 @@ impl Rm {
     pub fn run(self, node: &Node) -> anyhow::Result<()> {
         let mut velod = node.velod()?;
         let control = node.control().ok();
-        let own = velod.node().to_hex();
+        let local_node = velod.node().to_hex();
         let mut removed = Vec::new();
-        for what in &self.what {
-            let id = node.resolve(what)?;
+        for content in &self.what {
+            let id = node.resolve(content)?;
             let text = id.to_string();
             // These queries are informational, so their failure does not prevent the removal.
             let request = |path, query| control.as_ref().and_then(|control| control.get(path, query).ok());
             let locations: Option<Vec<Holders>> = request("/v1/where", &[("id", text.as_str())]);
             let refs: Option<Vec<RefView>> = control.as_ref().and_then(|c| c.get("/v1/refs", &[]).ok());
-            let holders = locations.iter().flatten().flat_map(|found| &found.holders);
+            let holders = locations.iter().flatten().flat_map(|lookup| &lookup.holders);
             let others: Vec<String> = holders
-                .filter(|holder| holder.node != own && holder.complete)
+                .filter(|holder| holder.node != local_node && holder.complete)
                 .map(|holder| holder.name.clone())
                 .collect();
             let links = control.as_ref().and_then(|c| vm::known(c).ok()).unwrap_or_default();
@@ -63,7 +63,7 @@ impl Rm {
                 Err(ClientError::Velod(error)) if error.code == ErrorCode::NotFound => {
                     return Err(Failure::not_found(absent(&id, &others)));
                 }
-                done => done?,
+                result => result?,
             };
             if let Some(control) = &control {
                 vm::remove_orphaned(&mut velod, control, &deltas)?;

@@ -33,7 +33,7 @@ struct ObjectInfo {
 impl Stat {
     pub fn run(self, node: &Node) -> anyhow::Result<()> {
         let info = ObjectInfo::find(node, &self.content)?;
-        let origin = info.remote.iter().flatten().find_map(|found| found.origin);
+        let origin = info.remote.iter().flatten().find_map(|response| response.origin);
         if info.local.is_none()
             && info.remote.is_some()
             && info.holders().next().is_none()
@@ -84,7 +84,8 @@ impl ObjectInfo {
         let (mut tree, mut complete) = (None, root_complete);
         if id.kind == ObjectKind::Tree && root_complete {
             let table = get::table(&mut velod, id)?;
-            let blobs: Vec<BlobId> = table.packs().chain(table.blobs()).map(|named| named.blob).collect();
+            let blobs: Vec<BlobId> =
+                table.packs().chain(table.blobs()).map(|sized_blob| sized_blob.blob).collect();
             for batch in blobs.chunks(4096) {
                 let stats = velod.stat(batch.to_vec())?;
                 complete &= stats.iter().all(|stat| stat.as_ref().is_some_and(|stat| stat.complete));
@@ -95,7 +96,7 @@ impl ObjectInfo {
         let lookup = |control: crate::control::Control| control.get("/v1/where", &[("id", &id.to_string())]);
         let remote = node.control().and_then(lookup);
         if let Err(error) = &remote {
-            node.output.warn(format!("{error:#}; the answer covers only this node"));
+            node.output.warn(format!("{error:#}; showing only this node"));
         }
         let remote = remote.ok();
         let node_id = Some(velod.node().to_hex());
@@ -104,7 +105,7 @@ impl ObjectInfo {
     }
 
     fn holders(&self) -> impl Iterator<Item = &Holder> {
-        self.remote.iter().flatten().flat_map(|found| &found.holders)
+        self.remote.iter().flatten().flat_map(|response| &response.holders)
     }
 
     fn text(&self) -> String {

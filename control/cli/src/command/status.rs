@@ -80,8 +80,11 @@ impl Status {
 
     fn text(&self, node: &Node, status: &StatusView, jobs: &[JobView], names: &Names) -> String {
         let value = |name: &str| {
-            let all = status.counters.iter().chain(&status.gauges);
-            all.filter(|(key, _)| key.split('{').next() == Some(name)).map(|(_, value)| value).sum::<u64>()
+            let metrics = status.counters.iter().chain(&status.gauges);
+            metrics
+                .filter(|(key, _)| key.split('{').next() == Some(name))
+                .map(|(_, value)| value)
+                .sum::<u64>()
         };
         let mut text = String::new();
         let mut line = |key: &str, value: String| text.push_str(&format!("{key:<12} {value}\n"));
@@ -129,9 +132,9 @@ impl Status {
         }
         let (received, sent) = (value("fabric_received_bytes_total"), value("fabric_sent_bytes_total"));
         line("traffic", format!("{} received, {} sent", output::bytes(received), output::bytes(sent)));
-        let bad = value("pieces_bad_total");
-        if bad > 0 {
-            line("", format!("{} rejected", output::count(bad, "damaged piece")));
+        let bad_pieces = value("pieces_bad_total");
+        if bad_pieces > 0 {
+            line("", format!("{} rejected", output::count(bad_pieces, "damaged piece")));
         }
         for session in &status.sessions {
             line("connection", connection(session, names));

@@ -44,12 +44,12 @@ impl Up {
         node.paths().check_format()?;
         self.parent.exit_with_parent()?;
         if self.service {
-            let invites = self.ensure_membership(node, service::create_cluster, service::join)?;
+            let print_join_command = self.ensure_membership(node, service::create_cluster, service::join)?;
             supervise::check_identity(node)?;
-            return announce(node, &service::start(node)?, invites, " --service");
+            return announce(node, &service::start(node)?, print_join_command, " --service");
         }
         service::warn_root(node);
-        let invites = self.ensure_membership(
+        let print_join_command = self.ensure_membership(
             node,
             |node| Ok(authority::init(node.data_dir(), "").map(drop)?),
             |node, address, token| {
@@ -65,7 +65,7 @@ impl Up {
             );
         }
         let interrupt = Interrupt::catch()?;
-        supervise::run(node, &interrupt, |ready| announce(node, ready, invites, ""))
+        supervise::run(node, &interrupt, |ready| announce(node, ready, print_join_command, ""))
     }
 
     /// Creates or joins a cluster if necessary. Returns whether to print the join command.
@@ -86,11 +86,11 @@ impl Up {
             join(node, address, self.token.as_deref().unwrap_or_default())?;
             return Ok(false);
         }
-        let create_one = self.init || confirm_creation(node)?;
-        if create_one {
+        let should_create = self.init || confirm_creation(node)?;
+        if should_create {
             create(node)?;
         }
-        Ok(create_one)
+        Ok(should_create)
     }
 }
 
@@ -108,8 +108,9 @@ fn confirm_creation(node: &Node) -> anyhow::Result<bool> {
     Ok(["y", "yes"].contains(&line.trim().to_ascii_lowercase().as_str()))
 }
 
-/// Prints the node's addresses and, if `invites` is set, a `velo up --join` command with `options`.
-fn announce(node: &Node, ready: &Ready, invites: bool, options: &str) -> anyhow::Result<()> {
+/// Prints the node's addresses and, if `print_join_command` is set, a `velo up --join` command with
+/// `options`.
+fn announce(node: &Node, ready: &Ready, print_join_command: bool, options: &str) -> anyhow::Result<()> {
     let Ready { velod, control } = ready;
     let mut result = json!({
         "ok": true,
@@ -131,7 +132,7 @@ fn announce(node: &Node, ready: &Ready, invites: bool, options: &str) -> anyhow:
         control.http,
         node.data_dir().display(),
     );
-    if invites {
+    if print_join_command {
         match invite(node) {
             Ok((address, token)) => {
                 text.push_str(&format!(

@@ -30,7 +30,7 @@ struct Release(u32, u32);
 
 impl Release {
     fn own() -> Self {
-        Self::of(env!("CARGO_PKG_VERSION")).expect("cargo checks it")
+        Self::of(env!("CARGO_PKG_VERSION")).expect("Cargo validates the package version")
     }
 
     fn of(version: &str) -> Option<Self> {
@@ -85,9 +85,9 @@ impl Upgrade {
 
 /// Checks the running node and what it knows of the cluster.
 fn running(control: &Control, status: &StatusView) -> anyhow::Result<Vec<Finding>> {
-    let own = env!("CARGO_PKG_VERSION");
+    let this_version = env!("CARGO_PKG_VERSION");
     let mut findings =
-        vec![Finding::good("release", format!("the node runs {}, this is {own}", status.version))];
+        vec![Finding::good("release", format!("the node runs {}, this is {this_version}", status.version))];
     let problems = status.problems.iter().filter(|problem| problem.severity != Severity::Note);
     findings.extend(problems.map(|problem| {
         Finding::new(Verdict::Warning, "node", &problem.text, "`velo status` shows this until it is fixed")
@@ -105,7 +105,7 @@ fn running(control: &Control, status: &StatusView) -> anyhow::Result<Vec<Finding
         findings.push(Finding::good("members", "their releases are compatible with this one"));
     }
     findings.extend(
-        members.into_iter().map(|(verdict, found, fix)| Finding::new(verdict, "members", found, fix)),
+        members.into_iter().map(|(verdict, message, fix)| Finding::new(verdict, "members", message, fix)),
     );
     findings.push(copies(&control.get::<Vec<ReplicationView>>("/v1/replication", &[])?));
     let mut repositories = Vec::new();
@@ -129,7 +129,7 @@ fn running(control: &Control, status: &StatusView) -> anyhow::Result<Vec<Finding
 }
 
 /// Compares the members' releases with this one. Returns a verdict, message and remedy for each problem.
-fn members(own: Release, peers: &[PeerView]) -> Vec<(Verdict, String, String)> {
+fn members(this_release: Release, peers: &[PeerView]) -> Vec<(Verdict, String, String)> {
     let current =
         peers.iter().filter(|peer| !peer.this && !matches!(peer.state.as_str(), "left" | "revoked"));
     let current: Vec<(&PeerView, Release)> =
@@ -142,24 +142,24 @@ fn members(own: Release, peers: &[PeerView]) -> Vec<(Verdict, String, String)> {
             .peekable();
         names.peek().is_some().then(|| output::name_list(names))
     };
-    let mut found = Vec::new();
+    let mut problems = Vec::new();
     for step in RELEASES {
-        if let Some(names) = names_where(&|release| release.step_towards(own) == Some(step)) {
-            found.push((
+        if let Some(names) = names_where(&|release| release.step_towards(this_release) == Some(step)) {
+            problems.push((
                 Verdict::Warning,
-                format!("not compatible with {own}: {names}"),
+                format!("not compatible with {this_release}: {names}"),
                 format!("upgrade all nodes to {step} first"),
             ));
         }
     }
-    if let Some(names) = names_where(&|release| release > own) {
-        found.push((
+    if let Some(names) = names_where(&|release| release > this_release) {
+        problems.push((
             Verdict::Warning,
-            format!("newer than {own}: {names}"),
+            format!("newer than {this_release}: {names}"),
             "install the newer release here".to_owned(),
         ));
     }
-    found
+    problems
 }
 
 /// Checks whether the other nodes have enough copies while this one restarts.
@@ -219,7 +219,7 @@ mod tests {
     }
 
     #[test]
-    fn releases_next_to_each_other_are_compatible() {
+    fn adjacent_releases_are_compatible() {
         let found = |own, version: &str| -> Vec<String> {
             let findings = members(own, &[peer("a", version, "alive")]);
             findings.into_iter().map(|(_, found, remedy)| format!("{found}; {remedy}")).collect()
@@ -239,7 +239,7 @@ mod tests {
     }
 
     #[test]
-    fn the_releases_are_those_of_the_changelog() {
+    fn release_list_matches_changelog() {
         let changelog = include_str!("../../../../CHANGELOG.md");
         let headings = changelog.lines().rev().filter_map(|line| line.strip_prefix("## "));
         assert_eq!(headings.filter_map(Release::of).collect::<Vec<_>>(), RELEASES);

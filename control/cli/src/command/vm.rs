@@ -143,24 +143,24 @@ impl Vm {
             timeout: timeout.unwrap_or(job::SOURCE_TIMEOUT),
         };
         match self {
-            Self::Put { image, base: Some(base), name, diff, format, options: manner } => {
+            Self::Put { image, base: Some(base), name, diff, format, options } => {
                 let control = named(node, name.as_deref())?;
-                // Take the readers from the original, because the raw image may be a temporary file.
-                let (path, may_read) = (image.clone(), readers::of(&image));
+                // Use the original's read permissions, because the raw image may be a temporary file.
+                let (path, permissions) = (image.clone(), readers::of(&image));
                 let image = format.raw(&image, &interrupt, &mut progress)?;
                 let limits = limits(None);
-                let put = vm::Put { node, options: manner, diff, limits, progress: &mut progress };
-                let done = put.run(&image, &base)?;
-                readers::remember(&mut node.velod()?, done.id.parse()?, may_read)?;
+                let put = vm::Put { node, options, diff, limits, progress: &mut progress };
+                let summary = put.run(&image, &base)?;
+                readers::remember(&mut node.velod()?, summary.id.parse()?, permissions)?;
                 drop(progress);
-                let view = set(control, name.as_deref(), &done.id)?;
-                let mut note = match &done.delta {
+                let view = set(control, name.as_deref(), &summary.id)?;
+                let mut note = match &summary.delta {
                     Some(_) => format!(
                         "{} stored as a delta of {} to {} in {}",
-                        output::bytes(done.bytes),
-                        output::bytes(done.delta_bytes),
-                        output::id(&done.base),
-                        output::seconds(done.seconds),
+                        output::bytes(summary.bytes),
+                        output::bytes(summary.delta_bytes),
+                        output::id(&summary.base),
+                        output::seconds(summary.seconds),
                     ),
                     None => "unchanged: the image equals its base".to_owned(),
                 };
@@ -168,37 +168,37 @@ impl Vm {
                     note.push_str(&format!("; version {} of {}", view.version, view.name));
                 }
                 node.output.note(note);
-                readers::warn(&node.output, &path, may_read);
-                node.output.result(&done, || done.id.clone())
+                readers::warn(&node.output, &path, permissions);
+                node.output.result(&summary, || summary.id.clone())
             }
             Self::Put { image, base: None, name, format, .. } => {
                 let control = named(node, name.as_deref())?;
-                // Take the readers from the original, because the raw image may be a temporary file.
-                let (path, may_read) = (image.clone(), readers::of(&image));
+                // Use the original's read permissions, because the raw image may be a temporary file.
+                let (path, permissions) = (image.clone(), readers::of(&image));
                 let image = format.raw(&image, &interrupt, &mut progress)?;
                 let mut velod = node.velod()?;
                 let (id, bytes) = if vm::Device::is_at(image.path()) {
                     let device = vm::Device::source(image.path())?;
                     (device.put(&mut velod, &mut progress, &interrupt)?, device.size_bytes)
                 } else if image.path().is_file() {
-                    let done = put::put(
+                    let summary = put::put(
                         &mut velod,
                         image.path(),
                         put::Options::default(),
                         &interrupt,
                         &mut progress,
                     )?;
-                    (done.id, done.bytes)
+                    (summary.id, summary.bytes)
                 } else {
                     let image = image.path().display();
                     return Err(Failure::usage(format!("{image} is not a file: give the path of an image")));
                 };
-                readers::remember(&mut velod, id, may_read)?;
+                readers::remember(&mut velod, id, permissions)?;
                 drop(progress);
                 let id = id.to_string();
                 set(control, name.as_deref(), &id)?;
                 node.output.note(format!("{} stored", output::bytes(bytes)));
-                readers::warn(&node.output, &path, may_read);
+                readers::warn(&node.output, &path, permissions);
                 node.output.result(&json!({ "ok": true, "id": id, "bytes": bytes }), || id.clone())
             }
             Self::Get { what, dest, from, device, follow, force, wait } => {
@@ -208,8 +208,8 @@ impl Vm {
                     dest
                 };
                 loop {
-                    let now = node.resolve(&what)?;
-                    let has_moved_on = || node.resolve(&what).is_ok_and(|next| next != now);
+                    let current_id = node.resolve(&what)?;
+                    let has_new_version = || node.resolve(&what).is_ok_and(|next| next != current_id);
                     let get = vm::Get {
                         node,
                         wait: wait.filter(|_| !follow).unwrap_or_default(),
@@ -217,66 +217,66 @@ impl Vm {
                         limits: limits(wait),
                         progress: &mut progress,
                     };
-                    let got = if device {
+                    let outcome = if device {
                         get.onto_device(&what, &dest)
                     } else {
                         get.run(&what, &dest, from.as_deref())
                     };
-                    match got {
+                    match outcome {
                         // A watched version can expire during its fetch.
-                        Err(error) if follow && is_gone(&error) && has_moved_on() => continue,
-                        got => {
-                            let got = got?;
+                        Err(error) if follow && is_gone(&error) && has_new_version() => continue,
+                        outcome => {
+                            let outcome = outcome?;
                             progress.pause();
-                            let text = || if node.output.quiet { String::new() } else { got.text(&dest) };
-                            node.output.result(&got, text)?;
+                            let text = || if node.output.quiet { String::new() } else { outcome.text(&dest) };
+                            node.output.result(&outcome, text)?;
                         }
                     }
                     if !follow {
                         return Ok(());
                     }
-                    while !has_moved_on() {
+                    while !has_new_version() {
                         interrupt.check()?;
                         std::thread::sleep(POLL_INTERVAL);
                     }
                 }
             }
-            Self::Watch { image, every, name, stop_and_copy, qmp, options: manner } => {
+            Self::Watch { image, every, name, stop_and_copy, qmp, options } => {
                 named(node, Some(&name))?;
                 let (name, qmp, limits) = (name.as_str(), qmp.as_deref(), limits(None));
-                vm::Watch { node, options: manner, every, name, stop_and_copy, qmp, limits, progress }
-                    .run(&image)
+                vm::Watch { node, options, every, name, stop_and_copy, qmp, limits, progress }.run(&image)
             }
             Self::Serve { what, uffd, lazy } => {
                 vm::Serve { node, interrupt, progress, lazy }.run(&what, &uffd)
             }
-            Self::Squash { what, options: manner } => {
-                let done = vm::squash(node, &what, manner, limits(None), &mut progress)?;
+            Self::Squash { what, options } => {
+                let summary = vm::squash(node, &what, options, limits(None), &mut progress)?;
                 drop(progress);
-                node.output.result(&done, || match done.deltas {
-                    0 | 1 => format!("{} has no chain of deltas: nothing to do.", output::id(&done.id)),
+                node.output.result(&summary, || match summary.deltas {
+                    0 | 1 => format!("{} has no chain of deltas: nothing to do.", output::id(&summary.id)),
                     deltas => format!(
                         "{} is now one delta of {} to {}. It replaces {deltas} deltas.",
-                        output::id(&done.id),
-                        output::bytes(done.delta_bytes),
-                        output::id(&done.base),
+                        output::id(&summary.id),
+                        output::bytes(summary.delta_bytes),
+                        output::id(&summary.base),
                     ),
                 })
             }
             Self::Rm { what } => {
-                let done = vm::remove(node, &what)?;
+                let summary = vm::remove(node, &what)?;
                 drop(progress);
-                node.output.result(&done, || {
-                    if done.kept {
-                        let others = done.names_left.join(", ");
+                node.output.result(&summary, || {
+                    if summary.kept {
+                        let others = summary.names_left.join(", ");
                         return format!("Removed the name {what}. The version stays as {others}.");
                     }
-                    let bytes = output::bytes(done.bytes);
-                    let mut text = format!("Removed {}: {bytes} freed on this node.\n", output::id(&done.id));
-                    for name in &done.names {
+                    let bytes = output::bytes(summary.bytes);
+                    let mut text =
+                        format!("Removed {}: {bytes} freed on this node.\n", output::id(&summary.id));
+                    for name in &summary.names {
                         text.push_str(&format!("Removed the name {name}.\n"));
                     }
-                    for name in &done.names_left {
+                    for name in &summary.names_left {
                         text.push_str(&format!(
                             "The name {name} stays: another node may have its content.\n"
                         ));

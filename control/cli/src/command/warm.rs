@@ -89,10 +89,11 @@ impl Warm {
 fn failure(view: &WarmView) -> Option<(u8, String)> {
     let errors: Vec<_> = view.nodes.iter().filter_map(|node| node.error.as_ref()).collect();
     let first = errors.first()?;
-    let is_same = errors.len() == view.nodes.len() && errors.iter().all(|error| error.code == first.code);
-    let code = if is_same { status(&Failure::from_code(&first.code, "")) } else { FAILED };
-    let (failed, all) = (errors.len(), output::count(view.nodes.len() as u64, "node"));
-    Some((code, format!("warming failed on {failed} of {all}: {}", first.message)))
+    let all_same_error =
+        errors.len() == view.nodes.len() && errors.iter().all(|error| error.code == first.code);
+    let code = if all_same_error { status(&Failure::from_code(&first.code, "")) } else { FAILED };
+    let (failed, total) = (errors.len(), output::count(view.nodes.len() as u64, "node"));
+    Some((code, format!("warming failed on {failed} of {total}: {}", first.message)))
 }
 
 fn text(view: &WarmView, seconds: f64) -> String {
@@ -106,8 +107,8 @@ fn text(view: &WarmView, seconds: f64) -> String {
     let rows: Vec<Vec<String>> = view.nodes.iter().map(row).collect();
     let table = output::table(&["node", "zone", "fetched", "state"], &[2], &rows);
     let complete = view.nodes.iter().filter(|node| node.state == "complete").count();
-    let all = output::count(view.nodes.len() as u64, "node");
-    format!("{table}\n{} is on {complete} of {all} after {}", view.what, output::seconds(seconds))
+    let total = output::count(view.nodes.len() as u64, "node");
+    format!("{table}\n{} is on {complete} of {total} after {}", view.what, output::seconds(seconds))
 }
 
 /// Progress for each node: bars on a terminal, periodic lines otherwise.
@@ -120,10 +121,10 @@ struct Bars {
 
 impl Bars {
     fn begin(node: &Node) -> Self {
-        let shown = !node.output.quiet && !node.output.json;
-        let terminal = (shown && node.output.terminal)
+        let visible = !node.output.quiet && !node.output.json;
+        let terminal = (visible && node.output.terminal)
             .then(|| MultiProgress::with_draw_target(ProgressDrawTarget::stderr_with_hz(10)));
-        Self { lines: shown && terminal.is_none(), terminal, bars: BTreeMap::new(), last: Instant::now() }
+        Self { lines: visible && terminal.is_none(), terminal, bars: BTreeMap::new(), last: Instant::now() }
     }
 
     fn show(&mut self, nodes: &[WarmNode]) {
@@ -146,8 +147,8 @@ impl Bars {
         if self.lines && self.last.elapsed() >= LINE_INTERVAL {
             self.last = Instant::now();
             for node in nodes.iter().filter(|node| node.state == "running") {
-                let (done, all) = (output::bytes(node.done_bytes), output::bytes(node.total_bytes));
-                eprintln!("{}: {done} of {all} {}", node.name, message(node));
+                let (done, total) = (output::bytes(node.done_bytes), output::bytes(node.total_bytes));
+                eprintln!("{}: {done} of {total} {}", node.name, message(node));
             }
         }
     }

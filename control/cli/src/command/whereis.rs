@@ -18,10 +18,11 @@ pub struct Where {
 
 impl Where {
     pub fn run(self, node: &Node) -> anyhow::Result<()> {
-        let found: TiersView = node.control()?.get("/v1/tiers", &[("what", &self.content)])?;
-        let somewhere = found.tiers.iter().any(|tier| ["has", "part"].contains(&tier.state.as_str()));
-        let failed = (!somewhere).then(|| (NOT_FOUND, format!("no node, cache or origin has {}", found.id)));
-        node.output.result_with_status(&found, failed, || {
+        let lookup: TiersView = node.control()?.get("/v1/tiers", &[("what", &self.content)])?;
+        let is_available = lookup.tiers.iter().any(|tier| ["has", "part"].contains(&tier.state.as_str()));
+        let failed =
+            (!is_available).then(|| (NOT_FOUND, format!("no node, cache or origin has {}", lookup.id)));
+        node.output.result_with_status(&lookup, failed, || {
             let row = |tier: &TierView| {
                 let elapsed = format!("{:.1} ms", tier.micros as f64 / 1000.0);
                 let tier_name = match tier.tier.as_str() {
@@ -39,8 +40,8 @@ impl Where {
                 };
                 vec![tier_name.to_owned(), state.to_owned(), elapsed, tier.detail.clone()]
             };
-            let rows: Vec<Vec<String>> = found.tiers.iter().map(row).collect();
-            format!("{}\n{}", found.id, output::table(&["place", "content", "time", "details"], &[2], &rows))
+            let rows: Vec<Vec<String>> = lookup.tiers.iter().map(row).collect();
+            format!("{}\n{}", lookup.id, output::table(&["place", "content", "time", "details"], &[2], &rows))
         })
     }
 }

@@ -14,11 +14,11 @@ const MAX_WRITE_BYTES: u64 = 256 << 20;
 const MAX_WRITE_TIME: Duration = Duration::from_secs(5);
 
 /// Copies `source` to all destinations concurrently with `cp`, and returns the elapsed time.
-pub fn cp(source: &Path, to: &[PathBuf], interrupt: &Interrupt) -> anyhow::Result<Duration> {
+pub fn cp(source: &Path, destinations: &[PathBuf], interrupt: &Interrupt) -> anyhow::Result<Duration> {
     let started = Instant::now();
-    let mut running: Vec<Child> = Vec::with_capacity(to.len());
+    let mut running: Vec<Child> = Vec::with_capacity(destinations.len());
     let result = (|| {
-        for dest in to {
+        for dest in destinations {
             let mut command = Command::new("cp");
             command.arg("-R").arg("--").arg(source).arg(dest).stdin(Stdio::null()).stderr(Stdio::null());
             running.push(command.spawn().context("cannot run cp")?);
@@ -45,14 +45,14 @@ pub fn cp(source: &Path, to: &[PathBuf], interrupt: &Interrupt) -> anyhow::Resul
 
 /// Measures the sequential write rate in `dir`, including the final flush.
 pub fn disk_bytes_per_s(dir: &Path, interrupt: &Interrupt) -> anyhow::Result<f64> {
-    let mut noise = vec![0; 4 << 20];
-    blake3::Hasher::new().update(b"velo demo").finalize_xof().fill(&mut noise);
+    let mut random_data = vec![0; 4 << 20];
+    blake3::Hasher::new().update(b"velo demo").finalize_xof().fill(&mut random_data);
     let mut file: File = tempfile::tempfile_in(dir).context("cannot write a file to measure the disk")?;
     let (started, mut written) = (Instant::now(), 0);
     while written < MAX_WRITE_BYTES && started.elapsed() < MAX_WRITE_TIME {
         interrupt.check()?;
-        file.write_all(&noise)?;
-        written += noise.len() as u64;
+        file.write_all(&random_data)?;
+        written += random_data.len() as u64;
     }
     file.sync_data()?;
     Ok(written as f64 / started.elapsed().as_secs_f64())
@@ -74,7 +74,7 @@ impl CpuTimes {
     fn read(stat: &str) -> Option<Self> {
         let ticks: Vec<u64> =
             stat.lines().next()?.split_whitespace().skip(1).filter_map(|tick| tick.parse().ok()).collect();
-        // user nice system idle iowait irq softirq steal; guests are in user already.
+        // user nice system idle iowait irq softirq steal; `user` already includes guest time.
         let idle = ticks.get(3)? + ticks.get(4)?;
         Some(Self { idle, all: ticks.iter().take(8).sum() })
     }
@@ -92,7 +92,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn processors_are_busy_while_they_do_not_wait() {
+    fn cpu_utilisation_excludes_idle_and_iowait() {
         let read = |stat| CpuTimes::read(stat).unwrap();
         let before = read("cpu  100 0 50 800 50 0 0 0 7 0\ncpu0 1 2 3\n");
         let after = read("cpu  160 0 80 805 55 0 0 0 9 0\n");

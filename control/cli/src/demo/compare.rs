@@ -37,44 +37,44 @@ impl Comparison {
 
 /// Compares `copy` with `source`.
 pub fn compare(source: &Path, copy: &Path, interrupt: &Interrupt) -> anyhow::Result<Comparison> {
-    let mut found = Comparison::default();
-    compare_entry(source, copy, &mut found, interrupt)?;
-    Ok(found)
+    let mut comparison = Comparison::default();
+    compare_entry(source, copy, &mut comparison, interrupt)?;
+    Ok(comparison)
 }
 
 fn compare_entry(
     source: &Path,
     copy: &Path,
-    found: &mut Comparison,
+    comparison: &mut Comparison,
     interrupt: &Interrupt,
 ) -> anyhow::Result<()> {
     interrupt.check()?;
-    let of_source = std::fs::symlink_metadata(source).with_context(|| source.display().to_string())?;
-    let Ok(of_copy) = std::fs::symlink_metadata(copy) else {
-        found.differs(copy, "it is missing");
+    let source_metadata = std::fs::symlink_metadata(source).with_context(|| source.display().to_string())?;
+    let Ok(copy_metadata) = std::fs::symlink_metadata(copy) else {
+        comparison.differs(copy, "it is missing");
         return Ok(());
     };
-    if of_source.file_type() != of_copy.file_type() {
-        found.differs(copy, "the file type differs");
-    } else if of_source.is_dir() {
+    if source_metadata.file_type() != copy_metadata.file_type() {
+        comparison.differs(copy, "the file type differs");
+    } else if source_metadata.is_dir() {
         let (left, right) = (names(source)?, names(copy)?);
         for name in right.keys().filter(|name| !left.contains_key(*name)) {
-            found.differs(&copy.join(name), "the source does not have it");
+            comparison.differs(&copy.join(name), "the source does not have it");
         }
         for name in left.keys() {
-            compare_entry(&source.join(name), &copy.join(name), found, interrupt)?;
+            compare_entry(&source.join(name), &copy.join(name), comparison, interrupt)?;
         }
-    } else if of_source.is_symlink() {
+    } else if source_metadata.is_symlink() {
         if std::fs::read_link(source)? != std::fs::read_link(copy)? {
-            found.differs(copy, "the link points elsewhere");
+            comparison.differs(copy, "the link points elsewhere");
         }
-    } else if of_source.is_file() {
-        found.files += 1;
-        found.bytes += of_source.len();
-        if executable(&of_source) != executable(&of_copy) {
-            found.differs(copy, "the execute permission differs");
-        } else if of_source.len() != of_copy.len() || !same(source, copy)? {
-            found.differs(copy, "its bytes differ");
+    } else if source_metadata.is_file() {
+        comparison.files += 1;
+        comparison.bytes += source_metadata.len();
+        if executable(&source_metadata) != executable(&copy_metadata) {
+            comparison.differs(copy, "the execute permission differs");
+        } else if source_metadata.len() != copy_metadata.len() || !same(source, copy)? {
+            comparison.differs(copy, "its bytes differ");
         }
     }
     Ok(())

@@ -47,7 +47,7 @@ impl Fleet {
         fleet.nodes[0].wait(&ready, interrupt)?;
         let reply =
             fleet.nodes[0].json(["cluster", "token", "--uses", &(count - 1).to_string()], interrupt)?;
-        let token = reply["token"].as_str().context("no token in the answer")?;
+        let token = reply["token"].as_str().context("no token in the response")?;
         let address = fleet.nodes[0].listen.clone();
         let mut waiting = Vec::new();
         for number in 2..=count {
@@ -130,8 +130,8 @@ impl DemoNode {
     /// Starts `velo up`. The channel delivers its first line of output.
     fn spawn(&mut self, arguments: &[&str]) -> anyhow::Result<Receiver<String>> {
         let log = File::create(self.dir.join("log"))?;
-        let own = std::process::id().to_string();
-        let mut command = self.command(["up", "--with-parent", &own])?;
+        let parent_pid = std::process::id().to_string();
+        let mut command = self.command(["up", "--with-parent", &parent_pid])?;
         // With a separate process group, Ctrl-C reaches only the demo, which then stops its nodes cleanly.
         std::os::unix::process::CommandExt::process_group(&mut command, 0);
         let mut child = command
@@ -140,7 +140,7 @@ impl DemoNode {
             .stderr(log)
             .spawn()
             .context("cannot start velo up")?;
-        let stdout = child.stdout.take().context("no output to read")?;
+        let stdout = child.stdout.take().context("cannot capture the output of velo up")?;
         self.up = Some(child);
         let (send, receive) = channel();
         std::thread::spawn(move || {
@@ -164,7 +164,7 @@ impl DemoNode {
         };
         let result: Value = serde_json::from_str(&line).unwrap_or_default();
         if result["ok"] != true {
-            bail!("{} does not start:\n{}", self.name, self.log_tail());
+            bail!("{} failed to start:\n{}", self.name, self.log_tail());
         }
         self.node = result["node"].as_str().unwrap_or_default().to_owned();
         self.listen = result["data"][0].as_str().context("no address in the ready line")?.to_owned();
@@ -175,8 +175,8 @@ impl DemoNode {
     pub fn counter(&self, name: &str) -> anyhow::Result<u64> {
         let socket = self.dir.join("data/run/velod.sock");
         let status = velo_socket::Client::connect(&socket)?.status()?;
-        let all = status.counters.iter().filter(|(key, _)| key.split('{').next() == Some(name));
-        Ok(all.map(|(_, value)| value).sum())
+        let matching = status.counters.iter().filter(|(key, _)| key.split('{').next() == Some(name));
+        Ok(matching.map(|(_, value)| value).sum())
     }
 
     /// Returns the destination of this node's `velo get`.
@@ -224,8 +224,8 @@ pub fn run_concurrently(
                 if !status.success() {
                     bail!("{}: {}\n{}", node.name, err.trim(), node.log_tail());
                 }
-                *output =
-                    serde_json::from_str(&out).with_context(|| format!("{} gave no JSON", node.name))?;
+                *output = serde_json::from_str(&out)
+                    .with_context(|| format!("{} printed invalid JSON", node.name))?;
             }
             std::thread::sleep(Duration::from_millis(2));
         }

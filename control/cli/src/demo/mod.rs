@@ -109,13 +109,13 @@ impl Demo {
 
         output.note("adding the directory to node1");
         let put = fleet.nodes[0].json(["put".as_ref(), source.path.as_os_str()], interrupt)?;
-        let id = put["id"].as_str().context("no id in the answer of put")?.to_owned();
+        let id = put["id"].as_str().context("no id in the output of `velo put`")?.to_owned();
         let put_seconds = put["seconds"].as_f64().unwrap_or_default();
 
         output.note(format!("copying it to {} at the same time", output::count(nodes as u64 - 1, "node")));
         let sent_before: Vec<u64> =
             fleet.nodes.iter().map(|node| node.counter(SENT)).collect::<anyhow::Result<_>>()?;
-        let processors = CpuTimes::now();
+        let cpu_before = CpuTimes::now();
         let started = Instant::now();
         let mut gets = Vec::with_capacity(nodes - 1);
         for node in &fleet.nodes[1..] {
@@ -124,7 +124,7 @@ impl Demo {
         }
         let outputs = fleet::run_concurrently(gets, interrupt)?;
         let seconds = started.elapsed().as_secs_f64();
-        let busy = processors.and_then(|before| CpuTimes::now()?.busy_since(before));
+        let busy = cpu_before.and_then(|before| CpuTimes::now()?.busy_since(before));
         let mut sent = Vec::with_capacity(nodes);
         for (node, before) in fleet.nodes.iter().zip(sent_before) {
             sent.push(node.counter(SENT)?.saturating_sub(before));
@@ -145,14 +145,14 @@ impl Demo {
         let copies: Vec<PathBuf> = fleet.nodes[1..].iter().map(|node| node.destination()).collect();
         // Running nodes would disturb the measurement, and `cp` needs the disk space of their copies.
         drop(fleet);
-        let to: Vec<PathBuf> = copies.iter().map(|copy| copy.with_extension("cp")).collect();
+        let cp_destinations: Vec<PathBuf> = copies.iter().map(|copy| copy.with_extension("cp")).collect();
         if !self.keep {
             copies.iter().for_each(|copy| remove(copy));
         }
         // The comparison is optional, so a failure is only a warning.
-        let cp_seconds = cp(&source.path, &to, interrupt).map(|elapsed| elapsed.as_secs_f64());
+        let cp_seconds = cp(&source.path, &cp_destinations, interrupt).map(|elapsed| elapsed.as_secs_f64());
         let cp_seconds = cp_seconds.inspect_err(|error| output.warn(format!("{error:#}"))).ok();
-        to.iter().for_each(|copy| remove(copy));
+        cp_destinations.iter().for_each(|copy| remove(copy));
         let disk_bytes_per_s = disk_bytes_per_s(scratch, interrupt)?;
         let source_sent_bytes = sent[0];
         let report = Report {
@@ -268,7 +268,7 @@ impl Report {
                 output::bytes(receiver.sent_bytes),
                 match receiver.comparison.mismatches {
                     0 => format!("{} equal", output::count(receiver.comparison.files, "file")),
-                    some => format!("{some} {}", output::agree(some, "DIFFERS", "DIFFER")),
+                    count => format!("{count} {}", output::agree(count, "DIFFERS", "DIFFER")),
                 },
             ]);
         }
@@ -305,9 +305,9 @@ impl Report {
         let mut text = output::table(&["comparison", "time", "total speed", ""], &[1, 2], &rows);
         if let Some(busy) = self.busy {
             let cores = std::thread::available_parallelism().map_or(1, usize::from) as u64;
-            let shared = if busy > 0.85 { ", so they were the limit" } else { "" };
+            let bottleneck_note = if busy > 0.85 { ", so they were the limit" } else { "" };
             text.push_str(&format!(
-                "\nAll nodes shared this machine. Its {} {} {:.0} % busy{shared}.\n",
+                "\nAll nodes shared this machine. Its {} {} {:.0} % busy{bottleneck_note}.\n",
                 output::count(cores, "core"),
                 output::agree(cores, "was", "were"),
                 busy * 100.0,

@@ -36,12 +36,12 @@ pub struct Size {
 impl Source {
     /// Selects the given directory or the toolchain's libraries, or else generates files in `scratch`.
     pub fn choose(
-        given: Option<&Path>,
+        user_path: Option<&Path>,
         scratch: &Path,
         output: &Output,
         interrupt: &Interrupt,
     ) -> anyhow::Result<Self> {
-        if let Some(path) = given {
+        if let Some(path) = user_path {
             let path = path.canonicalize().with_context(|| format!("--path {}", path.display()))?;
             return Ok(Self { description: path.display().to_string(), path });
         }
@@ -63,10 +63,10 @@ impl Source {
 
 /// `lib/rustlib` of the installed toolchain.
 fn toolchain() -> Option<PathBuf> {
-    let printed = Command::new("rustc").args(["--print", "sysroot"]).stderr(Stdio::null()).output().ok()?;
-    let sysroot = PathBuf::from(String::from_utf8(printed.stdout).ok()?.trim());
+    let output = Command::new("rustc").args(["--print", "sysroot"]).stderr(Stdio::null()).output().ok()?;
+    let sysroot = PathBuf::from(String::from_utf8(output.stdout).ok()?.trim());
     let path = sysroot.join("lib/rustlib");
-    (printed.status.success() && path.is_dir()).then_some(path)
+    (output.status.success() && path.is_dir()).then_some(path)
 }
 
 /// Counts the regular files below `path`.
@@ -75,13 +75,13 @@ pub fn measure(path: &Path) -> anyhow::Result<Size> {
     if path.is_file() {
         return Ok(Size { files: 1, bytes: path.metadata()?.len() });
     }
-    let mut open = vec![path.to_owned()];
-    while let Some(dir) = open.pop() {
+    let mut pending_dirs = vec![path.to_owned()];
+    while let Some(dir) = pending_dirs.pop() {
         for entry in std::fs::read_dir(&dir).with_context(|| dir.display().to_string())? {
             let entry = entry?;
             let metadata = entry.metadata()?; // Does not follow links.
             if metadata.is_dir() {
-                open.push(entry.path());
+                pending_dirs.push(entry.path());
             } else if metadata.is_file() {
                 size.files += 1;
                 size.bytes += metadata.len();
@@ -91,8 +91,8 @@ pub fn measure(path: &Path) -> anyhow::Result<Size> {
     Ok(size)
 }
 
-/// Copies files (as hard links where that is possible) in order of names until `left` bytes are used up.
-fn copy_part(from: &Path, to: &Path, left: &mut u64, interrupt: &Interrupt) -> anyhow::Result<()> {
+/// Copies files in name order, as hard links if possible, within the budget `remaining_bytes`.
+fn copy_part(from: &Path, to: &Path, remaining_bytes: &mut u64, interrupt: &Interrupt) -> anyhow::Result<()> {
     std::fs::create_dir_all(to)?;
     let mut entries: Vec<_> = std::fs::read_dir(from)?.collect::<Result<_, _>>()?;
     entries.sort_by_key(std::fs::DirEntry::file_name);
@@ -100,11 +100,11 @@ fn copy_part(from: &Path, to: &Path, left: &mut u64, interrupt: &Interrupt) -> a
         interrupt.check()?;
         let (metadata, target) = (entry.metadata()?, to.join(entry.file_name()));
         if metadata.is_dir() {
-            copy_part(&entry.path(), &target, left, interrupt)?;
+            copy_part(&entry.path(), &target, remaining_bytes, interrupt)?;
         } else if metadata.is_symlink() {
             symlink(std::fs::read_link(entry.path())?, target)?;
-        } else if metadata.is_file() && metadata.len() <= *left {
-            *left -= metadata.len();
+        } else if metadata.is_file() && metadata.len() <= *remaining_bytes {
+            *remaining_bytes -= metadata.len();
             if std::fs::hard_link(entry.path(), &target).is_err() {
                 std::fs::copy(entry.path(), target)?;
             }
@@ -136,12 +136,12 @@ fn fill(path: &Path, bytes: u64, seed: u64) -> std::io::Result<()> {
     let mut stream = blake3::Hasher::new().update(&seed.to_le_bytes()).finalize_xof();
     let mut file = BufWriter::new(File::create(path)?);
     let mut buffer = vec![0; 1 << 16];
-    let mut left = bytes;
-    while left > 0 {
-        let count = left.min(buffer.len() as u64) as usize;
+    let mut remaining_bytes = bytes;
+    while remaining_bytes > 0 {
+        let count = remaining_bytes.min(buffer.len() as u64) as usize;
         stream.fill(&mut buffer[..count]);
         file.write_all(&buffer[..count])?;
-        left -= count as u64;
+        remaining_bytes -= count as u64;
     }
     file.flush()
 }
@@ -151,7 +151,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_part_has_no_more_bytes_than_allowed() {
+    fn partial_copy_respects_byte_limit() {
         let dir = tempfile::tempdir().unwrap();
         for (name, bytes) in [("a", 600), ("b", 500), ("c", 400)] {
             fill(&dir.path().join(name), bytes, bytes).unwrap();

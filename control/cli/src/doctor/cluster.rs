@@ -76,12 +76,12 @@ pub(super) fn check(node: &Node) -> Vec<Finding> {
 /// Reports the result of velod's comparison of UDP and TCP.
 fn calibration(node: &Node) -> Option<Finding> {
     let gauges = node.velod().ok()?.status().ok()?.gauges;
-    let gauge = |name: &str| gauges.iter().find(|(found, _)| found == name).map(|(_, value)| *value);
+    let gauge = |name: &str| gauges.iter().find(|(key, _)| key == name).map(|(_, value)| *value);
     let udp = gauge("calibration_udp_bytes_per_second").filter(|rate| *rate > 0)?;
     let tcp = gauge("calibration_tcp_bytes_per_second")?;
     let used = if gauge("calibration_prefers_tcp")? == 1 { "TCP" } else { "UDP" };
-    let found = format!("UDP {}/s, TCP {}/s: {used} is used", output::bytes(udp), output::bytes(tcp));
-    Some(Finding::good("measured", found))
+    let message = format!("UDP {}/s, TCP {}/s: {used} is used", output::bytes(udp), output::bytes(tcp));
+    Some(Finding::good("measured", message))
 }
 
 /// Probes the cache and the origin by looking up an id that they do not have.
@@ -101,12 +101,12 @@ fn services(node: &Node) -> Vec<Finding> {
     };
     let cache = "Redis must run, be reachable from here, and accept the password";
     let origin = "the service must be reachable from here, and the environment of the daemon must have its credentials";
-    let found = tiers.iter().filter_map(|tier| match tier.tier.as_str() {
+    let findings = tiers.iter().filter_map(|tier| match tier.tier.as_str() {
         "L2" => finding("cache", tier, "cache.url", cache),
         "L4" => finding("origin", tier, "origin.url", origin),
         _ => None,
     });
-    found.collect()
+    findings.collect()
 }
 
 fn addresses(peer: &PeerView) -> impl Iterator<Item = SocketAddr> {
@@ -129,30 +129,30 @@ fn reachability(others: &[&PeerView]) -> Finding {
             }
         });
     }
-    let all = output::count(others.len() as u64, "other node");
+    let total = output::count(others.len() as u64, "other node");
     if unreachable.is_empty() {
-        return Finding::good("members", format!("{all} can be reached"));
+        return Finding::good("members", format!("{total} can be reached"));
     }
     let remedy =
         "check that they run, and that firewalls allow TCP and UDP port 7440 and UDP ports 7442 to 7505";
-    let found = format!(
-        "{} of {all} cannot be reached over TCP: {}",
+    let message = format!(
+        "{} of {total} cannot be reached over TCP: {}",
         unreachable.len(),
         output::name_list(unreachable)
     );
-    Finding::new(Verdict::Warning, "members", found, remedy)
+    Finding::new(Verdict::Warning, "members", message, remedy)
 }
 
 /// Checks the kernel's path MTU to each member.
 fn mtu(others: &[&PeerView]) -> Option<Finding> {
-    let known = others.iter().filter_map(|peer| {
+    let path_mtus = others.iter().filter_map(|peer| {
         let address = addresses(peer).find(SocketAddr::is_ipv4)?;
         let socket = UdpSocket::bind("0.0.0.0:0").ok()?;
         socket.connect(address).ok()?;
         Some((rustix::net::sockopt::ip_mtu(&socket).ok()?, peer.name.as_str()))
     });
-    let known: Vec<(u32, &str)> = known.collect();
-    let (min_mtu, _) = *known.iter().min()?;
+    let path_mtus: Vec<(u32, &str)> = path_mtus.collect();
+    let (min_mtu, _) = *path_mtus.iter().min()?;
     if min_mtu >= ETHERNET_MTU {
         return Some(Finding::good(
             "packet size",
@@ -160,10 +160,10 @@ fn mtu(others: &[&PeerView]) -> Option<Finding> {
         ));
     }
     let names: Vec<&str> =
-        known.iter().filter(|(mtu, _)| *mtu < ETHERNET_MTU).map(|(_, name)| *name).collect();
-    let found = format!("only packets of up to {min_mtu} bytes reach {}", output::name_list(names));
+        path_mtus.iter().filter(|(mtu, _)| *mtu < ETHERNET_MTU).map(|(_, name)| *name).collect();
+    let message = format!("only packets of up to {min_mtu} bytes reach {}", output::name_list(names));
     let remedy = "look for a tunnel or a wrong MTU on the route (`tracepath ADDRESS`)";
-    Some(Finding::new(Verdict::Hint, "packet size", found, remedy))
+    Some(Finding::new(Verdict::Hint, "packet size", message, remedy))
 }
 
 /// Checks the clock skew between this node and the other members.
@@ -173,13 +173,13 @@ fn clocks(node: &Node) -> Option<Finding> {
         clocks.clocks.iter().filter(|clock| clock.ahead_ms.unsigned_abs() > MAX_SKEW_MS).collect();
     if let Some(worst) = skewed.iter().max_by_key(|clock| clock.ahead_ms.unsigned_abs()) {
         let names: Vec<&str> = skewed.iter().map(|clock| clock.name.as_str()).collect();
-        let found = format!(
+        let message = format!(
             "they differ by up to {:.1} s from this one: {}",
             worst.ahead_ms.unsigned_abs() as f64 / 1e3,
             output::name_list(names)
         );
         let remedy = "synchronise all hosts by NTP (`timedatectl set-ntp true`): certificates and names depend on the time";
-        return Some(Finding::new(Verdict::Warning, "clocks", found, remedy));
+        return Some(Finding::new(Verdict::Warning, "clocks", message, remedy));
     }
     let count = clocks.clocks.len() as u64;
     let (members, differ) = (output::count(count, "member"), output::agree(count, "differs", "differ"));

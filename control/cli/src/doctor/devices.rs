@@ -40,8 +40,8 @@ fn dpdk(settings: &velo_config::Dpdk) -> Finding {
         Err(error) => {
             // The error message ends with a remedy.
             let text = error.to_string();
-            let (found, remedy) = text.split_once("; ").unwrap_or((&text, "see `ip link` and `lspci -D`"));
-            Finding::new(Verdict::Error, SUBJECT, found, remedy)
+            let (message, remedy) = text.split_once("; ").unwrap_or((&text, "see `ip link` and `lspci -D`"));
+            Finding::new(Verdict::Error, SUBJECT, message, remedy)
         }
     }
 }
@@ -53,29 +53,30 @@ fn shared(settings: &velo_config::Dpdk, interface: &HostInterface) -> Finding {
     let port = settings.port;
     let address = settings.address.map(|subnet| subnet.address);
     if address.is_some_and(|address| addresses.contains(&address)) {
-        let found = format!("DPDK receives UDP port {port} of {name}; all other traffic stays with the host");
-        return Finding::good("dpdk", found);
+        let message =
+            format!("DPDK receives UDP port {port} of {name}; all other traffic stays with the host");
+        return Finding::good("dpdk", message);
     }
     let list = addresses.iter().map(IpAddr::to_string).collect::<Vec<_>>().join(", ");
-    let (found, remedy) = if addresses.is_empty() {
+    let (message, remedy) = if addresses.is_empty() {
         // For example, the addresses belong to a VLAN on top of the interface, whose frames are tagged.
-        let found =
+        let message =
             format!("the host uses {name} ({}), which has no address that DPDK could use", uses.join(", "));
-        (found, "give it an address, or use the fabric `udp`")
+        (message, "give it an address, or use the fabric `udp`")
     } else {
-        let found =
+        let message =
             format!("the host uses {name}, and `fabric.dpdk.address` is not one of its addresses ({list})");
-        (found, "set it to one of them")
+        (message, "set it to one of them")
     };
     let remedy = format!(
         "{remedy}; or write `exclusive:` before the device's name, and the host loses this interface"
     );
-    Finding::new(Verdict::Error, "dpdk", found, remedy)
+    Finding::new(Verdict::Error, "dpdk", message, remedy)
 }
 
 fn xdp(interface: &str) -> Vec<Finding> {
     match xdp_outlook(interface) {
-        Ok(outlook) => evaluate_xdp(interface, &outlook),
+        Ok(support) => evaluate_xdp(interface, &support),
         Err(error) => {
             let remedy = "set `fabric.xdp.interface` to one that `ip link` shows";
             vec![Finding::new(Verdict::Error, "xdp", error.to_string(), remedy)]
@@ -83,32 +84,31 @@ fn xdp(interface: &str) -> Vec<Finding> {
     }
 }
 
-fn evaluate_xdp(interface: &str, outlook: &XdpSupport) -> Vec<Finding> {
+fn evaluate_xdp(interface: &str, support: &XdpSupport) -> Vec<Finding> {
     const SUBJECT: &str = "xdp";
-    let XdpSupport { release, too_old, shortened_to, is_aggregate: through_others, queues, pinned_bytes } =
-        outlook;
+    let XdpSupport { release, too_old, shortened_to, is_aggregate, queues, pinned_bytes } = support;
     if *too_old {
-        let found = format!("this kernel ({release}) is too old for AF_XDP here");
+        let message = format!("this kernel ({release}) is too old for AF_XDP here");
         return vec![Finding::new(
             Verdict::Error,
             SUBJECT,
-            found,
+            message,
             "upgrade to Linux 5.9 or later, or use `udp`",
         )];
     }
     let mut findings = Vec::new();
-    if *through_others {
-        let found = format!("{interface} receives through other interfaces: the kernel copies each frame");
+    if *is_aggregate {
+        let message = format!("{interface} receives through other interfaces: the kernel copies each frame");
         let remedy = "leave `fabric.xdp.interface` empty: `udp` is as fast there";
-        findings.push(Finding::new(Verdict::Hint, SUBJECT, found, remedy));
+        findings.push(Finding::new(Verdict::Hint, SUBJECT, message, remedy));
     }
     if let Some(bytes) = shortened_to {
-        let found =
+        let message =
             format!("this kernel ({release}) receives frames of at most {bytes} bytes on {interface}");
         findings.push(Finding::new(
             Verdict::Hint,
             SUBJECT,
-            found,
+            message,
             "Linux 6.6 or later supports longer frames",
         ));
     }
@@ -121,10 +121,10 @@ fn evaluate_xdp(interface: &str, outlook: &XdpSupport) -> Vec<Finding> {
 }
 
 fn lost_writes(reported: bool) -> Option<Finding> {
-    let found = "this kernel or file system does not report lost writes of many files at once: each file is flushed separately";
+    let message = "this kernel or file system does not report lost writes of many files at once: each file is flushed separately";
     let remedy =
         "Linux 5.8 or later, and a data directory that is not on overlayfs, store many small files faster";
-    (!reported).then(|| Finding::new(Verdict::Hint, "flushing", found, remedy))
+    (!reported).then(|| Finding::new(Verdict::Hint, "flushing", message, remedy))
 }
 
 #[cfg(test)]
@@ -152,15 +152,15 @@ mod tests {
         assert_eq!(finding.verdict, Verdict::Error);
         assert!(finding.message.contains("192.0.2.7"), "{}", finding.message);
         let uses = vec!["192.0.2.7 on ens1.5".into()];
-        let below = HostInterface { addresses: Vec::new(), uses, ..interface };
-        let finding = shared(&settings("192.0.2.7"), &below);
+        let vlan_parent = HostInterface { addresses: Vec::new(), uses, ..interface };
+        let finding = shared(&settings("192.0.2.7"), &vlan_parent);
         assert_eq!(finding.verdict, Verdict::Error);
         assert!(finding.message.contains("192.0.2.7 on ens1.5"), "{}", finding.message);
     }
 
     #[test]
     fn af_xdp_limitations_are_reported() {
-        let outlook = XdpSupport {
+        let support = XdpSupport {
             release: "6.1.0".into(),
             too_old: false,
             shortened_to: None,
@@ -168,12 +168,12 @@ mod tests {
             queues: 4,
             pinned_bytes: 34 << 20,
         };
-        let verdicts = |outlook| {
-            evaluate_xdp("eth0", &outlook).iter().map(|finding| finding.verdict).collect::<Vec<_>>()
+        let verdicts = |support| {
+            evaluate_xdp("eth0", &support).iter().map(|finding| finding.verdict).collect::<Vec<_>>()
         };
-        assert_eq!(verdicts(outlook.clone()), [Verdict::Good]);
-        assert_eq!(verdicts(XdpSupport { too_old: true, ..outlook.clone() }), [Verdict::Error]);
-        let bond = XdpSupport { is_aggregate: true, shortened_to: Some(3_520), ..outlook };
+        assert_eq!(verdicts(support.clone()), [Verdict::Good]);
+        assert_eq!(verdicts(XdpSupport { too_old: true, ..support.clone() }), [Verdict::Error]);
+        let bond = XdpSupport { is_aggregate: true, shortened_to: Some(3_520), ..support };
         assert_eq!(verdicts(bond), [Verdict::Hint, Verdict::Hint]);
         assert!(lost_writes(true).is_none() && lost_writes(false).is_some());
     }

@@ -52,19 +52,19 @@ fn number(path: &str) -> Option<u64> {
 
 fn huge_pages(node: &Node) -> Finding {
     const SUBJECT: &str = "huge pages";
-    let wanted = node.config.dataplane.memory.0.div_ceil(HUGE_PAGE_BYTES);
+    let required = node.config.dataplane.memory.0.div_ceil(HUGE_PAGE_BYTES);
     let folder = "/sys/kernel/mm/hugepages/hugepages-2048kB";
     let reserved = |pages| {
         format!("{} of 2 MiB {} reserved", output::count(pages, "page"), output::agree(pages, "is", "are"))
     };
     match number(&format!("{folder}/nr_hugepages")) {
         None => Finding::good(SUBJECT, "this kernel has no huge pages of 2 MiB: buffers use ordinary pages"),
-        Some(pages) if pages >= wanted => Finding::good(SUBJECT, reserved(pages)),
+        Some(pages) if pages >= required => Finding::good(SUBJECT, reserved(pages)),
         Some(pages) => Finding::new(
             Verdict::Hint,
             SUBJECT,
-            format!("{}; {wanted} would hold all buffers (`dataplane.memory`)", reserved(pages)),
-            format!("run `sysctl -w vm.nr_hugepages={}` and restart velod", wanted + pages / 2),
+            format!("{}; {required} would hold all buffers (`dataplane.memory`)", reserved(pages)),
+            format!("run `sysctl -w vm.nr_hugepages={}` and restart velod", required + pages / 2),
         ),
     }
 }
@@ -72,8 +72,9 @@ fn huge_pages(node: &Node) -> Finding {
 /// Returns a soft resource limit of velod, or of this process if velod's is unavailable. `Some(None)` means
 /// unlimited.
 fn limit(velod: Option<u32>, name: &str) -> Option<Option<u64>> {
-    let of = |process: String| fs::read_to_string(format!("/proc/{process}/limits")).ok();
-    let text = velod.and_then(|pid| of(pid.to_string())).or_else(|| of("self".to_owned()))?;
+    let read_limits = |process: String| fs::read_to_string(format!("/proc/{process}/limits")).ok();
+    let text =
+        velod.and_then(|pid| read_limits(pid.to_string())).or_else(|| read_limits("self".to_owned()))?;
     let line = text.lines().find_map(|line| line.strip_prefix(name))?;
     line.split_whitespace().next().map(|soft| soft.parse().ok())
 }
@@ -82,15 +83,15 @@ fn locked_memory(node: &Node, velod: Option<u32>) -> Finding {
     const SUBJECT: &str = "locked memory";
     let fabric = &node.config.fabric;
     let needed = fabric.rdma.trusted || !fabric.xdp.interface.is_empty();
-    let wanted = node.config.dataplane.memory.0 * 2;
+    let required = node.config.dataplane.memory.0 * 2;
     match limit(velod, "Max locked memory") {
-        Some(Some(bytes)) if needed && bytes < wanted => Finding::new(
+        Some(Some(bytes)) if needed && bytes < required => Finding::new(
             Verdict::Error,
             SUBJECT,
             format!(
                 "velod may lock {}, but its RDMA or AF_XDP buffers need about {}",
                 output::bytes(bytes),
-                output::bytes(wanted)
+                output::bytes(required)
             ),
             "set LimitMEMLOCK=infinity in the service, or run `ulimit -l unlimited` before `velo up`",
         ),
@@ -183,26 +184,26 @@ fn cores(node: &Node) -> Vec<Finding> {
 fn content_disk(dir: &Path) -> Finding {
     match rustix::fs::statvfs(dir) {
         Ok(stat) => {
-            let (free, all) = (stat.f_bavail * stat.f_frsize, stat.f_blocks * stat.f_frsize);
-            let found =
-                format!("{}: {} of {} are free", dir.display(), output::bytes(free), output::bytes(all));
+            let (free, total) = (stat.f_bavail * stat.f_frsize, stat.f_blocks * stat.f_frsize);
+            let message =
+                format!("{}: {} of {} are free", dir.display(), output::bytes(free), output::bytes(total));
             if stat.f_flag.contains(rustix::fs::StatVfsMountFlags::RDONLY) {
-                let found = format!("{} is read-only", dir.display());
+                let message = format!("{} is read-only", dir.display());
                 return Finding::new(
                     Verdict::Error,
                     "disk",
-                    found,
+                    message,
                     "mount it with write access, or remove it from `store.dirs`",
                 );
             }
-            Finding::good("disk", found)
+            Finding::good("disk", message)
         }
         Err(error) => {
-            let found = format!("{}: {}", dir.display(), std::io::Error::from(error));
+            let message = format!("{}: {}", dir.display(), std::io::Error::from(error));
             Finding::new(
                 Verdict::Error,
                 "disk",
-                found,
+                message,
                 "mount the disk or create the directory, or remove it from `store.dirs`",
             )
         }
@@ -213,31 +214,31 @@ fn disk(data_dir: &Path) -> Vec<Finding> {
     let mut findings = Vec::new();
     match rustix::fs::statvfs(data_dir) {
         Ok(stat) => {
-            let (free, all) = (stat.f_bavail * stat.f_frsize, stat.f_blocks * stat.f_frsize);
-            let found = format!("{} of {} are free", output::bytes(free), output::bytes(all));
+            let (free, total) = (stat.f_bavail * stat.f_frsize, stat.f_blocks * stat.f_frsize);
+            let message = format!("{} of {} are free", output::bytes(free), output::bytes(total));
             let remedy = "free disk space, or set `store.capacity` so that Velo evicts old content in time";
             findings.push(match free {
-                ..0x400_0000 => Finding::new(Verdict::Error, "disk", found, remedy),
-                _ if free < all / 20 => Finding::new(Verdict::Warning, "disk", found, remedy),
-                _ => Finding::good("disk", found),
+                ..0x400_0000 => Finding::new(Verdict::Error, "disk", message, remedy),
+                _ if free < total / 20 => Finding::new(Verdict::Warning, "disk", message, remedy),
+                _ => Finding::good("disk", message),
             });
             // File systems that allocate inodes dynamically report 0.
             if stat.f_files > 0 && stat.f_favail < 10_000 {
-                let found = format!("only {} can be created", output::count(stat.f_favail, "more file"));
+                let message = format!("only {} can be created", output::count(stat.f_favail, "more file"));
                 findings.push(Finding::new(
                     Verdict::Warning,
                     "inodes",
-                    found,
+                    message,
                     "delete small files, or use a file system without this limit",
                 ));
             }
         }
         Err(error) => {
-            let found = format!("{}: {error}", data_dir.display());
+            let message = format!("{}: {error}", data_dir.display());
             findings.push(Finding::new(
                 Verdict::Error,
                 "disk",
-                found,
+                message,
                 "create or join a cluster, or set another `node.data_dir`",
             ));
             return findings;
@@ -257,12 +258,12 @@ fn disk(data_dir: &Path) -> Vec<Finding> {
         )),
         Err(error) if error.kind() == ErrorKind::PermissionDenied => {}
         Err(error) => {
-            let found = format!("cannot create a file in {}: {error}", data_dir.display());
+            let message = format!("cannot create a file in {}: {error}", data_dir.display());
             let fix = velo_files::disk::remedy(&error).strip_prefix(": ");
             findings.push(Finding::new(
                 Verdict::Error,
                 "disk",
-                found,
+                message,
                 fix.unwrap_or("give the user of the node write permission"),
             ));
         }
@@ -271,12 +272,12 @@ fn disk(data_dir: &Path) -> Vec<Finding> {
 }
 
 fn shared_store(store: &Path) -> Option<Finding> {
-    let found =
+    let message =
         format!("{} is on FUSE or a network file system, which can damage its databases", store.display());
     let fix = "put `node.data_dir` on a local file system";
     velo_files::disk::is_shared(store)
         .ok()?
-        .then(|| Finding::new(Verdict::Warning, "file system", found, fix))
+        .then(|| Finding::new(Verdict::Warning, "file system", message, fix))
 }
 
 /// Whether a file can share the blocks of another.
@@ -291,21 +292,21 @@ fn reflinks(folder: &Path) -> std::io::Result<bool> {
 pub(super) fn line_rate_gbit(address: SocketAddr) -> Option<f64> {
     let socket = std::net::UdpSocket::bind(if address.is_ipv4() { "0.0.0.0:0" } else { "[::]:0" }).ok()?;
     socket.connect(address).ok()?;
-    let own = socket.local_addr().ok()?.ip();
-    let interface = interface_of(own)?;
+    let local_ip = socket.local_addr().ok()?.ip();
+    let interface = interface_of(local_ip)?;
     let mbit = number(&format!("/sys/class/net/{interface}/speed"))?;
     Some(mbit as f64 / 1000.0)
 }
 
 /// Finds the interface of a local address by longest-prefix match in the routing table.
-fn interface_of(own: IpAddr) -> Option<String> {
-    let IpAddr::V4(own) = own else { return None };
+fn interface_of(local_ip: IpAddr) -> Option<String> {
+    let IpAddr::V4(local_ip) = local_ip else { return None };
     let routes = fs::read_to_string("/proc/net/route").ok()?;
     let hex = |text: &str| u32::from_str_radix(text, 16).ok().map(u32::swap_bytes);
-    let fitting = routes.lines().skip(1).filter_map(|line| {
+    let matching_routes = routes.lines().skip(1).filter_map(|line| {
         let fields: Vec<&str> = line.split_whitespace().collect();
         let (network, mask) = (hex(fields.get(1)?)?, hex(fields.get(7)?)?);
-        (u32::from(own) & mask == network).then(|| (mask, fields[0].to_owned()))
+        (u32::from(local_ip) & mask == network).then(|| (mask, fields[0].to_owned()))
     });
-    fitting.max_by_key(|(mask, _)| *mask).map(|(_, interface)| interface)
+    matching_routes.max_by_key(|(mask, _)| *mask).map(|(_, interface)| interface)
 }

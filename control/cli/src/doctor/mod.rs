@@ -51,17 +51,22 @@ pub struct Finding {
 
 impl Finding {
     /// Creates the finding of a passed check.
-    pub fn good(subject: &str, found: impl Into<String>) -> Self {
-        Self { verdict: Verdict::Good, subject: subject.to_owned(), message: found.into(), remedy: None }
+    pub fn good(subject: &str, message: impl Into<String>) -> Self {
+        Self { verdict: Verdict::Good, subject: subject.to_owned(), message: message.into(), remedy: None }
     }
 
     /// Creates a finding with a remedy.
-    pub fn new(verdict: Verdict, subject: &str, found: impl Into<String>, remedy: impl Into<String>) -> Self {
-        Self { verdict, subject: subject.to_owned(), message: found.into(), remedy: Some(remedy.into()) }
+    pub fn new(
+        verdict: Verdict,
+        subject: &str,
+        message: impl Into<String>,
+        remedy: impl Into<String>,
+    ) -> Self {
+        Self { verdict, subject: subject.to_owned(), message: message.into(), remedy: Some(remedy.into()) }
     }
 
     fn line(&self) -> String {
-        let sign = match self.verdict {
+        let label = match self.verdict {
             Verdict::Good => "ok",
             Verdict::Hint => "hint",
             Verdict::Warning => "warning",
@@ -69,7 +74,7 @@ impl Finding {
         };
         let remedy =
             self.remedy.as_ref().map(|remedy| format!("\n{:25}fix: {remedy}", "")).unwrap_or_default();
-        format!("{sign:<8} {:<15} {}{remedy}", self.subject, self.message)
+        format!("{label:<8} {:<15} {}{remedy}", self.subject, self.message)
     }
 }
 
@@ -89,11 +94,11 @@ impl Doctor {
 pub fn report(output: &Output, findings: &[Finding]) -> anyhow::Result<()> {
     let worst = findings.iter().map(|finding| finding.verdict).max().unwrap_or(Verdict::Good);
     let count = |verdict| findings.iter().filter(|finding| finding.verdict == verdict).count() as u64;
-    let found = |verdict, name| output::count(count(verdict), name);
+    let count_text = |verdict, name| output::count(count(verdict), name);
     let failed = match worst {
         Verdict::Good | Verdict::Hint => None,
-        Verdict::Warning => Some((WARNED, found(Verdict::Warning, "warning"))),
-        Verdict::Error => Some((FAILED, found(Verdict::Error, "error"))),
+        Verdict::Warning => Some((WARNED, count_text(Verdict::Warning, "warning"))),
+        Verdict::Error => Some((FAILED, count_text(Verdict::Error, "error"))),
     };
     let result = json!({ "worst": worst, "findings": findings });
     output.result_with_status(&result, failed, || {
@@ -107,15 +112,15 @@ fn measure(node: &Node, peer: &str) -> Finding {
     match SpeedTest::new(node, peer).and_then(|mut speed_test| speed_test.throughput_for_two_seconds()) {
         Ok(measured) => {
             let rate = measured.bytes_per_s * 8.0 / 1e9;
-            let found = format!("{rate:.2} Gbit/s over {}", measured.fabric);
+            let message = format!("{rate:.2} Gbit/s over {}", measured.fabric);
             match host::line_rate_gbit(measured.address) {
-                Some(line) if rate < line * 0.5 => {
-                    let found = format!("{found}; the network card allows {line:.0} Gbit/s");
+                Some(line_rate) if rate < line_rate * 0.5 => {
+                    let message = format!("{message}; the network card allows {line_rate:.0} Gbit/s");
                     let remedy =
                         "see the hints above, check the load of both nodes, and compare with `iperf3`";
-                    Finding::new(Verdict::Hint, &subject, found, remedy)
+                    Finding::new(Verdict::Hint, &subject, message, remedy)
                 }
-                _ => Finding::good(&subject, found),
+                _ => Finding::good(&subject, message),
             }
         }
         Err(error) => {

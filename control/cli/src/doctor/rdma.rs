@@ -22,15 +22,20 @@ struct Port {
 pub(super) fn check(trusted: bool, members: &[SocketAddr]) -> Vec<Finding> {
     let devices = std::fs::read_dir("/sys/class/infiniband").map_or(0, Iterator::count);
     let mut ports: Vec<Port> = Vec::new();
-    for own in addresses() {
-        let name = own.port.to_string();
+    for local_address in addresses() {
+        let name = local_address.port.to_string();
         // The best address of each port comes first.
         if ports.iter().all(|port| port.name != name) {
             let has_route = |member: &&SocketAddr| {
-                select_route(std::slice::from_ref(&own), &[gid(member.ip())]).is_some()
+                select_route(std::slice::from_ref(&local_address), &[gid(member.ip())]).is_some()
             };
             let reaches = members.iter().filter(has_route).count();
-            ports.push(Port { active: is_active(&own.port), address: describe(&own), name, reaches });
+            ports.push(Port {
+                active: is_active(&local_address.port),
+                address: describe(&local_address),
+                name,
+                reaches,
+            });
         }
     }
     evaluate(trusted, devices, &ports, members.len())
@@ -43,49 +48,49 @@ fn gid(ip: IpAddr) -> [u8; 16] {
     }
 }
 
-fn describe(own: &Address) -> String {
-    let kind = match own.kind {
+fn describe(local_address: &Address) -> String {
+    let kind = match local_address.kind {
         AddressKind::RoceV2 => "RoCE v2",
         AddressKind::RoceV1 => "RoCE v1",
         AddressKind::InfiniBand => "InfiniBand",
     };
-    format!("{} ({kind}, GID index {})", own.ip, own.gid_index)
+    format!("{} ({kind}, GID index {})", local_address.ip, local_address.gid_index)
 }
 
 fn evaluate(trusted: bool, devices: usize, ports: &[Port], members: usize) -> Vec<Finding> {
     match (trusted, devices) {
         (false, 0) => return Vec::new(),
         (true, 0) => {
-            let found = "`fabric.rdma.trusted` turns RDMA on, but this host has no RDMA device";
+            let message = "`fabric.rdma.trusted` turns RDMA on, but this host has no RDMA device";
             let remedy = "load the driver of the card (`rdma link` lists devices), or remove the key";
-            return vec![Finding::new(Verdict::Warning, SUBJECT, found, remedy)];
+            return vec![Finding::new(Verdict::Warning, SUBJECT, message, remedy)];
         }
         (false, _) => {
-            let found = "this host has RDMA devices, but Velo does not use them";
+            let message = "this host has RDMA devices, but Velo does not use them";
             let remedy = "set `fabric.rdma.trusted = true` on all nodes if their RDMA network is trusted: traffic is not encrypted there";
-            return vec![Finding::new(Verdict::Hint, SUBJECT, found, remedy)];
+            return vec![Finding::new(Verdict::Hint, SUBJECT, message, remedy)];
         }
         (true, _) => {}
     }
     if ports.is_empty() {
-        let found = "no port of the RDMA devices has an address (GID)";
+        let message = "no port of the RDMA devices has an address (GID)";
         let remedy =
             "give the network interface of the device an IP address; InfiniBand also needs a subnet manager";
-        return vec![Finding::new(Verdict::Warning, SUBJECT, found, remedy)];
+        return vec![Finding::new(Verdict::Warning, SUBJECT, message, remedy)];
     }
     let finding = |Port { name, active, address, reaches }: &Port| {
-        let found = format!("{name} has {address}");
+        let message = format!("{name} has {address}");
         if !active {
             let remedy = "run `ip link set INTERFACE up`; `rdma link` shows the state";
-            Finding::new(Verdict::Warning, SUBJECT, format!("{found}, but its link is down"), remedy)
+            Finding::new(Verdict::Warning, SUBJECT, format!("{message}, but its link is down"), remedy)
         } else if *reaches == 0 && members > 0 {
-            let found = format!("{found}, but no route to the addresses of other nodes");
+            let message = format!("{message}, but no route to the addresses of other nodes");
             let remedy = "this is correct for a separate RDMA network; otherwise check `ip route`";
-            Finding::new(Verdict::Hint, SUBJECT, found, remedy)
+            Finding::new(Verdict::Hint, SUBJECT, message, remedy)
         } else {
             Finding::good(
                 SUBJECT,
-                format!("{found} and reaches {reaches} of {}", output::count(members as u64, "other node")),
+                format!("{message} and reaches {reaches} of {}", output::count(members as u64, "other node")),
             )
         }
     };

@@ -1,5 +1,5 @@
 //! Finds the blobs that the primary of a repository pins: the updates of its log, its snapshots, and the
-//! files that these name.
+//! files that they reference.
 
 use std::collections::BTreeSet;
 use std::os::unix::fs::FileExt as _;
@@ -29,13 +29,13 @@ pub fn remove_from(blobs: &mut BTreeSet<BlobId>, velod: &mut Client, head: BlobI
             continue;
         }
         let snapshot = update.snapshot.blob;
-        let mut named: Vec<BlobId> = update.content().map(|content| content.blob).collect();
+        let mut referenced: Vec<BlobId> = update.content().map(|content| content.blob).collect();
         if last_snapshot.replace(snapshot) != Some(snapshot)
             && let Some(snapshot) = entry::<Snapshot>(velod, snapshot)
         {
-            named.extend(snapshot.content().map(|content| content.blob));
+            referenced.extend(snapshot.content().map(|content| content.blob));
         }
-        for blob in named.into_iter().chain([id, snapshot]) {
+        for blob in referenced.into_iter().chain([id, snapshot]) {
             blobs.remove(&blob);
         }
     }

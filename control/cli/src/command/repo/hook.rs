@@ -57,8 +57,8 @@ impl TransactionObserver for Nodes {
         for node in &self.watchers {
             if let Err(error) = self.notify(node, ChangePhase::Committed, process, changes) {
                 // A committed transaction can no longer be rejected.
-                let later = "Velo replicates the change when velo-control runs again";
-                self.output.warn(format!("{error:#}; {later}"));
+                let hint = "Velo replicates the change when velo-control runs again";
+                self.output.warn(format!("{error:#}; {hint}"));
             }
         }
     }
@@ -77,8 +77,8 @@ impl TransactionObserver for Nodes {
 pub fn report(mut nodes: Nodes, repository: &Path, phase: &str, process: u32) -> anyhow::Result<()> {
     let mut changes = Vec::new();
     std::io::stdin().read_to_end(&mut changes).context("cannot read the change from git")?;
-    let git = fs::read(format!("/proc/{process}/cmdline")).unwrap_or_default();
-    if !changes_refs(&changes) || packs_refs(&git) {
+    let command_line = fs::read(format!("/proc/{process}/cmdline")).unwrap_or_default();
+    if !changes_refs(&changes) || packs_refs(&command_line) {
         return Ok(());
     }
     match phase {
@@ -98,30 +98,32 @@ pub fn report(mut nodes: Nodes, repository: &Path, phase: &str, process: u32) ->
 
 /// Runs the `proc-receive` hook, which applies the ref updates of a push.
 pub fn receive(mut nodes: Nodes, repository: &Path, hooks: &Path) -> anyhow::Result<()> {
-    let witness: Option<&mut dyn TransactionObserver> =
+    let observer: Option<&mut dyn TransactionObserver> =
         if nodes.watchers.is_empty() { None } else { Some(&mut nodes) };
     let (mut input, mut output) = (std::io::stdin().lock(), std::io::stdout().lock());
-    velo_git::receive(repository, hooks, witness, &mut input, &mut output).context("the push failed")
+    velo_git::receive(repository, hooks, observer, &mut input, &mut output).context("the push failed")
 }
 
-/// Returns the nodes that watch `own`, the repository for which the hook was installed. A copy of the
+/// Returns the nodes that watch `repository`, for which the hook was installed. A copy of the
 /// repository inherits its hooks, so the list is empty if the hook runs in a copy.
-pub fn nodes_of(own: &Path, output: Output) -> anyhow::Result<Nodes> {
+pub fn nodes_of(repository: &Path, output: Output) -> anyhow::Result<Nodes> {
     let dir = std::env::var_os("GIT_DIR").map_or_else(|| PathBuf::from("."), PathBuf::from);
     // In a linked worktree, `commondir` points to the main repository.
     let common = fs::read(dir.join("commondir")).unwrap_or_default();
     let common = dir.join(std::ffi::OsStr::from_bytes(common.trim_ascii_end()));
     let is_copy = common.join("objects").is_dir()
-        && matches!((fs::canonicalize(&common), fs::canonicalize(own)), (Ok(here), Ok(own)) if here != own);
-    Ok(Nodes::new(if is_copy { Vec::new() } else { watchers(own)? }, output))
+        && matches!((fs::canonicalize(&common), fs::canonicalize(repository)), (Ok(here), Ok(repository)) if here != repository);
+    Ok(Nodes::new(if is_copy { Vec::new() } else { watchers(repository)? }, output))
 }
 
 /// Whether a transaction updates replicated refs, as opposed to HEAD or per-worktree refs (gitglossary(7)).
 fn changes_refs(changes: &[u8]) -> bool {
-    let own = [&b"refs/bisect/"[..], b"refs/rewritten/", b"refs/worktree/"];
+    let per_worktree = [&b"refs/bisect/"[..], b"refs/rewritten/", b"refs/worktree/"];
     let names =
         changes.split(|byte| *byte == b'\n').filter_map(|line| line.splitn(3, |byte| *byte == b' ').nth(2));
-    names.into_iter().any(|name| name.starts_with(b"refs/") && !own.iter().any(|own| name.starts_with(own)))
+    names
+        .into_iter()
+        .any(|name| name.starts_with(b"refs/") && !per_worktree.iter().any(|prefix| name.starts_with(prefix)))
 }
 
 /// Whether this Git command line packs refs. Git reports packing as creations and deletions although no ref
@@ -148,17 +150,17 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_refs_that_all_nodes_have_are_reported() {
+    fn reports_only_replicated_refs() {
         assert!(changes_refs(b"0 1 HEAD\n0 1 refs/heads/main\n"));
         assert!(changes_refs(b"1 0 refs/heads/caf\xe9"));
-        for own in [
+        for local_change in [
             &b""[..],
             b"\n",
             b"0 1 HEAD\n",
             b"0 1 ORIG_HEAD\n0 1 refs/bisect/bad\n",
             b"0 ref:refs/heads/x HEAD\n",
         ] {
-            assert!(!changes_refs(own), "{}", String::from_utf8_lossy(own));
+            assert!(!changes_refs(local_change), "{}", String::from_utf8_lossy(local_change));
         }
     }
 

@@ -18,8 +18,8 @@ pub struct Paint(bool);
 impl Paint {
     /// Enables colours on a terminal, unless it is dumb or `NO_COLOR` is set (<https://no-color.org>).
     pub fn new(terminal: bool) -> Self {
-        let refused = std::env::var_os("NO_COLOR").is_some_and(|value| !value.is_empty());
-        Self(terminal && !refused && std::env::var_os("TERM").is_none_or(|term| term != "dumb"))
+        let no_color = std::env::var_os("NO_COLOR").is_some_and(|value| !value.is_empty());
+        Self(terminal && !no_color && std::env::var_os("TERM").is_none_or(|term| term != "dumb"))
     }
 
     #[cfg(test)]

@@ -86,14 +86,14 @@ fn sources(transfer: &Transfer) -> String {
 /// Selects one transfer per name to display. Also returns the number of small or internal transfers.
 fn visible_transfers(transfers: &[Transfer], now_ms: u64) -> (Vec<&Transfer>, usize) {
     let mut by_name: BTreeMap<&str, &Transfer> = BTreeMap::new();
-    let mut others = 0;
+    let mut hidden_count = 0;
     let mut in_order: Vec<&Transfer> = transfers.iter().collect();
     in_order.sort_by_key(|transfer| transfer.job);
     for transfer in in_order {
-        let named = !transfer.what.starts_with("blob:") && !transfer.what.starts_with("tree:");
-        let small = transfer.state == "complete" && transfer.total_bytes < SMALL_BYTES && !named;
+        let has_name = !transfer.what.starts_with("blob:") && !transfer.what.starts_with("tree:");
+        let small = transfer.state == "complete" && transfer.total_bytes < SMALL_BYTES && !has_name;
         if small || is_internal(&transfer.what) {
-            others += 1;
+            hidden_count += 1;
             continue;
         }
         let best = by_name.entry(&transfer.what).or_insert(transfer);
@@ -101,14 +101,14 @@ fn visible_transfers(transfers: &[Transfer], now_ms: u64) -> (Vec<&Transfer>, us
             *best = transfer;
         }
     }
-    let mut chosen: Vec<&Transfer> = by_name.into_values().collect();
-    chosen.sort_by_key(|transfer| (has_ended(transfer), std::cmp::Reverse(transfer.job)));
+    let mut visible: Vec<&Transfer> = by_name.into_values().collect();
+    visible.sort_by_key(|transfer| (has_ended(transfer), std::cmp::Reverse(transfer.job)));
     let mut finished = 0;
-    chosen.retain(|transfer| {
+    visible.retain(|transfer| {
         finished += usize::from(has_ended(transfer));
         finished <= MIN_FINISHED || transfer.job + transfer.elapsed_ms + FINISHED_MS >= now_ms
     });
-    (chosen, others)
+    (visible, hidden_count)
 }
 
 impl View {
@@ -124,16 +124,16 @@ impl View {
             output::bytes(snapshot.store_free_bytes)
         );
         for name in ["received", "sent"] {
-            let all: Vec<u64> = samples.iter().map(|sample| rates(sample, name).values().sum()).collect();
+            let history: Vec<u64> = samples.iter().map(|sample| rates(sample, name).values().sum()).collect();
             let now = rates(&snapshot.rates, name);
-            let figures = format!(
+            let rate_text = format!(
                 "{:>10}  peak {:>10}",
                 rate(now.values().sum()),
-                rate(all.iter().max().copied().unwrap_or(0))
+                rate(history.iter().max().copied().unwrap_or(0))
             );
-            let bar_columns = columns.saturating_sub(10 + 2 + figures.len()).clamp(8, super::SAMPLES);
-            let bars = paint.text(Colour::Active, &sparkline(&all, bar_columns, super::SAMPLES));
-            text += &format!("{name:<9} {bars}  {figures}\n");
+            let bar_columns = columns.saturating_sub(10 + 2 + rate_text.len()).clamp(8, super::SAMPLES);
+            let bars = paint.text(Colour::Active, &sparkline(&history, bar_columns, super::SAMPLES));
+            text += &format!("{name:<9} {bars}  {rate_text}\n");
             if now.len() > 1 {
                 let parts: Vec<String> =
                     now.iter().map(|(fabric, bytes)| format!("{fabric} {}", rate(*bytes))).collect();
@@ -158,15 +158,15 @@ impl View {
 
     fn transfers(&self, text: &mut String, columns: usize, paint: Paint) {
         let now_ms = self.snapshot.rates.at_ms;
-        let (chosen, others) = visible_transfers(&self.snapshot.transfers, now_ms);
-        if !chosen.is_empty() {
-            let rows = chosen.iter().map(|transfer| {
-                let share = (transfer.done_bytes * 100).checked_div(transfer.total_bytes).unwrap_or(0);
+        let (visible, hidden_count) = visible_transfers(&self.snapshot.transfers, now_ms);
+        if !visible.is_empty() {
+            let rows = visible.iter().map(|transfer| {
+                let percent = (transfer.done_bytes * 100).checked_div(transfer.total_bytes).unwrap_or(0);
                 let ended_ms = now_ms.saturating_sub(transfer.job + transfer.elapsed_ms);
                 let (colour, state, time) = match transfer.state.as_str() {
                     "running" => {
                         let left = transfer.left_s.map(|left| format!("{} left", output::duration(left)));
-                        (Colour::Active, format!("{share} %"), left.unwrap_or_default())
+                        (Colour::Active, format!("{percent} %"), left.unwrap_or_default())
                     }
                     "waiting" => (Colour::Warning, "waiting".to_owned(), String::new()),
                     "complete" => (
@@ -197,9 +197,9 @@ impl View {
                 Some(columns),
             );
         }
-        if others > 0 {
-            let others = output::count(others as u64, "small or internal transfer");
-            *text += &paint.text(Colour::Dim, &format!("and {others}"));
+        if hidden_count > 0 {
+            let hidden_count = output::count(hidden_count as u64, "small or internal transfer");
+            *text += &paint.text(Colour::Dim, &format!("and {hidden_count}"));
             *text += "\n";
         }
     }
@@ -213,10 +213,10 @@ impl View {
         let rows = links.iter().take(MAX_PEERS).map(|link| {
             let name = self.members.iter().find(|member| member.node == link.node);
             let name = name.map_or_else(|| short(&link.node).to_owned(), |member| member.name.clone());
-            let trip = link.rtt_us.map_or("-".to_owned(), |us| format!("{:.2} ms", us as f64 / 1000.0));
+            let rtt = link.rtt_us.map_or("-".to_owned(), |us| format!("{:.2} ms", us as f64 / 1000.0));
             let retries =
                 link.loss_ppm.map_or("-".to_owned(), |ppm| format!("{:.2} %", ppm as f64 / 10_000.0));
-            vec![name, rate(link.received), rate(link.sent), link.fabric.clone(), trip, retries]
+            vec![name, rate(link.received), rate(link.sent), link.fabric.clone(), rtt, retries]
         });
         *text += "\n";
         let rows: Vec<Vec<String>> = rows.collect();
@@ -264,8 +264,8 @@ mod tests {
             transfer("deltas/0/1", "complete", 5_000_000, 10_000),
             transfer(&id, "complete", 500, 10_000),
         ];
-        let (drawn_size, others) = visible_transfers(&transfers, NOW_MS);
-        assert_eq!((drawn_size.len(), drawn_size[0].total_bytes, others), (1, 5_000_000, 2));
+        let (visible, hidden_count) = visible_transfers(&transfers, NOW_MS);
+        assert_eq!((visible.len(), visible[0].total_bytes, hidden_count), (1, 5_000_000, 2));
         let view = View {
             snapshot: LiveSnapshot {
                 name: "node2".to_owned(),
