@@ -63,8 +63,8 @@ impl Background {
         });
         let mut background = Self { shared: Arc::clone(&shared), threads: Vec::new(), profile: None };
         let start = |name: &str, run: fn(&Shared)| {
-            let own = Arc::clone(&shared);
-            Builder::new().name(name.to_owned()).spawn(move || run(&own))
+            let shared_clone = Arc::clone(&shared);
+            Builder::new().name(name.to_owned()).spawn(move || run(&shared_clone))
         };
         background.threads.push(start("velo-mount-hold", Shared::hold)?);
         if fill {

@@ -81,8 +81,8 @@ impl Demands {
     }
 
     /// Starts a job for the blob unless one is active. Does not wait for the job.
-    pub(crate) fn ensure(&self, client: &mut Client, named: SizedBlob) -> Result<(), ClientError> {
-        let known = self.jobs.lock().get(&named.blob).copied();
+    pub(crate) fn ensure(&self, client: &mut Client, sized_blob: SizedBlob) -> Result<(), ClientError> {
+        let known = self.jobs.lock().get(&sized_blob.blob).copied();
         if let Some(demand) = known {
             if demand.checked_at.elapsed() < POLL_INTERVAL {
                 return Ok(());
@@ -94,11 +94,11 @@ impl Demands {
                     if status.state == JobState::Waiting {
                         self.request_sources(demand.job);
                     }
-                    self.jobs.lock().insert(named.blob, demand.checked(&status.state, Instant::now()));
+                    self.jobs.lock().insert(sized_blob.blob, demand.checked(&status.state, Instant::now()));
                     return Ok(());
                 }
                 Some(JobStatus { state: JobState::Failed(error), .. }) => {
-                    self.jobs.lock().remove(&named.blob);
+                    self.jobs.lock().remove(&sized_blob.blob);
                     return Err(ClientError::Velod(error));
                 }
                 // The blob was evicted after the job completed, the job was cancelled, or velod has
@@ -107,16 +107,16 @@ impl Demands {
             }
         }
         let pull = Pull {
-            roots: vec![ObjectId { kind: ObjectKind::Blob, blob: named.blob }],
+            roots: vec![ObjectId { kind: ObjectKind::Blob, blob: sized_blob.blob }],
             sources: self.sources.lock().iter().copied().collect(),
             priority: Priority::Interactive,
-            sizes: vec![Some(named.size_bytes)],
+            sizes: vec![Some(sized_blob.size_bytes)],
             ..Pull::default()
         };
-        let build = self.control.build(named.blob);
+        let build = self.control.build(sized_blob.blob);
         let job = build.map_or_else(|| client.pull(pull), Ok)?;
         self.jobs.lock().insert(
-            named.blob,
+            sized_blob.blob,
             Demand { job, checked_at: Instant::now(), is_build: build.is_some(), building_at: None },
         );
         self.request_sources(job);

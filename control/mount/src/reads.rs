@@ -245,8 +245,8 @@ impl Reads {
         }
         if queue.tasks.len() > queue.idle && queue.threads < MAX_THREADS {
             queue.threads += 1;
-            let own = Arc::clone(shared);
-            let spawned = Builder::new().name("velo-mount-read".to_owned()).spawn(move || own.work());
+            let shared_clone = Arc::clone(shared);
+            let spawned = Builder::new().name("velo-mount-read".to_owned()).spawn(move || shared_clone.work());
             if let Err(error) = spawned {
                 queue.threads -= 1;
                 tracing::warn!(%error, "cannot start another read thread");

@@ -221,9 +221,9 @@ fn refused(path: PathBuf, error: &io::Error) -> MountError {
 
 /// Returns the umask of this process.
 fn umask() -> u32 {
-    let own = rustix::process::umask(rustix::fs::Mode::empty());
-    rustix::process::umask(own);
-    own.as_raw_mode()
+    let umask = rustix::process::umask(rustix::fs::Mode::empty());
+    rustix::process::umask(umask);
+    umask.as_raw_mode()
 }
 
 /// Returns the stacking depth that passthrough needs. With 1, the mount can itself be a layer of overlayfs. A

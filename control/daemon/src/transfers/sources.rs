@@ -127,7 +127,7 @@ impl SearchState {
     }
 
     /// Returns the blobs that this node should read from the origin now.
-    fn origin_reads(&self, own: NodeId, status: &JobStatus, round: &Round, now: Instant) -> Vec<BlobId> {
+    fn origin_reads(&self, local_node: NodeId, status: &JobStatus, round: &Round, now: Instant) -> Vec<BlobId> {
         // A member that did not respond may be busy sending the content.
         if round.has_unresponsive && status.state == JobState::Running && !self.origin_delivers {
             return Vec::new();
@@ -140,7 +140,7 @@ impl SearchState {
             let readers = round.readers.get(id).into_iter().flatten().map(|(node, _)| *node);
             round.ids.contains(id)
                 && (members_failed || !round.held.contains(id))
-                && elected(id, own, readers.filter(|node| !stuck(node))) == own
+                && elected(id, local_node, readers.filter(|node| !stuck(node))) == local_node
         });
         wanted.copied().collect()
     }
@@ -458,9 +458,9 @@ impl SourceFinder {
 
 /// Elects the member that reads a blob from the origin. All fetching members agree, because the directory
 /// reports the highest-ranked one to each of them.
-fn elected(blob: &BlobId, own: NodeId, others: impl IntoIterator<Item = NodeId>) -> NodeId {
+fn elected(blob: &BlobId, local_node: NodeId, others: impl IntoIterator<Item = NodeId>) -> NodeId {
     let key = Key::of(blob).number();
-    others.into_iter().chain([own]).max_by_key(|node| weight(key, node_key(node))).unwrap_or(own)
+    others.into_iter().chain([local_node]).max_by_key(|node| weight(key, node_key(node))).unwrap_or(local_node)
 }
 
 fn all_complete(stats: &[Option<BlobStat>]) -> bool {
@@ -494,7 +494,7 @@ mod tests {
         let mut elected_ones = BTreeSet::new();
         for content in 0..20u8 {
             let blob = BlobId::of(&[content]);
-            let vote = |own: &NodeId| elected(&blob, *own, nodes.iter().copied().filter(|node| node != own));
+            let vote = |local_node: &NodeId| elected(&blob, *local_node, nodes.iter().copied().filter(|node| node != local_node));
             let votes: BTreeSet<NodeId> = nodes.iter().map(vote).collect();
             assert_eq!(votes.len(), 1);
             elected_ones.extend(votes);
@@ -525,33 +525,33 @@ mod tests {
         let running = JobStatus { state: JobState::Running, ..status.clone() };
         assert!(
             state.origin_reads(node(1), &running, &round, now).is_empty(),
-            "the silent one may be giving it"
+            "unresponsive peer may be sending"
         );
         state.update(&status, now);
-        assert_eq!(state.origin_reads(node(1), &status, &round, now), [part], "nobody gives it");
+        assert_eq!(state.origin_reads(node(1), &status, &round, now), [part], "no peer is sending");
     }
 
     #[test]
     fn only_origin_readers_that_make_progress_are_elected() {
         let blob = BlobId::of(b"x");
-        let own = node(1);
-        let other = (2..50).map(node).find(|other| elected(&blob, own, [*other]) == *other);
-        let other = other.expect("one of many weighs more");
+        let local_node = node(1);
+        let other = (2..50).map(node).find(|other| elected(&blob, local_node, [*other]) == *other);
+        let other = other.expect("a higher-ranked node exists");
         let status = waiting(&[blob]);
         let (mut state, mut now) = (SearchState::new(), Instant::now());
         let mut step = |origin_bytes, now| {
             let mut round = Round::of(&[blob]);
             round.record(other, Some(&[holding(false, origin_bytes)]));
             let moved = state.record_others(&round, now);
-            (moved, state.origin_reads(own, &status, &round, now).len())
+            (moved, state.origin_reads(local_node, &status, &round, now).len())
         };
-        assert_eq!(step(None, now), (false, 1), "the other one cannot, or failed");
-        assert_eq!(step(Some(0), now), (false, 0), "the other one does it");
+        assert_eq!(step(None, now), (false, 1), "peer is not reading from the origin");
+        assert_eq!(step(Some(0), now), (false, 0), "peer is reading from the origin");
         for read in 1..5 {
             now += READER_STALL_TIMEOUT - Duration::from_secs(1);
-            assert_eq!(step(Some(read), now), (true, 0), "it gets on, slowly");
+            assert_eq!(step(Some(read), now), (true, 0), "reader is making progress");
         }
         now += READER_STALL_TIMEOUT;
-        assert_eq!(step(Some(4), now), (false, 1), "it stands still");
+        assert_eq!(step(Some(4), now), (false, 1), "reader has stalled");
     }
 }

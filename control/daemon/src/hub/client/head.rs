@@ -56,9 +56,9 @@ async fn follow_redirects(hub: &Upstream, url: &str) -> Result<Response, RemoteE
             request = request.bearer_auth(token);
         }
         let response = request.send().await.map_err(|error| request_failed(url, &error))?;
-        let moved = response.headers().get(LOCATION).filter(|_| response.status().is_redirection());
-        let moved = moved.and_then(|to| response.url().join(to.to_str().ok()?).ok());
-        match moved.filter(|to| !is_link(&response) && urls::is_under(&hub.endpoint, to.as_str())) {
+        let redirect = response.headers().get(LOCATION).filter(|_| response.status().is_redirection());
+        let redirect = redirect.and_then(|to| response.url().join(to.to_str().ok()?).ok());
+        match redirect.filter(|to| !is_link(&response) && urls::is_under(&hub.endpoint, to.as_str())) {
             Some(to) => target = to.into(),
             None => return Ok(response),
         }
