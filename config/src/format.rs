@@ -70,7 +70,7 @@ impl Paths {
     /// # Errors
     /// [`FormatError`].
     pub fn check_format(&self) -> Result<(), FormatError> {
-        self.known_format().map(drop)
+        self.read_supported_format().map(drop)
     }
 
     /// Checks the format, then durably marks the directory with this release's format.
@@ -78,7 +78,7 @@ impl Paths {
     /// # Errors
     /// [`FormatError`].
     pub fn mark_format(&self) -> Result<(), FormatError> {
-        if self.known_format()? == Some(FORMAT) {
+        if self.read_supported_format()? == Some(FORMAT) {
             return Ok(());
         }
         let path = self.format();
@@ -94,7 +94,7 @@ impl Paths {
         write_file().map_err(|source| FormatError::Io { path: path.clone(), source })
     }
 
-    fn known_format(&self) -> Result<Option<u32>, FormatError> {
+    fn read_supported_format(&self) -> Result<Option<u32>, FormatError> {
         match read(&self.format())? {
             Some((found, writer)) if found > FORMAT => {
                 Err(FormatError::Newer { dir: self.data_dir().to_owned(), found, writer })

@@ -133,7 +133,7 @@ pub struct Limits {
 impl Default for Net {
     fn default() -> Self {
         Self {
-            listen: vec![any(7440)],
+            listen: vec![wildcard_address(7440)],
             advertise: Vec::new(),
             trusted: false,
             fabrics: vec![Fabric::Rdma, Fabric::Dpdk, Fabric::Xdp, Fabric::Udp, Fabric::Tcp],
@@ -161,7 +161,7 @@ pub struct Gossip {
 
 impl Default for Gossip {
     fn default() -> Self {
-        Self { listen: any(7440), advertise: None }
+        Self { listen: wildcard_address(7440), advertise: None }
     }
 }
 
@@ -472,8 +472,9 @@ impl Config {
     /// of each, so that `store.dirs` can list mount points.
     pub fn content_dirs(&self) -> Vec<PathBuf> {
         let store_dir = self.paths().store_dir();
-        let content_dir =
-            |dir: &PathBuf| if *dir == self.node.data_dir { store_dir.clone() } else { dir.join("velo-store") };
+        let content_dir = |dir: &PathBuf| {
+            if *dir == self.node.data_dir { store_dir.clone() } else { dir.join("velo-store") }
+        };
         if self.store.dirs.is_empty() {
             vec![store_dir.clone()]
         } else {
@@ -511,6 +512,6 @@ impl Config {
     }
 }
 
-const fn any(port: u16) -> SocketAddr {
+const fn wildcard_address(port: u16) -> SocketAddr {
     SocketAddr::new(IpAddr::V4(Ipv4Addr::UNSPECIFIED), port)
 }

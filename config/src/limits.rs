@@ -119,7 +119,11 @@ pub(crate) fn check(config: &Config, locations: &Locations) -> Result<(), Config
         return fail("repositories.etcd", expected, "a list with other values".into());
     }
     if repositories.etcd_user.is_empty() && !repositories.etcd_password.is_empty() {
-        return fail("repositories.etcd_user", "set together with repositories.etcd_password".into(), "empty".into());
+        return fail(
+            "repositories.etcd_user",
+            "set together with repositories.etcd_password".into(),
+            "empty".into(),
+        );
     }
     check_count("fabric.udp.workers", fabric.udp.workers, 1..=MAX_PACKET_WORKERS)?;
     check_range("fabric.udp.busy_poll_us", fabric.udp.busy_poll_us.into(), 0..=10_000)?;

@@ -29,11 +29,11 @@ impl Config {
         let env: BTreeMap<String, String> = env.into_iter().collect();
         let mut merge = Merge::new();
         if let Some(path) = file {
-            merge.file(path, &read(path)?)?;
+            merge.merge_file(path, &read(path)?)?;
         }
-        merge.environment(&env)?;
+        merge.merge_environment(&env)?;
         for (key, value) in overrides {
-            merge.text(key, value, Location::Flag)?;
+            merge.merge_text(key, value, Location::Flag)?;
         }
         let mut config = merge.finish()?;
         if config.node.data_dir.as_os_str().is_empty() {
@@ -49,7 +49,7 @@ impl Config {
     /// As [`Config::load`].
     pub fn from_toml(path: &Path, text: &str) -> Result<Self, ConfigError> {
         let mut merge = Merge::new();
-        merge.file(path, text)?;
+        merge.merge_file(path, text)?;
         merge.finish()
     }
 }
@@ -59,7 +59,8 @@ impl Config {
 pub fn default_file(env: impl Fn(&str) -> Option<String>) -> Option<PathBuf> {
     let base = env("XDG_CONFIG_HOME").filter(|s| !s.is_empty()).map(PathBuf::from);
     let user_config = base.or_else(|| env("HOME").map(|home| Path::new(&home).join(".config")));
-    let user_config = user_config.filter(|_| !rustix::process::geteuid().is_root()).map(|base| base.join("velo/velo.toml"));
+    let user_config =
+        user_config.filter(|_| !rustix::process::geteuid().is_root()).map(|base| base.join("velo/velo.toml"));
     user_config.into_iter().chain([PathBuf::from("/etc/velo/velo.toml")]).find(|path| path.exists())
 }
 
@@ -89,7 +90,7 @@ struct Merge {
     /// The dotted names of all sections.
     sections: BTreeSet<String>,
     /// Explicitly set values.
-    given: Table,
+    explicit: Table,
     locations: Locations,
 }
 
@@ -98,10 +99,10 @@ impl Merge {
         let table = Table::try_from(Config::default()).expect("the defaults can be written as TOML");
         let (mut defaults, mut sections) = (BTreeMap::new(), BTreeSet::new());
         flatten("", table, &mut defaults, &mut sections);
-        Self { defaults, sections, given: Table::new(), locations: Locations::default() }
+        Self { defaults, sections, explicit: Table::new(), locations: Locations::default() }
     }
 
-    fn file(&mut self, path: &Path, text: &str) -> Result<(), ConfigError> {
+    fn merge_file(&mut self, path: &Path, text: &str) -> Result<(), ConfigError> {
         let location = |span: std::ops::Range<usize>| {
             let before = text.as_bytes().get(..span.start).unwrap_or(text.as_bytes());
             Location::File(path.to_owned(), 1 + before.iter().filter(|b| **b == b'\n').count())
@@ -110,11 +111,11 @@ impl Merge {
             location: location(error.span().unwrap_or(0..0)),
             message: error.message().to_owned(),
         })?;
-        self.section("", table.into_inner(), &location)
+        self.merge_section("", table.into_inner(), &location)
     }
 
     /// Merges one section of a file, including its subsections.
-    fn section(
+    fn merge_section(
         &mut self,
         section: &str,
         body: DeTable<'_>,
@@ -122,13 +123,13 @@ impl Merge {
     ) -> Result<(), ConfigError> {
         for (name, value) in body {
             let at = location(name.span());
-            let key = dotted(section, name.get_ref());
+            let key = join_key(section, name.get_ref());
             match value.get_ref() {
-                _ if self.defaults.contains_key(&key) => self.value(&key, plain(value), at)?,
-                _ if !self.sections.contains(&key) => return Err(self.unknown(&key, at)),
+                _ if self.defaults.contains_key(&key) => self.merge_value(&key, strip_spans(value), at)?,
+                _ if !self.sections.contains(&key) => return Err(self.unknown_key_error(&key, at)),
                 DeValue::Table(_) => {
                     if let DeValue::Table(body) = value.into_inner() {
-                        self.section(&key, body, location)?;
+                        self.merge_section(&key, body, location)?;
                     }
                 }
                 _ => {
@@ -140,7 +141,7 @@ impl Merge {
         Ok(())
     }
 
-    fn environment(&mut self, env: &BTreeMap<String, String>) -> Result<(), ConfigError> {
+    fn merge_environment(&mut self, env: &BTreeMap<String, String>) -> Result<(), ConfigError> {
         for (name, value) in env {
             let is_config_variable = !IGNORED_VARIABLES.contains(&name.as_str());
             let Some(rest) = name.strip_prefix("VELO_").filter(|_| is_config_variable) else { continue };
@@ -148,21 +149,23 @@ impl Merge {
             let location = Location::Environment(name.clone());
             let known_key = self.defaults.keys().find(|key| key.replace('.', "_") == rest).cloned();
             if let Some(key) = known_key {
-                self.text(&key, value, location)?;
+                self.merge_text(&key, value, location)?;
                 continue;
             }
             let is_in_section = |section: &&String| {
                 rest.strip_prefix(&section.replace('.', "_")).is_some_and(|key| key.starts_with('_'))
             };
-            if let Some(section) = self.sections.iter().filter(is_in_section).max_by_key(|section| section.len()) {
-                return Err(self.unknown(&dotted(section, &rest[section.len() + 1..]), location));
+            if let Some(section) =
+                self.sections.iter().filter(is_in_section).max_by_key(|section| section.len())
+            {
+                return Err(self.unknown_key_error(&join_key(section, &rest[section.len() + 1..]), location));
             }
             // A known key in an unknown section is a typing error. Other variables may belong to flags or
             // other programs.
             if let Some((section, key)) = rest.split_once('_')
                 && self.defaults.keys().any(|known_key| known_key.ends_with(&format!(".{key}")))
             {
-                return Err(self.unknown(section, location));
+                return Err(self.unknown_key_error(section, location));
             }
         }
         Ok(())
@@ -170,10 +173,13 @@ impl Merge {
 
     /// Returns the error for an unknown section or key. The suggestion may be the same key in another
     /// section.
-    fn unknown(&self, name: &str, location: Location) -> ConfigError {
+    fn unknown_key_error(&self, name: &str, location: Location) -> ConfigError {
         let (section, key) = name.rsplit_once('.').unwrap_or(("", name));
-        let candidates =
-            self.defaults.keys().chain(&self.sections).filter(|known_key| known_key.ends_with(&format!(".{key}")));
+        let candidates = self
+            .defaults
+            .keys()
+            .chain(&self.sections)
+            .filter(|known_key| known_key.ends_with(&format!(".{key}")));
         // Prefer the least deeply nested match.
         let same_key = candidates.min_by_key(|known_key| known_key.matches('.').count());
         let similar = || {
@@ -187,15 +193,15 @@ impl Merge {
                 "" => (!known_key.contains('.')).then_some(known_key.as_str()),
                 _ => known_key.strip_prefix(section)?.strip_prefix('.'),
             });
-            dotted(section, nearest(key, keys).unwrap_or_default())
+            join_key(section, nearest(key, keys).unwrap_or_default())
         };
         let suggestion = same_key.cloned().unwrap_or_else(similar);
         ConfigError::UnknownKey { key: name.to_owned(), nearest: suggestion, location }
     }
 
     /// Parses `text` as the type of the key's default, and merges it.
-    fn text(&mut self, key: &str, text: &str, location: Location) -> Result<(), ConfigError> {
-        let Some(default) = self.defaults.get(key) else { return Err(self.unknown(key, location)) };
+    fn merge_text(&mut self, key: &str, text: &str, location: Location) -> Result<(), ConfigError> {
+        let Some(default) = self.defaults.get(key) else { return Err(self.unknown_key_error(key, location)) };
         let invalid =
             |message: String| ConfigError::Value { key: key.into(), message, location: location.clone() };
         let value = match default {
@@ -212,11 +218,11 @@ impl Merge {
             }
             _ => Value::String(text.to_owned()),
         };
-        self.value(key, value, location)
+        self.merge_value(key, value, location)
     }
 
     /// Merges one value. It is type-checked in isolation, so that an error names the right key.
-    fn value(&mut self, key: &str, value: Value, location: Location) -> Result<(), ConfigError> {
+    fn merge_value(&mut self, key: &str, value: Value, location: Location) -> Result<(), ConfigError> {
         let mut table = Table::new();
         insert(&mut table, key, value.clone());
         table.try_into::<Config>().map_err(|error| ConfigError::Value {
@@ -224,15 +230,14 @@ impl Merge {
             message: error.message().to_owned(),
             location: location.clone(),
         })?;
-        insert(&mut self.given, key, value);
+        insert(&mut self.explicit, key, value);
         self.locations.insert(key, location);
         Ok(())
     }
 
     fn finish(self) -> Result<Config, ConfigError> {
-        let config: Config = self.given.try_into().map_err(|error: toml::de::Error| ConfigError::Syntax {
-            location: Location::Default,
-            message: error.message().to_owned(),
+        let config: Config = self.explicit.try_into().map_err(|error: toml::de::Error| {
+            ConfigError::Syntax { location: Location::Default, message: error.message().to_owned() }
         })?;
         limits::check(&config, &self.locations)?;
         Ok(config)
@@ -245,13 +250,13 @@ fn nearest<'a>(word: &str, candidates: impl Iterator<Item = &'a str>) -> Option<
     candidates.min_by_key(|candidate| strsim::osa_distance(&word, candidate))
 }
 
-fn dotted(section: &str, name: &str) -> String {
+fn join_key(section: &str, name: &str) -> String {
     if section.is_empty() { name.to_owned() } else { format!("{section}.{name}") }
 }
 
 fn flatten(section: &str, table: Table, keys: &mut BTreeMap<String, Value>, sections: &mut BTreeSet<String>) {
     for (name, value) in table {
-        let name = dotted(section, &name);
+        let name = join_key(section, &name);
         match value {
             Value::Table(body) => {
                 flatten(&name, body, keys, sections);
@@ -275,7 +280,7 @@ fn insert(table: &mut Table, key: &str, value: Value) {
 
 /// Strips the spans from a value. Integers that overflow `i64` become strings, which integer keys then
 /// reject.
-fn plain(value: Spanned<DeValue<'_>>) -> Value {
+fn strip_spans(value: Spanned<DeValue<'_>>) -> Value {
     match value.into_inner() {
         DeValue::String(text) => Value::String(Cow::into_owned(text)),
         DeValue::Integer(number) => match i64::from_str_radix(number.as_str(), number.radix()) {
@@ -288,9 +293,9 @@ fn plain(value: Spanned<DeValue<'_>>) -> Value {
         },
         DeValue::Boolean(value) => Value::Boolean(value),
         DeValue::Datetime(value) => Value::Datetime(value),
-        DeValue::Array(items) => Value::Array(items.into_iter().map(plain).collect()),
+        DeValue::Array(items) => Value::Array(items.into_iter().map(strip_spans).collect()),
         DeValue::Table(table) => Value::Table(
-            table.into_iter().map(|(k, v)| (Cow::into_owned(k.into_inner()), plain(v))).collect(),
+            table.into_iter().map(|(k, v)| (Cow::into_owned(k.into_inner()), strip_spans(v))).collect(),
         ),
     }
 }

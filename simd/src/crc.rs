@@ -107,7 +107,7 @@ pub fn crc32c(bytes: &[u8]) -> u32 {
     if bytes.len() <= SHORT_BYTES && kernels().level() > Level::Scalar && crate::arch::crc32c::is_available()
     {
         // SAFETY: SSE4.2 was detected above.
-        return unsafe { crate::arch::crc32c::short(0, bytes) };
+        return unsafe { crate::arch::crc32c::update_short(0, bytes) };
     }
     if is_chained() {
         crc32c::crc32c(bytes)

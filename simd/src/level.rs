@@ -90,7 +90,7 @@ impl FromStr for Level {
 }
 
 /// Selects the level from the value of `VELO_SIMD` and the highest supported level.
-fn chosen(variable: Option<&str>, best: Level) -> Result<Level, LevelError> {
+fn select_level(variable: Option<&str>, best: Level) -> Result<Level, LevelError> {
     match variable.filter(|text| !text.is_empty()) {
         None => Ok(best),
         Some(text) => {
@@ -112,7 +112,7 @@ pub fn level() -> Result<Level, LevelError> {
         .get_or_init(|| {
             let variable = std::env::var_os("VELO_SIMD");
             let text = variable.as_ref().map(|text| text.to_string_lossy());
-            chosen(text.as_deref(), Level::best())
+            select_level(text.as_deref(), Level::best())
         })
         .clone()
 }
@@ -123,16 +123,16 @@ mod tests {
 
     #[test]
     fn a_level_can_be_forced_down_but_not_up() {
-        assert_eq!(chosen(None, Level::Avx2), Ok(Level::Avx2));
-        assert_eq!(chosen(Some(""), Level::Avx2), Ok(Level::Avx2));
-        assert_eq!(chosen(Some("SSE"), Level::Avx2), Ok(Level::Sse));
-        assert_eq!(chosen(Some("scalar"), Level::Scalar), Ok(Level::Scalar));
-        let lacking = chosen(Some("avx512"), Level::Avx2).expect_err("unsupported level");
+        assert_eq!(select_level(None, Level::Avx2), Ok(Level::Avx2));
+        assert_eq!(select_level(Some(""), Level::Avx2), Ok(Level::Avx2));
+        assert_eq!(select_level(Some("SSE"), Level::Avx2), Ok(Level::Sse));
+        assert_eq!(select_level(Some("scalar"), Level::Scalar), Ok(Level::Scalar));
+        let lacking = select_level(Some("avx512"), Level::Avx2).expect_err("unsupported level");
         assert_eq!(
             lacking.to_string(),
             "VELO_SIMD=avx512 cannot be used: this processor has avx2 at most; use that or leave it unset"
         );
-        let unknown = chosen(Some("mmx"), Level::Avx2).expect_err("no such level");
+        let unknown = select_level(Some("mmx"), Level::Avx2).expect_err("no such level");
         assert!(unknown.to_string().contains("scalar, sse, avx2 or avx512"), "{unknown}");
     }
 

@@ -287,10 +287,11 @@ fn for_each_literal(mut runs: &[u8], len: usize, mut f: impl FnMut(usize, &[u8])
         if at == len {
             break;
         }
-        let literal =
-            usize::try_from(read_varint(&mut runs)?).ok().filter(|&literal_len| literal_len <= len - at).ok_or(PAST)?;
-        let (bytes, rest) =
-            runs.split_at_checked(literal).ok_or(PackError::Format("truncated literal"))?;
+        let literal = usize::try_from(read_varint(&mut runs)?)
+            .ok()
+            .filter(|&literal_len| literal_len <= len - at)
+            .ok_or(PAST)?;
+        let (bytes, rest) = runs.split_at_checked(literal).ok_or(PackError::Format("truncated literal"))?;
         if literal == 0 {
             return Err(PackError::Format("a literal is empty"));
         }

@@ -35,7 +35,7 @@ pub(super) fn row(report: &mut Report, rounds: usize, quick: bool) -> anyhow::Re
     thread::scope(|scope| {
         scope.spawn(|| region::serve_until(&mut server, &stop));
         let mut measure = || -> anyhow::Result<()> {
-            while !captured.is_enough() {
+            while !captured.is_complete() {
                 region::read_all(&mut reader, &[packets::PATH], 64 << 20, &mut target)?;
             }
             let mut flooder = Flooder::new(&captured);

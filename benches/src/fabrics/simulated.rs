@@ -88,7 +88,8 @@ fn sharing(report: &mut Report) {
     for (rate_bytes_per_s, rtt, span) in
         [(1_250_000_000, Duration::from_micros(100), ms(100)), (125_000_000, ms(20), ms(6_000))]
     {
-        let (rates, queue) = TwoFlows { seed: 1, rate_bytes_per_s, rtt, later: span / 4, span }.run();
+        let (rates, queue) =
+            TwoFlows { seed: 1, rate_bytes_per_s, rtt, second_start: span / 4, duration: span }.run();
         let sum: f64 = rates.iter().sum();
         report.ratio(
             &format!(

@@ -77,7 +77,7 @@ where
 /// indented less and never split.
 fn write_words(writer: &mut Writer<'_>, text: &str, columns: usize) -> fmt::Result {
     let mut used = INDENT - 1;
-    for word in text.split_ascii_whitespace().map(shortened) {
+    for word in text.split_ascii_whitespace().map(abbreviate_id) {
         let width = word.chars().count();
         let mut gap = 1;
         if used + gap + width > columns {
@@ -91,7 +91,7 @@ fn write_words(writer: &mut Writer<'_>, text: &str, columns: usize) -> fmt::Resu
 }
 
 /// Shortens a field whose value is an id, such as `node=…` or `root=tree:…`.
-fn shortened(word: &str) -> Cow<'_, str> {
+fn abbreviate_id(word: &str) -> Cow<'_, str> {
     let Some((key, value)) = word.split_once('=') else { return word.into() };
     let value = value.trim_matches('"');
     let digits = value.strip_prefix("blob:").or(value.strip_prefix("tree:")).unwrap_or(value);

@@ -10,7 +10,7 @@ const LITERAL_SCHEMES: [&str; 3] = ["s3", "file", "hf"];
 /// Returns a URL without its user name, password, query and fragment. `?…` marks a removed query.
 pub fn redact_url(url: &str) -> String {
     let Some((scheme, rest)) = url.split_once("://") else { return url.to_owned() };
-    let rest = without_user(scheme, rest);
+    let rest = strip_userinfo(scheme, rest);
     let query =
         rest.find(['?', '#']).filter(|at| !LITERAL_SCHEMES.contains(&scheme) || rest[*at..].contains('='));
     // An empty query or fragment contains no secret.
@@ -20,7 +20,7 @@ pub fn redact_url(url: &str) -> String {
     // The path of a proxy may contain another URL.
     while let Some((before, inner)) = base.split_once("://") {
         redacted.extend([before, "://"]);
-        base = without_user("", inner);
+        base = strip_userinfo("", inner);
     }
     redacted += base;
     if let Some(at) = query {
@@ -48,7 +48,7 @@ pub fn redact_urls_in(text: &str) -> String {
 }
 
 /// Strips the user name and password from the part of a URL after `://`.
-fn without_user<'a>(scheme: &str, rest: &'a str) -> &'a str {
+fn strip_userinfo<'a>(scheme: &str, rest: &'a str) -> &'a str {
     let host_end = rest.find(['/', '?', '#', '\\']).unwrap_or(rest.len());
     let at = rest[..host_end].rfind('@');
     // In `hf://gpt2@main`, the `@` introduces a revision.

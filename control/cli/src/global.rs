@@ -34,15 +34,15 @@ pub struct Global {
 impl Global {
     /// The configuration file, if one was named.
     pub fn config(&self) -> Option<PathBuf> {
-        named(&self.config)
+        non_empty_path(&self.config)
     }
 
     /// The data directory, if one was named.
     pub fn data_dir(&self) -> Option<PathBuf> {
-        named(&self.data_dir)
+        non_empty_path(&self.data_dir)
     }
 }
 
-fn named(path: &Option<OsString>) -> Option<PathBuf> {
+fn non_empty_path(path: &Option<OsString>) -> Option<PathBuf> {
     path.clone().filter(|path| !path.is_empty()).map(PathBuf::from)
 }

@@ -39,11 +39,14 @@ pub fn select(config: &mut Config, number: u16, has_data_dir: bool) -> anyhow::R
         &mut config.s3.listen,
         &mut config.repositories.listen,
     ];
-    lists.chain(single).chain(optional.into_iter().flatten()).try_for_each(|address| shift(address, number))
+    lists
+        .chain(single)
+        .chain(optional.into_iter().flatten())
+        .try_for_each(|address| offset_port(address, number))
 }
 
 /// Adds the instance's offset to a port, unless it is 0 (any free port).
-fn shift(address: &mut SocketAddr, number: u16) -> anyhow::Result<()> {
+fn offset_port(address: &mut SocketAddr, number: u16) -> anyhow::Result<()> {
     if address.port() != 0 {
         let port = number.checked_mul(PORT_STRIDE).and_then(|ports| address.port().checked_add(ports));
         let port = port.ok_or_else(|| {

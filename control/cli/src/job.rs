@@ -40,7 +40,7 @@ pub fn follow(
         match status.state {
             JobState::Complete => return Ok(status),
             JobState::Failed(Error { code, message }) => {
-                return Err(Error { code, message: message + &outcomes(&status.tried) }.into());
+                return Err(Error { code, message: message + &format_outcomes(&status.tried) }.into());
             }
             JobState::Cancelled => {
                 interrupt.check()?;
@@ -54,7 +54,7 @@ pub fn follow(
             let missing = status.missing.first().map_or_else(String::new, |blob| format!(" ({blob})"));
             return Err(Failure::unreachable(format!(
                 "no reachable node has the missing content{missing}: try again, or use --wait to wait longer; received data is kept{}",
-                outcomes(&status.tried)
+                format_outcomes(&status.tried)
             )));
         }
         if interrupt.is_set() {
@@ -67,7 +67,7 @@ pub fn follow(
 }
 
 /// Formats one line for each tried source.
-fn outcomes(tried: &[SourceOutcome]) -> String {
+fn format_outcomes(tried: &[SourceOutcome]) -> String {
     tried
         .iter()
         .map(|SourceOutcome { node, outcome }| format!("\n  node {}: {outcome}", node.short()))

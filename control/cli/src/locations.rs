@@ -10,10 +10,10 @@ use crate::node::Node;
 /// Blobs in one request. Their paths must fit one frame.
 const BATCH: usize = 32;
 /// The text lists at most this many paths.
-const LISTED: usize = 10;
+const MAX_LISTED_PATHS: usize = 10;
 
 /// The locations of a blob, or of the files of a tree, in the order of their paths.
-pub fn of(node: &Node, id: ObjectId, tree: Option<&Tree<Vec<u8>>>) -> anyhow::Result<Vec<Location>> {
+pub fn list(node: &Node, id: ObjectId, tree: Option<&Tree<Vec<u8>>>) -> anyhow::Result<Vec<Location>> {
     let blobs: Vec<BlobId> = match tree {
         Some(tree) => tree
             .blobs()
@@ -46,15 +46,15 @@ pub fn common_path(locations: &[Location]) -> Option<String> {
 }
 
 /// One line for each of the first locations, the unavailable ones first.
-pub fn lines(locations: &[Location]) -> String {
+pub fn format_lines(locations: &[Location]) -> String {
     let mut sorted: Vec<&Location> = locations.iter().collect();
     sorted.sort_by_key(|location| location.available);
     let line = |location: &&Location| {
         format!("  {}{}\n", location.path, if location.available { "" } else { " (unavailable)" })
     };
-    let mut text: String = sorted.iter().take(LISTED).map(line).collect();
-    if locations.len() > LISTED {
-        text.push_str(&format!("  and {} more, which --json lists\n", locations.len() - LISTED));
+    let mut text: String = sorted.iter().take(MAX_LISTED_PATHS).map(line).collect();
+    if locations.len() > MAX_LISTED_PATHS {
+        text.push_str(&format!("  and {} more, which --json lists\n", locations.len() - MAX_LISTED_PATHS));
     }
     text
 }

@@ -79,7 +79,7 @@ fn main() -> ExitCode {
         Err(error) => {
             let status = exit::status(&error);
             if !exit::was_reported(&error) {
-                output.failure(&error, status);
+                output.print_error(&error, status);
             }
             ExitCode::from(status)
         }
@@ -117,7 +117,7 @@ fn print_usage_error(error: clap::Error) -> u8 {
         .take_while(|argument| argument != "--")
         .any(|argument| argument == "--json")
     {
-        output::failed(exit::USAGE, &usage::message(&error));
+        output::print_json_error(exit::USAGE, &usage::message(&error));
     }
     exit::USAGE
 }

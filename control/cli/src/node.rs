@@ -91,7 +91,7 @@ impl Node {
         let control = self.control()?;
         let resolved: Resolved = control
             .get("/v1/resolve", &[("what", content)])
-            .map_err(|error| with_tags(&control, content, error))?;
+            .map_err(|error| suggest_tagged_names(&control, content, error))?;
         resolved.id.parse().with_context(|| {
             format!("velo-control returned the invalid id `{}` for `{content}`", resolved.id)
         })
@@ -99,7 +99,7 @@ impl Node {
 }
 
 /// Adds suggestions to a "not found" error if the name exists with tags.
-fn with_tags(control: &Control, content: &str, error: anyhow::Error) -> anyhow::Error {
+fn suggest_tagged_names(control: &Control, content: &str, error: anyhow::Error) -> anyhow::Error {
     const MAX_SUGGESTIONS: usize = 3;
     if exit::status(&error) != exit::NOT_FOUND {
         return error;

@@ -52,7 +52,7 @@ impl Output {
             Some(columns) => table::wrap(&text, columns),
             None => text,
         };
-        line(text.trim_end_matches('\n'))
+        print_line(text.trim_end_matches('\n'))
     }
 
     /// Prints the result of a command that keeps running afterwards. Write errors are ignored.
@@ -93,11 +93,11 @@ impl Output {
     }
 
     /// Prints the error of a failed command.
-    pub fn failure(&self, error: &anyhow::Error, status: u8) {
+    pub fn print_error(&self, error: &anyhow::Error, status: u8) {
         let message = format!("{error:#}{}", remedy(error));
         print_stderr(&format!("error: {message}"));
         if self.json {
-            failed(status, &message);
+            print_json_error(status, &message);
         }
     }
 }
@@ -113,8 +113,8 @@ fn remedy(error: &anyhow::Error) -> &'static str {
 }
 
 /// Prints the JSON object for an error.
-pub fn failed(status: u8, message: &str) {
-    let _ = line(&json!({ "ok": false, "status": status, "error": message }).to_string());
+pub fn print_json_error(status: u8, message: &str) {
+    let _ = print_line(&json!({ "ok": false, "status": status, "error": message }).to_string());
 }
 
 /// Writes a message to standard error. On a terminal, long lines are broken between words.
@@ -125,7 +125,7 @@ fn print_stderr(text: &str) {
     };
 }
 
-fn line(text: &str) -> anyhow::Result<()> {
+fn print_line(text: &str) -> anyhow::Result<()> {
     print(|out| writeln!(out, "{text}"))
 }
 

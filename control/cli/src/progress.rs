@@ -49,7 +49,7 @@ impl Progress {
             phase_times: Vec::new(),
         };
         // Set the style first, because setting the prefix draws the bar.
-        progress.style();
+        progress.update_style();
         if let Some(bar) = &progress.bar {
             bar.set_prefix(phase.to_owned());
             bar.enable_steady_tick(Duration::from_millis(200));
@@ -58,7 +58,7 @@ impl Progress {
     }
 
     /// Selects the template. Each has one `wide_` element, which fills the remaining width.
-    fn style(&self) {
+    fn update_style(&self) {
         let template = match (self.total > 0, self.long_message) {
             (true, false) => {
                 "{prefix:>10} {wide_bar} {decimal_bytes} of {decimal_total_bytes}  {decimal_bytes_per_sec}  {eta} left  {msg}"
@@ -100,7 +100,7 @@ impl Progress {
                 bar.set_length(total);
             }
             if changed {
-                self.style();
+                self.update_style();
             }
         }
     }
@@ -111,7 +111,7 @@ impl Progress {
         let long_message = message.len() > MAX_INLINE_MESSAGE;
         if long_message != self.long_message {
             self.long_message = long_message;
-            self.style();
+            self.update_style();
         }
         if let Some(bar) = &self.bar {
             bar.set_position(done);
@@ -139,7 +139,7 @@ impl Progress {
     ///
     /// # Errors
     /// Fails if the user interrupts the command.
-    pub fn during<T: Send>(
+    pub fn run_with_progress<T: Send>(
         &mut self,
         interrupt: &Interrupt,
         work: impl FnOnce(&(dyn Fn(u64) -> bool + Sync)) -> T + Send,

@@ -26,7 +26,7 @@ pub fn warn(output: &Output, path: &Path, readers: Readers) {
 }
 
 /// Stores the read permissions of an object. World-readable objects need no record.
-pub fn remember(velod: &mut Client, id: ObjectId, readers: Readers) -> anyhow::Result<()> {
+pub fn store(velod: &mut Client, id: ObjectId, readers: Readers) -> anyhow::Result<()> {
     let value = match readers {
         Readers::Owner => Some("owner"),
         Readers::Group => Some("group"),
@@ -36,7 +36,7 @@ pub fn remember(velod: &mut Client, id: ObjectId, readers: Readers) -> anyhow::R
 }
 
 /// Returns the stored read permissions of an object.
-pub fn recall(velod: &mut Client, id: ObjectId) -> anyhow::Result<Readers> {
+pub fn load(velod: &mut Client, id: ObjectId) -> anyhow::Result<Readers> {
     Ok(match velod.attribute(Attribute::Readers, id)?.as_deref() {
         None => Readers::Everybody,
         Some("group") => Readers::Group,

@@ -31,13 +31,13 @@ const REPOSITORY_VARIABLES: [&str; 15] = [
 ];
 
 /// The name in `velo://NAME`.
-pub fn name(url: &str) -> anyhow::Result<RepositoryName> {
+pub fn parse_name(url: &str) -> anyhow::Result<RepositoryName> {
     let text = url.strip_prefix("velo://").unwrap_or(url).trim_matches('/');
     text.parse().map_err(|error| Failure::usage(format!("{url}: {error}")))
 }
 
 /// Reads one command line. The input after a `connect` command belongs to the server process.
-fn line() -> anyhow::Result<String> {
+fn read_command() -> anyhow::Result<String> {
     let (mut line, mut input) = (Vec::new(), std::io::stdin().lock());
     let mut byte = [0];
     while input.read(&mut byte)? == 1 && byte != [b'\n'] {
@@ -49,7 +49,7 @@ fn line() -> anyhow::Result<String> {
 /// Runs the protocol of gitremote-helpers(7).
 pub fn serve(path: &Path, view: &RepositoryView) -> anyhow::Result<()> {
     loop {
-        let command = line()?;
+        let command = read_command()?;
         let reply = |text: &str| -> anyhow::Result<()> {
             let mut output = std::io::stdout().lock();
             Ok(output.write_all(text.as_bytes()).and_then(|()| output.flush())?)

@@ -26,7 +26,7 @@ fn owner(node: &Node) -> anyhow::Result<Metadata> {
 }
 
 /// Runs `velo` as the service user, so that this user owns the files that it creates.
-fn run(node: &Node, arguments: &[&str], token: &str) -> anyhow::Result<()> {
+fn run_as_service_user(node: &Node, arguments: &[&str], token: &str) -> anyhow::Result<()> {
     let owner = owner(node)?;
     let mut command = Command::new(std::env::current_exe().context("cannot find the velo executable")?);
     command.args(&node.flags).args(arguments).env("VELO_TOKEN", token).current_dir("/");
@@ -42,12 +42,12 @@ fn run(node: &Node, arguments: &[&str], token: &str) -> anyhow::Result<()> {
 
 /// Creates a cluster, with this node as its authority.
 pub fn create_cluster(node: &Node) -> anyhow::Result<()> {
-    run(node, &["cluster", "init"], "")
+    run_as_service_user(node, &["cluster", "init"], "")
 }
 
 /// Joins the cluster of the node at this address.
 pub fn join(node: &Node, address: &str, token: &str) -> anyhow::Result<()> {
-    run(node, &["cluster", "join", address], token)
+    run_as_service_user(node, &["cluster", "join", address], token)
 }
 
 /// Starts both services, and returns when they are ready.
@@ -58,10 +58,13 @@ pub fn start(node: &Node) -> anyhow::Result<Ready> {
         bail!("the services failed to start: see `journalctl -u velod -u velo-control`");
     }
     let paths = node.paths();
-    Ok(Ready { velod: read(&paths.velod_ready())?, control: read(&paths.control_ready())? })
+    Ok(Ready {
+        velod: read_ready_file(&paths.velod_ready())?,
+        control: read_ready_file(&paths.control_ready())?,
+    })
 }
 
-fn read<T: DeserializeOwned>(path: &Path) -> anyhow::Result<T> {
+fn read_ready_file<T: DeserializeOwned>(path: &Path) -> anyhow::Result<T> {
     let context = || format!("cannot read {}, which the services write", path.display());
     serde_json::from_slice(&std::fs::read(path).with_context(context)?).with_context(context)
 }

@@ -73,7 +73,7 @@ impl SpeedTest {
 
     /// Restricts reads from the peer to one fabric until the test is dropped.
     pub fn only(&mut self, fabric: Fabric) -> anyhow::Result<()> {
-        self.velod.read_over(self.id, Some(fabric.name()))?;
+        self.velod.force_fabric(self.id, Some(fabric.name()))?;
         self.only = Some(fabric);
         Ok(())
     }

@@ -95,7 +95,10 @@ fn supervise(
         for daemon in daemons.iter_mut() {
             daemon.poll(node, interrupt)?;
         }
-        if !announced && let (Some(velod), Some(control)) = (daemons[0].is_ready(), daemons[1].is_ready()) {
+        if !announced
+            && let (Some(velod), Some(control)) =
+                (daemons[0].parse_ready_file(), daemons[1].parse_ready_file())
+        {
             ready(&Ready { velod, control })?;
             announced = true;
         }
@@ -114,7 +117,7 @@ impl Daemon {
             return Ok(());
         };
         let Some(status) = child.try_wait().with_context(|| self.name)? else {
-            self.was_ready |= self.is_ready::<serde_json::Value>().is_some();
+            self.was_ready |= self.parse_ready_file::<serde_json::Value>().is_some();
             return Ok(());
         };
         self.child = None;
@@ -167,19 +170,19 @@ impl Daemon {
     }
 
     /// Parses the ready file, if the current child process wrote it.
-    fn is_ready<T: serde::de::DeserializeOwned>(&self) -> Option<T> {
+    fn parse_ready_file<T: serde::de::DeserializeOwned>(&self) -> Option<T> {
         let pid = self.child.as_ref()?.id();
-        let value = self.ready().filter(|value| value["pid"].as_u64() == Some(pid.into()))?;
+        let value = self.read_ready_file().filter(|value| value["pid"].as_u64() == Some(pid.into()))?;
         serde_json::from_value(value).ok()
     }
 
-    fn ready(&self) -> Option<serde_json::Value> {
+    fn read_ready_file(&self) -> Option<serde_json::Value> {
         serde_json::from_slice(&std::fs::read(&self.ready_file).ok()?).ok()
     }
 
     /// Returns the process id in the ready file.
     fn ready_pid(&self) -> Option<u32> {
-        self.ready()?["pid"].as_u64()?.try_into().ok()
+        self.read_ready_file()?["pid"].as_u64()?.try_into().ok()
     }
 
     fn signal(&self, signal: Signal) {

@@ -48,12 +48,12 @@ impl<V: Volumes> Driver<V> {
             }
             "/csi.v1.Node/NodeGetInfo" => NodeGetInfoResponse { node_id: self.node.clone() }.encode_to_vec(),
             "/csi.v1.Node/NodePublishVolume" => {
-                self.publish(&volume(&grpc::read(body)?)?)?;
+                self.publish(&parse_volume(&grpc::read(body)?)?)?;
                 Vec::new()
             }
             "/csi.v1.Node/NodeUnpublishVolume" => {
                 let request: NodeUnpublishVolumeRequest = grpc::read(body)?;
-                self.unpublish(&target(&request.volume_id, &request.target_path)?)?;
+                self.unpublish(&parse_target(&request.volume_id, &request.target_path)?)?;
                 Vec::new()
             }
             "/pluginregistration.Registration/GetInfo" => PluginInfo {
@@ -116,7 +116,7 @@ fn invalid(reason: impl Into<String>) -> Status {
     Status::new(Code::InvalidArgument, reason)
 }
 
-fn target(volume_id: &str, path: &str) -> Result<PathBuf, Status> {
+fn parse_target(volume_id: &str, path: &str) -> Result<PathBuf, Status> {
     if volume_id.is_empty() {
         return Err(invalid("volume_id is required"));
     }
@@ -127,8 +127,8 @@ fn target(volume_id: &str, path: &str) -> Result<PathBuf, Status> {
 }
 
 /// Validates a publish request and extracts its volume.
-fn volume(request: &NodePublishVolumeRequest) -> Result<Volume, Status> {
-    let target = target(&request.volume_id, &request.target_path)?;
+fn parse_volume(request: &NodePublishVolumeRequest) -> Result<Volume, Status> {
+    let target = parse_target(&request.volume_id, &request.target_path)?;
     let capability = request.volume_capability.as_ref();
     if capability.ok_or_else(|| invalid("volume_capability is required"))?.block.is_some() {
         return Err(invalid("content is mounted as a directory, not as a device"));
@@ -141,7 +141,9 @@ fn volume(request: &NodePublishVolumeRequest) -> Result<Volume, Status> {
         .collect();
     if let Some(unknown) = attributes.keys().find(|name| !["content", "lazy", "timeout"].contains(name)) {
         let supported = "`content`, `lazy` and `timeout`";
-        return Err(invalid(format!("`{unknown}` is not a volume attribute: the attributes are {supported}")));
+        return Err(invalid(format!(
+            "`{unknown}` is not a volume attribute: the attributes are {supported}"
+        )));
     }
     let Some(content) = attributes.get("content").filter(|content| !content.is_empty()) else {
         return Err(invalid(
@@ -172,7 +174,7 @@ mod tests {
             volume_capability: Some(VolumeCapability { block: None }),
             volume_context: attributes.collect(),
         };
-        volume(&request).map_err(|status| status.message)
+        parse_volume(&request).map_err(|status| status.message)
     }
 
     #[test]

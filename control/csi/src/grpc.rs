@@ -8,7 +8,7 @@ use prost::Message;
 /// Maximum size of a request. Those of Kubernetes have a few hundred bytes.
 pub(crate) const MAX_BYTES: usize = 1 << 20;
 /// Size of the message prefix: a compression flag and the length.
-const HEAD_BYTES: usize = 5;
+const PREFIX_BYTES: usize = 5;
 /// Maximum length of an error message. An encoded character takes up to 12 bytes.
 const MAX_MESSAGE_CHARS: usize = 1000;
 /// Characters that are percent-encoded in an error message.
@@ -64,7 +64,7 @@ impl fmt::Display for Status {
 /// Decodes the length-prefixed message in a request body.
 pub(crate) fn read<M: Message + Default>(body: &[u8]) -> Result<M, Status> {
     let invalid = |reason| Status::new(Code::InvalidArgument, format!("cannot decode the request: {reason}"));
-    let (head, message) = body.split_at_checked(HEAD_BYTES).ok_or_else(|| invalid("truncated prefix"))?;
+    let (head, message) = body.split_at_checked(PREFIX_BYTES).ok_or_else(|| invalid("truncated prefix"))?;
     if head[0] != 0 {
         return Err(invalid("compression is not supported"));
     }

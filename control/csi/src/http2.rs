@@ -15,7 +15,7 @@ use crate::grpc::{self, Status};
 
 /// The client connection preface.
 const PREFACE: &[u8; 24] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
-const HEAD_BYTES: usize = 9;
+const FRAME_HEADER_BYTES: usize = 9;
 /// The default `SETTINGS_MAX_FRAME_SIZE`.
 const MAX_FRAME_BYTES: usize = 16 << 10;
 const MAX_HEADER_BYTES: usize = 64 << 10;
@@ -52,7 +52,7 @@ struct Frame {
 
 impl Frame {
     fn read(from: &mut impl io::Read) -> io::Result<Self> {
-        let mut head = [0; HEAD_BYTES];
+        let mut head = [0; FRAME_HEADER_BYTES];
         from.read_exact(&mut head)?;
         let size = u32::from_be_bytes([0, head[0], head[1], head[2]]) as usize;
         if size > MAX_FRAME_BYTES {
@@ -102,9 +102,9 @@ struct SendState {
 }
 
 impl SendState {
-    fn frame(&mut self, kind: u8, flags: u8, stream: u32, payload: &[u8]) -> io::Result<()> {
+    fn write_frame(&mut self, kind: u8, flags: u8, stream: u32, payload: &[u8]) -> io::Result<()> {
         let size = u32::try_from(payload.len()).map_err(|_| invalid("a response is too long"))?;
-        let mut frame = Vec::with_capacity(HEAD_BYTES + payload.len());
+        let mut frame = Vec::with_capacity(FRAME_HEADER_BYTES + payload.len());
         frame.extend_from_slice(&size.to_be_bytes()[1..]);
         frame.extend([kind, flags]);
         frame.extend(stream.to_be_bytes());
@@ -115,7 +115,7 @@ impl SendState {
     fn headers(&mut self, flags: u8, stream: u32, headers: &[(&str, &str)]) -> io::Result<()> {
         let headers = headers.iter().map(|(name, value)| (name.as_bytes(), value.as_bytes()));
         let block = self.headers.encode(headers);
-        self.frame(kind::HEADERS, flags | END_HEADERS, stream, &block)
+        self.write_frame(kind::HEADERS, flags | END_HEADERS, stream, &block)
     }
 }
 
@@ -142,7 +142,7 @@ impl Sender {
         }
         send_state.window -= size;
         send_state.headers(0, stream, &head)?;
-        send_state.frame(kind::DATA, 0, stream, &message)?;
+        send_state.write_frame(kind::DATA, 0, stream, &message)?;
         send_state.headers(END_STREAM, stream, &[("grpc-status", "0")])
     }
 }
@@ -168,7 +168,7 @@ pub(crate) fn serve(
     let send_state =
         SendState { stream: stream.try_clone()?, headers: Encoder::new(), window: WINDOW, ended: false };
     let sender = Arc::new(Sender { state: Mutex::new(send_state), window_changed: Condvar::new() });
-    sender.state.lock().frame(kind::SETTINGS, 0, 0, &[])?;
+    sender.state.lock().write_frame(kind::SETTINGS, 0, 0, &[])?;
     let received = receive(&mut stream, &sender, handler);
     sender.update(|send_state| send_state.ended = true);
     match received {
@@ -188,7 +188,7 @@ fn receive(
         let frame = Frame::read(stream)?;
         match frame.kind {
             kind::HEADERS => {
-                let path = path(&mut decoder, &block(stream, &frame)?)?;
+                let path = decode_path(&mut decoder, &read_header_block(stream, &frame)?)?;
                 if calls.len() >= MAX_CALLS {
                     return Err(invalid("too many concurrent calls"));
                 }
@@ -200,7 +200,7 @@ fn receive(
                 if size > 0 {
                     let mut send_state = sender.state.lock();
                     for stream in [0, frame.stream] {
-                        send_state.frame(kind::WINDOW_UPDATE, 0, stream, &size.to_be_bytes())?;
+                        send_state.write_frame(kind::WINDOW_UPDATE, 0, stream, &size.to_be_bytes())?;
                     }
                 }
                 let Some(call) = calls.get_mut(&frame.stream) else { continue };
@@ -210,10 +210,15 @@ fn receive(
                 }
             }
             kind::RESET => _ = calls.remove(&frame.stream),
-            kind::SETTINGS if !frame.has(ACK) => sender.state.lock().frame(kind::SETTINGS, ACK, 0, &[])?,
-            kind::PING if !frame.has(ACK) => sender.state.lock().frame(kind::PING, ACK, 0, &frame.payload)?,
+            kind::SETTINGS if !frame.has(ACK) => {
+                sender.state.lock().write_frame(kind::SETTINGS, ACK, 0, &[])?
+            }
+            kind::PING if !frame.has(ACK) => {
+                sender.state.lock().write_frame(kind::PING, ACK, 0, &frame.payload)?
+            }
             kind::WINDOW_UPDATE if frame.stream == 0 => {
-                let increment = frame.payload.first_chunk().map_or(0, |increment| u32::from_be_bytes(*increment));
+                let increment =
+                    frame.payload.first_chunk().map_or(0, |increment| u32::from_be_bytes(*increment));
                 sender.update(|send_state| send_state.window += i64::from(increment));
             }
             _ => {}
@@ -231,7 +236,7 @@ fn receive(
 }
 
 /// Reads a header block, including its CONTINUATION frames.
-fn block(stream: &mut impl io::Read, first: &Frame) -> io::Result<Vec<u8>> {
+fn read_header_block(stream: &mut impl io::Read, first: &Frame) -> io::Result<Vec<u8>> {
     let mut block = first.content()?.to_vec();
     let mut is_last = first.has(END_HEADERS);
     while !is_last {
@@ -249,7 +254,7 @@ fn block(stream: &mut impl io::Read, first: &Frame) -> io::Result<Vec<u8>> {
 }
 
 /// Decodes a header block and returns `:path`, or an empty string.
-fn path(decoder: &mut Decoder<'_>, block: &[u8]) -> io::Result<String> {
+fn decode_path(decoder: &mut Decoder<'_>, block: &[u8]) -> io::Result<String> {
     let headers =
         decoder.decode(block).map_err(|error| invalid(&format!("cannot decode the headers: {error:?}")))?;
     let path = headers.into_iter().find(|(name, _)| **name == *b":path").map(|(_, value)| value);

@@ -161,7 +161,7 @@ async fn serve(config: Config, stopped: watch::Receiver<bool>) -> anyhow::Result
     let revoked = services.cluster.revocations().nodes();
     gossip.block(revoked).await;
     let known = services.cluster.roster().iter().map(|entry| entry.member.node()).collect();
-    gossip.prove(known);
+    gossip.mark_verified(known);
     let _ = services.cluster.gossip.set(gossip.clone());
     let (hint_sender, hint_receiver) = mpsc::channel(HINT_QUEUE_CAPACITY);
     tokio::spawn(Arc::clone(&services.cluster).gossip_loop(events, hint_sender));

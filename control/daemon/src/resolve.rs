@@ -118,10 +118,10 @@ impl Resolver {
     /// responds.
     async fn listed_holders(&self, prefix: &IdPrefix) -> Vec<NodeId> {
         let first = Key::of(&prefix.first());
-        let mut named = self.directory.find_prefix(first.first());
+        let mut named = self.directory.find_prefix(first.prefix32());
         for indexer in self.directory.indexers(first).into_iter().filter(|node| *node != self.node) {
             let reply =
-                self.peers.request(indexer, &PeerRequest::FindPrefix(first.first()), QUERY_TIMEOUT).await;
+                self.peers.request(indexer, &PeerRequest::FindPrefix(first.prefix32()), QUERY_TIMEOUT).await;
             if let Ok(PeerResponse::HolderLists(found)) = reply {
                 named.extend(found.nodes());
                 break;

@@ -18,7 +18,7 @@ const MAX_LOCKS: u32 = 1000;
 #[derive(Debug)]
 pub struct DesiredRefs<'a> {
     /// Their values when they last matched the log.
-    pub known: &'a Refs,
+    pub baseline: &'a Refs,
     /// The desired values. `None` deletes the ref.
     pub refs: BTreeMap<String, Option<Oid>>,
     /// The desired target of HEAD. Empty leaves it unchanged.
@@ -59,7 +59,7 @@ impl Commands {
     }
 
     /// Sets a ref regardless of its old value.
-    fn put(&mut self, name: &str, new: Oid) {
+    fn force_set(&mut self, name: &str, new: Oid) {
         self.0.extend([b"update ", &*decode_name(name), b" ", new.to_string().as_bytes(), b"\n"].concat());
     }
 }
@@ -123,14 +123,14 @@ impl Git {
             applied.changed += 1;
             if let Some(current) = current
                 && Some(current) != target.as_ref()
-                && desired.known.get(name) != Some(current)
-                && !target.is_some_and(|target| self.contains(target, *current))
+                && desired.baseline.get(name) != Some(current)
+                && !target.is_some_and(|target| self.is_descendant(target, *current))
             {
                 // The object id suffix avoids collisions with other conflicts of this ref or of refs below
                 // it.
                 let name = name.trim_start_matches("refs/");
                 let conflict_ref = format!("{CONFLICTS}{}/{name}-{current}", desired.node);
-                conflicts.put(&conflict_ref, *current);
+                conflicts.force_set(&conflict_ref, *current);
                 applied.conflicts.push(conflict_ref);
             }
             let commands = if target.is_some() { &mut updates } else { &mut deletions };
@@ -141,7 +141,9 @@ impl Git {
             applied.changed += 1;
             updates.set(name, final_value(name), final_value(name));
         }
-        for (entry, oid) in stored.entries.iter().filter(|(entry, _)| desired.refs.contains_key(*entry)) {
+        for (entry, oid) in
+            stored.encoded_entries.iter().filter(|(entry, _)| desired.refs.contains_key(*entry))
+        {
             applied.changed += 1;
             deletions.set_raw(entry.as_bytes(), None, Some(*oid));
         }
@@ -185,7 +187,7 @@ impl Git {
     }
 
     /// Returns whether `ancestor` is reachable from `commit`.
-    fn contains(&self, commit: Oid, ancestor: Oid) -> bool {
+    fn is_descendant(&self, commit: Oid, ancestor: Oid) -> bool {
         self.run(&["merge-base", "--is-ancestor", &ancestor.to_string(), &commit.to_string()], Input::Nothing)
             .is_ok()
     }

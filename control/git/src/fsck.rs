@@ -34,7 +34,7 @@ const IGNORED_CHECKS: [&str; 24] = [
     "zeroPaddedDate",
 ];
 /// Maximum length of the list of missing objects in an error.
-const MAX_FOUND_BYTES: u64 = 500;
+const MAX_STDOUT_BYTES: u64 = 500;
 
 /// Returns whether Git reports only dangling symbolic refs, which do not indicate damage.
 fn is_harmless(message: &str) -> bool {
@@ -63,7 +63,7 @@ impl Git {
                 let mut stdout = Vec::new();
                 let read = output
                     .rewind()
-                    .and_then(|()| output.by_ref().take(MAX_FOUND_BYTES).read_to_end(&mut stdout));
+                    .and_then(|()| output.by_ref().take(MAX_STDOUT_BYTES).read_to_end(&mut stdout));
                 let stdout =
                     if read.is_ok() { String::from_utf8_lossy(&stdout) } else { String::new().into() };
                 if stdout.is_empty() && read.is_ok() && is_harmless(&message) {

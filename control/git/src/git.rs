@@ -175,7 +175,7 @@ impl Git {
     }
 
     /// Runs a command that prints one line.
-    pub(crate) fn line(&self, arguments: &[&str]) -> Result<String, GitError> {
+    pub(crate) fn run_line(&self, arguments: &[&str]) -> Result<String, GitError> {
         let output = self.run(arguments, Input::Nothing)?;
         Ok(String::from_utf8_lossy(&output).trim_end().to_owned())
     }
@@ -185,13 +185,13 @@ impl Git {
     /// # Errors
     /// [`GitError`], also if the repository is shallow, partial or not bare.
     pub fn format(&self) -> Result<ObjectFormat, GitError> {
-        let output = self.line(&[
+        let output = self.run_line(&[
             "rev-parse",
             "--is-bare-repository",
             "--is-shallow-repository",
             "--show-object-format",
         ])?;
-        if self.line(&["config", "--local", "--get-regexp", r"^remote\..*\.promisor$"]).is_ok() {
+        if self.run_line(&["config", "--local", "--get-regexp", r"^remote\..*\.promisor$"]).is_ok() {
             return Err(self.unusable("it is a partial clone: some of its objects are stored elsewhere"));
         }
         match output.lines().collect::<Vec<_>>()[..] {
@@ -243,7 +243,7 @@ impl Git {
             }
         }
         if with_extension("pack").count() > MAX_PACKS {
-            self.run(repack_command(&self.line(&["version"])?), Input::Nothing)?;
+            self.run(repack_command(&self.run_line(&["version"])?), Input::Nothing)?;
             self.run(&["pack-refs", "--all"], Input::Nothing)?;
         }
         Ok(())

@@ -82,7 +82,7 @@ pub struct Watcher {
     pub data_dir: PathBuf,
 }
 
-fn quoted(path: &Path) -> Vec<u8> {
+fn shell_quote(path: &Path) -> Vec<u8> {
     let text = path.as_os_str().as_bytes();
     let parts: Vec<&[u8]> = text.split(|byte| *byte == b'\'').collect();
     [b"'", parts.join(&br"'\''"[..]).as_slice(), b"'"].concat()
@@ -92,11 +92,11 @@ fn quoted(path: &Path) -> Vec<u8> {
 fn script(program: &Path) -> Vec<u8> {
     let (before, after) =
         include_str!("hook.sh").split_once("@VELO@").expect("hook.sh contains the placeholder");
-    [before.as_bytes(), &quoted(program), after.as_bytes()].concat()
+    [before.as_bytes(), &shell_quote(program), after.as_bytes()].concat()
 }
 
 /// Extracts the path of `velo` from an installed script.
-fn program_in(script: &[u8]) -> Option<PathBuf> {
+fn parse_program_path(script: &[u8]) -> Option<PathBuf> {
     let line = script.split(|byte| *byte == b'\n').find_map(|line| line.strip_prefix(b"program="))?;
     let text = line.strip_prefix(b"'")?.strip_suffix(b"'")?;
     let parts = String::from_utf8(text.to_vec()).ok()?;
@@ -117,7 +117,7 @@ fn settings(repository: &Path) -> Vec<u8> {
 }
 
 /// Returns the content of `velo/nodes`: one line for each node, with repository name and data directory.
-fn list(watchers: &[Watcher]) -> Vec<u8> {
+fn encode_watchers(watchers: &[Watcher]) -> Vec<u8> {
     let line = |watcher: &Watcher| {
         [watcher.name.as_str().as_bytes(), b" ", watcher.data_dir.as_os_str().as_bytes(), b"\n"].concat()
     };
@@ -143,7 +143,7 @@ pub fn watchers(repository: &Path) -> Result<Vec<Watcher>, GitError> {
 }
 
 /// Returns whether two paths resolve to the same location.
-fn is_same(one: &Path, other: &Path) -> bool {
+fn is_same_path(one: &Path, other: &Path) -> bool {
     one == other
         || matches!((fs::canonicalize(one), fs::canonicalize(other)), (Ok(one), Ok(other)) if one == other)
 }
@@ -152,7 +152,7 @@ fn is_same(one: &Path, other: &Path) -> bool {
 /// preferred, because it survives upgrades.
 fn keeps_program(existing: &Path, new: &Path) -> bool {
     let is_link = fs::canonicalize(existing).is_ok_and(|file| file != existing);
-    existing.is_file() && (!new.is_file() || is_link && is_same(existing, new))
+    existing.is_file() && (!new.is_file() || is_link && is_same_path(existing, new))
 }
 
 impl Watcher {
@@ -193,7 +193,7 @@ impl<'a> Installer<'a> {
     }
 
     /// Writes a file durably if its content or mode differs. Returns whether it did.
-    fn put(&self, name: &str, content: &[u8], mode: u32) -> Result<bool, GitError> {
+    fn write_if_changed(&self, name: &str, content: &[u8], mode: u32) -> Result<bool, GitError> {
         let path = self.dir.join(name);
         let has_mode = |metadata: &Metadata| metadata.permissions().mode() & 0o777 == mode;
         if fs::read(&path).is_ok_and(|existing| existing == content)
@@ -208,22 +208,23 @@ impl<'a> Installer<'a> {
     }
 
     /// Includes `velo/config` after all other hook settings. Returns whether the configuration changed.
-    fn include(&self) -> Result<bool, GitError> {
-        let hooks_path = self.git.line(&["config", "--local", "--includes", "--get", "core.hooksPath"]);
+    fn add_config_include(&self) -> Result<bool, GitError> {
+        let hooks_path = self.git.run_line(&["config", "--local", "--includes", "--get", "core.hooksPath"]);
         if hooks_path.is_ok_and(|hooks_path| Path::new(&hooks_path) == self.dir.join(HOOKS)) {
             return Ok(false);
         }
-        self.exclude()?;
+        self.remove_config_include()?;
         let path = self.dir.join("config");
         self.append(&path).map_err(io_error(&path)).map(|()| true)
     }
 
-    fn exclude(&self) -> Result<(), GitError> {
-        let included = self.git.line(&["config", "--local", "--get-all", "include.path", "^velo/config$"]);
+    fn remove_config_include(&self) -> Result<(), GitError> {
+        let included =
+            self.git.run_line(&["config", "--local", "--get-all", "include.path", "^velo/config$"]);
         match included {
             Ok(_) => self
                 .git
-                .line(&["config", "--local", "--unset-all", "include.path", "^velo/config$"])
+                .run_line(&["config", "--local", "--unset-all", "include.path", "^velo/config$"])
                 .map(drop),
             Err(_) => Ok(()),
         }
@@ -263,13 +264,13 @@ impl<'a> Installer<'a> {
 
     /// Returns the hook directory that the repository's own configuration selects.
     fn owners_hooks(&self) -> PathBuf {
-        let configured = self.git.line(&["config", "--local", "--path", "--get", "core.hooksPath"]);
+        let configured = self.git.run_line(&["config", "--local", "--path", "--get", "core.hooksPath"]);
         self.dir.join(configured.ok().filter(|path| !path.is_empty()).unwrap_or_else(|| "hooks".to_owned()))
     }
 
     /// Removes the hook of version 0.1.0 if `applies` accepts its text, and restores the owner's hook.
     /// Returns whether it did.
-    fn remove_old(&self, applies: impl Fn(&str) -> bool) -> Result<bool, GitError> {
+    fn remove_legacy_hook(&self, applies: impl Fn(&str) -> bool) -> Result<bool, GitError> {
         let dir = self.owners_hooks();
         let (hook, backup) = (dir.join(OLD_HOOK), dir.join(format!("{OLD_HOOK}{BACKUP_SUFFIX}")));
         let text =
@@ -307,7 +308,8 @@ pub fn install_hook(git: &Git, node: &HookNode, name: &RepositoryName) -> Result
     let local_watcher = Watcher { name: name.clone(), data_dir: node.data_dir.clone() };
     let mut registered = watchers(dir)?;
     registered.retain(|other| {
-        let is_own = other.name == local_watcher.name && is_same(&other.data_dir, &local_watcher.data_dir);
+        let is_own =
+            other.name == local_watcher.name && is_same_path(&other.data_dir, &local_watcher.data_dir);
         !is_own && !other.is_gone(dir)
     });
     registered.push(local_watcher);
@@ -321,10 +323,10 @@ pub fn install_hook(git: &Git, node: &HookNode, name: &RepositoryName) -> Result
             installer.set_owner(created_dir);
         }
     }
-    changed |= installer.put("velo/nodes", &list(&registered), 0o644)?;
-    let existing = fs::read(hooks.join(SCRIPT)).ok().and_then(|text| program_in(&text));
+    changed |= installer.write_if_changed("velo/nodes", &encode_watchers(&registered), 0o644)?;
+    let existing = fs::read(hooks.join(SCRIPT)).ok().and_then(|text| parse_program_path(&text));
     let retained_program = existing.filter(|existing| keeps_program(existing, &node.program));
-    changed |= installer.put(
+    changed |= installer.write_if_changed(
         "velo/hooks/run",
         &script(retained_program.as_ref().unwrap_or(&node.program)),
         0o755,
@@ -343,16 +345,16 @@ pub fn install_hook(git: &Git, node: &HookNode, name: &RepositoryName) -> Result
         installer.set_owner(&hook);
         changed = true;
     }
-    changed |= installer.put("velo/config", &settings(dir), 0o644)?;
+    changed |= installer.write_if_changed("velo/config", &settings(dir), 0o644)?;
     // Running pushes may still use the old hook, so the next call removes it.
-    if installer.include()? {
+    if installer.add_config_include()? {
         return Ok(true);
     }
-    Ok(installer.remove_old(|_| true)? || changed)
+    Ok(installer.remove_legacy_hook(|_| true)? || changed)
 }
 
 /// Installs the hooks in a new repository that will be moved from `staging` to `dir`.
-pub(crate) fn put_hooks(
+pub(crate) fn install_staged_hooks(
     staging: &Path,
     dir: &Path,
     node: &HookNode,
@@ -364,7 +366,7 @@ pub(crate) fn put_hooks(
     let put = || {
         fs::create_dir_all(&hooks)?;
         let watcher = Watcher { name: name.clone(), data_dir: node.data_dir.clone() };
-        write(&staging.join("velo/nodes"), &list(&[watcher]), 0o644)?;
+        write(&staging.join("velo/nodes"), &encode_watchers(&[watcher]), 0o644)?;
         write(&staging.join("velo/config"), &settings(dir), 0o644)?;
         write(&hooks.join(SCRIPT), &script(&node.program), 0o755)?;
         NAMES.into_iter().try_for_each(|name| symlink(SCRIPT, hooks.join(name)))
@@ -379,15 +381,15 @@ pub(crate) fn put_hooks(
 pub fn remove_hook(git: &Git, data_dir: &Path, name: &RepositoryName) -> Result<(), GitError> {
     let installer = Installer::new(git)?;
     // The hook of version 0.1.0 has the repository name at the end of its command.
-    installer.remove_old(|text| text.contains(&format!(" {name} \"$1\"")))?;
+    installer.remove_legacy_hook(|text| text.contains(&format!(" {name} \"$1\"")))?;
     let mut remaining = watchers(&installer.dir)?;
     remaining.retain(|other| {
-        !(other.is_gone(&installer.dir) || other.name == *name && is_same(&other.data_dir, data_dir))
+        !(other.is_gone(&installer.dir) || other.name == *name && is_same_path(&other.data_dir, data_dir))
     });
     if !remaining.is_empty() {
-        return installer.put("velo/nodes", &list(&remaining), 0o644).map(drop);
+        return installer.write_if_changed("velo/nodes", &encode_watchers(&remaining), 0o644).map(drop);
     }
-    installer.exclude()?;
+    installer.remove_config_include()?;
     let velo_dir = installer.dir.join(FOLDER);
     match fs::remove_dir_all(&velo_dir) {
         Err(error) if error.kind() != io::ErrorKind::NotFound => Err(io_error(&velo_dir)(error)),

@@ -179,7 +179,7 @@ impl<'a> ObjectIndex<'a> {
     /// # Errors
     /// [`GitError`].
     pub fn refresh(&self) -> Result<bool, GitError> {
-        if self.git.line(&["config", "--local", "--get", SETTING]).map_or(true, |set| set != "true") {
+        if self.git.run_line(&["config", "--local", "--get", SETTING]).map_or(true, |set| set != "true") {
             return Ok(false);
         }
         let dir = self.git.dir().join("objects/pack");
@@ -213,7 +213,7 @@ impl<'a> ObjectIndex<'a> {
     ///
     /// # Errors
     /// [`GitError`].
-    pub fn object(&self, oid: &Oid) -> Result<Option<(String, u64)>, GitError> {
+    pub fn object_info(&self, oid: &Oid) -> Result<Option<(String, u64)>, GitError> {
         let input = format!("{oid}\n");
         let output = self.git.run(
             &["cat-file", "--batch-check=%(objecttype) %(objectsize)"],

@@ -15,7 +15,7 @@ use velo_object::{BlobId, OutboardBuilder, PIECE_BYTES, SizedBlob, chaining_valu
 
 use crate::error::io_error;
 use crate::git::copy_range;
-use crate::hook::{INCLUDE, put_hooks};
+use crate::hook::{INCLUDE, install_staged_hooks};
 use crate::{
     FileBlob, Git, GitError, HookNode, LfsStore, ObjectFormat, ObjectStore, Oid, PACK_FILES, Snapshot,
 };
@@ -45,7 +45,8 @@ const STAGING_PREFIX: &str = ".incoming-";
 /// Device and inode of linked files whose flush has failed. Linux reports a lost write once: a second flush
 /// of the same file would succeed although the disk does not have it.
 static FAILED_FLUSHES: Mutex<BTreeSet<(u64, u64)>> = Mutex::new(BTreeSet::new());
-const LOST_BYTES: &str = "the disk has lost bytes of a stored pack: `velo verify` finds the damaged content";
+const LOST_WRITE_MESSAGE: &str =
+    "the disk has lost bytes of a stored pack: `velo verify` finds the damaged content";
 
 /// Removes the staging directories that an interrupted [`install`] has left below `dir`.
 pub fn remove_unfinished(dir: &Path) {
@@ -96,7 +97,7 @@ pub fn install(
         })
     };
     if destination.exists() {
-        put_objects(destination, &files)?;
+        install_objects(destination, &files)?;
         flush(destination, &["objects/pack", "objects/info"])?;
         return install_lfs_files(&Git::new(destination));
     }
@@ -107,13 +108,13 @@ pub fn install(
     let staging =
         tempfile::Builder::new().prefix(STAGING_PREFIX).tempdir_in(parent).map_err(io_error(parent))?;
     let git = Git::new(staging.path());
-    put_objects(staging.path(), &files)?;
-    put_skeleton(staging.path(), snapshot)?;
+    install_objects(staging.path(), &files)?;
+    write_skeleton(staging.path(), snapshot)?;
     std::thread::scope(|scope| {
         // Running Git takes about as long as the remaining steps, so they overlap.
         let refs = scope.spawn(|| check_refs(&git, snapshot));
         install_lfs_files(&git)?;
-        put_hooks(staging.path(), &dir, node, &snapshot.repository)?;
+        install_staged_hooks(staging.path(), &dir, node, &snapshot.repository)?;
         flush(staging.path(), &SKELETON)?;
         refs.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic))
     })?;
@@ -184,7 +185,7 @@ fn id_of(file: &File, size_bytes: u64) -> io::Result<BlobId> {
 
 /// Puts the content of a source into a folder and flushes it. A linked file that cannot be flushed is copied
 /// instead.
-fn put_file(
+fn link_or_copy(
     dir: &Path,
     source: &Source,
     content: &SizedBlob,
@@ -206,7 +207,7 @@ fn put_file(
     copy_range(&source.file, source.offset_bytes, size_bytes, &mut temporary)?;
     // Some file systems also drop pages that they could not write.
     if has_failed_flush(&source.file.metadata()?) && id_of(temporary.as_file(), size_bytes)? != content.blob {
-        return Err(io::Error::new(io::ErrorKind::InvalidData, LOST_BYTES));
+        return Err(io::Error::new(io::ErrorKind::InvalidData, LOST_WRITE_MESSAGE));
     }
     temporary.as_file().set_permissions(fs::Permissions::from_mode(0o444))?;
     flush(temporary.as_file())?;
@@ -215,7 +216,7 @@ fn put_file(
 
 /// Installs files below `objects/`. Hard links are safe, because neither the store nor Git modifies such
 /// files.
-fn put_objects(repository: &Path, files: &[(&FileBlob, &Source)]) -> Result<(), GitError> {
+fn install_objects(repository: &Path, files: &[(&FileBlob, &Source)]) -> Result<(), GitError> {
     let objects = repository.join("objects");
     for dir in ["pack", "info"] {
         fs::create_dir_all(objects.join(dir)).map_err(io_error(&objects))?;
@@ -229,7 +230,7 @@ fn put_objects(repository: &Path, files: &[(&FileBlob, &Source)]) -> Result<(), 
     let write = |(file, source): &(&FileBlob, &Source)| {
         let path = objects.join(&file.path);
         let dir = path.parent().unwrap_or(&objects);
-        Ok((put_file(dir, source, &file.content, File::sync_data)?, path))
+        Ok((link_or_copy(dir, source, &file.content, File::sync_data)?, path))
     };
     for batch in files.chunks(MAX_CONCURRENT_FILES) {
         for (temporary, path) in in_parallel(batch, write).map_err(io_error(&objects))? {
@@ -252,7 +253,7 @@ fn check_refs(git: &Git, snapshot: &Snapshot) -> Result<(), GitError> {
 
 /// Writes the configuration, HEAD and refs of a bare repository (gitrepository-layout(5)). Running `git init`
 /// and `git pack-refs` would take longer than the rest of the installation.
-fn put_skeleton(repository: &Path, snapshot: &Snapshot) -> Result<(), GitError> {
+fn write_skeleton(repository: &Path, snapshot: &Snapshot) -> Result<(), GitError> {
     for dir in ["refs/heads", "refs/tags"] {
         fs::create_dir_all(repository.join(dir)).map_err(io_error(repository))?;
     }
@@ -304,7 +305,7 @@ mod tests {
         let dir = tempfile::tempdir().expect("a folder");
         let bytes = vec![7; PIECE_BYTES as usize + 5];
         let (source, content) = stored(dir.path(), &bytes);
-        let linked = put_file(dir.path(), &source, &content, |_| Ok(())).expect("linked");
+        let linked = link_or_copy(dir.path(), &source, &content, |_| Ok(())).expect("linked");
         assert_eq!(inode(linked.as_file()), inode(&source.file));
         drop(linked);
 
@@ -312,7 +313,7 @@ mod tests {
             true => Err(io::ErrorKind::Other.into()),
             false => Ok(()),
         };
-        let copied = put_file(dir.path(), &source, &content, flush).expect("copied");
+        let copied = link_or_copy(dir.path(), &source, &content, flush).expect("copied");
         assert_eq!(fs::read(copied.path()).expect("exists"), bytes);
         assert_eq!(copied.as_file().metadata().expect("open").mode() & 0o777, 0o444);
         assert_eq!(source.file.metadata().expect("open").nlink(), 1, "the linked name is gone");
@@ -323,9 +324,9 @@ mod tests {
         let dir = tempfile::tempdir().expect("a folder");
         let (source, content) = stored(dir.path(), b"a pack");
         // Flushes fail for both the link and the copy.
-        assert!(put_file(dir.path(), &source, &content, |_| Err(io::ErrorKind::Other.into())).is_err());
+        assert!(link_or_copy(dir.path(), &source, &content, |_| Err(io::ErrorKind::Other.into())).is_err());
         // The disk recovers, but the kernel has no dirty pages of the linked file left.
-        let copied = put_file(dir.path(), &source, &content, |_| Ok(())).expect("copied");
+        let copied = link_or_copy(dir.path(), &source, &content, |_| Ok(())).expect("copied");
         assert_ne!(inode(copied.as_file()), inode(&source.file));
 
         let path = dir.path().join("stored");
@@ -336,7 +337,7 @@ mod tests {
             .and_then(|file| file.write_all_at(&[0; 3], 0))
             .expect("enough space");
         let damaged =
-            put_file(dir.path(), &source, &content, |_| Ok(())).expect_err("the content is damaged");
+            link_or_copy(dir.path(), &source, &content, |_| Ok(())).expect_err("the content is damaged");
         assert_eq!(damaged.kind(), io::ErrorKind::InvalidData);
     }
 }

@@ -31,7 +31,7 @@ pub struct StoredFile {
 }
 
 /// Parses an LFS pointer.
-fn pointer(text: &[u8]) -> Option<LfsOid> {
+fn parse_pointer(text: &[u8]) -> Option<LfsOid> {
     let text = std::str::from_utf8(text).ok()?;
     let mut lines = text.lines();
     let version = lines.next()?.strip_prefix("version ")?;
@@ -42,7 +42,7 @@ fn pointer(text: &[u8]) -> Option<LfsOid> {
 }
 
 /// Splits the output of `git cat-file --batch` into object contents.
-fn contents(mut output: &[u8]) -> Vec<&[u8]> {
+fn split_batch_output(mut output: &[u8]) -> Vec<&[u8]> {
     let mut objects = Vec::new();
     while let Some(end) = output.iter().position(|byte| *byte == b'\n') {
         let (header, rest) = (String::from_utf8_lossy(&output[..end]), &output[end + 1..]);
@@ -107,7 +107,7 @@ impl<'a> LfsStore<'a> {
         for batch in small_blobs.chunks(BATCH_SIZE) {
             let input = batch.join("\n") + "\n";
             let output = self.git.run(&["cat-file", "--batch"], Input::Bytes(input.as_bytes()))?;
-            oids.extend(contents(&output).into_iter().filter_map(pointer));
+            oids.extend(split_batch_output(&output).into_iter().filter_map(parse_pointer));
         }
         oids.sort();
         oids.dedup();
@@ -218,7 +218,7 @@ mod tests {
     fn parses_only_valid_pointers() {
         let hash = "4d7a2146".repeat(8);
         let text = format!("version https://git-lfs.github.com/spec/v1\noid sha256:{hash}\nsize 12345\n");
-        assert_eq!(pointer(text.as_bytes()).map(|oid| oid.to_string()), Some(hash.clone()));
+        assert_eq!(parse_pointer(text.as_bytes()).map(|oid| oid.to_string()), Some(hash.clone()));
         for other in [
             String::new(),
             "hello\n".to_owned(),
@@ -227,9 +227,9 @@ mod tests {
             text.replace("sha256", "md5"),
             text.to_uppercase(),
         ] {
-            assert_eq!(pointer(other.as_bytes()), None, "{other}");
+            assert_eq!(parse_pointer(other.as_bytes()), None, "{other}");
         }
         let output = b"aa blob 3\nabc\nbb missing\ncc blob 0\n\n";
-        assert_eq!(contents(output), [b"abc".as_slice(), b""]);
+        assert_eq!(split_batch_output(output), [b"abc".as_slice(), b""]);
     }
 }

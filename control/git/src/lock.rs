@@ -18,7 +18,7 @@ const STALE_AGE: Duration = Duration::from_secs(10);
 /// The stale age if Git may run in another PID namespace or on another host.
 const STALE_AGE_IF_HIDDEN: Duration = Duration::from_secs(3600);
 /// Maximum difference between file timestamps and the clock of process start times.
-const INACCURACY: Duration = Duration::from_millis(100);
+const TIMESTAMP_TOLERANCE: Duration = Duration::from_millis(100);
 /// Polling interval for a possibly stale lock.
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// The initial PID namespace, in which all processes are visible (`PROC_PID_INIT_INO` in the kernel).
@@ -38,12 +38,12 @@ fn is_from_the_future(lock: &Path) -> bool {
 }
 
 /// Collects the lock files below a directory.
-fn find(dir: &Path, depth: u32, locks: &mut Vec<PathBuf>) {
+fn collect_locks(dir: &Path, depth: u32, locks: &mut Vec<PathBuf>) {
     let entries = fs::read_dir(dir).into_iter().flatten().flatten();
     for entry in entries {
         let path = entry.path();
         if depth < MAX_DEPTH && entry.file_type().is_ok_and(|kind| kind.is_dir()) {
-            find(&path, depth + 1, locks);
+            collect_locks(&path, depth + 1, locks);
         } else if path.extension().is_some_and(|kind| kind == "lock") {
             locks.push(path);
         }
@@ -125,7 +125,9 @@ enum LockState {
 /// Classifies a lock, given the age of the oldest Git process in the repository.
 fn classify(lock: &Path, oldest_process: Option<Duration>, min_age: Duration) -> LockState {
     match age(lock) {
-        Some(age) if oldest_process.is_some_and(|running| age <= running.saturating_add(INACCURACY)) => {
+        Some(age)
+            if oldest_process.is_some_and(|running| age <= running.saturating_add(TIMESTAMP_TOLERANCE)) =>
+        {
             LockState::PossiblyHeld
         }
         Some(age) if age >= min_age => LockState::Abandoned,
@@ -142,7 +144,7 @@ fn classify(lock: &Path, oldest_process: Option<Duration>, min_age: Duration) ->
 
 fn unlock_older(dir: &Path, min_age: Duration) -> usize {
     let mut locks = vec![dir.join("HEAD.lock"), dir.join("packed-refs.lock")];
-    find(&dir.join("refs"), 0, &mut locks);
+    collect_locks(&dir.join("refs"), 0, &mut locks);
     locks.retain(|lock| age(lock).is_some_and(|age| age >= min_age) || is_from_the_future(lock));
     if locks.is_empty() {
         return 0;
@@ -152,7 +154,7 @@ fn unlock_older(dir: &Path, min_age: Duration) -> usize {
     locks.iter().filter(|lock| fs::remove_file(lock).is_ok()).count()
 }
 
-fn free_locks(dir: &Path, mut locks: Vec<PathBuf>, wait: impl FnOnce()) {
+fn remove_when_stale(dir: &Path, mut locks: Vec<PathBuf>, wait: impl FnOnce()) {
     let (start, mut wait) = (Instant::now(), Some(wait));
     loop {
         let oldest_process = oldest_git_age(dir);
@@ -193,7 +195,7 @@ impl<'a> RefLocks<'a> {
 
     /// Removes stale locks of refs that are about to change. If one is too recent, calls `wait` once and
     /// waits until it is old enough. A lock that may be held stays, and Git reports it.
-    pub(crate) fn free(&self, refs: &BTreeSet<Vec<u8>>, wait: impl FnOnce()) {
+    pub(crate) fn remove_stale(&self, refs: &BTreeSet<Vec<u8>>, wait: impl FnOnce()) {
         let Ok(dir) = fs::canonicalize(self.git.dir()) else { return };
         let locks = refs.iter().map(|name| {
             let lock = [name.as_slice(), b".lock"].concat();
@@ -201,12 +203,12 @@ impl<'a> RefLocks<'a> {
         });
         let locks: Vec<PathBuf> = locks.filter(|lock| lock.exists()).collect();
         if !locks.is_empty() && all_processes_visible(&dir) {
-            free_locks(&dir, locks, wait);
+            remove_when_stale(&dir, locks, wait);
         }
     }
 
     /// Removes the locks of a dead process: those of these refs that are at least as old as its transaction.
-    pub fn unlock_after(&self, refs: &[&str], transaction_age: Duration) {
+    pub fn unlock_after_crash(&self, refs: &[&str], transaction_age: Duration) {
         let mut names: Vec<Vec<u8>> = refs.iter().map(|name| decode_name(name)).collect();
         // Git locks HEAD only if it points to one of them. Otherwise that lock belongs to another process.
         if names.contains(&self.git.head().into_bytes()) {
@@ -217,7 +219,7 @@ impl<'a> RefLocks<'a> {
 
     /// Removes a dead process's lock of `packed-refs`. Call it only if the transaction deletes a ref. Git
     /// does not take this lock for other changes, so it could belong to a running `git pack-refs`.
-    pub fn unlock_packed_after(&self, transaction_age: Duration) {
+    pub fn unlock_packed_after_crash(&self, transaction_age: Duration) {
         self.unlock_old("packed-refs".into(), transaction_age);
     }
 
@@ -320,11 +322,11 @@ mod tests {
             .set_modified(SystemTime::now() - (STALE_AGE - Duration::from_secs(1)))
             .expect("owned by the test");
         let mut waited = false;
-        free_locks(dir.path(), vec![lock("old"), lock("young")], || waited = true);
+        remove_when_stale(dir.path(), vec![lock("old"), lock("young")], || waited = true);
         assert!(waited && !lock("old").exists() && !lock("young").exists());
         let _running_git = FakeGit::new(dir.path(), &["600"]);
         File::create(lock("held")).expect("created");
-        free_locks(dir.path(), vec![lock("held")], || panic!("must not wait for a held lock"));
+        remove_when_stale(dir.path(), vec![lock("held")], || panic!("must not wait for a held lock"));
         assert!(lock("held").exists());
     }
 
@@ -340,11 +342,11 @@ mod tests {
                 .map(|name| dir.path().join(format!("{name}.lock")).exists())
         };
         let min_age = Duration::from_secs(30);
-        RefLocks::new(&git).unlock_after(&["refs/heads/c"], min_age);
+        RefLocks::new(&git).unlock_after_crash(&["refs/heads/c"], min_age);
         assert_eq!(existing(), [true; 5], "HEAD points to another branch");
-        RefLocks::new(&git).unlock_after(&["refs/heads/a", "refs/heads/c"], min_age);
+        RefLocks::new(&git).unlock_after_crash(&["refs/heads/a", "refs/heads/c"], min_age);
         assert_eq!(existing(), [false, true, true, false, true], "`git pack-refs` may be running");
-        RefLocks::new(&git).unlock_packed_after(min_age);
+        RefLocks::new(&git).unlock_packed_after_crash(min_age);
         assert_eq!(existing(), [false, true, true, false, false]);
     }
 }

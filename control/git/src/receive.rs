@@ -42,9 +42,9 @@ pub trait TransactionObserver {
 #[derive(Debug, Default)]
 struct Rules {
     /// Set if a namespace is in use, or the repository is or may become shallow.
-    all: bool,
+    leave_all_to_git: bool,
     /// A branch may be checked out in a working tree.
-    branches: bool,
+    has_worktrees: bool,
     deny_deletes: bool,
     deny_non_fast_forwards: bool,
     /// The target of HEAD.
@@ -63,7 +63,7 @@ impl Rules {
             match key {
                 "receive.denydeletes" => rules.deny_deletes = is_true,
                 "receive.denynonfastforwards" => rules.deny_non_fast_forwards = is_true,
-                "receive.shallowupdate" => rules.all = is_true,
+                "receive.shallowupdate" => rules.leave_all_to_git = is_true,
                 "receive.procreceiverefs" => rules.relayed.push(value.to_owned()),
                 _ => {}
             }
@@ -78,14 +78,14 @@ impl Rules {
     fn leaves_to_git(&self, update: &RefUpdate, is_ancestor: impl Fn(&str, &str) -> bool) -> bool {
         // Git reports the errors for `refs/x` and for deleting a missing ref.
         let has_folder = update.name.strip_prefix(b"refs/").is_some_and(|rest| rest.contains(&b'/'));
-        if self.all || !has_folder || update.creates() && update.deletes() {
+        if self.leave_all_to_git || !has_folder || update.creates() && update.deletes() {
             return true;
         }
         if !update.name.starts_with(b"refs/heads/") {
             return false;
         }
         let may_be_head = update.name == self.head || self.head == PLACEHOLDER_HEAD;
-        self.branches
+        self.has_worktrees
             || update.deletes() && (self.deny_deletes || may_be_head)
             || self.deny_non_fast_forwards
                 && !update.creates()
@@ -132,7 +132,7 @@ impl Push<'_> {
         let transaction = Transaction::prepare(git(self.repository), updates.iter().map(RefUpdate::command));
         let transaction = transaction.map_err(Refusal::Some)?;
         let line = |update: &RefUpdate| {
-            [update.line(&target(self.repository, &update.name)).as_slice(), b"\n"].concat()
+            [update.line(&resolve_symbolic(self.repository, &update.name)).as_slice(), b"\n"].concat()
         };
         let (process, changes): (u32, Vec<u8>) =
             (transaction.process(), updates.iter().flat_map(line).collect());
@@ -240,7 +240,7 @@ fn run(hook: &mut Command, input: &[u8]) -> io::Result<ExitStatus> {
 
 /// Resolves a symbolic ref. Those that are not stored as files are missed here, and found by the next full
 /// scan.
-fn target(repository: &Path, name: &[u8]) -> Vec<u8> {
+fn resolve_symbolic(repository: &Path, name: &[u8]) -> Vec<u8> {
     let mut name = name.to_vec();
     for _ in 0..MAX_LINKS {
         let text = fs::read(repository.join(OsStr::from_bytes(&name))).unwrap_or_default();
@@ -252,7 +252,8 @@ fn target(repository: &Path, name: &[u8]) -> Vec<u8> {
 
 /// Removes the locks that a killed push has left on these refs.
 fn remove_stale_locks(repository: &Path, rules: &Rules, updates: &[RefUpdate]) {
-    let mut refs: BTreeSet<Vec<u8>> = updates.iter().map(|update| target(repository, &update.name)).collect();
+    let mut refs: BTreeSet<Vec<u8>> =
+        updates.iter().map(|update| resolve_symbolic(repository, &update.name)).collect();
     refs.extend(updates.iter().map(|update| update.name.clone()));
     if refs.contains(&rules.head) {
         refs.insert(b"HEAD".to_vec());
@@ -260,7 +261,7 @@ fn remove_stale_locks(repository: &Path, rules: &Rules, updates: &[RefUpdate]) {
     if updates.iter().any(RefUpdate::deletes) {
         refs.insert(b"packed-refs".to_vec());
     }
-    RefLocks::new(&Git::new(repository)).free(&refs, || {
+    RefLocks::new(&Git::new(repository)).remove_stale(&refs, || {
         eprintln!("waiting for a few seconds: an interrupted push has left some refs locked");
     });
 }
@@ -291,11 +292,12 @@ pub fn receive(
     let mut settings = git(repository);
     settings.args(["config", "--null", "--get-regexp", r"^receive\."]).stderr(Stdio::null());
     let mut rules = Rules::parse(&settings.output()?.stdout);
-    rules.all |= std::env::var_os("GIT_NAMESPACE").is_some_and(|namespace| !namespace.is_empty());
-    rules.all |= repository.join("shallow").exists();
-    rules.branches =
+    rules.leave_all_to_git |=
+        std::env::var_os("GIT_NAMESPACE").is_some_and(|namespace| !namespace.is_empty());
+    rules.leave_all_to_git |= repository.join("shallow").exists();
+    rules.has_worktrees =
         fs::read_dir(repository.join("worktrees")).is_ok_and(|mut entries| entries.next().is_some());
-    rules.head = target(repository, b"HEAD");
+    rules.head = resolve_symbolic(repository, b"HEAD");
 
     remove_stale_locks(repository, &rules, &updates);
 

@@ -138,7 +138,7 @@ pub(crate) struct StoredRefs {
     /// Those that are symbolic, and their targets.
     pub(crate) symbolic: BTreeMap<String, String>,
     /// Encoded entries that are stored literally: by an older node, or by the installation of a snapshot.
-    pub(crate) entries: Refs,
+    pub(crate) encoded_entries: Refs,
 }
 
 impl StoredRefs {
@@ -152,7 +152,7 @@ impl StoredRefs {
             let utf8 = std::str::from_utf8(name).is_ok();
             let name = encode_name(name);
             if utf8 && (is_byte_encoded(&name) || symbolic_names(&name).is_some()) {
-                stored.entries.insert(name, oid);
+                stored.encoded_entries.insert(name, oid);
                 continue;
             }
             let target = words.next().filter(|target| !target.is_empty());
@@ -165,7 +165,7 @@ impl StoredRefs {
     }
 
     /// Converts the refs to their form in the log.
-    fn logged(self) -> Refs {
+    fn into_log_refs(self) -> Refs {
         let mut refs = self.refs;
         for (name, target) in &self.symbolic {
             let format = refs.get(name).map(Oid::format);
@@ -173,7 +173,7 @@ impl StoredRefs {
                 refs.insert(entry, empty_tree(format));
             }
         }
-        let values = self.entries.into_iter().filter(|(name, _)| is_byte_encoded(name));
+        let values = self.encoded_entries.into_iter().filter(|(name, _)| is_byte_encoded(name));
         values.into_iter().for_each(|(name, oid)| _ = refs.entry(name).or_insert(oid));
         refs
     }
@@ -197,7 +197,7 @@ impl Git {
     /// # Errors
     /// [`GitError`].
     pub fn refs(&self, names: Option<&[&str]>) -> Result<Refs, GitError> {
-        let mut refs = self.find_refs(names)?.logged();
+        let mut refs = self.find_refs(names)?.into_log_refs();
         if let Some(names) = names {
             let names: BTreeSet<&str> = names.iter().copied().collect();
             refs.retain(|name, _| names.contains(name.as_str()));

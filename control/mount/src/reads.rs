@@ -246,7 +246,8 @@ impl Reads {
         if queue.tasks.len() > queue.idle && queue.threads < MAX_THREADS {
             queue.threads += 1;
             let shared_clone = Arc::clone(shared);
-            let spawned = Builder::new().name("velo-mount-read".to_owned()).spawn(move || shared_clone.work());
+            let spawned =
+                Builder::new().name("velo-mount-read".to_owned()).spawn(move || shared_clone.work());
             if let Err(error) = spawned {
                 queue.threads -= 1;
                 tracing::warn!(%error, "cannot start another read thread");
@@ -362,7 +363,7 @@ impl Shared {
                 {
                     std::thread::sleep(delay);
                 }
-                let connected = Client::connect_within(&self.socket, "velo mount", RESPONSE_TIMEOUT);
+                let connected = Client::connect_with_timeout(&self.socket, "velo mount", RESPONSE_TIMEOUT);
                 if connected.is_err() {
                     self.queue.lock().reconnect_at = Some(Instant::now() + RECONNECT_DELAY);
                 }

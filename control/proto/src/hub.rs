@@ -80,7 +80,7 @@ pub enum HubResponse {
 #[derive(Debug, Clone, Copy)]
 struct Account {
     remaining: u64,
-    until: Instant,
+    resets_at: Instant,
 }
 
 #[derive(Debug, Clone)]
@@ -116,7 +116,7 @@ impl Budget {
             self.files.retain(|_, file| file.is_current(now));
         }
         if self.accounts.len() >= MAX_ENTRIES {
-            self.accounts.retain(|_, account| account.until > now);
+            self.accounts.retain(|_, account| account.resets_at > now);
         }
         match request {
             HubRequest::Permit { account, file, refused } => self.permit(now, account, file, refused),
@@ -132,12 +132,14 @@ impl Budget {
                 }
                 if let Some((remaining, ms)) = rate_limit.filter(|_| self.accounts.len() < MAX_ENTRIES) {
                     let until = now + Duration::from_millis(ms.min(3_600_000));
-                    let limit = self.accounts.entry(account).or_insert(Account { remaining, until });
+                    let limit =
+                        self.accounts.entry(account).or_insert(Account { remaining, resets_at: until });
                     // Reports may be reordered, so the budget only decreases within a period.
-                    let same_period = limit.until > now && limit.until + Duration::from_secs(2) > until;
+                    let same_period =
+                        limit.resets_at > now && limit.resets_at + Duration::from_secs(2) > until;
                     *limit = Account {
                         remaining: if same_period { remaining.min(limit.remaining) } else { remaining },
-                        until,
+                        resets_at: until,
                     };
                 }
                 HubResponse::Recorded
@@ -156,12 +158,12 @@ impl Budget {
             Some(File::Requested(_)) => return HubResponse::Pending(POLL_INTERVAL.as_millis() as u64),
             _ => {}
         }
-        if let Some(limit) = self.accounts.get_mut(&account).filter(|limit| limit.until > now) {
+        if let Some(limit) = self.accounts.get_mut(&account).filter(|limit| limit.resets_at > now) {
             match limit.remaining.checked_sub(1) {
                 Some(remaining) => limit.remaining = remaining,
                 None => {
                     return HubResponse::RateLimited(
-                        (limit.until.duration_since(now).as_millis() as u64).max(1),
+                        (limit.resets_at.duration_since(now).as_millis() as u64).max(1),
                     );
                 }
             }

@@ -105,7 +105,7 @@ pub struct ReaderTracker {
     progress: Option<(bool, u64)>,
     since: Instant,
     /// Time and byte count of its first report of reading.
-    first: Option<(Instant, u64)>,
+    first_report: Option<(Instant, u64)>,
 }
 
 impl ReaderTracker {
@@ -123,7 +123,7 @@ impl ReaderTracker {
             backoff: Backoff::new(POLL_INTERVALS[0], POLL_INTERVALS[1]),
             progress: None,
             since: now,
-            first: None,
+            first_report: None,
         }
     }
 
@@ -151,20 +151,20 @@ impl ReaderTracker {
             ReaderState::Refused => {
                 self.refusals += 1;
                 if self.refusals >= MAX_REFUSALS {
-                    self.put_own_next();
+                    self.prioritize_requester();
                 }
-                return self.next(now);
+                return self.fail_over(now);
             }
             ReaderState::Failed | ReaderState::Declined => {
                 self.failures += usize::from(state == ReaderState::Failed);
-                return self.next(now);
+                return self.fail_over(now);
             }
         };
         if progress > self.progress {
             (self.progress, self.since) = (progress, now);
         }
         if self.timeouts >= MAX_TIMEOUTS || now.duration_since(self.since) >= READER_STALL_TIMEOUT {
-            return self.next(now);
+            return self.fail_over(now);
         }
         if let Some(remaining) = self.time_remaining(now, state) {
             return Step::Poll((remaining / 2).clamp(POLL_INTERVALS[0], POLL_INTERVALS[1]));
@@ -175,27 +175,27 @@ impl ReaderTracker {
     /// Estimates the remaining time from the reader's rate.
     fn time_remaining(&mut self, now: Instant, state: ReaderState) -> Option<Duration> {
         let ReaderState::Reading(bytes) = state else { return None };
-        let (first_time, first_bytes) = *self.first.get_or_insert((now, bytes));
+        let (first_time, first_bytes) = *self.first_report.get_or_insert((now, bytes));
         let rate = bytes.checked_sub(first_bytes).filter(|progress| *progress > 0)? as f64
             / now.duration_since(first_time).as_secs_f64();
         let remaining = self.size_bytes.saturating_sub(bytes) as f64 / rate;
         Some(Duration::from_secs_f64(remaining.clamp(0.0, 3600.0)))
     }
 
-    fn put_own_next(&mut self) {
+    fn prioritize_requester(&mut self) {
         let untried = &mut self.order[self.current + 1..];
         if let Some(index) = untried.iter().position(|node| Some(*node) == self.requester) {
             untried[..=index].rotate_right(1);
         }
     }
 
-    fn next(&mut self, now: Instant) -> Step {
+    fn fail_over(&mut self, now: Instant) -> Step {
         let max = self.order.len().min(MAX_READERS + self.refusals);
         if self.failures >= MAX_FAILURES || self.refusals > MAX_REFUSALS || self.current + 1 >= max {
             return Step::GiveUp;
         }
         self.current += 1;
-        (self.timeouts, self.progress, self.since, self.first) = (0, None, now, None);
+        (self.timeouts, self.progress, self.since, self.first_report) = (0, None, now, None);
         self.backoff.reset();
         Step::Poll(Duration::ZERO)
     }
@@ -205,7 +205,7 @@ impl ReaderTracker {
 #[derive(Debug, Default)]
 pub struct SpotCheckSampler {
     /// Distance to the next sampled range, or 0 if it is not drawn yet.
-    until: u64,
+    next_sample_in: u64,
 }
 
 impl SpotCheckSampler {
@@ -213,14 +213,14 @@ impl SpotCheckSampler {
     pub fn choose(&mut self, ranges: u64, mut random: impl FnMut() -> u64) -> Vec<u64> {
         let (mut at, mut chosen) = (0, Vec::new());
         loop {
-            if self.until == 0 {
-                self.until = 1 + random() % (2 * SPOT_CHECK_RATIO - 1);
+            if self.next_sample_in == 0 {
+                self.next_sample_in = 1 + random() % (2 * SPOT_CHECK_RATIO - 1);
             }
-            if at + self.until > ranges {
-                self.until -= ranges - at;
+            if at + self.next_sample_in > ranges {
+                self.next_sample_in -= ranges - at;
                 return chosen;
             }
-            at += std::mem::take(&mut self.until);
+            at += std::mem::take(&mut self.next_sample_in);
             chosen.push(at - 1);
         }
     }

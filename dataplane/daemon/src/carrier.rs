@@ -112,19 +112,19 @@ pub(crate) trait Carrier: Fabric {
     }
 }
 
-fn refused(error: impl Into<Box<dyn std::error::Error + Send + Sync>>) -> PathError {
+fn path_error(error: impl Into<Box<dyn std::error::Error + Send + Sync>>) -> PathError {
     PathError::Io(std::io::Error::other(error))
 }
 
 /// The engine never sends a worker a path of another fabric.
 fn wrong_fabric() -> PathError {
-    refused("the path belongs to another fabric")
+    path_error("the path belongs to another fabric")
 }
 
 impl Carrier for Tcp {
     fn adopt_path(&mut self, path: AnyPath) -> Result<(), PathError> {
         match path {
-            AnyPath::Tcp(path) => self.add_path(*path).map_err(refused),
+            AnyPath::Tcp(path) => self.add_path(*path).map_err(path_error),
             AnyPath::Packet(_) | AnyPath::Rdma(_) => Err(wrong_fabric()),
         }
     }
@@ -135,7 +135,7 @@ impl<P: Port> Carrier for Packet<P> {
         match path {
             AnyPath::Packet(path) => self.add_path(*path).map_err(|error| match error {
                 PacketPathError::PortFailed(_) => PathError::Port(std::io::Error::other(error)),
-                error => refused(error),
+                error => path_error(error),
             }),
             AnyPath::Tcp(_) | AnyPath::Rdma(_) => Err(wrong_fabric()),
         }
@@ -162,11 +162,11 @@ impl Carrier for Rdma<Completions> {
         let RdmaPath { id, peer, prepared, initiator } = *path;
         let adopted = self.verbs_mut().adopt(prepared);
         let qp = adopted
-            .ok_or_else(|| refused("another queue pair with the same number is still being destroyed"))?;
+            .ok_or_else(|| path_error("another queue pair with the same number is still being destroyed"))?;
         self.add_path(Instant::now(), rdma::NewPath { id, peer, qp, is_initiator: initiator }).map_err(
             |error| match error {
                 AddPathError::DeviceFailed => PathError::Port(std::io::Error::other(error)),
-                error => refused(error),
+                error => path_error(error),
             },
         )
     }

@@ -14,17 +14,17 @@ pub(crate) const MAX_LINK_RATE: u64 = 250_000_000;
 pub(crate) fn compress(content: &ServedContent, len: u32) -> Option<Vec<u8>> {
     let len = len as usize;
     let mut piece = vec![0; len.min(SAMPLE_BYTES)];
-    read(content, (len - piece.len()) / 2, &mut piece)?;
+    read_content(content, (len - piece.len()) / 2, &mut piece)?;
     let mut compressed = compress_if_smaller(&piece)?;
     if piece.len() < len {
         piece = vec![0; len];
-        read(content, 0, &mut piece)?;
+        read_content(content, 0, &mut piece)?;
         compressed = compress_if_smaller(&piece)?;
     }
     Some(compressed)
 }
 
-fn read(content: &ServedContent, offset: usize, buffer: &mut [u8]) -> Option<()> {
+fn read_content(content: &ServedContent, offset: usize, buffer: &mut [u8]) -> Option<()> {
     match content {
         ServedContent::Bytes(bytes) => buffer.copy_from_slice(bytes.get(offset..offset + buffer.len())?),
         ServedContent::File { file, offset_bytes } => {

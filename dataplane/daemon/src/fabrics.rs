@@ -50,7 +50,7 @@ pub(crate) type CarrierFactory =
 
 /// A port for one worker.
 pub(crate) struct OpenPort {
-    pub(crate) make: CarrierFactory,
+    pub(crate) build_carrier: CarrierFactory,
     /// The address advertised to peers.
     pub(crate) address: SocketAddr,
     /// Shown in the status.
@@ -139,7 +139,7 @@ fn open_udp(config: &FabricOptions, cores: usize) -> Result<Ports, String> {
         datagram_max_bytes = datagram_max_bytes.min(caps.datagram_max_bytes as u32);
         let address = udp.advertise.map_or(Ok(local), |advertised| worker_address(advertised, index))?;
         ports.push(OpenPort {
-            make: carrier_factory(port),
+            build_carrier: carrier_factory(port),
             address,
             description: format!("at {local}"),
             numa: None,
@@ -169,7 +169,7 @@ fn open_xdp(config: &FabricOptions) -> Result<Ports, String> {
     let description = format!("at {local} on {interface}: {mode}");
     Ok((
         datagram_max_bytes,
-        vec![OpenPort { make: carrier_factory(port), address: local, description, numa }],
+        vec![OpenPort { build_carrier: carrier_factory(port), address: local, description, numa }],
     ))
 }
 
@@ -200,7 +200,7 @@ fn open_dpdk(config: &FabricOptions) -> Result<Ports, String> {
         datagram_max_bytes = datagram_max_bytes.min(port.caps().datagram_max_bytes as u32);
         let description = format!("at {local}, queue {index} of {}", device.device());
         let numa = device.numa_node().map(|node| node as usize);
-        ports.push(OpenPort { make: carrier_factory(port), address: local, description, numa });
+        ports.push(OpenPort { build_carrier: carrier_factory(port), address: local, description, numa });
     }
     Ok((datagram_max_bytes, ports))
 }

@@ -157,7 +157,7 @@ impl fmt::Debug for Identity {
     }
 }
 
-fn read(path: &Path) -> Result<Vec<u8>, IdentityError> {
+fn read_identity_file(path: &Path) -> Result<Vec<u8>, IdentityError> {
     let io = |error: std::io::Error| match error.kind() {
         std::io::ErrorKind::NotFound => IdentityError::Absent(path.to_owned()),
         _ => IdentityError::Io { path: path.to_owned(), error },
@@ -181,9 +181,9 @@ impl Identity {
     pub fn load(paths: &Paths, revoked: &RevokedNodes) -> Result<Self, IdentityError> {
         let (key_path, certificate_path, ca_path) =
             (paths.node_key(), paths.node_certificate(), paths.ca_certificate());
-        let key = read(&key_path)?;
+        let key = read_identity_file(&key_path)?;
         let certificate = |path: &Path| {
-            CertificateDer::from_pem_slice(&read(path)?).map_err(|error| malformed(path, error))
+            CertificateDer::from_pem_slice(&read_identity_file(path)?).map_err(|error| malformed(path, error))
         };
         let node_certificate = certificate(&certificate_path)?;
         let ca_certificate = certificate(&ca_path)?;
@@ -194,7 +194,8 @@ impl Identity {
         if !revoked_on_disk.is_empty() {
             revoked.set(revoked.nodes().into_iter().chain(revoked_on_disk));
         }
-        Self::new(info, node_certificate, key, &ca_certificate, revoked.clone()).map_err(|reason| malformed(&certificate_path, reason))
+        Self::new(info, node_certificate, key, &ca_certificate, revoked.clone())
+            .map_err(|reason| malformed(&certificate_path, reason))
     }
 
     fn new(
@@ -330,7 +331,7 @@ struct RevocationList {
 }
 
 fn read_revoked(path: &Path, ca_certificate: &[u8]) -> Result<Vec<NodeId>, IdentityError> {
-    let bytes = match read(path) {
+    let bytes = match read_identity_file(path) {
         Ok(bytes) => bytes,
         Err(IdentityError::Absent(_)) => return Ok(Vec::new()),
         Err(error) => return Err(error),
@@ -351,7 +352,8 @@ fn parse_revoked(bytes: &[u8], ca_certificate: &[u8]) -> Option<Vec<NodeId>> {
         .verify(&message, &signed.signature)
         .ok()?;
     let list: RevocationList = postcard::from_bytes(&signed.body).ok()?;
-    (list.cluster == cluster_of(ca_certificate)?).then(|| list.revoked.into_iter().map(|(node, _)| node).collect())
+    (list.cluster == cluster_of(ca_certificate)?)
+        .then(|| list.revoked.into_iter().map(|(node, _)| node).collect())
 }
 
 /// Adds the revocation check to a WebPKI verifier.

@@ -114,8 +114,8 @@ pub fn join(data_dir: &Path, address: &str, token: &Token) -> Result<NodeId, Joi
     let invalid_response =
         |reason: &str| JoinError::InvalidResponse { address: address.to_owned(), reason: reason.to_owned() };
     let node = verify_certificate(&joined, token, &key).map_err(|reason| invalid_response(&reason))?;
-    let members =
-        postcard::to_stdvec(&joined.members).map_err(|_| invalid_response("cannot encode the member list"))?;
+    let members = postcard::to_stdvec(&joined.members)
+        .map_err(|_| invalid_response("cannot encode the member list"))?;
     write_atomically(&paths.identity_dir().join(SEEDS_FILE), &members, 0o644)?;
     write_atomically(&paths.ca_certificate(), encode_pem(&joined.authority).as_bytes(), 0o644)?;
     write_atomically(&paths.node_certificate(), encode_pem(&joined.certificate).as_bytes(), 0o644)?;
@@ -172,14 +172,16 @@ fn verify_certificate(joined: &Joined, token: &Token, key: &rcgen::KeyPair) -> R
     if info.node.as_bytes()[..] != *key.public_key_raw() {
         return Err("the certificate is for a different key".to_owned());
     }
-    let roots = roots(&ca_certificate).map_err(|error| error.to_string())?;
+    let roots = root_store(&ca_certificate).map_err(|error| error.to_string())?;
     let verifier = WebPkiClientVerifier::builder_with_provider(roots, identity::crypto_provider());
     let verifier = verifier.build().map_err(|error| error.to_string())?;
-    verifier.verify_client_cert(&node_certificate, &[], UnixTime::now()).map_err(|error| error.to_string())?;
+    verifier
+        .verify_client_cert(&node_certificate, &[], UnixTime::now())
+        .map_err(|error| error.to_string())?;
     Ok(info.node)
 }
 
-fn roots(ca_certificate: &CertificateDer<'_>) -> Result<Arc<RootCertStore>, rustls::Error> {
+fn root_store(ca_certificate: &CertificateDer<'_>) -> Result<Arc<RootCertStore>, rustls::Error> {
     let mut roots = RootCertStore::empty();
     roots.add(ca_certificate.clone().into_owned())?;
     Ok(Arc::new(roots))
@@ -233,7 +235,10 @@ fn send_request(address: &str, token: &Token, request: &JoinRequest) -> Result<J
         stream.read_exact(&mut len)?;
         let len = u32::from_le_bytes(len) as usize;
         if len > MAX_JOIN_BYTES + ENVELOPE_BYTES {
-            return Err(io::Error::new(io::ErrorKind::InvalidData, format!("response too large: {len} bytes")));
+            return Err(io::Error::new(
+                io::ErrorKind::InvalidData,
+                format!("response too large: {len} bytes"),
+            ));
         }
         let mut bytes = vec![0; len];
         stream.read_exact(&mut bytes)?;
@@ -280,7 +285,7 @@ impl ServerCertVerifier for FingerprintVerifier {
         let ca_certificate = ca_certificate.ok_or(CertificateError::UnknownIssuer)?;
         let info = certificate_info(end_entity).ok_or(CertificateError::BadEncoding)?;
         // Any node is acceptable, but the name in the certificate must match its key.
-        WebPkiServerVerifier::builder_with_provider(roots(ca_certificate)?, self.provider.clone())
+        WebPkiServerVerifier::builder_with_provider(root_store(ca_certificate)?, self.provider.clone())
             .build()
             .map_err(|error| rustls::Error::General(error.to_string()))?
             .verify_server_cert(end_entity, &[], &server_name(&info.node), ocsp_response, now)

@@ -118,7 +118,7 @@ impl FallbackReason {
 
     pub(crate) fn from_error(error: &PathError) -> Self {
         match error {
-            PathError::Peer => Self::Closed,
+            PathError::ClosedByPeer => Self::Closed,
             PathError::Stalled { .. } | PathError::NotReading { .. } => Self::Stalled,
             PathError::Protocol(_) => Self::Protocol,
             _ => Self::Device,
@@ -261,7 +261,7 @@ impl PeerCounters {
     }
 }
 
-fn count(reasons: &FailureCounters, fabric: Fabric, cause: FallbackReason) {
+fn count_failure(reasons: &FailureCounters, fabric: Fabric, cause: FallbackReason) {
     let fabric = NON_TCP_FABRICS.iter().position(|other| *other == fabric);
     let cause = FallbackReason::ALL.iter().position(|reason| *reason == cause);
     if let (Some(fabric), Some(cause)) = (fabric, cause) {
@@ -333,11 +333,11 @@ impl Metrics {
     }
 
     pub(crate) fn record_fallback(&self, fabric: Fabric, reason: FallbackReason) {
-        count(&self.fallbacks, fabric, reason);
+        count_failure(&self.fallbacks, fabric, reason);
     }
 
     pub(crate) fn record_lost_path(&self, fabric: Fabric, reason: FallbackReason) {
-        count(&self.paths_lost, fabric, reason);
+        count_failure(&self.paths_lost, fabric, reason);
     }
 
     /// Sets the `fabric_degraded` gauges from pairs of (failed fabric, fabric in use).

@@ -54,7 +54,8 @@ mod tests {
         let path = dir.path().join("velod.json");
         let listen = ["127.0.0.1:7440".parse().expect("an address")];
         let ready = ReadyFile::write(&path, &NodeId::from_bytes([7; 32]), &listen).expect("written");
-        let json: serde_json::Value = serde_json::from_slice(&fs::read(&path).expect("exists")).expect("JSON");
+        let json: serde_json::Value =
+            serde_json::from_slice(&fs::read(&path).expect("exists")).expect("JSON");
         assert_eq!(json["pid"], std::process::id());
         assert_eq!(json["node"], "07".repeat(32));
         assert_eq!(json["listen"][0], "127.0.0.1:7440");

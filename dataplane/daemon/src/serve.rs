@@ -31,7 +31,7 @@ impl Serve for StoreServe {
         range: Range<u64>,
     ) -> Result<Served, Refusal> {
         let part = match read_kind {
-            ReadKind::Blob | ReadKind::Packed => velo_store::BlobPart::Blob,
+            ReadKind::Blob | ReadKind::Compressed => velo_store::BlobPart::Blob,
             ReadKind::Outboard => velo_store::BlobPart::Outboard,
         };
         // Look up the content before applying limits: "busy" invites a retry, which is useless for missing
@@ -70,7 +70,7 @@ impl Serve for StoreServe {
             }
             velo_store::ServedContent::Bytes(bytes) => ServedContent::Bytes(Bytes::from_owner(bytes)),
         };
-        if read_kind == ReadKind::Packed
+        if read_kind == ReadKind::Compressed
             && let Some(compressed) = compression::compress(&content, len)
         {
             let saved = u64::from(len) - compressed.len() as u64;

@@ -12,7 +12,7 @@ pub(crate) use self::cores::{Core, cores, online_processors};
 const MIN_CORES_FOR_PINNING: usize = 4;
 
 /// Returns the number of cores that this process can keep busy. A cgroup quota may lower it.
-pub(crate) fn usable(cores: &[Core]) -> usize {
+pub(crate) fn usable_core_count(cores: &[Core]) -> usize {
     std::thread::available_parallelism().map_or(cores.len(), |quota| quota.get().min(cores.len()))
 }
 
@@ -22,8 +22,8 @@ pub(crate) fn auto_workers(cores: usize) -> usize {
 }
 
 /// Assigns a core to each worker, or returns the reason for not pinning. `workers` has the NUMA node of each
-/// worker's device; a free core of that node is preferred. `usable` is the result of [`usable`].
-pub(crate) fn plan(
+/// worker's device; a free core of that node is preferred. `usable` is the result of [`usable_core_count`].
+pub(crate) fn plan_pinning(
     pin: Pin,
     workers: &[Option<usize>],
     cores: &[Core],
@@ -59,7 +59,8 @@ pub(crate) fn plan(
 pub(crate) fn on_numa_node<T>(numa: Option<usize>, cores: &[Core], work: impl FnOnce() -> T) -> T {
     let mut set = CpuSet::new();
     cores.iter().filter(|core| numa.is_none_or(|numa| core.numa == numa)).for_each(|core| set.set(core.cpu));
-    let previous_affinity = sched_getaffinity(None).ok().filter(|_| set.count() > 0 && set.count() < cores.len() as u32);
+    let previous_affinity =
+        sched_getaffinity(None).ok().filter(|_| set.count() > 0 && set.count() < cores.len() as u32);
     let affinity_to_restore = previous_affinity.filter(|_| sched_setaffinity(None, &set).is_ok());
     let result = work();
     if let Some(previous_affinity) = affinity_to_restore {
@@ -84,25 +85,32 @@ mod tests {
     #[test]
     fn auto_pinning_is_off_on_small_machines() {
         let cores: Vec<_> = (0..3).map(|cpu| Core { cpu, numa: 0, sibling: false }).collect();
-        assert!(plan(Pin::Auto, &[None], &cores, 3).is_err_and(|reason| reason.contains("3 cores")));
-        assert_eq!(plan(Pin::On, &[None], &cores, 3).map(|cores| cores.len()), Ok(1));
-        assert!(plan(Pin::Off, &[None], &cores, 3).is_err());
-        assert!(plan(Pin::On, &[None], &[], 0).is_err());
+        assert!(plan_pinning(Pin::Auto, &[None], &cores, 3).is_err_and(|reason| reason.contains("3 cores")));
+        assert_eq!(plan_pinning(Pin::On, &[None], &cores, 3).map(|cores| cores.len()), Ok(1));
+        assert!(plan_pinning(Pin::Off, &[None], &cores, 3).is_err());
+        assert!(plan_pinning(Pin::On, &[None], &[], 0).is_err());
     }
 
     #[test]
     fn auto_pinning_is_off_under_a_cpu_quota() {
         let cores: Vec<_> = (0..64).map(|cpu| Core { cpu, numa: 0, sibling: false }).collect();
-        assert!(plan(Pin::Auto, &[None], &cores, 4).is_err_and(|reason| reason.contains("quota of 4 of 64")));
-        assert_eq!(plan(Pin::On, &[None], &cores, 4).map(|cores| cores.len()), Ok(1));
-        assert_eq!(plan(Pin::Auto, &[None], &cores, 64).map(|cores| cores.len()), Ok(1));
+        assert!(
+            plan_pinning(Pin::Auto, &[None], &cores, 4)
+                .is_err_and(|reason| reason.contains("quota of 4 of 64"))
+        );
+        assert_eq!(plan_pinning(Pin::On, &[None], &cores, 4).map(|cores| cores.len()), Ok(1));
+        assert_eq!(plan_pinning(Pin::Auto, &[None], &cores, 64).map(|cores| cores.len()), Ok(1));
     }
 
     #[test]
     fn workers_prefer_the_numa_node_of_their_device() {
         let cores: Vec<_> = (0..6).map(|cpu| Core { cpu, numa: cpu / 3, sibling: false }).collect();
         let planned = |workers: &[Option<usize>]| -> Vec<usize> {
-            plan(Pin::On, workers, &cores, cores.len()).expect("cores").iter().map(|core| core.cpu).collect()
+            plan_pinning(Pin::On, workers, &cores, cores.len())
+                .expect("cores")
+                .iter()
+                .map(|core| core.cpu)
+                .collect()
         };
         assert_eq!(planned(&[None, Some(1), Some(1), None]), [0, 3, 4, 1]);
         assert_eq!(planned(&[Some(1); 4]), [3, 4, 5, 0], "more workers than cores on the NUMA node");

@@ -121,7 +121,9 @@ impl Readers {
             (reader.slot_since, reader.waiting_since) = (None, None);
         }
         let peer_waiting_since = self.peers.get(&peer).and_then(|reader| reader.waiting_since);
-        let has_waited_longer = |waited: Option<Instant>| waited.is_some_and(|at| peer_waiting_since.is_none_or(|start| at < start));
+        let has_waited_longer = |waited: Option<Instant>| {
+            waited.is_some_and(|at| peer_waiting_since.is_none_or(|start| at < start))
+        };
         let waiting_ahead = self
             .peers
             .iter()
@@ -216,6 +218,9 @@ mod tests {
         let received = pieces(&mut readers, &mut now, &[1, 2, 3, 4], 40_000);
         assert!(received.iter().all(|received| *received > 0), "{received:?}");
         let received = pieces(&mut readers, &mut now, &[5, 6], 8_000);
-        assert!(received.iter().all(|received| *received > 0), "idle peers must lose their slots: {received:?}");
+        assert!(
+            received.iter().all(|received| *received > 0),
+            "idle peers must lose their slots: {received:?}"
+        );
     }
 }

@@ -147,12 +147,12 @@ fn run_check(check: Check, scratch: &mut Vec<u8>, busy: &BusyTime) -> Option<Ver
     let hashed = Instant::now();
     BusyTime::add(&busy.hashing, hashed - started);
     let Some(verified) = verified else { return Some(Verdict::Bad { tag }) };
-    let verdict = store(tag, target, &verified);
+    let verdict = store_piece(tag, target, &verified);
     BusyTime::add(&busy.writing, hashed.elapsed());
     Some(verdict)
 }
 
-fn store(tag: u64, target: Arc<Target>, verified: &Verified<Buffer>) -> Verdict {
+fn store_piece(tag: u64, target: Arc<Target>, verified: &Verified<Buffer>) -> Verdict {
     let (index, bytes, hole) = (verified.index(), verified.len() as u32, verified.is_hole());
     match target.write(verified) {
         Ok(is_new) => Verdict::Good { tag, target, index, bytes, hole, is_new },

@@ -78,7 +78,7 @@ pub(crate) enum WorkerEvent {
         error: ReadError,
     },
     /// Traffic has passed over a new path in both directions.
-    PathProven {
+    PathValidated {
         path: PathId,
     },
     /// The device of the worker with this index has failed.
@@ -134,7 +134,7 @@ impl Worker {
             let now = Instant::now();
             work += self.fabric.poll(now, &mut completions);
             for completion in completions.drain(..) {
-                self.complete(completion, &mut pending, &mut paths);
+                self.handle_completion(completion, &mut pending, &mut paths);
             }
             failed = self.check_port(failed);
             iterations = iterations.wrapping_add(1);
@@ -250,7 +250,7 @@ impl Worker {
         true
     }
 
-    fn complete(
+    fn handle_completion(
         &mut self,
         completion: Completion,
         pending: &mut HashMap<u64, OnComplete>,
@@ -262,7 +262,14 @@ impl Worker {
                     // The engine must see the arrival before the verdict.
                     self.send(WorkerEvent::Arrived { path, tag, bytes });
                     let (len, piece_len) = (bytes as usize, expected_len.unwrap_or(bytes) as usize);
-                    self.verify(Check::Piece(ReceivedPiece { tag, target, index, buffer, len, piece_len }));
+                    self.send_to_verifier(Check::Piece(ReceivedPiece {
+                        tag,
+                        target,
+                        index,
+                        buffer,
+                        len,
+                        piece_len,
+                    }));
                 }
                 (Some(OnComplete::Collect), Ok(_)) => self.send(WorkerEvent::Collected { path, tag, buffer }),
                 (_, Err(error)) => {
@@ -272,7 +279,7 @@ impl Worker {
                 (None, Ok(_)) => {}
             },
             // TCP streams never report this, because their handshake validates them.
-            Completion::PathProven { path } => self.send(WorkerEvent::PathProven { path }),
+            Completion::PathProven { path } => self.send(WorkerEvent::PathValidated { path }),
             Completion::PathClosed { path, peer, error } => {
                 paths.remove(&path);
                 self.send(WorkerEvent::PathClosed { path, peer, error });
@@ -292,7 +299,7 @@ impl Worker {
     }
 
     /// Passes a buffer to the verifier with the shortest queue. Each ring can hold all buffers of the pool.
-    fn verify(&mut self, mut check: Check) {
+    fn send_to_verifier(&mut self, mut check: Check) {
         let Some(verifier) = self.verifiers.iter_mut().max_by_key(|verifier| verifier.slots()) else {
             return;
         };
@@ -340,7 +347,8 @@ mod tests {
 
     /// Checks that a worker still handles commands when poll(2) fails.
     fn works_without_waiting() {
-        let (worker_sleeper, engine) = (Sleeper::new().expect("descriptors"), Sleeper::new().expect("descriptors"));
+        let (worker_sleeper, engine) =
+            (Sleeper::new().expect("descriptors"), Sleeper::new().expect("descriptors"));
         let (mut commands, received) = ring(8, worker_sleeper.waker());
         let (events, mut consumer) = ring(8, engine.waker());
         let fabric = Box::new(Tcp::new(TcpOptions::default(), Arc::new(EmptyStore)).expect("descriptors"));

@@ -152,8 +152,11 @@ impl WorkerStats {
             [("received", "received_bytes", &self.received), ("sent", "sent_bytes", &self.sent)]
         {
             let (port_bytes, peak) = (self.value(name), meter.peak_bytes_per_s.load(Relaxed));
-            let total: u64 =
-                workers.iter().filter(|other| other.fabric == self.fabric).map(|other| other.value(name)).sum();
+            let total: u64 = workers
+                .iter()
+                .filter(|other| other.fabric == self.fabric)
+                .map(|other| other.value(name))
+                .sum();
             if port_bytes == 0 {
                 continue;
             }
@@ -257,7 +260,7 @@ mod tests {
 
     impl Carrier for FakeFabric {
         fn adopt_path(&mut self, _: AnyPath) -> Result<(), PathError> {
-            Err(PathError::Local)
+            Err(PathError::ClosedLocally)
         }
     }
 

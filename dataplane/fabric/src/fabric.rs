@@ -26,7 +26,7 @@ pub enum ReadKind {
     Outboard,
     /// The content, compressed if that is worthwhile. A response that is shorter than the request is one LZ4
     /// block.
-    Packed,
+    Compressed,
 }
 
 impl ReadKind {
@@ -35,7 +35,7 @@ impl ReadKind {
         match self {
             Self::Blob => 0,
             Self::Outboard => 1,
-            Self::Packed => 2,
+            Self::Compressed => 2,
         }
     }
 
@@ -44,7 +44,7 @@ impl ReadKind {
         match byte {
             0 => Some(Self::Blob),
             1 => Some(Self::Outboard),
-            2 => Some(Self::Packed),
+            2 => Some(Self::Compressed),
             _ => None,
         }
     }
@@ -129,10 +129,10 @@ pub enum ReadError {
 pub enum PathError {
     /// [`Fabric::close`] was called.
     #[error("closed by this node")]
-    Local,
+    ClosedLocally,
     /// The peer closed it.
     #[error("closed by the peer")]
-    Peer,
+    ClosedByPeer,
     /// Reads were outstanding and nothing arrived for the stall timeout.
     #[error("the peer sent nothing for {ms} ms with reads outstanding: it stalled or cannot be reached")]
     Stalled {

@@ -84,14 +84,16 @@ pub(crate) unsafe fn open<T>(spec: &PluginSpec, path: Option<&Path>) -> Result<&
     let PluginSpec { library, file, variable, symbol, abi: expected_abi, install, build } = *spec;
     let explicit_path = path.map(Path::to_path_buf).or_else(|| env::var_os(variable).map(PathBuf::from));
     let candidates =
-        explicit_path.map_or_else(|| beside_executable(file), |explicit_path| vec![explicit_path]);
+        explicit_path.map_or_else(|| default_search_paths(file), |explicit_path| vec![explicit_path]);
     let Some(plugin) = candidates.iter().find(|candidate| candidate.is_file()).cloned() else {
         return Err(PluginError::Missing { library, variable, searched: candidates });
     };
     // SAFETY: the caller guarantees that the initialisers are safe.
     let opened = match unsafe { Library::new(&plugin) } {
         Ok(opened) => opened,
-        Err(reason) => return Err(PluginError::Library { plugin, reason: chain(&reason), install }),
+        Err(reason) => {
+            return Err(PluginError::Library { plugin, reason: format_error_chain(&reason), install });
+        }
     };
     // SAFETY: the caller guarantees the type of the symbol.
     let table = match unsafe { opened.get::<*const T>(symbol.as_bytes()) } {
@@ -108,7 +110,7 @@ pub(crate) unsafe fn open<T>(spec: &PluginSpec, path: Option<&Path>) -> Result<&
     Ok(unsafe { &*table })
 }
 
-fn beside_executable(file: &str) -> Vec<PathBuf> {
+fn default_search_paths(file: &str) -> Vec<PathBuf> {
     let Ok(executable) = env::current_exe() else { return vec![file.into()] };
     // The parent directory is for tests and examples, and `lib/velo` is for packages.
     let parent_dirs: Vec<&Path> = executable.ancestors().skip(1).take(2).collect();
@@ -117,7 +119,7 @@ fn beside_executable(file: &str) -> Vec<PathBuf> {
 }
 
 /// Formats an error with all its sources.
-fn chain(error: &dyn std::error::Error) -> String {
+fn format_error_chain(error: &dyn std::error::Error) -> String {
     let mut text = error.to_string();
     let mut source = error.source();
     while let Some(error) = source {

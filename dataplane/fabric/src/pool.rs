@@ -24,7 +24,8 @@ pub const BUFFER_BYTES: usize = 1 << 20;
 const HUGE_PAGE_BYTES: usize = 2 << 20;
 /// A pool that was not used for this long returns its memory to the system.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(15);
-/// Minimum size for which [`fill`] uses non-temporal stores, because each such copy ends with a fence.
+/// Minimum size for which [`copy_to_buffer`] uses non-temporal stores, because each such copy ends with a
+/// fence.
 const UNCACHED_MIN_BYTES: usize = 8 << 10;
 /// The end of the list of free buffers.
 const NONE: u32 = u32::MAX;
@@ -159,7 +160,7 @@ impl Pool {
 
     /// Keeps the pages resident and returns their address and size, for registration with a device. The
     /// device would otherwise keep using pages that an idle pool has released.
-    pub(crate) fn memory(&self) -> (usize, usize) {
+    pub(crate) fn pin_for_registration(&self) -> (usize, usize) {
         self.slab.resident.store(true, Ordering::Release);
         (self.slab.memory.start.as_ptr() as usize, self.capacity() * BUFFER_BYTES)
     }
@@ -188,7 +189,7 @@ impl fmt::Debug for Pool {
 pub struct IdleWatch {
     takes: u64,
     /// The last time that the pool was seen in use. `None` if it has no memory to return.
-    used: Option<Instant>,
+    last_used: Option<Instant>,
 }
 
 impl IdleWatch {
@@ -197,9 +198,9 @@ impl IdleWatch {
     pub fn check(&mut self, pool: &Pool, now: Instant) {
         let takes = pool.slab.takes.load(Ordering::Relaxed);
         if std::mem::replace(&mut self.takes, takes) != takes {
-            self.used = Some(now);
-        } else if self.used.is_some_and(|last_used| now.duration_since(last_used) >= IDLE_TIMEOUT) {
-            self.used = (!pool.release()).then_some(now);
+            self.last_used = Some(now);
+        } else if self.last_used.is_some_and(|last_used| now.duration_since(last_used) >= IDLE_TIMEOUT) {
+            self.last_used = (!pool.release()).then_some(now);
         }
     }
 }
@@ -271,7 +272,7 @@ impl fmt::Debug for Buffer {
 /// not cached and another thread reads it next. Ordinary stores would first fetch each cache line, which
 /// takes about three times as long.
 #[inline]
-pub(crate) fn fill(part: &mut [u8], bytes: &[u8]) {
+pub(crate) fn copy_to_buffer(part: &mut [u8], bytes: &[u8]) {
     if bytes.len() >= UNCACHED_MIN_BYTES {
         velo_simd::kernels().copy(part, bytes, true);
     } else {
@@ -460,7 +461,7 @@ mod tests {
         assert_eq!(after_idle(IDLE_TIMEOUT / 2, |_| None), 7);
         assert_eq!(after_idle(IDLE_TIMEOUT, Pool::take), 7);
         let register = |pool: &Pool| {
-            pool.memory();
+            pool.pin_for_registration();
             None
         };
         assert_eq!(after_idle(IDLE_TIMEOUT, register), 7);

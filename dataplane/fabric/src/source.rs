@@ -177,7 +177,7 @@ struct IoThread {
     jobs: Option<Producer<Job>>,
     responses: Consumer<LoadResponse>,
     /// Unfinished jobs, in the order of their responses.
-    busy: VecDeque<Loading>,
+    in_flight: VecDeque<Loading>,
     thread: Option<JoinHandle<()>>,
 }
 
@@ -223,10 +223,10 @@ impl ThreadedSource {
             let (response_producer, responses) = ring(JOBS_PER_THREAD, sleeper.waker());
             let serve = serve.clone();
             let thread = thread::Builder::new().name(format!("velo-read-{i}")).spawn(move || {
-                read(&*serve, job_consumer, response_producer, &thread_sleeper, copy_to_pool)
+                run_io_thread(&*serve, job_consumer, response_producer, &thread_sleeper, copy_to_pool)
             })?;
             let busy = VecDeque::with_capacity(JOBS_PER_THREAD);
-            io_threads.push(IoThread { jobs: Some(jobs), responses, busy, thread: Some(thread) });
+            io_threads.push(IoThread { jobs: Some(jobs), responses, in_flight: busy, thread: Some(thread) });
         }
         let waiting = VecDeque::with_capacity(MAX_QUEUED_REQUESTS);
         let (idle, usage) = (IdleWatch::default(), HashMap::with_capacity(MAX_QUEUED_REQUESTS));
@@ -246,11 +246,12 @@ impl ThreadedSource {
     /// Dispatches queued requests while buffers and threads are free.
     fn dispatch(&mut self) {
         while !self.waiting.is_empty() {
-            let Some(io_thread) = self.io_threads.iter_mut().min_by_key(|io_thread| io_thread.busy.len())
+            let Some(io_thread) =
+                self.io_threads.iter_mut().min_by_key(|io_thread| io_thread.in_flight.len())
             else {
                 return;
             };
-            if io_thread.busy.len() == JOBS_PER_THREAD {
+            if io_thread.in_flight.len() == JOBS_PER_THREAD {
                 return;
             }
             let Some(buffer) = self.pool.take() else { return };
@@ -264,7 +265,7 @@ impl ThreadedSource {
             self.usage.entry(request.id.path).or_default().slots |= 1 << request.id.slot;
             // The ring has space, because `busy` is below its capacity.
             if jobs.push(Job { request, buffer }).is_ok() {
-                io_thread.busy.push_back(Loading { id: request.id, released: false });
+                io_thread.in_flight.push_back(Loading { id: request.id, released: false });
             }
         }
     }
@@ -284,10 +285,10 @@ impl DataSource for ThreadedSource {
         self.sleeper.disarm();
         let mut count = 0;
         for io_thread in &mut self.io_threads {
-            while !io_thread.busy.is_empty()
+            while !io_thread.in_flight.is_empty()
                 && let Some(response) = io_thread.responses.pop()
             {
-                let loaded = io_thread.busy.pop_front();
+                let loaded = io_thread.in_flight.pop_front();
                 count += 1;
                 // The caller drops the response to a released request, which frees its buffer.
                 callback(response);
@@ -305,7 +306,7 @@ impl DataSource for ThreadedSource {
             self.waiting.remove(at);
             return;
         }
-        let mut dispatched = self.io_threads.iter_mut().flat_map(|io_thread| &mut io_thread.busy);
+        let mut dispatched = self.io_threads.iter_mut().flat_map(|io_thread| &mut io_thread.in_flight);
         let loading = dispatched.find(|loading| loading.id == id && !loading.released);
         let released = usize::from(loading.is_some());
         if let Some(loading) = loading {
@@ -346,7 +347,7 @@ impl Drop for ThreadedSource {
 }
 
 /// Runs jobs until the worker drops its end of the ring.
-fn read(
+fn run_io_thread(
     serve: &dyn Serve,
     mut jobs: Consumer<Job>,
     mut responses: Producer<LoadResponse>,

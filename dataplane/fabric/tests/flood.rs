@@ -103,7 +103,7 @@ fn a_flood_does_no_harm() {
             bytes as f64 / start.elapsed().as_secs_f64()
         };
         let start = Instant::now();
-        read_until(&|| start.elapsed() > Duration::from_millis(500) && recording.is_enough());
+        read_until(&|| start.elapsed() > Duration::from_millis(500) && recording.is_complete());
         let mut flooder = Flooder::new(&recording);
         flooder.flood(closed_port, |sent| sent < ROUND);
         let before = resident_bytes();

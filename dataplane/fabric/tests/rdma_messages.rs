@@ -60,7 +60,7 @@ fn every_message_has_the_bytes_of_version_1() {
 
 fn messages() -> impl Strategy<Value = Message> {
     let slot = 0..READS_PER_PATH as u16;
-    let read_kind = prop_oneof![Just(ReadKind::Blob), Just(ReadKind::Outboard), Just(ReadKind::Packed)];
+    let read_kind = prop_oneof![Just(ReadKind::Blob), Just(ReadKind::Outboard), Just(ReadKind::Compressed)];
     let reason = prop_oneof![Just(Refusal::NotHere), Just(Refusal::Refused), Just(Refusal::Busy)];
     let range = (1..=BUFFER_BYTES).prop_flat_map(|len| (Just(len), 0..=u64::MAX - u64::from(len)));
     let request = (slot.clone(), any::<u32>(), any::<[u8; 32]>(), read_kind, range.clone()).prop_map(

@@ -226,7 +226,7 @@ fn a_peer_that_closes_in_mid_payload_gives_the_read_back() {
     bare.shutdown(std::net::Shutdown::Write).unwrap();
     drive(&mut tcp, &mut done, |done| closed(done).is_some());
     assert_eq!(ended(&done, 1).unwrap().1, Err(ReadError::PathClosed));
-    assert!(matches!(closed(&done), Some(PathError::Peer)));
+    assert!(matches!(closed(&done), Some(PathError::ClosedByPeer)));
     assert_eq!(pair.pool.counters().in_use, 1, "only the buffer in our hands");
     done.clear();
     assert_eq!(pair.pool.counters().in_use, 0);
@@ -370,8 +370,8 @@ fn closing_notifies_both_sides() {
         pair.a.close(3);
         pair.a.close(4);
         pair.drive(|pair| closed(&pair.a_done).is_some() && closed(&pair.b_done).is_some());
-        assert!(matches!(closed(&pair.a_done), Some(PathError::Local)));
-        assert!(matches!(closed(&pair.b_done), Some(PathError::Peer)), "{:?}", pair.b_done);
+        assert!(matches!(closed(&pair.a_done), Some(PathError::ClosedLocally)));
+        assert!(matches!(closed(&pair.b_done), Some(PathError::ClosedByPeer)), "{:?}", pair.b_done);
         assert_eq!(ended(&pair.a_done, 2).unwrap().1, Err(ReadError::PathClosed));
         assert_eq!((pair.a.paths(), pair.b.paths()), (0, 0));
         // The number is free again.
@@ -431,7 +431,10 @@ fn content_that_cannot_be_read_is_this_node_s_fault() {
         assert!(matches!(closed(&pair.b_done), Some(PathError::Source(_))), "{:?}", pair.b_done);
         // Earlier data may be lost with the path, but no protocol error is reported.
         let error = closed(&pair.a_done);
-        assert!(matches!(error, Some(PathError::Peer | PathError::Io(_))), "{protection:?}: {error:?}");
+        assert!(
+            matches!(error, Some(PathError::ClosedByPeer | PathError::Io(_))),
+            "{protection:?}: {error:?}"
+        );
         assert!([1, 2].iter().all(|&tag| ended(&pair.a_done, tag).unwrap().1 == Err(ReadError::PathClosed)));
         assert_eq!(pair.b_source.leases(), 0);
     }

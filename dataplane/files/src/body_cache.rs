@@ -17,7 +17,7 @@ pub(crate) struct BodyCache(Mutex<State>);
 
 #[derive(Debug, Default)]
 struct State {
-    open: HashMap<Key, Arc<PieceBody>>,
+    bodies: HashMap<Key, Arc<PieceBody>>,
     /// Oldest first.
     order: VecDeque<Key>,
     bytes: usize,
@@ -32,20 +32,20 @@ impl BodyCache {
         open: impl FnOnce() -> Result<PieceBody, E>,
     ) -> Result<Arc<PieceBody>, E> {
         let key = (step, index);
-        if let Some(body) = self.0.lock().open.get(&key) {
+        if let Some(body) = self.0.lock().bodies.get(&key) {
             return Ok(Arc::clone(body));
         }
         let body = Arc::new(open()?);
         let mut state = self.0.lock();
         // Another thread may have inserted it meanwhile.
-        if state.open.insert(key, Arc::clone(&body)).is_none() {
+        if state.bodies.insert(key, Arc::clone(&body)).is_none() {
             state.order.push_back(key);
             state.bytes += body.memory_bytes();
         }
         while state.bytes > MAX_BYTES
             && let Some(oldest) = state.order.pop_front()
         {
-            let freed_bytes = state.open.remove(&oldest).map_or(0, |body| body.memory_bytes());
+            let freed_bytes = state.bodies.remove(&oldest).map_or(0, |body| body.memory_bytes());
             state.bytes -= freed_bytes;
         }
         Ok(body)

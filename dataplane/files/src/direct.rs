@@ -50,7 +50,7 @@ pub(crate) type Write = fn(&File, &[u8], u64) -> io::Result<()>;
 #[derive(Debug)]
 pub(crate) struct DirectWriter {
     file: File,
-    ended: AtomicBool,
+    disabled: AtomicBool,
     /// Only for [`DirectIo::WhileFaster`].
     monitor: Option<Mutex<RateMonitor>>,
 }
@@ -60,24 +60,24 @@ impl DirectWriter {
     pub(crate) fn open(file: &File, size_bytes: u64, mode: DirectIo) -> Option<Self> {
         let file = (size_bytes >= mode.min_bytes()?).then(|| reopen(file))??;
         let monitor = (mode == DirectIo::WhileFaster).then(Mutex::default);
-        Some(Self { file, ended: AtomicBool::new(false), monitor })
+        Some(Self { file, disabled: AtomicBool::new(false), monitor })
     }
 
     /// Refuses all further writes.
-    pub(crate) fn end(&self) {
-        self.ended.store(true, Relaxed);
+    pub(crate) fn disable(&self) {
+        self.disabled.store(true, Relaxed);
     }
 
     /// Records that the file has a reader.
     pub(crate) fn note_reader(&self) {
         if self.monitor.is_some() {
-            self.end();
+            self.disable();
         }
     }
 
     /// Tries a direct write. Returns false if the data must go through the page cache.
     pub(crate) fn write(&self, bytes: &[u8], offset_bytes: u64, write: Write) -> io::Result<bool> {
-        if self.ended.load(Relaxed) || !is_aligned(bytes, offset_bytes) {
+        if self.disabled.load(Relaxed) || !is_aligned(bytes, offset_bytes) {
             return Ok(false);
         }
         let monitor = || self.monitor.as_ref().map(|monitor| monitor.lock());
@@ -86,7 +86,7 @@ impl DirectWriter {
         }
         let written = write(&self.file, bytes, offset_bytes);
         if monitor().is_some_and(|mut monitor| !monitor.end(Instant::now(), bytes.len() as u64)) {
-            self.end();
+            self.disable();
         }
         match written {
             // The disk needs a larger alignment.
@@ -189,7 +189,7 @@ mod tests {
             assert!(writes());
             direct.note_reader();
             assert_eq!(writes(), mode == DirectIo::Always);
-            direct.end();
+            direct.disable();
             assert!(!writes());
         }
     }
@@ -200,7 +200,10 @@ mod tests {
         let read_only = File::open(temp_file.path()).expect("readable");
         let appending = File::options().append(true).open(temp_file.path()).expect("writable");
         assert!(reopen(&read_only).is_none() && reopen(&appending).is_none());
-        assert_eq!(reopen(temp_file.as_file()).is_some(), matches!(fs_type(temp_file.as_file()), Some(EXT | XFS)));
+        assert_eq!(
+            reopen(temp_file.as_file()).is_some(),
+            matches!(fs_type(temp_file.as_file()), Some(EXT | XFS))
+        );
         assert!(reopen(&tempfile::tempfile_in("/dev/shm").expect("a file")).is_none());
     }
 }

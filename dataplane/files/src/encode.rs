@@ -20,7 +20,7 @@ use crate::extents::{data_ranges, has_no_data, written_ranges};
 use crate::page_index::PageIndex;
 use crate::reflink::unshared;
 use crate::version::PART_BYTES;
-use crate::write::write_over;
+use crate::write::write_changed_pages;
 use crate::{FileError, Version};
 
 const NEW: &str = "the new version";
@@ -109,7 +109,7 @@ pub fn encode(
 /// Hashes a part of a piece, normally with [`PieceHasher::update`].
 type Hash<'a> = dyn Fn(&mut PieceHasher, &[u8]) + Sync + 'a;
 /// Consumes the changed pieces.
-type Take<'a> = dyn FnMut(EncodedPiece) -> Result<(), FileError> + 'a;
+type PieceConsumer<'a> = dyn FnMut(EncodedPiece) -> Result<(), FileError> + 'a;
 
 /// A piece that differs from the base, or that the format requires in the delta.
 #[derive(Debug, Clone)]
@@ -133,7 +133,7 @@ pub fn changed_pieces(
     encoding: &Encoding<'_>,
     hash: Option<&Hash<'_>>,
     step: &(dyn Fn(u64) -> bool + Sync),
-    take: &mut Take<'_>,
+    take: &mut PieceConsumer<'_>,
 ) -> Result<(), FileError> {
     let pieces = Pieces::new(encoding.size_bytes);
     let base_bytes = encoding.base.sized_blob().size_bytes;
@@ -170,7 +170,7 @@ pub fn changed_pieces(
         scratch: Mutex::default(),
     };
     let job = |buffer: &mut [u8], index: u64| {
-        let encoded = comparison.piece(index, buffer)?;
+        let encoded = comparison.encode_piece(index, buffer)?;
         if step(pieces.len(index)) { Ok(encoded) } else { Err(FileError::Cancelled) }
     };
     let mut take = |encoded: Option<EncodedPiece>| encoded.map_or(Ok(()), &mut *take);
@@ -201,7 +201,7 @@ struct Comparison<'a> {
 
 impl Comparison<'_> {
     /// Encodes a piece. Returns `None` if the delta does not need it.
-    fn piece(&self, index: u64, buffer: &mut [u8]) -> Result<Option<EncodedPiece>, FileError> {
+    fn encode_piece(&self, index: u64, buffer: &mut [u8]) -> Result<Option<EncodedPiece>, FileError> {
         let is_required = index >= self.first_required;
         let range = self.pieces.range(index);
         let len = (range.end - range.start) as usize;
@@ -233,7 +233,7 @@ impl Comparison<'_> {
                 if dirty_parts.is_some() && self.hash.is_none() {
                     self.read_new(range.start + part.start as u64, &mut new[part.clone()])?;
                 }
-                self.part(&mut scratch, index, part.start, &new[part.clone()])?;
+                self.encode_part(&mut scratch, index, part.start, &new[part.clone()])?;
             }
             // Once the piece is known to be needed, hash each part while it is in the CPU cache.
             if is_required || scratch.encoder.differs() {
@@ -256,7 +256,13 @@ impl Comparison<'_> {
     }
 
     /// Compares and encodes a part of a piece.
-    fn part(&self, scratch: &mut Scratch, index: u64, start: usize, new: &[u8]) -> Result<(), FileError> {
+    fn encode_part(
+        &self,
+        scratch: &mut Scratch,
+        index: u64,
+        start: usize,
+        new: &[u8],
+    ) -> Result<(), FileError> {
         let Scratch { encoder, base, other } = scratch;
         let base = &mut base[..new.len()];
         self.encoding.base.read(index, start, base)?;
@@ -280,7 +286,8 @@ impl Comparison<'_> {
         };
         encoder.part(start, base, new, find_in_base);
         if let Some(file) = self.encoding.update {
-            write_over(file, base, new, index * PIECE_BYTES + start as u64).map_err(FileError::Write)?;
+            write_changed_pages(file, base, new, index * PIECE_BYTES + start as u64)
+                .map_err(FileError::Write)?;
         }
         read_error.map_or(Ok(()), Err)
     }

@@ -62,7 +62,7 @@ impl PieceWriter {
 
     /// From now on all writes go through the page cache.
     pub fn use_page_cache(&self) {
-        self.direct.iter().for_each(DirectWriter::end);
+        self.direct.iter().for_each(DirectWriter::disable);
     }
 
     /// Records that the file has a reader, which ends [`DirectIo::WhileFaster`]. Does not block.
@@ -125,7 +125,7 @@ impl PieceWriter {
     ///
     /// # Errors
     /// The I/O error of punching the hole.
-    pub fn hole(&self, file: &File, offset_bytes: u64) -> io::Result<()> {
+    pub fn write_hole(&self, file: &File, offset_bytes: u64) -> io::Result<()> {
         let mut pages = self.state.write();
         let page = offset_bytes - offset_bytes % HUGE_PAGE_BYTES;
         match pages.half_written.remove(&page) {
@@ -166,7 +166,7 @@ mod tests {
             for (index, piece) in order {
                 let offset = (index * PIECE) as u64;
                 let written = if *piece == hole {
-                    writer.hole(&file, offset)
+                    writer.write_hole(&file, offset)
                 } else {
                     writer.write(&file, piece, offset)
                 };

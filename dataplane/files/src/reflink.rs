@@ -80,13 +80,17 @@ fn common(a: &[Extent], b: &[Extent]) -> Vec<Range<u64>> {
     let (mut a, mut b) = (a.iter().peekable(), b.iter().peekable());
     let mut common: Vec<Range<u64>> = Vec::new();
     while let (Some(extent_a), Some(extent_b)) = (a.peek(), b.peek()) {
-        let (start, end) = (extent_a.logical.max(extent_b.logical), (extent_a.logical + extent_a.len).min(extent_b.logical + extent_b.len));
+        let (start, end) = (
+            extent_a.logical.max(extent_b.logical),
+            (extent_a.logical + extent_a.len).min(extent_b.logical + extent_b.len),
+        );
         // Compressed, encrypted, unwritten and unaligned extents have additional flags.
         let plain = |extent: &Extent| extent.flags & !(LAST | MERGED) == SHARED;
         if start < end
             && plain(extent_a)
             && plain(extent_b)
-            && extent_a.physical.wrapping_sub(extent_a.logical) == extent_b.physical.wrapping_sub(extent_b.logical)
+            && extent_a.physical.wrapping_sub(extent_a.logical)
+                == extent_b.physical.wrapping_sub(extent_b.logical)
         {
             match common.last_mut().filter(|last| last.end == start) {
                 Some(last) => last.end = end,

@@ -2,7 +2,7 @@
 //!
 //! Linux updates a file's timestamps before a write, a mapped write or a truncation changes its data. If the
 //! [`Stamp`] is the same before and after a read, the data was therefore stable. This needs three conditions,
-//! which [`has_precise_timestamps`], [`settle`] and [`may_have_writer`] check.
+//! which [`has_precise_timestamps`], [`wait_for_timestamp_tick`] and [`may_have_writer`] check.
 
 use std::fs::{File, Metadata};
 use std::os::fd::{AsFd, AsRawFd as _};
@@ -45,7 +45,7 @@ const TICK: Duration = Duration::from_millis(12);
 
 /// Waits until any further change would produce a different stamp. Before Linux 6.13, changes within one
 /// clock tick get the same timestamp. Returns false if the ctime is in the future.
-pub fn settle(stamp: &Stamp) -> bool {
+pub fn wait_for_timestamp_tick(stamp: &Stamp) -> bool {
     let seconds = Duration::from_secs(stamp.changed.0.max(0) as u64);
     let settled = UNIX_EPOCH + seconds + Duration::from_nanos(stamp.changed.1.max(0) as u64) + TICK;
     match settled.duration_since(SystemTime::now()) {
@@ -126,15 +126,15 @@ mod tests {
         std::fs::write(&path, b"one").expect("written");
         let stamp = || Stamp::of(&std::fs::metadata(&path).expect("a file"));
         let first = stamp();
-        assert!(settle(&first) && first == stamp());
+        assert!(wait_for_timestamp_tick(&first) && first == stamp());
         std::fs::set_permissions(&path, std::fs::Permissions::from_mode(0o600)).expect("a mode");
         let private = stamp();
         assert!(private != first && private.has_content_of(&first));
-        assert!(settle(&private));
+        assert!(wait_for_timestamp_tick(&private));
         std::fs::write(&path, b"two").expect("written");
         assert!(!stamp().has_content_of(&private));
         let future = Stamp { changed: (i64::from(u32::MAX), 0), ..first };
-        assert!(!settle(&future));
+        assert!(!wait_for_timestamp_tick(&future));
     }
 
     #[test]

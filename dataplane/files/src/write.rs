@@ -134,7 +134,7 @@ impl Version {
                 if shared {
                     self.read_base(index, existing_piece)?;
                 }
-                write_over(to, existing_piece, piece, at)
+                write_changed_pages(to, existing_piece, piece, at)
             }
         };
         buffers.put(existing);
@@ -176,7 +176,7 @@ fn write_parts(to: &File, parts: &[Range<usize>], new: &[u8], at: u64) -> io::Re
 
 /// Writes the pages of `new` that differ from `existing`, and punches holes for zero pages. Returns their
 /// total length.
-pub(crate) fn write_over(to: &File, existing: &[u8], new: &[u8], at: u64) -> io::Result<u64> {
+pub(crate) fn write_changed_pages(to: &File, existing: &[u8], new: &[u8], at: u64) -> io::Result<u64> {
     let mut differing = vec![0; velo_simd::page_words(new.len())];
     velo_simd::differing_pages(existing, new, &mut differing);
     // `None` for an unchanged page, otherwise whether the page is all zeros.

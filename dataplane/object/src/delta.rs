@@ -165,9 +165,7 @@ impl Delta {
             let word = |at: usize| u32::from_le_bytes(entry[at..at + 4].try_into().expect("4 bytes"));
             let (index, body_bytes) = (word(0), word(4));
             if changed.last().is_some_and(|last| last.index >= index) || u64::from(index) >= pieces.count() {
-                return Err(DeltaError::Format(
-                    "piece indexes are out of order or out of range",
-                ));
+                return Err(DeltaError::Format("piece indexes are out of order or out of range"));
             }
             if body_bytes > MAX_BODY_BYTES {
                 return Err(DeltaError::Format("a piece body exceeds the maximum size"));

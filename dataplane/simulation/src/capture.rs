@@ -47,7 +47,7 @@ struct RecordHeader {
 /// Writes datagrams as a pcap file.
 #[derive(Debug)]
 pub struct PcapWriter<W> {
-    to: W,
+    writer: W,
 }
 
 impl<W: Write> PcapWriter<W> {
@@ -65,7 +65,7 @@ impl<W: Write> PcapWriter<W> {
             link_type: LINKTYPE_RAW.into(),
         };
         to.write_all(header.as_bytes())?;
-        Ok(Self { to })
+        Ok(Self { writer: to })
     }
 
     /// Adds a datagram that passed at `since_epoch` (since 1970).
@@ -89,9 +89,9 @@ impl<W: Write> PcapWriter<W> {
             captured: len.into(),
             len: len.into(),
         };
-        self.to.write_all(record.as_bytes())?;
-        self.to.write_all(headers)?;
-        self.to.write_all(datagram)
+        self.writer.write_all(record.as_bytes())?;
+        self.writer.write_all(headers)?;
+        self.writer.write_all(datagram)
     }
 
     /// Flushes the writer.
@@ -99,7 +99,7 @@ impl<W: Write> PcapWriter<W> {
     /// # Errors
     /// Returns the writer's error.
     pub fn flush(&mut self) -> io::Result<()> {
-        self.to.flush()
+        self.writer.flush()
     }
 }
 
@@ -216,7 +216,7 @@ impl<P: Port, W: Write + Send> Capture<P, W> {
 }
 
 /// Writes a datagram. After an error nothing more is written.
-fn note<W: Write>(
+fn record_datagram<W: Write>(
     writer: &mut Option<PcapWriter<W>>,
     first_error: &mut Option<io::Error>,
     [from, to]: [SocketAddr; 2],
@@ -249,7 +249,7 @@ impl<P: Port, W: Write + Send> Port for Capture<P, W> {
         let Self { port, writer, error } = self;
         port.rx_burst(&mut |rx_datagram| {
             // Record the datagram before the receiver decrypts it in place.
-            note(writer, error, [rx_datagram.from, local], rx_datagram.ecn, rx_datagram.datagram);
+            record_datagram(writer, error, [rx_datagram.from, local], rx_datagram.ecn, rx_datagram.datagram);
             callback(rx_datagram);
         })
     }
@@ -259,7 +259,13 @@ impl<P: Port, W: Write + Send> Port for Capture<P, W> {
         let Self { port, writer, error } = self;
         port.tx_burst(&mut |buffer| {
             let tx_datagram = fill(buffer)?;
-            note(writer, error, [local, tx_datagram.to], tx_datagram.ecn, &buffer[..tx_datagram.len]);
+            record_datagram(
+                writer,
+                error,
+                [local, tx_datagram.to],
+                tx_datagram.ecn,
+                &buffer[..tx_datagram.len],
+            );
             Some(tx_datagram)
         })
     }

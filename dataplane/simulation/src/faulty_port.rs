@@ -73,7 +73,7 @@ enum Envelope {
 #[derive(Debug)]
 struct Delayed {
     after: u64,
-    until: Instant,
+    deadline: Instant,
     envelope: Envelope,
     bytes: Vec<u8>,
 }
@@ -110,27 +110,27 @@ impl Direction {
     }
 
     /// Decides what happens to a datagram. May damage it, and may keep a copy for later.
-    fn decide(&mut self, blackout: bool, envelope: Envelope, bytes: &mut [u8]) -> Outcome {
+    fn apply_faults(&mut self, blackout: bool, envelope: Envelope, bytes: &mut [u8]) -> Outcome {
         let Faults { loss, duplication, reordering, reordering_frames, corruption } = self.faults;
         if blackout {
             self.counters.blacked_out += 1;
             return Outcome::Lost;
         }
-        if self.random.happens(loss) {
+        if self.random.chance(loss) {
             self.counters.lost += 1;
             return Outcome::Lost;
         }
-        if self.random.happens(corruption) {
+        if self.random.chance(corruption) {
             self.counters.corrupted += 1;
-            self.random.damage(bytes);
+            self.random.flip_bits(bytes);
         }
         let max_distance = u64::from(reordering_frames.max(1));
-        if self.random.happens(duplication) && self.delayed.len() < MAX_DELAYED {
+        if self.random.chance(duplication) && self.delayed.len() < MAX_DELAYED {
             self.counters.duplicated += 1;
             let after = self.passed + 1 + self.random.below(max_distance);
             self.hold(after, envelope, bytes);
         }
-        if reordering_frames > 0 && self.random.happens(reordering) && self.delayed.len() < MAX_DELAYED {
+        if reordering_frames > 0 && self.random.chance(reordering) && self.delayed.len() < MAX_DELAYED {
             self.counters.reordered += 1;
             let after = self.passed + 1 + self.random.below(max_distance);
             self.hold(after, envelope, bytes);
@@ -144,13 +144,13 @@ impl Direction {
         let mut copy = self.spare.pop().unwrap_or_default();
         copy.clear();
         copy.extend_from_slice(bytes);
-        self.delayed.push(Delayed { after, until: Instant::now() + MAX_DELAY, envelope, bytes: copy });
+        self.delayed.push(Delayed { after, deadline: Instant::now() + MAX_DELAY, envelope, bytes: copy });
     }
 
     /// Returns a delayed datagram that is due.
     fn release(&mut self) -> Option<Delayed> {
         let (index, next) = self.delayed.iter().enumerate().min_by_key(|(_, delayed)| delayed.after)?;
-        if next.after > self.passed && Instant::now() < next.until {
+        if next.after > self.passed && Instant::now() < next.deadline {
             return None;
         }
         self.passed += 1;
@@ -167,8 +167,8 @@ impl Direction {
 #[derive(Debug)]
 pub struct FaultyPort<P> {
     port: P,
-    out: Direction,
-    into: Direction,
+    outgoing: Direction,
+    incoming: Direction,
     blackout: Blackout,
 }
 
@@ -177,8 +177,8 @@ impl<P: Port> FaultyPort<P> {
     pub fn new(port: P, seed: u64, outgoing: Faults, incoming: Faults) -> Self {
         Self {
             port,
-            out: Direction::new(outgoing, seed),
-            into: Direction::new(incoming, !seed),
+            outgoing: Direction::new(outgoing, seed),
+            incoming: Direction::new(incoming, !seed),
             blackout: Blackout::default(),
         }
     }
@@ -190,7 +190,7 @@ impl<P: Port> FaultyPort<P> {
 
     /// Returns the counters of the outgoing and of the incoming direction.
     pub fn faults(&self) -> (FaultCounters, FaultCounters) {
-        (self.out.counters, self.into.counters)
+        (self.outgoing.counters, self.incoming.counters)
     }
 
     /// The wrapped port.
@@ -214,7 +214,7 @@ impl<P: Port> Port for FaultyPort<P> {
     }
 
     fn rx_burst(&mut self, callback: &mut dyn FnMut(RxDatagram<'_>)) -> io::Result<usize> {
-        let Self { port, into: incoming, blackout, .. } = self;
+        let Self { port, incoming, blackout, .. } = self;
         let mut late = 0;
         let mut deliver_late = |direction: &mut Direction, callback: &mut dyn FnMut(RxDatagram<'_>)| {
             while let Some(mut delayed) = direction.release() {
@@ -228,7 +228,7 @@ impl<P: Port> Port for FaultyPort<P> {
         let mut arrived = 0;
         port.rx_burst(&mut |rx_datagram| {
             let envelope = Envelope::In { from: rx_datagram.from, ecn: rx_datagram.ecn };
-            if let Outcome::Passes = incoming.decide(blackout.is_on(), envelope, rx_datagram.datagram) {
+            if let Outcome::Passes = incoming.apply_faults(blackout.is_on(), envelope, rx_datagram.datagram) {
                 arrived += 1;
                 callback(rx_datagram);
             }
@@ -239,7 +239,7 @@ impl<P: Port> Port for FaultyPort<P> {
     }
 
     fn tx_burst(&mut self, fill: &mut dyn FnMut(&mut [u8]) -> Option<TxDatagram>) -> io::Result<usize> {
-        let Self { port, out: outgoing, blackout, .. } = self;
+        let Self { port, outgoing, blackout, .. } = self;
         let mut dropped = 0;
         let sent = port.tx_burst(&mut |buffer| {
             // Without this bound, 100 % loss would loop forever.
@@ -255,7 +255,7 @@ impl<P: Port> Port for FaultyPort<P> {
                 }
                 let tx_datagram = fill(buffer)?;
                 let bytes = &mut buffer[..tx_datagram.len];
-                match outgoing.decide(blackout.is_on(), Envelope::Out(tx_datagram), bytes) {
+                match outgoing.apply_faults(blackout.is_on(), Envelope::Out(tx_datagram), bytes) {
                     Outcome::Passes => return Some(tx_datagram),
                     Outcome::Lost | Outcome::HeldBack => dropped += 1,
                 }
@@ -266,7 +266,7 @@ impl<P: Port> Port for FaultyPort<P> {
     }
 
     fn arm(&mut self) -> io::Result<bool> {
-        Ok(self.out.delayed.is_empty() && self.into.delayed.is_empty() && self.port.arm()?)
+        Ok(self.outgoing.delayed.is_empty() && self.incoming.delayed.is_empty() && self.port.arm()?)
     }
 
     fn descriptor(&self) -> Option<BorrowedFd<'_>> {

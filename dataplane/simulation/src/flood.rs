@@ -24,7 +24,7 @@ pub struct Recording(Arc<Mutex<Vec<Vec<u8>>>>);
 
 impl Recording {
     /// Whether the recording is complete.
-    pub fn is_enough(&self) -> bool {
+    pub fn is_complete(&self) -> bool {
         self.0.lock().len() >= RECORDED_DATAGRAMS
     }
 }
@@ -141,8 +141,8 @@ impl Flooder {
                 thread::sleep(Duration::from_micros(100));
             }
             port.tx_burst(&mut |buffer| {
-                let len =
-                    (sent < due && should_continue(sent)).then(|| write(random, recording, noise, buffer))?;
+                let len = (sent < due && should_continue(sent))
+                    .then(|| write_flood_packet(random, recording, noise, buffer))?;
                 sent += 1;
                 Some(TxDatagram { to, len, ecn: Ecn::Capable, probe: false })
             })
@@ -156,7 +156,12 @@ impl Flooder {
 }
 
 /// Writes a packet of the flood; returns its length.
-fn write(random: &mut Xorshift, recording: &[Vec<u8>], noise: &[u8], buffer: &mut [u8]) -> usize {
+fn write_flood_packet(
+    random: &mut Xorshift,
+    recording: &[Vec<u8>],
+    noise: &[u8],
+    buffer: &mut [u8],
+) -> usize {
     if random.next().is_multiple_of(2) {
         let len = 1 + random.below(1472);
         let at = random.below(noise.len() - len);

@@ -146,14 +146,14 @@ impl Harness {
                 self.endpoint.cancel(self.now(), PATH, tag);
             }
             5 | 6 => self.respond(input),
-            7 | 8 => self.control(input),
-            9 => self.data(input),
-            10 => self.honest_data(input),
+            7 | 8 => self.send_control(input),
+            9 => self.send_arbitrary_data(input),
+            10 => self.send_granted_data(input),
             11 => self.probe(input),
             12 => {
                 let len = input.below(200) as usize;
                 let mut bytes = input.take(len);
-                self.arrive(&mut bytes, input.byte());
+                self.deliver(&mut bytes, input.byte());
             }
             13 => self.endpoint.handle_timeout(self.now()),
             14 => self.transmit(usize::from(input.byte())),
@@ -164,14 +164,14 @@ impl Harness {
                 });
                 let mut bytes = self.frame[..len.unwrap_or(0)].to_vec();
                 let mut duplicate = bytes.clone();
-                self.arrive(&mut bytes, 1);
+                self.deliver(&mut bytes, 1);
                 if let Some(byte) = duplicate.get_mut(usize::from(input.byte())) {
                     *byte ^= input.byte();
                 }
-                self.arrive(&mut duplicate, 1);
+                self.deliver(&mut duplicate, 1);
             }
         }
-        self.events();
+        self.drain_events();
     }
 
     fn post(&mut self, input: &mut Input<'_>) {
@@ -209,7 +209,7 @@ impl Harness {
     }
 
     /// Sends well-formed messages with arbitrary values.
-    fn control(&mut self, input: &mut Input<'_>) {
+    fn send_control(&mut self, input: &mut Input<'_>) {
         let mut messages = Vec::new();
         for _ in 0..1 + input.byte() % 24 {
             let slot = (input.byte() % READS_PER_PATH as u8).into();
@@ -256,7 +256,7 @@ impl Harness {
         self.send(len, 1 + u8::from(input.byte() == 3));
     }
 
-    fn data(&mut self, input: &mut Input<'_>) {
+    fn send_arbitrary_data(&mut self, input: &mut Input<'_>) {
         let slot: u16 = (input.byte() % READS_PER_PATH as u8).into();
         let request = self.requests.get(&slot);
         let data = Data {
@@ -274,7 +274,7 @@ impl Harness {
     }
 
     /// Sends valid DATA frames for granted segments, in arbitrary order.
-    fn honest_data(&mut self, input: &mut Input<'_>) {
+    fn send_granted_data(&mut self, input: &mut Input<'_>) {
         for _ in 0..1 + input.byte() % 32 {
             if self.credits.is_empty() {
                 return;
@@ -322,11 +322,11 @@ impl Harness {
     fn send(&mut self, len: Option<usize>, from: u8) {
         let Some(len) = len else { return };
         let mut bytes = std::mem::take(&mut self.frame);
-        self.arrive(&mut bytes[..len], from);
+        self.deliver(&mut bytes[..len], from);
         self.frame = bytes;
     }
 
-    fn arrive(&mut self, bytes: &mut [u8], from: u8) {
+    fn deliver(&mut self, bytes: &mut [u8], from: u8) {
         let rx_datagram = RxDatagram { from: address(from), datagram: bytes, ecn: Ecn::Congested };
         self.endpoint.handle_datagram(self.now(), rx_datagram);
     }
@@ -357,14 +357,14 @@ impl Harness {
                     }
                     self.credits.drain(..self.credits.len().saturating_sub(1_000));
                 }
-                Frame::Probe { nonce } => self.nonces.push((nonce, tx_datagram.len)),
+                Frame::Probe { parse_nonce: nonce } => self.nonces.push((nonce, tx_datagram.len)),
                 Frame::Probed { .. } => {}
             }
             self.nonces.drain(..self.nonces.len().saturating_sub(20));
         }
     }
 
-    fn events(&mut self) {
+    fn drain_events(&mut self) {
         let mut count = 0;
         while let Some(event) = self.endpoint.poll_event() {
             count += 1;
@@ -406,7 +406,7 @@ impl Harness {
     /// Closes the path. Then every read must have ended and nothing may be left to do.
     fn finish(mut self) {
         self.endpoint.close(self.now(), PATH);
-        self.events();
+        self.drain_events();
         assert!(self.closed && self.reads.is_empty() && self.pending_loads.is_empty());
         for _ in 0..16 {
             self.transmit(64);

@@ -11,7 +11,7 @@ impl Random {
 
     /// The next number of 64 bits.
     #[inline]
-    pub(crate) fn number(&mut self) -> u64 {
+    pub(crate) fn next_u64(&mut self) -> u64 {
         self.0 = self.0.wrapping_add(0x9e37_79b9_7f4a_7c15);
         let mut z = self.0;
         z = (z ^ (z >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
@@ -22,33 +22,33 @@ impl Random {
     /// Returns a uniform value in `[0, 1)` with 53 bits of precision.
     #[inline]
     pub(crate) fn fraction(&mut self) -> f64 {
-        (self.number() >> 11) as f64 / (1u64 << 53) as f64
+        (self.next_u64() >> 11) as f64 / (1u64 << 53) as f64
     }
 
     /// True with this probability. Draws no number where the probability is 0.
     #[inline]
-    pub(crate) fn happens(&mut self, probability: f64) -> bool {
+    pub(crate) fn chance(&mut self, probability: f64) -> bool {
         probability > 0.0 && self.fraction() < probability
     }
 
     /// True once in `n` calls on average.
     pub(crate) fn one_in(&mut self, n: u64) -> bool {
-        self.number().is_multiple_of(n)
+        self.next_u64().is_multiple_of(n)
     }
 
     /// Returns a uniform value in `0..end`. `end` must not be 0.
     #[inline]
     pub(crate) fn below(&mut self, end: u64) -> u64 {
-        ((u128::from(self.number()) * u128::from(end)) >> 64) as u64
+        ((u128::from(self.next_u64()) * u128::from(end)) >> 64) as u64
     }
 
     /// Returns a log-uniform value between two positive bounds.
-    pub(crate) fn magnitude(&mut self, min: f64, max: f64) -> f64 {
+    pub(crate) fn log_uniform(&mut self, min: f64, max: f64) -> f64 {
         min * (max / min).powf(self.fraction())
     }
 
     /// Flips one to three bits.
-    pub(crate) fn damage(&mut self, bytes: &mut [u8]) {
+    pub(crate) fn flip_bits(&mut self, bytes: &mut [u8]) {
         if bytes.is_empty() {
             return;
         }

@@ -97,7 +97,7 @@ struct DeviceState {
     pairs: BTreeMap<u32, Pair>,
     leases: BTreeMap<u32, Lease>,
     reports: BTreeMap<(u64, u64), (u32, Report)>,
-    gone: bool,
+    removed: bool,
     removal_reported: bool,
 }
 
@@ -122,37 +122,37 @@ pub struct Device {
 }
 
 impl State {
-    fn happens(&mut self, probability: f64) -> bool {
+    fn chance(&mut self, probability: f64) -> bool {
         // Always draws a number, so that a fault that is switched off does not change the others.
         self.random.fraction() < probability
     }
 
-    fn number(&mut self) -> u64 {
+    fn next_id(&mut self) -> u64 {
         self.next += 1;
         self.next
     }
 
     fn report(&mut self, at_ns: u64, device: usize, qp: u32, report: Report) {
-        let number = self.number();
+        let number = self.next_id();
         self.devices[device].reports.insert((at_ns, number), (qp, report));
     }
 
-    fn is_cut(&self, device: usize) -> bool {
+    fn is_disconnected(&self, device: usize) -> bool {
         let device = &self.devices[device];
-        device.gone || device.faults.cut_ns.is_some_and(|at| at <= self.now_ns)
+        device.removed || device.faults.cut_ns.is_some_and(|at| at <= self.now_ns)
     }
 
     /// The delay of a report.
     fn delay(&mut self, device: usize) -> u64 {
         let late = self.devices[device].faults.late;
-        if self.happens(late) { self.random.number() % LATE_NS } else { 0 }
+        if self.chance(late) { self.random.next_u64() % LATE_NS } else { 0 }
     }
 
     /// Returns the completion time of a new work request. Requests complete in order.
     fn completion_time(&mut self, device: usize, qp: u32) -> u64 {
         let slow = self.devices[device].faults.slow;
-        let mut duration_ns = self.trip_ns / 2 + self.random.number() % self.trip_ns.max(1);
-        if self.happens(slow) {
+        let mut duration_ns = self.trip_ns / 2 + self.random.next_u64() % self.trip_ns.max(1);
+        if self.chance(slow) {
             duration_ns *= 100;
         }
         let at = self.now_ns + duration_ns;
@@ -165,9 +165,9 @@ impl State {
     fn advance(&mut self) {
         for device in 0..self.devices.len() {
             if self.devices[device].faults.device_gone_ns.is_some_and(|at| at <= self.now_ns)
-                && !self.devices[device].gone
+                && !self.devices[device].removed
             {
-                self.devices[device].gone = true;
+                self.devices[device].removed = true;
                 let pairs: Vec<u32> = self.devices[device].pairs.keys().copied().collect();
                 for qp in pairs {
                     self.fail(device, qp, WorkError::Flushed);
@@ -196,12 +196,12 @@ impl State {
         if failed {
             return self.flush(device, qp, work);
         }
-        if self.happens(faults.fail) {
+        if self.chance(faults.fail) {
             self.fail(device, qp, WorkError::Remote);
             return self.flush(device, qp, work);
         }
         if let Work::Revoke { tag } = work {
-            if self.happens(faults.lose_revoked) {
+            if self.chance(faults.lose_revoked) {
                 return;
             }
             self.devices[device].leases.retain(|_, lease| (lease.qp, lease.tag) != (qp, tag));
@@ -210,7 +210,7 @@ impl State {
         }
         let reachable = peer.filter(|(other, number)| {
             let alive = self.devices[*other].pairs.get(number).is_some_and(|pair| !pair.failed);
-            alive && !self.is_cut(device) && !self.is_cut(*other)
+            alive && !self.is_disconnected(device) && !self.is_disconnected(*other)
         });
         let Some((other, number)) = reachable else {
             self.fail(device, qp, WorkError::Unreachable);
@@ -221,7 +221,7 @@ impl State {
                 if !self.devices[other].pairs[&number].retired {
                     self.report(at, other, number, Report::Message(bytes));
                 }
-                if !self.happens(faults.lose_sent) {
+                if !self.chance(faults.lose_sent) {
                     self.report(at, device, qp, Report::Sent);
                 }
             }
@@ -240,13 +240,13 @@ impl State {
                 let (len, to) = (from.len as usize, buffer.as_mut());
                 let owner = self.devices[other].faults;
                 if owner.overwrite_after_ns.is_some_and(|after| {
-                    on_clock(owner.drift_ppm, at.saturating_sub(lease.since_ns)) >= after
+                    apply_drift(owner.drift_ppm, at.saturating_sub(lease.since_ns)) >= after
                 }) {
                     to[..len].fill(0xdb);
                 } else {
                     to[..len].copy_from_slice(&lease.bytes[..len]);
                 }
-                if self.happens(faults.lose_completion) {
+                if self.chance(faults.lose_completion) {
                     if let Some(pair) = self.devices[device].pairs.get_mut(&qp) {
                         pair.lost.push((tag, buffer));
                     }
@@ -281,7 +281,7 @@ impl State {
     }
 
     fn retire(&mut self, device: usize, qp: u32) {
-        let at = self.now_ns + self.random.number() % (20 * self.trip_ns) + self.delay(device);
+        let at = self.now_ns + self.random.next_u64() % (20 * self.trip_ns) + self.delay(device);
         let Some(pair) = self.devices[device].pairs.get_mut(&qp) else { return };
         if std::mem::replace(&mut pair.retired, true) {
             return;
@@ -327,7 +327,7 @@ impl Network {
             pairs: BTreeMap::new(),
             leases: BTreeMap::new(),
             reports: BTreeMap::new(),
-            gone: false,
+            removed: false,
             removal_reported: false,
         });
         Device { network: self.clone(), device: net.devices.len() - 1 }
@@ -336,7 +336,7 @@ impl Network {
     /// Connects two devices by a pair of queue pairs.
     pub fn connect(&self, a: &Device, b: &Device) -> (QueuePair, QueuePair) {
         let mut net = self.0.lock();
-        let (qp_a, qp_b) = (net.number() as u32, net.number() as u32);
+        let (qp_a, qp_b) = (net.next_id() as u32, net.next_id() as u32);
         for (device, qp, peer) in [(a.device, qp_a, (b.device, qp_b)), (b.device, qp_b, (a.device, qp_a))] {
             let pair = Pair {
                 peer: Some(peer),
@@ -368,7 +368,7 @@ impl Network {
         let gone = net
             .devices
             .iter()
-            .filter(|device| !device.gone)
+            .filter(|device| !device.removed)
             .filter_map(|device| device.faults.device_gone_ns);
         reports.chain(work).chain(gone).min()
     }
@@ -381,14 +381,14 @@ impl Network {
 }
 
 /// Returns the reading of a clock with this drift after `ns`.
-fn on_clock(drift_ppm: i64, ns: u64) -> u64 {
+fn apply_drift(drift_ppm: i64, ns: u64) -> u64 {
     ns.saturating_add_signed(ns as i64 * drift_ppm / 1_000_000)
 }
 
 impl State {
     /// The clock of a device's host.
     fn clock(&self, device: usize) -> Instant {
-        self.started + Duration::from_nanos(on_clock(self.devices[device].faults.drift_ppm, self.now_ns))
+        self.started + Duration::from_nanos(apply_drift(self.devices[device].faults.drift_ppm, self.now_ns))
     }
 }
 
@@ -454,7 +454,7 @@ impl Verbs for Device {
 
     fn grant_lease(&mut self, qp: QueuePair, tag: u32, memory: &Buffer, len: u32) -> Option<Span> {
         let mut net = self.network.0.lock();
-        let (rkey, since_ns) = (net.number() as u32, net.now_ns);
+        let (rkey, since_ns) = (net.next_id() as u32, net.now_ns);
         let device = &mut net.devices[self.device];
         if device.pairs.get(&qp.0).is_none_or(|pair| pair.retired) {
             return None;
@@ -482,7 +482,7 @@ impl Verbs for Device {
             let mut net = self.network.0.lock();
             let now = net.now_ns;
             let device = &mut net.devices[self.device];
-            if device.gone && !std::mem::replace(&mut device.removal_reported, true) {
+            if device.removed && !std::mem::replace(&mut device.removal_reported, true) {
                 drop(net);
                 callback(Event::DeviceFailed { error: io::Error::other("device removed") });
                 count += 1;
@@ -533,6 +533,6 @@ impl Drop for Device {
         device.leases.clear();
         device.pairs.clear();
         device.reports.clear();
-        device.gone = true;
+        device.removed = true;
     }
 }

@@ -26,11 +26,16 @@ pub(crate) mod list {
 pub(crate) mod pairs {
     use super::*;
 
-    pub(crate) fn serialize<S: Serializer>(pairs: &[MetadataEntry], serializer: S) -> Result<S::Ok, S::Error> {
+    pub(crate) fn serialize<S: Serializer>(
+        pairs: &[MetadataEntry],
+        serializer: S,
+    ) -> Result<S::Ok, S::Error> {
         serializer.collect_seq(pairs.iter().map(|(key, value)| (Bytes::new(key), Bytes::new(value))))
     }
 
-    pub(crate) fn deserialize<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Vec<MetadataEntry>, D::Error> {
+    pub(crate) fn deserialize<'de, D: Deserializer<'de>>(
+        deserializer: D,
+    ) -> Result<Vec<MetadataEntry>, D::Error> {
         let pairs = Vec::<(ByteBuf, ByteBuf)>::deserialize(deserializer)?;
         Ok(pairs.into_iter().map(|(key, value)| (key.into_vec(), value.into_vec())).collect())
     }
@@ -42,13 +47,18 @@ pub mod reply {
 
     /// # Errors
     /// Those of the serializer.
-    pub fn serialize<S: Serializer>(reply: &Result<Vec<u8>, String>, serializer: S) -> Result<S::Ok, S::Error> {
+    pub fn serialize<S: Serializer>(
+        reply: &Result<Vec<u8>, String>,
+        serializer: S,
+    ) -> Result<S::Ok, S::Error> {
         reply.as_deref().map(Bytes::new).serialize(serializer)
     }
 
     /// # Errors
     /// Those of the deserializer.
-    pub fn deserialize<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Result<Vec<u8>, String>, D::Error> {
+    pub fn deserialize<'de, D: Deserializer<'de>>(
+        deserializer: D,
+    ) -> Result<Result<Vec<u8>, String>, D::Error> {
         Ok(Result::<ByteBuf, String>::deserialize(deserializer)?.map(ByteBuf::into_vec))
     }
 }

@@ -38,14 +38,14 @@ impl Client {
     /// # Errors
     /// [`ClientError`].
     pub fn connect_as(path: &Path, name: &str) -> Result<Self, ClientError> {
-        Self::connect_within(path, name, HELLO_TIMEOUT)
+        Self::connect_with_timeout(path, name, HELLO_TIMEOUT)
     }
 
     /// Like [`Self::connect_as`], with a timeout for the handshake.
     ///
     /// # Errors
     /// [`ClientError`].
-    pub fn connect_within(path: &Path, name: &str, timeout: Duration) -> Result<Self, ClientError> {
+    pub fn connect_with_timeout(path: &Path, name: &str, timeout: Duration) -> Result<Self, ClientError> {
         let stream = UnixStream::connect(path).map_err(|source| {
             let path = path.to_owned();
             match source.kind() {
@@ -55,18 +55,18 @@ impl Client {
                 _ => ClientError::Connect { path, source },
             }
         })?;
-        Self::greet(stream, name, timeout)
+        Self::handshake(stream, name, timeout)
     }
 
     /// Performs the handshake over a connected socket.
     ///
     /// # Errors
     /// [`ClientError`].
-    pub fn over(stream: UnixStream, name: &str) -> Result<Self, ClientError> {
-        Self::greet(stream, name, HELLO_TIMEOUT)
+    pub fn from_stream(stream: UnixStream, name: &str) -> Result<Self, ClientError> {
+        Self::handshake(stream, name, HELLO_TIMEOUT)
     }
 
-    fn greet(stream: UnixStream, name: &str, timeout: Duration) -> Result<Self, ClientError> {
+    fn handshake(stream: UnixStream, name: &str, timeout: Duration) -> Result<Self, ClientError> {
         let mut connection = Connection::new(stream);
         connection
             .send_request(&Request::Hello { version: PROTOCOL_VERSION, client: name.to_owned() }, &[])?;
@@ -90,7 +90,7 @@ impl Client {
     ///
     /// # Errors
     /// Fails if the process has no free descriptor.
-    pub fn handle(&self) -> std::io::Result<UnixStream> {
+    pub fn shutdown_handle(&self) -> std::io::Result<UnixStream> {
         self.connection.stream().try_clone()
     }
 

@@ -217,8 +217,10 @@ impl Connection {
         if remaining == Some(Duration::ZERO) {
             return Err(FrameError::Slow(self.frame_timeout));
         }
-        let timeout = remaining
-            .map(|remaining| Timespec { tv_sec: remaining.as_secs() as i64, tv_nsec: i64::from(remaining.subsec_nanos()) });
+        let timeout = remaining.map(|remaining| Timespec {
+            tv_sec: remaining.as_secs() as i64,
+            tv_nsec: i64::from(remaining.subsec_nanos()),
+        });
         match poll(&mut [PollFd::from_borrowed_fd(self.stream.as_fd(), events)], timeout.as_ref()) {
             Ok(_) | Err(rustix::io::Errno::INTR) => Ok(()),
             Err(error) => Err(FrameError::Io(io::Error::from(error))),

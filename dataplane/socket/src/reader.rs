@@ -22,13 +22,17 @@ const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
 /// [`ErrorCode::Conflict`] if the blob must be opened again, or [`ErrorCode::Io`].
 pub fn check_current(file: &File, reopened: Option<OwnedFd>, blob: &BlobId) -> Result<(), Error> {
     let identity = |file: &File| file.metadata().map(|metadata| (metadata.dev(), metadata.ino()));
-    match reopened.map_or(Ok(false), |reopened| Ok::<_, io::Error>(identity(file)? == identity(&reopened.into())?)) {
+    match reopened
+        .map_or(Ok(false), |reopened| Ok::<_, io::Error>(identity(file)? == identity(&reopened.into())?))
+    {
         Ok(true) => Ok(()),
         Ok(false) => Err(Error {
             code: ErrorCode::Conflict,
             message: format!("the received part of {blob} was replaced by another transfer: open it again"),
         }),
-        Err(error) => Err(Error { code: ErrorCode::Io, message: format!("cannot stat the file of {blob}: {error}") }),
+        Err(error) => {
+            Err(Error { code: ErrorCode::Io, message: format!("cannot stat the file of {blob}: {error}") })
+        }
     }
 }
 

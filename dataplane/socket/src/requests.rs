@@ -105,7 +105,7 @@ impl Client {
     }
 
     /// Registers up to [`MAX_DESCRIPTORS`] files as locations of their blobs. See [`Request::Refer`].
-    pub fn refer(
+    pub fn register_in_place(
         &mut self,
         files: &[(InPlaceFile, BorrowedFd<'_>)],
         known_only: bool,
@@ -293,7 +293,7 @@ impl Client {
     }
 
     /// Restricts reads from a node to one fabric. See [`Request::ReadOver`].
-    pub fn read_over(&mut self, node: NodeId, fabric: Option<&str>) -> Result<(), ClientError> {
+    pub fn force_fabric(&mut self, node: NodeId, fabric: Option<&str>) -> Result<(), ClientError> {
         let request = Request::ReadOver { node, fabric: fabric.map(str::to_owned) };
         expect!(self.call(&request, &[]), Response::Done => ())
     }
@@ -304,12 +304,12 @@ impl Client {
     }
 
     /// Replaces the list of members.
-    pub fn members(&mut self, members: Vec<Member>) -> Result<(), ClientError> {
+    pub fn set_members(&mut self, members: Vec<Member>) -> Result<(), ClientError> {
         expect!(self.call(&Request::Members(members), &[]), Response::Done => ())
     }
 
     /// Replaces the list of revoked nodes.
-    pub fn revoked(&mut self, nodes: Vec<NodeId>) -> Result<(), ClientError> {
+    pub fn set_revoked(&mut self, nodes: Vec<NodeId>) -> Result<(), ClientError> {
         expect!(self.call(&Request::Revoked(nodes), &[]), Response::Done => ())
     }
 

@@ -29,7 +29,7 @@ fn served(mut response: impl FnMut(Request, &mut Connection) + Send + 'static) -
             }
         }
     });
-    (Client::over(here, "test").expect("hello"), server)
+    (Client::from_stream(here, "test").expect("hello"), server)
 }
 
 fn status(job: u64, state: JobState) -> JobStatus {
@@ -58,7 +58,7 @@ fn another_version_is_refused() {
         let other = Response::Hello { version: 99, node: NodeId::from_bytes([0; 32]), pid: 1 };
         connection.send_response(&other, &[]).expect("sent");
     });
-    let error = Client::over(here, "test").expect_err("another version");
+    let error = Client::from_stream(here, "test").expect_err("another version");
     assert!(matches!(error, ClientError::Version { velod: 99, own: PROTOCOL_VERSION }));
     server.join().expect("no panic");
 }

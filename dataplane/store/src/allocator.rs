@@ -28,7 +28,7 @@ const MAX_EVICTION_ROUNDS: usize = 3;
 #[derive(Debug)]
 pub(crate) struct Allocator {
     /// Held from checking the free space until it is reserved.
-    reserving: Mutex<()>,
+    reservation_lock: Mutex<()>,
     shared: Arc<Shared>,
     catalog: Arc<Catalog>,
     pins: Arc<Pins>,
@@ -47,7 +47,7 @@ impl Allocator {
         remover: &Arc<Remover>,
     ) -> Arc<Self> {
         Arc::new(Self {
-            reserving: Mutex::default(),
+            reservation_lock: Mutex::default(),
             shared: shared.clone(),
             catalog: catalog.clone(),
             pins: pins.clone(),
@@ -86,11 +86,11 @@ impl Allocator {
     ) -> Result<T, StoreError> {
         loop {
             self.change_lock.ensure_open()?;
-            let reserving = self.reserving.lock();
-            let volume = self.choose(expected_bytes, bytes.max(1))?;
+            let reserving = self.reservation_lock.lock();
+            let volume = self.choose_volume(expected_bytes, bytes.max(1))?;
             let reservation = self.reserve_locked(&volume, bytes);
             drop(reserving);
-            let was_last_resort = volume.refusal().is_some();
+            let was_last_resort = volume.recent_write_error().is_some();
             match reservation.and_then(&mut make) {
                 Err(error) if !error.is_full() && volume.check().is_err() => {}
                 Err(_) if !was_last_resort && self.shared.volumes.has_alternative_to(&volume) => {}
@@ -102,7 +102,7 @@ impl Allocator {
     /// Reserves space on a volume, evicting files if necessary.
     pub fn reserve(&self, volume: &Arc<Volume>, bytes: u64) -> Result<Reservation, StoreError> {
         self.change_lock.ensure_open()?;
-        let _reserving = self.reserving.lock();
+        let _reserving = self.reservation_lock.lock();
         self.reserve_locked(volume, bytes)
     }
 
@@ -117,7 +117,7 @@ impl Allocator {
     /// Chooses the volume with the most free space. If none has enough, chooses the one with the oldest
     /// evictable file, among those where eviction frees enough. Volumes with a recent write error are used
     /// only if no other has `min_bytes`.
-    fn choose(&self, bytes: u64, min_bytes: u64) -> Result<Arc<Volume>, StoreError> {
+    fn choose_volume(&self, bytes: u64, min_bytes: u64) -> Result<Arc<Volume>, StoreError> {
         let volumes: Vec<&Arc<Volume>> = self.shared.volumes.accepting().collect();
         if let [only] = volumes[..] {
             return Ok(only.clone());
@@ -126,9 +126,10 @@ impl Allocator {
             volumes.into_iter().map(|volume| (volume.space.available_bytes(), volume)).collect();
         let attainable = |(free, volume): &&(u64, &Arc<Volume>)| free + self.evictable_bytes(volume);
         if free.iter().any(|candidate| {
-            candidate.1.refusal().is_none() && (candidate.0 >= min_bytes || attainable(&candidate) >= min_bytes)
+            candidate.1.recent_write_error().is_none()
+                && (candidate.0 >= min_bytes || attainable(&candidate) >= min_bytes)
         }) {
-            free.retain(|(_, volume)| volume.refusal().is_none());
+            free.retain(|(_, volume)| volume.recent_write_error().is_none());
         }
         let (max_free_bytes, emptiest) =
             *free.iter().max_by_key(|(free, _)| *free).ok_or(StoreError::NoDisk)?;
@@ -136,9 +137,13 @@ impl Allocator {
             return Ok(emptiest.clone());
         }
         let sufficient: Vec<_> = free.iter().filter(|candidate| attainable(candidate) >= bytes).collect();
-        let find_volume = |record: &FileRecord| sufficient.iter().find(|(_, volume)| volume.number == record.volume);
+        let find_volume =
+            |record: &FileRecord| sufficient.iter().find(|(_, volume)| volume.number == record.volume);
         let oldest = self.evictable()?.iter().find_map(|(_, record)| find_volume(record)).copied();
-        Ok(oldest.or_else(|| free.iter().max_by_key(attainable)).map_or(emptiest, |(_, volume)| volume).clone())
+        Ok(oldest
+            .or_else(|| free.iter().max_by_key(attainable))
+            .map_or(emptiest, |(_, volume)| volume)
+            .clone())
     }
 
     fn make_space(&self, volume: &Volume, bytes: u64) -> Result<(), StoreError> {
@@ -160,15 +165,16 @@ impl Allocator {
                 break;
             }
         }
-        Err(volumes.full(bytes))
+        Err(volumes.full_error(bytes))
     }
 
     /// Returns the files that no pin needs, least recently used first.
     fn evictable(&self) -> Result<Vec<(BlobId, FileRecord)>, StoreError> {
-        let last_used = self.catalog.files.used();
+        let last_used = self.catalog.files.last_use_times();
         let mut files = self.pins.unprotected_files()?;
         files.extend(self.spares.spare_copies().into_iter().filter(|(id, _)| !self.spares.must_keep(id)));
-        files.sort_by_cached_key(|(id, record)| (last_used.get(id).copied().unwrap_or(record.used), *id));
+        files
+            .sort_by_cached_key(|(id, record)| (last_used.get(id).copied().unwrap_or(record.last_used), *id));
         Ok(files)
     }
 
@@ -222,7 +228,7 @@ impl Allocator {
         removed_files: &mut Vec<IndexEntry>,
     ) -> Result<u64, StoreError> {
         // Read the pack index before locking the open files, which blocks all readers.
-        let file = [self.catalog.indexed(id, record)?];
+        let file = [self.catalog.index_entry(id, record)?];
         if !self.catalog.files.remove_if_idle(&id, || self.catalog.index.remove(&file))? {
             return Ok(0);
         }

@@ -203,7 +203,7 @@ impl Catalog {
     }
 
     /// Builds the index entry of a file. For a pack, this reads the list of its blobs.
-    pub fn indexed(&self, id: BlobId, record: FileRecord) -> Result<IndexEntry, StoreError> {
+    pub fn index_entry(&self, id: BlobId, record: FileRecord) -> Result<IndexEntry, StoreError> {
         let contents = match record.kind {
             FileKind::Loose => Vec::new(),
             FileKind::Pack => {
@@ -220,7 +220,7 @@ impl Catalog {
     /// Moves a damaged file to `quarantine/` if it exists. Does not update the index.
     pub fn quarantine(&self, id: &BlobId, record: &FileRecord) -> Result<(), StoreError> {
         let path = self.path(id, record);
-        match fs::rename(&path, self.volume(record).dir.quarantined(id)) {
+        match fs::rename(&path, self.volume(record).dir.quarantine_path(id)) {
             Ok(()) => _ = self.shared.counts.quarantined.fetch_add(1, Relaxed),
             Err(error) if error.kind() == ErrorKind::NotFound && !exists(&path)? => {}
             Err(error) => return Err(error).at(&path),
@@ -242,9 +242,9 @@ impl Catalog {
 
     /// Flushes all unflushed commits on a volume.
     pub fn flush_committed(&self, volume: &Volume) -> Result<(), StoreError> {
-        let (root, disk) = (volume.dir.folder(""), &volume.opened()?.disk);
+        let (root, disk) = (volume.dir.folder(""), &volume.handles()?.disk);
         disk.flush().map_err(lost_write(&root))?;
-        if disk.has_lost() {
+        if disk.has_writeback_error() {
             return Err(StoreError::LostWrite { path: root, error: io::ErrorKind::Other.into() });
         }
         if !disk.reports_errors() {
@@ -268,7 +268,7 @@ impl Catalog {
 
     /// Saves the LRU order, flushes the index and closes the cached files.
     pub fn close(&self) -> Result<(), StoreError> {
-        let last_used: Vec<(BlobId, u64)> = self.files.used().into_iter().collect();
+        let last_used: Vec<(BlobId, u64)> = self.files.last_use_times().into_iter().collect();
         self.index.touch(&last_used)?;
         self.index.flush()?;
         self.files.clear();

@@ -96,7 +96,7 @@ impl ChangeLock {
             for volume in in_use.iter() {
                 if let Err(error) = self.catalog.flush_committed(volume) {
                     record_failure(&self.metadata_db, volume, true)?;
-                    volume.opened()?.lock.mark_suspect(self.shared.volumes.durability)?;
+                    volume.handles()?.lock.mark_suspect(self.shared.volumes.durability)?;
                     return Err(error);
                 }
             }

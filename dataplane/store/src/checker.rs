@@ -64,7 +64,7 @@ impl Checker {
     /// Implements [`crate::Store::confirm`].
     pub fn confirm(&self, id: &BlobId) -> Result<(), StoreError> {
         if let Some(BlobLocation { file, record, .. }) = self.catalog.locate(id)? {
-            let verified = self.catalog.index.verified(&file)?;
+            let verified = self.catalog.index.verified_stamp(&file)?;
             let is_plausible = fs::metadata(self.catalog.path(&file, &record)).is_ok_and(|metadata| {
                 metadata.len() == record.size_bytes
                     && verified.is_none_or(|stamp| stamp.has_content_of(&Stamp::of(&metadata)))
@@ -92,7 +92,7 @@ impl Checker {
         else {
             return self.verify_stored(&file);
         };
-        let verified = self.catalog.index.verified(&file)?;
+        let verified = self.catalog.index.verified_stamp(&file)?;
         if verified == Some(stamp) || self.unreliable_stamps.lock().get(&file) == Some(&stamp) {
             return Ok(());
         }
@@ -118,7 +118,7 @@ impl Checker {
         let stamp_before = self.catalog.index.file(id)?.and_then(|record| self.stamp(id, &record));
         if self.verifier.verified_record(id)?.is_some()
             && let Some(stamp) = stamp_before
-            && self.catalog.index.verified(id)? != stamp_before
+            && self.catalog.index.verified_stamp(id)? != stamp_before
         {
             let mut stamps = self.unreliable_stamps.lock();
             if stamps.len() == MAX_UNRELIABLE_STAMPS {
@@ -149,8 +149,10 @@ impl Checker {
             .filter(|location| !matches!(self.references.probe(location), State::Absent | State::Changed))
             .map(CheckTarget::Referenced);
         let files: Vec<CheckTarget> = files.chain(referenced).collect();
-        let containing_file = |id: &BlobId| self.catalog.locate(id).map(|located| located.map_or(*id, |located| located.file));
-        let wanted: HashSet<BlobId> = blobs.into_iter().flatten().map(containing_file).collect::<Result<_, _>>()?;
+        let containing_file =
+            |id: &BlobId| self.catalog.locate(id).map(|located| located.map_or(*id, |located| located.file));
+        let wanted: HashSet<BlobId> =
+            blobs.into_iter().flatten().map(containing_file).collect::<Result<_, _>>()?;
         let files: Vec<_> =
             files.into_iter().filter(|file| blobs.is_none() || wanted.contains(&file.id())).collect();
         let total_bytes = files.iter().map(CheckTarget::size_bytes).sum();

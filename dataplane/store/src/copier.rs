@@ -194,7 +194,7 @@ impl Copier {
         let holes = sparse.and_then(|file| holes(&file, reference.size_bytes()).ok());
         for batch in missing.chunks(BATCH_PIECES) {
             self.change_lock.ensure_open()?;
-            match self.copy_step(&reference, &staging, batch, holes.as_ref()) {
+            match self.copy_batch(&reference, &staging, batch, holes.as_ref()) {
                 Err(StoreError::Damaged(_)) => {
                     self.references.remove(&reference);
                     return self.copy_range(id, range, deadline);
@@ -214,7 +214,7 @@ impl Copier {
         Ok(())
     }
 
-    fn copy_step(
+    fn copy_batch(
         &self,
         reference: &Reference,
         staging: &Staging,
@@ -229,8 +229,9 @@ impl Copier {
             if staging.has(index) {
                 return Ok(());
             }
-            let expected =
-                outboard.as_ref().map_or(Expected::Blob(reference.id), |outboard| Expected::Piece(outboard, index));
+            let expected = outboard
+                .as_ref()
+                .map_or(Expected::Blob(reference.id), |outboard| Expected::Piece(outboard, index));
             let len = pieces.len(index) as usize;
             let verified = if holes.is_some_and(|holes| holes.contains(index)) {
                 Verified::check_hole(len, expected).ok()

@@ -22,7 +22,7 @@ use rustix::fs::FlockOperation;
 use velo_object::BlobId;
 
 use crate::error::At as _;
-use crate::flush::{flush_dir, syncfs_reports};
+use crate::flush::{flush_dir, syncfs_reports_errors};
 use crate::{Durability, StoreError};
 
 /// The kind of a stored file, which determines its directory.
@@ -58,7 +58,7 @@ impl Dir {
     }
 
     /// Creates the missing directories.
-    pub fn make(&self) -> Result<(), StoreError> {
+    pub fn create_layout(&self) -> Result<(), StoreError> {
         let root = self.root();
         // This directory is created last, so all others exist too.
         if self.folder("blobs").join("ff").is_dir() {
@@ -107,7 +107,7 @@ impl Dir {
     }
 
     /// A file of a transfer.
-    pub fn staged(&self, id: &BlobId, part: Part) -> PathBuf {
+    pub fn staged_path(&self, id: &BlobId, part: Part) -> PathBuf {
         let extension = match part {
             Part::Data => "part",
             Part::Map => "map",
@@ -117,11 +117,11 @@ impl Dir {
     }
 
     /// Returns the path of a put's temporary file.
-    pub fn put(&self, number: u64) -> PathBuf {
+    pub fn put_path(&self, number: u64) -> PathBuf {
         self.root.join("staging").join(format!("put-{number}"))
     }
 
-    pub fn quarantined(&self, id: &BlobId) -> PathBuf {
+    pub fn quarantine_path(&self, id: &BlobId) -> PathBuf {
         self.root.join("quarantine").join(id.to_hex())
     }
 }
@@ -148,7 +148,7 @@ pub(crate) struct LastRun {
     /// Committed files may be damaged and must be hashed. See [`Lock`].
     pub suspect: bool,
     /// The clean-shutdown marker. Only stores with several volumes have one (see [`crate::volumes`]).
-    pub seal: Option<String>,
+    pub shutdown_marker: Option<String>,
 }
 
 /// The locked `LOCK` file. It has four lines: the pid, the boot id, the durability, and the state `open`,
@@ -169,7 +169,7 @@ impl Drop for Lock {
 
 impl Lock {
     /// Locks the directory and returns the state that the previous process left.
-    pub fn take(root: &Path, durability: Durability) -> Result<(Self, LastRun), StoreError> {
+    pub fn acquire(root: &Path, durability: Durability) -> Result<(Self, LastRun), StoreError> {
         // Only users with access to the socket may read content. The parent stays traversable because it
         // contains the socket.
         if let Some(parent) = root.parent() {
@@ -206,17 +206,17 @@ impl Lock {
                 let shutdown_marker = state.strip_prefix("clean ").map(str::to_owned);
                 let clean = *state == "clean" || shutdown_marker.is_some();
                 let suspect = *state == "suspect" || !clean && *durability == "process" && *boot != boot_id();
-                LastRun { clean, suspect, seal: shutdown_marker }
+                LastRun { clean, suspect, shutdown_marker }
             }
             // An unreadable lock file does not prove that commits were flushed.
-            _ => LastRun { clean: false, suspect: !readable || !text.is_empty(), seal: None },
+            _ => LastRun { clean: false, suspect: !readable || !text.is_empty(), shutdown_marker: None },
         };
         if let [_, boot, "process", "open"] = fields.as_slice()
             && durability == Durability::Fsync
             && *boot == boot_id()
         {
             // This process will treat the unflushed commits of the previous one as durable.
-            last_run.suspect |= !syncfs_reports(&file) || rustix::fs::syncfs(&file).is_err();
+            last_run.suspect |= !syncfs_reports_errors(&file) || rustix::fs::syncfs(&file).is_err();
         }
         let lock = Self { file, path };
         // Keep the mark until all files are hashed, in case this start is interrupted.
@@ -240,8 +240,16 @@ impl Lock {
     }
 
     /// Records a clean shutdown. The index must have been flushed.
-    pub fn mark_clean(&self, durability: Durability, shutdown_marker: Option<String>) -> Result<(), StoreError> {
-        self.write(durability, &shutdown_marker.map_or_else(|| "clean".to_owned(), |shutdown_marker| format!("clean {shutdown_marker}")))
+    pub fn mark_clean(
+        &self,
+        durability: Durability,
+        shutdown_marker: Option<String>,
+    ) -> Result<(), StoreError> {
+        self.write(
+            durability,
+            &shutdown_marker
+                .map_or_else(|| "clean".to_owned(), |shutdown_marker| format!("clean {shutdown_marker}")),
+        )
     }
 
     fn write(&self, durability: Durability, state: &str) -> Result<(), StoreError> {
@@ -279,13 +287,15 @@ pub(crate) fn list_dir(folder: &Path) -> Result<Vec<String>, StoreError> {
 
 /// Deletes the files of uncommitted puts, and of transfers without data or have-map. Returns the number of
 /// put files.
-pub(crate) fn sweep(dir: &Dir) -> Result<u64, StoreError> {
+pub(crate) fn remove_orphans(dir: &Dir) -> Result<u64, StoreError> {
     let mut removed = 0;
     let staging = dir.folder("staging");
     for name in list_dir(&staging)? {
         let is_resumable = match name.split_once('.') {
             Some((hex, "part" | "map" | "ob")) => match BlobId::from_hex(hex) {
-                Ok(id) => exists(&dir.staged(&id, Part::Data))? && exists(&dir.staged(&id, Part::Map))?,
+                Ok(id) => {
+                    exists(&dir.staged_path(&id, Part::Data))? && exists(&dir.staged_path(&id, Part::Map))?
+                }
                 Err(_) => false,
             },
             _ => false,

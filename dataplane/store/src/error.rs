@@ -242,7 +242,7 @@ impl StoreError {
     }
 
     /// Whether written data was lost, so that a retry must write it again.
-    pub(crate) fn is_lost(&self) -> bool {
+    pub(crate) fn is_lost_write(&self) -> bool {
         matches!(self, Self::LostWrite { .. })
     }
 }

@@ -116,14 +116,15 @@ impl Exporter {
             if !on_progress(range.end - range.start) {
                 return Err(StoreError::Ended(*id));
             }
-            let expected = outboard.as_ref().map_or(Expected::Blob(*id), |outboard| Expected::Piece(outboard, index));
+            let expected =
+                outboard.as_ref().map_or(Expected::Blob(*id), |outboard| Expected::Piece(outboard, index));
             if holes.as_ref().is_some_and(|holes| holes.contains(index)) {
                 if !trusts_holes
                     && Verified::<&[u8]>::check_hole(pieces.len(index) as usize, expected).is_err()
                 {
                     return Err(StoreError::Damaged(*id));
                 }
-                return writer.hole(sink, range.start).at(destination);
+                return writer.write_hole(sink, range.start).at(destination);
             }
             let bytes = &mut buffer[..(range.end - range.start) as usize];
             match source_file.read_exact_at(bytes, offset_bytes + range.start) {

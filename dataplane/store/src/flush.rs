@@ -20,7 +20,7 @@ use crate::error::At as _;
 /// Minimum number of files for which one `syncfs` is faster than flushing each file.
 pub(crate) const SYNCFS_THRESHOLD: usize = 64;
 /// The first Linux whose `syncfs` reports lost writes. On overlayfs it never does.
-const REPORTING_LINUX: (u32, u32) = (5, 8);
+const MIN_KERNEL_FOR_SYNCFS_ERRORS: (u32, u32) = (5, 8);
 const OVERLAYFS: i64 = 0x794c_7630;
 
 /// The file system of a volume.
@@ -29,35 +29,35 @@ pub(crate) struct Disk {
     /// Opened before the store writes anything: a descriptor reports only errors that occur after it was
     /// opened.
     root: File,
-    lost: AtomicBool,
+    writeback_failed: AtomicBool,
     /// Device and inode of hard-linked files whose flush failed. The store unlinks its hard link, but the
     /// file still exists, and a second flush would falsely succeed.
-    lost_links: Mutex<HashSet<(u64, u64)>>,
+    failed_links: Mutex<HashSet<(u64, u64)>>,
 }
 
 impl Disk {
     pub fn open(root: &Path) -> Result<Self, StoreError> {
         let root = File::open(root).at(root)?;
-        Ok(Self { root, lost: AtomicBool::new(false), lost_links: Mutex::default() })
+        Ok(Self { root, writeback_failed: AtomicBool::new(false), failed_links: Mutex::default() })
     }
 
     /// Flushes the whole file system. An error may concern any file, including those of other programs.
     pub fn flush(&self) -> io::Result<()> {
         let result = rustix::io::retry_on_intr(|| rustix::fs::syncfs(&self.root));
         if result.is_err() {
-            self.lost.store(true, Relaxed);
+            self.writeback_failed.store(true, Relaxed);
         }
         Ok(result?)
     }
 
     /// Whether [`Self::flush`] reports lost writes.
     pub fn reports_errors(&self) -> bool {
-        syncfs_reports(&self.root)
+        syncfs_reports_errors(&self.root)
     }
 
     /// Whether a flush of the whole file system has ever failed.
-    pub fn has_lost(&self) -> bool {
-        self.lost.load(Relaxed)
+    pub fn has_writeback_error(&self) -> bool {
+        self.writeback_failed.load(Relaxed)
     }
 
     /// Flushes a file by path. The file may have a hard link outside the store.
@@ -67,31 +67,34 @@ impl Disk {
         let metadata = file.metadata().at(path)?;
         let flushed = file.sync_all();
         flushed
-            .inspect_err(|_| _ = self.lost_links.lock().insert((metadata.dev(), metadata.ino())))
+            .inspect_err(|_| _ = self.failed_links.lock().insert((metadata.dev(), metadata.ino())))
             .map_err(lost_write(path))
     }
 
     /// Whether a flush of this linked file has failed.
-    pub fn has_lost_link(&self, metadata: &Metadata) -> bool {
-        self.lost_links.lock().contains(&(metadata.dev(), metadata.ino()))
+    pub fn has_failed_link(&self, metadata: &Metadata) -> bool {
+        self.failed_links.lock().contains(&(metadata.dev(), metadata.ino()))
     }
 }
 
 /// Whether `syncfs` reports lost writes on the file system of `path`. If not, the store flushes each file
 /// separately. Returns true if `path` cannot be opened.
 pub fn reports_lost_writes(path: &Path) -> bool {
-    File::open(path).map_or(true, |file| syncfs_reports(&file))
+    File::open(path).map_or(true, |file| syncfs_reports_errors(&file))
 }
 
 /// Whether `syncfs` reports lost writes of this file's file system.
-pub(crate) fn syncfs_reports(file: &File) -> bool {
+pub(crate) fn syncfs_reports_errors(file: &File) -> bool {
     let overlay = rustix::fs::fstatfs(file).map_or(true, |system| system.f_type == OVERLAYFS);
-    !overlay && reports(&rustix::system::uname().release().to_string_lossy())
+    !overlay && kernel_reports_syncfs_errors(&rustix::system::uname().release().to_string_lossy())
 }
 
-fn reports(release: &str) -> bool {
+fn kernel_reports_syncfs_errors(release: &str) -> bool {
     let mut numbers = release.split(|c: char| !c.is_ascii_digit()).map_while(|number| number.parse().ok());
-    numbers.next().zip(numbers.next()).is_some_and(|version: (u32, u32)| version >= REPORTING_LINUX)
+    numbers
+        .next()
+        .zip(numbers.next())
+        .is_some_and(|version: (u32, u32)| version >= MIN_KERNEL_FOR_SYNCFS_ERRORS)
 }
 
 /// Returns how many directories still need their own flush after a successful `syncfs`. One is needed even if
@@ -172,17 +175,17 @@ mod tests {
         let root = File::open(disk.files()).expect("open the mount point");
         fs::write(disk.files().join("data"), vec![7; 24 << 20]).expect("buffered write succeeds");
         let reported = rustix::fs::syncfs(&root).is_err();
-        assert_eq!(reported, syncfs_reports(&root), "{:?}", rustix::system::uname().release());
+        assert_eq!(reported, syncfs_reports_errors(&root), "{:?}", rustix::system::uname().release());
         assert!(rustix::fs::syncfs(&root).is_ok(), "the error is reported only once");
     }
 
     #[test]
     fn detects_old_kernels_from_release_string() {
         for new in ["5.8.0", "5.10.0-28-amd64", "6.1.0", "10.0", "5.8-rc1"] {
-            assert!(reports(new), "{new}");
+            assert!(kernel_reports_syncfs_errors(new), "{new}");
         }
         for old in ["5.7.19", "4.18.0-553.el8_10.x86_64", "4.4.0", "", "unknown", "5"] {
-            assert!(!reports(old), "{old}");
+            assert!(!kernel_reports_syncfs_errors(old), "{old}");
         }
     }
 }

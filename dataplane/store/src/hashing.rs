@@ -66,7 +66,7 @@ impl Hasher {
 
     /// Creates a hashing pass that counts its bytes as ingested.
     pub fn pass(&self, threads: usize) -> Pass<'_> {
-        Pass { threads, buffers: &self.buffers, read: &self.shared.counts.ingested_bytes }
+        Pass { threads, buffers: &self.buffers, bytes_read: &self.shared.counts.ingested_bytes }
     }
 
     /// Whether these pieces of a file belong to the blob. Stops at the first that does not.
@@ -84,7 +84,7 @@ impl Hasher {
             }
             let index = indexes[at as usize];
             let bytes = &mut buffer[..pieces.len(index) as usize];
-            match read_twice(file, bytes, pieces.range(index).start) {
+            match read_with_retry(file, bytes, pieces.range(index).start) {
                 Err(error) if is_damage(&error) => return Err(StoreError::Damaged(*id)),
                 read => read.at(id.to_string())?,
             }
@@ -165,7 +165,7 @@ impl Hasher {
             }
             let range = pieces.range(index);
             let bytes = &mut buffer[..(range.end - range.start) as usize];
-            match read_twice(file, bytes, range.start) {
+            match read_with_retry(file, bytes, range.start) {
                 Err(error) if is_damage(&error) => return Ok(None),
                 result => result.at(id.to_string())?,
             }
@@ -271,7 +271,7 @@ pub(crate) fn holes(file: &File, size_bytes: u64) -> std::io::Result<PieceSet> {
 }
 
 /// Reads with one retry, so that a transient error does not count as damage.
-pub(crate) fn read_twice(file: &File, bytes: &mut [u8], offset_bytes: u64) -> io::Result<()> {
+pub(crate) fn read_with_retry(file: &File, bytes: &mut [u8], offset_bytes: u64) -> io::Result<()> {
     file.read_exact_at(bytes, offset_bytes).or_else(|_| file.read_exact_at(bytes, offset_bytes))
 }
 

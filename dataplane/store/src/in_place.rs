@@ -10,7 +10,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 
 use velo_files::cores::parallel_map;
-use velo_files::stamp::{Stamp, has_precise_timestamps, may_have_writer, settle};
+use velo_files::stamp::{Stamp, has_precise_timestamps, may_have_writer, wait_for_timestamp_tick};
 use velo_object::{BlobId, PIECE_BYTES};
 
 use crate::change_lock::ChangeLock;
@@ -21,7 +21,7 @@ use crate::ingest::Ingester;
 use crate::ingest::source::{size_of, source_error};
 use crate::pins::Pins;
 use crate::references::References;
-use crate::references::reference::{Reference, open_same};
+use crate::references::reference::{Reference, open_if_unchanged};
 use crate::shared::Shared;
 use crate::verifier::Verifier;
 use crate::volumes::volume::Volume;
@@ -120,7 +120,11 @@ impl InPlace {
 
     /// Implements [`crate::Store::find_in_place`].
     pub fn find_registered(&self, files: &[OfferedFile]) -> Vec<BlobId> {
-        files.iter().filter(|offered| self.is_location(&offered.blob, &offered.file)).map(|offered| offered.blob).collect()
+        files
+            .iter()
+            .filter(|offered| self.is_location(&offered.blob, &offered.file))
+            .map(|offered| offered.blob)
+            .collect()
     }
 
     /// Prepares a reference to a file with this blob, or returns `None` if the file is unsuitable. Hashes the
@@ -128,10 +132,10 @@ impl InPlace {
     fn prepare(&self, file: &File, id: &BlobId, mtime_ns: u64) -> Result<Option<NewReference>, StoreError> {
         let Some((path, file)) = self.reopen_by_path(file) else { return Ok(None) };
         let stamp = Stamp::of(&file.metadata().at(&path)?);
-        if !settle(&stamp) {
+        if !wait_for_timestamp_tick(&stamp) {
             return Ok(None);
         }
-        let outboard = match self.references.received(id, &stamp, mtime_ns) {
+        let outboard = match self.references.received_outboard(id, &stamp, mtime_ns) {
             Some(outboard) => outboard,
             None => {
                 let Some((found, outboard)) = self.hash_in_place(&file, &stamp)? else { return Ok(None) };
@@ -152,7 +156,7 @@ impl InPlace {
     pub fn prepare_unknown(&self, file: &File) -> Result<Option<NewReference>, StoreError> {
         let Some((path, file)) = self.reopen_by_path(file) else { return Ok(None) };
         let stamp = Stamp::of(&file.metadata().at(&path)?);
-        if !settle(&stamp) {
+        if !wait_for_timestamp_tick(&stamp) {
             return Ok(None);
         }
         let Some((id, outboard)) = self.hash_in_place(&file, &stamp)? else { return Ok(None) };
@@ -195,13 +199,14 @@ impl InPlace {
             return None;
         }
         let path = fs::read_link(format!("/proc/self/fd/{}", file.as_raw_fd())).ok()?;
-        let contains_path =
-            |volume: &Arc<Volume>| fs::canonicalize(volume.dir.root()).is_ok_and(|root| path.starts_with(root));
+        let contains_path = |volume: &Arc<Volume>| {
+            fs::canonicalize(volume.dir.root()).is_ok_and(|root| path.starts_with(root))
+        };
         if !path.is_absolute() || self.shared.volumes.working().any(contains_path) {
             return None;
         }
         // The caller may be in another mount namespace, where the path names another file.
-        let opened = open_same(&path, &Stamp::of(&metadata)).ok()??;
+        let opened = open_if_unchanged(&path, &Stamp::of(&metadata)).ok()??;
         (opened.metadata().ok()?.dev() == metadata.dev()).then_some((path, opened))
     }
 

@@ -73,7 +73,8 @@ impl<T> Environment<T> {
 
     /// Runs `job` on the tables, reopening the environment if necessary.
     pub fn run<R>(&self, job: impl FnOnce(&Env, &T) -> heed::Result<R>) -> Result<R, StoreError> {
-        let to_store_error = |error| StoreError::Database { name: self.name, error: self.cause(error) };
+        let to_store_error =
+            |error| StoreError::Database { name: self.name, error: self.map_disk_full(error) };
         let mut open = self.open.read();
         while open.is_none() {
             drop(open);
@@ -112,7 +113,7 @@ impl<T> Environment<T> {
     }
 
     /// LMDB reports a short write as EIO. On a full disk the cause is ENOSPC.
-    fn cause(&self, error: heed::Error) -> heed::Error {
+    fn map_disk_full(&self, error: heed::Error) -> heed::Error {
         let is_eio =
             matches!(&error, heed::Error::Io(error) if Errno::from_io_error(error) == Some(Errno::IO));
         if is_eio && self.has_less_free_than(FULL_BELOW_BYTES) {

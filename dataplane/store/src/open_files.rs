@@ -152,7 +152,7 @@ impl OpenFiles {
     }
 
     /// Returns the last use of each file that was used since the start.
-    pub fn used(&self) -> HashMap<BlobId, u64> {
+    pub fn last_use_times(&self) -> HashMap<BlobId, u64> {
         let table = self.table.lock();
         let mut used = table.closed.clone();
         used.extend(table.open.iter().map(|(id, (_, used))| (*id, *used)));

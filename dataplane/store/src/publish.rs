@@ -43,7 +43,7 @@ use crate::{Durability, StoreError};
 pub(crate) struct RootPin<'a> {
     pub root: ObjectId,
     /// Blobs of the root that must already be stored.
-    pub known: &'a [BlobId],
+    pub existing: &'a [BlobId],
 }
 
 /// Commits the files of puts and transfers.
@@ -105,12 +105,14 @@ impl Publisher {
             fs::write(&path, bytes).map_err(|error| write_error(error, &path, bytes.len() as u64))?;
         }
         let read_only = fs::Permissions::from_mode(0o444);
-        fs::set_permissions(&staged.path, read_only).map_err(|error| match write_error(error, &staged.path, 0) {
-            // Every later attempt would fail in the same way.
-            StoreError::Io { path, error } if error.kind() == std::io::ErrorKind::NotFound => {
-                StoreError::LostWrite { path, error }
+        fs::set_permissions(&staged.path, read_only).map_err(|error| {
+            match write_error(error, &staged.path, 0) {
+                // Every later attempt would fail in the same way.
+                StoreError::Io { path, error } if error.kind() == std::io::ErrorKind::NotFound => {
+                    StoreError::LostWrite { path, error }
+                }
+                other => other,
             }
-            other => other,
         })
     }
 
@@ -123,7 +125,7 @@ impl Publisher {
             let count = staged_files.iter().filter(|staged| staged.volume.number == volume.number).count();
             if count >= SYNCFS_THRESHOLD {
                 // This only speeds up the flushes below. Its error does not identify the affected file.
-                let _ = volume.opened().map(|opened| opened.disk.flush());
+                let _ = volume.handles().map(|opened| opened.disk.flush());
             }
         }
         let flush = |_: &mut [u8], index: u64| -> Result<_, Infallible> {
@@ -151,7 +153,7 @@ impl Publisher {
         }
         let guard = self.change_lock.acquire()?;
         staged_files.iter().try_for_each(|staged| staged.volume.ensure_usable())?;
-        if let Some(RootPin { root, known }) = &pinned {
+        if let Some(RootPin { root, existing: known }) = &pinned {
             self.check_stored(*root, known)?;
         }
         let mut added = Vec::with_capacity(staged_files.len());
@@ -189,7 +191,7 @@ impl Publisher {
             if !added_ids.contains(&staged.id) {
                 // The store already had this blob.
                 if remove_file(&staged.path).is_err() {
-                    let is_staged = staged.path == staged.volume.dir.staged(&staged.id, Part::Data);
+                    let is_staged = staged.path == staged.volume.dir.staged_path(&staged.id, Part::Data);
                     let leftover = if is_staged {
                         Leftover::Staged(staged.id)
                     } else {
@@ -202,7 +204,7 @@ impl Publisher {
                     let _ = remove_file(&staged.volume.dir.outboard(&staged.id, staged.kind));
                 }
             }
-            if staged.path != staged.volume.dir.staged(&staged.id, Part::Data)
+            if staged.path != staged.volume.dir.staged_path(&staged.id, Part::Data)
                 && let Err(error) = self.slots.supersede(&staged.id)
             {
                 tracing::warn!(blob = %staged.id, %error, "the blob is stored; leftover transfer files remain until the next start");
@@ -245,7 +247,8 @@ impl Publisher {
             let path = staged.volume.dir.file(&staged.id, staged.kind);
             let stored_bytes = fs::metadata(&staged.path).at(&staged.path)?.blocks() * 512;
             fs::rename(&staged.path, &path).at(&path)?;
-            let private = fs::metadata(&path).ok().filter(|metadata| metadata.nlink() == 1 && !staged.resumed);
+            let private =
+                fs::metadata(&path).ok().filter(|metadata| metadata.nlink() == 1 && !staged.resumed);
             stamps.extend(private.map(|metadata| (staged.id, Stamp::of(&metadata))));
             folders.entry(staged.volume.number).or_default().extend(path.parent().map(Path::to_owned));
             let record = FileRecord {
@@ -253,7 +256,7 @@ impl Publisher {
                 volume: staged.volume.number,
                 size_bytes: staged.size_bytes,
                 stored_bytes,
-                used: self.catalog.files.tick(),
+                last_used: self.catalog.files.tick(),
             };
             added.push(IndexEntry { id: staged.id, record, contents: staged.contents.clone() });
         }
@@ -325,7 +328,7 @@ impl Publisher {
             StoreError::Database { error: heed::Error::Io(io), .. }
                 if io.kind() == std::io::ErrorKind::StorageFull =>
             {
-                self.shared.volumes.full(0)
+                self.shared.volumes.full_error(0)
             }
             other => other,
         }

@@ -88,7 +88,7 @@ pub struct Put {
     /// New and existing files that this put protects from eviction.
     held: HashSet<BlobId>,
     /// Blobs that the store already had.
-    known: HashSet<BlobId>,
+    existing: HashSet<BlobId>,
     packs: Option<PackBuilder>,
     /// Set if a pack could not be written. Small blobs are then missing, so the put cannot be committed.
     broken: bool,
@@ -97,7 +97,7 @@ pub struct Put {
     /// References to register at the commit.
     in_place: Vec<NewReference>,
     /// The loose blobs, packs and references of this put.
-    large: HashSet<BlobId>,
+    file_ids: HashSet<BlobId>,
 }
 
 impl Put {
@@ -107,13 +107,13 @@ impl Put {
             staged_files: Vec::new(),
             reservations: Vec::new(),
             held: HashSet::new(),
-            known: HashSet::new(),
+            existing: HashSet::new(),
             packs: Some(PackBuilder::new()),
             broken: false,
             spool: None,
             finished_packs: Vec::new(),
             in_place: Vec::new(),
-            large: HashSet::new(),
+            file_ids: HashSet::new(),
         }
     }
 
@@ -194,9 +194,9 @@ impl Put {
         self.hold(blob);
         let stored = self.context.verifier.verified_record(&blob)?.is_some();
         if stored {
-            self.known.insert(blob);
+            self.existing.insert(blob);
         }
-        let known = !self.large.insert(blob) || stored;
+        let known = !self.file_ids.insert(blob) || stored;
         if !stored || !self.context.references.locations(&blob).is_empty() {
             self.in_place.push(new);
         }
@@ -287,11 +287,11 @@ impl Put {
         } else if !self.has_packed(&root.blob) && !self.has(&root.blob)? {
             return Err(StoreError::Missing { root, first: root.blob, count: 1 });
         }
-        let known: Vec<BlobId> = self.known.iter().copied().collect();
+        let known: Vec<BlobId> = self.existing.iter().copied().collect();
         let in_place = self.context.in_place.commit(std::mem::take(&mut self.in_place))?;
         self.context
             .publisher
-            .publish(&self.staged_files, Some(RootPin { root, known: &known }))
+            .publish(&self.staged_files, Some(RootPin { root, existing: &known }))
             .inspect_err(|_| {
                 in_place.iter().for_each(|reference| self.context.references.remove(reference));
             })?;
@@ -338,8 +338,8 @@ impl Put {
             Err(error) => return Err(error),
         }
         if self.context.verifier.verified_record(&root.blob)?.is_some() {
-            self.known.insert(root.blob);
-        } else if !self.large.contains(&root.blob) {
+            self.existing.insert(root.blob);
+        } else if !self.file_ids.contains(&root.blob) {
             let mut spool = Spool::new(&self.context.spooler, bytes.len() as u64)?;
             spool.append(&self.context.spooler, bytes)?;
             let spooled = spool.finish(&self.context.spooler)?;
@@ -355,7 +355,7 @@ impl Put {
 
     /// Whether the blob is a file of this put or is stored. If so, it is held until the put ends.
     fn has(&mut self, id: &BlobId) -> Result<bool, StoreError> {
-        Ok(self.large.contains(id) || self.has_stored(id)?)
+        Ok(self.file_ids.contains(id) || self.has_stored(id)?)
     }
 
     /// Whether the blob is stored, loose or packed. The lookup is repeated after taking the hold, because the
@@ -365,7 +365,7 @@ impl Put {
         loop {
             match self.context.catalog.locate(id)? {
                 Some(located) if !self.hold(located.file) => {
-                    self.known.insert(*id);
+                    self.existing.insert(*id);
                     return Ok(true);
                 }
                 Some(_) => {}
@@ -405,16 +405,17 @@ impl Put {
         // A loose copy does not replace a pack, because its entries are not indexed.
         let stored_record = self.context.verifier.verified_record(&blob)?;
         self.context.spares.set_spare(&blob, false)?;
-        let stored = stored_record.is_some_and(|record| kind == FileKind::Loose || record.kind == FileKind::Pack);
+        let stored =
+            stored_record.is_some_and(|record| kind == FileKind::Loose || record.kind == FileKind::Pack);
         if kind == FileKind::Pack
             && let Some(pending) = self.staged_files.iter_mut().find(|staged| staged.id == blob)
         {
             // This put already has the same bytes as a loose blob.
             (pending.kind, pending.contents) = (kind, contents.clone());
         }
-        let known = stored || self.large.contains(&blob);
+        let known = stored || self.file_ids.contains(&blob);
         if stored {
-            self.known.insert(blob);
+            self.existing.insert(blob);
         }
         if !known {
             self.staged_files.push(StagedFile {
@@ -428,12 +429,16 @@ impl Put {
                 contents,
                 resumed: false,
             });
-            match self.reservations.iter().find(|existing| existing.volume.number == reservation.volume.number) {
-                Some(existing) => existing.join(reservation),
+            match self
+                .reservations
+                .iter()
+                .find(|existing| existing.volume.number == reservation.volume.number)
+            {
+                Some(existing) => existing.merge(reservation),
                 None => self.reservations.push(reservation),
             }
         }
-        self.large.insert(blob);
+        self.file_ids.insert(blob);
         Ok(Ingested { blob, size_bytes, known })
     }
 }

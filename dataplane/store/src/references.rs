@@ -271,7 +271,7 @@ impl References {
 
     /// Returns `Some` with the optional outboard if `stamp` matches a held file that a transfer has verified.
     /// `mtime_ns` is the modification time that the owner set after the transfer, or 0.
-    pub fn received(&self, id: &BlobId, stamp: &Stamp, mtime_ns: u64) -> Option<Option<Arc<[u8]>>> {
+    pub fn received_outboard(&self, id: &BlobId, stamp: &Stamp, mtime_ns: u64) -> Option<Option<Arc<[u8]>>> {
         let table = self.table.lock();
         let (_, held) = table.held.get(id)?;
         let ReferencedFile::Held { outboard, .. } = &held.file else { return None };

@@ -130,7 +130,7 @@ impl Remover {
         removed_files: &mut Vec<IndexEntry>,
         removed: &mut RemovalStats,
     ) -> Result<(), StoreError> {
-        let indexed = self.catalog.indexed(id, record)?;
+        let indexed = self.catalog.index_entry(id, record)?;
         if self
             .catalog
             .files
@@ -195,9 +195,10 @@ impl Remover {
             }
             folder = path.parent().map(Path::to_owned);
         }
-        last_error = self.shared.volumes.flush_dirs(volume, folder.into_iter().collect()).err().or(last_error);
+        last_error =
+            self.shared.volumes.flush_dirs(volume, folder.into_iter().collect()).err().or(last_error);
         drop(open_files);
-        space.deleted(freed, free_before);
+        space.record_deletion(freed, free_before);
         (freed, last_error)
     }
 }

@@ -167,7 +167,7 @@ impl TransferSlots {
     }
 
     /// Claims the slot of an ending transfer. Returns `None` if the slot no longer belongs to it.
-    pub fn reclaim(&self, staging: &Staging) -> Option<Claim<'_>> {
+    pub fn claim_for_removal(&self, staging: &Staging) -> Option<Claim<'_>> {
         let id = staging.id();
         let mut slots = self.table.lock();
         match slots.get(&id) {

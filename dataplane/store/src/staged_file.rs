@@ -36,7 +36,7 @@ impl StagedFile {
     pub fn flush(&self) -> Result<(), StoreError> {
         match &self.file {
             Some(file) => file.sync_all().map_err(lost_write(&self.path)),
-            None => self.volume.opened()?.disk.flush_link(&self.path),
+            None => self.volume.handles()?.disk.flush_link(&self.path),
         }?;
         if self.outboard.is_some() {
             let path = self.volume.dir.outboard(&self.id, self.kind);

@@ -66,7 +66,7 @@ pub struct Staging {
     /// The file may have stale data in missing pieces, so holes must be punched.
     dirty: bool,
     /// The commit will flush the file, so writeback starts after each piece.
-    flushed: bool,
+    early_writeback: bool,
     /// `None` if the blob was already stored.
     writer: Option<PieceWriter>,
     /// Only for a sink.
@@ -128,7 +128,7 @@ impl Staging {
             map: init.map,
             volume: init.reservation.as_ref().map(|reservation| reservation.volume.clone()),
             dirty: init.dirty,
-            flushed,
+            early_writeback: flushed,
             state: Mutex::new(init.state),
             phase: Mutex::new(if committed { Phase::Committed } else { Phase::Open }),
             reservation: Mutex::new(init.reservation),
@@ -246,7 +246,7 @@ impl Staging {
             _ => return Err(StoreError::Ended(self.id)),
         };
         if index == self.pieces.last() {
-            self.reserve_rest()?;
+            self.reserve_remaining()?;
         }
         let offset = piece.offset_bytes();
         let hole = piece.is_hole();
@@ -254,16 +254,16 @@ impl Staging {
             Some(bytes) if self.dirty => writer.overwrite(file, bytes, offset),
             Some(bytes) => writer.write(file, bytes, offset),
             None if self.dirty => punch(file, offset, len),
-            None => writer.hole(file, offset),
+            None => writer.write_hole(file, offset),
         };
         written.and_then(|()| self.map.as_ref().map_or(Ok(()), |map| map.set(index, hole))).map_err(
             |error| self.shared.volumes.write_error(self.volume.as_deref(), error, &self.path(), len),
         )?;
-        if self.flushed && !hole {
+        if self.early_writeback && !hole {
             begin_writeback(file, offset, len);
         }
         if let Some(reservation) = &*self.reservation.lock() {
-            if hole { reservation.release(len) } else { reservation.written(len) }
+            if hole { reservation.release(len) } else { reservation.record_written(len) }
         }
         let is_new = {
             let mut state = self.state.lock();
@@ -280,13 +280,13 @@ impl Staging {
     }
 
     /// Reserves the remaining space once the size is proven.
-    fn reserve_rest(&self) -> Result<(), StoreError> {
+    fn reserve_remaining(&self) -> Result<(), StoreError> {
         let mut unreserved = self.unreserved_bytes.lock();
         if let Some(volume) = self.volume.as_ref().filter(|_| *unreserved > 0) {
             let owner = self.owner.upgrade().ok_or(StoreError::Closed)?;
             let additional = owner.reserve(volume, *unreserved).inspect_err(|_| _ = volume.check())?;
             if let Some(reservation) = &*self.reservation.lock() {
-                reservation.join(additional);
+                reservation.merge(additional);
             }
             *unreserved = 0;
         }
@@ -395,7 +395,7 @@ impl Staging {
     }
 
     pub(crate) fn path(&self) -> PathBuf {
-        let staged = |volume: &Arc<Volume>| volume.dir.staged(&self.id, Part::Data);
+        let staged = |volume: &Arc<Volume>| volume.dir.staged_path(&self.id, Part::Data);
         self.volume.as_ref().map_or_else(|| PathBuf::from("the destination"), staged)
     }
 }

@@ -10,7 +10,7 @@ use std::sync::Arc;
 
 use velo_object::BlobId;
 
-use crate::dir::{drop_index, sweep};
+use crate::dir::{drop_index, remove_orphans};
 use crate::maintenance::watcher;
 use crate::maintenance::{CHECK_THREADS, Maintenance};
 use crate::metadata::MetadataDb;
@@ -49,7 +49,8 @@ impl Store {
 
     /// Cleans up after the previous process and loads the state of all parts.
     fn recover(&self, plan: &RecoveryPlan) -> Result<Recovery, StoreError> {
-        let orphans = self.0.shared.volumes.on_each_volume(|volume| sweep(&volume.dir))?.iter().sum();
+        let orphans =
+            self.0.shared.volumes.on_each_volume(|volume| remove_orphans(&volume.dir))?.iter().sum();
         let mut recovery = Recovery { orphans, ..Recovery::default() };
         if !plan.index_is_valid {
             recovery.rebuilt = true;
@@ -57,7 +58,7 @@ impl Store {
             recovery.damaged = self.0.catalog.rebuild_index(&plan.suspect)?;
             self.0.shared.volumes.on_each_volume(|volume| {
                 if plan.suspect.contains(&volume.number) {
-                    volume.opened()?.lock.mark_open(self.0.shared.volumes.durability)?;
+                    volume.handles()?.lock.mark_open(self.0.shared.volumes.durability)?;
                     record_failure(&self.0.metadata_db, volume, false)?;
                 }
                 Ok(())

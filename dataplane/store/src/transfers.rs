@@ -83,7 +83,7 @@ impl Transfers {
             let claimed = self.claim(&id)?;
             if sink.is_none() && self.catalog.index.file(&id)?.is_some() {
                 drop(claimed);
-                return self.ended(id, size_bytes, kind);
+                return self.completed_staging(id, size_bytes, kind);
             }
             let existing = match claimed {
                 ClaimResult::Vacant(claim) => break claim,
@@ -184,7 +184,12 @@ impl Transfers {
     }
 
     /// Returns a completed transfer for a blob that is already stored.
-    fn ended(&self, id: BlobId, size_bytes: u64, kind: StageKind) -> Result<Arc<Staging>, StoreError> {
+    fn completed_staging(
+        &self,
+        id: BlobId,
+        size_bytes: u64,
+        kind: StageKind,
+    ) -> Result<Arc<Staging>, StoreError> {
         let count = Pieces::new(size_bytes).count();
         let state = ReceivedPieces { have: PieceSet::full(count), holes: PieceSet::new(count) };
         let outboard = self.catalog.outboard(&id)?;
@@ -212,20 +217,20 @@ impl Transfers {
         reservation: Reservation,
     ) -> Result<StagingInit, StoreError> {
         let volume = &reservation.volume;
-        let path = volume.dir.staged(&id, Part::Data);
+        let path = volume.dir.staged_path(&id, Part::Data);
         let write_error =
             |error: std::io::Error| self.shared.volumes.write_error(Some(volume), error, &path, size_bytes);
         // Remove a stale have-map first, or it would describe the new file.
-        remove_file(&volume.dir.staged(&id, Part::Map))?;
+        remove_file(&volume.dir.staged_path(&id, Part::Map))?;
         if let Some(outboard) = &outboard {
-            fs::write(volume.dir.staged(&id, Part::Outboard), outboard.encode()).map_err(write_error)?;
+            fs::write(volume.dir.staged_path(&id, Part::Outboard), outboard.encode()).map_err(write_error)?;
         }
         remove_file(&path)?;
         let file = open_data(&path, true)?;
         file.set_len(size_bytes).map_err(write_error)?;
         let proven = outboard.as_ref().is_some_and(Outboard::is_confirmed);
-        let map =
-            HaveMap::create(&volume.dir.staged(&id, Part::Map), kind, size_bytes, proven).map_err(write_error)?;
+        let map = HaveMap::create(&volume.dir.staged_path(&id, Part::Map), kind, size_bytes, proven)
+            .map_err(write_error)?;
         let count = Pieces::new(size_bytes).count();
         Ok(StagingInit {
             id,
@@ -303,12 +308,12 @@ impl Transfers {
     }
 
     fn try_load(&self, volume: &Arc<Volume>, id: BlobId) -> Result<Option<StagingInit>, StoreError> {
-        let path = volume.dir.staged(&id, Part::Data);
-        let map_path = volume.dir.staged(&id, Part::Map);
+        let path = volume.dir.staged_path(&id, Part::Data);
+        let map_path = volume.dir.staged_path(&id, Part::Map);
         let Some(mut saved_map) = HaveMap::load(&map_path).at(&map_path)? else { return Ok(None) };
         let size_bytes = saved_map.size_bytes;
         let outboard = if Pieces::new(size_bytes).count() > 1 {
-            let path = volume.dir.staged(&id, Part::Outboard);
+            let path = volume.dir.staged_path(&id, Part::Outboard);
             let bytes = match fs::read(&path) {
                 Err(error) if error.kind() == ErrorKind::NotFound => return Ok(None),
                 result => result.at(&path)?,
@@ -354,7 +359,11 @@ impl Transfers {
         let reservation = Reservation::new(volume, size_bytes);
         for index in saved_map.have.iter() {
             let len = pieces.len(index);
-            if saved_map.holes.contains(index) { reservation.release(len) } else { reservation.written(len) }
+            if saved_map.holes.contains(index) {
+                reservation.release(len)
+            } else {
+                reservation.record_written(len)
+            }
         }
         Ok(Some(StagingInit {
             id,

@@ -14,7 +14,9 @@ use std::sync::atomic::AtomicBool;
 use std::sync::atomic::Ordering::Relaxed;
 
 use parking_lot::Mutex;
-use velo_files::stamp::{Stamp, has_precise_timestamps, is_on_tmpfs, may_have_writer, settle};
+use velo_files::stamp::{
+    Stamp, has_precise_timestamps, is_on_tmpfs, may_have_writer, wait_for_timestamp_tick,
+};
 use velo_object::{BlobId, PieceSet, Pieces, Tree};
 
 use crate::catalog::index::{FileRecord, IndexEntry};
@@ -38,7 +40,7 @@ pub(crate) const MAX_EAGER_BYTES: u64 = 16 << 20;
 
 /// Whether each later change of a stored file changes its stamp. Only a hard link lets users write to it.
 pub(crate) fn has_reliable_stamp(file: &File, metadata: &Metadata) -> bool {
-    settle(&Stamp::of(metadata));
+    wait_for_timestamp_tick(&Stamp::of(metadata));
     metadata.nlink() <= 1 || (has_precise_timestamps(file) && !is_on_tmpfs(file) && !may_have_writer(file))
 }
 
@@ -126,7 +128,7 @@ impl Verifier {
         let path = self.catalog.path(id, &located.record);
         let mut open = self.catalog.open_located(located)?;
         let mut metadata = open.file.metadata().at(&path)?;
-        if self.catalog.index.verified(id)? == Some(Stamp::of(&metadata)) {
+        if self.catalog.index.verified_stamp(id)? == Some(Stamp::of(&metadata)) {
             return Ok((open, true));
         }
         if !fs::metadata(&path).is_ok_and(|path_metadata| path_metadata.ino() == metadata.ino()) {
@@ -187,7 +189,7 @@ impl Verifier {
 
     /// Records the stamp of a verified file. A failure only costs another verification.
     fn record_verified(&self, id: &BlobId, stamp: Stamp) -> bool {
-        self.catalog.index.verified(id).is_ok_and(|recorded| recorded == Some(stamp))
+        self.catalog.index.verified_stamp(id).is_ok_and(|recorded| recorded == Some(stamp))
             || self
                 .change_lock
                 .acquire()

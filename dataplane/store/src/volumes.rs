@@ -34,7 +34,7 @@ pub(crate) struct Volumes {
     /// Indexed by volume number.
     all: Vec<Arc<Volume>>,
     /// The volumes for new content, in the order of [`StoreOptions::content_dirs`].
-    listed: Vec<Arc<Volume>>,
+    content_volumes: Vec<Arc<Volume>>,
     pub capacity_bytes: Option<u64>,
     pub durability: Durability,
     /// Number of operations that failed for lack of space.
@@ -50,7 +50,7 @@ pub(crate) struct RecoveryPlan {
     pub suspect: Vec<u8>,
 }
 
-fn seal(token: &str, number: u8, count: usize) -> Option<String> {
+fn shutdown_marker(token: &str, number: u8, count: usize) -> Option<String> {
     (count > 1).then(|| format!("{token} {number} {count}"))
 }
 
@@ -84,17 +84,30 @@ impl Volumes {
         if listed.is_empty() {
             listed.push(home);
         }
-        let token =
-            last_runs[0].1.seal.as_deref().and_then(|marker| marker.split(' ').next()).unwrap_or_default();
+        let token = last_runs[0]
+            .1
+            .shutdown_marker
+            .as_deref()
+            .and_then(|marker| marker.split(' ').next())
+            .unwrap_or_default();
         let was_closed_cleanly = |(number, last_run): &(u8, LastRun)| {
-            last_run.clean && !last_run.suspect && last_run.seal == seal(token, *number, last_runs.len())
+            last_run.clean
+                && !last_run.suspect
+                && last_run.shutdown_marker == shutdown_marker(token, *number, last_runs.len())
         };
         let plan = RecoveryPlan {
             index_is_valid: last_runs.iter().all(was_closed_cleanly),
-            suspect: last_runs.iter().filter(|(_, last_run)| last_run.suspect).map(|(number, _)| *number).collect(),
+            suspect: last_runs
+                .iter()
+                .filter(|(_, last_run)| last_run.suspect)
+                .map(|(number, _)| *number)
+                .collect(),
         };
         let StoreOptions { capacity_bytes, durability, .. } = *options;
-        Ok((Self { all, listed, capacity_bytes, durability, refused: AtomicU64::new(0) }, plan))
+        Ok((
+            Self { all, content_volumes: listed, capacity_bytes, durability, refused: AtomicU64::new(0) },
+            plan,
+        ))
     }
 
     /// Records a clean shutdown on these volumes, the home volume last. The index must describe exactly these
@@ -102,7 +115,10 @@ impl Volumes {
     pub fn mark_clean(volumes: &[Arc<Volume>], durability: Durability) -> Result<(), StoreError> {
         let token = token();
         volumes.iter().rev().try_for_each(|volume| {
-            volume.opened()?.lock.mark_clean(durability, seal(&token, volume.number, volumes.len()))
+            volume
+                .handles()?
+                .lock
+                .mark_clean(durability, shutdown_marker(&token, volume.number, volumes.len()))
         })
     }
 
@@ -126,13 +142,14 @@ impl Volumes {
 
     /// Returns the working volumes that accept new content.
     pub fn accepting(&self) -> impl Iterator<Item = &Arc<Volume>> {
-        self.listed.iter().filter(|volume| volume.failure().is_none())
+        self.content_volumes.iter().filter(|volume| volume.failure().is_none())
     }
 
     /// Whether a file that this volume has refused should be tried on another one.
     pub fn has_alternative_to(&self, volume: &Volume) -> bool {
         volume.failure().is_some()
-            || volume.refusal().is_some() && self.accepting().any(|other| other.refusal().is_none())
+            || volume.recent_write_error().is_some()
+                && self.accepting().any(|other| other.recent_write_error().is_none())
     }
 
     /// Sums a counter over the working volumes.
@@ -174,14 +191,14 @@ impl Volumes {
             }
             let (used_bytes, free_bytes) =
                 (space.used_bytes.load(Relaxed), space.disk_bytes().map_or(0, |(free, _)| free));
-            DiskUsage { dir, used_bytes, free_bytes, failure, refusal: volume.refusal() }
+            DiskUsage { dir, used_bytes, free_bytes, failure, refusal: volume.recent_write_error() }
         };
-        self.listed.iter().map(usage).collect()
+        self.content_volumes.iter().map(usage).collect()
     }
 
     /// Builds a [`StoreError::Full`]. It reports the largest free space of one disk, because a file cannot
     /// span disks.
-    pub fn full(&self, needed_bytes: u64) -> StoreError {
+    pub fn full_error(&self, needed_bytes: u64) -> StoreError {
         self.refused.fetch_add(1, Relaxed);
         let systems = self.file_systems();
         StoreError::Full {
@@ -208,7 +225,7 @@ impl Volumes {
         if volume.is_some()
             && matches!(error.kind(), io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded)
         {
-            return self.full(needed_bytes);
+            return self.full_error(needed_bytes);
         }
         let failed = volume.and_then(|volume| volume.check().err());
         failed.unwrap_or_else(|| StoreError::Io { path: path.to_owned(), error })
@@ -240,7 +257,7 @@ impl Volumes {
         }
         folders.sort();
         folders.dedup();
-        let disk = &volume.opened()?.disk;
+        let disk = &volume.handles()?.disk;
         if folders.len() >= SYNCFS_THRESHOLD && disk.flush().is_ok() {
             folders.truncate(remaining_flushes(folders.len(), disk.reports_errors()));
         }
@@ -253,7 +270,7 @@ impl Volumes {
     /// Commits the file system's transaction, because btrfs frees deleted space only then. This consumes any
     /// pending write error, so the volume is marked as suspect if it has unflushed commits.
     pub fn end_transaction(&self, volume: &Volume) {
-        if let Ok(opened) = volume.opened()
+        if let Ok(opened) = volume.handles()
             && opened.disk.flush().is_err()
             && self.durability == Durability::Process
             && let Err(error) = opened.lock.mark_suspect(self.durability)

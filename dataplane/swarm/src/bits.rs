@@ -47,7 +47,10 @@ impl Bits {
         }
         let summary = |below: &[u64]| -> Vec<u64> {
             let group = |words: &[u64]| {
-                words.iter().enumerate().fold(0, |sum, (position, &word)| sum | u64::from(word != 0) << position)
+                words
+                    .iter()
+                    .enumerate()
+                    .fold(0, |sum, (position, &word)| sum | u64::from(word != 0) << position)
             };
             below.chunks(64).map(group).collect()
         };
@@ -162,9 +165,14 @@ impl Bits {
     /// The first index at or after `from` that is in this set and in `other`, and not in `excluded`.
     pub(crate) fn next_common(&self, other: &Self, excluded: Option<&Self>, from: u64) -> Option<u64> {
         let excluded = excluded.map_or(&[][..], Self::words);
-        let common_word = |word_index: usize| self.words()[word_index] & other.words()[word_index] & !excluded.get(word_index).copied().unwrap_or(0);
+        let common_word = |word_index: usize| {
+            self.words()[word_index]
+                & other.words()[word_index]
+                & !excluded.get(word_index).copied().unwrap_or(0)
+        };
         let (begin, end) = ((from / 64) as usize, self.words().len().min(other.words().len()));
-        let first_index = |word_index: usize, word: u64| word_index as u64 * 64 + u64::from(word.trailing_zeros());
+        let first_index =
+            |word_index: usize, word: u64| word_index as u64 * 64 + u64::from(word.trailing_zeros());
         if begin >= end {
             return None;
         }
@@ -177,7 +185,8 @@ impl Bits {
         let mut from = begin + 1;
         while from < end {
             let to = (from + BLOCK_WORDS).min(end);
-            let any = own_words[from..to].iter().zip(&other_words[from..to]).fold(0, |sum, (a, b)| sum | a & b);
+            let any =
+                own_words[from..to].iter().zip(&other_words[from..to]).fold(0, |sum, (a, b)| sum | a & b);
             if any != 0
                 && let Some(word_index) = (from..to).find(|&word_index| common_word(word_index) != 0)
             {
@@ -189,7 +198,7 @@ impl Bits {
     }
 
     /// Returns the intersection.
-    pub(crate) fn and(&self, other: &Self) -> Self {
+    pub(crate) fn intersection(&self, other: &Self) -> Self {
         let words: Vec<u64> = self.words().iter().zip(other.words()).map(|(a, b)| a & b).collect();
         Self::from_words(self.len(), &words)
     }
@@ -201,7 +210,8 @@ impl Big {
         let mut position = from;
         let mut level = 0;
         loop {
-            let word = self.levels[level].get((position / 64) as usize).copied().unwrap_or(0) >> (position % 64);
+            let word =
+                self.levels[level].get((position / 64) as usize).copied().unwrap_or(0) >> (position % 64);
             if word != 0 {
                 position += u64::from(word.trailing_zeros());
                 break;
@@ -251,7 +261,7 @@ mod tests {
             }
             let same = Bits::from_words(len, bits.words());
             prop_assert_eq!(same.next(0), bits.next(0));
-            prop_assert_eq!(same.and(&bits).count(), bits.count());
+            prop_assert_eq!(same.intersection(&bits).count(), bits.count());
             prop_assert!(Bits::full(len).is_full() && !Bits::full(len).contains(len));
         }
 

@@ -46,7 +46,7 @@ pub(crate) struct Holder {
     pub(crate) holes: Option<Box<Bits>>,
     pub(crate) hole_queued: bool,
     /// Pieces announced before the size was known.
-    pub(crate) early: Vec<(u64, bool)>,
+    pub(crate) early_pieces: Vec<(u64, bool)>,
     /// Whether the blob is in the source's ready set.
     pub(crate) ready: bool,
     pub(crate) failures: u8,
@@ -63,7 +63,7 @@ impl Holder {
             is_puller: false,
             holes: None,
             hole_queued: false,
-            early: Vec::new(),
+            early_pieces: Vec::new(),
             ready: false,
             failures: 0,
             not_before_us: 0,
@@ -260,7 +260,7 @@ impl Blob {
         if !holder.matches_size(self.size) {
             return;
         }
-        let early = std::mem::take(&mut holder.early);
+        let early = std::mem::take(&mut holder.early_pieces);
         if !early.is_empty() && !matches!(holder.map, HaveMap::Full) {
             let mut bits = match &holder.map {
                 HaveMap::Partial(bits) => bits.clone(),
@@ -275,7 +275,7 @@ impl Blob {
             holder.map = if bits.is_full() { HaveMap::Full } else { HaveMap::Partial(bits) };
         }
         if let Some(holes) = &mut holder.holes {
-            **holes = holes.and(unrequested);
+            **holes = holes.intersection(unrequested);
             if holes.is_empty() {
                 holder.holes = None;
             }

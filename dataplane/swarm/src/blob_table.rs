@@ -17,7 +17,7 @@ use crate::source_table::SourceTable;
 
 /// Blobs are fetched in groups of this size, in the order added. Within a group each node has its own order,
 /// so that nodes which start together request different blobs.
-const GROUP: u64 = 1024;
+const GROUP_SIZE: u64 = 1024;
 /// Number of blocked blobs examined in one pass.
 const BLOCKED_BATCH: usize = 64;
 
@@ -69,7 +69,7 @@ impl BlobTable {
     }
 
     pub(crate) fn insert(&mut self, spec: &BlobSpec, random: u64, epoch: u64) -> BlobSlot {
-        let group = (self.added / GROUP) & 0xff_ffff;
+        let group = (self.added / GROUP_SIZE) & 0xff_ffff;
         let sort_key = priority_bits(spec.priority) | group << 32 | (random & 0xffff_ffff);
         self.added += 1;
         let mut blob = Blob::new(spec.blob, sort_key, random);

@@ -31,7 +31,7 @@ impl LagDetector {
 
     /// Classifies this node and all sources. Returns whether any result changed.
     pub(crate) fn update(&mut self, sources: &mut SourceTable) -> bool {
-        let is_puller = |source: &Source| source.is_near() && source.active && !source.is_seed;
+        let is_puller = |source: &Source| source.is_in_zone() && source.active && !source.is_seed;
         let pullers = sources.iter().filter(|source| is_puller(source));
         let mut counts: Vec<u64> =
             pullers.map(|source| source.recent_pieces).chain([self.recent_pieces]).collect();

@@ -59,17 +59,19 @@ pub fn neighbours(
     }
     // The directory uses the same weights, and returns the highest-ranked nodes to every requester.
     let (topic, local_key) = (blob_number(topic), node_key(local_node));
-    let top_ranked = |pool: &mut dyn Iterator<Item = &Candidate>, count: usize, salt: u64| -> Vec<(u64, NodeId)> {
-        let mut scored: Vec<_> =
-            pool.map(|candidate| (weight(salt, node_key(&candidate.node)), candidate.node)).collect();
-        scored.sort_unstable_by(|a, b| b.cmp(a));
-        scored.truncate(count);
-        scored
-    };
+    let top_ranked =
+        |pool: &mut dyn Iterator<Item = &Candidate>, count: usize, salt: u64| -> Vec<(u64, NodeId)> {
+            let mut scored: Vec<_> =
+                pool.map(|candidate| (weight(salt, node_key(&candidate.node)), candidate.node)).collect();
+            scored.sort_unstable_by(|a, b| b.cmp(a));
+            scored.truncate(count);
+            scored
+        };
     let is_in_zone = |candidate: &&Candidate| candidate.distance <= 1;
     let mut gateways =
         top_ranked(&mut candidates.iter().filter(is_in_zone).filter(|c| !c.full), GATEWAYS_PER_ZONE, topic);
-    let random = top_ranked(&mut candidates.iter().filter(is_in_zone), RANDOM_NEIGHBOURS, mix(local_key ^ mix(round)));
+    let random =
+        top_ranked(&mut candidates.iter().filter(is_in_zone), RANDOM_NEIGHBOURS, mix(local_key ^ mix(round)));
     // If there are many seeds, their load need not be limited.
     let all_are_gateways = seed_count * 4 >= candidates.len() || gateways.len() < GATEWAYS_PER_ZONE;
     let (local_weight, last) = (weight(topic, local_key), gateways.last().map_or(0, |last| last.0));
@@ -78,10 +80,14 @@ pub fn neighbours(
     }
     // This node is a gateway, so it displaces the last one.
     gateways.truncate(GATEWAYS_PER_ZONE - 1);
-    let min_weight =
-        if all_are_gateways { 0 } else { gateways.last().map_or(local_weight, |last| last.0.min(local_weight)) };
+    let min_weight = if all_are_gateways {
+        0
+    } else {
+        gateways.last().map_or(local_weight, |last| last.0.min(local_weight))
+    };
     let holders = top_ranked(&mut candidates.iter().filter(|c| c.full), UPSTREAM_NEIGHBOURS, local_key);
-    let remote_gateways = top_ranked(&mut candidates.iter().filter(|c| !is_in_zone(c) && !c.full), UPSTREAM_NEIGHBOURS, topic);
+    let remote_gateways =
+        top_ranked(&mut candidates.iter().filter(|c| !is_in_zone(c) && !c.full), UPSTREAM_NEIGHBOURS, topic);
     let chosen = random.into_iter().chain(gateways).chain(holders).chain(remote_gateways);
     let nodes: BTreeSet<NodeId> = chosen.map(|(_, node)| node).collect();
     (Gateways { topic, min_weight }, nodes.into_iter().collect())

@@ -54,7 +54,13 @@ pub(crate) struct Picker {
 
 impl Picker {
     pub(crate) fn new(local_node: &NodeId, random_seed: u64) -> Self {
-        Self { lag: LagDetector::default(), node_key: node_key(local_node), random_seed, epoch: 1, fallback_reads: 0 }
+        Self {
+            lag: LagDetector::default(),
+            node_key: node_key(local_node),
+            random_seed,
+            epoch: 1,
+            fallback_reads: 0,
+        }
     }
 
     pub(crate) fn epoch(&self) -> u64 {
@@ -141,7 +147,7 @@ impl Picker {
         source: SourceSlot,
         sources: &mut SourceTable,
     ) -> Option<u64> {
-        if blob.holder(source)?.is_puller && sources.get(source)?.is_near() {
+        if blob.holder(source)?.is_puller && sources.get(source)?.is_in_zone() {
             return self.pick_rarest(blob, source);
         }
         self.pick_upstream(now, blob, source, sources).or_else(|| {
@@ -250,7 +256,7 @@ impl Picker {
         let provides = |holder: &Holder| {
             // A lagging puller is slow to pass pieces on, until it has finished its own download.
             let can_relay_quickly = |source: &Source| {
-                source.is_near() && source.is_responsive(now) && (!source.lagging || holder.is_complete())
+                source.is_in_zone() && source.is_responsive(now) && (!source.lagging || holder.is_complete())
             };
             holder.is_puller
                 && holder.can_serve(now, blob.size, index)
@@ -264,7 +270,8 @@ impl Picker {
         let piece = piece_key(blob.key, index);
         let own_score = score(piece, self.node_key);
         let outranks = |source: &Source| {
-            let reliable = source.is_near() && source.active && source.is_responsive(now) && !source.lagging;
+            let reliable =
+                source.is_in_zone() && source.active && source.is_responsive(now) && !source.lagging;
             reliable
                 && blob.gateways.contains(source.key)
                 && (self.lag.is_lagging() || score(piece, source.key) > own_score)

@@ -46,7 +46,7 @@ impl TokenBucket {
 
 #[derive(Debug)]
 pub(crate) struct RateLimiter {
-    all: TokenBucket,
+    total: TokenBucket,
     by_priority: [TokenBucket; 3],
 }
 
@@ -57,29 +57,29 @@ fn priority_index(sort_key: u64) -> usize {
 
 impl RateLimiter {
     pub(crate) fn new(rates: Rates) -> Self {
-        Self { all: TokenBucket::new(rates.total), by_priority: rates.by_priority.map(TokenBucket::new) }
+        Self { total: TokenBucket::new(rates.total), by_priority: rates.by_priority.map(TokenBucket::new) }
     }
 
     pub(crate) fn refill(&mut self, now: u64) {
-        self.by_priority.iter_mut().chain([&mut self.all]).for_each(|bucket| bucket.refill(now));
+        self.by_priority.iter_mut().chain([&mut self.total]).for_each(|bucket| bucket.refill(now));
     }
 
     /// Returns whether a blob with this sort key may be requested now.
     pub(crate) fn allows(&self, sort_key: u64) -> bool {
-        self.all.allows() && self.by_priority[priority_index(sort_key)].allows()
+        self.total.allows() && self.by_priority[priority_index(sort_key)].allows()
     }
 
     pub(crate) fn spend(&mut self, sort_key: u64, bytes: u64) {
-        self.change(sort_key, -i128::from(bytes));
+        self.add_tokens(sort_key, -i128::from(bytes));
     }
 
     /// Returns the tokens of a request that delivered nothing.
     pub(crate) fn refund(&mut self, sort_key: u64, bytes: u64) {
-        self.change(sort_key, bytes.into());
+        self.add_tokens(sort_key, bytes.into());
     }
 
-    fn change(&mut self, sort_key: u64, bytes: i128) {
-        for bucket in [&mut self.all, &mut self.by_priority[priority_index(sort_key)]] {
+    fn add_tokens(&mut self, sort_key: u64, bytes: i128) {
+        for bucket in [&mut self.total, &mut self.by_priority[priority_index(sort_key)]] {
             if bucket.rate > 0 {
                 bucket.level += bytes * TOKENS_PER_BYTE;
             }

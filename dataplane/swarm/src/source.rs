@@ -106,7 +106,7 @@ impl Source {
     }
 
     /// Returns whether the source is in this zone.
-    pub(crate) fn is_near(&self) -> bool {
+    pub(crate) fn is_in_zone(&self) -> bool {
         self.info.distance <= 1
     }
 
@@ -115,8 +115,9 @@ impl Source {
     /// the total budget.
     pub(crate) fn is_preferred(&self) -> bool {
         let round_trip_bytes = u128::from(self.rate) * u128::from(2 * self.min_latency_us) / 1_000_000;
-        let target_bytes = SEED_PIPELINE_BYTES.max(if self.is_near() { 0 } else { round_trip_bytes as u64 });
-        (self.is_seed || !self.is_near()) && self.bytes < target_bytes
+        let target_bytes =
+            SEED_PIPELINE_BYTES.max(if self.is_in_zone() { 0 } else { round_trip_bytes as u64 });
+        (self.is_seed || !self.is_in_zone()) && self.bytes < target_bytes
     }
 
     /// Returns the slot of the first ready blob whose priority is not rate limited.

@@ -9,7 +9,7 @@ use velo_object::NodeId;
 use crate::source::{Source, SourceSlot, WindowLimits};
 
 /// Number of sources whose expected waits are compared for each read.
-const COMPARED: usize = 4;
+const CANDIDATES_PER_PICK: usize = 4;
 
 #[derive(Debug)]
 pub(crate) struct SourceTable {
@@ -121,7 +121,7 @@ impl SourceTable {
             let candidates = self.runnable.range(start..).chain(&self.runnable);
             let wait_us =
                 |slot: &&SourceSlot| self.get(**slot).map_or(u64::MAX, |source| source.expected_wait_us(now));
-            candidates.take(COMPARED.min(self.runnable.len())).min_by_key(wait_us)
+            candidates.take(CANDIDATES_PER_PICK.min(self.runnable.len())).min_by_key(wait_us)
         })?;
         Some(self.last_picked)
     }

@@ -86,7 +86,9 @@ impl UrgentPieces {
         while let Some(entry) = self.queue.get(position).copied() {
             let obsolete = match blobs.slot_of(&entry.blob).and_then(|slot| Some((slot, blobs.get(slot)?))) {
                 Some((slot, blob)) if blob.phase == Phase::Open && blob.unrequested.contains(entry.index) => {
-                    if limiter.allows(blob.sort_key) && entry.suits(now, blob, source, sources, picker) {
+                    if limiter.allows(blob.sort_key)
+                        && entry.should_read_from(now, blob, source, sources, picker)
+                    {
                         self.queue.remove(position);
                         return Some((slot, Pick::piece(entry.index, blob.pieces().size_bytes())));
                     }
@@ -107,7 +109,7 @@ impl UrgentPieces {
 
 impl Entry {
     /// Returns whether `source` can serve the piece, and no better source is worth waiting for.
-    fn suits(
+    fn should_read_from(
         &self,
         now: u64,
         blob: &Blob,
@@ -121,7 +123,7 @@ impl Entry {
         if !holder.can_serve(now, blob.size, index) || blob.maybe_hole(index) || was_corrupt {
             return false;
         }
-        let is_upstream = !(holder.is_puller && source.is_near());
+        let is_upstream = !(holder.is_puller && source.is_in_zone());
         if is_upstream
             && waited_us < PULLER_GRACE_US
             && blob.has_pullers()
@@ -138,7 +140,7 @@ impl Entry {
 fn has_faster_puller(now: u64, blob: &Blob, index: u64, slow: &Source, sources: &SourceTable) -> bool {
     let is_better = |source: &Source| {
         let faster = source.latency_us > 0 && source.latency_us * FASTER_FACTOR < slow.latency_us;
-        faster && source.is_near() && source.is_responsive(now) && !source.is_busy(now)
+        faster && source.is_in_zone() && source.is_responsive(now) && !source.is_busy(now)
     };
     blob.holders.iter().any(|holder| {
         holder.is_puller

@@ -29,7 +29,7 @@ impl Zeros {
     }
 
     #[inline(always)]
-    fn after(&self, state: u64) -> u64 {
+    fn advance(&self, state: u64) -> u64 {
         let [a, b, c, d] = (state as u32).to_le_bytes().map(usize::from);
         u64::from(self.0[0][a] ^ self.0[1][b] ^ self.0[2][c] ^ self.0[3][d])
     }
@@ -78,16 +78,16 @@ pub(crate) fn copy(crc: u32, dst: &mut [u8], src: &[u8]) -> u32 {
                     third = _mm_crc32_u64(third, word(2));
                 }
             }
-            state = zeros.after(zeros.after(state) ^ second) ^ third;
+            state = zeros.advance(zeros.advance(state) ^ second) ^ third;
         }
     }
     dst.copy_from_slice(src);
-    short(!(state as u32), src)
+    update_short(!(state as u32), src)
 }
 
 /// Updates `crc` with a single chain, which is fastest for short inputs.
 #[target_feature(enable = "sse4.2")]
-pub(crate) fn short(crc: u32, bytes: &[u8]) -> u32 {
+pub(crate) fn update_short(crc: u32, bytes: &[u8]) -> u32 {
     let (words, rest) = bytes.as_chunks::<WORD>();
     let state =
         words.iter().fold(u64::from(!crc), |state, word| _mm_crc32_u64(state, u64::from_le_bytes(*word)));

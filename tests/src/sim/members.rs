@@ -161,7 +161,7 @@ impl World {
         let record = member.record();
         let own = CheckedMember::check(record.clone(), &CLUSTER).expect("a good record");
         member.roster.merge(&own);
-        member.machine.spread(self.base + self.queue.now(), &record);
+        member.machine.broadcast_record(self.base + self.queue.now(), &record);
         if let Some(first) = self.members.first() {
             member.roster.merge(&CheckedMember::check(first.record(), &CLUSTER).expect("a good record"));
         }

@@ -386,7 +386,7 @@ fn copy_identity(cluster: &velo_tests::Cluster, node: &Node) {
 
 fn pull(velod: &Velod, member: &velo_socket::Member, id: ObjectId) -> Option<velo_socket::JobStatus> {
     let mut socket = velod.socket()?;
-    socket.members(vec![member.clone()]).ok()?;
+    socket.set_members(vec![member.clone()]).ok()?;
     let job = local::pull(&mut socket, id, vec![member.node]).ok()?;
     local::finish(&mut socket, job).ok()
 }

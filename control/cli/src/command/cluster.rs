@@ -104,7 +104,7 @@ impl Cluster {
             }
             Self::Revoke { node: member } => revoke(node, member),
             Self::Authority(Authority::Add { node: member }) => add_holder(node, member),
-            Self::Authority(Authority::Ls) => holders(node),
+            Self::Authority(Authority::Ls) => list_authority_holders(node),
             Self::Authority(Authority::Rm) => release_authority(node),
             Self::Export { file, passphrase_file } => export(node, &file, passphrase_file.as_deref()),
             Self::Import { file, passphrase_file } => import(node, &file, passphrase_file.as_deref()),
@@ -185,7 +185,7 @@ fn add_holder(node: &Node, member: String) -> anyhow::Result<()> {
     })
 }
 
-fn holders(node: &Node) -> anyhow::Result<()> {
+fn list_authority_holders(node: &Node) -> anyhow::Result<()> {
     let mut peers: Vec<PeerView> = node.control()?.get("/v1/peers", &[])?;
     peers.retain(|peer| peer.authority);
     let result: Vec<_> = peers
@@ -206,8 +206,8 @@ fn release_authority(node: &Node) -> anyhow::Result<()> {
 }
 
 fn export(node: &Node, file: &Path, passphrase_file: Option<&Path>) -> anyhow::Result<()> {
-    let passphrase = passphrase(passphrase_file, true)?;
-    let backup = authority::export(node.data_dir(), &passphrase, members(node))?;
+    let passphrase = read_passphrase(passphrase_file, true)?;
+    let backup = authority::export(node.data_dir(), &passphrase, backup_members(node))?;
     let context = || format!("cannot write {}", file.display());
     let mut options = std::fs::OpenOptions::new();
     let mut out = options.write(true).create_new(true).mode(0o600).open(file).with_context(context)?;
@@ -218,7 +218,7 @@ fn export(node: &Node, file: &Path, passphrase_file: Option<&Path>) -> anyhow::R
 }
 
 /// Returns the members to include in a backup, so that a new machine that restores it can find the cluster.
-fn members(node: &Node) -> Vec<Member> {
+fn backup_members(node: &Node) -> Vec<Member> {
     let peers = node.control().and_then(|control| control.get::<Vec<PeerView>>("/v1/peers", &[]));
     let peers = peers.unwrap_or_else(|error| {
         node.output.warn(format!(
@@ -240,7 +240,7 @@ fn import(node: &Node, file: &Path, passphrase_file: Option<&Path>) -> anyhow::R
         bail!("{} is too large for a backup of an authority", file.display());
     }
     let backup = std::fs::read(file).with_context(context)?;
-    let passphrase = passphrase(passphrase_file, false)?;
+    let passphrase = read_passphrase(passphrase_file, false)?;
     let identity = authority::import(node.data_dir(), &backup, &passphrase)?;
     let result = json!({ "ok": true, "cluster": identity.cluster, "node": identity.node.to_hex() });
     node.output.result(&result, || {
@@ -253,7 +253,7 @@ fn import(node: &Node, file: &Path, passphrase_file: Option<&Path>) -> anyhow::R
 }
 
 /// Reads the passphrase from the file, the environment or the terminal. A new one must be typed twice.
-fn passphrase(file: Option<&Path>, confirm: bool) -> anyhow::Result<String> {
+fn read_passphrase(file: Option<&Path>, confirm: bool) -> anyhow::Result<String> {
     let text = match (file, std::env::var("VELO_PASSPHRASE")) {
         (Some(file), _) => {
             let text = std::fs::read_to_string(file);

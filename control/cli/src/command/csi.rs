@@ -44,7 +44,7 @@ impl Csi {
         velo_config::logging::start("velo-csi", &node.config.log).map_err(anyhow::Error::msg)?;
         let endpoint = std::path::absolute(&self.endpoint)?;
         let registration = std::path::absolute(&self.registry)?.join(format!("{}-reg.sock", velo_csi::NAME));
-        let mounts = Mounts { node: node.clone(), urls: self.urls, mounting: Mutex::default() };
+        let mounts = Mounts { node: node.clone(), allow_urls: self.urls, mounting: Mutex::default() };
         let driver = Arc::new(Driver::new(mounts, node.config.node_name(), endpoint.clone()));
         let interrupt = Interrupt::catch()?;
         for socket in [&endpoint, &registration] {
@@ -67,7 +67,7 @@ impl Csi {
 /// Serves each volume with its own `velo mount` process.
 struct Mounts {
     node: Node,
-    urls: bool,
+    allow_urls: bool,
     /// Processes that are still mounting, by target path.
     mounting: Mutex<BTreeMap<PathBuf, Pid>>,
 }
@@ -75,24 +75,25 @@ struct Mounts {
 impl Mounts {
     /// Starts the process that serves a volume, and waits until it is mounted.
     fn mount(&self, volume: &Volume) -> Result<(), Status> {
-        let mut command = Command::new(std::env::current_exe().map_err(internal)?);
+        let mut command = Command::new(std::env::current_exe().map_err(internal_error)?);
         command.args(&self.node.flags).args(["--json", "mount", "--detached"]);
         command.args(volume.lazy.then_some("--lazy"));
         command.args(volume.timeout.as_ref().map(|timeout| format!("--timeout={timeout}")));
         command.args(["--", &volume.content]).arg(&volume.target);
-        let mut child = command.stdin(Stdio::null()).stdout(Stdio::piped()).spawn().map_err(internal)?;
+        let mut child =
+            command.stdin(Stdio::null()).stdout(Stdio::piped()).spawn().map_err(internal_error)?;
         self.mounting.lock().insert(volume.target.clone(), Pid::from_child(&child));
         let mut result = String::new();
         let read = child.stdout.take().map(|stdout| BufReader::new(stdout).read_line(&mut result));
         self.mounting.lock().remove(&volume.target);
-        read.transpose().map_err(internal)?;
+        read.transpose().map_err(internal_error)?;
         let result: Value = serde_json::from_str(&result).unwrap_or_default();
         if result["ok"] == true {
             // Reap the child when the volume is unmounted.
             std::thread::spawn(move || child.wait());
             return Ok(());
         }
-        child.wait().map_err(internal)?;
+        child.wait().map_err(internal_error)?;
         let reason = result["error"].as_str().unwrap_or("the mount process exited");
         let code = match result["status"].as_u64().and_then(|status| u8::try_from(status).ok()) {
             Some(USAGE) => Code::InvalidArgument,
@@ -110,14 +111,14 @@ impl Volumes for Mounts {
     }
 
     fn publish(&self, volume: &Volume) -> Result<(), Status> {
-        if !self.urls && import::is_url(&volume.content) {
+        if !self.allow_urls && import::is_url(&volume.content) {
             let reason = "pods on this host can mount ids and names, but not URLs: give the content a name, or start `velo csi` with `--urls`";
             return Err(Status::new(Code::InvalidArgument, reason));
         }
         if let Some(folder) = volume.target.parent() {
-            std::fs::create_dir_all(folder).map_err(internal)?;
+            std::fs::create_dir_all(folder).map_err(internal_error)?;
         }
-        match velo_mount::mounted(&volume.target).map_err(internal)? {
+        match velo_mount::mounted(&volume.target).map_err(internal_error)? {
             Some(content) if *content == *volume.content => return Ok(()),
             Some(other) => {
                 let reason = format!("{} is mounted there already", redact_url(&other.to_string_lossy()));
@@ -126,7 +127,7 @@ impl Volumes for Mounts {
             None => {}
         }
         match std::fs::create_dir(&volume.target) {
-            Err(error) if error.kind() != io::ErrorKind::AlreadyExists => return Err(internal(error)),
+            Err(error) if error.kind() != io::ErrorKind::AlreadyExists => return Err(internal_error(error)),
             _ => {}
         }
         let (content, target) = (redact_url(&volume.content), volume.target.display());
@@ -146,15 +147,15 @@ impl Volumes for Mounts {
         if std::fs::symlink_metadata(target).is_err_and(|error| error.kind() == io::ErrorKind::NotFound) {
             return Ok(());
         }
-        if velo_mount::mounted(target).map_err(internal)?.is_some() {
-            velo_mount::unmount(target).map_err(internal)?;
+        if velo_mount::mounted(target).map_err(internal_error)?.is_some() {
+            velo_mount::unmount(target).map_err(internal_error)?;
         }
-        std::fs::remove_dir(target).map_err(internal)?;
+        std::fs::remove_dir(target).map_err(internal_error)?;
         tracing::info!(target = %target.display(), "unmounted");
         Ok(())
     }
 }
 
-fn internal(error: impl std::fmt::Display) -> Status {
+fn internal_error(error: impl std::fmt::Display) -> Status {
     Status::new(Code::Internal, error.to_string())
 }

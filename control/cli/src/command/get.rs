@@ -143,14 +143,14 @@ impl Get {
         let (mut resolved_id, mut skipped_files) = (None, Vec::new());
         let mut keep = self.keep(node);
         if import::is_url(&self.what) {
-            let committed_before = committed(node)?;
+            let committed_before = committed_count(node)?;
             let imported = import::import(node, &self.what, &request.filter, &interrupt, &mut progress)?;
             // An import passes through the store. Move it out only if it was not stored before.
-            if keep == Keep::Received && committed(node)? != committed_before {
+            if keep == Keep::Received && committed_count(node)? != committed_before {
                 keep = Keep::Moved;
             }
             if !self.no_keep {
-                imported::remember(&mut node.velod()?, imported.id, &self.what)?;
+                imported::record_url(&mut node.velod()?, imported.id, &self.what)?;
             }
             resolved_id = Some(imported.id);
             skipped_files = imported.left_out;
@@ -185,7 +185,7 @@ impl Get {
             };
             let mut outcome = get.run(&self.what, &dest, None)?;
             outcome.seconds = started.elapsed().as_secs_f64();
-            return answer(
+            return print_result(
                 node,
                 explain,
                 progress,
@@ -204,14 +204,14 @@ impl Get {
         if imported.is_some() {
             done.transfer_seconds += import_seconds;
         }
-        answer(node, explain, progress, &done.traffic, (&done, skipped_files.as_slice()), || {
+        print_result(node, explain, progress, &done.traffic, (&done, skipped_files.as_slice()), || {
             if !done.extra_paths.is_empty() {
                 let (dest, paths) = (dest.display(), get::list_paths(done.extra_paths.iter().cloned()));
                 node.output.note(format!(
                     "{dest} also has files that are not in this version (--delete removes them): {paths}"
                 ));
             }
-            let summary = text(&dest, &done);
+            let summary = format_summary(&dest, &done);
             // DEST may be standard output.
             if get::special::is_special(&dest) {
                 node.output.note(summary);
@@ -255,7 +255,7 @@ impl Get {
         let started = Instant::now();
         let explain = self.explain.then(|| Explain::begin(&mut node.velod()?)).transpose()?;
         let imported = import::import(node, &self.what, &request.filter, &interrupt, &mut progress)?;
-        imported::remember(&mut node.velod()?, imported.id, &self.what)?;
+        imported::record_url(&mut node.velod()?, imported.id, &self.what)?;
         let snapshot = format!("/v1/imports/{}/snapshot", imported.import);
         let snapshot: SnapshotView = node.control()?.get(&snapshot, &[])?;
         let timeout = self.wait.unwrap_or(job::SOURCE_TIMEOUT);
@@ -266,17 +266,17 @@ impl Get {
         })?;
         summary.seconds = started.elapsed().as_secs_f64();
         let result = (&summary, imported.left_out.as_slice());
-        answer(node, explain, progress, &Traffic::default(), result, || summary.text())
+        print_result(node, explain, progress, &Traffic::default(), result, || summary.text())
     }
 }
 
 /// Returns the number of files that velod has committed since its start.
-fn committed(node: &Node) -> anyhow::Result<Option<u64>> {
+fn committed_count(node: &Node) -> anyhow::Result<Option<u64>> {
     let counters = node.velod()?.status()?.counters;
     Ok(counters.into_iter().find(|(name, _)| name == "store_committed_total").map(|(_, count)| count))
 }
 
-fn text(dest: &Path, summary: &get::Summary) -> String {
+fn format_summary(dest: &Path, summary: &get::Summary) -> String {
     if let Some(paths) = &summary.would_write {
         let written = paths.iter().map(|path| format!("write  {path}\n"));
         let deleted = summary.deleted_paths.iter().map(|path| format!("delete {path}\n"));
@@ -318,7 +318,7 @@ fn text(dest: &Path, summary: &get::Summary) -> String {
 }
 
 /// Prints the result, the time breakdown if requested, and the unreadable files.
-fn answer(
+fn print_result(
     node: &Node,
     explain: Option<Explain>,
     progress: Progress,

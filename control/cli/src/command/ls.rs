@@ -22,7 +22,7 @@ use crate::progress::Progress;
 use crate::vm;
 
 /// Number of blobs per list request.
-const PAGE: u32 = 1000;
+const PAGE_SIZE: u32 = 1000;
 
 /// List the content of this node, or the files of a directory
 ///
@@ -45,9 +45,9 @@ pub struct Ls {
 impl Ls {
     pub fn run(self, node: &Node) -> anyhow::Result<()> {
         match &self.content {
-            Some(content) => object(node, content, self.path.as_deref().unwrap_or("")),
-            None if self.all => blobs(node),
-            None => roots(node),
+            Some(content) => list_object(node, content, self.path.as_deref().unwrap_or("")),
+            None if self.all => list_blobs(node),
+            None => list_roots(node),
         }
     }
 }
@@ -222,7 +222,7 @@ pub fn policy_roots(velod: &mut Client) -> anyhow::Result<Vec<ObjectId>> {
     }
 }
 
-fn roots(node: &Node) -> anyhow::Result<()> {
+fn list_roots(node: &Node) -> anyhow::Result<()> {
     let mut velod = node.velod()?;
     // Local content can be listed without velo-control.
     let mut catalog = Catalog::load(node).unwrap_or_else(|error| {
@@ -230,7 +230,7 @@ fn roots(node: &Node) -> anyhow::Result<()> {
         Catalog::default()
     });
     let pins: BTreeSet<ObjectId> = velod.pins()?.into_iter().chain(policy_roots(&mut velod)?).collect();
-    let mut urls = imported::all(&mut velod)?;
+    let mut urls = imported::list_urls(&mut velod)?;
     catalog.mark_repositories(&mut velod, &pins, &urls)?;
     let current: BTreeSet<ObjectId> =
         catalog.names.keys().chain(&catalog.internal).chain(urls.keys()).chain(&pins).copied().collect();
@@ -266,7 +266,7 @@ fn roots(node: &Node) -> anyhow::Result<()> {
             continue; // Only parts of an old version remain.
         }
         let in_place_locations =
-            if is_in_place { locations::of(node, id, table.as_ref())? } else { Vec::new() };
+            if is_in_place { locations::list(node, id, table.as_ref())? } else { Vec::new() };
         items.push(Root {
             id: id.to_string(),
             bytes,
@@ -303,7 +303,7 @@ fn roots(node: &Node) -> anyhow::Result<()> {
     })
 }
 
-fn blobs(node: &Node) -> anyhow::Result<()> {
+fn list_blobs(node: &Node) -> anyhow::Result<()> {
     let all = every_blob(&mut node.velod()?)?;
     let items = LazyList(|| {
         all.iter().map(|(blob, stat)| Blob {
@@ -333,8 +333,8 @@ fn blobs(node: &Node) -> anyhow::Result<()> {
 pub fn every_blob(velod: &mut Client) -> anyhow::Result<Vec<(BlobId, BlobStat)>> {
     let mut all = Vec::new();
     loop {
-        let page = velod.list(all.last().map(|(blob, _)| *blob), PAGE)?;
-        let has_more = page.len() == PAGE as usize;
+        let page = velod.list(all.last().map(|(blob, _)| *blob), PAGE_SIZE)?;
+        let has_more = page.len() == PAGE_SIZE as usize;
         all.extend(page);
         if !has_more {
             return Ok(all);
@@ -342,7 +342,7 @@ pub fn every_blob(velod: &mut Client) -> anyhow::Result<Vec<(BlobId, BlobStat)>>
     }
 }
 
-fn object(node: &Node, content: &str, path: &str) -> anyhow::Result<()> {
+fn list_object(node: &Node, content: &str, path: &str) -> anyhow::Result<()> {
     let id = node.resolve(content)?;
     let mut velod = node.velod()?;
     if id.kind == ObjectKind::Blob {
@@ -358,10 +358,10 @@ fn object(node: &Node, content: &str, path: &str) -> anyhow::Result<()> {
         let limits = Limits { priority, interrupt, timeout: job::SOURCE_TIMEOUT };
         get::fetch(node, &[id], true, limits, &mut progress)?;
     }
-    tree(node, id, &get::table(&mut velod, id)?, path.trim_matches('/').as_bytes())
+    list_tree(node, id, &get::table(&mut velod, id)?, path.trim_matches('/').as_bytes())
 }
 
-fn tree(node: &Node, id: ObjectId, table: &Tree<Vec<u8>>, path: &[u8]) -> anyhow::Result<()> {
+fn list_tree(node: &Node, id: ObjectId, table: &Tree<Vec<u8>>, path: &[u8]) -> anyhow::Result<()> {
     let exact_match = table.find(path);
     let entries = exact_match.into_iter().chain(table.under(path).map(|index| table.entry(index)));
     if entries.clone().next().is_none() && !path.is_empty() {

@@ -143,7 +143,7 @@ impl Mount {
             let mut progress = Progress::begin(&node.output, "finding", 0);
             let attempt = node.velod().and_then(|mut velod| {
                 velod.set_timeout(Some(REQUEST_TIMEOUT));
-                let subject = self.subject(node, &mut velod, id, &interrupt, &mut progress)?;
+                let subject = self.load_subject(node, &mut velod, id, &interrupt, &mut progress)?;
                 let mut options = self.options(&mut velod, id)?;
                 // A profile must start with the first reads of a mount.
                 options.fetching.profile = false;
@@ -181,14 +181,14 @@ impl Mount {
         let mut velod = node.velod()?;
         let id = if import::is_url(&self.what) {
             let imported = import::import(node, &self.what, &Default::default(), interrupt, &mut progress)?;
-            imported::remember(&mut velod, imported.id, &self.what)?;
+            imported::record_url(&mut velod, imported.id, &self.what)?;
             // Skipped files only cause a warning, because the other files can still be mounted.
             let _ = import::report(node, &imported.left_out);
             imported.id
         } else {
             node.resolve(&self.what)?
         };
-        let subject = self.subject(node, &mut velod, id, interrupt, &mut progress)?;
+        let subject = self.load_subject(node, &mut velod, id, interrupt, &mut progress)?;
         let (entries, bytes) = match &subject {
             Subject::File { content, .. } => (1, content.size_bytes),
             Subject::Tree(_, tree) => (tree.len() as u64, tree.total_bytes()),
@@ -212,7 +212,7 @@ impl Mount {
     }
 
     /// Returns the table of a directory or the size of a file, and fetches them if necessary.
-    fn subject(
+    fn load_subject(
         &self,
         node: &Node,
         velod: &mut Client,
@@ -239,11 +239,11 @@ impl Mount {
             passthrough: !self.no_passthrough,
             changes: self.writable.clone(),
             exec: !self.no_exec,
-            readers: readers::recall(velod, id)?,
+            readers: readers::load(velod, id)?,
         })
     }
 
-    fn start_successor(&self, node: &Node, mounted: &Mounted) -> Option<Standby> {
+    fn start_standby(&self, node: &Node, mounted: &Mounted) -> Option<Standby> {
         let has_log = self.detached || self.successor;
         let start =
             |handover_state| Standby::start(node, &self.dir, &self.arguments()?, handover_state, has_log);
@@ -267,7 +267,7 @@ impl Mount {
                 successor = None;
             }
             if successor.is_none() && Instant::now() >= start_at {
-                successor = self.start_successor(node, &mounted);
+                successor = self.start_standby(node, &mounted);
                 restart_delay *= 2;
                 start_at = Instant::now() + restart_delay;
             }

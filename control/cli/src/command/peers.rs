@@ -34,13 +34,13 @@ impl Peers {
                 .filter(|_| output::is_long())
                 .map(|peer| format!("{} listens on {}\n", peer.name, peer.addresses.join(" ")));
             output::table(&headings, &[4], &rows)
-                + &peers.iter().filter_map(quarantine).chain(addresses).collect::<String>()
+                + &peers.iter().filter_map(describe_quarantine).chain(addresses).collect::<String>()
         })
     }
 }
 
 /// Describes the quarantine of a peer, if any.
-fn quarantine(peer: &PeerView) -> Option<String> {
+fn describe_quarantine(peer: &PeerView) -> Option<String> {
     let quarantine = peer.quarantine.as_ref()?;
     let remaining = output::seconds(quarantine.left_ms as f64 / 1000.0);
     let repeats =

@@ -32,7 +32,7 @@ impl Profile {
         let file = tempfile::Builder::new().prefix(".velo-profile-").tempfile_in(folder);
         let file = file.with_context(|| format!("cannot write into {}", folder.display()))?;
         let mut velod = node.velod()?;
-        let connection = velod.handle()?;
+        let connection = velod.shutdown_handle()?;
         node.output.note(format!("recording velod for {} s…", self.seconds));
         std::thread::scope(|scope| {
             let sampling = scope.spawn(|| velod.profile(self.seconds, file.as_file().as_fd()));

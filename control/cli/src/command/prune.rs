@@ -78,9 +78,9 @@ impl Prune {
         // Unpinning old versions makes the blobs that only they reference evictable.
         let other_pins: Vec<ObjectId> = pins.into_iter().filter(|id| !old_roots.contains(id)).collect();
         let policy_content = policy_roots(&mut velod)?;
-        let policy_content = files(&mut velod, policy_content.iter())?;
-        let mut only_old = files(&mut velod, old_roots.iter())?;
-        let needed = files(&mut velod, other_pins.iter())?;
+        let policy_content = referenced_blobs(&mut velod, policy_content.iter())?;
+        let mut only_old = referenced_blobs(&mut velod, old_roots.iter())?;
+        let needed = referenced_blobs(&mut velod, other_pins.iter())?;
         only_old.retain(|blob| !needed.contains(blob) && !policy_content.contains(blob));
         if self.old_versions {
             pruned.old_versions = old_roots.iter().map(ToString::to_string).collect();
@@ -88,7 +88,7 @@ impl Prune {
                 old_roots.iter().try_for_each(|id| velod.pin(*id, false))?;
             }
         }
-        let mut named_blobs = files(&mut velod, named_roots.iter())?;
+        let mut named_blobs = referenced_blobs(&mut velod, named_roots.iter())?;
         named_blobs.extend(vm::ancestors(&links, named_roots.iter().map(|id| id.blob).collect()));
         named_blobs.extend(links.iter().map(|link| link.delta).filter(|delta| !only_old.contains(delta)));
         // Partial blobs may belong to an active job.
@@ -144,7 +144,7 @@ fn old_versions(
 }
 
 /// Returns the blobs that `roots` reference. A tree is expanded only if its file table is local.
-fn files<'a>(
+fn referenced_blobs<'a>(
     velod: &mut Client,
     roots: impl Iterator<Item = &'a ObjectId>,
 ) -> anyhow::Result<BTreeSet<BlobId>> {

@@ -105,7 +105,7 @@ impl Put {
         if self.origin {
             progress.phase("to origin");
             let put = OriginPut { id: summary.id.to_string() };
-            origin = Some(to_origin(node.control()?, put, &interrupt)?);
+            origin = Some(upload_to_origin(node.control()?, put, &interrupt)?);
         }
         if let (Some(ref_name), Some(control)) = (&self.name, &control) {
             let put = RefPut { id: summary.id.to_string(), expect: None };
@@ -172,7 +172,11 @@ impl Put {
 }
 
 /// Requests the upload to the origin. It is cancelled when this process exits.
-fn to_origin(control: Control, put: OriginPut, interrupt: &Interrupt) -> anyhow::Result<OriginPutReply> {
+fn upload_to_origin(
+    control: Control,
+    put: OriginPut,
+    interrupt: &Interrupt,
+) -> anyhow::Result<OriginPutReply> {
     let response = std::thread::spawn(move || control.post_long("/v1/origin/put", &put));
     while !response.is_finished() {
         interrupt.check()?;

@@ -57,11 +57,11 @@ impl Refs {
                 let mut refs: Vec<RefView> = control.get("/v1/refs", &[("prefix", name_prefix)])?;
                 // Internal names are listed only with an explicit prefix.
                 refs.retain(|view| prefix.is_some() || !is_internal(&view.name));
-                node.output.result(&json!({ "ok": true, "refs": refs }), || list(&refs))
+                node.output.result(&json!({ "ok": true, "refs": refs }), || format_refs(&refs))
             }
             Self::Log { name } => {
                 let view: RefView = control.get(&ref_path(&name), &[])?;
-                node.output.result(&json!({ "ok": true, "ref": view }), || history(&view))
+                node.output.result(&json!({ "ok": true, "ref": view }), || format_history(&view))
             }
             Self::Set { name, content, expect } => {
                 let id = node.resolve(&content)?.to_string();
@@ -81,7 +81,7 @@ impl Refs {
     }
 }
 
-fn list(refs: &[RefView]) -> String {
+fn format_refs(refs: &[RefView]) -> String {
     if refs.is_empty() {
         return "There are no names yet: `velo put PATH --name NAME` and `velo ref set` create them.".into();
     }
@@ -93,7 +93,7 @@ fn list(refs: &[RefView]) -> String {
     output::table(&["name", "id", "version", "changed (UTC)"], &[2], &rows)
 }
 
-fn history(view: &RefView) -> String {
+fn format_history(view: &RefView) -> String {
     let row = |past: &velo_api::RefVersionView| {
         vec![past.version.to_string(), output::date(past.updated_ms), output::id(&past.id)]
     };

@@ -67,11 +67,12 @@ impl Replicate {
                 let id = content.map(|content| node.resolve(&content)).transpose()?.map(|id| id.to_string());
                 let query: Vec<(&str, &str)> = id.iter().map(|id| ("id", id.as_str())).collect();
                 let views: Vec<ReplicationView> = control.get("/v1/replication", &query)?;
-                let names = if node.output.json { HashMap::new() } else { names(&control)? };
-                node.output.result(&json!({ "ok": true, "policies": views }), || list(&views, &names))
+                let names = if node.output.json { HashMap::new() } else { display_names(&control)? };
+                node.output
+                    .result(&json!({ "ok": true, "policies": views }), || format_policies(&views, &names))
             }
             (Some(Action::Rm { content }), _) => {
-                let (id, version) = with_policy(node, &control, &content)?;
+                let (id, version) = resolve_policy_target(node, &control, &content)?;
                 let view: ReplicationView = control.delete(&policy_path(&id))?;
                 note_older_policies(node, &control, &content);
                 let result = json!({ "ok": true, "removed": view, "version": version });
@@ -135,7 +136,11 @@ fn too_few_members(view: &ReplicationView, peers: &[PeerView]) -> Option<String>
 
 /// Resolves `content` to an id that has a policy. If the current target of a name has none, returns the
 /// newest earlier target that does, with its version.
-fn with_policy(node: &Node, control: &Control, content: &str) -> anyhow::Result<(String, Option<u64>)> {
+fn resolve_policy_target(
+    node: &Node,
+    control: &Control,
+    content: &str,
+) -> anyhow::Result<(String, Option<u64>)> {
     let id = node.resolve(content)?.to_string();
     let policies: Vec<ReplicationView> = control.get("/v1/replication", &[])?;
     let has_policy = |id: &str| policies.iter().any(|policy| policy.id == id);
@@ -173,7 +178,7 @@ fn note_older_policies(node: &Node, control: &Control, content: &str) {
 }
 
 /// Maps ids to display names: a current name, or else a former name with its version.
-fn names(control: &Control) -> anyhow::Result<HashMap<String, String>> {
+fn display_names(control: &Control) -> anyhow::Result<HashMap<String, String>> {
     let refs: Vec<RefView> = control.get("/v1/refs", &[("history", "true")])?;
     let refs: Vec<RefView> = refs.into_iter().filter(|view| !is_internal(&view.name)).collect();
     let mut names = HashMap::new();
@@ -186,7 +191,7 @@ fn names(control: &Control) -> anyhow::Result<HashMap<String, String>> {
     Ok(names)
 }
 
-fn list(views: &[ReplicationView], names: &HashMap<String, String>) -> String {
+fn format_policies(views: &[ReplicationView], names: &HashMap<String, String>) -> String {
     if views.is_empty() {
         return "There are no replication policies: `velo replicate NAME --copies N` sets one.".into();
     }

@@ -159,7 +159,8 @@ impl Repo {
             }
             Self::Ls => {
                 let views: Vec<RepositoryView> = node.control()?.get("/v1/repositories", &[])?;
-                node.output.result(&json!({ "ok": true, "repositories": views }), || list(&views))
+                node.output
+                    .result(&json!({ "ok": true, "repositories": views }), || format_repositories(&views))
             }
             Self::Status { name } => {
                 let view: RepositoryView = node.control()?.get(&api_path(&name), &[])?;
@@ -214,7 +215,7 @@ impl Repo {
                     .result(&json!({ "ok": true }), || format!("This node is now the primary of `{name}`."))
             }
             Self::RemoteHelper { url, .. } => {
-                let name = remote_helper::name(&url)?;
+                let name = remote_helper::parse_name(&url)?;
                 let view: RepositoryView = node.control()?.get(&api_path(&name), &[])?;
                 remote_helper::serve(&repository(node, &name), &view)
             }
@@ -306,7 +307,7 @@ fn cat(
     for view in views.iter().filter(is_selected) {
         let Some(path) = &view.path else { continue };
         let git = Git::new(path);
-        let Some((kind, size_bytes)) = ObjectIndex::new(&git).object(oid)? else { continue };
+        let Some((kind, size_bytes)) = ObjectIndex::new(&git).object_info(oid)? else { continue };
         if !stat && !node.output.json {
             return Ok(ObjectIndex::new(&git)
                 .write_object(oid, &fs::File::from(std::io::stdout().as_fd().try_clone_to_owned()?))?);
@@ -378,7 +379,7 @@ fn primary_name(view: &RepositoryView) -> &str {
     if view.primary_name.is_empty() { short(&view.primary) } else { &view.primary_name }
 }
 
-fn state(copy: &RepositoryCopyView) -> String {
+fn format_copy_state(copy: &RepositoryCopyView) -> String {
     match &copy.problem {
         Some(problem) => problem.clone(),
         None if copy.behind_ms > 0 => format!(
@@ -390,12 +391,12 @@ fn state(copy: &RepositoryCopyView) -> String {
     }
 }
 
-fn list(views: &[RepositoryView]) -> String {
+fn format_repositories(views: &[RepositoryView]) -> String {
     if views.is_empty() {
         return "There are no repositories yet: `velo repo add PATH --name NAME` replicates one.".into();
     }
     let row = |view: &RepositoryView| {
-        let local_state = view.copies.first().map_or("not here".to_owned(), state);
+        let local_state = view.copies.first().map_or("not here".to_owned(), format_copy_state);
         vec![
             view.name.clone(),
             primary_name(view).to_owned(),
@@ -411,7 +412,13 @@ fn describe(view: &RepositoryView) -> String {
     let row = |copy: &RepositoryCopyView| {
         let name = if copy.name.is_empty() { short(&copy.node) } else { &copy.name };
         let role = if copy.primary { "primary" } else { "replica" };
-        vec![name.to_owned(), copy.zone.clone(), role.to_owned(), copy.sequence.to_string(), state(copy)]
+        vec![
+            name.to_owned(),
+            copy.zone.clone(),
+            role.to_owned(),
+            copy.sequence.to_string(),
+            format_copy_state(copy),
+        ]
     };
     let rows: Vec<Vec<String>> = view.copies.iter().map(row).collect();
     let mut text = output::table(&["node", "zone", "role", "update", "state"], &[3], &rows);

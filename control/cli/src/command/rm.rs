@@ -61,7 +61,7 @@ impl Rm {
             let deltas = vm::companion_deltas(&mut velod, &links)?;
             let (blobs, bytes, kept_blobs) = match velod.remove(id) {
                 Err(ClientError::Velod(error)) if error.code == ErrorCode::NotFound => {
-                    return Err(Failure::not_found(absent(&id, &others)));
+                    return Err(Failure::not_found(not_found_message(&id, &others)));
                 }
                 result => result?,
             };
@@ -109,7 +109,7 @@ impl Rm {
     }
 }
 
-fn absent(id: &ObjectId, others: &[String]) -> String {
+fn not_found_message(id: &ObjectId, others: &[String]) -> String {
     match others {
         [] => format!("{id} is not on this node"),
         names => format!("{id} is not on this node, but on {}", names.join(", ")),

@@ -45,8 +45,11 @@ impl Stat {
                     self.content
                 )));
             }
-            let reason =
-                format!("no node in the cluster has {}\n{}", info.id, locations::lines(&info.locations));
+            let reason = format!(
+                "no node in the cluster has {}\n{}",
+                info.id,
+                locations::format_lines(&info.locations)
+            );
             return Err(Failure::not_found(reason.trim_end().to_owned()));
         }
         let result = json!({
@@ -100,7 +103,7 @@ impl ObjectInfo {
         }
         let remote = remote.ok();
         let node_id = Some(velod.node().to_hex());
-        let locations = locations::of(node, id, tree.as_ref())?;
+        let locations = locations::list(node, id, tree.as_ref())?;
         Ok(Self { id, local, complete, pinned, tree, locations, remote, node_id })
     }
 
@@ -120,7 +123,7 @@ impl ObjectInfo {
             text.push_str(&format!("file of {}\n", output::bytes(size)));
         }
         if !self.locations.is_empty() {
-            text.push_str(&format!("in place on this node:\n{}", locations::lines(&self.locations)));
+            text.push_str(&format!("in place on this node:\n{}", locations::format_lines(&self.locations)));
         }
         let local = match &self.local {
             None => "not here".to_owned(),

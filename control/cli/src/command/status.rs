@@ -137,7 +137,7 @@ impl Status {
             line("", format!("{} rejected", output::count(bad_pieces, "damaged piece")));
         }
         for session in &status.sessions {
-            line("connection", connection(session, names));
+            line("connection", format_session(session, names));
         }
         // Jobs for the same content share one transfer.
         let mut listed = HashSet::new();
@@ -172,7 +172,7 @@ impl Status {
     }
 }
 
-fn connection(session: &SessionView, names: &Names) -> String {
+fn format_session(session: &SessionView, names: &Names) -> String {
     let address = if output::is_long() { format!(" at {}", session.address) } else { String::new() };
     format!(
         "{}{address} over {}{}: {} in, {} out",

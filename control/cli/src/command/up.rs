@@ -133,7 +133,7 @@ fn announce(node: &Node, ready: &Ready, print_join_command: bool, options: &str)
         node.data_dir().display(),
     );
     if print_join_command {
-        match invite(node) {
+        match create_join_token(node) {
             Ok((address, token)) => {
                 text.push_str(&format!(
                     "\nTo add up to {} nodes within an hour, run on each:\n  velo up{options} --join {address} --token {token}",
@@ -150,7 +150,7 @@ fn announce(node: &Node, ready: &Ready, print_join_command: bool, options: &str)
 }
 
 /// Creates a join token. Returns an address of this node and the token.
-fn invite(node: &Node) -> anyhow::Result<(String, String)> {
+fn create_join_token(node: &Node) -> anyhow::Result<(String, String)> {
     let reply: TokenReply = node.control()?.post("/v1/cluster/token", &INITIAL_TOKEN)?;
     let address = reply.addresses.into_iter().next().unwrap_or_else(|| "HOST:PORT".to_owned());
     Ok((address, reply.token))

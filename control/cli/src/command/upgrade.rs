@@ -29,11 +29,11 @@ pub struct Upgrade {
 struct Release(u32, u32);
 
 impl Release {
-    fn own() -> Self {
-        Self::of(env!("CARGO_PKG_VERSION")).expect("Cargo validates the package version")
+    fn current() -> Self {
+        Self::parse(env!("CARGO_PKG_VERSION")).expect("Cargo validates the package version")
     }
 
-    fn of(version: &str) -> Option<Self> {
+    fn parse(version: &str) -> Option<Self> {
         let mut numbers = version.split('.').map(|number| number.parse().ok());
         Some(Self(numbers.next()??, numbers.next()??))
     }
@@ -71,7 +71,7 @@ impl Upgrade {
             },
         ];
         match node.control().and_then(|control| Ok((control.get("/v1/status", &[])?, control))) {
-            Ok((status, control)) => findings.extend(running(&control, &status)?),
+            Ok((status, control)) => findings.extend(check_running_node(&control, &status)?),
             Err(error) => findings.push(Finding::new(
                 Verdict::Warning,
                 "cluster",
@@ -84,7 +84,7 @@ impl Upgrade {
 }
 
 /// Checks the running node and what it knows of the cluster.
-fn running(control: &Control, status: &StatusView) -> anyhow::Result<Vec<Finding>> {
+fn check_running_node(control: &Control, status: &StatusView) -> anyhow::Result<Vec<Finding>> {
     let this_version = env!("CARGO_PKG_VERSION");
     let mut findings =
         vec![Finding::good("release", format!("the node runs {}, this is {this_version}", status.version))];
@@ -100,21 +100,21 @@ fn running(control: &Control, status: &StatusView) -> anyhow::Result<Vec<Finding
             "back it up with `velo cluster export FILE`, and upgrade this node first",
         ));
     }
-    let members = members(Release::own(), &control.get::<Vec<PeerView>>("/v1/peers", &[])?);
+    let members = check_member_releases(Release::current(), &control.get::<Vec<PeerView>>("/v1/peers", &[])?);
     if members.is_empty() {
         findings.push(Finding::good("members", "their releases are compatible with this one"));
     }
     findings.extend(
         members.into_iter().map(|(verdict, message, fix)| Finding::new(verdict, "members", message, fix)),
     );
-    findings.push(copies(&control.get::<Vec<ReplicationView>>("/v1/replication", &[])?));
+    findings.push(check_replication(&control.get::<Vec<ReplicationView>>("/v1/replication", &[])?));
     let mut repositories = Vec::new();
     for view in control.get::<Vec<RepositoryView>>("/v1/repositories", &[])? {
         if view.primary == status.node {
             repositories.push(control.get(&format!("/v1/repositories/{}", encode_path(&view.name)), &[])?);
         }
     }
-    findings.extend(pushes(&repositories));
+    findings.extend(check_repositories(&repositories));
     let jobs: Vec<JobView> = control.get("/v1/jobs", &[])?;
     findings.push(match jobs.iter().filter(|job| job.state == "running").count() {
         0 => Finding::good("transfers", "no transfer to this node is running"),
@@ -129,11 +129,11 @@ fn running(control: &Control, status: &StatusView) -> anyhow::Result<Vec<Finding
 }
 
 /// Compares the members' releases with this one. Returns a verdict, message and remedy for each problem.
-fn members(this_release: Release, peers: &[PeerView]) -> Vec<(Verdict, String, String)> {
+fn check_member_releases(this_release: Release, peers: &[PeerView]) -> Vec<(Verdict, String, String)> {
     let current =
         peers.iter().filter(|peer| !peer.this && !matches!(peer.state.as_str(), "left" | "revoked"));
     let current: Vec<(&PeerView, Release)> =
-        current.filter_map(|peer| Some((peer, Release::of(&peer.version)?))).collect();
+        current.filter_map(|peer| Some((peer, Release::parse(&peer.version)?))).collect();
     let names_where = |predicate: &dyn Fn(Release) -> bool| -> Option<String> {
         let mut names = current
             .iter()
@@ -163,7 +163,7 @@ fn members(this_release: Release, peers: &[PeerView]) -> Vec<(Verdict, String, S
 }
 
 /// Checks whether the other nodes have enough copies while this one restarts.
-fn copies(policies: &[ReplicationView]) -> Finding {
+fn check_replication(policies: &[ReplicationView]) -> Finding {
     let unmet =
         policies.iter().filter(|policy| policy.present.is_none_or(|present| present < policy.desired));
     match unmet.count() {
@@ -178,7 +178,7 @@ fn copies(policies: &[ReplicationView]) -> Finding {
 }
 
 /// Checks the repositories of which this node is the primary.
-fn pushes(repositories: &[RepositoryView]) -> Vec<Finding> {
+fn check_repositories(repositories: &[RepositoryView]) -> Vec<Finding> {
     if repositories.is_empty() {
         return Vec::new();
     }
@@ -221,7 +221,7 @@ mod tests {
     #[test]
     fn adjacent_releases_are_compatible() {
         let found = |own, version: &str| -> Vec<String> {
-            let findings = members(own, &[peer("a", version, "alive")]);
+            let findings = check_member_releases(own, &[peer("a", version, "alive")]);
             findings.into_iter().map(|(_, found, remedy)| format!("{found}; {remedy}")).collect()
         };
         assert!(found(Release(0, 14), "0.1.0").is_empty());
@@ -235,13 +235,19 @@ mod tests {
             found(Release(0, 15), "0.16.1-dev"),
             ["newer than 0.15: a; install the newer release here"]
         );
-        assert_eq!(members(Release(0, 15), &[peer("a", "0.1.0", "left"), peer("own", "0.1.0", "alive")]), []);
+        assert_eq!(
+            check_member_releases(
+                Release(0, 15),
+                &[peer("a", "0.1.0", "left"), peer("own", "0.1.0", "alive")]
+            ),
+            []
+        );
     }
 
     #[test]
     fn release_list_matches_changelog() {
         let changelog = include_str!("../../../../CHANGELOG.md");
         let headings = changelog.lines().rev().filter_map(|line| line.strip_prefix("## "));
-        assert_eq!(headings.filter_map(Release::of).collect::<Vec<_>>(), RELEASES);
+        assert_eq!(headings.filter_map(Release::parse).collect::<Vec<_>>(), RELEASES);
     }
 }

@@ -55,7 +55,7 @@ impl Verify {
             if !incomplete.is_empty() {
                 text.push_str("\nPinned, but INCOMPLETE:\n");
                 for Incomplete { id, unavailable } in &incomplete {
-                    text.push_str(&format!("{id}\n{}", locations::lines(unavailable)));
+                    text.push_str(&format!("{id}\n{}", locations::format_lines(unavailable)));
                 }
                 text.push_str(
                     "If no other node has them, restore their files, or use `velo put` or `velo rm`.",
@@ -83,7 +83,7 @@ fn incomplete_pins(node: &Node) -> anyhow::Result<Vec<Incomplete>> {
     let mut incomplete = Vec::new();
     for id in roots {
         let table = (id.kind == ObjectKind::Tree).then(|| get::table(&mut velod, id).ok()).flatten();
-        let mut unavailable = locations::of(node, id, table.as_ref())?;
+        let mut unavailable = locations::list(node, id, table.as_ref())?;
         unavailable.retain(|location| !location.available);
         incomplete.push(Incomplete { id: id.to_string(), unavailable });
     }

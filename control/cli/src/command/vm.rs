@@ -144,16 +144,16 @@ impl Vm {
         };
         match self {
             Self::Put { image, base: Some(base), name, diff, format, options } => {
-                let control = named(node, name.as_deref())?;
+                let control = prepare_naming(node, name.as_deref())?;
                 // Use the original's read permissions, because the raw image may be a temporary file.
                 let (path, permissions) = (image.clone(), readers::of(&image));
                 let image = format.raw(&image, &interrupt, &mut progress)?;
                 let limits = limits(None);
                 let put = vm::Put { node, options, diff, limits, progress: &mut progress };
                 let summary = put.run(&image, &base)?;
-                readers::remember(&mut node.velod()?, summary.id.parse()?, permissions)?;
+                readers::store(&mut node.velod()?, summary.id.parse()?, permissions)?;
                 drop(progress);
-                let view = set(control, name.as_deref(), &summary.id)?;
+                let view = set_ref(control, name.as_deref(), &summary.id)?;
                 let mut note = match &summary.delta {
                     Some(_) => format!(
                         "{} stored as a delta of {} to {} in {}",
@@ -172,7 +172,7 @@ impl Vm {
                 node.output.result(&summary, || summary.id.clone())
             }
             Self::Put { image, base: None, name, format, .. } => {
-                let control = named(node, name.as_deref())?;
+                let control = prepare_naming(node, name.as_deref())?;
                 // Use the original's read permissions, because the raw image may be a temporary file.
                 let (path, permissions) = (image.clone(), readers::of(&image));
                 let image = format.raw(&image, &interrupt, &mut progress)?;
@@ -193,10 +193,10 @@ impl Vm {
                     let image = image.path().display();
                     return Err(Failure::usage(format!("{image} is not a file: give the path of an image")));
                 };
-                readers::remember(&mut velod, id, permissions)?;
+                readers::store(&mut velod, id, permissions)?;
                 drop(progress);
                 let id = id.to_string();
-                set(control, name.as_deref(), &id)?;
+                set_ref(control, name.as_deref(), &id)?;
                 node.output.note(format!("{} stored", output::bytes(bytes)));
                 readers::warn(&node.output, &path, permissions);
                 node.output.result(&json!({ "ok": true, "id": id, "bytes": bytes }), || id.clone())
@@ -224,7 +224,7 @@ impl Vm {
                     };
                     match outcome {
                         // A watched version can expire during its fetch.
-                        Err(error) if follow && is_gone(&error) && has_new_version() => continue,
+                        Err(error) if follow && is_unavailable(&error) && has_new_version() => continue,
                         outcome => {
                             let outcome = outcome?;
                             progress.pause();
@@ -242,7 +242,7 @@ impl Vm {
                 }
             }
             Self::Watch { image, every, name, stop_and_copy, qmp, options } => {
-                named(node, Some(&name))?;
+                prepare_naming(node, Some(&name))?;
                 let (name, qmp, limits) = (name.as_str(), qmp.as_deref(), limits(None));
                 vm::Watch { node, options, every, name, stop_and_copy, qmp, limits, progress }.run(&image)
             }
@@ -289,18 +289,18 @@ impl Vm {
 }
 
 /// Returns whether the error means that content is unavailable.
-fn is_gone(error: &anyhow::Error) -> bool {
+fn is_unavailable(error: &anyhow::Error) -> bool {
     matches!(exit::status(error), exit::NOT_FOUND | exit::UNREACHABLE)
 }
 
 /// Validates the name, if any, and locates the control service before the work starts.
-fn named(node: &Node, name: Option<&str>) -> anyhow::Result<Option<Control>> {
+fn prepare_naming(node: &Node, name: Option<&str>) -> anyhow::Result<Option<Control>> {
     let Some(name) = name else { return Ok(None) };
     name.parse::<RefName>().map_err(|error| Failure::usage(error.to_string()))?;
     node.control().map(Some)
 }
 
-fn set(control: Option<Control>, name: Option<&str>, id: &str) -> anyhow::Result<Option<RefView>> {
+fn set_ref(control: Option<Control>, name: Option<&str>, id: &str) -> anyhow::Result<Option<RefView>> {
     let (Some(control), Some(name)) = (control, name) else { return Ok(None) };
     let put = RefPut { id: id.to_owned(), expect: None };
     control.put(&format!("/v1/refs/{}", encode_path(name)), &put).map(Some)

@@ -74,8 +74,9 @@ impl Warm {
         bars.show(&view.nodes);
         drop(bars);
         let seconds = started.elapsed().as_secs_f64();
-        node.output
-            .result_with_status(&Summary { view: &view, seconds }, failure(&view), || text(&view, seconds))
+        node.output.result_with_status(&Summary { view: &view, seconds }, failure(&view), || {
+            format_summary(&view, seconds)
+        })
     }
 
     fn request(&self, control: &Control) -> WarmRequest {
@@ -96,7 +97,7 @@ fn failure(view: &WarmView) -> Option<(u8, String)> {
     Some((code, format!("warming failed on {failed} of {total}: {}", first.message)))
 }
 
-fn text(view: &WarmView, seconds: f64) -> String {
+fn format_summary(view: &WarmView, seconds: f64) -> String {
     let row = |node: &WarmNode| {
         let state = match &node.error {
             Some(error) => error.message.clone(),
@@ -114,9 +115,9 @@ fn text(view: &WarmView, seconds: f64) -> String {
 /// Progress for each node: bars on a terminal, periodic lines otherwise.
 struct Bars {
     terminal: Option<MultiProgress>,
-    lines: bool,
+    print_lines: bool,
     bars: BTreeMap<String, ProgressBar>,
-    last: Instant,
+    last_line_at: Instant,
 }
 
 impl Bars {
@@ -124,7 +125,12 @@ impl Bars {
         let visible = !node.output.quiet && !node.output.json;
         let terminal = (visible && node.output.terminal)
             .then(|| MultiProgress::with_draw_target(ProgressDrawTarget::stderr_with_hz(10)));
-        Self { lines: visible && terminal.is_none(), terminal, bars: BTreeMap::new(), last: Instant::now() }
+        Self {
+            print_lines: visible && terminal.is_none(),
+            terminal,
+            bars: BTreeMap::new(),
+            last_line_at: Instant::now(),
+        }
     }
 
     fn show(&mut self, nodes: &[WarmNode]) {
@@ -141,14 +147,14 @@ impl Bars {
                 });
                 bar.set_length(node.total_bytes);
                 bar.set_position(node.done_bytes);
-                bar.set_message(message(node));
+                bar.set_message(progress_message(node));
             }
         }
-        if self.lines && self.last.elapsed() >= LINE_INTERVAL {
-            self.last = Instant::now();
+        if self.print_lines && self.last_line_at.elapsed() >= LINE_INTERVAL {
+            self.last_line_at = Instant::now();
             for node in nodes.iter().filter(|node| node.state == "running") {
                 let (done, total) = (output::bytes(node.done_bytes), output::bytes(node.total_bytes));
-                eprintln!("{}: {done} of {total} {}", node.name, message(node));
+                eprintln!("{}: {done} of {total} {}", node.name, progress_message(node));
             }
         }
     }
@@ -162,7 +168,7 @@ impl Drop for Bars {
     }
 }
 
-fn message(node: &WarmNode) -> String {
+fn progress_message(node: &WarmNode) -> String {
     node.waiting.clone().unwrap_or_else(|| if node.state == "running" { "" } else { &node.state }.to_owned())
 }
 

@@ -62,26 +62,26 @@ pub fn disk_bytes_per_s(dir: &Path, interrupt: &Interrupt) -> anyhow::Result<f64
 #[derive(Debug, Clone, Copy)]
 pub struct CpuTimes {
     idle: u64,
-    all: u64,
+    total: u64,
 }
 
 impl CpuTimes {
     /// Reads `/proc/stat`, if it is available.
     pub fn now() -> Option<Self> {
-        Self::read(&std::fs::read_to_string("/proc/stat").ok()?)
+        Self::parse(&std::fs::read_to_string("/proc/stat").ok()?)
     }
 
-    fn read(stat: &str) -> Option<Self> {
+    fn parse(stat: &str) -> Option<Self> {
         let ticks: Vec<u64> =
             stat.lines().next()?.split_whitespace().skip(1).filter_map(|tick| tick.parse().ok()).collect();
         // user nice system idle iowait irq softirq steal; `user` already includes guest time.
         let idle = ticks.get(3)? + ticks.get(4)?;
-        Some(Self { idle, all: ticks.iter().take(8).sum() })
+        Some(Self { idle, total: ticks.iter().take(8).sum() })
     }
 
     /// Returns the CPU utilisation since `before`, from 0 to 1.
     pub fn busy_since(self, before: Self) -> Option<f64> {
-        let all = self.all.checked_sub(before.all).filter(|all| *all > 0)?;
+        let all = self.total.checked_sub(before.total).filter(|all| *all > 0)?;
         let idle = self.idle.checked_sub(before.idle)?;
         Some(1.0 - idle as f64 / all as f64)
     }
@@ -93,7 +93,7 @@ mod tests {
 
     #[test]
     fn cpu_utilisation_excludes_idle_and_iowait() {
-        let read = |stat| CpuTimes::read(stat).unwrap();
+        let read = |stat| CpuTimes::parse(stat).unwrap();
         let before = read("cpu  100 0 50 800 50 0 0 0 7 0\ncpu0 1 2 3\n");
         let after = read("cpu  160 0 80 805 55 0 0 0 9 0\n");
         assert_eq!(after.busy_since(before), Some(0.9));

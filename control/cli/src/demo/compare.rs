@@ -27,7 +27,7 @@ pub struct Comparison {
 }
 
 impl Comparison {
-    fn differs(&mut self, path: &Path, difference: &str) {
+    fn record_difference(&mut self, path: &Path, difference: &str) {
         self.mismatches += 1;
         if self.differences.len() < MAX_DIFFERENCES {
             self.differences.push(format!("{}: {difference}", path.display()));
@@ -51,45 +51,45 @@ fn compare_entry(
     interrupt.check()?;
     let source_metadata = std::fs::symlink_metadata(source).with_context(|| source.display().to_string())?;
     let Ok(copy_metadata) = std::fs::symlink_metadata(copy) else {
-        comparison.differs(copy, "it is missing");
+        comparison.record_difference(copy, "it is missing");
         return Ok(());
     };
     if source_metadata.file_type() != copy_metadata.file_type() {
-        comparison.differs(copy, "the file type differs");
+        comparison.record_difference(copy, "the file type differs");
     } else if source_metadata.is_dir() {
-        let (left, right) = (names(source)?, names(copy)?);
+        let (left, right) = (entry_names(source)?, entry_names(copy)?);
         for name in right.keys().filter(|name| !left.contains_key(*name)) {
-            comparison.differs(&copy.join(name), "the source does not have it");
+            comparison.record_difference(&copy.join(name), "the source does not have it");
         }
         for name in left.keys() {
             compare_entry(&source.join(name), &copy.join(name), comparison, interrupt)?;
         }
     } else if source_metadata.is_symlink() {
         if std::fs::read_link(source)? != std::fs::read_link(copy)? {
-            comparison.differs(copy, "the link points elsewhere");
+            comparison.record_difference(copy, "the link points elsewhere");
         }
     } else if source_metadata.is_file() {
         comparison.files += 1;
         comparison.bytes += source_metadata.len();
-        if executable(&source_metadata) != executable(&copy_metadata) {
-            comparison.differs(copy, "the execute permission differs");
-        } else if source_metadata.len() != copy_metadata.len() || !same(source, copy)? {
-            comparison.differs(copy, "its bytes differ");
+        if is_executable(&source_metadata) != is_executable(&copy_metadata) {
+            comparison.record_difference(copy, "the execute permission differs");
+        } else if source_metadata.len() != copy_metadata.len() || !contents_equal(source, copy)? {
+            comparison.record_difference(copy, "its bytes differ");
         }
     }
     Ok(())
 }
 
-fn names(dir: &Path) -> anyhow::Result<BTreeMap<OsString, ()>> {
+fn entry_names(dir: &Path) -> anyhow::Result<BTreeMap<OsString, ()>> {
     let entries = std::fs::read_dir(dir).with_context(|| dir.display().to_string())?;
     entries.map(|entry| Ok((entry?.file_name(), ()))).collect()
 }
 
-fn executable(metadata: &Metadata) -> bool {
+fn is_executable(metadata: &Metadata) -> bool {
     metadata.permissions().mode() & 0o100 != 0
 }
 
-fn same(left: &Path, right: &Path) -> std::io::Result<bool> {
+fn contents_equal(left: &Path, right: &Path) -> std::io::Result<bool> {
     let (mut left, mut right) = (File::open(left)?, File::open(right)?);
     let (mut a, mut b) = (vec![0; 1 << 20], vec![0; 1 << 20]);
     loop {

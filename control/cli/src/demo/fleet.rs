@@ -33,7 +33,7 @@ pub struct DemoNode {
     /// Address of its velod.
     pub listen: String,
     dir: PathBuf,
-    up: Option<Child>,
+    process: Option<Child>,
 }
 
 impl Fleet {
@@ -41,12 +41,12 @@ impl Fleet {
     pub fn start(count: usize, scratch: &Path, interrupt: &Interrupt) -> anyhow::Result<Self> {
         let mut fleet = Self::default();
         let mut first = DemoNode::prepare(1, scratch)?;
-        first.json(["cluster", "init"], interrupt)?;
+        first.run_json(["cluster", "init"], interrupt)?;
         let ready = first.spawn(&[])?;
         fleet.nodes.push(first);
-        fleet.nodes[0].wait(&ready, interrupt)?;
+        fleet.nodes[0].wait_until_ready(&ready, interrupt)?;
         let reply =
-            fleet.nodes[0].json(["cluster", "token", "--uses", &(count - 1).to_string()], interrupt)?;
+            fleet.nodes[0].run_json(["cluster", "token", "--uses", &(count - 1).to_string()], interrupt)?;
         let token = reply["token"].as_str().context("no token in the response")?;
         let address = fleet.nodes[0].listen.clone();
         let mut waiting = Vec::new();
@@ -56,7 +56,7 @@ impl Fleet {
             fleet.nodes.push(node);
         }
         for (node, ready) in fleet.nodes[1..].iter_mut().zip(waiting) {
-            node.wait(&ready, interrupt)?;
+            node.wait_until_ready(&ready, interrupt)?;
         }
         fleet.wait_for_membership(interrupt)?;
         Ok(fleet)
@@ -66,7 +66,7 @@ impl Fleet {
         let started = Instant::now();
         for node in &self.nodes {
             loop {
-                let result = node.json(["peers"], interrupt)?;
+                let result = node.run_json(["peers"], interrupt)?;
                 let peers = result["peers"].as_array().map(Vec::as_slice).unwrap_or_default();
                 let alive = peers.iter().filter(|peer| peer["state"] == "alive").count();
                 if alive >= self.nodes.len() {
@@ -100,7 +100,7 @@ impl DemoNode {
              [gossip]\nlisten = \"127.0.0.1:0\"\n[http]\nlisten = \"127.0.0.1:0\"\n"
         );
         std::fs::write(dir.join("velo.toml"), config)?;
-        Ok(Self { name, node: String::new(), listen: String::new(), dir, up: None })
+        Ok(Self { name, node: String::new(), listen: String::new(), dir, process: None })
     }
 
     /// Builds a `velo` command for this node, without the user's `VELO_*` variables.
@@ -119,7 +119,7 @@ impl DemoNode {
     }
 
     /// Runs a command and returns its JSON output.
-    pub fn json<A: AsRef<OsStr>>(
+    pub fn run_json<A: AsRef<OsStr>>(
         &self,
         arguments: impl IntoIterator<Item = A>,
         interrupt: &Interrupt,
@@ -141,7 +141,7 @@ impl DemoNode {
             .spawn()
             .context("cannot start velo up")?;
         let stdout = child.stdout.take().context("cannot capture the output of velo up")?;
-        self.up = Some(child);
+        self.process = Some(child);
         let (send, receive) = channel();
         std::thread::spawn(move || {
             let mut line = String::new();
@@ -152,7 +152,7 @@ impl DemoNode {
     }
 
     /// Waits until the node is ready.
-    fn wait(&mut self, ready: &Receiver<String>, interrupt: &Interrupt) -> anyhow::Result<()> {
+    fn wait_until_ready(&mut self, ready: &Receiver<String>, interrupt: &Interrupt) -> anyhow::Result<()> {
         let started = Instant::now();
         let line = loop {
             interrupt.check()?;
@@ -191,7 +191,7 @@ impl DemoNode {
     }
 
     fn terminate(&self) {
-        if let Some(pid) = self.up.as_ref().and_then(|child| Pid::from_raw(child.id() as i32)) {
+        if let Some(pid) = self.process.as_ref().and_then(|child| Pid::from_raw(child.id() as i32)) {
             let _ = kill_process(pid, Signal::TERM);
         }
     }
@@ -244,7 +244,7 @@ pub fn run_concurrently(
 impl Drop for DemoNode {
     fn drop(&mut self) {
         self.terminate();
-        let Some(mut child) = self.up.take() else { return };
+        let Some(mut child) = self.process.take() else { return };
         let started = Instant::now();
         while let Ok(None) = child.try_wait() {
             if started.elapsed() > STOP_TIMEOUT {

@@ -22,7 +22,7 @@ use crate::node::Node;
 use crate::output::{self, Output};
 
 /// Content bytes that a node's velod has sent.
-const SENT: &str = "fabric_sent_bytes_total";
+const SENT_BYTES_COUNTER: &str = "fabric_sent_bytes_total";
 
 /// Start several nodes on this machine, copy a directory to all of them, and compare every byte
 ///
@@ -58,7 +58,7 @@ struct Report {
     source_sent_bytes: u64,
     receivers: Vec<Receiver>,
     /// CPU utilisation during the transfer, from 0 to 1.
-    busy: Option<f64>,
+    cpu_utilisation: Option<f64>,
     /// Time that `cp` takes for the same number of copies.
     cp_seconds: Option<f64>,
     disk_bytes_per_s: f64,
@@ -74,7 +74,7 @@ impl Demo {
         if self.keep {
             output.note(format!("the nodes stay in {}", scratch.path().display()));
         }
-        let result = self.in_scratch(scratch.path(), output, &interrupt);
+        let result = self.run_in(scratch.path(), output, &interrupt);
         if !self.keep {
             // Close explicitly, because `Drop` would hide errors.
             let path = scratch.path().to_owned();
@@ -92,7 +92,7 @@ impl Demo {
         output.result_with_status(&report.json(), failed, || report.text(&description))
     }
 
-    fn in_scratch(
+    fn run_in(
         &self,
         scratch: &Path,
         output: &Output,
@@ -108,13 +108,13 @@ impl Demo {
         let fleet = Fleet::start(nodes, scratch, interrupt)?;
 
         output.note("adding the directory to node1");
-        let put = fleet.nodes[0].json(["put".as_ref(), source.path.as_os_str()], interrupt)?;
+        let put = fleet.nodes[0].run_json(["put".as_ref(), source.path.as_os_str()], interrupt)?;
         let id = put["id"].as_str().context("no id in the output of `velo put`")?.to_owned();
         let put_seconds = put["seconds"].as_f64().unwrap_or_default();
 
         output.note(format!("copying it to {} at the same time", output::count(nodes as u64 - 1, "node")));
         let sent_before: Vec<u64> =
-            fleet.nodes.iter().map(|node| node.counter(SENT)).collect::<anyhow::Result<_>>()?;
+            fleet.nodes.iter().map(|node| node.counter(SENT_BYTES_COUNTER)).collect::<anyhow::Result<_>>()?;
         let cpu_before = CpuTimes::now();
         let started = Instant::now();
         let mut gets = Vec::with_capacity(nodes - 1);
@@ -127,7 +127,7 @@ impl Demo {
         let busy = cpu_before.and_then(|before| CpuTimes::now()?.busy_since(before));
         let mut sent = Vec::with_capacity(nodes);
         for (node, before) in fleet.nodes.iter().zip(sent_before) {
-            sent.push(node.counter(SENT)?.saturating_sub(before));
+            sent.push(node.counter(SENT_BYTES_COUNTER)?.saturating_sub(before));
         }
 
         output.note("comparing every byte");
@@ -161,7 +161,7 @@ impl Demo {
             seconds,
             source_sent_bytes,
             receivers,
-            busy,
+            cpu_utilisation: busy,
             cp_seconds,
             disk_bytes_per_s,
         };
@@ -241,7 +241,7 @@ impl Report {
             "source_sent_bytes": self.source_sent_bytes,
             "source_egress_ratio": self.source_egress_ratio(),
             "mismatches": self.mismatches(),
-            "cpu_busy": self.busy,
+            "cpu_busy": self.cpu_utilisation,
             "cp_seconds": self.cp_seconds,
             "cp_gb_per_s": self.cp_seconds.map(|seconds| self.all_bytes() / seconds / 1e9),
             "disk_gb_per_s": self.disk_bytes_per_s / 1e9,
@@ -303,7 +303,7 @@ impl Report {
         rows.extend(cp.map(|seconds| row("cp", seconds, format!("{copies} on the same disk, not verified"))));
         rows.push(vec!["disk".to_owned(), "-".to_owned(), disk, "limit for writing one file".to_owned()]);
         let mut text = output::table(&["comparison", "time", "total speed", ""], &[1, 2], &rows);
-        if let Some(busy) = self.busy {
+        if let Some(busy) = self.cpu_utilisation {
             let cores = std::thread::available_parallelism().map_or(1, usize::from) as u64;
             let bottleneck_note = if busy > 0.85 { ", so they were the limit" } else { "" };
             text.push_str(&format!(

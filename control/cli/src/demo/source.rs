@@ -118,12 +118,12 @@ fn generate(path: &Path, interrupt: &Interrupt) -> anyhow::Result<()> {
     std::fs::create_dir_all(path.join("empty"))?;
     for (index, bytes) in LARGE_FILE_SIZES.iter().enumerate() {
         interrupt.check()?;
-        fill(&path.join(format!("large-{index}")), *bytes, index as u64)?;
+        write_random_file(&path.join(format!("large-{index}")), *bytes, index as u64)?;
     }
     for index in 0..SMALL_FILES {
         let dir = path.join(format!("small/{:02}", index % 40));
         std::fs::create_dir_all(&dir)?;
-        fill(&dir.join(format!("file-{index}")), index * 17 % 65_536, 1000 + index)?;
+        write_random_file(&dir.join(format!("file-{index}")), index * 17 % 65_536, 1000 + index)?;
     }
     std::fs::write(path.join("run.sh"), "#!/bin/sh\necho velo\n")?;
     std::fs::set_permissions(path.join("run.sh"), std::fs::Permissions::from_mode(0o755))?;
@@ -132,7 +132,7 @@ fn generate(path: &Path, interrupt: &Interrupt) -> anyhow::Result<()> {
 }
 
 /// Writes `bytes` bytes that do not compress, from a seed.
-fn fill(path: &Path, bytes: u64, seed: u64) -> std::io::Result<()> {
+fn write_random_file(path: &Path, bytes: u64, seed: u64) -> std::io::Result<()> {
     let mut stream = blake3::Hasher::new().update(&seed.to_le_bytes()).finalize_xof();
     let mut file = BufWriter::new(File::create(path)?);
     let mut buffer = vec![0; 1 << 16];
@@ -154,7 +154,7 @@ mod tests {
     fn partial_copy_respects_byte_limit() {
         let dir = tempfile::tempdir().unwrap();
         for (name, bytes) in [("a", 600), ("b", 500), ("c", 400)] {
-            fill(&dir.path().join(name), bytes, bytes).unwrap();
+            write_random_file(&dir.path().join(name), bytes, bytes).unwrap();
         }
         let part = tempfile::tempdir().unwrap();
         copy_part(dir.path(), part.path(), &mut 1000, &Interrupt::never()).unwrap();

@@ -53,8 +53,8 @@ pub(super) fn check(node: &Node) -> Vec<Finding> {
     let mut fabrics: Vec<&str> = fabrics.collect();
     fabrics.dedup();
     findings.push(Finding::good("fabrics", format!("{} in use", fabrics.join(", "))));
-    findings.extend(calibration(node));
-    findings.extend(services(node));
+    findings.extend(check_calibration(node));
+    findings.extend(check_cache_and_origin(node));
     let peers = node.control().and_then(|control| control.get("/v1/peers", &[]));
     let peers: Vec<PeerView> = peers.unwrap_or_default();
     let others: Vec<&PeerView> = peers
@@ -67,14 +67,14 @@ pub(super) fn check(node: &Node) -> Vec<Finding> {
         findings.push(Finding::good("members", "this node is the only one"));
         return findings;
     }
-    findings.push(reachability(&others));
-    findings.extend(mtu(&others));
-    findings.extend(clocks(node));
+    findings.push(check_reachability(&others));
+    findings.extend(check_mtu(&others));
+    findings.extend(check_clocks(node));
     findings
 }
 
 /// Reports the result of velod's comparison of UDP and TCP.
-fn calibration(node: &Node) -> Option<Finding> {
+fn check_calibration(node: &Node) -> Option<Finding> {
     let gauges = node.velod().ok()?.status().ok()?.gauges;
     let gauge = |name: &str| gauges.iter().find(|(key, _)| key == name).map(|(_, value)| *value);
     let udp = gauge("calibration_udp_bytes_per_second").filter(|rate| *rate > 0)?;
@@ -85,7 +85,7 @@ fn calibration(node: &Node) -> Option<Finding> {
 }
 
 /// Probes the cache and the origin by looking up an id that they do not have.
-fn services(node: &Node) -> Vec<Finding> {
+fn check_cache_and_origin(node: &Node) -> Vec<Finding> {
     let probe_id = ObjectId { kind: ObjectKind::Blob, blob: BlobId::of(b"velo doctor") }.to_string();
     let tiers = node.control().and_then(|control| control.get("/v1/tiers", &[("what", probe_id.as_str())]));
     let Ok(TiersView { tiers, .. }) = tiers else { return Vec::new() };
@@ -114,7 +114,7 @@ fn addresses(peer: &PeerView) -> impl Iterator<Item = SocketAddr> {
 }
 
 /// Dials every member's velod.
-fn reachability(others: &[&PeerView]) -> Finding {
+fn check_reachability(others: &[&PeerView]) -> Finding {
     let mut unreachable = Vec::new();
     for batch in others.chunks(MAX_CONCURRENT_CONNECTS) {
         let accepts = |peer: &PeerView| {
@@ -144,7 +144,7 @@ fn reachability(others: &[&PeerView]) -> Finding {
 }
 
 /// Checks the kernel's path MTU to each member.
-fn mtu(others: &[&PeerView]) -> Option<Finding> {
+fn check_mtu(others: &[&PeerView]) -> Option<Finding> {
     let path_mtus = others.iter().filter_map(|peer| {
         let address = addresses(peer).find(SocketAddr::is_ipv4)?;
         let socket = UdpSocket::bind("0.0.0.0:0").ok()?;
@@ -167,7 +167,7 @@ fn mtu(others: &[&PeerView]) -> Option<Finding> {
 }
 
 /// Checks the clock skew between this node and the other members.
-fn clocks(node: &Node) -> Option<Finding> {
+fn check_clocks(node: &Node) -> Option<Finding> {
     let clocks: ClocksView = node.control().and_then(|control| control.get("/v1/clocks", &[])).ok()?;
     let skewed: Vec<_> =
         clocks.clocks.iter().filter(|clock| clock.ahead_ms.unsigned_abs() > MAX_SKEW_MS).collect();

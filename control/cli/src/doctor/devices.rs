@@ -13,17 +13,17 @@ pub(super) fn check(node: &Node) -> Vec<Finding> {
     let mut findings = Vec::new();
     for fabric in node.config.fabrics_with_device() {
         match fabric {
-            Fabric::Dpdk => findings.push(dpdk(&node.config.fabric.dpdk)),
-            Fabric::Xdp => findings.extend(xdp(&node.config.fabric.xdp.interface)),
+            Fabric::Dpdk => findings.push(check_dpdk(&node.config.fabric.dpdk)),
+            Fabric::Xdp => findings.extend(check_xdp(&node.config.fabric.xdp.interface)),
             Fabric::Rdma | Fabric::Udp | Fabric::Tcp => {}
         }
     }
-    findings.extend(lost_writes(reports_lost_writes(node.data_dir())));
+    findings.extend(check_writeback_error_reporting(reports_lost_writes(node.data_dir())));
     findings
 }
 
 /// Reports how DPDK and the host will share the device's traffic.
-fn dpdk(settings: &velo_config::Dpdk) -> Finding {
+fn check_dpdk(settings: &velo_config::Dpdk) -> Finding {
     const SUBJECT: &str = "dpdk";
     let device: Device = match settings.device.parse() {
         Ok(device) => device,
@@ -32,7 +32,7 @@ fn dpdk(settings: &velo_config::Dpdk) -> Finding {
         }
     };
     match Sharing::of(&device) {
-        Ok(Sharing::Shared(interface)) => shared(settings, &interface),
+        Ok(Sharing::Shared(interface)) => check_shared_device(settings, &interface),
         Ok(Sharing::Exclusive { .. }) => {
             Finding::good(SUBJECT, format!("DPDK receives all traffic of {device}"))
         }
@@ -48,7 +48,7 @@ fn dpdk(settings: &velo_config::Dpdk) -> Finding {
 
 /// Checks a device shared with the host. DPDK must use one of the host's addresses, because the host responds
 /// only for those.
-fn shared(settings: &velo_config::Dpdk, interface: &HostInterface) -> Finding {
+fn check_shared_device(settings: &velo_config::Dpdk, interface: &HostInterface) -> Finding {
     let HostInterface { name, addresses, uses, .. } = interface;
     let port = settings.port;
     let address = settings.address.map(|subnet| subnet.address);
@@ -74,7 +74,7 @@ fn shared(settings: &velo_config::Dpdk, interface: &HostInterface) -> Finding {
     Finding::new(Verdict::Error, "dpdk", message, remedy)
 }
 
-fn xdp(interface: &str) -> Vec<Finding> {
+fn check_xdp(interface: &str) -> Vec<Finding> {
     match xdp_outlook(interface) {
         Ok(support) => evaluate_xdp(interface, &support),
         Err(error) => {
@@ -120,7 +120,7 @@ fn evaluate_xdp(interface: &str, support: &XdpSupport) -> Vec<Finding> {
     findings
 }
 
-fn lost_writes(reported: bool) -> Option<Finding> {
+fn check_writeback_error_reporting(reported: bool) -> Option<Finding> {
     let message = "this kernel or file system does not report lost writes of many files at once: each file is flushed separately";
     let remedy =
         "Linux 5.8 or later, and a data directory that is not on overlayfs, store many small files faster";
@@ -147,13 +147,13 @@ mod tests {
             let address = address.parse().expect("an address");
             Dpdk { address: Some(Subnet { address, prefix_bits: 24 }), ..Dpdk::default() }
         };
-        assert_eq!(shared(&settings("192.0.2.7"), &interface).verdict, Verdict::Good);
-        let finding = shared(&settings("192.0.2.8"), &interface);
+        assert_eq!(check_shared_device(&settings("192.0.2.7"), &interface).verdict, Verdict::Good);
+        let finding = check_shared_device(&settings("192.0.2.8"), &interface);
         assert_eq!(finding.verdict, Verdict::Error);
         assert!(finding.message.contains("192.0.2.7"), "{}", finding.message);
         let uses = vec!["192.0.2.7 on ens1.5".into()];
         let vlan_parent = HostInterface { addresses: Vec::new(), uses, ..interface };
-        let finding = shared(&settings("192.0.2.7"), &vlan_parent);
+        let finding = check_shared_device(&settings("192.0.2.7"), &vlan_parent);
         assert_eq!(finding.verdict, Verdict::Error);
         assert!(finding.message.contains("192.0.2.7 on ens1.5"), "{}", finding.message);
     }
@@ -175,6 +175,9 @@ mod tests {
         assert_eq!(verdicts(XdpSupport { too_old: true, ..support.clone() }), [Verdict::Error]);
         let bond = XdpSupport { is_aggregate: true, shortened_to: Some(3_520), ..support };
         assert_eq!(verdicts(bond), [Verdict::Hint, Verdict::Hint]);
-        assert!(lost_writes(true).is_none() && lost_writes(false).is_some());
+        assert!(
+            check_writeback_error_reporting(true).is_none()
+                && check_writeback_error_reporting(false).is_some()
+        );
     }
 }

@@ -18,20 +18,24 @@ const HUGE_PAGE_BYTES: u64 = 2 << 20;
 
 pub(super) fn check(node: &Node) -> Vec<Finding> {
     let velod = node.velod().ok().map(|velod| velod.pid());
-    let mut findings =
-        vec![huge_pages(node), locked_memory(node, velod), descriptors(velod), socket_buffers()];
-    findings.extend(cores(node));
-    findings.extend(disk(node.data_dir()));
+    let mut findings = vec![
+        check_huge_pages(node),
+        check_locked_memory(node, velod),
+        check_open_file_limit(velod),
+        check_socket_buffers(),
+    ];
+    findings.extend(check_cores(node));
+    findings.extend(check_data_disk(node.data_dir()));
     let running = Settings::of(node);
     let added = node.config.store.dirs.iter().filter(|dir| !running.dirs.contains(dir));
-    findings.extend(running.dirs.iter().chain(added).map(|dir| content_disk(dir)));
-    findings.extend(rate_limits(&running.limits));
-    findings.extend(shared_store(&node.paths().store_dir()));
+    findings.extend(running.dirs.iter().chain(added).map(|dir| check_content_disk(dir)));
+    findings.extend(check_rate_limits(&running.limits));
+    findings.extend(check_store_file_system(&node.paths().store_dir()));
     findings
 }
 
 /// Reports configured rate limits, which are easily mistaken for a slow network.
-fn rate_limits(limits: &velo_config::Limits) -> Option<Finding> {
+fn check_rate_limits(limits: &velo_config::Limits) -> Option<Finding> {
     let all = [
         ("upload", limits.upload),
         ("upload_per_peer", limits.upload_per_peer),
@@ -46,18 +50,18 @@ fn rate_limits(limits: &velo_config::Limits) -> Option<Finding> {
     (!set.is_empty()).then(|| Finding::new(Verdict::Hint, "rate limits", set.join(", "), fix))
 }
 
-fn number(path: &str) -> Option<u64> {
+fn read_number(path: &str) -> Option<u64> {
     fs::read_to_string(path).ok()?.trim().parse().ok()
 }
 
-fn huge_pages(node: &Node) -> Finding {
+fn check_huge_pages(node: &Node) -> Finding {
     const SUBJECT: &str = "huge pages";
     let required = node.config.dataplane.memory.0.div_ceil(HUGE_PAGE_BYTES);
     let folder = "/sys/kernel/mm/hugepages/hugepages-2048kB";
     let reserved = |pages| {
         format!("{} of 2 MiB {} reserved", output::count(pages, "page"), output::agree(pages, "is", "are"))
     };
-    match number(&format!("{folder}/nr_hugepages")) {
+    match read_number(&format!("{folder}/nr_hugepages")) {
         None => Finding::good(SUBJECT, "this kernel has no huge pages of 2 MiB: buffers use ordinary pages"),
         Some(pages) if pages >= required => Finding::good(SUBJECT, reserved(pages)),
         Some(pages) => Finding::new(
@@ -71,7 +75,7 @@ fn huge_pages(node: &Node) -> Finding {
 
 /// Returns a soft resource limit of velod, or of this process if velod's is unavailable. `Some(None)` means
 /// unlimited.
-fn limit(velod: Option<u32>, name: &str) -> Option<Option<u64>> {
+fn soft_limit(velod: Option<u32>, name: &str) -> Option<Option<u64>> {
     let read_limits = |process: String| fs::read_to_string(format!("/proc/{process}/limits")).ok();
     let text =
         velod.and_then(|pid| read_limits(pid.to_string())).or_else(|| read_limits("self".to_owned()))?;
@@ -79,12 +83,12 @@ fn limit(velod: Option<u32>, name: &str) -> Option<Option<u64>> {
     line.split_whitespace().next().map(|soft| soft.parse().ok())
 }
 
-fn locked_memory(node: &Node, velod: Option<u32>) -> Finding {
+fn check_locked_memory(node: &Node, velod: Option<u32>) -> Finding {
     const SUBJECT: &str = "locked memory";
     let fabric = &node.config.fabric;
     let needed = fabric.rdma.trusted || !fabric.xdp.interface.is_empty();
     let required = node.config.dataplane.memory.0 * 2;
-    match limit(velod, "Max locked memory") {
+    match soft_limit(velod, "Max locked memory") {
         Some(Some(bytes)) if needed && bytes < required => Finding::new(
             Verdict::Error,
             SUBJECT,
@@ -100,9 +104,9 @@ fn locked_memory(node: &Node, velod: Option<u32>) -> Finding {
     }
 }
 
-fn descriptors(velod: Option<u32>) -> Finding {
+fn check_open_file_limit(velod: Option<u32>) -> Finding {
     const SUBJECT: &str = "open files";
-    match limit(velod, "Max open files") {
+    match soft_limit(velod, "Max open files") {
         Some(Some(count)) if count < 4096 => Finding::new(
             Verdict::Warning,
             SUBJECT,
@@ -114,9 +118,9 @@ fn descriptors(velod: Option<u32>) -> Finding {
     }
 }
 
-fn socket_buffers() -> Finding {
+fn check_socket_buffers() -> Finding {
     const SUBJECT: &str = "socket buffers";
-    match number("/proc/sys/net/core/rmem_max") {
+    match read_number("/proc/sys/net/core/rmem_max") {
         Some(bytes) if bytes < SOCKET_BYTES => Finding::new(
             Verdict::Hint,
             SUBJECT,
@@ -131,7 +135,7 @@ fn socket_buffers() -> Finding {
     }
 }
 
-fn cores(node: &Node) -> Vec<Finding> {
+fn check_cores(node: &Node) -> Vec<Finding> {
     let count = std::thread::available_parallelism().map_or(1, usize::from);
     let mut findings = vec![match count {
         1 => Finding::new(
@@ -166,7 +170,7 @@ fn cores(node: &Node) -> Vec<Finding> {
         .config
         .fabrics_with_device()
         .find(|fabric| *fabric == Fabric::Dpdk)
-        .and(number("/proc/sys/vm/nr_hugepages"))
+        .and(read_number("/proc/sys/vm/nr_hugepages"))
         && pages == 0
     {
         findings.push(Finding::new(
@@ -181,7 +185,7 @@ fn cores(node: &Node) -> Vec<Finding> {
 
 /// Checks a directory of `store.dirs`. A full disk is not a problem, because it may hold evictable content. A
 /// running node reports disk failures itself.
-fn content_disk(dir: &Path) -> Finding {
+fn check_content_disk(dir: &Path) -> Finding {
     match rustix::fs::statvfs(dir) {
         Ok(stat) => {
             let (free, total) = (stat.f_bavail * stat.f_frsize, stat.f_blocks * stat.f_frsize);
@@ -210,7 +214,7 @@ fn content_disk(dir: &Path) -> Finding {
     }
 }
 
-fn disk(data_dir: &Path) -> Vec<Finding> {
+fn check_data_disk(data_dir: &Path) -> Vec<Finding> {
     let mut findings = Vec::new();
     match rustix::fs::statvfs(data_dir) {
         Ok(stat) => {
@@ -244,7 +248,7 @@ fn disk(data_dir: &Path) -> Vec<Finding> {
             return findings;
         }
     }
-    match reflinks(data_dir) {
+    match supports_reflinks(data_dir) {
         Ok(true) => findings.push(Finding::good(
             "reflinks",
             "`velo get` shares the blocks of the store instead of copying them",
@@ -271,7 +275,7 @@ fn disk(data_dir: &Path) -> Vec<Finding> {
     findings
 }
 
-fn shared_store(store: &Path) -> Option<Finding> {
+fn check_store_file_system(store: &Path) -> Option<Finding> {
     let message =
         format!("{} is on FUSE or a network file system, which can damage its databases", store.display());
     let fix = "put `node.data_dir` on a local file system";
@@ -281,7 +285,7 @@ fn shared_store(store: &Path) -> Option<Finding> {
 }
 
 /// Whether a file can share the blocks of another.
-fn reflinks(folder: &Path) -> std::io::Result<bool> {
+fn supports_reflinks(folder: &Path) -> std::io::Result<bool> {
     let original = tempfile::tempfile_in(folder)?;
     rustix::fs::ftruncate(&original, 4096)?;
     let clone = tempfile::Builder::new().prefix(".doctor-").tempfile_in(folder)?;
@@ -294,7 +298,7 @@ pub(super) fn line_rate_gbit(address: SocketAddr) -> Option<f64> {
     socket.connect(address).ok()?;
     let local_ip = socket.local_addr().ok()?.ip();
     let interface = interface_of(local_ip)?;
-    let mbit = number(&format!("/sys/class/net/{interface}/speed"))?;
+    let mbit = read_number(&format!("/sys/class/net/{interface}/speed"))?;
     Some(mbit as f64 / 1000.0)
 }
 

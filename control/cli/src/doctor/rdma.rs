@@ -15,7 +15,7 @@ struct Port {
     active: bool,
     address: String,
     /// Number of members to which the port has a route.
-    reaches: usize,
+    routable_members: usize,
 }
 
 /// Runs the checks. `members` has one address for each other node.
@@ -34,7 +34,7 @@ pub(super) fn check(trusted: bool, members: &[SocketAddr]) -> Vec<Finding> {
                 active: is_active(&local_address.port),
                 address: describe(&local_address),
                 name,
-                reaches,
+                routable_members: reaches,
             });
         }
     }
@@ -78,7 +78,7 @@ fn evaluate(trusted: bool, devices: usize, ports: &[Port], members: usize) -> Ve
             "give the network interface of the device an IP address; InfiniBand also needs a subnet manager";
         return vec![Finding::new(Verdict::Warning, SUBJECT, message, remedy)];
     }
-    let finding = |Port { name, active, address, reaches }: &Port| {
+    let finding = |Port { name, active, address, routable_members: reaches }: &Port| {
         let message = format!("{name} has {address}");
         if !active {
             let remedy = "run `ip link set INTERFACE up`; `rdma link` shows the state";
@@ -105,7 +105,7 @@ mod tests {
     fn problems_are_reported_only_if_rdma_is_enabled_or_present() {
         let port = |active, reaches| {
             let (name, address) = ("rxe0:1".to_owned(), "10.1.0.1 (RoCE v2, GID index 1)".to_owned());
-            vec![Port { name, active, address, reaches }]
+            vec![Port { name, active, address, routable_members: reaches }]
         };
         let verdicts = |trusted, devices, ports: &[Port]| -> Vec<Verdict> {
             evaluate(trusted, devices, ports, 2).iter().map(|finding| finding.verdict).collect()

@@ -57,7 +57,7 @@ impl<'a> Comparison<'a> {
         progress: &mut Progress,
     ) -> anyhow::Result<Vec<usize>> {
         progress.total(selection.total_bytes());
-        progress.during(interrupt, |step| {
+        progress.run_with_progress(interrupt, |step| {
             let (mut differing, large) = compare_small(selection, root, self.request.dry_run, step);
             for index in large.into_iter().take_while(|_| step(0)) {
                 let Entry { path, blob, readers, .. } = selection.entry(index);
@@ -81,7 +81,7 @@ impl<'a> Comparison<'a> {
         progress: &mut Progress,
     ) -> anyhow::Result<bool> {
         progress.total(file.metadata()?.len());
-        progress.during(interrupt, |step| self.can_stay(file, blob, readers, step))
+        progress.run_with_progress(interrupt, |step| self.can_stay(file, blob, readers, step))
     }
 
     fn can_stay(&mut self, file: &File, blob: BlobId, readers: Readers, step: Step<'_>) -> bool {
@@ -115,7 +115,7 @@ impl<'a> Comparison<'a> {
 
     fn is_nodes_copy(&mut self, file: &File, blob: BlobId) -> bool {
         let referred = [(InPlaceFile { blob, mtime_ns: 0 }, file.as_fd())];
-        self.velod.refer(&referred, true).is_ok_and(|kept| !kept.is_empty())
+        self.velod.register_in_place(&referred, true).is_ok_and(|kept| !kept.is_empty())
     }
 }
 

@@ -87,7 +87,7 @@ impl Get<'_> {
         request: &Request,
         started: Instant,
     ) -> anyhow::Result<Summary> {
-        let readers = readers::recall(velod, id)?;
+        let readers = readers::load(velod, id)?;
         let (parent, name) = naming::split(dest)?;
         let mut destination = Destination::open(parent)?;
         let keep = self.keep_at(&destination);

@@ -40,7 +40,7 @@ pub fn keep(node: &Node, velod: &mut Client, files: &[CompleteFile<'_>]) -> anyh
             .map(|one| (InPlaceFile { blob: one.blob, mtime_ns: one.mtime_ns }, one.file.as_fd()))
             .collect();
         // A velod of an earlier release closes the connection.
-        match node.velod()?.refer(&referred, false) {
+        match node.velod()?.register_in_place(&referred, false) {
             Err(ClientError::Velod(error)) if error.code == ErrorCode::Invalid => {
                 let mut velod = node.velod()?;
                 for CompleteFile { blob, file, .. } in batch {

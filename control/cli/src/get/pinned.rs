@@ -44,7 +44,8 @@ pub fn save_pinned<'p>(
         progress.phase("saving");
         progress.total(size);
         let (name, reader) = (destination.show(path), file.try_clone()?);
-        let hashed = progress.during(interrupt, |step| Version::hashed(reader, threads(), step))?;
+        let hashed =
+            progress.run_with_progress(interrupt, |step| Version::hashed(reader, threads(), step))?;
         let blob = hashed.with_context(|| format!("cannot read {name}"))?.sized_blob().blob;
         if !pinned.take(node, blob, size)? {
             continue;

@@ -109,7 +109,7 @@ impl Get<'_> {
             return Ok(summary(id, selection, &indexes, &Survey::default(), request));
         }
         let mut destination =
-            Destination::open_for(dest, readers::recall(velod, id)?, RestrictedDirs::of(selection))?;
+            Destination::open_for(dest, readers::load(velod, id)?, RestrictedDirs::of(selection))?;
         let ignores_case = !request.dry_run && folding::check(selection, &destination)?;
         let keep = self.keep_at(&destination);
         let was_empty = compare::is_empty(destination.fd())?;

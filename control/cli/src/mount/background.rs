@@ -41,7 +41,7 @@ pub fn start(node: &Node, dir: &Path, arguments: &[OsString]) -> anyhow::Result<
         let _ = child.wait();
         let status = response["status"].as_u64().and_then(|status| status.try_into().ok()).unwrap_or(FAILED);
         let reason = response["error"].as_str().unwrap_or_default().to_owned();
-        node.output.failure(&anyhow::Error::msg(reason), status);
+        node.output.print_error(&anyhow::Error::msg(reason), status);
         return Err(Reported(status).into());
     }
     node.output.result(&response, || {

@@ -118,7 +118,7 @@ pub fn put(
     progress: &mut Progress,
 ) -> anyhow::Result<Summary> {
     let metadata = std::fs::metadata(path).with_context(|| format!("cannot put {}", path.display()))?;
-    let handle = velod.handle().context("too many files are open")?;
+    let handle = velod.shutdown_handle().context("too many files are open")?;
     let (ended, end) = std::sync::mpsc::channel::<()>();
     let result = std::thread::scope(|scope| {
         // velod responds only after a whole batch. Closing the connection aborts the put at once.
@@ -139,7 +139,7 @@ pub fn put(
     let mut summary = result?;
     let bits = if metadata.is_dir() { 5 } else { 4 };
     summary.readers = Readers::of(metadata.permissions().mode(), bits);
-    readers::remember(velod, summary.id, summary.readers)?;
+    readers::store(velod, summary.id, summary.readers)?;
     Ok(summary)
 }
 
@@ -246,7 +246,7 @@ impl Descriptors<'_> {
             return self.hand_over(velod);
         }
         // Progress needs a second connection. Without one, the bar moves only at the end.
-        let address = velod.handle().and_then(|handle| handle.peer_addr()).ok();
+        let address = velod.shutdown_handle().and_then(|handle| handle.peer_addr()).ok();
         let path = address.as_ref().and_then(|address| address.as_pathname());
         let mut watcher = path.and_then(|path| Client::connect(path).ok());
         let first = watcher.as_mut().and_then(read_bytes);
@@ -463,7 +463,7 @@ mod tests {
         std::fs::write(&path, b"old").unwrap();
         let file = File::open(&path).unwrap();
         let (before, metadata) = (Stamp::of(&rustix::fs::fstat(&file).unwrap()), file.metadata().unwrap());
-        assert!(velo_files::stamp::settle(&velo_files::stamp::Stamp::of(&metadata)));
+        assert!(velo_files::stamp::wait_for_timestamp_tick(&velo_files::stamp::Stamp::of(&metadata)));
         std::fs::hard_link(&path, dir.path().join("link")).unwrap();
         assert!(is_unchanged(file.as_fd(), before, || BlobId::of(b"old")).unwrap());
         std::fs::write(&path, b"new").unwrap();

@@ -76,7 +76,7 @@ impl Device {
     ) -> anyhow::Result<ObjectId> {
         progress.phase("putting");
         progress.total(self.size_bytes);
-        let connection = velod.handle().context("too many files are open")?;
+        let connection = velod.shutdown_handle().context("too many files are open")?;
         let request = Request::IngestSized { size_bytes: self.size_bytes };
         let response = std::thread::scope(|scope| {
             let call = scope.spawn(|| velod.call(&request, &[self.file.as_fd()]));

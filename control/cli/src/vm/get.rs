@@ -255,7 +255,7 @@ impl Get<'_> {
             self.limits.interrupt,
             self.progress,
         )?;
-        let readers = readers::recall(velod, blob(target))?;
+        let readers = readers::load(velod, blob(target))?;
         let folder = destination.directory(b"")?;
         let sink = Sink::open(readers, folder, name, EntryKind::File, target, None, 0)?;
         Ok((destination, sink))

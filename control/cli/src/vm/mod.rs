@@ -74,7 +74,7 @@ fn with_progress<T: Send>(
     interrupt: &Interrupt,
     work: impl FnOnce(&(dyn Fn(u64) -> bool + Sync)) -> Result<T, FileError> + Send,
 ) -> anyhow::Result<T> {
-    let result = progress.during(interrupt, work)?;
+    let result = progress.run_with_progress(interrupt, work)?;
     result.map_err(|error| match error {
         FileError::Mismatch(_) | FileError::Delta(_) => {
             Failure::integrity(format!("{error}; {}", verified::REMEDY))

@@ -22,7 +22,7 @@ pub(crate) fn listen_addresses(ready: &Path, local_node: NodeId) -> Option<Vec<S
 #[derive(Debug, Clone)]
 pub struct AddressResolver {
     configured: Vec<SocketAddr>,
-    outward: IpAddr,
+    source_ip: IpAddr,
 }
 
 impl AddressResolver {
@@ -34,13 +34,13 @@ impl AddressResolver {
         let routes = || std::fs::read_to_string("/proc/net/route").unwrap_or_default();
         // An isolated network has no default route.
         let source_ip =
-            own_address(peer).or_else(|| own_address((local_network_address(&routes())?, 9).into()));
-        Self { configured: configured.to_vec(), outward: source_ip.unwrap_or(Ipv4Addr::LOCALHOST.into()) }
+            source_address(peer).or_else(|| source_address((local_network_address(&routes())?, 9).into()));
+        Self { configured: configured.to_vec(), source_ip: source_ip.unwrap_or(Ipv4Addr::LOCALHOST.into()) }
     }
 
     /// Returns the address at which peers reach a listener.
     pub(crate) fn resolve(&self, listen: SocketAddr) -> SocketAddr {
-        let ip = if listen.ip().is_unspecified() { self.outward } else { listen.ip() };
+        let ip = if listen.ip().is_unspecified() { self.source_ip } else { listen.ip() };
         SocketAddr::new(ip, listen.port())
     }
 
@@ -56,7 +56,7 @@ impl AddressResolver {
 }
 
 /// Returns the source address that the kernel selects for `peer`.
-fn own_address(peer: SocketAddr) -> Option<IpAddr> {
+fn source_address(peer: SocketAddr) -> Option<IpAddr> {
     let any: SocketAddr = if peer.is_ipv4() { ([0; 4], 0).into() } else { ([0u16; 8], 0).into() };
     let socket = UdpSocket::bind(any).ok()?;
     socket.connect(peer).ok()?;

@@ -28,7 +28,7 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(10);
 const RETRY_DELAY: Duration = Duration::from_secs(60);
 const EXPIRED_RETRY_DELAY: Duration = Duration::from_secs(10);
 /// Remaining validity below which a node accepts a certificate that is not valid yet: 5 days.
-const LAST_RESORT_MS: u64 = 5 * 24 * 3600 * 1000;
+const EXPIRY_MARGIN_MS: u64 = 5 * 24 * 3600 * 1000;
 /// Timeout for renewing an expired certificate.
 const RENEWAL_TIMEOUT: Duration = Duration::from_secs(30);
 /// Protocol version that marks a join request as a [`Renewal`]. Older releases reject it.
@@ -74,7 +74,7 @@ impl Admission {
         self.cluster.publish(false, true).await;
     }
 
-    pub(super) fn own_authority(&self) -> Result<Arc<(Authority, Tokens)>, AuthorityError> {
+    pub(super) fn require_authority(&self) -> Result<Arc<(Authority, Tokens)>, AuthorityError> {
         let not_local = || {
             let roster = self.cluster.roster();
             let names: Vec<String> = roster
@@ -97,7 +97,7 @@ impl Admission {
     /// # Errors
     /// [`AuthorityError`].
     pub(crate) fn make_token(&self, uses: u32, lifetime: Duration) -> Result<Token, AuthorityError> {
-        let local = self.own_authority()?;
+        let local = self.require_authority()?;
         let (authority, tokens) = &*local;
         if lifetime > MAX_TOKEN_LIFETIME {
             return Err(AuthorityError::Refused("a token can be valid for at most a year".to_owned()));
@@ -238,7 +238,7 @@ impl Admission {
     /// Gets a new certificate for the same key, from the authority here or on another node.
     pub(crate) async fn renew(&self) -> Result<(), String> {
         let key = authority::read(&self.cluster.files.node_key()).map_err(|error| error.to_string())?;
-        let csr = authority::request(&String::from_utf8_lossy(&key)).map_err(|error| error.to_string())?;
+        let csr = authority::create_csr(&String::from_utf8_lossy(&key)).map_err(|error| error.to_string())?;
         let certificate = match self.authority().as_deref() {
             Some((authority, _)) => {
                 let issued = authority.issue(&csr, CERTIFICATE_LIFETIME);
@@ -281,7 +281,7 @@ impl Admission {
         }
         // If this node's own clock is wrong, such a certificate is valid. So accept it before the current one
         // expires.
-        let expires_soon = self.cluster.identity.load().expires_ms <= now_ms() + LAST_RESORT_MS;
+        let expires_soon = self.cluster.identity.load().expires_ms <= now_ms() + EXPIRY_MARGIN_MS;
         not_yet_valid.filter(|_| expires_soon).ok_or(last_error)
     }
 

@@ -59,12 +59,12 @@ impl DuplicateMonitor {
     }
 
     /// Returns whether a foreign record awaits investigation.
-    pub(crate) fn is_suspicious(&self) -> bool {
+    pub(crate) fn has_foreign_record(&self) -> bool {
         self.foreign_record.lock().is_some()
     }
 
     /// Notes a record of this node that this process has not signed.
-    pub(crate) fn suspect(&self, record: &MemberRecord) {
+    pub(crate) fn note_foreign_record(&self, record: &MemberRecord) {
         *self.foreign_record.lock() = Some(record.clone());
     }
 
@@ -81,7 +81,7 @@ impl DuplicateMonitor {
         let yielded_to = stored.as_ref().and_then(|text| std::str::from_utf8(text).ok()?.parse().ok());
         let mut addresses: Vec<SocketAddr> = yielded_to.into_iter().chain(recorded).collect();
         addresses.dedup();
-        addresses.retain(|address| !prober.is_here(*address));
+        addresses.retain(|address| !prober.is_local_address(*address));
         for address in addresses {
             if let Some(Duplicate { older: true, .. }) = prober.probe(address).await {
                 return Err(DuplicateIdentity(address));
@@ -131,7 +131,7 @@ impl DuplicateMonitor {
 
     /// Probes an address. If an older duplicate runs there, yields to it and returns true.
     async fn yield_if_older(&self, gossip: SocketAddr) -> bool {
-        let prober = self.prober.get().filter(|prober| !prober.is_here(gossip));
+        let prober = self.prober.get().filter(|prober| !prober.is_local_address(gossip));
         let duplicate = match prober {
             Some(prober) => prober.probe(gossip).await,
             None => None,

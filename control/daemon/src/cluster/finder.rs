@@ -123,7 +123,7 @@ impl DuplicateProber {
     }
 
     /// Returns whether this process itself listens at the address.
-    pub fn is_here(&self, address: SocketAddr) -> bool {
+    pub fn is_local_address(&self, address: SocketAddr) -> bool {
         address == self.gossip && StdSocket::bind((address.ip(), 0)).is_ok()
     }
 
@@ -225,7 +225,7 @@ mod tests {
             Some(Duplicate { gossip: original.gossip, older: true })
         );
         assert_eq!(original.probe(copy.gossip).await, Some(Duplicate { gossip: copy.gossip, older: false }));
-        assert!(original.is_here(original.gossip) && !copy.is_here(original.gossip));
+        assert!(original.is_local_address(original.gossip) && !copy.is_local_address(original.gossip));
         let twin = process(&identity, copy.started).await;
         let (one, other) = (twin.probe(copy.gossip).await, copy.probe(twin.gossip).await);
         assert_ne!(one.expect("found").older, other.expect("found").older, "exactly one process yields");

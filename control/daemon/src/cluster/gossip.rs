@@ -20,10 +20,10 @@ const QUEUE: usize = 1024;
 
 enum Command {
     Announce(Vec<(NodeId, SocketAddr)>),
-    Spread(Signed),
-    SpreadRevoked(u64),
-    SpreadHolds(Signed),
-    Prove(Vec<NodeId>),
+    BroadcastRecord(Signed),
+    BroadcastRevocationSerial(u64),
+    BroadcastHoldings(Signed),
+    MarkVerified(Vec<NodeId>),
     Block(Vec<NodeId>),
     Remove(Vec<NodeId>),
     Renew(u64),
@@ -62,24 +62,24 @@ impl Gossip {
     }
 
     /// Broadcasts a record.
-    pub async fn spread(&self, record: &Signed) {
-        let _ = self.commands.send(Command::Spread(record.clone())).await;
+    pub async fn broadcast_record(&self, record: &Signed) {
+        let _ = self.commands.send(Command::BroadcastRecord(record.clone())).await;
     }
 
     /// Broadcasts hot content. Drops it if the queue is full, because the index holders know it anyway.
-    pub fn spread_holds(&self, announcement: Signed) {
-        let _ = self.commands.try_send(Command::SpreadHolds(announcement));
+    pub fn broadcast_holdings(&self, announcement: Signed) {
+        let _ = self.commands.try_send(Command::BroadcastHoldings(announcement));
     }
 
     /// Broadcasts the serial number of a revocation list.
-    pub async fn spread_revoked(&self, serial: u64) {
-        let _ = self.commands.send(Command::SpreadRevoked(serial)).await;
+    pub async fn broadcast_revocation_serial(&self, serial: u64) {
+        let _ = self.commands.send(Command::BroadcastRevocationSerial(serial)).await;
     }
 
     /// Reports records that have arrived outside of gossip. Never blocks, because the consumer of the events
     /// calls it. If the queue is full, the next gossiped record has the same effect.
-    pub fn prove(&self, nodes: Vec<NodeId>) {
-        let _ = self.commands.try_send(Command::Prove(nodes));
+    pub fn mark_verified(&self, nodes: Vec<NodeId>) {
+        let _ = self.commands.try_send(Command::MarkVerified(nodes));
     }
 
     /// Ignores these nodes from now on.
@@ -159,10 +159,14 @@ impl Task {
         let now = Instant::now();
         match command {
             Command::Announce(members) => self.machine.announce(now, members),
-            Command::Spread(record) => self.machine.spread(now, &record),
-            Command::SpreadHolds(announcement) => self.machine.spread_holds(now, &announcement),
-            Command::SpreadRevoked(serial) => self.machine.spread_revoked(now, serial),
-            Command::Prove(nodes) => nodes.into_iter().for_each(|node| self.machine.prove(node)),
+            Command::BroadcastRecord(record) => self.machine.broadcast_record(now, &record),
+            Command::BroadcastHoldings(announcement) => self.machine.broadcast_holdings(now, &announcement),
+            Command::BroadcastRevocationSerial(serial) => {
+                self.machine.broadcast_revocation_serial(now, serial)
+            }
+            Command::MarkVerified(nodes) => {
+                nodes.into_iter().for_each(|node| self.machine.mark_verified(node))
+            }
             Command::Block(nodes) => self.machine.block(nodes),
             Command::Remove(nodes) => self.machine.remove(&nodes),
             Command::Renew(generation) => self.machine.renew(now, generation),
@@ -268,7 +272,7 @@ mod tests {
             |event: &GossipEvent| matches!(event, GossipEvent::Liveness(n, Liveness::Alive) if *n == c_node);
         until(&mut a, up).await;
         until(&mut b, up).await;
-        c.gossip.spread(&record(&c, 7)).await;
+        c.gossip.broadcast_record(&record(&c, 7)).await;
         let is_record = |event: &GossipEvent| matches!(event, GossipEvent::Record(m) if m.node() == c_node && m.record.version == 7);
         until(&mut a, is_record).await;
         until(&mut b, is_record).await;

@@ -40,7 +40,7 @@ impl Admission {
     /// # Errors
     /// [`AuthorityError`].
     pub(crate) async fn revoke(&self, node: NodeId) -> Result<RevocationOutcome, AuthorityError> {
-        self.own_authority()?;
+        self.require_authority()?;
         if node == self.node {
             return Err(AuthorityError::Refused(
                 "a node cannot revoke itself: run this on another node that holds the authority".to_owned(),
@@ -54,7 +54,7 @@ impl Admission {
         &self,
         newly_revoked: Option<NodeId>,
     ) -> Result<RevocationOutcome, AuthorityError> {
-        let local = self.own_authority()?;
+        let local = self.require_authority()?;
         let (authority, _) = &*local;
         let failed = |reason: String| AuthorityError::Malformed { what: "the revocation".to_owned(), reason };
         // Hold the lock until the key is installed. Two lists with one serial would never converge.
@@ -127,7 +127,7 @@ impl Admission {
         let key = {
             let guard = self.cluster.revocation_lock.lock().await;
             let Some(last) = self.cluster.keyring.lock().epoch() else { return };
-            if !authority::is_old(last, in_use_for, now_ms()) {
+            if !authority::is_rotation_due(last, in_use_for, now_ms()) {
                 return;
             }
             let (revoked_nodes, serial) = {
@@ -150,11 +150,11 @@ impl Admission {
     /// # Errors
     /// [`AuthorityError`].
     pub(crate) async fn add_holder(&self, node: NodeId) -> Result<(), AuthorityError> {
-        self.own_authority()?;
+        self.require_authority()?;
         if node == self.node {
             return Ok(());
         }
-        let request = PeerRequest::HoldAuthority(authority::copy(&self.cluster.files)?);
+        let request = PeerRequest::HoldAuthority(authority::read_copy(&self.cluster.files)?);
         let refused = |reason: String| {
             let release = self.cluster.roster().get(&node).map(|entry| entry.member.record.software.clone());
             let release = release.unwrap_or_default();
@@ -189,7 +189,7 @@ impl Admission {
         if self.authority().is_some() {
             return Ok(());
         }
-        let authority = authority::hold(&self.cluster.files, &self.cluster.id, copy)?;
+        let authority = authority::store_copy(&self.cluster.files, &self.cluster.id, copy)?;
         let tokens = Tokens::open(&self.cluster.files)?;
         self.set_authority(Some((authority, tokens))).await;
         tracing::warn!("this node holds a copy of the cluster's authority now");
@@ -201,7 +201,7 @@ impl Admission {
     /// # Errors
     /// [`AuthorityError`].
     pub(crate) async fn release_authority(&self) -> Result<(), AuthorityError> {
-        self.own_authority()?;
+        self.require_authority()?;
         let others = {
             let roster = self.cluster.roster();
             let others = roster.authority_holders().filter(|entry| entry.member.node() != self.node);
@@ -213,7 +213,7 @@ impl Admission {
                     .to_owned(),
             ));
         }
-        authority::release(&self.cluster.files)?;
+        authority::remove_copy(&self.cluster.files)?;
         self.set_authority(None).await;
         tracing::warn!("this node no longer holds the cluster's authority");
         Ok(())

@@ -125,7 +125,7 @@ pub(crate) struct Cluster {
     signers: Mutex<Vec<Signers>>,
     roster: Mutex<Roster>,
     revocations: Mutex<Revocations>,
-    pub(crate) own: Mutex<Option<CheckedMember>>,
+    pub(crate) local_member: Mutex<Option<CheckedMember>>,
     addresses: ArcSwap<Vec<SocketAddr>>,
 }
 
@@ -202,7 +202,7 @@ impl Cluster {
             signers: Mutex::default(),
             roster: Mutex::new(roster),
             revocations: Mutex::new(revocations),
-            own: Mutex::new(None),
+            local_member: Mutex::new(None),
         };
         Ok((Arc::new(cluster), refs, policies))
     }
@@ -309,7 +309,7 @@ impl Cluster {
         let available_bytes = if drained { 0 } else { velod::store_available_bytes(&status) };
         let members = self.roster().len();
         let member = {
-            let mut local_member = self.own.lock();
+            let mut local_member = self.local_member.lock();
             let previous = local_member.as_ref().map(|local_member| &local_member.record);
             let last_version = self.roster().get(&self.node).map_or(0, |entry| entry.member.record.version);
             let record = MemberRecord {
@@ -345,7 +345,7 @@ impl Cluster {
         self.roster().set_liveness(self.node, velo_proto::membership::Liveness::Alive);
         self.store_member(&member).await;
         if let Some(gossip) = self.gossip.get() {
-            gossip.spread(&member.signed).await;
+            gossip.broadcast_record(&member.signed).await;
         }
         self.members_changed.notify_one();
     }
@@ -368,7 +368,7 @@ impl Cluster {
 
     /// This node's record.
     pub(crate) fn own_record(&self) -> Option<Signed> {
-        self.own.lock().as_ref().map(|local_member| local_member.signed.clone())
+        self.local_member.lock().as_ref().map(|local_member| local_member.signed.clone())
     }
 
     pub(crate) async fn store_member(&self, member: &CheckedMember) {
@@ -418,7 +418,7 @@ impl Cluster {
                     None => return,
                 },
                 _ = ticker.tick() => {
-                    if self.duplicates.is_suspicious() {
+                    if self.duplicates.has_foreign_record() {
                         tokio::spawn(Arc::clone(&self).investigate_foreign_record());
                     }
                     let lost = reconnector.tick(&self.roster(), self.node);
@@ -510,7 +510,7 @@ impl Cluster {
             if self.keyring.lock().epoch().is_some()
                 && let (Some(gossip), Some(record)) = (self.gossip.get(), self.own_record())
             {
-                gossip.spread(&record).await;
+                gossip.broadcast_record(&record).await;
             }
         }
     }

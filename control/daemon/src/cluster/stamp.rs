@@ -19,7 +19,7 @@ pub(crate) const SAVE_INTERVAL: Duration = Duration::from_secs(600);
 pub(crate) async fn next(velod: &Velod, known_ms: u64) -> Result<u64, VelodError> {
     let stored = velod.metadata_get(CLUSTER, STAMP).await?;
     let stored = stored.and_then(|value| Some(u64::from_le_bytes(value.try_into().ok()?)));
-    let next = after(stored.unwrap_or(0).max(known_ms), now_ms());
+    let next = next_timestamp(stored.unwrap_or(0).max(known_ms), now_ms());
     save(velod, next).await?;
     Ok(next)
 }
@@ -32,7 +32,7 @@ pub(crate) async fn save(velod: &Velod, stamp_ms: u64) -> Result<(), VelodError>
 /// Returns the current time if it exceeds the stored one. Otherwise skips the timestamps that may have been
 /// used since the last save. The skip is capped, so that repeated restarts stay within the tolerated clock
 /// skew.
-fn after(stored_ms: u64, now_ms: u64) -> u64 {
+fn next_timestamp(stored_ms: u64, now_ms: u64) -> u64 {
     if now_ms > stored_ms {
         return now_ms;
     }
@@ -47,14 +47,14 @@ mod tests {
     #[test]
     fn stamps_increase_with_any_clock() {
         let hour = 3_600_000;
-        assert_eq!(after(10 * hour, 11 * hour), 11 * hour);
-        assert_eq!(after(10 * hour, 9 * hour), 10 * hour + hour / 6);
+        assert_eq!(next_timestamp(10 * hour, 11 * hour), 11 * hour);
+        assert_eq!(next_timestamp(10 * hour, 9 * hour), 10 * hour + hour / 6);
         let mut last = 10 * hour;
         for _ in 0..1000 {
-            let next = after(last, 9 * hour);
+            let next = next_timestamp(last, 9 * hour);
             assert!(next > last && next < 9 * hour + CLOCK_SKEW_MS, "{next}");
             last = next;
         }
-        assert_eq!(after(100 * CLOCK_SKEW_MS, hour), 100 * CLOCK_SKEW_MS + 1);
+        assert_eq!(next_timestamp(100 * CLOCK_SKEW_MS, hour), 100 * CLOCK_SKEW_MS + 1);
     }
 }

@@ -58,14 +58,14 @@ impl Cluster {
 
     /// Publishes a higher version if a peer has a newer or conflicting record of this node.
     async fn correct_own_record(&self, member: &CheckedMember) -> bool {
-        let is_outdated = self.own.lock().as_ref().is_some_and(|local_member| {
+        let is_outdated = self.local_member.lock().as_ref().is_some_and(|local_member| {
             local_member.record.version < member.record.version
                 || local_member.record.version == member.record.version
                     && local_member.record != member.record
         });
         if is_outdated {
             if member.record.started_ms != self.started_ms {
-                self.duplicates.suspect(&member.record);
+                self.duplicates.note_foreign_record(&member.record);
             }
             self.roster().merge(member);
             self.publish(false, true).await;
@@ -81,7 +81,7 @@ impl Cluster {
             return;
         }
         if let Some(gossip) = self.gossip.get() {
-            gossip.prove(others.iter().map(|member| member.node()).collect());
+            gossip.mark_verified(others.iter().map(|member| member.node()).collect());
         }
         let entry = |member: &&CheckedMember| {
             let value = self.seal.append(MEMBERS, postcard::to_stdvec(&member.signed).unwrap_or_default());
@@ -195,7 +195,7 @@ impl Cluster {
         }
         if let Some(gossip) = self.gossip.get() {
             gossip.block(nodes.clone()).await;
-            gossip.spread_revoked(serial).await;
+            gossip.broadcast_revocation_serial(serial).await;
         }
         // If velod is down, it gets the list when it reconnects.
         if let Err(error) = self.velod.revoked(nodes).await {

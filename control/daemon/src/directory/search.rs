@@ -46,7 +46,7 @@ enum Outcome {
     /// An index holder's lists for these keys.
     Listed(Vec<Key>, HolderLists),
     /// A member's holdings.
-    Has(HolderResponse),
+    Holdings(HolderResponse),
     /// The member is drained, so its index entries may still be correct.
     Drained(NodeId),
 }
@@ -67,7 +67,7 @@ impl DirectoryService {
             purpose,
             queried: HashSet::new(),
             permits: Arc::new(Semaphore::new(MAX_CONCURRENT_REQUESTS)),
-            claims: HashSet::new(),
+            index_entries: HashSet::new(),
             lacking: HashSet::new(),
             responses,
         };
@@ -132,7 +132,7 @@ struct Search {
     queried: HashSet<NodeId>,
     permits: Arc<Semaphore>,
     /// The entries that indexes have returned.
-    claims: HashSet<(NodeId, Key)>,
+    index_entries: HashSet<(NodeId, Key)>,
     /// The content that members have reported as missing.
     lacking: HashSet<(NodeId, Key)>,
     responses: mpsc::Sender<HolderResponse>,
@@ -165,7 +165,7 @@ impl Search {
             }
             match requests.next().await {
                 Some(Outcome::Listed(keys, listed)) => self.query_listed(&mut requests, &keys, &listed),
-                Some(Outcome::Has((node, holdings))) => {
+                Some(Outcome::Holdings((node, holdings))) => {
                     for (key, holding) in keys.iter().zip(holdings.iter().flatten()) {
                         match holding {
                             Some(holding) if holding.complete || holding.pieces > 0 => {
@@ -203,7 +203,7 @@ impl Search {
                 }
             }
         }
-        for (node, key) in self.claims.intersection(&self.lacking) {
+        for (node, key) in self.index_entries.intersection(&self.lacking) {
             directory.invalidate(*node, &[*key]);
         }
     }
@@ -228,7 +228,7 @@ impl Search {
             .iter(keys, self.limit() + MAX_EXTRA_RESULTS)
             .filter(|(_, node)| directory.cluster.was_member(node))
         {
-            self.claims.insert((node, key));
+            self.index_entries.insert((node, key));
             self.query_member(requests, node);
         }
     }
@@ -256,7 +256,7 @@ impl Search {
                     None
                 }
             };
-            Outcome::Has((node, holdings))
+            Outcome::Holdings((node, holdings))
         }));
     }
 }

@@ -55,7 +55,7 @@ impl DirectoryService {
         let jitter = f64::from(jitter[0]) / 256.0;
         let zone = &cluster.profile.zone;
         let mut machine = Directory::new(Instant::now(), cluster.node, zone, &cluster.id, jitter);
-        machine.begin_after(cluster.started_ms, now_ms());
+        machine.set_min_timestamp(cluster.started_ms, now_ms());
         let peers = cluster.peers();
         Ok(Self {
             node: cluster.node,
@@ -102,7 +102,7 @@ impl DirectoryService {
                 if let (Some(gossip), Some(hot)) =
                     (self.cluster.gossip.get(), directory.poll_hot(Instant::now(), now_ms()))
                 {
-                    gossip.spread_holds(self.cluster.identity.load().signer.sign(&hot));
+                    gossip.broadcast_holdings(self.cluster.identity.load().signer.sign(&hot));
                 }
                 directory.poll_timeout()
             };

@@ -311,7 +311,7 @@ mod tests {
         assert!(!is_node_specific(&broken("it ended early")));
         assert!(is_denied(&RemoteError::Denied { url: url.clone(), reason: reason.clone() }.to_string()));
         assert!(!is_denied(&RemoteError::Archived { url: url.clone(), reason: reason.clone() }.to_string()));
-        assert!(!is_denied(&RemoteError::Failed { url: url.clone(), reason: reason }.to_string()));
+        assert!(!is_denied(&RemoteError::Failed { url: url.clone(), reason }.to_string()));
         assert!(!is_denied(&RemoteError::NotFound(url).to_string()));
     }
 }

@@ -263,7 +263,7 @@ impl Replication {
             };
             let complete = extent.is_some_and(|extent| extent.complete);
             if kept == Some(true) && !(complete && pinned.contains(id)) {
-                self.keeper.lock().lost(Instant::now(), id);
+                self.keeper.lock().mark_lost(Instant::now(), id);
             }
             copies.push((extent.is_some() || kept.is_some()).then(|| {
                 let extent = extent.unwrap_or_default();

@@ -97,7 +97,7 @@ fn client_for(config: &velo_config::Repositories) -> Result<Client, EtcdError> {
 }
 
 /// Returns whether the error means that the token has expired or etcd's users have changed.
-fn is_stale(status: StatusCode, message: &str) -> bool {
+fn is_stale_token(status: StatusCode, message: &str) -> bool {
     status == StatusCode::UNAUTHORIZED
         || ["invalid auth token", "user name is empty", "revision of auth store is old"]
             .iter()
@@ -188,7 +188,7 @@ impl Etcd {
                         return Ok(response);
                     }
                     Err((status, message)) => {
-                        let retry = !is_last_attempt && token.is_some() && is_stale(status, &message);
+                        let retry = !is_last_attempt && token.is_some() && is_stale_token(status, &message);
                         reason = message;
                         if !retry {
                             break;

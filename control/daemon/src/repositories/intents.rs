@@ -11,7 +11,7 @@ use velo_object::BlobId;
 use crate::now_ms;
 
 /// Time after which a process in another PID namespace is assumed dead.
-const INVISIBLE_PROCESS_TIMEOUT: Duration = Duration::from_secs(600);
+const UNKNOWN_PROCESS_TIMEOUT: Duration = Duration::from_secs(600);
 
 /// Time for the hook's final report to arrive.
 const REPORT_GRACE: Duration = Duration::from_secs(3);
@@ -56,7 +56,7 @@ impl Intent {
     pub(super) fn is_dead(&self) -> bool {
         match self.process {
             Some((process, start)) => self.age() > REPORT_GRACE && start_time(process) != Some(start),
-            None => self.age() > INVISIBLE_PROCESS_TIMEOUT,
+            None => self.age() > UNKNOWN_PROCESS_TIMEOUT,
         }
     }
 }
@@ -105,7 +105,7 @@ impl Intents {
     }
 
     /// Registers a transaction that this process runs itself, and may log ahead.
-    pub(super) fn begin_own(
+    pub(super) fn begin_in_process(
         &mut self,
         id: BlobId,
         changes: Vec<(String, Option<Oid>, Option<Oid>)>,

@@ -94,9 +94,9 @@ impl Journal {
             let transaction_age = intent.age();
             let finished = blocking(move || {
                 let names: Vec<&str> = changes.iter().map(|(name, ..)| name.as_str()).collect();
-                RefLocks::new(&git).unlock_after(&names, transaction_age);
+                RefLocks::new(&git).unlock_after_crash(&names, transaction_age);
                 if changes.iter().any(|(_, _, new)| new.is_none()) {
-                    RefLocks::new(&git).unlock_packed_after(transaction_age);
+                    RefLocks::new(&git).unlock_packed_after_crash(transaction_age);
                 }
                 let current = git.refs(Some(&names))?;
                 let is_applied = |(name, old, new): &(String, Option<Oid>, Option<Oid>)| {
@@ -113,7 +113,7 @@ impl Journal {
                 let refs = unfinished.map(|(name, _, new)| (name.clone(), *new)).collect();
                 let known: Refs = current;
                 git.apply(&DesiredRefs {
-                    known: &known,
+                    baseline: &known,
                     refs,
                     head: "",
                     node: "",

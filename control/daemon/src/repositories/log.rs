@@ -52,7 +52,7 @@ impl Log {
     }
 
     /// Returns the predecessors that the next update lists.
-    pub(super) fn earlier(&self) -> Vec<BlobId> {
+    pub(super) fn predecessors(&self) -> Vec<BlobId> {
         let last = self.last.iter();
         last.flat_map(|last| std::iter::once(last.id).chain(last.update.predecessors.iter().copied()))
             .take(MAX_PREDECESSORS)

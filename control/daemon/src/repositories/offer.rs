@@ -75,7 +75,7 @@ impl<'a> IntentGuard<'a> {
         if intents.is_closed() {
             return Err(RepositoryError::HandoverInProgress(repository.name.clone()));
         }
-        Ok(Self { repository, key: intents.begin_own(id, changes.to_vec()) })
+        Ok(Self { repository, key: intents.begin_in_process(id, changes.to_vec()) })
     }
 }
 
@@ -128,7 +128,7 @@ impl Offers {
     ) -> Result<BlobId, RepositoryError> {
         let last = log.last.as_ref().ok_or_else(|| RepositoryError::NoLocalCopy(repository.name.clone()))?;
         let (pack, lfs_files) = self.exporter.pack_changes(repository, log, &changes).await?;
-        let (sequence, predecessors) = (last.update.sequence + 1, log.earlier());
+        let (sequence, predecessors) = (last.update.sequence + 1, log.predecessors());
         let update = Update {
             epoch: head.epoch,
             sequence,

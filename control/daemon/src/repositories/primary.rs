@@ -25,7 +25,7 @@ use crate::now_ms;
 /// Number of updates between two snapshots.
 const SNAPSHOT_INTERVAL: u64 = 200;
 
-fn joined<T>(thread: std::thread::ScopedJoinHandle<'_, T>) -> T {
+fn join_thread<T>(thread: std::thread::ScopedJoinHandle<'_, T>) -> T {
     thread.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic))
 }
 
@@ -99,8 +99,8 @@ impl Primary {
                 let format = scope.spawn(|| git.format());
                 let head = scope.spawn(|| git.head());
                 let refs = git.refs(None)?;
-                let inspected = (joined(format)?, refs, joined(head));
-                joined(checked).map(|()| inspected)
+                let inspected = (join_thread(format)?, refs, join_thread(head));
+                join_thread(checked).map(|()| inspected)
             })
         };
         let (format, refs, head) = blocking(inspect).await?;
@@ -157,7 +157,7 @@ impl Primary {
             repository: repository.name.clone(),
             epoch: head.map_or(0, |head| head.epoch),
             sequence: log.last.as_ref().map_or(0, |last| last.update.sequence) + 1,
-            predecessors: log.earlier(),
+            predecessors: log.predecessors(),
             written_ms: now_ms(),
             format,
             zones,

@@ -46,7 +46,7 @@ impl LocalRepository {
         let Some(last) = &log.last else { return };
         self.recent.send_replace(RecentUpdates::of(log));
         let mut state = self.state.lock();
-        (state.sequence, state.newest) = (last.update.sequence, last.update.sequence);
+        (state.sequence, state.newest_sequence) = (last.update.sequence, last.update.sequence);
         state.acknowledgement = Some(last.update.acknowledgement);
         let conflicts =
             log.refs.range(CONFLICTS.to_owned()..).take_while(|(name, _)| name.starts_with(CONFLICTS));
@@ -69,13 +69,13 @@ pub(super) struct RepositoryState {
     pub(super) backoff: Option<Backoff>,
     pub(super) busy: bool,
     /// Sequence number of the newest known update.
-    pub(super) newest: u64,
+    pub(super) newest_sequence: u64,
     /// The head at the last successful synchronisation.
     pub(super) synced_head: Option<BlobId>,
     /// Whether the repository is replicated only in other zones.
     pub(super) other_zones_only: bool,
     /// Updates before this sequence number have been unpinned.
-    pub(super) released: u64,
+    pub(super) unpinned_before: u64,
     /// Damage that `git fsck` has found.
     pub(super) damage: Option<String>,
     /// Whether this is an initial copy that `git fsck` has not checked yet.
@@ -106,7 +106,7 @@ pub(super) struct RecentUpdates {
 
 impl RecentUpdates {
     pub(super) fn of(log: &Log) -> Self {
-        Self { sequence: log.position().map_or(0, |last| last.sequence), ids: log.earlier() }
+        Self { sequence: log.position().map_or(0, |last| last.sequence), ids: log.predecessors() }
     }
 
     /// Returns whether the update is in the list, or older than all updates in it.

@@ -98,7 +98,7 @@ impl Cleanup {
             let Some(last) = &log.last else { return Ok(()) };
             (log.snapshot_sequence, last.update.snapshot.blob)
         };
-        if repository.state.lock().released >= snapshot_sequence {
+        if repository.state.lock().unpinned_before >= snapshot_sequence {
             return Ok(());
         }
         let copies = self.status.repository_status(&repository.name).await?.copies;
@@ -112,7 +112,7 @@ impl Cleanup {
             let retained = snapshot.content().map(|content| content.blob).collect();
             self.release_log(&repository.name, last, &retained).await;
         }
-        repository.state.lock().released = snapshot_sequence;
+        repository.state.lock().unpinned_before = snapshot_sequence;
         Ok(())
     }
 

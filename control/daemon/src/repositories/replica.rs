@@ -76,7 +76,7 @@ impl Follower {
         self.store.fetch_blobs(&repository.name, "the newest update", &[(head.id, None)], &sources).await?;
         let newest = self.store.read_update(&repository.name, head.id).await?;
         let load_result = self.ensure_loaded(repository, &mut log, head).await;
-        repository.state.lock().newest = newest.update.sequence;
+        repository.state.lock().newest_sequence = newest.update.sequence;
         if load_result.is_err() || log.last.is_none() || !repository.git.dir().exists() {
             if let Err(error) = load_result {
                 tracing::info!(repository = %repository.name, %error, "the last state of this replica is unknown");
@@ -318,7 +318,7 @@ impl Follower {
             quarantine.check(&wanted.values().flatten().copied().collect::<Vec<_>>())?;
             let keep_guard = quarantine.migrate()?;
             let applied = git.apply(&DesiredRefs {
-                known: &base_refs,
+                baseline: &base_refs,
                 refs: wanted,
                 head: &head,
                 node: &node,

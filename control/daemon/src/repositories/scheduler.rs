@@ -60,7 +60,7 @@ impl Scheduler {
                 && let Ok(last) = self.store.read_update(&name, last).await
             {
                 let mut state = repository.state.lock();
-                (state.sequence, state.newest) = (last.update.sequence, last.update.sequence);
+                (state.sequence, state.newest_sequence) = (last.update.sequence, last.update.sequence);
             }
         }
         self.journal.load(&self.registry).await?;
@@ -198,7 +198,7 @@ impl Scheduler {
         // A primary follows a new one only if etcd agrees.
         let was_primary = !is_new && self.was_primary(repository).await;
         if was_primary || !is_new && scan {
-            match self.takeovers.reclaim(repository).await {
+            match self.takeovers.restore_primary_from_etcd(repository).await {
                 Ok(true) => return Ok(()),
                 Err(error) if was_primary => return Err(error),
                 _ => {}

@@ -60,7 +60,7 @@ impl StatusReporter {
         };
         Some(CopyStatus {
             sequence,
-            behind_updates: state.newest.saturating_sub(sequence),
+            behind_updates: state.newest_sequence.saturating_sub(sequence),
             behind_ms: state
                 .behind_since
                 .map_or(0, |since| u64::try_from(since.elapsed().as_millis()).unwrap_or(u64::MAX)),

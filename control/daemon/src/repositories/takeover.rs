@@ -67,7 +67,7 @@ impl Takeovers {
         name: &RepositoryName,
     ) -> Result<BlobId, RepositoryError> {
         let repository = self.registry.get_or_insert(name);
-        self.reclaim(&repository).await?;
+        self.restore_primary_from_etcd(&repository).await?;
         let successor = repository.state.lock().handed_over;
         if successor.is_some_and(|(other, until)| other != to && std::time::Instant::now() < until) {
             return Err(RepositoryError::HandoverInProgress(name.clone()));
@@ -133,7 +133,7 @@ impl Takeovers {
         if !repository.git.dir().is_dir() {
             return Err(RepositoryError::NoLocalCopy(name.clone()));
         }
-        if self.reclaim(&repository).await? {
+        if self.restore_primary_from_etcd(&repository).await? {
             return Ok(());
         }
         // This may take long, so it comes before the primary stops accepting pushes.
@@ -240,7 +240,10 @@ impl Takeovers {
     /// Takes over the log's name if etcd lists this node as primary but the name does not. That happens after
     /// a crash during a takeover, or after two takeovers during a partition. Returns whether the name is now
     /// this node's again.
-    pub(super) async fn reclaim(&self, repository: &Arc<LocalRepository>) -> Result<bool, RepositoryError> {
+    pub(super) async fn restore_primary_from_etcd(
+        &self,
+        repository: &Arc<LocalRepository>,
+    ) -> Result<bool, RepositoryError> {
         let Some(etcd) = self.heads.etcd() else { return Ok(false) };
         let name = &repository.name;
         if self.heads.get(name)?.primary == self.node {

@@ -17,20 +17,20 @@ impl AntiEntropy {
     /// Exchanges policies with a member whose digest differs.
     pub(super) async fn sync_policies(&self, node: NodeId) -> Result<(), PeerError> {
         let mut peer_digests = Vec::new();
-        if self.sync_parts(node, 0..PARTITIONS, &mut peer_digests).await? {
+        if self.sync_partitions(node, 0..PARTITIONS, &mut peer_digests).await? {
             return Ok(());
         }
         // The differences exceed one message, and a repeat would return the same ones. A single partition
         // fits.
         for partition in 0..PARTITIONS {
-            self.sync_parts(node, partition..partition + 1, &mut peer_digests).await?;
+            self.sync_partitions(node, partition..partition + 1, &mut peer_digests).await?;
         }
         Ok(())
     }
 
     /// Exchanges the policies of some partitions. `peer_digests` caches the peer's hashes, and may be empty.
     /// Returns whether all differences fitted into the messages.
-    async fn sync_parts(
+    async fn sync_partitions(
         &self,
         node: NodeId,
         partitions: Range<usize>,

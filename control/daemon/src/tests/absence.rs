@@ -98,7 +98,7 @@ async fn a_member_learns_thousands_of_names_in_one_exchange() {
 async fn expire(nodes: &mut [Node], at: usize) {
     let files = Paths::new(nodes[at].dir.path().to_owned());
     let key = std::fs::read_to_string(files.node_key()).expect("a key");
-    let request = authority::request(&key).expect("a request");
+    let request = authority::create_csr(&key).expect("a request");
     let held = nodes[0].services.admission.authority().expect("the authority");
     let (_, ended) = held.0.issue(&request, Duration::ZERO).expect("a certificate");
     std::fs::write(files.node_certificate(), authority::pem(&ended)).expect("written");
@@ -187,7 +187,7 @@ async fn a_full_roster_evicts_expired_members() {
 #[tokio::test]
 async fn expired_members_are_deleted_and_do_not_return_from_peers() {
     let (mut nodes, _net) = cluster(2, None).await;
-    let own = nodes[1].services.cluster.own.lock().clone().expect("its record").record;
+    let own = nodes[1].services.cluster.local_member.lock().clone().expect("its record").record;
     let absent: Vec<_> = (0..KEPT_ABSENT + 3).map(|_| super::signer()).collect();
     let records = absent
         .iter()
@@ -223,7 +223,7 @@ async fn a_member_signs_its_record_again_after_a_week() {
     let cluster = &nodes[0].services.cluster;
     let first = cluster.own_record();
     for (days, again) in [(6, false), (2, true)] {
-        cluster.own.lock().as_mut().expect("its record").record.version -= days * 24 * 3_600_000;
+        cluster.local_member.lock().as_mut().expect("its record").record.version -= days * 24 * 3_600_000;
         cluster.publish(false, false).await;
         assert_eq!(cluster.own_record() != first, again);
     }
@@ -279,7 +279,7 @@ async fn the_younger_duplicate_yields() {
     let (mut nodes, _net) = cluster(2, None).await;
     // A record of this node that another process has signed, later than its own.
     let foreign_record = |node: &Node, gossip| {
-        let own = node.services.cluster.own.lock().clone().expect("its record").record;
+        let own = node.services.cluster.local_member.lock().clone().expect("its record").record;
         let started_ms = own.started_ms + 1;
         let record = MemberRecord { version: own.version + 1000, started_ms, gossip, ..own };
         SignedRecord::Member(node.services.cluster.identity.load().signer.sign(&record))
@@ -301,7 +301,7 @@ async fn the_younger_duplicate_yields() {
     let received =
         original.services.sync.apply_record(nodes[0].id(), foreign_record(original, newer.gossip())).await;
     assert_eq!(received, Ok(true));
-    assert!(original.services.cluster.duplicates.is_suspicious());
+    assert!(original.services.cluster.duplicates.has_foreign_record());
     Arc::clone(&original.services.cluster).investigate_foreign_record().await;
     let problem = original.services.cluster.duplicates.problem().expect("people are told");
     assert!(problem.contains(&newer.gossip().to_string()), "{problem}");

@@ -391,14 +391,14 @@ async fn certificates_renew_themselves() {
         assert_eq!(node.velod.state.lock().reloads, 1);
     }
     let identity = Identity::load(nodes[1].dir.path()).expect("good");
-    let lifetime = identity.expires_ms - identity.begins_ms;
-    assert!(identity.renew_at_ms().abs_diff(identity.begins_ms + lifetime * 2 / 3) < 3);
+    let lifetime = identity.expires_ms - identity.not_before_ms;
+    assert!(identity.renew_at_ms().abs_diff(identity.not_before_ms + lifetime * 2 / 3) < 3);
 
     // With ten minutes of backdating and four of validity, two thirds of the lifetime are over, so the loop
     // renews at once.
     let before = Identity::load(nodes[1].dir.path()).expect("good");
     let key = authority::read(&Paths::new(nodes[1].dir.path().to_owned()).node_key()).expect("a key");
-    let request = authority::request(&String::from_utf8(key).expect("PEM")).expect("a request");
+    let request = authority::create_csr(&String::from_utf8(key).expect("PEM")).expect("a request");
     let held = nodes[0].services.admission.authority().expect("the authority");
     let (_, short) = held.0.issue(&request, Duration::from_secs(240)).expect("a certificate");
     let path = Paths::new(nodes[1].dir.path().to_owned()).node_certificate();
@@ -416,7 +416,7 @@ async fn certificates_renew_themselves() {
     renewing.abort();
 
     let other = rcgen::KeyPair::generate_for(&rcgen::PKCS_ED25519).expect("a key").serialize_pem();
-    let request = authority::request(&other).expect("a request");
+    let request = authority::create_csr(&other).expect("a request");
     let response = nodes[1]
         .services
         .cluster

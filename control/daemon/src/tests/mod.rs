@@ -105,7 +105,7 @@ pub(crate) async fn join(first: &Arc<Services>, dir: &TempDir, secret: [u8; 16])
     std::fs::create_dir_all(files.identity_dir()).expect("a folder");
     let key = rcgen::KeyPair::generate_for(&rcgen::PKCS_ED25519).expect("a key").serialize_pem();
     std::fs::write(files.node_key(), &key).expect("written");
-    let request = authority::request(&key).expect("a request");
+    let request = authority::create_csr(&key).expect("a request");
     let request = JoinRequest { version: JOIN_VERSION, secret, request };
     let payload = postcard::to_stdvec(&request).expect("plain data");
     let reply = first.admission.handle_unauthenticated(([127, 0, 0, 1], 9).into(), &payload).await?;

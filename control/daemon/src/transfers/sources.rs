@@ -55,7 +55,7 @@ struct SearchState {
     reading: JoinSet<FetchResult>,
     /// The blobs of that read.
     reads: Vec<BlobId>,
-    own_read: u64,
+    origin_bytes_read: u64,
     others: HashMap<NodeId, ReadCounter>,
     /// Blobs that the origin was found to have.
     at_origin: HashSet<BlobId>,
@@ -68,7 +68,7 @@ struct SearchState {
     /// Start of the current wait without progress.
     waits_since: Option<Instant>,
     done_bytes: u64,
-    pauses: Backoff,
+    backoff: Backoff,
 }
 
 impl SearchState {
@@ -76,7 +76,7 @@ impl SearchState {
         Self {
             reading: JoinSet::new(),
             reads: Vec::new(),
-            own_read: 0,
+            origin_bytes_read: 0,
             others: HashMap::new(),
             at_origin: HashSet::new(),
             origin_delivers: false,
@@ -84,7 +84,7 @@ impl SearchState {
             lacking: HashSet::new(),
             waits_since: None,
             done_bytes: 0,
-            pauses: Backoff::new(MAX_SEARCH_INTERVAL / 10, MAX_SEARCH_INTERVAL),
+            backoff: Backoff::new(MAX_SEARCH_INTERVAL / 10, MAX_SEARCH_INTERVAL),
         }
     }
 
@@ -108,7 +108,7 @@ impl SearchState {
             Some(waited) if waited < FAST_SEARCH_PERIOD => QUERY_TIMEOUT / 2,
             _ => MAX_SEARCH_INTERVAL,
         };
-        self.pauses.next_delay_within(max)
+        self.backoff.next_delay_within(max)
     }
 
     /// Records the origin reads of other members. Returns whether any made progress.
@@ -127,7 +127,13 @@ impl SearchState {
     }
 
     /// Returns the blobs that this node should read from the origin now.
-    fn origin_reads(&self, local_node: NodeId, status: &JobStatus, round: &Round, now: Instant) -> Vec<BlobId> {
+    fn origin_reads(
+        &self,
+        local_node: NodeId,
+        status: &JobStatus,
+        round: &Round,
+        now: Instant,
+    ) -> Vec<BlobId> {
         // A member that did not respond may be busy sending the content.
         if round.has_unresponsive && status.state == JobState::Running && !self.origin_delivers {
             return Vec::new();
@@ -379,7 +385,7 @@ impl SourceFinder {
             if state.reading.is_empty() {
                 state.reads = state.origin_reads(self.cluster.node, status, round, now);
                 state.reads.retain(|id| origin.offers(id).is_some());
-                state.own_read = 0;
+                state.origin_bytes_read = 0;
                 if !state.reads.is_empty() {
                     let (this, reads) = (Arc::clone(self), state.reads.clone());
                     state.reading.spawn(async move {
@@ -391,11 +397,11 @@ impl SourceFinder {
                 }
             }
             let read = origin.read_bytes(&state.reads);
-            has_progress |= read > state.own_read;
-            state.own_read = read;
+            has_progress |= read > state.origin_bytes_read;
+            state.origin_bytes_read = read;
         }
         if has_progress {
-            self.wake(job).await;
+            self.report_progress(job).await;
         }
     }
 
@@ -431,7 +437,7 @@ impl SourceFinder {
     }
 
     /// Tells velod that the job makes progress, so that it does not count as waiting.
-    async fn wake(&self, job: JobId) {
+    async fn report_progress(&self, job: JobId) {
         let _ = self.velod.add_sources(job, Vec::new()).await;
     }
 
@@ -445,8 +451,8 @@ impl SourceFinder {
         if moved.blobs > 0 {
             self.metrics.origin_needed_bytes.inc_by(moved.bytes);
             tracing::info!(job, blobs = moved.blobs, bytes = moved.bytes, "read from the origin");
-            state.pauses = Backoff::new(MIN_SEARCH_INTERVAL, MAX_SEARCH_INTERVAL);
-            self.wake(job).await;
+            state.backoff = Backoff::new(MIN_SEARCH_INTERVAL, MAX_SEARCH_INTERVAL);
+            self.report_progress(job).await;
         }
         for (blob, error) in failed {
             if state.logged.insert(blob) {
@@ -460,7 +466,11 @@ impl SourceFinder {
 /// reports the highest-ranked one to each of them.
 fn elected(blob: &BlobId, local_node: NodeId, others: impl IntoIterator<Item = NodeId>) -> NodeId {
     let key = Key::of(blob).number();
-    others.into_iter().chain([local_node]).max_by_key(|node| weight(key, node_key(node))).unwrap_or(local_node)
+    others
+        .into_iter()
+        .chain([local_node])
+        .max_by_key(|node| weight(key, node_key(node)))
+        .unwrap_or(local_node)
 }
 
 fn all_complete(stats: &[Option<BlobStat>]) -> bool {
@@ -494,7 +504,9 @@ mod tests {
         let mut elected_ones = BTreeSet::new();
         for content in 0..20u8 {
             let blob = BlobId::of(&[content]);
-            let vote = |local_node: &NodeId| elected(&blob, *local_node, nodes.iter().copied().filter(|node| node != local_node));
+            let vote = |local_node: &NodeId| {
+                elected(&blob, *local_node, nodes.iter().copied().filter(|node| node != local_node))
+            };
             let votes: BTreeSet<NodeId> = nodes.iter().map(vote).collect();
             assert_eq!(votes.len(), 1);
             elected_ones.extend(votes);

@@ -185,7 +185,8 @@ fn a_valid_link_to_the_executable_is_kept() {
     let link = fixture.path("it's linked");
     symlink(fixture.path("velo"), &link).expect("a link");
     let (git, name) = (fixture.origin(), "x".parse().expect("a name"));
-    let program = || program_in(&fs::read(fixture.path("origin.git/velo/hooks/run")).expect("exists"));
+    let program =
+        || parse_program_path(&fs::read(fixture.path("origin.git/velo/hooks/run")).expect("exists"));
     install_hook(&git, &HookNode { program: link.clone(), ..fixture.node() }, &name).expect("installed");
     install_hook(&git, &fixture.node(), &name).expect("installed");
     assert_eq!(program(), Some(link.clone()));

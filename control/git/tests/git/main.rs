@@ -128,7 +128,7 @@ impl Scratch {
 fn wanted<'a>(known: &'a Refs, target: &Refs, node: &'a str) -> DesiredRefs<'a> {
     let changes = RefChange::between(known, target).into_iter();
     let refs: BTreeMap<String, Option<Oid>> = changes.map(|change| (change.name, change.new)).collect();
-    DesiredRefs { known, refs, head: "", node, stale_lock_age: Duration::from_secs(3600) }
+    DesiredRefs { baseline: known, refs, head: "", node, stale_lock_age: Duration::from_secs(3600) }
 }
 
 fn assert_same(one: &Git, other: &Git) {
@@ -245,12 +245,12 @@ fn the_index_locates_every_object() {
         assert_eq!(
             (
                 ObjectIndex::new(&origin).locate(&absent).expect("checked"),
-                ObjectIndex::new(&origin).object(&absent).expect("checked")
+                ObjectIndex::new(&origin).object_info(&absent).expect("checked")
             ),
             (None, None)
         );
         assert_eq!(
-            ObjectIndex::new(&origin).object(&before).expect("checked").expect("a commit").0,
+            ObjectIndex::new(&origin).object_info(&before).expect("checked").expect("a commit").0,
             "commit"
         );
     }
@@ -332,7 +332,7 @@ fn changes_that_bypassed_the_log_become_conflict_refs() {
     let elsewhere = scratch.commit("side", 31);
     let refs = BTreeMap::from([(main.clone(), Some(elsewhere))]);
     let wanted = DesiredRefs {
-        known: &known,
+        baseline: &known,
         refs,
         head: "refs/heads/side",
         node: "n2",

@@ -34,7 +34,7 @@ impl Key {
     }
 
     /// Returns the first 32 bits, the shortest id prefix that users may give.
-    pub fn first(self) -> u32 {
+    pub fn prefix32(self) -> u32 {
         (self.number() >> 16) as u32
     }
 

@@ -34,8 +34,8 @@ const BATCH_DELAY: Duration = Duration::from_millis(20);
 /// Maximum number of announcements that await a response.
 const MAX_IN_FLIGHT: usize = 16;
 /// Initial and maximum delay after a refused announcement.
-const MIN_PAUSE: Duration = Duration::from_secs(1);
-const MAX_PAUSE: Duration = Duration::from_secs(60);
+const MIN_RETRY_DELAY: Duration = Duration::from_secs(1);
+const MAX_RETRY_DELAY: Duration = Duration::from_secs(60);
 /// Interval at which expired entries are removed.
 const PURGE_INTERVAL: Duration = Duration::from_secs(60);
 /// Number of recent requesters that makes content hot. Holders announce hot content by gossip.
@@ -45,7 +45,7 @@ const HOT_WINDOW: Duration = Duration::from_secs(30);
 /// Lifetime of a gossiped entry.
 const HOT_LEASE: Duration = Duration::from_secs(120);
 /// Maximum number of ids whose requesters are counted.
-const MAX_COUNTED: usize = 1024;
+const MAX_TRACKED_KEYS: usize = 1024;
 /// Maximum number of entries that one member may invalidate between two purges.
 const MAX_INVALIDATIONS: usize = 256;
 /// Minimum interval between two broadcast queries for an id, per member of the cluster.
@@ -99,8 +99,8 @@ pub struct Directory {
     placement: Placement,
     /// The placement for which the content has been announced.
     announced: Placement,
-    settle_at: Option<Instant>,
-    own: Vec<Key>,
+    reannounce_at: Option<Instant>,
+    local_keys: Vec<Key>,
     pending: BTreeMap<NodeId, Pending>,
     in_flight: usize,
     last_ms: u64,
@@ -108,7 +108,7 @@ pub struct Directory {
     purge_at: Instant,
     table: Table,
     received: Vec<Received>,
-    check_at: Option<Instant>,
+    verify_at: Option<Instant>,
     verdicts: VecDeque<(u64, Result<(), Refusal>)>,
     /// Time of the last broadcast query for each key.
     last_broadcast: HashMap<Key, Instant>,
@@ -116,7 +116,7 @@ pub struct Directory {
     invalidated: HashMap<NodeId, usize>,
     /// The recent requesters of local content.
     requesters: BTreeMap<Key, BTreeSet<NodeId>>,
-    spread_at: Instant,
+    gossip_at: Instant,
 }
 
 impl Directory {
@@ -129,8 +129,8 @@ impl Directory {
             cluster: cluster_bytes(cluster),
             placement: Placement::default(),
             announced: Placement::default(),
-            settle_at: None,
-            own: Vec::new(),
+            reannounce_at: None,
+            local_keys: Vec::new(),
             pending: BTreeMap::new(),
             in_flight: 0,
             last_ms: 0,
@@ -138,18 +138,18 @@ impl Directory {
             purge_at: now + PURGE_INTERVAL,
             table: Table::new(now),
             received: Vec::new(),
-            check_at: None,
+            verify_at: None,
             verdicts: VecDeque::new(),
             last_broadcast: HashMap::new(),
             invalidated: HashMap::new(),
             requesters: BTreeMap::new(),
-            spread_at: now + HOT_WINDOW,
+            gossip_at: now + HOT_WINDOW,
         }
     }
 
     /// Keeps future timestamps above `stamp_ms`, which this node may have used before its clock was set back.
     /// A value more than a day ahead is ignored, because release 0.1.0 refuses such announcements.
-    pub fn begin_after(&mut self, stamp_ms: u64, wall_ms: u64) {
+    pub fn set_min_timestamp(&mut self, stamp_ms: u64, wall_ms: u64) {
         if stamp_ms <= wall_ms.saturating_add(CLOCK_SKEW_MS) {
             self.last_ms = stamp_ms.max(self.last_ms);
         }
@@ -165,7 +165,7 @@ impl Directory {
         let placement = Placement::new(members);
         if placement != self.placement {
             self.placement = placement;
-            self.settle_at.get_or_insert(now + DEBOUNCE);
+            self.reannounce_at.get_or_insert(now + DEBOUNCE);
         }
     }
 
@@ -176,8 +176,8 @@ impl Directory {
         let missing_from = |sorted: &[Key], candidates: &[Key]| {
             candidates.iter().copied().filter(|key| sorted.binary_search(key).is_err()).collect::<Vec<_>>()
         };
-        let (new, dropped) = (missing_from(&self.own, &keys), missing_from(&keys, &self.own));
-        self.own = keys;
+        let (new, dropped) = (missing_from(&self.local_keys, &keys), missing_from(&keys, &self.local_keys));
+        self.local_keys = keys;
         for (keys, holds) in [(dropped, false), (new, true)] {
             self.enqueue(now, &keys, holds, |placement, range, zone| placement.holders(range, zone));
         }
@@ -201,7 +201,7 @@ impl Directory {
                     sent: Vec::new(),
                     last: None,
                     not_before: now,
-                    backoff: Backoff::new(MIN_PAUSE, MAX_PAUSE),
+                    backoff: Backoff::new(MIN_RETRY_DELAY, MAX_RETRY_DELAY),
                 });
                 pending.changes.extend(keys.iter().map(|key| (*key, holds)));
             }
@@ -250,7 +250,7 @@ impl Directory {
             for (key, holds) in sent {
                 pending.changes.entry(key).or_insert(holds);
             }
-            pending.not_before = now + delay.max(pending.backoff.next_delay()).min(MAX_PAUSE);
+            pending.not_before = now + delay.max(pending.backoff.next_delay()).min(MAX_RETRY_DELAY);
         } else {
             pending.backoff.reset();
         }
@@ -264,9 +264,9 @@ impl Directory {
     pub fn receive(&mut self, now: Instant, ticket: u64, from: NodeId, signed: Signed) {
         self.received.push(Received { ticket, from, signed });
         if self.received.len() >= BATCH {
-            self.check_at = Some(now);
+            self.verify_at = Some(now);
         } else {
-            self.check_at.get_or_insert(now + BATCH_DELAY);
+            self.verify_at.get_or_insert(now + BATCH_DELAY);
         }
     }
 
@@ -283,24 +283,24 @@ impl Directory {
         } else {
             None
         };
-        let due = [self.check_at, self.settle_at, retry_at].into_iter().flatten();
+        let due = [self.verify_at, self.reannounce_at, retry_at].into_iter().flatten();
         due.fold(self.renew_at.min(self.purge_at), Instant::min)
     }
 
     /// Runs the expired timers.
     pub fn handle_timeout(&mut self, now: Instant) {
-        if self.check_at.is_some_and(|at| at <= now) {
-            self.check(now);
+        if self.verify_at.is_some_and(|at| at <= now) {
+            self.verify_received(now);
         }
-        if self.settle_at.is_some_and(|at| at <= now) {
-            self.settle_at = None;
+        if self.reannounce_at.is_some_and(|at| at <= now) {
+            self.reannounce_at = None;
             self.announce_to_new_indexers(now);
         }
         if self.renew_at <= now {
             self.renew_at = now + RENEW_INTERVAL;
-            let local_keys = std::mem::take(&mut self.own);
+            let local_keys = std::mem::take(&mut self.local_keys);
             self.enqueue(now, &local_keys, true, |placement, range, zone| placement.holders(range, zone));
-            self.own = local_keys;
+            self.local_keys = local_keys;
         }
         if self.purge_at <= now {
             self.purge_at = now + PURGE_INTERVAL;
@@ -310,8 +310,8 @@ impl Directory {
         }
     }
 
-    fn check(&mut self, now: Instant) {
-        self.check_at = None;
+    fn verify_received(&mut self, now: Instant) {
+        self.verify_at = None;
         let received = std::mem::take(&mut self.received);
         let (tickets, signed): (Vec<_>, Vec<_>) =
             received.into_iter().map(|entry| ((entry.ticket, entry.from), entry.signed)).unzip();
@@ -336,22 +336,22 @@ impl Directory {
     /// Announces the local content to its new index holders after a membership change.
     fn announce_to_new_indexers(&mut self, now: Instant) {
         let previous_placement = std::mem::replace(&mut self.announced, self.placement.clone());
-        let local_keys = std::mem::take(&mut self.own);
+        let local_keys = std::mem::take(&mut self.local_keys);
         self.enqueue(now, &local_keys, true, |placement, range, zone| {
             let previous_holders = previous_placement.holders(range, zone);
             let mut holders = placement.holders(range, zone);
             holders.retain(|holder| !previous_holders.contains(holder));
             holders
         });
-        self.own = local_keys;
+        self.local_keys = local_keys;
         let placement = &self.announced;
         self.pending.retain(|node, pending| !pending.sent.is_empty() || placement.is_member(node));
     }
 
     /// Records that a member wants to fetch this content from this node.
     pub fn note_requester(&mut self, key: Key, requester: NodeId) {
-        let has_capacity = self.requesters.len() < MAX_COUNTED || self.requesters.contains_key(&key);
-        if has_capacity && self.own.binary_search(&key).is_ok() {
+        let has_capacity = self.requesters.len() < MAX_TRACKED_KEYS || self.requesters.contains_key(&key);
+        if has_capacity && self.local_keys.binary_search(&key).is_ok() {
             let requesters = self.requesters.entry(key).or_default();
             if requesters.len() < HOT_THRESHOLD {
                 requesters.insert(requester);
@@ -368,11 +368,11 @@ impl Directory {
             .map(|(key, _)| *key)
             .take(MAX_HOT)
             .collect();
-        if self.spread_at > now {
+        if self.gossip_at > now {
             return None;
         }
         self.requesters.clear();
-        self.spread_at = now + HOT_WINDOW;
+        self.gossip_at = now + HOT_WINDOW;
         if hot.is_empty() {
             return None;
         }
@@ -406,7 +406,7 @@ impl Directory {
         if pulling {
             self.table.record_pull(now, requester, key, PULL_LEASE);
         }
-        if self.own.binary_search(&key).is_ok() {
+        if self.local_keys.binary_search(&key).is_ok() {
             nodes.push(self.node);
         }
         let is_eligible = |node: &NodeId| *node != requester && self.placement.is_member(node);
@@ -513,7 +513,7 @@ mod tests {
             assert_eq!((node, announcement.holds.len()), (other, MAX_KEYS));
             sent.extend(announcement.holds);
             directory.handle_delivery(now, node, Delivery::RetryAfter(Duration::ZERO));
-            now += MAX_PAUSE;
+            now += MAX_RETRY_DELAY;
         }
         assert_eq!(sent.len(), keys.len(), "each key was sent once");
     }
@@ -523,7 +523,7 @@ mod tests {
         let (now, own, other) = (Instant::now(), NodeId::from_bytes([1; 32]), NodeId::from_bytes([2; 32]));
         let first = |stamp_ms| {
             let mut directory = Directory::new(now, own, "zone", &[7; 32], 0.5);
-            directory.begin_after(stamp_ms, 1000);
+            directory.set_min_timestamp(stamp_ms, 1000);
             directory.handle_members(
                 now,
                 [own, other].map(|node| Indexer { node, zone: "zone".to_owned(), started_ms: 1 }),

@@ -49,7 +49,7 @@ struct Sender {
     /// Time of its last accepted announcement.
     accepted_at: Instant,
     /// Token bucket, in ids.
-    allowance: u64,
+    tokens: u64,
     refilled: Instant,
 }
 
@@ -71,9 +71,9 @@ pub struct Table {
     slots: HashMap<NodeId, u16>,
     senders: Slab<Sender>,
     /// Key (48 bits) and holder's slot (16 bits) → expiry in seconds after `base`.
-    held: BTreeMap<u64, u32>,
+    holders: BTreeMap<u64, u32>,
     /// The same for members that are fetching.
-    pulled: BTreeMap<u64, u32>,
+    pullers: BTreeMap<u64, u32>,
 }
 
 fn entry_key(key: Key, slot: u16) -> u64 {
@@ -86,13 +86,13 @@ impl Table {
             base: now,
             slots: HashMap::new(),
             senders: Slab::new(),
-            held: BTreeMap::new(),
-            pulled: BTreeMap::new(),
+            holders: BTreeMap::new(),
+            pullers: BTreeMap::new(),
         }
     }
 
     pub fn counts(&self) -> TableCounts {
-        TableCounts { senders: self.slots.len(), entries: self.held.len(), pulls: self.pulled.len() }
+        TableCounts { senders: self.slots.len(), entries: self.holders.len(), pulls: self.pullers.len() }
     }
 
     fn seconds(&self, at: Instant) -> u32 {
@@ -109,7 +109,7 @@ impl Table {
             pulls: 0,
             last_ms: 0,
             accepted_at: now,
-            allowance: u64::MAX,
+            tokens: u64::MAX,
             refilled: now,
         };
         if self.senders.len() >= MAX_MEMBERS {
@@ -154,25 +154,25 @@ impl Table {
         let elapsed_ms = now.saturating_duration_since(sender.refilled).as_millis() as u64;
         let refill = burst.saturating_mul(elapsed_ms) / REFILL_PERIOD.as_millis() as u64;
         if refill > 0 {
-            (sender.allowance, sender.refilled) = (sender.allowance.saturating_add(refill).min(burst), now);
+            (sender.tokens, sender.refilled) = (sender.tokens.saturating_add(refill).min(burst), now);
         }
         let cost = ANNOUNCEMENT_COST + (announcement.holds.len() + announcement.dropped.len()) as u64;
-        sender.allowance = sender.allowance.min(burst);
-        if cost > sender.allowance {
-            let wait = REFILL_PERIOD.mul_f64((cost - sender.allowance) as f64 / burst as f64);
+        sender.tokens = sender.tokens.min(burst);
+        if cost > sender.tokens {
+            let wait = REFILL_PERIOD.mul_f64((cost - sender.tokens) as f64 / burst as f64);
             return Err(Refusal::TooFast(wait + Duration::from_secs(1)));
         }
-        sender.allowance -= cost;
+        sender.tokens -= cost;
         (sender.last_ms, sender.accepted_at) = (announcement.sent_ms, now);
         for key in &announcement.dropped {
-            sender.entries -= u32::from(self.held.remove(&entry_key(*key, slot)).is_some());
+            sender.entries -= u32::from(self.holders.remove(&entry_key(*key, slot)).is_some());
         }
         let mut refused = false;
         for key in &announcement.holds {
-            if let Some(stored_expiry) = self.held.get_mut(&entry_key(*key, slot)) {
+            if let Some(stored_expiry) = self.holders.get_mut(&entry_key(*key, slot)) {
                 *stored_expiry = expiry.max(*stored_expiry);
             } else if u64::from(sender.entries) < quota {
-                self.held.insert(entry_key(*key, slot), expiry);
+                self.holders.insert(entry_key(*key, slot), expiry);
                 sender.entries += 1;
             } else {
                 refused = true;
@@ -186,10 +186,10 @@ impl Table {
         let expiry = self.seconds(now + lease);
         let Some(slot) = self.slot_of(now, node) else { return };
         let sender = &mut self.senders[usize::from(slot)];
-        if let Some(stored_expiry) = self.pulled.get_mut(&entry_key(key, slot)) {
+        if let Some(stored_expiry) = self.pullers.get_mut(&entry_key(key, slot)) {
             *stored_expiry = expiry;
-        } else if sender.pulls < MAX_PULLS && self.pulled.len() < MAX_ALL_PULLS {
-            self.pulled.insert(entry_key(key, slot), expiry);
+        } else if sender.pulls < MAX_PULLS && self.pullers.len() < MAX_ALL_PULLS {
+            self.pullers.insert(entry_key(key, slot), expiry);
             sender.pulls += 1;
         }
     }
@@ -203,14 +203,14 @@ impl Table {
                 .filter(|(_, expiry)| **expiry > now);
             unexpired.map(|(packed_key, _)| self.senders[usize::from(*packed_key as u16)].node).collect()
         };
-        (live_nodes(&self.held), live_nodes(&self.pulled))
+        (live_nodes(&self.holders), live_nodes(&self.pullers))
     }
 
     /// Returns the holders of ids with this 32-bit prefix.
     pub fn find_prefix(&self, now: Instant, prefix: u32) -> Vec<NodeId> {
         let now = self.seconds(now);
         let from = u64::from(prefix) << 32;
-        let unexpired = self.held.range(from..=from | 0xffff_ffff).filter(|(_, expiry)| **expiry > now);
+        let unexpired = self.holders.range(from..=from | 0xffff_ffff).filter(|(_, expiry)| **expiry > now);
         let mut nodes: Vec<NodeId> =
             unexpired.map(|(packed_key, _)| self.senders[usize::from(*packed_key as u16)].node).collect();
         nodes.sort();
@@ -223,7 +223,7 @@ impl Table {
     pub fn invalidate(&mut self, node: NodeId, key: Key) -> bool {
         let Some(&slot) = self.slots.get(&node) else { return false };
         let sender = &mut self.senders[usize::from(slot)];
-        let removed = self.held.remove(&entry_key(key, slot)).is_some();
+        let removed = self.holders.remove(&entry_key(key, slot)).is_some();
         sender.entries -= u32::from(removed);
         removed
     }
@@ -232,12 +232,12 @@ impl Table {
     pub fn purge(&mut self, now: Instant) {
         let seconds = self.seconds(now);
         let senders = &mut self.senders;
-        self.held.retain(|packed_key, expiry| {
+        self.holders.retain(|packed_key, expiry| {
             let retain = *expiry > seconds;
             senders[usize::from(*packed_key as u16)].entries -= u32::from(!retain);
             retain
         });
-        self.pulled.retain(|packed_key, expiry| {
+        self.pullers.retain(|packed_key, expiry| {
             let retain = *expiry > seconds;
             senders[usize::from(*packed_key as u16)].pulls -= u32::from(!retain);
             retain

@@ -24,9 +24,9 @@ pub(super) struct Admission {
     me: Peer,
     /// The authenticated sender of the current datagram.
     sender: NodeId,
-    known: HashSet<NodeId>,
+    admitted: HashSet<NodeId>,
     /// The nodes with a signed record, whether or not foca knows them.
-    proven: HashSet<NodeId>,
+    verified: HashSet<NodeId>,
     /// The nodes without a record that have sent a datagram themselves.
     direct: HashSet<NodeId>,
     /// Number of other known nodes without a record.
@@ -40,8 +40,8 @@ impl Admission {
         Self {
             me,
             sender,
-            known: HashSet::new(),
-            proven: HashSet::new(),
+            admitted: HashSet::new(),
+            verified: HashSet::new(),
             direct: HashSet::new(),
             indirect: 0,
             refused: 0,
@@ -49,39 +49,39 @@ impl Admission {
     }
 
     /// Sets the authenticated sender of the next datagram.
-    pub fn begin(&mut self, sender: NodeId) {
+    pub fn set_sender(&mut self, sender: NodeId) {
         self.sender = sender;
     }
 
     /// Updates this node's gossip identity.
-    pub fn renamed(&mut self, me: Peer) {
+    pub fn set_identity(&mut self, me: Peer) {
         self.me = me;
     }
 
     /// Notes that the record of `node` has arrived.
-    pub fn prove(&mut self, node: NodeId) {
-        if self.proven.len() >= MAX_MEMBERS || !self.proven.insert(node) {
+    pub fn mark_verified(&mut self, node: NodeId) {
+        if self.verified.len() >= MAX_MEMBERS || !self.verified.insert(node) {
             return;
         }
-        if !self.direct.remove(&node) && self.known.contains(&node) {
+        if !self.direct.remove(&node) && self.admitted.contains(&node) {
             self.indirect -= 1;
         }
     }
 
     /// Removes the record of a former member.
     pub fn remove(&mut self, node: &NodeId) {
-        if self.proven.remove(node) && self.known.contains(node) {
+        if self.verified.remove(node) && self.admitted.contains(node) {
             self.indirect += 1;
         }
     }
 
     /// Resets the known members to those that foca still stores.
     pub fn recount(&mut self, members: impl Iterator<Item = NodeId>) {
-        self.known = members.collect();
-        self.direct.retain(|node| self.known.contains(node));
-        let (proven, direct) = (&self.proven, &self.direct);
+        self.admitted = members.collect();
+        self.direct.retain(|node| self.admitted.contains(node));
+        let (proven, direct) = (&self.verified, &self.direct);
         self.indirect =
-            self.known.iter().filter(|node| !proven.contains(node) && !direct.contains(node)).count();
+            self.admitted.iter().filter(|node| !proven.contains(node) && !direct.contains(node)).count();
     }
 
     pub fn unproven(&self) -> usize {
@@ -94,31 +94,31 @@ impl Admission {
 
     /// Admits a member that a datagram mentions, if its quota allows.
     fn admit(&mut self, node: NodeId) -> bool {
-        if node == self.me.node || self.known.contains(&node) {
+        if node == self.me.node || self.admitted.contains(&node) {
             return true;
         }
-        let proven = self.proven.contains(&node);
-        if self.known.len() >= MAX_MEMBERS || !proven && self.indirect >= MAX_UNPROVEN {
+        let proven = self.verified.contains(&node);
+        if self.admitted.len() >= MAX_MEMBERS || !proven && self.indirect >= MAX_UNPROVEN {
             self.refused += 1;
             return false;
         }
-        self.known.insert(node);
+        self.admitted.insert(node);
         self.indirect += usize::from(!proven);
         true
     }
 
     /// Admits the sender of a datagram, if a quota allows.
     fn admit_sender(&mut self, node: NodeId) -> bool {
-        let proven = self.proven.contains(&node);
+        let proven = self.verified.contains(&node);
         if proven || self.direct.contains(&node) {
             return self.admit(node);
         }
-        let known = self.known.contains(&node);
-        if self.direct.len() >= MAX_UNPROVEN || !known && self.known.len() >= MAX_MEMBERS {
+        let known = self.admitted.contains(&node);
+        if self.direct.len() >= MAX_UNPROVEN || !known && self.admitted.len() >= MAX_MEMBERS {
             return self.admit(node);
         }
         self.indirect -= usize::from(known);
-        self.known.insert(node);
+        self.admitted.insert(node);
         self.direct.insert(node);
         true
     }

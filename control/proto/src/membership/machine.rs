@@ -27,7 +27,7 @@ use crate::signed::Signed;
 /// The largest datagram before it is sealed.
 pub const MAX_PACKET_BYTES: usize = 1300;
 /// Maximum number of queued events. Further ones are dropped; anti-entropy recovers lost records.
-const MAX_WAITING: usize = 1024;
+const MAX_QUEUED_EVENTS: usize = 1024;
 /// Interval at which the admitted members are reconciled with foca's.
 const RECOUNT_INTERVAL: Duration = Duration::from_secs(60);
 /// Minimum interval between two reports of an unknown key.
@@ -167,14 +167,14 @@ impl BroadcastHandler<Peer> for Items {
                     return Ok(None);
                 }
                 newest.versions.insert(node, version);
-                self.admission.lock().prove(node);
+                self.admission.lock().mark_verified(node);
                 (Key::Record(node, version), GossipEvent::Record(Box::new(member)))
             }
         };
         // This node's own broadcasts cause no event.
         if sender.is_some() {
             let mut events = self.received.lock();
-            if events.len() < MAX_WAITING {
+            if events.len() < MAX_QUEUED_EVENTS {
                 events.push_back(event);
             }
         }
@@ -215,8 +215,8 @@ pub struct Machine {
     blocked: HashSet<NodeId>,
     timers: BTreeMap<(Instant, u64), Timer<Peer>>,
     next_timer: u64,
-    warned: Option<Instant>,
-    counted: Option<Instant>,
+    last_warning: Option<Instant>,
+    last_recount: Option<Instant>,
 }
 
 impl std::fmt::Debug for Machine {
@@ -251,8 +251,8 @@ impl Machine {
             blocked: HashSet::new(),
             timers: BTreeMap::new(),
             next_timer: 0,
-            warned: None,
-            counted: None,
+            last_warning: None,
+            last_recount: None,
         }
     }
 
@@ -262,12 +262,12 @@ impl Machine {
         match opened {
             Ok((sender, _)) if self.blocked.contains(&sender) => {}
             Ok((sender, plaintext)) => {
-                self.admission.lock().begin(sender);
-                self.act(now, "a datagram", |foca, runtime| foca.handle_data(&plaintext, runtime));
+                self.admission.lock().set_sender(sender);
+                self.run_foca(now, "a datagram", |foca, runtime| foca.handle_data(&plaintext, runtime));
             }
             Err(OpenError::Epoch(epoch)) => {
-                if self.warned.is_none_or(|at| now.saturating_duration_since(at) > WARNING_INTERVAL) {
-                    self.warned = Some(now);
+                if self.last_warning.is_none_or(|at| now.saturating_duration_since(at) > WARNING_INTERVAL) {
+                    self.last_warning = Some(now);
                     tracing::debug!(epoch, "the gossip message uses an unknown key");
                     self.events.push_back(GossipEvent::UnknownEpoch);
                 }
@@ -283,10 +283,10 @@ impl Machine {
                 break;
             }
             let timer = entry.remove();
-            self.act(now, "a timer", |foca, runtime| foca.handle_timer(timer, runtime));
+            self.run_foca(now, "a timer", |foca, runtime| foca.handle_timer(timer, runtime));
         }
-        if self.counted.is_none_or(|at| now.saturating_duration_since(at) >= RECOUNT_INTERVAL) {
-            self.counted = Some(now);
+        if self.last_recount.is_none_or(|at| now.saturating_duration_since(at) >= RECOUNT_INTERVAL) {
+            self.last_recount = Some(now);
             self.admission.lock().recount(self.foca.iter_membership_state().map(|member| member.id().node));
         }
     }
@@ -316,33 +316,33 @@ impl Machine {
     pub fn announce(&mut self, now: Instant, members: Vec<(NodeId, SocketAddr)>) {
         for (node, address) in members {
             let peer = Peer { node, generation: 0, address };
-            self.act(now, "announcing", |foca, runtime| foca.announce(peer, runtime));
+            self.run_foca(now, "announcing", |foca, runtime| foca.announce(peer, runtime));
         }
     }
 
     /// Broadcasts a record.
-    pub fn spread(&mut self, now: Instant, record: &Signed) {
+    pub fn broadcast_record(&mut self, now: Instant, record: &Signed) {
         self.broadcast(now, &Item::Record(record.clone()));
     }
 
     /// Broadcasts an [`Announcement`] of at most [`MAX_HOT`] hot ids.
-    pub fn spread_holds(&mut self, now: Instant, announcement: &Signed) {
+    pub fn broadcast_holdings(&mut self, now: Instant, announcement: &Signed) {
         self.broadcast(now, &Item::Holds(announcement.clone()));
     }
 
     /// Broadcasts the serial number of a revocation list.
-    pub fn spread_revoked(&mut self, now: Instant, serial: u64) {
+    pub fn broadcast_revocation_serial(&mut self, now: Instant, serial: u64) {
         self.broadcast(now, &Item::RevokedSerial(serial));
     }
 
     fn broadcast(&mut self, now: Instant, item: &Item) {
         let data = postcard::to_stdvec(item).unwrap_or_default();
-        self.act(now, "spreading", |foca, _| foca.add_broadcast(&data).map(drop));
+        self.run_foca(now, "spreading", |foca, _| foca.add_broadcast(&data).map(drop));
     }
 
     /// Notes that the record of `node` has arrived outside of gossip.
-    pub fn prove(&mut self, node: NodeId) {
-        self.admission.lock().prove(node);
+    pub fn mark_verified(&mut self, node: NodeId) {
+        self.admission.lock().mark_verified(node);
     }
 
     /// Ignores these nodes from now on, and removes their state.
@@ -371,13 +371,13 @@ impl Machine {
         }
         let me = Peer { generation, ..me.clone() };
         self.sealer.renew(generation);
-        self.admission.lock().renamed(me.clone());
-        self.act(now, "a new generation", |foca, runtime| foca.change_identity(me, runtime));
+        self.admission.lock().set_identity(me.clone());
+        self.run_foca(now, "a new generation", |foca, runtime| foca.change_identity(me, runtime));
     }
 
     /// Announces that this node leaves.
     pub fn leave(&mut self, now: Instant) {
-        self.act(now, "leaving", |foca, runtime| foca.leave_cluster(runtime));
+        self.run_foca(now, "leaving", |foca, runtime| foca.leave_cluster(runtime));
     }
 
     /// Returns the size of the state.
@@ -393,7 +393,7 @@ impl Machine {
         }
     }
 
-    fn act(
+    fn run_foca(
         &mut self,
         now: Instant,
         operation: &str,
@@ -417,7 +417,7 @@ impl Machine {
                 OwnedNotification::MemberDown(peer) => {
                     self.events.push_back(GossipEvent::Liveness(peer.node, Liveness::Down));
                 }
-                OwnedNotification::Rejoin(me) => self.admission.lock().renamed(me),
+                OwnedNotification::Rejoin(me) => self.admission.lock().set_identity(me),
                 _ => {}
             }
         }

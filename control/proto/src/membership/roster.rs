@@ -14,7 +14,7 @@ use crate::signed::Signed;
 pub struct Roster {
     entries: BTreeMap<NodeId, RosterEntry>,
     /// Liveness of nodes whose record has not arrived yet.
-    early: HashMap<NodeId, Liveness>,
+    pending_liveness: HashMap<NodeId, Liveness>,
     cutoff: Cutoff,
     changes: u64,
 }
@@ -38,7 +38,7 @@ impl Roster {
             }
             None if full => false,
             None => {
-                let liveness = self.early.remove(&node).unwrap_or(Liveness::Unknown);
+                let liveness = self.pending_liveness.remove(&node).unwrap_or(Liveness::Unknown);
                 self.entries.insert(node, RosterEntry { member: member.clone(), liveness });
                 self.changes += 1;
                 true
@@ -76,7 +76,7 @@ impl Roster {
         let expired: Vec<NodeId> = expired.map(|entry| entry.member.node()).collect();
         expired.iter().for_each(|node| _ = self.remove(node));
         // Gossip reports a revoked member as down after its record has gone.
-        self.early.retain(|_, liveness| *liveness == Liveness::Alive);
+        self.pending_liveness.retain(|_, liveness| *liveness == Liveness::Alive);
         expired
     }
 
@@ -98,12 +98,12 @@ impl Roster {
                 changed
             }
             None => {
-                if self.early.len() >= MAX_MEMBERS {
+                if self.pending_liveness.len() >= MAX_MEMBERS {
                     // Drop dead nodes, whose records never arrived or have expired.
-                    self.early.retain(|_, liveness| *liveness == Liveness::Alive);
+                    self.pending_liveness.retain(|_, liveness| *liveness == Liveness::Alive);
                 }
-                if self.early.len() < MAX_MEMBERS {
-                    self.early.insert(node, liveness);
+                if self.pending_liveness.len() < MAX_MEMBERS {
+                    self.pending_liveness.insert(node, liveness);
                 }
                 false
             }
@@ -112,7 +112,7 @@ impl Roster {
 
     /// Removes a member. Returns whether it was known.
     pub fn remove(&mut self, node: &NodeId) -> bool {
-        self.early.remove(node);
+        self.pending_liveness.remove(node);
         self.changes += 1;
         self.entries.remove(node).is_some()
     }

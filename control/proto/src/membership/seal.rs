@@ -228,7 +228,7 @@ impl Sealer {
         datagram.extend_from_slice(&self.counter.to_le_bytes());
         let mut sealed = plaintext.to_vec();
         let nonce = nonce(self.counter);
-        self.key(key, self.node, self.generation)
+        self.cached_key(key, self.node, self.generation)
             .seal_in_place_append_tag(nonce, Aad::from(&datagram), &mut sealed)
             .ok()?;
         datagram.extend_from_slice(&sealed);
@@ -274,12 +274,12 @@ impl Sealer {
             return Err(OpenError::Replay);
         }
         if !is_cached {
-            self.key(key, sender, generation);
+            self.cached_key(key, sender, generation);
         }
         Ok((sender, plaintext))
     }
 
-    fn key(&mut self, key: &GossipKey, sender: NodeId, generation: u64) -> &LessSafeKey {
+    fn cached_key(&mut self, key: &GossipKey, sender: NodeId, generation: u64) -> &LessSafeKey {
         let wanted = (key.epoch, generation);
         if self.keys.get(&sender).is_none_or(|(key_id, _)| *key_id != wanted) {
             // When this node changes its key, drop the cached keys of earlier epochs.

@@ -44,7 +44,7 @@ impl From<RefName> for String {
 impl TryFrom<String> for RefName {
     type Error = NameError;
     fn try_from(name: String) -> Result<Self, NameError> {
-        match fault(&name) {
+        match validation_error(&name) {
             None => Ok(Self(name)),
             Some(reason) => Err(NameError { name: name.chars().take(MAX_NAME_BYTES).collect(), reason }),
         }
@@ -58,7 +58,7 @@ impl FromStr for RefName {
     }
 }
 
-fn fault(name: &str) -> Option<&'static str> {
+fn validation_error(name: &str) -> Option<&'static str> {
     let part = |part: &str| {
         let mut bytes = part.bytes();
         bytes.next().is_some_and(|b| b.is_ascii_alphanumeric())

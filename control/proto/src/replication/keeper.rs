@@ -101,7 +101,7 @@ impl Keeper {
     }
 
     /// Schedules another fetch of a copy that is no longer complete or pinned.
-    pub fn lost(&mut self, now: Instant, id: &ObjectId) {
+    pub fn mark_lost(&mut self, now: Instant, id: &ObjectId) {
         if let Some(stage) = self.copies.get_mut(id).filter(|stage| **stage == Stage::Kept) {
             *stage = Stage::Waiting(now);
         }
@@ -145,7 +145,7 @@ mod tests {
         assert!(keeper.handle_done(now, &fourth, true));
         assert_eq!(keeper.poll_fetch(now), None);
         assert_eq!(keeper.poll_fetch(now + RETRY_DELAY), Some(second));
-        keeper.lost(now, &first);
+        keeper.mark_lost(now, &first);
         assert_eq!(keeper.poll_fetch(now), Some(first));
     }
 

@@ -23,11 +23,11 @@ pub struct Candidate {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum CopyStage {
     /// Being fetched.
-    Moving,
+    Fetching,
     /// Complete, but evictable.
     Complete,
     /// Complete, and pinned for its policy.
-    Kept,
+    Pinned,
 }
 
 /// The desired placement of one policy's copies.
@@ -134,15 +134,15 @@ mod tests {
             zones(&of(&wanted(4, &[("b", 2)]), &candidates(), &[])).iter().filter(|zone| **zone == 1).count(),
             2
         );
-        let existing = [(0, CopyStage::Kept), (1, CopyStage::Kept), (2, CopyStage::Kept)];
+        let existing = [(0, CopyStage::Pinned), (1, CopyStage::Pinned), (2, CopyStage::Pinned)];
         let placement = of(&wanted(3, &[]), &candidates(), &existing);
         assert_eq!(zones(&placement), [0, 0, 0], "existing copies are not rebalanced");
         // The surplus copy is one that shares its zone.
         let existing =
-            [(0, CopyStage::Kept), (1, CopyStage::Kept), (3, CopyStage::Kept), (8, CopyStage::Kept)];
+            [(0, CopyStage::Pinned), (1, CopyStage::Pinned), (3, CopyStage::Pinned), (8, CopyStage::Pinned)];
         assert_eq!(zones(&of(&wanted(3, &[]), &candidates(), &existing)), [0, 1, 2]);
         // A complete copy is preferred to one that is being fetched.
-        let existing = [(0, CopyStage::Moving), (1, CopyStage::Complete)];
+        let existing = [(0, CopyStage::Fetching), (1, CopyStage::Complete)];
         assert_eq!(of(&wanted(1, &[]), &candidates(), &existing).chosen, [node(1)]);
     }
 
@@ -156,7 +156,7 @@ mod tests {
         );
         let mut full = candidates();
         full.iter_mut().for_each(|candidate| candidate.free_bytes = 4);
-        let placement = of(&wanted(3, &[]), &full, &[(4, CopyStage::Kept)]);
+        let placement = of(&wanted(3, &[]), &full, &[(4, CopyStage::Pinned)]);
         assert_eq!((placement.chosen, placement.unplaced), (vec![node(4)], BTreeMap::from([(None, 2)])));
     }
 }

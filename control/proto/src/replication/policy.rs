@@ -154,7 +154,7 @@ impl Policy {
 /// All policies that this node knows, partitioned for anti-entropy.
 #[derive(Debug)]
 pub struct Policies {
-    parts: Vec<Partition>,
+    partitions: Vec<Partition>,
     count: usize,
     changes: u64,
 }
@@ -162,8 +162,8 @@ pub struct Policies {
 /// The policies whose ids have the same first byte.
 #[derive(Debug, Default)]
 struct Partition {
-    all: BTreeMap<ObjectId, Policy>,
-    known: Cell<Option<Digest>>,
+    policies: BTreeMap<ObjectId, Policy>,
+    cached_digest: Cell<Option<Digest>>,
 }
 
 /// The cached hash of a partition. It is valid only for a period, because tombstones expire.
@@ -176,13 +176,13 @@ struct Digest {
 
 impl Partition {
     fn digest(&self, now_ms: u64) -> [u8; 8] {
-        if let Some(cached) = self.known.get()
+        if let Some(cached) = self.cached_digest.get()
             && (cached.from_ms..cached.until_ms).contains(&now_ms)
         {
             return cached.digest;
         }
         let mut computed = Digest { digest: [0; 8], from_ms: 0, until_ms: u64::MAX };
-        for policy in self.all.values() {
+        for policy in self.policies.values() {
             match policy.expires_at_ms() {
                 Some(at) if at <= now_ms => computed.from_ms = at.max(computed.from_ms),
                 expiry => {
@@ -195,7 +195,7 @@ impl Partition {
                 }
             }
         }
-        self.known.set(Some(computed));
+        self.cached_digest.set(Some(computed));
         computed.digest
     }
 }
@@ -203,7 +203,7 @@ impl Partition {
 impl Default for Policies {
     fn default() -> Self {
         let parts = std::iter::repeat_with(Partition::default).take(PARTITIONS).collect();
-        Self { parts, count: 0, changes: 0 }
+        Self { partitions: parts, count: 0, changes: 0 }
     }
 }
 
@@ -225,7 +225,7 @@ impl Policies {
         signer: &Signer,
         now_ms: u64,
     ) -> Result<Policy, String> {
-        let existing = self.known(&id);
+        let existing = self.get_with_tombstones(&id);
         if existing.is_none() && self.remaining_capacity() == 0 {
             return Err(format!("the cluster has reached the limit of {MAX_POLICIES} policies: remove some"));
         }
@@ -242,7 +242,7 @@ impl Policies {
 
     /// Returns whether a policy should be merged.
     pub fn should_merge(&self, policy: &Policy, now_ms: u64) -> bool {
-        let existing = self.known(&policy.record.id);
+        let existing = self.get_with_tombstones(&policy.record.id);
         // A removal may look old because the clock of its writer is behind.
         let is_needed = existing.is_some_and(|existing| existing.record.wanted.is_some())
             || !self.can_expire(policy, now_ms);
@@ -262,30 +262,30 @@ impl Policies {
     /// Inserts a policy that has passed [`Policies::should_merge`].
     pub fn merge(&mut self, policy: Policy) {
         self.changes += 1;
-        let partition = &mut self.parts[part_of(&policy.record.id)];
-        partition.known.set(None);
-        self.count += usize::from(partition.all.insert(policy.record.id, policy).is_none());
+        let partition = &mut self.partitions[partition_of(&policy.record.id)];
+        partition.cached_digest.set(None);
+        self.count += usize::from(partition.policies.insert(policy.record.id, policy).is_none());
     }
 
     /// Returns whether an identical signed policy is stored.
     pub fn has(&self, signed: &Signed) -> bool {
         let id = signed.read::<PolicyRecord>().map(|record| record.id);
-        id.is_ok_and(|id| self.known(&id).is_some_and(|existing| existing.signed == *signed))
+        id.is_ok_and(|id| self.get_with_tombstones(&id).is_some_and(|existing| existing.signed == *signed))
     }
 
     /// Returns the policy or tombstone of an id.
-    fn known(&self, id: &ObjectId) -> Option<&Policy> {
-        self.parts[part_of(id)].all.get(id)
+    fn get_with_tombstones(&self, id: &ObjectId) -> Option<&Policy> {
+        self.partitions[partition_of(id)].policies.get(id)
     }
 
     /// Returns the policy of an id, unless it is removed.
     pub fn get(&self, id: &ObjectId) -> Option<&Policy> {
-        self.known(id).filter(|policy| policy.record.wanted.is_some())
+        self.get_with_tombstones(id).filter(|policy| policy.record.wanted.is_some())
     }
 
     /// Returns all policies and tombstones.
     fn all(&self) -> impl Iterator<Item = &Policy> {
-        self.parts.iter().flat_map(|partition| partition.all.values())
+        self.partitions.iter().flat_map(|partition| partition.policies.values())
     }
 
     /// Returns all active policies, each with its version, which is a time in ms.
@@ -307,16 +307,16 @@ impl Policies {
             .map(|policy| policy.record.id)
             .collect();
         for id in &expired {
-            let partition = &mut self.parts[part_of(id)];
-            partition.known.set(None);
-            self.count -= usize::from(partition.all.remove(id).is_some());
+            let partition = &mut self.partitions[partition_of(id)];
+            partition.cached_digest.set(None);
+            self.count -= usize::from(partition.policies.remove(id).is_some());
         }
         expired
     }
 
     /// Returns the hash of each partition.
     pub fn digests(&self, now_ms: u64) -> Vec<[u8; 8]> {
-        self.parts.iter().map(|partition| partition.digest(now_ms)).collect()
+        self.partitions.iter().map(|partition| partition.digest(now_ms)).collect()
     }
 
     /// Returns a hash of all partitions.
@@ -328,7 +328,7 @@ impl Policies {
     /// by partition, newest first, so that partitions converge one after the other.
     pub fn differing(&self, theirs: &[[u8; 8]], max: usize, now_ms: u64) -> Vec<Signed> {
         let mut policies: Vec<Signed> = Vec::new();
-        for (number, partition) in self.parts.iter().enumerate() {
+        for (number, partition) in self.partitions.iter().enumerate() {
             if policies.len() >= max {
                 break;
             }
@@ -336,7 +336,7 @@ impl Policies {
                 continue;
             }
             let mut differing: Vec<&Policy> =
-                partition.all.values().filter(|policy| !policy.is_expired(now_ms)).collect();
+                partition.policies.values().filter(|policy| !policy.is_expired(now_ms)).collect();
             differing.sort_by_key(|policy| Reverse(policy.record.version));
             policies
                 .extend(differing.into_iter().take(max - policies.len()).map(|policy| policy.signed.clone()));
@@ -346,7 +346,7 @@ impl Policies {
 }
 
 /// Returns the partition of an id.
-fn part_of(id: &ObjectId) -> usize {
+fn partition_of(id: &ObjectId) -> usize {
     usize::from(id.blob.as_bytes()[0])
 }
 

@@ -80,12 +80,12 @@ pub struct Report {
 
 #[derive(Debug)]
 struct Task {
-    wanted: CopyRequirement,
+    requirement: CopyRequirement,
     set_ms: u64,
     /// The time since which new copies have been needed.
-    postponed: Option<Instant>,
+    postponed_since: Option<Instant>,
     report: Option<Report>,
-    moved: Option<(Instant, u64)>,
+    last_progress: Option<(Instant, u64)>,
     /// Members ordered to make a copy in the last round. The directory may not list them yet.
     ordered: Vec<NodeId>,
 }
@@ -97,11 +97,11 @@ struct Round {
     pending: BTreeMap<NodeId, Vec<ObjectId>>,
     states: HashMap<ObjectId, BTreeMap<NodeId, CopyState>>,
     /// Ids with a listed holder that did not respond.
-    unsure: HashSet<ObjectId>,
+    unconfirmed: HashSet<ObjectId>,
     /// Members that did not respond. They get no new copies.
     unresponsive: BTreeSet<NodeId>,
     /// The holders that the directory lists.
-    found: BTreeMap<ObjectId, Vec<NodeId>>,
+    listed_holders: BTreeMap<ObjectId, Vec<NodeId>>,
 }
 
 /// Enforces the policies for which this node is responsible.
@@ -193,16 +193,16 @@ impl Reconciler {
         let mut needs_round = changed;
         for (id, requirement, set_ms) in policies.iter() {
             let is_responsible = reconciler_of(&id, &members) == Some(self.node);
-            let existing_task = old.remove(&id).filter(|task| task.wanted == *requirement);
+            let existing_task = old.remove(&id).filter(|task| task.requirement == *requirement);
             needs_round |= existing_task.is_none() && is_responsible;
             if is_responsible {
                 let new = || Task {
-                    wanted: requirement.clone(),
+                    requirement: requirement.clone(),
                     // The clock of its writer may have been ahead.
                     set_ms: set_ms.min(wall_ms),
-                    postponed: None,
+                    postponed_since: None,
                     report: None,
-                    moved: None,
+                    last_progress: None,
                     ordered: Vec::new(),
                 };
                 self.tasks.insert(id, existing_task.unwrap_or_else(new));
@@ -260,7 +260,7 @@ impl Reconciler {
                 round.pending.entry(*node).or_default().push(*id);
             }
         }
-        round.found = holders.clone();
+        round.listed_holders = holders.clone();
         self.steps.extend(round.pending.iter().map(|(node, ids)| Step::Query(*node, ids.clone())));
         self.decide_if_all_answered(now);
     }
@@ -277,8 +277,8 @@ impl Reconciler {
             }
             _ => {
                 let is_listed =
-                    |id: &ObjectId| round.found.get(id).is_some_and(|nodes| nodes.contains(&node));
-                round.unsure.extend(ids.into_iter().filter(is_listed));
+                    |id: &ObjectId| round.listed_holders.get(id).is_some_and(|nodes| nodes.contains(&node));
+                round.unconfirmed.extend(ids.into_iter().filter(is_listed));
                 round.unresponsive.insert(node);
             }
         }
@@ -314,9 +314,9 @@ impl Reconciler {
         let copies: BTreeMap<NodeId, CopyStage> = state
             .iter()
             .filter_map(|(node, state)| match state {
-                CopyState { complete: true, kept: true, .. } => Some((*node, CopyStage::Kept)),
+                CopyState { complete: true, kept: true, .. } => Some((*node, CopyStage::Pinned)),
                 CopyState { complete: true, .. } => Some((*node, CopyStage::Complete)),
-                CopyState { moving: true, .. } => Some((*node, CopyStage::Moving)),
+                CopyState { moving: true, .. } => Some((*node, CopyStage::Fetching)),
                 _ => None,
             })
             .collect();
@@ -330,22 +330,22 @@ impl Reconciler {
             !failed.contains(&candidate.node) && !round.unresponsive.contains(&candidate.node)
         };
         let placement = if failed.is_empty() && round.unresponsive.is_empty() {
-            place(&id.blob, &task.wanted, &self.candidates, &copies, size_bytes)
+            place(&id.blob, &task.requirement, &self.candidates, &copies, size_bytes)
         } else {
             let candidates: Vec<Candidate> = self.candidates.iter().filter(is_eligible).cloned().collect();
-            place(&id.blob, &task.wanted, &candidates, &copies, size_bytes)
+            place(&id.blob, &task.requirement, &candidates, &copies, size_bytes)
         };
         let (existing, new): (Vec<NodeId>, Vec<NodeId>) =
             placement.chosen.iter().partition(|node| copies.contains_key(node));
 
-        let holder_unresponsive = round.unsure.contains(&id);
-        let postponed_since = *task.postponed.get_or_insert(now);
+        let holder_unresponsive = round.unconfirmed.contains(&id);
+        let postponed_since = *task.postponed_since.get_or_insert(now);
         // A policy that was set after the last membership change needs no grace period.
         let in_grace_period = !self.grace.has_elapsed(now) && task.set_ms <= self.last_change_ms;
         let postpone = (holder_unresponsive || in_grace_period)
             && now.saturating_duration_since(postponed_since) < self.repair_delay * MAX_GRACE_PERIODS;
         if new.is_empty() {
-            task.postponed = None;
+            task.postponed_since = None;
         }
         let has_source = copies.values().any(|copy| *copy >= CopyStage::Complete);
         let create_copies = !postpone && has_source;
@@ -362,7 +362,7 @@ impl Reconciler {
             }
         }
         task.ordered = if create_copies { new.clone() } else { Vec::new() };
-        let pinned_count = existing.iter().filter(|node| copies[node] == CopyStage::Kept).count();
+        let pinned_count = existing.iter().filter(|node| copies[node] == CopyStage::Pinned).count();
         if pinned_count == placement.chosen.len() && placement.unplaced.is_empty() {
             let surplus = copies
                 .iter()
@@ -412,15 +412,15 @@ impl Reconciler {
             };
             deficit.push(format!("{} missing for the moment: {reason}", new.len()));
         }
-        let fetching = existing.iter().filter(|node| copies[node] == CopyStage::Moving);
+        let fetching = existing.iter().filter(|node| copies[node] == CopyStage::Fetching);
         let fetching_count = fetching.clone().count() + if create_copies { new.len() } else { 0 };
         let fetched_bytes: u64 =
             fetching.filter_map(|node| state.get(node)).map(|state| state.done_bytes).sum();
         let left_bytes = (size_bytes * fetching_count as u64).saturating_sub(fetched_bytes);
-        let rate = task.moved.filter(|(_, before)| fetched_bytes > *before).map(|(at, before)| {
+        let rate = task.last_progress.filter(|(_, before)| fetched_bytes > *before).map(|(at, before)| {
             (fetched_bytes - before) as f64 / now.saturating_duration_since(at).as_secs_f64().max(0.001)
         });
-        task.moved = (fetching_count > 0).then_some((now, fetched_bytes));
+        task.last_progress = (fetching_count > 0).then_some((now, fetched_bytes));
         task.report = Some(Report {
             present: u16::try_from(complete_count).unwrap_or(u16::MAX),
             moving: u16::try_from(fetching_count).unwrap_or(u16::MAX),

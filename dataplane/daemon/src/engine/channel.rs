@@ -38,7 +38,7 @@ impl<C, E> Channel<C, E> {
     }
 
     /// Returns a key that orders channels by their number of queued commands.
-    pub(super) fn load(&self) -> (usize, Reverse<usize>) {
+    pub(super) fn backlog_key(&self) -> (usize, Reverse<usize>) {
         (self.overflow.len(), Reverse(self.commands.slots()))
     }
 

@@ -30,7 +30,7 @@ pub(crate) struct Shared {
     pub(crate) board: StatusBoard,
     pub(crate) metrics: Arc<Metrics>,
     /// Number of running jobs.
-    pub(crate) running: AtomicUsize,
+    pub(crate) running_jobs: AtomicUsize,
     next_job: AtomicU64,
     /// Heartbeat of the event loop. Increases about once a second or faster.
     pub(crate) ticks: AtomicU64,
@@ -44,7 +44,7 @@ impl Shared {
             inbox: Inbox::new(waker),
             board: StatusBoard::default(),
             metrics,
-            running: AtomicUsize::new(0),
+            running_jobs: AtomicUsize::new(0),
             next_job: AtomicU64::new(0),
             ticks: AtomicU64::new(0),
         }
@@ -77,16 +77,16 @@ impl EngineHandle {
     /// # Errors
     /// [`ErrorCode::Invalid`], `Limit` or `Cancelled`.
     pub fn pull(&self, request: PullRequest) -> Result<JobId, Error> {
-        self.pull_as(self.reserve_job_id(), request)
+        self.pull_with_id(self.reserve_job_id(), request)
     }
 
-    /// Returns an unused id for [`Self::pull_as`].
+    /// Returns an unused id for [`Self::pull_with_id`].
     pub(crate) fn reserve_job_id(&self) -> JobId {
         self.shared.next_job_id()
     }
 
     /// Starts a job under a reserved id.
-    pub(crate) fn pull_as(&self, job: JobId, request: PullRequest) -> Result<JobId, Error> {
+    pub(crate) fn pull_with_id(&self, job: JobId, request: PullRequest) -> Result<JobId, Error> {
         if request.roots.is_empty() {
             return Err(error(ErrorCode::Invalid, "a job needs at least one root: name a blob or a tree"));
         }
@@ -96,8 +96,8 @@ impl EngineHandle {
             );
             return Err(error(ErrorCode::Limit, message));
         }
-        if self.shared.running.fetch_add(1, Ordering::Relaxed) >= MAX_JOBS {
-            self.shared.running.fetch_sub(1, Ordering::Relaxed);
+        if self.shared.running_jobs.fetch_add(1, Ordering::Relaxed) >= MAX_JOBS {
+            self.shared.running_jobs.fetch_sub(1, Ordering::Relaxed);
             let message = format!("{MAX_JOBS} jobs are already running: wait for one, or cancel one");
             return Err(error(ErrorCode::Limit, message));
         }
@@ -106,7 +106,7 @@ impl EngineHandle {
         self.shared.board.publish(status);
         if !self.shared.inbox.push(Input::Pull(job, Box::new(request))) {
             self.shared.board.remove(job);
-            return Err(stopping());
+            return Err(stopping_error());
         }
         Ok(job)
     }
@@ -116,7 +116,7 @@ impl EngineHandle {
     /// # Errors
     /// [`ErrorCode::NotFound`] if the job is not running.
     pub fn add_sources(&self, job: JobId, sources: Vec<NodeId>) -> Result<(), Error> {
-        self.add(job, sources, false)
+        self.send_sources(job, sources, false)
     }
 
     /// Adds nodes that are believed to have all of a job's content.
@@ -124,16 +124,20 @@ impl EngineHandle {
     /// # Errors
     /// [`ErrorCode::NotFound`] if the job is not running.
     pub fn add_holders(&self, job: JobId, sources: Vec<NodeId>) -> Result<(), Error> {
-        self.add(job, sources, true)
+        self.send_sources(job, sources, true)
     }
 
-    fn add(&self, job: JobId, sources: Vec<NodeId>, complete: bool) -> Result<(), Error> {
+    fn send_sources(&self, job: JobId, sources: Vec<NodeId>, complete: bool) -> Result<(), Error> {
         self.ensure_running(job)?;
         if sources.len() > MAX_SOURCES {
             let message = format!("at most {MAX_SOURCES} sources at a time");
             return Err(error(ErrorCode::Limit, message));
         }
-        self.shared.inbox.push(Input::AddSources(job, sources, complete)).then_some(()).ok_or_else(stopping)
+        self.shared
+            .inbox
+            .push(Input::AddSources(job, sources, complete))
+            .then_some(())
+            .ok_or_else(stopping_error)
     }
 
     /// Cancels a job. Received data is kept.
@@ -142,7 +146,7 @@ impl EngineHandle {
     /// [`ErrorCode::NotFound`] if the job is not running.
     pub fn cancel(&self, job: JobId) -> Result<(), Error> {
         self.ensure_running(job)?;
-        self.shared.inbox.push(Input::Cancel(job)).then_some(()).ok_or_else(stopping)
+        self.shared.inbox.push(Input::Cancel(job)).then_some(()).ok_or_else(stopping_error)
     }
 
     /// Fetches these pieces before all others. The job for the blob may start later.
@@ -161,7 +165,7 @@ impl EngineHandle {
             );
             return Err(error(ErrorCode::Invalid, message));
         }
-        self.shared.inbox.push(Input::ForceFabric(node, fabric)).then_some(()).ok_or_else(stopping)
+        self.shared.inbox.push(Input::ForceFabric(node, fabric)).then_some(()).ok_or_else(stopping_error)
     }
 
     fn ensure_running(&self, job: JobId) -> Result<(), Error> {
@@ -213,7 +217,7 @@ impl EngineHandle {
         metrics
             .gauges
             .jobs_running
-            .store(self.shared.running.load(Ordering::Relaxed) as u64, Ordering::Relaxed);
+            .store(self.shared.running_jobs.load(Ordering::Relaxed) as u64, Ordering::Relaxed);
         metrics.report()
     }
 
@@ -232,6 +236,6 @@ fn error(code: ErrorCode, message: impl Into<String>) -> Error {
     Error { code, message: message.into() }
 }
 
-fn stopping() -> Error {
+fn stopping_error() -> Error {
     error(ErrorCode::Cancelled, "velod is stopping: retry after it restarts")
 }

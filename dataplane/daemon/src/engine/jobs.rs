@@ -98,7 +98,7 @@ impl Jobs {
         job.hold.release();
         self.shared.board.publish(job.status(now));
         job.dirty = false;
-        self.shared.running.fetch_sub(1, Ordering::Relaxed);
+        self.shared.running_jobs.fetch_sub(1, Ordering::Relaxed);
         self.ended.push_back(id);
         Some(job)
     }

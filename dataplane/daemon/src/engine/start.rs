@@ -170,7 +170,7 @@ impl DataPlane {
         let Self { options, store, shared, sleeper, mut threads } = self;
         let metrics = shared.metrics.clone();
         let cores = topology::cores();
-        let usable_cores = topology::usable(&cores);
+        let usable_cores = topology::usable_core_count(&cores);
         let worker_count = options.workers.unwrap_or_else(|| topology::auto_workers(usable_cores)).max(1);
         let verifier_count = options.verifiers.unwrap_or(usable_cores.min(8)).max(1);
         let pool = Pool::new((options.memory_bytes / POOL_SHARE).clamp(8 * PIECE_BYTES, MAX_POOL_BYTES))?;
@@ -195,7 +195,7 @@ impl DataPlane {
         });
         let (carriers, fabrics) = plan_workers(&options, worker_count, &cores, (&serve, &pool), &metrics)?;
         let numa_nodes: Vec<_> = carriers.iter().map(|worker| worker.numa).collect();
-        let pins = topology::plan(options.pin, &numa_nodes, &cores, usable_cores);
+        let pins = topology::plan_pinning(options.pin, &numa_nodes, &cores, usable_cores);
         if let Err(reason) = &pins {
             tracing::info!("{reason}");
         }
@@ -317,12 +317,12 @@ fn plan_workers(
         carriers.push(PlannedWorker { fabric, numa: None, description: format!("tcp {index}"), port: None });
     }
     let config = &options.fabrics;
-    let opened = fabrics::open(config, topology::usable(cores), |note| metrics.note(note));
+    let opened = fabrics::open(config, topology::usable_core_count(cores), |note| metrics.note(note));
     let packet_workers: usize = opened.packets.iter().map(|fabric| fabric.ports.len()).sum();
     let rdma_workers = opened.rdma.as_ref().map_or(0, |rdma| rdma.ports.len());
     let serve_share = options.memory_bytes / SERVE_SHARE / (packet_workers + rdma_workers).max(1) as u64;
     let serve_share = serve_share.max(MIN_SERVE_BYTES);
-    let serve_threads = if topology::usable(cores) < 4 { 1 } else { SERVE_THREADS };
+    let serve_threads = if topology::usable_core_count(cores) < 4 { 1 } else { SERVE_THREADS };
     let mut packets = Vec::new();
     for fabric in opened.packets {
         let (kind, count) = (fabric.kind, fabric.ports.len());
@@ -342,7 +342,7 @@ fn plan_workers(
                     pool,
                     serve_threads,
                 )?;
-                Ok((port.make)(Box::new(source), endpoint)?)
+                Ok((port.build_carrier)(Box::new(source), endpoint)?)
             })?;
             endpoints.push((carriers.len(), port.address));
             let description = format!("{} {index} {}", kind.fabric(), port.description);

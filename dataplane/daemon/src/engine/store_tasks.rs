@@ -147,7 +147,9 @@ fn group_commits(mut batch: Vec<PendingCommit>, tasks: &mut VecDeque<StoreTask>)
     }
     for task in std::mem::take(tasks) {
         match task {
-            StoreTask::Commit(more) if batch.len() + more.len() <= MAX_GROUP_COMMIT_BLOBS && all_small(&more) => {
+            StoreTask::Commit(more)
+                if batch.len() + more.len() <= MAX_GROUP_COMMIT_BLOBS && all_small(&more) =>
+            {
                 batch.extend(more);
             }
             other => tasks.push_back(other),
@@ -191,7 +193,7 @@ fn run(store: &Store, task: StoreTask, send: &dyn Fn(StoreResult) -> bool) -> bo
         }
         StoreTask::LookUpHaves { node, blobs } => {
             for blobs in blobs.chunks(MAX_HAVES_PER_RESULT) {
-                let haves = blobs.iter().map(|blob| (*blob, have(store, blob))).collect();
+                let haves = blobs.iter().map(|blob| (*blob, look_up_have_map(store, blob))).collect();
                 if !send(StoreResult::Haves { node, haves }) {
                     return false;
                 }
@@ -213,9 +215,13 @@ fn open(
     let stored = match &sink {
         // A blob that is stored already is copied into the sink.
         Some(Sink { file, copied }) if store.can_copy(&blob).map_err(convert)? => {
-            let report_progress = |bytes| copied.upgrade().map(|copied| copied.fetch_add(bytes, Relaxed)).is_some();
-            let copied =
-                if report_progress(0) { store.copy_to(&blob, file, &report_progress) } else { Err(StoreError::Ended(blob)) };
+            let report_progress =
+                |bytes| copied.upgrade().map(|copied| copied.fetch_add(bytes, Relaxed)).is_some();
+            let copied = if report_progress(0) {
+                store.copy_to(&blob, file, &report_progress)
+            } else {
+                Err(StoreError::Ended(blob))
+            };
             match copied {
                 // The blob was removed in the meantime.
                 Err(StoreError::NotFound(_)) => None,
@@ -290,7 +296,7 @@ fn read_table(store: &Store, blob: BlobId) -> Result<Vec<TreeChild>, Error> {
     Ok(packs.chain(tree.blobs().map(|blob| to_child(blob, StageKind::Blob))).collect())
 }
 
-fn have(store: &Store, blob: &BlobId) -> Option<HaveMap> {
+fn look_up_have_map(store: &Store, blob: &BlobId) -> Option<HaveMap> {
     match store.have(blob) {
         Ok(have) => {
             have.map(|AvailablePieces { size_bytes, have, holes }| HaveMap { size_bytes, have, holes })
@@ -362,7 +368,9 @@ mod tests {
             }
             match opened(&store_in(&dir), blob, None) {
                 Opened::Partial { staging, .. } => assert!(trusted && staging.has(0)),
-                Opened::Absent { .. } => assert!(!trusted, "received pieces were discarded despite a trusted size"),
+                Opened::Absent { .. } => {
+                    assert!(!trusted, "received pieces were discarded despite a trusted size")
+                }
                 Opened::Complete { .. } => panic!("two pieces are missing"),
             }
         }

@@ -16,7 +16,7 @@ impl Verifiers {
 
     /// Sends a check to the verifier with the shortest queue.
     pub(super) fn submit(&mut self, check: Check) {
-        if let Some(channel) = self.channels.iter_mut().min_by_key(|channel| channel.load()) {
+        if let Some(channel) = self.channels.iter_mut().min_by_key(|channel| channel.backlog_key()) {
             channel.send(check);
             channel.flush();
             self.pending += 1;

@@ -29,7 +29,7 @@ const MAX_LISTED: usize = 10_000;
 /// Once a connection has this many jobs with sinks, the sinks of expired jobs are released.
 const MAX_SINK_JOBS: usize = 256;
 /// Maximum size of an accepted outboard, that of a 2 TiB blob.
-const OUTBOARD_BYTES: u64 = 64 << 20;
+const MAX_OUTBOARD_BYTES: u64 = 64 << 20;
 /// Maximum number of ids in one stat request.
 const MAX_STAT_IDS: usize = 100_000;
 
@@ -56,7 +56,8 @@ pub(super) fn serve_client(context: &Context, mut connection: Connection, creden
     };
     tracing::debug!(%client, pid = credentials.pid, uid = credentials.uid, "local connection");
     let mut puts = Puts::default();
-    let mut state = ClientState { context, jobs: Vec::new(), hold: context.store.hold(), measured: None };
+    let mut state =
+        ClientState { context, jobs: Vec::new(), hold: context.store.hold(), forced_fabric_peer: None };
     loop {
         let (request, fds) = match connection.receive_request(None) {
             Ok(received) => received,
@@ -96,11 +97,11 @@ struct ClientState<'a> {
     /// Blobs that the client protects from eviction.
     hold: Hold,
     /// The node whose reads are restricted to one fabric.
-    measured: Option<NodeId>,
+    forced_fabric_peer: Option<NodeId>,
 }
 
 impl ClientState<'_> {
-    fn sinks(&mut self, job: JobId, blobs: Vec<BlobId>) {
+    fn track_sinks(&mut self, job: JobId, blobs: Vec<BlobId>) {
         if blobs.is_empty() {
             return;
         }
@@ -114,14 +115,14 @@ impl ClientState<'_> {
         self.jobs.push((job, blobs));
     }
 
-    fn read_over(&mut self, node: NodeId, fabric: Option<&str>) -> Result<(), Error> {
+    fn force_fabric(&mut self, node: NodeId, fabric: Option<&str>) -> Result<(), Error> {
         let fabric =
             fabric.map(str::parse).transpose().map_err(|message| error(ErrorCode::Invalid, message))?;
-        if let Some(previous_node) = self.measured.take() {
+        if let Some(previous_node) = self.forced_fabric_peer.take() {
             self.context.engine.force_fabric(previous_node, None)?;
         }
         self.context.engine.force_fabric(node, fabric)?;
-        self.measured = fabric.map(|_| node);
+        self.forced_fabric_peer = fabric.map(|_| node);
         Ok(())
     }
 }
@@ -133,7 +134,7 @@ impl Drop for ClientState<'_> {
             drop(self.context.jobs.cancel(*job));
             self.context.store.release_received(blobs);
         }
-        if let Some(node) = self.measured {
+        if let Some(node) = self.forced_fabric_peer {
             drop(self.context.engine.force_fabric(node, None));
         }
     }
@@ -203,8 +204,8 @@ fn handle(
             return Err(error(ErrorCode::Invalid, "the handshake was already completed"));
         }
         Request::Open { blob, partial } => return open(context, blob, partial),
-        Request::Outboard { blob } => return outboard(context, blob),
-        Request::Stat(blobs) => Response::Stats(stats(context, &blobs)?),
+        Request::Outboard { blob } => return open_outboard(context, blob),
+        Request::Stat(blobs) => Response::Stats(stat_blobs(context, &blobs)?),
         Request::List { after, limit } => {
             let list =
                 store.list(after.as_ref(), (limit as usize).min(MAX_LISTED)).map_err(|e| store_error(&e))?;
@@ -214,11 +215,13 @@ fn handle(
             Response::Ids(store.resolve(&prefix, MAX_RESOLVED).map_err(|e| store_error(&e))?)
         }
         Request::PutBegin => Response::Put(puts.begin(store)?),
-        Request::PutFiles { put, .. } => Response::Ingested(puts.files(put, fds)?),
-        Request::PutInPlace { put, .. } => Response::Ingested(puts.in_place(put, fds)?),
-        Request::Refer { files, known_only } => Response::Ids(refer(context, &files, known_only, fds)?),
-        Request::PutSmall { put, contents } => Response::Ingested(puts.small(put, &contents)?),
-        Request::PutPacks { put } => Response::Packs(puts.packs(put)?),
+        Request::PutFiles { put, .. } => Response::Ingested(puts.add_files(put, fds)?),
+        Request::PutInPlace { put, .. } => Response::Ingested(puts.add_files_in_place(put, fds)?),
+        Request::Refer { files, known_only } => {
+            Response::Ids(register_in_place(context, &files, known_only, fds)?)
+        }
+        Request::PutSmall { put, contents } => Response::Ingested(puts.add_small(put, &contents)?),
+        Request::PutPacks { put } => Response::Packs(puts.finish_packs(put)?),
         Request::PutCommit { put, root } => {
             puts.commit(put, root, fds.into_iter().next())?;
             announce_put(context, root);
@@ -227,8 +230,9 @@ fn handle(
         }
         request @ (Request::Ingest { .. } | Request::IngestSized { .. } | Request::Adopt { .. }) => {
             let mut attached_files = fds.into_iter().map(File::from);
-            let mut file =
-                attached_files.next().ok_or_else(|| error(ErrorCode::Invalid, "the request needs a descriptor"))?;
+            let mut file = attached_files
+                .next()
+                .ok_or_else(|| error(ErrorCode::Invalid, "the request needs a descriptor"))?;
             let result = match request {
                 Request::IngestSized { size_bytes } => store.ingest_sized(&mut file, size_bytes),
                 Request::Adopt { size_bytes } => store.adopt(&file, size_bytes),
@@ -240,7 +244,7 @@ fn handle(
             Response::Ingested(vec![ingested(result)])
         }
         Request::TakeOutboard { blob, size_bytes } => {
-            take_outboard(context, blob, size_bytes, fds)?;
+            import_outboard(context, blob, size_bytes, fds)?;
             Response::Done
         }
         Request::Wait { blob, range, timeout_ms } => {
@@ -261,10 +265,16 @@ fn handle(
             Response::Done
         }
         Request::Pull { roots, tables_only, sources, priority, sinks, sizes } => {
-            let pull =
-                PullRequest { roots, tables_only, sources, priority, sinks: with_files(&sinks, fds), sizes };
+            let pull = PullRequest {
+                roots,
+                tables_only,
+                sources,
+                priority,
+                sinks: pair_with_files(&sinks, fds),
+                sizes,
+            };
             let job = context.engine.pull(pull)?;
-            state.sinks(job, sinks);
+            state.track_sinks(job, sinks);
             Response::Job(job)
         }
         Request::PullDeferred { roots, tables_only, priority, sinks, sizes } => {
@@ -273,11 +283,11 @@ fn handle(
                 tables_only,
                 sources: Vec::new(),
                 priority,
-                sinks: with_files(&sinks, fds),
+                sinks: pair_with_files(&sinks, fds),
                 sizes,
             };
             let job = context.jobs.defer(pull)?;
-            state.sinks(job, sinks);
+            state.track_sinks(job, sinks);
             Response::Job(job)
         }
         Request::Preparing { job, progress } => {
@@ -304,7 +314,7 @@ fn handle(
         }
         Request::Jobs => Response::Jobs(context.jobs.list()),
         Request::ReadOver { node, fabric } => {
-            state.read_over(node, fabric.as_deref())?;
+            state.force_fabric(node, fabric.as_deref())?;
             Response::Done
         }
         Request::Pin { root, pinned } => pin(context, root, pinned)?,
@@ -322,7 +332,10 @@ fn handle(
             let locations = blobs.iter().flat_map(|blob| store.locations(blob));
             Response::Locations(
                 locations
-                    .map(|location| Location { path: location.path.display().to_string(), available: location.available })
+                    .map(|location| Location {
+                        path: location.path.display().to_string(),
+                        available: location.available,
+                    })
                     .collect(),
             )
         }
@@ -393,7 +406,7 @@ fn handle(
 }
 
 /// Registers the client's files as locations, and notifies waiting jobs and peers.
-fn refer(
+fn register_in_place(
     context: &Context,
     files: &[InPlaceFile],
     known_only: bool,
@@ -428,7 +441,7 @@ fn open(context: &Context, blob: BlobId, partial: bool) -> Reply {
     Ok((response, Some(opened.file)))
 }
 
-fn outboard(context: &Context, blob: BlobId) -> Reply {
+fn open_outboard(context: &Context, blob: BlobId) -> Reply {
     let Some(outboard) = context.store.outboard(&blob).map_err(|e| store_error(&e))? else {
         return Ok((Response::Done, None));
     };
@@ -440,11 +453,11 @@ fn outboard(context: &Context, blob: BlobId) -> Reply {
     Ok((Response::Opened { offset_bytes: 0, size_bytes, complete: true }, Some(file)))
 }
 
-fn take_outboard(context: &Context, blob: BlobId, size_bytes: u64, fds: Vec<OwnedFd>) -> Result<(), Error> {
+fn import_outboard(context: &Context, blob: BlobId, size_bytes: u64, fds: Vec<OwnedFd>) -> Result<(), Error> {
     let file = fds.into_iter().next().map(File::from);
     let file = file.ok_or_else(|| error(ErrorCode::Invalid, "the request needs a descriptor"))?;
     let bytes = Outboard::encoded_bytes(size_bytes);
-    if !(1..=OUTBOARD_BYTES).contains(&bytes) {
+    if !(1..=MAX_OUTBOARD_BYTES).contains(&bytes) {
         let message = format!("an outboard is not accepted for a blob of {size_bytes} bytes");
         return Err(error(ErrorCode::Limit, message));
     }
@@ -473,11 +486,12 @@ fn blob_stat(stat: velo_store::BlobStat) -> BlobStat {
     }
 }
 
-fn stats(context: &Context, blobs: &[BlobId]) -> Result<Vec<Option<BlobStat>>, Error> {
+fn stat_blobs(context: &Context, blobs: &[BlobId]) -> Result<Vec<Option<BlobStat>>, Error> {
     if blobs.len() > MAX_STAT_IDS {
         return Err(error(ErrorCode::Limit, format!("at most {MAX_STAT_IDS} ids at a time")));
     }
-    let stat_blob = |blob| context.store.stat(blob).map(|stat| stat.map(blob_stat)).map_err(|e| store_error(&e));
+    let stat_blob =
+        |blob| context.store.stat(blob).map(|stat| stat.map(blob_stat)).map_err(|e| store_error(&e));
     blobs.iter().map(stat_blob).collect()
 }
 
@@ -490,6 +504,6 @@ fn pin(context: &Context, root: ObjectId, pinned: bool) -> Result<Response, Erro
     Ok(Response::Done)
 }
 
-fn with_files(sinks: &[BlobId], fds: Vec<OwnedFd>) -> Vec<(BlobId, File)> {
+fn pair_with_files(sinks: &[BlobId], fds: Vec<OwnedFd>) -> Vec<(BlobId, File)> {
     sinks.iter().copied().zip(fds.into_iter().map(File::from)).collect()
 }

@@ -127,7 +127,7 @@ impl Jobs {
         };
         deferred.add_sources(sources);
         let status = deferred.status(job);
-        let result = self.engine.pull_as(job, deferred.request);
+        let result = self.engine.pull_with_id(job, deferred.request);
         match &result {
             Err(error) => table.end(status, JobState::Failed(error.clone())),
             Ok(_) if deferred.progress == Preparation::default() => {}

@@ -86,7 +86,7 @@ pub(crate) struct LocalCounters {
     pub(crate) requests: AtomicU64,
 }
 
-type Open = Mutex<HashMap<u64, UnixStream>>;
+type OpenConnections = Mutex<HashMap<u64, UnixStream>>;
 
 fn error(code: ErrorCode, message: impl Into<String>) -> Error {
     Error { code, message: message.into() }
@@ -96,7 +96,7 @@ fn error(code: ErrorCode, message: impl Into<String>) -> Error {
 pub struct LocalSocket {
     path: PathBuf,
     context: Arc<Context>,
-    open: Arc<Open>,
+    connections: Arc<OpenConnections>,
     acceptor: Option<JoinHandle<()>>,
 }
 
@@ -130,13 +130,13 @@ impl LocalSocket {
             stopping: AtomicBool::new(false),
             counters: LocalCounters::default(),
         });
-        let connections = Arc::new(Open::default());
+        let connections = Arc::new(OpenConnections::default());
         let acceptor = {
             let (context, connections) = (context.clone(), connections.clone());
             let accept = move || accept(&context, &connections, &listener, group);
             Builder::new().name("velod-local".to_owned()).spawn(accept).map_err(io)?
         };
-        Ok(Self { path: path.to_owned(), context, open: connections, acceptor: Some(acceptor) })
+        Ok(Self { path: path.to_owned(), context, connections, acceptor: Some(acceptor) })
     }
 
     /// Returns the socket's path.
@@ -152,14 +152,14 @@ impl Drop for LocalSocket {
         if let Some(acceptor) = self.acceptor.take() {
             let _ = acceptor.join();
         }
-        self.context.serving.end(&self.context.sessions);
+        self.context.serving.close(&self.context.sessions);
         // Stop reading, but let responses in progress finish.
-        self.open.lock().values().for_each(|stream| drop(stream.shutdown(Shutdown::Read)));
+        self.connections.lock().values().for_each(|stream| drop(stream.shutdown(Shutdown::Read)));
         let deadline = Instant::now() + STOP_TIMEOUT;
-        while !self.open.lock().is_empty() && Instant::now() < deadline {
+        while !self.connections.lock().is_empty() && Instant::now() < deadline {
             std::thread::sleep(Duration::from_millis(5));
         }
-        self.open.lock().values().for_each(|stream| drop(stream.shutdown(Shutdown::Both)));
+        self.connections.lock().values().for_each(|stream| drop(stream.shutdown(Shutdown::Both)));
     }
 }
 
@@ -183,7 +183,7 @@ fn listen(path: &Path) -> Result<UnixListener, LocalError> {
     listener.map_err(io)
 }
 
-fn accept(context: &Arc<Context>, connections: &Arc<Open>, listener: &UnixListener, group: u32) {
+fn accept(context: &Arc<Context>, connections: &Arc<OpenConnections>, listener: &UnixListener, group: u32) {
     let _guard = crate::engine::fatal::AbortOnPanic;
     let mut last_id = 0;
     while !context.stopping.load(Ordering::Acquire) {
@@ -209,14 +209,17 @@ fn accept(context: &Arc<Context>, connections: &Arc<Open>, listener: &UnixListen
         };
         let Ok(shutdown_handle) = stream.try_clone() else { continue };
         if stream.set_nonblocking(false).is_err() || connections.lock().len() >= MAX_CONNECTIONS {
-            tracing::warn!(pid = credentials.pid, "local socket connection limit reached ({MAX_CONNECTIONS})");
+            tracing::warn!(
+                pid = credentials.pid,
+                "local socket connection limit reached ({MAX_CONNECTIONS})"
+            );
             continue;
         }
         last_id += 1;
         let id = last_id;
         connections.lock().insert(id, shutdown_handle);
         context.counters.connections.fetch_add(1, Ordering::Relaxed);
-        let registered = Registered { open: connections.clone(), id };
+        let registered = ConnectionGuard { connections: connections.clone(), id };
         let context = context.clone();
         let spawned = Builder::new().name("velod-client".to_owned()).spawn(move || {
             let _registered = registered;
@@ -229,14 +232,14 @@ fn accept(context: &Arc<Context>, connections: &Arc<Open>, listener: &UnixListen
 }
 
 /// An entry in the table of open connections, removed on drop.
-struct Registered {
-    open: Arc<Open>,
+struct ConnectionGuard {
+    connections: Arc<OpenConnections>,
     id: u64,
 }
 
-impl Drop for Registered {
+impl Drop for ConnectionGuard {
     fn drop(&mut self) {
-        self.open.lock().remove(&self.id);
+        self.connections.lock().remove(&self.id);
     }
 }
 

@@ -7,7 +7,7 @@ use nix::sys::socket::sockopt::PeerCredentials;
 use rustix::process::geteuid;
 
 /// The largest `/proc/PID/status` that is read.
-const STATUS_BYTES: usize = 64 << 10;
+const MAX_STATUS_BYTES: usize = 64 << 10;
 
 /// The client's credentials, from `SO_PEERCRED`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -22,14 +22,20 @@ pub(super) fn check(stream: &UnixStream, group: u32) -> Result<Credentials, Stri
     let peer = getsockopt(stream, PeerCredentials).map_err(|error| format!("no credentials: {error}"))?;
     let (pid, uid, gid) = (peer.pid(), peer.uid(), peer.gid());
     let load_groups = || supplementary_groups(pid);
-    if allowed(uid, gid, load_groups, geteuid().as_raw(), group) {
+    if is_allowed(uid, gid, load_groups, geteuid().as_raw(), group) {
         Ok(Credentials { pid, uid })
     } else {
         Err(format!("process {pid} of user {uid} runs neither as velod's user nor in group {group}"))
     }
 }
 
-fn allowed(uid: u32, gid: u32, load_groups: impl FnOnce() -> Vec<u32>, daemon_uid: u32, group: u32) -> bool {
+fn is_allowed(
+    uid: u32,
+    gid: u32,
+    load_groups: impl FnOnce() -> Vec<u32>,
+    daemon_uid: u32,
+    group: u32,
+) -> bool {
     uid == 0 || uid == daemon_uid || gid == group || load_groups().contains(&group)
 }
 
@@ -37,10 +43,10 @@ fn allowed(uid: u32, gid: u32, load_groups: impl FnOnce() -> Vec<u32>, daemon_ui
 /// the kernel's check of the socket's mode.
 fn supplementary_groups(pid: i32) -> Vec<u32> {
     let text = std::fs::read(format!("/proc/{pid}/status")).unwrap_or_default();
-    groups_in(&text[..text.len().min(STATUS_BYTES)])
+    parse_groups(&text[..text.len().min(MAX_STATUS_BYTES)])
 }
 
-fn groups_in(status: &[u8]) -> Vec<u32> {
+fn parse_groups(status: &[u8]) -> Vec<u32> {
     String::from_utf8_lossy(status)
         .lines()
         .find_map(|line| line.strip_prefix("Groups:"))
@@ -55,19 +61,22 @@ mod tests {
     #[test]
     fn allows_only_daemon_user_root_and_group_members() {
         let no_groups = Vec::new;
-        assert!(allowed(0, 0, no_groups, 1000, 50), "root");
-        assert!(allowed(1000, 1000, no_groups, 1000, 50), "velod's user");
-        assert!(allowed(1001, 50, no_groups, 1000, 50), "primary group");
-        assert!(allowed(1001, 1001, || vec![7, 50], 1000, 50), "supplementary group");
-        assert!(!allowed(1001, 1001, || vec![7, 51], 1000, 50), "unrelated user");
-        assert!(!allowed(1001, 0, no_groups, 1000, 50), "root's group is not root");
+        assert!(is_allowed(0, 0, no_groups, 1000, 50), "root");
+        assert!(is_allowed(1000, 1000, no_groups, 1000, 50), "velod's user");
+        assert!(is_allowed(1001, 50, no_groups, 1000, 50), "primary group");
+        assert!(is_allowed(1001, 1001, || vec![7, 50], 1000, 50), "supplementary group");
+        assert!(!is_allowed(1001, 1001, || vec![7, 51], 1000, 50), "unrelated user");
+        assert!(!is_allowed(1001, 0, no_groups, 1000, 50), "root's group is not root");
     }
 
     #[test]
     fn groups_are_read_from_proc() {
-        assert_eq!(groups_in(b"Name:\tx\nGroups:\t4 24 1000 \nNgid:\t0\n"), [4, 24, 1000]);
-        assert!(groups_in(b"Name:\tx\n").is_empty());
+        assert_eq!(parse_groups(b"Name:\tx\nGroups:\t4 24 1000 \nNgid:\t0\n"), [4, 24, 1000]);
+        assert!(parse_groups(b"Name:\tx\n").is_empty());
         let (stream, _peer) = UnixStream::pair().expect("a pair");
-        assert_eq!(check(&stream, u32::MAX).expect("this process is authorised").pid, std::process::id() as i32);
+        assert_eq!(
+            check(&stream, u32::MAX).expect("this process is authorised").pid,
+            std::process::id() as i32
+        );
     }
 }

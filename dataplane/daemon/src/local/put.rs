@@ -19,7 +19,7 @@ const MAX_PUTS: usize = 16;
 #[derive(Default)]
 pub(super) struct Puts {
     open: HashMap<PutId, Put>,
-    next: PutId,
+    last_id: PutId,
 }
 
 /// Converts the store's type to that of the protocol.
@@ -36,48 +36,52 @@ impl Puts {
             ));
         }
         let put = store.begin_put().map_err(|e| store_error(&e))?;
-        self.next += 1;
-        self.open.insert(self.next, put);
-        Ok(self.next)
+        self.last_id += 1;
+        self.open.insert(self.last_id, put);
+        Ok(self.last_id)
     }
 
     fn get(&mut self, put: PutId) -> Result<&mut Put, Error> {
-        self.open.get_mut(&put).ok_or_else(|| unknown(put))
+        self.open.get_mut(&put).ok_or_else(|| unknown_put_error(put))
     }
 
-    pub(super) fn files(&mut self, put: PutId, files: Vec<OwnedFd>) -> Result<Vec<Ingested>, Error> {
+    pub(super) fn add_files(&mut self, put: PutId, files: Vec<OwnedFd>) -> Result<Vec<Ingested>, Error> {
         let put = self.get(put)?;
         let files: Vec<File> = files.into_iter().map(File::from).collect();
         let blobs = put.files(&files).map_err(|e| store_error(&e))?;
         Ok(blobs.into_iter().map(ingested).collect())
     }
 
-    pub(super) fn in_place(&mut self, put: PutId, files: Vec<OwnedFd>) -> Result<Vec<Ingested>, Error> {
+    pub(super) fn add_files_in_place(
+        &mut self,
+        put: PutId,
+        files: Vec<OwnedFd>,
+    ) -> Result<Vec<Ingested>, Error> {
         let put = self.get(put)?;
         let files: Vec<File> = files.into_iter().map(File::from).collect();
         let blobs = put.files_in_place(&files).map_err(|e| store_error(&e))?;
         Ok(blobs.into_iter().map(ingested).collect())
     }
 
-    pub(super) fn small(&mut self, put: PutId, contents: &[Vec<u8>]) -> Result<Vec<Ingested>, Error> {
+    pub(super) fn add_small(&mut self, put: PutId, contents: &[Vec<u8>]) -> Result<Vec<Ingested>, Error> {
         let contents: Vec<&[u8]> = contents.iter().map(Vec::as_slice).collect();
         let blobs = self.get(put)?.small_batch(&contents).map_err(|e| store_error(&e))?;
         Ok(blobs.into_iter().map(ingested).collect())
     }
 
-    pub(super) fn packs(&mut self, put: PutId) -> Result<Vec<Ingested>, Error> {
+    pub(super) fn finish_packs(&mut self, put: PutId) -> Result<Vec<Ingested>, Error> {
         let packs = self.get(put)?.finish_packs().map_err(|e| store_error(&e))?;
         Ok(packs.into_iter().map(ingested).collect())
     }
 
     pub(super) fn commit(&mut self, put: PutId, root: ObjectId, table: Option<OwnedFd>) -> Result<(), Error> {
         let table = table.map(|table| read_table(&File::from(table))).transpose()?;
-        let put = self.open.remove(&put).ok_or_else(|| unknown(put))?;
+        let put = self.open.remove(&put).ok_or_else(|| unknown_put_error(put))?;
         put.commit(root, table.as_deref()).map_err(|e| store_error(&e))
     }
 }
 
-fn unknown(put: PutId) -> Error {
+fn unknown_put_error(put: PutId) -> Error {
     error(ErrorCode::NotFound, format!("unknown put {put} on this connection"))
 }
 

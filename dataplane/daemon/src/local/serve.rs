@@ -18,24 +18,24 @@ use crate::session::{CallReply, Sessions};
 /// Maximum number of calls that wait for a response.
 const MAX_CALLS: usize = 1024;
 /// Maximum number of calls that wait to be sent to velo-control.
-const QUEUED_CALLS: usize = 64;
+const MAX_QUEUED_CALLS: usize = 64;
 
 /// The connection that currently receives calls.
 #[derive(Debug, Default)]
 pub(crate) struct Serving {
-    present: Mutex<Option<(u64, UnixStream)>>,
-    next: AtomicU64,
+    current_connection: Mutex<Option<(u64, UnixStream)>>,
+    next_connection_id: AtomicU64,
 }
 
-struct Pending {
+struct PendingCalls {
     waiting: Mutex<HashMap<u64, oneshot::Sender<CallReply>>>,
-    next: AtomicU64,
+    next_call_id: AtomicU64,
     queue: SyncSender<Response>,
 }
 
-impl Pending {
-    fn call(&self, from: Caller, payload: Vec<u8>, reply: oneshot::Sender<CallReply>) {
-        let call = self.next.fetch_add(1, Ordering::Relaxed);
+impl PendingCalls {
+    fn forward_call(&self, from: Caller, payload: Vec<u8>, reply: oneshot::Sender<CallReply>) {
+        let call = self.next_call_id.fetch_add(1, Ordering::Relaxed);
         {
             let mut waiting = self.waiting.lock();
             if waiting.len() >= MAX_CALLS {
@@ -58,29 +58,29 @@ impl Pending {
 
 impl Serving {
     /// Closes the current connection.
-    pub(super) fn end(&self, sessions: &Sessions) {
-        let mut current = self.present.lock();
+    pub(super) fn close(&self, sessions: &Sessions) {
+        let mut current = self.current_connection.lock();
         if let Some((_, stream)) = current.take() {
             sessions.set_call_handler(None);
             let _ = stream.shutdown(Shutdown::Both);
         }
     }
 
-    fn take(&self, sessions: &Sessions, stream: UnixStream, pending: &Arc<Pending>) -> u64 {
-        let connection_id = self.next.fetch_add(1, Ordering::Relaxed);
-        let mut current = self.present.lock();
+    fn register(&self, sessions: &Sessions, stream: UnixStream, pending: &Arc<PendingCalls>) -> u64 {
+        let connection_id = self.next_connection_id.fetch_add(1, Ordering::Relaxed);
+        let mut current = self.current_connection.lock();
         if let Some((_, old)) = current.replace((connection_id, stream)) {
             let _ = old.shutdown(Shutdown::Both);
         }
         let pending = pending.clone();
         sessions.set_call_handler(Some(Arc::new(move |from, payload, reply| {
-            pending.call(from, payload, reply);
+            pending.forward_call(from, payload, reply);
         })));
         connection_id
     }
 
-    fn leave(&self, sessions: &Sessions, connection_id: u64) {
-        let mut current = self.present.lock();
+    fn unregister(&self, sessions: &Sessions, connection_id: u64) {
+        let mut current = self.current_connection.lock();
         if current.as_ref().is_some_and(|(id, _)| *id == connection_id) {
             *current = None;
             sessions.set_call_handler(None);
@@ -94,9 +94,10 @@ pub(super) fn serve(context: &Context, mut connection: Connection) {
         return;
     };
     let Ok(shutdown_handle) = stream.try_clone() else { return };
-    let (queue, calls) = sync_channel(QUEUED_CALLS);
-    let pending = Arc::new(Pending { waiting: Mutex::default(), next: AtomicU64::new(1), queue });
-    let connection_id = context.serving.take(&context.sessions, stream, &pending);
+    let (queue, calls) = sync_channel(MAX_QUEUED_CALLS);
+    let pending =
+        Arc::new(PendingCalls { waiting: Mutex::default(), next_call_id: AtomicU64::new(1), queue });
+    let connection_id = context.serving.register(&context.sessions, stream, &pending);
     // The handler is installed before this acknowledgement, and calls are sent only after it.
     let started = writer.send_response(&Response::Done, &[]);
     let write = move || {
@@ -111,11 +112,11 @@ pub(super) fn serve(context: &Context, mut connection: Connection) {
     if spawned {
         read_responses(&mut connection, &pending);
     }
-    context.serving.leave(&context.sessions, connection_id);
+    context.serving.unregister(&context.sessions, connection_id);
     pending.waiting.lock().clear();
 }
 
-fn read_responses(connection: &mut Connection, pending: &Pending) {
+fn read_responses(connection: &mut Connection, pending: &PendingCalls) {
     loop {
         match connection.receive_request(None) {
             Ok((Request::Respond { call, reply }, _)) => {

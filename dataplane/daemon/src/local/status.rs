@@ -87,7 +87,7 @@ pub(super) fn status(context: &Context) -> Status {
         SessionStatus {
             node: session.node,
             address: session.address,
-            up_ms: session.up.as_millis() as u64,
+            up_ms: session.uptime.as_millis() as u64,
             fabric: fabric.to_string(),
             rtt_us,
             loss_ppm,

@@ -75,7 +75,7 @@ struct HalfOpenPermit {
 }
 
 impl AcceptLimits {
-    fn permit(self: &Arc<Self>, address: IpAddr) -> Option<HalfOpenPermit> {
+    fn try_acquire(self: &Arc<Self>, address: IpAddr) -> Option<HalfOpenPermit> {
         let permit = self.half_open.clone().try_acquire_owned().ok()?;
         let mut by_address = self.by_address.lock();
         let count = by_address.entry(address).or_default();
@@ -87,7 +87,7 @@ impl AcceptLimits {
     }
 
     /// Takes a token for a join request, if one is left.
-    fn may_join(&self) -> bool {
+    fn take_join_token(&self) -> bool {
         let mut tokens = self.join_tokens.lock();
         let now = Instant::now();
         let new_tokens = now.duration_since(tokens.1).as_secs_f64() * JOINS_PER_S;
@@ -137,7 +137,7 @@ async fn accept_all(shared: Arc<Shared>, limits: Arc<AcceptLimits>, listener: Tc
             }
         };
         shared.counters.accepted.fetch_add(1, Ordering::Relaxed);
-        let Some(permit) = limits.permit(address.ip()) else {
+        let Some(permit) = limits.try_acquire(address.ip()) else {
             shared.counters.half_open_limited.fetch_add(1, Ordering::Relaxed);
             continue;
         };
@@ -239,12 +239,14 @@ async fn handshake(shared: &Shared, mut stream: TcpStream, address: SocketAddr) 
 /// Accepts a TLS data stream if its peer has a session.
 fn accept_data(shared: &Shared, peer: Authenticated) -> Result<(), String> {
     let session = shared.registry.get(&peer.node).ok_or("a data stream without a session")?;
-    let TlsStream::Server(stream) = peer.stream else { return Err("expected a server-side TLS stream".to_owned()) };
+    let TlsStream::Server(stream) = peer.stream else {
+        return Err("expected a server-side TLS stream".to_owned());
+    };
     let (tcp, tls) = stream.into_inner();
     let keys = TlsKeys::take(Connection::Server(tls)).map_err(|error| error.to_string())?;
     let tcp = tcp.into_std().map_err(|error| error.to_string())?;
     let stream = DataStream { tcp, tls: Some(keys) };
-    Ok(shared.stream_ready(&session, stream)?)
+    Ok(shared.deliver_stream(&session, stream)?)
 }
 
 /// Accepts a plaintext data stream if both sides trust the network and the session's key authenticates the
@@ -259,7 +261,7 @@ fn accept_plain(shared: &Shared, stream: TcpStream, bytes: &[u8; PREAMBLE_BYTES]
     Preamble::check(bytes, &session.stream_key, &mut session.seen_streams.lock())
         .map_err(|error| error.to_string())?;
     let stream = DataStream { tcp: stream.into_std().map_err(|error| error.to_string())?, tls: None };
-    Ok(shared.stream_ready(&session, stream)?)
+    Ok(shared.deliver_stream(&session, stream)?)
 }
 
 /// Forwards one join request to velo-control and sends back its response.
@@ -275,7 +277,7 @@ async fn accept_join(
         .map_err(|_| "timed out reading the join request".to_owned())?
         .map_err(error_text)?;
     let reply: CallReply = match limits.joins.try_acquire() {
-        Ok(_permit) if limits.may_join() => {
+        Ok(_permit) if limits.take_join_token() => {
             timeout(JOIN_TIMEOUT, shared.handle_call(Caller::Unauthenticated(address), request))
                 .await
                 .unwrap_or_else(|_| Err("the authority did not answer in time: try again".to_owned()))

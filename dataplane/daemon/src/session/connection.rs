@@ -119,7 +119,7 @@ pub(super) async fn establish_incoming(
     check_hello(shared, &peer, &hello)?;
     if shared.node() < peer.node {
         // This node's own dial has precedence, but must not block the peer if it hangs.
-        let _ = timeout(OWN_DIAL_GRACE, shared.dial_ended(peer.node)).await;
+        let _ = timeout(OWN_DIAL_GRACE, shared.wait_for_dial(peer.node)).await;
     }
     match register(shared, peer, hello, false) {
         Ok(pending) => {
@@ -158,7 +158,7 @@ fn check_hello(shared: &Shared, peer: &Authenticated, hello: &Hello) -> Result<(
             "it speaks version {} of the session protocol, and this node version {VERSION}: run the same or consecutive releases on both",
             hello.version
         );
-        shared.event(SessionEvent::VersionMismatch {
+        shared.emit_event(SessionEvent::VersionMismatch {
             message: format!("no session with node {}: {reason}", peer.node.short()),
         });
         reason
@@ -219,10 +219,10 @@ fn register(
         stream_key: exported.stream_key,
         address: peer.address,
         dialled,
-        boot: hello.boot,
+        boot_id: hello.boot,
         stream_addresses: stream_addresses(peer.address, dialled, &hello.listen),
         plain: hello.trusted && shared.options.trusted,
-        since: Instant::now(),
+        established_at: Instant::now(),
         expires: peer.expires,
         queue,
         queued_bytes: 0.into(),
@@ -236,7 +236,7 @@ fn register(
         // Queue the hello first, so that it is the first frame sent.
         let _ = session.send(&Frame::Hello(shared.hello()));
     }
-    let _order = shared.registry.order.lock();
+    let _order = shared.registry.event_order.lock();
     // The peer may have been revoked since the handshake.
     if shared.identity().revoked().contains(&peer.node) || shared.stopping() {
         return Err(Box::new((Refusal::Full, peer)));
@@ -249,7 +249,12 @@ fn register(
         old.close("another connection replaced it".to_owned());
     }
     let keying = PathKeying { secret: PathSecret(exported.path_secret), trusted: session.plain };
-    shared.event(SessionEvent::Up { node: peer.node, address: peer.address, incoming: !dialled, keying });
+    shared.emit_event(SessionEvent::Up {
+        node: peer.node,
+        address: peer.address,
+        incoming: !dialled,
+        keying,
+    });
     Ok(PendingSession { session, stream: peer.stream, queue: receiver, closing: closed })
 }
 
@@ -295,10 +300,10 @@ impl PendingSession {
             };
             session.close(reason.clone());
             session.calls.lock().clear();
-            let _order = shared.registry.order.lock();
+            let _order = shared.registry.event_order.lock();
             if shared.registry.remove(&session) {
                 tracing::info!(peer = %session.node.short(), %reason, "session ended");
-                shared.event(SessionEvent::Down { node: session.node, reason });
+                shared.emit_event(SessionEvent::Down { node: session.node, reason });
             }
         });
     }
@@ -381,7 +386,7 @@ async fn receive(shared: &Arc<Shared>, session: &Arc<Session>, reader: ReadHalf<
             Frame::Message(message) => {
                 let checked = if let PeerMessage::Paths(paths) = &message { paths.check() } else { Ok(()) };
                 checked
-                    .map(|()| shared.event(SessionEvent::Message { node: session.node, message }))
+                    .map(|()| shared.emit_event(SessionEvent::Message { node: session.node, message }))
                     .map_err(|violation| format!("the peer violated the protocol: {violation}"))
             }
             Frame::Call { seq, payload } => serve_call(shared, session, &call_permits, seq, payload),

@@ -42,7 +42,10 @@ pub(super) fn connect(shared: &Arc<Shared>, node: NodeId) {
             // Send the event from another thread: the caller may be its consumer, and must not block on
             // itself.
             let shared = shared.clone();
-            shared.runtime.clone().spawn(async move { shared.event(SessionEvent::Down { node, reason }) });
+            shared
+                .runtime
+                .clone()
+                .spawn(async move { shared.emit_event(SessionEvent::Down { node, reason }) });
             return;
         }
         dialling.insert(node, dial);
@@ -62,10 +65,10 @@ pub(super) fn connect(shared: &Arc<Shared>, node: NodeId) {
             }
             Err(EstablishError::Failed(reason)) => reason,
         };
-        let _order = shared.registry.order.lock();
+        let _order = shared.registry.event_order.lock();
         if shared.registry.get(&node).is_none() {
             tracing::debug!(peer = %node.short(), %reason, "no session");
-            shared.event(SessionEvent::Down { node, reason });
+            shared.emit_event(SessionEvent::Down { node, reason });
         }
     });
 }
@@ -126,7 +129,7 @@ pub(super) async fn call(shared: &Arc<Shared>, node: NodeId, payload: Vec<u8>) -
     } else if shared.registry.get(&node).is_none() && shared.identity().expires() <= SystemTime::now() {
         call_anonymously(shared, node, &payload).await?
     } else {
-        let session = match session_with(shared, node).await {
+        let session = match get_or_dial_session(shared, node).await {
             Ok(session) => session,
             // If the local clock is wrong, the peer may consider the certificate valid. So a session is tried
             // first.
@@ -167,12 +170,12 @@ async fn call_anonymously(
 }
 
 /// Returns the session with a node, dialling if there is none.
-async fn session_with(shared: &Arc<Shared>, node: NodeId) -> Result<Arc<Session>, String> {
+async fn get_or_dial_session(shared: &Arc<Shared>, node: NodeId) -> Result<Arc<Session>, String> {
     if let Some(session) = shared.registry.get(&node) {
         return Ok(session);
     }
     connect(shared, node);
-    shared.dial_ended(node).await;
+    shared.wait_for_dial(node).await;
     match shared.registry.get(&node) {
         Some(session) => Ok(session),
         // The peer's incoming connection may still become the session.
@@ -188,7 +191,7 @@ impl Shared {
     pub(super) fn open_streams(self: &Arc<Self>, node: NodeId, count: u8, may_reverse: bool) {
         let Some(session) = self.registry.get(&node) else { return };
         for _ in 0..count {
-            self.open_one(&session, may_reverse, None);
+            self.spawn_stream(&session, may_reverse, None);
         }
     }
 
@@ -202,11 +205,11 @@ impl Shared {
     ) {
         for _ in 0..count {
             let Ok(permit) = stream_permits.clone().try_acquire_owned() else { return };
-            self.open_one(session, false, Some(permit));
+            self.spawn_stream(session, false, Some(permit));
         }
     }
 
-    fn open_one(
+    fn spawn_stream(
         self: &Arc<Self>,
         session: &Arc<Session>,
         may_reverse: bool,
@@ -218,7 +221,7 @@ impl Shared {
             let peer = session.node.short();
             match open_stream(&shared, &session).await {
                 Ok(stream) => {
-                    if let Err(reason) = shared.stream_ready(&session, stream) {
+                    if let Err(reason) = shared.deliver_stream(&session, stream) {
                         tracing::debug!(%peer, reason, "dropping a data stream");
                     }
                 }
@@ -234,16 +237,16 @@ impl Shared {
 
     /// Passes a data stream to the engine. Drops it if `session` ended during the handshake, because nothing
     /// would close it later.
-    pub(super) fn stream_ready(
+    pub(super) fn deliver_stream(
         &self,
         session: &Arc<Session>,
         stream: DataStream,
     ) -> Result<(), &'static str> {
-        let _order = self.registry.order.lock();
+        let _order = self.registry.event_order.lock();
         if !self.registry.is_up(session) {
             return Err("its session has ended");
         }
-        self.event(SessionEvent::Stream { node: session.node, stream });
+        self.emit_event(SessionEvent::Stream { node: session.node, stream });
         Ok(())
     }
 }
@@ -258,7 +261,7 @@ async fn open_stream(shared: &Shared, session: &Session) -> Result<DataStream, S
         }
     }
     for address in targets {
-        match open_at(shared, session, address).await {
+        match open_stream_to(shared, session, address).await {
             Ok(stream) => return Ok(stream),
             Err(reason) => reasons.push(format!("{address}: {reason}")),
         }
@@ -266,7 +269,11 @@ async fn open_stream(shared: &Shared, session: &Session) -> Result<DataStream, S
     Err(if reasons.is_empty() { "the peer's address is unknown".to_owned() } else { reasons.join("; ") })
 }
 
-async fn open_at(shared: &Shared, session: &Session, address: SocketAddr) -> Result<DataStream, String> {
+async fn open_stream_to(
+    shared: &Shared,
+    session: &Session,
+    address: SocketAddr,
+) -> Result<DataStream, String> {
     let mut tcp = connect_tcp(address).await?;
     if session.plain {
         let mut nonce = [0; 16];

@@ -107,7 +107,7 @@ pub struct SessionInfo {
     /// The peer's address.
     pub address: SocketAddr,
     /// Age of the session.
-    pub up: Duration,
+    pub uptime: Duration,
     /// Whether data streams are unencrypted.
     pub plain: bool,
 }
@@ -131,7 +131,7 @@ struct Shared {
     options: SessionOptions,
     identity: ArcSwap<Identity>,
     revoked: RevokedNodes,
-    boot: u64,
+    boot_id: u64,
     listening: Vec<SocketAddr>,
     registry: Registry,
     members: Mutex<HashMap<NodeId, Member>>,
@@ -153,7 +153,7 @@ impl Shared {
         self.identity.load().node()
     }
 
-    fn event(&self, event: SessionEvent) {
+    fn emit_event(&self, event: SessionEvent) {
         if matches!(event, SessionEvent::Up { .. }) {
             self.counters.established.fetch_add(1, Ordering::Relaxed);
         }
@@ -172,14 +172,14 @@ impl Shared {
             version: wire::VERSION,
             cluster: identity.cluster(),
             node: identity.node(),
-            boot: self.boot,
+            boot: self.boot_id,
             listen: listen.iter().take(16).copied().collect(),
             trusted: self.options.trusted,
         }
     }
 
     /// Waits until no dial to `node` is in progress.
-    async fn dial_ended(&self, node: NodeId) {
+    async fn wait_for_dial(&self, node: NodeId) {
         let dial = self.dialling.lock().get(&node).cloned();
         if let Some(mut dial) = dial {
             while dial.changed().await.is_ok() {}
@@ -244,7 +244,7 @@ impl Sessions {
             options,
             identity: ArcSwap::from_pointee(identity),
             revoked,
-            boot: u64::from_le_bytes(boot),
+            boot_id: u64::from_le_bytes(boot),
             listening,
             registry: Registry::default(),
             members: Mutex::default(),
@@ -283,7 +283,7 @@ impl Sessions {
     pub fn set_revoked(&self, nodes: Vec<NodeId>) {
         self.shared.revoked.set(nodes);
         // Barrier: later registrations see the new set, and earlier ones are closed below.
-        drop(self.shared.registry.order.lock());
+        drop(self.shared.registry.event_order.lock());
         self.close_revoked();
     }
 
@@ -376,7 +376,7 @@ impl Sessions {
         let info = |session: Arc<registry::Session>| SessionInfo {
             node: session.node,
             address: session.address,
-            up: session.since.elapsed(),
+            uptime: session.established_at.elapsed(),
             plain: session.plain,
         };
         self.shared.registry.all().into_iter().map(info).collect()

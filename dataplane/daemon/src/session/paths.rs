@@ -191,13 +191,13 @@ impl PathMessage {
         match self {
             Self::Offer(offer) => {
                 let fabrics = offer.fabrics.iter().map(OfferedFabric::fabric);
-                distinct(fabrics, 1..=MAX_OFFERED_FABRICS, "invalid list of fabrics")?;
+                check_distinct(fabrics, 1..=MAX_OFFERED_FABRICS, "invalid list of fabrics")?;
                 offer.fabrics.iter().try_for_each(OfferedFabric::check)
             }
             Self::Accept(accept) => match &accept.fabric {
                 AcceptedFabric::Packets(packets) => check_ends(packets.datagram_max_bytes, &packets.ends),
                 AcceptedFabric::Rdma(pairs) => {
-                    distinct(
+                    check_distinct(
                         pairs.iter().map(|pair| pair.offer_index),
                         1..=MAX_ENDS,
                         "invalid list of accepted queue pairs",
@@ -224,7 +224,7 @@ impl OfferedFabric {
             Self::Packets(packets) => {
                 let protections = packets.protections.iter().copied();
                 let reason = "invalid list of protections";
-                distinct(protections, 1..=MAX_PROTECTIONS, reason)?;
+                check_distinct(protections, 1..=MAX_PROTECTIONS, reason)?;
                 check_ends(packets.datagram_max_bytes, &packets.ends)
             }
             Self::Rdma(pairs) => {
@@ -234,7 +234,7 @@ impl OfferedFabric {
                 }
                 pairs.iter().try_for_each(|pair| {
                     let reason = "invalid list of queue pair addresses";
-                    distinct(pair.addresses.iter(), 1..=MAX_PAIR_ADDRESSES, reason)?;
+                    check_distinct(pair.addresses.iter(), 1..=MAX_PAIR_ADDRESSES, reason)?;
                     pair.end.check()
                 })
             }
@@ -264,7 +264,7 @@ fn check_ends(datagram_max_bytes: u32, ends: &[PathEnd]) -> Result<(), &'static 
     if !(DATAGRAM_MIN_BYTES..=DATAGRAM_MAX_BYTES).contains(&(datagram_max_bytes as usize)) {
         return Err("invalid datagram size");
     }
-    distinct(ends.iter().map(|end| end.number), 1..=MAX_ENDS, "invalid list of paths")?;
+    check_distinct(ends.iter().map(|end| end.number), 1..=MAX_ENDS, "invalid list of paths")?;
     let usable = |end: &PathEnd| {
         let unicast = match end.address.ip() {
             IpAddr::V4(ip) => !ip.is_multicast() && !ip.is_broadcast(),
@@ -275,7 +275,7 @@ fn check_ends(datagram_max_bytes: u32, ends: &[PathEnd]) -> Result<(), &'static 
     if ends.iter().all(usable) { Ok(()) } else { Err("invalid path address") }
 }
 
-fn distinct<T: PartialEq>(
+fn check_distinct<T: PartialEq>(
     items: impl ExactSizeIterator<Item = T> + Clone,
     count: std::ops::RangeInclusive<usize>,
     reason: &'static str,

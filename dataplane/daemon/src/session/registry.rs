@@ -32,12 +32,12 @@ pub(super) struct Session {
     /// Whether this node dialled.
     pub(super) dialled: bool,
     /// Random id of the peer's process.
-    pub(super) boot: u64,
+    pub(super) boot_id: u64,
     /// The peer's addresses for data streams, best first.
     pub(super) stream_addresses: Vec<SocketAddr>,
     /// Whether both sides declare their network trusted.
     pub(super) plain: bool,
-    pub(super) since: Instant,
+    pub(super) established_at: Instant,
     /// Expiry time of the peer's certificate.
     pub(super) expires: SystemTime,
     pub(super) queue: mpsc::Sender<Vec<u8>>,
@@ -98,7 +98,7 @@ impl Session {
 pub(super) struct Registry {
     sessions: Mutex<BTreeMap<NodeId, Arc<Session>>>,
     /// Held while a session is added or removed and its event is sent, so that events stay in order.
-    pub(super) order: Mutex<()>,
+    pub(super) event_order: Mutex<()>,
 }
 
 impl Registry {
@@ -127,7 +127,7 @@ impl Registry {
             Some(old) => {
                 let dialled_by_smaller = session.dialled == (local_node < session.node);
                 let same_dialler = old.dialled == session.dialled;
-                if old.boot == session.boot && !same_dialler && !dialled_by_smaller {
+                if old.boot_id == session.boot_id && !same_dialler && !dialled_by_smaller {
                     return Err(Refusal::Duplicate);
                 }
             }

@@ -105,7 +105,10 @@ pub(super) async fn read_bytes(
 }
 
 /// Writes a length and these bytes.
-pub(super) async fn write_bytes(writer: &mut (impl AsyncWrite + Unpin), bytes: &[u8]) -> Result<(), io::Error> {
+pub(super) async fn write_bytes(
+    writer: &mut (impl AsyncWrite + Unpin),
+    bytes: &[u8],
+) -> Result<(), io::Error> {
     let len = u32::try_from(bytes.len()).map_err(io::Error::other)?;
     writer.write_all(&len.to_le_bytes()).await?;
     writer.write_all(bytes).await?;
@@ -113,7 +116,10 @@ pub(super) async fn write_bytes(writer: &mut (impl AsyncWrite + Unpin), bytes: &
 }
 
 /// Reads a frame of at most `max_bytes` bytes.
-pub(super) async fn read_frame(reader: &mut (impl AsyncRead + Unpin), max_bytes: usize) -> Result<Frame, io::Error> {
+pub(super) async fn read_frame(
+    reader: &mut (impl AsyncRead + Unpin),
+    max_bytes: usize,
+) -> Result<Frame, io::Error> {
     let bytes = read_bytes(reader, max_bytes).await?;
     match postcard::take_from_bytes(&bytes) {
         Ok((frame, [])) => Ok(frame),
@@ -123,7 +129,10 @@ pub(super) async fn read_frame(reader: &mut (impl AsyncRead + Unpin), max_bytes:
 }
 
 /// Writes and flushes a frame.
-pub(super) async fn write_frame(writer: &mut (impl AsyncWrite + Unpin), frame: &Frame) -> Result<(), io::Error> {
+pub(super) async fn write_frame(
+    writer: &mut (impl AsyncWrite + Unpin),
+    frame: &Frame,
+) -> Result<(), io::Error> {
     writer.write_all(&frame.encode()?).await?;
     writer.flush().await
 }
@@ -269,8 +278,7 @@ mod tests {
             .map(|line: String| line + "\n")
             .collect();
         let path = golden(4);
-        if std::env::var_os("VELO_GOLDEN").is_some_and(|value| value == "write") && !path.exists()
-        {
+        if std::env::var_os("VELO_GOLDEN").is_some_and(|value| value == "write") && !path.exists() {
             std::fs::write(&path, &encoded).expect("the folder can be written");
         }
         let golden = std::fs::read_to_string(&path).expect("the golden file");

@@ -28,17 +28,17 @@ pub fn cores() -> Vec<Core> {
     if let Some(described) = describe_by_hwloc(&cores) {
         cores = described;
     }
-    order(&mut cores);
+    sort_by_preference(&mut cores);
     cores
 }
 
 /// Returns the number of the host's processors, including those that this process may not use.
 pub fn online_processors() -> Option<usize> {
-    count(&fs::read_to_string("/sys/devices/system/cpu/online").ok()?)
+    count_cpu_list(&fs::read_to_string("/sys/devices/system/cpu/online").ok()?)
 }
 
 /// Counts a list such as `0-3,8`.
-fn count(list: &str) -> Option<usize> {
+fn count_cpu_list(list: &str) -> Option<usize> {
     let lengths = list.trim().split(',').map(|range| {
         let (first, last) = range.split_once('-').unwrap_or((range, range));
         Some(last.parse::<usize>().ok()?.checked_sub(first.parse().ok()?)? + 1)
@@ -65,7 +65,7 @@ fn describe_by_hwloc(cores: &[Core]) -> Option<Vec<Core>> {
         .collect()
 }
 
-fn order(cores: &mut [Core]) {
+fn sort_by_preference(cores: &mut [Core]) {
     cores.sort_by_key(|core| (core.sibling, core.cpu == 0, core.numa, core.cpu));
 }
 
@@ -85,14 +85,14 @@ mod tests {
 
     #[test]
     fn processors_are_counted_in_all_ranges() {
-        assert_eq!(["0\n", "0-3,8,10-11\n", "", "3-1"].map(count), [Some(1), Some(7), None, None]);
+        assert_eq!(["0\n", "0-3,8,10-11\n", "", "3-1"].map(count_cpu_list), [Some(1), Some(7), None, None]);
     }
 
     #[test]
     fn siblings_and_core_0_come_last() {
         let core = |cpu, sibling| Core { cpu, numa: 0, sibling };
         let mut cores = vec![core(0, false), core(1, true), core(2, false), core(3, true)];
-        order(&mut cores);
+        sort_by_preference(&mut cores);
         assert_eq!(cores.iter().map(|core| core.cpu).collect::<Vec<_>>(), [2, 0, 1, 3]);
     }
 

@@ -49,7 +49,7 @@ pub enum PacketPathError {
 pub struct Packet<P> {
     port: P,
     /// Whether the port can send payloads without a copy.
-    gathers: bool,
+    supports_gather: bool,
     data_source: Box<dyn DataSource>,
     endpoint: Endpoint,
     clock: Clock,
@@ -58,7 +58,7 @@ pub struct Packet<P> {
     /// The error with which the port failed.
     failed: Option<io::Error>,
     /// Rounds since the port was last drained.
-    undrained: u32,
+    undrained_rounds: u32,
     flood: FloodDetector,
     /// Whether the port may wake the thread.
     wakeups_enabled: bool,
@@ -98,13 +98,13 @@ impl<P: Port> Packet<P> {
         result.map_err(|_| io::Error::other("the system's random number generator failed"))?;
         Ok(Self {
             port,
-            gathers: caps.gathers,
+            supports_gather: caps.gathers,
             data_source,
             endpoint: Endpoint::new(options).with_nonce_key(nonce_key),
             clock: Clock::new(),
             epoll,
             failed: None,
-            undrained: 0,
+            undrained_rounds: 0,
             flood: FloodDetector::new(),
             wakeups_enabled: true,
             paths: Vec::new(),
@@ -161,14 +161,14 @@ impl<P: Port> Packet<P> {
     fn receive(&mut self) -> io::Result<usize> {
         let before = self.endpoint.counters();
         let (mut received, mut delivered) = (0, 0);
-        self.undrained += 1;
+        self.undrained_rounds += 1;
         for _ in 0..BURSTS_PER_ROUND {
             let (endpoint, clock) = (&mut self.endpoint, &mut self.clock);
             let mut sink = EndpointSink { endpoint, clock, now: None, delivered: &mut delivered };
             let count = self.port.rx_scatter(&mut sink)?;
             received += count;
             if count == 0 {
-                self.undrained = 0;
+                self.undrained_rounds = 0;
                 break;
             }
         }
@@ -184,7 +184,7 @@ impl<P: Port> Packet<P> {
         for _ in 0..BURSTS_PER_ROUND {
             let now = self.clock.read();
             let endpoint = &mut self.endpoint;
-            let count = if self.gathers {
+            let count = if self.supports_gather {
                 self.port.tx_gather(&mut EndpointSource { endpoint, now })?
             } else {
                 self.port.tx_burst(&mut |buffer| endpoint.poll_transmit(now, buffer))?
@@ -233,8 +233,8 @@ impl<P: Port> Packet<P> {
     }
 
     /// Runs expired timers, but drains the port first: data that is queued there must not count as lost.
-    fn expire(&mut self) {
-        if !self.undrained.is_multiple_of(MAX_UNDRAINED_ROUNDS) {
+    fn run_timers(&mut self) {
+        if !self.undrained_rounds.is_multiple_of(MAX_UNDRAINED_ROUNDS) {
             return;
         }
         let now = self.clock.read();
@@ -256,7 +256,7 @@ impl<P: Port> Packet<P> {
     }
 
     /// Receives, runs timers, handles events and sends. Returns the amount of work done.
-    fn round(&mut self, completions: &mut Vec<Completion>) -> usize {
+    fn run_round(&mut self, completions: &mut Vec<Completion>) -> usize {
         let mut work_done = 0;
         if self.failed.is_none() {
             match self.receive() {
@@ -264,7 +264,7 @@ impl<P: Port> Packet<P> {
                 Err(error) => self.fail(error),
             }
         }
-        self.expire();
+        self.run_timers();
         work_done += self.handle_events(completions);
         if self.failed.is_none() {
             match self.send() {
@@ -310,7 +310,7 @@ impl<P: Port> Fabric for Packet<P> {
         self.clock.begin(now);
         let mut work_done = 0;
         for _ in 0..ROUNDS_PER_POLL {
-            let count = self.round(completions);
+            let count = self.run_round(completions);
             work_done += count;
             if count == 0 {
                 break;
@@ -378,7 +378,7 @@ impl DatagramSink for EndpointSink<'_> {
         self.endpoint.is_expected(nth, head)
     }
 
-    fn arrive(&mut self, rx_datagram: RxDatagram<'_>, stride: usize, scattered: usize) {
+    fn deliver(&mut self, rx_datagram: RxDatagram<'_>, stride: usize, scattered: usize) {
         let now = *self.now.get_or_insert_with(|| self.clock.read());
         *self.delivered += rx_datagram.datagram.len().div_ceil(stride).max(1);
         self.endpoint.handle_batch(now, rx_datagram, stride, scattered);
@@ -404,15 +404,15 @@ impl DatagramSource for EndpointSource<'_> {
 /// Detects floods of unauthenticated datagrams.
 struct FloodDetector {
     /// Start of the interval that `count` covers.
-    since: Instant,
+    window_start: Instant,
     count: usize,
     /// The last time that a flood was detected.
-    last: Option<Instant>,
+    last_detected: Option<Instant>,
 }
 
 impl FloodDetector {
     fn new() -> Self {
-        Self { since: Instant::now(), count: 0, last: None }
+        Self { window_start: Instant::now(), count: 0, last_detected: None }
     }
 
     /// Records `count` unauthenticated datagrams.
@@ -420,18 +420,18 @@ impl FloodDetector {
         if count == 0 {
             return;
         }
-        if now >= self.since + FLOOD_SPAN {
-            (self.since, self.count) = (now, 0);
+        if now >= self.window_start + FLOOD_SPAN {
+            (self.window_start, self.count) = (now, 0);
         }
         self.count += count;
         if self.count >= FLOOD_DATAGRAMS {
-            self.last = Some(now);
+            self.last_detected = Some(now);
         }
     }
 
     fn is_active(&mut self, now: Instant) -> bool {
-        self.last = self.last.filter(|&at| now < at + FLOOD_SPAN);
-        self.last.is_some()
+        self.last_detected = self.last_detected.filter(|&at| now < at + FLOOD_SPAN);
+        self.last_detected.is_some()
     }
 }
 

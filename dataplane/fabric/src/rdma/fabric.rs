@@ -32,13 +32,13 @@ pub struct Rdma<V> {
     epoll: Option<OwnedFd>,
     deadline: Option<Instant>,
     /// Retired queue pairs whose paths must be removed, and whether their destruction failed.
-    gone: Vec<(QueuePair, bool)>,
+    destroyed_pairs: Vec<(QueuePair, bool)>,
     /// Scratch list of the paths with pending leases, with the epoch of their last lease.
     pending_leases: Vec<(u64, PathId)>,
     /// Time of the last poll.
     now: Instant,
     /// Completions that occurred between polls.
-    early: Vec<Completion>,
+    pending_completions: Vec<Completion>,
 }
 
 impl<V: Verbs> Rdma<V> {
@@ -75,10 +75,10 @@ impl<V: Verbs> Rdma<V> {
             failed: None,
             epoll,
             deadline: None,
-            gone: Vec::with_capacity(limits::PATHS),
+            destroyed_pairs: Vec::with_capacity(limits::PATHS),
             pending_leases: Vec::with_capacity(limits::PATHS),
             now: Instant::now(),
-            early: Vec::new(),
+            pending_completions: Vec::new(),
         })
     }
 
@@ -138,8 +138,8 @@ impl<V: Verbs> Rdma<V> {
     }
 
     /// Handles the device's events and returns their number.
-    fn take_events(&mut self, completions: &mut Vec<Completion>) -> usize {
-        let Self { verbs, shared, paths, by_qp, failed, gone, .. } = self;
+    fn handle_events(&mut self, completions: &mut Vec<Completion>) -> usize {
+        let Self { verbs, shared, paths, by_qp, failed, destroyed_pairs: gone, .. } = self;
         verbs.poll(&mut |now, event| {
             let path = match &event {
                 Event::Received { qp, .. }
@@ -151,7 +151,7 @@ impl<V: Verbs> Rdma<V> {
             match event {
                 Event::Received { bytes, .. } => {
                     if let Some(path) = path {
-                        path.received(now, bytes, shared, completions);
+                        path.handle_received(now, bytes, shared, completions);
                     }
                 }
                 Event::Read { tag, buffer, result, .. } => {
@@ -161,7 +161,7 @@ impl<V: Verbs> Rdma<V> {
                     }
                     let closing = path.closing_error();
                     let (reader, mut context) = path.reader_with_context(&mut shared.counters, completions);
-                    reader.read(now, tag, buffer, result, closing, &mut context);
+                    reader.handle_read_completion(now, tag, buffer, result, closing, &mut context);
                     if let Err(error) = result {
                         path.close(now, PathError::Io(io::Error::other(error)), shared, completions);
                     }
@@ -169,7 +169,7 @@ impl<V: Verbs> Rdma<V> {
                 Event::Revoked { tag, .. } => {
                     if let Some(path) = path {
                         let (provider, mut context) = path.provider_with_context(shared);
-                        provider.revoked(now, tag, &mut context);
+                        provider.handle_revoked(now, tag, &mut context);
                     }
                 }
                 Event::Failed { error, .. } => {
@@ -207,18 +207,19 @@ impl<V: Verbs> Fabric for Rdma<V> {
 
     fn cancel(&mut self, path: PathId, tag: u64) {
         let Some(path) = self.paths.get_mut(&path) else { return };
-        let (reader, mut context) = path.reader_with_context(&mut self.shared.counters, &mut self.early);
+        let (reader, mut context) =
+            path.reader_with_context(&mut self.shared.counters, &mut self.pending_completions);
         reader.cancel(tag, &mut context);
     }
 
     fn poll(&mut self, now: Instant, completions: &mut Vec<Completion>) -> usize {
         self.now = now;
-        let mut work_done = self.early.len();
-        completions.append(&mut self.early);
-        work_done += self.take_events(completions);
-        for (qp, leaked) in self.gone.drain(..) {
+        let mut work_done = self.pending_completions.len();
+        completions.append(&mut self.pending_completions);
+        work_done += self.handle_events(completions);
+        for (qp, leaked) in self.destroyed_pairs.drain(..) {
             if let Some(path) = self.by_qp.remove(&qp).and_then(|id| self.paths.remove(&id)) {
-                path.gone(now, leaked, &mut self.shared, completions);
+                path.finish_close(now, leaked, &mut self.shared, completions);
             }
         }
         let Self { paths, shared, .. } = self;
@@ -252,15 +253,15 @@ impl<V: Verbs> Fabric for Rdma<V> {
         // A failed device is reported through its events.
         let armed = self.verbs.arm().is_ok() && self.shared.data_source.arm();
         // Events from before arming cause no wake-up.
-        let mut early = std::mem::take(&mut self.early);
-        let events = self.take_events(&mut early);
-        self.early = early;
-        armed && events == 0 && self.early.is_empty()
+        let mut early = std::mem::take(&mut self.pending_completions);
+        let events = self.handle_events(&mut early);
+        self.pending_completions = early;
+        armed && events == 0 && self.pending_completions.is_empty()
     }
 
     fn close(&mut self, path: PathId) {
         if let Some(path) = self.paths.get_mut(&path) {
-            path.close(self.now, PathError::Local, &mut self.shared, &mut self.early);
+            path.close(self.now, PathError::ClosedLocally, &mut self.shared, &mut self.pending_completions);
         }
     }
 

@@ -26,7 +26,7 @@ pub(super) struct Shared {
 /// The state of a path that is being closed.
 struct Closing {
     error: PathError,
-    reads: ReadError,
+    read_error: ReadError,
     /// Whether the queue pair has been retired.
     retired: bool,
 }
@@ -37,10 +37,10 @@ pub(super) struct Path {
     peer: NodeId,
     reader: Reader,
     provider: Provider,
-    hello: bool,
-    welcome: bool,
-    greeted: bool,
-    proven: bool,
+    hello_pending: bool,
+    welcome_pending: bool,
+    hello_received: bool,
+    validated: bool,
     /// Whether this side sends the first HELLO. The responder waits for that HELLO, because the initiator's
     /// queue pair may not be connected before.
     is_initiator: bool,
@@ -56,11 +56,11 @@ impl Path {
             peer,
             reader: Reader::new(now),
             provider,
-            hello: is_initiator,
+            hello_pending: is_initiator,
             is_initiator,
-            welcome: false,
-            greeted: false,
-            proven: false,
+            welcome_pending: false,
+            hello_received: false,
+            validated: false,
             closing: None,
         }
     }
@@ -116,7 +116,7 @@ impl Path {
             _ => ReadError::PathClosed,
         };
         shared.counters.fabric.paths_closed += 1;
-        self.closing = Some(Closing { error, reads: read_error, retired: false });
+        self.closing = Some(Closing { error, read_error, retired: false });
         let (reader, mut context) = self.reader_with_context(&mut shared.counters, completions);
         reader.fail(read_error, &mut context);
         let (provider, mut context) = self.provider_with_context(shared);
@@ -124,7 +124,7 @@ impl Path {
     }
 
     /// Finishes closing after the queue pair was destroyed or leaked.
-    pub(super) fn gone(
+    pub(super) fn finish_close(
         mut self,
         now: Instant,
         leaked: bool,
@@ -134,7 +134,7 @@ impl Path {
         let error = || PathError::Io(std::io::Error::other("its queue pair was destroyed"));
         self.close(now, error(), shared, completions);
         let (provider, mut context) = self.provider_with_context(shared);
-        provider.gone(now, leaked, &mut context);
+        provider.release_all(now, leaked, &mut context);
         debug_assert!(self.reader.is_idle(), "the device reports every READ before the queue pair is gone");
         let error = self.closing.take().map_or_else(error, |closing| closing.error);
         completions.push(Completion::PathClosed { path: self.id, peer: self.peer, error });
@@ -142,11 +142,11 @@ impl Path {
 
     /// Returns the error for the remaining reads, if the path is closing.
     pub(super) fn closing_error(&self) -> Option<ReadError> {
-        self.closing.as_ref().map(|closing| closing.reads)
+        self.closing.as_ref().map(|closing| closing.read_error)
     }
 
     /// Handles a received message.
-    pub(super) fn received(
+    pub(super) fn handle_received(
         &mut self,
         now: Instant,
         bytes: &[u8],
@@ -158,39 +158,41 @@ impl Path {
         }
         shared.counters.messages_in += 1;
         shared.counters.fabric.bytes_in += bytes.len() as u64;
-        let result = Message::decode(bytes).and_then(|message| self.take(now, &message, shared, completions));
+        let result = Message::decode(bytes)
+            .and_then(|message| self.dispatch_message(now, &message, shared, completions));
         if let Err(error) = result {
             self.close(now, error.into(), shared, completions);
         }
     }
 
-    fn take(
+    fn dispatch_message(
         &mut self,
         now: Instant,
         message: &Message,
         shared: &mut Shared,
         completions: &mut Vec<Completion>,
     ) -> Result<(), ProtocolError> {
-        if !self.greeted && *message != Message::Hello {
+        if !self.hello_received && *message != Message::Hello {
             return Err(ProtocolError::NoGreeting);
         }
         match message {
-            Message::Hello if self.greeted => return Err(ProtocolError::SecondGreeting),
+            Message::Hello if self.hello_received => return Err(ProtocolError::SecondGreeting),
             Message::Hello => {
-                (self.greeted, self.welcome, self.hello) = (true, true, self.hello || !self.is_initiator)
+                (self.hello_received, self.welcome_pending, self.hello_pending) =
+                    (true, true, self.hello_pending || !self.is_initiator)
             }
-            Message::Welcome if self.proven => return Err(ProtocolError::SecondGreeting),
+            Message::Welcome if self.validated => return Err(ProtocolError::SecondGreeting),
             Message::Welcome => {
-                self.proven = true;
+                self.validated = true;
                 completions.push(Completion::PathProven { path: self.id });
             }
             Message::Request(request) => {
                 let (provider, mut context) = self.provider_with_context(shared);
-                provider.request(now, request, &mut context)?;
+                provider.handle_request(now, request, &mut context)?;
             }
             Message::End { slot, read } => {
                 let (provider, mut context) = self.provider_with_context(shared);
-                provider.end(now, *slot, *read, &mut context);
+                provider.handle_end(now, *slot, *read, &mut context);
             }
             Message::Grant(grant) => {
                 let (reader, mut context) = self.reader_with_context(&mut shared.counters, completions);
@@ -198,7 +200,7 @@ impl Path {
             }
             Message::Refuse { slot, read, reason } => {
                 let (reader, mut context) = self.reader_with_context(&mut shared.counters, completions);
-                reader.refused(now, *slot, *read, *reason, &mut context)?;
+                reader.handle_refuse(now, *slot, *read, *reason, &mut context)?;
             }
         }
         Ok(())
@@ -208,7 +210,12 @@ impl Path {
     pub(super) fn has_work(&self) -> bool {
         match &self.closing {
             Some(closing) => !closing.retired,
-            None => self.hello || self.welcome || self.reader.has_work() || self.provider.has_work(),
+            None => {
+                self.hello_pending
+                    || self.welcome_pending
+                    || self.reader.has_work()
+                    || self.provider.has_work()
+            }
         }
     }
 
@@ -227,7 +234,9 @@ impl Path {
             }
             return;
         }
-        for (due, message) in [(&mut self.hello, Message::Hello), (&mut self.welcome, Message::Welcome)] {
+        for (due, message) in
+            [(&mut self.hello_pending, Message::Hello), (&mut self.welcome_pending, Message::Welcome)]
+        {
             if *due {
                 if !verbs.send(qp, message.encode().as_ref()) {
                     return;
@@ -238,7 +247,7 @@ impl Path {
         let (provider, mut context) = self.provider_with_context(shared);
         provider.transmit(now, qp, verbs, &mut context);
         // Requests wait until the path is validated.
-        if self.proven {
+        if self.validated {
             let (reader, mut context) = self.reader_with_context(&mut shared.counters, completions);
             reader.transmit(now, qp, verbs, &mut context);
         }

@@ -35,9 +35,9 @@ struct Slot {
     /// The number of the last read.
     read: u32,
     /// Arrival time of the REQUEST.
-    requested: Instant,
+    requested_at: Instant,
     /// The expiry of the lease, and then the deadline of its revocation.
-    due: Instant,
+    deadline: Instant,
     /// Whether the peer has ended the read.
     ended: bool,
     /// The next request, which waits for the slot to become free.
@@ -68,12 +68,12 @@ pub(super) struct Provider {
     /// Maximum concurrent leases of the peer.
     max_leases: u32,
     /// The epoch of the last lease.
-    last: u64,
+    last_epoch: u64,
     /// Slot masks: pending grants, pending refusals, pending revocations, and all leases that are not revoked
     /// yet.
-    grant: u64,
-    refuse: u64,
-    revoke: u64,
+    pending_grant: u64,
+    pending_refuse: u64,
+    pending_revoke: u64,
     leased: u64,
 }
 
@@ -81,8 +81,14 @@ impl Provider {
     pub(super) fn new(now: Instant, lease_mode: LeaseMode, options: &RdmaOptions) -> Self {
         let RdmaOptions { lease, stall_timeout: timeout, max_leased_bytes } = *options;
         let max_leases = (max_leased_bytes / BUFFER_BYTES as u64).clamp(1, u32::MAX.into()) as u32;
-        let slot =
-            || Slot { state: State::Vacant, read: 0, requested: now, due: now, ended: true, next: None };
+        let slot = || Slot {
+            state: State::Vacant,
+            read: 0,
+            requested_at: now,
+            deadline: now,
+            ended: true,
+            next: None,
+        };
         let slots = std::array::from_fn(|_| slot());
         Self {
             slots,
@@ -90,26 +96,26 @@ impl Provider {
             lease,
             revoke_timeout: timeout,
             max_leases,
-            last: 0,
-            grant: 0,
-            refuse: 0,
-            revoke: 0,
+            last_epoch: 0,
+            pending_grant: 0,
+            pending_refuse: 0,
+            pending_revoke: 0,
             leased: 0,
         }
     }
 
     pub(super) fn has_work(&self) -> bool {
-        (self.refuse | self.revoke) != 0
+        (self.pending_refuse | self.pending_revoke) != 0
     }
 
     /// Returns the epoch of the last lease, if another lease is pending. The path with the lowest epoch is
     /// served first.
     pub(super) fn pending_lease_epoch(&self) -> Option<u64> {
-        (self.grant != 0).then_some(self.last)
+        (self.pending_grant != 0).then_some(self.last_epoch)
     }
 
     /// Handles a REQUEST.
-    pub(super) fn request(
+    pub(super) fn handle_request(
         &mut self,
         now: Instant,
         request: &ReadRequest,
@@ -121,17 +127,17 @@ impl Provider {
             return Err(ProtocolError::TooManyReads { limit: READS_PER_PATH });
         }
         if matches!(slot.state, State::Vacant) {
-            self.begin(now, request, context);
+            self.start_load(now, request, context);
         } else {
             slot.next = Some(*request);
         }
         Ok(())
     }
 
-    fn begin(&mut self, now: Instant, request: &ReadRequest, context: &mut Context<'_>) {
+    fn start_load(&mut self, now: Instant, request: &ReadRequest, context: &mut Context<'_>) {
         let index = usize::from(request.slot);
         let slot = &mut self.slots[index];
-        (slot.state, slot.read, slot.requested, slot.ended) = (State::Loading, request.read, now, false);
+        (slot.state, slot.read, slot.requested_at, slot.ended) = (State::Loading, request.read, now, false);
         let id = RequestId { path: context.path, slot: request.slot, read: request.read };
         let ReadRequest { blob, read_kind, offset_bytes, len, .. } = *request;
         if context
@@ -146,11 +152,11 @@ impl Provider {
     fn queue_refusal(&mut self, index: usize, reason: Refusal, counters: &mut RdmaCounters) {
         counters.fabric.reads_refused += 1;
         self.slots[index].state = State::Refused(reason);
-        self.refuse |= 1 << index;
+        self.pending_refuse |= 1 << index;
     }
 
     /// Handles an END.
-    pub(super) fn end(&mut self, now: Instant, slot: u16, read: u32, context: &mut Context<'_>) {
+    pub(super) fn handle_end(&mut self, now: Instant, slot: u16, read: u32, context: &mut Context<'_>) {
         let index = usize::from(slot);
         let slot = &mut self.slots[index];
         // The END may cancel the request that waits for the slot.
@@ -172,9 +178,9 @@ impl Provider {
     /// Schedules the revocation of a slot's lease.
     fn start_revocation(&mut self, now: Instant, index: usize) {
         let bit = 1 << index;
-        if self.revoke & bit == 0 {
-            self.revoke |= bit;
-            self.slots[index].due = now + self.revoke_timeout;
+        if self.pending_revoke & bit == 0 {
+            self.pending_revoke |= bit;
+            self.slots[index].deadline = now + self.revoke_timeout;
         }
     }
 
@@ -191,7 +197,9 @@ impl Provider {
                 context.leased.remove(&context.peer);
             }
         }
-        for mask in [&mut self.grant, &mut self.refuse, &mut self.revoke, &mut self.leased] {
+        for mask in
+            [&mut self.pending_grant, &mut self.pending_refuse, &mut self.pending_revoke, &mut self.leased]
+        {
             *mask &= !bit;
         }
         let state = std::mem::replace(&mut slot.state, State::Vacant);
@@ -201,7 +209,7 @@ impl Provider {
             context.data_source.release(id);
         }
         if let Some(request) = next {
-            self.begin(now, &request, context);
+            self.start_load(now, &request, context);
         }
     }
 
@@ -216,7 +224,7 @@ impl Provider {
             // Only pool buffers are registered with the device.
             Ok(loaded) if matches!(loaded.bytes, LoadedBytes::Buffer(_)) => {
                 slot.state = State::Loaded(loaded);
-                self.grant |= 1 << index;
+                self.pending_grant |= 1 << index;
             }
             Ok(_) => self.queue_refusal(index, Refusal::Refused, counters),
             Err(reason) => self.queue_refusal(index, reason, counters),
@@ -224,7 +232,7 @@ impl Provider {
     }
 
     /// Handles the device's confirmation of a revocation.
-    pub(super) fn revoked(&mut self, now: Instant, tag: u32, context: &mut Context<'_>) {
+    pub(super) fn handle_revoked(&mut self, now: Instant, tag: u32, context: &mut Context<'_>) {
         let index = tag as usize;
         if self.slots.get(index).is_some_and(|slot| matches!(slot.state, State::Revoking(_))) {
             context.counters.leases_revoked += 1;
@@ -242,10 +250,11 @@ impl Provider {
         counters: &mut RdmaCounters,
     ) -> Result<(), &'static str> {
         for index in set_bits(self.leased) {
-            if self.slots[index].due > now {
+            if self.slots[index].deadline > now {
                 continue;
             }
-            if self.revoke >> index & 1 == 1 || matches!(self.slots[index].state, State::Revoking(_)) {
+            if self.pending_revoke >> index & 1 == 1 || matches!(self.slots[index].state, State::Revoking(_))
+            {
                 counters.revocations_late += 1;
                 return Err("the device did not confirm that it revoked a memory lease");
             }
@@ -259,7 +268,7 @@ impl Provider {
     }
 
     pub(super) fn next_timeout(&self) -> Option<Instant> {
-        set_bits(self.leased).map(|index| self.slots[index].due).min()
+        set_bits(self.leased).map(|index| self.slots[index].deadline).min()
     }
 
     /// Posts as many revocations and refusals as the send queue accepts.
@@ -270,18 +279,18 @@ impl Provider {
         verbs: &mut dyn Verbs,
         context: &mut Context<'_>,
     ) {
-        for index in set_bits(self.revoke) {
+        for index in set_bits(self.pending_revoke) {
             if !verbs.revoke(qp, index as u32) {
                 return;
             }
-            self.revoke &= !(1 << index);
+            self.pending_revoke &= !(1 << index);
             let slot = &mut self.slots[index];
             slot.state = match std::mem::replace(&mut slot.state, State::Vacant) {
                 State::Leased(loaded) => State::Revoking(loaded),
                 other => other,
             };
         }
-        for index in set_bits(self.refuse) {
+        for index in set_bits(self.pending_refuse) {
             let State::Refused(reason) = self.slots[index].state else { continue };
             let refuse = Message::Refuse { slot: index as u16, read: self.slots[index].read, reason };
             if !verbs.send(qp, refuse.encode().as_ref()) {
@@ -301,7 +310,7 @@ impl Provider {
         verbs: &mut dyn Verbs,
         context: &mut Context<'_>,
     ) {
-        for index in set_bits(self.grant) {
+        for index in set_bits(self.pending_grant) {
             if context.leased.get(&context.peer).is_some_and(|leased| *leased >= self.max_leases) {
                 return;
             }
@@ -311,11 +320,11 @@ impl Provider {
             };
             let Some(span) = verbs.grant_lease(qp, index as u32, buffer, *len) else { return };
             *context.epoch += 1;
-            self.last = *context.epoch;
+            self.last_epoch = *context.epoch;
             *context.leased.entry(context.peer).or_default() += 1;
             // The REQUEST may have arrived after the start of this poll.
-            let lease_start = now.max(slot.requested);
-            let held = lease_start - slot.requested;
+            let lease_start = now.max(slot.requested_at);
+            let held = lease_start - slot.requested_at;
             let grant = Message::Grant(Grant {
                 slot: index as u16,
                 read: slot.read,
@@ -330,8 +339,8 @@ impl Provider {
                 State::Loaded(loaded) => State::Leased(loaded),
                 other => other,
             };
-            slot.due = lease_start + self.lease;
-            self.grant &= !(1 << index);
+            slot.deadline = lease_start + self.lease;
+            self.pending_grant &= !(1 << index);
             self.leased |= 1 << index;
             if !sent {
                 // The device should have reserved space for the GRANT. If not, revoke the lease. The reader
@@ -354,12 +363,12 @@ impl Provider {
                 self.free_slot(now, index, context);
             }
         }
-        (self.grant, self.refuse, self.revoke) = (0, 0, 0);
+        (self.pending_grant, self.pending_refuse, self.pending_revoke) = (0, 0, 0);
     }
 
     /// Frees all slots after the queue pair was retired. If it could not be destroyed, the leased buffers are
     /// leaked, because the peer can still read them.
-    pub(super) fn gone(&mut self, now: Instant, leaked: bool, context: &mut Context<'_>) {
+    pub(super) fn release_all(&mut self, now: Instant, leaked: bool, context: &mut Context<'_>) {
         for index in 0..READS_PER_PATH {
             self.slots[index].next = None;
             if let State::Leased(loaded) | State::Revoking(loaded) = &mut self.slots[index].state

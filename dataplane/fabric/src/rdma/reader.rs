@@ -31,8 +31,8 @@ struct Reading {
     buffer: Option<Buffer>,
     state: State,
     /// Time of the request, which is a lower bound for the start of the lease.
-    requested: Instant,
-    leases: u32,
+    requested_at: Instant,
+    expired_leases: u32,
     cancelled: bool,
 }
 
@@ -53,7 +53,7 @@ pub(super) struct Context<'a> {
 }
 
 impl Context<'_> {
-    fn end(&mut self, tag: u64, mut buffer: Buffer, result: Result<u32, ReadError>) {
+    fn complete_read(&mut self, tag: u64, mut buffer: Buffer, result: Result<u32, ReadError>) {
         let counters = &mut self.counters.fabric;
         if let Ok(len) = result {
             buffer.set_len(len as usize);
@@ -71,19 +71,27 @@ pub(super) struct Reader {
     slots: [Slot; READS_PER_PATH],
     active: u64,
     /// Slot masks for pending ENDs, REQUESTs and READs. A slot's END is sent before its REQUEST.
-    end: u64,
-    request: u64,
+    pending_end: u64,
+    pending_request: u64,
     granted: u64,
     /// Slots posted since the last poll. They get their timestamp in the next one.
     newly_posted: u64,
     /// Time of the last progress, or of the first read after an idle period.
-    progress: Instant,
+    last_progress: Instant,
 }
 
 impl Reader {
     pub(super) fn new(now: Instant) -> Self {
         let slots = std::array::from_fn(|_| Slot::default());
-        Self { slots, active: 0, end: 0, request: 0, granted: 0, newly_posted: 0, progress: now }
+        Self {
+            slots,
+            active: 0,
+            pending_end: 0,
+            pending_request: 0,
+            granted: 0,
+            newly_posted: 0,
+            last_progress: now,
+        }
     }
 
     pub(super) fn is_idle(&self) -> bool {
@@ -91,17 +99,17 @@ impl Reader {
     }
 
     pub(super) fn has_work(&self) -> bool {
-        (self.end | self.request | self.granted) != 0
+        (self.pending_end | self.pending_request | self.granted) != 0
     }
 
     /// Sets the timestamp of the reads that were posted since the last poll.
     pub(super) fn begin_poll(&mut self, now: Instant) {
         if self.newly_posted != 0 && self.newly_posted == self.active {
-            self.progress = now;
+            self.last_progress = now;
         }
         for slot in set_bits(std::mem::take(&mut self.newly_posted)) {
             if let Some(reading) = &mut self.slots[slot].reading {
-                reading.requested = now;
+                reading.requested_at = now;
             }
         }
     }
@@ -112,7 +120,7 @@ impl Reader {
         if slot >= READS_PER_PATH || self.find(read.tag).is_some() {
             return Err(read);
         }
-        let now = self.progress;
+        let now = self.last_progress;
         let Read { tag, blob, read_kind, offset_bytes, len, buffer } = read;
         self.slots[slot].reading = Some(Reading {
             tag,
@@ -122,8 +130,8 @@ impl Reader {
             len,
             buffer: Some(buffer),
             state: State::Requested,
-            requested: now,
-            leases: 0,
+            requested_at: now,
+            expired_leases: 0,
             cancelled: false,
         });
         self.active |= 1 << slot;
@@ -137,9 +145,9 @@ impl Reader {
         let Slot { reading, number, .. } = &mut self.slots[slot];
         *number = number.wrapping_add(1);
         if let Some(reading) = reading {
-            (reading.state, reading.requested) = (State::Requested, now);
+            (reading.state, reading.requested_at) = (State::Requested, now);
         }
-        self.request |= 1 << slot;
+        self.pending_request |= 1 << slot;
     }
 
     fn find(&self, tag: u64) -> Option<usize> {
@@ -165,7 +173,7 @@ impl Reader {
                 self.finish(slot, Err(error), context);
             }
         }
-        (self.end, self.request, self.granted) = (0, 0, 0);
+        (self.pending_end, self.pending_request, self.granted) = (0, 0, 0);
     }
 
     fn finish(&mut self, slot: usize, result: Result<u32, ReadError>, context: &mut Context<'_>) {
@@ -178,22 +186,22 @@ impl Reader {
             return;
         };
         // No END is needed if the REQUEST was never sent or was refused.
-        if self.request & bit == 0
+        if self.pending_request & bit == 0
             && !matches!(result, Err(ReadError::NotHere | ReadError::Refused | ReadError::Busy))
         {
             *ended = *number;
-            self.end |= bit;
+            self.pending_end |= bit;
         }
-        for mask in [&mut self.active, &mut self.request, &mut self.granted, &mut self.newly_posted] {
+        for mask in [&mut self.active, &mut self.pending_request, &mut self.granted, &mut self.newly_posted] {
             *mask &= !bit;
         }
-        context.end(tag, buffer, result);
+        context.complete_read(tag, buffer, result);
     }
 
     /// Returns the read in `slot`, if it has this number and its REQUEST was sent.
-    fn requested(&mut self, slot: u16, read: u32) -> Option<&mut Reading> {
+    fn find_requested(&mut self, slot: u16, read: u32) -> Option<&mut Reading> {
         let index = usize::from(slot);
-        if self.slots[index].number != read || self.request >> index & 1 == 1 {
+        if self.slots[index].number != read || self.pending_request >> index & 1 == 1 {
             return None;
         }
         self.slots[index].reading.as_mut()
@@ -208,7 +216,7 @@ impl Reader {
     ) -> Result<(), ProtocolError> {
         let slot = usize::from(grant.slot);
         // The END of a cancelled read ends this lease.
-        let Some(reading) = self.requested(grant.slot, grant.read) else { return Ok(()) };
+        let Some(reading) = self.find_requested(grant.slot, grant.read) else { return Ok(()) };
         if !matches!(reading.state, State::Requested) {
             return Err(ProtocolError::Unrequested { tag: grant.read.into() });
         }
@@ -223,7 +231,7 @@ impl Reader {
         let held = Duration::from_micros(grant.held_us.into());
         // The lease began at least `held` after the request, by the provider's clock.
         let duration = held + duration;
-        let until = reading.requested + (duration - duration / LEASE_MARGIN_DIVISOR);
+        let until = reading.requested_at + (duration - duration / LEASE_MARGIN_DIVISOR);
         reading.state = State::Granted { span: grant.span, until };
         if now >= until {
             self.lease_expired(now, slot, context);
@@ -238,17 +246,17 @@ impl Reader {
         context.counters.leases_ran_out += 1;
         self.granted &= !(1 << slot);
         let Slot { reading: Some(reading), number, ended } = &mut self.slots[slot] else { return };
-        reading.leases += 1;
-        if reading.leases >= LEASES_PER_READ {
+        reading.expired_leases += 1;
+        if reading.expired_leases >= LEASES_PER_READ {
             return self.finish(slot, Err(ReadError::Stalled), context);
         }
         *ended = *number;
-        self.end |= 1 << slot;
+        self.pending_end |= 1 << slot;
         self.queue_request(now, slot);
     }
 
     /// Handles a REFUSE.
-    pub(super) fn refused(
+    pub(super) fn handle_refuse(
         &mut self,
         now: Instant,
         slot: u16,
@@ -256,18 +264,18 @@ impl Reader {
         reason: Refusal,
         context: &mut Context<'_>,
     ) -> Result<(), ProtocolError> {
-        let Some(reading) = self.requested(slot, read) else { return Ok(()) };
+        let Some(reading) = self.find_requested(slot, read) else { return Ok(()) };
         // A REFUSE after a GRANT is invalid, and the device may already own the buffer.
         if !matches!(reading.state, State::Requested) {
             return Err(ProtocolError::Unrequested { tag: read.into() });
         }
-        self.progress = now;
+        self.last_progress = now;
         self.finish(slot.into(), Err(reason.into()), context);
         Ok(())
     }
 
     /// Handles a READ that had completed by `now`. `closing` is the error to report if the path is closing.
-    pub(super) fn read(
+    pub(super) fn handle_read_completion(
         &mut self,
         now: Instant,
         tag: u32,
@@ -288,7 +296,7 @@ impl Reader {
             // The provider may have reused the memory during the READ.
             (Ok(()), None) if now >= until => self.lease_expired(now, slot, context),
             (Ok(()), None) => {
-                self.progress = now;
+                self.last_progress = now;
                 self.finish(slot, Ok(len), context);
             }
         }
@@ -302,12 +310,12 @@ impl Reader {
         verbs: &mut dyn Verbs,
         context: &mut Context<'_>,
     ) {
-        for slot in set_bits(self.end) {
+        for slot in set_bits(self.pending_end) {
             let end = Message::End { slot: slot as u16, read: self.slots[slot].ended };
             if !verbs.send(qp, end.encode().as_ref()) {
                 return;
             }
-            self.end &= !(1 << slot);
+            self.pending_end &= !(1 << slot);
         }
         for slot in set_bits(self.granted) {
             let Some(reading) = &mut self.slots[slot].reading else { continue };
@@ -325,7 +333,7 @@ impl Reader {
             self.granted &= !(1 << slot);
         }
         // A REQUEST must follow the END of the slot's previous read.
-        for slot in set_bits(self.request & !self.end) {
+        for slot in set_bits(self.pending_request & !self.pending_end) {
             let Slot { reading: Some(reading), number, .. } = &self.slots[slot] else { continue };
             let request = Message::Request(ReadRequest {
                 slot: slot as u16,
@@ -338,13 +346,13 @@ impl Reader {
             if !verbs.send(qp, request.encode().as_ref()) {
                 return;
             }
-            self.request &= !(1 << slot);
+            self.pending_request &= !(1 << slot);
         }
     }
 
     /// Returns the time at which the path stalls without further progress.
     pub(super) fn stalls_at(&self, stall_timeout: Duration) -> Option<Instant> {
-        (self.active != 0).then(|| self.progress + stall_timeout)
+        (self.active != 0).then(|| self.last_progress + stall_timeout)
     }
 }
 
@@ -408,7 +416,7 @@ mod tests {
 
     const LEASE_MS: u32 = 1_800;
     /// The lease minus the margin for clock drift.
-    const USED: Duration = Duration::from_millis(1_500);
+    const USABLE_LEASE: Duration = Duration::from_millis(1_500);
 
     /// Returns a reader whose read 1 in slot 0 was granted at `now`, with its READ posted.
     fn granted(now: Instant, context: &mut Context<'_>) -> (Reader, Idle) {
@@ -437,7 +445,7 @@ mod tests {
         let start = Instant::now();
         let (mut reader, mut device) = granted(start, &mut context);
         let buffer = device.reads.pop().expect("a READ was posted");
-        reader.read(start + elapsed, 0, buffer, Ok(()), None, &mut context);
+        reader.handle_read_completion(start + elapsed, 0, buffer, Ok(()), None, &mut context);
         reader.transmit(start + elapsed, QueuePair(1), &mut device, &mut context);
         (completions, counters, device.messages)
     }
@@ -448,17 +456,17 @@ mod tests {
         let mut context = Context { path: 1, completions: &mut completions, counters: &mut counters };
         let start = Instant::now();
         let (mut reader, mut device) = granted(start, &mut context);
-        let refused = reader.refused(start, 0, 1, Refusal::Refused, &mut context);
+        let refused = reader.handle_refuse(start, 0, 1, Refusal::Refused, &mut context);
         assert!(matches!(refused, Err(ProtocolError::Unrequested { .. })), "{refused:?}");
         let buffer = device.reads.pop().expect("a READ was posted");
-        reader.read(start, 0, buffer, Ok(()), Some(ReadError::PathClosed), &mut context);
+        reader.handle_read_completion(start, 0, buffer, Ok(()), Some(ReadError::PathClosed), &mut context);
         assert!(matches!(completions[..], [Completion::Read { tag: 9, result: Err(_), .. }]));
         assert!(reader.is_idle());
     }
 
     #[test]
     fn data_received_within_the_lease_is_delivered() {
-        let (completions, counters, messages) = read_that_takes(USED - Duration::from_millis(1));
+        let (completions, counters, messages) = read_that_takes(USABLE_LEASE - Duration::from_millis(1));
         assert!(matches!(completions[..], [Completion::Read { tag: 9, result: Ok(4096), .. }]));
         assert_eq!(counters.leases_ran_out, 0);
         assert!(matches!(messages[..], [Message::End { .. }]), "{messages:?}");
@@ -466,7 +474,7 @@ mod tests {
 
     #[test]
     fn data_after_the_lease_is_discarded_and_requested_again() {
-        let (completions, counters, messages) = read_that_takes(USED);
+        let (completions, counters, messages) = read_that_takes(USABLE_LEASE);
         assert!(completions.is_empty(), "{completions:?}");
         assert_eq!(counters.leases_ran_out, 1);
         assert!(matches!(messages[..], [Message::End { .. }, Message::Request(_)]), "{messages:?}");

@@ -6,7 +6,7 @@ use std::collections::VecDeque;
 use super::READS_PER_PATH;
 use super::frame::{Frame, HEADER_BYTES, READ_BYTES, Reason, Request, frame_bytes};
 use super::outgoing::Outgoing;
-use crate::pool::{Buffer, fill};
+use crate::pool::{Buffer, copy_to_buffer};
 use crate::{ProtocolError, ReadError};
 
 /// An event of the parser.
@@ -43,7 +43,7 @@ struct Payload {
 pub(super) struct Incoming {
     head: [u8; READ_BYTES],
     head_filled: usize,
-    greeted: bool,
+    hello_received: bool,
     payload: Option<Payload>,
     outstanding: VecDeque<Outstanding>,
 }
@@ -53,15 +53,15 @@ impl Incoming {
         Self {
             head: [0; READ_BYTES],
             head_filled: 0,
-            greeted: false,
+            hello_received: false,
             payload: None,
             outstanding: VecDeque::with_capacity(reads),
         }
     }
 
     /// Whether the peer's greeting was received.
-    pub(super) fn greeted(&self) -> bool {
-        self.greeted
+    pub(super) fn hello_received(&self) -> bool {
+        self.hello_received
     }
 
     /// Returns the number of reads without a complete response, including cancelled ones.
@@ -76,7 +76,7 @@ impl Incoming {
     }
 
     /// Registers a read of at most `len` bytes.
-    pub(super) fn expect(&mut self, tag: u64, len: u32, buffer: Buffer) {
+    pub(super) fn register_read(&mut self, tag: u64, len: u32, buffer: Buffer) {
         self.outstanding.push_back(Outstanding { tag, len, buffer: Some(buffer) });
     }
 
@@ -120,7 +120,7 @@ impl Incoming {
 
     /// Records that `count` bytes were written to the slice from [`payload`](Self::payload). `count` must not
     /// exceed the remaining length.
-    pub(super) fn filled(&mut self, count: usize) -> Option<Event> {
+    pub(super) fn advance_payload(&mut self, count: usize) -> Option<Event> {
         let payload = self.payload.as_mut()?;
         payload.filled += count;
         debug_assert!(payload.filled <= payload.len);
@@ -143,10 +143,10 @@ impl Incoming {
             if let Some((buffer, missing)) = self.payload() {
                 let count = missing.min(bytes.len());
                 if !buffer.is_empty() {
-                    fill(&mut buffer[..count], &bytes[..count]);
+                    copy_to_buffer(&mut buffer[..count], &bytes[..count]);
                 }
                 bytes = &bytes[count..];
-                if let Some(event) = self.filled(count) {
+                if let Some(event) = self.advance_payload(count) {
                     on_event(event)?;
                 }
                 continue;
@@ -158,7 +158,7 @@ impl Incoming {
             if self.head_filled >= HEADER_BYTES && self.missing_header_bytes() == 0 {
                 let frame = Frame::decode(&self.head[..self.head_filled])?;
                 self.head_filled = 0;
-                if let Some(event) = self.frame(frame)? {
+                if let Some(event) = self.handle_frame(frame)? {
                     on_event(event)?;
                 }
             }
@@ -166,14 +166,14 @@ impl Incoming {
         Ok(())
     }
 
-    fn frame(&mut self, frame: Frame) -> Result<Option<Event>, ProtocolError> {
+    fn handle_frame(&mut self, frame: Frame) -> Result<Option<Event>, ProtocolError> {
         match frame {
-            Frame::Greeting if self.greeted => Err(ProtocolError::SecondGreeting),
+            Frame::Greeting if self.hello_received => Err(ProtocolError::SecondGreeting),
             Frame::Greeting => {
-                self.greeted = true;
+                self.hello_received = true;
                 Ok(None)
             }
-            _ if !self.greeted => Err(ProtocolError::NoGreeting),
+            _ if !self.hello_received => Err(ProtocolError::NoGreeting),
             Frame::Read(request) => Ok(Some(Event::Request(request))),
             Frame::Cancel { tag } => Ok(Some(Event::Cancel { tag })),
             Frame::Data { tag, len } => {
@@ -212,7 +212,7 @@ pub fn fuzz(input: &[u8]) {
     let mut incoming = Incoming::new(READS_PER_PATH);
     for (tag, len) in [(0, 1), (1, 100), (2, 1 << 20), (3, 70)] {
         let Some(buffer) = pool.take() else { return };
-        incoming.expect(tag, len, buffer);
+        incoming.register_read(tag, len, buffer);
     }
     incoming.cancel(3);
     let mut outgoing = Outgoing::new();
@@ -231,10 +231,10 @@ pub fn fuzz(input: &[u8]) {
         let parsed = incoming.parse(part, |event| match event {
             Event::Request(request) => {
                 assert!(request.offset_bytes.checked_add(request.len.into()).is_some());
-                outgoing.request(request)
+                outgoing.queue_request(request)
             }
             Event::Cancel { tag } => {
-                outgoing.cancelled(tag);
+                outgoing.mark_cancelled(tag);
                 Ok(())
             }
             Event::Done { tag, buffer, result } => {
@@ -287,9 +287,9 @@ mod tests {
         ) {
             let pool = Pool::new(3 * BUFFER_BYTES as u64).unwrap();
             let mut incoming = Incoming::new(4);
-            incoming.expect(7, 5000, pool.take().unwrap());
-            incoming.expect(8, 5000, pool.take().unwrap());
-            incoming.expect(9, 5000, pool.take().unwrap());
+            incoming.register_read(7, 5000, pool.take().unwrap());
+            incoming.register_read(8, 5000, pool.take().unwrap());
+            incoming.register_read(9, 5000, pool.take().unwrap());
             prop_assert!(incoming.cancel(8).is_some());
             let mut bytes = Vec::new();
             Frame::Greeting.encode(&mut bytes);

@@ -154,7 +154,7 @@ pub struct Tcp {
     /// A lower bound for the next timeout of any path.
     next_expiry: Option<Instant>,
     /// Completions that occurred between polls.
-    early: Vec<Completion>,
+    pending_completions: Vec<Completion>,
     counters: FabricCounters,
 }
 
@@ -176,7 +176,7 @@ impl Tcp {
             chunks: Chunks::new(options.send_memory_bytes),
             now: Instant::now(),
             next_expiry: None,
-            early: Vec::new(),
+            pending_completions: Vec::new(),
             counters: FabricCounters::default(),
         })
     }
@@ -230,7 +230,7 @@ impl Tcp {
     }
 
     /// Handles the epoll events and returns their number.
-    fn take_events(&mut self) -> usize {
+    fn handle_events(&mut self) -> usize {
         let mut total = 0;
         // Stop after about two events for each path, so that the poll is bounded.
         for _ in 0..=2 * self.paths.len() / EVENTS {
@@ -330,13 +330,16 @@ impl Tcp {
         completions.push(Completion::PathClosed { path: id, peer: path.peer, error });
     }
 
-    fn expire(&mut self, now: Instant, completions: &mut Vec<Completion>) {
+    fn close_expired(&mut self, now: Instant, completions: &mut Vec<Completion>) {
         if self.next_expiry.is_none_or(|next| now < next) {
             return;
         }
         let options = &self.options;
-        let expired: Vec<_> =
-            self.paths.values().filter_map(|path| Some((path.id, path.expired(now, options)?))).collect();
+        let expired: Vec<_> = self
+            .paths
+            .values()
+            .filter_map(|path| Some((path.id, path.timeout_error(now, options)?)))
+            .collect();
         for (id, error) in expired {
             self.drop_path(id, error, completions);
             self.wake_starved();
@@ -367,7 +370,7 @@ impl Fabric for Tcp {
         };
         let Read { tag, blob, read_kind, offset_bytes, len, mut buffer } = read;
         buffer.set_len(len as usize);
-        path_state.incoming.expect(tag, len, buffer);
+        path_state.incoming.register_read(tag, len, buffer);
         path_state.outgoing.push(&Frame::Read(Request {
             tag,
             blob,
@@ -388,29 +391,34 @@ impl Fabric for Tcp {
             path_state.outgoing.push(&Frame::Cancel { tag });
         }
         self.counters.reads_failed += 1;
-        self.early.push(Completion::Read { path, tag, buffer, result: Err(ReadError::Cancelled) });
+        self.pending_completions.push(Completion::Read {
+            path,
+            tag,
+            buffer,
+            result: Err(ReadError::Cancelled),
+        });
         self.schedule(path);
     }
 
     fn poll(&mut self, now: Instant, completions: &mut Vec<Completion>) -> usize {
         self.now = now;
-        let early = self.early.len();
-        completions.append(&mut self.early);
-        let events = self.take_events();
+        let early = self.pending_completions.len();
+        completions.append(&mut self.pending_completions);
+        let events = self.handle_events();
         let transferred = self.poll_paths(now, completions);
         let before = completions.len();
-        self.expire(now, completions);
+        self.close_expired(now, completions);
         early + events + transferred + (completions.len() - before) + self.run_queue.len()
     }
 
     fn arm(&mut self, _: Instant) -> bool {
         // The sockets always stay in the epoll set, because `poll` needs it to find the ready ones.
-        self.run_queue.is_empty() && self.early.is_empty()
+        self.run_queue.is_empty() && self.pending_completions.is_empty()
     }
 
     fn close(&mut self, path: PathId) {
         if let Some(closing) = self.paths.get_mut(&path) {
-            closing.closing = Some(PathError::Local);
+            closing.closing = Some(PathError::ClosedLocally);
             self.schedule(path);
         }
     }
@@ -420,7 +428,11 @@ impl Fabric for Tcp {
     }
 
     fn next_deadline(&self) -> Option<Instant> {
-        if self.run_queue.is_empty() && self.early.is_empty() { self.next_expiry } else { Some(self.now) }
+        if self.run_queue.is_empty() && self.pending_completions.is_empty() {
+            self.next_expiry
+        } else {
+            Some(self.now)
+        }
     }
 
     fn counters(&self) -> FabricCounters {

@@ -60,7 +60,7 @@ impl Outgoing {
     }
 
     /// Queues a request of the peer.
-    pub(super) fn request(&mut self, request: Request) -> Result<(), ProtocolError> {
+    pub(super) fn queue_request(&mut self, request: Request) -> Result<(), ProtocolError> {
         if self.requests.len() >= READS_PER_PATH {
             return Err(ProtocolError::TooManyReads { limit: READS_PER_PATH });
         }
@@ -69,7 +69,7 @@ impl Outgoing {
     }
 
     /// Marks a request as cancelled. It still gets a REFUSE, in order.
-    pub(super) fn cancelled(&mut self, tag: u64) {
+    pub(super) fn mark_cancelled(&mut self, tag: u64) {
         if let Some(request) = self.requests.iter_mut().find(|request| request.tag == tag) {
             request.cancelled = true;
         }
@@ -106,7 +106,7 @@ impl Outgoing {
 
     /// Consumes `count` of the bytes that [`next`](Self::next) returned. Returns whether that completed a
     /// response.
-    pub(super) fn sent(&mut self, count: usize) -> bool {
+    pub(super) fn advance(&mut self, count: usize) -> bool {
         if !self.head.is_empty() {
             self.head_sent += count;
             if self.head_sent == self.head.len() {
@@ -136,7 +136,7 @@ impl Outgoing {
                 serve.serve(peer, &request.blob, request.read_kind, range).map_err(Reason::Refusal)
             };
             match response {
-                Ok(served) if (1..=len).contains(&served.len) && holds(&served) => {
+                Ok(served) if (1..=len).contains(&served.len) && covers_served_len(&served) => {
                     Frame::Data { tag, len: served.len }.encode(&mut self.head);
                     self.response = Some(Response { served, sent: 0 });
                 }
@@ -154,7 +154,7 @@ impl Outgoing {
     }
 }
 
-fn holds(served: &Served) -> bool {
+fn covers_served_len(served: &Served) -> bool {
     match &served.content {
         ServedContent::File { .. } => true,
         ServedContent::Bytes(bytes) => bytes.len() >= served.len as usize,

@@ -126,7 +126,7 @@ impl Path {
     fn has_output(&self) -> bool {
         match &self.tls {
             Some(tls) if tls.sealed.is_some() => true,
-            Some(tls) if tls.client && !self.incoming.greeted() => false,
+            Some(tls) if tls.is_client && !self.incoming.hello_received() => false,
             _ => !self.outgoing.is_empty(),
         }
     }
@@ -139,7 +139,7 @@ impl Path {
     }
 
     /// Returns the error if the path has timed out.
-    pub(super) fn expired(&self, now: Instant, options: &TcpOptions) -> Option<PathError> {
+    pub(super) fn timeout_error(&self, now: Instant, options: &TcpOptions) -> Option<PathError> {
         let timed_out = |since: Option<Instant>, timeout| since.is_some_and(|since| now >= since + timeout);
         let ms = |timeout: std::time::Duration| u64::try_from(timeout.as_millis()).unwrap_or(u64::MAX);
         if self.readable {
@@ -166,19 +166,19 @@ impl Path {
     /// Reads from the socket once. Returns `None` if no data is available.
     fn receive(
         &mut self,
-        target: Space<'_>,
+        target: ReadTarget<'_>,
         counters: &mut FabricCounters,
     ) -> Result<Option<usize>, PathError> {
         let target = match target {
-            Space::Scratch(target) => target,
-            Space::Payload => match self.incoming.payload() {
+            ReadTarget::Scratch(target) => target,
+            ReadTarget::Payload => match self.incoming.payload() {
                 Some((target, _)) => target,
                 None => return Ok(None),
             },
         };
         loop {
             match (&self.stream).read(target) {
-                Ok(0) => return Err(PathError::Peer),
+                Ok(0) => return Err(PathError::ClosedByPeer),
                 Ok(count) => {
                     // A short read means that the socket is drained, so the next input causes a new edge.
                     self.readable = count == target.len() || self.hung_up;
@@ -202,21 +202,21 @@ impl Path {
                 Some((buffer, _)) if !buffer.is_empty() => true,
                 Some((_, missing)) => {
                     let read_len = missing.min(context.scratch.len());
-                    let Some(count) =
-                        self.receive(Space::Scratch(&mut context.scratch[..read_len]), context.counters)?
+                    let Some(count) = self
+                        .receive(ReadTarget::Scratch(&mut context.scratch[..read_len]), context.counters)?
                     else {
                         break;
                     };
                     received += count;
-                    self.incoming.filled(count);
+                    self.incoming.advance_payload(count);
                     continue;
                 }
                 None => false,
             };
             if into_buffer {
-                let Some(count) = self.receive(Space::Payload, context.counters)? else { break };
+                let Some(count) = self.receive(ReadTarget::Payload, context.counters)? else { break };
                 received += count;
-                if let Some(event) = self.incoming.filled(count) {
+                if let Some(event) = self.incoming.advance_payload(count) {
                     on_event(event, self.id, &mut self.outgoing, context.counters, context.completions)?;
                 }
                 continue;
@@ -227,7 +227,7 @@ impl Path {
                 _ => self.incoming.missing_header_bytes(),
             };
             let Some(count) =
-                self.receive(Space::Scratch(&mut context.scratch[..read_len]), context.counters)?
+                self.receive(ReadTarget::Scratch(&mut context.scratch[..read_len]), context.counters)?
             else {
                 break;
             };
@@ -280,7 +280,7 @@ impl Path {
                         context.counters.payload_bytes_out += count as u64;
                         context.serve.sent(self.peer, count as u64);
                     }
-                    context.counters.reads_served += u64::from(self.outgoing.sent(count));
+                    context.counters.reads_served += u64::from(self.outgoing.advance(count));
                 }
                 Err(Errno::AGAIN) => {
                     self.writable = false;
@@ -300,12 +300,12 @@ impl Path {
         let mut received = 0;
         while self.readable && received < context.options.quantum_bytes {
             let buffer = &mut context.scratch[CARRY_BYTES..];
-            let Some(count) = self.receive(Space::Scratch(buffer), context.counters)? else { break };
+            let Some(count) = self.receive(ReadTarget::Scratch(buffer), context.counters)? else { break };
             received += count;
             let Some(tls) = &mut self.tls else { break };
-            let mut at = CARRY_BYTES - tls.carry.len();
-            context.scratch[at..CARRY_BYTES].copy_from_slice(&tls.carry);
-            tls.carry.clear();
+            let mut at = CARRY_BYTES - tls.partial_record.len();
+            context.scratch[at..CARRY_BYTES].copy_from_slice(&tls.partial_record);
+            tls.partial_record.clear();
             let end = CARRY_BYTES + count;
             while let Some(header) = context.scratch[at..end].first_chunk::<HEADER_BYTES>() {
                 let header = *header;
@@ -317,13 +317,13 @@ impl Path {
                 let Some(tls) = &mut self.tls else { break };
                 match tls.opener.open(&header, &mut context.scratch[begin..begin + body], 0)? {
                     Opened::Data(len) => self.parse(begin, begin + len, context)?,
-                    Opened::Nothing => {}
-                    Opened::Closed => return Err(PathError::Peer),
+                    Opened::KeyUpdate => {}
+                    Opened::Closed => return Err(PathError::ClosedByPeer),
                 }
                 at = begin + body;
             }
             if let Some(tls) = &mut self.tls {
-                tls.carry.extend_from_slice(&context.scratch[at..end]);
+                tls.partial_record.extend_from_slice(&context.scratch[at..end]);
             }
         }
         Ok(received)
@@ -376,7 +376,7 @@ impl Path {
         let Some(tls) = &mut self.tls else { return Ok(0) };
         let mut end = 0;
         for _ in 0..RECORDS {
-            end += tls.sealer.key_update(&mut chunk[end..]);
+            end += tls.sealer.rekey_if_due(&mut chunk[end..]);
             let record = &mut chunk[end..end + CONTENT_BYTES + OVERHEAD_BYTES];
             let content = &mut record[HEADER_BYTES..HEADER_BYTES + CONTENT_BYTES];
             let mut filled = 0;
@@ -398,7 +398,7 @@ impl Path {
                         count
                     }
                 };
-                context.counters.reads_served += u64::from(self.outgoing.sent(count));
+                context.counters.reads_served += u64::from(self.outgoing.advance(count));
                 filled += count;
             }
             if filled == 0 {
@@ -411,7 +411,7 @@ impl Path {
 }
 
 /// The destination of a socket read.
-enum Space<'a> {
+enum ReadTarget<'a> {
     Scratch(&'a mut [u8]),
     /// The buffer of the current read.
     Payload,
@@ -425,8 +425,8 @@ fn on_event(
     completions: &mut Vec<Completion>,
 ) -> Result<(), ProtocolError> {
     match event {
-        Event::Request(request) => outgoing.request(request)?,
-        Event::Cancel { tag } => outgoing.cancelled(tag),
+        Event::Request(request) => outgoing.queue_request(request)?,
+        Event::Cancel { tag } => outgoing.mark_cancelled(tag),
         Event::Done { tag, buffer, result } => {
             match result {
                 Ok(count) => {

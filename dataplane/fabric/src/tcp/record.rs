@@ -143,7 +143,7 @@ impl Sealer {
 
     /// Seals a KeyUpdate if one is due, and returns its length or 0. Call this before every data record,
     /// because the peer enforces the exact limit.
-    pub(super) fn key_update(&mut self, record: &mut [u8]) -> usize {
+    pub(super) fn rekey_if_due(&mut self, record: &mut [u8]) -> usize {
         if self.generation.sequence < RECORDS_PER_KEY {
             return 0;
         }
@@ -182,7 +182,7 @@ pub(super) enum Opened {
     /// This many bytes of application data, at the start of the buffer.
     Data(usize),
     /// A key update, which carries no data.
-    Nothing,
+    KeyUpdate,
     /// A `close_notify` alert.
     Closed,
 }
@@ -235,7 +235,7 @@ impl Opener {
             APPLICATION_DATA => Err(ProtocolError::Record("plaintext too long")),
             HANDSHAKE if content == KEY_UPDATE || content == KEY_UPDATE_REQUESTED => {
                 self.generation.update();
-                Ok(Opened::Nothing)
+                Ok(Opened::KeyUpdate)
             }
             HANDSHAKE => Err(ProtocolError::Record("unexpected handshake message")),
             ALERT => match *content {
@@ -310,11 +310,11 @@ mod tests {
         let mut buffer = [0; 64];
         let mut seen = Vec::new();
         for _ in 0..3 {
-            assert_eq!(sealer.key_update(&mut buffer), 0, "no key update is due");
+            assert_eq!(sealer.rekey_if_due(&mut buffer), 0, "no key update is due");
             sealer.generation.sequence = RECORDS_PER_KEY;
             opener.generation.sequence = RECORDS_PER_KEY;
-            let len = sealer.key_update(&mut buffer);
-            assert_eq!(open(&mut opener, &buffer[..len]), Ok((Opened::Nothing, Vec::new())));
+            let len = sealer.rekey_if_due(&mut buffer);
+            assert_eq!(open(&mut opener, &buffer[..len]), Ok((Opened::KeyUpdate, Vec::new())));
             let record = sealed(&mut sealer, b"under the new key");
             assert_eq!(open(&mut opener, &record).unwrap().1, b"under the new key");
             assert!(!seen.contains(&record), "the key did not change");

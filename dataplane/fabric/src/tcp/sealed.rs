@@ -15,31 +15,31 @@ const CHUNK_BYTES: usize = (RECORDS + 1) * (CONTENT_BYTES + OVERHEAD_BYTES);
 /// A bounded pool of lazily allocated chunks for sealed records.
 pub(super) struct Chunks {
     free: Vec<Box<[u8]>>,
-    left: usize,
+    unallocated: usize,
     /// Whether the current path failed to get a chunk.
     pub starved: bool,
 }
 
 impl Chunks {
     pub(super) fn new(bytes: usize) -> Self {
-        Self { free: Vec::new(), left: (bytes / CHUNK_BYTES).max(1), starved: false }
+        Self { free: Vec::new(), unallocated: (bytes / CHUNK_BYTES).max(1), starved: false }
     }
 
     pub(super) fn take(&mut self) -> Option<Box<[u8]>> {
         if let Some(chunk) = self.free.pop() {
             return Some(chunk);
         }
-        if self.left == 0 {
+        if self.unallocated == 0 {
             self.starved = true;
             return None;
         }
-        self.left -= 1;
+        self.unallocated -= 1;
         Some(vec![0; CHUNK_BYTES].into_boxed_slice())
     }
 
     /// Whether a chunk is available.
     pub(super) fn has_free(&self) -> bool {
-        !self.free.is_empty() || self.left > 0
+        !self.free.is_empty() || self.unallocated > 0
     }
 
     pub(super) fn release(&mut self, chunk: Box<[u8]>) {
@@ -48,11 +48,11 @@ impl Chunks {
 }
 
 pub(super) struct Tls {
-    pub client: bool,
+    pub is_client: bool,
     pub sealer: Sealer,
     pub opener: Opener,
     /// A partially received record.
-    pub carry: Vec<u8>,
+    pub partial_record: Vec<u8>,
     /// A chunk of sealed records, with the start and end of its unsent part.
     pub sealed: Option<(Box<[u8]>, usize, usize)>,
 }
@@ -60,10 +60,10 @@ pub(super) struct Tls {
 impl Tls {
     pub(super) fn new(keys: &TlsKeys) -> Result<Self, TlsError> {
         Ok(Self {
-            client: keys.client,
+            is_client: keys.client,
             sealer: Sealer::new(&keys.send)?,
             opener: Opener::new(&keys.receive)?,
-            carry: Vec::new(),
+            partial_record: Vec::new(),
             sealed: None,
         })
     }

@@ -207,8 +207,8 @@ fn closing_notifies_both_sides() {
         pair.a.close(3);
         pair.a.close(4);
         pair.drive(|pair| closed(&pair.a_done).is_some() && closed(&pair.b_done).is_some());
-        assert!(matches!(closed(&pair.a_done), Some(PathError::Local)));
-        assert!(matches!(closed(&pair.b_done), Some(PathError::Peer)), "{:?}", pair.b_done);
+        assert!(matches!(closed(&pair.a_done), Some(PathError::ClosedLocally)));
+        assert!(matches!(closed(&pair.b_done), Some(PathError::ClosedByPeer)), "{:?}", pair.b_done);
         assert_eq!(ended(&pair.a_done, 2).unwrap().1, Err(ReadError::PathClosed));
         assert_eq!((pair.a.paths(), pair.b.paths()), (0, 0));
         pair.drive(|pair| pair.b_source.leases() == 0);

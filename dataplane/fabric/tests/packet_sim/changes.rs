@@ -94,7 +94,7 @@ fn a_permanent_outage_is_a_typed_error() {
             world.network.link_mut(link).loss = 1.0;
         }
     });
-    assert!(!outcome.complete && outcome.wrong.is_none());
+    assert!(!outcome.complete && outcome.violation.is_none());
     let error = outcome.error.expect("the path is closed");
     assert!(error.contains("sent nothing for 5000 ms") || error.contains("stalled"), "{error}");
     assert_eq!((counters[0].fabric.stalls, counters[0].fabric.paths_closed), (1, 1));

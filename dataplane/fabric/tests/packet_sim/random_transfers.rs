@@ -15,7 +15,7 @@ fn from_env<T: std::str::FromStr>(name: &str) -> Option<T> {
 
 /// Returns a description of the bug that an outcome shows, if any.
 fn fault(outcome: &Outcome, transfer: &Transfer) -> Option<String> {
-    if let Some(wrong) = &outcome.wrong {
+    if let Some(wrong) = &outcome.violation {
         return Some(wrong.clone());
     }
     if outcome.complete {

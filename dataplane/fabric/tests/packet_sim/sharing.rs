@@ -29,7 +29,8 @@ fn two_flows_share_a_link_equally() {
         (12_500_000, ms(5), ms(6_000)),
     ] {
         for later in [Duration::ZERO, span / 4] {
-            let (rates, queue) = TwoFlows { seed: 11, rate_bytes_per_s, rtt, later, span }.run();
+            let (rates, queue) =
+                TwoFlows { seed: 11, rate_bytes_per_s, rtt, second_start: later, duration: span }.run();
             let sum: f64 = rates.iter().sum();
             println!(
                 "{rate_bytes_per_s} B/s, {rtt:?}, second after {later:?}: {rates:?}, Jain {:.4}, {:.3} of the link, queue {queue}",

@@ -37,9 +37,7 @@ fn a_read_that_completes_after_its_lease_is_discarded_despite_a_stale_poll_time(
     let buffer = pool.take().expect("a buffer");
     let (blob, read_kind) = (BlobId::from_bytes([7; 32]), ReadKind::Blob);
     assert!(
-        fabric
-            .post_read(1, Read { tag: 9, blob, read_kind: read_kind, offset_bytes: 0, len: 4096, buffer })
-            .is_ok()
+        fabric.post_read(1, Read { tag: 9, blob, read_kind, offset_bytes: 0, len: 4096, buffer }).is_ok()
     );
     for message in [Message::Hello, Message::Welcome] {
         assert!(provider.send(to_us, message.encode().as_ref()));

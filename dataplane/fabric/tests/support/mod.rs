@@ -80,7 +80,7 @@ impl Serve for Source {
         let (file, size, outboard) = blobs.get(blob).ok_or(Refusal::NotHere)?;
         let lease = Box::new(self.leases.clone());
         match read_kind {
-            ReadKind::Blob | ReadKind::Packed => {
+            ReadKind::Blob | ReadKind::Compressed => {
                 let end = range.end.min(*size);
                 if range.start >= end {
                     return Err(Refusal::Refused);

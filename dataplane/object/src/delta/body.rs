@@ -94,8 +94,7 @@ impl Delta {
     /// # Errors
     /// [`DeltaError`] if the body is malformed.
     pub fn open(&self, piece: &ChangedPiece, body: &[u8]) -> Result<PieceBody, DeltaError> {
-        const TRUNCATED: DeltaError =
-            DeltaError::Format("truncated extent or unknown extent kind");
+        const TRUNCATED: DeltaError = DeltaError::Format("truncated extent or unknown extent kind");
         let index = piece.index();
         let (len, unit) = (Pieces::new(self.target.size_bytes).len(index) as usize, unit(self.page_bytes()));
         let (count, mut rest) = body.split_first_chunk().ok_or(TRUNCATED)?;

@@ -50,7 +50,7 @@ impl PieceEncoder {
                 continue;
             }
             let range = page * self.unit..new.len().min((page + 1) * self.unit);
-            let kind = self.page(&base[range.clone()], &new[range], &mut find_in_base);
+            let kind = self.encode_page(&base[range.clone()], &new[range], &mut find_in_base);
             self.push((start / self.unit + page) as u16, kind);
         }
     }
@@ -101,7 +101,12 @@ impl PieceEncoder {
     }
 
     /// Chooses the encoding of a page and buffers its data.
-    fn page(&mut self, base: &[u8], new: &[u8], find_in_base: &mut impl FnMut(&[u8]) -> Option<u64>) -> Kind {
+    fn encode_page(
+        &mut self,
+        base: &[u8],
+        new: &[u8],
+        find_in_base: &mut impl FnMut(&[u8]) -> Option<u64>,
+    ) -> Kind {
         let kernels = kernels();
         if kernels.is_zero(new) {
             return Kind::Zero;
@@ -110,7 +115,7 @@ impl PieceEncoder {
         // raw.
         let equal = kernels.equal_bytes(base, new);
         let at = self.data.len();
-        if 2 * equal >= new.len() && equal >= zeros(new) {
+        if 2 * equal >= new.len() && equal >= count_zeros(new) {
             self.data.resize(at + new.len(), 0);
             kernels.xor_into(&mut self.data[at..], base, new);
             return Kind::Xor;
@@ -143,7 +148,7 @@ impl PieceEncoder {
 }
 
 /// Counts the zero bytes.
-fn zeros(bytes: &[u8]) -> usize {
+fn count_zeros(bytes: &[u8]) -> usize {
     const NONE: [u8; KERNEL_PAGE_BYTES] = [0; KERNEL_PAGE_BYTES];
     let kernels = kernels();
     bytes.chunks(KERNEL_PAGE_BYTES).map(|part| kernels.equal_bytes(part, &NONE[..part.len()])).sum()

@@ -9,7 +9,7 @@ use crate::outboard::MAX_BLOB_BYTES;
 use crate::pack::{Layout, PACKED_FILE_BYTES};
 
 pub(super) fn parse(bytes: &[u8]) -> Result<Tree<&[u8]>, TreeError> {
-    let mut tree = frame(bytes)?;
+    let mut tree = parse_header(bytes)?;
     check_offsets(&tree)?;
     check_order(&tree)?;
     let mut sum: Option<u64> = Some(0);
@@ -26,7 +26,7 @@ pub(super) fn parse(bytes: &[u8]) -> Result<Tree<&[u8]>, TreeError> {
 }
 
 /// Checks the header and the total length.
-fn frame(bytes: &[u8]) -> Result<Tree<&[u8]>, TreeError> {
+fn parse_header(bytes: &[u8]) -> Result<Tree<&[u8]>, TreeError> {
     if bytes.len() < HEADER_BYTES || bytes[..3] != MAGIC {
         return Err(TreeError::Magic);
     }

@@ -24,7 +24,9 @@ impl Tree<Vec<u8>> {
             offset_bytes: packed.offset_bytes as u32,
         });
         let location = |entry: Entry<'_>| {
-            entry.is_packed().then(|| *locations.entry(entry.blob).or_insert_with(|| first_locations.next()))?
+            entry
+                .is_packed()
+                .then(|| *locations.entry(entry.blob).or_insert_with(|| first_locations.next()))?
         };
         self.iter().map(location).collect()
     }

@@ -48,18 +48,18 @@ struct HostState {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Stage {
     /// It reaches the receiver's down link next.
-    Middle,
+    Uplink,
     /// It reaches the receiver next.
-    End,
+    Downlink,
 }
 
 /// A packet that reaches its next stage.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum Event {
     /// The first packet on a link.
-    First(LinkId),
+    LinkHead(LinkId),
     /// A packet that was held back or duplicated.
-    Alone(u32),
+    OutOfOrder(u32),
 }
 
 #[derive(Debug)]
@@ -223,7 +223,7 @@ impl Network {
                 to: address,
                 host: from,
                 ecn: Ecn::NotCapable,
-                stage: Stage::Middle,
+                stage: Stage::Uplink,
             });
             (self.packets.len() - 1) as u32
         });
@@ -238,8 +238,8 @@ impl Network {
             return true;
         };
         (packet.len, packet.from, packet.to, packet.host) = (tx_datagram.len, address, tx_datagram.to, host);
-        (packet.ecn, packet.stage) = (tx_datagram.ecn, Stage::Middle);
-        self.enter(self.now, up, id);
+        (packet.ecn, packet.stage) = (tx_datagram.ecn, Stage::Uplink);
+        self.enqueue(self.now, up, id);
         true
     }
 
@@ -264,10 +264,10 @@ impl Network {
             self.now = self.now.max(at);
             let packet = &mut self.packets[id as usize];
             let host = &self.hosts[packet.host.index()];
-            if packet.stage == Stage::Middle {
-                packet.stage = Stage::End;
+            if packet.stage == Stage::Uplink {
+                packet.stage = Stage::Downlink;
                 let down = host.down;
-                self.enter(at, down, id);
+                self.enqueue(at, down, id);
             } else if host.address == packet.to {
                 break (at, id);
             } else {
@@ -286,7 +286,7 @@ impl Network {
     }
 
     /// Queues a packet on a link and applies the link's faults.
-    fn enter(&mut self, now: Timestamp, link: LinkId, id: u32) {
+    fn enqueue(&mut self, now: Timestamp, link: LinkId, id: u32) {
         let packet = &mut self.packets[id as usize];
         let state = &mut self.links[link.0 as usize];
         let outcome = state.enter(now, packet.len, &mut packet.ecn, &mut self.random);
@@ -295,7 +295,7 @@ impl Network {
             return;
         };
         if corrupted {
-            self.random.damage(&mut packet.bytes[..packet.len]);
+            self.random.flip_bits(&mut packet.bytes[..packet.len]);
         }
         if let Some(again_at) = again_at {
             let copy = self.copy(id);
@@ -313,13 +313,13 @@ impl Network {
             // If the link's delay was reduced, a later packet may arrive earlier.
             if in_transit.back().is_none_or(|(last, ..)| *last <= at.0) {
                 if in_transit.is_empty() {
-                    self.events.push(Reverse((at.0, self.serial, Event::First(link))));
+                    self.events.push(Reverse((at.0, self.serial, Event::LinkHead(link))));
                 }
                 in_transit.push_back((at.0, self.serial, id));
                 return;
             }
         }
-        self.events.push(Reverse((at.0, self.serial, Event::Alone(id))));
+        self.events.push(Reverse((at.0, self.serial, Event::OutOfOrder(id))));
     }
 
     /// The next event, and its packet.
@@ -328,11 +328,11 @@ impl Network {
         let Reverse((at, _, event)) = *first;
         self.in_flight -= 1;
         let id = match event {
-            Event::Alone(id) => {
+            Event::OutOfOrder(id) => {
                 PeekMut::pop(first);
                 id
             }
-            Event::First(link) => {
+            Event::LinkHead(link) => {
                 let in_transit = &mut self.links[link.0 as usize].in_transit;
                 let (_, _, id) = in_transit.pop_front()?;
                 match in_transit.front() {

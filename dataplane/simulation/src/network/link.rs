@@ -150,7 +150,7 @@ impl LinkState {
         let frame_ps = len as u64 * 1_000_000_000_000 / link.rate_bytes_per_s.max(1);
         self.busy_until_ps = self.busy_until_ps.max(now_ps) + frame_ps;
         // Random loss is applied after the queue, so a lost datagram still uses bandwidth.
-        if random.happens(link.loss) {
+        if random.chance(link.loss) {
             counters.lost += 1;
             return Outcome::Dropped;
         }
@@ -158,16 +158,16 @@ impl LinkState {
         let mut at_ps = self.busy_until_ps + link.delay_ns * 1_000;
         if let Some(Reordering { probability, frames }) = link.reordering
             && frames > 0
-            && random.happens(probability)
+            && random.chance(probability)
         {
             counters.reordered += 1;
             held_back = true;
             // Add half a frame time to avoid a tie with the last overtaking datagram.
             at_ps += (1 + random.below(frames.into())) * frame_ps + frame_ps / 2;
         }
-        let corrupted = random.happens(link.corruption);
+        let corrupted = random.chance(link.corruption);
         counters.corrupted += u64::from(corrupted);
-        let again_at = random.happens(link.duplication).then(|| {
+        let again_at = random.chance(link.duplication).then(|| {
             counters.duplicated += 1;
             Timestamp((at_ps + random.below(64) * frame_ps).div_ceil(1_000))
         });

@@ -12,7 +12,7 @@ pub struct Outcome {
     /// The error of the first read or path that failed.
     pub error: Option<String>,
     /// Wrong bytes or an exceeded limit: always a bug.
-    pub wrong: Option<String>,
+    pub violation: Option<String>,
     /// Bytes received.
     pub bytes: u64,
     /// Time from the validation of the first path to the last byte.

@@ -21,9 +21,9 @@ impl Transfer {
     ///   slow loading.
     pub fn random(seed: u64, loss: f64) -> Self {
         let mut random = Random::new(seed ^ loss.to_bits());
-        let bytes = random.magnitude(f64::from(4 << 20), f64::from(64 << 20)) as u64;
-        let rate = random.magnitude(1.25e6, 50e9) as u64;
-        let rtt = Duration::from_secs_f64(random.magnitude(10e-6, 200e-3));
+        let bytes = random.log_uniform(f64::from(4 << 20), f64::from(64 << 20)) as u64;
+        let rate = random.log_uniform(1.25e6, 50e9) as u64;
+        let rtt = Duration::from_secs_f64(random.log_uniform(10e-6, 200e-3));
         let mut transfer = Self::new(seed, bytes, rate, rtt).losing(loss);
         // Half of the runs have the worst value of each fault, the others any value up to it.
         let worst = random.one_in(2);
@@ -35,9 +35,9 @@ impl Transfer {
             link.corruption = corruption;
             link.reordering = Some(reordering);
         }
-        transfer.datagram_max_bytes = [1_472, 1_472, 8_972, 65_487][(random.number() % 4) as usize];
+        transfer.datagram_max_bytes = [1_472, 1_472, 8_972, 65_487][(random.next_u64() % 4) as usize];
         if random.one_in(4) {
-            let path_mtu = random.magnitude(1_232.0, 9_000.0) as usize;
+            let path_mtu = random.log_uniform(1_232.0, 9_000.0) as usize;
             (transfer.down.datagram_max_bytes, transfer.up.datagram_max_bytes) = (path_mtu, path_mtu);
         }
         if random.one_in(3) {
@@ -52,15 +52,15 @@ impl Transfer {
             transfer = transfer.sealed();
         }
         transfer.paced = random.one_in(3);
-        transfer.reads = 1 + (random.number() % READS_PER_PATH as u64) as usize;
+        transfer.reads = 1 + (random.next_u64() % READS_PER_PATH as u64) as usize;
         if random.one_in(4) {
-            transfer.window_max_bytes = random.magnitude(256e3, WINDOW_MAX_BYTES as f64) as u64;
+            transfer.window_max_bytes = random.log_uniform(256e3, WINDOW_MAX_BYTES as f64) as u64;
         }
         if random.one_in(3) {
-            transfer.buffers = 1 + (random.number() % 16) as usize;
+            transfer.buffers = 1 + (random.next_u64() % 16) as usize;
         }
         if random.one_in(3) {
-            transfer.load = Duration::from_secs_f64(random.magnitude(10e-6, 50e-3));
+            transfer.load = Duration::from_secs_f64(random.log_uniform(10e-6, 50e-3));
         }
         transfer
     }

@@ -42,7 +42,7 @@ pub(super) struct Reno {
     next: u64,
     /// Segments that were sent and not acknowledged, and lost segments to repeat.
     outstanding: BTreeSet<u64>,
-    again: BTreeSet<u64>,
+    to_retransmit: BTreeSet<u64>,
     acknowledged: u64,
     /// The window is not reduced again before this segment is acknowledged.
     recover: u64,
@@ -61,7 +61,7 @@ impl Reno {
             threshold: f64::MAX,
             next: 0,
             outstanding: BTreeSet::new(),
-            again: BTreeSet::new(),
+            to_retransmit: BTreeSet::new(),
             acknowledged: 0,
             recover: 0,
             losses: 0,
@@ -89,7 +89,7 @@ impl Reno {
             self.losses += 1;
             self.threshold = (self.window / 2.0).max(2.0);
             self.window = 2.0;
-            self.again.append(&mut self.outstanding);
+            self.to_retransmit.append(&mut self.outstanding);
             self.recover = self.next;
         }
         self.send(now, network);
@@ -107,7 +107,7 @@ impl Reno {
                 Some(TxDatagram { to: sender_address, len: ACK_BYTES, ecn: Ecn::NotCapable, probe: false })
             });
         } else if to == self.sender {
-            self.again.remove(&number);
+            self.to_retransmit.remove(&number);
             if !self.outstanding.remove(&number) {
                 return;
             }
@@ -130,7 +130,7 @@ impl Reno {
                 }
                 for lost in overtaken {
                     self.outstanding.remove(&lost);
-                    self.again.insert(lost);
+                    self.to_retransmit.insert(lost);
                 }
             }
             self.send(now, network);
@@ -141,7 +141,7 @@ impl Reno {
         let to = network.address(self.receiver);
         while (self.outstanding.len() as f64) < self.window.floor() {
             // A repeated segment gets a new number, so that nothing waits behind a gap.
-            self.again.pop_first();
+            self.to_retransmit.pop_first();
             let number = self.next;
             self.next += 1;
             self.outstanding.insert(number);

@@ -82,9 +82,9 @@ pub struct TwoFlows {
     /// The round trip of the empty network.
     pub rtt: Duration,
     /// When the second flow begins.
-    pub later: Duration,
+    pub second_start: Duration,
     /// The duration of the measurement. A warm-up of a third of this time precedes it.
-    pub span: Duration,
+    pub duration: Duration,
 }
 
 impl TwoFlows {
@@ -100,16 +100,16 @@ impl TwoFlows {
             let receiver = world.add_station(up, shared, &transfer, None);
             let sender = world.add_station(uplink, downlink, &transfer, None);
             if flow == 1 {
-                world.run_until(self.later.as_nanos() as u64);
+                world.run_until(self.second_start.as_nanos() as u64);
             }
             world.connect(receiver, sender, &transfer);
             world.fetch(receiver, sender, transfer.bytes, transfer.reads);
         }
-        let begin = (self.later + self.span / 3).as_nanos() as u64;
+        let begin = (self.second_start + self.duration / 3).as_nanos() as u64;
         world.run_until(begin);
         let before = world.fetched();
-        world.run_until(begin + self.span.as_nanos() as u64);
-        let rate = |(now, before): (u64, u64)| (now - before) as f64 / self.span.as_secs_f64();
+        world.run_until(begin + self.duration.as_nanos() as u64);
+        let rate = |(now, before): (u64, u64)| (now - before) as f64 / self.duration.as_secs_f64();
         let rates = world.fetched().into_iter().zip(before).map(rate).collect();
         (rates, world.network.counters(shared).queue_max_bytes)
     }

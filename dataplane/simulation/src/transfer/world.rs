@@ -28,7 +28,7 @@ struct Fetch {
     reads: usize,
     next: u64,
     outstanding: usize,
-    done: u64,
+    received_bytes: u64,
     /// When the path was validated and when the last byte came.
     started: Option<u64>,
     ended: Option<u64>,
@@ -84,7 +84,7 @@ struct Station {
     endpoint: Endpoint,
     content: Content,
     /// Time of the next poll, unless a datagram arrives earlier.
-    wake: u64,
+    next_poll_ns: u64,
     /// Time at which the uplink has space again.
     writable_at: u64,
 }
@@ -103,9 +103,9 @@ pub struct World {
     pool: Pool,
     now: u64,
     error: Option<String>,
-    wrong: Option<String>,
+    violation: Option<String>,
     /// Unfinished fetches.
-    open: usize,
+    unfinished_fetches: usize,
 }
 
 impl World {
@@ -125,12 +125,12 @@ impl World {
             pool: Pool::new(512 << 20).expect("address space"),
             now: 0,
             error: None,
-            wrong: None,
-            open: 0,
+            violation: None,
+            unfinished_fetches: 0,
         }
     }
 
-    fn address(&self) -> SocketAddr {
+    fn next_address(&self) -> SocketAddr {
         let index = self.by_host.len() as u32;
         SocketAddr::V4(SocketAddrV4::new(Ipv4Addr::from(0x0a00_0001 + index), 7_440))
     }
@@ -143,7 +143,7 @@ impl World {
         transfer: &Transfer,
         line_rate: Option<u64>,
     ) -> usize {
-        let host = self.network.add_host(self.address(), up, down);
+        let host = self.network.add_host(self.next_address(), up, down);
         let options = EndpointOptions {
             line_shares: 1,
             stall_timeout: transfer.stall_timeout,
@@ -167,7 +167,7 @@ impl World {
             host,
             endpoint: Endpoint::new(options),
             content,
-            wake: 0,
+            next_poll_ns: 0,
             writable_at: 0,
         });
         self.stations.len() - 1
@@ -200,7 +200,7 @@ impl World {
     pub fn fetch(&mut self, a: usize, b: usize, bytes: u64, reads: usize) {
         let path = self.fetches.len() as PathId + 1_000 * a as PathId;
         debug_assert!(self.stations[b].endpoint.path_info(path).is_some());
-        self.open += 1;
+        self.unfinished_fetches += 1;
         self.fetches.push(Fetch {
             station: a,
             path,
@@ -208,7 +208,7 @@ impl World {
             reads: reads.min(READS_PER_PATH),
             next: 0,
             outstanding: 0,
-            done: 0,
+            received_bytes: 0,
             started: None,
             ended: None,
         });
@@ -216,9 +216,9 @@ impl World {
 
     /// Adds two hosts and a flow of TCP Reno between them. Returns the flow's number.
     pub fn add_reno(&mut self, from: (LinkId, LinkId), to: (LinkId, LinkId), flow: RenoFlow) -> usize {
-        let sender = self.network.add_host(self.address(), from.0, from.1);
+        let sender = self.network.add_host(self.next_address(), from.0, from.1);
         self.by_host.push(None);
-        let receiver = self.network.add_host(self.address(), to.0, to.1);
+        let receiver = self.network.add_host(self.next_address(), to.0, to.1);
         self.by_host.push(None);
         self.renos.push(Reno::new(sender, receiver, flow));
         self.renos.len() - 1
@@ -251,7 +251,7 @@ impl World {
 
     /// The bytes that each fetch has received, in the order of the calls of [`fetch`](Self::fetch).
     pub fn fetched(&self) -> Vec<u64> {
-        self.fetches.iter().map(|fetch| fetch.done).collect()
+        self.fetches.iter().map(|fetch| fetch.received_bytes).collect()
     }
 
     /// Runs until all fetches are complete, one has failed, or the time is `limit`.
@@ -260,7 +260,7 @@ impl World {
         for station in 0..self.stations.len() {
             self.poll_station(station);
         }
-        while self.open > 0 && self.error.is_none() && self.wrong.is_none() {
+        while self.unfinished_fetches > 0 && self.error.is_none() && self.violation.is_none() {
             if !self.step(limit) {
                 self.error = Some(format!("not done after {limit} ns"));
             }
@@ -278,7 +278,7 @@ impl World {
 
     /// Processes the next event. Returns false if there is none before `limit`.
     fn step(&mut self, limit: u64) -> bool {
-        let wakes = self.stations.iter().map(|station| station.wake);
+        let wakes = self.stations.iter().map(|station| station.next_poll_ns);
         let wake =
             wakes.chain(self.renos.iter().map(Reno::next_timeout)).min().unwrap_or(u64::MAX).max(self.now);
         let event = self.network.next_event().map_or(u64::MAX, |at| at.0);
@@ -309,7 +309,7 @@ impl World {
         }
         self.now = wake;
         for station in 0..self.stations.len() {
-            if self.stations[station].wake <= wake {
+            if self.stations[station].next_poll_ns <= wake {
                 self.poll_station(station);
             }
         }
@@ -329,7 +329,7 @@ impl World {
         loop {
             let station = &mut self.stations[index];
             if let Some(event) = station.endpoint.poll_event() {
-                self.event(index, event);
+                self.handle_event(index, event);
             } else if let Some(response) = station.content.poll_response(now.0) {
                 station.endpoint.respond(now, response);
             } else {
@@ -337,11 +337,11 @@ impl World {
             }
         }
         let station = &mut self.stations[index];
-        station.wake = u64::MAX;
+        station.next_poll_ns = u64::MAX;
         loop {
             station.writable_at = self.network.writable_at(station.host).0;
             if station.writable_at > now.0 {
-                station.wake = station.writable_at;
+                station.next_poll_ns = station.writable_at;
                 break;
             }
             let endpoint = &mut station.endpoint;
@@ -350,10 +350,10 @@ impl World {
             }
         }
         let timeout = station.endpoint.poll_timeout().map_or(u64::MAX, |at| at.0.max(now.0 + 1));
-        station.wake = station.wake.min(timeout).min(station.content.next_response());
+        station.next_poll_ns = station.next_poll_ns.min(timeout).min(station.content.next_response());
     }
 
-    fn event(&mut self, index: usize, event: Event) {
+    fn handle_event(&mut self, index: usize, event: Event) {
         let now = Timestamp(self.now);
         match event {
             Event::Request(request) => {
@@ -376,13 +376,13 @@ impl World {
                         let expected =
                             (fetch.bytes - tag * BUFFER_BYTES as u64).min(BUFFER_BYTES as u64) as usize;
                         if buffer.as_ref() != &piece(tag)[..expected] || len as usize != expected {
-                            self.wrong = Some(format!("piece {tag} of fetch {number} is corrupted"));
+                            self.violation = Some(format!("piece {tag} of fetch {number} is corrupted"));
                             return;
                         }
-                        fetch.done += u64::from(len);
-                        if fetch.done == fetch.bytes {
+                        fetch.received_bytes += u64::from(len);
+                        if fetch.received_bytes == fetch.bytes {
                             fetch.ended = Some(now.0);
-                            self.open -= 1;
+                            self.unfinished_fetches -= 1;
                         }
                     }
                     Err(error) => self.error = Some(format!("read {tag} of fetch {number}: {error}")),
@@ -423,7 +423,7 @@ impl World {
         let Some(info) = self.stations[station].endpoint.path_info(path) else { return };
         let largest = self.datagram_max_bytes as u64;
         if info.window_bytes > WINDOW_MAX_BYTES || info.inflight_bytes > WINDOW_MAX_BYTES + largest {
-            self.wrong = Some(format!(
+            self.violation = Some(format!(
                 "window limit exceeded: window {}, in flight {}",
                 info.window_bytes, info.inflight_bytes
             ));
@@ -437,15 +437,15 @@ impl World {
         let ended = fetches().map(|fetch| fetch.ended.unwrap_or(self.now)).max().unwrap_or(self.now);
         let rates = fetches().map(|fetch| {
             let elapsed = fetch.ended.unwrap_or(self.now).saturating_sub(started).max(1);
-            fetch.done as f64 * 1e9 / elapsed as f64
+            fetch.received_bytes as f64 * 1e9 / elapsed as f64
         });
         let counters = self.network.counters(link);
         let others = (0..self.stations.len()).filter(|other| *other != station);
         Outcome {
-            complete: self.open == 0 && self.wrong.is_none() && self.error.is_none(),
+            complete: self.unfinished_fetches == 0 && self.violation.is_none() && self.error.is_none(),
             error: self.error.clone(),
-            wrong: self.wrong.clone(),
-            bytes: fetches().map(|fetch| fetch.done).sum(),
+            violation: self.violation.clone(),
+            bytes: fetches().map(|fetch| fetch.received_bytes).sum(),
             elapsed: Duration::from_nanos(ended.saturating_sub(started)),
             rates: rates.collect(),
             receiver: self.stations[station].endpoint.counters(),
@@ -463,7 +463,7 @@ impl World {
 /// clobbers the last byte of the remaining buffer.
 fn receive(endpoint: &mut Endpoint, now: Timestamp, rx_datagram: RxDatagram<'_>) {
     let RxDatagram { from, datagram, ecn } = rx_datagram;
-    if let Some(ScatterTarget { head_bytes, payload_bytes, space: buffer }) = endpoint.scatter_target()
+    if let Some(ScatterTarget { head_bytes, payload_bytes, buffer }) = endpoint.scatter_target()
         && let Some((head, payload)) = datagram.split_at_mut_checked(head_bytes)
     {
         let (scattered, fits) =

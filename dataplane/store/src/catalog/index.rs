@@ -40,7 +40,7 @@ pub(crate) struct FileRecord {
     /// Allocated disk space.
     pub stored_bytes: u64,
     /// Last use, on the store's logical clock.
-    pub used: u64,
+    pub last_used: u64,
 }
 
 impl FileRecord {
@@ -49,7 +49,7 @@ impl FileRecord {
         bytes[0] = u8::from(self.kind == FileKind::Pack) | self.volume << 1;
         bytes[1..9].copy_from_slice(&self.size_bytes.to_le_bytes());
         bytes[9..17].copy_from_slice(&self.stored_bytes.to_le_bytes());
-        bytes[17..25].copy_from_slice(&self.used.to_le_bytes());
+        bytes[17..25].copy_from_slice(&self.last_used.to_le_bytes());
         bytes
     }
 
@@ -66,7 +66,7 @@ impl FileRecord {
             volume: bytes[0] >> 1,
             size_bytes: number(1),
             stored_bytes: number(9),
-            used: number(17),
+            last_used: number(17),
         })
     }
 }
@@ -161,7 +161,7 @@ fn for_each_sorted(
 }
 
 impl Tables {
-    fn make(env: &Env) -> heed::Result<Self> {
+    fn create(env: &Env) -> heed::Result<Self> {
         let mut txn = env.write_txn()?;
         let files = env.create_database(&mut txn, Some("files"))?;
         let packed = env
@@ -186,7 +186,7 @@ impl Tables {
 impl Index {
     pub fn open(path: &Path) -> Result<Self, StoreError> {
         Ok(Self(Environment::open("index", path, MAP_BYTES, Flush::OnClose, |env, _| {
-            Tables::make(env).map_err(database_error)
+            Tables::create(env).map_err(database_error)
         })?))
     }
 
@@ -197,7 +197,10 @@ impl Index {
         self.0.run(|env, tables| operation(tables, &env.read_txn()?))
     }
 
-    fn write(&self, operation: impl FnOnce(&Tables, &mut RwTxn<'_>) -> heed::Result<()>) -> Result<(), StoreError> {
+    fn write(
+        &self,
+        operation: impl FnOnce(&Tables, &mut RwTxn<'_>) -> heed::Result<()>,
+    ) -> Result<(), StoreError> {
         self.0.run(|env, tables| {
             self.0.renew_reserve(env);
             let mut txn = env.write_txn()?;
@@ -207,7 +210,7 @@ impl Index {
     }
 
     /// Runs a write transaction that adds or removes the files in `changed`.
-    fn change(
+    fn write_entries(
         &self,
         changed: &[IndexEntry],
         operation: impl FnOnce(&Tables, &mut RwTxn<'_>) -> heed::Result<()>,
@@ -329,7 +332,7 @@ impl Index {
 
     /// Adds files, and the stamps of verified files, in one transaction.
     pub fn add(&self, added: &[IndexEntry], stamps: &[(BlobId, Stamp)]) -> Result<(), StoreError> {
-        self.change(added, |tables, txn| {
+        self.write_entries(added, |tables, txn| {
             for (id, stamp) in stamps {
                 tables.verified.put(txn, id.as_bytes(), &encode_stamp(*stamp))?;
             }
@@ -338,7 +341,7 @@ impl Index {
     }
 
     /// The stamp that a file had when it was verified.
-    pub fn verified(&self, id: &BlobId) -> Result<Option<Stamp>, StoreError> {
+    pub fn verified_stamp(&self, id: &BlobId) -> Result<Option<Stamp>, StoreError> {
         self.read(|tables, txn| Ok(tables.verified.get(txn, id.as_bytes())?.and_then(decode_stamp)))
     }
 
@@ -349,7 +352,7 @@ impl Index {
 
     /// Removes files and their pack entries in one transaction.
     pub fn remove(&self, removed: &[IndexEntry]) -> Result<(), StoreError> {
-        self.change(removed, |tables, txn| {
+        self.write_entries(removed, |tables, txn| {
             for IndexEntry { id, .. } in removed {
                 tables.files.delete(txn, id.as_bytes())?;
                 tables.verified.delete(txn, id.as_bytes())?;
@@ -380,7 +383,11 @@ impl Index {
         self.write(|tables, txn| {
             for (id, last_used) in last_used {
                 if let Some(record) = tables.files.get(txn, id.as_bytes())?.and_then(FileRecord::decode) {
-                    tables.files.put(txn, id.as_bytes(), &FileRecord { used: *last_used, ..record }.encode())?;
+                    tables.files.put(
+                        txn,
+                        id.as_bytes(),
+                        &FileRecord { last_used: *last_used, ..record }.encode(),
+                    )?;
                 }
             }
             Ok(())
@@ -389,7 +396,7 @@ impl Index {
 
     /// Replaces the entire index in one transaction.
     pub fn replace(&self, all: &[IndexEntry]) -> Result<(), StoreError> {
-        self.change(all, |tables, txn| {
+        self.write_entries(all, |tables, txn| {
             tables.files.clear(txn)?;
             tables.packed.clear(txn)?;
             tables.verified.clear(txn)?;

@@ -39,7 +39,7 @@ impl Catalog {
             let on_volume = files.iter().filter(|(_, record)| record.volume == volume.number);
             volume.space.used_bytes.store(on_volume.map(|(_, record)| record.stored_bytes).sum(), Relaxed);
         }
-        self.files.advance_clock(files.iter().map(|(_, record)| record.used).max().unwrap_or(0));
+        self.files.advance_clock(files.iter().map(|(_, record)| record.last_used).max().unwrap_or(0));
         Ok(files.len() as u64)
     }
 
@@ -56,7 +56,7 @@ impl Catalog {
                 Entry::Occupied(mut first) => {
                     let is_intact = |IndexEntry { id, record, .. }: &IndexEntry| {
                         hashed.contains(&record.volume)
-                            || self.examine(id, &self.path(id, record), *record, true).is_ok()
+                            || self.validate_file(id, &self.path(id, record), *record, true).is_ok()
                     };
                     // Prefer a pack to a loose blob with the same bytes.
                     let prefers_second =
@@ -84,7 +84,7 @@ impl Catalog {
         hash: bool,
         damaged: &mut Vec<BlobId>,
     ) -> Result<Vec<IndexEntry>, StoreError> {
-        let last_used = self.files.used();
+        let last_used = self.files.last_use_times();
         let mut entries = Vec::new();
         for (kind, folder) in folders(&volume.dir) {
             for name in list_dir(&folder)? {
@@ -112,9 +112,9 @@ impl Catalog {
                     volume: volume.number,
                     size_bytes,
                     stored_bytes: metadata.blocks() * 512,
-                    used: last_used.get(&id).copied().unwrap_or(0),
+                    last_used: last_used.get(&id).copied().unwrap_or(0),
                 };
-                let examine = || self.examine(&id, &path, record, hash);
+                let examine = || self.validate_file(&id, &path, record, hash);
                 // Retry once, so that a transient read error does not quarantine a good file.
                 match examine().or_else(|error| if is_corruption(&error) { examine() } else { Err(error) }) {
                     Ok(contents) => entries.push(IndexEntry { id, record, contents }),
@@ -130,7 +130,7 @@ impl Catalog {
         Ok(entries)
     }
 
-    fn examine(
+    fn validate_file(
         &self,
         id: &BlobId,
         path: &Path,

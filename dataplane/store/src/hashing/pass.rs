@@ -36,7 +36,7 @@ pub(crate) struct Pass<'a> {
     pub threads: usize,
     pub buffers: &'a Buffers,
     /// Counts the bytes read, including holes.
-    pub read: &'a AtomicU64,
+    pub bytes_read: &'a AtomicU64,
 }
 
 /// Copies `source` (of `size_bytes`) to `target`, an empty file, and hashes it. Zeros become holes.
@@ -52,7 +52,9 @@ pub(crate) fn copy_and_hash(
     target.set_len(size_bytes).map_err(CopyError::Write)?;
     let writer = PieceWriter::new(target, size_bytes);
     hash_each(source, size_bytes, pass, &|bytes, offset_bytes| {
-        let Some(bytes) = bytes else { return writer.hole(target, offset_bytes).map_err(CopyError::Write) };
+        let Some(bytes) = bytes else {
+            return writer.write_hole(target, offset_bytes).map_err(CopyError::Write);
+        };
         writer.write(target, bytes, offset_bytes).map_err(CopyError::Write)?;
         written(bytes.len() as u64);
         Ok(())
@@ -71,7 +73,7 @@ type PieceVisitor<'a> = dyn Fn(Option<&[u8]>, u64) -> Result<(), CopyError> + Sy
 fn hash_each(
     source: &File,
     size_bytes: u64,
-    Pass { threads, buffers, read }: Pass<'_>,
+    Pass { threads, buffers, bytes_read: read }: Pass<'_>,
     each: &PieceVisitor<'_>,
 ) -> Result<BlobHash, CopyError> {
     if size_bytes <= PIECE_BYTES {

@@ -4,7 +4,9 @@ use std::fs::{self, File};
 use std::sync::Arc;
 use std::time::Duration;
 
-use velo_files::stamp::{Stamp, has_precise_timestamps, is_on_tmpfs, may_have_writer, settle};
+use velo_files::stamp::{
+    Stamp, has_precise_timestamps, is_on_tmpfs, may_have_writer, wait_for_timestamp_tick,
+};
 use velo_object::{BlobId, Pieces};
 
 use crate::error::At as _;
@@ -45,7 +47,7 @@ impl InPlace {
         }
         let reference = Arc::new(Reference::at_path(old.id, stamp, path.to_owned()));
         let file = reference.open()?;
-        if !has_precise_timestamps(&*file) || !settle(&stamp) || may_have_writer(&file) {
+        if !has_precise_timestamps(&*file) || !wait_for_timestamp_tick(&stamp) || may_have_writer(&file) {
             return Ok(());
         }
         if self.holds_blob(old, &file)? {

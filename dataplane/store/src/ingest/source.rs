@@ -49,7 +49,7 @@ pub(crate) fn read_source(
     } else {
         read_large(spooler, file, size_bytes, threads).map(SourceContent::Large)
     };
-    unchanged(file, size_bytes, read)
+    ensure_size_unchanged(file, size_bytes, read)
 }
 
 /// Converts the error of a pass over a source file. Returns `None` if the file ended early.
@@ -71,13 +71,13 @@ pub(crate) fn adopt(spooler: &Spooler, file: &File, size_bytes: u64) -> Result<S
         Ok(SpooledBlob { temp_file, file: None, hashed, size_bytes, reservation })
     });
     let read = linked.unwrap_or_else(|| read_large(spooler, file, size_bytes, spooler.hasher.threads));
-    unchanged(file, size_bytes, read)
+    ensure_size_unchanged(file, size_bytes, read)
 }
 
 /// Copies a file and hashes it, whatever its size.
 pub(crate) fn spool_file(spooler: &Spooler, file: &File) -> Result<SpooledBlob, StoreError> {
     let size_bytes = size_of(file)?;
-    unchanged(file, size_bytes, read_large(spooler, file, size_bytes, spooler.hasher.threads))
+    ensure_size_unchanged(file, size_bytes, read_large(spooler, file, size_bytes, spooler.hasher.threads))
 }
 
 /// Calls [`read_source`] for each file on this thread, but hashes the small files as a batch.
@@ -90,19 +90,27 @@ pub(crate) fn read_sources(
     let mut read = Vec::with_capacity(files.len());
     for (file, &size_bytes) in files.iter().zip(sizes) {
         if size_bytes <= PACKED_FILE_BYTES {
-            small_files.push(unchanged(file, size_bytes, read_small(file, size_bytes))?);
+            small_files.push(ensure_size_unchanged(file, size_bytes, read_small(file, size_bytes))?);
             read.push(None);
         } else {
             read.push(Some(read_source(spooler, file, size_bytes, 1)?));
         }
     }
     let ids = BlobId::of_many(&small_files.iter().map(Vec::as_slice).collect::<Vec<_>>());
-    let mut small_files = ids.into_iter().zip(small_files).map(|(id, content)| SourceContent::Small(id, content));
-    Ok(read.into_iter().map(|large| large.or_else(|| small_files.next()).expect("each small file was hashed")).collect())
+    let mut small_files =
+        ids.into_iter().zip(small_files).map(|(id, content)| SourceContent::Small(id, content));
+    Ok(read
+        .into_iter()
+        .map(|large| large.or_else(|| small_files.next()).expect("each small file was hashed"))
+        .collect())
 }
 
 /// Returns `result`, or an error if the size of the file has changed.
-fn unchanged<T>(file: &File, size_bytes: u64, result: Result<T, Option<StoreError>>) -> Result<T, StoreError> {
+fn ensure_size_unchanged<T>(
+    file: &File,
+    size_bytes: u64,
+    result: Result<T, Option<StoreError>>,
+) -> Result<T, StoreError> {
     let after_bytes = size_of(file)?;
     match result {
         Ok(_) if after_bytes != size_bytes => {
@@ -145,7 +153,7 @@ fn read_large(
             })),
             Err(CopyError::Truncated) => Ok(None),
             Err(CopyError::Read(error)) => Err(error).at("the source"),
-            Err(CopyError::Write(error)) => Err(temp_file.failed(spooler, error, needed_bytes)),
+            Err(CopyError::Write(error)) => Err(temp_file.write_error(spooler, error, needed_bytes)),
         }
     };
     spooler.allocator.allocate(needed_bytes, needed_bytes, copy)?.ok_or(None)
@@ -164,7 +172,7 @@ fn copy_flushing(
     let copied = AtomicU64::new(0);
     let written = |bytes: u64| {
         copied.fetch_add(bytes, Relaxed);
-        reservation.written(bytes);
+        reservation.record_written(bytes);
     };
     let copy = || copy_and_hash(source, target, size_bytes, spooler.hasher.pass(threads), &written);
     if spooler.shared.volumes.durability == Durability::Process || size_bytes < 2 * FLUSH_BYTES {

@@ -50,7 +50,7 @@ pub(crate) struct TempFile(Option<PathBuf>, Arc<Volume>);
 impl TempFile {
     /// Creates an empty file.
     pub fn create(spooler: &Spooler, volume: &Arc<Volume>) -> Result<(Self, File), StoreError> {
-        let path = volume.dir.put(spooler.next_put());
+        let path = volume.dir.put_path(spooler.next_put());
         let file = OpenOptions::new()
             .read(true)
             .write(true)
@@ -71,9 +71,9 @@ impl TempFile {
             return None;
         }
         spooler.shared.volumes.accepting().find_map(|volume| {
-            let path = volume.dir.put(spooler.next_put());
-            let linked =
-                !volume.opened().ok()?.disk.has_lost_link(&metadata) && link_open_file(file, CWD, &path).is_ok();
+            let path = volume.dir.put_path(spooler.next_put());
+            let linked = !volume.handles().ok()?.disk.has_failed_link(&metadata)
+                && link_open_file(file, CWD, &path).is_ok();
             linked.then(|| Self(Some(path), volume.clone()))
         })
     }
@@ -83,7 +83,7 @@ impl TempFile {
     }
 
     /// Converts an error of a write to this file.
-    pub fn failed(&self, spooler: &Spooler, error: std::io::Error, needed_bytes: u64) -> StoreError {
+    pub fn write_error(&self, spooler: &Spooler, error: std::io::Error, needed_bytes: u64) -> StoreError {
         spooler.shared.volumes.write_error(Some(&self.1), error, self.path(), needed_bytes)
     }
 
@@ -173,7 +173,7 @@ impl Spool {
             BlobHash { id: outboard.id(), outboard: Some(outboard) }
         };
         if self.ends_in_hole {
-            self.file.set_len(size_bytes).map_err(|error| self.temp_file.failed(spooler, error, 0))?;
+            self.file.set_len(size_bytes).map_err(|error| self.temp_file.write_error(spooler, error, 0))?;
         }
         spooler.hasher.buffers.put(self.buffer);
         let file = Some(Arc::new(self.file));
@@ -188,11 +188,11 @@ impl Spool {
         }
         self.ends_in_hole = velo_simd::is_zero(bytes);
         if !self.ends_in_hole {
-            self.reservation.join(spooler.allocator.reserve(self.temp_file.volume(), bytes.len() as u64)?);
+            self.reservation.merge(spooler.allocator.reserve(self.temp_file.volume(), bytes.len() as u64)?);
             self.file
                 .write_all_at(bytes, index * PIECE_BYTES)
-                .map_err(|error| self.temp_file.failed(spooler, error, bytes.len() as u64))?;
-            self.reservation.written(bytes.len() as u64);
+                .map_err(|error| self.temp_file.write_error(spooler, error, bytes.len() as u64))?;
+            self.reservation.record_written(bytes.len() as u64);
         }
         // Advance only after success, so that a retry writes the same piece.
         self.values.push(chaining_value(index, bytes));

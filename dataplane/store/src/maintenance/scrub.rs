@@ -24,7 +24,7 @@ const TABLE: &str = "store.scrub";
 const KEY: &[u8] = b"position";
 const SAVE_INTERVAL: Duration = Duration::from_secs(60);
 /// Interval between checks of whether a pass is due.
-const IDLE: Duration = Duration::from_secs(1);
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The persisted progress of the scrub. Times are Unix seconds.
 #[derive(Debug, Default, Serialize, Deserialize)]
@@ -87,12 +87,12 @@ impl Scrubber {
         self.shared.counts.scrub_completed_s.store(position.completed_s, Relaxed);
         let control =
             ScanControl::paced(Pacer::new(options.rate_bytes_per_s.get(), self.shared.checks.clone()));
-        while self.shared.checks.sleep(IDLE) {
+        while self.shared.checks.sleep(POLL_INTERVAL) {
             // Use the absolute difference, because the clock may have been set back.
             if position.after.is_none() && now_s().abs_diff(position.started_s) < options.interval.as_secs() {
                 continue;
             }
-            let result = self.pass(&mut position, &control);
+            let result = self.run_pass(&mut position, &control);
             self.save(&position);
             if let Err(error) = result {
                 tracing::warn!(%error, "the scrub cannot list the store; retrying");
@@ -101,7 +101,7 @@ impl Scrubber {
         }
     }
 
-    fn pass(&self, position: &mut Position, control: &ScanControl) -> Result<(), StoreError> {
+    fn run_pass(&self, position: &mut Position, control: &ScanControl) -> Result<(), StoreError> {
         let (counts, mut saved) = (&self.shared.counts, Instant::now());
         let started_s = if position.after.is_some() { position.started_s } else { now_s() };
         loop {
@@ -109,7 +109,8 @@ impl Scrubber {
             let Some(id) = stored.into_iter().chain(self.references.ids(position.after).next()).min() else {
                 break;
             };
-            let stored_result = self.catalog.index.file(&id)?.map(|record| self.verifier.scrub(id, record, control));
+            let stored_result =
+                self.catalog.index.file(&id)?.map(|record| self.verifier.scrub(id, record, control));
             let locations = self.references.locations(&id);
             for result in stored_result
                 .into_iter()

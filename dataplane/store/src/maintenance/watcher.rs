@@ -47,7 +47,8 @@ impl Watches {
     fn update(&mut self, references: &References, changed: &mut HashSet<BlobId>) {
         let locations = references.all();
         if self.fd.is_none() && !locations.is_empty() {
-            self.fd = open_inotify().inspect_err(|error| tracing::debug!(%error, "cannot initialise inotify")).ok();
+            self.fd =
+                open_inotify().inspect_err(|error| tracing::debug!(%error, "cannot initialise inotify")).ok();
         }
         let Some(fd) = &self.fd else { return };
         let flags = WatchFlags::ATTRIB

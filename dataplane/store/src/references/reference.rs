@@ -89,7 +89,7 @@ impl State {
 
 /// Opens a file for reading if it has the inode, size and modification time of this stamp. Nothing else is
 /// opened, because opening a device may have effects.
-pub(crate) fn open_same(path: &Path, stamp: &Stamp) -> std::io::Result<Option<File>> {
+pub(crate) fn open_if_unchanged(path: &Path, stamp: &Stamp) -> std::io::Result<Option<File>> {
     let flags = OFlags::PATH | OFlags::NOFOLLOW | OFlags::CLOEXEC;
     let path_fd = File::from(rustix::fs::open(path, flags, Mode::empty())?);
     if !Stamp::of(&path_fd.metadata()?).has_content_of(stamp) {
@@ -170,7 +170,8 @@ impl Reference {
             State::Same
         } else if current.size_bytes != self.size_bytes() {
             if current.inode == self.stamp.inode { State::Changed } else { State::Absent }
-        } else if rejected == Some(current) || accessat(CWD, path, Access::READ_OK, AtFlags::EACCESS).is_err() {
+        } else if rejected == Some(current) || accessat(CWD, path, Access::READ_OK, AtFlags::EACCESS).is_err()
+        {
             State::Absent
         } else if current.has_content_of(&self.stamp) {
             State::Touched
@@ -183,7 +184,7 @@ impl Reference {
     /// [`Reference::state`] after reading.
     pub fn open(&self) -> Result<Arc<File>, StoreError> {
         let opened = match &self.file {
-            ReferencedFile::Path(path) => open_same(path, &self.stamp).map(|file| file.map(Arc::new)),
+            ReferencedFile::Path(path) => open_if_unchanged(path, &self.stamp).map(|file| file.map(Arc::new)),
             ReferencedFile::Held { file, .. } => Ok((self.state() == State::Same).then(|| file.clone())),
         };
         match opened {
@@ -198,7 +199,7 @@ impl Reference {
     pub fn open_sparse(&self) -> Option<File> {
         let ReferencedFile::Path(path) = &self.file else { return None };
         let sparse = fs::symlink_metadata(path).ok()?.blocks() * 512 < self.size_bytes();
-        if sparse { open_same(path, &self.stamp).ok()? } else { None }
+        if sparse { open_if_unchanged(path, &self.stamp).ok()? } else { None }
     }
 
     pub fn encode(&self, path: &Path, flushed: bool) -> Vec<u8> {

@@ -58,7 +58,8 @@ impl CacheState {
             self.bytes -= old.len();
         }
         while self.bytes > MAX_BYTES && self.entries.len() > 1 {
-            let oldest = self.entries.iter().min_by_key(|(_, (_, last_used))| *last_used).map(|(key, _)| *key);
+            let oldest =
+                self.entries.iter().min_by_key(|(_, (_, last_used))| *last_used).map(|(key, _)| *key);
             if let Some((old, _)) = oldest.and_then(|key| self.entries.remove(&key)) {
                 self.bytes -= old.len();
             }

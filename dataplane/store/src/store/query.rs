@@ -88,7 +88,8 @@ impl Store {
             })
             .collect();
         let referenced = self.0.references.ids(after.copied()).filter_map(|id| self.0.references.find(&id));
-        entries.extend(referenced.take(limit).map(|reference| (reference.id, self.stat_reference(&reference))));
+        entries
+            .extend(referenced.take(limit).map(|reference| (reference.id, self.stat_reference(&reference))));
         let mut partial: Vec<BlobId> = self.0.slots.ids(|id| after.is_none_or(|after| id > after));
         partial.sort();
         for id in partial.into_iter().take(limit) {

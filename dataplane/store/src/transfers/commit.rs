@@ -71,7 +71,7 @@ impl Committer {
         for (at, error) in failed {
             staged_files.swap_remove(at);
             let (staging, phase) = ready.swap_remove(at);
-            if error.is_lost() {
+            if error.is_lost_write() {
                 self.abandon_invalid(staging, phase);
                 lost.insert(staging.id(), error);
             }
@@ -103,7 +103,7 @@ impl Committer {
         if let Some(volume) = staging.volume() {
             // Delete before releasing the slot. Afterwards these paths may belong to a new transfer.
             for part in [Part::Map, Part::Outboard] {
-                if let Err(error) = remove_file(&volume.dir.staged(&staging.id(), part)) {
+                if let Err(error) = remove_file(&volume.dir.staged_path(&staging.id(), part)) {
                     tracing::warn!(blob = %staging.id(), %error, "cannot delete the files of a committed transfer yet");
                     volume.delete_later(Leftover::Staged(staging.id()));
                 }
@@ -117,7 +117,7 @@ impl Committer {
         }
         *phase = Phase::Committed;
         staging.release_space();
-        drop(self.slots.reclaim(staging));
+        drop(self.slots.claim_for_removal(staging));
     }
 
     /// Abandons a transfer whose data cannot be trusted: its file is missing or was changed, or a flush
@@ -139,7 +139,7 @@ impl StagingOwner for Committer {
         let mut phase = staging.lock_phase();
         if let Some(file) = staging.staged_file(&self.hasher, *phase)? {
             self.publisher.publish(&[file], None).inspect_err(|error| {
-                if error.is_lost() {
+                if error.is_lost_write() {
                     self.abandon_invalid(staging, &mut phase);
                 }
             })?;
@@ -155,7 +155,7 @@ impl StagingOwner for Committer {
     fn discard(&self, staging: &Staging) -> Result<(), StoreError> {
         staging.release_space();
         // Delete while the slot is claimed. Afterwards these paths may belong to a new transfer.
-        let Some(_claim) = self.slots.reclaim(staging) else { return Ok(()) };
+        let Some(_claim) = self.slots.claim_for_removal(staging) else { return Ok(()) };
         staging.volume().map_or(Ok(()), |volume| remove_staged(volume, &staging.id()))
     }
 }

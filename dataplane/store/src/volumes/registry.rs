@@ -78,7 +78,10 @@ pub(crate) fn open_extra_volume(
         // The operator may have moved the volume here, or have made an empty directory for it.
         let is_intended = id.as_ref().map_or(existed, |id| id.as_bytes() == recorded_id);
         if is_below && !is_intended {
-            return Err(StoreError::NotMounted { mount_point: recorded_mount.to_owned(), dir: root.to_owned() });
+            return Err(StoreError::NotMounted {
+                mount_point: recorded_mount.to_owned(),
+                dir: root.to_owned(),
+            });
         }
     }
     let (mut volume, mut last_run) = Volume::open(number, root, durability)?;

@@ -23,21 +23,23 @@ impl Reservation {
     }
 
     /// Records that `bytes` were written.
-    pub fn written(&self, bytes: u64) {
-        let before = self.unwritten.fetch_update(Relaxed, Relaxed, |remaining| Some(remaining.saturating_sub(bytes)));
+    pub fn record_written(&self, bytes: u64) {
+        let before =
+            self.unwritten.fetch_update(Relaxed, Relaxed, |remaining| Some(remaining.saturating_sub(bytes)));
         let deducted = before.unwrap_or(0).min(bytes);
         self.volume.space.unwritten_bytes.fetch_sub(deducted, Relaxed);
     }
 
     /// Releases `bytes` that turned out to be a hole.
     pub fn release(&self, bytes: u64) {
-        self.written(bytes);
-        let before = self.bytes.fetch_update(Relaxed, Relaxed, |remaining| Some(remaining.saturating_sub(bytes)));
+        self.record_written(bytes);
+        let before =
+            self.bytes.fetch_update(Relaxed, Relaxed, |remaining| Some(remaining.saturating_sub(bytes)));
         self.volume.space.reserved_bytes.fetch_sub(before.unwrap_or(0).min(bytes), Relaxed);
     }
 
     /// Merges another reservation on the same volume into this one.
-    pub fn join(&self, other: Self) {
+    pub fn merge(&self, other: Self) {
         let bytes = other.bytes.swap(0, Relaxed);
         let unwritten = other.unwritten.swap(0, Relaxed);
         self.bytes.fetch_add(bytes, Relaxed);

@@ -30,7 +30,7 @@ const MAX_POLLS: u32 = 150;
 struct PendingRelease {
     /// Expected free space after the release.
     free_bytes: u64,
-    until: Instant,
+    deadline: Instant,
 }
 
 /// The space counters of a volume.
@@ -87,27 +87,27 @@ impl Space {
     }
 
     /// Records a deletion of `bytes`, so that the next reservation can wait for the space.
-    pub fn deleted(&self, bytes: u64, free_before_bytes: u64) {
+    pub fn record_deletion(&self, bytes: u64, free_before_bytes: u64) {
         let Ok((free, _)) = self.disk_bytes() else { return };
         let now = Instant::now();
         let mut releasing = self.releasing.lock();
         let expected =
-            releasing.filter(|expected| now < expected.until).map_or(0, |expected| expected.free_bytes);
+            releasing.filter(|expected| now < expected.deadline).map_or(0, |expected| expected.free_bytes);
         let free_bytes = free_before_bytes.max(expected).saturating_add(bytes);
         if bytes > 0 && free < free_bytes {
-            *releasing = Some(PendingRelease { free_bytes, until: now + RELEASE_TIMEOUT });
+            *releasing = Some(PendingRelease { free_bytes, deadline: now + RELEASE_TIMEOUT });
         }
     }
 
     /// Deletes a temporary file and records the deletion.
     pub fn remove(&self, path: &Path) -> Result<(), StoreError> {
-        let bytes =
-            fs::metadata(path).map_or(0, |metadata| if metadata.nlink() == 1 { metadata.blocks() * 512 } else { 0 });
+        let bytes = fs::metadata(path)
+            .map_or(0, |metadata| if metadata.nlink() == 1 { metadata.blocks() * 512 } else { 0 });
         // The space of a small file is not worth waiting for.
         let free_before = if bytes < MARGIN_BYTES { None } else { self.disk_bytes().ok() };
         remove_file(path)?;
         if let Some((free_bytes, _)) = free_before {
-            self.deleted(bytes, free_bytes);
+            self.record_deletion(bytes, free_bytes);
         }
         Ok(())
     }
@@ -130,7 +130,7 @@ fn wait_for_release(
     loop {
         let now_free = free()?;
         let enough = now_free >= wanted.min(expected.free_bytes);
-        if enough || polls == MAX_POLLS || Instant::now() >= expected.until {
+        if enough || polls == MAX_POLLS || Instant::now() >= expected.deadline {
             return Ok(now_free);
         }
         polls = if now_free > max_free && polls < POLLS_UNTIL_COMMIT { 0 } else { polls + 1 };
@@ -173,7 +173,13 @@ mod tests {
         let wait = |free_bytes, timeout_s, wanted| {
             polls.set(0);
             let until = Instant::now() + Duration::from_secs(timeout_s);
-            wait_for_release(PendingRelease { free_bytes, until }, wanted, &poll_free_bytes, &commit).expect("a disk")
+            wait_for_release(
+                PendingRelease { free_bytes, deadline: until },
+                wanted,
+                &poll_free_bytes,
+                &commit,
+            )
+            .expect("a disk")
         };
         assert_eq!((wait(100, 60, 5), polls.get()), (10, 1), "enough is free");
         assert_eq!(wait(100, 60, 80), 90, "enough once the transaction has ended");

@@ -59,21 +59,21 @@ pub(crate) struct Volume {
     leftovers: Mutex<Vec<Leftover>>,
     /// Device and inode of its lock file.
     pub identity: (u64, u64),
-    opened: Mutex<Option<Arc<VolumeHandles>>>,
+    handles: Mutex<Option<Arc<VolumeHandles>>>,
     /// Notified when the volume fails or is closed.
     changed: Condvar,
     failure: OnceLock<String>,
     /// The last write that failed, and when.
-    refusal: Mutex<Option<(String, Instant)>>,
+    recent_write_error: Mutex<Option<(String, Instant)>>,
 }
 
 impl Volume {
     /// Locks the directory and creates its layout.
     pub fn open(number: u8, root: &Path, durability: Durability) -> Result<(Self, LastRun), StoreError> {
-        let (lock, last_run) = Lock::take(root, durability)?;
+        let (lock, last_run) = Lock::acquire(root, durability)?;
         let disk = Disk::open(root)?;
         let volume = Self::new(number, root, lock.identity()?, Some(VolumeHandles { disk, lock }));
-        volume.dir.make()?;
+        volume.dir.create_layout()?;
         Ok((volume, last_run))
     }
 
@@ -92,22 +92,22 @@ impl Volume {
             space: Space::new(root),
             leftovers: Mutex::default(),
             identity,
-            opened: Mutex::new(opened.map(Arc::new)),
+            handles: Mutex::new(opened.map(Arc::new)),
             changed: Condvar::new(),
             failure: OnceLock::new(),
-            refusal: Mutex::default(),
+            recent_write_error: Mutex::default(),
         }
     }
 
     /// Its descriptors, unless it has failed or was closed.
-    pub fn opened(&self) -> Result<Arc<VolumeHandles>, StoreError> {
+    pub fn handles(&self) -> Result<Arc<VolumeHandles>, StoreError> {
         self.ensure_usable()?;
-        self.opened.lock().clone().ok_or(StoreError::Closed)
+        self.handles.lock().clone().ok_or(StoreError::Closed)
     }
 
     /// Closes its descriptors, which releases its lock.
     pub fn close(&self) {
-        self.opened.lock().take();
+        self.handles.lock().take();
         self.changed.notify_all();
     }
 
@@ -139,12 +139,12 @@ impl Volume {
     /// Records a write error. A disk can pass its health check and still lack inodes, quota or thinly
     /// provisioned blocks.
     pub fn record_write_error(&self, reason: &dyn std::fmt::Display) {
-        *self.refusal.lock() = Some((reason.to_string(), Instant::now()));
+        *self.recent_write_error.lock() = Some((reason.to_string(), Instant::now()));
     }
 
     /// Returns the last write error, if it is recent.
-    pub fn refusal(&self) -> Option<String> {
-        self.refusal
+    pub fn recent_write_error(&self) -> Option<String> {
+        self.recent_write_error
             .lock()
             .as_ref()
             .filter(|(_, at)| at.elapsed() < WRITE_ERROR_BACKOFF)
@@ -168,7 +168,7 @@ impl Volume {
 
     /// Waits up to `period` for the volume to close. Returns whether it is still open.
     pub fn stays_open(&self, period: Duration) -> bool {
-        let mut opened = self.opened.lock();
+        let mut opened = self.handles.lock();
         self.changed.wait_while_for(&mut opened, |opened| opened.is_some(), period);
         opened.is_some()
     }
@@ -189,7 +189,7 @@ impl Volume {
             Err(error) if error.kind() == io::ErrorKind::NotFound => {
                 Err(io::Error::other("the directory was unmounted or deleted"))
             }
-            Err(error) if is_shortage(&error) => Ok(()),
+            Err(error) if is_resource_exhaustion(&error) => Ok(()),
             probed => probed,
         }
     }
@@ -220,7 +220,7 @@ impl Volume {
 
     pub fn delete_staged(&self, id: &BlobId) -> Result<(), StoreError> {
         let parts = [Part::Map, Part::Data, Part::Outboard];
-        parts.into_iter().try_for_each(|part| self.space.remove(&self.dir.staged(id, part)))
+        parts.into_iter().try_for_each(|part| self.space.remove(&self.dir.staged_path(id, part)))
     }
 }
 
@@ -233,7 +233,7 @@ pub(crate) fn remove_staged(volume: &Volume, id: &BlobId) -> Result<(), StoreErr
 }
 
 /// Whether space, memory or descriptors ran out, which is no disk failure.
-fn is_shortage(error: &io::Error) -> bool {
+fn is_resource_exhaustion(error: &io::Error) -> bool {
     let shortages = [Errno::NOSPC, Errno::DQUOT, Errno::MFILE, Errno::NFILE, Errno::NOMEM];
     Errno::from_io_error(error).is_some_and(|errno| shortages.contains(&errno))
 }

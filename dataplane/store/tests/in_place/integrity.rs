@@ -16,7 +16,7 @@ pub fn stored_path(dir: &TempDir, id: &BlobId) -> PathBuf {
 /// Changes bytes and restores the modification time.
 pub fn edit(path: &Path, at: u64) {
     let before = fs::metadata(path).expect("a file");
-    velo_files::stamp::settle(&velo_files::stamp::Stamp::of(&before));
+    velo_files::stamp::wait_for_timestamp_tick(&velo_files::stamp::Stamp::of(&before));
     fs::set_permissions(path, fs::Permissions::from_mode(0o644)).expect("a mode");
     let file = File::options().write(true).open(path).expect("a file");
     file.write_all_at(b"edited", at).expect("written");

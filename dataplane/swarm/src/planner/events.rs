@@ -51,7 +51,7 @@ impl Planner {
         source.map_words = source.map_words.saturating_sub(holder.heap_words());
         holder.size = have.size_bytes;
         holder.is_puller |= !full;
-        holder.early.clear();
+        holder.early_pieces.clear();
         holder.failures = 0;
         holder.outboard_not_before_us = 0;
         holder.holes = None;
@@ -114,9 +114,10 @@ impl Planner {
         source.active = true;
         holder.outboard_not_before_us = 0;
         let assumed_size = if holder.size.is_some() { holder.size } else { state.size };
-        let Some(size) = assumed_size.filter(|_| state.size.is_none() || holder.matches_size(state.size)) else {
-            let capacity = MAX_EARLY_PIECES - holder.early.len().min(MAX_EARLY_PIECES);
-            holder.early.extend(pieces.iter().take(capacity));
+        let Some(size) = assumed_size.filter(|_| state.size.is_none() || holder.matches_size(state.size))
+        else {
+            let capacity = MAX_EARLY_PIECES - holder.early_pieces.len().min(MAX_EARLY_PIECES);
+            holder.early_pieces.extend(pieces.iter().take(capacity));
             return;
         };
         let (count, old_words) = (Pieces::new(size).count(), holder.heap_words());

@@ -31,7 +31,7 @@ const MAX_HOLE_CHECKS: u32 = 32;
 /// Decides which piece to read next from which source. The crate documentation has the order of calls.
 #[derive(Debug)]
 pub struct Planner {
-    me: NodeId,
+    local_node: NodeId,
     limits: Limits,
     blobs: BlobTable,
     sources: SourceTable,
@@ -54,7 +54,7 @@ impl Planner {
         let window =
             WindowLimits { reads_per_source: limits.reads_per_source, pipeline_us: limits.pipeline_us };
         Self {
-            me: local_node,
+            local_node,
             blobs: BlobTable::default(),
             sources: SourceTable::new(window),
             requests: Requests::default(),
@@ -131,7 +131,7 @@ impl Planner {
             self.picker.pullers_changed();
             return true;
         }
-        if self.sources.len() >= self.limits.sources || node == self.me {
+        if self.sources.len() >= self.limits.sources || node == self.local_node {
             return false;
         }
         self.sources.insert(Source::new(now, node, info));
@@ -282,7 +282,7 @@ impl Planner {
         Pick { kind, index, size }: Pick,
     ) -> Option<Action> {
         let blob = self.blobs.get_mut(slot)?;
-        let node = self.sources.get(source).map_or(self.me, |source| source.node);
+        let node = self.sources.get(source).map_or(self.local_node, |source| source.node);
         let piece_len = || (size - index * PIECE_BYTES).min(PIECE_BYTES) as u32;
         let bytes = match kind {
             RequestKind::Outboard => Outboard::encoded_bytes(size),

@@ -220,7 +220,9 @@ impl Planner {
             .filter(|holder| {
                 holder.source != request.source && holder.can_serve(now, blob.size, request.index)
             })
-            .filter_map(|holder| Some((holder.source, self.sources.get(holder.source).filter(is_fast_enough)?)))
+            .filter_map(|holder| {
+                Some((holder.source, self.sources.get(holder.source).filter(is_fast_enough)?))
+            })
             .min_by_key(|(_, source)| source.latency_us)
             .map(|(slot, _)| slot)
     }

@@ -70,7 +70,7 @@ impl Gossip {
     /// A node sends its record to the observer. Returns the record as the observer has received it.
     pub fn exchange(&mut self, node: &Node, member: &CheckedMember, now_ms: u64) -> CheckedMember {
         let mut sender = machine(node, &self.keyring);
-        sender.spread(self.now, &member.signed);
+        sender.broadcast_record(self.now, &member.signed);
         self.call(|machine, now| machine.announce(now, vec![(node.id, node.record.gossip)]));
         while let Some((to, datagram)) = self.machine.poll_transmit() {
             if to == node.record.gossip {

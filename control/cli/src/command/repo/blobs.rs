@@ -22,7 +22,7 @@ const MAX_UNPINNED_UPDATES: usize = 256;
 pub fn remove_from(blobs: &mut BTreeSet<BlobId>, velod: &mut Client, head: BlobId) -> anyhow::Result<()> {
     let (mut next, mut last_snapshot, mut unpinned) = (Some(head), None, 0);
     while let Some(id) = next.filter(|_| !blobs.is_empty() && unpinned < MAX_UNPINNED_UPDATES) {
-        let Some(update) = entry::<Update>(velod, id) else { break };
+        let Some(update) = read_entry::<Update>(velod, id) else { break };
         next = update.predecessors.first().copied();
         if !velod.stat_one(id)?.is_some_and(|stat| stat.pinned) {
             unpinned += 1;
@@ -31,7 +31,7 @@ pub fn remove_from(blobs: &mut BTreeSet<BlobId>, velod: &mut Client, head: BlobI
         let snapshot = update.snapshot.blob;
         let mut referenced: Vec<BlobId> = update.content().map(|content| content.blob).collect();
         if last_snapshot.replace(snapshot) != Some(snapshot)
-            && let Some(snapshot) = entry::<Snapshot>(velod, snapshot)
+            && let Some(snapshot) = read_entry::<Snapshot>(velod, snapshot)
         {
             referenced.extend(snapshot.content().map(|content| content.blob));
         }
@@ -44,7 +44,7 @@ pub fn remove_from(blobs: &mut BTreeSet<BlobId>, velod: &mut Client, head: BlobI
 
 /// Reads an entry from the store. The signature is not checked, because the result only selects the rows of a
 /// list.
-fn entry<T: Statement>(velod: &mut Client, id: BlobId) -> Option<T> {
+fn read_entry<T: Statement>(velod: &mut Client, id: BlobId) -> Option<T> {
     let content = get::open(velod, id).ok().filter(|content| content.size_bytes <= MAX_ENTRY_BYTES)?;
     let mut bytes = vec![0; content.size_bytes as usize];
     content.file.read_exact_at(&mut bytes, content.offset_bytes).ok()?;

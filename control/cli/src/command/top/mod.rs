@@ -60,7 +60,7 @@ impl Drop for Screen {
 }
 
 /// Columns and rows of the terminal.
-fn size() -> (usize, usize) {
+fn terminal_size() -> (usize, usize) {
     let size = rustix::termios::tcgetwinsize(std::io::stdout()).ok().filter(|size| size.ws_col > 0);
     size.map_or((COLUMNS, 24), |size| (size.ws_col.into(), size.ws_row.into()))
 }
@@ -88,7 +88,7 @@ impl Top {
                 _ => return Err(Failure::unreachable("velo-control has stopped: `velo up` restarts it")),
             }
             let Some((view, drawn_size)) = &mut last else { continue };
-            let size = size();
+            let size = terminal_size();
             match &screen {
                 Some(screen) if *drawn_size != size => {
                     screen.show(&view.text(size.0, paint), size.1)?;

@@ -32,7 +32,7 @@ fn rates<'a>(sample: &'a Sample, name: &str) -> &'a BTreeMap<String, u64> {
     if name == "sent" { &sample.sent } else { &sample.received }
 }
 
-fn rate(bytes: u64) -> String {
+fn format_rate(bytes: u64) -> String {
     if bytes == 0 { "-".to_owned() } else { format!("{}/s", output::bytes(bytes)) }
 }
 
@@ -74,7 +74,7 @@ fn replaces(later: &Transfer, earlier: &Transfer) -> bool {
 
 /// The names of a transfer's sources, or their number if the names do not fit on one line. The table of nodes
 /// has their rates.
-fn sources(transfer: &Transfer) -> String {
+fn format_sources(transfer: &Transfer) -> String {
     const COLUMNS: usize = 18;
     let names = transfer.from.join(", ");
     if transfer.from.len() > 1 && names.chars().count() > COLUMNS {
@@ -128,15 +128,15 @@ impl View {
             let now = rates(&snapshot.rates, name);
             let rate_text = format!(
                 "{:>10}  peak {:>10}",
-                rate(now.values().sum()),
-                rate(history.iter().max().copied().unwrap_or(0))
+                format_rate(now.values().sum()),
+                format_rate(history.iter().max().copied().unwrap_or(0))
             );
             let bar_columns = columns.saturating_sub(10 + 2 + rate_text.len()).clamp(8, super::SAMPLES);
             let bars = paint.text(Colour::Active, &sparkline(&history, bar_columns, super::SAMPLES));
             text += &format!("{name:<9} {bars}  {rate_text}\n");
             if now.len() > 1 {
                 let parts: Vec<String> =
-                    now.iter().map(|(fabric, bytes)| format!("{fabric} {}", rate(*bytes))).collect();
+                    now.iter().map(|(fabric, bytes)| format!("{fabric} {}", format_rate(*bytes))).collect();
                 text += &format!("{:<9} {}\n", "", parts.join(", "));
             }
         }
@@ -151,12 +151,12 @@ impl View {
             let wrapped = wrap(&format!("{name:<9} {}", problem.text), columns);
             text += &wrapped.replacen(name, &paint.text(colour, name), 1);
         }
-        self.transfers(&mut text, columns, paint);
-        self.peers(&mut text, columns);
+        self.render_transfers(&mut text, columns, paint);
+        self.render_peers(&mut text, columns);
         text
     }
 
-    fn transfers(&self, text: &mut String, columns: usize, paint: Paint) {
+    fn render_transfers(&self, text: &mut String, columns: usize, paint: Paint) {
         let now_ms = self.snapshot.rates.at_ms;
         let (visible, hidden_count) = visible_transfers(&self.snapshot.transfers, now_ms);
         if !visible.is_empty() {
@@ -184,9 +184,9 @@ impl View {
                     "tree" => format!("directory {}", output::id(&transfer.what)),
                     _ => transfer.what.clone(),
                 };
-                let from = transfer.error.clone().unwrap_or_else(|| sources(transfer));
+                let from = transfer.error.clone().unwrap_or_else(|| format_sources(transfer));
                 let size = output::bytes(transfer.total_bytes);
-                vec![label, size, paint.text(colour, &state), rate(speed(transfer)), time, from]
+                vec![label, size, paint.text(colour, &state), format_rate(speed(transfer)), time, from]
             });
             let rows: Vec<Vec<String>> = rows.collect();
             *text += "\n";
@@ -204,7 +204,7 @@ impl View {
         }
     }
 
-    fn peers(&self, text: &mut String, columns: usize) {
+    fn render_peers(&self, text: &mut String, columns: usize) {
         let mut links: Vec<_> = self.snapshot.links.iter().collect();
         links.sort_by_key(|link| std::cmp::Reverse(link.received + link.sent));
         if links.is_empty() {
@@ -216,7 +216,7 @@ impl View {
             let rtt = link.rtt_us.map_or("-".to_owned(), |us| format!("{:.2} ms", us as f64 / 1000.0));
             let retries =
                 link.loss_ppm.map_or("-".to_owned(), |ppm| format!("{:.2} %", ppm as f64 / 10_000.0));
-            vec![name, rate(link.received), rate(link.sent), link.fabric.clone(), rtt, retries]
+            vec![name, format_rate(link.received), format_rate(link.sent), link.fabric.clone(), rtt, retries]
         });
         *text += "\n";
         let rows: Vec<Vec<String>> = rows.collect();

@@ -47,7 +47,7 @@ pub(crate) fn replace(path: &Path, bytes: &[u8], mode: u32) -> Result<(), Author
 
 /// Creates a directory that only its owner may enter. The parent stays traversable, because the node's socket
 /// is below it.
-pub(crate) fn private_folder(path: &Path) -> Result<(), AuthorityError> {
+pub(crate) fn create_private_dir(path: &Path) -> Result<(), AuthorityError> {
     use std::os::unix::fs::DirBuilderExt;
     let create = |path: &Path, mode| fs::DirBuilder::new().recursive(true).mode(mode).create(path);
     let parent_created = path.parent().map_or(Ok(()), |parent| create(parent, 0o711));

@@ -26,7 +26,7 @@ pub(crate) fn next_epoch(last: Option<u32>, now_ms: u64) -> u32 {
 
 /// Returns whether a key is due for rotation. `in_use_for` is measured by this process, because an epoch from
 /// a fast clock understates the age.
-pub(crate) fn is_old(epoch: u32, in_use_for: Duration, now_ms: u64) -> bool {
+pub(crate) fn is_rotation_due(epoch: u32, in_use_for: Duration, now_ms: u64) -> bool {
     in_use_for.as_secs() > u64::from(LIFETIME_S)
         || next_epoch(None, now_ms) > epoch.saturating_add(LIFETIME_S)
 }
@@ -63,10 +63,13 @@ mod tests {
         assert_eq!([next_epoch(None, 0), next_epoch(None, now_ms)], [1, 1000]);
         assert_eq!([next_epoch(Some(7), now_ms), next_epoch(Some(5000), now_ms)], [1000, 5001]);
         let later_ms = now_ms + u64::from(LIFETIME_S) * 1000;
-        assert!(!is_old(1000, Duration::ZERO, later_ms) && is_old(1000, Duration::ZERO, later_ms + 1000));
+        assert!(
+            !is_rotation_due(1000, Duration::ZERO, later_ms)
+                && is_rotation_due(1000, Duration::ZERO, later_ms + 1000)
+        );
         let future = next_epoch(Some(7), u64::MAX);
         assert_eq!(next_epoch(Some(future), now_ms), future + 1);
         let month = Duration::from_secs(LIFETIME_S.into());
-        assert!(!is_old(future, month, later_ms) && is_old(future, 2 * month, later_ms));
+        assert!(!is_rotation_due(future, month, later_ms) && is_rotation_due(future, 2 * month, later_ms));
     }
 }

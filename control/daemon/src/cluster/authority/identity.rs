@@ -24,12 +24,12 @@ pub struct Identity {
     /// The authority's certificate, in DER.
     pub authority_certificate: Vec<u8>,
     /// Start of the certificate's validity.
-    pub begins_ms: u64,
+    pub not_before_ms: u64,
     /// End of the certificate's validity.
     pub expires_ms: u64,
 }
 
-fn certificate(path: &Path) -> Result<CertificateDer<'static>, AuthorityError> {
+fn read_certificate(path: &Path) -> Result<CertificateDer<'static>, AuthorityError> {
     CertificateDer::from_pem_slice(&authority::read(path)?).map_err(|error| malformed(path, error))
 }
 
@@ -39,7 +39,7 @@ fn malformed(path: &Path, reason: impl ToString) -> AuthorityError {
 
 /// This node's certificate, in DER.
 pub(crate) fn own_certificate(files: &Paths) -> Result<Vec<u8>, AuthorityError> {
-    certificate(&files.node_certificate()).map(|der| der.to_vec())
+    read_certificate(&files.node_certificate()).map(|der| der.to_vec())
 }
 
 /// Returns the validity period of a certificate in DER.
@@ -60,12 +60,12 @@ impl Identity {
         let files = Paths::new(data_dir.to_owned());
         let (key_path, path) = (files.node_key(), files.node_certificate());
         let signer = Signer::from_pem(&authority::read(&key_path)?).map_err(|e| malformed(&key_path, e))?;
-        let node_certificate = certificate(&path)?;
+        let node_certificate = read_certificate(&path)?;
         let node = signer.public();
         if authority::public_key(&node_certificate)? != node {
             return Err(malformed(&path, "it does not match node.key"));
         }
-        let authority_certificate = certificate(&files.ca_certificate())?;
+        let authority_certificate = read_certificate(&files.ca_certificate())?;
         let (begins_ms, expires_ms) = validity_ms(&path, &node_certificate)?;
         Ok(Self {
             node,
@@ -73,18 +73,18 @@ impl Identity {
             cluster: authority::cluster_of(&authority_certificate)?,
             authority: authority::public_key(&authority_certificate)?,
             authority_certificate: authority_certificate.to_vec(),
-            begins_ms,
+            not_before_ms: begins_ms,
             expires_ms,
         })
     }
 
     /// Returns whether the certificate is valid now. One issued with a fast clock may not be valid yet.
     pub fn is_valid(&self, now_ms: u64) -> bool {
-        (self.begins_ms..self.expires_ms).contains(&now_ms)
+        (self.not_before_ms..self.expires_ms).contains(&now_ms)
     }
 
     /// Returns the renewal time, at two thirds of the certificate's lifetime.
     pub fn renew_at_ms(&self) -> u64 {
-        self.begins_ms + self.expires_ms.saturating_sub(self.begins_ms) / 3 * 2
+        self.not_before_ms + self.expires_ms.saturating_sub(self.not_before_ms) / 3 * 2
     }
 }

@@ -57,7 +57,7 @@ fn malformed(what: &str, reason: impl ToString) -> AuthorityError {
     AuthorityError::Malformed { what: what.to_owned(), reason: reason.to_string() }
 }
 
-fn serial() -> Result<SerialNumber, AuthorityError> {
+fn random_serial() -> Result<SerialNumber, AuthorityError> {
     let mut bytes = [0; 16];
     getrandom::fill(&mut bytes).map_err(|error| malformed("the system's randomness", error))?;
     bytes[0] &= 0x7f; // a positive number
@@ -83,7 +83,7 @@ impl Authority {
         params.distinguished_name = DistinguishedName::new();
         let name = if name.is_empty() { "velo" } else { name };
         params.distinguished_name.push(DnType::CommonName, format!("{name} cluster authority"));
-        params.serial_number = Some(serial()?);
+        params.serial_number = Some(random_serial()?);
         let now = OffsetDateTime::now_utc();
         (params.not_before, params.not_after) = (now - CLOCK_SKEW, now + AUTHORITY_LIFETIME);
         let certificate =
@@ -175,7 +175,7 @@ impl Authority {
         params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
         params.extended_key_usages =
             vec![ExtendedKeyUsagePurpose::ServerAuth, ExtendedKeyUsagePurpose::ClientAuth];
-        params.serial_number = Some(serial()?);
+        params.serial_number = Some(random_serial()?);
         params.use_authority_key_identifier_extension = true;
         let now = OffsetDateTime::now_utc();
         (params.not_before, params.not_after) = (now - CLOCK_SKEW, now + lifetime);
@@ -198,7 +198,7 @@ pub(crate) fn public_key(certificate: &[u8]) -> Result<NodeId, AuthorityError> {
 }
 
 /// Makes a signing request for a key (PEM).
-pub(crate) fn request(key_pem: &str) -> Result<Vec<u8>, AuthorityError> {
+pub(crate) fn create_csr(key_pem: &str) -> Result<Vec<u8>, AuthorityError> {
     let key = KeyPair::from_pem(key_pem).map_err(|e| malformed("the node's key", e))?;
     let mut params = CertificateParams::default();
     params.distinguished_name = DistinguishedName::new();

@@ -22,9 +22,9 @@ mod revocation;
 mod tokens;
 
 pub(crate) use files::{read, replace};
-pub(crate) use gossip_key::{is_old, next_epoch};
+pub(crate) use gossip_key::{is_rotation_due, next_epoch};
 pub use issue::{Authority, certificate_name, cluster_of};
-pub(crate) use issue::{pem, public_key, request, signed_by};
+pub(crate) use issue::{create_csr, pem, public_key, signed_by};
 pub use revocation::{MergeOutcome, RevocationList, Revocations, Revoked};
 pub use tokens::Tokens;
 pub use velo_proto::membership::CERTIFICATE_LIFETIME;
@@ -89,24 +89,27 @@ pub fn init(data_dir: &Path, name: &str) -> Result<Initialised, AuthorityError> 
         write_authority(&files, &key, &certificate)?;
     }
     let authority = Authority::open(data_dir)?;
-    Ok(Initialised { cluster: hex::encode(authority.cluster()), node: own_identity(&files, &authority)? })
+    Ok(Initialised {
+        cluster: hex::encode(authority.cluster()),
+        node: create_node_identity(&files, &authority)?,
+    })
 }
 
 /// Writes `authority/`. The key comes last, because it marks the directory as complete.
 fn write_authority(files: &Paths, key: &str, certificate: &str) -> Result<(), AuthorityError> {
-    files::private_folder(&files.authority_dir())?;
+    files::create_private_dir(&files.authority_dir())?;
     files::replace(&files.authority_certificate(), certificate.as_bytes(), 0o644)?;
     files::replace(&files.authority_key(), key.as_bytes(), 0o600)
 }
 
 /// Reads the authority for transfer to another member.
-pub(crate) fn copy(files: &Paths) -> Result<AuthorityCopy, AuthorityError> {
+pub(crate) fn read_copy(files: &Paths) -> Result<AuthorityCopy, AuthorityError> {
     let text = |path: PathBuf| Ok::<_, AuthorityError>(String::from_utf8_lossy(&read(&path)?).into_owned());
     Ok(AuthorityCopy { key: text(files.authority_key())?, certificate: text(files.authority_certificate())? })
 }
 
 /// Stores a copy of the authority from another member, after checking its cluster id.
-pub(crate) fn hold(
+pub(crate) fn store_copy(
     files: &Paths,
     cluster: &[u8; 32],
     copy: &AuthorityCopy,
@@ -120,7 +123,7 @@ pub(crate) fn hold(
 }
 
 /// Removes the authority from this node. The key goes first, because it marks the directory as complete.
-pub(crate) fn release(files: &Paths) -> Result<(), AuthorityError> {
+pub(crate) fn remove_copy(files: &Paths) -> Result<(), AuthorityError> {
     for path in [files.authority_key(), files.authority_tokens(), files.authority_certificate()] {
         match fs::remove_file(&path) {
             Err(source) if source.kind() != std::io::ErrorKind::NotFound => {
@@ -133,8 +136,8 @@ pub(crate) fn release(files: &Paths) -> Result<(), AuthorityError> {
 }
 
 /// Creates this node's key and certificate with the local authority. The certificate is written last.
-fn own_identity(files: &Paths, authority: &Authority) -> Result<NodeId, AuthorityError> {
-    files::private_folder(&files.identity_dir())?;
+fn create_node_identity(files: &Paths, authority: &Authority) -> Result<NodeId, AuthorityError> {
+    files::create_private_dir(&files.identity_dir())?;
     let key = if files.node_key().exists() {
         let pem = String::from_utf8_lossy(&files::read(&files.node_key())?).into_owned();
         rcgen::KeyPair::from_pem(&pem)
@@ -194,7 +197,7 @@ pub fn import(data_dir: &Path, backup: &[u8], passphrase: &str) -> Result<Initia
     if is_member && identity::Identity::load(data_dir)?.cluster != authority.cluster() {
         return Err(AuthorityError::Exists(files.identity_dir()));
     }
-    files::private_folder(&files.authority_dir())?;
+    files::create_private_dir(&files.authority_dir())?;
     match fs::remove_file(files.authority_tokens()) {
         Err(source) if source.kind() != std::io::ErrorKind::NotFound => {
             return Err(AuthorityError::Io { path: files.authority_tokens(), source });
@@ -205,10 +208,10 @@ pub fn import(data_dir: &Path, backup: &[u8], passphrase: &str) -> Result<Initia
     let node = if is_member {
         identity::Identity::load(data_dir)?.node
     } else {
-        files::private_folder(&files.identity_dir())?;
+        files::create_private_dir(&files.identity_dir())?;
         let members = postcard::to_stdvec(&contents.members).expect("plain data");
         files::replace(&files.identity_dir().join(SEEDS_FILE), &members, 0o644)?;
-        own_identity(&files, &authority)?
+        create_node_identity(&files, &authority)?
     };
     if let Some(revoked) = &contents.revoked
         && fs::metadata(files.revoked()).is_err()

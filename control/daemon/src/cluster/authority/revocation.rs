@@ -62,13 +62,20 @@ pub struct Revocations {
     revoked: BTreeMap<NodeId, u64>,
     signed: Option<Signed>,
     /// Lists with nodes that the current one lacks.
-    others: Vec<Signed>,
+    diverged_lists: Vec<Signed>,
 }
 
 impl Revocations {
     /// Creates an empty set.
     pub fn new(cluster: [u8; 32], authority: NodeId) -> Self {
-        Self { cluster, authority, serial: 0, revoked: BTreeMap::new(), signed: None, others: Vec::new() }
+        Self {
+            cluster,
+            authority,
+            serial: 0,
+            revoked: BTreeMap::new(),
+            signed: None,
+            diverged_lists: Vec::new(),
+        }
     }
 
     /// Reads `identity/revoked`: the current list, followed by diverged ones. Release 0.1.0 reads only the
@@ -105,7 +112,7 @@ impl Revocations {
     pub fn store(&self, files: &Paths) -> Result<(), AuthorityError> {
         let Some(signed) = &self.signed else { return Ok(()) };
         let mut bytes = postcard::to_stdvec(signed).expect("plain data");
-        for other in &self.others {
+        for other in &self.diverged_lists {
             let encoded = postcard::to_stdvec(other).expect("plain data");
             // Anti-entropy delivers an omitted list again.
             if (bytes.len() + encoded.len()) as u64 <= files::MAX_BYTES {
@@ -137,7 +144,8 @@ impl Revocations {
 
     /// Returns all lists if they have diverged. A holder of the authority must then merge them.
     pub fn diverged(&self) -> Option<Vec<Signed>> {
-        (!self.others.is_empty()).then(|| self.signed.iter().chain(&self.others).cloned().collect())
+        (!self.diverged_lists.is_empty())
+            .then(|| self.signed.iter().chain(&self.diverged_lists).cloned().collect())
     }
 
     /// Verifies and merges a list.
@@ -153,17 +161,17 @@ impl Revocations {
             self.serial = list.serial;
             self.revoked = received;
             self.signed = Some(signed.clone());
-            self.others.clear();
+            self.diverged_lists.clear();
             return MergeOutcome::Newer;
         }
         let adds_no_nodes = received.keys().all(|node| self.contains(node));
-        if adds_no_nodes && (!newer || self.others.contains(signed)) {
+        if adds_no_nodes && (!newer || self.diverged_lists.contains(signed)) {
             return MergeOutcome::Known;
         }
         for (node, at_ms) in received {
             self.revoked.entry(node).or_insert(at_ms);
         }
-        self.others.push(signed.clone());
+        self.diverged_lists.push(signed.clone());
         MergeOutcome::Diverged
     }
 
@@ -184,7 +192,7 @@ impl Revocations {
             )));
         }
         let revoked = revoked.into_iter().map(|(node, at_ms)| Revoked { node, at_ms }).collect();
-        let others = self.others.iter().filter_map(|other| other.read::<RevocationList>().ok());
+        let others = self.diverged_lists.iter().filter_map(|other| other.read::<RevocationList>().ok());
         let last = others.map(|list| list.serial).fold(self.serial, u64::max);
         let serial = last.checked_add(1).ok_or_else(|| {
             AuthorityError::Refused("the revocation list has run out of serial numbers".to_owned())

@@ -17,7 +17,7 @@ const SLICE_US: u64 = 250_000;
 const SLICE_BYTES: u64 = 32 * PIECE_BYTES;
 const PAIRS: usize = 5;
 /// Measuring stops after this many consecutive slices on the wrong fabric: the peers lack one of the two.
-const MAX_MISSES: u32 = 8;
+const MAX_INVALID_SLICES: u32 = 8;
 /// TCP is used if its rate is at least this percentage of UDP's.
 const TCP_PERCENT: u64 = 110;
 
@@ -49,14 +49,14 @@ pub(super) struct Trial {
     /// The rates of the slices so far: UDP, TCP, UDP and so on.
     rates: Vec<u64>,
     slice: Option<Slice>,
-    misses: u32,
+    invalid_slices: u32,
 }
 
 #[derive(Debug)]
 struct Slice {
     fabric: Fabric,
     /// Start of the measurement. Earlier bytes are ignored.
-    from_us: u64,
+    start_us: u64,
     bytes: u64,
     other_bytes: u64,
 }
@@ -75,7 +75,7 @@ impl Calibration {
     pub(super) fn record(&mut self, now: u64, fabric: Fabric, bytes: u64) {
         let Self::Measuring(trial) = self else { return };
         trial.received_bytes += bytes;
-        if let Some(slice) = trial.slice.as_mut().filter(|slice| now > slice.from_us) {
+        if let Some(slice) = trial.slice.as_mut().filter(|slice| now > slice.start_us) {
             *(if fabric == slice.fabric { &mut slice.bytes } else { &mut slice.other_bytes }) += bytes;
         }
     }
@@ -87,19 +87,19 @@ impl Calibration {
             trial.slice = None;
             return None;
         }
-        if let Some(Slice { from_us, bytes, other_bytes, .. }) = trial.slice {
+        if let Some(Slice { start_us: from_us, bytes, other_bytes, .. }) = trial.slice {
             let total_bytes = bytes + other_bytes;
             if now < from_us + SLICE_US || total_bytes < SLICE_BYTES {
                 return None;
             }
             if other_bytes * 5 <= total_bytes {
                 trial.rates.push(total_bytes * 1_000_000 / (now - from_us));
-                trial.misses = 0;
+                trial.invalid_slices = 0;
             } else {
-                trial.misses += 1;
+                trial.invalid_slices += 1;
             }
         }
-        if trial.misses == MAX_MISSES {
+        if trial.invalid_slices == MAX_INVALID_SLICES {
             *self = Self::Off;
             return None;
         }
@@ -111,7 +111,7 @@ impl Calibration {
             return Some(pairs[PAIRS / 2]);
         }
         let fabric = if trial.rates.len().is_multiple_of(2) { Fabric::Udp } else { Fabric::Tcp };
-        trial.slice = Some(Slice { fabric, from_us: now + SETTLE_US, bytes: 0, other_bytes: 0 });
+        trial.slice = Some(Slice { fabric, start_us: now + SETTLE_US, bytes: 0, other_bytes: 0 });
         None
     }
 }

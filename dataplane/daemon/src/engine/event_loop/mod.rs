@@ -59,7 +59,9 @@ impl Engine {
     pub(super) fn run(mut self) {
         while self.step() {
             if self.sleep().is_err() {
-                self.shared.metrics.note("the engine cannot wait for its descriptors: falling back to polling");
+                self.shared
+                    .metrics
+                    .note("the engine cannot wait for its descriptors: falling back to polling");
             }
         }
         self.shared.inbox.close();
@@ -128,7 +130,7 @@ impl Engine {
         self.transfers.publish_if_due(now);
         self.transport.flush();
         self.verifiers.flush();
-        self.timers.wait = (self.shared.running.load(Relaxed) > 0).then(|| (self.current_wait(), now));
+        self.timers.wait = (self.shared.running_jobs.load(Relaxed) > 0).then(|| (self.current_wait(), now));
         true
     }
 

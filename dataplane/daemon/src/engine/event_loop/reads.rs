@@ -95,8 +95,13 @@ impl Engine {
                     self.transport.release_slot(path);
                     return self.swarm.fail_read(now, tag, Failure::Local);
                 };
-                let read_kind = if compress { ReadKind::Packed } else { ReadKind::Blob };
-                (read_kind, index * PIECE_BYTES, len, OnComplete::Verify(target, index, compress.then_some(len)))
+                let read_kind = if compress { ReadKind::Compressed } else { ReadKind::Blob };
+                (
+                    read_kind,
+                    index * PIECE_BYTES,
+                    len,
+                    OnComplete::Verify(target, index, compress.then_some(len)),
+                )
             }
             ReadPurpose::Outboard { encoded_bytes, received, .. } => {
                 let offset = received.len() as u64;
@@ -130,7 +135,7 @@ impl Engine {
                 self.transport.read_failed(path);
                 self.handle_read_error(now, path, tag, error);
             }
-            WorkerEvent::PathProven { path } => self.transport.handle_path_proven(now, path),
+            WorkerEvent::PathValidated { path } => self.transport.handle_path_validated(now, path),
             WorkerEvent::PathClosed { path, peer, error } => {
                 self.transport.handle_path_closed(now, path, peer, &error)
             }

@@ -139,7 +139,7 @@ impl Fixture {
     }
 
     /// Steps the engine until `condition` returns a value.
-    fn until<T>(&mut self, description: &str, mut condition: impl FnMut(&mut Self) -> Option<T>) -> T {
+    fn step_until<T>(&mut self, description: &str, mut condition: impl FnMut(&mut Self) -> Option<T>) -> T {
         let deadline = Instant::now() + Duration::from_secs(30);
         loop {
             assert!(self.engine.step(), "the engine stopped unexpectedly");
@@ -152,8 +152,8 @@ impl Fixture {
     }
 
     /// Returns the next read sent to a worker. Other commands are appended to `other_commands`.
-    fn read(&mut self, worker: usize, other_commands: &mut Vec<Command>) -> (PathId, u64) {
-        self.until("a read", |fixture| {
+    fn next_read(&mut self, worker: usize, other_commands: &mut Vec<Command>) -> (PathId, u64) {
+        self.step_until("a read", |fixture| {
             while let Some(command) = fixture.workers[worker].commands.pop() {
                 match command {
                     Command::Read(path, read, _) => return Some((path, read.tag)),
@@ -170,18 +170,18 @@ impl Fixture {
         self.engine.transport.add_fake_path(PEER, worker, fabric, rank)
     }
 
-    fn refuse(&mut self, worker: usize, path: PathId, tag: u64) {
+    fn fail_read(&mut self, worker: usize, path: PathId, tag: u64) {
         let event = WorkerEvent::Failed { path, tag, error: ReadError::PathClosed };
         self.workers[worker].events.push(event).expect("free space");
     }
 
     /// Starts a job for a small blob, and lets the peer announce it.
-    fn want(&mut self, content: &[u8]) {
+    fn start_pull(&mut self, content: &[u8]) {
         let (blob, size) = (BlobId::of(content), Some(content.len() as u64));
         let roots = vec![ObjectId { kind: ObjectKind::Blob, blob }];
         let request = PullRequest { roots, sizes: vec![size], sources: vec![PEER], ..PullRequest::default() };
         self.handle.pull(request).expect("a job");
-        self.until("the subscription is sent", |fixture| {
+        self.step_until("the subscription is sent", |fixture| {
             fixture.recorded.0.lock().blobs.contains(&blob).then_some(())
         });
         let message =
@@ -194,32 +194,36 @@ impl Fixture {
 fn queue_pair_failure_reroutes_reads_without_penalising_the_peer() {
     let mut fixture = Fixture::new(3);
     fixture.connect();
-    fixture.until("the session is up", |fixture| fixture.engine.swarm.is_up(&PEER).then_some(()));
+    fixture.step_until("the session is up", |fixture| fixture.engine.swarm.is_up(&PEER).then_some(()));
     let first = fixture.add_path(1, Fabric::Rdma);
     let second = fixture.add_path(2, Fabric::Rdma);
 
     let (mut commands, mut other_commands) = (Vec::new(), Vec::new());
-    fixture.want(b"one");
-    let (path, tag) = fixture.read(1, &mut commands);
+    fixture.start_pull(b"one");
+    let (path, tag) = fixture.next_read(1, &mut commands);
     assert_eq!(path, first);
     // The queue pair has failed but is slow to be destroyed, so no `PathClosed` arrives.
-    fixture.refuse(1, path, tag);
-    assert_eq!(fixture.read(2, &mut other_commands), (second, tag), "the read must be retried on the second path");
-    fixture.want(b"two");
-    let (path, next) = fixture.read(2, &mut other_commands);
+    fixture.fail_read(1, path, tag);
+    assert_eq!(
+        fixture.next_read(2, &mut other_commands),
+        (second, tag),
+        "the read must be retried on the second path"
+    );
+    fixture.start_pull(b"two");
+    let (path, next) = fixture.next_read(2, &mut other_commands);
     assert_eq!(path, second, "the broken path must be skipped although it is idle");
-    fixture.until("the broken path is closed", |fixture| {
+    fixture.step_until("the broken path is closed", |fixture| {
         commands.extend(std::iter::from_fn(|| fixture.workers[1].commands.pop()));
         (!commands.is_empty()).then_some(())
     });
     assert!(matches!(commands[..], [Command::Close(closed)] if closed == first), "{commands:?}");
 
     // The last queue pair fails. Streams are requested immediately and carry both reads.
-    fixture.refuse(2, second, tag);
-    fixture.refuse(2, second, next);
-    fixture.until("streams", |fixture| (fixture.recorded.0.lock().streams == 2).then_some(()));
+    fixture.fail_read(2, second, tag);
+    fixture.fail_read(2, second, next);
+    fixture.step_until("streams", |fixture| (fixture.recorded.0.lock().streams == 2).then_some(()));
     fixture.add_path(0, Fabric::Tcp);
-    let mut tags = [fixture.read(0, &mut other_commands).1, fixture.read(0, &mut other_commands).1];
+    let mut tags = [fixture.next_read(0, &mut other_commands).1, fixture.next_read(0, &mut other_commands).1];
     tags.sort_unstable();
     assert_eq!(tags, [tag, next]);
     let counters = fixture.engine.swarm.planner.counters();
@@ -236,7 +240,7 @@ fn a_stored_blob_is_announced_even_if_its_job_has_not_opened_it() {
     fixture.handle.pull(PullRequest { roots, ..PullRequest::default() }).expect("a job");
     let message = PeerMessage::Interest { blobs: vec![blob] };
     fixture.handle.session_event(SessionEvent::Message { node: PEER, message });
-    fixture.until("the piece is announced", |fixture| {
+    fixture.step_until("the piece is announced", |fixture| {
         (fixture.recorded.0.lock().pieces.last() == Some(&1)).then_some(())
     });
 }
@@ -258,7 +262,7 @@ fn unavailable_blobs_rotate_and_do_not_block_other_jobs() {
     let mut rotate_until = |fixture: &mut Fixture,
                             description: &str,
                             recorded: &dyn Fn(&[BlobId]) -> bool| {
-        fixture.until(description, |fixture| {
+        fixture.step_until(description, |fixture| {
             let now = fixture.engine.shared.clock.now() + clock_offset_us;
             let Engine { transfers, swarm, .. } = &mut fixture.engine;
             if !transfers.wants().admitted().any(|blob| transfers.wants().stage(blob) == Some(Stage::Opening))
@@ -278,7 +282,10 @@ fn unavailable_blobs_rotate_and_do_not_block_other_jobs() {
         recorded.contains(&blob(UNAVAILABLE))
     });
     let recorded = fixture.recorded.0.lock().blobs.len();
-    assert!(recorded <= before + 3 * 128, "second job admitted late: requested blobs grew from {before} to {recorded}");
+    assert!(
+        recorded <= before + 3 * 128,
+        "second job admitted late: requested blobs grew from {before} to {recorded}"
+    );
     rotate_until(&mut fixture, "every blob was admitted", &|recorded| {
         recorded.iter().collect::<std::collections::HashSet<_>>().len() > UNAVAILABLE as usize
     });
@@ -294,13 +301,13 @@ fn one_damaged_file_does_not_quarantine_its_holder() {
         accusation: Accusation::Piece { index },
     };
     let is_quarantined = |fixture: &Fixture| fixture.engine.swarm.is_quarantined(&PEER);
-    fixture.want(b"one");
+    fixture.start_pull(b"one");
     for index in 0..10 {
         fixture.engine.transfers.blame(1, &mut fixture.engine.swarm, damaged(b"one", index));
     }
     assert!(!is_quarantined(&fixture));
     for content in [&b"two"[..], b"three"] {
-        fixture.want(content);
+        fixture.start_pull(content);
         fixture.engine.transfers.blame(1, &mut fixture.engine.swarm, damaged(content, 0));
     }
     assert!(is_quarantined(&fixture), "three damaged files are too many");

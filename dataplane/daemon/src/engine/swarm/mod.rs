@@ -229,7 +229,7 @@ impl Swarm {
 
     /// Announces a newly active blob. Subscribes to it at its jobs' neighbours, at its own subscribers, and
     /// at some other connected peers.
-    pub(super) fn join(&mut self, now: u64, blob: BlobId, jobs: &Jobs, wants: &Wants) {
+    pub(super) fn start_fetching(&mut self, now: u64, blob: BlobId, jobs: &Jobs, wants: &Wants) {
         if let Some(job) = jobs.running().find(|job| job.missing.contains(&blob)) {
             self.planner.set_gateways(now, &blob, job.neighbourhood.gateways());
         }
@@ -244,7 +244,7 @@ impl Swarm {
     }
 
     /// Stops fetching a blob, and ends this node's subscriptions to it.
-    pub(super) fn leave(&mut self, now: u64, blob: &BlobId) {
+    pub(super) fn stop_fetching(&mut self, now: u64, blob: &BlobId) {
         self.announcer.cancel_update(blob);
         self.planner.remove_blob(now, blob);
         self.peers.unsubscribe_blob(blob);
@@ -314,7 +314,7 @@ impl Swarm {
             node: *node,
             reason: record.reason.clone(),
             until: self.shared.clock.to_instant(record.until),
-            times: record.times,
+            times: record.quarantine_count,
         });
         self.shared.metrics.set_quarantined(peers.collect());
     }

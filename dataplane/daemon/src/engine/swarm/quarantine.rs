@@ -45,7 +45,7 @@ pub(super) struct Record {
     /// End of the quarantine, or 0 if the peer is not quarantined.
     pub(super) until: u64,
     /// Number of recent quarantines.
-    pub(super) times: u32,
+    pub(super) quarantine_count: u32,
     points: u32,
     window_start: u64,
 }
@@ -65,21 +65,22 @@ impl Quarantine {
                 return false;
             }
         }
-        let new = || Record { reason: String::new(), until: 0, times: 0, points: 0, window_start: now };
+        let new =
+            || Record { reason: String::new(), until: 0, quarantine_count: 0, points: 0, window_start: now };
         let record = self.records.entry(node).or_insert_with(new);
         if record.until > now {
             return false;
         }
         if now >= record.window_start + WINDOW_US {
-            (record.points, record.times, record.window_start) = (0, 0, now);
+            (record.points, record.quarantine_count, record.window_start) = (0, 0, now);
         }
         record.points += fault.points();
         if record.points < THRESHOLD_POINTS {
             return false;
         }
         let (first_us, longest_us) = fault.durations_us();
-        record.until = now + (first_us << record.times.min(16)).min(longest_us);
-        record.times += 1;
+        record.until = now + (first_us << record.quarantine_count.min(16)).min(longest_us);
+        record.quarantine_count += 1;
         record.points = 0;
         record.reason = reason;
         true
@@ -120,7 +121,7 @@ mod tests {
         assert!(record_fault(3, Fault::InvalidData));
         assert!(!record_fault(4, Fault::InvalidData), "the peer is already quarantined");
         let record = quarantine.get(&NODE).expect("the peer is quarantined").clone();
-        assert_eq!((record.reason.as_str(), record.until, record.times), ("at 3", 60_000_003, 1));
+        assert_eq!((record.reason.as_str(), record.until, record.quarantine_count), ("at 3", 60_000_003, 1));
         assert_eq!(quarantine.release_expired(60_000_002), []);
         assert_eq!((quarantine.release_expired(60_000_003), quarantine.all().count()), (vec![NODE], 0));
         let later = 60_000_004;

@@ -151,7 +151,7 @@ impl Transfers {
     fn deactivate(&mut self, now: u64, swarm: &mut Swarm, blob: BlobId) {
         self.wants.revoke_admission(&blob);
         self.admission.release(&blob);
-        swarm.leave(now, &blob);
+        swarm.stop_fetching(now, &blob);
     }
 
     /// Starts the task that finds the stored part of a blob, or copies it locally.
@@ -219,7 +219,7 @@ impl Transfers {
             let message = "too many blobs are being received: try again when other jobs have ended".into();
             return self.fail_blob(now, swarm, blob, &Error { code: ErrorCode::Limit, message });
         }
-        swarm.join(now, blob, &self.jobs, &self.wants);
+        swarm.start_fetching(now, blob, &self.jobs, &self.wants);
     }
 
     /// Sets or clears a blob's size, and adjusts the totals of its jobs.

@@ -109,7 +109,7 @@ impl Link {
     }
 
     /// Returns the least loaded path of the best fabric, unless it is full.
-    pub(super) fn free_path(&mut self) -> Option<&mut Path> {
+    pub(super) fn least_loaded_path(&mut self) -> Option<&mut Path> {
         let best = self.preferred_rank().or_else(|| self.usable_paths().map(|path| path.rank).min())?;
         let candidates = self.paths.iter_mut().filter(|path| path.usable && path.rank == best);
         candidates.min_by_key(|path| path.reads).filter(|path| path.reads < path.max_reads)
@@ -125,8 +125,8 @@ impl Link {
     /// Updates the fabric that the status shows for this peer.
     pub(super) fn publish_fabric(&self, tcp_rank: u8) {
         let in_use = |set: &&PathSet| match self.forced {
-            Some((forced, _)) => set.proven && set.fabric == forced,
-            None => set.proven && set.rank < tcp_rank && self.preferred_rank().is_none(),
+            Some((forced, _)) => set.validated && set.fabric == forced,
+            None => set.validated && set.rank < tcp_rank && self.preferred_rank().is_none(),
         };
         let best = self.fabrics.sets.iter().filter(in_use).min_by_key(|set| set.rank);
         self.counters.set_fabric(best.map_or(Fabric::Tcp, |set| set.fabric));

@@ -151,7 +151,7 @@ impl Transport {
             self.connector.ensure_paths(now, link);
             return NextRead::NoneForPeer;
         }
-        let Some(path) = link.free_path() else { return NextRead::NoneForPeer };
+        let Some(path) = link.least_loaded_path() else { return NextRead::NoneForPeer };
         let Some(buffer) = self.pool.take() else { return NextRead::NoBuffer };
         path.reads += 1;
         let path = path.id;
@@ -259,9 +259,9 @@ impl Transport {
         self.connector.handle_message(now, self.links.get_or_insert(node), message);
     }
 
-    pub(super) fn handle_path_proven(&mut self, now: u64, path: PathId) {
+    pub(super) fn handle_path_validated(&mut self, now: u64, path: PathId) {
         if let Some(route) = self.connector.workers.route(path) {
-            self.connector.handle_proven(now, self.links.get_or_insert(route.node), path);
+            self.connector.handle_validated(now, self.links.get_or_insert(route.node), path);
         }
     }
 
@@ -349,7 +349,7 @@ impl Transport {
         link.paths.push(link::Path::new(0, id, fabric, rank));
         link.set_usable(id, true);
         if fabric != Fabric::Tcp {
-            let set = peer_fabrics::PathSet { fabric, rank, paths: vec![id], proven: true, since: 0 };
+            let set = peer_fabrics::PathSet { fabric, rank, paths: vec![id], validated: true, since: 0 };
             link.fabrics.sets.push(set);
         }
         id

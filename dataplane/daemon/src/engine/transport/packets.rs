@@ -63,7 +63,8 @@ impl PacketFabric {
 
     pub(super) fn can_accept(&self, offered: &OfferedPackets, session: &SessionParams) -> bool {
         let (_, local_address) = self.ports[0];
-        let same_family = |end: &PathEnd| remote_address(end, session).is_ipv4() == uses_ipv4(local_address, session);
+        let same_family =
+            |end: &PathEnd| remote_address(end, session).is_ipv4() == uses_ipv4(local_address, session);
         self.kind == offered.kind
             && self.path_count() > 0
             && self.reaches(session)
@@ -144,7 +145,8 @@ pub(super) fn choose_protection(
     if supported.first() == offered.first() {
         return supported.first().copied();
     }
-    let supported_by_both = |protection: &PathProtection| supported.contains(protection) && offered.contains(protection);
+    let supported_by_both =
+        |protection: &PathProtection| supported.contains(protection) && offered.contains(protection);
     [PathProtection::ChaCha20Poly1305, PathProtection::Aes128Gcm].into_iter().find(supported_by_both)
 }
 

@@ -50,7 +50,7 @@ pub(super) struct PathSet {
     pub(super) rank: u8,
     pub(super) paths: Vec<PathId>,
     /// Whether traffic has passed in both directions on at least one path.
-    pub(super) proven: bool,
+    pub(super) validated: bool,
     /// Time of the validation, or the creation time if the set is not validated yet.
     pub(super) since: u64,
 }
@@ -102,12 +102,12 @@ impl PeerFabrics {
         self.sets.iter().map(|set| set.rank).fold(tcp_rank, u8::min)
     }
 
-    pub(super) fn is_proven(&self, fabric: Fabric) -> bool {
-        self.sets.iter().any(|set| set.fabric == fabric && set.proven)
+    pub(super) fn is_validated(&self, fabric: Fabric) -> bool {
+        self.sets.iter().any(|set| set.fabric == fabric && set.validated)
     }
 
     fn is_stable(&self, now: u64, fabric: Fabric) -> bool {
-        self.sets.iter().any(|set| set.fabric == fabric && set.proven && is_stable(now, set.since))
+        self.sets.iter().any(|set| set.fabric == fabric && set.validated && is_stable(now, set.since))
     }
 
     /// Removes a path from its set, and the set if it becomes empty.
@@ -190,7 +190,7 @@ impl PeerFabrics {
 
     /// Returns whether a lost queue pair should be replaced now. `is_open` tests a worker's port.
     pub(super) fn is_replacement_due(&self, now: u64, is_open: impl Fn(usize) -> bool) -> bool {
-        let settled = self.sets.iter().all(|set| set.fabric != Fabric::Rdma || set.proven);
+        let settled = self.sets.iter().all(|set| set.fabric != Fabric::Rdma || set.validated);
         settled && now >= self.replace_pairs_at && self.lost_pairs.iter().any(|worker| is_open(*worker))
     }
 
@@ -212,7 +212,7 @@ mod tests {
     use super::*;
 
     fn set(fabric: Fabric, proven: bool, since: u64) -> PathSet {
-        PathSet { fabric, rank: 0, paths: vec![1], since, proven }
+        PathSet { fabric, rank: 0, paths: vec![1], since, validated: proven }
     }
 
     #[test]

@@ -190,20 +190,20 @@ impl PairSlot {
             PairError::Unreachable(reason)
         })?;
         let pair = self.create(addresses)?;
-        pair.prepared.connect(from.gid_index, &device_end(&remote.end, to))?;
+        pair.prepared.connect(from.gid_index, &to_connection_info(&remote.end, to))?;
         let accepted =
-            AcceptedPair { offer_index: offer_index as u8, to, end: pair.wire_end(), from: from.gid };
+            AcceptedPair { offer_index: offer_index as u8, to, end: pair.to_pair_end(), from: from.gid };
         Ok((pair, accepted))
     }
 }
 
 impl PendingPair {
     pub(super) fn to_offer(&self) -> OfferedPair {
-        OfferedPair { end: self.wire_end(), addresses: self.addresses.clone() }
+        OfferedPair { end: self.to_pair_end(), addresses: self.addresses.clone() }
     }
 
     /// Returns the connection parameters in the form that is sent to the peer.
-    fn wire_end(&self) -> PairEnd {
+    fn to_pair_end(&self) -> PairEnd {
         let end = self.prepared.end();
         PairEnd {
             number: end.number,
@@ -220,13 +220,13 @@ impl PendingPair {
         let Some(from) = addresses.iter().find(|address| address.gid == accepted.to) else {
             return Err(PairError::Device(format!("{} does not have the address any more", device.port())));
         };
-        self.prepared.connect(from.gid_index, &device_end(&accepted.end, accepted.from))?;
+        self.prepared.connect(from.gid_index, &to_connection_info(&accepted.end, accepted.from))?;
         Ok(self)
     }
 }
 
 /// Converts a peer's connection parameters to the form that the device takes.
-fn device_end(end: &PairEnd, gid: Gid) -> ConnectionInfo {
+fn to_connection_info(end: &PairEnd, gid: Gid) -> ConnectionInfo {
     ConnectionInfo {
         number: end.number,
         sequence: end.sequence,

@@ -52,7 +52,7 @@ impl Workers {
     }
 
     /// Returns the number of non-TCP paths that can still be added.
-    pub(super) fn free_paths(&self) -> usize {
+    pub(super) fn remaining_path_capacity(&self) -> usize {
         self.max_negotiated_paths.saturating_sub(self.negotiated_paths)
     }
 

@@ -4,25 +4,25 @@ use std::collections::BTreeMap;
 use std::fmt::Write as _;
 
 const WIDTH: f64 = 1200.0;
-const ROW: f64 = 17.0;
-const TOP: f64 = 30.0;
+const ROW_HEIGHT: f64 = 17.0;
+const TOP_MARGIN: f64 = 30.0;
 /// Frames with a smaller share of the samples are omitted.
 const MIN_SHARE: f64 = 0.0002;
 
 /// A call tree with sample counts.
 #[derive(Debug, Default)]
-pub(super) struct Flames {
+pub(super) struct CallTree {
     samples: u64,
-    above: BTreeMap<String, Self>,
+    children: BTreeMap<String, Self>,
 }
 
-impl Flames {
+impl CallTree {
     /// Adds samples with these frames, the outermost first.
     pub(super) fn add(&mut self, frames: impl IntoIterator<Item = String>, samples: u64) {
         self.samples += samples;
         let mut node = self;
         for frame in frames {
-            node = node.above.entry(frame).or_default();
+            node = node.children.entry(frame).or_default();
             node.samples += samples;
         }
     }
@@ -32,18 +32,18 @@ impl Flames {
     }
 
     fn depth(&self) -> usize {
-        1 + self.above.values().map(Self::depth).max().unwrap_or(0)
+        1 + self.children.values().map(Self::depth).max().unwrap_or(0)
     }
 
-    pub(super) fn svg(&self, title: &str) -> String {
-        let height = TOP + ROW * self.depth() as f64 + 10.0;
+    pub(super) fn to_svg(&self, title: &str) -> String {
+        let height = TOP_MARGIN + ROW_HEIGHT * self.depth() as f64 + 10.0;
         let mut svg = format!(
             "<svg xmlns=\"http://www.w3.org/2000/svg\" viewBox=\"0 0 {WIDTH} {height}\" font-family=\"monospace\" font-size=\"11\">\n\
              <style>rect{{stroke:#fff;stroke-width:.5}}svg{{background:#fff}}g{{cursor:pointer}}text{{pointer-events:none}}</style>\n\
              <text x=\"8\" y=\"18\" font-size=\"14\">{}</text>\n",
-            escaped(title)
+            escape_xml(title)
         );
-        self.draw(&mut svg, "all", (0.0, height - ROW - 5.0), self.samples.max(1) as f64);
+        self.draw(&mut svg, "all", (0.0, height - ROW_HEIGHT - 5.0), self.samples.max(1) as f64);
         svg + SCRIPT + "</svg>\n"
     }
 
@@ -54,18 +54,18 @@ impl Flames {
         }
         let colour = name.bytes().fold(7u32, |hash, byte| hash.wrapping_mul(31).wrapping_add(byte.into()));
         let (hue, lightness) = (10 + colour % 45, 62 + colour / 45 % 16);
-        let name = escaped(name);
+        let name = escape_xml(name);
         let _ = writeln!(
             svg,
-            "<g data-x=\"{x:.6}\" data-w=\"{width:.6}\"><title>{name}: {:.2} %, samples: {}</title><rect y=\"{y}\" height=\"{ROW}\" \
+            "<g data-x=\"{x:.6}\" data-w=\"{width:.6}\"><title>{name}: {:.2} %, samples: {}</title><rect y=\"{y}\" height=\"{ROW_HEIGHT}\" \
              fill=\"hsl({hue},85%,{lightness}%)\"/><text y=\"{}\">{name}</text></g>",
             100.0 * width,
             self.samples,
             y + 12.0,
         );
         let mut child_x = x;
-        for (name, flames) in &self.above {
-            flames.draw(svg, name, (child_x, y - ROW), total_samples);
+        for (name, flames) in &self.children {
+            flames.draw(svg, name, (child_x, y - ROW_HEIGHT), total_samples);
             child_x += flames.samples as f64 / total_samples;
         }
     }
@@ -87,7 +87,7 @@ show(0, 1);
 ]]></script>
 "#;
 
-fn escaped(text: &str) -> String {
+fn escape_xml(text: &str) -> String {
     text.replace('&', "&amp;").replace('<', "&lt;").replace('>', "&gt;")
 }
 
@@ -97,16 +97,18 @@ mod tests {
 
     #[test]
     fn frame_layout_follows_sample_count_and_depth() {
-        let mut flames = Flames::default();
+        let mut flames = CallTree::default();
         let mut add =
             |frames: &[&str], samples| flames.add(frames.iter().map(|&frame| frame.to_owned()), samples);
         add(&["worker", "poll<T>", "read"], 60);
         add(&["worker", "poll<T>"], 20);
         add(&["engine"], 20);
-        let svg = flames.svg("velod & co");
+        let svg = flames.to_svg("velod & co");
         let frame = |name: &str| {
-            let line =
-                svg.lines().find(|line| line.contains(&format!("<title>{name}:"))).expect("the frame is in the SVG");
+            let line = svg
+                .lines()
+                .find(|line| line.contains(&format!("<title>{name}:")))
+                .expect("the frame is in the SVG");
             let value = |key: &str| -> f64 {
                 let rest = line.split(&format!("{key}=\"")).nth(1).expect("the attribute");
                 rest.split('"').next().and_then(|value| value.parse().ok()).expect("a number")

@@ -14,7 +14,7 @@ use velo_object::plural;
 use velo_socket::{Error, ErrorCode};
 
 use super::error;
-use flame::Flames;
+use flame::CallTree;
 
 /// Sampling rate in Hz. An odd rate avoids aliasing with periodic work.
 const FREQUENCY: i32 = 99;
@@ -22,9 +22,9 @@ const MAX_SECONDS: u32 = 600;
 /// Interval between checks for a disconnected client.
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// Label of samples without symbols.
-const NAMELESS: &str = "assembly (who called it is not known)";
+const UNKNOWN_SYMBOL: &str = "assembly (who called it is not known)";
 /// Libraries in which unwinding is unsafe: the unwinder is not reentrant, and the loader changes its tables.
-const UNSAFE: [&str; 3] = ["libgcc", "ld-linux", "vdso"];
+const UNWIND_BLOCKLIST: [&str; 3] = ["libgcc", "ld-linux", "vdso"];
 
 /// Samples for `seconds` and writes the graph. Stops early if the callback returns true.
 pub(super) fn write(seconds: u32, mut output: File, is_cancelled: impl Fn() -> bool) -> Result<(), Error> {
@@ -35,18 +35,17 @@ pub(super) fn write(seconds: u32, mut output: File, is_cancelled: impl Fn() -> b
         ));
     }
     let to_error = |failure: pprof::Error| match failure {
-        pprof::Error::Running => {
-            error(ErrorCode::InUse, "velod is being profiled already: try again later")
-        }
+        pprof::Error::Running => error(ErrorCode::InUse, "velod is being profiled already: try again later"),
         other => error(
             ErrorCode::Io,
-            format!(
-                "cannot start the profiler ({other}): it needs a timer and a temporary directory"
-            ),
+            format!("cannot start the profiler ({other}): it needs a timer and a temporary directory"),
         ),
     };
-    let guard =
-        ProfilerGuardBuilder::default().frequency(FREQUENCY).blocklist(&UNSAFE).build().map_err(to_error)?;
+    let guard = ProfilerGuardBuilder::default()
+        .frequency(FREQUENCY)
+        .blocklist(&UNWIND_BLOCKLIST)
+        .build()
+        .map_err(to_error)?;
     let end = Instant::now() + Duration::from_secs(seconds.into());
     while Instant::now() < end {
         if is_cancelled() {
@@ -56,12 +55,12 @@ pub(super) fn write(seconds: u32, mut output: File, is_cancelled: impl Fn() -> b
     }
     let report = guard.report().build().map_err(to_error)?;
     drop(guard);
-    let (mut flames, mut symbolized_samples) = (Flames::default(), 0);
+    let (mut flames, mut symbolized_samples) = (CallTree::default(), 0);
     for (frames, samples) in &report.data {
         let samples = u64::try_from(*samples).unwrap_or(0);
-        let mut functions = functions(frames);
+        let mut functions = function_names(frames);
         if functions.is_empty() {
-            functions.push(NAMELESS.to_owned());
+            functions.push(UNKNOWN_SYMBOL.to_owned());
         } else {
             symbolized_samples += samples;
         }
@@ -82,12 +81,13 @@ pub(super) fn write(seconds: u32, mut output: File, is_cancelled: impl Fn() -> b
         env!("CARGO_PKG_VERSION"),
         plural::count(flames.samples(), "sample")
     );
-    output.write_all(flames.svg(&title).as_bytes())
+    output
+        .write_all(flames.to_svg(&title).as_bytes())
         .map_err(|failure| error(ErrorCode::Io, format!("writing the profile: {failure}")))
 }
 
 /// Returns the function names of a stack, outermost first.
-fn functions(frames: &Frames) -> Vec<String> {
+fn function_names(frames: &Frames) -> Vec<String> {
     let functions = frames.frames.iter().rev().flat_map(|symbols| symbols.iter().rev());
     without_startup(functions.filter(|symbol| symbol.name.is_some()).map(|symbol| symbol.name()).collect())
 }

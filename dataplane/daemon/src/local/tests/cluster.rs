@@ -8,14 +8,14 @@ use std::time::{Duration, Instant};
 use velo_object::{BlobId, ObjectId, ObjectKind, PIECE_BYTES};
 use velo_socket::{Caller, Client, ErrorCode, JobState, JobStatus, Pull, Response};
 
-use super::{SOON, Velod, code, file, noise};
+use super::{TIMEOUT, Velod, error_code, file, noise};
 use crate::session::tests::authority::Authority;
 use crate::session::tests::eventually;
 
-fn pair(authority: &Authority) -> (Velod, Velod) {
+fn start_two_nodes(authority: &Authority) -> (Velod, Velod) {
     let (a, b) = (Velod::new(authority), Velod::new(authority));
     for velod in [&a, &b] {
-        velod.client().members(vec![a.member(), b.member()]).expect("members");
+        velod.client().set_members(vec![a.member(), b.member()]).expect("members");
     }
     (a, b)
 }
@@ -30,7 +30,7 @@ fn put(velod: &Velod, content: &[u8]) -> ObjectId {
     root
 }
 
-fn ended(client: &mut Client, job: u64) -> JobStatus {
+fn wait_for_end(client: &mut Client, job: u64) -> JobStatus {
     match client.watch(job, Duration::from_millis(20)).expect("a stream").last() {
         Some(Ok(Response::Progress(status))) => status,
         other => panic!("{other:?}"),
@@ -39,7 +39,7 @@ fn ended(client: &mut Client, job: u64) -> JobStatus {
 
 #[test]
 fn reader_blocks_until_the_pull_delivers() {
-    let (a, b) = pair(&Authority::new());
+    let (a, b) = start_two_nodes(&Authority::new());
     let content = noise(5 * PIECE_BYTES as usize + 77, 3);
     let root = put(&a, &content);
     let mut client = b.client();
@@ -48,7 +48,7 @@ fn reader_blocks_until_the_pull_delivers() {
     let job = client.pull(pull).expect("a job");
     let waiting = {
         let mut waiter = b.client();
-        std::thread::spawn(move || waiter.wait(root.blob, 0..10, SOON))
+        std::thread::spawn(move || waiter.wait(root.blob, 0..10, TIMEOUT))
     };
     client.add_sources(job, vec![a.node]).expect("added");
     waiting.join().expect("no panic").expect("the range is readable");
@@ -56,7 +56,7 @@ fn reader_blocks_until_the_pull_delivers() {
     let mut read = Vec::new();
     reader.read_to_end(&mut read).expect("read");
     assert!(read == content);
-    let status = ended(&mut client, job);
+    let status = wait_for_end(&mut client, job);
     assert_eq!(status.state, JobState::Complete, "{status:?}");
     assert_eq!(status.received_bytes, content.len() as u64);
     let sessions = client.status().expect("a status").sessions;
@@ -65,12 +65,15 @@ fn reader_blocks_until_the_pull_delivers() {
     let received = sessions[0].received_bytes - content.len() as u64;
     assert!(received < 1000, "{received}");
     assert!(client.jobs().expect("jobs").iter().any(|status| status.job == job));
-    assert!(!client.stat_one(root.blob).expect("a stat").expect("exists").pinned, "cached content must not be pinned");
+    assert!(
+        !client.stat_one(root.blob).expect("a stat").expect("exists").pinned,
+        "cached content must not be pinned"
+    );
 }
 
 #[test]
 fn a_put_completes_the_waiting_job_of_a_peer() {
-    let (a, b) = pair(&Authority::new());
+    let (a, b) = start_two_nodes(&Authority::new());
     let content = noise(3 * PIECE_BYTES as usize, 8);
     let root = ObjectId { kind: ObjectKind::Blob, blob: BlobId::of(&content) };
     let mut client = b.client();
@@ -82,12 +85,12 @@ fn a_put_completes_the_waiting_job_of_a_peer() {
         jobs.iter().any(|status| status.job == job && status.state == JobState::Waiting)
     });
     assert_eq!(put(&a, &content), root);
-    assert_eq!(ended(&mut client, job).state, JobState::Complete);
+    assert_eq!(wait_for_end(&mut client, job).state, JobState::Complete);
 }
 
 #[test]
 fn pull_into_a_sink_bypasses_the_store() {
-    let (a, b) = pair(&Authority::new());
+    let (a, b) = start_two_nodes(&Authority::new());
     let content = noise(2 * PIECE_BYTES as usize + 1, 4);
     let root = put(&a, &content);
     let sink = file(b"");
@@ -100,18 +103,18 @@ fn pull_into_a_sink_bypasses_the_store() {
         ..Pull::default()
     };
     let job = client.pull(pull).expect("a job");
-    assert_eq!(ended(&mut client, job).state, JobState::Complete);
+    assert_eq!(wait_for_end(&mut client, job).state, JobState::Complete);
     let mut received = vec![0; content.len()];
     sink.read_exact_at(&mut received, 0).expect("read");
     assert!(received == content);
     // Peers can read the sink until its owner disconnects or releases it.
     assert_eq!(client.evict(vec![root.blob]).expect("a response").0, 0, "the store had a copy");
-    assert_eq!(code(client.open(root.blob, false)), ErrorCode::NotFound);
+    assert_eq!(error_code(client.open(root.blob, false)), ErrorCode::NotFound);
 }
 
 #[test]
 fn client_disconnect_cancels_its_sink_jobs() {
-    let (a, b) = pair(&Authority::new());
+    let (a, b) = start_two_nodes(&Authority::new());
     drop(a);
     let missing = ObjectId { kind: ObjectKind::Blob, blob: BlobId::of(b"nobody has it") };
     let sink = file(b"");
@@ -121,14 +124,14 @@ fn client_disconnect_cancels_its_sink_jobs() {
     let kept = caller.pull(Pull { roots: vec![missing], ..Pull::default() }).expect("a job");
     drop(caller);
     let mut client = b.client();
-    assert_eq!(ended(&mut client, job).state, JobState::Cancelled);
+    assert_eq!(wait_for_end(&mut client, job).state, JobState::Cancelled);
     let kept = client.jobs().expect("jobs").into_iter().find(|status| status.job == kept).expect("exists");
     assert!(matches!(kept.state, JobState::Running | JobState::Waiting), "{kept:?}");
 }
 
 #[test]
 fn waits_end_on_timeout_and_shutdown() {
-    let (a, b) = pair(&Authority::new());
+    let (a, b) = start_two_nodes(&Authority::new());
     drop(a);
     let mut client = b.client();
     let missing = ObjectId { kind: ObjectKind::Blob, blob: BlobId::of(b"nobody has it") };
@@ -137,11 +140,11 @@ fn waits_end_on_timeout_and_shutdown() {
     client.wait(missing.blob, 0..1, Duration::from_millis(200)).expect_err("the wait times out");
     assert!(started.elapsed() >= Duration::from_millis(200));
     client.cancel(job).expect("cancelled");
-    assert_eq!(ended(&mut client, job).state, JobState::Cancelled);
+    assert_eq!(wait_for_end(&mut client, job).state, JobState::Cancelled);
 
     client.pull(Pull { roots: vec![missing], ..Pull::default() }).expect("a job");
     let mut waiter = b.client();
-    let waiting = std::thread::spawn(move || waiter.wait(missing.blob, 0..1, 10 * SOON));
+    let waiting = std::thread::spawn(move || waiter.wait(missing.blob, 0..1, 10 * TIMEOUT));
     std::thread::sleep(Duration::from_millis(100));
     let started = Instant::now();
     drop(b);
@@ -151,9 +154,9 @@ fn waits_end_on_timeout_and_shutdown() {
 
 #[test]
 fn forwards_calls_between_control_services() {
-    let (a, b) = pair(&Authority::new());
+    let (a, b) = start_two_nodes(&Authority::new());
     let mut caller = a.client();
-    let error = caller.call_node(b.node, vec![1], SOON).expect_err("no call handler");
+    let error = caller.call_node(b.node, vec![1], TIMEOUT).expect_err("no call handler");
     assert_eq!(error.code(), Some(ErrorCode::Denied), "{error}");
     let (mut calls, responses) = b.client().serve().expect("serving");
     let serving = std::thread::spawn(move || {
@@ -167,11 +170,11 @@ fn forwards_calls_between_control_services() {
             }
         }
     });
-    eventually("the call handler is installed", || caller.call_node(b.node, vec![1], SOON).is_ok());
-    assert_eq!(caller.call_node(b.node, vec![4], SOON).expect("a reply"), [4, 9]);
-    assert_eq!(code(caller.call_node(b.node, vec![0], SOON)), ErrorCode::Denied);
+    eventually("the call handler is installed", || caller.call_node(b.node, vec![1], TIMEOUT).is_ok());
+    assert_eq!(caller.call_node(b.node, vec![4], TIMEOUT).expect("a reply"), [4, 9]);
+    assert_eq!(error_code(caller.call_node(b.node, vec![0], TIMEOUT)), ErrorCode::Denied);
     // A node's call to itself takes the same route.
-    assert_eq!(b.client().call_node(b.node, vec![5], SOON).expect("a reply"), [5, 9]);
+    assert_eq!(b.client().call_node(b.node, vec![5], TIMEOUT).expect("a reply"), [5, 9]);
     // A second serving connection replaces the first.
     let (mut calls, responses) = b.client().serve().expect("serving");
     serving.join().expect("the first connection is closed");
@@ -181,42 +184,42 @@ fn forwards_calls_between_control_services() {
         // Disconnect without responding to the next call.
         calls.next_call().expect("another call");
     });
-    assert_eq!(caller.call_node(b.node, vec![1], SOON).expect("a reply"), [2]);
-    assert_eq!(code(caller.call_node(b.node, vec![1], SOON)), ErrorCode::Denied);
+    assert_eq!(caller.call_node(b.node, vec![1], TIMEOUT).expect("a reply"), [2]);
+    assert_eq!(error_code(caller.call_node(b.node, vec![1], TIMEOUT)), ErrorCode::Denied);
     second.join().expect("no panic");
 }
 
 #[test]
 fn revocation_request_blocks_the_peer() {
-    let (a, b) = pair(&Authority::new());
+    let (a, b) = start_two_nodes(&Authority::new());
     let root = put(&a, &noise(1000, 1));
     let mut client = b.client();
     let pull = |sources| Pull { roots: vec![root], sources, ..Pull::default() };
-    a.client().revoked(vec![b.node]).expect("revocation list set");
+    a.client().set_revoked(vec![b.node]).expect("revocation list set");
     let job = client.pull(pull(vec![a.node])).expect("a job");
     std::thread::sleep(Duration::from_millis(300));
     assert!(client.status().expect("a status").sessions.is_empty());
     assert_eq!(client.stat_one(root.blob).expect("a stat"), None);
-    a.client().revoked(Vec::new()).expect("revocation list set");
-    assert_eq!(ended(&mut client, job).state, JobState::Complete, "the revocation was lifted");
+    a.client().set_revoked(Vec::new()).expect("revocation list set");
+    assert_eq!(wait_for_end(&mut client, job).state, JobState::Complete, "the revocation was lifted");
     a.client().reload_identity().expect("reloaded");
 }
 
 #[test]
 fn a_deferred_job_can_be_cancelled_and_starts_when_its_lease_expires() {
-    let (a, b) = pair(&Authority::new());
+    let (a, b) = start_two_nodes(&Authority::new());
     let root = put(&a, &noise(300_000, 1));
     let (mut client, pull) = (b.client(), Pull { roots: vec![root], ..Pull::default() });
     let [cancelled, job] = [(); 2].map(|()| client.pull_deferred(&pull).expect("a job").expect("supported"));
     let progress = velo_socket::Preparation { sources: [(a.node, 7)].into(), ..Default::default() };
     let report = |job| velo_socket::Request::Preparing { job, progress: progress.clone() };
     client.cancel(cancelled).expect("cancelled");
-    assert_eq!(ended(&mut client, cancelled).state, JobState::Cancelled);
-    assert_eq!(code(client.call(&report(cancelled), &[])), ErrorCode::NotFound);
+    assert_eq!(wait_for_end(&mut client, cancelled).state, JobState::Cancelled);
+    assert_eq!(error_code(client.call(&report(cancelled), &[])), ErrorCode::NotFound);
 
     client.call(&report(job), &[]).expect("reported");
     client.add_sources(job, vec![a.node]).expect("added");
     b.local.as_ref().expect("running").context.jobs.expire(Instant::now() + crate::local::jobs::LEASE);
-    let status = ended(&mut client, job);
+    let status = wait_for_end(&mut client, job);
     assert_eq!((status.state, status.sources), (JobState::Complete, vec![(a.node, 300_007)]));
 }

@@ -10,7 +10,7 @@ use std::time::Duration;
 use velo_object::{BlobId, ObjectId, ObjectKind, PIECE_BYTES};
 use velo_socket::{Client, Connection, ErrorCode, Request, Response, memory_file};
 
-use super::{SOON, Velod, code, file, noise};
+use super::{TIMEOUT, Velod, error_code, file, noise};
 use crate::session::tests::authority::Authority;
 use crate::session::tests::eventually;
 
@@ -18,7 +18,7 @@ fn blob(id: BlobId) -> ObjectId {
     ObjectId { kind: ObjectKind::Blob, blob: id }
 }
 
-fn named(ingested: &velo_socket::Ingested) -> velo_object::SizedBlob {
+fn sized_blob(ingested: &velo_socket::Ingested) -> velo_object::SizedBlob {
     velo_object::SizedBlob { blob: ingested.blob, size_bytes: ingested.size_bytes }
 }
 
@@ -55,7 +55,7 @@ fn a_put_stays_pinned_until_it_is_removed() {
         assert!(client.pins().expect("pins").contains(&blob(id)));
         let prefix = id.to_hex()[..12].parse().expect("a prefix");
         assert_eq!(client.resolve(prefix).expect("resolved"), [id]);
-        client.wait(id, 0..content.len() as u64, SOON).expect("the blob is complete");
+        client.wait(id, 0..content.len() as u64, TIMEOUT).expect("the blob is complete");
     }
     let listed = client.list(None, 10).expect("a list");
     assert_eq!(listed.len(), 2);
@@ -63,7 +63,7 @@ fn a_put_stays_pinned_until_it_is_removed() {
     for (id, _) in listed {
         let (blobs, bytes, _) = client.remove(blob(id)).expect("removed");
         assert!(blobs >= 1 && bytes > 0);
-        assert_eq!(code(client.open(id, true)), ErrorCode::NotFound);
+        assert_eq!(error_code(client.open(id, true)), ErrorCode::NotFound);
         assert_eq!(client.stat_one(id).expect("a stat"), None);
     }
     let status = client.status().expect("a status");
@@ -84,11 +84,11 @@ fn a_tree_is_put_as_one_unit() {
     let mut builder = velo_object::TreeBuilder::new();
     let kind = velo_object::EntryKind::File;
     for (name, ingested) in ["a", "b", "c"].into_iter().zip(&ingested) {
-        builder.content(name.as_bytes(), kind, named(ingested), 0).expect("an entry");
+        builder.content(name.as_bytes(), kind, sized_blob(ingested), 0).expect("an entry");
     }
     let link_kind = velo_object::EntryKind::Symlink;
-    builder.content(b"d", link_kind, named(&link[0]), 0).expect("an entry");
-    let packs: Vec<_> = packs.iter().map(named).collect();
+    builder.content(b"d", link_kind, sized_blob(&link[0]), 0).expect("an entry");
+    let packs: Vec<_> = packs.iter().map(sized_blob).collect();
     let tree = builder.finish(&packs).expect("a tree").into_bytes();
     let root = ObjectId { kind: ObjectKind::Tree, blob: BlobId::of(&tree) };
     let table = memory_file("tree", &tree).expect("a memory file");
@@ -114,7 +114,7 @@ fn an_uncommitted_put_ends_with_its_connection() {
     let put = client.put_begin().expect("started");
     client.put_files(put, &[file(&content).as_fd()]).expect("ingested");
     let mut other = velod.client();
-    assert_eq!(code(other.put_commit(put, blob(BlobId::of(&content)), None)), ErrorCode::NotFound);
+    assert_eq!(error_code(other.put_commit(put, blob(BlobId::of(&content)), None)), ErrorCode::NotFound);
     drop(client);
     eventually("the staged bytes are freed", || velod.store.usage().expect("a usage").staged_bytes == 0);
     assert!(other.stat_one(BlobId::of(&content)).expect("a stat").is_none_or(|stat| !stat.pinned));
@@ -132,9 +132,12 @@ fn an_ingest_checks_the_id() {
     let ingested = client.ingest(BlobId::of(&content), reader.as_fd()).expect("from a pipe");
     writer_thread.join().expect("no panic").expect("written");
     assert_eq!(ingested.size_bytes, content.len() as u64);
-    assert!(!client.stat_one(ingested.blob).expect("a stat").expect("exists").pinned, "cached content must not be pinned");
+    assert!(
+        !client.stat_one(ingested.blob).expect("a stat").expect("exists").pinned,
+        "cached content must not be pinned"
+    );
     let other = BlobId::of(b"something else");
-    assert_eq!(code(client.ingest(other, file(b"this").as_fd())), ErrorCode::Mismatch);
+    assert_eq!(error_code(client.ingest(other, file(b"this").as_fd())), ErrorCode::Mismatch);
     assert_eq!(client.stat_one(other).expect("a stat"), None);
 }
 
@@ -145,7 +148,7 @@ fn metadata_supports_compare_and_set() {
     assert_eq!(client.metadata_get("refs", b"a").expect("read"), None);
     client.metadata_put("refs", b"a", Some(b"1".to_vec()), Some(None)).expect("created");
     let conflict = client.metadata_put("refs", b"a", Some(b"2".to_vec()), Some(None));
-    assert_eq!(code(conflict), ErrorCode::Conflict);
+    assert_eq!(error_code(conflict), ErrorCode::Conflict);
     client.metadata_put("refs", b"a", Some(b"2".to_vec()), Some(Some(b"1".to_vec()))).expect("changed");
     client.metadata_put("refs", b"b", Some(b"3".to_vec()), None).expect("written");
     let all = client.metadata_scan("refs", None, 10).expect("a scan");
@@ -161,32 +164,32 @@ fn invalid_requests_fail_without_affecting_others() {
     let velod = Velod::new(&Authority::new());
     let mut client = velod.client();
     let (missing_blob, extra_file) = (BlobId::of(b"nothing"), file(b"1"));
-    assert_eq!(code(client.call(&Request::Jobs, &[extra_file.as_fd()])), ErrorCode::Invalid);
+    assert_eq!(error_code(client.call(&Request::Jobs, &[extra_file.as_fd()])), ErrorCode::Invalid);
     assert_eq!(
-        code(client.call(&Request::PutFiles { put: 1, count: 2 }, &[extra_file.as_fd()])),
+        error_code(client.call(&Request::PutFiles { put: 1, count: 2 }, &[extra_file.as_fd()])),
         ErrorCode::Invalid
     );
-    assert_eq!(code(client.call(&Request::Ingest { expected: missing_blob }, &[])), ErrorCode::Invalid);
-    assert_eq!(code(client.put_packs(77)), ErrorCode::NotFound);
-    assert_eq!(code(client.open(missing_blob, true)), ErrorCode::NotFound);
-    assert_eq!(code(client.wait(missing_blob, 0..1, Duration::ZERO)), ErrorCode::TimedOut);
-    assert_eq!(code(client.cancel(12)), ErrorCode::NotFound);
-    assert_eq!(code(client.add_sources(12, vec![velod.node])), ErrorCode::NotFound);
-    assert_eq!(code(client.pin(blob(missing_blob), false)), ErrorCode::NotFound);
-    assert_eq!(code(client.pull(velo_socket::Pull::default())), ErrorCode::Invalid);
+    assert_eq!(error_code(client.call(&Request::Ingest { expected: missing_blob }, &[])), ErrorCode::Invalid);
+    assert_eq!(error_code(client.put_packs(77)), ErrorCode::NotFound);
+    assert_eq!(error_code(client.open(missing_blob, true)), ErrorCode::NotFound);
+    assert_eq!(error_code(client.wait(missing_blob, 0..1, Duration::ZERO)), ErrorCode::TimedOut);
+    assert_eq!(error_code(client.cancel(12)), ErrorCode::NotFound);
+    assert_eq!(error_code(client.add_sources(12, vec![velod.node])), ErrorCode::NotFound);
+    assert_eq!(error_code(client.pin(blob(missing_blob), false)), ErrorCode::NotFound);
+    assert_eq!(error_code(client.pull(velo_socket::Pull::default())), ErrorCode::Invalid);
     let response = Request::Respond { call: 1, reply: Ok(Vec::new()) };
-    assert_eq!(code(client.call(&response, &[])), ErrorCode::Invalid);
+    assert_eq!(error_code(client.call(&response, &[])), ErrorCode::Invalid);
     let again = Request::Hello { version: 1, client: String::new() };
-    assert_eq!(code(client.call(&again, &[])), ErrorCode::Invalid);
+    assert_eq!(error_code(client.call(&again, &[])), ErrorCode::Invalid);
     let mut stream = client.watch(12, Duration::from_millis(10)).expect("sent");
-    assert_eq!(code(stream.next().expect("a response")), ErrorCode::NotFound);
+    assert_eq!(error_code(stream.next().expect("a response")), ErrorCode::NotFound);
     assert!(stream.next().is_none());
     let folder = File::open("/").expect("a folder");
     let put = client.put_begin().expect("started");
-    assert_eq!(code(client.put_files(put, &[folder.as_fd()])), ErrorCode::Invalid);
+    assert_eq!(error_code(client.put_files(put, &[folder.as_fd()])), ErrorCode::Invalid);
     let commit = client.put_commit(put, blob(missing_blob), Some(folder.as_fd()));
-    assert_eq!(code(commit), ErrorCode::Invalid);
-    assert_eq!(code(client.put_commit(put, blob(missing_blob), None)), ErrorCode::NotFound);
+    assert_eq!(error_code(commit), ErrorCode::Invalid);
+    assert_eq!(error_code(client.put_commit(put, blob(missing_blob), None)), ErrorCode::NotFound);
     let puts: Vec<_> = std::iter::repeat_with(|| client.put_begin()).take(17).collect();
     assert!(puts[..16].iter().all(Result::is_ok));
     assert_eq!(puts[16].as_ref().expect_err("too many").code(), Some(ErrorCode::Limit));
@@ -199,7 +202,7 @@ fn invalid_requests_fail_without_affecting_others() {
     garbage.read_to_end(&mut rest).expect("closed");
     let mut without_hello = Connection::new(UnixStream::connect(&velod.socket).expect("a connection"));
     without_hello.send_request(&Request::Jobs, &[]).expect("sent");
-    let (response, _) = without_hello.receive_response(Some(SOON)).expect("a response");
+    let (response, _) = without_hello.receive_response(Some(TIMEOUT)).expect("a response");
     assert!(matches!(response, Response::Error(error) if error.message.contains("hello")));
     client.status().expect("other connections are unaffected");
 }

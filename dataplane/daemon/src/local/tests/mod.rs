@@ -106,9 +106,9 @@ pub(super) fn noise(len: usize, seed: u32) -> Vec<u8> {
         .collect()
 }
 
-pub(super) fn code<T: std::fmt::Debug>(result: Result<T, velo_socket::ClientError>) -> ErrorCode {
+pub(super) fn error_code<T: std::fmt::Debug>(result: Result<T, velo_socket::ClientError>) -> ErrorCode {
     let error = result.expect_err("an error");
     error.code().unwrap_or_else(|| panic!("expected an error from velod, got {error}"))
 }
 
-pub(super) const SOON: Duration = Duration::from_secs(30);
+pub(super) const TIMEOUT: Duration = Duration::from_secs(30);

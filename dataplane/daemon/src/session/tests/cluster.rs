@@ -7,7 +7,7 @@ use velo_object::{BlobId, PieceSet};
 use velo_socket::{Caller, ErrorCode};
 
 use super::authority::{Authority, key};
-use super::{Node, TIMEOUT, connected, eventually};
+use super::{Node, TIMEOUT, connect_nodes, eventually};
 use crate::session::{DataStream, PeerMessage, SessionEvent};
 
 fn have(number: u8) -> PeerMessage {
@@ -39,7 +39,7 @@ fn message(node: &Node) -> PeerMessage {
 fn messages_go_both_ways_in_order() {
     let authority = Authority::new();
     let (a, b) = (Node::new(&authority), Node::new(&authority));
-    connected(&a, &b);
+    connect_nodes(&a, &b);
     for number in 0..100 {
         a.sessions.send(b.node, have(number));
         b.sessions.send(a.node, have(number));
@@ -64,7 +64,7 @@ fn data_streams_are_sealed_unless_both_trust_the_network() {
     for (a_trusts, b_trusts) in [(false, false), (true, false), (false, true), (true, true)] {
         let trusting = |trusted| Node::with(&authority, key(), 3600, |options| options.trusted = trusted);
         let (a, b) = (trusting(a_trusts), trusting(b_trusts));
-        connected(&a, &b);
+        connect_nodes(&a, &b);
         // The accepting side can open streams too, because the hello has the peer's addresses.
         for (opener, other) in [(&a, &b), (&b, &a)] {
             opener.sessions.open_streams(other.node, 3);
@@ -123,7 +123,10 @@ fn calls_are_answered_refused_or_time_out() {
     assert!(a.sessions.is_up(&b.node), "the session must stay up");
 
     let unknown_node = super::authority::node_of(&key());
-    assert_eq!(a.sessions.call(unknown_node, vec![], TIMEOUT).expect_err("unknown").code, ErrorCode::Unreachable);
+    assert_eq!(
+        a.sessions.call(unknown_node, vec![], TIMEOUT).expect_err("unknown").code,
+        ErrorCode::Unreachable
+    );
 
     a.sessions.set_call_handler(Some(Arc::new(|_, payload, reply| drop(reply.send(Ok(payload))))));
     assert_eq!(a.sessions.call(a.node, vec![9], TIMEOUT).expect("to itself"), [9]);
@@ -202,7 +205,7 @@ fn a_hanging_dial_only_delays_an_incoming_connection() {
 fn a_restarted_peer_replaces_its_old_session() {
     let authority = Authority::new();
     let (a, b) = (Node::new(&authority), Node::new(&authority));
-    connected(&a, &b);
+    connect_nodes(&a, &b);
     let key = rcgen::KeyPair::from_pem(&b.key.serialize_pem()).expect("the same key");
     // The old process hangs: it neither answers nor closes.
     let restarted = Node::with(&authority, key, 3600, |_| {});

@@ -94,11 +94,16 @@ fn rejects_invalid_hellos() {
         // Only a version mismatch gets a response.
         assert_eq!(received.is_empty(), hello.version == VERSION);
         if hello.version != VERSION {
-            let SessionEvent::VersionMismatch { message } = target.next() else { panic!("expected a VersionMismatch event") };
+            let SessionEvent::VersionMismatch { message } = target.next() else {
+                panic!("expected a VersionMismatch event")
+            };
             let versions = [hello.version, VERSION].map(|version| format!("version {version}"));
             assert!(versions.iter().all(|version| message.contains(version)), "{message}");
             let frame: Frame = postcard::from_bytes(&received[4..]).expect("a frame");
-            assert!(matches!(frame, Frame::Hello(response) if response.version == VERSION), "the response must carry the server's version");
+            assert!(
+                matches!(frame, Frame::Hello(response) if response.version == VERSION),
+                "the response must carry the server's version"
+            );
         }
     }
     assert!(target.quiet_for(Duration::from_millis(50)));
@@ -198,7 +203,7 @@ fn drops_data_streams_of_an_ended_session() {
         (DataStream { tcp: listener.accept().expect("connected").0, tls: None }, remote)
     };
     let (local, _remote) = pair();
-    shared.stream_ready(&session, local).expect("its session is up");
+    shared.deliver_stream(&session, local).expect("its session is up");
     let stream_peer = target.wait(|event| match event {
         SessionEvent::Stream { node, .. } => Some(node),
         _ => None,
@@ -207,7 +212,7 @@ fn drops_data_streams_of_an_ended_session() {
     drop(stream);
     target.wait_down(node);
     let (local, mut remote) = pair();
-    shared.stream_ready(&session, local).expect_err("its session has ended");
+    shared.deliver_stream(&session, local).expect_err("its session has ended");
     assert_eq!(remote.read(&mut [0; 1]).expect("closed"), 0);
     assert!(target.quiet_for(Duration::from_millis(50)));
 }

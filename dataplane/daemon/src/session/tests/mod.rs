@@ -126,7 +126,7 @@ pub(crate) fn eventually(description: &str, mut condition: impl FnMut() -> bool)
 }
 
 /// Makes two nodes known to each other and connects the first to the second.
-pub(crate) fn connected(a: &Node, b: &Node) {
+pub(crate) fn connect_nodes(a: &Node, b: &Node) {
     a.sessions.set_members(vec![a.member(), b.member()]);
     b.sessions.set_members(vec![a.member(), b.member()]);
     a.sessions.connect(b.node);

@@ -12,7 +12,7 @@ use velo_socket::join::MAX_JOIN_BYTES;
 use velo_socket::{Caller, ErrorCode};
 
 use super::authority::{Authority, key, node_of};
-use super::{Node, TIMEOUT, connected, eventually};
+use super::{Node, TIMEOUT, connect_nodes, eventually};
 use crate::identity::{DATA_ALPN, SESSION_ALPN, crypto_provider, server_name};
 use crate::session::wire::{Frame, Hello, VERSION};
 
@@ -174,7 +174,7 @@ fn rejects_forged_and_replayed_preambles() {
     let authority = Authority::new();
     let trusting = || Node::with(&authority, key(), 3600, |options| options.trusted = true);
     let (a, b) = (trusting(), trusting());
-    connected(&a, &b);
+    connect_nodes(&a, &b);
     let session = a.sessions.shared.registry.get(&b.node).expect("a session");
     let preamble =
         velo_fabric::tcp::plain::Preamble { node: a.node, session: session.id, stream: 900, nonce: [1; 16] };
@@ -217,7 +217,7 @@ fn a_server_of_another_cluster_gets_no_session() {
 fn revocation_ends_live_sessions_and_survives_a_restart() {
     let authority = Authority::new();
     let (a, b) = (Node::new(&authority), Node::new(&authority));
-    connected(&a, &b);
+    connect_nodes(&a, &b);
     a.sessions.set_revoked(vec![b.node]);
     assert!(a.wait_down(b.node).contains("revoked"));
     b.wait_down(a.node);
@@ -247,7 +247,7 @@ fn a_session_ends_on_certificate_expiry_and_resumes_after_renewal() {
     let authority = Authority::new();
     let a = Node::new(&authority);
     let b = Node::with(&authority, key(), 3, |_| {});
-    connected(&a, &b);
+    connect_nodes(&a, &b);
     assert!(a.wait_down(b.node).contains("expired"));
     b.wait_down(a.node);
     b.sessions.connect(a.node);
@@ -275,11 +275,15 @@ fn half_open_connections_are_limited_and_time_out() {
     for mut stream in idle {
         match stream.read(&mut [0; 1]) {
             Ok(read) => assert_eq!(read, 0),
-            Err(error) => assert_ne!(error.kind(), std::io::ErrorKind::WouldBlock, "the server did not close the connection"),
+            Err(error) => assert_ne!(
+                error.kind(),
+                std::io::ErrorKind::WouldBlock,
+                "the server did not close the connection"
+            ),
         }
     }
     let member = Node::new(&authority);
-    connected(&member, &target);
+    connect_nodes(&member, &target);
 }
 
 #[test]

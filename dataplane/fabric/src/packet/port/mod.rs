@@ -92,7 +92,7 @@ pub struct ScatterTarget<'a> {
     pub payload_bytes: usize,
     /// Memory for consecutive payloads. The port may overwrite it freely: a range becomes valid only when its
     /// expected datagram is delivered.
-    pub space: &'a mut [u8],
+    pub buffer: &'a mut [u8],
 }
 
 /// Consumes received datagrams, and may predict the destination of the next payloads.
@@ -106,7 +106,7 @@ pub trait DatagramSink {
 
     /// Delivers consecutive datagrams of `stride` bytes, of which the last may be shorter. The payloads of
     /// the first `scattered` datagrams are already at their destination, and left gaps in the buffer.
-    fn arrive(&mut self, rx_datagram: RxDatagram<'_>, stride: usize, scattered: usize);
+    fn deliver(&mut self, rx_datagram: RxDatagram<'_>, stride: usize, scattered: usize);
 }
 
 /// The constant capabilities of a port.
@@ -178,7 +178,7 @@ pub trait Port: Send {
     fn rx_scatter(&mut self, sink: &mut dyn DatagramSink) -> io::Result<usize> {
         self.rx_burst(&mut |rx_datagram| {
             let stride = rx_datagram.datagram.len().max(1);
-            sink.arrive(rx_datagram, stride, 0);
+            sink.deliver(rx_datagram, stride, 0);
         })
     }
 

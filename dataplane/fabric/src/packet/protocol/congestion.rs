@@ -44,7 +44,7 @@ pub(super) struct Congestion {
     /// Whether congestion control is disabled.
     fixed: bool,
     window: u64,
-    max: u64,
+    max_window: u64,
     /// The segment size. The window is at least two segments.
     segment: u64,
     queue_target: u64,
@@ -63,8 +63,8 @@ pub(super) struct Congestion {
     growth_rounds: u32,
     rounds_since_drain: u32,
     /// The window to restore after the current drain.
-    draining: Option<u64>,
-    cuts: u64,
+    window_before_drain: Option<u64>,
+    reductions: u64,
 }
 
 impl Congestion {
@@ -73,7 +73,7 @@ impl Congestion {
         Self {
             fixed,
             window: if fixed { max } else { initial_window.min(max) },
-            max,
+            max_window: max,
             segment: 1,
             queue_target: queue_target_ns,
             slow_start: true,
@@ -94,8 +94,8 @@ impl Congestion {
             spans: 0,
             growth_rounds: 0,
             rounds_since_drain: 0,
-            draining: None,
-            cuts: 0,
+            window_before_drain: None,
+            reductions: 0,
         }
     }
 
@@ -105,7 +105,7 @@ impl Congestion {
 
     /// Returns the pacing rate in bytes per second, which spreads the window over the RTT with a margin for
     /// growth. Returns `None` if the RTT is too short to justify a timer.
-    pub(super) fn pace(&self, rtt: &RttEstimator) -> Option<u64> {
+    pub(super) fn pacing_rate(&self, rtt: &RttEstimator) -> Option<u64> {
         if self.fixed || rtt.smoothed() < PACED_RTT_NS {
             return None;
         }
@@ -119,8 +119,8 @@ impl Congestion {
     }
 
     /// Returns the number of window reductions.
-    pub(super) fn cuts(&self) -> u64 {
-        self.cuts
+    pub(super) fn reductions(&self) -> u64 {
+        self.reductions
     }
 
     pub(super) fn set_segment(&mut self, bytes: u64) {
@@ -134,16 +134,16 @@ impl Congestion {
     }
 
     /// Raises the initial window to `bytes`. Has no effect after the first round.
-    pub(super) fn open(&mut self, bytes: u64) {
+    pub(super) fn raise_initial_window(&mut self, bytes: u64) {
         if self.slow_start && !self.fixed && self.rate == 0 {
-            self.window = self.window.max(bytes).min(self.max);
+            self.window = self.window.max(bytes).min(self.max_window);
         }
     }
 
     /// Records a packet for the grant `credit`. `next_credit` is the number of the next grant. Returns
     /// whether the round ended.
     #[expect(clippy::too_many_arguments, reason = "they are independent properties of one packet")]
-    pub(super) fn arrived(
+    pub(super) fn on_packet(
         &mut self,
         now: u64,
         bytes: u64,
@@ -163,10 +163,10 @@ impl Congestion {
         round.min_rtt = round.min_rtt.min(rtt_ns);
         let Round { packets, min_rtt, limited, .. } = *round;
         if self.slow_start && limited && !self.fixed {
-            if packets >= ROUND_PACKETS && min_rtt > rtt.min_rtt() + self.target(rtt.min_rtt()) {
+            if packets >= ROUND_PACKETS && min_rtt > rtt.min_rtt() + self.target_delay(rtt.min_rtt()) {
                 self.leave_slow_start(min_rtt, rtt);
-            } else if self.is_used(rtt) {
-                self.window = (self.window + bytes).min(self.max);
+            } else if self.is_window_utilised(rtt) {
+                self.window = (self.window + bytes).min(self.max_window);
             }
         }
         if (credit.wrapping_sub(self.round.end) as i32) < 0 {
@@ -183,12 +183,12 @@ impl Congestion {
 
     /// Whether the window limits the throughput. If the sender is the bottleneck, arrivals do not measure the
     /// path's capacity.
-    fn is_used(&self, rtt: &RttEstimator) -> bool {
+    fn is_window_utilised(&self, rtt: &RttEstimator) -> bool {
         self.rate == 0 || self.window <= 4 * self.delivered_in(rtt.smoothed()).max(4 * self.segment)
     }
 
     /// Records `count` lost segments.
-    pub(super) fn lost(&mut self, count: u64) {
+    pub(super) fn on_loss(&mut self, count: u64) {
         self.lost_in_span += count;
     }
 
@@ -196,20 +196,20 @@ impl Congestion {
     pub(super) fn on_timeout(&mut self) {
         if !self.fixed {
             self.window = (self.window / 2).max(16 * self.segment).min(self.window);
-            self.cuts += 1;
+            self.reductions += 1;
         }
     }
 
     /// Restarts slow start after the peer's address has changed.
     pub(super) fn restart(&mut self, initial_window: u64) {
         let (segment, end) = (self.segment, self.round.end);
-        *self = Self::new(self.fixed, initial_window, self.max, self.queue_target);
+        *self = Self::new(self.fixed, initial_window, self.max_window, self.queue_target);
         self.round.end = end;
         self.set_segment(segment);
     }
 
     /// Returns the target queueing delay for the current window.
-    fn target(&self, min_rtt: u64) -> u64 {
+    fn target_delay(&self, min_rtt: u64) -> u64 {
         // Scale by sqrt(10 Gbit/s / rate), clamped to 0.5..=16, with rate = window / minimum RTT.
         let rate = u128::from(self.window) * 1_000_000_000 / u128::from(min_rtt.max(1));
         let share = (1_250_000_000u128 * u128::from(ONE * ONE) / rate.max(1)).isqrt();
@@ -222,10 +222,10 @@ impl Congestion {
 
     fn leave_slow_start(&mut self, min_rtt: u64, rtt: &RttEstimator) {
         self.slow_start = false;
-        self.cuts += 1;
+        self.reductions += 1;
         self.growth_rounds = 0;
         // Scale the window by the ratio of the target RTT to the measured RTT.
-        let target_rtt = rtt.min_rtt() + self.target(rtt.min_rtt()) / 2;
+        let target_rtt = rtt.min_rtt() + self.target_delay(rtt.min_rtt()) / 2;
         let scaled_window =
             (u128::from(self.window) * u128::from(target_rtt) / u128::from(min_rtt.max(1))) as u64;
         self.window = scaled_window.clamp(self.window / 2, self.window).max(2 * self.segment);
@@ -254,13 +254,13 @@ impl Congestion {
         if self.fixed {
             return;
         }
-        if let Some(window) = self.draining.take() {
+        if let Some(window) = self.window_before_drain.take() {
             self.window = window;
             return;
         }
         self.marked = self.marked - self.marked / 16 + (round.marked * ONE / round.packets.max(1)) / 16;
         let queue_delay = round.min_rtt.saturating_sub(rtt.min_rtt());
-        let target = self.target(rtt.min_rtt());
+        let target = self.target_delay(rtt.min_rtt());
         let mut reduction = if round.marked > 0 { (self.marked / 2).max(1) } else { 0 };
         if queue_delay > target {
             reduction = reduction.max((queue_delay - target) * ONE / 2 / round.min_rtt.max(1));
@@ -284,7 +284,7 @@ impl Congestion {
             }
             self.window -= self.window * reduction.min(ONE / 2) / ONE;
             self.window = self.window.max(2 * self.segment);
-            self.cuts += 1;
+            self.reductions += 1;
             self.growth_rounds = 0;
         } else if round.limited && !self.slow_start && 2 * self.delivered_in(rtt.smoothed()) >= self.window {
             self.growth_rounds += 1;
@@ -297,12 +297,12 @@ impl Congestion {
                 _ => self.window / 8,
             };
             let step = step.max(self.segment);
-            self.window = (self.window + step).min(self.max);
+            self.window = (self.window + step).min(self.max_window);
         }
         // A flow that starts with a standing queue overestimates the minimum RTT until the queue drains.
         if self.rounds_since_drain >= DRAIN_ROUNDS && !self.slow_start && self.window > 16 * self.segment {
             self.rounds_since_drain = 0;
-            self.draining = Some(self.window);
+            self.window_before_drain = Some(self.window);
             self.window /= 4;
         }
     }

@@ -34,12 +34,12 @@ pub struct Endpoint {
     shared: Shared,
     paths: Slab<Box<Path>>,
     /// Indices into `paths`: of open paths by their id, and of all paths by their wire number.
-    ids: PathIndex<PathId>,
-    numbers: PathIndex<u32>,
+    by_id: PathIndex<PathId>,
+    by_number: PathIndex<u32>,
     /// The wire number and index of the path that received the last datagram.
-    last: (u32, u32),
+    last_rx_path: (u32, u32),
     /// The send queue: paths with pending output, without duplicates.
-    ready: VecDeque<u32>,
+    send_queue: VecDeque<u32>,
     /// Paths that wait for the pacer, without duplicates.
     awaiting_pacer: VecDeque<u32>,
     deadlines: Deadlines,
@@ -68,10 +68,10 @@ impl Endpoint {
         Self {
             shared,
             paths: Slab::new(),
-            ids: PathIndex::default(),
-            numbers: PathIndex::default(),
-            last: (0, u32::MAX),
-            ready: VecDeque::new(),
+            by_id: PathIndex::default(),
+            by_number: PathIndex::default(),
+            last_rx_path: (0, u32::MAX),
+            send_queue: VecDeque::new(),
             awaiting_pacer: VecDeque::new(),
             deadlines: Deadlines::default(),
             grace_ns: None,
@@ -98,12 +98,12 @@ impl Endpoint {
 
     /// Returns the number of open paths.
     pub fn paths(&self) -> usize {
-        self.ids.len()
+        self.by_id.len()
     }
 
     /// Returns the statistics of a path.
     pub fn path_info(&self, path: PathId) -> Option<PathInfo> {
-        let index = *self.ids.get(&path)?;
+        let index = *self.by_id.get(&path)?;
         Some(self.paths.get(index as usize)?.info())
     }
 
@@ -114,13 +114,13 @@ impl Endpoint {
     /// [`AddPathError`].
     pub fn add_path(&mut self, now: Timestamp, path: NewPath) -> Result<(), AddPathError> {
         let (id, number) = (path.id, path.keys.number());
-        if self.ids.contains_key(&id) {
+        if self.by_id.contains_key(&id) {
             return Err(AddPathError::Exists(id));
         }
-        if self.numbers.contains_key(&number) {
+        if self.by_number.contains_key(&number) {
             return Err(AddPathError::NumberInUse(number));
         }
-        if self.numbers.len() >= limits::PATHS {
+        if self.by_number.len() >= limits::PATHS {
             return Err(AddPathError::TooMany(limits::PATHS));
         }
         let datagram = path.datagram_max_bytes.min(self.shared.options.datagram_max_bytes);
@@ -130,8 +130,8 @@ impl Endpoint {
         let nonces = Nonces::new(&self.nonce_key, number, id);
         let path = Box::new(Path::new(now.0, path, &self.shared.options, nonces));
         let index = self.paths.insert(path) as u32;
-        self.ids.insert(id, index);
-        self.numbers.insert(number, index);
+        self.by_id.insert(id, index);
+        self.by_number.insert(number, index);
         self.shared.counters.fabric.paths_opened += 1;
         self.reschedule(now.0, index);
         Ok(())
@@ -147,7 +147,7 @@ impl Endpoint {
         let is_valid = read.len > 0
             && read.buffer.len() == read.len as usize
             && read.offset_bytes.checked_add(read.len.into()).is_some();
-        let index = self.ids.get(&path).copied().filter(|_| is_valid);
+        let index = self.by_id.get(&path).copied().filter(|_| is_valid);
         let Some((index, path_state)) =
             index.and_then(|index| Some((index, self.paths.get_mut(index as usize)?)))
         else {
@@ -161,7 +161,7 @@ impl Endpoint {
 
     /// Completes an outstanding read with [`crate::ReadError::Cancelled`].
     pub fn cancel(&mut self, now: Timestamp, path: PathId, tag: u64) {
-        let Some(&index) = self.ids.get(&path) else { return };
+        let Some(&index) = self.by_id.get(&path) else { return };
         if let Some(path) = self.paths.get_mut(index as usize) {
             path.cancel(tag, &mut self.shared);
             self.reschedule(now.0, index);
@@ -170,9 +170,9 @@ impl Endpoint {
 
     /// Closes a path, fails its reads and notifies the peer.
     pub fn close(&mut self, now: Timestamp, path: PathId) {
-        let Some(&index) = self.ids.get(&path) else { return };
+        let Some(&index) = self.by_id.get(&path) else { return };
         if let Some(path) = self.paths.get_mut(index as usize) {
-            path.close(now.0, PathError::Local, Some(CloseReason::Done), &mut self.shared);
+            path.close(now.0, PathError::ClosedLocally, Some(CloseReason::Done), &mut self.shared);
             self.reschedule(now.0, index);
         }
     }
@@ -181,10 +181,10 @@ impl Endpoint {
     pub fn abandon(&mut self, now: Timestamp) {
         for index in 0..self.paths.capacity() {
             let Some(path) = self.paths.get_mut(index) else { continue };
-            path.close(now.0, PathError::Local, None, &mut self.shared);
+            path.close(now.0, PathError::ClosedLocally, None, &mut self.shared);
             let id = path.id;
-            if self.ids.get(&id) == Some(&(index as u32)) {
-                self.ids.remove(&id);
+            if self.by_id.get(&id) == Some(&(index as u32)) {
+                self.by_id.remove(&id);
             }
             self.remove(index as u32);
         }
@@ -192,7 +192,7 @@ impl Endpoint {
 
     /// Provides the response to an [`Event::Request`]. A response to a released request is dropped.
     pub fn respond(&mut self, now: Timestamp, response: LoadResponse) {
-        let Some(&index) = self.ids.get(&response.id.path) else { return };
+        let Some(&index) = self.by_id.get(&response.id.path) else { return };
         if let Some(path) = self.paths.get_mut(index as usize) {
             path.respond(now.0, response, &mut self.shared);
             self.reschedule(now.0, index);
@@ -208,15 +208,15 @@ impl Endpoint {
     /// Returns the destination of the next payloads on the path that received last. Only unencrypted paths
     /// have one. It does not change until a datagram is handled.
     pub fn scatter_target(&mut self) -> Option<ScatterTarget<'_>> {
-        let index = self.last.1 as usize;
+        let index = self.last_rx_path.1 as usize;
         let (buffer, payload_bytes) = self.paths.get_mut(index)?.scatter_target()?;
-        Some(ScatterTarget { head_bytes: limits::DATA_OVERHEAD_BYTES, payload_bytes, space: buffer })
+        Some(ScatterTarget { head_bytes: limits::DATA_OVERHEAD_BYTES, payload_bytes, buffer })
     }
 
     /// Whether `head` is the header of the `nth` datagram that [`scatter_target`](Self::scatter_target)
     /// predicts.
     pub fn is_expected(&self, nth: usize, head: &[u8]) -> bool {
-        let path = self.paths.get(self.last.1 as usize);
+        let path = self.paths.get(self.last_rx_path.1 as usize);
         path.is_some_and(|path| path.is_expected(nth, head))
     }
 
@@ -262,14 +262,14 @@ impl Endpoint {
             self.shared.counters.unknown += 1;
             return None;
         };
-        let index = if self.last.0 == header.path && self.last.1 != u32::MAX {
-            self.last.1
+        let index = if self.last_rx_path.0 == header.path && self.last_rx_path.1 != u32::MAX {
+            self.last_rx_path.1
         } else {
-            let Some(&index) = self.numbers.get(&header.path) else {
+            let Some(&index) = self.by_number.get(&header.path) else {
                 self.shared.counters.unknown += 1;
                 return None;
             };
-            self.last = (header.path, index);
+            self.last_rx_path = (header.path, index);
             index
         };
         self.paths.get_mut(index as usize)?.handle(now.0, rx_datagram, scattered, &mut self.shared);
@@ -345,9 +345,9 @@ impl Endpoint {
         if !self.awaiting_pacer.is_empty() {
             self.resume_paced(now);
         }
-        while let Some(&index) = self.ready.front() {
+        while let Some(&index) = self.send_queue.front() {
             let Some(path) = self.paths.get_mut(index as usize) else {
-                self.ready.pop_front();
+                self.send_queue.pop_front();
                 continue;
             };
             let tx_datagram = path.transmit(now, buffer, max_gathered, &mut self.shared);
@@ -356,10 +356,10 @@ impl Endpoint {
                 self.awaiting_pacer.push_back(index);
             }
             if tx_datagram.is_none() || path.end_quantum() {
-                self.ready.pop_front();
+                self.send_queue.pop_front();
                 path.queued = tx_datagram.is_some();
                 if path.queued {
-                    self.ready.push_back(index);
+                    self.send_queue.push_back(index);
                 }
             }
             if std::mem::take(&mut path.rearm) {
@@ -382,7 +382,7 @@ impl Endpoint {
 
     /// Resumes the path that has waited longest for the pacer, if the pacer is ready.
     fn resume_paced(&mut self, now: u64) {
-        self.shared.pacer.fill(now);
+        self.shared.pacer.refill(now);
         if !self.shared.pacer.is_ready() {
             return;
         }
@@ -395,7 +395,7 @@ impl Endpoint {
             }
             if !path.queued {
                 path.queued = true;
-                self.ready.push_front(index);
+                self.send_queue.push_front(index);
             }
             return;
         }
@@ -409,8 +409,8 @@ impl Endpoint {
     /// Updates the indices, the deadline and the send queue after a change to a path.
     fn reschedule(&mut self, now: u64, index: u32) {
         let Some(path) = self.paths.get_mut(index as usize) else { return };
-        if path.is_closing() && self.ids.get(&path.id) == Some(&index) {
-            self.ids.remove(&path.id);
+        if path.is_closing() && self.by_id.get(&path.id) == Some(&index) {
+            self.by_id.remove(&path.id);
         }
         if path.is_closed() {
             return self.remove(index);
@@ -420,17 +420,17 @@ impl Endpoint {
         }
         if !path.queued && path.has_work(now) {
             path.queued = true;
-            self.ready.push_back(index);
+            self.send_queue.push_back(index);
         }
     }
 
     fn remove(&mut self, index: u32) {
         let Some(path) = self.paths.try_remove(index as usize) else { return };
-        self.numbers.remove(&path.number);
-        self.last = (0, u32::MAX);
+        self.by_number.remove(&path.number);
+        self.last_rx_path = (0, u32::MAX);
         self.deadlines.clear(index);
         // The index will be reused, so no queue may keep it.
-        self.ready.retain(|other| *other != index);
+        self.send_queue.retain(|other| *other != index);
         self.awaiting_pacer.retain(|other| *other != index);
     }
 }
@@ -438,7 +438,7 @@ impl Endpoint {
 impl std::fmt::Debug for Endpoint {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.debug_struct("Endpoint")
-            .field("paths", &self.ids.len())
+            .field("paths", &self.by_id.len())
             .field("counters", &self.shared.counters)
             .finish()
     }

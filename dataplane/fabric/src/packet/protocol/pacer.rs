@@ -8,7 +8,7 @@ pub(super) struct Pacer {
     /// Bytes per second. 0 disables pacing.
     rate: u64,
     burst: i64,
-    level: i64,
+    tokens: i64,
     filled_ns: u64,
 }
 
@@ -18,7 +18,7 @@ impl Pacer {
         let rate = rate.map_or(0, |rate| (rate / 100).saturating_mul(LINE_SHARE_PERCENT).max(1));
         let burst = (u128::from(rate) * u128::from(PACER_BURST_NS) / 1_000_000_000) as i64;
         let burst = burst.max(2 * max_packet_bytes as i64);
-        Self { rate, burst, level: 0, filled_ns: 0 }
+        Self { rate, burst, tokens: 0, filled_ns: 0 }
     }
 
     /// Returns the wire size of `segments` with a total of `payload` bytes.
@@ -26,7 +26,7 @@ impl Pacer {
         payload + segments * WIRE_OVERHEAD_BYTES
     }
 
-    pub(super) fn fill(&mut self, now: u64) {
+    pub(super) fn refill(&mut self, now: u64) {
         if self.rate == 0 || now <= self.filled_ns {
             return;
         }
@@ -35,14 +35,14 @@ impl Pacer {
         if added == 0 {
             return;
         }
-        self.level = self.level.saturating_add(i64::try_from(added).unwrap_or(i64::MAX)).min(self.burst);
+        self.tokens = self.tokens.saturating_add(i64::try_from(added).unwrap_or(i64::MAX)).min(self.burst);
         // Carry fractions of a byte over to the next refill.
         self.filled_ns += (added * 1_000_000_000 / u128::from(self.rate)) as u64;
     }
 
     /// Bytes that may be granted now.
     pub(super) fn available(&self) -> u64 {
-        if self.rate == 0 { u64::MAX } else { self.level.max(0) as u64 }
+        if self.rate == 0 { u64::MAX } else { self.tokens.max(0) as u64 }
     }
 
     /// Returns the bytes that one path may grant before the next path is served.
@@ -52,13 +52,13 @@ impl Pacer {
 
     pub(super) fn spend(&mut self, bytes: u64) {
         if self.rate != 0 {
-            self.level -= bytes as i64;
+            self.tokens -= bytes as i64;
         }
     }
 
     /// Returns the time at which half a burst is available.
     pub(super) fn ready_at(&self) -> u64 {
-        let missing = (self.burst / 2 - self.level).max(0) as u128;
+        let missing = (self.burst / 2 - self.tokens).max(0) as u128;
         if self.rate == 0 {
             0
         } else {
@@ -68,7 +68,7 @@ impl Pacer {
 
     /// Whether half a burst may be granted.
     pub(super) fn is_ready(&self) -> bool {
-        self.rate == 0 || self.level >= self.burst / 2
+        self.rate == 0 || self.tokens >= self.burst / 2
     }
 }
 
@@ -82,7 +82,7 @@ mod tests {
         let mut pacer = Pacer::new(Some(rate), 1_500);
         let (mut spent, mut now) = (0, pacer.ready_at());
         while now < 1_000_000_000 {
-            pacer.fill(now);
+            pacer.refill(now);
             assert!(pacer.is_ready());
             let bytes = pacer.available().min(20_000);
             pacer.spend(bytes);

@@ -102,8 +102,8 @@ impl Path {
         let (segments_arrived, segments_lost) = self.reader.segments();
         PathInfo {
             remote: self.probing.remote(),
-            proven: self.probing.proven() != 0,
-            datagram_bytes: self.probing.proven(),
+            proven: self.probing.confirmed_size() != 0,
+            datagram_bytes: self.probing.confirmed_size(),
             rtt: Duration::from_nanos(self.reader.rtt.smoothed()),
             rtt_min: Duration::from_nanos(self.reader.rtt.min_rtt()),
             window_bytes: self.reader.congestion.window(),
@@ -254,11 +254,19 @@ impl Path {
                     spare: &mut shared.spare,
                     counters: &mut shared.counters,
                 };
-                self.reader.data(now, number, highest, &data, &payload, ecn == Ecn::Congested, context);
+                self.reader.handle_data(
+                    now,
+                    number,
+                    highest,
+                    &data,
+                    &payload,
+                    ecn == Ecn::Congested,
+                    context,
+                );
             }
             Frame::Control(messages) => {
                 for message in messages {
-                    if let Err(error) = self.message(now, &message, shared) {
+                    if let Err(error) = self.handle_message(now, &message, shared) {
                         return self.close(now, error.into(), Some(CloseReason::Protocol), shared);
                     }
                     // Ignore messages after a CLOSE.
@@ -268,15 +276,20 @@ impl Path {
                 }
                 self.reset_keep_alive(now);
             }
-            Frame::Probe { nonce } => self.probing.probed(nonce, len, from),
-            Frame::Probed { nonce } => {
+            Frame::Probe { parse_nonce: nonce } => self.probing.queue_response(nonce, len, from),
+            Frame::Probed { parse_nonce: nonce } => {
                 let result = self.probing.on_response(now, nonce, len, from);
                 self.apply_probe_result(now, result, shared);
             }
         }
     }
 
-    fn message(&mut self, now: u64, message: &Message, shared: &mut Shared) -> Result<(), ProtocolError> {
+    fn handle_message(
+        &mut self,
+        now: u64,
+        message: &Message,
+        shared: &mut Shared,
+    ) -> Result<(), ProtocolError> {
         match message {
             Message::Read(request) => {
                 if usize::from(request.segment_bytes) + limits::DATA_OVERHEAD_BYTES
@@ -285,22 +298,22 @@ impl Path {
                     return Err(ProtocolError::Field { frame: "read", field: "segment_bytes" });
                 }
                 let (sender, mut context) = self.sender_with_context(shared);
-                sender.read(now, request, &mut context);
+                sender.handle_read(now, request, &mut context);
             }
             Message::Credit(credit) => {
                 let (sender, mut context) = self.sender_with_context(shared);
-                sender.credit(now, credit, &mut context);
+                sender.handle_credit(now, credit, &mut context);
             }
             Message::End { slot, read } => {
                 let (sender, mut context) = self.sender_with_context(shared);
-                sender.end(*slot, *read, &mut context);
+                sender.handle_end(*slot, *read, &mut context);
             }
             Message::Refuse { slot, read, reason } => {
                 let (reader, mut context) = self.reader_with_context(shared);
-                reader.refused(now, *slot, *read, *reason, &mut context);
+                reader.handle_refuse(now, *slot, *read, *reason, &mut context);
             }
-            Message::Ready { slot, read } => self.reader.ready(*slot, *read),
-            Message::Close { .. } => self.close(now, PathError::Peer, None, shared),
+            Message::Ready { slot, read } => self.reader.handle_ready(*slot, *read),
+            Message::Close { .. } => self.close(now, PathError::ClosedByPeer, None, shared),
             Message::Ping { stamp } => {
                 if let Some(pong) = self.pongs.iter_mut().find(|pong| pong.is_none()) {
                     *pong = Some(*stamp);
@@ -313,7 +326,7 @@ impl Path {
     }
 
     fn apply_probe_result(&mut self, now: u64, result: ProbeResult, shared: &mut Shared) {
-        if result.moved.is_some() {
+        if result.new_address.is_some() {
             shared.counters.moves += 1;
             self.reader.rtt.restart();
             self.reader.congestion.restart(limits::INITIAL_WINDOW_BYTES);
@@ -323,16 +336,16 @@ impl Path {
             self.reader.open_window();
         }
         if result.resized {
-            self.resize();
+            self.update_segment_size();
         }
-        if result.proven {
+        if result.validated {
             shared.events.push_back(Event::Proven { path: self.id });
         }
     }
 
     /// Derives the segment size from the path MTU, rounded down so that segments are aligned to cache lines.
-    fn resize(&mut self) {
-        let segment = (self.probing.proven() - limits::DATA_OVERHEAD_BYTES) & !63;
+    fn update_segment_size(&mut self) {
+        let segment = (self.probing.confirmed_size() - limits::DATA_OVERHEAD_BYTES) & !63;
         self.reader.set_segment_bytes(segment.max(limits::SEGMENT_MIN_BYTES) as u32);
     }
 
@@ -353,13 +366,13 @@ impl Path {
     /// Whether data may be sent. The address must be validated, or a peer could direct a flood at a third
     /// party.
     fn may_send_data(&self) -> bool {
-        self.sender.has_data() && self.probing.proven() != 0
+        self.sender.has_data() && self.probing.confirmed_size() != 0
     }
 
     fn has_messages(&self) -> bool {
         self.ping
             || self.sender.has_messages()
-            || (self.probing.proven() != 0 && self.reader.has_messages())
+            || (self.probing.confirmed_size() != 0 && self.reader.has_messages())
             || self.pongs.iter().any(Option::is_some)
     }
 
@@ -402,9 +415,9 @@ impl Path {
             closing.sent += 1;
             closing.next_ns = now + (2 * self.reader.rtt.smoothed()).max(limits::PROBE_INITIAL_NS / 4);
             tx_datagram.len = self.sealer.control(buffer, |body| {
-                put(body, &Message::Close { reason });
+                push_message(body, &Message::Close { reason });
             })?;
-            return Some((self.sent(tx_datagram, shared), None));
+            return Some((self.record_sent(tx_datagram, shared), None));
         }
         while let Some(outgoing) = self.probing.next(now, self.reader.rtt.smoothed()) {
             let (to, written) = match outgoing {
@@ -413,7 +426,7 @@ impl Path {
             };
             if let Some(len) = written {
                 tx_datagram = TxDatagram { to, len, ecn: Ecn::NotCapable, probe: true };
-                return Some((self.sent(tx_datagram, shared), None));
+                return Some((self.record_sent(tx_datagram, shared), None));
             }
         }
         let has_messages = self.has_messages();
@@ -423,16 +436,16 @@ impl Path {
             let pacer = &mut shared.pacer;
             let written = sealer.control(&mut buffer[..max], |body| {
                 for stamp in pongs.iter_mut().filter_map(Option::take) {
-                    put(body, &Message::Pong { stamp });
+                    push_message(body, &Message::Pong { stamp });
                 }
                 if std::mem::take(ping) {
-                    put(body, &Message::Ping { stamp: (now / 1_000) as u32 });
+                    push_message(body, &Message::Ping { stamp: (now / 1_000) as u32 });
                 }
-                fill(body, now, sender, reader, pacer, probing.proven() != 0);
+                push_pending_messages(body, now, sender, reader, pacer, probing.confirmed_size() != 0);
             });
             if let Some(len) = written {
                 tx_datagram.len = len;
-                return Some((self.sent(tx_datagram, shared), None));
+                return Some((self.record_sent(tx_datagram, shared), None));
             }
         }
         // A delayed grant may have set a deadline.
@@ -453,7 +466,7 @@ impl Path {
                 self.sealer.data_head(buffer, &data, payload, with_checksum)?;
                 buffer[limits::DATA_OVERHEAD_BYTES..tx_datagram.len].copy_from_slice(payload);
             }
-            return Some((self.sent(tx_datagram, shared), None));
+            return Some((self.record_sent(tx_datagram, shared), None));
         }
         let payload_ref = PayloadRef {
             buffer_id: data.slot.into(),
@@ -473,10 +486,10 @@ impl Path {
     /// Resolves a payload reference. It is only valid until a method other than `transmit` changes the path.
     pub(super) fn payload_ref(&self, payload_ref: &PayloadRef) -> &[u8] {
         let begin = payload_ref.offset as usize;
-        self.sender.loaded(payload_ref.buffer_id as u16, begin..begin + payload_ref.len as usize)
+        self.sender.loaded_bytes(payload_ref.buffer_id as u16, begin..begin + payload_ref.len as usize)
     }
 
-    fn sent(&mut self, tx_datagram: TxDatagram, shared: &mut Shared) -> TxDatagram {
+    fn record_sent(&mut self, tx_datagram: TxDatagram, shared: &mut Shared) -> TxDatagram {
         self.count_sent(1, tx_datagram.len, shared);
         tx_datagram
     }
@@ -506,7 +519,7 @@ impl Path {
         }
         if self.probing.handle_timeout(now) {
             shared.counters.black_holes += 1;
-            self.resize();
+            self.update_segment_size();
         }
         let (sender, mut context) = self.sender_with_context(shared);
         sender.release_idle(now, &mut context);
@@ -542,13 +555,13 @@ impl Path {
 }
 
 /// Appends a message that is known to fit.
-fn put(body: &mut Body<'_>, message: &Message) {
+fn push_message(body: &mut Body<'_>, message: &Message) {
     let fitted = body.push(message);
     debug_assert!(fitted, "{message:?} does not fit");
 }
 
 /// Appends as many pending messages as fit.
-fn fill(
+fn push_pending_messages(
     body: &mut Body<'_>,
     now: u64,
     sender: &mut Sender,
@@ -560,12 +573,12 @@ fn fill(
     while fits(body)
         && let Some((slot, read, reason)) = sender.next_refuse()
     {
-        put(body, &Message::Refuse { slot, read, reason });
+        push_message(body, &Message::Refuse { slot, read, reason });
     }
     while fits(body)
         && let Some((slot, read)) = sender.next_ready()
     {
-        put(body, &Message::Ready { slot, read });
+        push_message(body, &Message::Ready { slot, read });
     }
     if !proven {
         return;
@@ -574,12 +587,12 @@ fn fill(
     while fits(body)
         && let Some(request) = reader.next_request()
     {
-        put(body, &Message::Read(request));
+        push_message(body, &Message::Read(request));
     }
     let mut budget = pacer.quantum();
     while fits(body)
         && let Some(credit) = reader.next_credit(now, &mut budget, pacer)
     {
-        put(body, &Message::Credit(credit));
+        push_message(body, &Message::Credit(credit));
     }
 }

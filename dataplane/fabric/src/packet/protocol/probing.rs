@@ -26,11 +26,11 @@ enum Purpose {
     /// Tests a larger size.
     Size,
     /// First step of black hole detection: tests whether the minimum size still works.
-    Small,
+    ConfirmMinimum,
     /// Second step: tests whether the current size still works.
-    Full,
+    ConfirmCurrent,
     /// Validates a new address of the peer.
-    Move,
+    Migration,
 }
 
 /// A probe in flight.
@@ -66,11 +66,11 @@ pub(super) enum Outgoing {
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(super) struct ProbeResult {
     /// Whether this is the first response on the path.
-    pub(super) proven: bool,
+    pub(super) validated: bool,
     /// An RTT sample.
     pub(super) rtt_ns: Option<u64>,
     /// The new address of the peer.
-    pub(super) moved: Option<SocketAddr>,
+    pub(super) new_address: Option<SocketAddr>,
     /// Whether the confirmed size has changed.
     pub(super) resized: bool,
 }
@@ -82,7 +82,7 @@ pub(super) struct Probing {
     /// The largest size that both ports support.
     max: usize,
     /// The largest confirmed size, or 0.
-    proven: usize,
+    confirmed_size: usize,
     /// The smallest size that failed.
     failed_size: usize,
     probes: [Option<Probe>; MAX_PROBES],
@@ -98,7 +98,7 @@ impl Probing {
         let mut probing = Self {
             remote,
             max,
-            proven: 0,
+            confirmed_size: 0,
             failed_size: max + 1,
             probes: [None; MAX_PROBES],
             replies: [None; MAX_PROBE_REPLIES],
@@ -112,8 +112,8 @@ impl Probing {
     }
 
     /// Returns the largest confirmed datagram size, or 0 if the path is not validated.
-    pub(super) fn proven(&self) -> usize {
-        self.proven
+    pub(super) fn confirmed_size(&self) -> usize {
+        self.confirmed_size
     }
 
     pub(super) fn remote(&self) -> SocketAddr {
@@ -134,7 +134,7 @@ impl Probing {
 
     fn probe_common_sizes(&mut self, now: u64) {
         for bytes in COMMON_SIZES.into_iter().chain([self.max]) {
-            let is_untested = self.proven.max(DATAGRAM_MIN_BYTES) < bytes && bytes < self.failed_size;
+            let is_untested = self.confirmed_size.max(DATAGRAM_MIN_BYTES) < bytes && bytes < self.failed_size;
             if is_untested && bytes <= self.max && (bytes == self.max || bytes + RESOLUTION_BYTES <= self.max)
             {
                 self.start_probe(now, Purpose::Size, bytes, self.remote);
@@ -143,7 +143,7 @@ impl Probing {
     }
 
     /// Queues the response to a probe.
-    pub(super) fn probed(&mut self, nonce: u64, bytes: usize, from: SocketAddr) {
+    pub(super) fn queue_response(&mut self, nonce: u64, bytes: usize, from: SocketAddr) {
         if bytes <= self.max
             && let Some(slot) = self.replies.iter_mut().find(|reply| reply.is_none())
         {
@@ -154,25 +154,25 @@ impl Probing {
 
     /// Starts address validation if the newest packet came from a new address.
     pub(super) fn on_packet_from(&mut self, now: u64, from: SocketAddr) {
-        if from == self.remote || self.proven == 0 {
+        if from == self.remote || self.confirmed_size == 0 {
             return;
         }
         let is_validating =
-            self.probes.iter().flatten().any(|probe| probe.purpose == Purpose::Move && probe.to == from);
+            self.probes.iter().flatten().any(|probe| probe.purpose == Purpose::Migration && probe.to == from);
         if !is_validating {
             // Only the most recent address is validated.
-            self.cancel_if(|probe| probe.purpose == Purpose::Move);
-            self.start_probe(now, Purpose::Move, DATAGRAM_MIN_BYTES, from);
+            self.cancel_if(|probe| probe.purpose == Purpose::Migration);
+            self.start_probe(now, Purpose::Migration, DATAGRAM_MIN_BYTES, from);
         }
     }
 
     /// Starts black hole detection after full-sized datagrams stopped arriving.
     pub(super) fn suspect_black_hole(&mut self, now: u64) {
-        if self.proven > DATAGRAM_MIN_BYTES
-            && !self.is_in_flight(Purpose::Small)
-            && !self.is_in_flight(Purpose::Full)
+        if self.confirmed_size > DATAGRAM_MIN_BYTES
+            && !self.is_in_flight(Purpose::ConfirmMinimum)
+            && !self.is_in_flight(Purpose::ConfirmCurrent)
         {
-            self.start_probe(now, Purpose::Small, DATAGRAM_MIN_BYTES, self.remote);
+            self.start_probe(now, Purpose::ConfirmMinimum, DATAGRAM_MIN_BYTES, self.remote);
         }
     }
 
@@ -199,47 +199,49 @@ impl Probing {
                 .is_some_and(|probe| probe.nonce == nonce && probe.bytes == bytes && probe.tries > 0)
         });
         let Some(probe) = slot.and_then(Option::take) else { return result };
-        if probe.purpose == Purpose::Move {
+        if probe.purpose == Purpose::Migration {
             if from != probe.to {
                 return result;
             }
             self.remote = from;
-            result.moved = Some(from);
+            result.new_address = Some(from);
             // The new route may have a smaller MTU.
-            if self.proven > DATAGRAM_MIN_BYTES {
-                self.start_probe(now, Purpose::Full, self.proven, from);
+            if self.confirmed_size > DATAGRAM_MIN_BYTES {
+                self.start_probe(now, Purpose::ConfirmCurrent, self.confirmed_size, from);
             }
         }
         // After a retransmission this overestimates the RTT, but it never underestimates it.
         result.rtt_ns = Some(now.saturating_sub(probe.sent_ns));
         match probe.purpose {
             Purpose::Start | Purpose::Size => {
-                result.proven = self.proven == 0;
-                if bytes > self.proven {
-                    self.proven = bytes;
+                result.validated = self.confirmed_size == 0;
+                if bytes > self.confirmed_size {
+                    self.confirmed_size = bytes;
                     result.resized = true;
                 }
-                let proven = self.proven;
+                let proven = self.confirmed_size;
                 self.cancel_if(|other| {
                     other.purpose == Purpose::Start || other.purpose == Purpose::Size && other.bytes <= proven
                 });
                 self.bisect(now);
             }
-            Purpose::Small => self.start_probe(now, Purpose::Full, self.proven, self.remote),
-            Purpose::Full | Purpose::Move => {}
+            Purpose::ConfirmMinimum => {
+                self.start_probe(now, Purpose::ConfirmCurrent, self.confirmed_size, self.remote)
+            }
+            Purpose::ConfirmCurrent | Purpose::Migration => {}
         }
         result
     }
 
     /// Starts the next step of the binary search, unless size probes are in flight.
     fn bisect(&mut self, now: u64) {
-        if self.proven == 0 || self.is_in_flight(Purpose::Size) {
+        if self.confirmed_size == 0 || self.is_in_flight(Purpose::Size) {
             return;
         }
         let limit = self.failed_size.min(self.max + 1);
-        if limit - self.proven > RESOLUTION_BYTES {
-            self.start_probe(now, Purpose::Size, (self.proven + limit) / 2, self.remote);
-        } else if self.proven + RESOLUTION_BYTES < self.max {
+        if limit - self.confirmed_size > RESOLUTION_BYTES {
+            self.start_probe(now, Purpose::Size, (self.confirmed_size + limit) / 2, self.remote);
+        } else if self.confirmed_size + RESOLUTION_BYTES < self.max {
             self.reprobe_ns = now.saturating_add(REPROBE_INTERVAL_NS);
         } else {
             self.reprobe_ns = u64::MAX;
@@ -290,20 +292,20 @@ impl Probing {
             };
             match probe.purpose {
                 // Probes of the minimum size are repeated indefinitely.
-                Purpose::Start | Purpose::Small => continue,
+                Purpose::Start | Purpose::ConfirmMinimum => continue,
                 Purpose::Size => {
                     self.failed_size = self.failed_size.min(probe.bytes);
                     let failed_size = self.failed_size;
                     self.cancel_if(|other| other.purpose == Purpose::Size && other.bytes >= failed_size);
                 }
-                Purpose::Full => {
-                    self.failed_size = self.proven;
-                    self.proven = DATAGRAM_MIN_BYTES;
+                Purpose::ConfirmCurrent => {
+                    self.failed_size = self.confirmed_size;
+                    self.confirmed_size = DATAGRAM_MIN_BYTES;
                     self.cancel_if(|other| other.purpose == Purpose::Size);
                     self.probe_common_sizes(now);
                     shrunk = true;
                 }
-                Purpose::Move => {}
+                Purpose::Migration => {}
             }
             self.cancel_if(|other| other.nonce == probe.nonce);
             self.bisect(now);
@@ -371,6 +373,6 @@ mod tests {
                 assert_eq!(probing.on_response(3, guess, bytes, spoofed), ProbeResult::default());
             }
         }
-        assert_eq!(probing.on_response(3, nonce, bytes, spoofed).moved, Some(spoofed));
+        assert_eq!(probing.on_response(3, nonce, bytes, spoofed).new_address, Some(spoofed));
     }
 }

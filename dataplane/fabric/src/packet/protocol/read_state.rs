@@ -49,7 +49,7 @@ pub(super) struct ReadState {
     buffer: Option<Buffer>,
     pub(super) segment_bytes: u32,
     /// Number of segments.
-    count: u32,
+    segment_count: u32,
     arrived: SegmentSet,
     arrived_count: u32,
     wanted: SegmentSet,
@@ -57,7 +57,7 @@ pub(super) struct ReadState {
     /// A lower bound for the wanted segments.
     wanted_from: u32,
     /// Index of the first segment that was never granted.
-    fresh_from: u32,
+    first_never_granted: u32,
     first: u16,
     last: u16,
     /// The last overtaken segment. Overtaken segments form a prefix of the list.
@@ -86,13 +86,13 @@ impl ReadState {
             len: 0,
             buffer: None,
             segment_bytes: 0,
-            count: 0,
+            segment_count: 0,
             arrived: SegmentSet::default(),
             arrived_count: 0,
             wanted: SegmentSet::default(),
             wanted_count: 0,
             wanted_from: 0,
-            fresh_from: 0,
+            first_never_granted: 0,
             first: NONE,
             last: NONE,
             last_overtaken: NONE,
@@ -113,7 +113,7 @@ impl ReadState {
         (self.tag, self.blob, self.read_kind, self.offset_bytes, self.len) =
             (tag, blob, read_kind, offset_bytes, len);
         // Reset the state of the previous read.
-        (self.segment_bytes, self.count, self.timeouts) = (0, 0, 0);
+        (self.segment_bytes, self.segment_count, self.timeouts) = (0, 0, 0);
         (self.arrived, self.wanted) = (SegmentSet::default(), SegmentSet::default());
         (self.arrived_count, self.wanted_count, self.granted_bytes) = (0, 0, 0);
         (self.first, self.last, self.last_overtaken) = (NONE, NONE, NONE);
@@ -122,7 +122,7 @@ impl ReadState {
 
     /// Prepares a new request with this segment size. Received data is kept if it covers complete new
     /// segments.
-    pub(super) fn request(&mut self, segment_bytes: u32) {
+    pub(super) fn prepare_request(&mut self, segment_bytes: u32) {
         let mut arrived = SegmentSet::default();
         let count = self.len.div_ceil(segment_bytes);
         for segment in 0..count {
@@ -137,12 +137,12 @@ impl ReadState {
             }
         }
         self.segment_bytes = segment_bytes;
-        self.count = count;
+        self.segment_count = count;
         self.arrived = arrived;
         self.arrived_count = arrived.len();
         self.wanted = SegmentSet::first(count).without(&arrived);
         self.wanted_count = count - self.arrived_count;
-        (self.wanted_from, self.fresh_from) = (0, 0);
+        (self.wanted_from, self.first_never_granted) = (0, 0);
         (self.first, self.last, self.last_overtaken) = (NONE, NONE, NONE);
         self.granted_bytes = 0;
         self.confirmed = false;
@@ -150,7 +150,7 @@ impl ReadState {
     }
 
     /// Takes the buffer.
-    pub(super) fn finish(&mut self) -> Option<Buffer> {
+    pub(super) fn take_buffer(&mut self) -> Option<Buffer> {
         self.buffer.take()
     }
 
@@ -160,7 +160,7 @@ impl ReadState {
     }
 
     pub(super) fn is_complete(&self) -> bool {
-        self.arrived_count == self.count
+        self.arrived_count == self.segment_count
     }
 
     /// Whether any segment needs a grant.
@@ -170,11 +170,11 @@ impl ReadState {
 
     /// Whether a lost segment needs a new grant.
     pub(super) fn has_lost(&self) -> bool {
-        self.wanted_count > 0 && self.wanted_from < self.fresh_from
+        self.wanted_count > 0 && self.wanted_from < self.first_never_granted
     }
 
     /// Whether any segment is in flight.
-    pub(super) fn is_waiting(&self) -> bool {
+    pub(super) fn has_in_flight(&self) -> bool {
         self.first != NONE
     }
 
@@ -189,13 +189,13 @@ impl ReadState {
     }
 
     /// Bytes of payload of one segment.
-    fn bytes_of(&self, segment: u32) -> u32 {
+    fn segment_len(&self, segment: u32) -> u32 {
         self.segment_bytes.min(self.len - segment * self.segment_bytes)
     }
 
     /// The size of the next segment to be granted.
     pub(super) fn next_bytes(&self) -> Option<u32> {
-        self.wanted.next(self.wanted_from).map(|segment| self.bytes_of(segment))
+        self.wanted.next(self.wanted_from).map(|segment| self.segment_len(segment))
     }
 
     /// Grants up to `max` of the 64 segments that start at the first wanted one. Returns that segment, the
@@ -212,7 +212,7 @@ impl ReadState {
             candidates &= candidates - 1;
             mask |= 1 << bit;
             last = first + bit;
-            bytes += u64::from(self.bytes_of(last));
+            bytes += u64::from(self.segment_len(last));
             self.append(last as u16, credit, at_us);
         }
         if mask == 0 {
@@ -221,7 +221,7 @@ impl ReadState {
         self.wanted.remove_mask(first, mask);
         self.wanted_count -= mask.count_ones();
         self.wanted_from = last + 1;
-        self.fresh_from = self.fresh_from.max(last + 1);
+        self.first_never_granted = self.first_never_granted.max(last + 1);
         self.granted_bytes += bytes;
         self.started = true;
         Some((first as u16, mask, bytes))
@@ -250,7 +250,7 @@ impl ReadState {
         if self.last_overtaken == segment {
             self.last_overtaken = previous;
         }
-        self.granted_bytes -= u64::from(self.bytes_of(u32::from(segment)));
+        self.granted_bytes -= u64::from(self.segment_len(u32::from(segment)));
     }
 
     /// Applies the total length that the sender reports. Returns false if it is inconsistent.
@@ -260,10 +260,10 @@ impl ReadState {
         }
         // The length can only shrink, and only between the request and the first segment.
         let count = len.div_ceil(self.segment_bytes.max(1));
-        if self.count == 0 || len > self.len || self.arrived.next(0).is_some() {
+        if self.segment_count == 0 || len > self.len || self.arrived.next(0).is_some() {
             return false;
         }
-        for segment in count..self.count {
+        for segment in count..self.segment_count {
             if self.wanted.contains(segment) {
                 self.wanted.remove(segment);
                 self.wanted_count -= 1;
@@ -274,33 +274,33 @@ impl ReadState {
         // The last segment has become shorter.
         let last = count - 1;
         if !self.wanted.contains(last) && !self.arrived.contains(last) {
-            let before = self.bytes_of(last);
+            let before = self.segment_len(last);
             self.granted_bytes -= u64::from(before - (len - last * self.segment_bytes));
         }
         self.len = len;
-        self.count = count;
-        self.fresh_from = self.fresh_from.min(count);
+        self.segment_count = count;
+        self.first_never_granted = self.first_never_granted.min(count);
         true
     }
 
     /// Returns the destination of a segment, if `len` is its length and it has not arrived yet.
-    pub(super) fn segment_space(&mut self, segment: u32, len: usize) -> SegmentSpace<'_> {
-        if segment >= self.count || self.bytes_of(segment) as usize != len {
-            return SegmentSpace::Invalid;
+    pub(super) fn segment_buffer(&mut self, segment: u32, len: usize) -> SegmentBuffer<'_> {
+        if segment >= self.segment_count || self.segment_len(segment) as usize != len {
+            return SegmentBuffer::Invalid;
         }
         if self.arrived.contains(segment) {
-            return SegmentSpace::Filled;
+            return SegmentBuffer::Filled;
         }
         let from = segment as usize * self.segment_bytes as usize;
         match self.buffer.as_mut().and_then(|buffer| buffer.as_mut().get_mut(from..from + len)) {
-            Some(destination) => SegmentSpace::Free(destination),
-            None => SegmentSpace::Invalid,
+            Some(destination) => SegmentBuffer::Free(destination),
+            None => SegmentBuffer::Invalid,
         }
     }
 
     /// Returns the destination of the next expected segments, as far as they are contiguous and fit into one
     /// GRO message.
-    pub(super) fn expected_space(&mut self) -> Option<&mut [u8]> {
+    pub(super) fn expected_buffer(&mut self) -> Option<&mut [u8]> {
         let (first, _) = self.next_expected()?;
         let max = (DATAGRAM_MAX_BYTES / (self.segment_bytes as usize + DATA_OVERHEAD_BYTES)).max(1);
         let mut last = first;
@@ -311,7 +311,7 @@ impl ReadState {
             last += 1;
         }
         let from = first * self.segment_bytes;
-        let to = last * self.segment_bytes + self.bytes_of(last);
+        let to = last * self.segment_bytes + self.segment_len(last);
         self.buffer.as_mut()?.as_mut().get_mut(from as usize..to as usize)
     }
 
@@ -330,7 +330,7 @@ impl ReadState {
     }
 
     /// Records the first arrival of a segment, for the grant `credit` and in packet `number`.
-    pub(super) fn arrive(&mut self, segment: u32, credit: u32, number: u64) -> PreviousState {
+    pub(super) fn mark_received(&mut self, segment: u32, credit: u32, number: u64) -> PreviousState {
         self.arrived.insert(segment);
         self.arrived_count += 1;
         if self.wanted.contains(segment) {
@@ -416,22 +416,22 @@ impl ReadState {
             let granted = self.granted[usize::from(at)];
             assert_eq!(granted.previous, previous);
             listed.insert(u32::from(at));
-            bytes += u64::from(self.bytes_of(u32::from(at)));
+            bytes += u64::from(self.segment_len(u32::from(at)));
             (previous, at) = (at, granted.next);
         }
         assert_eq!((self.last, self.granted_bytes), (previous, bytes));
         assert_eq!((self.wanted.len(), self.arrived.len()), (self.wanted_count, self.arrived_count));
-        for segment in 0..self.count {
+        for segment in 0..self.segment_count {
             let states = [&listed, &self.wanted, &self.arrived].map(|set| u8::from(set.contains(segment)));
             assert_eq!(states.iter().sum::<u8>(), 1, "segment {segment} is in {states:?}");
         }
-        assert_eq!(listed.len() + self.wanted_count + self.arrived_count, self.count);
+        assert_eq!(listed.len() + self.wanted_count + self.arrived_count, self.segment_count);
         assert!(self.wanted.next(0).is_none_or(|segment| segment >= self.wanted_from));
     }
 }
 
 /// The destination of a payload.
-pub(super) enum SegmentSpace<'a> {
+pub(super) enum SegmentBuffer<'a> {
     Free(&'a mut [u8]),
     /// The segment has already arrived.
     Filled,
@@ -451,7 +451,7 @@ mod tests {
         let buffer = Pool::new(BUFFER_BYTES as u64).unwrap().take().unwrap();
         let blob = BlobId::from_bytes([1; 32]);
         state.begin(Read { tag: 1, blob, read_kind: ReadKind::Blob, offset_bytes: 0, len, buffer });
-        state.request(segment_bytes);
+        state.prepare_request(segment_bytes);
         state
     }
 
@@ -459,17 +459,17 @@ mod tests {
     fn overtaken_segments_are_declared_lost() {
         let mut state = state(10 * 1_024, 1_024);
         assert_eq!(state.grant(1, 0, 8), Some((0, 0xff, 8 * 1_024)));
-        assert_eq!(state.arrive(2, 1, 100), PreviousState::Granted);
+        assert_eq!(state.mark_received(2, 1, 100), PreviousState::Granted);
         assert!(state.has_overtaken());
         assert_eq!(state.detect_loss(102, 3, 0, 1_000, |_| {}), 0);
-        assert_eq!(state.arrive(1, 1, 99), PreviousState::Granted, "a reordered segment is not lost");
+        assert_eq!(state.mark_received(1, 1, 99), PreviousState::Granted, "a reordered segment is not lost");
         assert_eq!(state.detect_loss(103, 3, 0, 1_000, |_| {}), 1);
         assert!(state.has_lost() && !state.has_overtaken());
         // A lost segment is granted first, and a late original is still accepted.
         assert_eq!(state.grant(2, 0, 1), Some((0, 1, 1_024)));
-        assert_eq!(state.arrive(0, 1, 98), PreviousState::GrantedAgain);
+        assert_eq!(state.mark_received(0, 1, 98), PreviousState::GrantedAgain);
         assert_eq!(state.mark_all_lost(), 5);
-        assert_eq!(state.arrive(5, 1, 120), PreviousState::Lost);
+        assert_eq!(state.mark_received(5, 1, 120), PreviousState::Lost);
         state.check();
     }
 
@@ -478,14 +478,14 @@ mod tests {
         let mut state = state(10 * 1_024, 1_024);
         state.grant(1, 0, 5);
         assert!(state.set_reported_len(2 * 1_024 + 7));
-        assert!(matches!(state.segment_space(3, 1_024), SegmentSpace::Invalid));
+        assert!(matches!(state.segment_buffer(3, 1_024), SegmentBuffer::Invalid));
         assert!(
-            matches!(state.segment_space(2, 1_024), SegmentSpace::Invalid),
+            matches!(state.segment_buffer(2, 1_024), SegmentBuffer::Invalid),
             "the last segment is shorter"
         );
-        assert!(matches!(state.segment_space(2, 7), SegmentSpace::Free(_)));
+        assert!(matches!(state.segment_buffer(2, 7), SegmentBuffer::Free(_)));
         for segment in 0..3 {
-            state.arrive(segment, 1, 1);
+            state.mark_received(segment, 1, 1);
         }
         state.confirmed = true;
         state.check();
@@ -498,10 +498,10 @@ mod tests {
         let mut state = state(10 * 1_024, 1_024);
         state.grant(1, 0, 5);
         assert!(state.set_reported_len(10 * 1_024));
-        state.arrive(0, 1, 1);
+        state.mark_received(0, 1, 1);
         state.confirmed = true;
         state.mark_all_lost();
-        state.request(1_024);
+        state.prepare_request(1_024);
         assert!(!state.confirmed && !state.set_reported_len(1_024) && state.set_reported_len(10 * 1_024));
         state.check();
     }
@@ -514,8 +514,8 @@ mod tests {
         let blob = BlobId::from_bytes([1; 32]);
         state.begin(Read { tag: 1, blob, read_kind: ReadKind::Blob, offset_bytes: 0, len: 5_000, buffer });
         assert!(!state.set_reported_len(2_000));
-        assert!(matches!(state.segment_space(0, 2_000), SegmentSpace::Invalid));
-        state.request(1_024);
+        assert!(matches!(state.segment_buffer(0, 2_000), SegmentBuffer::Invalid));
+        state.prepare_request(1_024);
         assert!(state.set_reported_len(2_000));
         state.check();
     }
@@ -539,16 +539,16 @@ mod tests {
                     }
                     3 | 4 => {
                         number += 1;
-                        let segment = a % state.count.max(1);
+                        let segment = a % state.segment_count.max(1);
                         if !state.arrived.contains(segment) && (!state.wanted.contains(segment) || state.started) {
                             let credit = if step == 3 { state.granted[segment as usize].credit } else { u32::from(b) };
-                            state.arrive(segment, credit, number + u64::from(b % 4));
+                            state.mark_received(segment, credit, number + u64::from(b % 4));
                         }
                     }
                     5 => { state.detect_loss(number, u32::from(b % 8), number as u32, 50, |_| {}); }
                     6 => { state.mark_all_lost(); }
                     _ => match b % 8 {
-                        0 => state.request(sizes[a as usize % 3]),
+                        0 => state.prepare_request(sizes[a as usize % 3]),
                         1 => { state.set_reported_len(a % BUFFER_BYTES as u32 + 1); }
                         _ => {}
                     },

@@ -8,7 +8,7 @@ use std::collections::VecDeque;
 
 use super::congestion::Congestion;
 use super::frame::Data;
-use super::read_state::{PreviousState, ReadState, SegmentSpace};
+use super::read_state::{PreviousState, ReadState, SegmentBuffer};
 use super::reordering::Reordering;
 use super::rtt::RttEstimator;
 use super::seal::Payload;
@@ -19,7 +19,7 @@ use crate::{Completion, PathId, Read, ReadError, Refusal};
 
 const SLOTS: usize = limits::READS_PER_PATH;
 /// Maximum segments in one CREDIT.
-const MASK: u32 = u64::BITS;
+const SEGMENTS_PER_CREDIT: u32 = u64::BITS;
 
 /// Number of recent grants for which delivery is tracked.
 const CREDITS: usize = limits::GRANTS_PER_PATH;
@@ -38,12 +38,12 @@ pub(super) struct ReaderContext<'a> {
 }
 
 impl ReaderContext<'_> {
-    fn end(&mut self, mut state: Box<ReadState>, result: Result<u32, ReadError>) {
+    fn complete_read(&mut self, mut state: Box<ReadState>, result: Result<u32, ReadError>) {
         match result {
             Ok(_) => self.counters.fabric.reads_done += 1,
             Err(_) => self.counters.fabric.reads_failed += 1,
         }
-        if let Some(mut buffer) = state.finish() {
+        if let Some(mut buffer) = state.take_buffer() {
             if let Ok(len) = result {
                 buffer.set_len(len as usize);
             }
@@ -68,12 +68,12 @@ pub(super) struct Reader {
     /// Slots with a pending READ.
     request: u64,
     /// Slots with a pending END, and slots whose END is repeated in the next frame.
-    end: u64,
+    pending_end: u64,
     end_repeat: u64,
     /// Slots with segments that can be granted now.
     grantable: u64,
     /// Slots with lost segments that must be granted again.
-    lossy: u64,
+    needs_retransmit: u64,
     /// Slots whose data the sender has loaded, and unconfirmed slots that already have credit.
     confirmed: u64,
     tentative: u64,
@@ -88,8 +88,8 @@ pub(super) struct Reader {
     delivered_credits: Box<[u32; CREDITS]>,
     /// The token bucket that spreads the window over the RTT: its level, its last refill, and the end of the
     /// current wait.
-    allowance: u64,
-    allowed_ns: u64,
+    pacing_tokens: u64,
+    refilled_ns: u64,
     paced_until: Option<u64>,
     /// Whether grants wait for the endpoint's pacer.
     pub(super) paced: bool,
@@ -102,7 +102,7 @@ pub(super) struct Reader {
     /// Whether the payload checksum may be omitted.
     omit_checksum: bool,
     /// The slot and grant of the last received segment.
-    last: (usize, u32),
+    last_received: (usize, u32),
     /// Slot, read and first segment that are expected next.
     expected: (u16, u32, u16),
     /// Upper bound of the tail timeout, which allows several retries before the stall timeout.
@@ -126,10 +126,10 @@ impl Reader {
             next_order: 0,
             active: 0,
             request: 0,
-            end: 0,
+            pending_end: 0,
             end_repeat: 0,
             grantable: 0,
-            lossy: 0,
+            needs_retransmit: 0,
             confirmed: 0,
             tentative: 0,
             sender_backlog: 0,
@@ -137,8 +137,8 @@ impl Reader {
             inflight: 0,
             next_credit: 1,
             delivered_credits: Box::new([0; CREDITS]),
-            allowance: 0,
-            allowed_ns: 0,
+            pacing_tokens: 0,
+            refilled_ns: 0,
             paced_until: None,
             paced: false,
             rtt: RttEstimator::new(slack),
@@ -147,7 +147,7 @@ impl Reader {
             segment_bytes: 0,
             line_rate: options.line_rate_bytes_per_s,
             omit_checksum: options.checksums,
-            last: (0, 0),
+            last_received: (0, 0),
             expected: (u16::MAX, 0, 0),
             tail_max_ns: (options.stall_timeout.as_nanos() as u64 / 4).max(1),
             progress_ns: 0,
@@ -204,14 +204,14 @@ impl Reader {
     fn request(&mut self, slot: usize) {
         let Some(state) = &mut self.slots[slot] else { return };
         self.inflight -= state.granted_bytes();
-        state.request(self.segment_bytes);
+        state.prepare_request(self.segment_bytes);
         self.numbers[slot] = self.numbers[slot].wrapping_add(1);
         let bit = 1 << slot;
         self.request |= bit;
-        self.end &= !bit;
+        self.pending_end &= !bit;
         self.end_repeat &= !bit;
         self.overtaken &= !bit;
-        self.update(slot);
+        self.update_masks(slot);
     }
 
     /// Sets the segment size. Active reads with larger segments are requested again.
@@ -230,7 +230,7 @@ impl Reader {
     pub(super) fn open_window(&mut self) {
         if let Some(rate) = self.line_rate {
             let bdp_bytes = u128::from(rate) * u128::from(self.rtt.min_rtt()) / 1_000_000_000;
-            self.congestion.open((bdp_bytes as u64).min(limits::INITIAL_WINDOW_MAX_BYTES));
+            self.congestion.raise_initial_window((bdp_bytes as u64).min(limits::INITIAL_WINDOW_MAX_BYTES));
         }
     }
 
@@ -247,7 +247,7 @@ impl Reader {
     }
 
     /// Handles a REFUSE.
-    pub(super) fn refused(
+    pub(super) fn handle_refuse(
         &mut self,
         now: u64,
         slot: u16,
@@ -265,14 +265,14 @@ impl Reader {
     }
 
     /// Handles a READY.
-    pub(super) fn ready(&mut self, slot: u16, read: u32) {
+    pub(super) fn handle_ready(&mut self, slot: u16, read: u32) {
         let slot = usize::from(slot);
         if self.numbers[slot] != read {
             return;
         }
         if let Some(state) = self.slots[slot].as_mut().filter(|state| state.is_requested()) {
             (state.confirmed, state.timeouts) = (true, 0);
-            self.update(slot);
+            self.update_masks(slot);
         }
     }
 
@@ -282,28 +282,28 @@ impl Reader {
         let bit = 1u64 << slot;
         self.active &= !bit;
         // Send END even if the READ was not sent, because the sender may still hold the slot's previous read.
-        self.end |= bit;
+        self.pending_end |= bit;
         for mask in [
             &mut self.request,
             &mut self.grantable,
-            &mut self.lossy,
+            &mut self.needs_retransmit,
             &mut self.overtaken,
             &mut self.confirmed,
             &mut self.tentative,
         ] {
             *mask &= !bit;
         }
-        context.end(state, result);
+        context.complete_read(state, result);
     }
 
     /// Updates the bits of `slot` in the masks.
-    fn update(&mut self, slot: usize) {
+    fn update_masks(&mut self, slot: usize) {
         let Some(state) = &self.slots[slot] else { return };
         let bit = 1u64 << slot;
         let set = |mask: &mut u64, to: bool| if to { *mask |= bit } else { *mask &= !bit };
         // An unconfirmed read gets only its first grant.
         set(&mut self.grantable, state.needs_grant() && (state.confirmed || !state.started));
-        set(&mut self.lossy, state.has_lost() && state.confirmed);
+        set(&mut self.needs_retransmit, state.has_lost() && state.confirmed);
         set(&mut self.confirmed, state.confirmed);
         set(&mut self.tentative, state.started && !state.confirmed);
         set(&mut self.overtaken, state.has_overtaken());
@@ -313,7 +313,7 @@ impl Reader {
     /// the order of the grants.
     pub(super) fn scatter_target(&mut self) -> Option<(&mut [u8], usize)> {
         let next = |slot: usize| self.slots[slot].as_ref()?.next_expected();
-        let (slot, credit) = self.last;
+        let (slot, credit) = self.last_received;
         let slot = if next(slot).is_some_and(|next| next.1 == credit) {
             slot
         } else {
@@ -325,7 +325,7 @@ impl Reader {
         self.expected = (slot as u16, self.numbers[slot], segment as u16);
         let state = self.slots[slot].as_mut()?;
         let payload_bytes = state.segment_bytes as usize;
-        Some((state.expected_space()?, payload_bytes))
+        Some((state.expected_buffer()?, payload_bytes))
     }
 
     /// Whether `data` is the `nth` segment that [`scatter_target`](Self::scatter_target) predicted.
@@ -336,7 +336,7 @@ impl Reader {
 
     /// Handles the DATA frame in packet `number`. `newest` is the highest packet number so far.
     #[expect(clippy::too_many_arguments, reason = "they are independent properties of one packet")]
-    pub(super) fn data(
+    pub(super) fn handle_data(
         &mut self,
         now: u64,
         number: u64,
@@ -347,27 +347,27 @@ impl Reader {
         context: &mut ReaderContext<'_>,
     ) {
         let slot = usize::from(data.slot);
-        self.reordering.seen(number, newest);
+        self.reordering.on_packet(number, newest);
         let Some(state) =
             self.slots[slot].as_mut().filter(|state| state.is_requested() && self.numbers[slot] == data.read)
         else {
             context.counters.segments_late += 1;
             // The END may have been lost. If the slot was reused, its new READ implies the END.
             if self.active >> slot & 1 == 0 {
-                self.end |= 1 << slot;
+                self.pending_end |= 1 << slot;
             }
             return;
         };
         let (granted_before, segment) = (state.granted_bytes(), u32::from(data.segment));
         let stored = state.set_reported_len(data.len)
-            && match state.segment_space(segment, payload.len()) {
-                SegmentSpace::Free(buffer) => payload.copy_to(buffer).is_ok(),
-                SegmentSpace::Filled => {
+            && match state.segment_buffer(segment, payload.len()) {
+                SegmentBuffer::Free(buffer) => payload.copy_to(buffer).is_ok(),
+                SegmentBuffer::Filled => {
                     self.inflight -= granted_before - state.granted_bytes();
                     context.counters.segments_spurious += 1;
                     return;
                 }
-                SegmentSpace::Invalid => false,
+                SegmentBuffer::Invalid => false,
             };
         if !stored {
             self.inflight -= granted_before - state.granted_bytes();
@@ -376,8 +376,8 @@ impl Reader {
         }
         let len = payload.len() as u64;
         self.delivered_credits[data.credit as usize % CREDITS] = data.credit;
-        self.last = (slot, data.credit);
-        let previous_state = state.arrive(segment, data.credit, number);
+        self.last_received = (slot, data.credit);
+        let previous_state = state.mark_received(segment, data.credit, number);
         if previous_state != PreviousState::Granted {
             context.counters.segments_spurious += 1;
             self.reordering.on_spurious_loss();
@@ -393,7 +393,7 @@ impl Reader {
         self.progress_ns = now;
         self.arrived += 1;
         context.counters.fabric.payload_bytes_in += len;
-        self.measure(now, len, data, marked, context);
+        self.update_rtt_and_window(now, len, data, marked, context);
         let Some(state) = &self.slots[slot] else { return };
         if state.is_complete() {
             let len = state.len;
@@ -402,7 +402,7 @@ impl Reader {
         if state.has_overtaken() {
             self.detect_loss_in(now, slot, newest, context);
         } else if changed || self.overtaken >> slot & 1 == 1 {
-            self.update(slot);
+            self.update_masks(slot);
         }
         // Run loss detection for the other slots on every eighth packet.
         if number.is_multiple_of(8) && self.overtaken != 0 {
@@ -410,7 +410,14 @@ impl Reader {
         }
     }
 
-    fn measure(&mut self, now: u64, len: u64, data: &Data, marked: bool, context: &mut ReaderContext<'_>) {
+    fn update_rtt_and_window(
+        &mut self,
+        now: u64,
+        len: u64,
+        data: &Data,
+        marked: bool,
+        context: &mut ReaderContext<'_>,
+    ) {
         // These are microseconds of the local clock, which may have wrapped since the grant.
         let response = ((now / 1_000) as u32).wrapping_sub(data.echo);
         let rtt = response.saturating_sub(data.held);
@@ -420,10 +427,10 @@ impl Reader {
         let (rtt, response) = (u64::from(rtt.max(1)) * 1_000, u64::from(response.max(1)) * 1_000);
         self.rtt.sample(now, rtt, response);
         context.counters.congestion_marks += u64::from(marked);
-        let cuts = self.congestion.cuts();
-        if self.congestion.arrived(now, len, rtt, data.credit, self.next_credit, marked, &self.rtt) {
+        let cuts = self.congestion.reductions();
+        if self.congestion.on_packet(now, len, rtt, data.credit, self.next_credit, marked, &self.rtt) {
             self.rtt.end_round();
         }
-        context.counters.window_cuts += self.congestion.cuts() - cuts;
+        context.counters.window_cuts += self.congestion.reductions() - cuts;
     }
 }

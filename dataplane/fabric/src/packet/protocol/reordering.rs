@@ -22,7 +22,7 @@ impl Default for Reordering {
 
 impl Reordering {
     /// Records packet `number`. `newest` is the highest number so far.
-    pub(super) fn seen(&mut self, number: u64, newest: u64) {
+    pub(super) fn on_packet(&mut self, number: u64, newest: u64) {
         if number < newest {
             let late = u32::try_from(newest - number).unwrap_or(u32::MAX);
             self.distance = self.distance.max(late).min(*REORDERING_PACKETS.end());
@@ -53,13 +53,13 @@ mod tests {
     fn the_threshold_follows_reordering_and_decays() {
         let mut reordering = Reordering::default();
         assert_eq!(reordering.threshold(), 3);
-        reordering.seen(100, 164);
+        reordering.on_packet(100, 164);
         assert_eq!(reordering.threshold(), 72);
         for number in 165..40 * DECAY_PACKETS {
-            reordering.seen(number, number);
+            reordering.on_packet(number, number);
         }
         assert_eq!(reordering.threshold(), 3);
-        reordering.seen(1, u64::MAX);
+        reordering.on_packet(1, u64::MAX);
         assert_eq!(reordering.threshold(), *REORDERING_PACKETS.end());
     }
 }

@@ -63,9 +63,9 @@ pub(super) struct SenderContext<'a> {
 pub(super) struct Sender {
     slots: Box<[Slot]>,
     grants: Box<[Grant]>,
-    free: u16,
+    free_list: u16,
     /// Slots that hold a read.
-    held: u64,
+    active: u64,
     /// Slots with loaded data and at least one grant.
     ready: u64,
     /// The slot whose first grant is being sent.
@@ -115,8 +115,8 @@ impl Sender {
         Self {
             slots: (0..READS_PER_PATH).map(|_| vacant()).collect(),
             grants: (0..GRANTS_PER_PATH).map(grant).collect(),
-            free: 0,
-            held: 0,
+            free_list: 0,
+            active: 0,
             ready: 0,
             current: None,
             pending_refuse: 0,
@@ -126,7 +126,7 @@ impl Sender {
 
     /// Whether the peer has open requests.
     pub(super) fn is_active(&self) -> bool {
-        self.held != 0
+        self.active != 0
     }
 
     pub(super) fn has_data(&self) -> bool {
@@ -138,7 +138,7 @@ impl Sender {
     }
 
     /// Handles a READ. A duplicate refreshes the idle timer, and repeats a REFUSE or READY.
-    pub(super) fn read(&mut self, now: u64, request: &ReadRequest, context: &mut SenderContext<'_>) {
+    pub(super) fn handle_read(&mut self, now: u64, request: &ReadRequest, context: &mut SenderContext<'_>) {
         let index = usize::from(request.slot);
         let slot = &mut self.slots[index];
         if !matches!(slot.state, State::Vacant) {
@@ -170,7 +170,7 @@ impl Sender {
         slot.omit_checksum = request.omit_checksum;
         slot.sent_bytes = 0;
         slot.last_received_ns = now;
-        self.held |= 1 << index;
+        self.active |= 1 << index;
         context.events.push_back(Event::Request(LoadRequest {
             id: RequestId { path: context.path, slot: request.slot, read: request.read },
             peer: context.peer,
@@ -182,7 +182,7 @@ impl Sender {
     }
 
     /// Handles a CREDIT.
-    pub(super) fn credit(&mut self, now: u64, credit: &Credit, context: &mut SenderContext<'_>) {
+    pub(super) fn handle_credit(&mut self, now: u64, credit: &Credit, context: &mut SenderContext<'_>) {
         let index = usize::from(credit.slot);
         let slot = &mut self.slots[index];
         if slot.read != credit.read || !matches!(slot.state, State::Loading | State::Loaded(_)) {
@@ -193,14 +193,14 @@ impl Sender {
         }
         slot.last_received_ns = now;
         self.pending_ready &= !(1 << index);
-        self.withdraw(index, credit);
+        self.remove_regranted(index, credit);
         let slot = &mut self.slots[index];
-        if self.free == NONE || usize::from(slot.count) >= GRANTS_PER_SLOT {
+        if self.free_list == NONE || usize::from(slot.count) >= GRANTS_PER_SLOT {
             context.counters.grants_dropped += 1;
             return;
         }
-        let grant_index = self.free;
-        self.free = self.grants[usize::from(grant_index)].next;
+        let grant_index = self.free_list;
+        self.free_list = self.grants[usize::from(grant_index)].next;
         self.grants[usize::from(grant_index)] = Grant {
             mask: credit.mask,
             arrived_ns: now,
@@ -243,7 +243,7 @@ impl Sender {
     }
 
     /// Removes the segments of `credit` from earlier queued grants, so that they are sent only once.
-    fn withdraw(&mut self, index: usize, credit: &Credit) {
+    fn remove_regranted(&mut self, index: usize, credit: &Credit) {
         let (mut at, mut previous) = (self.slots[index].first, NONE);
         while at != NONE {
             let grant = &mut self.grants[usize::from(at)];
@@ -266,8 +266,8 @@ impl Sender {
     /// Unlinks and frees the grant that follows `previous`.
     fn drop_grant(&mut self, index: usize, grant_index: u16, previous: u16) {
         let slot = &mut self.slots[index];
-        let next = std::mem::replace(&mut self.grants[usize::from(grant_index)].next, self.free);
-        self.free = grant_index;
+        let next = std::mem::replace(&mut self.grants[usize::from(grant_index)].next, self.free_list);
+        self.free_list = grant_index;
         match previous {
             NONE => slot.first = next,
             previous => self.grants[usize::from(previous)].next = next,
@@ -285,7 +285,7 @@ impl Sender {
     }
 
     /// Handles an END, which also covers all earlier reads of the slot.
-    pub(super) fn end(&mut self, slot: u16, read: u32, context: &mut SenderContext<'_>) {
+    pub(super) fn handle_end(&mut self, slot: u16, read: u32, context: &mut SenderContext<'_>) {
         let index = usize::from(slot);
         if (self.slots[index].read.wrapping_sub(read) as i32) <= 0 {
             self.release(index, context);
@@ -332,7 +332,7 @@ impl Sender {
         self.drop_grants(index);
         let slot = &mut self.slots[index];
         let state = std::mem::replace(&mut slot.state, State::Vacant);
-        self.held &= !(1 << index);
+        self.active &= !(1 << index);
         self.pending_refuse &= !(1 << index);
         self.pending_ready &= !(1 << index);
         if !matches!(state, State::Vacant) {
@@ -343,14 +343,14 @@ impl Sender {
 
     /// Releases all requests.
     pub(super) fn release_all(&mut self, context: &mut SenderContext<'_>) {
-        for index in set_bits(self.held) {
+        for index in set_bits(self.active) {
             self.release(index, context);
         }
     }
 
     /// Releases the requests that were idle for [`SERVE_IDLE_NS`].
     pub(super) fn release_idle(&mut self, now: u64, context: &mut SenderContext<'_>) {
-        for index in set_bits(self.held) {
+        for index in set_bits(self.active) {
             if now >= self.slots[index].last_received_ns.saturating_add(SERVE_IDLE_NS) {
                 self.release(index, context);
                 // Accept the same READ again, in case the reader was only slow.
@@ -445,7 +445,7 @@ impl Sender {
     }
 
     /// Returns a range of a slot's loaded data, or an empty slice if there is none.
-    pub(super) fn loaded(&self, slot: u16, range: Range<usize>) -> &[u8] {
+    pub(super) fn loaded_bytes(&self, slot: u16, range: Range<usize>) -> &[u8] {
         match self.slots.get(usize::from(slot)).map(|slot| &slot.state) {
             Some(State::Loaded(loaded)) => loaded.bytes.as_ref().get(range).unwrap_or_default(),
             _ => &[],
@@ -502,23 +502,23 @@ mod tests {
             LoadResponse { id: RequestId { path: 1, slot: 3, read }, result }
         };
         let credit = |read, number| Credit { slot: 3, read, number, stamp: 0, first: 0, mask: 1 };
-        sender.read(0, &read(1), &mut context);
+        sender.handle_read(0, &read(1), &mut context);
         assert_eq!(sender.next_ready(), None, "the data is not loaded yet");
         sender.respond(response(1), &mut context);
         assert!(sender.has_messages() && !sender.has_data());
         assert_eq!(sender.next_ready(), Some((3, 1)));
         assert_eq!(sender.next_ready(), None);
-        sender.read(1, &read(1), &mut context);
+        sender.handle_read(1, &read(1), &mut context);
         assert_eq!(sender.next_ready(), Some((3, 1)), "a duplicate READ repeats the READY");
-        sender.read(2, &read(1), &mut context);
-        sender.credit(2, &credit(1, 1), &mut context);
+        sender.handle_read(2, &read(1), &mut context);
+        sender.handle_credit(2, &credit(1, 1), &mut context);
         assert!(!sender.has_messages() && sender.has_data(), "DATA makes READY unnecessary");
         assert!(sender.next_run(2, 2_000, 1, context.counters).is_some());
-        sender.read(3, &read(1), &mut context);
-        sender.end(3, 1, &mut context);
+        sender.handle_read(3, &read(1), &mut context);
+        sender.handle_end(3, 1, &mut context);
         assert!(!sender.has_messages(), "no READY after END");
-        sender.read(4, &read(2), &mut context);
-        sender.credit(4, &credit(2, 2), &mut context);
+        sender.handle_read(4, &read(2), &mut context);
+        sender.handle_credit(4, &credit(2, 2), &mut context);
         sender.respond(response(2), &mut context);
         assert!(!sender.has_messages() && sender.has_data());
     }
@@ -528,16 +528,16 @@ mod tests {
         let (mut events, mut counters) = (VecDeque::new(), EndpointCounters::default());
         let mut context = SenderContext { path: 1, peer: PEER, events: &mut events, counters: &mut counters };
         let mut sender = Sender::new();
-        sender.read(0, &read(5), &mut context);
-        sender.end(3, 4, &mut context);
+        sender.handle_read(0, &read(5), &mut context);
+        sender.handle_end(3, 4, &mut context);
         assert!(sender.is_active(), "the END of an earlier read is ignored");
-        sender.end(3, 7, &mut context);
+        sender.handle_end(3, 7, &mut context);
         assert!(!sender.is_active(), "the END of a later read also ends this one");
-        sender.read(0, &read(7), &mut context);
+        sender.handle_read(0, &read(7), &mut context);
         assert!(!sender.is_active(), "a READ after its END is ignored");
-        sender.read(0, &read(8), &mut context);
+        sender.handle_read(0, &read(8), &mut context);
         assert!(sender.is_active());
-        sender.end(3, 8, &mut context);
+        sender.handle_end(3, 8, &mut context);
         let released = events.iter().filter(|event| matches!(event, Event::Release { .. })).count();
         assert_eq!((sender.is_active(), released), (false, 2));
     }

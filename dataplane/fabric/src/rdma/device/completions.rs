@@ -14,7 +14,7 @@ use rustix::event::epoll;
 
 use super::Device;
 use super::error::RdmaError;
-use super::pair::{PreparedPair, RECEIVED};
+use super::pair::{PreparedPair, RECEIVE_FLAG};
 use super::queue::{COMPLETIONS_PER_PAIR, Queue};
 use super::regions::{self, Purpose, Region};
 use super::requests::{Kind, Pair};
@@ -51,7 +51,7 @@ pub struct Completions {
     pairs: HashMap<u32, Pair>,
     deferred: VecDeque<Deferred>,
     /// Completions for queue pairs that are not adopted yet.
-    early: Vec<WorkCompletion>,
+    unadopted_completions: Vec<WorkCompletion>,
     /// Queue pairs with work requests that are not flushed yet.
     dirty: Vec<u32>,
     /// The thread that destroys queue pairs, and its results.
@@ -61,7 +61,7 @@ pub struct Completions {
     /// polled before its destruction.
     draining: VecDeque<(Destroyed, u64)>,
     /// Number of completions polled so far, and the capacity of the queue.
-    taken: u64,
+    total_polled: u64,
     capacity: u64,
     /// Readable when a queue pair has been destroyed.
     wake: Arc<OwnedFd>,
@@ -148,12 +148,12 @@ impl Device {
             name: self.port().to_string(),
             pairs: HashMap::new(),
             deferred: VecDeque::new(),
-            early: Vec::new(),
+            unadopted_completions: Vec::new(),
             dirty: Vec::new(),
             reaper: Some((send, thread)),
             destroyed,
             draining: VecDeque::new(),
-            taken: 0,
+            total_polled: 0,
             capacity: capacity.into(),
             wake,
             epoll,
@@ -181,18 +181,20 @@ impl Completions {
             }
             return None;
         }
-        self.queue.expected().remove(&qp.0);
+        self.queue.unadopted_pairs().remove(&qp.0);
         self.pairs.insert(qp.0, Pair::new(prepared));
         Some(qp)
     }
 
     /// Reports the completions that arrived before their queue pair was adopted.
-    fn report_early(&mut self, callback: &mut dyn FnMut(Instant, Event<'_>)) -> usize {
-        let early = std::mem::take(&mut self.early);
+    fn report_unadopted(&mut self, callback: &mut dyn FnMut(Instant, Event<'_>)) -> usize {
+        let early = std::mem::take(&mut self.unadopted_completions);
         let (count, now) = (early.len(), Instant::now());
         // Completions for queue pairs that are still expected are queued again. Orphans are dropped.
-        early.iter().for_each(|completion| self.completed(completion, &mut |event| callback(now, event)));
-        count - self.early.len()
+        early
+            .iter()
+            .for_each(|completion| self.handle_completion(completion, &mut |event| callback(now, event)));
+        count - self.unadopted_completions.len()
     }
 
     /// Calls `enqueue` if the queue pair is usable and has space for `needed` work requests.
@@ -213,22 +215,22 @@ impl Completions {
     }
 
     /// Translates one work completion into events.
-    fn completed(&mut self, completion: &WorkCompletion, callback: &mut dyn FnMut(Event<'_>)) {
+    fn handle_completion(&mut self, completion: &WorkCompletion, callback: &mut dyn FnMut(Event<'_>)) {
         let qp = QueuePair(completion.number);
         let Some(pair) = self.pairs.get_mut(&completion.number) else {
-            if self.queue.expected().contains(&completion.number) {
-                self.early.push(*completion);
+            if self.queue.unadopted_pairs().contains(&completion.number) {
+                self.unadopted_completions.push(*completion);
             }
             return;
         };
-        let error = error_of(completion.status);
-        if completion.id & RECEIVED != 0 {
-            let index = (completion.id & !RECEIVED) as usize;
+        let error = status_to_error(completion.status);
+        if completion.id & RECEIVE_FLAG != 0 {
+            let index = (completion.id & !RECEIVE_FLAG) as usize;
             match (error, &mut pair.prepared) {
                 (None, Some(prepared)) => {
                     callback(Event::Received { qp, bytes: prepared.message(index, completion.len as usize) });
                     // Reposting each buffer costs a doorbell, which is acceptable because messages are few.
-                    if prepared.receive(&[index]) == 0 {
+                    if prepared.post_receives(&[index]) == 0 {
                         fail(pair, qp, WorkError::Local(0), callback);
                     }
                 }
@@ -271,7 +273,7 @@ impl Completions {
     }
 
     /// Handles one asynchronous event of the device.
-    fn take_async(&mut self) {
+    fn poll_async_event(&mut self) {
         let shared = self.queue.device();
         let mut event = AsyncEvent::default();
         // SAFETY: the device is open, and the output pointer is valid.
@@ -301,7 +303,7 @@ impl Completions {
     fn check_device(&mut self, now: Instant) {
         if now.duration_since(self.last_check) >= CHECK_INTERVAL {
             self.last_check = now;
-            self.take_async();
+            self.poll_async_event();
             if self.queue.owner().is_removed() {
                 self.fail_device("it is being removed");
             }
@@ -320,7 +322,7 @@ fn fail(pair: &mut Pair, qp: QueuePair, error: WorkError, callback: &mut dyn FnM
 }
 
 /// Converts an `ibv_wc_status`.
-fn error_of(status: u32) -> Option<WorkError> {
+fn status_to_error(status: u32) -> Option<WorkError> {
     Some(match status {
         0 => return None,
         5 => WorkError::Flushed,
@@ -359,7 +361,7 @@ impl Verbs for Completions {
     }
 
     fn is_registered(&self, buffer: &Buffer) -> bool {
-        regions::of(&self.regions, buffer, Purpose::ReadTarget).is_some()
+        regions::find_containing(&self.regions, buffer, Purpose::ReadTarget).is_some()
     }
 
     fn send(&mut self, qp: QueuePair, message: &[u8]) -> bool {
@@ -377,7 +379,7 @@ impl Verbs for Completions {
                 return false;
             };
             let Some(mut to) = buffer.take() else { return false };
-            let Some(region) = regions::of(regions, &to, Purpose::ReadTarget) else {
+            let Some(region) = regions::find_containing(regions, &to, Purpose::ReadTarget) else {
                 buffer = Some(to);
                 return false;
             };
@@ -404,7 +406,9 @@ impl Verbs for Completions {
         let mut span = None;
         // Reserve space for the bind and for the GRANT message.
         self.post(qp, 2, |pair, regions| {
-            let Some(region) = regions::of(regions, memory, Purpose::Leased) else { return false };
+            let Some(region) = regions::find_containing(regions, memory, Purpose::Leased) else {
+                return false;
+            };
             let mut rkey = region.keys.rkey;
             if lease_mode == LeaseMode::Windows {
                 let window =
@@ -424,7 +428,7 @@ impl Verbs for Completions {
                 };
                 pair.push(Kind::Bind, tag, work, &[]);
             }
-            pair.leased[tag as usize] = rkey;
+            pair.lease_keys[tag as usize] = rkey;
             span = Some(Span { address: address as u64, rkey, len });
             true
         });
@@ -438,7 +442,7 @@ impl Verbs for Completions {
             return true;
         }
         self.post(qp, 1, |pair, _| {
-            let Some(rkey) = pair.leased.get(tag as usize).copied() else { return false };
+            let Some(rkey) = pair.lease_keys.get(tag as usize).copied() else { return false };
             pair.push(Kind::Invalidate, tag, WorkRequest { kind: WORK_INVALIDATE, rkey, ..EMPTY_WORK }, &[]);
             true
         })
@@ -500,8 +504,9 @@ impl Verbs for Completions {
         let shared = self.queue.device();
         let (table, queue) = (shared.table, self.queue.handle.as_ptr());
         // Collect destroyed queue pairs first, so that all their completions are queued before the poll.
-        self.draining.extend(self.destroyed.try_iter().map(|destroyed| (destroyed, self.taken)));
-        let mut count = if self.early.is_empty() { 0 } else { self.report_early(callback) };
+        self.draining.extend(self.destroyed.try_iter().map(|destroyed| (destroyed, self.total_polled)));
+        let mut count =
+            if self.unadopted_completions.is_empty() { 0 } else { self.report_unadopted(callback) };
         let (mut now, mut empty) = (Instant::now(), false);
         while count < MAX_COMPLETIONS_PER_POLL && !empty {
             let mut batch = [WorkCompletion::default(); BATCH];
@@ -514,14 +519,14 @@ impl Verbs for Completions {
             let polled = polled.max(0) as usize;
             now = Instant::now();
             for completion in &batch[..polled] {
-                self.completed(completion, &mut |event| callback(now, event));
+                self.handle_completion(completion, &mut |event| callback(now, event));
             }
             count += polled;
-            self.taken += polled as u64;
+            self.total_polled += polled as u64;
             empty = polled < BATCH;
         }
         while let Some(&((qp, leaked), before)) = self.draining.front()
-            && (empty || self.taken - before >= self.capacity)
+            && (empty || self.total_polled - before >= self.capacity)
         {
             self.draining.pop_front();
             let Some(mut pair) = self.pairs.remove(&qp) else { continue };
@@ -536,7 +541,7 @@ impl Verbs for Completions {
             self.deferred.push_back(Deferred::Gone { qp, leaked });
         }
         if count == 0 {
-            self.take_async();
+            self.poll_async_event();
         }
         self.check_device(now);
         count + self.report_deferred(now, callback)

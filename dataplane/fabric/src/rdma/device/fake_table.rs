@@ -25,12 +25,12 @@ type Registration = (usize, usize, u32);
 pub(super) struct Fake {
     name: String,
     registrations: Mutex<Registrations>,
-    more: Condvar,
+    registration_started: Condvar,
     async_events: Mutex<VecDeque<AsyncEvent>>,
     busy: AtomicBool,
     stuck: AtomicBool,
     /// Whether the device lacks reliable connections.
-    unconnected: AtomicBool,
+    datagram_only: AtomicBool,
     /// Whether the device advertises memory windows, and whether it can create them.
     windows: [AtomicBool; 2],
     descriptor: OwnedFd,
@@ -39,7 +39,7 @@ pub(super) struct Fake {
 #[derive(Default)]
 struct Registrations {
     live: Vec<Registration>,
-    inside: usize,
+    in_progress: usize,
     max_concurrent: usize,
     started: usize,
     /// The index of the registration that fails, and its error number.
@@ -53,11 +53,11 @@ impl Fake {
         let fake = Arc::new(Self {
             name: name.to_owned(),
             registrations: Mutex::default(),
-            more: Condvar::new(),
+            registration_started: Condvar::new(),
             async_events: Mutex::default(),
             busy: AtomicBool::new(false),
             stuck: AtomicBool::new(false),
-            unconnected: AtomicBool::new(false),
+            datagram_only: AtomicBool::new(false),
             windows: Default::default(),
             descriptor: rustix::event::eventfd(0, rustix::event::EventfdFlags::CLOEXEC).unwrap(),
         });
@@ -99,7 +99,7 @@ impl Fake {
     }
 
     /// Sets whether the device advertises memory windows, and whether it can create them.
-    pub(super) fn has_windows(&self, advertised: bool, works: bool) {
+    pub(super) fn set_window_support(&self, advertised: bool, works: bool) {
         self.windows[0].store(advertised, Ordering::Relaxed);
         self.windows[1].store(works, Ordering::Relaxed);
     }
@@ -113,13 +113,17 @@ impl Fake {
         let mut registrations = self.registrations.lock();
         let nth = registrations.started;
         registrations.started += 1;
-        registrations.inside += 1;
-        registrations.max_concurrent = registrations.max_concurrent.max(registrations.inside);
-        self.more.notify_all();
+        registrations.in_progress += 1;
+        registrations.max_concurrent = registrations.max_concurrent.max(registrations.in_progress);
+        self.registration_started.notify_all();
         // Wait for concurrent registrations to start.
         let cores = std::thread::available_parallelism().map_or(1, usize::from);
-        self.more.wait_while_for(&mut registrations, |now| now.inside < cores, Duration::from_millis(50));
-        registrations.inside -= 1;
+        self.registration_started.wait_while_for(
+            &mut registrations,
+            |now| now.in_progress < cores,
+            Duration::from_millis(50),
+        );
+        registrations.in_progress -= 1;
         match registrations.fails {
             Some((at, error)) if at == nth => Err(-error),
             _ => {
@@ -243,7 +247,7 @@ unsafe extern "C" fn pair(
 ) -> *mut PairHandle {
     // SAFETY: the fake is open, and the output pointer is valid.
     unsafe {
-        if fake(device).unconnected.load(Ordering::Relaxed) {
+        if fake(device).datagram_only.load(Ordering::Relaxed) {
             *error = -libc::EOPNOTSUPP;
             return ptr::null_mut();
         }
@@ -262,7 +266,7 @@ unsafe extern "C" fn connect(
     -libc::EINVAL
 }
 
-unsafe extern "C" fn of_pair(_: *mut PairHandle) -> c_int {
+unsafe extern "C" fn fail_pair(_: *mut PairHandle) -> c_int {
     0
 }
 
@@ -294,7 +298,7 @@ static TABLE: Table = Table {
     queue_descriptor,
     pair,
     connect,
-    fail: of_pair,
+    fail: fail_pair,
     drop_pair,
     work,
     receive,
@@ -334,13 +338,13 @@ mod tests {
     #[test]
     fn a_device_without_connections_is_refused() {
         let fake = Fake::new("datagrams");
-        fake.unconnected.store(true, Ordering::Relaxed);
+        fake.datagram_only.store(true, Ordering::Relaxed);
         let error = fake.open().map(|_| ()).unwrap_err();
         assert!(
             matches!(error, RdmaError::NoConnections { .. }) && error.to_string().contains("`udp`"),
             "{error}"
         );
-        fake.unconnected.store(false, Ordering::Relaxed);
+        fake.datagram_only.store(false, Ordering::Relaxed);
         fake.device();
     }
 
@@ -353,7 +357,7 @@ mod tests {
             (false, true, LeaseMode::WholePool),
             (false, false, LeaseMode::WholePool),
         ] {
-            fake.has_windows(advertised, works);
+            fake.set_window_support(advertised, works);
             let device = fake.device();
             assert_eq!(device.lease_mode(), lease_mode);
             // Creating a queue pair works in both modes.

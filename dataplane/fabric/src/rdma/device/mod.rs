@@ -100,7 +100,7 @@ struct Shared {
     port: DevicePort,
     info: DeviceInfo,
     /// The uverbs entry in sysfs, which disappears first when the device is removed.
-    entry: Option<PathBuf>,
+    sysfs_entry: Option<PathBuf>,
     regions: Mutex<Vec<Arc<Region>>>,
     /// The total memory that the process plans to lock.
     planned_lock_bytes: AtomicU64,
@@ -128,12 +128,20 @@ impl Device {
             tracing::info!(%port, "the driver has no memory windows although the device does: peers can read the whole lease pool");
             info.windows = 0;
         }
-        let (entry, regions) = (route::entry_of(&port.device), Mutex::new(Vec::new()));
+        let (entry, regions) = (route::uverbs_entry(&port.device), Mutex::new(Vec::new()));
         let planned_lock_bytes = AtomicU64::new(0);
         let device = Self {
-            shared: Arc::new(Shared { table, handle, port, info, entry, regions, planned_lock_bytes }),
+            shared: Arc::new(Shared {
+                table,
+                handle,
+                port,
+                info,
+                sysfs_entry: entry,
+                regions,
+                planned_lock_bytes,
+            }),
         };
-        if device.has_connections() {
+        if device.supports_reliable_connections() {
             Ok(device)
         } else {
             Err(RdmaError::NoConnections { device: device.port().device.clone() })
@@ -141,7 +149,7 @@ impl Device {
     }
 
     /// Tests whether the device can create reliable-connected queue pairs. Amazon's EFA cannot.
-    fn has_connections(&self) -> bool {
+    fn supports_reliable_connections(&self) -> bool {
         let Shared { table, handle, .. } = &*self.shared;
         let request = PairRequest { sends: 1, receives: 1, inline_bytes: 0 };
         let (mut connection_info, mut error) = (ConnectionInfo::default(), 0);
@@ -165,7 +173,7 @@ impl Device {
     /// Whether the device is being removed. Some drivers (soft-RoCE) send no event, and wait until all users
     /// have closed it.
     pub fn is_removed(&self) -> bool {
-        self.shared.entry.as_ref().is_some_and(|entry| !entry.exists())
+        self.shared.sysfs_entry.as_ref().is_some_and(|entry| !entry.exists())
     }
 
     /// Returns the device name and port number.

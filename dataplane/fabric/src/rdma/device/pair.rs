@@ -24,7 +24,7 @@ const DESTROY_ATTEMPTS: u32 = 4;
 const DESTROY_PAUSE: Duration = Duration::from_millis(50);
 
 /// Marks the id of a receive request. The other bits are the index of its buffer.
-pub(super) const RECEIVED: u64 = 1 << 63;
+pub(super) const RECEIVE_FLAG: u64 = 1 << 63;
 
 /// A memory window and its most recent key.
 pub(super) struct Window {
@@ -38,7 +38,7 @@ pub struct PreparedPair {
     pub(super) handle: NonNull<PairHandle>,
     end: ConnectionInfo,
     /// The receive buffers.
-    memory: Box<[[u8; MESSAGE_BYTES]]>,
+    receive_buffers: Box<[[u8; MESSAGE_BYTES]]>,
     region: NonNull<RegionHandle>,
     keys: Keys,
     pub(super) windows: Vec<Window>,
@@ -82,12 +82,12 @@ impl Device {
             unsafe { (table.deregister)(region.as_ptr()) };
             return Err(locked("creating a queue pair")(error));
         };
-        queue.expected().insert(connection_info.number);
+        queue.unadopted_pairs().insert(connection_info.number);
         let mut prepared = PreparedPair {
             queue: queue.clone(),
             handle,
             end: connection_info,
-            memory,
+            receive_buffers: memory,
             region,
             keys,
             windows: Vec::new(),
@@ -103,7 +103,7 @@ impl Device {
             }
         }
         let indices: Vec<usize> = (0..RECEIVES_PER_PATH).collect();
-        if prepared.receive(&indices) < indices.len() {
+        if prepared.post_receives(&indices) < indices.len() {
             return Err(device_error("allocating message buffers")(-libc::ENOMEM));
         }
         Ok(prepared)
@@ -141,19 +141,19 @@ impl PreparedPair {
 
     /// Returns the message in a receive buffer.
     pub(super) fn message(&self, index: usize, len: usize) -> &[u8] {
-        self.memory.get(index).map_or(&[], |message| &message[..len.min(MESSAGE_BYTES)])
+        self.receive_buffers.get(index).map_or(&[], |message| &message[..len.min(MESSAGE_BYTES)])
     }
 
     /// Posts the receive buffers with these indices, and returns the number posted.
-    pub(super) fn receive(&mut self, indices: &[usize]) -> usize {
+    pub(super) fn post_receives(&mut self, indices: &[usize]) -> usize {
         let table = self.queue.device().table;
         let mut posted = 0;
         for indices in indices.chunks(BATCH) {
             let none = ReceiveRequest { id: 0, address: std::ptr::null_mut(), len: 0, lkey: 0 };
             let mut receives = [none; BATCH];
             for (receive, index) in receives.iter_mut().zip(indices) {
-                let address = self.memory[*index].as_mut_ptr().cast();
-                let (id, len) = (RECEIVED | *index as u64, MESSAGE_BYTES as u32);
+                let address = self.receive_buffers[*index].as_mut_ptr().cast();
+                let (id, len) = (RECEIVE_FLAG | *index as u64, MESSAGE_BYTES as u32);
                 *receive = ReceiveRequest { id, address, len, lkey: self.keys.lkey };
             }
             // SAFETY: the buffers live until the queue pair is destroyed.
@@ -184,7 +184,7 @@ impl PreparedPair {
             return true;
         }
         let table = self.queue.device().table;
-        self.queue.expected().remove(&self.end.number);
+        self.queue.unadopted_pairs().remove(&self.end.number);
         // SAFETY: each object is destroyed only once. In the error state the queue pair serves no requests.
         // The windows reference it, so they are destroyed first.
         unsafe {
@@ -217,7 +217,7 @@ impl Drop for PreparedPair {
     fn drop(&mut self) {
         if !self.try_destroy() {
             // The pair might still write to it.
-            std::mem::forget(std::mem::take(&mut self.memory));
+            std::mem::forget(std::mem::take(&mut self.receive_buffers));
         }
     }
 }

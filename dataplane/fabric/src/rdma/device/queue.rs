@@ -18,7 +18,7 @@ pub struct Queue {
     device: Device,
     pub(super) handle: NonNull<QueueHandle>,
     /// Queue pairs that the worker has not adopted yet. They may already receive messages.
-    expected: Mutex<HashSet<u32>>,
+    unadopted_pairs: Mutex<HashSet<u32>>,
 }
 
 // SAFETY: the plugin allows use from any thread, and only the worker calls the functions that need exclusive
@@ -29,15 +29,15 @@ unsafe impl Sync for Queue {}
 
 impl Queue {
     pub(super) fn new(device: Device, handle: NonNull<QueueHandle>) -> Self {
-        Self { device, handle, expected: Mutex::default() }
+        Self { device, handle, unadopted_pairs: Mutex::default() }
     }
 
     pub(super) fn device(&self) -> &Shared {
         &self.device.shared
     }
 
-    pub(super) fn expected(&self) -> MutexGuard<'_, HashSet<u32>> {
-        self.expected.lock()
+    pub(super) fn unadopted_pairs(&self) -> MutexGuard<'_, HashSet<u32>> {
+        self.unadopted_pairs.lock()
     }
 
     pub(super) fn owner(&self) -> &Device {

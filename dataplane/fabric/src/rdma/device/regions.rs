@@ -61,7 +61,7 @@ unsafe impl Send for Region {}
 unsafe impl Sync for Region {}
 
 impl Region {
-    pub(super) fn holds(&self, address: usize) -> bool {
+    pub(super) fn contains(&self, address: usize) -> bool {
         (self.start..self.start + self.len).contains(&address)
     }
 }
@@ -92,7 +92,7 @@ impl Device {
 
     fn register_as(&self, pool: &Pool, purpose: Purpose, extra_flags: u32) -> Result<Registered, RdmaError> {
         let started = Instant::now();
-        let (start, len) = pool.memory();
+        let (start, len) = pool.pin_for_registration();
         let slices: Vec<(usize, usize)> = (0..len)
             .step_by(REGION_MAX_BYTES)
             .map(|from| (start + from, REGION_MAX_BYTES.min(len - from)))
@@ -113,7 +113,7 @@ impl Device {
                 };
                 slices.into_iter().map(join).collect::<Result<Vec<_>, _>>()
             });
-            new_regions.extend(group.map_err(|error| self.cannot_register(len, error))?);
+            new_regions.extend(group.map_err(|error| self.registration_error(len, error))?);
         }
         let (bytes, regions, took) = (len as u64, new_regions.len(), started.elapsed());
         let registered = Registered { bytes, regions, took, on_demand: extra_flags & REGION_ON_DEMAND != 0 };
@@ -128,7 +128,7 @@ impl Device {
         self.shared.planned_lock_bytes.store(bytes, Ordering::Relaxed);
     }
 
-    fn cannot_register(&self, len: usize, error: c_int) -> RdmaError {
+    fn registration_error(&self, len: usize, error: c_int) -> RdmaError {
         self.shared.lock_error(len, "registering memory", error)
     }
 
@@ -191,13 +191,13 @@ fn register(
 }
 
 /// Returns the region with this purpose that contains `buffer`.
-pub(super) fn of<'a>(
+pub(super) fn find_containing<'a>(
     regions: &'a [Arc<Region>],
     buffer: &Buffer,
     purpose: Purpose,
 ) -> Option<&'a Arc<Region>> {
     let address = buffer.as_ref().as_ptr() as usize;
-    regions.iter().find(|region| region.purpose == purpose && region.holds(address))
+    regions.iter().find(|region| region.purpose == purpose && region.contains(address))
 }
 
 #[cfg(test)]
@@ -219,7 +219,7 @@ mod tests {
         let fake = Fake::new("slices");
         let (device, pool) = (fake.device(), pool(5 * GIB + (3 << 20)));
         let registered = device.register(&pool, Purpose::ReadTarget).unwrap();
-        let (start, len) = pool.memory();
+        let (start, len) = pool.pin_for_registration();
         assert_eq!((registered.bytes, registered.regions), (len as u64, 6));
         let mut live = fake.live();
         live.sort();

@@ -17,7 +17,7 @@ pub(super) enum Kind {
 }
 
 /// Builds a work request id from its kind, its tag and its sequence number.
-fn name(kind: Kind, tag: u32, number: u32) -> u64 {
+fn work_request_id(kind: Kind, tag: u32, number: u32) -> u64 {
     (kind as u64) << 56 | u64::from(tag & 0xff_ffff) << 32 | u64::from(number)
 }
 
@@ -27,7 +27,7 @@ pub(super) struct Pair {
     /// The buffers that the device fills.
     pub(super) reads: [Option<Buffer>; READS_PER_PATH],
     /// The remote key of each lease.
-    pub(super) leased: [u32; READS_PER_PATH],
+    pub(super) lease_keys: [u32; READS_PER_PATH],
     /// The numbers of posted work requests and of those known to be complete.
     posted: u32,
     pub(super) completed: u32,
@@ -46,7 +46,7 @@ impl Pair {
         Self {
             prepared: Some(prepared),
             reads: [const { None }; READS_PER_PATH],
-            leased: [0; READS_PER_PATH],
+            lease_keys: [0; READS_PER_PATH],
             posted: 0,
             completed: 0,
             unsignalled: 0,
@@ -72,7 +72,7 @@ impl Pair {
             work.signalled = 1;
             self.unsignalled = 0;
         }
-        work.id = name(kind, tag, self.posted);
+        work.id = work_request_id(kind, tag, self.posted);
         let mut bytes = [0; MESSAGE_BYTES];
         bytes[..message.len()].copy_from_slice(message);
         self.pending.push((work, bytes));

@@ -44,7 +44,7 @@ pub struct Address {
 
 /// Returns the current addresses of all devices.
 pub fn addresses() -> Vec<Address> {
-    addresses_below(Path::new("/sys/class/infiniband"))
+    read_addresses(Path::new("/sys/class/infiniband"))
 }
 
 /// Returns the current addresses of one port. This reads up to 1,024 table entries, so callers should reuse
@@ -55,10 +55,10 @@ pub fn addresses_of(port: &DevicePort) -> Vec<Address> {
     sort_and_dedup(entries)
 }
 
-fn addresses_below(root: &Path) -> Vec<Address> {
+fn read_addresses(root: &Path) -> Vec<Address> {
     let mut entries = Vec::new();
-    for device in names(root) {
-        for number in names(&root.join(&device).join("ports")) {
+    for device in list_dir(root) {
+        for number in list_dir(&root.join(&device).join("ports")) {
             let Ok(number) = number.parse() else { continue };
             read_port(root, &DevicePort { device: device.clone(), number }, &mut entries);
         }
@@ -68,7 +68,7 @@ fn addresses_below(root: &Path) -> Vec<Address> {
 
 fn read_port(root: &Path, port: &DevicePort, entries: &mut Vec<Address>) {
     let dir = root.join(&port.device).join("ports").join(port.number.to_string());
-    for index in names(&dir.join("gids")) {
+    for index in list_dir(&dir.join("gids")) {
         let Ok(gid_index) = index.parse() else { continue };
         let read = |table: &str| fs::read_to_string(dir.join(table).join(&index)).ok();
         let Some(gid) = read("gids").and_then(|gid| gid.trim().parse::<Ipv6Addr>().ok()) else {
@@ -106,12 +106,12 @@ fn sort_and_dedup(mut entries: Vec<Address>) -> Vec<Address> {
 }
 
 /// Returns the uverbs entry of a device in sysfs.
-pub(super) fn entry_of(device: &str) -> Option<PathBuf> {
+pub(super) fn uverbs_entry(device: &str) -> Option<PathBuf> {
     let root = Path::new("/sys/class/infiniband_verbs");
     let of_device = |name: &String| {
         fs::read_to_string(root.join(name).join("ibdev")).is_ok_and(|ibdev| ibdev.trim() == device)
     };
-    names(root).into_iter().find(of_device).map(|name| root.join(name))
+    list_dir(root).into_iter().find(of_device).map(|name| root.join(name))
 }
 
 /// Whether a port exists and is active.
@@ -124,7 +124,7 @@ fn is_ethernet(port: &Path) -> bool {
     fs::read_to_string(port.join("link_layer")).is_ok_and(|layer| layer.trim() == "Ethernet")
 }
 
-fn names(dir: &Path) -> Vec<String> {
+fn list_dir(dir: &Path) -> Vec<String> {
     let entries = fs::read_dir(dir).into_iter().flatten().flatten();
     entries.filter_map(|entry| entry.file_name().into_string().ok()).collect()
 }
@@ -164,10 +164,10 @@ fn kernel_reaches(netlink: &mut Option<Netlink>, local: &Address, peer: IpAddr) 
 /// table, and InfiniBand the subnet prefix.
 pub fn select_route<'a>(local: &'a [Address], remote: &[[u8; 16]]) -> Option<(&'a Address, [u8; 16])> {
     let mut netlink = Netlink::open().ok();
-    reaching_by(local, remote, &mut |local, peer| kernel_reaches(&mut netlink, local, peer))
+    select_route_with(local, remote, &mut |local, peer| kernel_reaches(&mut netlink, local, peer))
 }
 
-fn reaching_by<'a>(
+fn select_route_with<'a>(
     local: &'a [Address],
     remote: &[[u8; 16]],
     reaches: Reaches<'_>,
@@ -228,7 +228,7 @@ mod tests {
             ("6", LOCAL, "RoCE v2", "eth0.7"),
         ];
         write_tables(root.path(), &gids);
-        let entries = addresses_below(root.path());
+        let entries = read_addresses(root.path());
         let entry_for =
             |ip: &str| entries.iter().find(|address| address.ip == ip.parse::<IpAddr>().unwrap()).unwrap();
         assert_eq!(entries.len(), 4, "each address of each interface once");
@@ -261,9 +261,9 @@ mod tests {
         let root = tempfile::tempdir().unwrap();
         let routes = [([10, 1, 0], "eth0", [10, 1, 0, 1]), ([10, 2, 0], "eth0.7", [10, 2, 0, 1])];
         let index = || {
-            let local = addresses_below(root.path());
+            let local = read_addresses(root.path());
             let peer = [gid("10.2.0.9")];
-            let selected = reaching_by(&local, &peer, &mut by_table(&routes));
+            let selected = select_route_with(&local, &peer, &mut by_table(&routes));
             selected.map(|(local, to)| (local.gid_index, local.interface.clone(), to == peer[0]))
         };
         write_tables(root.path(), &[("0", LOCAL, "RoCE v2", "eth0"), ("1", PLAIN, "RoCE v2", "eth0")]);
@@ -287,7 +287,7 @@ mod tests {
         let routes = [([10, 1, 0], "eth1", [10, 1, 0, 2]), ([10, 1, 0], "eth0", [10, 1, 0, 1])];
         let remote = [gid("10.3.0.9"), gid("10.1.0.9")];
         let chosen = |local: &[Address]| {
-            reaching_by(local, &remote, &mut by_table(&routes)).map(|(local, to)| (local.ip, to))
+            select_route_with(local, &remote, &mut by_table(&routes)).map(|(local, to)| (local.ip, to))
         };
         assert_eq!(chosen(&[one.clone(), two.clone()]), Some((two.ip, remote[1])));
         // The other device also works on its own.

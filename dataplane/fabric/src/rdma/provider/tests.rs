@@ -146,11 +146,11 @@ impl Fixture {
     fn request(&mut self, read: u32) -> Result<(), ProtocolError> {
         let (blob, read_kind) = (BlobId::from_bytes([1; 32]), ReadKind::Blob);
         let request = ReadRequest { slot: 0, read, blob, read_kind, offset_bytes: 0, len: 4096 };
-        self.with(|provider, now, context| provider.request(now, &request, context))
+        self.with(|provider, now, context| provider.handle_request(now, &request, context))
     }
 
     fn end(&mut self, read: u32) {
-        self.with(|provider, now, context| provider.end(now, 0, read, context));
+        self.with(|provider, now, context| provider.handle_end(now, 0, read, context));
     }
 
     /// Responds to the last request with a buffer.
@@ -180,9 +180,9 @@ impl Fixture {
     }
 
     /// Confirms all pending revocations.
-    fn start_revocation(&mut self) {
+    fn confirm_revocations(&mut self) {
         for tag in std::mem::take(&mut self.device.revoked) {
-            self.with(|provider, now, context| provider.revoked(now, tag, context));
+            self.with(|provider, now, context| provider.handle_revoked(now, tag, context));
         }
     }
 
@@ -204,7 +204,7 @@ fn an_end_cancels_a_request_that_waits_for_its_slot() {
     fixture.end(2);
     fixture.request(3).expect("the queued request was cancelled");
     fixture.transmit();
-    fixture.start_revocation();
+    fixture.confirm_revocations();
     assert_eq!(fixture.data_source.0.iter().map(|request| request.id.read).collect::<Vec<_>>(), [3]);
     fixture.load();
     fixture.transmit();
@@ -213,7 +213,7 @@ fn an_end_cancels_a_request_that_waits_for_its_slot() {
     fixture.request(4).expect("the request is queued");
     fixture.end(4);
     fixture.transmit();
-    fixture.start_revocation();
+    fixture.confirm_revocations();
     assert!(fixture.data_source.0.is_empty(), "unexpected pending loads: {:?}", fixture.data_source.0);
     assert_eq!(fixture.pool.counters().in_use, 0);
 }
@@ -237,7 +237,7 @@ fn a_late_revocation_closes_the_path_and_keeps_the_buffer() {
     // The memory stays leased after the path closes, until the queue pair is destroyed.
     fixture.with(|provider, now, context| provider.close(now, context));
     assert_eq!(fixture.pool.counters().in_use, 1);
-    fixture.with(|provider, now, context| provider.gone(now, false, context));
+    fixture.with(|provider, now, context| provider.release_all(now, false, context));
     assert_eq!(fixture.pool.counters().in_use, 0);
 }
 
@@ -251,7 +251,7 @@ fn leased_buffers_are_leaked_if_a_queue_pair_cannot_be_destroyed() {
             fixture.transmit();
         }
         fixture.with(|provider, now, context| provider.close(now, context));
-        fixture.with(|provider, now, context| provider.gone(now, true, context));
+        fixture.with(|provider, now, context| provider.release_all(now, true, context));
         assert_eq!(fixture.pool.counters().in_use, 1);
         assert_eq!(std::iter::from_fn(|| fixture.pool.take()).collect::<Vec<_>>().len(), 3);
     }

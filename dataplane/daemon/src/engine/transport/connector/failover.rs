@@ -18,16 +18,16 @@ use crate::metrics::FallbackReason;
 use crate::worker::Command;
 
 const OFFER_TIMEOUT_US: u64 = 3_000_000;
-const PROOF_TIMEOUT_US: u64 = 3_000_000;
+const VALIDATION_TIMEOUT_US: u64 = 3_000_000;
 
 impl Connector {
     /// Starts to use a path on which traffic has passed in both directions.
-    pub(crate) fn handle_proven(&mut self, now: u64, link: &mut Link, id: PathId) {
+    pub(crate) fn handle_validated(&mut self, now: u64, link: &mut Link, id: PathId) {
         let Some(set) = link.fabrics.sets.iter_mut().find(|set| set.paths.contains(&id)) else { return };
-        if set.proven {
+        if set.validated {
             return link.set_usable(id, true);
         }
-        (set.proven, set.since) = (true, now);
+        (set.validated, set.since) = (true, now);
         let fabric = set.fabric;
         link.fabrics.end_attempt();
         self.close_sets(link, |set| set.fabric == fabric && !set.paths.contains(&id));
@@ -133,7 +133,7 @@ impl Connector {
         reason: FallbackReason,
         detail: &str,
     ) {
-        if !link.fabrics.is_proven(fabric) {
+        if !link.fabrics.is_validated(fabric) {
             return self.fabric_failed(now, link, fabric, reason, detail);
         }
         tracing::info!(
@@ -194,30 +194,24 @@ impl Connector {
             let fabrics: Vec<_> = offer.fabrics.iter().map(|(fabric, _)| *fabric).collect();
             self.local.discard_offer(offer);
             for fabric in fabrics {
-                self.attempt_failed(
-                    now,
-                    link,
-                    fabric,
-                    FallbackReason::Unanswered,
-                    "the offer timed out",
-                );
+                self.attempt_failed(now, link, fabric, FallbackReason::Unanswered, "the offer timed out");
             }
         }
-        self.close_unproven(now, link);
+        self.close_unvalidated(now, link);
         self.close_redundant(link);
         if link.has_reads() {
             self.start_offer(now, link);
         }
     }
 
-    fn close_unproven(&mut self, now: u64, link: &mut Link) {
+    fn close_unvalidated(&mut self, now: u64, link: &mut Link) {
         const DETAIL: &str = "path validation timed out";
         let timed_out =
-            |path: &&Path| !path.usable && !path.broken && now >= path.created_at + PROOF_TIMEOUT_US;
+            |path: &&Path| !path.usable && !path.broken && now >= path.created_at + VALIDATION_TIMEOUT_US;
         let (mut fabrics, mut pairs) = (Vec::new(), Vec::new());
         for set in &link.fabrics.sets {
-            let works = link.fabrics.is_proven(set.fabric);
-            if !works && now >= set.since + PROOF_TIMEOUT_US {
+            let works = link.fabrics.is_validated(set.fabric);
+            if !works && now >= set.since + VALIDATION_TIMEOUT_US {
                 fabrics.push(set.fabric);
             } else if works && set.fabric == Fabric::Rdma {
                 pairs.extend(link.paths_of(set).filter(timed_out).map(|path| path.id));
@@ -236,7 +230,7 @@ impl Connector {
     /// Closes idle fabrics that rank below a validated one.
     fn close_redundant(&mut self, link: &mut Link) {
         let sets = &link.fabrics.sets;
-        let Some(best) = sets.iter().filter(|set| set.proven).map(|set| set.rank).min() else { return };
+        let Some(best) = sets.iter().filter(|set| set.validated).map(|set| set.rank).min() else { return };
         let is_redundant = |set: &&PathSet| set.rank > best && link.paths_of(set).all(|path| path.reads == 0);
         let fabrics: Vec<_> = sets.iter().filter(is_redundant).map(|set| set.fabric).collect();
         self.close_sets(link, |set| fabrics.contains(&set.fabric));

@@ -48,7 +48,7 @@ impl Connector {
         if !(replaces || improves) || !link.fabrics.may_offer(now, Fabric::Rdma) {
             return false;
         }
-        let slots = rdma.reserve(self.workers.free_paths());
+        let slots = rdma.reserve(self.workers.remaining_path_capacity());
         if slots.is_empty() {
             return false;
         }
@@ -79,7 +79,7 @@ impl Connector {
                 None => fabric.rank < best_rank,
             };
             let eligible = wanted && link.fabrics.may_offer(now, kind) && fabric.reaches(session);
-            if !eligible || count == 0 || count > self.workers.free_paths() {
+            if !eligible || count == 0 || count > self.workers.remaining_path_capacity() {
                 continue;
             }
             let Some(ends) = fabric.allocate_endpoints(&mut self.path_serial, session.first_serial, count)
@@ -176,7 +176,11 @@ impl Connector {
                 OfferedFabric::Rdma(offered) => {
                     let (None, Some(rdma)) = (rdma_failure, &mut self.local.rdma) else { continue };
                     // Reserve on all ports, because only the task finds out which ones reach the peer.
-                    let slots = rdma.reserve(if offered.is_empty() { 0 } else { self.workers.free_paths() });
+                    let slots = rdma.reserve(if offered.is_empty() {
+                        0
+                    } else {
+                        self.workers.remaining_path_capacity()
+                    });
                     if !slots.is_empty() {
                         return self.submit(link, PairOperation::Accept(slots, offer));
                     }
@@ -195,12 +199,13 @@ impl Connector {
         (fabric_index, protection): (usize, PathProtection),
         offered: &OfferedPackets,
     ) {
-        if offered.ends.len() > self.workers.free_paths() {
+        if offered.ends.len() > self.workers.remaining_path_capacity() {
             return self.refuse(link, offer, PathRefusal::Full);
         }
         let first_serial = link.fabrics.session.as_ref().map_or(0, |session| session.first_serial);
         let fabric = &mut self.local.packets[fabric_index];
-        let Some(endpoints) = fabric.allocate_endpoints(&mut self.path_serial, first_serial, offered.ends.len())
+        let Some(endpoints) =
+            fabric.allocate_endpoints(&mut self.path_serial, first_serial, offered.ends.len())
         else {
             return self.refuse(link, offer, PathRefusal::Full);
         };
@@ -380,9 +385,9 @@ impl Connector {
         fabric: Fabric,
         paths: Vec<(usize, impl FnOnce(PathId) -> AnyPath)>,
     ) {
-        self.close_sets(link, |set| set.fabric == fabric && !(set.proven && fabric == Fabric::Rdma));
+        self.close_sets(link, |set| set.fabric == fabric && !(set.validated && fabric == Fabric::Rdma));
         let Some(rank) = self.local.rank_of(fabric) else { return };
-        let mut set = PathSet { fabric, rank, paths: Vec::new(), proven: false, since: now };
+        let mut set = PathSet { fabric, rank, paths: Vec::new(), validated: false, since: now };
         for (worker, build) in paths {
             link.fabrics.pair_replaced(worker);
             let id = self.workers.add_path(Route { worker, node: link.node, fabric }, &link.counters, build);

@@ -90,7 +90,7 @@ impl Device {
     }
 
     /// Whether the device needs all mempools in a single file, which the peer process maps.
-    pub(super) fn single_file(&self) -> bool {
+    pub(super) fn needs_single_file(&self) -> bool {
         match self {
             Self::VirtioUser { .. } | Self::Memif { zero_copy: true, .. } => true,
             Self::Virtual { vdev, .. } => {

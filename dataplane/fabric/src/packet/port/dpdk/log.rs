@@ -14,7 +14,7 @@ const LINE_MAX: usize = 400;
 static RECENT_LINES: Mutex<VecDeque<String>> = Mutex::new(VecDeque::new());
 
 /// Returns the most recent warnings and errors.
-pub(super) fn last() -> Vec<String> {
+pub(super) fn recent_lines() -> Vec<String> {
     RECENT_LINES.lock().iter().cloned().collect()
 }
 
@@ -22,7 +22,7 @@ pub(super) fn last() -> Vec<String> {
 ///
 /// # Safety
 /// `text` must have `len` bytes.
-pub(super) unsafe extern "C" fn take(level: u32, text: *const c_char, len: usize) {
+pub(super) unsafe extern "C" fn log_callback(level: u32, text: *const c_char, len: usize) {
     if text.is_null() {
         return;
     }

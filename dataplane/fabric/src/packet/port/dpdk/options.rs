@@ -169,7 +169,7 @@ impl DpdkOptions {
         // the same.
         let memory: &[&str] = if huge { &["--in-memory"] } else { &["--no-huge", "--no-shconf"] };
         arguments.extend(memory.iter().map(|&word| word.into()));
-        if self.devices.iter().any(Device::single_file) {
+        if self.devices.iter().any(Device::needs_single_file) {
             arguments.push("--single-file-segments".into());
         }
         if !self.devices.iter().any(|device| matches!(device, Device::Pci { .. })) {

@@ -28,7 +28,7 @@ pub(super) fn free_huge_mb() -> u64 {
 }
 
 /// Decides whether EAL uses huge pages.
-pub(super) fn huge_pages(options: &DpdkOptions) -> Result<bool, DpdkError> {
+pub(super) fn should_use_huge_pages(options: &DpdkOptions) -> Result<bool, DpdkError> {
     let (wanted_mb, free_mb) = (options.memory_mb(), free_huge_mb());
     let huge_page_device = options.devices.iter().find(|device| device.needs_huge_pages());
     match (options.huge_pages, huge_page_device) {
@@ -46,7 +46,7 @@ pub(super) fn huge_pages(options: &DpdkOptions) -> Result<bool, DpdkError> {
 
 /// Checks that the device exists and is usable. Removes a stale socket at the path where this process will
 /// listen.
-pub(super) fn prerequisites(device: &Device) -> Result<(), DpdkError> {
+pub(super) fn check_device(device: &Device) -> Result<(), DpdkError> {
     let failed = |path: PathBuf, reason, advice| {
         Err(DpdkError::Prerequisite { device: device.to_string(), path, reason, advice })
     };
@@ -115,17 +115,17 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("s");
         let device = |path: &Path| format!("memif:server:{}", path.display()).parse::<Device>().unwrap();
-        prerequisites(&device(&path)).unwrap();
+        check_device(&device(&path)).unwrap();
         let listener = UnixListener::bind(&path).unwrap();
-        assert!(matches!(prerequisites(&device(&path)), Err(DpdkError::Prerequisite { .. })));
+        assert!(matches!(check_device(&device(&path)), Err(DpdkError::Prerequisite { .. })));
         assert!(path.exists());
         drop(listener);
-        prerequisites(&device(&path)).unwrap();
+        check_device(&device(&path)).unwrap();
         assert!(!path.exists());
         fs::write(&path, "not a socket").unwrap();
-        assert!(matches!(prerequisites(&device(&path)), Err(DpdkError::Prerequisite { .. })));
+        assert!(matches!(check_device(&device(&path)), Err(DpdkError::Prerequisite { .. })));
         assert!(path.exists());
-        assert!(prerequisites(&device(&dir.path().join("none/s"))).is_err());
+        assert!(check_device(&device(&dir.path().join("none/s"))).is_err());
     }
 
     #[test]
@@ -135,7 +135,7 @@ mod tests {
             ("af_xdp:velo-none", "ip link"),
             ("virtio_user:/nonexistent/v", "vhost"),
         ] {
-            let error = prerequisites(&device.parse().unwrap()).unwrap_err().to_string();
+            let error = check_device(&device.parse().unwrap()).unwrap_err().to_string();
             assert!(error.contains(word) && error.starts_with(device), "{error}");
         }
     }
@@ -149,14 +149,16 @@ mod tests {
             memory_mb: Some(too_much_mb),
             ..DpdkOptions::device(device.clone())
         };
-        assert!(!huge_pages(&options(HugePages::Auto, &device)).unwrap());
-        assert!(!huge_pages(&options(HugePages::No, &device)).unwrap());
-        let error = huge_pages(&options(HugePages::Yes, &device)).unwrap_err().to_string();
+        assert!(!should_use_huge_pages(&options(HugePages::Auto, &device)).unwrap());
+        assert!(!should_use_huge_pages(&options(HugePages::No, &device)).unwrap());
+        let error = should_use_huge_pages(&options(HugePages::Yes, &device)).unwrap_err().to_string();
         assert!(error.contains("vm.nr_hugepages"), "{error}");
         let huge_page_device = "virtio_user:/tmp/v".parse().unwrap();
-        let error = huge_pages(&options(HugePages::Auto, &huge_page_device)).unwrap_err().to_string();
+        let error =
+            should_use_huge_pages(&options(HugePages::Auto, &huge_page_device)).unwrap_err().to_string();
         assert!(error.contains("vm.nr_hugepages"), "{error}");
-        let error = huge_pages(&options(HugePages::No, &huge_page_device)).unwrap_err().to_string();
+        let error =
+            should_use_huge_pages(&options(HugePages::No, &huge_page_device)).unwrap_err().to_string();
         assert!(error.contains("virtio_user:/tmp/v requires huge pages"), "{error}");
     }
 }

@@ -29,7 +29,7 @@ pub struct DpdkPort {
     queue: *mut QueueHandle,
     /// The transmit mbufs. The filled ones come first and wait for space in the device. The others are empty.
     tx_batch: Batch,
-    waiting: usize,
+    tx_pending: usize,
     /// Number of frames that the next receive burst requests.
     rx_burst_size: usize,
     counters: PortCounters,
@@ -82,7 +82,7 @@ impl DpdkPort {
             table,
             queue,
             tx_batch,
-            waiting: 0,
+            tx_pending: 0,
             rx_burst_size: BURST,
             counters: PortCounters::default(),
             caps,
@@ -97,27 +97,27 @@ impl DpdkPort {
 
     /// Passes as many filled mbufs to the device as it accepts.
     fn flush(&mut self) {
-        if self.waiting == 0 {
+        if self.tx_pending == 0 {
             return;
         }
         let frames = &mut self.tx_batch.frames;
         // SAFETY: this port owns the filled frames at the start of the batch.
-        let sent =
-            unsafe { (self.table.tx_burst)(self.queue, frames.as_mut_ptr(), self.waiting as u32) } as usize;
+        let sent = unsafe { (self.table.tx_burst)(self.queue, frames.as_mut_ptr(), self.tx_pending as u32) }
+            as usize;
         self.counters.tx_datagrams += sent as u64;
         self.counters.tx_bytes += frames[..sent].iter().map(|frame| u64::from(frame.len)).sum::<u64>();
         frames.copy_within(sent..self.tx_batch.len, 0);
         self.tx_batch.len -= sent;
-        self.waiting -= sent;
+        self.tx_pending -= sent;
     }
 }
 
-fn fill_flags(request: Option<ChecksumRequest>) -> u32 {
+fn tx_offload_flags(request: Option<ChecksumRequest>) -> u32 {
     request.map_or(0, |request| {
         FILL_CHECKSUM
             | if request.ipv4 { FILL_IPV4 } else { 0 }
-            | u32::from(request.link_bytes) << LINK_BYTES_SHIFT
-            | u32::from(request.network_bytes) << NETWORK_BYTES_SHIFT
+            | u32::from(request.l2_len) << LINK_BYTES_SHIFT
+            | u32::from(request.l3_len) << NETWORK_BYTES_SHIFT
     })
 }
 
@@ -160,17 +160,17 @@ impl FramePort for DpdkPort {
 
     fn tx_burst(&mut self, fill: &mut dyn FnMut(&mut [u8]) -> Option<TxFrame>) -> io::Result<usize> {
         self.flush();
-        if self.waiting > 0 {
+        if self.tx_pending > 0 {
             self.counters.tx_full += 1;
             return Ok(0);
         }
         let (mut filled, mut bytes) = (0, 0);
         while filled < BURST_MIN || bytes < BURST_BYTES {
-            if self.waiting == self.tx_batch.len {
-                if self.waiting == BURST {
+            if self.tx_pending == self.tx_batch.len {
+                if self.tx_pending == BURST {
                     break;
                 }
-                let empty = &mut self.tx_batch.frames[self.waiting..];
+                let empty = &mut self.tx_batch.frames[self.tx_pending..];
                 // SAFETY: the pointer and the count describe one slice.
                 let allocated =
                     unsafe { (self.table.alloc)(self.queue, empty.as_mut_ptr(), empty.len() as u32) };
@@ -185,15 +185,15 @@ impl FramePort for DpdkPort {
                 );
                 self.tx_batch.len += allocated as usize;
             }
-            let frame = &mut self.tx_batch.frames[self.waiting];
+            let frame = &mut self.tx_batch.frames[self.tx_pending];
             // SAFETY: this port owns the mbuf, which holds a frame of maximum size. EAL has zeroed the
             // memory.
             let buffer = unsafe { slice::from_raw_parts_mut(frame.data, self.caps.frame_max_bytes) };
             let Some(tx_frame) = fill(buffer) else { break };
             frame.len = tx_frame.len.min(buffer.len()) as u32;
-            frame.flags = fill_flags(tx_frame.checksum);
+            frame.flags = tx_offload_flags(tx_frame.checksum);
             bytes += frame.len as usize;
-            self.waiting += 1;
+            self.tx_pending += 1;
             filled += 1;
         }
         self.flush();

@@ -44,7 +44,7 @@ impl Sharing {
     pub fn of(device: &Device) -> Result<Self, DpdkError> {
         let sharing = match device {
             Device::Pci { address, exclusive } => {
-                of_pci(Path::new("/sys/bus/pci/devices"), address, *exclusive)
+                pci_sharing(Path::new("/sys/bus/pci/devices"), address, *exclusive)
             }
             _ => {
                 // An argument that names no interface is harmless to the host. DPDK validates its own syntax.
@@ -82,11 +82,11 @@ impl Sharing {
 }
 
 /// A failed prerequisite: the path, the error and the suggested fix.
-type Unmet = (PathBuf, io::Error, &'static str);
+type PrerequisiteError = (PathBuf, io::Error, &'static str);
 
 /// Checks that DPDK may take all traffic of the interface `name`. `allow_missing` accepts a missing
 /// interface.
-fn check_unused(name: &str, allow_missing: bool) -> Result<(), Unmet> {
+fn check_unused(name: &str, allow_missing: bool) -> Result<(), PrerequisiteError> {
     match Netlink::open().and_then(|mut netlink| HostInterface::read(&mut netlink, name)) {
         Ok(interface) if interface.is_used() => {
             let uses = interface.uses.join(", ");
@@ -119,7 +119,7 @@ fn netlink_advice(reason: &io::Error, fallback: &'static str) -> &'static str {
 }
 
 /// Determines the sharing mode of a PCI device. `devices` is the sysfs directory of PCI devices.
-fn of_pci(devices: &Path, address: &str, exclusive: bool) -> Result<Sharing, Unmet> {
+fn pci_sharing(devices: &Path, address: &str, exclusive: bool) -> Result<Sharing, PrerequisiteError> {
     let path = devices.join(address);
     if let Err(reason) = fs::metadata(&path) {
         return Err((path, reason, "specify a device that `lspci -D` shows"));
@@ -142,7 +142,8 @@ fn of_pci(devices: &Path, address: &str, exclusive: bool) -> Result<Sharing, Unm
             return Err((path.join("net"), reason, advice));
         }
     };
-    decide(driver, exclusive, interfaces).map_err(|(reason, advice)| (path, io::Error::other(reason), advice))
+    bifurcated_sharing(driver, exclusive, interfaces)
+        .map_err(|(reason, advice)| (path, io::Error::other(reason), advice))
 }
 
 /// Returns the interfaces of a device, without the representors of its virtual functions.
@@ -159,7 +160,7 @@ fn interface_names(dir: &Path) -> Vec<String> {
 }
 
 /// Determines the sharing mode of a device that stays bound to its kernel driver.
-fn decide(
+fn bifurcated_sharing(
     driver: &str,
     exclusive: bool,
     mut interfaces: Vec<HostInterface>,
@@ -189,7 +190,7 @@ fn decide(
 }
 
 /// Checks that the device is bound to a driver for user-space access.
-fn check_driver(path: &Path, driver: Option<&str>) -> Result<(), Unmet> {
+fn check_driver(path: &Path, driver: Option<&str>) -> Result<(), PrerequisiteError> {
     match driver {
         Some("vfio-pci") => {
             let group = fs::read_link(path.join("iommu_group")).ok();
@@ -242,24 +243,33 @@ mod tests {
         let used = interface("ens1", true, &["192.0.2.7"]);
         for driver in ["mlx4_core", "mlx5_core"] {
             let port = Some(used.card);
-            assert_eq!(decide(driver, false, vec![used.clone()]), Ok(Sharing::Shared(used.clone())));
-            assert_eq!(decide(driver, true, vec![used.clone()]), Ok(Sharing::Exclusive { port }));
+            assert_eq!(
+                bifurcated_sharing(driver, false, vec![used.clone()]),
+                Ok(Sharing::Shared(used.clone()))
+            );
+            assert_eq!(bifurcated_sharing(driver, true, vec![used.clone()]), Ok(Sharing::Exclusive { port }));
             // An unused interface can be taken exclusively.
             let unused = interface("ens1f1", true, &[]);
             let port = Some(unused.card);
-            assert_eq!(decide(driver, false, vec![unused.clone()]), Ok(Sharing::Exclusive { port }));
-            assert_eq!(decide(driver, false, vec![used.clone(), unused]), Ok(Sharing::Exclusive { port }));
+            assert_eq!(
+                bifurcated_sharing(driver, false, vec![unused.clone()]),
+                Ok(Sharing::Exclusive { port })
+            );
+            assert_eq!(
+                bifurcated_sharing(driver, false, vec![used.clone(), unused]),
+                Ok(Sharing::Exclusive { port })
+            );
         }
     }
 
     #[test]
     fn mana_needs_an_interface_that_is_down() {
         let (up, down) = (interface("eth0", true, &["192.0.2.7"]), interface("enP1", false, &[]));
-        let (reason, advice) = decide("mana", true, vec![up.clone()]).unwrap_err();
+        let (reason, advice) = bifurcated_sharing("mana", true, vec![up.clone()]).unwrap_err();
         assert!(reason.contains("eth0") && advice.contains("down"), "{reason}; {advice}");
         let port = Some(down.card);
-        assert_eq!(decide("mana", false, vec![up, down]), Ok(Sharing::Exclusive { port }));
-        assert!(decide("mana", false, Vec::new()).is_err());
+        assert_eq!(bifurcated_sharing("mana", false, vec![up, down]), Ok(Sharing::Exclusive { port }));
+        assert!(bifurcated_sharing("mana", false, Vec::new()).is_err());
     }
 
     #[test]
@@ -273,7 +283,7 @@ mod tests {
         };
         for (address, driver) in [("0000:00:04.0", "gve"), ("0000:00:05.0", "ena")] {
             device(address, driver);
-            let (path, reason, advice) = of_pci(devices.path(), address, false).unwrap_err();
+            let (path, reason, advice) = pci_sharing(devices.path(), address, false).unwrap_err();
             assert!(
                 path.ends_with("driver")
                     && reason.to_string().contains(driver)
@@ -281,9 +291,12 @@ mod tests {
             );
         }
         device("0000:00:06.0", "vfio-pci");
-        assert_eq!(of_pci(devices.path(), "0000:00:06.0", false).unwrap(), Sharing::Exclusive { port: None });
+        assert_eq!(
+            pci_sharing(devices.path(), "0000:00:06.0", false).unwrap(),
+            Sharing::Exclusive { port: None }
+        );
         device("0000:00:07.0", "mlx5_core");
-        let (_, reason, advice) = of_pci(devices.path(), "0000:00:07.0", false).unwrap_err();
+        let (_, reason, advice) = pci_sharing(devices.path(), "0000:00:07.0", false).unwrap_err();
         assert!(reason.to_string().contains("no network interface") && advice.contains("namespace"));
         let error = Sharing::of(&"0000:ff:1f.7".parse().unwrap()).unwrap_err().to_string();
         assert!(error.contains("lspci") && error.starts_with("0000:ff:1f.7"), "{error}");

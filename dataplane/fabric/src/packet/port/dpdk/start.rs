@@ -58,9 +58,9 @@ impl Dpdk {
         static STARTED: AtomicBool = AtomicBool::new(false);
         options.validate()?;
         let plugin = Plugin::open(options.plugin.as_deref())?;
-        let huge = prerequisites::huge_pages(&options)?;
+        let huge = prerequisites::should_use_huge_pages(&options)?;
         for device in &options.devices {
-            prerequisites::prerequisites(device)?;
+            prerequisites::check_device(device)?;
         }
         let sharing = options.devices.iter().map(Sharing::of).collect::<Result<Vec<_>, _>>()?;
         if STARTED.swap(true, Ordering::SeqCst) {
@@ -83,7 +83,7 @@ impl Dpdk {
         }
         if code < 0 {
             let (reason, arguments) = (io::Error::from_raw_os_error(-code), arguments.join(" "));
-            return Err(DpdkError::Eal { reason, arguments, log: log::last() });
+            return Err(DpdkError::Eal { reason, arguments, log: log::recent_lines() });
         }
         let opened = options.devices.iter().map(|_| AtomicBool::new(false)).collect();
         Ok(Self(Arc::new(Running { plugin, options, huge, sharing, opened })))
@@ -107,8 +107,12 @@ impl Dpdk {
         let options = &self.0.options;
         let missing = || DpdkError::DeviceMissing { index, devices: options.devices.len() };
         let device = options.devices.get(index).ok_or_else(missing)?.clone();
-        let failed =
-            |stage, reason| DpdkError::Device { device: device.to_string(), stage, reason, log: log::last() };
+        let failed = |stage, reason| DpdkError::Device {
+            device: device.to_string(),
+            stage,
+            reason,
+            log: log::recent_lines(),
+        };
         if self.0.opened[index].swap(true, Ordering::SeqCst) {
             return Err(failed("opening it", io::ErrorKind::AlreadyExists.into()));
         }
@@ -165,7 +169,7 @@ impl Dpdk {
                         device,
                         stage: "the number of queues",
                         reason,
-                        log: log::last(),
+                        log: log::recent_lines(),
                     });
                 }
                 Ok(DpdkPort::new(table, handle, Arc::clone(&opened)))
@@ -182,7 +186,7 @@ fn start_eal(plugin: Plugin, eal_arguments: &[String]) -> i32 {
     };
     let pointers: Vec<*const c_char> = eal_arguments.iter().map(|word| word.as_ptr()).collect();
     // SAFETY: the count matches `pointers`, whose entries are C strings. The log callback is static.
-    let code = unsafe { (plugin.table.start)(pointers.len() as i32, pointers.as_ptr(), log::take) };
+    let code = unsafe { (plugin.table.start)(pointers.len() as i32, pointers.as_ptr(), log::log_callback) };
     // EAL keeps pointers to its arguments (the file prefix is one). It is started once in a process.
     std::mem::forget(eal_arguments);
     code

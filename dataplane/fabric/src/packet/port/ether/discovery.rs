@@ -9,7 +9,7 @@ use zerocopy::{FromBytes, Immutable, IntoBytes, KnownLayout, Unaligned};
 
 use super::Mac;
 use super::header::{
-    Headers, IPV6_BYTES, PROTOCOL_ICMPV6, TYPE_ARP, TYPE_IPV6, VLAN_BYTES, pseudo, write_ipv6,
+    Headers, IPV6_BYTES, PROTOCOL_ICMPV6, TYPE_ARP, TYPE_IPV6, VLAN_BYTES, pseudo_header_sum, write_ipv6,
 };
 use crate::packet::port::Ecn;
 
@@ -93,15 +93,15 @@ pub(super) struct Outcome {
 }
 
 /// Builds a request for the MAC address of `hop`.
-pub(super) fn request(headers: &Headers, hop: IpAddr) -> Option<DiscoveryFrame> {
+pub(super) fn build_request(headers: &Headers, hop: IpAddr) -> Option<DiscoveryFrame> {
     match (headers.local.ip(), hop) {
         (IpAddr::V4(local), IpAddr::V4(hop)) => {
-            arp(headers, Mac::BROADCAST, ARP_REQUEST, (local, headers.mac), (hop, Mac::default()))
+            build_arp(headers, Mac::BROADCAST, ARP_REQUEST, (local, headers.mac), (hop, Mac::default()))
         }
         (IpAddr::V6(local), IpAddr::V6(hop)) => {
             let group = solicited_node(hop);
             let to = (multicast_mac(group), group);
-            neighbour(headers, to, (SOLICITATION, 0, OPTION_SOURCE), (local, hop))
+            build_neighbour_message(headers, to, (SOLICITATION, 0, OPTION_SOURCE), (local, hop))
         }
         _ => None,
     }
@@ -125,7 +125,7 @@ pub(super) fn handle_arp(headers: &Headers, packet: &[u8]) -> Option<Outcome> {
     let learned = (!sender.is_unspecified()).then_some((IpAddr::V4(sender), mac, true));
     match arp_packet.operation.get() {
         ARP_REQUEST if arp_packet.target == local.octets() => {
-            let response = arp(headers, mac, ARP_REPLY, (local, headers.mac), (sender, mac));
+            let response = build_arp(headers, mac, ARP_REPLY, (local, headers.mac), (sender, mac));
             Some(Outcome { learned, response })
         }
         ARP_REQUEST | ARP_REPLY => Some(Outcome { learned, response: None }),
@@ -148,23 +148,31 @@ pub(super) fn handle_icmpv6(headers: &Headers, source: Ipv6Addr, message: &[u8])
     let options = &message[NEIGHBOUR_FIXED_BYTES..];
     match parsed.kind {
         SOLICITATION if target == local => {
-            let requester = link_option(options, OPTION_SOURCE)?;
+            let requester = parse_link_option(options, OPTION_SOURCE)?;
             if source.is_unspecified() {
                 // Duplicate address detection: reply to all nodes.
                 let all_nodes = Ipv6Addr::new(0xff02, 0, 0, 0, 0, 0, 0, 1);
                 let to = (multicast_mac(all_nodes), all_nodes);
-                let response =
-                    neighbour(headers, to, (ADVERTISEMENT, OVERRIDE, OPTION_TARGET), (local, local));
+                let response = build_neighbour_message(
+                    headers,
+                    to,
+                    (ADVERTISEMENT, OVERRIDE, OPTION_TARGET),
+                    (local, local),
+                );
                 return requester.is_none().then_some(Outcome { learned: None, response });
             }
             let mac = requester?;
             let flags = SOLICITED | OVERRIDE;
-            let response =
-                neighbour(headers, (mac, source), (ADVERTISEMENT, flags, OPTION_TARGET), (local, local));
+            let response = build_neighbour_message(
+                headers,
+                (mac, source),
+                (ADVERTISEMENT, flags, OPTION_TARGET),
+                (local, local),
+            );
             Some(Outcome { learned: Some((source.into(), mac, true)), response })
         }
         ADVERTISEMENT if target != local => {
-            let mac = link_option(options, OPTION_TARGET)??;
+            let mac = parse_link_option(options, OPTION_TARGET)??;
             let replace = parsed.flags.get() & OVERRIDE != 0;
             Some(Outcome { learned: Some((target.into(), mac, replace)), response: None })
         }
@@ -173,7 +181,7 @@ pub(super) fn handle_icmpv6(headers: &Headers, source: Ipv6Addr, message: &[u8])
 }
 
 /// Returns the unicast MAC address in the option `kind`, if any. The outer `None` means malformed options.
-fn link_option(mut options: &[u8], kind: u8) -> Option<Option<Mac>> {
+fn parse_link_option(mut options: &[u8], kind: u8) -> Option<Option<Mac>> {
     let mut link_address = None;
     while !options.is_empty() {
         let len = usize::from(*options.get(1)?) * 8;
@@ -191,7 +199,7 @@ fn is_unicast(mac: Mac) -> bool {
     !mac.is_multicast() && mac != Mac::default()
 }
 
-fn arp(
+fn build_arp(
     headers: &Headers,
     to: Mac,
     operation: u16,
@@ -210,14 +218,14 @@ fn arp(
         target: target.0.octets(),
     };
     let mut discovery_frame = DiscoveryFrame::new();
-    let at = headers.write_link(&mut discovery_frame.bytes, to, TYPE_ARP)?;
+    let at = headers.write_ethernet(&mut discovery_frame.bytes, to, TYPE_ARP)?;
     packet.write_to_prefix(&mut discovery_frame.bytes[at..]).ok()?;
     discovery_frame.len = at + size_of::<Arp>();
     Some(discovery_frame)
 }
 
 /// Builds a neighbour solicitation or advertisement about `target`.
-fn neighbour(
+fn build_neighbour_message(
     headers: &Headers,
     to: (Mac, Ipv6Addr),
     (kind, flags, option): (u8, u32, u8),
@@ -232,10 +240,11 @@ fn neighbour(
         target: target.octets(),
         option: LinkOption { kind: option, len: 1, mac: headers.mac.0 },
     };
-    let sum = pseudo(&local.octets(), &to.1.octets(), PROTOCOL_ICMPV6, BYTES).add(message.as_bytes());
+    let sum =
+        pseudo_header_sum(&local.octets(), &to.1.octets(), PROTOCOL_ICMPV6, BYTES).add(message.as_bytes());
     message.checksum = sum.checksum().into();
     let mut discovery_frame = DiscoveryFrame::new();
-    let at = headers.write_link(&mut discovery_frame.bytes, to.0, TYPE_IPV6)?;
+    let at = headers.write_ethernet(&mut discovery_frame.bytes, to.0, TYPE_IPV6)?;
     let packet = &mut discovery_frame.bytes[at..];
     write_ipv6(packet, (local, to.1), PROTOCOL_ICMPV6, (NEIGHBOUR_HOP_LIMIT, Ecn::NotCapable), BYTES)?;
     let body: Range<usize> = IPV6_BYTES..IPV6_BYTES + size_of::<Neighbour>();
@@ -287,7 +296,7 @@ mod tests {
         for (a, b) in [("10.0.0.1:1", "10.0.0.2:2"), ("[fd00::1]:1", "[fd00::2:3]:2")] {
             for vlan in [None, Some(7)] {
                 let (a, b) = (headers(a, 1, vlan), headers(b, 2, vlan));
-                let solicitation = request(&a, b.local.ip()).unwrap();
+                let solicitation = build_request(&a, b.local.ip()).unwrap();
                 let outcome = receive(&b, solicitation.as_bytes()).unwrap();
                 assert_eq!(outcome.learned.unwrap(), (a.local.ip(), a.mac, true));
                 let response = outcome.response.unwrap();
@@ -304,12 +313,14 @@ mod tests {
 
     #[test]
     fn requests_match_the_wire_format() {
-        let solicitation = request(&headers("10.0.0.1:1", 1, None), "10.0.0.2".parse().unwrap()).unwrap();
+        let solicitation =
+            build_request(&headers("10.0.0.1:1", 1, None), "10.0.0.2".parse().unwrap()).unwrap();
         let expected =
             hex("ffffffffffff0200000000010806 0001080006040001 020000000001 0a000001 000000000000 0a000002");
         assert_eq!(solicitation.as_bytes(), expected);
         // The checksum (bytes 56..58) is not compared here.
-        let solicitation = request(&headers("[fd00::1]:1", 1, None), "fd00::2:3".parse().unwrap()).unwrap();
+        let solicitation =
+            build_request(&headers("[fd00::1]:1", 1, None), "fd00::2:3".parse().unwrap()).unwrap();
         assert_eq!(solicitation.as_bytes()[..14], hex("3333ff020003 020000000001 86dd"));
         assert_eq!(solicitation.as_bytes()[14..22], hex("60000000 0020 3aff"));
         assert_eq!(solicitation.as_bytes()[38..54], hex("ff020000000000000000 0001ff020003"));
@@ -323,9 +334,10 @@ mod tests {
     #[test]
     fn duplicate_address_detection_gets_a_multicast_reply() {
         let local_headers = headers("[fd00::1]:1", 1, None);
-        let mut message =
-            request(&headers("[fd00::2]:1", 2, None), local_headers.local.ip()).unwrap().as_bytes()[54..]
-                .to_vec();
+        let mut message = build_request(&headers("[fd00::2]:1", 2, None), local_headers.local.ip())
+            .unwrap()
+            .as_bytes()[54..]
+            .to_vec();
         let unspecified = Ipv6Addr::UNSPECIFIED;
         assert!(
             handle_icmpv6(&local_headers, unspecified, &message).is_none(),

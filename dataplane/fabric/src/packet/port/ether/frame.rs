@@ -84,9 +84,9 @@ pub struct ChecksumRequest {
     /// Whether it is IPv4; IPv6 otherwise.
     pub ipv4: bool,
     /// Length of the Ethernet header with its VLAN tag: 14 or 18.
-    pub link_bytes: u16,
+    pub l2_len: u16,
     /// Length of the IP header: 20 or 40.
-    pub network_bytes: u16,
+    pub l3_len: u16,
 }
 
 /// One queue of a device, owned by one worker. No method blocks, and none allocates after warm-up.

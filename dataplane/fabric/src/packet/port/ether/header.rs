@@ -34,21 +34,21 @@ const FRAGMENT_MASK: u16 = 0x3fff;
 pub(super) struct Ethernet {
     pub(super) destination: [u8; 6],
     pub(super) source: [u8; 6],
-    pub(super) kind: U16,
+    pub(super) ether_type: U16,
 }
 
 #[derive(FromBytes, IntoBytes, KnownLayout, Immutable, Unaligned)]
 #[repr(C)]
 struct Vlan {
     control: U16,
-    kind: U16,
+    ether_type: U16,
 }
 
 #[derive(FromBytes, IntoBytes, KnownLayout, Immutable, Unaligned)]
 #[repr(C)]
 struct Ipv4 {
-    version_and_words: u8,
-    service: u8,
+    version_ihl: u8,
+    tos: u8,
     total_bytes: U16,
     identification: U16,
     fragment: U16,
@@ -64,7 +64,7 @@ struct Ipv4 {
 pub(super) struct Ipv6 {
     pub(super) version_class_flow: U32,
     pub(super) payload_bytes: U16,
-    pub(super) next: u8,
+    pub(super) next_header: u8,
     pub(super) hop_limit: u8,
     pub(super) source: [u8; 16],
     pub(super) destination: [u8; 16],
@@ -103,31 +103,31 @@ pub(super) struct Headers {
 }
 
 impl Headers {
-    fn link_bytes(&self) -> usize {
+    fn l2_len(&self) -> usize {
         ETHERNET_BYTES + if self.vlan.is_some() { VLAN_BYTES } else { 0 }
     }
 
-    fn network_bytes(&self) -> usize {
+    fn l3_len(&self) -> usize {
         if self.local.is_ipv4() { IPV4_BYTES } else { IPV6_BYTES }
     }
 
     /// Returns the total length of the headers.
-    pub(super) fn bytes(&self) -> usize {
-        self.link_bytes() + self.network_bytes() + UDP_BYTES
+    pub(super) fn total_len(&self) -> usize {
+        self.l2_len() + self.l3_len() + UDP_BYTES
     }
 
     /// Writes the Ethernet header and the VLAN tag. Returns the offset of the payload.
-    pub(super) fn write_link(&self, frame: &mut [u8], destination: Mac, kind: u16) -> Option<usize> {
+    pub(super) fn write_ethernet(&self, frame: &mut [u8], destination: Mac, kind: u16) -> Option<usize> {
         let (ethernet, rest) = Ethernet::mut_from_prefix(frame).ok()?;
         ethernet.destination = destination.0;
         ethernet.source = self.mac.0;
-        ethernet.kind = kind.into();
+        ethernet.ether_type = kind.into();
         if let Some(id) = self.vlan {
-            ethernet.kind = TYPE_VLAN.into();
+            ethernet.ether_type = TYPE_VLAN.into();
             let (tag, _) = Vlan::mut_from_prefix(rest).ok()?;
-            *tag = Vlan { control: id.into(), kind: kind.into() };
+            *tag = Vlan { control: id.into(), ether_type: kind.into() };
         }
-        Some(self.link_bytes())
+        Some(self.l2_len())
     }
 
     /// Writes the headers in front of a datagram. Returns `None` if the datagram is too long, or if its
@@ -136,25 +136,31 @@ impl Headers {
         if tx_datagram.to.port() == 0 {
             return None;
         }
-        let len = self.bytes().checked_add(tx_datagram.len)?;
+        let len = self.total_len().checked_add(tx_datagram.len)?;
         let frame = frame.get_mut(..len)?;
         let udp_bytes = u16::try_from(UDP_BYTES + tx_datagram.len).ok()?;
         let (kind, pseudo) = match (self.local.ip(), tx_datagram.to.ip()) {
             (IpAddr::V4(source), IpAddr::V4(destination)) => {
-                let packet = frame.get_mut(self.link_bytes()..)?;
+                let packet = frame.get_mut(self.l2_len()..)?;
                 write_ipv4(packet, source, destination, udp_bytes, tx_datagram.ecn)?;
-                (TYPE_IPV4, pseudo(&source.octets(), &destination.octets(), PROTOCOL_UDP, udp_bytes))
+                (
+                    TYPE_IPV4,
+                    pseudo_header_sum(&source.octets(), &destination.octets(), PROTOCOL_UDP, udp_bytes),
+                )
             }
             (IpAddr::V6(source), IpAddr::V6(destination)) => {
-                let packet = frame.get_mut(self.link_bytes()..)?;
+                let packet = frame.get_mut(self.l2_len()..)?;
                 let addresses = (source, destination);
                 write_ipv6(packet, addresses, PROTOCOL_UDP, (TTL, tx_datagram.ecn), udp_bytes)?;
-                (TYPE_IPV6, pseudo(&source.octets(), &destination.octets(), PROTOCOL_UDP, udp_bytes))
+                (
+                    TYPE_IPV6,
+                    pseudo_header_sum(&source.octets(), &destination.octets(), PROTOCOL_UDP, udp_bytes),
+                )
             }
             _ => return None,
         };
-        self.write_link(frame, next_hop, kind)?;
-        let segment = frame.get_mut(self.link_bytes() + self.network_bytes()..)?;
+        self.write_ethernet(frame, next_hop, kind)?;
+        let segment = frame.get_mut(self.l2_len() + self.l3_len()..)?;
         let (udp, _) = Udp::mut_from_prefix(segment).ok()?;
         *udp = Udp {
             source: self.local.port().into(),
@@ -169,14 +175,11 @@ impl Headers {
         if self.device_checksums {
             udp.checksum = pseudo.folded().into();
             if ipv4 {
-                let (header, _) = Ipv4::mut_from_prefix(frame.get_mut(self.link_bytes()..)?).ok()?;
+                let (header, _) = Ipv4::mut_from_prefix(frame.get_mut(self.l2_len()..)?).ok()?;
                 header.checksum = 0.into();
             }
-            let checksum = ChecksumRequest {
-                ipv4,
-                link_bytes: self.link_bytes() as u16,
-                network_bytes: self.network_bytes() as u16,
-            };
+            let checksum =
+                ChecksumRequest { ipv4, l2_len: self.l2_len() as u16, l3_len: self.l3_len() as u16 };
             return Some(TxFrame { len, checksum: Some(checksum) });
         }
         let checksum = pseudo.add(segment).udp_checksum();
@@ -195,7 +198,7 @@ impl Headers {
         if destination != self.mac && !destination.is_multicast() {
             return None;
         }
-        let mut kind = ethernet.kind.get();
+        let mut kind = ethernet.ether_type.get();
         let mut offset = ETHERNET_BYTES;
         if kind == TYPE_VLAN {
             let (tag, _) = Vlan::ref_from_prefix(rest).ok()?;
@@ -203,7 +206,7 @@ impl Headers {
             if tag.control.get() & 0xfff != self.vlan.unwrap_or(0) {
                 return None;
             }
-            kind = tag.kind.get();
+            kind = tag.ether_type.get();
             offset += VLAN_BYTES;
         } else if self.vlan.is_some() {
             return None;
@@ -229,11 +232,11 @@ impl Headers {
         checksum_status: ChecksumStatus,
     ) -> Option<ParsedFrame> {
         let (header, _) = Ipv4::ref_from_prefix(packet).ok()?;
-        let header_bytes = usize::from(header.version_and_words & 0xf) * 4;
+        let header_bytes = usize::from(header.version_ihl & 0xf) * 4;
         let packet = packet.get(..usize::from(header.total_bytes.get()))?;
         let segment = packet.get(header_bytes..)?;
         let source = Ipv4Addr::from(header.source);
-        if header.version_and_words >> 4 != 4
+        if header.version_ihl >> 4 != 4
             || header_bytes < IPV4_BYTES
             || header.fragment.get() & FRAGMENT_MASK != 0
             || header.protocol != PROTOCOL_UDP
@@ -249,12 +252,12 @@ impl Headers {
         {
             return None;
         }
-        let sum = |bytes| pseudo(&header.source, &header.destination, PROTOCOL_UDP, bytes);
+        let sum = |bytes| pseudo_header_sum(&header.source, &header.destination, PROTOCOL_UDP, bytes);
         let (port, payload) = self.read_udp(segment, sum, true, checksum_status)?;
         Some(ParsedFrame::Datagram {
             from: SocketAddr::new(source.into(), port),
             payload: payload.start + offset + header_bytes..payload.end + offset + header_bytes,
-            ecn: ecn_of(header.service),
+            ecn: decode_ecn(header.tos),
         })
     }
 
@@ -274,22 +277,23 @@ impl Headers {
         }
         let offset = offset + IPV6_BYTES;
         // Extension headers, and therefore fragments, are not supported.
-        match header.next {
+        match header.next_header {
             PROTOCOL_UDP => {
                 if !unicast || header.destination != local.octets() || source.is_unspecified() {
                     return None;
                 }
-                let sum = |bytes| pseudo(&header.source, &header.destination, PROTOCOL_UDP, bytes);
+                let sum = |bytes| pseudo_header_sum(&header.source, &header.destination, PROTOCOL_UDP, bytes);
                 let (port, range) = self.read_udp(payload, sum, false, checksum_status)?;
                 Some(ParsedFrame::Datagram {
                     from: SocketAddr::new(source.into(), port),
                     payload: range.start + offset..range.end + offset,
-                    ecn: ecn_of((header.version_class_flow.get() >> 20) as u8),
+                    ecn: decode_ecn((header.version_class_flow.get() >> 20) as u8),
                 })
             }
             PROTOCOL_ICMPV6 => {
                 let bytes = header.payload_bytes.get();
-                let sum = pseudo(&header.source, &header.destination, PROTOCOL_ICMPV6, bytes).add(payload);
+                let sum = pseudo_header_sum(&header.source, &header.destination, PROTOCOL_ICMPV6, bytes)
+                    .add(payload);
                 (header.hop_limit == 255 && sum.folded() == 0xffff)
                     .then_some(ParsedFrame::Icmpv6 { source, message: offset..offset + payload.len() })
             }
@@ -335,8 +339,8 @@ fn write_ipv4(
 ) -> Option<()> {
     let (header, _) = Ipv4::mut_from_prefix(packet).ok()?;
     *header = Ipv4 {
-        version_and_words: 0x45,
-        service: bits_of(ecn),
+        version_ihl: 0x45,
+        tos: encode_ecn(ecn),
         total_bytes: payload_bytes.checked_add(IPV4_BYTES as u16)?.into(),
         // Unfragmentable packets need no identification (RFC 6864).
         identification: 0.into(),
@@ -361,9 +365,9 @@ pub(super) fn write_ipv6(
 ) -> Option<()> {
     let (header, _) = Ipv6::mut_from_prefix(packet).ok()?;
     *header = Ipv6 {
-        version_class_flow: (6 << 28 | u32::from(bits_of(ecn)) << 20).into(),
+        version_class_flow: (6 << 28 | u32::from(encode_ecn(ecn)) << 20).into(),
         payload_bytes: payload_bytes.into(),
-        next,
+        next_header: next,
         hop_limit,
         source: addresses.0.octets(),
         destination: addresses.1.octets(),
@@ -372,11 +376,11 @@ pub(super) fn write_ipv6(
 }
 
 /// Returns the sum of the pseudo-header. The wider length field of IPv6 does not change the sum.
-pub(super) fn pseudo(source: &[u8], destination: &[u8], protocol: u8, payload_bytes: u16) -> Sum {
+pub(super) fn pseudo_header_sum(source: &[u8], destination: &[u8], protocol: u8, payload_bytes: u16) -> Sum {
     Sum::default().add(source).add(destination).add_word(u16::from(protocol)).add_word(payload_bytes)
 }
 
-fn bits_of(ecn: Ecn) -> u8 {
+fn encode_ecn(ecn: Ecn) -> u8 {
     match ecn {
         Ecn::NotCapable => 0b00,
         Ecn::Capable => 0b10,
@@ -384,7 +388,7 @@ fn bits_of(ecn: Ecn) -> u8 {
     }
 }
 
-fn ecn_of(service: u8) -> Ecn {
+fn decode_ecn(service: u8) -> Ecn {
     match service & 0b11 {
         0b00 => Ecn::NotCapable,
         0b11 => Ecn::Congested,

@@ -71,7 +71,7 @@ impl Kernel {
     }
 
     /// Returns the next response, if any.
-    pub(super) fn response(&mut self) -> Option<NextHop> {
+    pub(super) fn poll_response(&mut self) -> Option<NextHop> {
         self.responses.pop().ok()
     }
 
@@ -93,8 +93,8 @@ impl Drop for Kernel {
 
 #[derive(Debug, Clone, Copy)]
 struct Watch {
-    requested: Instant,
-    reported: Option<Mac>,
+    requested_at: Instant,
+    reported_mac: Option<Mac>,
 }
 
 struct ResolverThread {
@@ -118,7 +118,7 @@ impl ResolverThread {
             }
             if changed {
                 self.notifications.drain();
-                self.watched.retain(|_, watched| watched.requested.elapsed() < WATCH_DURATION);
+                self.watched.retain(|_, watched| watched.requested_at.elapsed() < WATCH_DURATION);
                 let destinations: Vec<_> = self.watched.keys().copied().collect();
                 for destination in destinations {
                     self.update(destination, false);
@@ -148,17 +148,18 @@ impl ResolverThread {
     fn update(&mut self, destination: IpAddr, requested: bool) {
         let mac = self.resolve(destination, requested).unwrap_or(None);
         if !self.watched.contains_key(&destination) && self.watched.len() >= 2 * limits::NEIGHBOURS {
-            self.watched.retain(|_, watched| watched.requested.elapsed() < WATCH_DURATION);
+            self.watched.retain(|_, watched| watched.requested_at.elapsed() < WATCH_DURATION);
         }
         let now = Instant::now();
-        let watched = self.watched.entry(destination).or_insert(Watch { requested: now, reported: None });
+        let watched =
+            self.watched.entry(destination).or_insert(Watch { requested_at: now, reported_mac: None });
         if requested {
-            watched.requested = now;
+            watched.requested_at = now;
         }
-        if (requested && mac.is_some()) || watched.reported != mac {
+        if (requested && mac.is_some()) || watched.reported_mac != mac {
             // If the ring is full, the worker is not polling. It repeats its request when it resumes.
             let pushed = self.responses.push(NextHop { destination, mac }).is_ok();
-            watched.reported = if pushed { mac } else { None };
+            watched.reported_mac = if pushed { mac } else { None };
         }
     }
 
@@ -170,7 +171,7 @@ impl ResolverThread {
         if requested && !state.confirmed {
             // This fails without privileges. The entry then appears when the kernel itself sends to the
             // neighbour.
-            let _ = self.netlink.use_neighbour(self.interface, hop);
+            let _ = self.netlink.trigger_resolution(self.interface, hop);
         }
         Ok(state.mac)
     }

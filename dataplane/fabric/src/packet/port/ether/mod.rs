@@ -116,7 +116,7 @@ pub enum EtherError {
 
 enum Resolver {
     Kernel(Kernel),
-    Own { prefix_bits: u8, gateway: Option<IpAddr> },
+    InProcess { prefix_bits: u8, gateway: Option<IpAddr> },
 }
 
 /// A [`Port`] over a [`FramePort`].
@@ -149,7 +149,7 @@ impl<F: FramePort> Ether<F> {
         let caps = frames.caps();
         let headers = Headers { mac: caps.mac, vlan, local, ipv4_checksum, device_checksums: caps.checksums };
         let datagram_max_bytes =
-            caps.frame_max_bytes.saturating_sub(headers.bytes()).min(limits::DATAGRAM_MAX_BYTES);
+            caps.frame_max_bytes.saturating_sub(headers.total_len()).min(limits::DATAGRAM_MAX_BYTES);
         if datagram_max_bytes < limits::DATAGRAM_MIN_BYTES {
             return Err(EtherError::Mtu { frame_max_bytes: caps.frame_max_bytes });
         }
@@ -176,7 +176,7 @@ impl<F: FramePort> Ether<F> {
                 if prefix_bits > max_prefix_bits || !reachable {
                     return Err(EtherError::Gateway { local: local.ip(), prefix_bits, gateway });
                 }
-                Resolver::Own { prefix_bits, gateway }
+                Resolver::InProcess { prefix_bits, gateway }
             }
         };
         Ok(Self {
@@ -212,7 +212,7 @@ impl<F: FramePort> Ether<F> {
 
     fn poll_resolver(&mut self, now_ms: u64) {
         if let Resolver::Kernel(kernel) = &mut self.resolver {
-            while let Some(response) = kernel.response() {
+            while let Some(response) = kernel.poll_response() {
                 match response.mac {
                     Some(mac) => self.neighbours.learn(now_ms, response.destination, mac, true),
                     None => self.neighbours.invalidate(response.destination),
@@ -247,7 +247,7 @@ impl<F: FramePort> Port for Ether<F> {
 
     fn rx_burst(&mut self, callback: &mut dyn FnMut(RxDatagram<'_>)) -> io::Result<usize> {
         let Self { frames, headers, resolver, neighbours, discovery_queue, started, counters, .. } = self;
-        let resolves_in_process = matches!(resolver, Resolver::Own { .. });
+        let resolves_in_process = matches!(resolver, Resolver::InProcess { .. });
         let received = frames.rx_burst(&mut |rx_frame| {
             let RxFrame { frame, checksum } = rx_frame;
             let outcome = match headers.read(frame, checksum) {
@@ -292,7 +292,7 @@ impl<F: FramePort> Port for Ether<F> {
         let Self {
             frames, headers, resolver, neighbours, discovery_queue, counters, datagram_max_bytes, ..
         } = self;
-        let payload_range = headers.bytes()..headers.bytes() + *datagram_max_bytes;
+        let payload_range = headers.total_len()..headers.total_len() + *datagram_max_bytes;
         let (mut datagrams, mut dropped) = (0, 0);
         frames.tx_burst(&mut |buffer| {
             loop {
@@ -365,7 +365,7 @@ fn next_hop_mac(
             }
             cached.mac
         }
-        Resolver::Own { prefix_bits, gateway } => {
+        Resolver::InProcess { prefix_bits, gateway } => {
             let hop = if is_on_link(headers.local.ip(), *prefix_bits, destination) {
                 destination
             } else {
@@ -374,7 +374,7 @@ fn next_hop_mac(
             let cached = neighbours.find(now_ms, hop);
             if cached.needs_request
                 && discovery_queue.len() < MAX_DISCOVERY_FRAMES
-                && let Some(solicitation) = discovery::request(headers, hop)
+                && let Some(solicitation) = discovery::build_request(headers, hop)
             {
                 discovery_queue.push_back(solicitation);
             }

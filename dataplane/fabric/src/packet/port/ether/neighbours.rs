@@ -35,17 +35,17 @@ pub(super) struct Lookup {
 pub(super) struct Neighbours {
     entries: HashMap<IpAddr, Entry>,
     /// The last hit and its expiry time. A burst usually goes to one neighbour.
-    last: Option<(IpAddr, Mac, u64)>,
+    last_hit: Option<(IpAddr, Mac, u64)>,
 }
 
 impl Neighbours {
     pub(super) fn new() -> Self {
-        Self { entries: HashMap::with_capacity(2 * limits::NEIGHBOURS), last: None }
+        Self { entries: HashMap::with_capacity(2 * limits::NEIGHBOURS), last_hit: None }
     }
 
     /// Looks up `address`. If a request is due, it is recorded as sent.
     pub(super) fn find(&mut self, now_ms: u64, address: IpAddr) -> Lookup {
-        if let Some((last, mac, until_ms)) = self.last
+        if let Some((last, mac, until_ms)) = self.last_hit
             && last == address
             && now_ms < until_ms
         {
@@ -61,7 +61,7 @@ impl Neighbours {
             if needs_request {
                 entry.requested_ms = now_ms;
             }
-            self.last = entry
+            self.last_hit = entry
                 .mac
                 .filter(|_| fresh)
                 .map(|mac| (address, mac, (now_ms + RETRY_INTERVAL_MS).min(entry.confirmed_ms + FRESH_MS)));
@@ -86,7 +86,7 @@ impl Neighbours {
         {
             entry.mac = Some(mac);
             entry.confirmed_ms = now_ms;
-            self.last = None;
+            self.last_hit = None;
         }
     }
 
@@ -94,7 +94,7 @@ impl Neighbours {
     pub(super) fn invalidate(&mut self, address: IpAddr) {
         if let Some(entry) = self.entries.get_mut(&address) {
             entry.mac = None;
-            self.last = None;
+            self.last_hit = None;
         }
     }
 }

@@ -61,7 +61,7 @@ impl Link {
             let value = attribute.value();
             let number = || parse_u32(value).ok();
             match attribute.kind() {
-                libc::IFLA_IFNAME => link.name = text(value),
+                libc::IFLA_IFNAME => link.name = decode_string(value),
                 libc::IFLA_ADDRESS => link.mac = value.try_into().ok().map(Mac),
                 libc::IFLA_MTU => link.mtu = number().unwrap_or(0),
                 libc::IFLA_MASTER => link.master = number(),
@@ -70,7 +70,7 @@ impl Link {
                 libc::IFLA_NUM_RX_QUEUES => link.receive_queues = number(),
                 libc::IFLA_LINKINFO => {
                     let kind = attributes(value).find(|inner| inner.kind() == libc::IFLA_INFO_KIND);
-                    link.kind = kind.map(|kind| text(kind.value()));
+                    link.kind = kind.map(|kind| decode_string(kind.value()));
                 }
                 libc::IFLA_XDP => {
                     let mut ids = attributes(value).filter(|inner| inner.kind() >= IFLA_XDP_PROG_ID);
@@ -114,7 +114,7 @@ pub(crate) struct Netlink {
 impl Netlink {
     /// Opens a socket in the calling thread's network namespace.
     pub(crate) fn open() -> io::Result<Self> {
-        let socket = socket(0, SocketFlags::CLOEXEC)?;
+        let socket = open_socket(0, SocketFlags::CLOEXEC)?;
         set_socket_timeout(&socket, Timeout::Recv, Some(TIMEOUT))?;
         Ok(Self { socket, sequence: 0, buffer: vec![0; MAX_RESPONSE_BYTES] })
     }
@@ -248,7 +248,7 @@ impl Netlink {
     }
 
     /// Makes the kernel resolve or confirm a neighbour, as it does before it sends a datagram there.
-    pub(super) fn use_neighbour(&mut self, interface: u32, hop: IpAddr) -> io::Result<()> {
+    pub(super) fn trigger_resolution(&mut self, interface: u32, hop: IpAddr) -> io::Result<()> {
         let mut request = neighbour_request(interface, hop);
         request.header.flags = NeighbourFlags::Use;
         self.request(RouteNetlinkMessage::NewNeighbour(request), NLM_F_ACK | NLM_F_CREATE).map(drop)
@@ -315,7 +315,7 @@ impl Notifications {
     pub(super) fn open() -> io::Result<Self> {
         let groups =
             libc::RTMGRP_LINK | libc::RTMGRP_NEIGH | libc::RTMGRP_IPV4_ROUTE | libc::RTMGRP_IPV6_ROUTE;
-        Ok(Self(socket(groups as u32, SocketFlags::CLOEXEC | SocketFlags::NONBLOCK)?))
+        Ok(Self(open_socket(groups as u32, SocketFlags::CLOEXEC | SocketFlags::NONBLOCK)?))
     }
 
     /// Discards all pending notifications. Their content is never used, so an overflow is harmless.
@@ -334,7 +334,7 @@ impl AsFd for Notifications {
     }
 }
 
-fn socket(groups: u32, flags: SocketFlags) -> io::Result<OwnedFd> {
+fn open_socket(groups: u32, flags: SocketFlags) -> io::Result<OwnedFd> {
     let socket = rustix::net::socket_with(rustix::net::AddressFamily::NETLINK, SocketType::RAW, flags, None)?;
     rustix::net::bind(&socket, &SocketAddrNetlink::new(0, groups))?;
     Ok(socket)
@@ -386,7 +386,7 @@ fn ip_address(address: &RouteAddress) -> Option<IpAddr> {
     }
 }
 
-fn text(bytes: &[u8]) -> String {
+fn decode_string(bytes: &[u8]) -> String {
     String::from_utf8_lossy(bytes).trim_end_matches('\0').to_owned()
 }
 

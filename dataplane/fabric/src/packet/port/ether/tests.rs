@@ -18,14 +18,14 @@ fn headers(local: &str, mac: Mac, vlan: Option<u16>) -> Headers {
 }
 
 /// Returns the headers of two hosts with the same address family.
-fn ends(ipv6: bool, vlan: Option<u16>) -> (Headers, Headers) {
+fn header_pair(ipv6: bool, vlan: Option<u16>) -> (Headers, Headers) {
     let (a, b) = if ipv6 { ("[fd00::1]:4000", "[fd00::2]:4001") } else { ("10.0.0.1:4000", "10.0.0.2:4001") };
     (headers(a, LOCAL_MAC, vlan), headers(b, OTHER_MAC, vlan))
 }
 
 fn frame(from: &Headers, to: &Headers, payload: &[u8], ecn: Ecn) -> Vec<u8> {
-    let mut frame = vec![0xee; from.bytes() + payload.len()];
-    frame[from.bytes()..].copy_from_slice(payload);
+    let mut frame = vec![0xee; from.total_len() + payload.len()];
+    frame[from.total_len()..].copy_from_slice(payload);
     let tx_datagram = TxDatagram { to: to.local, len: payload.len(), ecn, probe: false };
     let sent = from.write(&mut frame, to.mac, &tx_datagram).unwrap();
     assert_eq!(sent, TxFrame { len: frame.len(), checksum: None });
@@ -51,7 +51,7 @@ fn ecns() -> impl Strategy<Value = Ecn> {
 
 #[test]
 fn an_ipv4_datagram_matches_the_wire_format() {
-    let (mut a, b) = ends(false, None);
+    let (mut a, b) = header_pair(false, None);
     a.ipv4_checksum = false;
     let frame = frame(&a, &b, b"velo", Ecn::Capable);
     let expected: [u8; 46] = [
@@ -65,7 +65,7 @@ fn an_ipv4_datagram_matches_the_wire_format() {
 
 #[test]
 fn a_vlan_tagged_ipv6_datagram_matches_the_wire_format() {
-    let (a, b) = ends(true, Some(7));
+    let (a, b) = header_pair(true, Some(7));
     let frame = frame(&a, &b, b"velo", Ecn::Congested);
     assert_eq!(frame[12..18], [0x81, 0x00, 0, 7, 0x86, 0xdd]);
     assert_eq!(frame[18..26], [0x60, 0x30, 0, 0, 0, 12, 17, 64]);
@@ -77,13 +77,13 @@ fn a_vlan_tagged_ipv6_datagram_matches_the_wire_format() {
 #[test]
 fn checksums_are_offloaded_to_the_device() {
     for ipv6 in [false, true] {
-        let (mut a, b) = ends(ipv6, None);
+        let (mut a, b) = header_pair(ipv6, None);
         a.device_checksums = true;
-        let mut frame = vec![7; a.bytes() + 5];
+        let mut frame = vec![7; a.total_len() + 5];
         let tx_datagram = TxDatagram { to: b.local, len: 5, ecn: Ecn::NotCapable, probe: false };
         let sent = a.write(&mut frame, b.mac, &tx_datagram).unwrap();
         let network_bytes = if ipv6 { 40 } else { 20 };
-        assert_eq!(sent.checksum, Some(ChecksumRequest { ipv4: !ipv6, link_bytes: 14, network_bytes }));
+        assert_eq!(sent.checksum, Some(ChecksumRequest { ipv4: !ipv6, l2_len: 14, l3_len: network_bytes }));
         if !ipv6 {
             assert_eq!(frame[24..26], [0, 0], "the device fills this in");
             // Emulate the device.
@@ -105,7 +105,7 @@ fn checksums_are_offloaded_to_the_device() {
 
 #[test]
 fn rejects_fragments_and_bad_headers_but_accepts_ipv4_options() {
-    let (a, b) = ends(false, None);
+    let (a, b) = header_pair(false, None);
     let intact = frame(&a, &b, b"velo", Ecn::NotCapable);
     let parse_modified = |change: &dyn Fn(&mut Vec<u8>)| {
         let mut frame = intact.clone();
@@ -133,7 +133,7 @@ fn rejects_fragments_and_bad_headers_but_accepts_ipv4_options() {
     });
     assert!(matches!(options, Some(ParsedFrame::Datagram { payload, .. }) if payload == (46..50)), "options");
 
-    let (a, b) = ends(true, None);
+    let (a, b) = header_pair(true, None);
     let mut intact = frame(&a, &b, b"velo", Ecn::NotCapable);
     assert!(b.read(&intact, ChecksumStatus::Good).is_some());
     intact[20] = 44;
@@ -149,12 +149,12 @@ proptest! {
         payload in prop::collection::vec(any::<u8>(), 0..2000),
         ipv6: bool, tagged: bool, checksum: bool, padding in 0usize..60, ecn in ecns(),
     ) {
-        let (mut a, b) = ends(ipv6, tagged.then_some(5));
+        let (mut a, b) = header_pair(ipv6, tagged.then_some(5));
         a.ipv4_checksum = checksum;
         let mut frame = frame(&a, &b, &payload, ecn);
         frame.resize(frame.len() + padding, 0);
         let parsed = b.read(&frame, ChecksumStatus::Unknown);
-        let start = a.bytes();
+        let start = a.total_len();
         prop_assert_eq!(parsed, Some(ParsedFrame::Datagram { from: a.local, payload: start..start + payload.len(), ecn }));
         prop_assert_eq!(&frame[start..start + payload.len()], &payload[..]);
         // Verify the IPv4 and UDP checksums with the reference implementation.
@@ -184,14 +184,14 @@ proptest! {
 
     #[test]
     fn detects_a_single_bit_flip(payload in prop::collection::vec(any::<u8>(), 1..300), ipv6: bool, bit: prop::sample::Index) {
-        let (a, b) = ends(ipv6, None);
+        let (a, b) = header_pair(ipv6, None);
         let good = frame(&a, &b, &payload, Ecn::Capable);
         let bit = bit.index(good.len() * 8);
         let mut bad = good.clone();
         bad[bit / 8] ^= 1 << (bit % 8);
         // One in 65,536 frames looks like one with an offloaded checksum. The protocol has its own check for
         // those.
-        let start = b.bytes();
+        let start = b.total_len();
         let addresses = if ipv6 { start - 40..start - 8 } else { start - 16..start - 8 };
         let udp_bytes = u32::from(u16::from_be_bytes([bad[start - 4], bad[start - 3]])).to_be_bytes();
         let partial = naive_sum(&[&bad[addresses], &udp_bytes, &[0, 17]]);
@@ -213,7 +213,7 @@ proptest! {
         edits in prop::collection::vec((any::<prop::sample::Index>(), any::<u8>()), 0..8),
         ipv6: bool, tagged: bool, cut: prop::sample::Index,
     ) {
-        let (a, b) = ends(ipv6, tagged.then_some(5));
+        let (a, b) = header_pair(ipv6, tagged.then_some(5));
         let mut mutated = frame(&a, &b, &noise, Ecn::NotCapable);
         for (at, byte) in edits { let at = at.index(mutated.len()); mutated[at] = byte; }
         mutated.truncate(cut.index(mutated.len() + 1));
@@ -297,7 +297,7 @@ impl FramePort for Wire {
     }
 }
 
-fn own(local: &str, gateway: Option<&str>) -> EtherOptions {
+fn in_process_options(local: &str, gateway: Option<&str>) -> EtherOptions {
     EtherOptions {
         local: local.parse().unwrap(),
         vlan: None,
@@ -333,8 +333,8 @@ fn receive(port: &mut impl Port) -> Vec<(SocketAddr, Vec<u8>)> {
 fn ports_resolve_each_other() {
     for (a, b) in [("10.0.0.1:4000", "10.0.0.2:4001"), ("[fd00::1]:4000", "[fd00::2]:4001")] {
         let (wire_a, wire_b) = Wire::pair();
-        let mut a = Ether::new(wire_a, own(a, None)).unwrap();
-        let mut b = Ether::new(wire_b, own(b, None)).unwrap();
+        let mut a = Ether::new(wire_a, in_process_options(a, None)).unwrap();
+        let mut b = Ether::new(wire_b, in_process_options(b, None)).unwrap();
         assert!(!send(&mut a, b.local(), b"lost"), "the neighbour is not resolved yet");
         assert_eq!(a.counters().tx_dropped, 1);
         assert!(receive(&mut b).is_empty(), "a resolution request is not a datagram");
@@ -355,13 +355,13 @@ fn ports_resolve_each_other() {
 fn remote_destinations_use_the_gateway() {
     let remote: SocketAddr = "192.168.7.7:9".parse().unwrap();
     let (wire, other) = Wire::pair();
-    let mut without_gateway = Ether::new(wire, own("10.0.0.1:4000", None)).unwrap();
+    let mut without_gateway = Ether::new(wire, in_process_options("10.0.0.1:4000", None)).unwrap();
     assert!(!send(&mut without_gateway, remote, b"x"));
     assert!(other.rx.lock().is_empty(), "no ARP request without a gateway");
 
     let (wire, other) = Wire::pair();
-    let mut port = Ether::new(wire, own("10.0.0.1:4000", Some("10.0.0.2"))).unwrap();
-    let mut gateway = Ether::new(other, own("10.0.0.2:4000", None)).unwrap();
+    let mut port = Ether::new(wire, in_process_options("10.0.0.1:4000", Some("10.0.0.2"))).unwrap();
+    let mut gateway = Ether::new(other, in_process_options("10.0.0.2:4000", None)).unwrap();
     assert!(!send(&mut port, remote, b"x"));
     receive(&mut gateway);
     receive(&mut port);
@@ -376,16 +376,16 @@ fn remote_destinations_use_the_gateway() {
 fn a_shared_device_needs_an_address_of_the_host() {
     let loopback = Netlink::open().unwrap().index("lo").unwrap();
     let wire = Wire { interface: Some(loopback), ..Wire::pair().0 };
-    let error = Ether::new(wire, own("192.0.2.1:4000", None)).map(|_| ()).unwrap_err();
+    let error = Ether::new(wire, in_process_options("192.0.2.1:4000", None)).map(|_| ()).unwrap_err();
     assert!(matches!(error, EtherError::NotShared { .. }), "{error}");
 }
 
 #[test]
 fn replies_to_an_arp_flood_are_bounded() {
     let (wire, other) = Wire::pair();
-    let mut port = Ether::new(wire, own("10.0.0.1:4000", None)).unwrap();
+    let mut port = Ether::new(wire, in_process_options("10.0.0.1:4000", None)).unwrap();
     let requester = headers("10.0.0.2:1", OTHER_MAC, None);
-    let solicitation = discovery::request(&requester, "10.0.0.1".parse().unwrap()).unwrap();
+    let solicitation = discovery::build_request(&requester, "10.0.0.1".parse().unwrap()).unwrap();
     for _ in 0..1000 {
         other.tx.lock().push_back(solicitation.as_bytes().to_vec());
     }
@@ -398,12 +398,19 @@ fn replies_to_an_arp_flood_are_bounded() {
 #[test]
 fn invalid_options_are_reported() {
     let error_message = |options| Ether::new(Wire::pair().0, options).map(|_| ()).unwrap_err().to_string();
-    assert!(error_message(own("0.0.0.0:4000", None)).starts_with("0.0.0.0:4000 cannot be the address"));
-    assert!(error_message(own("10.0.0.1:0", None)).contains("10.0.0.1:0"));
     assert!(
-        error_message(EtherOptions { vlan: Some(4095), ..own("10.0.0.1:1", None) }).starts_with("VLAN 4095")
+        error_message(in_process_options("0.0.0.0:4000", None))
+            .starts_with("0.0.0.0:4000 cannot be the address")
     );
-    assert!(error_message(own("10.0.0.1:1", Some("10.0.1.1"))).contains("gateway"));
+    assert!(error_message(in_process_options("10.0.0.1:0", None)).contains("10.0.0.1:0"));
+    assert!(
+        error_message(EtherOptions { vlan: Some(4095), ..in_process_options("10.0.0.1:1", None) })
+            .starts_with("VLAN 4095")
+    );
+    assert!(error_message(in_process_options("10.0.0.1:1", Some("10.0.1.1"))).contains("gateway"));
     let long = Resolution::Own { prefix_bits: 33, gateway: None };
-    assert!(error_message(EtherOptions { resolution: long, ..own("10.0.0.1:1", None) }).contains("33 bits"));
+    assert!(
+        error_message(EtherOptions { resolution: long, ..in_process_options("10.0.0.1:1", None) })
+            .contains("33 bits")
+    );
 }

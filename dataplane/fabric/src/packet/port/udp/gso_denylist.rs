@@ -26,7 +26,7 @@ impl GsoDenylist {
         self.0.is_empty()
     }
 
-    pub(super) fn has(&self, now: Instant, to: &SocketAddr) -> bool {
+    pub(super) fn contains(&self, now: Instant, to: &SocketAddr) -> bool {
         self.0.iter().any(|(other, until)| other == to && now < *until)
     }
 }
@@ -41,15 +41,17 @@ mod tests {
         let to = |port: usize| SocketAddr::from(([10, 0, 0, 1], port as u16));
         gso_denied.add(now, to(1));
         assert!(
-            gso_denied.has(now, &to(1))
-                && !gso_denied.has(now, &to(2))
-                && !gso_denied.has(now + RETRY_AFTER, &to(1))
+            gso_denied.contains(now, &to(1))
+                && !gso_denied.contains(now, &to(2))
+                && !gso_denied.contains(now + RETRY_AFTER, &to(1))
         );
         for port in 2..=MAX_ENTRIES + 1 {
             gso_denied.add(now, to(port));
         }
         assert!(
-            !gso_denied.has(now, &to(1)) && gso_denied.has(now, &to(2)) && gso_denied.0.len() == MAX_ENTRIES
+            !gso_denied.contains(now, &to(1))
+                && gso_denied.contains(now, &to(2))
+                && gso_denied.0.len() == MAX_ENTRIES
         );
         gso_denied.add(now + RETRY_AFTER, to(3));
         assert_eq!(gso_denied.0.len(), 1);

@@ -31,10 +31,10 @@ const MAX_SCATTERED: usize = SEGMENTS_MAX;
 const RX_IOVECS: usize = 2 * MAX_SCATTERED + 1;
 const _: () = assert!(RX_MESSAGES <= RX_IOVECS);
 /// Buffer size for the largest message.
-const RX_SPACE_BYTES: usize = 65_536;
+const RX_BUFFER_BYTES: usize = 65_536;
 /// Distance between receive buffers. It is not a power of two, so that their starts map to different cache
 /// sets.
-const RX_STRIDE_BYTES: usize = RX_SPACE_BYTES + 4096 + 128;
+const RX_STRIDE_BYTES: usize = RX_BUFFER_BYTES + 4096 + 128;
 
 /// Buffer size for two control messages with one C integer each.
 const CONTROL_BYTES: usize = 64;
@@ -59,22 +59,22 @@ pub(super) struct Received {
 pub(super) struct RxSlab {
     bytes: Box<[u8]>,
     /// Number of messages that the next call requests.
-    messages: usize,
+    batch_size: usize,
 }
 
 impl RxSlab {
     pub(super) fn new() -> Self {
-        Self { bytes: vec![0; RX_MESSAGES * RX_STRIDE_BYTES].into_boxed_slice(), messages: RX_MESSAGES }
+        Self { bytes: vec![0; RX_MESSAGES * RX_STRIDE_BYTES].into_boxed_slice(), batch_size: RX_MESSAGES }
     }
 
-    pub(super) fn space(&mut self, range: Range<usize>) -> &mut [u8] {
+    pub(super) fn slice_mut(&mut self, range: Range<usize>) -> &mut [u8] {
         &mut self.bytes[range]
     }
 }
 
 /// Returns the number of payloads of one message that can be received directly at their destination.
 pub(super) fn max_scattered(head_bytes: usize, payload_bytes: usize) -> usize {
-    MAX_SCATTERED.min(RX_SPACE_BYTES / (head_bytes + payload_bytes))
+    MAX_SCATTERED.min(RX_BUFFER_BYTES / (head_bytes + payload_bytes))
 }
 
 /// Receives about [`RX_BYTES`] into `slab` without blocking. With a scatter target it receives one message,
@@ -91,10 +91,10 @@ pub(super) fn receive(
     let mut names = [const { MaybeUninit::<libc::sockaddr_in6>::uninit() }; RX_MESSAGES];
     let mut vectors = [const { MaybeUninit::<libc::iovec>::uninit() }; RX_IOVECS];
     let mut controls = [const { MaybeUninit::<Control>::uninit() }; RX_MESSAGES];
-    let messages = if scatter_target.is_some() { 1 } else { slab.messages };
+    let messages = if scatter_target.is_some() { 1 } else { slab.batch_size };
     let buffers = slab.bytes.chunks_exact_mut(RX_STRIDE_BYTES);
     for (i, buffer) in buffers.take(messages).enumerate() {
-        vectors[i].write(libc::iovec { iov_base: buffer.as_mut_ptr().cast(), iov_len: RX_SPACE_BYTES });
+        vectors[i].write(libc::iovec { iov_base: buffer.as_mut_ptr().cast(), iov_len: RX_BUFFER_BYTES });
         // SAFETY: these are C structures of integers and pointers, for which zeros are a valid value.
         let (header, name) = unsafe { (headers[i].write(mem::zeroed()), names[i].write(mem::zeroed())) };
         let header = &mut header.msg_hdr;
@@ -105,8 +105,8 @@ pub(super) fn receive(
         header.msg_control = controls[i].as_mut_ptr().cast();
         header.msg_controllen = CONTROL_BYTES as _;
     }
-    if let Some(ScatterTarget { head_bytes, payload_bytes, space: buffer }) = &mut scatter_target {
-        let (mut iovecs, mut rest) = (0, &mut slab.bytes[..RX_SPACE_BYTES]);
+    if let Some(ScatterTarget { head_bytes, payload_bytes, buffer }) = &mut scatter_target {
+        let (mut iovecs, mut rest) = (0, &mut slab.bytes[..RX_BUFFER_BYTES]);
         let mut push_iovec = |bytes: &mut [u8]| {
             vectors[iovecs].write(libc::iovec { iov_base: bytes.as_mut_ptr().cast(), iov_len: bytes.len() });
             iovecs += 1;
@@ -148,10 +148,10 @@ pub(super) fn receive(
         // SAFETY: both entries were initialised before the call, because `count` is at most `messages`.
         let (header, name) = unsafe { (headers[i].assume_init_ref(), names[i].assume_init_ref()) };
         bytes += header.msg_len as usize;
-        let len = (header.msg_len as usize).min(RX_SPACE_BYTES);
+        let len = (header.msg_len as usize).min(RX_BUFFER_BYTES);
         let (segment, ecn) = parse_control(&header.msg_hdr);
         let complete = header.msg_hdr.msg_flags & libc::MSG_TRUNC == 0;
-        let message = address_of(name).filter(|_| complete).map(|from| Received {
+        let message = parse_address(name).filter(|_| complete).map(|from| Received {
             from,
             range: i * RX_STRIDE_BYTES..i * RX_STRIDE_BYTES + len,
             segment: segment.filter(|&size| size > 0).unwrap_or(len),
@@ -160,7 +160,7 @@ pub(super) fn receive(
         callback(slab, message);
     }
     if scatter_target.is_none() {
-        slab.messages = (RX_BYTES * count).checked_div(bytes).unwrap_or(RX_MESSAGES).clamp(2, RX_MESSAGES);
+        slab.batch_size = (RX_BYTES * count).checked_div(bytes).unwrap_or(RX_MESSAGES).clamp(2, RX_MESSAGES);
     }
     Ok(count)
 }
@@ -181,11 +181,11 @@ fn parse_control(header: &libc::msghdr) -> (Option<usize>, Ecn) {
             }
             (libc::IPPROTO_IP, libc::IP_TOS) => {
                 // SAFETY: the data of `IP_TOS` is one byte.
-                ecn = ecn_of(unsafe { data.read() });
+                ecn = decode_ecn(unsafe { data.read() });
             }
             (libc::IPPROTO_IPV6, libc::IPV6_TCLASS) => {
                 // SAFETY: the data of `IPV6_TCLASS` is a C integer.
-                ecn = ecn_of(unsafe { data.cast::<c_int>().read_unaligned() } as u8);
+                ecn = decode_ecn(unsafe { data.cast::<c_int>().read_unaligned() } as u8);
             }
             _ => {}
         }
@@ -216,7 +216,7 @@ pub(super) struct Outgoing {
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Gaps {
     /// Offset of the first datagram.
-    pub at: usize,
+    pub offset: usize,
     /// Length of each header.
     pub head_bytes: usize,
     pub payload_ref: PayloadRef,
@@ -225,7 +225,7 @@ pub(super) struct Gaps {
 impl Gaps {
     /// Returns the offset after the last datagram.
     pub fn end(&self) -> usize {
-        self.at + self.payload_ref.datagrams() * self.head_bytes + self.payload_ref.len as usize
+        self.offset + self.payload_ref.datagrams() * self.head_bytes + self.payload_ref.len as usize
     }
 
     /// Passes the gap offset and the payload of each datagram from offset `from` to the callback, until it
@@ -237,8 +237,8 @@ impl Gaps {
         mut callback: impl FnMut(usize, &[u8]) -> bool,
     ) {
         let size = self.payload_ref.stride as usize;
-        let skipped = (from.saturating_sub(self.at)).div_ceil(self.head_bytes + size);
-        let mut at = self.at + skipped * (self.head_bytes + size) + self.head_bytes;
+        let skipped = (from.saturating_sub(self.offset)).div_ceil(self.head_bytes + size);
+        let mut at = self.offset + skipped * (self.head_bytes + size) + self.head_bytes;
         for bytes in source.payload_ref(&self.payload_ref).chunks(size).skip(skipped) {
             if !callback(at, bytes) {
                 return;
@@ -261,7 +261,7 @@ impl Gather<'_> {
     fn iovecs(&self, range: &Range<usize>, mut callback: impl FnMut(&[u8])) {
         let mut at = range.start;
         let first = self.payload_refs.partition_point(|gaps| gaps.end() <= range.start);
-        for gaps in self.payload_refs[first..].iter().take_while(|gaps| gaps.at < range.end) {
+        for gaps in self.payload_refs[first..].iter().take_while(|gaps| gaps.offset < range.end) {
             gaps.for_each(self.source, range.start, |gap, bytes| {
                 if gap >= range.end {
                     return false;
@@ -335,7 +335,7 @@ pub(super) fn send(
 
 /// Writes the control messages for `message`; returns their length.
 fn write_control(control: &mut Control, message: &Outgoing) -> usize {
-    let mark = c_int::from(bits_of(message.ecn));
+    let mark = c_int::from(encode_ecn(message.ecn));
     let (level, kind) = match message.to.ip() {
         IpAddr::V6(ip) if ip.to_ipv4_mapped().is_none() => (libc::IPPROTO_IPV6, libc::IPV6_TCLASS),
         _ => (libc::IPPROTO_IP, libc::IP_TOS),
@@ -367,7 +367,7 @@ fn put_control<T: Copy>(control: &mut Control, len: &mut usize, level: c_int, ki
     *len += padded_len;
 }
 
-fn bits_of(ecn: Ecn) -> u8 {
+fn encode_ecn(ecn: Ecn) -> u8 {
     match ecn {
         Ecn::NotCapable => 0b00,
         Ecn::Capable => 0b10,
@@ -375,7 +375,7 @@ fn bits_of(ecn: Ecn) -> u8 {
     }
 }
 
-fn ecn_of(traffic_class: u8) -> Ecn {
+fn decode_ecn(traffic_class: u8) -> Ecn {
     match traffic_class & 0b11 {
         0b00 => Ecn::NotCapable,
         0b11 => Ecn::Congested,
@@ -384,7 +384,7 @@ fn ecn_of(traffic_class: u8) -> Ecn {
 }
 
 /// Converts a socket address. An IPv4-mapped address becomes an IPv4 address.
-fn address_of(name: &libc::sockaddr_in6) -> Option<SocketAddr> {
+fn parse_address(name: &libc::sockaddr_in6) -> Option<SocketAddr> {
     match c_int::from(name.sin6_family) {
         libc::AF_INET => {
             // SAFETY: the family says that the kernel wrote an IPv4 address, which is smaller.

@@ -91,7 +91,7 @@ pub struct Udp {
     busy_calls: u32,
     local: SocketAddr,
     /// Whether IPv4 destinations are converted to IPv4-mapped IPv6 addresses.
-    mapped: bool,
+    maps_ipv4: bool,
     gso: bool,
     /// Destinations for which GSO failed.
     gso_denied: GsoDenylist,
@@ -130,7 +130,7 @@ impl Udp {
         }
         let first = Self::new(address, options, true)?;
         let address = first.local;
-        socket::steer(&first.socket).map_err(|error| UdpError::Option {
+        socket::attach_steering_filter(&first.socket).map_err(|error| UdpError::Option {
             address,
             step: "cannot steer",
             error,
@@ -144,7 +144,7 @@ impl Udp {
 
     fn new(address: SocketAddr, options: &UdpOptions, shared: bool) -> Result<Self, UdpError> {
         let failed = |step| move |error| UdpError::Option { address, step, error };
-        let (socket, offload) = socket::make(address, options, shared)?;
+        let (socket, offload) = socket::create_bound(address, options, shared)?;
         let local = socket.local_addr().map_err(failed("has no address"))?;
         let local = local.as_socket().unwrap_or(address);
         let epoll = epoll::create(epoll::CreateFlags::CLOEXEC)
@@ -155,7 +155,7 @@ impl Udp {
             epoll_events: None,
             busy_calls: 0,
             local,
-            mapped: local.is_ipv6(),
+            maps_ipv4: local.is_ipv6(),
             gso: offload.gso,
             gso_denied: GsoDenylist::default(),
             rx: RxSlab::new(),
@@ -220,7 +220,7 @@ impl Udp {
     }
 
     /// Builds and sends one burst.
-    fn burst(&mut self, source: &mut dyn DatagramSource) -> io::Result<usize> {
+    fn send_burst(&mut self, source: &mut dyn DatagramSource) -> io::Result<usize> {
         if self.sent < self.outgoing.len() && self.flush(&EmptySource)? {
             return Ok(0);
         }
@@ -239,7 +239,7 @@ impl Udp {
                     velo_simd::prefetch(source.payload_ref(&payload_ref));
                 }
                 let gaps = Gaps {
-                    at,
+                    offset: at,
                     head_bytes: len - payload_ref.stride.min(payload_ref.len) as usize,
                     payload_ref,
                 };
@@ -258,7 +258,7 @@ impl Udp {
     /// Copies the gathered payloads into the slab, because their references expire after this burst.
     fn copy_payloads(&mut self, source: &dyn DatagramSource) {
         for gaps in self.payload_refs.drain(..) {
-            gaps.for_each(source, gaps.at, |at, bytes| {
+            gaps.for_each(source, gaps.offset, |at, bytes| {
                 self.tx[at..at + bytes.len()].copy_from_slice(bytes);
                 true
             });
@@ -272,7 +272,7 @@ impl Udp {
             if !self.gso_denied.is_empty() {
                 let now = Instant::now();
                 let gso_denied =
-                    |message: &Outgoing| message.count > 1 && self.gso_denied.has(now, &message.to);
+                    |message: &Outgoing| message.count > 1 && self.gso_denied.contains(now, &message.to);
                 let next = self.outgoing[self.sent..].iter().position(gso_denied);
                 if next == Some(0) {
                     self.copy_payloads(source);
@@ -286,7 +286,7 @@ impl Udp {
             self.counters.calls += 1;
             let messages = &self.outgoing[self.sent..end];
             let gather = Gather { slab: &self.tx, payload_refs: &self.payload_refs, source };
-            match message::send(self.socket.as_fd(), &gather, messages, self.mapped) {
+            match message::send(self.socket.as_fd(), &gather, messages, self.maps_ipv4) {
                 Ok(count) => {
                     for message in &messages[..count] {
                         self.counters.tx_datagrams += message.count as u64;
@@ -349,7 +349,7 @@ impl Udp {
             self.counters.calls += 1;
             let next = &singles[processed..singles.len().min(processed + TX_MESSAGES)];
             let gather = Gather { slab: &self.tx, payload_refs: &[], source: &EmptySource };
-            match message::send(self.socket.as_fd(), &gather, next, self.mapped) {
+            match message::send(self.socket.as_fd(), &gather, next, self.maps_ipv4) {
                 Ok(count) => {
                     self.counters.tx_datagrams += count as u64;
                     self.counters.tx_bytes +=
@@ -403,7 +403,7 @@ impl Udp {
             let long = longest >= SCATTER_MIN_MESSAGE_BYTES;
             self.short_receives_left =
                 if long { MAX_SHORT_RECEIVES } else { self.short_receives_left.saturating_sub(1) };
-            self.stop_listening()?;
+            self.deregister_epoll_if_busy()?;
         }
         match received {
             Ok(_) => Ok(datagrams + dropped),
@@ -419,9 +419,9 @@ impl Udp {
     fn receive_many(&mut self, sink: &mut dyn DatagramSink) -> io::Result<usize> {
         self.receive(None, &mut |slab, received| {
             let Received { from, range, segment, ecn } = received;
-            let datagram = slab.space(range);
+            let datagram = slab.slice_mut(range);
             let count = datagram.len().div_ceil(segment);
-            sink.arrive(RxDatagram { from, datagram, ecn }, segment, 0);
+            sink.deliver(RxDatagram { from, datagram, ecn }, segment, 0);
             count
         })
     }
@@ -434,23 +434,23 @@ impl Udp {
         sink: &mut dyn DatagramSink,
     ) -> usize {
         let Received { from, ref range, segment, ecn } = *received;
-        let message = self.rx.space(range.clone());
-        let expected = layout.expected(message, segment, sink);
+        let message = self.rx.slice_mut(range.clone());
+        let expected = layout.count_expected(message, segment, sink);
         // Copy the bytes of unexpected datagrams back into their gaps in the slab.
         let mut nth = expected;
         while let Some(gap) = layout.gap(nth, message.len())
             && let Some(scatter_target) = sink.scatter_target()
         {
-            let from = &scatter_target.space[nth * layout.payload_bytes..][..gap.len()];
+            let from = &scatter_target.buffer[nth * layout.payload_bytes..][..gap.len()];
             message[gap].copy_from_slice(from);
             nth += 1;
         }
         let count = message.len().div_ceil(segment);
-        sink.arrive(RxDatagram { from, datagram: message, ecn }, segment, expected);
+        sink.deliver(RxDatagram { from, datagram: message, ecn }, segment, expected);
         count
     }
 
-    fn listen(&mut self, events: epoll::EventFlags) -> rustix::io::Result<()> {
+    fn register_epoll(&mut self, events: epoll::EventFlags) -> rustix::io::Result<()> {
         let data = epoll::EventData::new_u64(0);
         match self.epoll_events {
             None => epoll::add(&self.epoll, &self.socket, data, events)?,
@@ -462,7 +462,7 @@ impl Udp {
     }
 
     /// Removes the socket from the epoll set once the thread counts as busy.
-    fn stop_listening(&mut self) -> io::Result<()> {
+    fn deregister_epoll_if_busy(&mut self) -> io::Result<()> {
         if self.epoll_events.is_some() {
             self.busy_calls += 1;
             if self.busy_calls == BUSY_CALLS {
@@ -477,7 +477,7 @@ impl Udp {
 /// Passes each datagram of a message to the callback, and returns their number.
 fn deliver(slab: &mut RxSlab, received: &Received, callback: &mut dyn FnMut(RxDatagram<'_>)) -> usize {
     let Received { from, ref range, segment, ecn } = *received;
-    let datagrams = slab.space(range.clone()).chunks_mut(segment);
+    let datagrams = slab.slice_mut(range.clone()).chunks_mut(segment);
     datagrams.map(|datagram| callback(RxDatagram { from, datagram, ecn })).count()
 }
 
@@ -534,18 +534,18 @@ impl Port for Udp {
     }
 
     fn tx_burst(&mut self, fill: &mut dyn FnMut(&mut [u8]) -> Option<TxDatagram>) -> io::Result<usize> {
-        self.burst(&mut CallbackSource(fill))
+        self.send_burst(&mut CallbackSource(fill))
     }
 
     fn tx_gather(&mut self, source: &mut dyn DatagramSource) -> io::Result<usize> {
-        self.burst(source)
+        self.send_burst(source)
     }
 
     fn arm(&mut self) -> io::Result<bool> {
         // Epoll is level-triggered, so it also reports datagrams that are already queued.
         let writable =
             if self.sent < self.outgoing.len() { epoll::EventFlags::OUT } else { epoll::EventFlags::empty() };
-        match self.listen(epoll::EventFlags::IN | writable) {
+        match self.register_epoll(epoll::EventFlags::IN | writable) {
             Ok(()) => Ok(true),
             // Epoll is out of resources. Keep polling instead of failing the port.
             Err(Errno::NOMEM | Errno::NOSPC) => Ok(false),

@@ -13,19 +13,19 @@ use crate::packet::port::{DatagramSink, ScatterTarget};
 pub(super) struct ScatterLayout {
     head_bytes: usize,
     pub(super) payload_bytes: usize,
-    space_bytes: usize,
+    buffer_bytes: usize,
 }
 
 impl ScatterLayout {
     pub(super) fn of(scatter_target: &ScatterTarget<'_>) -> Self {
-        let ScatterTarget { head_bytes, payload_bytes, space: ref buffer } = *scatter_target;
+        let ScatterTarget { head_bytes, payload_bytes, ref buffer } = *scatter_target;
         let max = message::max_scattered(head_bytes, payload_bytes) * payload_bytes;
-        Self { head_bytes, payload_bytes, space_bytes: buffer.len().min(max) }
+        Self { head_bytes, payload_bytes, buffer_bytes: buffer.len().min(max) }
     }
 
     /// Returns the gap that the `nth` payload left in a message of `len` bytes, if the message is that long.
     pub(super) fn gap(&self, nth: usize, len: usize) -> Option<Range<usize>> {
-        let gap_len = self.space_bytes.checked_sub(nth * self.payload_bytes)?.min(self.payload_bytes);
+        let gap_len = self.buffer_bytes.checked_sub(nth * self.payload_bytes)?.min(self.payload_bytes);
         let from = nth * (self.head_bytes + self.payload_bytes) + self.head_bytes;
         let gap = from..(from + gap_len).min(len);
         (!gap.is_empty()).then_some(gap)
@@ -33,7 +33,7 @@ impl ScatterLayout {
 
     /// Returns the number of leading datagrams that match the prediction, and whose payloads are therefore at
     /// their destination.
-    pub(super) fn expected(&self, message: &[u8], segment: usize, sink: &dyn DatagramSink) -> usize {
+    pub(super) fn count_expected(&self, message: &[u8], segment: usize, sink: &dyn DatagramSink) -> usize {
         let stride = self.head_bytes + self.payload_bytes;
         if segment != stride && (segment != message.len() || segment > stride) {
             return 0;

@@ -24,7 +24,7 @@ pub(super) struct Offload {
 }
 
 /// Creates a bound, nonblocking socket. `shared` sets `SO_REUSEPORT`.
-pub(super) fn make(
+pub(super) fn create_bound(
     address: SocketAddr,
     options: &UdpOptions,
     shared: bool,
@@ -36,31 +36,35 @@ pub(super) fn make(
     if shared {
         socket.set_reuse_port(true).map_err(failed("cannot share its port"))?;
     }
-    never_fragment(&socket, address).map_err(failed("cannot disable fragmentation"))?;
-    report_ecn(&socket, address).map_err(failed("cannot enable ECN reporting"))?;
+    disable_fragmentation(&socket, address).map_err(failed("cannot disable fragmentation"))?;
+    enable_ecn_reporting(&socket, address).map_err(failed("cannot enable ECN reporting"))?;
     for (option, force_option, size) in [
         (libc::SO_RCVBUF, libc::SO_RCVBUFFORCE, options.receive_buffer_bytes),
         (libc::SO_SNDBUF, libc::SO_SNDBUFFORCE, options.send_buffer_bytes),
     ] {
         let size = c_int::try_from(size).unwrap_or(c_int::MAX);
         // The forced option needs CAP_NET_ADMIN. The normal one is silently capped by a sysctl.
-        if set(&socket, libc::SOL_SOCKET, force_option, &size).is_err() {
-            set(&socket, libc::SOL_SOCKET, option, &size).map_err(failed("cannot set its buffer sizes"))?;
+        if set_option(&socket, libc::SOL_SOCKET, force_option, &size).is_err() {
+            set_option(&socket, libc::SOL_SOCKET, option, &size)
+                .map_err(failed("cannot set its buffer sizes"))?;
         }
     }
     if let Some(us) = options.busy_poll_us {
         let us = c_int::try_from(us).unwrap_or(c_int::MAX);
-        set(&socket, libc::SOL_SOCKET, libc::SO_BUSY_POLL, &us).map_err(failed("cannot be busy-polled"))?;
+        set_option(&socket, libc::SOL_SOCKET, libc::SO_BUSY_POLL, &us)
+            .map_err(failed("cannot be busy-polled"))?;
     }
     if let Some(rate) = options.pacing_rate_bytes_per_s {
-        set(&socket, libc::SOL_SOCKET, libc::SO_MAX_PACING_RATE, &rate)
+        set_option(&socket, libc::SOL_SOCKET, libc::SO_MAX_PACING_RATE, &rate)
             .map_err(failed("cannot be paced by the kernel"))?;
     }
     // GSO needs Linux 4.18 and GRO 5.0. Without them, each message is one datagram.
     let offload = Offload {
-        gso: options.offload && set(&socket, libc::SOL_UDP, libc::UDP_SEGMENT, &(0 as c_int)).is_ok(),
+        gso: options.offload && set_option(&socket, libc::SOL_UDP, libc::UDP_SEGMENT, &(0 as c_int)).is_ok(),
         // GRO would merge datagrams for different sockets of a group, because their IP and UDP headers match.
-        gro: options.offload && !shared && set(&socket, libc::SOL_UDP, libc::UDP_GRO, &(1 as c_int)).is_ok(),
+        gro: options.offload
+            && !shared
+            && set_option(&socket, libc::SOL_UDP, libc::UDP_GRO, &(1 as c_int)).is_ok(),
     };
     socket.bind(&address.into()).map_err(|error| UdpError::Bind { address, error })?;
     Ok((socket, offload))
@@ -72,7 +76,7 @@ pub(super) fn receive_buffer_bytes(socket: &Socket) -> usize {
 }
 
 /// Lets the kernel pick the `n`-th socket of the group for a datagram whose path number has the low byte `n`.
-pub(super) fn steer(socket: &Socket) -> io::Result<()> {
+pub(super) fn attach_steering_filter(socket: &Socket) -> io::Result<()> {
     // For a datagram that is too short, the program returns 0, and the first worker drops it.
     let mut program = [
         libc::sock_filter {
@@ -84,35 +88,35 @@ pub(super) fn steer(socket: &Socket) -> io::Result<()> {
         libc::sock_filter { code: (libc::BPF_RET | libc::BPF_A) as u16, jt: 0, jf: 0, k: 0 },
     ];
     let program = libc::sock_fprog { len: program.len() as u16, filter: program.as_mut_ptr() };
-    set(socket, libc::SOL_SOCKET, libc::SO_ATTACH_REUSEPORT_CBPF, &program)
+    set_option(socket, libc::SOL_SOCKET, libc::SO_ATTACH_REUSEPORT_CBPF, &program)
 }
 
 /// Disables fragmentation and ignores the kernel's cached path MTU, so that the protocol's probes measure the
 /// real one.
-fn never_fragment(socket: &Socket, address: SocketAddr) -> io::Result<()> {
+fn disable_fragmentation(socket: &Socket, address: SocketAddr) -> io::Result<()> {
     if address.is_ipv6() {
-        set(socket, libc::IPPROTO_IPV6, libc::IPV6_MTU_DISCOVER, &libc::IPV6_PMTUDISC_PROBE)?;
+        set_option(socket, libc::IPPROTO_IPV6, libc::IPV6_MTU_DISCOVER, &libc::IPV6_PMTUDISC_PROBE)?;
         // This applies to IPv4-mapped destinations. It fails on a kernel without IPv4.
-        let _ = set(socket, libc::IPPROTO_IP, libc::IP_MTU_DISCOVER, &libc::IP_PMTUDISC_PROBE);
+        let _ = set_option(socket, libc::IPPROTO_IP, libc::IP_MTU_DISCOVER, &libc::IP_PMTUDISC_PROBE);
         Ok(())
     } else {
-        set(socket, libc::IPPROTO_IP, libc::IP_MTU_DISCOVER, &libc::IP_PMTUDISC_PROBE)
+        set_option(socket, libc::IPPROTO_IP, libc::IP_MTU_DISCOVER, &libc::IP_PMTUDISC_PROBE)
     }
 }
 
-fn report_ecn(socket: &Socket, address: SocketAddr) -> io::Result<()> {
+fn enable_ecn_reporting(socket: &Socket, address: SocketAddr) -> io::Result<()> {
     let on: c_int = 1;
     if address.is_ipv6() {
-        set(socket, libc::IPPROTO_IPV6, libc::IPV6_RECVTCLASS, &on)?;
-        let _ = set(socket, libc::IPPROTO_IP, libc::IP_RECVTOS, &on);
+        set_option(socket, libc::IPPROTO_IPV6, libc::IPV6_RECVTCLASS, &on)?;
+        let _ = set_option(socket, libc::IPPROTO_IP, libc::IP_RECVTOS, &on);
         Ok(())
     } else {
-        set(socket, libc::IPPROTO_IP, libc::IP_RECVTOS, &on)
+        set_option(socket, libc::IPPROTO_IP, libc::IP_RECVTOS, &on)
     }
 }
 
 /// Sets a socket option. `T` must be the C type that the kernel expects for it.
-fn set<T>(socket: &Socket, level: c_int, name: c_int, value: &T) -> io::Result<()> {
+fn set_option<T>(socket: &Socket, level: c_int, name: c_int, value: &T) -> io::Result<()> {
     // SAFETY: the pointer and the length describe `value`, which the kernel only reads during the call. The
     // caller keeps the instructions of a `sock_fprog` alive.
     let result = unsafe {

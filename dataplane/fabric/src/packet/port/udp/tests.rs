@@ -375,7 +375,7 @@ fn gathered_payloads_survive_a_full_send_buffer() {
     let mut at = 0;
     while let Some((tx_datagram, payload_ref)) = source.next(&mut a.tx[at..], 4) {
         let payload_ref = payload_ref.unwrap();
-        let gaps = Gaps { at, head_bytes: 100, payload_ref };
+        let gaps = Gaps { offset: at, head_bytes: 100, payload_ref };
         a.payload_refs.push(gaps);
         a.append(tx_datagram, 0, at, gaps.end());
         at = gaps.end();
@@ -411,14 +411,14 @@ fn numbered(number: usize, len: usize) -> Vec<u8> {
 impl DatagramSink for TestSink {
     fn scatter_target(&mut self) -> Option<ScatterTarget<'_>> {
         let buffer = self.memory.get_mut(self.next * self.payload_bytes..)?;
-        Some(ScatterTarget { head_bytes: HEAD, payload_bytes: self.payload_bytes, space: buffer })
+        Some(ScatterTarget { head_bytes: HEAD, payload_bytes: self.payload_bytes, buffer })
     }
 
     fn is_expected(&self, nth: usize, head: &[u8]) -> bool {
         head == numbered(self.next + nth, HEAD)
     }
 
-    fn arrive(&mut self, rx_datagram: RxDatagram<'_>, stride: usize, scattered: usize) {
+    fn deliver(&mut self, rx_datagram: RxDatagram<'_>, stride: usize, scattered: usize) {
         for (nth, received) in rx_datagram.datagram.chunks(stride).enumerate() {
             let mut bytes = received.to_vec();
             if nth < scattered {

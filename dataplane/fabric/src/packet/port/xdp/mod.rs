@@ -208,12 +208,12 @@ pub struct Xdp {
     _map: SocketMap,
     queues: Vec<Queue>,
     /// An epoll set of all sockets.
-    ready: OwnedFd,
+    epoll: OwnedFd,
     caps: FrameCaps,
     mode: XdpMode,
     /// The queue at which the next burst starts.
-    next: usize,
-    full: bool,
+    next_queue: usize,
+    tx_full: bool,
 }
 
 impl Xdp {
@@ -237,17 +237,17 @@ impl Xdp {
         }
         let frame_max_bytes = (interface.mtu + ETHERNET_BYTES).min(FRAME_MAX_BYTES);
         if frame_max_bytes > SINGLE_BUFFER_MAX_BYTES {
-            match Self::open_for(options, &interface, mac, frame_max_bytes) {
+            match Self::open_with_frame_size(options, &interface, mac, frame_max_bytes) {
                 // Multi-buffer frames need Linux 6.6 for sockets, and 5.18 for programs.
                 Err(XdpError::Unsupported { .. }) => {}
                 opened => return opened,
             }
         }
-        Self::open_for(options, &interface, mac, frame_max_bytes.min(SINGLE_BUFFER_MAX_BYTES))
+        Self::open_with_frame_size(options, &interface, mac, frame_max_bytes.min(SINGLE_BUFFER_MAX_BYTES))
     }
 
     /// Opens the port for frames of at most `frame_max_bytes`.
-    fn open_for(
+    fn open_with_frame_size(
         options: &XdpOptions,
         interface: &Interface,
         mac: Mac,
@@ -267,7 +267,7 @@ impl Xdp {
         let map =
             SocketMap::new(count).map_err(|error| XdpError::from_call("setting up the socket map", error))?;
         let verdict = program::Verdict::ToSocket { map: map.descriptor() };
-        let instructions = program::steer(local, vlan, verdict);
+        let instructions = program::steering_program(local, vlan, verdict);
         let shortened = !fragments && interface.mtu + ETHERNET_BYTES > frame_max_bytes;
         let native_link = if shortened { attach_multi_buffer(&instructions, interface) } else { None };
         let (link, generic) = match native_link {
@@ -311,7 +311,7 @@ impl Xdp {
             checksums: false,
             interface: Some(interface.index),
         };
-        Ok(Self { _link: link, _map: map, queues, ready, caps, mode, next: 0, full: false })
+        Ok(Self { _link: link, _map: map, queues, epoll: ready, caps, mode, next_queue: 0, tx_full: false })
     }
 
     /// Returns the addresses of an interface that peers can send to, IPv4 first.
@@ -346,9 +346,9 @@ impl FramePort for Xdp {
         let mut frames = 0;
         let count = self.queues.len();
         for i in 0..count {
-            frames += self.queues[(self.next + i) % count].receive(callback)?;
+            frames += self.queues[(self.next_queue + i) % count].receive(callback)?;
         }
-        self.next = (self.next + 1) % count;
+        self.next_queue = (self.next_queue + 1) % count;
         Ok(frames)
     }
 
@@ -357,22 +357,22 @@ impl FramePort for Xdp {
         let queue = &mut self.queues[0];
         let before = queue.counters.tx_full;
         let frames = queue.send(fill)?;
-        self.full = queue.counters.tx_full != before;
+        self.tx_full = queue.counters.tx_full != before;
         Ok(frames)
     }
 
     fn arm(&mut self) -> io::Result<bool> {
         self.queues[0].flush()?;
-        if self.full {
+        if self.tx_full {
             // Transmit completions cause no wake-up, so keep polling.
-            self.full = !self.queues[0].has_space();
+            self.tx_full = !self.queues[0].has_space();
             return Ok(false);
         }
-        Ok(!self.queues.iter_mut().any(Queue::has_arrivals))
+        Ok(!self.queues.iter_mut().any(Queue::has_rx_pending))
     }
 
     fn descriptor(&self) -> Option<BorrowedFd<'_>> {
-        Some(self.ready.as_fd())
+        Some(self.epoll.as_fd())
     }
 
     fn counters(&self) -> PortCounters {

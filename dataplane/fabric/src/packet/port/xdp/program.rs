@@ -61,56 +61,56 @@ pub(super) enum Verdict {
 struct Writer {
     instructions: Vec<Instruction>,
     /// Indices of the jumps to patch with the offset of the final `XDP_PASS`.
-    to_pass: Vec<usize>,
+    pass_jumps: Vec<usize>,
 }
 
 impl Writer {
-    fn put(&mut self, code: u8, destination: u8, source: u8, offset: i16, immediate: i32) {
+    fn emit(&mut self, code: u8, destination: u8, source: u8, offset: i16, immediate: i32) {
         self.instructions.push(Instruction { code, registers: source << 4 | destination, offset, immediate });
     }
 
     fn pass_if(&mut self, code: u8, destination: u8, source: u8, immediate: i32) {
-        self.to_pass.push(self.instructions.len());
-        self.put(code, destination, source, 0, immediate);
+        self.pass_jumps.push(self.instructions.len());
+        self.emit(code, destination, source, 0, immediate);
     }
 
     /// Passes the frame unless the byte at `offset`, masked, is `expected`.
     fn match_byte(&mut self, offset: i16, mask: u8, expected: u8) {
-        self.put(LOAD_BYTE, 5, 2, offset, 0);
+        self.emit(LOAD_BYTE, 5, 2, offset, 0);
         if mask != 0xff {
-            self.put(AND_IMMEDIATE, 5, 0, 0, i32::from(mask));
+            self.emit(AND_IMMEDIATE, 5, 0, 0, i32::from(mask));
         }
         self.pass_if(JUMP_NOT_EQUAL_32, 5, 0, i32::from(expected));
     }
 
     /// Passes the frame unless the big-endian 16-bit field at `offset`, masked, is `expected`.
     fn match_half(&mut self, offset: i16, mask: u16, expected: u16) {
-        self.put(LOAD_HALF, 5, 2, offset, 0);
+        self.emit(LOAD_HALF, 5, 2, offset, 0);
         if mask != 0xffff {
-            self.put(AND_IMMEDIATE, 5, 0, 0, i32::from(mask.to_be()));
+            self.emit(AND_IMMEDIATE, 5, 0, 0, i32::from(mask.to_be()));
         }
         self.pass_if(JUMP_NOT_EQUAL_32, 5, 0, i32::from(expected.to_be()));
     }
 
     fn match_bytes(&mut self, offset: i16, expected: &[u8]) {
         for (i, word) in expected.as_chunks::<4>().0.iter().enumerate() {
-            self.put(LOAD_WORD, 5, 2, offset + 4 * i as i16, 0);
+            self.emit(LOAD_WORD, 5, 2, offset + 4 * i as i16, 0);
             self.pass_if(JUMP_NOT_EQUAL_32, 5, 0, i32::from_ne_bytes(*word));
         }
     }
 }
 
 /// Returns the program that matches datagrams to `local`, with the tag `vlan` if given.
-pub(super) fn steer(local: SocketAddr, vlan: Option<u16>, verdict: Verdict) -> Vec<Instruction> {
+pub(super) fn steering_program(local: SocketAddr, vlan: Option<u16>, verdict: Verdict) -> Vec<Instruction> {
     let l2_len = ETHERNET_BYTES + if vlan.is_some() { VLAN_BYTES } else { 0 };
     let (kind, l3_len) = if local.is_ipv4() { (0x0800, 20) } else { (0x86dd, 40) };
     let udp = l2_len + l3_len;
-    let mut program = Writer { instructions: Vec::new(), to_pass: Vec::new() };
-    program.put(MOVE, 6, 1, 0, 0);
-    program.put(LOAD_WORD, 2, 1, CONTEXT_DATA, 0);
-    program.put(LOAD_WORD, 3, 1, CONTEXT_END, 0);
-    program.put(MOVE, 4, 2, 0, 0);
-    program.put(ADD_IMMEDIATE, 4, 0, 0, i32::from(udp + UDP_BYTES));
+    let mut program = Writer { instructions: Vec::new(), pass_jumps: Vec::new() };
+    program.emit(MOVE, 6, 1, 0, 0);
+    program.emit(LOAD_WORD, 2, 1, CONTEXT_DATA, 0);
+    program.emit(LOAD_WORD, 3, 1, CONTEXT_END, 0);
+    program.emit(MOVE, 4, 2, 0, 0);
+    program.emit(ADD_IMMEDIATE, 4, 0, 0, i32::from(udp + UDP_BYTES));
     program.pass_if(JUMP_GREATER, 4, 3, 0);
     if let Some(id) = vlan {
         program.match_half(ETHERNET_TYPE, 0xffff, 0x8100);
@@ -135,20 +135,20 @@ pub(super) fn steer(local: SocketAddr, vlan: Option<u16>, verdict: Verdict) -> V
     program.match_half(udp + UDP_DESTINATION, 0xffff, local.port());
     match verdict {
         Verdict::ToSocket { map } => {
-            program.put(LOAD_WORD, 2, 6, CONTEXT_QUEUE, 0);
-            program.put(LOAD_IMMEDIATE_64, 1, IS_MAP, 0, map);
-            program.put(0, 0, 0, 0, 0);
-            program.put(MOVE_IMMEDIATE, 3, 0, 0, PASS);
-            program.put(CALL, 0, 0, 0, REDIRECT_MAP);
+            program.emit(LOAD_WORD, 2, 6, CONTEXT_QUEUE, 0);
+            program.emit(LOAD_IMMEDIATE_64, 1, IS_MAP, 0, map);
+            program.emit(0, 0, 0, 0, 0);
+            program.emit(MOVE_IMMEDIATE, 3, 0, 0, PASS);
+            program.emit(CALL, 0, 0, 0, REDIRECT_MAP);
         }
         #[cfg(test)]
-        Verdict::Return(action) => program.put(MOVE_IMMEDIATE, 0, 0, 0, action),
+        Verdict::Return(action) => program.emit(MOVE_IMMEDIATE, 0, 0, 0, action),
     }
-    program.put(EXIT, 0, 0, 0, 0);
+    program.emit(EXIT, 0, 0, 0, 0);
     let end = program.instructions.len();
-    program.put(MOVE_IMMEDIATE, 0, 0, 0, PASS);
-    program.put(EXIT, 0, 0, 0, 0);
-    for jump in program.to_pass {
+    program.emit(MOVE_IMMEDIATE, 0, 0, 0, PASS);
+    program.emit(EXIT, 0, 0, 0, 0);
+    for jump in program.pass_jumps {
         program.instructions[jump].offset = (end - jump - 1) as i16;
     }
     program.instructions

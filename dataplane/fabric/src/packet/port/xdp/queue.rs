@@ -47,7 +47,7 @@ pub(super) struct Queue {
     socket: Socket,
     umem: Umem,
     /// Unused transmit groups.
-    free: Vec<u32>,
+    free_groups: Vec<u32>,
     /// Number of descriptors in flight for each group.
     in_flight: Box<[u32]>,
     frame_max_bytes: usize,
@@ -79,7 +79,7 @@ impl Queue {
             rings,
             socket,
             umem,
-            free: (0..send_frames).rev().collect(),
+            free_groups: (0..send_frames).rev().collect(),
             in_flight: vec![0; send_frames as usize].into(),
             frame_max_bytes,
             reassembly: Reassembly::new(if fragments { frame_max_bytes } else { 0 }),
@@ -96,7 +96,7 @@ impl Queue {
     }
 
     /// Whether the receive ring has entries.
-    pub(super) fn has_arrivals(&mut self) -> bool {
+    pub(super) fn has_rx_pending(&mut self) -> bool {
         self.rings.receive.refresh() > 0
     }
 
@@ -142,7 +142,7 @@ impl Queue {
         self.reap();
         let mut frames = 0;
         while frames < BURST {
-            let Some(group) = self.free.last().copied() else {
+            let Some(group) = self.free_groups.last().copied() else {
                 self.counters.tx_full += 1;
                 break;
             };
@@ -157,7 +157,7 @@ impl Queue {
                 self.counters.tx_dropped += 1;
                 continue;
             }
-            self.free.pop();
+            self.free_groups.pop();
             self.in_flight[group as usize] = self.push(start, tx_frame.len);
             self.counters.tx_datagrams += 1;
             self.counters.tx_bytes += tx_frame.len as u64;
@@ -184,7 +184,7 @@ impl Queue {
 
     /// Wakes the kernel if it needs that to process the send ring.
     pub(super) fn flush(&mut self) -> io::Result<()> {
-        let mut waiting = self.rings.send.waiting();
+        let mut waiting = self.rings.send.unconsumed();
         for _ in 0..CALLS_PER_BURST {
             if waiting == 0 || !self.rings.send.needs_wakeup() {
                 break;
@@ -192,7 +192,7 @@ impl Queue {
             self.counters.calls += 1;
             self.socket.wake_sender()?;
             let before = waiting;
-            waiting = self.rings.send.waiting();
+            waiting = self.rings.send.unconsumed();
             if waiting == before {
                 break;
             }
@@ -211,7 +211,7 @@ impl Queue {
             {
                 *fragment_count -= 1;
                 if *fragment_count == 0 {
-                    self.free.push(group);
+                    self.free_groups.push(group);
                 }
             }
         }
@@ -223,7 +223,7 @@ impl Queue {
     /// Whether a transmit group is free.
     pub(super) fn has_space(&mut self) -> bool {
         self.reap();
-        !self.free.is_empty()
+        !self.free_groups.is_empty()
     }
 }
 

@@ -111,7 +111,7 @@ pub(super) struct ProducerRing<T> {
     next: u32,
     submitted: u32,
     /// The cached consumer index.
-    taken: u32,
+    cached_consumer: u32,
 }
 
 impl<T: Entry> ProducerRing<T> {
@@ -124,17 +124,17 @@ impl<T: Entry> ProducerRing<T> {
         let ring = Ring::map(socket, page, offsets, entries)?;
         let next = ring.producer().load(Ordering::Relaxed);
         let cached_consumer = ring.consumer().load(Ordering::Acquire);
-        Ok(Self { ring, next, submitted: next, taken: cached_consumer })
+        Ok(Self { ring, next, submitted: next, cached_consumer })
     }
 
     /// Whether `count` entries fit.
     pub(super) fn has_space(&mut self, count: u32) -> bool {
         let size = self.ring.mask + 1;
-        if size - self.next.wrapping_sub(self.taken) >= count {
+        if size - self.next.wrapping_sub(self.cached_consumer) >= count {
             return true;
         }
-        self.taken = self.ring.consumer().load(Ordering::Acquire);
-        size - self.next.wrapping_sub(self.taken) >= count
+        self.cached_consumer = self.ring.consumer().load(Ordering::Acquire);
+        size - self.next.wrapping_sub(self.cached_consumer) >= count
     }
 
     /// Adds an entry. The kernel sees it after [`submit`](Self::submit).
@@ -160,9 +160,9 @@ impl<T: Entry> ProducerRing<T> {
     }
 
     /// Returns the number of submitted entries that the kernel has not consumed.
-    pub(super) fn waiting(&mut self) -> u32 {
-        self.taken = self.ring.consumer().load(Ordering::Acquire);
-        self.submitted.wrapping_sub(self.taken)
+    pub(super) fn unconsumed(&mut self) -> u32 {
+        self.cached_consumer = self.ring.consumer().load(Ordering::Acquire);
+        self.submitted.wrapping_sub(self.cached_consumer)
     }
 
     /// Whether the kernel needs a system call to process the ring.
@@ -176,7 +176,7 @@ pub(super) struct ConsumerRing<T> {
     ring: Ring<T>,
     next: u32,
     /// The cached producer index.
-    known: u32,
+    cached_producer: u32,
 }
 
 impl<T: Entry> ConsumerRing<T> {
@@ -189,21 +189,21 @@ impl<T: Entry> ConsumerRing<T> {
         let ring = Ring::map(socket, page, offsets, entries)?;
         let next = ring.consumer().load(Ordering::Relaxed);
         let cached_producer = ring.producer().load(Ordering::Acquire);
-        Ok(Self { ring, next, known: cached_producer })
+        Ok(Self { ring, next, cached_producer })
     }
 
     /// Returns the number of available entries. Reloads the producer index only if none are known.
     pub(super) fn available(&mut self) -> u32 {
-        if self.known == self.next {
-            self.known = self.ring.producer().load(Ordering::Acquire);
+        if self.cached_producer == self.next {
+            self.cached_producer = self.ring.producer().load(Ordering::Acquire);
         }
-        self.known.wrapping_sub(self.next)
+        self.cached_producer.wrapping_sub(self.next)
     }
 
     /// Reloads the producer index and returns the number of available entries.
     pub(super) fn refresh(&mut self) -> u32 {
-        self.known = self.ring.producer().load(Ordering::Acquire);
-        self.known.wrapping_sub(self.next)
+        self.cached_producer = self.ring.producer().load(Ordering::Acquire);
+        self.cached_producer.wrapping_sub(self.next)
     }
 
     /// Returns the available entry at offset `ahead`.
@@ -211,7 +211,7 @@ impl<T: Entry> ConsumerRing<T> {
     /// # Panics
     /// If that entry is not available.
     pub(super) fn peek(&self, ahead: u32) -> T {
-        assert!(ahead < self.known.wrapping_sub(self.next), "the entry is not available");
+        assert!(ahead < self.cached_producer.wrapping_sub(self.next), "the entry is not available");
         // SAFETY: the entry is within the ring. The kernel has published it, and does not overwrite it before
         // `release`.
         unsafe { self.ring.entry(self.next.wrapping_add(ahead)).read() }
@@ -219,7 +219,10 @@ impl<T: Entry> ConsumerRing<T> {
 
     /// Releases the first `count` entries to the kernel.
     pub(super) fn release(&mut self, count: u32) {
-        assert!(count <= self.known.wrapping_sub(self.next), "more entries released than available");
+        assert!(
+            count <= self.cached_producer.wrapping_sub(self.next),
+            "more entries released than available"
+        );
         self.next = self.next.wrapping_add(count);
         self.ring.consumer().store(self.next, Ordering::Release);
     }

@@ -6,13 +6,13 @@ use std::net::{IpAddr, SocketAddr};
 use proptest::prelude::*;
 
 use super::bpf::Program;
-use super::program::{PASS, Verdict, steer};
+use super::program::{PASS, Verdict, steering_program};
 
 /// The action that the test program returns for a matching frame.
-const TAKEN: i32 = 1;
+const MATCHED: i32 = 1;
 
 fn load(local: SocketAddr, vlan: Option<u16>, fragments: bool) -> Option<Program> {
-    match Program::load(&steer(local, vlan, Verdict::Return(TAKEN)), fragments) {
+    match Program::load(&steering_program(local, vlan, Verdict::Return(MATCHED)), fragments) {
         Ok(program) => Some(program),
         Err(error) if matches!(error.raw_os_error(), Some(libc::EPERM | libc::ENOSYS)) => {
             println!("SKIP: XDP programs cannot be loaded here: {error}");
@@ -28,7 +28,7 @@ fn load(local: SocketAddr, vlan: Option<u16>, fragments: bool) -> Option<Program
 }
 
 /// Whether the frame is for `local`.
-fn is_ours(frame: &[u8], local: SocketAddr, vlan: Option<u16>) -> bool {
+fn reference_filter(frame: &[u8], local: SocketAddr, vlan: Option<u16>) -> bool {
     let half = |at: usize| u16::from_be_bytes([frame[at], frame[at + 1]]);
     let ip = if vlan.is_some() { 18 } else { 14 };
     let udp = ip + if local.is_ipv4() { 20 } else { 40 };
@@ -93,11 +93,11 @@ fn the_program_loads_and_matches_local_datagrams() {
             for fragments in [false, true] {
                 let Some(program) = load(local, vlan, fragments) else { return };
                 let matching_frame = frame(local, vlan, 100);
-                assert_eq!(program.run(&matching_frame).unwrap(), TAKEN as u32);
+                assert_eq!(program.run(&matching_frame).unwrap(), MATCHED as u32);
                 let other_port = SocketAddr::new(local.ip(), local.port() ^ 1);
                 assert_eq!(program.run(&frame(other_port, vlan, 100)).unwrap(), PASS as u32);
                 let headers = matching_frame.len() - 100;
-                assert_eq!(program.run(&matching_frame[..headers]).unwrap(), TAKEN as u32);
+                assert_eq!(program.run(&matching_frame[..headers]).unwrap(), MATCHED as u32);
                 assert_eq!(program.run(&matching_frame[..headers - 1]).unwrap(), PASS as u32);
             }
         }
@@ -126,8 +126,11 @@ fn the_program_matches_the_reference_filter() {
                 if cut {
                     frame.truncate(len);
                 }
-                let should_match = is_ours(&frame, local, vlan);
-                prop_assert_eq!(program.run(&frame).unwrap(), if should_match { TAKEN } else { PASS } as u32);
+                let should_match = reference_filter(&frame, local, vlan);
+                prop_assert_eq!(
+                    program.run(&frame).unwrap(),
+                    if should_match { MATCHED } else { PASS } as u32
+                );
                 Ok(())
             });
             run.unwrap();

@@ -370,21 +370,21 @@ impl Iterator for Messages<'_> {
 /// A writer for the messages of a CONTROL frame.
 #[derive(Debug)]
 pub struct Body<'a> {
-    space: &'a mut [u8],
+    buffer: &'a mut [u8],
     len: usize,
 }
 
 impl<'a> Body<'a> {
     /// Writes to `buffer`.
     pub fn new(buffer: &'a mut [u8]) -> Self {
-        Self { space: buffer, len: 0 }
+        Self { buffer, len: 0 }
     }
 
     /// Appends a message without validating it. Returns false if it does not fit.
     #[must_use]
     pub fn push(&mut self, message: &Message) -> bool {
         let len = message.len_bytes();
-        let Some(to) = self.space.get_mut(self.len..self.len + len) else { return false };
+        let Some(to) = self.buffer.get_mut(self.len..self.len + len) else { return false };
         message.encode(to);
         self.len += len;
         true
@@ -402,6 +402,6 @@ impl<'a> Body<'a> {
 
     /// Returns the number of free bytes.
     pub fn remaining(&self) -> usize {
-        self.space.len() - self.len
+        self.buffer.len() - self.len
     }
 }

@@ -1,6 +1,6 @@
 //! Schedules the READ, END and CREDIT messages of a reader.
 
-use super::{MASK, Reader};
+use super::{Reader, SEGMENTS_PER_CREDIT};
 use crate::bits::set_bits;
 use crate::packet::protocol::frame::{Credit, ReadRequest};
 use crate::packet::protocol::pacer::Pacer;
@@ -8,7 +8,7 @@ use crate::packet::protocol::pacer::Pacer;
 impl Reader {
     /// Whether a message can be sent now.
     pub(in crate::packet::protocol) fn has_messages(&self) -> bool {
-        (self.request | self.end) != 0 || self.may_grant()
+        (self.request | self.pending_end) != 0 || self.may_grant()
     }
 
     /// Whether a grant is worth a frame now.
@@ -18,7 +18,8 @@ impl Reader {
         }
         let available_window = self.available_window();
         // Retransmissions do not wait for a full batch.
-        let batch_bytes = if self.lossy != 0 { u64::from(self.segment_bytes) } else { self.batch_bytes() };
+        let batch_bytes =
+            if self.needs_retransmit != 0 { u64::from(self.segment_bytes) } else { self.batch_bytes() };
         available_window >= batch_bytes || self.inflight == 0
     }
 
@@ -66,21 +67,21 @@ impl Reader {
     /// Passes the slot and read number of each pending END to `push`, until it returns false.
     pub(in crate::packet::protocol) fn write_ends(&mut self, mut push: impl FnMut(u16, u32) -> bool) {
         // Each END is repeated in the next frame, in case this one is lost.
-        let repeats = self.end_repeat & !self.end;
-        for slot in set_bits(self.end).chain(set_bits(repeats)) {
+        let repeats = self.end_repeat & !self.pending_end;
+        for slot in set_bits(self.pending_end).chain(set_bits(repeats)) {
             if !push(slot as u16, self.numbers[slot]) {
                 return;
             }
             let bit = 1 << slot;
-            self.end_repeat = (self.end_repeat & !bit) | (self.end & bit);
-            self.end &= !bit;
+            self.end_repeat = (self.end_repeat & !bit) | (self.pending_end & bit);
+            self.pending_end &= !bit;
         }
     }
 
     /// Queues END again for all idle slots that were used before.
     pub(in crate::packet::protocol) fn repeat_ends(&mut self) {
         for slot in set_bits(!self.active).filter(|slot| self.numbers[*slot] != 0) {
-            self.end |= 1 << slot;
+            self.pending_end |= 1 << slot;
         }
     }
 
@@ -105,18 +106,18 @@ impl Reader {
             self.congestion.on_window_limited();
             return None;
         }
-        if let Some(rate) = self.congestion.pace(&self.rtt) {
-            let added = u128::from(now - self.allowed_ns) * u128::from(rate) / 1_000_000_000;
+        if let Some(rate) = self.congestion.pacing_rate(&self.rtt) {
+            let added = u128::from(now - self.refilled_ns) * u128::from(rate) / 1_000_000_000;
             let max = (window / 8).max(4 * u64::from(self.segment_bytes));
-            self.allowance = (added as u64).saturating_add(self.allowance).min(max);
-            self.allowed_ns = now;
-            if self.allowance < next_bytes && self.inflight > 0 {
+            self.pacing_tokens = (added as u64).saturating_add(self.pacing_tokens).min(max);
+            self.refilled_ns = now;
+            if self.pacing_tokens < next_bytes && self.inflight > 0 {
                 // Wait for a sixteenth of the window at a time, to limit the number of timers.
-                let missing = u128::from((window / 16).max(next_bytes) - self.allowance);
+                let missing = u128::from((window / 16).max(next_bytes) - self.pacing_tokens);
                 self.paced_until = Some(now + (missing * 1_000_000_000 / u128::from(rate.max(1))) as u64 + 1);
                 return None;
             }
-            available_window = available_window.min(self.allowance.max(next_bytes));
+            available_window = available_window.min(self.pacing_tokens.max(next_bytes));
         }
         let cost = Pacer::cost(next_bytes, 1);
         if pacer.available().min(*budget) < cost {
@@ -125,12 +126,12 @@ impl Reader {
         }
         let max = available_window.min(pacer.available()).min(*budget)
             / Pacer::cost(u64::from(state.segment_bytes), 1).max(1);
-        let max = (max.max(1)).min(MASK.into()) as u32;
+        let max = (max.max(1)).min(SEGMENTS_PER_CREDIT.into()) as u32;
         let (number, stamp) = (self.next_credit, (now / 1_000) as u32);
         let (first, mask, bytes) = state.grant(number, stamp, max)?;
         self.next_credit = number.wrapping_add(1);
         self.inflight += bytes;
-        self.allowance = self.allowance.saturating_sub(bytes);
+        self.pacing_tokens = self.pacing_tokens.saturating_sub(bytes);
         state.active_ns = now;
         if self.inflight + self.batch_bytes() > window {
             self.congestion.on_window_limited();
@@ -138,7 +139,7 @@ impl Reader {
         let cost = Pacer::cost(bytes, mask.count_ones().into());
         pacer.spend(cost);
         *budget = budget.saturating_sub(cost);
-        self.update(slot);
+        self.update_masks(slot);
         Some(Credit { slot: slot as u16, read: self.numbers[slot], number, stamp, first, mask })
     }
 }

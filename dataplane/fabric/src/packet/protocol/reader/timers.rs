@@ -32,13 +32,13 @@ impl Reader {
             // If no data arrived for a grant, assume that the CREDIT was lost, which does not indicate
             // congestion.
             if delivered_credits[credit as usize % CREDITS] == credit {
-                congestion.lost(1);
+                congestion.on_loss(1);
             }
         });
         self.inflight -= granted_before - state.granted_bytes();
         self.lost += u64::from(lost);
         context.counters.segments_lost += u64::from(lost);
-        self.update(slot);
+        self.update_masks(slot);
     }
 
     /// Runs the tail loss timers. Returns whether the path appears to deliver nothing.
@@ -50,12 +50,12 @@ impl Reader {
         let mut unresponsive = false;
         self.paced_until = self.paced_until.filter(|until| *until > now);
         for slot in set_bits(self.active) {
-            let wait = self.wait(slot);
+            let wait = self.slot_timeout(slot);
             let Some(state) = self.slots[slot].as_mut() else { continue };
             if now < state.active_ns.saturating_add(wait) {
                 continue;
             }
-            if !state.is_waiting() {
+            if !state.has_in_flight() {
                 // Repeat the request, because the sender drops idle ones.
                 self.request |= u64::from(state.is_requested()) << slot;
                 state.active_ns = now;
@@ -83,7 +83,7 @@ impl Reader {
                 }
                 self.repeat_ends();
             }
-            self.update(slot);
+            self.update_masks(slot);
         }
         let unresponsive = unresponsive && now > self.progress_ns.saturating_add(2 * self.rtt.tail_timeout());
         if unresponsive {
@@ -94,9 +94,9 @@ impl Reader {
 
     /// Returns the timeout of a slot: the tail loss timeout, or the repeat interval if no segment is in
     /// flight.
-    fn wait(&self, slot: usize) -> u64 {
+    fn slot_timeout(&self, slot: usize) -> u64 {
         let Some(state) = &self.slots[slot] else { return u64::MAX };
-        if !state.is_waiting() {
+        if !state.has_in_flight() {
             return limits::READ_REPEAT_NS;
         }
         let timeouts = state.timeouts;
@@ -116,7 +116,7 @@ impl Reader {
         });
         let waiting = set_bits(self.active).filter_map(|slot| {
             let state = self.slots[slot].as_ref().filter(|state| state.is_requested())?;
-            Some(state.active_ns.saturating_add(self.wait(slot)))
+            Some(state.active_ns.saturating_add(self.slot_timeout(slot)))
         });
         // Coalesce deadlines that are close to each other.
         let tail = waiting.chain(overtaken).min().map(|at| at.max(now + wait / 8));

@@ -117,7 +117,7 @@ impl Info<'_> {
         let parts =
             [b"velo packet 1", lengths.as_flattened(), numbers.as_flattened(), kind, direction, self.fabric];
         let mut secret = [0; 32];
-        fill(root, &parts, &mut secret);
+        hkdf_expand(root, &parts, &mut secret);
         Prk::new_less_safe(HKDF_SHA256, &secret)
     }
 }
@@ -131,7 +131,7 @@ impl KeyType for Len {
     }
 }
 
-fn fill(secret: &Prk, info: &[&[u8]], out: &mut [u8]) {
+fn hkdf_expand(secret: &Prk, info: &[&[u8]], out: &mut [u8]) {
     secret
         .expand(info, Len(out.len()))
         .and_then(|okm| okm.fill(out))
@@ -156,8 +156,8 @@ impl Generation {
         };
         let (mut key, mut iv) = ([0; 32], [0; 12]);
         let key = &mut key[..algorithm.key_len()];
-        fill(&secret, &[b"velo packet key"], key);
-        fill(&secret, &[b"velo packet iv"], &mut iv);
+        hkdf_expand(&secret, &[b"velo packet key"], key);
+        hkdf_expand(&secret, &[b"velo packet iv"], &mut iv);
         let key = UnboundKey::new(algorithm, key).expect("the key has the algorithm's length");
         Self { index, cipher, secret, key: LessSafeKey::new(key), iv }
     }
@@ -165,7 +165,7 @@ impl Generation {
     /// Derives the next generation. The derivation is one-way.
     pub(super) fn next(&self) -> Self {
         let mut secret = [0; 32];
-        fill(&self.secret, &[b"velo packet update"], &mut secret);
+        hkdf_expand(&self.secret, &[b"velo packet update"], &mut secret);
         Self::new(self.cipher, self.index + 1, Prk::new_less_safe(HKDF_SHA256, &secret))
     }
 
@@ -220,8 +220,8 @@ pub(super) struct Trusted {
 impl Trusted {
     fn new(secret: &Prk) -> Self {
         let mut trusted = Self { key: [0; 32], token: [0; 8] };
-        fill(secret, &[b"velo packet mac"], &mut trusted.key);
-        fill(secret, &[b"velo packet token"], &mut trusted.token);
+        hkdf_expand(secret, &[b"velo packet mac"], &mut trusted.key);
+        hkdf_expand(secret, &[b"velo packet token"], &mut trusted.token);
         trusted
     }
 

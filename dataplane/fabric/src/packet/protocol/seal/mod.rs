@@ -102,7 +102,7 @@ impl Sealer {
             return None;
         }
         let frame = &mut buffer[..len];
-        self.begin(Kind::Data, frame)?;
+        self.write_header(Kind::Data, frame)?;
         data.emit(frame);
         match &self.keys {
             DirectionKeys::Sealed(generation) => {
@@ -133,7 +133,7 @@ impl Sealer {
             return None;
         }
         let head = buffer.get_mut(..DATA_OVERHEAD_BYTES)?;
-        self.begin(Kind::Data, head)?;
+        self.write_header(Kind::Data, head)?;
         data.emit(head);
         if let DirectionKeys::Trusted(trusted) = &self.keys {
             trusted.finish_head(head, if with_checksum { velo_simd::crc32c(payload) } else { 0 });
@@ -156,15 +156,15 @@ impl Sealer {
 
     /// Writes a PROBE of `len` bytes. Returns `None` if `len` is below [`PROBE_MIN_BYTES`] or does not fit.
     pub fn probe(&mut self, buffer: &mut [u8], nonce: u64, len: usize) -> Option<usize> {
-        self.nonce(Kind::Probe, buffer, nonce, len)
+        self.write_probe_frame(Kind::Probe, buffer, nonce, len)
     }
 
     /// Like [`probe`](Self::probe), but writes a PROBED.
     pub fn probed(&mut self, buffer: &mut [u8], nonce: u64, len: usize) -> Option<usize> {
-        self.nonce(Kind::Probed, buffer, nonce, len)
+        self.write_probe_frame(Kind::Probed, buffer, nonce, len)
     }
 
-    fn nonce(&mut self, kind: Kind, buffer: &mut [u8], nonce: u64, len: usize) -> Option<usize> {
+    fn write_probe_frame(&mut self, kind: Kind, buffer: &mut [u8], nonce: u64, len: usize) -> Option<usize> {
         if !(PROBE_MIN_BYTES..=DATAGRAM_MAX_BYTES).contains(&len) {
             return None;
         }
@@ -175,7 +175,7 @@ impl Sealer {
     }
 
     /// Assigns the next packet number and writes the header. Returns `None` if the numbers are exhausted.
-    fn begin(&mut self, kind: Kind, frame: &mut [u8]) -> Option<()> {
+    fn write_header(&mut self, kind: Kind, frame: &mut [u8]) -> Option<()> {
         let number = self.number.checked_add(1)?;
         let mut phase = false;
         if let DirectionKeys::Sealed(generation) = &mut self.keys {
@@ -191,7 +191,7 @@ impl Sealer {
 
     /// Writes the header and the tag or MAC.
     fn finish(&mut self, kind: Kind, frame: &mut [u8]) -> Option<usize> {
-        self.begin(kind, frame)?;
+        self.write_header(kind, frame)?;
         match &self.keys {
             DirectionKeys::Sealed(generation) => generation.seal(self.number, frame, HEADER_BYTES),
             DirectionKeys::Trusted(trusted) => {

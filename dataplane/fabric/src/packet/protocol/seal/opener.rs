@@ -12,7 +12,7 @@ use crate::packet::protocol::frame::{
     DATA_HEADER_BYTES, Data, HEADER_BYTES, HEADER_CRC_BYTES, Header, Kind, Messages, PlainBytes, Reject,
     TAG_BYTES,
 };
-use crate::pool::fill;
+use crate::pool::copy_to_buffer;
 
 /// An error of [`Opener::open`].
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -58,12 +58,12 @@ pub enum Frame<'a> {
     /// Requests a PROBED with the same nonce and length.
     Probe {
         /// Its nonce.
-        nonce: u64,
+        parse_nonce: u64,
     },
     /// The response to a PROBE.
     Probed {
         /// The nonce of the PROBE.
-        nonce: u64,
+        parse_nonce: u64,
     },
 }
 
@@ -93,7 +93,7 @@ impl Payload<'_> {
     pub fn copy_to(&self, to: &mut [u8]) -> Result<(), Reject> {
         let sum = match self.crc {
             None if self.scattered == 0 => {
-                fill(to, self.bytes);
+                copy_to_buffer(to, self.bytes);
                 return Ok(());
             }
             None => return Ok(()),
@@ -228,8 +228,8 @@ impl Opener {
         let frame = match header.kind {
             Kind::Data => Frame::Data(Data::parse(clear)?, Payload { bytes, scattered, crc }),
             Kind::Control => Frame::Control(Messages::parse(bytes)?),
-            Kind::Probe => Frame::Probe { nonce: nonce(bytes)? },
-            Kind::Probed => Frame::Probed { nonce: nonce(bytes)? },
+            Kind::Probe => Frame::Probe { parse_nonce: parse_nonce(bytes)? },
+            Kind::Probed => Frame::Probed { parse_nonce: parse_nonce(bytes)? },
         };
         Ok(Opened { number: header.number, newest, proof, frame })
     }
@@ -279,7 +279,7 @@ fn verify<'a>(trusted: &Trusted, header: &Header, datagram: &'a [u8]) -> Result<
 }
 
 /// Parses the nonce of a PROBE or PROBED, and checks that the padding is zero.
-fn nonce(bytes: &[u8]) -> Result<u64, ProtocolError> {
+fn parse_nonce(bytes: &[u8]) -> Result<u64, ProtocolError> {
     let bad = |field| ProtocolError::Field { frame: "probe", field };
     let (nonce, padding) = U64::ref_from_prefix(bytes).map_err(|_| bad("length"))?;
     if velo_simd::is_zero(padding) { Ok(nonce.get()) } else { Err(bad("padding")) }
