@@ -90,7 +90,7 @@ impl<'a> Comparison<'a> {
 
     fn holds(&mut self, file: &File, blob: BlobId, step: Step<'_>) -> bool {
         let stat = self.velod.stat_one(blob).ok().flatten().filter(|stat| stat.complete);
-        let known = match &stat {
+        let stored_match = match &stat {
             _ if self.request.checksum => None,
             // Opening the blob would make the store copy it.
             Some(stat) if is_in_place(stat) => (has_reliable_times(file) && self.is_nodes_copy(file, blob))
@@ -102,7 +102,7 @@ impl<'a> Comparison<'a> {
         };
         let hashed =
             || Some(Version::hashed(file.try_clone().ok()?, threads(), step).ok()?.sized_blob().blob);
-        let same = known.unwrap_or_else(|| hashed() == Some(blob));
+        let same = stored_match.unwrap_or_else(|| hashed() == Some(blob));
         // velod may have dropped its copy during these requests.
         if !same
             && stat.is_some()
@@ -114,8 +114,8 @@ impl<'a> Comparison<'a> {
     }
 
     fn is_nodes_copy(&mut self, file: &File, blob: BlobId) -> bool {
-        let referred = [(InPlaceFile { blob, mtime_ns: 0 }, file.as_fd())];
-        self.velod.register_in_place(&referred, true).is_ok_and(|kept| !kept.is_empty())
+        let files = [(InPlaceFile { blob, mtime_ns: 0 }, file.as_fd())];
+        self.velod.register_in_place(&files, true).is_ok_and(|kept| !kept.is_empty())
     }
 }
 
@@ -133,7 +133,7 @@ fn compare_small(
     step: Step<'_>,
 ) -> (Vec<usize>, Vec<usize>) {
     let next = AtomicUsize::new(0);
-    let found = Mutex::new((Vec::new(), Vec::new()));
+    let results = Mutex::new((Vec::new(), Vec::new()));
     std::thread::scope(|scope| {
         for _ in 0..threads() {
             scope.spawn(|| {
@@ -167,13 +167,13 @@ fn compare_small(
                         break;
                     }
                 }
-                let mut found = found.lock();
-                found.0.extend(differing);
-                found.1.extend(large);
+                let mut results = results.lock();
+                results.0.extend(differing);
+                results.1.extend(large);
             });
         }
     });
-    found.into_inner()
+    results.into_inner()
 }
 
 /// The result of comparing an entry's metadata.
@@ -228,10 +228,10 @@ pub fn is_unchanged(
 
 fn stored(velod: &mut Client, blob: BlobId) -> anyhow::Result<Option<Version>> {
     let Some(content) = find(velod, blob)? else { return Ok(None) };
-    let named = SizedBlob { blob, size_bytes: content.size_bytes };
+    let sized_blob = SizedBlob { blob, size_bytes: content.size_bytes };
     let outboard = velod.outboard(blob)?;
-    let file = content.file.try_clone().context("no descriptor is left")?;
-    Ok(Some(Version::stored(file, content.offset_bytes, named, outboard)?))
+    let file = content.file.try_clone().context("too many files are open")?;
+    Ok(Some(Version::stored(file, content.offset_bytes, sized_blob, outboard)?))
 }
 
 /// The id of a file's content.

@@ -37,7 +37,7 @@ pub fn find(velod: &mut Client, blob: BlobId) -> anyhow::Result<Option<Content>>
 fn find_usable(velod: &mut Client, blob: BlobId) -> anyhow::Result<Option<Content>> {
     match find(velod, blob) {
         Err(error) if exit::status(&error) == exit::INTEGRITY => Ok(None),
-        found => found,
+        result => result,
     }
 }
 
@@ -53,7 +53,7 @@ pub fn table(velod: &mut Client, id: ObjectId) -> anyhow::Result<Tree<Vec<u8>>> 
 
 fn read_table(content: &Content, id: ObjectId) -> anyhow::Result<Tree<Vec<u8>>> {
     if content.size_bytes > TABLE_BYTES {
-        bail!("the table of {id} has {} bytes, which is more than any tree has", content.size_bytes);
+        bail!("the table of {id} has {} bytes, which exceeds the size limit", content.size_bytes);
     }
     Tree::parse(read_small(content, id.blob)?).with_context(|| format!("{id} cannot be used"))
 }
@@ -83,9 +83,10 @@ impl<'a> BlobOpener<'a> {
                 None => {}
             }
             // This fetch must not disturb the overall progress bar.
-            let mut unseen = Progress::begin(&Output { quiet: true, ..self.node.output }, "getting", 0);
-            let what = ObjectId { kind: ObjectKind::Blob, blob };
-            fetch(self.node, &[what], false, self.limits, &mut unseen)?;
+            let mut quiet_progress =
+                Progress::begin(&Output { quiet: true, ..self.node.output }, "getting", 0);
+            let id = ObjectId { kind: ObjectKind::Blob, blob };
+            fetch(self.node, &[id], false, self.limits, &mut quiet_progress)?;
             self.refetched.push(blob);
         }
         open(velod, blob)
@@ -170,8 +171,10 @@ impl<'a, 'b> Contents<'a, 'b> {
             },
         };
         if content.size_bytes != entry.size_bytes {
-            let (blob, is, expected) = (entry.blob, content.size_bytes, entry.size_bytes);
-            return Err(Failure::integrity(format!("{blob} has {is} bytes where the tree says {expected}")));
+            let (blob, actual, expected) = (entry.blob, content.size_bytes, entry.size_bytes);
+            return Err(Failure::integrity(format!(
+                "{blob} has {actual} bytes where the tree says {expected}"
+            )));
         }
         Ok(content)
     }

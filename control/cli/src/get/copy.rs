@@ -110,7 +110,7 @@ fn hash_and_write(
         values.push(value);
         Ok(())
     })?;
-    let found = match values[..] {
+    let actual_id = match values[..] {
         [root] => BlobId::from_bytes(root),
         _ => {
             let mut builder = OutboardBuilder::new(from.size_bytes);
@@ -118,7 +118,7 @@ fn hash_and_write(
             builder.finish().id()
         }
     };
-    if found == blob { Ok(()) } else { Err(Damaged::error(blob)) }
+    if actual_id == blob { Ok(()) } else { Err(Damaged::error(blob)) }
 }
 
 #[cfg(test)]
@@ -127,14 +127,14 @@ mod tests {
     use std::os::unix::fs::MetadataExt;
 
     fn copied(from: &Content, blob: BlobId) -> anyhow::Result<Content> {
-        let (to, mut seen) = (tempfile::tempfile()?, 0);
-        copy(from, blob, &to, &Interrupt::never(), &mut |bytes| seen += bytes)?;
-        assert_eq!(seen, from.size_bytes);
+        let (to, mut reported_bytes) = (tempfile::tempfile()?, 0);
+        copy(from, blob, &to, &Interrupt::never(), &mut |bytes| reported_bytes += bytes)?;
+        assert_eq!(reported_bytes, from.size_bytes);
         Ok(Content::of(to)?)
     }
 
     #[test]
-    fn holes_stay_holes_and_ranges_are_exact() {
+    fn copies_exact_ranges_and_preserves_holes() {
         let file = Content::of(tempfile::tempfile().unwrap()).unwrap().file;
         file.set_len(64 << 20).unwrap();
         file.write_all_at(b"begin", 5 << 20).unwrap();

@@ -75,7 +75,7 @@ impl Destination {
     }
 
     /// Like [`Self::open`], but restricts a new directory to `readers`.
-    pub fn open_for(path: &Path, readers: Readers, closed: RestrictedDirs) -> anyhow::Result<Self> {
+    pub fn open_for(path: &Path, readers: Readers, restricted: RestrictedDirs) -> anyhow::Result<Self> {
         let context = || format!("cannot use {} as a destination", path.display());
         if std::fs::metadata(path).is_ok_and(|metadata| !metadata.is_dir()) {
             return Err(Failure::usage(format!(
@@ -86,10 +86,10 @@ impl Destination {
         if let Some(parent) = path.parent() {
             std::fs::create_dir_all(parent).with_context(context)?;
         }
-        let mode = 0o777 & readers.min(closed.readers(b"")).mask();
+        let mode = 0o777 & readers.min(restricted.readers(b"")).mask();
         std::fs::DirBuilder::new().recursive(true).mode(mode).create(path).with_context(context)?;
         let root = Arc::new(rustix::fs::open(path, DIRECTORY, Mode::empty()).with_context(context)?);
-        Ok(Self { path: path.to_owned(), last: (Vec::new(), Arc::clone(&root)), root, restricted: closed })
+        Ok(Self { path: path.to_owned(), last: (Vec::new(), Arc::clone(&root)), root, restricted })
     }
 
     pub fn fd(&self) -> BorrowedFd<'_> {
@@ -107,18 +107,19 @@ impl Destination {
     /// Returns the free space of the file system.
     pub fn free_bytes(&self) -> anyhow::Result<u64> {
         let stat = rustix::fs::fstatvfs(&self.root)
-            .with_context(|| format!("cannot ask for the free space of {}", self.path.display()))?;
+            .with_context(|| format!("cannot query the free space of {}", self.path.display()))?;
         Ok(stat.f_bavail.saturating_mul(stat.f_frsize))
     }
 
     /// Returns whether all `others` are on this file system, and it supports reflinks.
     pub fn shares_extents_with(&self, others: &[PathBuf]) -> bool {
         const SHARING: [u32; 3] = [0x9123_683E, 0x5846_5342, 0xCA45_1A4E]; // btrfs, XFS, bcachefs
-        let Ok(here) = rustix::fs::fstat(&self.root) else { return false };
-        let is_here =
-            |other: &PathBuf| rustix::fs::stat(other).is_ok_and(|there| there.st_dev == here.st_dev);
+        let Ok(root_stat) = rustix::fs::fstat(&self.root) else { return false };
+        let is_same_device = |other: &PathBuf| {
+            rustix::fs::stat(other).is_ok_and(|other_stat| other_stat.st_dev == root_stat.st_dev)
+        };
         let kind = rustix::fs::fstatfs(&self.root).map(|stat| stat.f_type as u32);
-        others.iter().all(is_here) && kind.is_ok_and(|kind| SHARING.contains(&kind))
+        others.iter().all(is_same_device) && kind.is_ok_and(|kind| SHARING.contains(&kind))
     }
 
     /// Opens or creates a subdirectory. A file or link at that path is replaced; a link's target is not
@@ -152,32 +153,37 @@ impl Destination {
     }
 
     fn make(&self, path: &[u8]) -> Result<OwnedFd, Errno> {
-        let mut at = rustix::fs::openat(&self.root, ".", DIRECTORY, Mode::empty())?;
+        let mut current_dir = rustix::fs::openat(&self.root, ".", DIRECTORY, Mode::empty())?;
         let mut end = 0;
         for component in path.split(|byte| *byte == b'/').map(OsStr::from_bytes) {
             end += component.len() + 1;
-            at = match rustix::fs::openat(&at, component, DIRECTORY | OFlags::NOFOLLOW, Mode::empty()) {
+            current_dir = match rustix::fs::openat(
+                &current_dir,
+                component,
+                DIRECTORY | OFlags::NOFOLLOW,
+                Mode::empty(),
+            ) {
                 Ok(fd) => fd,
                 Err(error) => {
                     match error {
                         Errno::NOENT => {}
                         // A file or a link is in the way.
                         Errno::NOTDIR | Errno::LOOP => {
-                            rustix::fs::unlinkat(&at, component, AtFlags::empty())?;
+                            rustix::fs::unlinkat(&current_dir, component, AtFlags::empty())?;
                         }
                         other => return Err(other),
                     }
                     let readers = self.restricted.readers(&path[..end - 1]);
                     let mode = Mode::from_raw_mode(0o755 & readers.mask());
-                    match rustix::fs::mkdirat(&at, component, mode) {
+                    match rustix::fs::mkdirat(&current_dir, component, mode) {
                         Ok(()) | Err(Errno::EXIST) => {}
                         Err(other) => return Err(other),
                     }
-                    rustix::fs::openat(&at, component, DIRECTORY | OFlags::NOFOLLOW, Mode::empty())?
+                    rustix::fs::openat(&current_dir, component, DIRECTORY | OFlags::NOFOLLOW, Mode::empty())?
                 }
             };
         }
-        Ok(at)
+        Ok(current_dir)
     }
 }
 
@@ -231,7 +237,7 @@ mod tests {
     }
 
     #[test]
-    fn a_new_directory_is_as_open_as_the_most_open_file_in_it() {
+    fn directory_mode_follows_its_most_permissive_file() {
         use std::os::unix::fs::PermissionsExt as _;
         use velo_object::{BlobId, EntryKind, SizedBlob, TreeBuilder};
         let mut builder = TreeBuilder::new();
@@ -242,8 +248,8 @@ mod tests {
             ("mixed/d", Readers::Group),
             ("open/e", Readers::Everybody),
         ] {
-            let named = SizedBlob { blob: BlobId::of(path.as_bytes()), size_bytes: 1 << 20 };
-            builder.content(path.as_bytes(), EntryKind::File, named, 0).unwrap();
+            let sized_blob = SizedBlob { blob: BlobId::of(path.as_bytes()), size_bytes: 1 << 20 };
+            builder.content(path.as_bytes(), EntryKind::File, sized_blob, 0).unwrap();
             builder.readable_by(readers);
         }
         builder.directory(b"none", 0).unwrap();
@@ -277,7 +283,7 @@ mod tests {
     }
 
     #[test]
-    fn paths_as_deep_as_a_tree_may_have_them() {
+    fn creates_directories_of_maximum_depth() {
         let dir = tempfile::tempdir().unwrap();
         let mut destination = Destination::open(dir.path()).unwrap();
         let deep = [b"d/".repeat(2047), b"d".to_vec()].concat();

@@ -68,7 +68,7 @@ impl Explain {
 
 fn value(status: &Status, name: &str) -> u64 {
     let mut all = status.counters.iter().chain(&status.gauges);
-    all.find(|(own, _)| own == name).map_or(0, |(_, value)| *value)
+    all.find(|(metric_name, _)| metric_name == name).map_or(0, |(_, value)| *value)
 }
 
 fn explain<'a>(
@@ -77,47 +77,50 @@ fn explain<'a>(
     phases: impl Iterator<Item = (&'a str, Duration)>,
     traffic: &Traffic,
 ) -> Explanation {
-    let grown = |name: &str| value(after, name).saturating_sub(value(before, name));
+    let increase = |name: &str| value(after, name).saturating_sub(value(before, name));
     let mut parts: Vec<Part> = Vec::new();
-    let mut add = |what: &str, seconds: f64| match parts.iter_mut().find(|part| part.what == what) {
+    let mut add = |label: &str, seconds: f64| match parts.iter_mut().find(|part| part.what == label) {
         Some(part) => part.seconds += seconds,
-        None => parts.push(Part { what: what.to_owned(), seconds }),
+        None => parts.push(Part { what: label.to_owned(), seconds }),
     };
     // velod's job times are in milliseconds and may exceed a phase, so they are capped below.
     let mut transfers = traffic.jobs_ms as f64 / 1000.0;
-    let waits = WAITS.map(|(name, what)| {
-        (what, grown(&format!("transfer_microseconds_total{{waiting_for=\"{name}\"}}")) as f64)
+    let waits = WAITS.map(|(name, label)| {
+        (label, increase(&format!("transfer_microseconds_total{{waiting_for=\"{name}\"}}")) as f64)
     });
     let all_waits = waits.iter().map(|(_, us)| us).sum::<f64>();
-    for (phase, took) in phases {
-        let took = took.as_secs_f64();
+    for (phase, elapsed) in phases {
+        let elapsed = elapsed.as_secs_f64();
         if !WITH_TRANSFERS.contains(&phase) {
-            add(phase, took);
+            add(phase, elapsed);
             continue;
         }
-        let moved = if all_waits > 0.0 { transfers.min(took) } else { 0.0 };
-        transfers -= moved;
-        add("looking up: names, tiers, members", took - moved);
-        waits.iter().filter(|(_, us)| *us > 0.0).for_each(|(what, us)| add(what, moved * us / all_waits));
+        let transfer_seconds = if all_waits > 0.0 { transfers.min(elapsed) } else { 0.0 };
+        transfers -= transfer_seconds;
+        add("looking up: names, tiers, members", elapsed - transfer_seconds);
+        waits
+            .iter()
+            .filter(|(_, us)| *us > 0.0)
+            .for_each(|(label, us)| add(label, transfer_seconds * us / all_waits));
     }
     Explanation {
         seconds: parts.iter().map(|part| part.seconds).sum(),
         parts,
         verifiers: Verifiers {
             threads: value(after, "verifiers"),
-            hash_seconds: grown("verifier_hash_microseconds_total") as f64 / 1e6,
-            write_seconds: grown("verifier_write_microseconds_total") as f64 / 1e6,
+            hash_seconds: increase("verifier_hash_microseconds_total") as f64 / 1e6,
+            write_seconds: increase("verifier_write_microseconds_total") as f64 / 1e6,
         },
-        others: grown("jobs_started_total") > traffic.jobs || value(before, "jobs_running") > 0,
+        others: increase("jobs_started_total") > traffic.jobs || value(before, "jobs_running") > 0,
     }
 }
 
 impl Explanation {
     /// Formats the breakdown as a table, followed by hints.
     pub fn text(&self) -> String {
-        let row = |what: &str, seconds: f64| {
+        let row = |label: &str, seconds: f64| {
             let share = 100.0 * seconds / self.seconds.max(f64::MIN_POSITIVE);
-            vec![what.to_owned(), output::seconds(seconds), format!("{share:.0} %")]
+            vec![label.to_owned(), output::seconds(seconds), format!("{share:.0} %")]
         };
         let mut rows: Vec<_> = self.parts.iter().map(|part| row(&part.what, part.seconds)).collect();
         rows.push(row("in all", self.seconds));
@@ -164,12 +167,12 @@ mod tests {
         let after =
             status(&[(&wait("wire"), 8_000_000), (&wait("peers"), 1_000_000), ("jobs_started_total", 8)]);
         let phases = [("finding", 100), ("getting", 4_100), ("writing", 300), ("getting", 0)];
-        let phases = phases.map(|(what, ms)| (what, Duration::from_millis(ms)));
+        let phases = phases.map(|(label, ms)| (label, Duration::from_millis(ms)));
         let traffic = Traffic { jobs: 1, jobs_ms: 4_000, ..Traffic::default() };
         let explained = explain(&before, &after, phases.into_iter(), &traffic);
         assert!((explained.seconds - 4.5).abs() < 1e-9, "{explained:?}");
-        let part = |what: &str| {
-            explained.parts.iter().find(|part| part.what == what).map_or(0.0, |part| part.seconds)
+        let part = |label: &str| {
+            explained.parts.iter().find(|part| part.what == label).map_or(0.0, |part| part.seconds)
         };
         assert!((part("wire") - 3.0).abs() < 1e-9 && (part("waiting for peers") - 1.0).abs() < 1e-9);
         assert!(
@@ -182,7 +185,7 @@ mod tests {
         assert!(
             explain(&before, &limited, phases.into_iter(), &traffic).text().contains("sources were busy")
         );
-        let nothing_came = explain(&before, &before, phases.into_iter(), &Traffic::default());
-        assert!((nothing_came.seconds - 4.5).abs() < 1e-9 && nothing_came.parts.len() == 2);
+        let without_transfers = explain(&before, &before, phases.into_iter(), &Traffic::default());
+        assert!((without_transfers.seconds - 4.5).abs() < 1e-9 && without_transfers.parts.len() == 2);
     }
 }

@@ -96,7 +96,7 @@ pub fn all_local(velod: &mut Client, blobs: impl IntoIterator<Item = BlobId>) ->
 
 /// Returns whether all parts of a tree are complete on this node.
 pub fn tree_is_local(velod: &mut Client, tree: &Tree<Vec<u8>>) -> anyhow::Result<bool> {
-    all_local(velod, tree.packs().chain(tree.blobs()).map(|named| named.blob))
+    all_local(velod, tree.packs().chain(tree.blobs()).map(|sized_blob| sized_blob.blob))
 }
 
 /// Requests the plan for `id`. It is only advice, so a failure gives an empty plan; the fetch will report it.
@@ -113,24 +113,24 @@ pub fn builds(node: &Node, id: ObjectId, detail: PlanDetail) -> HashSet<BlobId> 
 /// Fetches content into the store, and waits for it.
 pub fn fetch(
     node: &Node,
-    what: &[ObjectId],
+    ids: &[ObjectId],
     tables_only: bool,
     limits: Limits<'_>,
     progress: &mut Progress,
 ) -> anyhow::Result<Traffic> {
-    available(node, what, tables_only, limits, progress)?.complete()
+    available(node, ids, tables_only, limits, progress)?.complete()
 }
 
 /// Like [`fetch`], but content that no node has is not an error.
 pub fn available(
     node: &Node,
-    what: &[ObjectId],
+    ids: &[ObjectId],
     tables_only: bool,
     limits: Limits<'_>,
     progress: &mut Progress,
 ) -> anyhow::Result<Outcome> {
-    let what = what.iter().map(ToString::to_string).collect();
-    let request = PullRequest { what, tables_only, priority: limits.priority };
+    let ids = ids.iter().map(ToString::to_string).collect();
+    let request = PullRequest { what: ids, tables_only, priority: limits.priority };
     let reply: PullReply = node.control()?.post("/v1/pull", &request)?;
     watch(node, reply.job, limits, progress)
 }
@@ -138,11 +138,11 @@ pub fn available(
 /// Waits for a job.
 pub fn watch(node: &Node, job: u64, limits: Limits<'_>, progress: &mut Progress) -> anyhow::Result<Outcome> {
     let mut waiting = None;
-    let (mut last_query, mut moved) = (Instant::now(), TransferCounter::default());
+    let (mut last_query, mut transferred) = (Instant::now(), TransferCounter::default());
     let result = job::follow(&node.paths().socket(), job, limits, |status| {
         waiting = (status.state == JobState::Waiting).then(|| status.clone());
-        moved.update(status);
-        show(progress, status, &moved);
+        transferred.update(status);
+        show(progress, status, &transferred);
         // The control service cancels a waiting job that no client queries.
         if last_query.elapsed() >= KEEP_ALIVE_INTERVAL {
             last_query = Instant::now();
@@ -161,13 +161,13 @@ pub fn watch(node: &Node, job: u64, limits: Limits<'_>, progress: &mut Progress)
     Ok(Outcome { traffic, stall, missing: status.missing })
 }
 
-fn show(progress: &mut Progress, status: &JobStatus, moved: &TransferCounter) {
-    progress.total(moved.total_bytes());
+fn show(progress: &mut Progress, status: &JobStatus, transferred: &TransferCounter) {
+    progress.total(transferred.total_bytes());
     let sources = status.sources.iter().filter(|(_, bytes)| *bytes > 0).count() as u64;
     let message = match status.state {
         JobState::Waiting => "waiting for a node that has it".to_owned(),
         _ if sources > 0 => format!("from {}", output::count(sources, "node")),
         _ => String::new(),
     };
-    progress.set(moved.done_bytes(), &message);
+    progress.set(transferred.done_bytes(), &message);
 }

@@ -152,19 +152,20 @@ impl Get<'_> {
             let size = stat.as_ref().map_or(plan.size_bytes, |stat| stat.size_bytes);
             traffic.jobs += plan.builds.len() as u64;
             let received = temporary::received_bytes(dir.as_fd(), name, &id.blob);
-            let fitting = match size.filter(|_| stat.is_none() && !self.options.force) {
+            let space_check = match size.filter(|_| stat.is_none() && !self.options.force) {
                 Some(size) => {
                     let needed = size.saturating_sub(received).saturating_add(SPARE_BYTES);
                     fits(needed, destination.free_bytes()?, &destination.show(b""))
                 }
                 None => Ok(()),
             };
-            // Only the store can tell how much of a file is holes. A built file stays there as the next base.
-            let by_store = fitting.is_err()
+            // A sparse file may fit despite its size, but its holes are known only once it is stored. A file
+            // built from deltas stays in the store as the next base.
+            let via_store = space_check.is_err()
                 || !plan.builds.is_empty()
                 || size.is_some_and(|size| size <= self.small_bytes());
-            if keep == Keep::Nothing || !by_store {
-                fitting?;
+            if keep == Keep::Nothing || !via_store {
+                space_check?;
                 let sinks = [Sink::open(readers, dir.clone(), name, kind, id.blob, None, 0)?];
                 traffic.join(&sink::pull(self.node, velod, &sinks, self.limits, self.progress)?);
                 if request.checksum {
@@ -220,16 +221,16 @@ impl Get<'_> {
         request: &Request,
         started: Instant,
     ) -> anyhow::Result<Summary> {
-        let was_here = fetch::all_local(velod, [id.blob])?;
+        let was_local = fetch::all_local(velod, [id.blob])?;
         let mut traffic = Traffic::default();
-        if !was_here {
+        if !was_local {
             self.progress.phase("getting");
             traffic = fetch(self.node, &[id], false, self.limits, self.progress)?;
         }
         let transfer_seconds = started.elapsed().as_secs_f64();
         let mut opener = BlobOpener::new(self.node, self.limits);
         let summary = self.stream(id.blob, dest, request, || opener.open(velod, id.blob))?;
-        if self.options.keep == Keep::Nothing && !was_here {
+        if self.options.keep == Keep::Nothing && !was_local {
             evict(velod, vec![id.blob]);
         }
         Ok(Summary { traffic, transfer_seconds, ..summary })

@@ -15,7 +15,7 @@ use super::selection::Selection;
 use super::temporary::{own_name, sweep};
 use crate::beneath;
 
-/// The name and the content from which the name of the test file is made.
+/// Seed for the probe file's name.
 const PROBE: &str = "case";
 
 /// Fails where one entry of the tree would replace another one, before anything is written. Returns whether
@@ -34,12 +34,12 @@ pub fn check(tree: &Selection<'_>, destination: &Destination) -> anyhow::Result<
     Ok(true)
 }
 
-/// The spelling that all variants of a path share.
+/// Returns the case-folded path.
 pub fn fold(path: &[u8]) -> String {
     path_text(path).to_lowercase()
 }
 
-/// Removes the test files that killed runs have left.
+/// Removes the probe files of killed runs.
 fn remove_probes(dir: BorrowedFd<'_>) {
     let _ = sweep(dir, |leftover| {
         leftover.is_for(PROBE.as_bytes()) && leftover.holds(&BlobId::of(PROBE.as_bytes()))
@@ -62,13 +62,13 @@ fn probe(dir: BorrowedFd<'_>) -> Option<bool> {
     if rustix::fs::openat(dir, &name, flags, Mode::from_raw_mode(0o600)).is_err() {
         return Some(false);
     }
-    let capitals = name.to_ascii_uppercase();
-    let found = rustix::fs::statat(dir, &capitals, AtFlags::SYMLINK_NOFOLLOW).is_ok();
-    let has_gone = rustix::fs::unlinkat(dir, &name, AtFlags::empty()) == Err(Errno::NOENT);
-    (found || !has_gone).then_some(found)
+    let uppercase = name.to_ascii_uppercase();
+    let uppercase_exists = rustix::fs::statat(dir, &uppercase, AtFlags::SYMLINK_NOFOLLOW).is_ok();
+    let was_removed = rustix::fs::unlinkat(dir, &name, AtFlags::empty()) == Err(Errno::NOENT);
+    (uppercase_exists || !was_removed).then_some(uppercase_exists)
 }
 
-/// Two entries whose paths differ in case alone, or of which one would lie under the other.
+/// Finds two entries whose case-folded paths are equal, or where one is an ancestor of the other.
 fn same_when_folded(tree: &Selection<'_>) -> Option<(String, String)> {
     let mut folded: HashMap<String, usize> = HashMap::with_capacity(tree.len());
     for (index, entry) in tree.iter().enumerate() {
@@ -103,9 +103,9 @@ mod tests {
             std::fs::write(dir.path().join(name), b"").unwrap();
         }
         remove_probes(Destination::open(dir.path()).unwrap().fd());
-        let left: Vec<_> =
+        let remaining: Vec<_> =
             std::fs::read_dir(dir.path()).unwrap().map(|entry| entry.unwrap().file_name()).collect();
-        assert_eq!(left, [other]);
+        assert_eq!(remaining, [other]);
     }
 
     #[test]
@@ -113,8 +113,8 @@ mod tests {
         let same = |paths: &[&str]| {
             let mut builder = TreeBuilder::new();
             for path in paths {
-                let named = SizedBlob { blob: BlobId::of(path.as_bytes()), size_bytes: 1 << 20 };
-                builder.content(path.as_bytes(), EntryKind::File, named, 0).expect("a path");
+                let sized_blob = SizedBlob { blob: BlobId::of(path.as_bytes()), size_bytes: 1 << 20 };
+                builder.content(path.as_bytes(), EntryKind::File, sized_blob, 0).expect("a path");
             }
             same_when_folded(&Selection::all(&builder.finish(&[]).expect("a tree")))
                 .map(|(one, other)| format!("{one} {other}"))
@@ -126,7 +126,7 @@ mod tests {
     }
 
     #[test]
-    fn an_ordinary_directory_keeps_names_apart() {
+    fn detects_a_case_sensitive_directory() {
         let dir = tempfile::tempdir().expect("a directory");
         let destination = Destination::open(dir.path()).expect("a directory");
         assert!(!ignores_case(destination.fd()));

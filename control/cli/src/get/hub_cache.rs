@@ -93,10 +93,11 @@ pub fn folder(variable: impl Fn(&str) -> Option<String>) -> anyhow::Result<PathB
 /// read that file, because the daemon lends its token to every caller without one.
 pub fn token(variable: impl Fn(&str) -> Option<String>) -> Option<String> {
     let cleaned = |text: String| Some(text.trim().to_owned()).filter(|token| !token.is_empty());
-    let given = ["HF_TOKEN", "HUGGING_FACE_HUB_TOKEN"].into_iter().find_map(|name| cleaned(variable(name)?));
+    let env_token =
+        ["HF_TOKEN", "HUGGING_FACE_HUB_TOKEN"].into_iter().find_map(|name| cleaned(variable(name)?));
     let disabled = variable("HF_HUB_DISABLE_IMPLICIT_TOKEN").unwrap_or_default().to_ascii_lowercase();
-    if given.is_some() || ["1", "on", "yes", "true"].contains(&disabled.as_str()) {
-        return given;
+    if env_token.is_some() || ["1", "on", "yes", "true"].contains(&disabled.as_str()) {
+        return env_token;
     }
     let path = path_in("HF_TOKEN_PATH", &variable).or_else(|| Some(client_home(&variable)?.join("token")))?;
     cleaned(std::fs::read_to_string(path).ok()?)
@@ -144,24 +145,24 @@ fn is_name(text: &str) -> bool {
 }
 
 fn checked(snapshot: &SnapshotView) -> anyhow::Result<()> {
-    let strange = |what: &str, name: &str| {
+    let invalid = |field: &str, name: &str| {
         Err(Failure::integrity(format!(
-            "the hub gives {} {what} that names no file: {name:?}",
+            "the hub's listing of {} has {field} that is not a valid file name: {name:?}",
             snapshot.name
         )))
     };
     if !is_name(&snapshot.commit) {
-        return strange("a commit", &snapshot.commit);
+        return invalid("a commit", &snapshot.commit);
     }
     if check_path(snapshot.revision.as_bytes()).is_err() {
-        return strange("a revision", &snapshot.revision);
+        return invalid("a revision", &snapshot.revision);
     }
     for file in &snapshot.files {
         if !is_name(&file.tag) {
-            return strange("an entity tag", &file.tag);
+            return invalid("an entity tag", &file.tag);
         }
         if check_path(file.repository_path.as_bytes()).is_err() {
-            return strange("a path", &file.repository_path);
+            return invalid("a path", &file.repository_path);
         }
     }
     Ok(())
@@ -253,9 +254,9 @@ impl Repository<'_> {
         progress: &mut Progress,
     ) -> anyhow::Result<bool> {
         let Some(stat) = velod.stat_one(blob)?.filter(is_in_place) else { return Ok(false) };
-        let Some((found, _)) = regular(self.blobs.fd(), file.tag.as_bytes()) else { return Ok(false) };
-        let (found, interrupt) = (File::from(found), self.limits.interrupt);
-        if !compare::is_unchanged(velod, &found, blob, Readers::Everybody, interrupt, progress)? {
+        let Some((cached_file, _)) = regular(self.blobs.fd(), file.tag.as_bytes()) else { return Ok(false) };
+        let (cached_file, interrupt) = (File::from(cached_file), self.limits.interrupt);
+        if !compare::is_unchanged(velod, &cached_file, blob, Readers::Everybody, interrupt, progress)? {
             return Ok(false);
         }
         self.summary.unchanged_entries += 1;
@@ -276,8 +277,8 @@ impl Repository<'_> {
             let sinks = batch.iter().map(open).collect::<anyhow::Result<Vec<Sink>>>()?;
             sink::pull(self.node, &mut velod, &sinks, self.limits, progress)?;
             sinks.iter().try_for_each(|sink| sink.finish().map(drop))?;
-            let whole: Vec<_> = sinks.iter().map(Sink::as_complete).collect();
-            in_place::keep(self.node, &mut velod, &whole)?;
+            let complete_files: Vec<_> = sinks.iter().map(Sink::as_complete).collect();
+            in_place::keep(self.node, &mut velod, &complete_files)?;
         }
         Ok(())
     }
@@ -378,7 +379,9 @@ impl Repository<'_> {
     fn link(&mut self, path: &str, tag: &str) -> anyhow::Result<()> {
         let (parent, name) = beneath::split(path.as_bytes());
         let target = format!("{}blobs/{tag}", "../".repeat(2 + path.matches('/').count()));
-        if beneath::read_link(self.snapshot.fd(), path.as_bytes()).is_ok_and(|is| is == target.as_bytes()) {
+        if beneath::read_link(self.snapshot.fd(), path.as_bytes())
+            .is_ok_and(|existing| existing == target.as_bytes())
+        {
             return Ok(());
         }
         let display_name = self.snapshot.show(path.as_bytes());
@@ -420,13 +423,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_cache_is_where_the_clients_have_it() {
+    fn resolves_the_cache_directory_from_the_environment() {
         let at = |set: &[(&str, &str)]| {
             let variable = |name: &str| {
                 let found = set.iter().chain(&[("HOME", "/home/a")]).find(|(key, _)| *key == name);
                 found.map(|(_, value)| (*value).to_owned())
             };
-            folder(variable).expect("a place").display().to_string()
+            folder(variable).expect("cache directory").display().to_string()
         };
         assert_eq!(at(&[]), "/home/a/.cache/huggingface/hub");
         assert_eq!(at(&[("XDG_CACHE_HOME", "/x"), ("HF_HOME", "")]), "/x/huggingface/hub");
@@ -437,7 +440,7 @@ mod tests {
     }
 
     #[test]
-    fn names_that_lead_out_of_the_cache_are_refused() {
+    fn rejects_path_traversal() {
         let file = |path: &str, tag: &str| SnapshotFile {
             path: "a".to_owned(),
             repository_path: path.to_owned(),

@@ -20,8 +20,8 @@ const POLL_INTERVAL: Duration = Duration::from_millis(100);
 const MAX_LISTED: usize = 20;
 
 /// Distinguishes a URL from an id or a name.
-pub fn is_url(what: &str) -> bool {
-    what.contains("://")
+pub fn is_url(source: &str) -> bool {
+    source.contains("://")
 }
 
 /// The result of an import.
@@ -33,11 +33,11 @@ pub struct Imported {
     pub left_out: Vec<SkippedFile>,
 }
 
-/// The hub and the token that the environment names for a URL of the hub.
+/// Returns the user's endpoint and token if `url` is an `hf://` URL.
 pub fn hub_of_environment(control: &Control, url: &str) -> (Option<String>, Option<String>) {
-    let of_the_hub = url.starts_with("hf://");
+    let is_hub_url = url.starts_with("hf://");
     let variable =
-        |name: &str| std::env::var(name).ok().filter(|value: &String| of_the_hub && !value.is_empty());
+        |name: &str| std::env::var(name).ok().filter(|value: &String| is_hub_url && !value.is_empty());
     // If the endpoint is this node itself, the node uses its configured upstream.
     (variable("HF_ENDPOINT").filter(|hub| !control.is_hub(hub)), super::hub_cache::token(variable))
 }
@@ -56,7 +56,7 @@ pub fn import(
     let mut view: ImportView = control.post("/v1/imports", &request)?;
     let path = format!("/v1/imports/{}", view.import);
     progress.phase("reading");
-    let mut waited = false;
+    let mut wait_reported = false;
     loop {
         progress.total(view.total_bytes);
         let files = if view.files > 1 {
@@ -66,18 +66,18 @@ pub fn import(
         };
         progress.set(view.done_bytes, view.waiting.as_deref().unwrap_or(&files));
         // Without a progress bar, the next progress line may come only after the wait has ended.
-        if let Some(waiting) = view.waiting.as_ref().filter(|_| !waited && !node.output.terminal) {
+        if let Some(waiting) = view.waiting.as_ref().filter(|_| !wait_reported && !node.output.terminal) {
             node.output.note(waiting);
-            waited = true;
+            wait_reported = true;
         }
         if let Some(error) = view.error {
             return Err(Failure::from_code(&error.code, error.message));
         }
         if let Some(id) = view.id {
             view.notes.iter().for_each(|note| node.output.note(note));
-            let id = id
-                .parse()
-                .with_context(|| format!("velo-control answered `{id}` for {}", velo_api::redact_url(url)))?;
+            let id = id.parse().with_context(|| {
+                format!("velo-control returned the invalid id `{id}` for {}", velo_api::redact_url(url))
+            })?;
             return Ok(Imported { import: view.import, id, left_out: view.left_out });
         }
         if interrupt.is_set() {

@@ -33,14 +33,16 @@ pub fn is_possible(node: &Node, destination: &Destination) -> bool {
 
 /// Registers the files as locations, and evicts the store's cached copies.
 pub fn keep(node: &Node, velod: &mut Client, files: &[CompleteFile<'_>]) -> anyhow::Result<()> {
-    let context = "the files are complete, but this node cannot pass them on to others";
+    let context = "the files are complete, but this node cannot serve them to peers";
     for batch in files.chunks(MAX_DESCRIPTORS) {
-        let referred: Vec<_> = batch
+        let descriptors: Vec<_> = batch
             .iter()
-            .map(|one| (InPlaceFile { blob: one.blob, mtime_ns: one.mtime_ns }, one.file.as_fd()))
+            .map(|complete| {
+                (InPlaceFile { blob: complete.blob, mtime_ns: complete.mtime_ns }, complete.file.as_fd())
+            })
             .collect();
         // A velod of an earlier release closes the connection.
-        match node.velod()?.register_in_place(&referred, false) {
+        match node.velod()?.register_in_place(&descriptors, false) {
             Err(ClientError::Velod(error)) if error.code == ErrorCode::Invalid => {
                 let mut velod = node.velod()?;
                 for CompleteFile { blob, file, .. } in batch {

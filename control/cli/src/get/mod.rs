@@ -209,7 +209,7 @@ pub fn evict_import(velod: &mut Client, id: ObjectId) {
     if id.kind == ObjectKind::Tree
         && let Ok(tree) = table(velod, id)
     {
-        blobs.extend(tree.packs().chain(tree.blobs()).map(|named| named.blob));
+        blobs.extend(tree.packs().chain(tree.blobs()).map(|sized_blob| sized_blob.blob));
     }
     evict(velod, blobs);
 }

@@ -24,9 +24,9 @@ pub fn split(dest: &Path) -> anyhow::Result<(&Path, &OsStr)> {
     Ok((dest.parent().filter(|parent| !parent.as_os_str().is_empty()).unwrap_or(Path::new(".")), name))
 }
 
-/// The path of the file `id`, which the user named as `what`, in the folder `dest`.
-pub fn in_folder(dest: &Path, what: &str, id: ObjectId) -> anyhow::Result<PathBuf> {
-    let name = own_name(what).ok_or_else(|| {
+/// The path of the file `id`, which the user named as `source`, in the folder `dest`.
+pub fn in_folder(dest: &Path, source: &str, id: ObjectId) -> anyhow::Result<PathBuf> {
+    let name = own_name(source).ok_or_else(|| {
         let folder = dest.display().to_string();
         let folder = folder.trim_end_matches('/');
         Failure::usage(format!(
@@ -37,16 +37,16 @@ pub fn in_folder(dest: &Path, what: &str, id: ObjectId) -> anyhow::Result<PathBu
 }
 
 /// Derives a file name from the last component of a URL, or of a name without its tag. An id has none.
-pub fn own_name(what: &str) -> Option<&str> {
-    let name = if is_url(what) {
-        let (scheme, path) = what.split_once("://")?;
+pub fn own_name(source: &str) -> Option<&str> {
+    let name = if is_url(source) {
+        let (scheme, path) = source.split_once("://")?;
         // In other schemes, `?` and `#` are ordinary characters.
         let path = if scheme.starts_with("http") { path.split(['?', '#']).next()? } else { path };
         path.split_once('/')?.1.rsplit('/').next()?
     } else {
-        let is_id = what.starts_with("blob:")
-            || (what.len() >= ID_DIGITS && what.bytes().all(|byte| byte.is_ascii_hexdigit()));
-        let last = what.rsplit('/').next().filter(|_| !is_id)?;
+        let is_id = source.starts_with("blob:")
+            || (source.len() >= ID_DIGITS && source.bytes().all(|byte| byte.is_ascii_hexdigit()));
+        let last = source.rsplit('/').next().filter(|_| !is_id)?;
         last.split(':').next()?
     };
     (!["", ".", ".."].contains(&name)).then_some(name)
@@ -66,18 +66,18 @@ mod tests {
     #[test]
     fn a_file_keeps_its_name_in_a_folder() {
         let id: ObjectId = format!("blob:{}", "0".repeat(64)).parse().expect("an id");
-        let to = |what: &str| in_folder(Path::new("new/"), what, id);
-        for (what, path) in [
+        let to = |source: &str| in_folder(Path::new("new/"), source, id);
+        for (source, path) in [
             ("https://host/a/b.bin?x=/y#z", "new/b.bin"),
             ("s3://bucket/run?1/part#2.bin", "new/part#2.bin"),
             ("hf://org/model@main/config.json", "new/config.json"),
             ("models/tiny.gguf:v1", "new/tiny.gguf"),
             ("tiny", "new/tiny"),
         ] {
-            assert_eq!(to(what).expect("a name"), Path::new(path), "{what}");
+            assert_eq!(to(source).expect("a name"), Path::new(path), "{source}");
         }
-        for what in ["https://host", "https://host/", "https://host/a/..", "0123abcd", &id.to_string()] {
-            let error = to(what).expect_err("no name").to_string();
+        for source in ["https://host", "https://host/", "https://host/a/..", "0123abcd", &id.to_string()] {
+            let error = to(source).expect_err("no name").to_string();
             assert!(error.contains("write new/NAME"), "{error}");
         }
     }

@@ -38,11 +38,11 @@ impl Permissions {
     /// Sets the final mode and owner, just before the rename.
     pub fn apply(&self, dir: BorrowedFd<'_>, file: BorrowedFd<'_>) -> Result<(), Errno> {
         let Some(replaced) = &self.replaced else { return Ok(()) };
-        let own = rustix::fs::fstat(file)?;
+        let new_stat = rustix::fs::fstat(file)?;
         let mut mode = with_kind(replaced.st_mode & 0o777, self.kind) & self.readers.mask();
         // In a world-writable directory, creating a file must not grant ownership of its replacement.
-        let is_untrusted = own.st_uid != replaced.st_uid && rustix::fs::fstat(dir)?.st_mode & 0o002 != 0;
-        if is_untrusted || !take_owner(file, &own, replaced) {
+        let is_untrusted = new_stat.st_uid != replaced.st_uid && rustix::fs::fstat(dir)?.st_mode & 0o002 != 0;
+        if is_untrusted || !take_owner(file, &new_stat, replaced) {
             // The group differs, so it gets no more rights than others.
             mode &= 0o707 | (mode & 0o007) << 3;
         }
@@ -54,9 +54,9 @@ impl Permissions {
         if self.replaced.is_some() {
             return self.apply(dir, file);
         }
-        let is = rustix::fs::fstat(file)?.st_mode & 0o777;
-        let mode = with_kind(is, self.kind) & self.readers.mask();
-        if mode == is { Ok(()) } else { rustix::fs::fchmod(file, Mode::from_raw_mode(mode)) }
+        let current_mode = rustix::fs::fstat(file)?.st_mode & 0o777;
+        let mode = with_kind(current_mode, self.kind) & self.readers.mask();
+        if mode == current_mode { Ok(()) } else { rustix::fs::fchmod(file, Mode::from_raw_mode(mode)) }
     }
 }
 
@@ -66,14 +66,14 @@ fn with_kind(mode: u32, kind: EntryKind) -> u32 {
 }
 
 /// Copies the owner and group of `other`. Returns whether the group matches afterwards.
-fn take_owner(file: BorrowedFd<'_>, own: &Stat, other: &Stat) -> bool {
-    if (own.st_uid, own.st_gid) == (other.st_uid, other.st_gid) {
+fn take_owner(file: BorrowedFd<'_>, new_stat: &Stat, other: &Stat) -> bool {
+    if (new_stat.st_uid, new_stat.st_gid) == (other.st_uid, other.st_gid) {
         return true;
     }
     let (owner, group) = (Uid::from_raw(other.st_uid), Gid::from_raw(other.st_gid));
     // An unprivileged user can only change the group.
     rustix::fs::fchown(file, Some(owner), Some(group)).is_ok()
-        || own.st_gid == other.st_gid
+        || new_stat.st_gid == other.st_gid
         || rustix::fs::fchown(file, None, Some(group)).is_ok()
 }
 
@@ -116,7 +116,7 @@ mod tests {
     }
 
     #[test]
-    fn a_new_file_is_created_as_narrow_as_its_source() {
+    fn a_new_file_inherits_the_readers_of_its_source() {
         let path = tempfile::tempdir().expect("a directory");
         let dir = std::fs::File::open(path.path()).expect("a directory");
         let mode = |kind, readers| {

@@ -91,7 +91,8 @@ impl PinnedBlobs {
                 continue;
             }
             match table(velod, root) {
-                Ok(tree) => blobs.extend(tree.blobs().map(|named| (named.blob, Some(named.size_bytes)))),
+                Ok(tree) => blobs
+                    .extend(tree.blobs().map(|sized_blob| (sized_blob.blob, Some(sized_blob.size_bytes)))),
                 Err(error) if matches!(exit::status(&error), exit::NOT_FOUND | exit::INTEGRITY) => {
                     pinned.has_unknown_files = true
                 }
@@ -133,17 +134,17 @@ impl PinnedBlobs {
 
 /// Returns the blobs that have a location outside the store.
 fn with_locations(node: &Node, blobs: HashSet<BlobId>) -> anyhow::Result<Vec<BlobId>> {
-    let mut found = Vec::new();
+    let mut in_place_blobs = Vec::new();
     if blobs.is_empty() {
-        return Ok(found);
+        return Ok(in_place_blobs);
     }
     let mut velod = node.velod()?;
     for blob in blobs {
         match velod.locations(vec![blob]) {
             // Release 0.14.0 rejects the request and closes the connection.
             Err(error) if error.code() == Some(ErrorCode::Invalid) => break,
-            locations => found.extend(locations?.first().map(|_| blob)),
+            locations => in_place_blobs.extend(locations?.first().map(|_| blob)),
         }
     }
-    Ok(found)
+    Ok(in_place_blobs)
 }

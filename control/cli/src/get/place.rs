@@ -39,7 +39,7 @@ pub struct Placement {
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Placed {
-    /// As a file or link of its own.
+    /// As a copy or a symbolic link.
     Written,
     /// As a hard link to the stored file.
     Linked,
@@ -91,7 +91,7 @@ impl Placement {
         }
     }
 
-    /// Writes it, and leaves it under the temporary name of this run.
+    /// Writes the entry under this run's temporary name, without renaming it.
     pub fn stage(&self, interrupt: &Interrupt, mut step: impl FnMut(u64)) -> anyhow::Result<Placed> {
         self.write(&own_name(&self.blob, &self.name), interrupt, &mut step)
             .with_context(|| format!("cannot write {}", self.display_name))

@@ -13,7 +13,7 @@ use crate::exit::Failure;
 pub struct Selection<'a> {
     pub tree: &'a Tree<Vec<u8>>,
     indexes: Vec<u32>,
-    /// The length of the leading directories that the destination does not get.
+    /// Length of the prefix that is stripped from each path.
     prefix_bytes: usize,
     /// The name in the destination, if a single file was requested.
     pub file_name: Option<&'a [u8]>,

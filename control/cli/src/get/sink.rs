@@ -97,8 +97,8 @@ impl Sink {
     pub(super) fn seal(&self) -> anyhow::Result<Content> {
         let context = || format!("cannot write {}", self.name.display());
         let size_bytes = self.file.metadata().with_context(context)?.len();
-        if let Some(stated) = self.size_bytes.filter(|stated| *stated != size_bytes) {
-            bail!("velod wrote {size_bytes} bytes of {stated} into {}", self.temporary.display());
+        if let Some(expected) = self.size_bytes.filter(|expected| *expected != size_bytes) {
+            bail!("velod wrote {size_bytes} bytes of {expected} into {}", self.temporary.display());
         }
         self.permissions.apply_to_found(self.dir.as_fd(), self.file.as_fd()).with_context(context)?;
         set_mtime(self.file.as_fd(), self.mtime_ns).with_context(context)?;
@@ -139,11 +139,13 @@ impl<'a> Job<'a> {
         if !self.is_local
             && let Some(job) = velod.pull_deferred(&pull)?
         {
-            let what = pull.roots.iter().map(ToString::to_string).collect();
+            let ids = pull.roots.iter().map(ToString::to_string).collect();
             let sinks = self.sinks.iter().map(|sink| sink.blob.to_string()).collect();
             // After an error, the job ends with this command's connection.
-            node.control()?
-                .post::<PullReply>("/v1/fetch", &FetchRequest { job, what, sinks, tables_only, priority })?;
+            node.control()?.post::<PullReply>(
+                "/v1/fetch",
+                &FetchRequest { job, what: ids, sinks, tables_only, priority },
+            )?;
             return Ok(job);
         }
         // A local copy also works on a drained node and without the control service. It needs sources only if

@@ -31,7 +31,7 @@ impl Content {
 /// The limit for fetching one blob again. A disk that damages every copy must not cause an endless loop.
 pub const MAX_REPAIRS: usize = 5;
 
-/// The context of an error that a new copy of this blob can resolve.
+/// Error context that identifies a damaged blob, so that the caller can fetch it again.
 #[derive(Debug, Clone, Copy)]
 pub struct Damaged(pub BlobId);
 

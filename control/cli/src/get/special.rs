@@ -27,12 +27,12 @@ pub fn is_stdout(dest: &Path) -> bool {
 
 /// Whether DEST is standard output, or exists and is neither a file nor a directory.
 pub fn is_special(dest: &Path) -> bool {
-    is_stdout(dest) || dest.metadata().is_ok_and(|found| !found.is_file() && !found.is_dir())
+    is_stdout(dest) || dest.metadata().is_ok_and(|metadata| !metadata.is_file() && !metadata.is_dir())
 }
 
 /// Resolves a link to a file. A dangling link is returned unchanged, and will be replaced.
 pub fn resolve_link(dest: &Path) -> PathBuf {
-    let is_link = dest.symlink_metadata().is_ok_and(|found| found.is_symlink());
+    let is_link = dest.symlink_metadata().is_ok_and(|metadata| metadata.is_symlink());
     if is_link && dest.is_file() { dest.canonicalize().ok() } else { None }.unwrap_or_else(|| dest.to_owned())
 }
 
@@ -81,8 +81,8 @@ fn open(dest: &Path, interrupt: &Interrupt) -> anyhow::Result<File> {
             }
             opened => {
                 let file = opened?;
-                let now = rustix::fs::fcntl_getfl(file.as_fd())?;
-                rustix::fs::fcntl_setfl(file.as_fd(), now - OFlags::NONBLOCK)?;
+                let current_flags = rustix::fs::fcntl_getfl(file.as_fd())?;
+                rustix::fs::fcntl_setfl(file.as_fd(), current_flags - OFlags::NONBLOCK)?;
                 return Ok(file);
             }
         }
@@ -110,7 +110,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_pipe_takes_the_content_and_stays_a_pipe() {
+    fn writes_into_a_fifo_without_replacing_it() {
         let dir = tempfile::tempdir().expect("a directory");
         let pipe = dir.path().join("pipe");
         rustix::fs::mkfifoat(rustix::fs::CWD, &pipe, 0o600.into()).expect("a pipe");
@@ -130,10 +130,10 @@ mod tests {
     }
 
     #[test]
-    fn a_link_leads_to_the_file_that_is_written() {
+    fn resolves_symlinks_unless_dangling() {
         let dir = tempfile::tempdir().expect("a directory");
-        let at = |name: &str| dir.path().canonicalize().expect("there").join(name);
-        std::fs::write(at("file"), b"x").expect("room");
+        let at = |name: &str| dir.path().canonicalize().expect("path exists").join(name);
+        std::fs::write(at("file"), b"x").expect("write succeeds");
         symlink("file", at("link")).expect("a link");
         symlink("nothing", at("dangling")).expect("a link");
         assert_eq!(resolve_link(&at("link")), at("file"));

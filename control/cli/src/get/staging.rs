@@ -31,7 +31,7 @@ pub enum Replacement {
     OneAtATime,
 }
 
-/// The directory in which a file is written, and the name from which its temporary name is derived.
+/// The directory of a temporary file, and the seed for its name.
 #[derive(Debug)]
 pub struct Slot {
     pub dir: Arc<OwnedFd>,

@@ -71,27 +71,32 @@ impl Survey {
         let directories = selection.directories();
         let paths = selection.iter().map(|entry| entry.path).chain(directories.iter().copied());
         let folded: HashSet<String> = paths.take_while(|_| ignores_case).map(folding::fold).collect();
-        let top = rustix::fs::fstat(destination.fd())?;
-        if request.delete && scanner.node_dirs.contains(&(top.st_dev, top.st_ino)) {
+        let root_stat = rustix::fs::fstat(destination.fd())?;
+        if request.delete && scanner.node_dirs.contains(&(root_stat.st_dev, root_stat.st_ino)) {
             bail!("{} holds the data of this node: choose another DEST for --delete", destination.show(b""));
         }
         let mut pending = vec![Vec::new()];
         while let Some(parent) = pending.pop() {
-            for found in scanner.list(&parent)? {
-                if temporary::is_temporary(beneath::split(&found.path).1) || found.path == b"lost+found" {
+            for existing in scanner.list(&parent)? {
+                if temporary::is_temporary(beneath::split(&existing.path).1) || existing.path == b"lost+found"
+                {
                     continue;
                 }
                 survey.is_update = true;
-                if directories.contains(found.path.as_slice()) {
-                    if found.is_directory { pending.push(found.path) } else { survey.displaced.push(found) }
-                } else if selection.contains(&found.path) {
-                    scanner.check_replaceable(&found, &mut survey.obstacles)?;
-                } else if folded.contains(&folding::fold(&found.path)) {
+                if directories.contains(existing.path.as_slice()) {
+                    if existing.is_directory {
+                        pending.push(existing.path)
+                    } else {
+                        survey.displaced.push(existing)
+                    }
+                } else if selection.contains(&existing.path) {
+                    scanner.check_replaceable(&existing, &mut survey.obstacles)?;
+                } else if folded.contains(&folding::fold(&existing.path)) {
                     // This is an entry of the tree in another spelling.
                 } else if request.delete {
-                    scanner.collect(found, &mut survey.extra)?;
-                } else if request.filter.matches(&found.path, found.is_directory) {
-                    survey.extra.push(found);
+                    scanner.collect(existing, &mut survey.extra)?;
+                } else if request.filter.matches(&existing.path, existing.is_directory) {
+                    survey.extra.push(existing);
                 }
             }
         }
@@ -113,7 +118,7 @@ impl Scanner<'_> {
             Err(Errno::NOENT) => return Ok(Vec::new()),
             opened => opened.with_context(context)?,
         };
-        let mut found = Vec::new();
+        let mut entries = Vec::new();
         for entry in Dir::read_from(&dir).with_context(context)? {
             let entry = entry.with_context(context)?;
             let name = entry.file_name().to_bytes();
@@ -123,48 +128,48 @@ impl Scanner<'_> {
             let is_directory = match entry.file_type() {
                 FileType::Unknown => rustix::fs::statat(&dir, name, AtFlags::SYMLINK_NOFOLLOW)
                     .is_ok_and(|stat| FileType::from_raw_mode(stat.st_mode).is_dir()),
-                known => known.is_dir(),
+                file_type => file_type.is_dir(),
             };
             let path = if parent.is_empty() { name.to_vec() } else { [parent, name].join(&b'/') };
-            found.push(ExistingEntry { path, is_directory });
+            entries.push(ExistingEntry { path, is_directory });
         }
-        found.sort_unstable_by(|a, b| path_order(&a.path, &b.path));
-        Ok(found)
+        entries.sort_unstable_by(|a, b| path_order(&a.path, &b.path));
+        Ok(entries)
     }
 
-    /// Checks that a file can replace `found`, and lists the entries that must be deleted for that.
+    /// Checks that a file can replace `entry`, and lists the entries that must be deleted for that.
     fn check_replaceable(
         &self,
-        found: &ExistingEntry,
+        entry: &ExistingEntry,
         obstacles: &mut Vec<ExistingEntry>,
     ) -> anyhow::Result<()> {
-        if !found.is_directory {
+        if !entry.is_directory {
             return Ok(());
         }
-        let remedy = if !self.request.delete && !self.list(&found.path)?.is_empty() {
+        let hint = if !self.request.delete && !self.list(&entry.path)?.is_empty() {
             "move it away, or add --delete"
-        } else if !self.collect_contents(&found.path, obstacles)? {
+        } else if !self.collect_contents(&entry.path, obstacles)? {
             "--delete keeps some of its contents, so move it away"
         } else {
             return Ok(());
         };
-        let path = self.destination.show(&found.path);
-        bail!("{path} is a directory, and the new version has a file there: {remedy}; no file was changed")
+        let path = self.destination.show(&entry.path);
+        bail!("{path} is a directory, and the new version has a file there: {hint}; no file was changed")
     }
 
-    /// Lists the deletable part of `found`. Returns whether that is all of it.
-    fn collect(&self, found: ExistingEntry, deleted: &mut Vec<ExistingEntry>) -> anyhow::Result<bool> {
+    /// Lists the deletable part of `entry`. Returns whether that is all of it.
+    fn collect(&self, entry: ExistingEntry, deleted: &mut Vec<ExistingEntry>) -> anyhow::Result<bool> {
         let filter = &self.request.filter;
-        if filter.excludes(&found.path, found.is_directory)
-            || (found.is_directory && !self.collect_contents(&found.path, deleted)?)
-            || !filter.matches(&found.path, found.is_directory)
+        if filter.excludes(&entry.path, entry.is_directory)
+            || (entry.is_directory && !self.collect_contents(&entry.path, deleted)?)
+            || !filter.matches(&entry.path, entry.is_directory)
         {
             return Ok(false);
         }
-        open_directory(self.destination, beneath::split(&found.path).0)
+        open_directory(self.destination, beneath::split(&entry.path).0)
             .and_then(|dir| rustix::fs::accessat(dir, ".", Access::WRITE_OK, AtFlags::empty()))
-            .with_context(|| format!("cannot delete {}", self.destination.show(&found.path)))?;
-        deleted.push(found);
+            .with_context(|| format!("cannot delete {}", self.destination.show(&entry.path)))?;
+        deleted.push(entry);
         Ok(true)
     }
 
@@ -175,11 +180,11 @@ impl Scanner<'_> {
                 .and_then(|dir| rustix::fs::fstat(dir.as_fd()))
                 .with_context(|| format!("cannot read {}", self.destination.show(path)))
         };
-        let (own, parent) = (stat(path)?, stat(beneath::split(path).0)?);
-        if own.st_dev != parent.st_dev || self.node_dirs.contains(&(own.st_dev, own.st_ino)) {
+        let (dir_stat, parent) = (stat(path)?, stat(beneath::split(path).0)?);
+        if dir_stat.st_dev != parent.st_dev || self.node_dirs.contains(&(dir_stat.st_dev, dir_stat.st_ino)) {
             return Ok(false);
         }
-        self.list(path)?.into_iter().try_fold(true, |all, found| Ok(self.collect(found, deleted)? && all))
+        self.list(path)?.into_iter().try_fold(true, |all, entry| Ok(self.collect(entry, deleted)? && all))
     }
 }
 

@@ -82,7 +82,7 @@ pub fn recreate<T>(
     }
 }
 
-/// A locked file that keeps [`sweep`] from the temporary files of this run, in its directory and below.
+/// A lock file that protects this run's temporary files from [`sweep`], in its directory and below.
 #[derive(Debug)]
 pub struct RunLock {
     dir: OwnedFd,
@@ -112,14 +112,14 @@ impl RunLock {
     /// Whether a run holds its lock in `dir` or above.
     fn is_held(dir: BorrowedFd<'_>, run: &str) -> bool {
         let flags = OFlags::RDONLY | OFlags::NOFOLLOW | OFlags::NONBLOCK | OFlags::CLOEXEC;
-        let (mut above, mut previous) = (std::path::PathBuf::from("."), None);
-        while let Ok(stat) = rustix::fs::statat(dir, &above, AtFlags::empty())
+        let (mut ancestor, mut previous) = (std::path::PathBuf::from("."), None);
+        while let Ok(stat) = rustix::fs::statat(dir, &ancestor, AtFlags::empty())
             && previous.replace(stat).is_none_or(|below| !same_file(&below, &stat))
         {
-            if let Ok(file) = rustix::fs::openat(dir, above.join(Self::name(run)), flags, Mode::empty()) {
+            if let Ok(file) = rustix::fs::openat(dir, ancestor.join(Self::name(run)), flags, Mode::empty()) {
                 return rustix::fs::flock(file, FlockOperation::NonBlockingLockShared).is_err();
             }
-            above.push("..");
+            ancestor.push("..");
         }
         false
     }
@@ -153,14 +153,16 @@ pub fn receive(dir: BorrowedFd<'_>, blob: &BlobId, name: &OsStr, mode: Mode) -> 
     {
         return Ok(Receiving { file: File::from(file), name: shared, lock });
     }
-    let own = own_name(blob, name);
-    let lock = recreate(dir, &own, || rustix::fs::openat(dir, &own, flags | OFlags::EXCL, mode))?;
+    let private_file_name = own_name(blob, name);
+    let lock = recreate(dir, &private_file_name, || {
+        rustix::fs::openat(dir, &private_file_name, flags | OFlags::EXCL, mode)
+    })?;
     lock_file(lock.as_fd());
-    let file = rustix::fs::openat(dir, &own, flags - OFlags::CREATE, Mode::empty())?;
-    Ok(Receiving { file: File::from(file), name: own, lock })
+    let file = rustix::fs::openat(dir, &private_file_name, flags - OFlags::CREATE, Mode::empty())?;
+    Ok(Receiving { file: File::from(file), name: private_file_name, lock })
 }
 
-/// The space that an earlier run has filled for this content. A run that resumes does not need it again.
+/// Returns the bytes already allocated to the resumable temporary file.
 pub fn received_bytes(dir: BorrowedFd<'_>, name: &OsStr, blob: &BlobId) -> u64 {
     let stat = rustix::fs::statat(dir, shared_name(blob, name), AtFlags::SYMLINK_NOFOLLOW);
     stat.map_or(0, |stat| stat.st_blocks as u64 * 512)
@@ -168,9 +170,10 @@ pub fn received_bytes(dir: BorrowedFd<'_>, name: &OsStr, blob: &BlobId) -> u64 {
 
 /// Removes a temporary file into which nothing was received.
 pub fn remove_if_empty(dir: BorrowedFd<'_>, name: &OsStr, file: BorrowedFd<'_>) {
-    if let Ok(own) = rustix::fs::fstat(file)
-        && own.st_blocks == 0
-        && rustix::fs::statat(dir, name, AtFlags::SYMLINK_NOFOLLOW).is_ok_and(|named| same_file(&named, &own))
+    if let Ok(open_stat) = rustix::fs::fstat(file)
+        && open_stat.st_blocks == 0
+        && rustix::fs::statat(dir, name, AtFlags::SYMLINK_NOFOLLOW)
+            .is_ok_and(|path_stat| same_file(&path_stat, &open_stat))
     {
         let _ = rustix::fs::unlinkat(dir, name, AtFlags::empty());
     }
@@ -194,7 +197,7 @@ fn is_free(dir: BorrowedFd<'_>, name: &OsStr, file: BorrowedFd<'_>) -> Result<bo
 /// Locks a file, and returns whether it still has this name.
 fn lock_named(dir: BorrowedFd<'_>, name: &OsStr, file: BorrowedFd<'_>) -> Result<bool, Errno> {
     rustix::fs::flock(file, FlockOperation::NonBlockingLockExclusive)?;
-    // It may have been finished between the opening and the lock.
+    // Another run may have renamed the file before it was locked.
     Ok(same_file(&rustix::fs::statat(dir, name, AtFlags::SYMLINK_NOFOLLOW)?, &rustix::fs::fstat(file)?))
 }
 
@@ -222,12 +225,12 @@ impl<'a> Leftover<'a> {
         (fits && is_hex).then_some(Self { content, run, name, shared: run.is_none() })
     }
 
-    /// Whether it was to become this name.
+    /// Returns whether `name` is the file's final name.
     pub fn is_for(&self, name: &[u8]) -> bool {
         digits_of(OsStr::from_bytes(name)) == self.name
     }
 
-    /// Whether it was to hold this content.
+    /// Returns whether the file was created for `blob`.
     pub fn holds(&self, blob: &BlobId) -> bool {
         blob.to_hex().starts_with(self.content)
     }
@@ -303,14 +306,17 @@ mod tests {
         let held = first.file.try_clone().expect("a descriptor");
         drop((first, second));
         let mut third = receive(dir.as_fd(), &blob, name, mode).expect("a file");
-        let mut found = String::new();
-        third.file.read_to_string(&mut found).expect("readable");
-        assert_eq!((third.name.as_os_str(), found.as_str()), (shared_name(&blob, name).as_os_str(), "half"));
+        let mut content = String::new();
+        third.file.read_to_string(&mut content).expect("readable");
+        assert_eq!(
+            (third.name.as_os_str(), content.as_str()),
+            (shared_name(&blob, name).as_os_str(), "half")
+        );
         sweep(dir.as_fd(), |leftover| !leftover.shared).expect("swept");
         assert_eq!(names(path.path()), [shared_name(&blob, name)]);
         drop((third, held));
         sweep(dir.as_fd(), |leftover| leftover.is_for(b"other")).expect("swept");
-        assert_eq!(names(path.path()).len(), 1, "what belongs to another name stays");
+        assert_eq!(names(path.path()).len(), 1, "temporary files of other names are kept");
         sweep(dir.as_fd(), |leftover| leftover.is_for(b"file") && leftover.holds(&blob)).expect("swept");
         assert!(names(path.path()).is_empty());
     }
@@ -332,10 +338,10 @@ mod tests {
     }
 
     #[test]
-    fn only_names_of_this_kind_are_leftovers() {
+    fn parses_only_valid_temporary_names() {
         let blob = BlobId::of(b"x");
         for name in [shared_name(&blob, OsStr::new("a")), own_name(&blob, OsStr::new("a"))] {
-            assert!(Leftover::parse(name.to_str().expect("text")).is_some(), "{name:?}");
+            assert!(Leftover::parse(name.to_str().expect("valid UTF-8")).is_some(), "{name:?}");
         }
         for name in [".velo-notes.part", "velo", ".velo-.part", ".velo-1-2-3-4.part"] {
             assert_eq!(Leftover::parse(name), None, "{name}");

@@ -45,7 +45,8 @@ impl Get<'_> {
         let mut opener = BlobOpener::new(self.node, self.limits);
         let tree = self.repairing(request, |_| opener.table(velod, id))?;
         if self.options.keep == Keep::Nothing {
-            fetched.extend(absent(velod, tree.packs().chain(tree.blobs()).map(|named| named.blob))?);
+            fetched
+                .extend(absent(velod, tree.packs().chain(tree.blobs()).map(|sized_blob| sized_blob.blob))?);
         }
         let mut summary = match tree.find(request.filter.path.as_bytes()).filter(|entry| entry.has_content())
         {
@@ -62,8 +63,8 @@ impl Get<'_> {
             }
             Some(entry) => {
                 request.check_for_file()?;
-                let own_name = std::ffi::OsStr::from_bytes(beneath::split(entry.path).1);
-                let dest = if naming::is_folder(dest) { dest.join(own_name) } else { dest.to_owned() };
+                let entry_name = std::ffi::OsStr::from_bytes(beneath::split(entry.path).1);
+                let dest = if naming::is_folder(dest) { dest.join(entry_name) } else { dest.to_owned() };
                 let dest = if entry.kind == EntryKind::Symlink { dest } else { special::resolve_link(&dest) };
                 let (parent, name) = naming::split(&dest)?;
                 let selection = Selection::new(&tree, &request.filter, Some(name.as_bytes()))?;
@@ -137,7 +138,7 @@ impl Get<'_> {
         };
         if !was_empty {
             let deleted = survey.extra.iter().filter(|_| request.delete);
-            let deleted = deleted.chain(&survey.obstacles).chain(&survey.displaced).map(|found| &*found.path);
+            let deleted = deleted.chain(&survey.obstacles).chain(&survey.displaced).map(|entry| &*entry.path);
             let replaced = indexes.iter().map(|&index| selection.entry(index).path);
             let removed: Vec<&[u8]> = replaced.chain(deleted).collect();
             for path in &removed {

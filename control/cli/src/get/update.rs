@@ -126,7 +126,7 @@ impl<'a, 'g> Update<'a, 'g> {
     }
 
     fn delete(&self, entries: &[ExistingEntry]) -> anyhow::Result<()> {
-        entries.iter().try_for_each(|found| found.delete(self.destination))
+        entries.iter().try_for_each(|entry| entry.delete(self.destination))
     }
 
     /// Fetches large files into the destination and the rest into the store. Returns the entries to copy.

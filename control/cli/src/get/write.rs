@@ -107,11 +107,11 @@ impl Writer<'_> {
                 }
             }
             drop(send);
-            let mut pause = Duration::from_micros(200);
+            let mut backoff = Duration::from_micros(200);
             while !workers.iter().all(|worker| worker.is_finished()) {
                 progress.set(shared.done_bytes.load(Ordering::Relaxed), "");
-                std::thread::sleep(pause);
-                pause = (pause * 2).min(Duration::from_millis(50));
+                std::thread::sleep(backoff);
+                backoff = (backoff * 2).min(Duration::from_millis(50));
             }
             anyhow::Ok(())
         });
@@ -196,19 +196,19 @@ mod tests {
     }
 
     #[test]
-    fn a_copy_that_is_swept_away_is_made_again() {
+    fn retries_if_the_temporary_file_is_removed() {
         let dir = tempfile::tempdir().unwrap();
         let new = placement(dir.path(), "name", EntryKind::File, &[7; 300_000]);
-        let (mut seen, mut swept) = (0, false);
+        let (mut reported_bytes, mut swept) = (0, false);
         new.run(&Interrupt::never(), |bytes| {
-            seen += bytes;
+            reported_bytes += bytes;
             if !std::mem::replace(&mut swept, true) {
                 sweep(new.dir.as_fd(), |_| true).unwrap();
                 assert_eq!(std::fs::read_dir(dir.path()).unwrap().count(), 0);
             }
         })
         .unwrap();
-        assert_eq!(seen, 300_000, "no byte is counted twice");
+        assert_eq!(reported_bytes, 300_000, "no byte is counted twice");
         assert_eq!(std::fs::read(dir.path().join("name")).unwrap(), [7; 300_000]);
         assert_eq!(std::fs::read_dir(dir.path()).unwrap().count(), 1);
     }

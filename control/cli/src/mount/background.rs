@@ -63,7 +63,7 @@ pub(super) fn log(node: &Node, dir: &Path) -> Result<(File, PathBuf), (PathBuf, 
     }
 }
 
-/// Keeps this process from ending with the terminal of the one that started it.
+/// Starts a new session, so that this process survives when its terminal closes.
 pub fn leave_terminal() -> anyhow::Result<()> {
     rustix::process::setsid().context("cannot detach from the terminal")?;
     Ok(())

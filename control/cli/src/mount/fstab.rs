@@ -15,7 +15,7 @@ const FLAGS: [(&str, &str); 4] = [
     ("no-passthrough", "--no-passthrough"),
     ("no-profile", "--no-profile"),
 ];
-/// Options whose value becomes that of a flag: of `velo`, and of `velo mount`.
+/// Options with values: `GLOBAL` become flags of `velo`, and `VALUES` flags of `velo mount`.
 const GLOBAL: [&str; 3] = ["config", "data-dir", "instance"];
 const VALUES: [&str; 2] = ["timeout", "writable"];
 /// Options that apply to every Velo mount, or are meant for other readers of /etc/fstab.
@@ -45,8 +45,8 @@ const IGNORED: [&str; 20] = [
 /// Translates the arguments of `mount.velo`, and returns others unchanged. Returns `None` for a fake mount
 /// (`-f`).
 pub fn translate(arguments: Vec<OsString>) -> Result<Option<Vec<OsString>>, String> {
-    let own = arguments.first().map(Path::new).and_then(Path::file_name);
-    if own != Some(OsStr::new(NAME)) {
+    let program_name = arguments.first().map(Path::new).and_then(Path::file_name);
+    if program_name != Some(OsStr::new(NAME)) {
         return Ok(Some(arguments));
     }
     let mut operands = Vec::new();
@@ -68,7 +68,7 @@ pub fn translate(arguments: Vec<OsString>) -> Result<Option<Vec<OsString>>, Stri
     }
     for option in options.iter().flat_map(|all| all.to_str().unwrap_or_default().split(',')) {
         let (name, value) = option.split_once('=').unwrap_or((option, ""));
-        if let Some((_, flag)) = FLAGS.iter().find(|(known, _)| *known == option) {
+        if let Some((_, flag)) = FLAGS.iter().find(|(flag_option, _)| *flag_option == option) {
             flags.push(OsString::from(flag));
         } else if GLOBAL.contains(&name) && !value.is_empty() {
             global.push(format!("--{option}").into());
@@ -85,11 +85,11 @@ pub fn translate(arguments: Vec<OsString>) -> Result<Option<Vec<OsString>>, Stri
     if is_fake {
         return Ok(None);
     }
-    let [what, dir] = <[OsString; 2]>::try_from(operands)
+    let [source, dir] = <[OsString; 2]>::try_from(operands)
         .map_err(|_| format!("{NAME} needs an id, a name or a URL, and a directory"))?;
     global.extend(["--quiet".into(), "mount".into(), "--background".into()]);
     global.extend(flags);
-    global.extend(["--".into(), what, dir]);
+    global.extend(["--".into(), source, dir]);
     Ok(Some(global))
 }
 
@@ -99,7 +99,7 @@ mod tests {
 
     fn translated(line: &str) -> Result<Option<String>, String> {
         let words = translate(line.split(' ').map(OsString::from).collect())?;
-        Ok(words.map(|words| words.join(OsStr::new(" ")).into_string().expect("text")))
+        Ok(words.map(|words| words.join(OsStr::new(" ")).into_string().expect("valid UTF-8")))
     }
 
     #[test]

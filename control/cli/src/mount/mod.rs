@@ -93,7 +93,7 @@ pub fn size_of(
 ) -> anyhow::Result<SizedBlob> {
     let mut started = Instant::now();
     let mut job = None;
-    let found = loop {
+    let result = loop {
         match velod.open(id.blob, true) {
             Ok((_, _, size_bytes, _)) => break Ok(SizedBlob { blob: id.blob, size_bytes }),
             Err(error) if error.code() == Some(ErrorCode::NotFound) => {}
@@ -121,7 +121,7 @@ pub fn size_of(
         // The mount starts its own job, which resumes this one.
         let _ = velod.cancel(job);
     }
-    found
+    result
 }
 
 /// Starts logging, without the per-request messages of the FUSE library.

@@ -41,21 +41,21 @@ impl Standby {
         } else {
             background::log(node, &std::path::absolute(dir)?).map_or(Stdio::null(), |(log, _)| log.into())
         };
-        let (to, from) = UnixStream::pair()?;
+        let (socket, standby_socket) = UnixStream::pair()?;
         // The executable of this process, also after an upgrade.
         let mut command = Command::new("/proc/self/exe");
         command.arg0("velo").args(&node.flags).args(["--quiet", "mount", "--successor"]).args(arguments);
         // Resolve the path now: once this process is dead, a lookup in the mount would hang.
         command.arg(dir.canonicalize()?).current_dir("/");
-        command.stdin(Stdio::from(OwnedFd::from(from))).stdout(Stdio::null()).stderr(log);
+        command.stdin(Stdio::from(OwnedFd::from(standby_socket))).stdout(Stdio::null()).stderr(log);
         // Send the state first, because this process may be killed at any moment. The socket buffers it.
-        handover.send(&to)?;
+        handover.send(&socket)?;
         let mut signals = Vec::new();
         for signal in [SIGHUP, SIGINT, SIGTERM] {
-            signals.push(pipe::register(signal, to.try_clone()?)?);
+            signals.push(pipe::register(signal, socket.try_clone()?)?);
         }
-        let process = command.spawn().context("cannot start another process")?;
-        Ok(Self { to, signals, process })
+        let process = command.spawn().context("cannot start the standby process")?;
+        Ok(Self { to: socket, signals, process })
     }
 
     /// Returns whether the standby has exited.
@@ -80,6 +80,6 @@ pub fn wait(dir: &Path) -> anyhow::Result<Option<HandoverState>> {
     background::leave_terminal()?;
     // The process was started as `exe`.
     rustix::thread::set_name(c"velo")?;
-    let from = UnixStream::from(std::io::stdin().as_fd().try_clone_to_owned()?);
-    HandoverState::wait(from, dir).context("`--successor` is for `velo mount` only")
+    let standby_socket = UnixStream::from(std::io::stdin().as_fd().try_clone_to_owned()?);
+    HandoverState::wait(standby_socket, dir).context("`--successor` is for `velo mount` only")
 }

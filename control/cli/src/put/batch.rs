@@ -31,10 +31,10 @@ pub enum Batch<'a> {
 pub fn divide(mut rest: &[WalkEntry]) -> Vec<Batch<'_>> {
     let mut batches = Vec::new();
     while !rest.is_empty() {
-        let small = longest(rest, CONTENTS, |found, bytes| {
-            found.size_bytes <= PACKED_FILE_BYTES && bytes + found.size_bytes <= CONTENT_BYTES
+        let small = longest(rest, CONTENTS, |entry, bytes| {
+            entry.size_bytes <= PACKED_FILE_BYTES && bytes + entry.size_bytes <= CONTENT_BYTES
         });
-        let files = longest(rest, FILES, |found, bytes| found.kind != Kind::Symlink && bytes < BYTES);
+        let files = longest(rest, FILES, |entry, bytes| entry.kind != Kind::Symlink && bytes < BYTES);
         let (batch, later) = rest.split_at(small.max(files));
         batches.push(if small >= files { Batch::Contents(batch) } else { Batch::Descriptors(batch) });
         rest = later;
@@ -43,33 +43,33 @@ pub fn divide(mut rest: &[WalkEntry]) -> Vec<Batch<'_>> {
 }
 
 /// Returns the length of the longest prefix that fits. `fits` receives each entry and the bytes before it.
-fn longest(found: &[WalkEntry], max: usize, fits: impl Fn(&WalkEntry, u64) -> bool) -> usize {
+fn longest(entries: &[WalkEntry], max: usize, fits: impl Fn(&WalkEntry, u64) -> bool) -> usize {
     let mut bytes = 0;
-    let fits = |found: &&WalkEntry| {
+    let fits = |entry: &&WalkEntry| {
         let before = bytes;
-        bytes += found.size_bytes;
-        fits(found, before)
+        bytes += entry.size_bytes;
+        fits(entry, before)
     };
-    found.iter().take(max).take_while(fits).count()
+    entries.iter().take(max).take_while(fits).count()
 }
 
 /// The bytes of the files and the targets of the links.
-pub fn read(root: &Root, found: &[WalkEntry]) -> anyhow::Result<Vec<Vec<u8>>> {
-    let read = |found: &WalkEntry| match found.kind {
+pub fn read(root: &Root, entries: &[WalkEntry]) -> anyhow::Result<Vec<Vec<u8>>> {
+    let read = |entry: &WalkEntry| match entry.kind {
         Kind::Directory => None,
-        Kind::Symlink => Some(root.read_link(found)),
-        Kind::File { .. } => Some(read_file(root, found)),
+        Kind::Symlink => Some(root.read_link(entry)),
+        Kind::File { .. } => Some(read_file(root, entry)),
     };
-    found.iter().filter_map(read).collect()
+    entries.iter().filter_map(read).collect()
 }
 
-fn read_file(root: &Root, found: &WalkEntry) -> anyhow::Result<Vec<u8>> {
-    let (fd, before) = root.open_file(found)?;
-    let (file, mut content) = (File::from(fd), vec![0; found.size_bytes as usize]);
+fn read_file(root: &Root, entry: &WalkEntry) -> anyhow::Result<Vec<u8>> {
+    let (fd, before) = root.open_file(entry)?;
+    let (file, mut content) = (File::from(fd), vec![0; entry.size_bytes as usize]);
     let read = file.read_exact_at(&mut content, 0);
-    let context = || format!("cannot read {}", root.show(&found.path));
+    let context = || format!("cannot read {}", root.show(&entry.path));
     if !is_unchanged(file.as_fd(), before, || BlobId::of(&content)).with_context(context)? {
-        return Err(root.changed(found));
+        return Err(root.changed(entry));
     }
     read.with_context(context)?;
     Ok(content)
@@ -82,7 +82,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_the_smallest_files_go_as_bytes_and_every_entry_goes_once() {
+    fn batches_each_entry_once_and_inlines_small_files() {
         let entry = |kind, size_bytes| WalkEntry {
             path: Vec::new(),
             kind,
@@ -100,8 +100,8 @@ mod tests {
         ];
         let all = all.concat();
         let shape = |batch: &Batch<'_>| match batch {
-            Batch::Contents(some) => (true, some.len()),
-            Batch::Descriptors(some) => (false, some.len()),
+            Batch::Contents(entries) => (true, entries.len()),
+            Batch::Descriptors(entries) => (false, entries.len()),
         };
         let shapes: Vec<_> = divide(&all).iter().map(shape).collect();
         assert_eq!(shapes, [(true, 1024), (false, 250), (false, 1), (false, 1), (true, 4)]);

@@ -119,18 +119,18 @@ pub fn put(
 ) -> anyhow::Result<Summary> {
     let metadata = std::fs::metadata(path).with_context(|| format!("cannot put {}", path.display()))?;
     let handle = velod.shutdown_handle().context("too many files are open")?;
-    let (ended, end) = std::sync::mpsc::channel::<()>();
+    let (done_sender, done_receiver) = std::sync::mpsc::channel::<()>();
     let result = std::thread::scope(|scope| {
         // velod responds only after a whole batch. Closing the connection aborts the put at once.
         scope.spawn(move || {
-            while end.recv_timeout(TICK) == Err(RecvTimeoutError::Timeout) {
+            while done_receiver.recv_timeout(TICK) == Err(RecvTimeoutError::Timeout) {
                 if interrupt.is_set() {
                     let _ = handle.shutdown(Shutdown::Both);
                     return;
                 }
             }
         });
-        let _ended = ended;
+        let _done_sender = done_sender;
         put_path(velod, path, &metadata, options, interrupt, progress)
     });
     if result.is_err() {
@@ -191,17 +191,17 @@ fn put_file(
     progress.total(before.st_size as u64);
     let put = velod.put_begin()?;
     let batch = Descriptors { put, files: &[file.as_fd()], bytes: before.st_size as u64, in_place };
-    let done = one(batch.ingest(velod, 0, progress)?)?;
-    if !is_unchanged(file.as_fd(), Stamp::of(&before), || done.blob).with_context(context)?
-        || done.size_bytes != before.st_size as u64
+    let ingested = one(batch.ingest(velod, 0, progress)?)?;
+    if !is_unchanged(file.as_fd(), Stamp::of(&before), || ingested.blob).with_context(context)?
+        || ingested.size_bytes != before.st_size as u64
     {
         bail!("{} changed while it was read: put it again when no program is writing to it", path.display());
     }
-    progress.add(done.size_bytes);
-    let id = commit_blob(velod, put, done)?;
-    let mut summary = Summary { files: 1, bytes: done.size_bytes, ..Summary::of(id) };
+    progress.add(ingested.size_bytes);
+    let id = commit_blob(velod, put, ingested)?;
+    let mut summary = Summary { files: 1, bytes: ingested.size_bytes, ..Summary::of(id) };
     if in_place {
-        summary.count_in_place(velod, &[done])?;
+        summary.count_in_place(velod, &[ingested])?;
     }
     Ok(summary)
 }
@@ -218,11 +218,11 @@ fn is_unchanged(file: BorrowedFd<'_>, before: Stamp, read: impl FnOnce() -> Blob
 }
 
 /// Whether Python validates this file by the modification time of its source: its flags are 0 (PEP 552).
-fn is_timestamp_bytecode(root: &Root, found: &WalkEntry) -> bool {
+fn is_timestamp_bytecode(root: &Root, entry: &WalkEntry) -> bool {
     let mut header = [0; 8];
-    found.path.ends_with(b".pyc")
-        && crate::beneath::split(&found.path).0.ends_with(b"__pycache__")
-        && root.open_file(found).is_ok_and(|(fd, _)| File::from(fd).read_exact_at(&mut header, 0).is_ok())
+    entry.path.ends_with(b".pyc")
+        && crate::beneath::split(&entry.path).0.ends_with(b"__pycache__")
+        && root.open_file(entry).is_ok_and(|(fd, _)| File::from(fd).read_exact_at(&mut header, 0).is_ok())
         && header.ends_with(b"\r\n\0\0\0\0")
 }
 
@@ -250,12 +250,12 @@ impl Descriptors<'_> {
         let path = address.as_ref().and_then(|address| address.as_pathname());
         let mut watcher = path.and_then(|path| Client::connect(path).ok());
         let first = watcher.as_mut().and_then(read_bytes);
-        let done = std::thread::scope(|scope| {
-            let watching = std::thread::current();
+        let ingested = std::thread::scope(|scope| {
+            let progress_thread = std::thread::current();
             let worker = scope.spawn(move || {
-                let done = self.hand_over(velod);
-                watching.unpark();
-                done
+                let ingested = self.hand_over(velod);
+                progress_thread.unpark();
+                ingested
             });
             while !worker.is_finished() {
                 std::thread::park_timeout(POLL_INTERVAL);
@@ -268,7 +268,7 @@ impl Descriptors<'_> {
             worker.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic))
         });
         progress.set(before, "");
-        done
+        ingested
     }
 
     fn hand_over(&self, velod: &mut Client) -> anyhow::Result<Vec<Ingested>> {
@@ -294,14 +294,14 @@ fn put_in_place(velod: &mut Client, batch: &Descriptors<'_>) -> anyhow::Result<V
 /// Stores and pins a private temporary file.
 pub fn put_open(velod: &mut Client, file: &File) -> anyhow::Result<Ingested> {
     let put = velod.put_begin()?;
-    let done = one(velod.put_files(put, &[file.as_fd()])?)?;
-    commit_blob(velod, put, done)?;
-    Ok(done)
+    let ingested = one(velod.put_files(put, &[file.as_fd()])?)?;
+    commit_blob(velod, put, ingested)?;
+    Ok(ingested)
 }
 
-fn commit_blob(velod: &mut Client, put: PutId, done: Ingested) -> anyhow::Result<ObjectId> {
+fn commit_blob(velod: &mut Client, put: PutId, ingested: Ingested) -> anyhow::Result<ObjectId> {
     velod.put_packs(put)?;
-    let id = ObjectId { kind: ObjectKind::Blob, blob: done.blob };
+    let id = ObjectId { kind: ObjectKind::Blob, blob: ingested.blob };
     velod.put_commit(put, id, None)?;
     Ok(id)
 }
@@ -321,16 +321,18 @@ struct Directory<'a> {
 impl Directory<'_> {
     fn run(mut self) -> anyhow::Result<Summary> {
         self.progress.phase("looking");
-        let found = self.root.walk(self.interrupt)?;
-        let bytes = found.iter().map(|f| f.size_bytes).sum();
+        let entries = self.root.walk(self.interrupt)?;
+        let bytes = entries.iter().map(|f| f.size_bytes).sum();
         self.progress.phase("putting");
         self.progress.total(bytes);
 
         let mut builder = TreeBuilder::new();
         let mut summary = Summary::of(ObjectId { kind: ObjectKind::Tree, blob: BlobId::of(b"") });
-        let (root, batches) = (self.root, batch::divide(&found));
+        let (root, batches) = (self.root, batch::divide(&entries));
         let read = |_: &mut [u8], at: u64| match batches[at as usize] {
-            batch @ Batch::Contents(some) => batch::read(root, some).map(|contents| (batch, contents)),
+            batch @ Batch::Contents(batch_entries) => {
+                batch::read(root, batch_entries).map(|contents| (batch, contents))
+            }
             batch @ Batch::Descriptors(_) => Ok((batch, Vec::new())),
         };
         parallel_map_ordered(batches.len() as u64, threads(), &Buffers::default(), &read, &mut |(
@@ -338,14 +340,18 @@ impl Directory<'_> {
             contents,
         )| {
             self.interrupt.check()?;
-            let (some, done) = match batch {
-                Batch::Contents(some) => (some, self.contents(some, contents, &mut summary)?),
-                Batch::Descriptors(some) => (some, self.files(some, summary.bytes)?),
+            let (batch_entries, ingested) = match batch {
+                Batch::Contents(batch_entries) => {
+                    (batch_entries, self.contents(batch_entries, contents, &mut summary)?)
+                }
+                Batch::Descriptors(batch_entries) => {
+                    (batch_entries, self.files(batch_entries, summary.bytes)?)
+                }
             };
-            self.add_entries(some, &done, &mut builder, &mut summary)
+            self.add_entries(batch_entries, &ingested, &mut builder, &mut summary)
         })?;
-        summary.needs_mtimes = !self.mtimes && found.iter().any(|found| is_timestamp_bytecode(root, found));
-        drop(found);
+        summary.needs_mtimes = !self.mtimes && entries.iter().any(|entry| is_timestamp_bytecode(root, entry));
+        drop(entries);
         let packs: Vec<SizedBlob> = self.velod.put_packs(self.put)?.into_iter().map(named).collect();
         let tree = builder.finish(&packs)?;
         summary.id.blob = tree.id();
@@ -360,11 +366,11 @@ impl Directory<'_> {
     /// Hands velod the bytes of small files and the targets of links.
     fn contents(
         &mut self,
-        found: &[WalkEntry],
+        entries: &[WalkEntry],
         contents: Vec<Vec<u8>>,
         summary: &mut Summary,
     ) -> anyhow::Result<Vec<Ingested>> {
-        for (link, target) in with_content(found).zip(&contents) {
+        for (link, target) in with_content(entries).zip(&contents) {
             if link.kind == Kind::Symlink && points_outside(&link.path, target) {
                 summary.links_outside += 1;
                 let shown = || format!("{} -> {}", path_text(&link.path), path_text(target));
@@ -375,81 +381,82 @@ impl Directory<'_> {
     }
 
     /// Passes files to velod. `before` is the number of bytes put so far.
-    fn files(&mut self, found: &[WalkEntry], before: u64) -> anyhow::Result<Vec<Ingested>> {
-        let opened = with_content(found).map(|found| self.root.open_file(found));
+    fn files(&mut self, entries: &[WalkEntry], before: u64) -> anyhow::Result<Vec<Ingested>> {
+        let opened = with_content(entries).map(|entry| self.root.open_file(entry));
         let opened: Vec<(OwnedFd, Stamp)> = opened.collect::<anyhow::Result<_>>()?;
         let descriptors: Vec<_> = opened.iter().map(|(fd, _)| fd.as_fd()).collect();
-        let bytes = found.iter().map(|found| found.size_bytes).sum();
+        let bytes = entries.iter().map(|entry| entry.size_bytes).sum();
         let batch = Descriptors { put: self.put, files: &descriptors, bytes, in_place: self.in_place };
-        let done = batch.ingest(self.velod, before, self.progress)?;
-        for ((found, (fd, before)), done) in with_content(found).zip(&opened).zip(&done) {
-            let unchanged = is_unchanged(fd.as_fd(), *before, || done.blob);
-            if !unchanged.with_context(|| self.root.show(&found.path))? || done.size_bytes != found.size_bytes
+        let ingested = batch.ingest(self.velod, before, self.progress)?;
+        for ((entry, (fd, before)), ingested) in with_content(entries).zip(&opened).zip(&ingested) {
+            let unchanged = is_unchanged(fd.as_fd(), *before, || ingested.blob);
+            if !unchanged.with_context(|| self.root.show(&entry.path))?
+                || ingested.size_bytes != entry.size_bytes
             {
-                return Err(self.root.changed(found));
+                return Err(self.root.changed(entry));
             }
         }
         if self.in_place {
-            self.large.extend(done.iter().filter(|done| done.size_bytes > PIECE_BYTES));
+            self.large.extend(ingested.iter().filter(|ingested| ingested.size_bytes > PIECE_BYTES));
         }
-        Ok(done)
+        Ok(ingested)
     }
 
-    /// Adds entries to the tree. `done`: the contents of those that have one.
+    /// Adds entries to the tree. `ingested` has one blob for each file and link.
     fn add_entries(
         &mut self,
-        found: &[WalkEntry],
-        done: &[Ingested],
+        entries: &[WalkEntry],
+        ingested: &[Ingested],
         builder: &mut TreeBuilder,
         summary: &mut Summary,
     ) -> anyhow::Result<()> {
-        all(done, with_content(found).count())?;
-        let mtime = |found: &WalkEntry| if self.mtimes { found.mtime_ns } else { 0 };
-        let mut contents = done.iter().copied().map(named);
-        for found in found {
-            let kind = match found.kind {
+        all(ingested, with_content(entries).count())?;
+        let mtime = |entry: &WalkEntry| if self.mtimes { entry.mtime_ns } else { 0 };
+        let mut contents = ingested.iter().copied().map(named);
+        for entry in entries {
+            let kind = match entry.kind {
                 Kind::Directory => EntryKind::Directory,
                 Kind::Symlink => EntryKind::Symlink,
                 Kind::File { executable: true } => EntryKind::Executable,
                 Kind::File { executable: false } => EntryKind::File,
             };
             match (kind != EntryKind::Directory).then(|| contents.next()).flatten() {
-                Some(content) => builder.content(&found.path, kind, content, mtime(found))?,
-                None => builder.directory(&found.path, mtime(found))?,
+                Some(content) => builder.content(&entry.path, kind, content, mtime(entry))?,
+                None => builder.directory(&entry.path, mtime(entry))?,
             };
             if kind == EntryKind::Symlink {
                 summary.links += 1;
             } else {
-                builder.readable_by(found.readers);
+                builder.readable_by(entry.readers);
                 summary.files += u64::from(kind != EntryKind::Directory);
             }
         }
-        let bytes = done.iter().map(|done| done.size_bytes).sum();
+        let bytes = ingested.iter().map(|ingested| ingested.size_bytes).sum();
         summary.bytes += bytes;
         self.progress.add(bytes);
         Ok(())
     }
 }
 
-fn with_content(found: &[WalkEntry]) -> impl Iterator<Item = &WalkEntry> {
-    found.iter().filter(|found| found.kind != Kind::Directory)
+fn with_content(entries: &[WalkEntry]) -> impl Iterator<Item = &WalkEntry> {
+    entries.iter().filter(|entry| entry.kind != Kind::Directory)
 }
 
 /// Checks that velod returned one result for each file.
-fn all(done: &[Ingested], expected: usize) -> anyhow::Result<()> {
-    if done.len() != expected {
-        bail!("velod stored {} of {expected} blobs: run the same release of velo and velod", done.len());
+fn all(ingested: &[Ingested], expected: usize) -> anyhow::Result<()> {
+    if ingested.len() != expected {
+        bail!("velod stored {} of {expected} blobs: run the same release of velo and velod", ingested.len());
     }
     Ok(())
 }
 
-fn one(done: Vec<Ingested>) -> anyhow::Result<Ingested> {
-    all(&done, 1)?;
-    Ok(done[0])
+fn one(ingested: Vec<Ingested>) -> anyhow::Result<Ingested> {
+    all(&ingested, 1)?;
+    Ok(ingested[0])
 }
 
-fn named(done: Ingested) -> SizedBlob {
-    SizedBlob { blob: done.blob, size_bytes: done.size_bytes }
+fn named(ingested: Ingested) -> SizedBlob {
+    SizedBlob { blob: ingested.blob, size_bytes: ingested.size_bytes }
 }
 
 #[cfg(test)]

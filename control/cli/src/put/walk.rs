@@ -125,42 +125,48 @@ impl Root {
     /// Returns all entries in tree order. Fails for devices, sockets, FIFOs, overlong names, and followed
     /// links that dangle or loop.
     pub fn walk(&self, interrupt: &Interrupt) -> anyhow::Result<Vec<WalkEntry>> {
-        let (mut found, buffers) = (Vec::new(), Buffers::default());
+        let (mut entries, buffers) = (Vec::new(), Buffers::default());
         let mut level = vec![Open { path: Vec::new(), readers: Readers::Everybody, above: Vec::new() }];
         // The directories of one depth are read on all cores.
         while !level.is_empty() {
             let mut next = Vec::new();
             let list =
                 |_: &mut [u8], at: u64| interrupt.check().and_then(|()| self.list(&level[at as usize]));
-            parallel_map_ordered(level.len() as u64, threads(), &buffers, &list, &mut |(entries, below)| {
-                found.extend(entries);
-                next.extend(below);
-                let count = found.len() as u64;
+            parallel_map_ordered(level.len() as u64, threads(), &buffers, &list, &mut |(
+                listed,
+                subdirs,
+            )| {
+                entries.extend(listed);
+                next.extend(subdirs);
+                let count = entries.len() as u64;
                 if count > MAX_ENTRIES { Err(TreeError::TooManyEntries(count).into()) } else { Ok(()) }
             })?;
             level = next;
         }
-        if found.is_empty() && !self.filter.is_empty() {
+        if entries.is_empty() && !self.filter.is_empty() {
             let path = self.path.display();
             return Err(Failure::not_found(format!("no file in {path} matches --include and --exclude")));
         }
         // The stable sort merges the sorted runs efficiently.
-        found.sort_by(|a: &WalkEntry, b| path_order(&a.path, &b.path));
-        Ok(found)
+        entries.sort_by(|a: &WalkEntry, b| path_order(&a.path, &b.path));
+        Ok(entries)
     }
 
     /// The entries of one directory in their order, and the directories among them.
-    fn list(&self, Open { path, readers, above }: &Open) -> anyhow::Result<(Vec<WalkEntry>, Vec<Open>)> {
-        let (dir, mut above) = (self.open_directory(path)?, above.clone());
+    fn list(
+        &self,
+        Open { path, readers, above: ancestors }: &Open,
+    ) -> anyhow::Result<(Vec<WalkEntry>, Vec<Open>)> {
+        let (dir, mut ancestors) = (self.open_directory(path)?, ancestors.clone());
         if self.follow {
             let stat = rustix::fs::fstat(&dir).with_context(|| self.show(path))?;
-            let own = (stat.st_dev, stat.st_ino);
-            if above.contains(&own) {
+            let inode = (stat.st_dev, stat.st_ino);
+            if ancestors.contains(&inode) {
                 bail!("{} is a link to a directory above it, which forms a loop: remove it", self.show(path));
             }
-            above.push(own);
+            ancestors.push(inode);
         }
-        let (mut found, mut below) = (Vec::new(), Vec::new());
+        let (mut entries, mut subdirs) = (Vec::new(), Vec::new());
         let unreadable = || format!("cannot read {}", self.show(path));
         for entry in Dir::read_from(&dir).with_context(unreadable)? {
             let entry = entry.with_context(unreadable)?;
@@ -179,19 +185,19 @@ impl Root {
             // Reading a directory's files requires the rights to list and to enter it.
             let readers = (*readers).min(Readers::of(stat.st_mode, if is_directory { 5 } else { 4 }));
             if is_directory && !self.filter.excludes(&child, true) {
-                below.push(Open { path: child.clone(), readers, above: above.clone() });
+                subdirs.push(Open { path: child.clone(), readers, above: ancestors.clone() });
             }
             if !self.filter.matches(&child, is_directory) {
                 continue;
             }
             let kind = self.kind(&child, &stat)?;
             let size_bytes = if is_directory { 0 } else { stat.st_size.max(0) as u64 };
-            found.push(WalkEntry { path: child, kind, size_bytes, mtime_ns: mtime_ns(&stat), readers });
+            entries.push(WalkEntry { path: child, kind, size_bytes, mtime_ns: mtime_ns(&stat), readers });
         }
         // Names in one directory have no slash, so bytes give the order of a tree.
-        found.sort_unstable_by(|a, b| a.path.cmp(&b.path));
-        below.sort_unstable_by(|a, b| a.path.cmp(&b.path));
-        Ok((found, below))
+        entries.sort_unstable_by(|a, b| a.path.cmp(&b.path));
+        subdirs.sort_unstable_by(|a, b| a.path.cmp(&b.path));
+        Ok((entries, subdirs))
     }
 
     /// Returns the metadata of an entry, or of its target if links are followed.
@@ -206,7 +212,7 @@ impl Root {
     }
 
     fn kind(&self, path: &[u8], stat: &Stat) -> anyhow::Result<Kind> {
-        let what = match FileType::from_raw_mode(stat.st_mode) {
+        let description = match FileType::from_raw_mode(stat.st_mode) {
             FileType::RegularFile => return Ok(Kind::File { executable: is_executable(stat) }),
             FileType::Symlink => return Ok(Kind::Symlink),
             FileType::Directory => return Ok(Kind::Directory),
@@ -215,7 +221,7 @@ impl Root {
             FileType::CharacterDevice | FileType::BlockDevice => "a device",
             _ => "neither file, link nor directory",
         };
-        bail!("{} is {what}, which cannot be put: remove it or put another directory", self.show(path))
+        bail!("{} is {description}, which cannot be put: remove it or put another directory", self.show(path))
     }
 
     /// Opens a path below the root; through a link only where links are followed.
@@ -233,28 +239,28 @@ impl Root {
     }
 
     /// Opens a file that the walk found.
-    pub fn open_file(&self, found: &WalkEntry) -> anyhow::Result<(OwnedFd, Stamp)> {
+    pub fn open_file(&self, entry: &WalkEntry) -> anyhow::Result<(OwnedFd, Stamp)> {
         // NONBLOCK: should it have become a FIFO meanwhile, opening does not wait for a writer.
-        let fd = self.open_below(&found.path, OFlags::RDONLY | OFlags::NONBLOCK);
-        let fd = fd.with_context(|| format!("cannot open {}", self.show(&found.path)))?;
-        let stat = rustix::fs::fstat(&fd).with_context(|| self.show(&found.path))?;
+        let fd = self.open_below(&entry.path, OFlags::RDONLY | OFlags::NONBLOCK);
+        let fd = fd.with_context(|| format!("cannot open {}", self.show(&entry.path)))?;
+        let stat = rustix::fs::fstat(&fd).with_context(|| self.show(&entry.path))?;
         if FileType::from_raw_mode(stat.st_mode) != FileType::RegularFile
-            || stat.st_size != found.size_bytes as i64
+            || stat.st_size != entry.size_bytes as i64
         {
-            return Err(self.changed(found));
+            return Err(self.changed(entry));
         }
         Ok((fd, Stamp::of(&stat)))
     }
 
     /// The target of a link that the walk found.
-    pub fn read_link(&self, found: &WalkEntry) -> anyhow::Result<Vec<u8>> {
-        let context = || format!("cannot read the link {}", self.show(&found.path));
-        beneath::read_link(self.fd.as_fd(), &found.path).with_context(context)
+    pub fn read_link(&self, entry: &WalkEntry) -> anyhow::Result<Vec<u8>> {
+        let context = || format!("cannot read the link {}", self.show(&entry.path));
+        beneath::read_link(self.fd.as_fd(), &entry.path).with_context(context)
     }
 
     /// Returns the error for a file that changed during the put.
-    pub fn changed(&self, found: &WalkEntry) -> anyhow::Error {
-        let path = self.show(&found.path);
+    pub fn changed(&self, entry: &WalkEntry) -> anyhow::Error {
+        let path = self.show(&entry.path);
         anyhow::anyhow!("{path} changed while it was read: put it again when no program is writing to it")
     }
 }
@@ -277,19 +283,19 @@ mod tests {
         std::fs::create_dir(at(b"empty")).unwrap();
         symlink("/etc", at(b"link")).unwrap();
         let root = Root::open(dir.path(), false).unwrap();
-        let found = root.walk(&Interrupt::never()).unwrap();
-        let paths: Vec<&[u8]> = found.iter().map(|f| f.path.as_slice()).collect();
+        let entries = root.walk(&Interrupt::never()).unwrap();
+        let paths: Vec<&[u8]> = entries.iter().map(|f| f.path.as_slice()).collect();
         assert_eq!(paths, [b"a".as_slice(), b"a/b", b"a/b/\xff\n", b"a-b", b"a0", b"empty", b"link"]);
-        assert_eq!(found[6].kind, Kind::Symlink);
-        assert_eq!(root.read_link(&found[6]).unwrap(), b"/etc");
-        assert!(root.open_file(&found[2]).is_ok());
+        assert_eq!(entries[6].kind, Kind::Symlink);
+        assert_eq!(root.read_link(&entries[6]).unwrap(), b"/etc");
+        assert!(root.open_file(&entries[2]).is_ok());
 
         // A directory that becomes a link between the walk and the reading is not followed.
         let outside = tempfile::tempdir().unwrap();
         std::fs::write(outside.path().join(OsStr::from_bytes(b"\xff\n")), b"y").unwrap();
         std::fs::rename(at(b"a/b"), at(b"a/c")).unwrap();
         symlink(outside.path(), at(b"a/b")).unwrap();
-        assert!(root.open_file(&found[2]).is_err());
+        assert!(root.open_file(&entries[2]).is_err());
     }
 
     #[test]
@@ -303,11 +309,11 @@ mod tests {
         symlink("../blobs/1", at("snapshot/model")).unwrap();
         symlink("../blobs/more", at("snapshot/more")).unwrap();
         let root = Root::open(&at("snapshot"), true).unwrap();
-        let found = root.walk(&Interrupt::never()).unwrap();
-        let paths: Vec<&[u8]> = found.iter().map(|f| f.path.as_slice()).collect();
+        let entries = root.walk(&Interrupt::never()).unwrap();
+        let paths: Vec<&[u8]> = entries.iter().map(|f| f.path.as_slice()).collect();
         assert_eq!(paths, [b"model".as_slice(), b"more", b"more/2"]);
-        assert_eq!((found[0].kind, found[0].size_bytes), (Kind::File { executable: false }, 7));
-        assert!(root.open_file(&found[2]).is_ok());
+        assert_eq!((entries[0].kind, entries[0].size_bytes), (Kind::File { executable: false }, 7));
+        assert!(root.open_file(&entries[2]).is_ok());
 
         symlink("../snapshot", at("snapshot/circle")).unwrap();
         let error = root.walk(&Interrupt::never()).unwrap_err().to_string();
@@ -343,14 +349,14 @@ mod tests {
             std::fs::set_permissions(at(name), std::fs::Permissions::from_mode(mode)).unwrap();
         }
         std::fs::set_permissions(at("shut"), std::fs::Permissions::from_mode(0o750)).unwrap();
-        let found = Root::open(dir.path(), false).unwrap().walk(&Interrupt::never()).unwrap();
-        let readers: Vec<Readers> = found.iter().map(|f| f.readers).collect();
+        let entries = Root::open(dir.path(), false).unwrap().walk(&Interrupt::never()).unwrap();
+        let readers: Vec<Readers> = entries.iter().map(|f| f.readers).collect();
         use Readers::{Everybody, Group, Owner};
         assert_eq!(readers, [Everybody, Group, Owner, Group, Group]);
     }
 
     #[test]
-    fn fifos_are_refused_by_name() {
+    fn rejects_a_fifo_and_reports_its_path() {
         let dir = tempfile::tempdir().unwrap();
         let mode = Mode::from_raw_mode(0o600);
         rustix::fs::mknodat(rustix::fs::CWD, dir.path().join("pipe"), FileType::Fifo, mode, 0).unwrap();
@@ -359,12 +365,12 @@ mod tests {
     }
 
     #[test]
-    fn a_file_of_another_size_is_noticed() {
+    fn detects_a_size_change_after_the_walk() {
         let dir = tempfile::tempdir().unwrap();
         std::fs::write(dir.path().join("f"), b"1").unwrap();
         let root = Root::open(dir.path(), false).unwrap();
-        let found = root.walk(&Interrupt::never()).unwrap();
+        let entries = root.walk(&Interrupt::never()).unwrap();
         std::fs::write(dir.path().join("f"), b"22").unwrap();
-        assert!(root.open_file(&found[0]).unwrap_err().to_string().contains("changed while it was read"));
+        assert!(root.open_file(&entries[0]).unwrap_err().to_string().contains("changed while it was read"));
     }
 }

@@ -123,8 +123,8 @@ impl<'a> Loader<'a> {
         })
     }
 
-    /// Fetches the missing blobs of a chain, and opens its target. `start` is the user's file with its start,
-    /// if any.
+    /// Fetches the missing blobs of a chain, and opens its target. `start` is the chain's base, if the user
+    /// has it in a file.
     pub fn open(
         &mut self,
         velod: &mut Client,
@@ -164,8 +164,8 @@ pub fn is_bad_data(error: &anyhow::Error) -> bool {
 /// Opens a version that is complete in the store.
 pub fn stored(velod: &mut Client, id: BlobId) -> anyhow::Result<Version> {
     let content = open(velod, id)?;
-    let named = SizedBlob { blob: id, size_bytes: content.size_bytes };
+    let sized_blob = SizedBlob { blob: id, size_bytes: content.size_bytes };
     let outboard = velod.outboard(id)?;
     let file = content.file.try_clone().context("too many files are open")?;
-    Ok(Version::stored(file, content.offset_bytes, named, outboard)?)
+    Ok(Version::stored(file, content.offset_bytes, sized_blob, outboard)?)
 }

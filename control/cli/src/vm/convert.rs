@@ -149,11 +149,12 @@ impl Format {
                 message.trim()
             )));
         }
-        let info: serde_json::Value = serde_json::from_slice(&output.stdout).context("qemu-img's answer")?;
+        let info: serde_json::Value =
+            serde_json::from_slice(&output.stdout).context("qemu-img returned invalid JSON")?;
         let bitmaps = info["format-specific"]["data"]["bitmaps"].as_array();
-        let found = bitmaps.into_iter().flatten().find(|found| found["name"] == bitmap);
-        let flags = found
-            .and_then(|found| found["flags"].as_array())
+        let bitmap_info = bitmaps.into_iter().flatten().find(|bitmap_info| bitmap_info["name"] == bitmap);
+        let flags = bitmap_info
+            .and_then(|bitmap_info| bitmap_info["flags"].as_array())
             .ok_or_else(|| Failure::usage(format!("{} has no dirty bitmap {bitmap}", image.display())))?;
         if !flags.iter().any(|flag| flag == "auto") || flags.iter().any(|flag| flag == "in-use") {
             return Err(Failure::usage(format!(
@@ -194,7 +195,7 @@ impl Format {
         }
         let uri = format!("nbd+unix:///?socket={}", socket.display());
         // qemu-nbd may report a missing bitmap only now, on its standard error.
-        let uri = Uri::parse(&uri).context("a path in UTF-8")?;
+        let uri = Uri::parse(&uri).context("invalid NBD socket path")?;
         changed(&uri, bitmap, interrupt, progress).map_err(|error| match server.end() {
             message if message.is_empty() || interrupt.is_set() => error,
             message => refused(&message),

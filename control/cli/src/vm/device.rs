@@ -95,7 +95,7 @@ impl Device {
         interrupt.check()?;
         let id = match response?.0 {
             Response::Ingested(blobs) if blobs.len() == 1 => blobs[0].blob,
-            other => bail!("velod gave an unexpected answer: {other:?}"),
+            other => bail!("velod sent an unexpected response: {other:?}"),
         };
         velod.pin(blob(id), true)?;
         ensure!(

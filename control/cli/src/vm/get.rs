@@ -101,13 +101,13 @@ impl Get<'_> {
         started: Instant,
     ) -> anyhow::Result<Summary> {
         let mut velod = self.node.velod()?;
-        let mut own = from.map(|from| self.hash_file(from)).transpose()?;
-        let mut plan = self.find(loader, target, own.as_ref())?;
-        if let (Some(from), Some((version, _))) = (from, &own) {
+        let mut user_version = from.map(|from| self.hash_file(from)).transpose()?;
+        let mut plan = self.find(loader, target, user_version.as_ref())?;
+        if let (Some(from), Some((version, _))) = (from, &user_version) {
             check_is_base(from, version.sized_blob().blob, target, &plan)?;
         }
         // DEST often holds the previous version, so hash it unless nothing has to be fetched.
-        if own.is_none() && plan.missing_bytes > 0 && dest.is_file() {
+        if user_version.is_none() && plan.missing_bytes > 0 && dest.is_file() {
             let existing = self.hash_file(dest)?;
             if existing.0.sized_blob().blob == target {
                 return Ok(self.summary(
@@ -120,15 +120,16 @@ impl Get<'_> {
                 ));
             }
             plan = self.find(loader, target, Some(&existing))?;
-            own = Some(existing);
+            user_version = Some(existing);
         }
         // A user's file that already holds the target is copied like any other base.
-        let is_own = own.as_ref().is_some_and(|(version, _)| version.sized_blob().blob == target);
-        if plan.chain.links.is_empty() && !is_own {
-            return self.without_deltas(&mut velod, target, dest, &plan, own, started);
+        let user_has_target =
+            user_version.as_ref().is_some_and(|(version, _)| version.sized_blob().blob == target);
+        if plan.chain.links.is_empty() && !user_has_target {
+            return self.without_deltas(&mut velod, target, dest, &plan, user_version, started);
         }
         let (base, stamped) =
-            own.filter(|(version, _)| version.sized_blob().blob == plan.chain.start).unzip();
+            user_version.filter(|(version, _)| version.sized_blob().blob == plan.chain.start).unzip();
         let (version, traffic) = loader.open(&mut velod, &plan, base, self.progress)?;
         let bytes = version.sized_blob().size_bytes;
         let (_, sink) = self.sink(&mut velod, dest, target, bytes)?;
@@ -140,8 +141,8 @@ impl Get<'_> {
             verified::write(&version, sink.file(), self.progress, self.limits.interrupt)?;
         }
         sink.finish()?;
-        let way = if version.steps() == 0 { "copied" } else { "deltas" };
-        Ok(self.summary(target, bytes, way, version.steps(), traffic, started))
+        let method = if version.steps() == 0 { "copied" } else { "deltas" };
+        Ok(self.summary(target, bytes, method, version.steps(), traffic, started))
     }
 
     /// Overwrites the block device `dest` with `what`.
@@ -154,8 +155,15 @@ impl Get<'_> {
             let plan = self.find(loader, target, None)?;
             let (version, traffic) = loader.open(&mut velod, &plan, None, self.progress)?;
             device.write(&version, self.progress, self.limits.interrupt)?;
-            let way = if version.steps() == 0 { "whole" } else { "deltas" };
-            Ok(self.summary(target, version.sized_blob().size_bytes, way, version.steps(), traffic, started))
+            let method = if version.steps() == 0 { "whole" } else { "deltas" };
+            Ok(self.summary(
+                target,
+                version.sized_blob().size_bytes,
+                method,
+                version.steps(),
+                traffic,
+                started,
+            ))
         })
     }
 
@@ -163,11 +171,11 @@ impl Get<'_> {
         &mut self,
         loader: &mut Loader<'_>,
         target: BlobId,
-        own: Option<&(Version, Stamped)>,
+        user_version: Option<&(Version, Stamped)>,
     ) -> anyhow::Result<Plan> {
         self.progress.phase("finding");
         loader.wait = self.wait;
-        loader.plan(target, own.map(|(version, _)| version.sized_blob().blob))
+        loader.plan(target, user_version.map(|(version, _)| version.sized_blob().blob))
     }
 
     /// Hashes a user's file to identify its version.
@@ -193,12 +201,12 @@ impl Get<'_> {
         target: BlobId,
         dest: &Path,
         plan: &Plan,
-        own: Option<(Version, Stamped)>,
+        user_version: Option<(Version, Stamped)>,
         started: Instant,
     ) -> anyhow::Result<Summary> {
         let size = plan.missing_bytes;
-        let base = match own {
-            Some((own, _)) => Some(own),
+        let base = match user_version {
+            Some((user_version, _)) => Some(user_version),
             // A seed only saves traffic, so an unreadable one is skipped.
             None if size > 0 => plan.seed.and_then(|seed| chain::stored(velod, seed).ok()),
             None => None,
@@ -213,21 +221,21 @@ impl Get<'_> {
             let size = sinks[0].finish()?.size_bytes;
             return Ok(self.summary(target, size, "pieces", 0, traffic, started));
         }
-        let done = self.plain().run(&target.to_string(), dest)?;
+        let result = self.plain().run(&target.to_string(), dest)?;
         Ok(Summary {
             ok: true,
-            id: done.id,
-            bytes: done.bytes,
-            way: if done.unchanged_entries > 0 { "unchanged" } else { "whole" },
+            id: result.id,
+            bytes: result.bytes,
+            way: if result.unchanged_entries > 0 { "unchanged" } else { "whole" },
             deltas: 0,
-            traffic: done.traffic,
+            traffic: result.traffic,
             seconds: started.elapsed().as_secs_f64(),
         })
     }
 
     /// The `velo get` with the same limits.
     fn plain(&mut self) -> get::Get<'_> {
-        // A machine will write to the file, and the next version needs this one.
+        // A VM will modify the file, so the store keeps a copy as the base of the next version.
         let options = get::Options { link: false, keep: get::Keep::InStore, force: self.force };
         get::Get::new(self.node, options, self.limits, self.progress)
     }
@@ -273,7 +281,7 @@ impl Get<'_> {
         &self,
         target: BlobId,
         bytes: u64,
-        way: &'static str,
+        method: &'static str,
         deltas: usize,
         traffic: Traffic,
         started: Instant,
@@ -282,7 +290,7 @@ impl Get<'_> {
             ok: true,
             id: target.to_string(),
             bytes,
-            way,
+            way: method,
             deltas,
             traffic,
             seconds: started.elapsed().as_secs_f64(),
@@ -312,12 +320,14 @@ impl Stamped {
 }
 
 /// Rejects a `--from` file that is the base of none of the target's deltas.
-fn check_is_base(from: &Path, own: BlobId, target: BlobId, plan: &Plan) -> anyhow::Result<()> {
-    let Some(needed) = plan.bases.first().filter(|_| own != target && !plan.bases.contains(&own)) else {
+fn check_is_base(from: &Path, user_version: BlobId, target: BlobId, plan: &Plan) -> anyhow::Result<()> {
+    let Some(needed) =
+        plan.bases.first().filter(|_| user_version != target && !plan.bases.contains(&user_version))
+    else {
         return Ok(());
     };
     Err(Failure::integrity(format!(
-        "{} contains {own}, but {target} is built from {needed}: give a file with that version, or omit --from",
+        "{} contains {user_version}, but {target} is built from {needed}: give a file with that version, or omit --from",
         from.display()
     )))
 }

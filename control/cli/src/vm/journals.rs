@@ -72,8 +72,8 @@ fn partitions(size_bytes: u64, read: &mut Read<'_>) -> anyhow::Result<Vec<u64>> 
     } else {
         Vec::new()
     };
-    let begins = sectors.into_iter().filter_map(|sector| sector.checked_mul(SECTOR_BYTES));
-    starts.extend(begins.filter(|start| (1..size_bytes).contains(start)));
+    let offsets = sectors.into_iter().filter_map(|sector| sector.checked_mul(SECTOR_BYTES));
+    starts.extend(offsets.filter(|start| (1..size_bytes).contains(start)));
     Ok(starts)
 }
 
@@ -123,31 +123,31 @@ mod tests {
 
     /// A partition with a real file system at 1 MiB of a disk with this partition table. None where the
     /// program is missing.
-    fn disk(make: &[&str], gpt: bool) -> Option<(File, u64)> {
+    fn disk(mkfs: &[&str], gpt: bool) -> Option<(File, u64)> {
         const START: u64 = 1 << 20;
         let dir = tempfile::tempdir().expect("a folder");
         let (path, size_bytes) = (dir.path().join("part"), 400u64 << 20);
-        let part = File::create_new(&path).expect("new");
-        part.set_len(size_bytes - START).expect("sparse");
-        let made = Command::new(make[0]).args(&make[1..]).arg(&path).output().ok()?;
-        assert!(made.status.success(), "{made:?}");
+        let part = File::create_new(&path).expect("file is created");
+        part.set_len(size_bytes - START).expect("file is resized");
+        let output = Command::new(mkfs[0]).args(&mkfs[1..]).arg(&path).output().ok()?;
+        assert!(output.status.success(), "{output:?}");
         let disk = File::options().read(true).write(true).create_new(true).open(dir.path().join("disk"));
-        let disk = disk.expect("new");
-        disk.set_len(size_bytes).expect("sparse");
+        let disk = disk.expect("file is created");
+        disk.set_len(size_bytes).expect("file is resized");
         let mut buffer = vec![0; 1 << 20];
         for at in (0..size_bytes - START).step_by(buffer.len()) {
-            File::open(&path).expect("there").read_exact_at(&mut buffer, at).expect("whole");
-            disk.write_all_at(&buffer, START + at).expect("room");
+            File::open(&path).expect("path exists").read_exact_at(&mut buffer, at).expect("read succeeds");
+            disk.write_all_at(&buffer, START + at).expect("write succeeds");
         }
         let sector = START / SECTOR_BYTES;
-        disk.write_all_at(&[0x55, 0xaa], 510).expect("room");
+        disk.write_all_at(&[0x55, 0xaa], 510).expect("write succeeds");
         if gpt {
-            disk.write_all_at(b"EFI PART", 512).expect("room");
+            disk.write_all_at(b"EFI PART", 512).expect("write succeeds");
             for (at, value) in [(584, 2u64), (592, 128 | 128 << 32), (1024, 7), (1056, sector)] {
-                disk.write_all_at(&value.to_le_bytes(), at).expect("room");
+                disk.write_all_at(&value.to_le_bytes(), at).expect("write succeeds");
             }
         } else {
-            disk.write_all_at(&(sector as u32).to_le_bytes(), 454).expect("room");
+            disk.write_all_at(&(sector as u32).to_le_bytes(), 454).expect("write succeeds");
         }
         Some((disk, size_bytes))
     }
@@ -155,11 +155,11 @@ mod tests {
     /// Returns whether any range starts with `magic`.
     fn has(disk: &File, size_bytes: u64, magic: &[u8]) -> bool {
         let mut read = |at: u64, to: &mut [u8]| Ok(disk.read_exact_at(to, at)?);
-        let ranges = ranges(size_bytes, &mut read).expect("it can be read");
+        let ranges = ranges(size_bytes, &mut read).expect("read succeeds");
         assert!(ranges.iter().all(|range| range.end <= size_bytes));
         ranges.iter().any(|range| {
             let mut existing = vec![0; magic.len()];
-            disk.read_exact_at(&mut existing, range.start).expect("it can be read");
+            disk.read_exact_at(&mut existing, range.start).expect("read succeeds");
             existing == magic
         })
     }
@@ -169,16 +169,16 @@ mod tests {
         // JBD2's magic number, and that of a record of XFS' log.
         let (jbd2, record) = (0xc03b_3998u32.to_be_bytes(), 0xfeed_babeu32.to_be_bytes());
         for gpt in [false, true] {
-            for (make, magic) in [
+            for (mkfs, magic) in [
                 (&["mkfs.ext4", "-q", "-F"][..], jbd2),
                 (&["mkfs.ext3", "-q", "-F"], jbd2),
                 (&["mkfs.xfs", "-q", "-f"], record),
             ] {
-                match disk(make, gpt) {
+                match disk(mkfs, gpt) {
                     Some((disk, size_bytes)) => {
-                        assert!(has(&disk, size_bytes, &magic), "{make:?}, GPT: {gpt}")
+                        assert!(has(&disk, size_bytes, &magic), "{mkfs:?}, GPT: {gpt}")
                     }
-                    None => println!("SKIP: {} is missing", make[0]),
+                    None => println!("SKIP: {} is missing", mkfs[0]),
                 }
             }
         }

@@ -12,8 +12,8 @@ const _: () = assert!(versions::MAX_STEPS == velo_files::MAX_CHAIN_LENGTH);
 
 /// Publishes a delta to all members.
 pub fn publish(control: &Control, link: &Link) -> anyhow::Result<()> {
-    let before = matches!(link.name, Name::Ring { .. }).then_some([link.target, link.base]);
-    for id in before.into_iter().flatten().chain([link.delta]) {
+    let history = matches!(link.name, Name::Ring { .. }).then_some([link.target, link.base]);
+    for id in history.into_iter().flatten().chain([link.delta]) {
         let put = RefPut { id: id.to_string(), expect: None };
         control.put::<RefView>(&format!("/v1/refs/{}", encode_path(&link.name())), &put)?;
     }
@@ -29,8 +29,8 @@ pub fn parse(view: &RefView) -> Option<Link> {
 /// Returns the deltas whose names have this prefix.
 fn beginning_with(control: &Control, prefix: &str) -> anyhow::Result<Vec<Link>> {
     let query = [("prefix", prefix), ("history", "true")];
-    let named: Vec<RefView> = control.get("/v1/refs", &query)?;
-    Ok(named.iter().filter_map(parse).collect())
+    let refs: Vec<RefView> = control.get("/v1/refs", &query)?;
+    Ok(refs.iter().filter_map(parse).collect())
 }
 
 /// All deltas that this node knows of.

@@ -48,16 +48,16 @@ pub use tree::{companion_deltas, create_deltas, remove_orphaned, resolve_base};
 pub use watch::Watch;
 
 /// The id of an image: a blob.
-fn image(node: &Node, what: &str) -> anyhow::Result<BlobId> {
-    match node.resolve(what)? {
+fn image(node: &Node, reference: &str) -> anyhow::Result<BlobId> {
+    match node.resolve(reference)? {
         ObjectId { kind: ObjectKind::Blob, blob } => Ok(blob),
         id => Err(Failure::usage(format!("{id} is a directory, not an image: use `velo get`"))),
     }
 }
 
 /// Returns whether deltas lead to this content, and no node has a complete copy.
-pub fn is_only_a_delta(node: &Node, what: &str) -> anyhow::Result<bool> {
-    let id = node.resolve(what)?;
+pub fn is_only_a_delta(node: &Node, reference: &str) -> anyhow::Result<bool> {
+    let id = node.resolve(reference)?;
     Ok(id.kind == ObjectKind::Blob
         && !node.velod()?.stat_one(id.blob)?.is_some_and(|stat| stat.complete)
         && !fetch_plan(node, id, PlanDetail::Local).bases.is_empty()

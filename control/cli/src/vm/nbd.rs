@@ -148,9 +148,12 @@ impl Export {
         let (mut at, size_bytes) = (0, self.size_bytes);
         while at < size_bytes {
             let len = STATUS_BYTES.min(size_bytes - at);
-            let started = at;
+            let start_offset = at;
             self.request(number::CMD_BLOCK_STATUS, at, len as u32, |kind, payload| {
-                ensure!(kind == number::REPLY_BLOCK_STATUS && payload.len() >= 4, "no extents in its answer");
+                ensure!(
+                    kind == number::REPLY_BLOCK_STATUS && payload.len() >= 4,
+                    "invalid block status reply"
+                );
                 if Some(word(payload)) != context {
                     return Ok(());
                 }
@@ -166,7 +169,7 @@ impl Export {
                 }
                 Ok(())
             })?;
-            ensure!(at > started, "its answer has no extents after byte {at}");
+            ensure!(at > start_offset, "the NBD server reported no extents after byte {at}");
         }
         Ok(ranges)
     }
@@ -192,15 +195,16 @@ impl Export {
     pub fn read(&mut self, at: u64, to: &mut [u8]) -> anyhow::Result<()> {
         let mut missing = to.len();
         self.request(number::CMD_READ, at, to.len() as u32, |kind, payload| {
-            let (offset, rest) = payload.split_first_chunk().context("its answer is cut off")?;
+            let (offset, rest) = payload.split_first_chunk().context("truncated read reply")?;
             let offset = usize::try_from(u64::from_be_bytes(*offset).wrapping_sub(at)).unwrap_or(usize::MAX);
             let len = match kind {
                 number::REPLY_OFFSET_DATA => rest.len(),
                 number::REPLY_OFFSET_HOLE if rest.len() == 4 => word(rest) as usize,
-                _ => bail!("an answer of kind {kind} to a read"),
+                _ => bail!("unexpected read reply type {kind}"),
             };
-            let part =
-                to.get_mut(offset..offset.saturating_add(len)).context("bytes that were not asked for")?;
+            let part = to
+                .get_mut(offset..offset.saturating_add(len))
+                .context("read reply outside the requested range")?;
             match kind {
                 number::REPLY_OFFSET_DATA => part.copy_from_slice(rest),
                 _ => part.fill(0),
@@ -277,10 +281,10 @@ impl Export {
         self.stream.write_all(&request(kind, at, bytes))?;
         loop {
             let head: [u8; 20] = self.take()?;
-            ensure!(word(&head) == REPLY, "the NBD server sent a malformed answer");
+            ensure!(word(&head) == REPLY, "the NBD server sent a malformed reply");
             let (flags, kind) = (head[5], u16::from_be_bytes([head[6], head[7]]));
             let payload = self.payload(word(&head[16..]))?;
-            // Errors have the highest bit: a number, and a text with its length.
+            // Error types have the highest bit set. The payload is a code and a length-prefixed message.
             if kind >> 15 == 1 {
                 let message = payload.get(6..).unwrap_or_default();
                 bail!("the NBD server reported an error: {}", String::from_utf8_lossy(message));
@@ -295,7 +299,7 @@ impl Export {
     }
 
     fn payload(&mut self, bytes: u32) -> anyhow::Result<Vec<u8>> {
-        ensure!(bytes <= MAX_REPLY_BYTES, "the NBD server answers with {bytes} bytes");
+        ensure!(bytes <= MAX_REPLY_BYTES, "the NBD server sent an oversized reply of {bytes} bytes");
         let mut payload = vec![0; bytes as usize];
         self.stream.read_exact(&mut payload).context("the NBD server closed the connection")?;
         Ok(payload)
@@ -315,7 +319,7 @@ impl Drop for Export {
 }
 
 fn request(kind: u16, at: u64, bytes: u32) -> Vec<u8> {
-    // Flags and the cookie, which comes back, are zero: one request at a time.
+    // No flags are set. The cookie is zero, because only one request is in flight.
     let mut request = [&REQUEST.to_be_bytes()[..], &[0; 2], &kind.to_be_bytes(), &[0; 8]].concat();
     request.extend_from_slice(&at.to_be_bytes());
     request.extend_from_slice(&bytes.to_be_bytes());
@@ -361,8 +365,8 @@ mod tests {
             [&b"NBDMAGICIHAVEOPT\0\x03nonsense that is long enough"[..], b"HTTP/1.1 400", &HANDSHAKE]
         {
             let (ours, mut theirs) = UnixStream::pair().expect("a pair");
-            theirs.write_all(response).expect("room");
-            theirs.shutdown(std::net::Shutdown::Write).expect("open");
+            theirs.write_all(response).expect("write succeeds");
+            theirs.shutdown(std::net::Shutdown::Write).expect("shutdown succeeds");
             let mut export = Export { stream: Box::new(ours), size_bytes: 0, bitmap: None, allocation: None };
             assert!(export.handshake("disk", "bitmap").is_err());
         }

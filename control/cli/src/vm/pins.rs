@@ -86,14 +86,14 @@ pub fn ancestors(links: &[Link], mut versions: Vec<BlobId>) -> HashSet<BlobId> {
     for link in links.iter().filter(|link| link.name != Name::Beside) {
         by_target.entry(link.target).or_default().push(link);
     }
-    let mut plan = HashSet::new();
+    let mut blobs = HashSet::new();
     while let Some(version) = versions.pop() {
         for link in by_target.remove(&version).unwrap_or_default() {
-            plan.extend([link.delta, link.base]);
+            blobs.extend([link.delta, link.base]);
             versions.push(link.base);
         }
     }
-    plan
+    blobs
 }
 
 fn pin_request(chain: &Chain, pin: ChainPin) -> velo_socket::Request {

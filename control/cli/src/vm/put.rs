@@ -81,9 +81,9 @@ impl Put<'_> {
         let mut plan = loader.plan(base, None)?;
         velod.hold(plan.chain.blobs().collect())?;
         let (mut base, _) = loader.open(&mut velod, &plan, None, self.progress)?;
-        let over = self.diff || image.overlay().is_some();
+        let is_overlay = self.diff || image.overlay().is_some();
         if base.steps() == MAX_CHAIN_LENGTH {
-            if over {
+            if is_overlay {
                 // A partial image is relative to this base, so it cannot be encoded against the chain's
                 // start.
                 return Err(Failure::usage(format!(
@@ -99,14 +99,14 @@ impl Put<'_> {
         if self.diff {
             check_holes(&file, path)?;
         }
-        check_base(&base, &file, image.overlay().map_or(&[], |over| &over.unchanged))?;
+        check_base(&base, &file, image.overlay().map_or(&[], |overlay| &overlay.unchanged))?;
 
         self.progress.phase("comparing");
         self.progress.total(size_bytes);
-        let dirty = image.overlay().map(|over| over.changes(&base));
+        let dirty = image.overlay().map(|overlay| overlay.changes(&base));
         let encoding = Encoding {
             base: &base,
-            new: if over { NewVersion::Overlay(&file) } else { NewVersion::File(&file) },
+            new: if is_overlay { NewVersion::Overlay(&file) } else { NewVersion::File(&file) },
             size_bytes,
             dirty: dirty.as_deref(),
             page_bytes: self.options.page_bytes,
@@ -114,7 +114,7 @@ impl Put<'_> {
             threads: threads(),
             update: None,
         };
-        let (encoded, to) = verified::encode(&encoding, self.progress, self.limits.interrupt)?;
+        let (encoded, delta_file) = verified::encode(&encoding, self.progress, self.limits.interrupt)?;
         let after = rustix::fs::fstat(&file).with_context(context)?;
         if !is_device && Stamp::of(&before) != Stamp::of(&after) {
             bail!("{} changed while it was read: try again when no program is writing to it", path.display());
@@ -128,7 +128,7 @@ impl Put<'_> {
             plan.chain.links.truncate(index);
             None
         } else {
-            Some(pins::extend(&mut velod, &mut plan.chain, &encoded, &to, ChainPin::Caller)?)
+            Some(pins::extend(&mut velod, &mut plan.chain, &encoded, &delta_file, ChainPin::Caller)?)
         };
         if link.is_none() {
             pins::record(&mut velod, &plan.chain, ChainPin::Caller)?;
@@ -220,17 +220,17 @@ fn probe(path: &Path) -> std::io::Result<Holes> {
 
 /// Rejects a bitmap that was not started at `base`, by comparing the unmarked ranges `unchanged`.
 fn check_base(base: &Version, file: &File, unchanged: &[Range<u64>]) -> anyhow::Result<()> {
-    let (mut own, mut existing) = (vec![0; PIECE_BYTES as usize], vec![0; PIECE_BYTES as usize]);
+    let (mut image_bytes, mut base_bytes) = (vec![0; PIECE_BYTES as usize], vec![0; PIECE_BYTES as usize]);
     for range in unchanged {
         let mut at = range.start;
         while at < range.end {
             let in_piece = at % PIECE_BYTES;
             let len = (PIECE_BYTES - in_piece).min(range.end - at) as usize;
-            let (own, existing) = (&mut own[..len], &mut existing[..len]);
-            file.read_exact_at(own, at)?;
+            let (image_bytes, base_bytes) = (&mut image_bytes[..len], &mut base_bytes[..len]);
+            file.read_exact_at(image_bytes, at)?;
             // Beyond its end the base reads as zeros, like the new part of a disk that has grown.
-            base.read(at / PIECE_BYTES, in_piece as usize, existing)?;
-            if own != existing {
+            base.read(at / PIECE_BYTES, in_piece as usize, base_bytes)?;
+            if image_bytes != base_bytes {
                 return Err(Failure::usage(format!(
                     "the bitmap did not begin with {}, or the disk was shrunk since: they differ between byte {at} and {}, where nothing is marked. \
                      Put the image without --bitmap",

@@ -42,16 +42,16 @@ impl Qmp {
     /// the pause took effect after its timeout.
     pub fn while_paused<T>(&mut self, work: impl FnOnce() -> anyhow::Result<T>) -> anyhow::Result<T> {
         let was_running = self.call("query-status")?["running"] != false;
-        let done = self.call("stop").and_then(|_| work());
-        let Err(error) = done else { return done };
+        let result = self.call("stop").and_then(|_| work());
+        let Err(error) = result else { return result };
         // QEMU runs commands in order, so `cont` follows even a slow `stop`.
         if !was_running {
             return Err(error);
         }
         match self.call("cont") {
             Ok(_) => Err(error),
-            Err(stuck) => Err(error.context(format!(
-                "the guest may still be paused, because QEMU did not confirm the resume ({stuck}): send `cont` to QEMU"
+            Err(resume_error) => Err(error.context(format!(
+                "the guest may still be paused, because QEMU did not confirm the resume ({resume_error}): send `cont` to QEMU"
             ))),
         }
     }
@@ -76,9 +76,9 @@ impl Qmp {
     fn next(&mut self) -> anyhow::Result<Value> {
         let mut line = String::new();
         if self.lines.read_line(&mut line).context("QEMU does not answer")? == 0 {
-            bail!("QEMU ended");
+            bail!("QEMU closed the QMP connection");
         }
-        serde_json::from_str(&line).context("the answer of QEMU is not JSON")
+        serde_json::from_str(&line).context("QEMU's response is not JSON")
     }
 }
 
@@ -93,65 +93,65 @@ mod tests {
     /// command.
     fn qemu(path: &Path, running: bool, slow: bool) -> mpsc::Receiver<String> {
         let listener = UnixListener::bind(path).expect("a socket");
-        let (tell, notified) = mpsc::channel();
+        let (sender, receiver) = mpsc::channel();
         std::thread::spawn(move || {
-            let (stream, _) = listener.accept().expect("a caller");
+            let (stream, _) = listener.accept().expect("client connects");
             let mut lines = BufReader::new(stream);
-            writeln!(lines.get_mut(), "{}", json!({ "QMP": {} })).expect("it listens");
-            let mut late = None;
+            writeln!(lines.get_mut(), "{}", json!({ "QMP": {} })).expect("client is connected");
+            let mut delayed_response = None;
             loop {
                 let mut line = String::new();
                 if lines.read_line(&mut line).unwrap_or(0) == 0 {
                     return;
                 }
-                let asked: Value = serde_json::from_str(&line).expect("JSON");
-                let command = asked["execute"].as_str().expect("a command").to_owned();
-                let response = json!({ "return": { "running": running }, "id": asked["id"] });
+                let request: Value = serde_json::from_str(&line).expect("JSON");
+                let command = request["execute"].as_str().expect("a command").to_owned();
+                let response = json!({ "return": { "running": running }, "id": request["id"] });
                 let event = json!({ "event": "STOP" });
                 if slow && command == "stop" {
-                    late = Some(response);
+                    delayed_response = Some(response);
                 } else {
-                    for response in late.take().into_iter().chain([event, response]) {
-                        writeln!(lines.get_mut(), "{response}").expect("it listens");
+                    for response in delayed_response.take().into_iter().chain([event, response]) {
+                        writeln!(lines.get_mut(), "{response}").expect("client is connected");
                     }
                 }
-                let _ = tell.send(command);
+                let _ = sender.send(command);
             }
         });
-        notified
+        receiver
     }
 
     /// Returns the commands sent, and the result, for a given result of the work.
     fn commands(running: bool, slow: bool, work: anyhow::Result<()>) -> (Vec<String>, anyhow::Result<()>) {
         let dir = tempfile::tempdir().expect("a folder");
         let path = dir.path().join("qmp");
-        let notified = qemu(&path, running, slow);
+        let receiver = qemu(&path, running, slow);
         let timeout = if slow { Duration::from_millis(200) } else { TIMEOUT };
-        let mut qmp = Qmp::connect_within(&path, timeout).expect("it answers");
-        let done = qmp.while_paused(|| work);
+        let mut qmp = Qmp::connect_within(&path, timeout).expect("handshake succeeds");
+        let result = qmp.while_paused(|| work);
         drop(qmp);
-        (notified.iter().skip(2).collect(), done)
+        (receiver.iter().skip(2).collect(), result)
     }
 
     #[test]
-    fn a_guest_stays_paused_only_when_its_memory_was_taken() {
+    fn resumes_a_running_guest_only_on_failure() {
         assert_eq!(commands(true, false, Ok(())).0, ["stop"]);
-        let (sent, done) = commands(true, false, Err(anyhow::anyhow!("no room")));
+        let (sent, result) = commands(true, false, Err(anyhow::anyhow!("no room")));
         assert_eq!(
-            (sent, done.expect_err("it failed").to_string()),
+            (sent, result.expect_err("work fails").to_string()),
             (vec!["stop".into(), "cont".into()], "no room".into())
         );
         assert_eq!(
             commands(false, false, Err(anyhow::anyhow!("no room"))).0,
             ["stop"],
-            "it was paused before"
+            "an already paused guest is not resumed"
         );
     }
 
     #[test]
     fn a_guest_that_pauses_too_late_is_resumed() {
-        let (sent, done) = commands(true, true, Ok(()));
+        let (sent, result) = commands(true, true, Ok(()));
         assert_eq!(sent, ["stop", "cont"]);
-        assert_eq!(done.expect_err("it took too long").to_string(), "QEMU does not answer");
+        assert_eq!(result.expect_err("stop times out").to_string(), "QEMU does not answer");
     }
 }

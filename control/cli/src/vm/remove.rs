@@ -36,13 +36,13 @@ pub struct Removed {
 
 /// Unpublishes and removes the deltas of a version, and its names if no copy remains. Fails if other versions
 /// depend on it. If the argument is one of several names of the version, only that name is removed.
-pub fn remove(node: &Node, what: &str) -> anyhow::Result<Removed> {
-    let target = image(node, what)?;
+pub fn remove(node: &Node, reference: &str) -> anyhow::Result<Removed> {
+    let target = image(node, reference)?;
     let (mut velod, control) = (node.velod()?, node.control()?);
     let links = known(&control)?;
-    let last: Vec<_> = links.iter().filter(|link| link.target == target).collect();
+    let incoming: Vec<_> = links.iter().filter(|link| link.target == target).collect();
     let recorded = chains::recorded(&mut velod, target)?;
-    if last.is_empty() && recorded.is_none() {
+    if incoming.is_empty() && recorded.is_none() {
         return Err(Failure::not_found(format!(
             "{target} is not stored as a delta: `velo rm` removes whole content"
         )));
@@ -54,9 +54,9 @@ pub fn remove(node: &Node, what: &str) -> anyhow::Result<Removed> {
     let mut removed =
         Removed { ok: true, id, deltas: 0, bytes: 0, names: Vec::new(), names_left, kept: false };
     if removed.names_left.len() > 1
-        && let Some(index) = removed.names_left.iter().position(|name| name == what)
+        && let Some(index) = removed.names_left.iter().position(|name| name == reference)
     {
-        unpublish(&control, what)?;
+        unpublish(&control, reference)?;
         removed.names.push(removed.names_left.remove(index));
         return Ok(Removed { kept: true, ..removed });
     }
@@ -74,18 +74,18 @@ pub fn remove(node: &Node, what: &str) -> anyhow::Result<Removed> {
     if is_complete && !is_built {
         pins::record(&mut velod, &Chain::of_image(target), ChainPin::Existing)?;
     } else if policies.iter().any(|policy| policy.id == removed.id) {
-        bail!("a replication policy keeps {target}: run `velo replicate rm {what}` first");
+        bail!("a replication policy keeps {target}: run `velo replicate rm {reference}` first");
     } else if recorded.is_some() || is_built {
         removed.bytes = velod.remove(blob(target))?.1;
     }
-    let onward: Vec<_> =
+    let outgoing: Vec<_> =
         links.iter().filter(|link| link.base == target && link.name != Name::Beside).collect();
-    let (retired, bytes) = retire(&mut velod, &control, onward.iter().copied())?;
+    let (retired, bytes) = retire(&mut velod, &control, outgoing.iter().copied())?;
     removed.deltas += retired as u64;
     removed.bytes += bytes;
     // A remaining delta against this version still needs the deltas that produce it.
-    if retired == onward.len() {
-        for link in last {
+    if retired == outgoing.len() {
+        for link in incoming {
             removed.bytes += remove_delta(&mut velod, &control, link)?;
             removed.deltas += 1;
         }
@@ -122,21 +122,21 @@ pub fn retire<'a>(
 
 /// Returns whether no member and no origin has a complete copy. An unresponsive member may have one.
 fn is_nowhere(control: &Control, id: &str) -> anyhow::Result<bool> {
-    let found: Vec<Holders> = control.get("/v1/where", &[("id", id)])?;
-    Ok(found.iter().all(|found| {
-        found.unresponsive.is_empty()
-            && found.origin != Some(true)
-            && !found.holders.iter().any(|holder| holder.complete)
+    let locations: Vec<Holders> = control.get("/v1/where", &[("id", id)])?;
+    Ok(locations.iter().all(|locations| {
+        locations.unresponsive.is_empty()
+            && locations.origin != Some(true)
+            && !locations.holders.iter().any(|holder| holder.complete)
     }))
 }
 
 /// Returns whether another member may have a complete copy, including unresponsive ones.
 fn has_other_holder(velod: &Client, control: &Control, id: BlobId) -> anyhow::Result<bool> {
-    let own = velod.node().to_hex();
-    let found: Vec<Holders> = control.get("/v1/where", &[("id", &blob(id).to_string())])?;
-    Ok(found.iter().any(|found| {
-        !found.unresponsive.is_empty()
-            || found.holders.iter().any(|holder| holder.complete && holder.node != own)
+    let local_node = velod.node().to_hex();
+    let locations: Vec<Holders> = control.get("/v1/where", &[("id", &blob(id).to_string())])?;
+    Ok(locations.iter().any(|locations| {
+        !locations.unresponsive.is_empty()
+            || locations.holders.iter().any(|holder| holder.complete && holder.node != local_node)
     }))
 }
 
@@ -152,11 +152,11 @@ fn is_made_without(
     let ids = others.iter().flat_map(|link| [link.delta, link.base]).chain([version]);
     let ids: Vec<BlobId> = ids.collect::<HashSet<_>>().into_iter().collect();
     let stats = ids.iter().zip(velod.stat(ids.clone())?);
-    let here: HashSet<_> = stats
+    let pinned: HashSet<_> = stats
         .filter(|(_, stat)| stat.as_ref().is_some_and(|stat| stat.complete && stat.pinned))
         .map(|(id, _)| id)
         .collect();
-    Ok(cheapest(version, &others, |id| here.contains(id).then_some(0)).is_some())
+    Ok(cheapest(version, &others, |id| pinned.contains(id).then_some(0)).is_some())
 }
 
 /// Unpublishes a delta and removes its local copy. Returns the freed bytes.

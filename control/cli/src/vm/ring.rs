@@ -24,23 +24,23 @@ impl Ring {
     pub fn open(control: &Control, name: &str, node: &str) -> anyhow::Result<(Self, Vec<Link>)> {
         let number = BlobId::of(name.as_bytes()).as_bytes().first_chunk().copied().map(u64::from_le_bytes);
         let mut ring = Self { number: number.expect("an id has 32 bytes"), taken: HashSet::new() };
-        let mut left = Vec::new();
-        let named: Vec<RefView> = in_ring(control, ring.number)?;
-        for view in &named {
+        let mut leftover_deltas = Vec::new();
+        let refs: Vec<RefView> = in_ring(control, ring.number)?;
+        for view in &refs {
             match parse(view) {
                 Some(link) => {
                     ring.take(&link);
-                    left.extend((view.writer == node).then_some(link));
+                    leftover_deltas.extend((view.writer == node).then_some(link));
                 }
                 None => unpublish(control, &view.name)?,
             }
         }
-        Ok((ring, left))
+        Ok((ring, leftover_deltas))
     }
 
     /// Returns the first unused name.
     pub fn free(&self) -> Name {
-        let slot = (0..).find(|slot| !self.taken.contains(slot)).expect("not all numbers are taken");
+        let slot = (0..).find(|slot| !self.taken.contains(slot)).expect("a free slot exists");
         Name::Ring { ring: self.number, slot }
     }
 

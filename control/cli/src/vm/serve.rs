@@ -77,9 +77,9 @@ impl Serve<'_> {
             std::thread::sleep(POLL_INTERVAL);
         };
         let (started, pid) = (Instant::now(), guest.pid);
-        let fetching = FetchOptions { lazy: self.lazy, profile: true, timeout: PAGE_TIMEOUT };
-        let supplier = Arc::new(ControlClient::new(self.node, id));
-        let memory = Memory::serve(guest, content, &self.node.paths().socket(), supplier, fetching)?;
+        let fetch_options = FetchOptions { lazy: self.lazy, profile: true, timeout: PAGE_TIMEOUT };
+        let control = Arc::new(ControlClient::new(self.node, id));
+        let memory = Memory::serve(guest, content, &self.node.paths().socket(), control, fetch_options)?;
         let bytes = output::bytes(memory.progress().bytes);
         self.node.output.note(format!("serving {bytes} of memory to process {pid}"));
         let mut notified = false;
@@ -92,13 +92,13 @@ impl Serve<'_> {
             }
             std::thread::sleep(POLL_INTERVAL);
         }
-        let done = memory.progress();
+        let totals = memory.progress();
         let served = Served {
             ok: true,
             id: id.to_string(),
-            bytes: done.bytes,
-            filled_bytes: done.filled_bytes,
-            faults: done.faults,
+            bytes: totals.bytes,
+            filled_bytes: totals.filled_bytes,
+            faults: totals.faults,
             seconds: started.elapsed().as_secs_f64(),
         };
         drop(memory);

@@ -33,12 +33,12 @@ pub struct Squashed {
 /// another node holds it or a later version may need it. Earlier deltas stay for their own versions.
 pub fn squash(
     node: &Node,
-    what: &str,
+    reference: &str,
     options: DeltaOptions,
     limits: Limits<'_>,
     progress: &mut Progress,
 ) -> anyhow::Result<Squashed> {
-    let target = image(node, what)?;
+    let target = image(node, reference)?;
     Loader::with_repair(node, limits, |loader| attempt(node, loader, target, options, limits, progress))
 }
 
@@ -77,12 +77,12 @@ fn attempt(
         threads: threads(),
         update: None,
     };
-    let (encoded, to) = verified::encode(&encoding, progress, limits.interrupt)?;
+    let (encoded, delta_file) = verified::encode(&encoding, progress, limits.interrupt)?;
     let mut result = chain::stored(&mut velod, plan.chain.start)?;
-    result.add(to.try_clone().context("too many files are open")?, 0, encoded.delta_bytes)?;
+    result.add(delta_file.try_clone().context("too many files are open")?, 0, encoded.delta_bytes)?;
     verified::check(&result, &|_| true, progress, limits.interrupt)?;
     let mut short = Chain::of_image(plan.chain.start);
-    pins::extend(&mut velod, &mut short, &encoded, &to, ChainPin::Caller)?;
+    pins::extend(&mut velod, &mut short, &encoded, &delta_file, ChainPin::Caller)?;
     pins::publish_chain(&control, &short)?;
     squashed.delta_bytes = encoded.delta_bytes;
     // Later versions on this node take the short chain, too.

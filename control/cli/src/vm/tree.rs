@@ -60,16 +60,16 @@ pub fn create_deltas(
     progress: &mut Progress,
 ) -> anyhow::Result<DeltaTotals> {
     let (mut velod, control) = (node.velod()?, node.control()?);
-    let mut paired = DeltaTotals::default();
+    let mut totals = DeltaTotals::default();
     let mut pairs = vec![(base.blob, id.blob)];
     if id.kind == ObjectKind::Tree {
         if !absent(&mut velod, [base.blob])?.is_empty() {
             progress.phase("finding");
             if optional(node, fetch(node, &[base], true, limits, progress))?.is_none() {
-                return Ok(paired);
+                return Ok(totals);
             }
         }
-        let Some(old) = optional(node, table(&mut velod, base))? else { return Ok(paired) };
+        let Some(old) = optional(node, table(&mut velod, base))? else { return Ok(totals) };
         pairs = same_paths(&old, &table(&mut velod, id)?);
     }
     pairs.retain(|(old, new)| old != new);
@@ -97,20 +97,21 @@ pub fn create_deltas(
             threads: threads(),
             update: None,
         };
-        let Some((encoded, to)) = optional(node, verified::encode(&encoding, progress, limits.interrupt))?
+        let Some((encoded, delta_file)) =
+            optional(node, verified::encode(&encoding, progress, limits.interrupt))?
         else {
             continue;
         };
         // Keep a delta only if it saves more than an eighth.
         if encoded.delta_bytes < size_bytes - size_bytes / 8 {
-            let delta = put_open(&mut velod, &to)?.blob;
+            let delta = put_open(&mut velod, &delta_file)?.blob;
             publish(&control, &Link { target: new.sized_blob().blob, base: old, delta, name: Name::Beside })?;
-            paired.files += 1;
-            paired.bytes += size_bytes;
-            paired.delta_bytes += encoded.delta_bytes;
+            totals.files += 1;
+            totals.bytes += size_bytes;
+            totals.delta_bytes += encoded.delta_bytes;
         }
     }
-    Ok(paired)
+    Ok(totals)
 }
 
 /// Turns an error about missing or damaged content into a warning.

@@ -19,14 +19,18 @@ pub const REMEDY: &str =
 
 /// Reads a piece into the start of `buffer` and verifies it.
 pub fn piece<'a>(version: &Version, index: u64, buffer: &'a mut [u8]) -> Result<&'a [u8], FileError> {
-    let named = version.sized_blob();
-    let pieces = Pieces::new(named.size_bytes);
+    let sized_blob = version.sized_blob();
+    let pieces = Pieces::new(sized_blob.size_bytes);
     let piece = &mut buffer[..pieces.len(index) as usize];
     version.read(index, 0, piece)?;
     let mut hasher = PieceHasher::new(pieces, index);
     hasher.update(piece);
-    let expected = version.outboard().map_or(named.blob.as_bytes(), |all| &all.values()[index as usize]);
-    if hasher.value() == *expected { Ok(piece) } else { Err(Mismatch { blob: named.blob, index }.into()) }
+    let expected = version.outboard().map_or(sized_blob.blob.as_bytes(), |all| &all.values()[index as usize]);
+    if hasher.value() == *expected {
+        Ok(piece)
+    } else {
+        Err(Mismatch { blob: sized_blob.blob, index }.into())
+    }
 }
 
 /// Verifies the pieces whose indexes are `selected`.

@@ -92,7 +92,7 @@ pub struct Watch<'a> {
 
 /// The newest version and its deltas.
 struct Last {
-    /// A copy of it.
+    /// A temporary copy of the version.
     copy: File,
     named: SizedBlob,
     outboard: Option<Outboard>,
@@ -121,25 +121,25 @@ impl Watch<'_> {
         let (mut round, mut sent_bytes) = (0, u64::MAX);
         loop {
             round += 1;
-            let little = sent_bytes <= FINAL_DELTA_BYTES || round > MAX_ROUNDS;
-            let is_last = self.stop_and_copy && (qmp.is_none() || little);
+            let should_pause = sent_bytes <= FINAL_DELTA_BYTES || round > MAX_ROUNDS;
+            let is_last = self.stop_and_copy && (qmp.is_none() || should_pause);
             if !is_last {
                 self.wait_for_round(started)?;
             }
             let paused = qmp.as_mut().filter(|_| is_last);
-            let since = std::mem::replace(&mut started, Instant::now());
-            let done = match paused {
+            let previous_start = std::mem::replace(&mut started, Instant::now());
+            let result = match paused {
                 None => self.round(&mut velod, &control, &memory, &mut last),
                 Some(qmp) => qmp.while_paused(|| self.round(&mut velod, &control, &memory, &mut last)),
             };
-            let encoded = done?;
+            let encoded = result?;
             if is_last && qmp.is_none() && self.round(&mut velod, &control, &memory, &mut last)?.pages > 0 {
                 return Err(Failure::usage(
                     "the guest is still running: pause it (QMP `stop`), or give its socket with --qmp",
                 ));
             }
             sent_bytes = encoded.delta_bytes;
-            let (lag, seconds) = (started.elapsed().as_secs_f64(), (started - since).as_secs_f64());
+            let (lag, seconds) = (started.elapsed().as_secs_f64(), (started - previous_start).as_secs_f64());
             let dirty_bytes = encoded.pages * u64::from(self.options.page_bytes);
             let report = Round {
                 ok: true,
@@ -166,11 +166,11 @@ impl Watch<'_> {
     fn wait_for_round(&self, started: Instant) -> anyhow::Result<()> {
         loop {
             self.limits.interrupt.check()?;
-            let left = self.every.saturating_sub(started.elapsed());
-            if left.is_zero() {
+            let remaining = self.every.saturating_sub(started.elapsed());
+            if remaining.is_zero() {
                 return Ok(());
             }
-            std::thread::sleep(left.min(Duration::from_millis(50)));
+            std::thread::sleep(remaining.min(Duration::from_millis(50)));
         }
     }
 
@@ -186,18 +186,26 @@ impl Watch<'_> {
         let copy = tempfile::tempfile().context("cannot create a temporary file")?;
         let (ring, mut steps) = Ring::open(control, self.name, &velod.node().to_hex())?;
         let previous = super::image(self.node, self.name).ok();
-        if let Some(known) = previous
-            && let Ok(plan) = loader.plan(known, None)
+        if let Some(previous_id) = previous
+            && let Ok(plan) = loader.plan(previous_id, None)
             && plan.chain.links.len() <= MAX_CHAIN_LENGTH - 2 * SHORT_CUT_EVERY
         {
             let (version, _) = loader.open(velod, &plan, None, &mut self.progress)?;
             if version.sized_blob().size_bytes == size_bytes {
                 verified::write(&version, &copy, &mut self.progress, self.limits.interrupt)?;
-                let (named, outboard) = (version.sized_blob(), version.outboard().cloned());
+                let (sized_blob, outboard) = (version.sized_blob(), version.outboard().cloned());
                 pins::record(velod, &plan.chain, ChainPin::Watch)?;
                 // The deltas of the current chain must expire last.
                 steps.sort_by_key(|step| plan.chain.links.iter().position(|link| link.delta == step.delta));
-                return Ok(Last { copy, named, outboard, chain: plan.chain, ring, short_cut: None, steps });
+                return Ok(Last {
+                    copy,
+                    named: sized_blob,
+                    outboard,
+                    chain: plan.chain,
+                    ring,
+                    short_cut: None,
+                    steps,
+                });
             }
         }
         self.progress.phase("copying");
@@ -212,15 +220,23 @@ impl Watch<'_> {
             }
         }
         self.progress.phase("putting");
-        let named =
+        let sized_blob =
             SizedBlob { blob: pins::store(velod, &copy, ChainPin::Watch, Chain::of_image)?, size_bytes };
-        self.publish(control, named.blob)?;
-        let outboard = velod.outboard(named.blob)?;
-        if let Some(previous) = previous.filter(|previous| *previous != named.blob) {
+        self.publish(control, sized_blob.blob)?;
+        let outboard = velod.outboard(sized_blob.blob)?;
+        if let Some(previous) = previous.filter(|previous| *previous != sized_blob.blob) {
             self.pin_restore_points(control, &steps, previous)?;
             velod.call(&Request::UnpinWatched(previous), &[])?;
         }
-        Ok(Last { copy, named, outboard, chain: Chain::of_image(named.blob), ring, short_cut: None, steps })
+        Ok(Last {
+            copy,
+            named: sized_blob,
+            outboard,
+            chain: Chain::of_image(sized_blob.blob),
+            ring,
+            short_cut: None,
+            steps,
+        })
     }
 
     fn round(
@@ -231,12 +247,12 @@ impl Watch<'_> {
         last: &mut Last,
     ) -> anyhow::Result<EncodedDelta> {
         let base = last.version()?;
-        let mut to = tempfile::tempfile().context("cannot create a temporary file for the delta")?;
+        let mut delta_file = tempfile::tempfile().context("cannot create a temporary file for the delta")?;
         let copy = last.copy.try_clone()?;
         let size_bytes = size_of(memory)?;
         let encoding = self.encoding(&base, NewVersion::File(memory), size_bytes, Some(&copy));
         let mut encoded = with_progress(&mut self.progress, self.limits.interrupt, |step| {
-            encode(&encoding, &mut to, step)
+            encode(&encoding, &mut delta_file, step)
         })?;
         copy.set_len(size_bytes)?;
         if encoded.delta.target() == last.named {
@@ -244,7 +260,7 @@ impl Watch<'_> {
             encoded.delta_bytes = 0;
             return Ok(encoded);
         }
-        let link = last.append(velod, control, &encoded, &to)?;
+        let link = last.append(velod, control, &encoded, &delta_file)?;
         last.outboard = encoded.delta.outboard(last.outboard.as_ref())?;
         last.named = encoded.delta.target();
         last.steps.push(link);
@@ -268,19 +284,19 @@ impl Watch<'_> {
             result => Some(result?).filter(|(encoded, _)| encoded.delta_bytes < last.named.size_bytes / 2),
         };
         self.pin_restore_points(control, &last.steps, last.chain.start)?;
-        let before = last.short_cut.take();
+        let old_shortcut = last.short_cut.take();
         if shortcut.is_none() {
             // The start is damaged or has little in common with the newest version, which replaces it.
             last.chain = Chain::of_image(pins::store(velod, &last.copy, ChainPin::Watch, Chain::of_image)?);
             velod.evict(vec![start])?;
-        } else if let Some((encoded, to)) = shortcut
+        } else if let Some((encoded, delta_file)) = shortcut
             && !last.chain.links.is_empty()
         {
             last.chain.links.clear();
-            last.short_cut = Some(last.append(velod, control, &encoded, &to)?);
+            last.short_cut = Some(last.append(velod, control, &encoded, &delta_file)?);
         }
         let expired = last.steps.len().saturating_sub(RETAINED_DELTAS);
-        let expired: Vec<Link> = before.into_iter().chain(last.steps.drain(..expired)).collect();
+        let expired: Vec<Link> = old_shortcut.into_iter().chain(last.steps.drain(..expired)).collect();
         for link in &expired {
             match unpublish(control, &link.name()) {
                 Err(error) if exit::status(&error) == exit::NOT_FOUND => {}
@@ -294,8 +310,8 @@ impl Watch<'_> {
         Ok(())
     }
 
-    /// Pins those of `version` and the targets of `steps` that have another name or a policy, or are the base
-    /// of a version whose node has not published its chain (release 0.14.0 does not).
+    /// Pins `version` and each target of `steps` if it has another name, has a replication policy, or is the
+    /// base of a version with an unpublished chain. Release 0.14.0 does not publish chains.
     fn pin_restore_points(
         &mut self,
         control: &Control,
@@ -304,8 +320,8 @@ impl Watch<'_> {
     ) -> anyhow::Result<()> {
         let refs: Vec<RefView> = control.get("/v1/refs", &[])?;
         let policies: Vec<ReplicationView> = control.get("/v1/replication", &[])?;
-        let named = refs.iter().filter(|view| view.name != self.name && !view.name.starts_with(DELTAS));
-        let ids = named.map(|view| &view.id).chain(policies.iter().map(|policy| &policy.id));
+        let other_refs = refs.iter().filter(|view| view.name != self.name && !view.name.starts_with(DELTAS));
+        let ids = other_refs.map(|view| &view.id).chain(policies.iter().map(|policy| &policy.id));
         let mut wanted: HashSet<BlobId> =
             ids.filter_map(|id| Some(id.parse::<ObjectId>().ok()?.blob)).collect();
         let (bases, targets): (HashSet<_>, HashSet<_>) = known(control)?
