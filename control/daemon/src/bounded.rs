@@ -16,7 +16,7 @@ impl<K: Hash + Eq, V, const CAPACITY: usize> Default for Bounded<K, V, CAPACITY>
 }
 
 impl<K: Hash + Eq, V, const CAPACITY: usize> Bounded<K, V, CAPACITY> {
-    /// Counts as a use of the entry.
+    /// Returns an entry, and marks it as recently used.
     pub(crate) fn get<Q: Hash + Eq + ?Sized>(&mut self, key: &Q) -> Option<&V>
     where
         K: Borrow<Q>,

@@ -94,8 +94,8 @@ async fn serve(config: Config, stopped: watch::Receiver<bool>) -> anyhow::Result
     let started = Instant::now();
     let paths = config.paths();
     let data_dir = paths.data_dir().to_owned();
-    let files = Paths::new(data_dir.clone());
-    files.check_format()?;
+    let data_paths = Paths::new(data_dir.clone());
+    data_paths.check_format()?;
     let identity = Identity::load(&data_dir)
         .context("this node has no identity: run `velo cluster init`, or `velo up --join` with a token")?;
     let stores = ObjectStores::new(config.origin.clone());
@@ -109,9 +109,9 @@ async fn serve(config: Config, stopped: watch::Receiver<bool>) -> anyhow::Result
         _ = stop.wait_for(|&stop| stop) => return Ok(()),
     };
     let velod = Velod::new(socket);
-    let _lock = lock_data_dir(&files)?;
+    let _lock = lock_data_dir(&data_paths)?;
 
-    let seeds = seeds(&files);
+    let seeds = seeds(&data_paths);
     let gossip_socket = UdpSocket::bind(config.gossip.listen)
         .await
         .with_context(|| format!("gossip cannot listen on {} (UDP)", config.gossip.listen))?;
@@ -121,16 +121,16 @@ async fn serve(config: Config, stopped: watch::Receiver<bool>) -> anyhow::Result
         .with_context(|| format!("HTTP cannot listen on {}", config.http.listen))?;
     let http_address = listener.local_addr()?;
     http::warn_of_exposure(http_address);
-    let names = HostNames::new(&config);
+    let host_names = HostNames::new(&config);
 
-    let reach =
+    let address_resolver =
         AddressResolver::new(&config.net.advertise, seeds.iter().flat_map(|seed| &seed.addresses).next());
     let profile = Profile {
         name: config.node_name(),
         zone: config.node.zone.clone(),
-        addresses: reach.advertised(&velod_addresses),
-        gossip: config.gossip.advertise.unwrap_or_else(|| reach.resolve(gossip_address)),
-        address_resolver: Some(reach),
+        addresses: address_resolver.advertised(&velod_addresses),
+        gossip: config.gossip.advertise.unwrap_or_else(|| address_resolver.resolve(gossip_address)),
+        address_resolver: Some(address_resolver),
         fabrics: config.fabrics_with_device().map(|fabric| fabric.to_string()).collect(),
         seeds,
     };
@@ -143,11 +143,11 @@ async fn serve(config: Config, stopped: watch::Receiver<bool>) -> anyhow::Result
         repositories: config.repositories.clone(),
     };
     let services = Services::open(setup, velod, origin, cache, stores).await?;
-    let random_error = |error| anyhow::anyhow!("the system's randomness: {error}");
-    let duplicates =
+    let random_error = |error| anyhow::anyhow!("cannot generate random bytes: {error}");
+    let duplicate_prober =
         DuplicateProber::new(services.cluster.identity.load_full(), services.cluster.profile.gossip, started);
-    let duplicates = Arc::new(duplicates.map_err(random_error)?);
-    services.cluster.check_for_older_duplicate(Arc::clone(&duplicates)).await?;
+    let duplicate_prober = Arc::new(duplicate_prober.map_err(random_error)?);
+    services.cluster.check_for_older_duplicate(Arc::clone(&duplicate_prober)).await?;
     services.cluster.publish(false, true).await;
 
     let options = GossipOptions {
@@ -157,25 +157,26 @@ async fn serve(config: Config, stopped: watch::Receiver<bool>) -> anyhow::Result
         advertised: services.cluster.profile.gossip,
         keyring: Arc::clone(&services.cluster.keyring),
     };
-    let (gossip, events) = Gossip::start(gossip_socket, options, Some(duplicates)).map_err(random_error)?;
+    let (gossip, events) =
+        Gossip::start(gossip_socket, options, Some(duplicate_prober)).map_err(random_error)?;
     let revoked = services.cluster.revocations().nodes();
     gossip.block(revoked).await;
-    let known = services.cluster.roster().iter().map(|entry| entry.member.node()).collect();
-    gossip.mark_verified(known);
+    let member_ids = services.cluster.roster().iter().map(|entry| entry.member.node()).collect();
+    gossip.mark_verified(member_ids);
     let _ = services.cluster.gossip.set(gossip.clone());
     let (hint_sender, hint_receiver) = mpsc::channel(HINT_QUEUE_CAPACITY);
     tokio::spawn(Arc::clone(&services.cluster).gossip_loop(events, hint_sender));
     tokio::spawn(Arc::clone(&services.directory).hot_loop(hint_receiver));
-    let changes = services.names.hold_changes().await;
+    let changes_guard = services.names.hold_changes().await;
     let (ready_sender, peer_service_ready) = tokio::sync::oneshot::channel();
     tokio::spawn(Arc::clone(&services).serve_loop(ready_sender));
     tokio::spawn(Arc::clone(&services.cluster).members_loop());
     let sync = Arc::clone(&services.sync);
     tokio::spawn(async move {
-        // A node that was restored from a backup would reuse the versions of its names, and these changes
-        // would lose against the older ones.
+        // Sync before accepting changes. Otherwise a node that was restored from a backup would reuse version
+        // numbers of its names, and the existing records would override its changes.
         sync.catch_up_after_start().await;
-        drop(changes);
+        drop(changes_guard);
         sync.sync_loop().await;
     });
     tokio::spawn(Arc::clone(&services.admission).renewal_loop());
@@ -196,9 +197,9 @@ async fn serve(config: Config, stopped: watch::Receiver<bool>) -> anyhow::Result
     tokio::spawn(Arc::clone(&services.live).live_loop());
 
     let EndpointAddresses { hub, s3, git } = open_endpoints(&services, &config, &stopped).await?;
-    let token = write_token(&files)?;
+    let token = write_token(&data_paths)?;
     let addresses = Addresses { http: http_address, gossip: gossip_address };
-    let router = http::router(Arc::clone(&services), &token, addresses, names);
+    let router = http::router(Arc::clone(&services), &token, addresses, host_names);
     let mut stop_http = stopped.clone();
     let api_server = tokio::spawn(endpoint::serve(listener, router, async move {
         let _ = stop_http.wait_for(|&stop| stop).await;
@@ -213,7 +214,7 @@ async fn serve(config: Config, stopped: watch::Receiver<bool>) -> anyhow::Result
     let ready =
         ControlJson { pid: std::process::id(), http: http_address, gossip: gossip_address, hub, s3, git };
     replace(&paths.control_ready(), &serde_json::to_vec(&ready)?, 0o644)?;
-    let _ = std::fs::remove_file(files.run_dir().join(ERROR_FILE));
+    let _ = std::fs::remove_file(data_paths.run_dir().join(ERROR_FILE));
     tracing::info!(node = %services.node, http = %http_address, gossip = %gossip_address, "velo-control is ready");
     let _ = sd_notify::notify(&[NotifyState::Ready]);
 
@@ -230,21 +231,21 @@ async fn serve(config: Config, stopped: watch::Receiver<bool>) -> anyhow::Result
     tracing::info!("velo-control is stopping");
     let _ = sd_notify::notify(&[NotifyState::Stopping]);
     let _ = std::fs::remove_file(paths.control_ready());
-    let leaving = async {
+    let announce_departure = async {
         services.cluster.publish(true, true).await;
         services.directory.save_stamp().await;
         gossip.leave().await;
     };
-    let _ = tokio::time::timeout(SHUTDOWN_GRACE, leaving).await;
+    let _ = tokio::time::timeout(SHUTDOWN_GRACE, announce_departure).await;
     // Event streams and long downloads must not delay the exit.
     let _ = tokio::time::timeout(SHUTDOWN_GRACE, api_server).await;
     Ok(())
 }
 
-/// Makes sure that no other velo-control runs on this data directory, for as long as the file is open.
-fn lock_data_dir(files: &Paths) -> anyhow::Result<File> {
+/// Locks the data directory against other velo-control processes until the returned file is closed.
+fn lock_data_dir(paths: &Paths) -> anyhow::Result<File> {
     use rustix::fs::{FlockOperation, flock};
-    let path = files.run_dir().join("control.lock");
+    let path = paths.run_dir().join("control.lock");
     let context = || format!("cannot use {}", path.display());
     let mut options = File::options();
     let mut file =
@@ -254,7 +255,7 @@ fn lock_data_dir(files: &Paths) -> anyhow::Result<File> {
         let _ = (&file).take(16).read_to_string(&mut pid);
         anyhow::bail!(
             "{} is in use by velo-control, process {}: stop that one, or choose another data directory",
-            files.data_dir().display(),
+            paths.data_dir().display(),
             pid.trim()
         );
     }
@@ -265,7 +266,7 @@ fn lock_data_dir(files: &Paths) -> anyhow::Result<File> {
 /// Waits until velod responds, and returns its listen addresses.
 async fn wait_for_velod(
     socket: &Socket,
-    ready: &Path,
+    ready_file: &Path,
     local_node: NodeId,
 ) -> anyhow::Result<Vec<SocketAddr>> {
     let (mut has_logged, started) = (false, Instant::now());
@@ -277,7 +278,7 @@ async fn wait_for_velod(
                 );
             }
             Ok(_) => {
-                if let Some(addresses) = address::listen_addresses(ready, local_node) {
+                if let Some(addresses) = address::listen_addresses(ready_file, local_node) {
                     return Ok(addresses);
                 }
             }
@@ -304,8 +305,8 @@ async fn notify_watchdog(services: &Services) {
 }
 
 /// Reads the member list that this node received when it joined.
-fn seeds(files: &Paths) -> Vec<Member> {
-    let path = files.identity_dir().join(SEEDS_FILE);
+fn seeds(paths: &Paths) -> Vec<Member> {
+    let path = paths.identity_dir().join(SEEDS_FILE);
     let Ok(bytes) = std::fs::read(&path) else { return Vec::new() };
     postcard::from_bytes(&bytes).unwrap_or_else(|error| {
         tracing::warn!(%error, path = %path.display(), "cannot read the member list that was received when joining");
@@ -314,11 +315,11 @@ fn seeds(files: &Paths) -> Vec<Member> {
 }
 
 /// Generates the API token for this run, and writes it to `run/token`.
-fn write_token(files: &Paths) -> anyhow::Result<String> {
+fn write_token(paths: &Paths) -> anyhow::Result<String> {
     let mut bytes = [0; 32];
-    getrandom::fill(&mut bytes).map_err(|error| anyhow::anyhow!("the system's randomness: {error}"))?;
+    getrandom::fill(&mut bytes).map_err(|error| anyhow::anyhow!("cannot generate random bytes: {error}"))?;
     let token = hex::encode(bytes);
-    replace(&files.run_dir().join("token"), token.as_bytes(), 0o640)?;
+    replace(&paths.run_dir().join("token"), token.as_bytes(), 0o640)?;
     Ok(token)
 }
 

@@ -57,10 +57,10 @@ fn parse(path: &str) -> Option<(RepositoryName, &'static str)> {
 
 /// Builds the CGI command for a request.
 fn http_backend(request: &Request, repository: &Path, service: &str) -> Command {
-    let text = |name: HeaderName| {
+    let header_value = |name: HeaderName| {
         request.headers().get(name).and_then(|value| value.to_str().ok()).unwrap_or_default()
     };
-    let protocol = text(HeaderName::from_static("git-protocol"));
+    let protocol = header_value(HeaderName::from_static("git-protocol"));
     let mut command = Command::new(velo_git::git_program());
     command.args(["-c", "safe.directory=*", "http-backend"]).env_clear();
     command.env("PATH", std::env::var_os("PATH").unwrap_or_default());
@@ -71,29 +71,29 @@ fn http_backend(request: &Request, repository: &Path, service: &str) -> Command 
     command.env("GIT_PROJECT_ROOT", repository).env("PATH_INFO", format!("/{service}"));
     command.env("REQUEST_METHOD", request.method().as_str());
     command.env("QUERY_STRING", request.uri().query().unwrap_or_default());
-    command.env("CONTENT_TYPE", text(header::CONTENT_TYPE));
-    command.env("HTTP_CONTENT_ENCODING", text(header::CONTENT_ENCODING));
+    command.env("CONTENT_TYPE", header_value(header::CONTENT_TYPE));
+    command.env("HTTP_CONTENT_ENCODING", header_value(header::CONTENT_ENCODING));
     command.env("GIT_PROTOCOL", protocol).env("HTTP_GIT_PROTOCOL", protocol);
     command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::null()).kill_on_drop(true);
     command
 }
 
 async fn handle(State(endpoint): State<Endpoint>, request: Request) -> Result<Response, ApiError> {
-    let failed = |error: std::io::Error| {
+    let backend_error = |error: std::io::Error| {
         ApiError::new(StatusCode::INTERNAL_SERVER_ERROR, "io", format!("git http-backend: {error}"))
     };
     let path = request.uri().path().to_owned();
-    let unknown = || ApiError::not_found(format!("no repository is served at {path}"));
-    let (name, service) = parse(&path).ok_or_else(unknown)?;
+    let not_found = || ApiError::not_found(format!("no repository is served at {path}"));
+    let (name, service) = parse(&path).ok_or_else(not_found)?;
     let repository = endpoint.node.repository_path(&name);
     if !repository.is_dir() {
-        return Err(unknown());
+        return Err(not_found());
     }
     let permit = Arc::clone(&endpoint.permits).acquire_owned().await;
-    let permit = permit.map_err(|error| failed(std::io::Error::other(error)))?;
+    let permit = permit.map_err(|error| backend_error(std::io::Error::other(error)))?;
 
     let mut command = http_backend(&request, &repository, service);
-    let mut child = command.spawn().map_err(failed)?;
+    let mut child = command.spawn().map_err(backend_error)?;
     let (stdin, stdout) = (child.stdin.take(), child.stdout.take());
     let mut body = request.into_body().into_data_stream();
     tokio::spawn(async move {
@@ -105,13 +105,13 @@ async fn handle(State(endpoint): State<Endpoint>, request: Request) -> Result<Re
             }
         }
     });
-    let stdout = stdout.ok_or_else(|| failed(std::io::ErrorKind::BrokenPipe.into()))?;
+    let stdout = stdout.ok_or_else(|| backend_error(std::io::ErrorKind::BrokenPipe.into()))?;
     let mut output = BufReader::new(stdout);
     let mut response = Response::new(Body::empty());
     let mut headers = (&mut output).take(MAX_HEADERS_BYTES);
     loop {
         let mut line = String::new();
-        headers.read_line(&mut line).await.map_err(failed)?;
+        headers.read_line(&mut line).await.map_err(backend_error)?;
         let line = line.trim_end();
         let Some((name, value)) = line.split_once(": ") else { break };
         if name.eq_ignore_ascii_case("status") {
@@ -142,9 +142,9 @@ async fn forward_output(
             chunk.truncate(read);
             Bytes::from(chunk)
         });
-        let last = read.as_ref().map_or(true, Bytes::is_empty);
-        let empty = read.as_ref().is_ok_and(Bytes::is_empty);
-        if empty || !matches!(timeout(IDLE_TIMEOUT, chunks.send(read)).await, Ok(Ok(()))) || last {
+        let is_last = read.as_ref().map_or(true, Bytes::is_empty);
+        let is_eof = read.as_ref().is_ok_and(Bytes::is_empty);
+        if is_eof || !matches!(timeout(IDLE_TIMEOUT, chunks.send(read)).await, Ok(Ok(()))) || is_last {
             return;
         }
     }

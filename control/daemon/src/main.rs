@@ -1,4 +1,4 @@
-//! velo-control as a program of its own: the first argument is the configuration file, if there is one.
+//! The standalone velo-control binary. Its optional argument is the configuration file.
 
 fn main() -> anyhow::Result<()> {
     let file = std::env::args_os().nth(1).map(std::path::PathBuf::from);

@@ -1,9 +1,9 @@
 //! The tables that velod stores for the control service: members, names and policies. They are read at the
 //! start.
 //!
-//! A value that this node has verified ends with a seal of 16 bytes, which readers of the value ignore.
-//! Sealed values are not verified again, so a start with 100,000 names is fast. Values without a valid seal
-//! (for example from an earlier release) are verified.
+//! A value that this node has verified is stored with a 16-byte MAC at its end, which decoders ignore.
+//! Signatures are checked again only for values without a valid MAC (for example from an earlier release), so
+//! a start with 100,000 names is fast.
 //!
 //! Tables that change often are kept by velod so that a node has one database and one way to flush it.
 //! Secrets, and data that must be readable without velod, are files.
@@ -28,15 +28,15 @@ pub(crate) const CLUSTER: &str = "cluster";
 const SEAL_BYTES: usize = 16;
 
 /// A MAC key for verified values, derived from the node's private key.
-pub(crate) struct Seal([u8; 32]);
+pub(crate) struct MacKey([u8; 32]);
 
-impl std::fmt::Debug for Seal {
+impl std::fmt::Debug for MacKey {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.write_str("Seal")
+        f.write_str("MacKey")
     }
 }
 
-impl Seal {
+impl MacKey {
     pub(crate) fn new(signer: &Signer) -> Self {
         Self(signer.secret("seal of checked values in the book"))
     }
@@ -44,21 +44,21 @@ impl Seal {
     fn mac(&self, table: &str, value: &[u8]) -> [u8; SEAL_BYTES] {
         let mut hasher = blake3::Hasher::new_keyed(&self.0);
         hasher.update(table.as_bytes()).update(&[0]).update(value);
-        let mut seal = [0; SEAL_BYTES];
-        seal.copy_from_slice(&hasher.finalize().as_bytes()[..SEAL_BYTES]);
-        seal
+        let mut tag = [0; SEAL_BYTES];
+        tag.copy_from_slice(&hasher.finalize().as_bytes()[..SEAL_BYTES]);
+        tag
     }
 
-    /// Appends the seal to a value.
+    /// Appends the MAC to a value.
     pub(crate) fn append(&self, table: &str, mut value: Vec<u8>) -> Vec<u8> {
-        let seal = self.mac(table, &value);
-        value.extend_from_slice(&seal);
+        let tag = self.mac(table, &value);
+        value.extend_from_slice(&tag);
         value
     }
 
-    /// Returns whether a stored value has a valid seal.
+    /// Returns whether a stored value has a valid MAC.
     fn verify(&self, table: &str, value: &[u8]) -> bool {
-        value.split_last_chunk::<SEAL_BYTES>().is_some_and(|(value, seal)| *seal == self.mac(table, value))
+        value.split_last_chunk::<SEAL_BYTES>().is_some_and(|(value, tag)| *tag == self.mac(table, value))
     }
 }
 
@@ -73,13 +73,13 @@ pub(crate) struct StoredState {
 /// Loads the stored state. Skips invalid records and revoked members.
 pub(crate) async fn load(
     velod: &Velod,
-    seal: &Seal,
+    mac_key: &MacKey,
     cluster: &[u8; 32],
     revoked: impl Fn(&NodeId) -> bool,
 ) -> Result<StoredState, VelodError> {
     let mut refs = Refs::new(*cluster);
     let entries = velod.metadata_scan(REFS).await?;
-    let values: Vec<_> = entries.iter().map(|(_, value)| (&value[..], seal.verify(REFS, value))).collect();
+    let values: Vec<_> = entries.iter().map(|(_, value)| (&value[..], mac_key.verify(REFS, value))).collect();
     for ((key, _), state) in entries.iter().zip(RefState::decode_all(&values, cluster)) {
         match state {
             Ok(state) => refs.restore(state),
@@ -89,7 +89,7 @@ pub(crate) async fn load(
         }
     }
     let mut roster = Roster::default();
-    let members = statements(velod, seal, MEMBERS, |record, signed| {
+    let members = statements(velod, mac_key, MEMBERS, |record, signed| {
         CheckedMember::from_verified(record, signed, cluster)
     });
     for member in members.await? {
@@ -101,7 +101,7 @@ pub(crate) async fn load(
     }
     let mut policies = Policies::default();
     let stored =
-        statements(velod, seal, POLICIES, |record, signed| Policy::from_verified(record, signed, cluster));
+        statements(velod, mac_key, POLICIES, |record, signed| Policy::from_verified(record, signed, cluster));
     for policy in stored.await? {
         match policy {
             Ok(policy) => policies.merge(policy),
@@ -114,22 +114,22 @@ pub(crate) async fn load(
 /// Loads and validates a table of signed statements.
 async fn statements<T: Statement, C>(
     velod: &Velod,
-    seal: &Seal,
+    mac_key: &MacKey,
     table: &str,
-    of: impl Fn(T, Signed) -> Result<C, String>,
+    validate: impl Fn(T, Signed) -> Result<C, String>,
 ) -> Result<Vec<Result<C, String>>, VelodError> {
-    let (mut signed, mut found) = (Vec::new(), Vec::new());
+    let (mut signed, mut results) = (Vec::new(), Vec::new());
     for (_, value) in velod.metadata_scan(table).await? {
         match postcard::from_bytes::<Signed>(&value) {
-            Ok(one) => signed.push((one, seal.verify(table, &value))),
-            Err(error) => found.push(Err(error.to_string())),
+            Ok(record) => signed.push((record, mac_key.verify(table, &value))),
+            Err(error) => results.push(Err(error.to_string())),
         }
     }
-    found.extend(signed::open_unless_verified::<T>(signed).into_iter().map(|read| {
-        let (statement, signed) = read.map_err(|error| error.to_string())?;
-        of(statement, signed)
+    results.extend(signed::open_unless_verified::<T>(signed).into_iter().map(|decoded| {
+        let (statement, signed) = decoded.map_err(|error| error.to_string())?;
+        validate(statement, signed)
     }));
-    Ok(found)
+    Ok(results)
 }
 
 #[cfg(test)]
@@ -138,16 +138,16 @@ mod tests {
     use crate::tests::signer;
 
     #[test]
-    fn only_this_nodes_seal_on_this_very_value_counts() {
-        let (own, other) = (Seal::new(&signer()), Seal::new(&signer()));
-        let sealed = own.append(REFS, b"value".to_vec());
-        assert!(own.verify(REFS, &sealed) && sealed.starts_with(b"value"));
-        assert!(!own.verify(MEMBERS, &sealed) && !other.verify(REFS, &sealed));
-        assert!(!own.verify(REFS, b"value") && !own.verify(REFS, b""));
-        for at in 0..sealed.len() {
-            let mut changed = sealed.clone();
-            changed[at] ^= 1;
-            assert!(!own.verify(REFS, &changed), "byte {at}");
+    fn mac_is_bound_to_node_table_and_value() {
+        let (key, other_key) = (MacKey::new(&signer()), MacKey::new(&signer()));
+        let tagged = key.append(REFS, b"value".to_vec());
+        assert!(key.verify(REFS, &tagged) && tagged.starts_with(b"value"));
+        assert!(!key.verify(MEMBERS, &tagged) && !other_key.verify(REFS, &tagged));
+        assert!(!key.verify(REFS, b"value") && !key.verify(REFS, b""));
+        for index in 0..tagged.len() {
+            let mut changed = tagged.clone();
+            changed[index] ^= 1;
+            assert!(!key.verify(REFS, &changed), "byte {index}");
         }
     }
 }

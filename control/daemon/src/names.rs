@@ -46,7 +46,7 @@ pub(crate) struct Names {
     refs: Arc<Mutex<Refs>>,
     /// Serialises changes.
     writes: tokio::sync::Mutex<()>,
-    /// Locked for writing while changes are held back.
+    /// Write-locked while local changes are paused.
     open: Arc<RwLock<()>>,
     /// Notified when a record from another node has changed a name.
     pub(crate) changed: Arc<Notify>,
@@ -71,8 +71,7 @@ impl Names {
         }
     }
 
-    /// Holds back the changes that this node writes until the guard is dropped. Records of other nodes are
-    /// still merged.
+    /// Pauses local changes until the guard is dropped. Records of other nodes are still merged.
     pub(crate) async fn hold_changes(&self) -> OwnedRwLockWriteGuard<()> {
         Arc::clone(&self.open).write_owned().await
     }
@@ -86,13 +85,13 @@ impl Names {
             Ok(state) => return Ok(state),
             Err(writer) => writer,
         };
-        let refused = |reason: String| RefError::Writer {
+        let writer_error = |reason: String| RefError::Writer {
             name: change.name.to_string(),
             writer: writer.to_hex(),
             reason,
         };
         let reply = self.peers.request(writer, &PeerRequest::ChangeRef(change.clone()), CALL_TIMEOUT).await;
-        match reply.map_err(|error| refused(error.to_string()))? {
+        match reply.map_err(|error| writer_error(error.to_string()))? {
             PeerResponse::Changed(Ok(signed)) => {
                 let record = CheckedRef::check(signed, &self.cluster.id).map_err(ChangeError::Record)?;
                 if record.record.name != change.name || record.id() != change.id {
@@ -104,7 +103,7 @@ impl Names {
                 Ok(RefState { current: record, lost: None })
             }
             PeerResponse::Changed(Err(error)) => Err(error.into()),
-            _ => Err(refused("it sent an unexpected answer".to_owned()).into()),
+            _ => Err(writer_error("the node sent an unexpected response".to_owned()).into()),
         }
     }
 
@@ -124,12 +123,12 @@ impl Names {
     async fn write_ref_where(
         self: &Arc<Self>,
         change: &Change,
-        is_deposed: impl Fn(&NodeId) -> bool,
+        may_replace_writer: impl Fn(&NodeId) -> bool,
     ) -> Result<Result<RefState, NodeId>, ChangeError> {
         drop(self.open.read().await);
         let guard = self.writes.lock().await;
-        let signing = self.cluster.identity.load_full();
-        let step = self.refs().change(change, &signing.signer, now_ms(), is_deposed)?;
+        let identity = self.cluster.identity.load_full();
+        let step = self.refs().change(change, &identity.signer, now_ms(), may_replace_writer)?;
         let record = match step {
             Step::Write(record) => record,
             Step::Forward(writer) => return Ok(Err(writer)),
@@ -201,7 +200,7 @@ impl Names {
             results.extend(self.merge_refs(batch).await);
             rest = others;
         }
-        if results.iter().any(|results| matches!(results, Ok(true))) {
+        if results.iter().any(|result| matches!(result, Ok(true))) {
             self.changed.notify_one();
         }
         results
@@ -234,22 +233,24 @@ impl Names {
             merges.push(merged);
         }
         let mut stored = self.velod.metadata_put_all(REFS, entries).await.into_iter();
-        let show = |(record, merged): (&CheckedRef, Result<(Merged, Option<RefState>), ChangeError>)| {
+        let commit = |(record, merged): (&CheckedRef, Result<(Merged, Option<RefState>), ChangeError>)| {
             let (merged, Some(state)) = merged? else { return Ok(false) };
             stored.next().unwrap_or(Err(VelodError::Unexpected("metadata")))?;
             self.make_visible(record, merged, state);
             Ok(true)
         };
-        records.iter().zip(merges).map(show).collect()
+        records.iter().zip(merges).map(commit).collect()
     }
 
     /// Makes the stored result of merging `record` visible, and reports conflicts.
     fn make_visible(&self, record: &CheckedRef, merged: Merged, state: RefState) {
         let displaced = {
             let mut refs = self.refs();
-            let own = refs.live(&record.record.name).filter(|known| known.current.writer() == self.node);
-            let displaced = own.is_some_and(|known| {
-                state.current.writer() != self.node && state.current.record.epoch > known.current.record.epoch
+            let local_state =
+                refs.live(&record.record.name).filter(|previous| previous.current.writer() == self.node);
+            let displaced = local_state.is_some_and(|previous| {
+                state.current.writer() != self.node
+                    && state.current.record.epoch > previous.current.record.epoch
             });
             refs.restore(state);
             displaced

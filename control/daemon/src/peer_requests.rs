@@ -26,8 +26,8 @@ impl Services {
     /// Signals `ready` after the first connection. Never returns.
     pub(crate) async fn serve_loop(self: Arc<Self>, ready: tokio::sync::oneshot::Sender<()>) {
         let mut ready = Some(ready);
-        let members = Arc::new(Semaphore::new(MAX_MEMBER_REQUESTS));
-        let unauthenticated = Arc::new(Semaphore::new(MAX_UNAUTHENTICATED_REQUESTS));
+        let member_permits = Arc::new(Semaphore::new(MAX_MEMBER_REQUESTS));
+        let unauthenticated_permits = Arc::new(Semaphore::new(MAX_UNAUTHENTICATED_REQUESTS));
         loop {
             match self.attach().await {
                 Ok(mut calls) => {
@@ -36,8 +36,11 @@ impl Services {
                         let _ = ready.send(());
                     }
                     while let Some(call) = calls.recv().await {
-                        let permits =
-                            if matches!(call.from, Caller::Member(_)) { &members } else { &unauthenticated };
+                        let permits = if matches!(call.from, Caller::Member(_)) {
+                            &member_permits
+                        } else {
+                            &unauthenticated_permits
+                        };
                         let Ok(permit) = Arc::clone(permits).try_acquire_owned() else {
                             self.metrics.calls_refused.inc();
                             call.respond(Err("busy: try again".to_owned())).await;
@@ -51,7 +54,7 @@ impl Services {
                     }
                     tracing::warn!("lost the connection to velod; waiting for it");
                 }
-                Err(error) => tracing::debug!(%error, "velod"),
+                Err(error) => tracing::debug!(%error, "cannot connect to velod"),
             }
             self.metrics.velod_up.set(0);
             tokio::time::sleep(Duration::from_millis(200)).await;
@@ -102,29 +105,31 @@ impl Services {
             return Err("the request exceeds the size limits of this node".to_owned());
         }
         match peer_request {
-            PeerRequest::Sync(theirs) => {
-                let mine = self.sync.summary();
-                if theirs.revoked_serial > mine.revoked_serial || theirs.gossip_epoch > mine.gossip_epoch {
+            PeerRequest::Sync(peer_summary) => {
+                let local_summary = self.sync.summary();
+                if peer_summary.revoked_serial > local_summary.revoked_serial
+                    || peer_summary.gossip_epoch > local_summary.gossip_epoch
+                {
                     self.cluster.sync_wanted.notify_one();
                 }
-                Ok(self.sync.handle_sync(&theirs))
+                Ok(self.sync.handle_sync(&peer_summary))
             }
             PeerRequest::Names { .. } => {
-                self.sync.handle_names(&peer_request).ok_or_else(|| "not understood".to_owned())
+                self.sync.handle_names(&peer_request).ok_or_else(|| "invalid request for names".to_owned())
             }
             PeerRequest::Push(records) => {
                 let mut refused = Vec::new();
-                for (number, result) in (0..).zip(self.sync.apply_records(node, records).await) {
+                for (index, result) in (0..).zip(self.sync.apply_records(node, records).await) {
                     if let Err(error) = result {
                         tracing::debug!(error, from = %node.short(), "rejected an update from another node");
-                        refused.push((number, error));
+                        refused.push((index, error));
                     }
                 }
                 Ok(if refused.is_empty() { PeerResponse::Done } else { PeerResponse::Refused(refused) })
             }
             PeerRequest::ChangeRef(change) => {
                 let changed = match self.names.write_ref(&change).await {
-                    Ok(Ok(held)) => Ok(held.current.signed),
+                    Ok(Ok(state)) => Ok(state.current.signed),
                     Ok(Err(writer)) => Err(velo_proto::refs::RefError::Writer {
                         name: change.name.to_string(),
                         writer: writer.to_hex(),
@@ -152,20 +157,20 @@ impl Services {
                 let max = usize::from(max).min(crate::directory::MAX_LISTED_HOLDERS);
                 Ok(PeerResponse::HolderLists(self.directory.lookup_local(node, &keys, pulling, max)))
             }
-            PeerRequest::FindPrefix(first) => {
-                let mut named = messages::HolderLists::default();
-                named.push(&self.directory.index().find_prefix(std::time::Instant::now(), first));
-                Ok(PeerResponse::HolderLists(named))
+            PeerRequest::FindPrefix(key_prefix) => {
+                let mut holder_lists = messages::HolderLists::default();
+                holder_lists.push(&self.directory.index().find_prefix(std::time::Instant::now(), key_prefix));
+                Ok(PeerResponse::HolderLists(holder_lists))
             }
-            PeerRequest::Invalidate { node: accused, keys } => {
+            PeerRequest::Invalidate { node: stale_holder, keys } => {
                 let mut directory = self.directory.index();
-                keys.iter().for_each(|key| _ = directory.invalidate(node, accused, *key));
+                keys.iter().for_each(|key| _ = directory.invalidate(node, stale_holder, *key));
                 Ok(PeerResponse::Done)
             }
-            PeerRequest::Policies(theirs) => {
+            PeerRequest::Policies(peer_summary) => {
                 let policies = self.replication.policies.lock();
                 let now_ms = crate::now_ms();
-                let differing = policies.differing(&theirs, messages::MAX_RECORDS, now_ms);
+                let differing = policies.differing(&peer_summary, messages::MAX_RECORDS, now_ms);
                 Ok(PeerResponse::Policies { policies: differing, digests: policies.digests(now_ms) })
             }
             PeerRequest::Copies(ids) => self
@@ -206,16 +211,17 @@ impl Services {
                 .map(PeerResponse::Ids)
                 .map_err(|error| error.to_string()),
             PeerRequest::HoldAuthority(copy) => {
-                let held = self.admission.hold_authority(&copy).await;
-                held.map(|()| PeerResponse::Done).map_err(|error| error.to_string())
+                let result = self.admission.hold_authority(&copy).await;
+                result.map(|()| PeerResponse::Done).map_err(|error| error.to_string())
             }
             PeerRequest::Clock => Ok(PeerResponse::Clock(now_ms())),
             PeerRequest::TestContent { count, size_bytes } => {
                 self.speed_tests.make_test_content(count, size_bytes).await.map(PeerResponse::TestContent)
             }
             PeerRequest::Renew { request } => {
-                let held = self.admission.authority().ok_or("the cluster's authority is not on this node")?;
-                let issued = held.0.issue(&request, CERTIFICATE_LIFETIME);
+                let authority =
+                    self.admission.authority().ok_or("the cluster's authority is not on this node")?;
+                let issued = authority.0.issue(&request, CERTIFICATE_LIFETIME);
                 let (certified, certificate) = issued.map_err(|error| error.to_string())?;
                 if certified != node {
                     return Err("a node can renew only its own certificate".to_owned());

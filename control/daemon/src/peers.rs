@@ -21,11 +21,11 @@ pub(crate) const QUERY_TIMEOUT: Duration = Duration::from_millis(1500);
 /// A failed request to another control service.
 #[derive(Debug, Clone, thiserror::Error)]
 pub enum PeerError {
-    /// velod could not reach it, or is down itself.
+    /// velod is down, or cannot reach the peer.
     #[error("node {0} cannot be queried: {1}")]
     Unreachable(NodeId, VelodError),
     /// The response is malformed or of the wrong kind.
-    #[error("node {0} sent an unexpected answer")]
+    #[error("node {0} sent an unexpected response")]
     Unexpected(NodeId),
     /// This node's certificate has expired.
     #[error("node {0} cannot be queried: the certificate of this node has expired and is being renewed")]

@@ -98,7 +98,8 @@ pub(crate) fn git_router(services: Arc<Services>, names: HostNames) -> Router {
     guard::open_port(git_http::router(LocalNode::new(&services)), &services.metrics, names)
 }
 
-/// This node as one endpoint sees it. Each endpoint has its own reader, and so its own limits and caches.
+/// An endpoint's interface to this node. Each endpoint has a separate reader, with separate limits and
+/// caches.
 struct LocalNode {
     services: Arc<Services>,
     content: ContentReader,

@@ -28,12 +28,12 @@ pub enum ResolveError {
         /// Some of the matching ids.
         ids: Vec<String>,
     },
-    /// velod does not answer.
+    /// A request to velod failed.
     #[error(transparent)]
     Velod(#[from] VelodError),
 }
 
-/// Finds ids by their first digits.
+/// Resolves id prefixes.
 pub(crate) struct Resolver {
     node: NodeId,
     velod: Velod,
@@ -59,30 +59,30 @@ impl Resolver {
     /// # Errors
     /// [`ResolveError`].
     pub(crate) async fn resolve_prefix(&self, prefix: &IdPrefix) -> Result<ObjectId, ResolveError> {
-        let mut found: BTreeMap<BlobId, Option<ObjectId>> = BTreeMap::new();
+        let mut candidates: BTreeMap<BlobId, Option<ObjectId>> = BTreeMap::new();
         let mut merge = |ids: Vec<(BlobId, Option<ObjectId>)>| {
             for (id, kind) in ids.into_iter().filter(|(id, _)| prefix.matches(id)).take(64) {
-                let known = found.entry(id).or_default();
-                *known = known.or(kind.filter(|object| object.blob == id));
+                let typed_id = candidates.entry(id).or_default();
+                *typed_id = typed_id.or(kind.filter(|object| object.blob == id));
             }
         };
         merge(self.known_ids(prefix).await?);
-        if let Some(whole) = prefix.full_id() {
-            merge(vec![(whole, prefix.kind.map(|kind| ObjectId { kind, blob: whole }))]);
+        if let Some(full_id) = prefix.full_id() {
+            merge(vec![(full_id, prefix.kind.map(|kind| ObjectId { kind, blob: full_id }))]);
         }
-        let settled = |found: &BTreeMap<BlobId, Option<ObjectId>>| {
-            prefix.full_id().is_some() && found.values().all(|kind| kind.is_some())
+        let is_resolved = |candidates: &BTreeMap<BlobId, Option<ObjectId>>| {
+            prefix.full_id().is_some() && candidates.values().all(|kind| kind.is_some())
         };
         // Query the listed holders first, and all members only if the id or its kind is still unknown.
-        let named = if settled(&found) { Vec::new() } else { self.listed_holders(prefix).await };
-        self.query_ids(prefix, &named, &mut found).await;
-        if !settled(&found) && (found.is_empty() || found.values().any(Option::is_none)) {
+        let holders = if is_resolved(&candidates) { Vec::new() } else { self.listed_holders(prefix).await };
+        self.query_ids(prefix, &holders, &mut candidates).await;
+        if !is_resolved(&candidates) && (candidates.is_empty() || candidates.values().any(Option::is_none)) {
             let mut others = self.cluster.reachable();
-            others.retain(|node| !named.contains(node));
-            self.query_ids(prefix, &others, &mut found).await;
+            others.retain(|node| !holders.contains(node));
+            self.query_ids(prefix, &others, &mut candidates).await;
         }
-        let mut ids = found.into_iter().map(|(blob, known)| {
-            let kind = prefix.kind.or(known.map(|object| object.kind)).unwrap_or(ObjectKind::Blob);
+        let mut ids = candidates.into_iter().map(|(blob, typed_id)| {
+            let kind = prefix.kind.or(typed_id.map(|object| object.kind)).unwrap_or(ObjectKind::Blob);
             ObjectId { kind, blob }
         });
         match (ids.next(), ids.next()) {
@@ -100,15 +100,15 @@ impl Resolver {
         &self,
         prefix: &IdPrefix,
         members: &[NodeId],
-        found: &mut BTreeMap<BlobId, Option<ObjectId>>,
+        candidates: &mut BTreeMap<BlobId, Option<ObjectId>>,
     ) {
         for (_, reply) in
             self.cluster.request_each(members.to_vec(), &PeerRequest::Resolve(prefix.clone())).await
         {
             if let Ok(PeerResponse::Ids(ids)) = reply {
                 for (id, kind) in ids.into_iter().filter(|(id, _)| prefix.matches(id)).take(64) {
-                    let known = found.entry(id).or_default();
-                    *known = known.or(kind.filter(|object| object.blob == id));
+                    let typed_id = candidates.entry(id).or_default();
+                    *typed_id = typed_id.or(kind.filter(|object| object.blob == id));
                 }
             }
         }
@@ -117,23 +117,25 @@ impl Resolver {
     /// Returns the holders of matching ids, according to the local index and the first index holder that
     /// responds.
     async fn listed_holders(&self, prefix: &IdPrefix) -> Vec<NodeId> {
-        let first = Key::of(&prefix.first());
-        let mut named = self.directory.find_prefix(first.prefix32());
-        for indexer in self.directory.indexers(first).into_iter().filter(|node| *node != self.node) {
-            let reply =
-                self.peers.request(indexer, &PeerRequest::FindPrefix(first.prefix32()), QUERY_TIMEOUT).await;
-            if let Ok(PeerResponse::HolderLists(found)) = reply {
-                named.extend(found.nodes());
+        let lowest_key = Key::of(&prefix.first());
+        let mut holders = self.directory.find_prefix(lowest_key.prefix32());
+        for indexer in self.directory.indexers(lowest_key).into_iter().filter(|node| *node != self.node) {
+            let reply = self
+                .peers
+                .request(indexer, &PeerRequest::FindPrefix(lowest_key.prefix32()), QUERY_TIMEOUT)
+                .await;
+            if let Ok(PeerResponse::HolderLists(holder_lists)) = reply {
+                holders.extend(holder_lists.nodes());
                 break;
             }
         }
-        named.retain(|node| {
+        holders.retain(|node| {
             *node != self.node && self.cluster.was_member(node) && !self.cluster.revoked(node)
         });
-        named.sort();
-        named.dedup();
-        named.truncate(MAX_LISTED_HOLDERS);
-        named
+        holders.sort();
+        holders.dedup();
+        holders.truncate(MAX_LISTED_HOLDERS);
+        holders
     }
 
     /// Returns the matching local ids, with their kinds if a pin or a name records them.
@@ -144,8 +146,8 @@ impl Resolver {
         let mut kinds: HashMap<BlobId, ObjectId> = HashMap::new();
         {
             let refs = self.names.lock();
-            let named = refs.iter_live().filter_map(|held| held.current.id());
-            kinds.extend(named.filter(|id| prefix.matches(&id.blob)).map(|id| (id.blob, id)));
+            let ref_targets = refs.iter_live().filter_map(|state| state.current.id());
+            kinds.extend(ref_targets.filter(|id| prefix.matches(&id.blob)).map(|id| (id.blob, id)));
         }
         let pins = self.velod.pins().await?;
         kinds.extend(pins.into_iter().filter(|id| prefix.matches(&id.blob)).map(|id| (id.blob, id)));

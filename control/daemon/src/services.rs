@@ -81,7 +81,7 @@ impl Services {
         velod: Velod,
         origin: Option<Origin>,
         cache: Option<Arc<Cache>>,
-        places: ObjectStores,
+        stores: ObjectStores,
     ) -> Result<Arc<Self>, StartError> {
         let files = Paths::new(setup.data_dir.clone());
         let authority = match Authority::open(&setup.data_dir) {
@@ -90,9 +90,9 @@ impl Services {
             Err(error) => return Err(error.into()),
         };
         let metrics = Arc::new(Metrics::new());
-        let certifying = authority.as_ref().map(|(authority, _)| authority);
+        let local_authority = authority.as_ref().map(|(authority, _)| authority);
         let (cluster, refs, policies) =
-            Cluster::open(files, setup.profile, certifying, velod.clone(), Arc::clone(&metrics)).await?;
+            Cluster::open(files, setup.profile, local_authority, velod.clone(), Arc::clone(&metrics)).await?;
         let admission = Arc::new(Admission::new(Arc::clone(&cluster), authority));
         let names = Arc::new(Names::new(Arc::clone(&cluster), refs));
         let directory =
@@ -110,7 +110,7 @@ impl Services {
             Arc::clone(&cluster),
             Arc::clone(&directory),
             Arc::clone(&transfers),
-            places,
+            stores,
             setup.hub,
             &setup.hub_config,
         ));
@@ -141,11 +141,15 @@ impl Services {
             Arc::clone(&names),
             Arc::clone(&sync),
         ));
-        let mut reporting: Vec<Arc<dyn ReportProblems>> =
+        let mut problem_reporters: Vec<Arc<dyn ReportProblems>> =
             vec![Arc::clone(&admission) as _, Arc::clone(&replication) as _, Arc::clone(&repositories) as _];
-        reporting.extend(cache.map(|cache| cache as Arc<dyn ReportProblems>));
-        let live =
-            Arc::new(Live::new(Arc::clone(&cluster), names.table(), Arc::clone(&imports.urls), reporting));
+        problem_reporters.extend(cache.map(|cache| cache as Arc<dyn ReportProblems>));
+        let live = Arc::new(Live::new(
+            Arc::clone(&cluster),
+            names.table(),
+            Arc::clone(&imports.urls),
+            problem_reporters,
+        ));
         Ok(Arc::new(Self {
             node: cluster.node,
             velod,
@@ -169,20 +173,20 @@ impl Services {
     /// Expires old records for as long as the node runs.
     pub(crate) async fn expiry_loop(self: Arc<Self>) {
         // Absent members are known only after gossip has converged.
-        let mut pause = LIVENESS_GRACE;
+        let mut interval = LIVENESS_GRACE;
         loop {
             self.names.expire_tombstones().await;
             self.replication.expire_policies().await;
             self.cluster.expire_absent_members().await;
             self.imports.expire_mappings().await;
-            let tidied = Instant::now();
+            let last_pass = Instant::now();
             loop {
                 tokio::time::sleep(CHECK_INTERVAL).await;
-                if tidied.elapsed() >= pause || self.names.refs().has_excess_tombstones() {
+                if last_pass.elapsed() >= interval || self.names.refs().has_excess_tombstones() {
                     break;
                 }
             }
-            pause = EXPIRY_INTERVAL;
+            interval = EXPIRY_INTERVAL;
         }
     }
 }

@@ -32,7 +32,7 @@ use super::finder::DuplicateProber;
 use super::identity::Identity;
 use super::stamp;
 use crate::cluster::gossip::Gossip;
-use crate::metadata::{self, CLUSTER, MEMBERS, Seal, StoredState};
+use crate::metadata::{self, CLUSTER, MEMBERS, MacKey, StoredState};
 use crate::metrics::Metrics;
 use crate::now_ms;
 use crate::peers::{CALL_TIMEOUT, PeerError, Peers, QUERY_TIMEOUT};
@@ -103,7 +103,7 @@ pub(crate) struct Cluster {
     pub(super) velod: Velod,
     pub(super) peers: Peers,
     /// Authenticates verified values in the metadata database.
-    pub(crate) seal: Seal,
+    pub(crate) seal: MacKey,
     pub(crate) started: Instant,
     /// The start time, raised if necessary to exceed all earlier starts.
     pub(crate) started_ms: u64,
@@ -151,7 +151,7 @@ impl Cluster {
         if revocations.contains(&node) {
             return Err(StartError::Revoked(node));
         }
-        let seal = Seal::new(&identity.signer);
+        let seal = MacKey::new(&identity.signer);
         let is_revoked = |node: &NodeId| revocations.contains(node);
         let StoredState { refs, roster, policies } = metadata::load(&velod, &seal, &id, is_revoked).await?;
         let last_ms = roster.get(&node).map_or(0, |local_member| local_member.member.record.version);

@@ -34,10 +34,11 @@ pub(crate) fn as_blob(blob: BlobId) -> ObjectId {
 /// Builds the response for a blob, honouring `Range` and conditional headers.
 pub(crate) fn content_response(method: &Method, headers: &HeaderMap, content: Content) -> Response {
     let (blob, size) = match &content {
-        Content::Stored(opened) => (opened.blob, opened.size),
+        Content::Stored(open_blob) => (open_blob.blob, open_blob.size),
         Content::Packed(blob, bytes) => (*blob, bytes.len() as u64),
     };
-    let text = |name| headers.get(name).and_then(|value: &axum::http::HeaderValue| value.to_str().ok());
+    let header_value =
+        |name| headers.get(name).and_then(|value: &axum::http::HeaderValue| value.to_str().ok());
     let etag = format!("\"{}\"", blob.to_hex());
     let matches_etag = |list: &str| {
         list.split(',').any(|tag| [etag.as_str(), "*"].contains(&tag.trim().trim_start_matches("W/")))
@@ -49,75 +50,81 @@ pub(crate) fn content_response(method: &Method, headers: &HeaderMap, content: Co
         (header::CACHE_CONTROL, "private, max-age=31536000, immutable".to_owned()),
         (header::CONTENT_TYPE, "application/octet-stream".to_owned()),
     ];
-    if text(header::IF_NONE_MATCH).is_some_and(matches_etag) {
+    if header_value(header::IF_NONE_MATCH).is_some_and(matches_etag) {
         return (StatusCode::NOT_MODIFIED, common_headers).into_response();
     }
     // `If-Range` with another ETag requests the complete content.
-    let range = text(header::RANGE).filter(|_| text(header::IF_RANGE).is_none_or(|tag| tag.trim() == etag));
-    let (status, bytes) = match parse_range(range, size) {
+    let range = header_value(header::RANGE)
+        .filter(|_| header_value(header::IF_RANGE).is_none_or(|tag| tag.trim() == etag));
+    let (status, byte_range) = match parse_range(range, size) {
         RequestedRange::Full => (StatusCode::OK, 0..size),
-        RequestedRange::Partial(bytes) => (StatusCode::PARTIAL_CONTENT, bytes),
+        RequestedRange::Partial(byte_range) => (StatusCode::PARTIAL_CONTENT, byte_range),
         RequestedRange::Unsatisfiable => {
             let content_range = [(header::CONTENT_RANGE, format!("bytes */{size}"))];
             return (StatusCode::RANGE_NOT_SATISFIABLE, content_range).into_response();
         }
     };
     let mut response = (status, common_headers).into_response();
-    let mut set = |name, value: String| {
+    let mut set_header = |name, value: String| {
         if let Ok(value) = value.parse() {
             response.headers_mut().insert(name, value);
         }
     };
-    set(header::CONTENT_LENGTH, (bytes.end - bytes.start).to_string());
+    set_header(header::CONTENT_LENGTH, (byte_range.end - byte_range.start).to_string());
     if status == StatusCode::PARTIAL_CONTENT {
-        set(header::CONTENT_RANGE, format!("bytes {}-{}/{size}", bytes.start, bytes.end - 1));
+        set_header(
+            header::CONTENT_RANGE,
+            format!("bytes {}-{}/{size}", byte_range.start, byte_range.end - 1),
+        );
     }
     if method == Method::HEAD {
         return response;
     }
     *response.body_mut() = match content {
-        Content::Stored(opened) => stream(opened, bytes),
+        Content::Stored(open_blob) => stream(open_blob, byte_range),
         // The casts are lossless, because the content is in memory.
-        Content::Packed(_, content) => Body::from(content.slice(bytes.start as usize..bytes.end as usize)),
+        Content::Packed(_, content) => {
+            Body::from(content.slice(byte_range.start as usize..byte_range.end as usize))
+        }
     };
     response
 }
 
 /// Streams a range of a blob as its pieces arrive.
-fn stream(opened: OpenBlob, bytes: Range<u64>) -> Body {
-    Body::from_stream(chunks(opened, bytes, SendfileQueue::current()))
+fn stream(open_blob: OpenBlob, byte_range: Range<u64>) -> Body {
+    Body::from_stream(chunks(open_blob, byte_range, SendfileQueue::current()))
 }
 
 /// Streams a range of a blob in chunks. With the connection's queue, cached chunks are sent by `sendfile`.
 pub(crate) fn chunks(
-    opened: OpenBlob,
-    bytes: Range<u64>,
+    open_blob: OpenBlob,
+    byte_range: Range<u64>,
     queue: Option<SendfileQueue>,
 ) -> impl Stream<Item = io::Result<Bytes>> + Send + 'static {
-    // While the blob arrives, a chunk ends with its piece, so that a read waits no longer than necessary.
-    let step = if opened.complete { sendfile::MAX_RANGE_BYTES } else { PIECE_BYTES };
-    let opened = Arc::new(opened);
-    futures_util::stream::try_unfold(bytes.start, move |position| {
+    // For an incomplete blob, chunks end at piece boundaries, so that each read waits for only one piece.
+    let chunk_bytes = if open_blob.complete { sendfile::MAX_RANGE_BYTES } else { PIECE_BYTES };
+    let open_blob = Arc::new(open_blob);
+    futures_util::stream::try_unfold(byte_range.start, move |position| {
         // Holding the open blob keeps its transfer running.
-        let (opened, end, queue) = (Arc::clone(&opened), bytes.end, queue.clone());
+        let (open_blob, end, queue) = (Arc::clone(&open_blob), byte_range.end, queue.clone());
         async move {
             if position >= end {
                 return Ok(None);
             }
-            let next = end.min((position / step + 1) * step);
-            opened.wait_with_read_ahead(position..next, end).await.map_err(io::Error::other)?;
-            let (file, offset) = opened.position();
-            if let Some(range) =
-                queue.and_then(|queue| queue.placeholder(&file, offset + position, next - position))
+            let chunk_end = end.min((position / chunk_bytes + 1) * chunk_bytes);
+            open_blob.wait_with_read_ahead(position..chunk_end, end).await.map_err(io::Error::other)?;
+            let (file, offset) = open_blob.position();
+            if let Some(placeholder) =
+                queue.and_then(|queue| queue.placeholder(&file, offset + position, chunk_end - position))
             {
-                return Ok(Some((range, next)));
+                return Ok(Some((placeholder, chunk_end)));
             }
             let read = tokio::task::spawn_blocking(move || {
-                let mut chunk = vec![0; usize::try_from(next - position).unwrap_or(0)];
+                let mut chunk = vec![0; usize::try_from(chunk_end - position).unwrap_or(0)];
                 file.read_exact_at(&mut chunk, offset + position).map(|()| Bytes::from(chunk))
             });
             let chunk = read.await.map_err(io::Error::other)??;
-            Ok::<_, io::Error>(Some((chunk, next)))
+            Ok::<_, io::Error>(Some((chunk, chunk_end)))
         }
     })
 }
@@ -146,30 +153,30 @@ impl ContentReader {
         position: u64,
         entry: Entry<'_>,
     ) -> Result<Content, ApiError> {
-        let opened = self.open(as_blob(pack.blob), Some(pack.size_bytes)).await?;
+        let open_blob = self.open(as_blob(pack.blob), Some(pack.size_bytes)).await?;
         let range = position..position.saturating_add(entry.size_bytes);
-        let damaged = || {
+        let mismatch_error = || {
             ApiError::new(
                 StatusCode::UNPROCESSABLE_ENTITY,
                 "mismatch",
                 format!("{tree} refers to a pack that does not match it"),
             )
         };
-        if range.end > opened.size {
-            return Err(damaged());
+        if range.end > open_blob.size {
+            return Err(mismatch_error());
         }
-        opened.wait(range).await?;
-        let bytes = usize::try_from(entry.size_bytes).unwrap_or(0);
+        open_blob.wait(range).await?;
+        let size_bytes = usize::try_from(entry.size_bytes).unwrap_or(0);
         let read = tokio::task::spawn_blocking(move || {
-            let mut content = vec![0; bytes];
-            let (file, offset) = opened.position();
+            let mut content = vec![0; size_bytes];
+            let (file, offset) = open_blob.position();
             file.read_exact_at(&mut content, offset + position).map(|()| content)
         });
         let content = read.await.map_err(io::Error::other).and_then(|read| read);
         let content =
             content.map_err(|error| ApiError::new(StatusCode::INTERNAL_SERVER_ERROR, "io", error))?;
         if BlobId::of(&content) != entry.blob {
-            return Err(damaged());
+            return Err(mismatch_error());
         }
         Ok(Content::Packed(entry.blob, content.into()))
     }
@@ -211,7 +218,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn paths_survive_as_text() {
+    fn path_escaping_round_trips() {
         for path in [&b"a/b"[..], b"\xff\xfe/x", b"a\\b", b"a\\x41", b"caf\xc3\xa9", b"\\", b"\\x", b"\n"] {
             assert_eq!(unescape_path(&escape_path(path)), path, "{:?}", escape_path(path));
         }

@@ -47,9 +47,9 @@ impl HostNames {
     /// Collects `http.names`, the host name with and without its domain, and the node's name.
     pub(crate) fn new(config: &velo_config::Config) -> Self {
         let host = rustix::system::uname().nodename().to_string_lossy().to_ascii_lowercase();
-        let short = host.split('.').next().unwrap_or_default().to_owned();
-        let listed = config.http.names.iter().map(|name| name.trim_end_matches('.').to_ascii_lowercase());
-        let known = listed.chain([config.node_name().to_ascii_lowercase(), short, host]);
+        let short_host = host.split('.').next().unwrap_or_default().to_owned();
+        let configured = config.http.names.iter().map(|name| name.trim_end_matches('.').to_ascii_lowercase());
+        let known = configured.chain([config.node_name().to_ascii_lowercase(), short_host, host]);
         Self {
             known: known.filter(|name| !name.is_empty()).collect(),
             is_restricted: !config.http.names.is_empty(),
@@ -139,14 +139,14 @@ fn text(headers: &HeaderMap, name: HeaderName) -> Option<&str> {
 
 /// Returns the reason to reject a cross-origin browser request. Other programs send none of these headers.
 fn cross_site_reason(headers: &HeaderMap, host: &str) -> Option<&'static str> {
-    const PAGE: &str = "requests from web pages of another origin are refused";
-    let site = text(headers, FETCH_SITE).is_some_and(|site| !matches!(site, "same-origin" | "none"));
+    const CROSS_ORIGIN_REASON: &str = "requests from web pages of another origin are refused";
+    let is_cross_site = text(headers, FETCH_SITE).is_some_and(|site| !matches!(site, "same-origin" | "none"));
     // Older browsers send only `Referer`.
-    let referer = text(headers, header::REFERER).is_some_and(|page| {
+    let has_foreign_referer = text(headers, header::REFERER).is_some_and(|page| {
         let rest = page.split_once("://").map_or("", |(_, rest)| rest);
         rest.split(['/', '?', '#']).next() != Some(host)
     });
-    (site || referer || is_cross_origin(headers, host)).then_some(PAGE)
+    (is_cross_site || has_foreign_referer || is_cross_origin(headers, host)).then_some(CROSS_ORIGIN_REASON)
 }
 
 fn is_cross_origin(headers: &HeaderMap, host: &str) -> bool {
@@ -166,24 +166,24 @@ pub(crate) async fn limit_concurrency(
     next.run(request).await
 }
 
-/// Returns the reason to reject an API request, if any. An `open` path needs no token, and other web pages
-/// may link to it.
+/// Returns the reason to reject an API request, if any. A public path needs no token, and other web pages may
+/// link to it.
 pub(crate) fn check_api_request(
     headers: &HeaderMap,
-    target: Option<&str>,
-    open: bool,
+    uri_host: Option<&str>,
+    is_public: bool,
     token: &str,
     names: &HostNames,
 ) -> Option<ApiError> {
     let denied = |reason: &str| Some(ApiError::new(StatusCode::FORBIDDEN, "denied", reason));
-    let host = text(headers, header::HOST).or(target).unwrap_or("");
+    let host = text(headers, header::HOST).or(uri_host).unwrap_or("");
     if !names.is_trusted(host) {
         return denied(UNKNOWN_HOST);
     }
     if is_cross_origin(headers, host) {
         return denied("requests from web pages of another origin are refused");
     }
-    if open {
+    if is_public {
         return None;
     }
     if let Some(reason) = cross_site_reason(headers, host) {
@@ -228,30 +228,30 @@ mod tests {
             check_api_request(&headers(pairs), None, open, "secret", &names)
                 .map(|error| error.status.as_u16())
         };
-        let good = [("host", "127.0.0.1:7441"), ("authorization", "Bearer secret")];
-        assert_eq!(status(&good, false), None);
-        assert_eq!(status(&[("host", "localhost:7441"), good[1]], false), None);
-        assert_eq!(status(&[("host", "[::1]:7441"), good[1]], false), None);
+        let valid = [("host", "127.0.0.1:7441"), ("authorization", "Bearer secret")];
+        assert_eq!(status(&valid, false), None);
+        assert_eq!(status(&[("host", "localhost:7441"), valid[1]], false), None);
+        assert_eq!(status(&[("host", "[::1]:7441"), valid[1]], false), None);
         assert_eq!(status(&[("host", "localhost:7441")], true), None, "health needs no token");
-        assert_eq!(status(&good[..1], false), Some(401));
-        assert_eq!(status(&[good[0], ("authorization", "Bearer secre")], false), Some(401));
-        assert_eq!(status(&[good[0], ("authorization", "secret")], false), Some(401));
-        assert_eq!(status(&[("host", "evil.example:7441"), good[1]], false), Some(403));
+        assert_eq!(status(&valid[..1], false), Some(401));
+        assert_eq!(status(&[valid[0], ("authorization", "Bearer secre")], false), Some(401));
+        assert_eq!(status(&[valid[0], ("authorization", "secret")], false), Some(401));
+        assert_eq!(status(&[("host", "evil.example:7441"), valid[1]], false), Some(403));
         assert_eq!(status(&[("host", "evil.example:7441")], true), Some(403));
-        assert_eq!(status(&[("host", "localhost.evil.example"), good[1]], false), Some(403));
-        assert_eq!(status(&good[1..], false), Some(403), "no Host");
-        assert_eq!(status(&[good[0], good[1], ("origin", "http://evil.example")], false), Some(403));
-        assert_eq!(status(&[good[0], good[1], ("origin", "null")], false), Some(403));
-        assert_eq!(status(&[good[0], good[1], ("origin", "http://127.0.0.1:80")], false), Some(403));
-        assert_eq!(status(&[good[0], good[1], ("origin", "http://6.6.6.6:7441")], false), Some(403));
-        assert_eq!(status(&[("host", "localhost:8000"), good[1]], false), None, "a forwarded port");
-        assert_eq!(status(&[("host", ""), good[1]], false), Some(403));
-        assert_eq!(status(&[good[0], good[1], ("origin", "http://127.0.0.1:7441")], false), None);
-        assert_eq!(status(&[("host", "NODE1:7441"), good[1]], false), None, "the node's own name");
-        let page = |site| status(&[good[0], good[1], ("sec-fetch-site", site)], false);
+        assert_eq!(status(&[("host", "localhost.evil.example"), valid[1]], false), Some(403));
+        assert_eq!(status(&valid[1..], false), Some(403), "no Host");
+        assert_eq!(status(&[valid[0], valid[1], ("origin", "http://evil.example")], false), Some(403));
+        assert_eq!(status(&[valid[0], valid[1], ("origin", "null")], false), Some(403));
+        assert_eq!(status(&[valid[0], valid[1], ("origin", "http://127.0.0.1:80")], false), Some(403));
+        assert_eq!(status(&[valid[0], valid[1], ("origin", "http://6.6.6.6:7441")], false), Some(403));
+        assert_eq!(status(&[("host", "localhost:8000"), valid[1]], false), None, "a forwarded port");
+        assert_eq!(status(&[("host", ""), valid[1]], false), Some(403));
+        assert_eq!(status(&[valid[0], valid[1], ("origin", "http://127.0.0.1:7441")], false), None);
+        assert_eq!(status(&[("host", "NODE1:7441"), valid[1]], false), None, "the node's own name");
+        let page = |site| status(&[valid[0], valid[1], ("sec-fetch-site", site)], false);
         assert_eq!((page("same-origin"), page("none"), page("cross-site")), (None, None, Some(403)));
         assert_eq!(
-            status(&[good[0], ("sec-fetch-site", "cross-site")], true),
+            status(&[valid[0], ("sec-fetch-site", "cross-site")], true),
             None,
             "a link to the live page"
         );
@@ -261,7 +261,7 @@ mod tests {
     fn virtual_hosted_buckets_require_a_name_of_this_node() {
         let known = ["node1".to_owned(), "node1.example".to_owned()].into();
         let names = HostNames { known, is_restricted: false, allows_buckets: false };
-        assert_eq!(names.bucket("models.localhost:7445"), None, "not on every port");
+        assert_eq!(names.bucket("models.localhost:7445"), None, "bucket names are disabled by default");
         let names = names.with_buckets();
         for (host, bucket) in [
             ("models.localhost:7445", Some("models")),
@@ -284,10 +284,9 @@ mod tests {
     }
 
     /// Returns the status that a port without a token sends to a caller at `peer`.
-    async fn open(listed: bool, peer: [u8; 4], pairs: &[(&'static str, &str)]) -> u16 {
+    async fn open(is_restricted: bool, peer: [u8; 4], pairs: &[(&'static str, &str)]) -> u16 {
         use tower::ServiceExt as _;
-        let names =
-            HostNames { known: ["node1".to_owned()].into(), is_restricted: listed, allows_buckets: false };
+        let names = HostNames { known: ["node1".to_owned()].into(), is_restricted, allows_buckets: false };
         let router = Router::new().fallback(|| async { "content" });
         let router = open_port(router, &crate::metrics::Metrics::new(), names);
         let mut request = Request::new(axum::body::Body::empty());
@@ -299,19 +298,19 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn ports_without_a_token_serve_programs_and_no_pages() {
-        const HERE: [u8; 4] = [127, 0, 0, 1];
-        const THERE: [u8; 4] = [192, 0, 2, 7];
+    async fn unauthenticated_ports_reject_cross_site_requests() {
+        const LOCAL_IP: [u8; 4] = [127, 0, 0, 1];
+        const REMOTE_IP: [u8; 4] = [192, 0, 2, 7];
         for host in ["127.0.0.1:7445", "localhost", "node1:7445", "Node1."] {
-            assert_eq!(open(false, HERE, &[("host", host)]).await, 200, "{host}");
+            assert_eq!(open(false, LOCAL_IP, &[("host", host)]).await, 200, "{host}");
         }
         // DNS rebinding.
-        assert_eq!(open(false, HERE, &[("host", "pages.example:7445")]).await, 403);
+        assert_eq!(open(false, LOCAL_IP, &[("host", "pages.example:7445")]).await, 403);
         assert_eq!(open(false, [192, 0, 2, 1], &[("host", "pages.example:7445")]).await, 403);
-        assert_eq!(open(false, HERE, &[]).await, 403, "no Host");
-        // Other machines may know this one by names that it does not know.
-        assert_eq!(open(false, THERE, &[("host", "git.example")]).await, 200);
-        assert_eq!(open(true, THERE, &[("host", "git.example")]).await, 403, "`http.names` lists others");
+        assert_eq!(open(false, LOCAL_IP, &[]).await, 403, "no Host");
+        // Remote clients may use DNS names that this node does not know.
+        assert_eq!(open(false, REMOTE_IP, &[("host", "git.example")]).await, 200);
+        assert_eq!(open(true, REMOTE_IP, &[("host", "git.example")]).await, 403, "`http.names` lists others");
         for page in [
             ("origin", "http://pages.example"),
             ("origin", "null"),
@@ -320,12 +319,12 @@ mod tests {
             ("referer", "http://pages.example/127.0.0.1:7445"),
             ("referer", "http://127.0.0.1:8000/"),
         ] {
-            assert_eq!(open(false, HERE, &[("host", "127.0.0.1:7445"), page]).await, 403, "{page:?}");
-            assert_eq!(open(false, THERE, &[("host", "127.0.0.1:7445"), page]).await, 403, "{page:?}");
+            assert_eq!(open(false, LOCAL_IP, &[("host", "127.0.0.1:7445"), page]).await, 403, "{page:?}");
+            assert_eq!(open(false, REMOTE_IP, &[("host", "127.0.0.1:7445"), page]).await, 403, "{page:?}");
         }
         let same_origin = ("referer", "http://127.0.0.1:7445/org/model/resolve/main/x");
         assert_eq!(
-            open(false, HERE, &[("host", "127.0.0.1:7445"), same_origin]).await,
+            open(false, LOCAL_IP, &[("host", "127.0.0.1:7445"), same_origin]).await,
             200,
             "after a redirect"
         );

@@ -13,7 +13,7 @@ use velo_object::BlobId;
 
 /// Maximum age of an entry. velod evicts the least recently opened content, so it must see regular opens.
 const MAX_AGE: Duration = Duration::from_secs(1);
-/// Clients read smaller files with one request.
+/// Minimum size of a cached file. Clients read smaller files with a single request.
 const MIN_BYTES: u64 = 8 << 20;
 
 /// A weak reference to an open file, so that the cache never retains the disk space of a deleted file.
@@ -43,11 +43,11 @@ impl OpenFiles {
         let file = entry.file.upgrade().filter(|file| {
             entry.opened.elapsed() < MAX_AGE && ctime(file).is_ok_and(|changed_at| changed_at == entry.ctime)
         });
-        let found = file.map(|file| (file, entry.offset, entry.size));
-        if found.is_none() {
+        let cached = file.map(|file| (file, entry.offset, entry.size));
+        if cached.is_none() {
             files.remove(blob);
         }
-        found
+        cached
     }
 
     /// Adds a file that velod has just opened.
@@ -84,13 +84,13 @@ mod tests {
         put(&file);
         assert!(cache.get(&blob).is_some_and(|(_, offset, size)| (offset, size) == (7, MIN_BYTES)));
         drop(file);
-        assert!(cache.get(&blob).is_none(), "nobody sends it");
+        assert!(cache.get(&blob).is_none(), "the file is closed");
 
         let file = create();
         put(&file);
         // File times have a resolution of several milliseconds.
         std::thread::sleep(Duration::from_millis(20));
         std::fs::rename(&path, folder.path().join("damaged")).expect("moved");
-        assert!(cache.get(&blob).is_none(), "it was moved away");
+        assert!(cache.get(&blob).is_none(), "the file was renamed");
     }
 }

@@ -20,12 +20,12 @@ pub(crate) fn parse_range(header: Option<&str>, size: u64) -> RequestedRange {
         return RequestedRange::Full;
     };
     let Some((first, last)) = spec.trim().split_once('-') else { return RequestedRange::Full };
-    let number = |text: &str| {
-        let digits = !text.is_empty() && text.bytes().all(|b| b.is_ascii_digit());
+    let parse_number = |text: &str| {
+        let is_numeric = !text.is_empty() && text.bytes().all(|b| b.is_ascii_digit());
         // A number that overflows is past the end of any content.
-        digits.then(|| text.parse().unwrap_or(u64::MAX))
+        is_numeric.then(|| text.parse().unwrap_or(u64::MAX))
     };
-    let range = match (number(first), number(last)) {
+    let range = match (parse_number(first), parse_number(last)) {
         (None, Some(last)) if first.is_empty() => size.saturating_sub(last)..size,
         (Some(first), None) if last.is_empty() => first..size,
         (Some(first), Some(last)) if first <= last => first..last.saturating_add(1).min(size),
@@ -44,20 +44,20 @@ mod tests {
 
     #[test]
     fn parses_single_ranges_and_ignores_invalid_headers() {
-        let of = |header| parse_range(Some(header), 100);
-        assert_eq!(of("bytes=0-9"), RequestedRange::Partial(0..10));
-        assert_eq!(of("bytes=10-"), RequestedRange::Partial(10..100));
-        assert_eq!(of("bytes=-10"), RequestedRange::Partial(90..100));
-        assert_eq!(of("bytes=-1000"), RequestedRange::Partial(0..100));
-        assert_eq!(of("bytes=99-1000"), RequestedRange::Partial(99..100));
-        assert_eq!(of("bytes=0-99999999999999999999999"), RequestedRange::Partial(0..100));
-        for none in ["bytes=100-", "bytes=-0", "bytes=99999999999999999999-"] {
-            assert_eq!(of(none), RequestedRange::Unsatisfiable, "{none}");
+        let parse = |header| parse_range(Some(header), 100);
+        assert_eq!(parse("bytes=0-9"), RequestedRange::Partial(0..10));
+        assert_eq!(parse("bytes=10-"), RequestedRange::Partial(10..100));
+        assert_eq!(parse("bytes=-10"), RequestedRange::Partial(90..100));
+        assert_eq!(parse("bytes=-1000"), RequestedRange::Partial(0..100));
+        assert_eq!(parse("bytes=99-1000"), RequestedRange::Partial(99..100));
+        assert_eq!(parse("bytes=0-99999999999999999999999"), RequestedRange::Partial(0..100));
+        for unsatisfiable in ["bytes=100-", "bytes=-0", "bytes=99999999999999999999-"] {
+            assert_eq!(parse(unsatisfiable), RequestedRange::Unsatisfiable, "{unsatisfiable}");
         }
-        for nonsense in
+        for invalid in
             ["bytes=9-0", "bytes=0-1,3-4", "bytes=", "bytes=-", "bytes=a-b", "bytes=+1-2", "items=0-1", ""]
         {
-            assert_eq!(of(nonsense), RequestedRange::Full, "{nonsense}");
+            assert_eq!(parse(invalid), RequestedRange::Full, "{invalid}");
         }
         assert_eq!(parse_range(None, 100), RequestedRange::Full);
         assert_eq!(parse_range(Some("bytes=0-0"), 0), RequestedRange::Unsatisfiable);

@@ -216,8 +216,8 @@ impl ContentReader {
                 // velod has restarted and lost the job.
                 None => pending.discard_job(id).await,
             }
-            let origin_reads = self.transfers.origin.as_ref().is_some_and(|origin| origin.is_reading());
-            let has_source = !self.transfers.pulls.sources(id).is_empty() || origin_reads;
+            let is_reading_origin = self.transfers.origin.as_ref().is_some_and(|origin| origin.is_reading());
+            let has_source = !self.transfers.pulls.sources(id).is_empty() || is_reading_origin;
             let latest = ProgressSnapshot {
                 done_bytes: status.map_or(0, |status| status.done_bytes),
                 origin_bytes: self
@@ -262,8 +262,8 @@ impl ContentReader {
         if !opened.complete {
             opened.wait(0..opened.size).await?;
             // The blob becomes complete shortly after its last piece is verified.
-            let until = Instant::now() + PIECE_TIMEOUT;
-            while !self.velod.open(id.blob, true).await?.3 && Instant::now() < until {
+            let deadline = Instant::now() + PIECE_TIMEOUT;
+            while !self.velod.open(id.blob, true).await?.3 && Instant::now() < deadline {
                 tokio::time::sleep(Duration::from_millis(10)).await;
             }
         }
@@ -295,16 +295,16 @@ impl ContentReader {
                 "too many objects are being read during their transfer: try again when one is complete";
             ApiError::new(StatusCode::TOO_MANY_REQUESTS, "limit", reason)
         })?;
-        let new = PendingBlob {
+        let pending_blob = PendingBlob {
             velod: self.velod.clone(),
             transfers: Arc::clone(&self.transfers),
             root,
             job: tokio::sync::Mutex::default(),
             _permit: permit,
         };
-        let new = Arc::new(new);
-        pending.insert(root.blob, Arc::downgrade(&new));
-        Ok(new)
+        let pending_blob = Arc::new(pending_blob);
+        pending.insert(root.blob, Arc::downgrade(&pending_blob));
+        Ok(pending_blob)
     }
 }
 
@@ -377,7 +377,8 @@ impl OpenBlob {
         Self { blob, position, modified, size, complete, pending, read_ahead_end: AtomicU64::new(0) }
     }
 
-    /// The file, and the offset of the blob in it. A wait may replace a damaged file by another one.
+    /// Returns the file, and the offset of the blob in it. Both may change during a wait, if velod replaces a
+    /// damaged file.
     pub(crate) fn position(&self) -> (Arc<File>, u64) {
         self.position.lock().clone()
     }
@@ -396,13 +397,15 @@ impl OpenBlob {
         }
         let Some(pending) = self.pending.as_ref().filter(|_| !range.is_empty()) else { return Ok(()) };
         let velod = &pending.velod;
-        let ahead = end.min(range.end + READ_AHEAD_BYTES);
+        let window_end = end.min(range.end + READ_AHEAD_BYTES);
         // Extend the read-ahead by half a window at a time, to save requests.
-        let demanded = self.read_ahead_end.load(Ordering::Relaxed).max(range.end);
-        if demanded < ahead && (ahead == end || ahead - demanded >= READ_AHEAD_BYTES / 2) {
-            self.read_ahead_end.store(ahead, Ordering::Relaxed);
+        let requested_end = self.read_ahead_end.load(Ordering::Relaxed).max(range.end);
+        if requested_end < window_end
+            && (window_end == end || window_end - requested_end >= READ_AHEAD_BYTES / 2)
+        {
+            self.read_ahead_end.store(window_end, Ordering::Relaxed);
             // A zero timeout only sets the priority.
-            let _ = velod.demand(self.blob, range.start..ahead, Duration::ZERO).await;
+            let _ = velod.demand(self.blob, range.start..window_end, Duration::ZERO).await;
         }
         let started = Instant::now();
         loop {

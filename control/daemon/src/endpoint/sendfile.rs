@@ -105,8 +105,8 @@ impl SendfileQueue {
 
     fn add(&self, file: &Arc<File>, offset: u64, bytes: usize) -> Bytes {
         let mut pending = self.0.lock();
-        let begin = pending.count % ADDRESSES;
-        let unwritten = &PLACEHOLDER_BUFFER[begin..begin + bytes];
+        let start = pending.count % ADDRESSES;
+        let unwritten = &PLACEHOLDER_BUFFER[start..start + bytes];
         pending.ranges.push_back(FileRange { file: Arc::clone(file), offset, unwritten });
         pending.count += 1;
         Bytes::from_static(unwritten)
@@ -202,20 +202,21 @@ impl AsyncWrite for Socket {
         context: &mut Context<'_>,
         buffers: &[IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
-        let plain = buffers.iter().position(|bytes| is_placeholder(bytes)).unwrap_or(buffers.len());
-        self.ranges.check_next(buffers.get(plain).map(|bytes| &**bytes))?;
-        if buffers[..plain].iter().all(|bytes| bytes.is_empty())
-            && let Some(bytes) = buffers.get(plain)
+        let placeholder_index =
+            buffers.iter().position(|bytes| is_placeholder(bytes)).unwrap_or(buffers.len());
+        self.ranges.check_next(buffers.get(placeholder_index).map(|bytes| &**bytes))?;
+        if buffers[..placeholder_index].iter().all(|bytes| bytes.is_empty())
+            && let Some(bytes) = buffers.get(placeholder_index)
         {
             return self.poll_sendfile(context, bytes);
         }
-        if plain < buffers.len() {
-            return self.poll_send_more(context, &buffers[..plain]);
+        if placeholder_index < buffers.len() {
+            return self.poll_send_more(context, &buffers[..placeholder_index]);
         }
-        Pin::new(&mut self.stream).poll_write_vectored(context, &buffers[..plain])
+        Pin::new(&mut self.stream).poll_write_vectored(context, &buffers[..placeholder_index])
     }
 
-    /// Vectored writes let hyper pass buffers on without copying them.
+    /// Returns true, so that hyper passes buffers on without copying them.
     fn is_write_vectored(&self) -> bool {
         true
     }
@@ -240,13 +241,13 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn ranges_of_files_and_other_bytes_arrive_in_their_order() {
+    async fn file_ranges_and_buffers_arrive_in_order() {
         let folder = tempfile::tempdir_in(env!("CARGO_MANIFEST_DIR")).expect("a folder on a disk");
         let content: Vec<u8> =
             (0..9_000_001u32).map(|offset| (offset.wrapping_mul(2_654_435_761) >> 24) as u8).collect();
         let mut file = File::create_new(folder.path().join("content")).expect("a file");
         file.write_all(&content).expect("written");
-        let file = Arc::new(File::open(folder.path().join("content")).expect("there"));
+        let file = Arc::new(File::open(folder.path().join("content")).expect("the file exists"));
         // The test skips the page cache probe, whose result depends on the file system.
         let spans = [
             (5, MAX_RANGE_BYTES),
@@ -272,24 +273,24 @@ mod tests {
             std::future::ready(Body::from_stream(futures_util::stream::iter(chunks)))
         };
         let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.expect("a free port");
-        let address = listener.local_addr().expect("its address");
+        let address = listener.local_addr().expect("a local address");
         let router = Router::new().fallback(handler);
-        let serving = tokio::spawn(super::super::serve(listener, router, std::future::pending()));
+        let server = tokio::spawn(super::super::serve(listener, router, std::future::pending()));
         let mut client = TcpStream::connect(address).await.expect("a connection");
         // The second response reuses the connection.
         for _ in 0..2 {
             client.write_all(b"GET / HTTP/1.1\r\nHost: x\r\n\r\n").await.expect("sent");
             let mut received = Vec::new();
             while !received.ends_with(b"\r\n0\r\n\r\n") {
-                assert!(client.read_buf(&mut received).await.expect("a response") > 0, "it ends early");
+                assert!(client.read_buf(&mut received).await.expect("a response") > 0, "truncated response");
             }
-            assert!(unchunked(&received) == expected, "other bytes");
+            assert!(unchunked(&received) == expected, "body mismatch");
         }
-        serving.abort();
+        server.abort();
     }
 
     #[test]
-    fn the_kernel_sends_from_a_disk_and_from_tmpfs() {
+    fn uses_sendfile_for_disk_and_tmpfs_files() {
         for folder in [env!("CARGO_MANIFEST_DIR"), "/dev/shm"] {
             let mut file = tempfile::tempfile_in(folder).expect("a file");
             file.write_all(&[7; MIN_RANGE_BYTES as usize]).expect("written");
@@ -301,10 +302,10 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_range_that_was_left_out_ends_the_connection() {
+    async fn a_skipped_range_fails_the_connection() {
         let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.expect("a free port");
         let stream =
-            TcpStream::connect(listener.local_addr().expect("its address")).await.expect("connected");
+            TcpStream::connect(listener.local_addr().expect("a local address")).await.expect("connected");
         let (mut client, _) = listener.accept().await.expect("a connection");
         let file = tempfile::tempfile().expect("a file");
         file.set_len(3 * MIN_RANGE_BYTES).expect("sparse");
@@ -312,7 +313,7 @@ mod tests {
         let [_, second] =
             [0, MIN_RANGE_BYTES].map(|offset| ranges.add(&file, offset, MIN_RANGE_BYTES as usize));
         let mut socket = Socket { stream, ranges };
-        let error = socket.write_all(&second).await.expect_err("the first one is missing");
+        let error = socket.write_all(&second).await.expect_err("the first range was skipped");
         assert!(error.to_string().contains("out of order"), "{error}");
         drop(socket);
         assert_eq!(client.read(&mut [0; 1]).await.expect("closed"), 0, "nothing was sent");
@@ -322,7 +323,7 @@ mod tests {
     async fn connection() -> (Socket, TcpStream, Arc<File>) {
         let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.expect("a free port");
         let client =
-            TcpStream::connect(listener.local_addr().expect("its address")).await.expect("connected");
+            TcpStream::connect(listener.local_addr().expect("a local address")).await.expect("connected");
         let (stream, _) = listener.accept().await.expect("a connection");
         let mut file = tempfile::tempfile().expect("a file");
         file.write_all(&[7; 100]).expect("written");
@@ -356,7 +357,8 @@ mod tests {
     }
 
     fn unchunked(response: &[u8]) -> Vec<u8> {
-        let end = response.windows(4).position(|four| four == b"\r\n\r\n").expect("a head") + 4;
+        let end =
+            response.windows(4).position(|window| window == b"\r\n\r\n").expect("the end of the headers") + 4;
         let (mut rest, mut content) = (&response[end..], Vec::new());
         loop {
             let line = rest.iter().position(|byte| *byte == b'\r').expect("a length");

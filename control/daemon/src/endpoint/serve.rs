@@ -85,7 +85,7 @@ mod tests {
         let address = listener.local_addr().unwrap();
         let router = Router::new().route("/", axum::routing::get(|| async { "here" }));
         let (stop, stopped) = oneshot::channel::<()>();
-        let serving = tokio::spawn(serve(listener, router, async {
+        let server = tokio::spawn(serve(listener, router, async {
             let _ = stopped.await;
         }));
         let mut idle = TcpStream::connect(address).await.unwrap();
@@ -98,6 +98,6 @@ mod tests {
         tokio::time::pause();
         assert_eq!(idle.read(&mut [0; 1]).await.unwrap_or(0), 0, "the connection is closed");
         stop.send(()).unwrap();
-        serving.await.unwrap();
+        server.await.unwrap();
     }
 }

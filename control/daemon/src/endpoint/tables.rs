@@ -47,9 +47,9 @@ impl CacheState {
     /// Drops idle tables, and returns the time at which the next one expires.
     fn drop_idle(&mut self) -> Option<Instant> {
         loop {
-            let idle = self.tables.peek_lru()?.1.1 + IDLE_TIMEOUT;
-            if idle > Instant::now() {
-                return Some(idle);
+            let expires_at = self.tables.peek_lru()?.1.1 + IDLE_TIMEOUT;
+            if expires_at > Instant::now() {
+                return Some(expires_at);
             }
             self.drop_oldest();
         }
@@ -92,8 +92,8 @@ impl TableCache {
 
     pub(super) fn get(&self, id: &BlobId) -> Option<Arc<Lookup>> {
         let mut state = self.state.lock();
-        let (table, used) = state.tables.get_mut(id)?;
-        *used = Instant::now();
+        let (table, last_used) = state.tables.get_mut(id)?;
+        *last_used = Instant::now();
         Some(Arc::clone(table))
     }
 
@@ -120,7 +120,8 @@ async fn expire(state: Weak<Mutex<CacheState>>) {
 }
 
 fn check(id: ObjectId, bytes: Vec<u8>) -> Result<Arc<Lookup>, ApiError> {
-    // A damaged table could name other content, and would stay in the cache after its repair.
+    // Verify the hash: a damaged table could refer to the wrong blobs, and would stay cached even after the
+    // store has repaired it.
     if BlobId::of(&bytes) != id.blob {
         let reason = format!("the stored table of {id} is damaged: run `velo verify`, then try again");
         return Err(ApiError::new(StatusCode::UNPROCESSABLE_ENTITY, "mismatch", reason));

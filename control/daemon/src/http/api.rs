@@ -61,7 +61,7 @@ impl From<PathRejection> for ApiError {
 pub(super) type JsonResult<T> = Result<Json<T>, ApiError>;
 
 pub(super) async fn not_found() -> ApiError {
-    ApiError::not_found("there is nothing at this path")
+    ApiError::not_found("no route matches this path")
 }
 
 pub(super) async fn health() -> &'static str {
@@ -209,10 +209,10 @@ pub(super) async fn peers(State(app): State<App>) -> Json<Vec<PeerView>> {
     Json(peers.chain(revoked).collect())
 }
 
-fn ref_view(services: &Services, entry: &RefState, history: bool) -> Option<RefView> {
+fn ref_view(services: &Services, entry: &RefState, with_history: bool) -> Option<RefView> {
     let record = &entry.current.record;
     let value = entry.current.value();
-    let past = record.values.iter().filter(|_| history).filter_map(|value| {
+    let versions = record.values.iter().filter(|_| with_history).filter_map(|value| {
         Some(RefVersionView {
             id: value.id?.to_string(),
             version: value.version,
@@ -229,7 +229,7 @@ fn ref_view(services: &Services, entry: &RefState, history: bool) -> Option<RefV
         writer: writer.to_hex(),
         writer_name: services.cluster.name_of(&writer),
         updated_ms: value.written_ms,
-        history: past.collect(),
+        history: versions.collect(),
         lost_to_this: entry.lost.as_ref().map(|lost| RefConflictView {
             id: lost.id.map(|id| id.to_string()).unwrap_or_default(),
             writer: lost.writer.to_hex(),
@@ -284,11 +284,11 @@ pub(super) async fn get_ref(
 pub(super) async fn put_ref(
     State(app): State<App>,
     path: Result<Path<String>, PathRejection>,
-    Body(put): Body<RefPut>,
+    Body(request): Body<RefPut>,
 ) -> JsonResult<RefView> {
     let Path(text) = path?;
-    let id: ObjectId = put.id.parse().map_err(ApiError::invalid)?;
-    let change = Change { name: writable_name(&text)?, id: Some(id), expect: put.expect };
+    let id: ObjectId = request.id.parse().map_err(ApiError::invalid)?;
+    let change = Change { name: writable_name(&text)?, id: Some(id), expect: request.expect };
     let entry = app.services.names.change_ref(change).await?;
     app.services.transfers.count_delta(&text, id.blob).await;
     ref_view(&app.services, &entry, true).map(Json).ok_or_else(|| no_such_name(&text))
@@ -314,11 +314,11 @@ pub(super) async fn delete_ref(
 /// Resolves a name, a complete id or an id prefix.
 pub(super) async fn resolve_reference(app: &App, reference: &str) -> Result<Resolved, ApiError> {
     let as_name = reference.parse::<RefName>();
-    let named = |name: &RefName| {
+    let resolve_name = |name: &RefName| {
         let (id, version) = app.services.names.resolve_name(name)?;
         Some(Resolved { id: id.to_string(), name: Some(reference.to_owned()), version: Some(version) })
     };
-    if let Some(resolved) = as_name.as_ref().ok().and_then(named) {
+    if let Some(resolved) = as_name.as_ref().ok().and_then(resolve_name) {
         return Ok(resolved);
     }
     match reference.parse::<IdPrefix>() {
@@ -333,7 +333,7 @@ pub(super) async fn resolve_reference(app: &App, reference: &str) -> Result<Reso
         Err(error) => {
             let Ok(name) = as_name else { return Err(ApiError::invalid(error)) };
             app.services.sync.catch_up().await;
-            named(&name).ok_or_else(|| no_such_name(reference))
+            resolve_name(&name).ok_or_else(|| no_such_name(reference))
         }
     }
 }
@@ -353,14 +353,14 @@ pub(super) async fn resolve(
 
 /// Finds a member by its name, its id or an id prefix.
 pub(super) fn member(services: &Services, text: &str) -> Result<NodeId, ApiError> {
-    let found = services.cluster.roster().find(text);
-    match (found.as_slice(), NodeId::from_hex(text)) {
-        (_, Ok(whole)) => Ok(whole),
+    let matches = services.cluster.roster().find(text);
+    match (matches.as_slice(), NodeId::from_hex(text)) {
+        (_, Ok(full_id)) => Ok(full_id),
         ([node], _) => Ok(*node),
         ([], _) => Err(ApiError::not_found(format!("no member is called `{text}`"))),
         (several, _) => {
             let ids: Vec<String> = several.iter().map(NodeId::short).collect();
-            let message = format!("`{text}` means several members: {}", ids.join(", "));
+            let message = format!("`{text}` matches several members: {}", ids.join(", "));
             Err(ApiError::new(StatusCode::CONFLICT, "ambiguous", message))
         }
     }

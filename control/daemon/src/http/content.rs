@@ -13,15 +13,15 @@ use super::{ApiError, App};
 use crate::endpoint::content::{Content, content_response, escape_path, unescape_path};
 
 async fn object(app: &App, text: &str, kind: ObjectKind) -> Result<ObjectId, ApiError> {
-    let digits = text.bytes().all(|byte| byte.is_ascii_hexdigit());
-    let id = match digits {
+    let is_bare_hex = text.bytes().all(|byte| byte.is_ascii_hexdigit());
+    let id = match is_bare_hex {
         false => resolve_reference(app, text).await?,
         true => resolve_reference(app, &format!("{}:{text}", kind.as_str())).await?,
     };
     let id: ObjectId = id.id.parse().map_err(ApiError::invalid)?;
     // A tree's table can be read as a blob, but a blob cannot be read as a tree.
     if kind == ObjectKind::Tree && id.kind != kind {
-        return Err(ApiError::invalid(format!("{id} is a blob: ask for /v1/blobs/")));
+        return Err(ApiError::invalid(format!("{id} is a blob: use /v1/blobs/")));
     }
     Ok(id)
 }

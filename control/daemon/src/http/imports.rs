@@ -17,11 +17,11 @@ use velo_api::{ErrorView, ImportRequest, ImportView, SnapshotView};
 
 fn view(import: &Import) -> ImportView {
     // Both lists can be long, so only the final state includes them.
-    let (mut left_out, mut notes) = Default::default();
+    let (mut skipped_files, mut notes) = Default::default();
     let (state, id, error) = match import.result() {
         None => ("running", None, None),
         Some(Ok(id)) => {
-            (left_out, notes) = (import.skipped_files(), import.notes());
+            (skipped_files, notes) = (import.skipped_files(), import.notes());
             ("complete", Some(id.to_string()), None)
         }
         Some(Err(error)) => {
@@ -29,7 +29,7 @@ fn view(import: &Import) -> ImportView {
             ("failed", None, Some(ErrorView { code: error.code.to_owned(), message: error.message }))
         }
     };
-    let [files, files_done] = [0, 1].map(|at: usize| import.files[at].load(Ordering::Relaxed));
+    let [files, files_done] = [0, 1].map(|index: usize| import.files[index].load(Ordering::Relaxed));
     ImportView {
         import: import.number,
         url: redact_url(&import.url),
@@ -41,7 +41,7 @@ fn view(import: &Import) -> ImportView {
         total_bytes: import.total_bytes.load(Ordering::Relaxed),
         done_bytes: import.done_bytes(),
         waiting: import.retry_status().filter(|_| state == "running"),
-        left_out,
+        left_out: skipped_files,
         notes,
     }
 }
@@ -87,11 +87,11 @@ pub(super) async fn snapshot(
     path: Result<Path<u64>, PathRejection>,
 ) -> JsonResult<SnapshotView> {
     let import = find(&app, path)?;
-    let absent = || {
+    let not_found = || {
         let url = redact_url(&import.url);
         ApiError::not_found(format!("{url} is not a repository of the hub, or has not been listed yet"))
     };
-    import.snapshot().map(Json).ok_or_else(absent)
+    import.snapshot().map(Json).ok_or_else(not_found)
 }
 
 pub(super) async fn cancel(
@@ -121,10 +121,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_nodes_own_token_goes_to_the_configured_hub_alone() {
+    fn sends_the_daemon_token_only_to_the_configured_hub() {
         let configured = "https://hub.example/hf";
-        let token = |url: &str, named: Option<&str>, given: Option<&str>| {
-            let (hub_url, token) = (named.map(str::to_owned), given.map(str::to_owned));
+        let token = |url: &str, requested_hub: Option<&str>, request_token: Option<&str>| {
+            let (hub_url, token) = (requested_hub.map(str::to_owned), request_token.map(str::to_owned));
             let request =
                 ImportRequest { url: url.to_owned(), hub: hub_url, token, filter: Default::default() };
             hub(&request, configured, Some("own".to_owned())).token

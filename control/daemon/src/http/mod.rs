@@ -132,10 +132,10 @@ pub(crate) fn router(services: Arc<Services>, token: &str, addresses: Addresses,
 async fn authenticate(State(app): State<App>, request: Request, next: Next) -> Response {
     app.services.metrics.http_requests.inc();
     let path = request.uri().path();
-    let open = ["/healthz", "/readyz"].contains(&path) || page::PATHS.contains(&path);
-    let refused =
-        guard::check_api_request(request.headers(), request.uri().host(), open, &app.token, &app.names);
-    if let Some(error) = refused {
+    let is_public = ["/healthz", "/readyz"].contains(&path) || page::PATHS.contains(&path);
+    let rejection =
+        guard::check_api_request(request.headers(), request.uri().host(), is_public, &app.token, &app.names);
+    if let Some(error) = rejection {
         app.services.metrics.http_refused.inc();
         return error.into_response();
     }
@@ -162,7 +162,7 @@ pub(crate) fn metrics_router(services: Arc<Services>, names: HostNames) -> Route
     guard::open_port(router, &metrics.metrics, names)
 }
 
-/// Warns if the token and everything else travel unencrypted to other machines.
+/// Logs a warning if other machines can reach the unencrypted API.
 pub(crate) fn warn_of_exposure(listen: std::net::SocketAddr) {
     if let Some(warning) = exposure_warning(listen) {
         tracing::warn!(%listen, "{warning}");

@@ -23,14 +23,14 @@ impl From<PolicyError> for ApiError {
     }
 }
 
-fn view((id, wanted, report): (ObjectId, CopyRequirement, Option<Report>)) -> ReplicationView {
+fn view((id, requirement, report): (ObjectId, CopyRequirement, Option<Report>)) -> ReplicationView {
     let present = report.as_ref().map(|report| report.present);
     let report =
         report.unwrap_or(Report { present: 0, moving: 0, deficit: Vec::new(), left_bytes: 0, left_ms: None });
     ReplicationView {
         id: id.to_string(),
-        desired: wanted.copies,
-        zones: wanted.zones,
+        desired: requirement.copies,
+        zones: requirement.zones,
         present,
         moving: report.moving,
         deficit: report.deficit,
@@ -40,8 +40,8 @@ fn view((id, wanted, report): (ObjectId, CopyRequirement, Option<Report>)) -> Re
 }
 
 async fn policy_view(app: &App, id: ObjectId) -> Result<ReplicationView, ApiError> {
-    let found = app.services.replication.replication_status(Some(id)).await.into_iter().next();
-    found.map(view).ok_or_else(|| PolicyError::Absent(id).into())
+    let policy_status = app.services.replication.replication_status(Some(id)).await.into_iter().next();
+    policy_status.map(view).ok_or_else(|| PolicyError::Absent(id).into())
 }
 
 #[derive(Deserialize)]
@@ -68,12 +68,12 @@ pub(super) async fn status(
 pub(super) async fn set(
     State(app): State<App>,
     path: Result<Path<String>, PathRejection>,
-    Body(put): Body<ReplicationPut>,
+    Body(request): Body<ReplicationPut>,
 ) -> JsonResult<ReplicationView> {
     let Path(text) = path?;
-    let wanted = CopyRequirement::new(put.copies, put.zones).map_err(ApiError::invalid)?;
+    let requirement = CopyRequirement::new(request.copies, request.zones).map_err(ApiError::invalid)?;
     let id = resolve_id(&app, &text).await?;
-    app.services.replication.set_policy(id, Some(wanted)).await?;
+    app.services.replication.set_policy(id, Some(requirement)).await?;
     policy_view(&app, id).await.map(Json)
 }
 
@@ -83,7 +83,7 @@ pub(super) async fn remove(
 ) -> JsonResult<ReplicationView> {
     let Path(text) = path?;
     let id = resolve_id(&app, &text).await?;
-    let before = policy_view(&app, id).await?;
+    let removed_policy = policy_view(&app, id).await?;
     app.services.replication.set_policy(id, None).await?;
-    Ok(Json(before))
+    Ok(Json(removed_policy))
 }

@@ -100,8 +100,8 @@ fn view(
 
 pub(super) async fn list(State(app): State<App>) -> Json<Vec<RepositoryView>> {
     let services = &app.services;
-    let known = services.repositories.list().into_iter();
-    let views = known.map(|(name, primary, copy)| {
+    let entries = services.repositories.list().into_iter();
+    let views = entries.map(|(name, primary, copy)| {
         let copies = copy.map(|copy| (services.node, Ok(copy))).into_iter().collect();
         view(services, &name, primary, copies)
     });
@@ -113,17 +113,17 @@ pub(super) async fn status(
     path: Result<Path<String>, PathRejection>,
 ) -> JsonResult<RepositoryView> {
     let name = name(path)?;
-    let found = app.services.repositories.repository_status(&name).await?;
-    Ok(Json(view(&app.services, &name, found.primary, found.copies)))
+    let report = app.services.repositories.repository_status(&name).await?;
+    Ok(Json(view(&app.services, &name, report.primary, report.copies)))
 }
 
 pub(super) async fn add(
     state: State<App>,
     path: Result<Path<String>, PathRejection>,
-    Body(put): Body<RepositoryPut>,
+    Body(request): Body<RepositoryPut>,
 ) -> JsonResult<RepositoryView> {
     let name = name(path)?;
-    state.services.repositories.add_repository(&name, put.zones, put.acknowledgement).await?;
+    state.services.repositories.add_repository(&name, request.zones, request.acknowledgement).await?;
     status(state, Ok(Path(name.to_string()))).await
 }
 
@@ -132,9 +132,9 @@ pub(super) async fn remove(
     path: Result<Path<String>, PathRejection>,
 ) -> JsonResult<RepositoryView> {
     let name = name(path)?;
-    let before = status(State(state.0.clone()), Ok(Path(name.to_string()))).await?;
+    let last_status = status(State(state.0.clone()), Ok(Path(name.to_string()))).await?;
     state.services.repositories.remove_repository(&name).await?;
-    Ok(before)
+    Ok(last_status)
 }
 
 pub(super) async fn run_action(
@@ -143,20 +143,22 @@ pub(super) async fn run_action(
     Body(action): Body<RepositoryAction>,
 ) -> JsonResult<RepositoryActionReply> {
     let (name, services) = (name(path)?, &app.services);
-    let mut done = RepositoryActionReply { problems: Vec::new(), objects: 0 };
+    let mut reply = RepositoryActionReply { problems: Vec::new(), objects: 0 };
     match action {
         RepositoryAction::Change { phase, process, changes } => {
             services.repositories.handle_transaction(&name, Transaction { phase, process, changes }).await?;
         }
         RepositoryAction::Promote { force } => {
-            let manner = if force { TakeoverMode::Forced } else { TakeoverMode::Handover };
-            services.repositories.promote_repository(&name, manner).await?;
+            let mode = if force { TakeoverMode::Forced } else { TakeoverMode::Handover };
+            services.repositories.promote_repository(&name, mode).await?;
         }
         RepositoryAction::Acknowledge { level } => {
             services.repositories.set_acknowledgement(&name, level).await?
         }
-        RepositoryAction::Index {} => done.objects = services.repositories.index_repository(&name).await?,
-        RepositoryAction::Verify {} => done.problems = services.repositories.verify_repository(&name).await?,
+        RepositoryAction::Index {} => reply.objects = services.repositories.index_repository(&name).await?,
+        RepositoryAction::Verify {} => {
+            reply.problems = services.repositories.verify_repository(&name).await?
+        }
     }
-    Ok(Json(done))
+    Ok(Json(reply))
 }

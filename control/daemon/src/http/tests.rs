@@ -48,11 +48,11 @@ struct Caller(Router);
 
 impl Caller {
     fn new(node: &Node) -> Self {
-        let any = ([127, 0, 0, 1], 7441).into();
+        let address = ([127, 0, 0, 1], 7441).into();
         Self(router(
             Arc::clone(&node.services),
             "secret",
-            Addresses { http: any, gossip: any },
+            Addresses { http: address, gossip: address },
             HostNames::default(),
         ))
     }
@@ -145,8 +145,8 @@ async fn names_and_peers() {
     let (caller, other) = (Caller::new(&nodes[0]), Caller::new(&nodes[1]));
     let id = ObjectId { kind: ObjectKind::Tree, blob: BlobId::of(b"x") }.to_string();
     let put = format!("{{\"id\":\"{id}\",\"expect\":0}}");
-    let made: RefView = caller.request("PUT", "/v1/refs/models/llama-3:prod", &put).await.json();
-    assert_eq!((made.version, made.writer_name.as_str(), made.history.len()), (1, "n0", 1));
+    let created: RefView = caller.request("PUT", "/v1/refs/models/llama-3:prod", &put).await.json();
+    assert_eq!((created.version, created.writer_name.as_str(), created.history.len()), (1, "n0", 1));
     assert_eq!(
         caller.request("PUT", "/v1/refs/models/llama-3:prod", &put).await.code(),
         (409, "conflict".to_owned())
@@ -156,9 +156,9 @@ async fn names_and_peers() {
         caller.request("PUT", "/v1/refs/a", "{\"id\":\"tree:12\"}").await.code(),
         (400, "invalid".to_owned())
     );
-    let again: RefView =
+    let updated: RefView =
         other.request("PUT", "/v1/refs/models/llama-3:prod", &put.replace(":0}", ":1}")).await.json();
-    assert_eq!((again.version, again.writer), (2, made.writer));
+    assert_eq!((updated.version, updated.writer), (2, created.writer));
     let resolved: Resolved = other.get("/v1/resolve?what=models/llama-3:prod").await.json();
     assert_eq!((resolved.id, resolved.version), (id.clone(), Some(2)));
     assert_eq!(other.get("/v1/resolve?what=models/none").await.code(), (404, "not_found".to_owned()));
@@ -175,8 +175,9 @@ async fn names_and_peers() {
     assert!(token.token.starts_with("velo1.") && token.uses == 1);
     assert_eq!(other.request("POST", "/v1/cluster/token", "{}").await.code().1, "denied");
     assert_eq!(caller.request("POST", "/v1/cluster/revoke", "{\"node\":\"nobody\"}").await.status, 404);
-    let out: RevokeReply = caller.request("POST", "/v1/cluster/revoke", "{\"node\":\"n1\"}").await.json();
-    assert_eq!((out.node, out.name.as_str()), (nodes[1].id().to_hex(), "n1"));
+    let revocation: RevokeReply =
+        caller.request("POST", "/v1/cluster/revoke", "{\"node\":\"n1\"}").await.json();
+    assert_eq!((revocation.node, revocation.name.as_str()), (nodes[1].id().to_hex(), "n1"));
     let peers: Vec<PeerView> = caller.get("/v1/peers").await.json();
     assert_eq!(peers.iter().filter(|peer| peer.state == "revoked").count(), 1);
 }
@@ -191,8 +192,8 @@ async fn an_unknown_name_is_requested_from_other_members() {
     let response = Caller::new(&nodes[0]).request("PUT", "/v1/refs/models/new", &put).await;
     assert_eq!(response.status, StatusCode::OK, "{}", response.text());
     net.cut(nodes[1].id(), false);
-    let found: Resolved = Caller::new(&nodes[1]).get("/v1/resolve?what=models/new").await.json();
-    assert_eq!(found.id, id);
+    let result: Resolved = Caller::new(&nodes[1]).get("/v1/resolve?what=models/new").await.json();
+    assert_eq!(result.id, id);
 }
 
 #[tokio::test]
@@ -209,8 +210,8 @@ async fn blobs_and_files_of_trees_with_ranges() {
             }
             Ok(())
         };
-        packs.push(BlobId::of(b"tiny"), b"tiny", &mut write).expect("room");
-        packs.push(small, b"small", &mut write).expect("room");
+        packs.push(BlobId::of(b"tiny"), b"tiny", &mut write).expect("enough capacity");
+        packs.push(small, b"small", &mut write).expect("enough capacity");
         packs.finish(&mut write).expect("closed");
         // Only the pack is stored, as after a transfer that has not indexed it yet.
         let packs = [SizedBlob { blob: state.store(&pack), size_bytes: pack.len() as u64 }];
@@ -226,38 +227,38 @@ async fn blobs_and_files_of_trees_with_ranges() {
     };
     let caller = Caller::new(&nodes[0]);
     let path = format!("/v1/blobs/{}", blob.to_hex());
-    let whole = caller.get(&path).await;
-    assert_eq!((whole.status.as_u16(), whole.body == content), (200, true));
+    let full = caller.get(&path).await;
+    assert_eq!((full.status.as_u16(), full.body == content), (200, true));
     let etag = format!("\"{}\"", blob.to_hex());
-    assert_eq!((whole.header(header::ETAG), whole.header(header::ACCEPT_RANGES)), (etag.as_str(), "bytes"));
-    let with = |name, value| [("authorization", "Bearer secret"), (name, value)];
-    let part = caller.send("GET", &path, &with("range", "bytes=1048570-1048585"), "").await;
+    assert_eq!((full.header(header::ETAG), full.header(header::ACCEPT_RANGES)), (etag.as_str(), "bytes"));
+    let headers_with = |name, value| [("authorization", "Bearer secret"), (name, value)];
+    let part = caller.send("GET", &path, &headers_with("range", "bytes=1048570-1048585"), "").await;
     assert_eq!((part.status.as_u16(), &part.body[..]), (206, &content[1_048_570..=1_048_585]));
     assert_eq!(part.header(header::CONTENT_RANGE), "bytes 1048570-1048585/3000000");
-    let tail = caller.send("GET", &path, &with("range", "bytes=-5"), "").await;
+    let tail = caller.send("GET", &path, &headers_with("range", "bytes=-5"), "").await;
     assert_eq!((tail.status.as_u16(), &tail.body[..]), (206, &content[2_999_995..]));
-    let beyond = caller.send("GET", &path, &with("range", "bytes=3000000-"), "").await;
-    assert_eq!((beyond.status.as_u16(), beyond.header(header::CONTENT_RANGE)), (416, "bytes */3000000"));
-    let same = caller.send("GET", &path, &with("if-none-match", &etag), "").await;
-    assert_eq!((same.status.as_u16(), same.body.len()), (304, 0));
-    let mut stale = with("range", "bytes=0-1").to_vec();
+    let past_end = caller.send("GET", &path, &headers_with("range", "bytes=3000000-"), "").await;
+    assert_eq!((past_end.status.as_u16(), past_end.header(header::CONTENT_RANGE)), (416, "bytes */3000000"));
+    let not_modified = caller.send("GET", &path, &headers_with("if-none-match", &etag), "").await;
+    assert_eq!((not_modified.status.as_u16(), not_modified.body.len()), (304, 0));
+    let mut stale = headers_with("range", "bytes=0-1").to_vec();
     stale.push(("if-range", "\"other\""));
     assert_eq!(caller.send("GET", &path, &stale, "").await.status, 200);
-    let head = caller.send("HEAD", &path, &with("range", "bytes=0-1"), "").await;
+    let head = caller.send("HEAD", &path, &headers_with("range", "bytes=0-1"), "").await;
     assert_eq!((head.status.as_u16(), head.header(header::CONTENT_LENGTH), head.body.len()), (206, "2", 0));
 
-    let listed: TreeView = caller.get(&format!("/v1/trees/{}", tree.to_hex())).await.json();
-    assert_eq!(listed.entries[2].path, "dir/large\\xff");
+    let listing: TreeView = caller.get(&format!("/v1/trees/{}", tree.to_hex())).await.json();
+    assert_eq!(listing.entries[2].path, "dir/large\\xff");
     let small = caller.get(&format!("/v1/trees/{}/b-small", tree.to_hex())).await;
     assert_eq!((small.status.as_u16(), small.text().as_str()), (200, "small"));
     let small = format!("/v1/trees/{}/b-small", tree.to_hex());
-    let small = caller.send("GET", &small, &with("range", "bytes=1-2"), "").await;
+    let small = caller.send("GET", &small, &headers_with("range", "bytes=1-2"), "").await;
     assert_eq!((small.status.as_u16(), small.text().as_str()), (206, "ma"));
     let file = format!("/v1/trees/{}/dir/large%5Cxff", tree.to_hex());
-    let file = caller.send("GET", &file, &with("range", "bytes=5-9"), "").await;
+    let file = caller.send("GET", &file, &headers_with("range", "bytes=5-9"), "").await;
     assert_eq!(&file.body[..], &content[5..10], "{}", file.text());
-    let none = caller.get(&format!("/v1/trees/{}/dir/none", tree.to_hex())).await;
-    assert_eq!(none.code(), (404, "not_found".to_owned()));
+    let missing = caller.get(&format!("/v1/trees/{}/dir/none", tree.to_hex())).await;
+    assert_eq!(missing.code(), (404, "not_found".to_owned()));
     assert_eq!(caller.get(&format!("/v1/trees/{}", blob.to_hex())).await.code().1, "invalid", "no tree");
     assert_eq!(caller.get("/v1/blobs/nonsense").await.code().1, "not_found", "no such name");
     assert_eq!(caller.get("/v1/blobs/blob:nonsense").await.code().1, "invalid");
@@ -300,38 +301,38 @@ async fn a_disconnected_reader_leaves_no_job() {
     let path = format!("/v1/blobs/{}", BlobId::of(b"nowhere").to_hex());
     let state = || nodes[0].velod.state.lock().jobs.values().map(|job| job.state.clone()).collect::<Vec<_>>();
     tokio::select! {
-        _ = caller.get(&path) => panic!("it waits"),
-        () = until("it has a job", || !state().is_empty()) => {}
+        _ = caller.get(&path) => panic!("the request should still be waiting"),
+        () = until("the job has started", || !state().is_empty()) => {}
     }
-    until("its job is cancelled", || state() == [JobState::Cancelled]).await;
+    until("the job is cancelled", || state() == [JobState::Cancelled]).await;
     // A reader that disconnects before its job has started.
-    let removed = tokio::time::timeout(Duration::from_micros(1), caller.get(&path)).await;
-    assert!(removed.is_err());
+    let aborted = tokio::time::timeout(Duration::from_micros(1), caller.get(&path)).await;
+    assert!(aborted.is_err());
     tokio::time::sleep(Duration::from_millis(300)).await;
     until("no job waits", || state().iter().all(|state| *state == JobState::Cancelled)).await;
     let response = caller.get(&path).await;
-    assert_eq!(response.code(), (404, "not_found".to_owned()), "at last it gives up");
+    assert_eq!(response.code(), (404, "not_found".to_owned()), "the request times out");
     until("no job waits", || state().iter().all(|state| *state == JobState::Cancelled)).await;
 }
 
 #[tokio::test]
-async fn a_file_of_a_tree_is_pulled_alone_and_first() {
+async fn pulls_only_the_requested_file_at_interactive_priority() {
     let (nodes, _net) = cluster(1, None).await;
     let contents = [vec![1u8; 200_000], vec![2u8; 300_000]];
     let mut builder = TreeBuilder::new();
     for (content, path) in contents.iter().zip([b"a", b"b"]) {
-        let named = SizedBlob { blob: BlobId::of(content), size_bytes: content.len() as u64 };
-        builder.content(path, EntryKind::File, named, 0).expect("an entry");
+        let sized_blob = SizedBlob { blob: BlobId::of(content), size_bytes: content.len() as u64 };
+        builder.content(path, EntryKind::File, sized_blob, 0).expect("an entry");
     }
     let table = builder.finish(&[]).expect("a tree").into_bytes();
     let tree = nodes[0].velod.state.lock().store(&table);
     let caller = Caller::new(&nodes[0]);
     let path = format!("/v1/trees/{}/b", tree.to_hex());
     let deliver = async {
-        until("it is pulled", || !nodes[0].velod.state.lock().jobs.is_empty()).await;
+        until("the pull has started", || !nodes[0].velod.state.lock().jobs.is_empty()).await;
         let mut state = nodes[0].velod.state.lock();
         let (priority, sizes) = state.pulled.clone();
-        assert_eq!(priority, Priority::Interactive, "somebody waits for it");
+        assert_eq!(priority, Priority::Interactive, "a client is waiting");
         assert_eq!(sizes, [Some(300_000)]);
         state.store(&contents[1]);
     };
@@ -350,7 +351,10 @@ async fn reads_of_incomplete_blobs_are_limited() {
     let paths: Vec<String> = (0..MAX_PENDING_BLOBS + 3).map(path).collect();
     let readers: FuturesUnordered<_> = paths.iter().map(|path| caller.get(path)).collect();
     let first: Vec<TestResponse> = readers.take(3).collect().await;
-    assert!(first.iter().all(|response| response.status == StatusCode::TOO_MANY_REQUESTS), "the others wait");
+    assert!(
+        first.iter().all(|response| response.status == StatusCode::TOO_MANY_REQUESTS),
+        "excess readers are rejected"
+    );
 }
 
 #[tokio::test]
@@ -360,7 +364,7 @@ async fn a_thousand_readers_share_one_job() {
     let path = format!("/v1/blobs/{}", BlobId::of(b"wanted").to_hex());
     let readers: FuturesUnordered<_> = (0..1000).map(|_| caller.get(&path)).collect();
     let deliver = async {
-        until("it is pulled", || !nodes[0].velod.state.lock().jobs.is_empty()).await;
+        until("the pull has started", || !nodes[0].velod.state.lock().jobs.is_empty()).await;
         tokio::time::sleep(Duration::from_millis(50)).await;
         nodes[0].velod.state.lock().store(b"wanted");
     };
@@ -370,7 +374,7 @@ async fn a_thousand_readers_share_one_job() {
 }
 
 #[tokio::test]
-async fn an_origin_that_fails_hides_no_members() {
+async fn lists_holders_when_the_origin_fails() {
     let folder = tempfile::tempdir().expect("a folder");
     let (nodes, _net) = cluster(1, Some(folder.path())).await;
     let blob = nodes[0].velod.state.lock().store(b"here");
@@ -379,8 +383,8 @@ async fn an_origin_that_fails_hides_no_members() {
     std::os::unix::fs::symlink(&link, &link).expect("a link to itself");
     assert!(nodes[0].services.transfers.origin.as_ref().expect("an origin").has(&blob).await.is_err());
     let response = Caller::new(&nodes[0]).get(&format!("/v1/where?id={blob}")).await;
-    let found: Vec<Holders> = response.json();
-    assert_eq!((found[0].holders.len(), found[0].origin), (1, None));
+    let result: Vec<Holders> = response.json();
+    assert_eq!((result[0].holders.len(), result[0].origin), (1, None));
 }
 
 #[tokio::test]
@@ -400,7 +404,7 @@ async fn the_page_needs_no_token_but_its_events_do() {
     let mut events = response
         .into_body()
         .into_data_stream()
-        .map(|part| String::from_utf8_lossy(&part.expect("more")).into_owned());
+        .map(|part| String::from_utf8_lossy(&part.expect("an event chunk")).into_owned());
     for name in ["history", "members", "now"] {
         let event = events.next().await.expect("an event");
         assert!(event.starts_with(&format!("event: {name}\n")), "{event}");
@@ -408,7 +412,7 @@ async fn the_page_needs_no_token_but_its_events_do() {
 }
 
 #[tokio::test]
-async fn a_drained_node_begins_nothing_and_is_no_source() {
+async fn a_drained_node_rejects_pulls_and_is_not_a_holder() {
     let (nodes, _net) = cluster(2, None).await;
     let blob = nodes[0].velod.state.lock().store(b"weights");
     let (drained, other) = (Caller::new(&nodes[0]), Caller::new(&nodes[1]));
@@ -426,7 +430,7 @@ async fn a_drained_node_begins_nothing_and_is_no_source() {
 }
 
 #[tokio::test]
-async fn a_member_that_is_down_is_named() {
+async fn status_reports_down_members() {
     let (nodes, _net) = cluster(2, None).await;
     nodes[0].services.cluster.roster().set_liveness(nodes[1].id(), Liveness::Down);
     let status: StatusView = Caller::new(&nodes[0]).get("/v1/status").await.json();
@@ -437,20 +441,20 @@ async fn a_member_that_is_down_is_named() {
 async fn a_member_generates_speed_test_content() {
     let (nodes, _net) = cluster(2, None).await;
     let caller = Caller::new(&nodes[0]);
-    let made: SpeedTestReply = caller
+    let created: SpeedTestReply = caller
         .request("POST", "/v1/trial", "{\"node\":\"n1\",\"count\":2,\"size_bytes\":3000000}")
         .await
         .json();
-    let ids: Vec<ObjectId> = made.blobs.iter().map(|id| id.parse().expect("an id")).collect();
+    let ids: Vec<ObjectId> = created.blobs.iter().map(|id| id.parse().expect("an id")).collect();
     assert!(ids.len() == 2 && ids[0] != ids[1]);
     let stored = nodes[1].velod.state.lock().blobs.clone();
     assert!(ids.iter().all(|id| stored.get(&id.blob).is_some_and(|content| content.len() == 3_000_000)));
     assert!(ids.iter().all(|id| !nodes[0].velod.state.lock().blobs.contains_key(&id.blob)));
-    for too_much in [
+    for oversized in [
         "{\"node\":\"n1\",\"count\":1001,\"size_bytes\":1}",
         "{\"node\":\"n1\",\"count\":2,\"size_bytes\":4000000000}",
     ] {
-        assert_eq!(caller.request("POST", "/v1/trial", too_much).await.status, 502);
+        assert_eq!(caller.request("POST", "/v1/trial", oversized).await.status, 502);
     }
     assert_eq!(
         caller.request("POST", "/v1/trial", "{\"node\":\"n7\",\"count\":1,\"size_bytes\":1}").await.status,
@@ -461,11 +465,11 @@ async fn a_member_generates_speed_test_content() {
 }
 
 #[tokio::test]
-async fn a_thousand_members_make_a_scrape_no_larger() {
+async fn scrape_size_does_not_grow_with_the_member_count() {
     let (nodes, _net) = cluster(1, None).await;
     let (caller, services) = (Caller::new(&nodes[0]), &nodes[0].services);
-    let one = caller.get("/metrics").await.body.len();
-    let record = services.cluster.roster().iter().next().expect("itself").member.record.clone();
+    let baseline_bytes = caller.get("/metrics").await.body.len();
+    let record = services.cluster.roster().iter().next().expect("the local member").member.record.clone();
     for _ in 1..1000 {
         let key = rcgen::KeyPair::generate_for(&rcgen::PKCS_ED25519).expect("a key").serialize_pem();
         let signed = Signer::from_pem(key.as_bytes()).expect("a key").sign(&record);
@@ -475,5 +479,5 @@ async fn a_thousand_members_make_a_scrape_no_larger() {
     let text = caller.get("/metrics").await.text();
     println!("{} bytes in {:?}", text.len(), started.elapsed());
     assert!(text.contains("velo_members{state=\"unknown\"} 999\n"), "{text}");
-    assert!(text.len() < one + 100, "{} bytes, {one} with one member", text.len());
+    assert!(text.len() < baseline_bytes + 100, "{} bytes, {baseline_bytes} with one member", text.len());
 }

@@ -31,9 +31,9 @@ pub(super) async fn holders(
     State(app): State<App>,
     Query(query): Query<Vec<(String, String)>>,
 ) -> JsonResult<Vec<Holders>> {
-    let search = 1..=MAX_ROOTS;
-    if !search.contains(&query.len()) || query.iter().any(|(key, _)| key != "id") {
-        return Err(ApiError::invalid("ask with `?id=ID[&id=ID…]`, 1024 at most"));
+    let allowed_count = 1..=MAX_ROOTS;
+    if !allowed_count.contains(&query.len()) || query.iter().any(|(key, _)| key != "id") {
+        return Err(ApiError::invalid("expected `?id=ID[&id=ID…]` with at most 1024 ids"));
     }
     let mut ids: Vec<ObjectId> = Vec::with_capacity(query.len());
     for (_, text) in &query {
@@ -46,23 +46,23 @@ pub(super) async fn holders(
     while let Some(response) = search.recv().await {
         responses.push(response);
     }
-    let silent: Vec<String> =
+    let unresponsive: Vec<String> =
         responses.iter().filter(|(_, holdings)| holdings.is_none()).map(|(node, _)| node.to_hex()).collect();
     let trees: Vec<BlobId> = ids.iter().filter(|id| id.kind == ObjectKind::Tree).map(|id| id.blob).collect();
-    let mut have_some = BTreeSet::new();
+    let mut holder_nodes = BTreeSet::new();
     for (node, holdings) in &responses {
         if holdings.iter().flatten().any(Option::is_some) {
-            have_some.insert(*node);
+            holder_nodes.insert(*node);
         }
     }
-    let trees = services.transfers.query_trees(&trees, &have_some).await;
-    let mut found = Vec::with_capacity(ids.len());
-    for (at, id) in ids.iter().enumerate() {
+    let trees = services.transfers.query_trees(&trees, &holder_nodes).await;
+    let mut results = Vec::with_capacity(ids.len());
+    for (index, id) in ids.iter().enumerate() {
         let holders = responses.iter().filter_map(|(node, holdings)| {
-            let holding = holdings.as_ref()?.get(at)?.as_ref()?;
+            let holding = holdings.as_ref()?.get(index)?.as_ref()?;
             let zone = services.cluster.roster().get(node).map(|entry| entry.member.record.zone.clone());
             let parts = trees.get(&(*node, id.blob));
-            // A tree is more than its table.
+            // A tree is complete only if all its blobs are.
             let has_all_parts =
                 id.kind == ObjectKind::Blob || parts.is_some_and(|parts| parts.complete == parts.total);
             Some(Holder {
@@ -89,9 +89,9 @@ pub(super) async fn holders(
             },
             None => None,
         };
-        found.push(Holders { id: id.to_string(), holders, unresponsive: silent.clone(), origin });
+        results.push(Holders { id: id.to_string(), holders, unresponsive: unresponsive.clone(), origin });
     }
-    Ok(Json(found))
+    Ok(Json(results))
 }
 
 pub(super) async fn tiers(
@@ -115,11 +115,11 @@ pub(super) fn refuse_drained(app: &App) -> Result<(), ApiError> {
 async fn roots(app: &App, request: &PullRequest) -> Result<Vec<ObjectId>, ApiError> {
     refuse_drained(app)?;
     if request.what.is_empty() || request.what.len() > MAX_ROOTS {
-        return Err(ApiError::invalid("give 1 to 1024 ids or names"));
+        return Err(ApiError::invalid("expected 1 to 1024 ids or names"));
     }
     let mut roots: Vec<ObjectId> = Vec::with_capacity(request.what.len());
-    for what in &request.what {
-        roots.push(resolve_reference(app, what).await?.id.parse().map_err(ApiError::invalid)?);
+    for reference in &request.what {
+        roots.push(resolve_reference(app, reference).await?.id.parse().map_err(ApiError::invalid)?);
     }
     Ok(roots)
 }
@@ -215,7 +215,8 @@ pub(super) async fn sources(
     Query(query): Query<SourcesQuery>,
     Body(request): Body<SourcesRequest>,
 ) -> JsonResult<SourcesReply> {
-    // Also on a drained node: the transfer runs already, and a reader of a mount may wait for it.
+    // Allowed on a drained node too: the transfer is already running, and a read from a mount may be waiting
+    // for it.
     let transfers = &app.services.transfers;
     let sources = match query.new {
         true => transfers.adopt_new_job(request.job).await.map(|()| Vec::new())?,
@@ -336,16 +337,16 @@ pub(super) async fn origin_put(
         )
     })?;
     let id: ObjectId = resolve_reference(&app, &request.id).await?.id.parse().map_err(ApiError::invalid)?;
-    let moved = origin.put(&services.velod, id).await?;
-    services.metrics.origin_written_bytes.inc_by(moved.bytes);
+    let uploaded = origin.put(&services.velod, id).await?;
+    services.metrics.origin_written_bytes.inc_by(uploaded.bytes);
     // The origin has a durable copy, so the local one may be evicted.
     if services.velod.pins().await?.contains(&id) {
         services.velod.pin(id, false).await?;
     }
     Ok(Json(OriginPutReply {
         id: id.to_string(),
-        written: moved.blobs,
-        bytes: moved.bytes,
-        present: moved.present,
+        written: uploaded.blobs,
+        bytes: uploaded.bytes,
+        present: uploaded.present,
     }))
 }

@@ -21,14 +21,14 @@ impl From<WarmError> for ApiError {
 
 fn view(app: &App, warm: &Warm) -> WarmView {
     let name = |node: &NodeId| app.services.cluster.name_of(node);
-    let node = |chosen: Target| {
-        let Target { node, zone, state, .. } = chosen;
-        let error = |code_of, message| Some(ErrorView { code: code(code_of).1.to_owned(), message });
+    let node = |target: Target| {
+        let Target { node, zone, state, .. } = target;
+        let error = |error_code, message| Some(ErrorView { code: code(error_code).1.to_owned(), message });
         let (state_name, id, error) = match state.ended {
             None => ("running", None, None),
             Some(WarmEnd::Complete { id, skipped_files: 0 }) => ("complete", Some(id.to_string()), None),
-            Some(WarmEnd::Complete { id, skipped_files: left_out }) => {
-                let reason = format!("{left_out} of its files could not be read: `velo get` names them");
+            Some(WarmEnd::Complete { id, skipped_files }) => {
+                let reason = format!("{skipped_files} of its files could not be read: `velo get` names them");
                 ("failed", Some(id.to_string()), error(velo_socket::ErrorCode::Unreachable, reason))
             }
             Some(WarmEnd::Failed { code, reason }) => ("failed", None, error(code, reason)),

@@ -56,7 +56,7 @@ impl Assembly {
     fn add(&mut self, segment: Mapping) {
         self.segments.push(segment.blob);
         for attestation in segment.attestations {
-            if !self.attestations.iter().any(|one| one.signer == attestation.signer) {
+            if !self.attestations.iter().any(|existing| existing.signer == attestation.signer) {
                 self.attestations.push(attestation);
             }
         }
@@ -124,10 +124,10 @@ impl Assembler {
         done_bytes: &Arc<AtomicU64>,
     ) -> Result<Mapping, ImportError> {
         let (file, token) = &seal(file, token.as_deref());
-        // Segments need the sealed URL too: the dispatcher does not seal a file whose token is already
-        // sealed.
-        let sealed_url = file.url.clone();
-        let segments = segments.map(move |segment| SourceFile { url: sealed_url.clone(), ..segment });
+        // Segments need the URL without secrets too, because the dispatcher leaves a URL unchanged if the
+        // token already contains the full URL.
+        let public_url = file.url.clone();
+        let segments = segments.map(move |segment| SourceFile { url: public_url.clone(), ..segment });
         let key = file.key();
         if let Some((mapping, _)) = self.mappings.get(&key).await
             && self.mappings.has_holder(&mapping).await
@@ -142,8 +142,8 @@ impl Assembler {
         let failure = Arc::new(Mutex::new(None));
         let chunks = self.stream_segments(segments, token.clone(), done_bytes, &assembly, &failure);
         let size_bytes = file.size_bytes.unwrap_or(0);
-        let pipe = |error: std::io::Error| VelodError::Down(error.to_string());
-        let (writer, reader) = PipeWriter::new(chunks, &file.url).map_err(pipe)?;
+        let pipe_error = |error: std::io::Error| VelodError::Down(error.to_string());
+        let (writer, reader) = PipeWriter::new(chunks, &file.url).map_err(pipe_error)?;
         let writer = writer.with_digest(version::digest(&file.version, size_bytes));
         let (ingested, written) = tokio::join!(self.velod.ingest_sized(size_bytes, reader), writer.run());
         if let Some(error) = failure.lock().take() {
@@ -186,9 +186,9 @@ impl Assembler {
     ) -> Chunks {
         let (this, done_bytes, assembly, failure) =
             (Arc::clone(self), Arc::clone(done_bytes), Arc::clone(assembly), Arc::clone(failure));
-        let fetching = this.clone();
+        let assembler = this.clone();
         let contents = futures_util::stream::iter(segments).map(move |segment| {
-            let (this, token, done_bytes) = (Arc::clone(&fetching), token.clone(), Arc::clone(&done_bytes));
+            let (this, token, done_bytes) = (Arc::clone(&assembler), token.clone(), Arc::clone(&done_bytes));
             async move {
                 let segment_bytes = AtomicU64::new(0);
                 for _ in 0..MAX_ATTEMPTS {
@@ -204,18 +204,18 @@ impl Assembler {
                 Err(ImportError::Lost(segment.url))
             }
         });
-        let ahead =
+        let prefetch_count =
             if self.cluster.reachable().is_empty() { SINGLE_NODE_PREFETCH } else { READ_AHEAD_SEGMENTS };
-        let joined = contents.buffered(ahead).map_ok(move |(mapping, content)| {
+        let joined = contents.buffered(prefetch_count).map_ok(move |(mapping, content)| {
             assembly.lock().add(mapping);
             content.chunks()
         });
-        let failed = move |error: ImportError| {
+        let record_failure = move |error: ImportError| {
             let reason = error.to_string();
             *failure.lock() = Some(error);
             RemoteError::Failed { url: String::new(), reason }
         };
-        joined.try_flatten().map_err(failed).boxed()
+        joined.try_flatten().map_err(record_failure).boxed()
     }
 }
 
@@ -228,15 +228,15 @@ mod tests {
     use super::*;
     use velo_proto::payloads::Version;
 
-    /// A server of `one|two|`, in ranges of four bytes. The first is held back until there is a permit.
-    async fn server(first: Arc<Semaphore>) -> String {
+    /// Starts a server for `one|two|`, in ranges of four bytes. The first range waits for a permit.
+    async fn server(first_range_permits: Arc<Semaphore>) -> String {
         let handler = move |headers: axum::http::HeaderMap| {
-            let first = Arc::clone(&first);
+            let first_range_permits = Arc::clone(&first_range_permits);
             async move {
                 let range = headers.get(header::RANGE).and_then(|range| range.to_str().ok());
                 let (content, range) = match range {
                     Some("bytes=0-3") => {
-                        first.acquire().await.expect("open").forget();
+                        first_range_permits.acquire().await.expect("an open semaphore").forget();
                         ("one|", "bytes 0-3/8")
                     }
                     _ => ("two|", "bytes 4-7/8"),
@@ -246,7 +246,7 @@ mod tests {
             }
         };
         let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.expect("a free port");
-        let url = format!("http://{}/file", listener.local_addr().expect("its address"));
+        let url = format!("http://{}/file", listener.local_addr().expect("a local address"));
         tokio::spawn(async move { axum::serve(listener, Router::new().fallback(handler)).await });
         url
     }
@@ -254,25 +254,26 @@ mod tests {
     #[tokio::test]
     async fn a_segment_may_be_deleted_before_it_is_joined() {
         let (nodes, _net) = crate::tests::cluster(1, None).await;
-        let (node, first) = (&nodes[0], Arc::new(Semaphore::new(0)));
-        let url = format!("{}?X-Amz-Signature=secret", server(Arc::clone(&first)).await);
+        let (node, first_range_permits) = (&nodes[0], Arc::new(Semaphore::new(0)));
+        let url = format!("{}?X-Amz-Signature=secret", server(Arc::clone(&first_range_permits)).await);
         let version = Version::Tag("\"a\"".to_owned());
         let file = SourceFile { url, version, size_bytes: Some(8), ranges: true, part: None };
-        let whole = file.clone();
+        let full_file = file.clone();
         let segments = [(0, 4), (4, 8)]
-            .map(|part| SourceFile { part: Some(part), size_bytes: Some(4), ..whole.clone() })
+            .map(|part| SourceFile { part: Some(part), size_bytes: Some(4), ..full_file.clone() })
             .into_iter();
         let done_bytes = Arc::new(AtomicU64::new(0));
-        let (services, counted) = (Arc::clone(&node.services), Arc::clone(&done_bytes));
+        let (services, progress) = (Arc::clone(&node.services), Arc::clone(&done_bytes));
         let assembling = tokio::spawn(async move {
-            services.imports.in_flight.assembler.assemble(&file, segments, None, &counted).await
+            services.imports.in_flight.assembler.assemble(&file, segments, None, &progress).await
         });
-        crate::tests::until("the second is there", || done_bytes.load(Ordering::Relaxed) == 4).await;
+        crate::tests::until("the second segment has arrived", || done_bytes.load(Ordering::Relaxed) == 4)
+            .await;
         // The import of another file with the same segment would delete it like this.
         assert!(node.velod.state.lock().blobs.remove(&BlobId::of(b"two|")).is_some());
         // Enough permits for retries.
-        first.add_permits(100);
-        let mapping = assembling.await.expect("no panic").expect("both are joined");
+        first_range_permits.add_permits(100);
+        let mapping = assembling.await.expect("no panic").expect("assembly succeeds");
         assert_eq!(mapping.blob, BlobId::of(b"one|two|"));
         let metadata = node.velod.state.lock().metadata.clone();
         let mappings = metadata.iter().filter(|((table, _), _)| table == "urls").map(|(_, value)| value);

@@ -101,10 +101,10 @@ impl CrossChecker {
     ) -> SpotCheckResult {
         let pieces = Pieces::new(file.size_bytes.unwrap_or(0));
         let outboard = Outboard::decode(blob, outboard).ok();
-        let fits = |outboard: &Outboard| Some(outboard.size_bytes()) == file.size_bytes;
-        if pieces.count() > 1 && !outboard.as_ref().is_some_and(fits) {
+        let size_matches = |outboard: &Outboard| Some(outboard.size_bytes()) == file.size_bytes;
+        if pieces.count() > 1 && !outboard.as_ref().is_some_and(size_matches) {
             return SpotCheckResult::Unable(
-                "the data in the request does not describe this content".to_owned(),
+                "the outboard in the request does not match the blob or its size".to_owned(),
             );
         }
         let random = || {
@@ -113,24 +113,25 @@ impl CrossChecker {
             let _ = getrandom::fill(&mut bytes);
             u64::from_le_bytes(bytes)
         };
-        let chosen = self.sampler.lock().choose(pieces.count(), random);
-        for index in &chosen {
+        let sampled_pieces = self.sampler.lock().choose(pieces.count(), random);
+        for index in &sampled_pieces {
             // The requester times out too, and this handler occupies one of the few slots for peer requests.
             let read = self.read_piece(file, token.clone(), pieces.range(*index));
             let read = tokio::time::timeout(TIMEOUT, read).await;
             let read = read.unwrap_or_else(|_| Err(RemoteError::NoResponse(file.url.clone())));
-            let same = read.map(|bytes| match &outboard {
+            let is_match = read.map(|bytes| match &outboard {
                 Some(outboard) => chaining_value(*index, &bytes) == outboard.values()[*index as usize],
                 None => BlobId::of(&bytes) == blob,
             });
-            match same {
+            match is_match {
                 Ok(true) => {}
                 Ok(false) => return SpotCheckResult::Differs,
                 Err(error) => return SpotCheckResult::Unable(error.to_string()),
             }
         }
         SpotCheckResult::Same(
-            (!chosen.is_empty()).then(|| self.mappings.attest(file, blob, chosen.len() as u64)),
+            (!sampled_pieces.is_empty())
+                .then(|| self.mappings.attest(file, blob, sampled_pieces.len() as u64)),
         )
     }
 
@@ -142,11 +143,13 @@ impl CrossChecker {
     ) -> Result<Vec<u8>, RemoteError> {
         let start = file.part.map_or(0, |(start, _)| start);
         let remote = self.sources.remote(file, token)?;
-        let read = Arc::new(AtomicU64::new(0));
+        let read_bytes = Arc::new(AtomicU64::new(0));
         let range = start + range.start..start + range.end;
-        let chunks: Result<Vec<_>, _> =
-            remote.read_part(range, version::expected(&file.version), Arc::clone(&read)).try_collect().await;
-        self.metrics.origin_read_bytes.inc_by(read.load(Ordering::Relaxed));
+        let chunks: Result<Vec<_>, _> = remote
+            .read_part(range, version::expected(&file.version), Arc::clone(&read_bytes))
+            .try_collect()
+            .await;
+        self.metrics.origin_read_bytes.inc_by(read_bytes.load(Ordering::Relaxed));
         Ok(chunks?.concat())
     }
 }
@@ -169,7 +172,7 @@ mod tests {
             std::future::ready((StatusCode::PARTIAL_CONTENT, headers, content))
         };
         let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.expect("a free port");
-        let url = format!("http://{}/file", listener.local_addr().expect("its address"));
+        let url = format!("http://{}/file", listener.local_addr().expect("a local address"));
         tokio::spawn(async move { axum::serve(listener, Router::new().fallback(handler)).await });
         url
     }
@@ -189,19 +192,18 @@ mod tests {
                 .cross_checker
                 .request(&file, None, blob)
                 .await
-                .expect("it is the same"));
+                .expect("the bytes match"));
         }
         let attestation = attestation.expect("a piece was sampled");
         let (mapping, signed) = services.imports.mappings.sign(&file, blob, 5, vec![attestation.clone()]);
         assert_eq!(nodes[1].services.imports.mappings.verify(&signed, &file.key()), Ok(mapping));
-        let (_, false_claim) =
-            services.imports.mappings.sign(&file, BlobId::of(b"wrong"), 5, vec![attestation]);
+        let (_, forged) = services.imports.mappings.sign(&file, BlobId::of(b"wrong"), 5, vec![attestation]);
         let reason = nodes[1]
             .services
             .imports
             .mappings
-            .verify(&false_claim, &file.key())
-            .expect_err("another content");
+            .verify(&forged, &file.key())
+            .expect_err("the attestation is for another blob");
         assert!(reason.contains("confirmed different content"), "{reason}");
 
         is_corrupt.store(true, Ordering::Relaxed);
@@ -223,23 +225,23 @@ mod tests {
         // The revoked node downloaded a segment of a file that another node assembled.
         let segment = SourceFile { part: Some((0, 3)), size_bytes: Some(3), ..file.clone() };
         let segment = revoked.imports.mappings.attest(&segment, BlobId::of(b"rig"), 1);
-        let (_, joined) = services.imports.mappings.sign(&file, blob, 5, vec![segment]);
-        let (mapping, read) = revoked.imports.mappings.sign(&file, blob, 5, vec![]);
+        let (_, assembled) = services.imports.mappings.sign(&file, blob, 5, vec![segment]);
+        let (mapping, downloaded) = revoked.imports.mappings.sign(&file, blob, 5, vec![]);
         let (_, attested) = services.imports.mappings.sign(&file, blob, 5, vec![attestation]);
         let files = [("name".to_owned(), file)];
         let listing = services.imports.mappings.listing_key(&files);
         assert!(services.imports.mappings.verify(&attested, &key).is_ok());
-        assert!(services.imports.mappings.verify(&joined, &key).is_ok());
-        services.imports.accept_mapping(&read).await.expect("it is a member");
-        assert_eq!(services.imports.mappings.get(&key).await, Some((mapping, read.clone())));
+        assert!(services.imports.mappings.verify(&assembled, &key).is_ok());
+        services.imports.accept_mapping(&downloaded).await.expect("the signer is a member");
+        assert_eq!(services.imports.mappings.get(&key).await, Some((mapping, downloaded.clone())));
 
         services.admission.revoke(nodes[2].id()).await.expect("revoked");
         assert_eq!(services.imports.mappings.get(&key).await, None, "cached mappings are rejected too");
-        for signed in [&read, &attested, &joined] {
-            let reason = services.imports.mappings.verify(signed, &key).expect_err("it is revoked");
+        for signed in [&downloaded, &attested, &assembled] {
+            let reason = services.imports.mappings.verify(signed, &key).expect_err("the signer is revoked");
             assert!(reason.contains("is revoked"), "{reason}");
         }
-        assert!(services.imports.accept_mapping(&read).await.is_err());
+        assert!(services.imports.accept_mapping(&downloaded).await.is_err());
         assert_ne!(services.imports.mappings.listing_key(&files), listing, "trees are rebuilt");
     }
 }

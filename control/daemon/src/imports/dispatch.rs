@@ -43,7 +43,7 @@ impl SkippedNodes {
     fn add(&self, host: &str, node: NodeId) {
         let mut skipped = self.0.lock();
         if skipped.len() >= MAX_SKIPPED {
-            skipped.retain(|_, since| since.elapsed() < SKIP_DURATION);
+            skipped.retain(|_, skipped_at| skipped_at.elapsed() < SKIP_DURATION);
         }
         if skipped.len() < MAX_SKIPPED {
             skipped.insert((host.to_owned(), node), Instant::now());
@@ -51,14 +51,17 @@ impl SkippedNodes {
     }
 
     fn contains(&self, host: &str, node: NodeId) -> bool {
-        self.0.lock().get(&(host.to_owned(), node)).is_some_and(|since| since.elapsed() < SKIP_DURATION)
+        self.0
+            .lock()
+            .get(&(host.to_owned(), node))
+            .is_some_and(|skipped_at| skipped_at.elapsed() < SKIP_DURATION)
     }
 }
 
 impl ImportError {
     /// Whether the server denied access to the nodes that tried.
     pub(crate) fn is_denied(&self) -> bool {
-        matches!(self, Self::Download { reason: why, .. } if is_denied(why))
+        matches!(self, Self::Download { reason, .. } if is_denied(reason))
     }
 }
 
@@ -153,11 +156,11 @@ impl Dispatcher {
         let (mut failures, mut failed_nodes) = (Failures::default(), Vec::new());
         loop {
             let node = failover.reader();
-            let mut failed = |reason: String| {
+            let mut record_failure = |reason: String| {
                 if is_node_specific(&reason) {
                     failed_nodes.push(node);
                 }
-                // Nodes of 0.1.0 do not understand sealed URLs.
+                // Nodes of 0.1.0 do not support tokens that contain the full URL.
                 let others_may_succeed =
                     is_node_specific(&reason) || is_sealed(token.as_deref()) && node != self.node;
                 failures.add(self.name_and_id(&node), reason);
@@ -177,11 +180,11 @@ impl Dispatcher {
                             failed_nodes.into_iter().for_each(|node| skipped.add(&host, node));
                             return Ok(mapping);
                         }
-                        Err(reason) => failed(reason),
+                        Err(reason) => record_failure(reason),
                     }
                 }
                 Ok(PeerResponse::Fetching(FetchStatus::Failed(reason))) => {
-                    failed(reason.replace(NO_CONNECTION_WIRE_TEXT, NO_CONNECTION))
+                    record_failure(reason.replace(NO_CONNECTION_WIRE_TEXT, NO_CONNECTION))
                 }
                 Ok(PeerResponse::Fetching(FetchStatus::InSegments)) => ReaderState::Declined,
                 Ok(PeerResponse::Fetching(FetchStatus::Waiting { read_bytes, reason, seconds })) => {
@@ -234,13 +237,13 @@ mod tests {
     /// Starts a server that denies the given number of requests, and then responds with the request path.
     async fn server(refusals: Arc<AtomicU64>) -> String {
         let handler = move |uri: axum::http::Uri| {
-            let left =
-                refusals.fetch_update(Ordering::Relaxed, Ordering::Relaxed, |left| left.checked_sub(1));
-            let status = if left.is_ok() { StatusCode::FORBIDDEN } else { StatusCode::OK };
+            let remaining = refusals
+                .fetch_update(Ordering::Relaxed, Ordering::Relaxed, |remaining| remaining.checked_sub(1));
+            let status = if remaining.is_ok() { StatusCode::FORBIDDEN } else { StatusCode::OK };
             std::future::ready((status, uri.path().to_owned()))
         };
         let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.expect("a free port");
-        let url = format!("http://{}", listener.local_addr().expect("its address"));
+        let url = format!("http://{}", listener.local_addr().expect("a local address"));
         tokio::spawn(async move { axum::serve(listener, Router::new().fallback(handler)).await });
         url
     }
@@ -264,23 +267,23 @@ mod tests {
         let download = async |path: &str| {
             let file = file(&server, path);
             services.imports.dispatcher.download(&file, None, &AtomicU64::new(0)).await?;
-            let (_, signed) = services.imports.mappings.get(&file.key()).await.expect("it is known now");
+            let (_, signed) = services.imports.mappings.get(&file.key()).await.expect("a stored mapping");
             Ok::<_, ImportError>(signed.signer)
         };
-        let reader = download("/first").await.expect("the third may read it");
+        let reader = download("/first").await.expect("the third node has access");
         for path in ["/a", "/b", "/c", "/d", "/e", "/f"] {
-            assert_eq!(download(path).await.expect("it is read"), reader, "the other nodes are skipped");
+            assert_eq!(download(path).await.expect("read succeeds"), reader, "the other nodes are skipped");
         }
 
         refusals.store(u64::MAX, Ordering::Relaxed);
-        let error = download("/g").await.expect_err("nobody may read it");
+        let error = download("/g").await.expect_err("all nodes are denied");
         let message = error.to_string();
         assert!(error.is_denied(), "{error:?}");
         assert!(message.contains(&reader.short()) && message.contains("credentials"), "{message}");
     }
 
     #[tokio::test]
-    async fn the_secrets_of_a_url_are_in_no_mapping() {
+    async fn mappings_contain_no_url_secrets() {
         let (nodes, _net) = crate::tests::cluster(2, None).await;
         let server = server(Arc::default()).await.replace("http://", "http://user:secret1@");
         let mut file = file(&server, "/a");
@@ -291,7 +294,7 @@ mod tests {
             .dispatcher
             .download(&file, None, &AtomicU64::new(0))
             .await
-            .expect("it is read");
+            .expect("read succeeds");
         for node in &nodes {
             for value in node.velod.state.lock().metadata.values() {
                 let text = String::from_utf8_lossy(value);
@@ -303,12 +306,12 @@ mod tests {
     #[test]
     fn denials_and_connection_errors_are_recognised_by_their_text() {
         let (url, reason) = ("s3://bucket/key".to_owned(), "access is denied".to_owned());
-        let broken = |reason: &str| {
+        let connection_error = |reason: &str| {
             RemoteError::Connection { url: url.clone(), reason: reason.to_owned() }.to_string()
         };
-        let no_route = broken(&format!("{NO_CONNECTION} (refused)"));
+        let no_route = connection_error(&format!("{NO_CONNECTION} (refused)"));
         assert!(is_node_specific(&no_route) && !is_denied(&no_route));
-        assert!(!is_node_specific(&broken("it ended early")));
+        assert!(!is_node_specific(&connection_error("the response ended early")));
         assert!(is_denied(&RemoteError::Denied { url: url.clone(), reason: reason.clone() }.to_string()));
         assert!(!is_denied(&RemoteError::Archived { url: url.clone(), reason: reason.clone() }.to_string()));
         assert!(!is_denied(&RemoteError::Failed { url: url.clone(), reason }.to_string()));

@@ -31,7 +31,7 @@ use crate::velod::{Velod, VelodError};
 const FAILURE_TTL: Duration = Duration::from_secs(3);
 /// Maximum number of running and queued downloads.
 const MAX_DOWNLOADS: usize = 64;
-/// [`NO_CONNECTION`] between nodes. Nodes of all releases match on this text, so it must not change.
+/// The wire form of [`NO_CONNECTION`]. Nodes of all releases match on this text, so it must not change.
 pub(super) const NO_CONNECTION_WIRE_TEXT: &str = "no connection comes about";
 
 /// The state of one download.
@@ -51,8 +51,8 @@ impl Download {
         let read_bytes = self.read_bytes.load(Ordering::Relaxed);
         let is_stalled = self.reported_bytes.swap(read_bytes, Ordering::Relaxed) == read_bytes;
         match current_delay(&server(url)).filter(|_| is_stalled) {
-            Some((reason, left)) => {
-                FetchStatus::Waiting { read_bytes, reason, seconds: left.as_secs() as u32 + 1 }
+            Some((reason, remaining)) => {
+                FetchStatus::Waiting { read_bytes, reason, seconds: remaining.as_secs() as u32 + 1 }
             }
             None => FetchStatus::Reading(read_bytes),
         }
@@ -112,8 +112,8 @@ impl Downloader {
         }
         let mut downloads = self.downloads.lock();
         if let Some(state) = downloads.get(&key) {
-            let failed = state.failure.lock().clone();
-            return match failed {
+            let failure = state.failure.lock().clone();
+            return match failure {
                 None if state.started.load(Ordering::Relaxed) => state.progress(&file.url),
                 None => FetchStatus::Queued(self.total_read_bytes(&downloads)),
                 Some((_, reason)) => {
@@ -141,8 +141,9 @@ impl Downloader {
 
     /// Returns the bytes of all finished and running downloads.
     fn total_read_bytes(&self, downloads: &HashMap<Key, Arc<Download>>) -> u64 {
-        let now: u64 = downloads.values().map(|state| state.read_bytes.load(Ordering::Relaxed)).sum();
-        self.metrics.origin_read_bytes.get() + now
+        let in_progress_bytes: u64 =
+            downloads.values().map(|state| state.read_bytes.load(Ordering::Relaxed)).sum();
+        self.metrics.origin_read_bytes.get() + in_progress_bytes
     }
 
     async fn download(
@@ -152,7 +153,7 @@ impl Downloader {
         token: Option<String>,
         state: &Download,
     ) -> Result<(), ImportError> {
-        let since = Instant::now();
+        let started_at = Instant::now();
         let remote = self.sources.remote(file, token.clone())?;
         let max_buffer_bytes = RANGES as u64 * RANGE_BYTES;
         let buffer_kib =
@@ -170,13 +171,18 @@ impl Downloader {
         let Ingested { blob, size_bytes } = ingested?;
         self.metrics.origin_needed_bytes.inc_by(size_bytes);
         let attestation = self.cross_checker.request(file, token, blob).await?;
-        let (url, ms) = (redact_url(&file.url), since.elapsed().as_millis() as u64);
+        let (url, ms) = (redact_url(&file.url), started_at.elapsed().as_millis() as u64);
         let checked_by = attestation.as_ref().map(|attestation| attestation.signer.short());
         tracing::info!(url, %blob, bytes = size_bytes, ms, vouched = checked_by, "read for the cluster");
         // The mapping of the assembled file must name the nodes that downloaded its segments.
-        let own = file.part.map(|_| self.mappings.attest(file, blob, Pieces::new(size_bytes).count()));
-        let (_, signed) =
-            self.mappings.sign(file, blob, size_bytes, own.into_iter().chain(attestation).collect());
+        let own_attestation =
+            file.part.map(|_| self.mappings.attest(file, blob, Pieces::new(size_bytes).count()));
+        let (_, signed) = self.mappings.sign(
+            file,
+            blob,
+            size_bytes,
+            own_attestation.into_iter().chain(attestation).collect(),
+        );
         self.mappings.store(key, &signed).await?;
         Ok(())
     }
@@ -200,8 +206,8 @@ impl Downloader {
                 (chunks, version::digest(&file.version, size_bytes))
             }
         };
-        let pipe = |error: std::io::Error| VelodError::Down(error.to_string());
-        let (writer, reader) = PipeWriter::new(chunks, remote.url()).map_err(pipe)?;
+        let pipe_error = |error: std::io::Error| VelodError::Down(error.to_string());
+        let (writer, reader) = PipeWriter::new(chunks, remote.url()).map_err(pipe_error)?;
         let (ingested, written) =
             tokio::join!(self.velod.ingest_sized(size_bytes, reader), writer.with_digest(digest).run());
         written?;
@@ -215,12 +221,12 @@ impl Downloader {
         remote: &Remote,
         read_bytes: &Arc<AtomicU64>,
     ) -> Result<Ingested, ImportError> {
-        let failed = |error: std::io::Error| RemoteError::Failed {
+        let temp_file_error = |error: std::io::Error| RemoteError::Failed {
             url: file.url.clone(),
-            reason: format!("it cannot be kept in the data directory while its size is not known: {error}"),
+            reason: format!("cannot buffer a file of unknown size in the data directory: {error}"),
         };
         let mut chunks = remote.read(None, version::expected(&file.version), Arc::clone(read_bytes)).await?;
-        let mut temporary = tempfile::tempfile_in(self.cluster.files.data_dir()).map_err(failed)?;
+        let mut temporary = tempfile::tempfile_in(self.cluster.files.data_dir()).map_err(temp_file_error)?;
         let mut size_bytes = 0;
         while let Some(chunk) = chunks.try_next().await? {
             size_bytes += chunk.len() as u64;
@@ -230,9 +236,9 @@ impl Downloader {
                 .await
                 .map_err(std::io::Error::other)
                 .and_then(|temporary| temporary)
-                .map_err(failed)?;
+                .map_err(temp_file_error)?;
         }
-        temporary.rewind().map_err(failed)?;
+        temporary.rewind().map_err(temp_file_error)?;
         Ok(self.velod.ingest_sized(size_bytes, temporary.into()).await?)
     }
 }
@@ -259,20 +265,24 @@ mod tests {
         let download = async |path: &str| {
             let file = source(path);
             services.imports.dispatcher.download(&file, None, &AtomicU64::new(0)).await?;
-            let (_, signed) = services.imports.mappings.get(&file.key()).await.expect("it is known now");
+            let (_, signed) = services.imports.mappings.get(&file.key()).await.expect("a stored mapping");
             Ok::<_, ImportError>(signed.signer)
         };
         // The first two candidates report that they cannot connect.
         let key = source("/first").key();
         let connected = rank_readers(&key, nodes.iter().map(Node::id).collect())[2];
         for node in nodes.iter().filter(|node| node.id() != connected) {
-            let failed = Mutex::new(Some((Instant::now(), format!("{NO_CONNECTION} (refused)"))));
-            let state = Download { failure: failed, ..Download::default() };
+            let failure = Mutex::new(Some((Instant::now(), format!("{NO_CONNECTION} (refused)"))));
+            let state = Download { failure, ..Download::default() };
             node.services.imports.downloader.downloads.lock().insert(key, Arc::new(state));
         }
-        assert_eq!(download("/first").await.expect("the third can connect"), connected);
+        assert_eq!(download("/first").await.expect("the third node can connect"), connected);
         for path in ["/a", "/b", "/c", "/d", "/e", "/f"] {
-            assert_eq!(download(path).await.expect("it is read"), connected, "the other nodes are skipped");
+            assert_eq!(
+                download(path).await.expect("read succeeds"),
+                connected,
+                "the other nodes are skipped"
+            );
         }
     }
 }

@@ -94,7 +94,7 @@ impl Import {
 
     /// Returns the progress. Bytes that are downloaded and then transferred count once.
     pub(crate) fn done_bytes(&self) -> u64 {
-        self.file_progress.lock().iter().map(|part| part.load(Ordering::Relaxed)).sum()
+        self.file_progress.lock().iter().map(|counter| counter.load(Ordering::Relaxed)).sum()
     }
 
     /// Returns the result, if any. Each call keeps a running import alive.
@@ -105,8 +105,8 @@ impl Import {
 
     /// Describes the current retry delay of the server, for the user.
     pub(crate) fn retry_status(&self) -> Option<String> {
-        let (reason, left) = current_delay(&self.server)?;
-        Some(format!("waiting for {}: {reason}; next try in {} s", self.server, left.as_secs() + 1))
+        let (reason, remaining) = current_delay(&self.server)?;
+        Some(format!("waiting for {}: {reason}; next try in {} s", self.server, remaining.as_secs() + 1))
     }
 
     /// Returns the skipped files, with the reasons.
@@ -140,9 +140,9 @@ impl Import {
     }
 
     fn add_progress_counter(&self) -> Arc<AtomicU64> {
-        let part = Arc::new(AtomicU64::new(0));
-        self.file_progress.lock().push(Arc::clone(&part));
-        part
+        let counter = Arc::new(AtomicU64::new(0));
+        self.file_progress.lock().push(Arc::clone(&counter));
+        counter
     }
 }
 
@@ -163,9 +163,9 @@ impl Imports {
         let number = imports.last_key_value().map_or(1, |(last, _)| last + 1);
         let import = Arc::new(Import::new(number, &source));
         if imports.len() >= MAX_IMPORTS {
-            let ended =
+            let finished =
                 imports.iter().find(|(_, import)| import.result.lock().is_some()).map(|(number, _)| *number);
-            ended.map(|number| imports.remove(&number));
+            finished.map(|number| imports.remove(&number));
         }
         imports.insert(number, Arc::clone(&import));
         drop(imports);
@@ -177,7 +177,7 @@ impl Imports {
                 }
             };
             tokio::select! {
-                ended = catch_panic(&source.url, this.run_import(&source, &running)) => running.finish(ended),
+                finished = catch_panic(&source.url, this.run_import(&source, &running)) => running.finish(finished),
                 () = cancelled => this.cancel(&running),
             }
         });
@@ -218,8 +218,8 @@ impl Imports {
         token: Option<&str>,
         import: &Import,
     ) -> Result<ObjectId, ImportError> {
-        let Directory { mut files, left_out } = directory;
-        import.skipped_files.lock().extend(left_out);
+        let Directory { mut files, left_out: skipped_files } = directory;
+        import.skipped_files.lock().extend(skipped_files);
         files.sort_by(|(a, _), (b, _)| a.cmp(b));
         import.files[0].store(files.len() as u64, Ordering::Relaxed);
         let total = files.iter().filter_map(|(_, file)| file.size_bytes).sum();
@@ -231,41 +231,42 @@ impl Imports {
         {
             return Ok(tree);
         }
-        let mut parts = futures_util::stream::iter(files)
+        let mut fetches = futures_util::stream::iter(files)
             .map(|(path, file)| async move {
                 let fetched = self.fetch_file(&file, token, import).await;
                 (path, file.url, fetched)
             })
             .buffered(MAX_CONCURRENT_FILES);
-        let (mut read, mut as_listed, mut first_error, mut failures) = (Vec::new(), true, None, 0);
-        while let Some((path, url, fetched)) = parts.next().await {
+        let (mut fetched_files, mut matches_listing, mut first_error, mut failures) =
+            (Vec::new(), true, None, 0);
+        while let Some((path, url, fetched)) = fetches.next().await {
             match fetched {
                 Ok(fetched) => {
-                    as_listed &= fetched.as_listed;
+                    matches_listing &= fetched.as_listed;
                     failures = 0;
-                    read.push((path, fetched.content));
+                    fetched_files.push((path, fetched.content));
                 }
                 Err(error) => {
                     failures += usize::from(!error.is_about_one_file());
                     let is_fatal = match &error {
                         ImportError::Velod(_) | ImportError::Cancelled(_) => true,
                         error if error.is_transient() => failures >= MAX_CONSECUTIVE_FAILURES,
-                        _ => read.is_empty() && failures >= MAX_INITIAL_FAILURES,
+                        _ => fetched_files.is_empty() && failures >= MAX_INITIAL_FAILURES,
                     };
                     if is_fatal {
                         return Err(error);
                     }
-                    as_listed = false;
+                    matches_listing = false;
                     import.skip_file(&url, &error.to_string());
                     first_error.get_or_insert(error);
                 }
             }
         }
-        if let Some(error) = first_error.filter(|_| read.is_empty()) {
+        if let Some(error) = first_error.filter(|_| fetched_files.is_empty()) {
             return Err(error);
         }
-        let tree = build_tree(&self.velod, &import.url, read).await?;
-        if as_listed {
+        let tree = build_tree(&self.velod, &import.url, fetched_files).await?;
+        if matches_listing {
             self.mappings.store_tree(&listing, tree.blob).await?;
         }
         Ok(tree)
@@ -279,14 +280,14 @@ impl Imports {
         import: &Import,
     ) -> Result<FetchedFile, ImportError> {
         let (done_bytes, mut file, mut restarts) = (import.add_progress_counter(), file.clone(), 0);
-        let mut seen = vec![file.version.clone()];
+        let mut seen_versions = vec![file.version.clone()];
         let fetched = loop {
             let error = match self.fetch_version(&file, token, &done_bytes).await {
                 Ok(content) => break FetchedFile { content, as_listed: restarts == 0 },
                 Err(error @ (ImportError::Velod(_) | ImportError::Cancelled(_))) => return Err(error),
                 Err(error) => error,
             };
-            // The content of a digest does not change.
+            // A file that is identified by its digest cannot have changed, so a restart would not help.
             if file.version.is_digest() {
                 return Err(error);
             }
@@ -299,8 +300,8 @@ impl Imports {
             }
             // Errors of other nodes arrive only as text, so probe the server for a new version.
             match self.sources.probe(&file.url, token.map(str::to_owned)).await? {
-                Listing::File(current) if !seen.contains(&current.version) => {
-                    seen.push(current.version.clone());
+                Listing::File(current) if !seen_versions.contains(&current.version) => {
+                    seen_versions.push(current.version.clone());
                     file = current;
                 }
                 // A version that reappears indicates load-balanced servers. Use a single response from one of

@@ -18,7 +18,7 @@ use super::mapping::Mapping;
 use super::{ImportError, catch_panic};
 use crate::cluster::Cluster;
 
-/// Interval at which a waiting caller renews its interest and reads the progress.
+/// Interval at which a waiting caller keeps the fetch alive and reads its progress.
 const RENEW_INTERVAL: Duration = Duration::from_millis(200);
 /// Time without a waiting caller after which a fetch is abandoned. Finished segments stay cached.
 const ABANDON_TIMEOUT: Duration = Duration::from_secs(30);
@@ -38,10 +38,10 @@ pub(super) struct PendingFile {
 }
 
 impl PendingFile {
-    /// Extends the callers' interest in the file.
+    /// Extends the time for which the file counts as wanted.
     fn keep_alive(&self, until: Instant) {
-        let mut wanted = self.wanted_until.lock();
-        *wanted = until.max(*wanted);
+        let mut wanted_until = self.wanted_until.lock();
+        *wanted_until = until.max(*wanted_until);
     }
 }
 
@@ -174,11 +174,8 @@ mod tests {
             part: None,
         };
         let error =
-            imports.in_flight.fetch(&file, None, &AtomicU64::new(0)).await.expect_err("it is damaged");
+            imports.in_flight.fetch(&file, None, &AtomicU64::new(0)).await.expect_err("digest mismatch");
         assert!(error.to_string().contains(DAMAGED_TEXT), "{error}");
-        assert!(
-            imports.in_flight.files.lock().contains_key(&file.key()),
-            "the next request would read it again"
-        );
+        assert!(imports.in_flight.files.lock().contains_key(&file.key()), "the error should be cached");
     }
 }

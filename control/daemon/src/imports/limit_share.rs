@@ -59,12 +59,12 @@ impl LimitShare {
             let request =
                 PeerRequest::Find { keys: keys.clone(), pulling: true, limit: MAX_LISTED_HOLDERS as u16 };
             match self.peers.request(node, &request, QUERY_TIMEOUT).await {
-                Ok(PeerResponse::HolderLists(named)) => Some(named),
+                Ok(PeerResponse::HolderLists(holder_lists)) => Some(holder_lists),
                 _ => None,
             }
         });
         let responses: Vec<HolderLists> = join_all(lookups).await.into_iter().flatten().collect();
-        let max = responses.iter().map(|named| named.nodes().len() + 1).max()?;
+        let max = responses.iter().map(|holder_lists| holder_lists.nodes().len() + 1).max()?;
         (max < MAX_LISTED_HOLDERS).then_some(max)
     }
 }

@@ -32,7 +32,7 @@ pub(crate) struct Source {
     pub(crate) filter: PathFilter,
 }
 
-/// The files that a URL names.
+/// The file or directory that a URL refers to.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum Listing {
     /// A single file.
@@ -73,8 +73,8 @@ impl Sources {
         let mut listing = match url.split_once("://") {
             Some(("s3" | "gs" | "az", _)) => self.bucket(url).await?,
             Some(("hf", rest)) => {
-                let (listing, named) = self.repository(&source.hub, url, rest, &source.filter).await?;
-                snapshot = Some(named);
+                let (listing, hub_snapshot) = self.repository(&source.hub, url, rest, &source.filter).await?;
+                snapshot = Some(hub_snapshot);
                 listing
             }
             Some(("http" | "https", _)) => self.probe(url, source.hub.token.clone()).await?,
@@ -92,8 +92,8 @@ impl Sources {
             }
         }
         match &listing {
-            Listing::Directory(found) if found.files.len() > MAX_FILES => Err(too_many_files(url)),
-            Listing::Directory(found) if found.files.is_empty() => Err(match found.left_out.first() {
+            Listing::Directory(entries) if entries.files.len() > MAX_FILES => Err(too_many_files(url)),
+            Listing::Directory(entries) if entries.files.is_empty() => Err(match entries.left_out.first() {
                 Some(first) => RemoteError::Failed { url: first.name.clone(), reason: first.reason.clone() },
                 None => RemoteError::NotFound(url.to_owned()),
             }),
@@ -141,24 +141,24 @@ impl Sources {
                 self.objects(url, &folder, MAX_FILES).await?,
             )));
         }
-        let one = match self.probe(url, None).await {
+        let empty_file = match self.probe(url, None).await {
             // Some programs mark a folder by an empty object with its name.
             Ok(Listing::File(file)) if file.size_bytes == Some(0) => Some(Listing::File(file)),
             Err(RemoteError::NotFound(_)) => None,
             probed => return probed,
         };
-        let found = directory(&bucket, &folder, self.objects(url, &folder, MAX_FILES).await?);
-        Ok(one.filter(|_| found.files.is_empty()).unwrap_or(Listing::Directory(found)))
+        let entries = directory(&bucket, &folder, self.objects(url, &folder, MAX_FILES).await?);
+        Ok(empty_file.filter(|_| entries.files.is_empty()).unwrap_or(Listing::Directory(entries)))
     }
 
-    /// The objects under a prefix.
+    /// Lists the objects under a prefix.
     async fn objects(&self, url: &str, prefix: &str, max: usize) -> Result<Vec<Object>, RemoteError> {
         if let (Some(bucket), _) = self.stores.bucket(url)? {
             return bucket.list(prefix, max).await;
         }
         let (store, path) = self.stores.open(url)?;
-        let (mut objects, mut found) = (Vec::new(), store.list(Some(&path)));
-        while let Some(meta) = found.try_next().await.map_err(|error| from_store_error(url, &error))? {
+        let (mut objects, mut stream) = (Vec::new(), store.list(Some(&path)));
+        while let Some(meta) = stream.try_next().await.map_err(|error| from_store_error(url, &error))? {
             if objects.len() > max {
                 break;
             }
@@ -176,11 +176,11 @@ impl Sources {
 /// Converts the objects under a prefix into a directory. Keys that are not valid file paths are reported and
 /// skipped, so that they do not fail the import.
 fn directory(bucket: &str, prefix: &str, objects: Vec<Object>) -> Directory {
-    let mut found = Directory::default();
+    let mut listing = Directory::default();
     let mut skip = |key: &str, reason: String| {
-        found.left_out.push(SkippedFile { name: redact_url(&format!("{bucket}/{key}")), reason });
+        listing.left_out.push(SkippedFile { name: redact_url(&format!("{bucket}/{key}")), reason });
     };
-    let mut named = Vec::new();
+    let mut valid_objects = Vec::new();
     for object in objects {
         let Some(path) = object.key.strip_prefix(prefix) else { continue };
         // Consoles mark folders by empty objects.
@@ -188,14 +188,14 @@ fn directory(bucket: &str, prefix: &str, objects: Vec<Object>) -> Directory {
             continue;
         }
         match invalid_path_reason(path) {
-            None => named.push((path.to_owned(), object)),
+            None => valid_objects.push((path.to_owned(), object)),
             Some(reason) => skip(&object.key, reason),
         }
     }
-    named.sort_by(|(a, _), (b, _)| path_order(a.as_bytes(), b.as_bytes()));
-    for (index, (path, object)) in named.iter().enumerate() {
+    valid_objects.sort_by(|(a, _), (b, _)| path_order(a.as_bytes(), b.as_bytes()));
+    for (index, (path, object)) in valid_objects.iter().enumerate() {
         // In this order, the entries below a path follow it directly.
-        if named.get(index + 1).is_some_and(|(next, _)| is_under(next.as_bytes(), path.as_bytes())) {
+        if valid_objects.get(index + 1).is_some_and(|(next, _)| is_under(next.as_bytes(), path.as_bytes())) {
             // Other programs mark a folder by an empty object without the slash.
             if object.size_bytes > 0 {
                 skip(
@@ -210,7 +210,7 @@ fn directory(bucket: &str, prefix: &str, objects: Vec<Object>) -> Directory {
             Some(tag) => Version::Tag(tag.clone()),
             None => Version::Weak(object.modified.clone()),
         };
-        found.files.push((
+        listing.files.push((
             path.clone(),
             SourceFile {
                 url: format!("{bucket}/{}", object.key),
@@ -222,11 +222,11 @@ fn directory(bucket: &str, prefix: &str, objects: Vec<Object>) -> Directory {
             },
         ));
     }
-    found
+    listing
 }
 
 fn too_many_files(url: &str) -> RemoteError {
-    RemoteError::Url(format!("{url} has more than {MAX_FILES} files: name a part of it"))
+    RemoteError::Url(format!("{url} has more than {MAX_FILES} files: use a more specific path"))
 }
 
 /// Returns the reason why a path is not allowed in a tree, if any.
@@ -243,10 +243,12 @@ impl Sources {
         rest: &str,
         filter: &PathFilter,
     ) -> Result<(Listing, SnapshotView), RemoteError> {
-        let bad = || {
-            RemoteError::Url(format!("`{url}` names no repository: write hf://ORG/MODEL[@REVISION][/PATH]"))
+        let invalid_url = || {
+            RemoteError::Url(format!(
+                "`{url}` is not a repository URL: expected hf://ORG/MODEL[@REVISION][/PATH]"
+            ))
         };
-        let (repo, location) = Repo::parse(rest).ok_or_else(bad)?;
+        let (repo, location) = Repo::parse(rest).ok_or_else(invalid_url)?;
         let client = &self.hub_client;
         // The real hub may have an unrelated repository with the same id.
         if let Some(name) = client.namespace.name(&repo) {
@@ -255,8 +257,8 @@ impl Sources {
             );
             return Err(RemoteError::Url(reason));
         }
-        let found = with_retries(async || Ok(client.find(upstream, &repo, &location).await?)).await?;
-        let ResolvedPath { revision, commit, path } = found;
+        let resolved = with_retries(async || Ok(client.find(upstream, &repo, &location).await?)).await?;
+        let ResolvedPath { revision, commit, path } = resolved;
         let view = View { hub: upstream, repo: &repo, commit: &commit };
         let mut snapshot = SnapshotView {
             kind: repo.kind.to_owned(),
@@ -265,7 +267,7 @@ impl Sources {
             commit: commit.clone(),
             files: Vec::new(),
         };
-        let named = |path: &str, file: &HubFile| SnapshotFile {
+        let snapshot_file = |path: &str, file: &HubFile| SnapshotFile {
             path: path.to_owned(),
             repository_path: file.path.clone(),
             tag: file.tag.clone(),
@@ -274,39 +276,39 @@ impl Sources {
             && let Some(file) = with_retries(async || Ok(client.file(view, &path).await?)).await?
         {
             client.prepare_offline(view, false).await;
-            snapshot.files.push(named("", &file));
+            snapshot.files.push(snapshot_file("", &file));
             return Ok((Listing::File(upstream.source(&repo, &commit, &file)), snapshot));
         }
         let tree = with_retries(async || Ok(client.tree(view, &path).await?)).await?;
         let mut selected: Vec<_> =
             tree.files.iter().filter_map(|file| Some((relative_path(&path, &file.path)?, file))).collect();
-        let listed = selected.len();
+        let listed_count = selected.len();
         selected.retain(|(path, _)| filter.selects(path.as_bytes(), false));
-        if selected.is_empty() && listed > 0 {
+        if selected.is_empty() && listed_count > 0 {
             return Err(no_match(url));
         }
-        // Access to some files must not vouch for the others.
-        let is_whole = path.is_empty() && selected.len() == listed;
+        // Access to a subset of the files does not prove access to the whole repository.
+        let is_full_repository = path.is_empty() && selected.len() == listed_count;
         let paths: Vec<String> = selected.iter().map(|(_, file)| file.path.clone()).collect();
         if paths.len() > MAX_FILES {
             return Err(too_many_files(url));
         }
-        let mut unreadable = client.check_all(view, paths, is_whole).await?;
-        client.prepare_offline(view, is_whole).await;
-        let mut found = Directory::default();
+        let mut unreadable = client.check_all(view, paths, is_full_repository).await?;
+        client.prepare_offline(view, is_full_repository).await;
+        let mut listing = Directory::default();
         for (path, file) in selected {
             let source = upstream.source(&repo, &commit, file);
             match invalid_path_reason(path).or_else(|| unreadable.remove(&file.path)) {
                 None => {
-                    snapshot.files.push(named(path, file));
-                    found.files.push((path.to_owned(), source));
+                    snapshot.files.push(snapshot_file(path, file));
+                    listing.files.push((path.to_owned(), source));
                 }
                 Some(problem) => {
-                    found.left_out.push(SkippedFile { name: redact_url(&source.url), reason: problem })
+                    listing.left_out.push(SkippedFile { name: redact_url(&source.url), reason: problem })
                 }
             }
         }
-        Ok((Listing::Directory(found), snapshot))
+        Ok((Listing::Directory(listing), snapshot))
     }
 }
 
@@ -347,14 +349,14 @@ mod tests {
             ("m/\u{1}odd name?", 1),
             ("m/empty", 0),
         ];
-        let found = directory("s3://b", "m/", objects.map(object).into());
-        let mut paths: Vec<_> = found.files.iter().map(|(path, _)| path.as_str()).collect();
+        let listing = directory("s3://b", "m/", objects.map(object).into());
+        let mut paths: Vec<_> = listing.files.iter().map(|(path, _)| path.as_str()).collect();
         paths.sort_unstable();
         assert_eq!(paths, ["\u{1}odd name?", "both/x", "empty", "hadoop/part", "sub/config.json"]);
-        let mut left_out: Vec<_> = found.left_out.iter().map(|left| left.name.as_str()).collect();
-        left_out.sort_unstable();
+        let mut skipped: Vec<_> = listing.left_out.iter().map(|file| file.name.as_str()).collect();
+        skipped.sort_unstable();
         let long = format!("s3://b/{long}");
-        assert_eq!(left_out, ["s3://b/m/../up", "s3://b/m//twice", "s3://b/m/both", "s3://b/m/full/", &long]);
-        assert!(found.left_out.iter().all(|left| !left.reason.is_empty()), "{:?}", found.left_out);
+        assert_eq!(skipped, ["s3://b/m/../up", "s3://b/m//twice", "s3://b/m/both", "s3://b/m/full/", &long]);
+        assert!(listing.left_out.iter().all(|file| !file.reason.is_empty()), "{:?}", listing.left_out);
     }
 }

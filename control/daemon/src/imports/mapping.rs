@@ -41,8 +41,8 @@ const WITNESS_TIMEOUT: Duration = Duration::from_secs(2);
 pub(super) struct MappingCache(Mutex<Bounded<Key, (Mapping, Signed), MAX_CACHED>>);
 
 impl MappingCache {
-    fn put(&self, key: &Key, found: &(Mapping, Signed)) {
-        self.0.lock().insert(*key, found.clone());
+    fn put(&self, key: &Key, entry: &(Mapping, Signed)) {
+        self.0.lock().insert(*key, entry.clone());
     }
 }
 
@@ -98,9 +98,9 @@ impl Mappings {
         }
         let value = self.velod.metadata_get(TABLE, key).await.ok()??;
         let signed: Signed = postcard::from_bytes(&value).ok()?;
-        let found = (self.verify(&signed, key).ok()?, signed);
-        self.cache.put(key, &found);
-        Some(found)
+        let entry = (self.verify(&signed, key).ok()?, signed);
+        self.cache.put(key, &entry);
+        Some(entry)
     }
 
     /// Verifies that a mapping is for `key` and has only trusted signatures.
@@ -222,8 +222,8 @@ impl Mappings {
             (attestation.signer, attestation.open::<Attestation>().map_err(|error| error.to_string())?);
         self.check_signer(&signer)?;
         let same_file = SourceFile { part: statement.part, ..file.clone() }.key() == statement.key;
-        let same = statement.part != file.part || statement.blob == blob;
-        if statement.cluster == self.cluster.id && same_file && same {
+        let blob_matches = statement.part != file.part || statement.blob == blob;
+        if statement.cluster == self.cluster.id && same_file && blob_matches {
             return Ok(());
         }
         Err(format!("node {} confirmed different content", signer.short()))

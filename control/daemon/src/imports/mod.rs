@@ -148,11 +148,11 @@ async fn catch_panic<T>(
     url: &str,
     work: impl Future<Output = Result<T, ImportError>>,
 ) -> Result<T, ImportError> {
-    let fault = |_| {
+    let panic_error = |_| {
         let reason = "velo-control had an internal error: see its log".to_owned();
         Err(RemoteError::Failed { url: url.to_owned(), reason }.into())
     };
-    AssertUnwindSafe(work).catch_unwind().await.unwrap_or_else(fault)
+    AssertUnwindSafe(work).catch_unwind().await.unwrap_or_else(panic_error)
 }
 
 /// The import service: the imports that callers on this node have started, and the components that run them.

@@ -44,9 +44,9 @@ impl Imports {
         {
             return Ok(Part::complete_file(&mapping));
         }
-        let number = offset / segment_bytes(file.size_bytes.unwrap_or(0));
+        let segment_index = offset / segment_bytes(file.size_bytes.unwrap_or(0));
         let parts = segments(file).filter(|_| !file.version.is_digest());
-        let segment = parts.and_then(|mut parts| parts.nth(usize::try_from(number).ok()?));
+        let segment = parts.and_then(|mut parts| parts.nth(usize::try_from(segment_index).ok()?));
         let unused_progress = AtomicU64::new(0);
         let Some(segment) = segment.filter(|_| self.in_flight.is_segmented(&key) != Some(false)) else {
             return Ok(Part::complete_file(&self.in_flight.fetch(file, None, &unused_progress).await?));
@@ -82,14 +82,14 @@ mod tests {
     async fn a_requested_segment_comes_first_and_versions_are_not_mixed() {
         let (nodes, _net) = crate::tests::cluster(1, None).await;
         let (content, replaced) = (Arc::new(vec![b'a'; SIZE]), Arc::new(AtomicBool::new(false)));
-        let (now, first) = (Arc::clone(&replaced), Arc::new(AtomicBool::new(false)));
-        let touched = Arc::clone(&first);
+        let (is_replaced, first_requested) = (Arc::clone(&replaced), Arc::new(AtomicBool::new(false)));
+        let request_flag = Arc::clone(&first_requested);
         let url = serve(move |request| {
-            let tag = if now.load(Ordering::Relaxed) { "\"b\"" } else { "\"a\"" };
+            let tag = if is_replaced.load(Ordering::Relaxed) { "\"b\"" } else { "\"a\"" };
             if request.header(header::RANGE).starts_with("bytes=0-") {
-                touched.store(true, Ordering::Relaxed);
+                request_flag.store(true, Ordering::Relaxed);
                 // The first segment is unavailable until the file is replaced.
-                if !now.load(Ordering::Relaxed) {
+                if !is_replaced.load(Ordering::Relaxed) {
                     return StatusCode::SERVICE_UNAVAILABLE.into_response();
                 }
             }
@@ -101,9 +101,9 @@ mod tests {
         let last = imports.part_at(&source, SIZE as u64 - 1).await.expect("the version is unchanged");
         assert_eq!(last.bytes, 64 << 20..SIZE as u64);
         assert_eq!(nodes[0].velod.state.lock().blobs[&last.blob].len(), 1 << 20);
-        crate::tests::until("the rest is requested", || first.load(Ordering::Relaxed)).await;
+        crate::tests::until("the rest is requested", || first_requested.load(Ordering::Relaxed)).await;
         replaced.store(true, Ordering::Relaxed);
-        let error = imports.part_at(&source, 0).await.expect_err("it is another file now");
+        let error = imports.part_at(&source, 0).await.expect_err("the file was replaced");
         assert!(error.to_string().contains("was changed while it was read"), "{error}");
     }
 }

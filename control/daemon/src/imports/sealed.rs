@@ -1,10 +1,9 @@
-//! Removes secrets from URLs that are stored or passed on. Only the readers of a file get them.
+//! Removes secrets from URLs that are stored or forwarded. Only the nodes that download a file receive them.
 //!
-//! Every member that asks for a URL signs, stores and forwards records about it
-//! ([`Mapping`](super::mapping::Mapping)). They must not contain a password or the signature of a presigned
-//! URL. Therefore a record names the URL with a hash in place of its secrets, and the full URL travels with
-//! the bearer token, which nobody stores. A node of release 0.1.0 cannot read a file with such a token and
-//! says so; then the asking node reads the file itself.
+//! Members sign, store and forward [`Mapping`](super::mapping::Mapping) records, which must not contain a
+//! password or the signature of a presigned URL. So the URL in a record has its secrets replaced by a hash.
+//! The full URL is embedded in the bearer token, which is never stored. Nodes of release 0.1.0 reject such a
+//! token, and the requesting node then downloads the file itself.
 
 use reqwest::Url;
 use velo_proto::payloads::SourceFile;
@@ -19,23 +18,24 @@ pub(super) fn seal(file: &SourceFile, token: Option<&str>) -> (SourceFile, Optio
     let url = url.filter(|url| !is_sealed(token) && (url.query().is_some() || has_user(url)));
     let Some(mut url) = url else { return (file.clone(), token.map(str::to_owned)) };
     let hash = |text: &str| blake3::hash(text.as_bytes()).to_hex();
-    let mut named = url.query().map(|query| hash(query).to_string()).unwrap_or_default();
+    let mut hashed_query = url.query().map(|query| hash(query).to_string()).unwrap_or_default();
     if has_user(&url) {
         // Only a few digits, because a complete hash would allow guessing the password.
         let user = format!("{}:{}", url.username(), url.password().unwrap_or_default());
-        named = format!("{named}-{}", &hash(&user)[..4]);
+        hashed_query = format!("{hashed_query}-{}", &hash(&user)[..4]);
     }
     // Neither can fail for a URL that has a host.
     let _ = (url.set_username(""), url.set_password(None));
-    url.set_query(Some(&named));
+    url.set_query(Some(&hashed_query));
     let token = format!("{SEPARATOR}{}{SEPARATOR}{}", file.url, token.unwrap_or_default());
     (SourceFile { url: url.into(), ..file.clone() }, Some(token))
 }
 
 /// Reverses [`seal`]: returns the full URL and the bearer token.
 pub(super) fn unseal(url: &str, token: Option<String>) -> (String, Option<String>) {
-    let full = token.as_deref().and_then(|token| token.strip_prefix(SEPARATOR)?.split_once(SEPARATOR));
-    match full {
+    let url_and_token =
+        token.as_deref().and_then(|token| token.strip_prefix(SEPARATOR)?.split_once(SEPARATOR));
+    match url_and_token {
         Some((url, token)) => (url.to_owned(), Some(token.to_owned()).filter(|token| !token.is_empty())),
         None => (url.to_owned(), token),
     }
@@ -73,11 +73,22 @@ mod tests {
         let mut keys = std::collections::BTreeSet::new();
         for url in urls {
             for token in [None, Some("token")] {
-                let (named, with) = seal(&file(url), token);
-                assert!(!named.url.contains("secret") && !named.url.contains('@'), "{}", named.url);
-                assert_eq!(unseal(&named.url, with.clone()), (url.to_owned(), token.map(str::to_owned)));
-                assert_eq!(seal(&named, with.as_deref()), (named.clone(), with), "once is enough");
-                keys.insert(named.key());
+                let (public_file, url_token) = seal(&file(url), token);
+                assert!(
+                    !public_file.url.contains("secret") && !public_file.url.contains('@'),
+                    "{}",
+                    public_file.url
+                );
+                assert_eq!(
+                    unseal(&public_file.url, url_token.clone()),
+                    (url.to_owned(), token.map(str::to_owned))
+                );
+                assert_eq!(
+                    seal(&public_file, url_token.as_deref()),
+                    (public_file.clone(), url_token),
+                    "a second call changes nothing"
+                );
+                keys.insert(public_file.key());
             }
         }
         assert_eq!(keys.len(), urls.len());

@@ -41,7 +41,10 @@ async fn a_file_that_is_replaced_during_its_download_arrives_in_the_new_version(
         file(&request, &vec![letter; SIZE], &[(header::LAST_MODIFIED, &modified)])
     });
     let (_, result) = import(&nodes[0], format!("{}/weights", url.await), "").await;
-    assert!(content(&nodes[0], &result.expect("it is read")) == vec![b'b'; SIZE], "one version");
+    assert!(
+        content(&nodes[0], &result.expect("read succeeds")) == vec![b'b'; SIZE],
+        "versions must not be mixed"
+    );
 }
 
 #[tokio::test]
@@ -64,7 +67,7 @@ async fn a_small_file_with_unstable_etags_is_imported() {
     let url =
         serve(|request| file(&request, b"weights", &[(header::ETAG, &format!("\"{}\"", request.index))]));
     let (_, result) = import(&nodes[0], url.await, "").await;
-    assert_eq!(content(&nodes[0], &result.expect("it is read")), b"weights");
+    assert_eq!(content(&nodes[0], &result.expect("read succeeds")), b"weights");
 }
 
 #[tokio::test]
@@ -76,7 +79,7 @@ async fn alternating_etags_fall_back_to_a_single_response() {
             file(&request, &vec![7; size], &[(header::ETAG, tag)])
         });
         let (_, result) = import(&nodes[0], url.await, "").await;
-        assert!(content(&nodes[0], &result.expect("it is read")) == vec![7; size], "{size} bytes");
+        assert!(content(&nodes[0], &result.expect("read succeeds")) == vec![7; size], "{size} bytes");
     }
 }
 
@@ -89,26 +92,26 @@ async fn a_large_file_is_read_from_a_server_that_refuses_ranges() {
             false => file(&request, &vec![7; SIZE], &[(header::ETAG, "\"a\"")]),
         });
         let (_, result) = import(&nodes[0], url.await, "").await;
-        assert!(content(&nodes[0], &result.expect("it is read")) == vec![7; SIZE], "{refusal}");
+        assert!(content(&nodes[0], &result.expect("read succeeds")) == vec![7; SIZE], "{refusal}");
     }
 }
 
 #[tokio::test]
 async fn a_panic_becomes_an_error() {
-    let result: Result<(), _> = catch_panic("http://a.test/x", async { panic!("a fault of the test") }).await;
-    let reason = result.expect_err("it has not ended well").to_string();
+    let result: Result<(), _> = catch_panic("http://a.test/x", async { panic!("intentional panic") }).await;
+    let reason = result.expect_err("the task panicked").to_string();
     assert!(reason.contains("http://a.test/x") && reason.contains("its log"), "{reason}");
 }
 
 #[tokio::test]
-async fn a_file_of_unknown_length_is_read_however_large_it_is() {
+async fn imports_small_and_large_files_of_unknown_length() {
     static LARGE: [u8; SIZE] = [7; SIZE];
     let (nodes, _net) = cluster(1, None).await;
     for (length, notes) in [(SIZE, 1), (5, 1)] {
         let url = serve(move |_| chunked(&LARGE[..length])).await;
         let (import, result) = import(&nodes[0], url, "").await;
-        assert!(content(&nodes[0], &result.expect("it is read")) == LARGE[..length]);
-        assert_eq!(import.notes().len(), notes, "the user learns that nothing names its version");
+        assert!(content(&nodes[0], &result.expect("read succeeds")) == LARGE[..length]);
+        assert_eq!(import.notes().len(), notes, "the missing version is reported");
     }
 }
 
@@ -135,18 +138,18 @@ async fn unreadable_files_are_skipped_and_reported() {
     });
     let hub = hub.await;
     let (first, result) = import(&nodes[0], "hf://org/model".to_owned(), &hub).await;
-    let left_out = first.skipped_files();
-    let [gated, long] = left_out.as_slice() else { panic!("{left_out:?}") };
+    let skipped = first.skipped_files();
+    let [gated, long] = skipped.as_slice() else { panic!("{skipped:?}") };
     assert!(long.name.ends_with("xxx") && long.reason.contains("the file name is not valid"), "{long:?}");
     assert!(gated.name.ends_with("/b") && gated.reason.contains("b is gated"), "{gated:?}");
-    let tree =
-        velo_object::Tree::parse(content(&nodes[0], &result.expect("the rest is read"))).expect("a tree");
+    let tree = velo_object::Tree::parse(content(&nodes[0], &result.expect("the other files are imported")))
+        .expect("a tree");
     assert_eq!(tree.len(), 2);
 
     // An incomplete tree is not reused by the next import.
     let before = file_requests.load(Ordering::Relaxed);
     let (second, _) = import(&nodes[0], "hf://org/model".to_owned(), &hub).await;
-    assert_eq!(second.skipped_files(), left_out);
+    assert_eq!(second.skipped_files(), skipped);
     assert!(file_requests.load(Ordering::Relaxed) > before);
 }
 

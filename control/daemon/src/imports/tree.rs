@@ -43,8 +43,12 @@ impl<'a> TreeWriter<'a> {
         }
     }
 
-    /// Adds the next entry in tree order. `small` is its content if it belongs in a pack.
-    pub(crate) async fn add(&mut self, entry: &Entry<'_>, small: &[u8]) -> Result<(), TreeWriteError> {
+    /// Adds the next entry in tree order. `packed_content` is its content if it belongs in a pack.
+    pub(crate) async fn add(
+        &mut self,
+        entry: &Entry<'_>,
+        packed_content: &[u8],
+    ) -> Result<(), TreeWriteError> {
         if entry.kind == EntryKind::Directory {
             self.builder.directory(entry.path, entry.mtime_ns)?;
         } else {
@@ -54,7 +58,9 @@ impl<'a> TreeWriter<'a> {
         self.builder.readable_by(entry.readers);
         if entry.is_packed() {
             let (open, closed) = (&mut self.open_pack, &mut self.closed_packs);
-            self.packs.push(entry.blob, small, |step| pack_step(open, closed, step)).unwrap_or_default();
+            self.packs
+                .push(entry.blob, packed_content, |step| pack_step(open, closed, step))
+                .unwrap_or_default();
             self.store_packs().await?;
         }
         Ok(())
@@ -84,9 +90,9 @@ pub(super) async fn build_tree(
     url: &str,
     mut files: Vec<(String, SizedBlob)>,
 ) -> Result<ObjectId, ImportError> {
-    let wrong = |reason: String| ImportError::Tree { url: url.to_owned(), reason };
-    let failed = |error: TreeWriteError| match error {
-        TreeWriteError::Tree(error) => wrong(error.to_string()),
+    let tree_error = |reason: String| ImportError::Tree { url: url.to_owned(), reason };
+    let import_error = |error: TreeWriteError| match error {
+        TreeWriteError::Tree(error) => tree_error(error.to_string()),
         TreeWriteError::Velod(error) => error.into(),
     };
     files.sort_by(|(a, _), (b, _)| path_order(a.as_bytes(), b.as_bytes()));
@@ -94,15 +100,15 @@ pub(super) async fn build_tree(
     for (path, SizedBlob { blob, size_bytes }) in &files {
         let (path, kind, readers) = (path.as_bytes(), EntryKind::File, Readers::Everybody);
         let entry = Entry { path, kind, blob: *blob, size_bytes: *size_bytes, mtime_ns: 0, readers };
-        let small = if entry.is_packed() {
+        let packed_content = if entry.is_packed() {
             let content = origin::read(velod, *blob, PACKED_FILE_BYTES).await;
-            content.map_err(|error| wrong(error.to_string()))?
+            content.map_err(|error| tree_error(error.to_string()))?
         } else {
             Vec::new()
         };
-        writer.add(&entry, &small).await.map_err(failed)?;
+        writer.add(&entry, &packed_content).await.map_err(import_error)?;
     }
-    writer.finish().await.map_err(failed)
+    writer.finish().await.map_err(import_error)
 }
 
 fn pack_step(

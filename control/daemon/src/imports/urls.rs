@@ -8,7 +8,7 @@ use crate::remote::redact_url;
 
 /// Capacity of the cache. The live view shows fewer transfers.
 const MAX_URLS: usize = 1000;
-/// Smaller files get no label: the live view sums up small transfers without a name in one line.
+/// Minimum size of a file whose URL is recorded. The live view merges small unnamed transfers into one line.
 const MIN_BYTES: u64 = 1_000_000;
 
 /// Redacted URLs by blob.
@@ -32,11 +32,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn large_files_have_their_url_without_its_secrets() {
+    fn records_redacted_urls_only_for_large_files() {
         let (urls, [large, small]) = (Urls::default(), [1, 2].map(|byte| BlobId::from_bytes([byte; 32])));
         urls.insert(large, MIN_BYTES, "https://user:secret@host/weights?signature=secret");
         urls.insert(small, 10, "https://host/config.json");
-        let label = urls.get(&large).expect("it is large");
+        let label = urls.get(&large).expect("a URL for the large file");
         assert!(label.contains("host/weights") && !label.contains("secret"), "{label}");
         assert_eq!(urls.get(&small), None);
     }

@@ -32,8 +32,8 @@ pub(super) fn expected(version: &Version) -> VersionCheck {
         Version::Tag(tag) => Validator { etag: Some(tag.clone()), ..Validator::default() },
         Version::Weak(text) => parse_validator(text),
     };
-    let is_known = validator.etag.is_some() || validator.modified.is_some();
-    if is_known { VersionCheck::Validator(validator) } else { VersionCheck::Unavailable }
+    let has_validator = validator.etag.is_some() || validator.modified.is_some();
+    if has_validator { VersionCheck::Validator(validator) } else { VersionCheck::Unavailable }
 }
 
 /// Returns the digest that the content must match.

@@ -19,9 +19,9 @@ pub(super) fn write(text: &mut String, kind: &str, samples: &[(String, u64)]) {
     let mut families: BTreeMap<String, Family<'_>> = BTreeMap::new();
     for (name, value) in samples {
         let (name, value) = in_base_units(name, *value);
-        let bare = name.split('{').next().unwrap_or(&name);
-        let histogram = PARTS.iter().find_map(|part| bare.strip_suffix(part));
-        let (family, kind) = histogram.map_or((bare, kind), |family| (family, "histogram"));
+        let base_name = name.split('{').next().unwrap_or(&name);
+        let histogram = PARTS.iter().find_map(|part| base_name.strip_suffix(part));
+        let (family, kind) = histogram.map_or((base_name, kind), |family| (family, "histogram"));
         let family = families.entry(family.to_owned());
         family.or_insert_with(|| Family { kind, samples: Vec::new() }).samples.push((name, value));
     }
@@ -35,10 +35,10 @@ pub(super) fn write(text: &mut String, kind: &str, samples: &[(String, u64)]) {
 
 /// Converts times to seconds. The buckets and counts of histograms keep their values.
 fn in_base_units(name: &str, value: u64) -> (String, f64) {
-    let counts = name.contains("_bucket{") || name.ends_with("_count");
-    for (unit, parts) in [("_microseconds", 1e6), ("_milliseconds", 1e3)] {
+    let is_count = name.contains("_bucket{") || name.ends_with("_count");
+    for (unit, per_second) in [("_microseconds", 1e6), ("_milliseconds", 1e3)] {
         if name.contains(unit) {
-            let value = if counts { value as f64 } else { value as f64 / parts };
+            let value = if is_count { value as f64 } else { value as f64 / per_second };
             return (name.replacen(unit, "_seconds", 1), value);
         }
     }
@@ -68,7 +68,7 @@ mod tests {
     }
 
     #[test]
-    fn times_are_seconds_and_histograms_one_family() {
+    fn converts_times_to_seconds_and_groups_histograms() {
         let samples = [
             ("w_idle_microseconds_total{worker=\"0\"}", 1_500_000),
             ("d_milliseconds_bucket{le=\"1\"}", 2),

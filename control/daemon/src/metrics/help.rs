@@ -149,7 +149,7 @@ const FAMILIES: &[(&str, &str)] = &[
 /// Returns the help text of a family, or else its name with spaces.
 pub(super) fn of(family: &str) -> String {
     match FAMILIES.binary_search_by_key(&family, |(name, _)| name) {
-        Ok(at) => FAMILIES[at].1.to_owned(),
+        Ok(index) => FAMILIES[index].1.to_owned(),
         Err(_) => family.trim_end_matches("_total").replace('_', " "),
     }
 }

@@ -43,13 +43,13 @@ pub(crate) type Lookups = [(&'static str, u64, u64); Tier::ALL.len()];
 /// The states of members (see [`velo_proto::membership::RosterEntry::state`]).
 const STATES: [&str; 4] = ["alive", "left", "down", "unknown"];
 
-/// The buckets of lookups: this host answers in a tenth of a millisecond, an origin in tenths of a second.
+/// Histogram buckets for lookup latency: from 0.1 ms on this host to hundreds of milliseconds at an origin.
 const LOOKUP_SECONDS: [f64; 10] = [0.0001, 0.0005, 0.002, 0.01, 0.05, 0.1, 0.25, 0.5, 1.0, 5.0];
 
 /// The audience of a scrape.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Reader {
-    /// The bearer of the token, who may read everything.
+    /// A client with the API token, which sees all labels.
     Trusted,
     /// An unauthenticated client, which sees no repository names.
     Anonymous,
@@ -59,7 +59,7 @@ pub(crate) enum Reader {
 #[derive(Debug)]
 pub struct Metrics {
     registry: Registry,
-    /// Families of which only [`Reader::Trusted`] sees the labels, and the same without labels.
+    /// Metric families with labels that only [`Reader::Trusted`] may see. Other clients get `unlabelled`.
     labelled: Registry,
     unlabelled: Registry,
     pub calls_sent: IntCounter,
@@ -70,15 +70,15 @@ pub struct Metrics {
     pub calls_refused: IntCounter,
     /// Rounds of anti-entropy.
     pub syncs: IntCounter,
-    /// Pulls begun.
+    /// Started pulls.
     pub pulls: IntCounter,
     /// Pack bytes of the pushes that this node has logged as primary.
     pub pushed_pack_bytes: IntCounter,
     /// Bytes read from the origin.
     pub origin_read_bytes: IntCounter,
-    /// Bytes of content imported by those reads.
+    /// Bytes of content imported from the origin.
     pub origin_needed_bytes: IntCounter,
-    /// The ratio of both.
+    /// The ratio of `origin_read_bytes` to `origin_needed_bytes`.
     pub origin_amplification: Gauge,
     /// Bytes written to the origin.
     pub origin_written_bytes: IntCounter,
@@ -88,13 +88,13 @@ pub struct Metrics {
     pub tiers: [IntCounterVec; 3],
     /// Duration of lookups, by tier.
     pub tier_seconds: HistogramVec,
-    /// Whether the cache that is configured does not answer.
+    /// Whether the configured cache is unreachable.
     pub cache_down: IntGauge,
-    /// Bytes of the deltas that were put here.
+    /// Bytes of the deltas that were added on this node.
     pub delta_bytes: IntCounter,
-    /// Bytes of the targets of those deltas.
+    /// Bytes of the content that these deltas produce.
     pub delta_target_bytes: IntCounter,
-    /// Creations of names that lost.
+    /// Conflicting creations and takeovers of names.
     pub ref_conflicts: IntCounter,
     /// HTTP requests.
     pub http_requests: IntCounter,
@@ -105,15 +105,15 @@ pub struct Metrics {
     members: IntGaugeVec,
     /// Replica lag in updates and in seconds, each by repository and as the maximum.
     repositories: [(GaugeVec, Gauge); 2],
-    /// Names.
+    /// Number of names.
     pub refs: IntGauge,
     /// Policies that this node reconciles and that lack copies.
     pub replication_deficit: IntGauge,
     /// Peers that are much slower than others under load.
     pub slow_sources: IntGauge,
-    /// Whether velod answers.
+    /// Whether velod is reachable.
     pub velod_up: IntGauge,
-    /// Members that hold the cluster's authority and answer.
+    /// Live members that hold the cluster's authority.
     pub authority_holders: IntGauge,
     /// Expiry of this node's certificate, in Unix seconds.
     pub certificate_expiry: IntGauge,
@@ -254,9 +254,9 @@ impl Metrics {
         let name = &[tier.name()];
         let [hits, misses, bytes] = &self.tiers;
         match found_bytes {
-            Some(found) => {
+            Some(hit_bytes) => {
                 hits.with_label_values(name).inc();
-                bytes.with_label_values(name).inc_by(found);
+                bytes.with_label_values(name).inc_by(hit_bytes);
             }
             None => misses.with_label_values(name).inc(),
         }
@@ -265,11 +265,11 @@ impl Metrics {
 
     /// Returns the total hits and misses of each tier.
     pub(crate) fn lookups(&self) -> Lookups {
-        let of = |counters: &IntCounterVec, tier: Tier| counters.with_label_values(&[tier.name()]).get();
-        Tier::ALL.map(|tier| (tier.name(), of(&self.tiers[0], tier), of(&self.tiers[1], tier)))
+        let count = |counters: &IntCounterVec, tier: Tier| counters.with_label_values(&[tier.name()]).get();
+        Tier::ALL.map(|tier| (tier.name(), count(&self.tiers[0], tier), count(&self.tiers[1], tier)))
     }
 
-    /// Bytes that came from the cache.
+    /// Returns the number of bytes read from the cache.
     pub(crate) fn cache_bytes(&self) -> u64 {
         self.tiers[2].with_label_values(&[Tier::L2.name()]).get()
     }
@@ -279,11 +279,11 @@ impl Metrics {
         self.tiers[2].with_label_values(&[Tier::L3.name()]).inc_by(bytes);
     }
 
-    /// Counts the members, given by their states.
+    /// Sets the member gauges from the state of each member.
     pub fn set_members<'a>(&self, states: impl Iterator<Item = &'a str>) {
         let mut counts = STATES.map(|state| (state, 0));
         for state in states {
-            counts.iter_mut().filter(|(own, _)| *own == state).for_each(|(_, count)| *count += 1);
+            counts.iter_mut().filter(|(name, _)| *name == state).for_each(|(_, count)| *count += 1);
         }
         for (state, count) in counts {
             self.members.with_label_values(&[state]).set(count);
@@ -292,14 +292,14 @@ impl Metrics {
 
     /// Sets the lag of the local replicas: name, updates, milliseconds.
     pub fn set_repositories(&self, lags: impl Iterator<Item = (String, u64, u64)>) {
-        for (each, max) in &self.repositories {
-            each.reset();
+        for (per_repository, max) in &self.repositories {
+            per_repository.reset();
             max.set(0.0);
         }
-        for (name, lacking, behind_ms) in lags {
-            let values = [lacking as f64, behind_ms as f64 / 1000.0];
-            for ((each, max), value) in self.repositories.iter().zip(values) {
-                each.with_label_values(&[&name]).set(value);
+        for (name, behind_updates, behind_ms) in lags {
+            let values = [behind_updates as f64, behind_ms as f64 / 1000.0];
+            for ((per_repository, max), value) in self.repositories.iter().zip(values) {
+                per_repository.with_label_values(&[&name]).set(value);
                 max.set(max.get().max(value));
             }
         }
@@ -311,8 +311,8 @@ impl Metrics {
         let ratio = self.origin_read_bytes.get() as f64 / needed_bytes as f64;
         self.origin_amplification.set(if needed_bytes == 0 { 1.0 } else { ratio });
         let mut bytes = Vec::new();
-        let rest = if reader == Reader::Trusted { &self.labelled } else { &self.unlabelled };
-        for registry in [&self.registry, rest] {
+        let lag_registry = if reader == Reader::Trusted { &self.labelled } else { &self.unlabelled };
+        for registry in [&self.registry, lag_registry] {
             // Writing into memory does not fail.
             let _ = TextEncoder::new().encode(&registry.gather(), &mut bytes);
         }
@@ -330,7 +330,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_member_counts_in_its_state_and_velods_samples_follow() {
+    fn renders_member_counts_and_velod_metrics() {
         let metrics = Metrics::new();
         metrics.pulls.inc();
         metrics.set_members(["alive", "down", "alive"].into_iter());

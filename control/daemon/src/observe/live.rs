@@ -23,9 +23,9 @@ use crate::velod::{self, Velod, VelodError, gauge};
 use velo_api::{Link, LiveSnapshot, MemberSummary, Problem, Sample, TierStats, Transfer};
 
 const SAMPLE_INTERVAL: Duration = Duration::from_secs(2);
-/// Samples of an hour.
+/// Number of samples in the history (one hour).
 const SAMPLES: usize = 60 * 60 / SAMPLE_INTERVAL.as_secs() as usize;
-/// Samples of 15 minutes, over which lookups are counted.
+/// Number of samples over which lookups are counted (15 minutes).
 const LOOKUPS: usize = SAMPLES / 4;
 /// Time for which a problem is reported after it was last seen.
 const PROBLEM_WINDOW: Duration = Duration::from_secs(120);
@@ -80,7 +80,7 @@ impl Live {
         }
     }
 
-    /// The last hour, oldest first.
+    /// Returns the samples of the last hour, oldest first.
     pub(crate) fn history(&self) -> Vec<Sample> {
         self.history.lock().iter().cloned().collect()
     }
@@ -92,8 +92,8 @@ impl Live {
 
     /// Returns all current problems, most severe first.
     pub(crate) fn problems(&self, velod: &Result<Status, VelodError>) -> Vec<Problem> {
-        let before = self.error_counts.lock().front().map(|(_, watched)| *watched);
-        problems::find(&self.cluster, &self.services, &self.slow(), velod, before)
+        let earlier_counts = self.error_counts.lock().front().map(|(_, counts)| *counts);
+        problems::find(&self.cluster, &self.services, &self.slow(), velod, earlier_counts)
     }
 
     /// Returns the ids of the slow peers.
@@ -101,21 +101,21 @@ impl Live {
         self.slow.lock().keys().cloned().collect()
     }
 
-    fn note_slow(&self, seen: Vec<String>) {
+    fn note_slow(&self, detected: Vec<String>) {
         let (mut slow, now) = (self.slow.lock(), Instant::now());
-        slow.extend(seen.into_iter().map(|node| (node, now)));
-        slow.retain(|_, seen| now.duration_since(*seen) < PROBLEM_WINDOW);
+        slow.extend(detected.into_iter().map(|node| (node, now)));
+        slow.retain(|_, detected| now.duration_since(*detected) < PROBLEM_WINDOW);
     }
 
     /// Returns the hits and misses of the last 15 minutes.
-    fn tiers(&self, now: Lookups) -> Vec<TierStats> {
+    fn tiers(&self, current: Lookups) -> Vec<TierStats> {
         let mut lookups = self.lookups.lock();
         if lookups.len() >= LOOKUPS {
             lookups.pop_front();
         }
-        lookups.push_back(now);
-        let before = lookups.front().copied().unwrap_or(now);
-        let tiers = now.iter().zip(before).map(|(&(tier, hits, misses), (_, old_hits, old_misses))| {
+        lookups.push_back(current);
+        let oldest = lookups.front().copied().unwrap_or(current);
+        let tiers = current.iter().zip(oldest).map(|(&(tier, hits, misses), (_, old_hits, old_misses))| {
             TierStats { tier: tier.to_owned(), hits: hits - old_hits, misses: misses - old_misses }
         });
         tiers.collect()
@@ -129,18 +129,21 @@ impl Live {
         history.push_back(sample);
         if let Some(status) = status {
             let (mut error_counts, now) = (self.error_counts.lock(), Instant::now());
-            let watched = problems::error_counts_of(status);
+            let counts = problems::error_counts_of(status);
             // A restart of velod resets its counters.
             if error_counts
                 .back()
-                .is_some_and(|(_, last)| last.iter().zip(&watched).any(|(last, new)| new < last))
+                .is_some_and(|(_, last)| last.iter().zip(&counts).any(|(last, new)| new < last))
             {
                 error_counts.clear();
             }
-            while error_counts.front().is_some_and(|(at, _)| now.duration_since(*at) > PROBLEM_WINDOW) {
+            while error_counts
+                .front()
+                .is_some_and(|(sampled_at, _)| now.duration_since(*sampled_at) > PROBLEM_WINDOW)
+            {
                 error_counts.pop_front();
             }
-            error_counts.push_back((now, watched));
+            error_counts.push_back((now, counts));
         }
     }
 }
@@ -161,24 +164,24 @@ struct PreviousSample {
 impl Live {
     /// Samples for as long as the node runs.
     pub(crate) async fn live_loop(self: Arc<Self>) {
-        let mut every = tokio::time::interval(SAMPLE_INTERVAL);
-        every.set_missed_tick_behavior(MissedTickBehavior::Delay);
-        let (mut before, mut paces, mut last) = (None, PeerRates::default(), Instant::now());
+        let mut ticker = tokio::time::interval(SAMPLE_INTERVAL);
+        ticker.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        let (mut last_sample, mut peer_rates, mut last_tick) = (None, PeerRates::default(), Instant::now());
         loop {
-            every.tick().await;
+            ticker.tick().await;
             let status = self.velod.status().await;
             let jobs = if status.is_ok() { self.velod.jobs().await.unwrap_or_default() } else { Vec::new() };
-            let elapsed_s = last.elapsed().as_secs_f64().max(0.001);
-            last = Instant::now();
-            let moment = self.moment(status.as_ref().ok(), jobs, &mut before, elapsed_s);
+            let elapsed_s = last_tick.elapsed().as_secs_f64().max(0.001);
+            last_tick = Instant::now();
+            let snapshot = self.moment(status.as_ref().ok(), jobs, &mut last_sample, elapsed_s);
             let received: Vec<_> =
-                moment.links.iter().map(|link| (link.node.clone(), link.received)).collect();
-            self.note_slow(paces.sample(&received));
+                snapshot.links.iter().map(|link| (link.node.clone(), link.received)).collect();
+            self.note_slow(peer_rates.sample(&received));
             self.metrics.slow_sources.set(self.slow().len() as i64);
             let problems = self.problems(&status);
             let status = status.ok();
-            self.record(moment.rates.clone(), status.as_ref());
-            self.now.send_replace(Arc::new(LiveSnapshot { problems, ..moment }));
+            self.record(snapshot.rates.clone(), status.as_ref());
+            self.now.send_replace(Arc::new(LiveSnapshot { problems, ..snapshot }));
         }
     }
 
@@ -199,14 +202,14 @@ impl Live {
         &self,
         velod: Option<&Status>,
         jobs: Vec<JobStatus>,
-        before: &mut Option<PreviousSample>,
+        last_sample: &mut Option<PreviousSample>,
         elapsed_s: f64,
     ) -> LiveSnapshot {
-        let none = Status::default();
-        let status = velod.unwrap_or(&none);
+        let empty_status = Status::default();
+        let status = velod.unwrap_or(&empty_status);
         let (cache, origin) = (self.metrics.cache_bytes(), self.metrics.origin_read_bytes.get());
         let mut next = PreviousSample { cache, origin, ..PreviousSample::default() };
-        let known = before.take();
+        let previous = last_sample.take();
         // A rate needs a previous value.
         let rate = |new: u64, old: Option<u64>| {
             old.filter(|old| *old <= new).map_or(0, |old| ((new - old) as f64 / elapsed_s) as u64)
@@ -218,10 +221,10 @@ impl Live {
                 else {
                     continue;
                 };
-                let old = known.as_ref().and_then(|known| known.counters.get(key).copied());
-                let now = rate(*value, old);
-                if now > 0 {
-                    rates.insert(fabric.trim_end_matches("\"}").to_owned(), now);
+                let old = previous.as_ref().and_then(|previous| previous.counters.get(key).copied());
+                let bytes_per_s = rate(*value, old);
+                if bytes_per_s > 0 {
+                    rates.insert(fabric.trim_end_matches("\"}").to_owned(), bytes_per_s);
                 }
                 next.counters.insert(key.clone(), *value);
             }
@@ -234,10 +237,10 @@ impl Live {
         };
         let (received_bytes, sent_bytes) =
             (total("fabric_received_bytes_total"), total("fabric_sent_bytes_total"));
-        let cache = rate(next.cache, known.as_ref().map(|known| known.cache));
-        let origin = rate(next.origin, known.as_ref().map(|known| known.origin));
+        let cache = rate(next.cache, previous.as_ref().map(|previous| previous.cache));
+        let origin = rate(next.origin, previous.as_ref().map(|previous| previous.origin));
         let links = status.sessions.iter().map(|session| {
-            let old = known.as_ref().and_then(|known| known.peers.get(&session.node).copied());
+            let old = previous.as_ref().and_then(|previous| previous.peers.get(&session.node).copied());
             next.peers.insert(session.node, (session.received_bytes, session.sent_bytes));
             Link {
                 node: session.node.to_hex(),
@@ -249,9 +252,9 @@ impl Live {
             }
         });
         let links = links.collect();
-        let transfers = self.transfers(jobs, known.as_ref(), &mut next, elapsed_s);
-        *before = velod.map(|_| next);
-        let measured = velod.is_some() && known.is_some();
+        let transfers = self.transfers(jobs, previous.as_ref(), &mut next, elapsed_s);
+        *last_sample = velod.map(|_| next);
+        let measured = velod.is_some() && previous.is_some();
         let (mut members_up, mut members) = (0, 0);
         for entry in self.cluster.roster().iter().filter(|entry| entry.state() != "left") {
             members += 1;
@@ -281,38 +284,40 @@ impl Live {
     fn transfers(
         &self,
         jobs: Vec<JobStatus>,
-        known: Option<&PreviousSample>,
+        previous: Option<&PreviousSample>,
         next: &mut PreviousSample,
         elapsed_s: f64,
     ) -> Vec<Transfer> {
         let is_active = |job: &JobStatus| matches!(job.state, JobState::Running | JobState::Waiting);
-        let (mut listed, mut ended): (Vec<_>, Vec<_>) = jobs.into_iter().partition(is_active);
+        let (mut listed, mut finished): (Vec<_>, Vec<_>) = jobs.into_iter().partition(is_active);
         // Job ids are based on the start time.
-        let since = now_ms().saturating_sub(FINISHED_RETENTION.as_millis() as u64);
-        ended.retain(|job| job.job + job.elapsed_ms >= since);
-        listed.extend(last_ended(ended, |job| job.total_bytes));
+        let cutoff_ms = now_ms().saturating_sub(FINISHED_RETENTION.as_millis() as u64);
+        finished.retain(|job| job.job + job.elapsed_ms >= cutoff_ms);
+        listed.extend(last_ended(finished, |job| job.total_bytes));
         listed.reverse();
         listed.sort_by_key(|job| !is_active(job));
         let transfer = |job: JobStatus| {
-            let old = known.and_then(|known| known.jobs.get(&job.job).copied());
-            let mut moved = old.map(|old| old.0).unwrap_or_default();
-            let before = moved.done_bytes();
-            moved.update(&job);
-            let newest = moved.done_bytes().saturating_sub(before) as f64;
-            let pace = match old {
-                Some((_, pace)) if pace > 0.0 => pace + EWMA_WEIGHT * (newest / elapsed_s - pace),
-                Some(_) => newest / elapsed_s,
-                None => initial_rate(newest, job.elapsed_ms),
+            let old = previous.and_then(|previous| previous.jobs.get(&job.job).copied());
+            let mut counter = old.map(|old| old.0).unwrap_or_default();
+            let previous_bytes = counter.done_bytes();
+            counter.update(&job);
+            let new_bytes = counter.done_bytes().saturating_sub(previous_bytes) as f64;
+            let average_rate = match old {
+                Some((_, average_rate)) if average_rate > 0.0 => {
+                    average_rate + EWMA_WEIGHT * (new_bytes / elapsed_s - average_rate)
+                }
+                Some(_) => new_bytes / elapsed_s,
+                None => initial_rate(new_bytes, job.elapsed_ms),
             };
-            next.jobs.insert(job.job, (moved, pace));
-            let name = known.and_then(|known| known.names.get(&job.job).cloned());
+            next.jobs.insert(job.job, (counter, average_rate));
+            let name = previous.and_then(|previous| previous.names.get(&job.job).cloned());
             let title = name.unwrap_or_else(|| self.display_name(&job.roots));
             next.names.insert(job.job, title.clone());
-            let rest = job.total_bytes.saturating_sub(job.done_bytes) as f64;
+            let remaining_bytes = job.total_bytes.saturating_sub(job.done_bytes) as f64;
             let running = job.state == JobState::Running;
             let mut sources = job.sources.clone();
             sources.sort_by_key(|(_, bytes)| std::cmp::Reverse(*bytes));
-            let given = sources.iter().filter(|(_, bytes)| *bytes > 0);
+            let contributors = sources.iter().filter(|(_, bytes)| *bytes > 0);
             Transfer {
                 job: job.job,
                 what: title,
@@ -324,12 +329,13 @@ impl Live {
                 },
                 total_bytes: job.total_bytes,
                 done_bytes: job.done_bytes,
-                bytes_per_s: if running { pace as u64 } else { 0 },
-                left_s: (running && pace >= 1.0 && job.total_bytes > 0).then(|| (rest / pace).ceil() as u64),
+                bytes_per_s: if running { average_rate as u64 } else { 0 },
+                left_s: (running && average_rate >= 1.0 && job.total_bytes > 0)
+                    .then(|| (remaining_bytes / average_rate).ceil() as u64),
                 elapsed_ms: job.elapsed_ms,
                 sources: job.sources.len() as u64,
                 received_bytes: job.received_bytes,
-                from: given.take(MAX_LISTED).map(|(node, _)| self.cluster.name_of(node)).collect(),
+                from: contributors.take(MAX_LISTED).map(|(node, _)| self.cluster.name_of(node)).collect(),
             }
         };
         listed.into_iter().map(transfer).collect()
@@ -341,8 +347,8 @@ impl Live {
         let matches_root = |state: &&RefState| state.current.value().id.is_some_and(|id| roots.contains(&id));
         // Prefer users' names to internal ones.
         let internal = |state: &&RefState| is_internal(state.current.record.name.as_str());
-        let named = refs.iter_live().filter(matches_root).min_by_key(internal);
-        match (named, roots) {
+        let matching_ref = refs.iter_live().filter(matches_root).min_by_key(internal);
+        match (matching_ref, roots) {
             (Some(state), _) => state.current.record.name.to_string(),
             (None, [first, ..]) => self.urls.get(&first.blob).unwrap_or_else(|| first.to_string()),
             (None, []) => String::new(),
@@ -350,19 +356,19 @@ impl Live {
     }
 }
 
-/// The last small transfers and the last large ones, in their order. Many small ones must not displace a
-/// model that has just arrived.
-fn last_ended<T>(mut ended: Vec<T>, bytes: impl Fn(&T) -> u64) -> Vec<T> {
+/// Keeps the latest [`MAX_FINISHED`] small and large transfers, in order. The limits are separate, so that
+/// many small transfers do not displace a large one.
+fn last_ended<T>(mut finished: Vec<T>, size_of_job: impl Fn(&T) -> u64) -> Vec<T> {
     const LARGE_BYTES: u64 = 1_000_000;
     let (mut small, mut large) = (0, 0);
-    ended.reverse();
-    ended.retain(|job| {
-        let seen = if bytes(job) < LARGE_BYTES { &mut small } else { &mut large };
-        *seen += 1;
-        *seen <= MAX_FINISHED
+    finished.reverse();
+    finished.retain(|job| {
+        let count = if size_of_job(job) < LARGE_BYTES { &mut small } else { &mut large };
+        *count += 1;
+        *count <= MAX_FINISHED
     });
-    ended.reverse();
-    ended
+    finished.reverse();
+    finished
 }
 
 /// The first estimate of a transfer's bytes per second. A burst in its first milliseconds would distort the
@@ -378,8 +384,11 @@ mod tests {
     #[test]
     fn small_transfers_do_not_displace_a_large_one() {
         let sizes: Vec<u64> = [126_000_000].into_iter().chain(1..=200).collect();
-        let kept = last_ended(sizes, |bytes| *bytes);
-        assert_eq!((kept.len(), kept[0], kept[MAX_FINISHED]), (MAX_FINISHED + 1, 126_000_000, 200));
+        let retained = last_ended(sizes, |bytes| *bytes);
+        assert_eq!(
+            (retained.len(), retained[0], retained[MAX_FINISHED]),
+            (MAX_FINISHED + 1, 126_000_000, 200)
+        );
     }
 
     #[test]

@@ -1,4 +1,4 @@
-//! Detects problems and describes them with their remedy, for `velo status` and the live page.
+//! Detects problems and suggests fixes, for `velo status` and the live page.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -46,20 +46,21 @@ pub(super) type ErrorCounts = [u64; ERROR_COUNTERS.len()];
 
 /// Extracts the error counters.
 pub(super) fn error_counts_of(status: &Status) -> ErrorCounts {
-    ERROR_COUNTERS
-        .map(|(name, ..)| status.counters.iter().find(|(own, _)| own == name).map_or(0, |(_, value)| *value))
+    ERROR_COUNTERS.map(|(name, ..)| {
+        status.counters.iter().find(|(counter, _)| counter == name).map_or(0, |(_, value)| *value)
+    })
 }
 
-/// Returns all current problems, most severe first. `before` is an earlier result of [`error_counts_of`].
+/// Returns all current problems, most severe first. `earlier_counts` is an earlier result of [`error_counts_of`].
 pub(super) fn find(
     cluster: &Cluster,
     services: &[Arc<dyn ReportProblems>],
-    slow: &[String],
+    slow_peers: &[String],
     velod: &Result<Status, VelodError>,
-    before: Option<ErrorCounts>,
+    earlier_counts: Option<ErrorCounts>,
 ) -> Vec<Problem> {
-    let mut found = Vec::new();
-    let mut report = |severity, text: String| found.push(Problem { severity, text });
+    let mut problems = Vec::new();
+    let mut report = |severity, text: String| problems.push(Problem { severity, text });
     if cluster.keyring.lock().epoch().is_none() {
         report(
             Severity::Warning,
@@ -85,8 +86,8 @@ pub(super) fn find(
     for (severity, text) in services.iter().flat_map(|service| service.problems()) {
         report(severity, text);
     }
-    if !slow.is_empty() {
-        let names: Vec<String> = slow
+    if !slow_peers.is_empty() {
+        let names: Vec<String> = slow_peers
             .iter()
             .filter_map(|id| NodeId::from_hex(id).ok())
             .map(|node| cluster.name_of(&node))
@@ -109,12 +110,13 @@ pub(super) fn find(
                 report(Severity::Error, "no other member can be reached: the network is down, or this node is revoked (run `velo peers` on another node)".to_owned());
             }
             let disks = status.gauges.iter().filter(|(name, _)| name.starts_with("store_dir_failed{"));
-            let (all, failed) = disks.fold((0, 0), |(all, failed), (_, value)| (all + 1, failed + value));
+            let (total, failed) =
+                disks.fold((0, 0), |(total, failed), (_, value)| (total + 1, failed + value));
             if failed > 0 {
                 report(
                     Severity::Error,
                     format!(
-                        "disks of `store.dirs` have failed ({failed} of {all}): repair or replace them, and restart the node"
+                        "disks of `store.dirs` have failed ({failed} of {total}): repair or replace them, and restart the node"
                     ),
                 );
             }
@@ -129,39 +131,39 @@ pub(super) fn find(
                     ),
                 );
             }
-            let free = gauge(status, "store_disk_free_bytes");
-            if free < MIN_FREE_BYTES
-                && (failed == 0 || failed < all)
+            let free_bytes = gauge(status, "store_disk_free_bytes");
+            if free_bytes < MIN_FREE_BYTES
+                && (failed == 0 || failed < total)
                 && gauge(status, "store_blobs") + gauge(status, "store_partial") > 0
             {
                 report(
                     Severity::Error,
                     format!(
                         "the disk of the store is full ({} MB are free): free disk space, or set `store.capacity` so that old content is evicted in time",
-                        free / 1_000_000
+                        free_bytes / 1_000_000
                     ),
                 );
             }
-            let now = error_counts_of(status);
-            for (at, (_, severity, text)) in ERROR_COUNTERS.iter().enumerate() {
-                if before.is_some_and(|before| now[at] > before[at]) {
+            let counts = error_counts_of(status);
+            for (index, (_, severity, text)) in ERROR_COUNTERS.iter().enumerate() {
+                if earlier_counts.is_some_and(|earlier_counts| counts[index] > earlier_counts[index]) {
                     report(*severity, (*text).to_owned());
                 }
             }
             status.notes.iter().for_each(|note| report(Severity::Note, note.clone()));
         }
     }
-    found.sort_by_key(|problem| problem.severity);
-    found
+    problems.sort_by_key(|problem| problem.severity);
+    problems
 }
 
 /// Describes the holders of the authority that are down.
 fn lost_authority(roster: &Roster) -> Option<String> {
-    let gone = |entry: &RosterEntry| entry.liveness == Liveness::Down || entry.member.record.left;
-    let named = |entry: &RosterEntry| entry.member.record.name.clone();
-    let (down, up): (Vec<_>, Vec<_>) = roster.authority_holders().partition(|entry| gone(entry));
-    let down = (!down.is_empty()).then(|| down.into_iter().map(named).collect::<Vec<_>>().join(", "))?;
-    Some(match up.first().copied().map(named) {
+    let is_down = |entry: &RosterEntry| entry.liveness == Liveness::Down || entry.member.record.left;
+    let name_of = |entry: &RosterEntry| entry.member.record.name.clone();
+    let (down, up): (Vec<_>, Vec<_>) = roster.authority_holders().partition(|entry| is_down(entry));
+    let down = (!down.is_empty()).then(|| down.into_iter().map(name_of).collect::<Vec<_>>().join(", "))?;
+    Some(match up.first().copied().map(name_of) {
         Some(up) => format!(
             "{down} holds the cluster's authority and does not answer: if it is gone for good, run `velo cluster authority add NODE` on {up}, so that \
              enough nodes hold it"
@@ -184,8 +186,8 @@ fn down_members(roster: &Roster) -> Option<String> {
             "{listed} does not answer: its host or the network to it is down; `velo cluster revoke` removes a member that is gone for good"
         )),
         count => {
-            let more = if count > MAX_LISTED { " and others" } else { "" };
-            Some(format!("{count} members do not answer: {listed}{more}; `velo peers` shows them"))
+            let suffix = if count > MAX_LISTED { " and others" } else { "" };
+            Some(format!("{count} members do not answer: {listed}{suffix}; `velo peers` shows them"))
         }
     }
 }

@@ -12,14 +12,14 @@ const CERTIFICATE_LEFT_MS: u64 = 7 * 24 * 3_600_000;
 
 /// A service that reports its problems.
 pub(crate) trait ReportProblems: Send + Sync {
-    /// Returns the current problems, each with its remedy.
+    /// Returns the current problems, each with a suggested fix.
     fn problems(&self) -> Vec<(Severity, String)>;
 }
 
 impl ReportProblems for Admission {
     fn problems(&self) -> Vec<(Severity, String)> {
-        let left_ms = self.cluster.identity.load().expires_ms.saturating_sub(now_ms());
-        if left_ms == 0 {
+        let remaining_ms = self.cluster.identity.load().expires_ms.saturating_sub(now_ms());
+        if remaining_ms == 0 {
             let reason = self.renewal_failure.lock().as_ref().map(|reason| format!(" ({reason})"));
             let text = format!(
                 "the certificate of this node has expired, so other members refuse its connections: check that a node that holds the cluster's authority runs and can be reached{}",
@@ -28,15 +28,15 @@ impl ReportProblems for Admission {
             return vec![(Severity::Error, text)];
         }
         if !self.cluster.identity.load().is_valid(now_ms()) {
-            let text = "the certificate of this node begins in the future, so a clock is or was wrong: `velo doctor` compares the clocks";
+            let text = "the certificate of this node is not yet valid, so a clock is or was wrong: `velo doctor` compares the clocks";
             return vec![(Severity::Error, text.to_owned())];
         }
-        if left_ms >= CERTIFICATE_LEFT_MS {
+        if remaining_ms >= CERTIFICATE_LEFT_MS {
             return Vec::new();
         }
         let text = format!(
             "the certificate of this node expires in {} h and could not be renewed: check that a node that holds the cluster's authority runs and can be reached",
-            left_ms / 3_600_000
+            remaining_ms / 3_600_000
         );
         vec![(Severity::Warning, text)]
     }
@@ -44,11 +44,11 @@ impl ReportProblems for Admission {
 
 impl ReportProblems for Replication {
     fn problems(&self) -> Vec<(Severity, String)> {
-        let lacking = self.replication_deficit();
+        let under_replicated = self.replication_deficit();
         let text = format!(
-            "the cluster has fewer copies than requested for {lacking} of its replication policies: `velo replicate status` gives the reasons"
+            "the cluster has fewer copies than requested for {under_replicated} of its replication policies: `velo replicate status` gives the reasons"
         );
-        (lacking > 0).then_some((Severity::Warning, text)).into_iter().collect()
+        (under_replicated > 0).then_some((Severity::Warning, text)).into_iter().collect()
     }
 }
 

@@ -26,18 +26,19 @@ impl PeerRates {
         for (node, rate) in received {
             // A peer that was never used is not slow.
             if *rate > 0 || self.0.contains_key(node) {
-                let (pace, samples) = self.0.entry(node.clone()).or_insert((*rate as f64, 0));
-                *pace += EWMA_WEIGHT * (*rate as f64 - *pace);
+                let (average_rate, samples) = self.0.entry(node.clone()).or_insert((*rate as f64, 0));
+                *average_rate += EWMA_WEIGHT * (*rate as f64 - *average_rate);
                 *samples += 1;
             }
         }
-        let best = self.0.values().map(|(pace, _)| *pace).fold(0.0, f64::max);
-        // Nor is a peer that has stopped sending: it has nothing more, or is down.
-        let slow = |node: &String, pace: f64, samples: u32| {
-            let gives = received.iter().any(|(other, rate)| other == node && *rate > 0);
-            gives && samples >= SAMPLES && pace * SLOW_FACTOR < best
+        let max_rate = self.0.values().map(|(average_rate, _)| *average_rate).fold(0.0, f64::max);
+        // Ignore peers that have stopped sending: they have no more data, or are down.
+        let slow = |node: &String, average_rate: f64, samples: u32| {
+            let is_sending = received.iter().any(|(other, rate)| other == node && *rate > 0);
+            is_sending && samples >= SAMPLES && average_rate * SLOW_FACTOR < max_rate
         };
-        let slow = self.0.iter().filter(|(node, (pace, samples))| slow(node, *pace, *samples));
+        let slow =
+            self.0.iter().filter(|(node, (average_rate, samples))| slow(node, *average_rate, *samples));
         slow.map(|(node, _)| node.clone()).collect()
     }
 }
@@ -49,14 +50,17 @@ mod tests {
     #[test]
     fn a_peer_at_a_tenth_of_the_rate_is_slow_but_an_unused_one_is_not() {
         let node = |number: u8| number.to_string();
-        let mut paces = PeerRates::default();
+        let mut peer_rates = PeerRates::default();
         let rates = [(node(1), 100_000_000), (node(2), 90_000_000), (node(3), 9_000_000), (node(4), 0)];
         for _ in 1..SAMPLES {
-            assert!(paces.sample(&rates).is_empty(), "too early to tell");
+            assert!(peer_rates.sample(&rates).is_empty(), "too few samples");
         }
-        assert_eq!(paces.sample(&rates), [node(3)]);
-        assert!(paces.sample(&[(node(1), 1000), (node(3), 10)]).is_empty(), "little is read");
-        let better = [(node(1), 100_000_000), (node(3), 100_000_000)];
-        assert!(paces.sample(&better).is_empty(), "it has caught up");
+        assert_eq!(peer_rates.sample(&rates), [node(3)]);
+        assert!(
+            peer_rates.sample(&[(node(1), 1000), (node(3), 10)]).is_empty(),
+            "the load is too low to compare"
+        );
+        let recovered = [(node(1), 100_000_000), (node(3), 100_000_000)];
+        assert!(peer_rates.sample(&recovered).is_empty(), "the slow peer has recovered");
     }
 }

@@ -1,5 +1,4 @@
-//! Speed tests: a member creates content that nobody else has, so that the caller can measure how fast it
-//! arrives.
+//! Speed tests: a member generates random content, and the caller measures how fast it can fetch it.
 
 use std::fs::File;
 use std::io::Write as _;
@@ -27,15 +26,15 @@ const CHUNK: usize = 1 << 20;
 fn content(
     seed: &[u8; 32],
     size_bytes: u64,
-    mut each: impl FnMut(&[u8]) -> std::io::Result<()>,
+    mut on_chunk: impl FnMut(&[u8]) -> std::io::Result<()>,
 ) -> std::io::Result<()> {
     let mut bytes = blake3::Hasher::new_keyed(seed).finalize_xof();
-    let (mut chunk, mut left) = (vec![0; CHUNK], size_bytes);
-    while left > 0 {
-        let part = &mut chunk[..left.min(CHUNK as u64) as usize];
+    let (mut chunk, mut remaining_bytes) = (vec![0; CHUNK], size_bytes);
+    while remaining_bytes > 0 {
+        let part = &mut chunk[..remaining_bytes.min(CHUNK as u64) as usize];
         bytes.fill(part);
-        each(part)?;
-        left -= part.len() as u64;
+        on_chunk(part)?;
+        remaining_bytes -= part.len() as u64;
     }
     Ok(())
 }
@@ -55,34 +54,36 @@ impl SpeedTests {
         Self { velod: peers.velod.clone(), peers, cluster, one_at_a_time: tokio::sync::Mutex::new(()) }
     }
 
-    /// Makes the contents of a speed test for another node, one test at a time.
+    /// Generates speed test content for another node, one test at a time.
     pub(crate) async fn make_test_content(
         self: &Arc<Self>,
         count: u32,
         size_bytes: u64,
     ) -> Result<Vec<BlobId>, String> {
-        let _guard =
-            self.one_at_a_time.try_lock().map_err(|_| "another node is measuring: try again in a moment")?;
+        let _guard = self
+            .one_at_a_time
+            .try_lock()
+            .map_err(|_| "another speed test is running: try again in a moment")?;
         let mut blobs = Vec::with_capacity(count as usize);
         for _ in 0..count {
             let mut seed = [0; 32];
             getrandom::fill(&mut seed).map_err(|error| error.to_string())?;
-            let (from, into) = rustix::pipe::pipe_with(rustix::pipe::PipeFlags::CLOEXEC)
+            let (pipe_reader, pipe_writer) = rustix::pipe::pipe_with(rustix::pipe::PipeFlags::CLOEXEC)
                 .map_err(|error| error.to_string())?;
             let (report, receiver) = tokio::sync::oneshot::channel();
-            let writes = tokio::task::spawn_blocking(move || {
-                write(&seed, size_bytes, into, |blob| _ = report.send(blob))
+            let write_task = tokio::task::spawn_blocking(move || {
+                write(&seed, size_bytes, pipe_writer, |blob| _ = report.send(blob))
             });
             let blob = receiver.await.map_err(|error| error.to_string())?;
-            let ingested = self.velod.ingest(blob, from).await;
-            writes.await.map_err(|error| error.to_string())?.map_err(|error| error.to_string())?;
+            let ingested = self.velod.ingest(blob, pipe_reader).await;
+            write_task.await.map_err(|error| error.to_string())?.map_err(|error| error.to_string())?;
             ingested.map_err(|error| error.to_string())?;
             blobs.push(blob);
         }
-        let (this, made) = (Arc::clone(self), blobs.clone());
+        let (this, test_blobs) = (Arc::clone(self), blobs.clone());
         tokio::spawn(async move {
             tokio::time::sleep(CONTENT_LIFETIME).await;
-            let _ = this.velod.evict(made).await;
+            let _ = this.velod.evict(test_blobs).await;
         });
         Ok(blobs)
     }
@@ -107,13 +108,13 @@ impl SpeedTests {
     pub(crate) async fn clocks(&self) -> ClocksView {
         let requests = self.cluster.reachable().into_iter().map(|node| async move {
             let sent_ms = now_ms();
-            let Ok(PeerResponse::Clock(theirs)) =
+            let Ok(PeerResponse::Clock(peer_ms)) =
                 self.peers.request(node, &PeerRequest::Clock, QUERY_TIMEOUT).await
             else {
                 return None;
             };
-            let middle = sent_ms + (now_ms().saturating_sub(sent_ms)) / 2;
-            let ahead_ms = i64::try_from(theirs).ok()? - i64::try_from(middle).ok()?;
+            let midpoint_ms = sent_ms + (now_ms().saturating_sub(sent_ms)) / 2;
+            let ahead_ms = i64::try_from(peer_ms).ok()? - i64::try_from(midpoint_ms).ok()?;
             Some(ClockView { node: node.to_hex(), name: self.cluster.name_of(&node), ahead_ms })
         });
         ClocksView { clocks: join_all(requests).await.into_iter().flatten().collect() }
@@ -124,7 +125,7 @@ impl SpeedTests {
 fn write(
     seed: &[u8; 32],
     size_bytes: u64,
-    into: OwnedFd,
+    pipe_writer: OwnedFd,
     report: impl FnOnce(BlobId),
 ) -> std::io::Result<()> {
     let mut hasher = blake3::Hasher::new();
@@ -133,6 +134,6 @@ fn write(
         Ok(())
     })?;
     report(BlobId::from_bytes(*hasher.finalize().as_bytes()));
-    let mut into = File::from(into);
-    content(seed, size_bytes, |part| into.write_all(part))
+    let mut pipe_writer = File::from(pipe_writer);
+    content(seed, size_bytes, |part| pipe_writer.write_all(part))
 }

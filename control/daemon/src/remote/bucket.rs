@@ -56,17 +56,18 @@ impl Bucket {
     /// Creates a client with the settings of `store`. Returns `None` for S3 Express and SSE-C, which only
     /// `store` supports.
     pub(super) fn new(settings: &AmazonS3Builder, name: &str, store: &Arc<AmazonS3>) -> Option<Self> {
-        let text = |key| settings.get_config_value(&key).filter(|value| !value.is_empty());
+        let setting = |key| settings.get_config_value(&key).filter(|value| !value.is_empty());
         let is_set = |key| {
-            let value = text(key).unwrap_or_default().to_ascii_lowercase();
+            let value = setting(key).unwrap_or_default().to_ascii_lowercase();
             ["1", "true", "on", "yes", "y", "requester"].contains(&value.as_str())
         };
-        let customer_key = "aws_sse_customer_key_base64".parse().ok().and_then(text);
+        let customer_key = "aws_sse_customer_key_base64".parse().ok().and_then(setting);
         if is_set(AmazonS3ConfigKey::S3Express) || customer_key.is_some() {
             return None;
         }
-        let region = text(AmazonS3ConfigKey::Region).unwrap_or_else(|| "us-east-1".to_owned());
-        let endpoint = text(AmazonS3ConfigKey::S3Endpoint).or_else(|| text(AmazonS3ConfigKey::Endpoint));
+        let region = setting(AmazonS3ConfigKey::Region).unwrap_or_else(|| "us-east-1".to_owned());
+        let endpoint =
+            setting(AmazonS3ConfigKey::S3Endpoint).or_else(|| setting(AmazonS3ConfigKey::Endpoint));
         // As in `object_store`, a virtual-hosted endpoint already includes the bucket's name.
         let base = match (endpoint, is_set(AmazonS3ConfigKey::VirtualHostedStyleRequest)) {
             (Some(endpoint), true) => endpoint.trim_end_matches('/').to_owned(),
@@ -85,7 +86,7 @@ impl Bucket {
         // URL parsers would resolve these segments.
         if key.split('/').any(|part| part == "." || part == "..") {
             return Err(RemoteError::Url(format!(
-                "`{url}` has a part `.` or `..`, which is not allowed in requests"
+                "`{url}` has a `.` or `..` segment, which is not allowed in requests"
             )));
         }
         let address = format!("{}/{}", self.base, utf8_percent_encode(key, KEY));
@@ -165,34 +166,36 @@ impl Bucket {
 
     /// Lists the objects under a prefix in key order. Stops after the page that exceeds `max` objects.
     pub(crate) async fn list(self: &Arc<Self>, prefix: &str, max: usize) -> Result<Vec<Object>, RemoteError> {
-        let (mut objects, mut next) = (Vec::new(), None::<String>);
+        let (mut objects, mut continuation_token) = (Vec::new(), None::<String>);
         loop {
             let mut address =
                 format!("{}?list-type=2&prefix={}", self.base, utf8_percent_encode(prefix, QUERY));
-            if let Some(next) = &next {
-                let _ = write!(address, "&continuation-token={}", utf8_percent_encode(next, QUERY));
+            if let Some(continuation_token) = &continuation_token {
+                let _ =
+                    write!(address, "&continuation-token={}", utf8_percent_encode(continuation_token, QUERY));
             }
             let url = format!("s3://{}/{prefix}", self.name);
             let page = HttpFile::in_bucket(url, address, Arc::<Self>::clone(self));
             let body = with_retries(|| page.text(MAX_PAGE_BYTES)).await?;
-            let wrong = || {
+            let invalid_listing = || {
                 RemoteError::Failed {
                 url: page.url().to_owned(),
                 reason: "the response is not a list of objects: check that origin.endpoint is an S3-compatible service".to_owned(),
             }
             };
-            let list =
-                Element::parse(&body).filter(|list| list.name() == "ListBucketResult").ok_or_else(wrong)?;
+            let list = Element::parse(&body)
+                .filter(|list| list.name() == "ListBucketResult")
+                .ok_or_else(invalid_listing)?;
             for object in list.all("Contents") {
-                objects.push(Object::parse(object).ok_or_else(wrong)?);
+                objects.push(Object::parse(object).ok_or_else(invalid_listing)?);
             }
             let token =
                 list.get("NextContinuationToken").filter(|token| !token.is_empty()).map(str::to_owned);
             // A repeated token would loop forever.
-            if token.is_none() || token == next || objects.len() > max {
+            if token.is_none() || token == continuation_token || objects.len() > max {
                 return Ok(objects);
             }
-            next = token;
+            continuation_token = token;
         }
     }
 }
@@ -248,8 +251,8 @@ mod tests {
         };
         assert_eq!(base("http://h:9/", false).as_deref(), Some("http://h:9/b"));
         assert_eq!(base("http://b.h:9", true).as_deref(), Some("http://b.h:9"));
-        let open = bucket("http://h", |settings| settings.with_skip_signature(true)).expect("a bucket");
-        assert!(open.signer.is_none());
+        let anonymous = bucket("http://h", |settings| settings.with_skip_signature(true)).expect("a bucket");
+        assert!(anonymous.signer.is_none());
     }
 
     #[test]
@@ -270,32 +273,34 @@ mod tests {
         {
             let error = no_credentials("s3://b/x", &error);
             assert!(
-                matches!(&error, RemoteError::Denied { reason: why, .. } if why.contains("expired")),
+                matches!(&error, RemoteError::Denied { reason, .. } if reason.contains("expired")),
                 "{error:?}"
             );
         }
     }
 
     #[tokio::test]
-    async fn a_list_has_all_pages_and_each_request_is_signed() {
+    async fn listing_paginates_with_signed_requests() {
         let queries = Arc::new(Mutex::new(Vec::new()));
-        let seen = Arc::clone(&queries);
+        let recorded = Arc::clone(&queries);
         let handler = move |uri: Uri, headers: HeaderMap| {
             let signature =
                 headers.get("authorization").and_then(|value| value.to_str().ok()).unwrap_or_default();
             assert!(signature.contains("Credential=key/"), "{signature}");
             let query = uri.query().unwrap_or_default().to_owned();
-            let (key, more) = match query.contains("continuation-token=x%2F%3D") {
+            let (key, continuation) = match query.contains("continuation-token=x%2F%3D") {
                 true => ("m//b", ""),
                 false => ("m/a&amp;/", "<NextContinuationToken>x/=</NextContinuationToken>"),
             };
-            seen.lock().push(query);
+            recorded.lock().push(query);
             let object =
                 format!("<Contents><Key>{key}</Key><Size>3</Size><ETag>&quot;t&quot;</ETag></Contents>");
-            std::future::ready(format!("<ListBucketResult xmlns=\"x\">{object}{more}</ListBucketResult>"))
+            std::future::ready(format!(
+                "<ListBucketResult xmlns=\"x\">{object}{continuation}</ListBucketResult>"
+            ))
         };
         let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.expect("a free port");
-        let endpoint = format!("http://{}", listener.local_addr().expect("its address"));
+        let endpoint = format!("http://{}", listener.local_addr().expect("a local address"));
         tokio::spawn(async move { axum::serve(listener, Router::new().fallback(handler)).await });
         let bucket = Arc::new(bucket(&endpoint, |settings| settings).expect("a bucket"));
         let objects = bucket.list("m/", 100).await.expect("a list");

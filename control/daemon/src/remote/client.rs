@@ -20,7 +20,7 @@ pub(crate) fn client() -> &'static Client {
             .connect_timeout(CONNECT_TIMEOUT)
             .read_timeout(FIRST_BYTE_TIMEOUT)
             .referer(false);
-        client.user_agent(agent).build().expect("a client without certificates of its own")
+        client.user_agent(agent).build().expect("the default TLS configuration is valid")
     })
 }
 
@@ -32,7 +32,7 @@ pub(crate) fn no_redirect_client() -> &'static Client {
         let agent = concat!("velo/", env!("CARGO_PKG_VERSION"));
         let client = Client::builder().connect_timeout(CONNECT_TIMEOUT).read_timeout(FIRST_BYTE_TIMEOUT);
         let client = client.redirect(reqwest::redirect::Policy::none()).referer(false).user_agent(agent);
-        client.build().expect("a client without certificates of its own")
+        client.build().expect("the default TLS configuration is valid")
     })
 }
 

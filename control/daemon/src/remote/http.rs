@@ -108,11 +108,11 @@ impl HttpFile {
                 return Err(RemoteError::Failed { url: self.url.clone(), reason });
             }
         }
-        let wrong = |error: std::string::FromUtf8Error| RemoteError::Failed {
+        let utf8_error = |error: std::string::FromUtf8Error| RemoteError::Failed {
             url: self.url.clone(),
             reason: format!("the response is not text: {error}"),
         };
-        String::from_utf8(text).map_err(wrong)
+        String::from_utf8(text).map_err(utf8_error)
     }
 
     /// Sends one request. Returns error responses too.
@@ -147,9 +147,10 @@ impl HttpFile {
     /// Classifies an error response.
     pub(crate) async fn response_error(&self, response: Response) -> RemoteError {
         let (status, url) = (response.status(), self.url.clone());
-        let text = |name: &str| response.headers().get(name).and_then(|value| value.to_str().ok());
-        let after = text(RETRY_AFTER.as_str()).and_then(|text| retry_after(text, SystemTime::now()));
-        let message = text("x-error-message").map(str::to_owned);
+        let header_value = |name: &str| response.headers().get(name).and_then(|value| value.to_str().ok());
+        let retry_delay =
+            header_value(RETRY_AFTER.as_str()).and_then(|value| retry_after(value, SystemTime::now()));
+        let message = header_value("x-error-message").map(str::to_owned);
         let document = if message.is_none() { read_error_document(response).await } else { None };
         let code = document.as_ref().map_or("", |document| document.code.as_str()).to_owned();
         let reason = match message.or_else(|| document.map(|document| document.to_string())) {
@@ -174,10 +175,10 @@ impl HttpFile {
                 RemoteError::Failed { url, reason }
             }
             StatusCode::REQUEST_TIMEOUT | StatusCode::TOO_MANY_REQUESTS => {
-                RemoteError::Busy { url, status: status.as_u16(), reason, retry_after: after }
+                RemoteError::Busy { url, status: status.as_u16(), reason, retry_after: retry_delay }
             }
             _ if status.is_server_error() => {
-                RemoteError::Busy { url, status: status.as_u16(), reason, retry_after: after }
+                RemoteError::Busy { url, status: status.as_u16(), reason, retry_after: retry_delay }
             }
             _ => RemoteError::Failed { url, reason },
         }
@@ -187,8 +188,9 @@ impl HttpFile {
     pub(crate) async fn size(&self) -> Result<Option<u64>, RemoteError> {
         let response = match self.send_checked(Method::HEAD, HeaderMap::new()).await {
             Err(RemoteError::Failed { .. } | RemoteError::Denied { .. }) => {
-                let first = HeaderMap::from_iter([(RANGE, "bytes=0-0".parse().expect("plain text"))]);
-                self.send_checked(Method::GET, first).await?
+                let first_byte =
+                    HeaderMap::from_iter([(RANGE, "bytes=0-0".parse().expect("a valid header value"))]);
+                self.send_checked(Method::GET, first_byte).await?
             }
             response => response?,
         };
@@ -208,7 +210,7 @@ impl HttpFile {
         let mut headers = HeaderMap::new();
         if let Some(range) = range {
             let bytes = format!("bytes={}-{}", range.start, range.end - 1);
-            headers.insert(RANGE, bytes.parse().expect("plain text"));
+            headers.insert(RANGE, bytes.parse().expect("a valid header value"));
         }
         headers.extend(validator.and_then(Validator::condition));
         let response = match self.send_checked(Method::GET, headers).await {
@@ -272,11 +274,11 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn a_redirect_takes_no_secret_to_another_host() {
-        let seen = Arc::new(Mutex::new(Vec::new()));
-        let note = Arc::clone(&seen);
+    async fn redirects_do_not_leak_secrets() {
+        let received_headers = Arc::new(Mutex::new(Vec::new()));
+        let recorder = Arc::clone(&received_headers);
         let storage = serve(move |request| {
-            note.lock().push(request.headers.clone());
+            recorder.lock().push(request.headers.clone());
             file(&request, b"content", &[])
         });
         let target = format!("{}/content", storage.await);
@@ -287,12 +289,12 @@ mod tests {
         let origin = origin.await;
         let with_password = origin.replace("http://", "http://user:secret@");
         for (url, token) in [(&with_password, None), (&origin, Some("secret".to_owned()))] {
-            let from = HttpFile::new(format!("{url}/file?signature=secret"), token);
-            assert_eq!(from.text(100).await.expect("it is read"), "content", "{url}");
+            let source = HttpFile::new(format!("{url}/file?signature=secret"), token);
+            assert_eq!(source.text(100).await.expect("read succeeds"), "content", "{url}");
         }
-        let seen = seen.lock();
-        assert_eq!(seen.len(), 2);
-        for headers in seen.iter() {
+        let received_headers = received_headers.lock();
+        assert_eq!(received_headers.len(), 2);
+        for headers in received_headers.iter() {
             assert!(!headers.contains_key(header::REFERER), "{headers:?}");
             assert!(!headers.contains_key(AUTHORIZATION), "{headers:?}");
             assert!(!format!("{headers:?}").contains("secret"), "{headers:?}");

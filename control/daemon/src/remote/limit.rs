@@ -64,10 +64,10 @@ impl Limit {
 
     /// Whether a limit is set and this node has used it recently.
     pub(crate) fn is_used(&self) -> bool {
-        let recently = |bucket: &Mutex<TokenBucket>| {
-            bucket.lock().last_used.is_some_and(|used| used.elapsed() < ACTIVITY_WINDOW)
+        let was_used_recently = |bucket: &Mutex<TokenBucket>| {
+            bucket.lock().last_used.is_some_and(|last_used| last_used.elapsed() < ACTIVITY_WINDOW)
         };
-        recently(&self.bytes) || recently(&self.requests)
+        was_used_recently(&self.bytes) || was_used_recently(&self.requests)
     }
 
     /// Waits until one more request may be made.
@@ -129,11 +129,11 @@ mod tests {
         assert_eq!(started.elapsed().as_secs(), 5, "5000 bytes at 1000 a second");
         let started = Instant::now();
         futures_util::future::join_all((0..3).map(|_| limit.request(URL))).await;
-        assert_eq!(started.elapsed().as_secs(), 2, "a quarter of a second is saved up");
+        assert_eq!(started.elapsed().as_secs(), 2, "the burst allowance is 250 ms");
         tokio::time::sleep(Duration::from_secs(60)).await;
         let started = Instant::now();
         limit.consume_bytes(1250, URL).await;
-        assert_eq!(started.elapsed().as_secs(), 1, "and no more than that");
+        assert_eq!(started.elapsed().as_secs(), 1, "idle time does not increase the burst");
         let started = Instant::now();
         Limit::default().consume_bytes(usize::MAX, URL).await;
         assert_eq!(started.elapsed(), Duration::ZERO);
@@ -145,14 +145,14 @@ mod tests {
         assert!(!limit.is_used());
         limit.share_among(1000);
         let started = Instant::now();
-        let fewer = async {
+        let increase_share = async {
             tokio::time::sleep(Duration::from_secs(2)).await;
             limit.share_among(1);
         };
-        tokio::join!(limit.request(URL), fewer);
+        tokio::join!(limit.request(URL), increase_share);
         assert!(
             started.elapsed().as_secs() < 4,
-            "with its first share it would wait for {:?}",
+            "the larger share was ignored: waited for {:?}",
             started.elapsed()
         );
         assert!(limit.is_used());

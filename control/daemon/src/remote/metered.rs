@@ -106,9 +106,10 @@ fn remaining_quota(response: &Response) -> Option<(u64, u64)> {
     if response.status() != StatusCode::TOO_MANY_REQUESTS {
         return reported;
     }
-    let after = text(RETRY_AFTER.as_str()).and_then(|text| retry_after(text, SystemTime::now()));
-    let after = after.map(|after| after.as_millis() as u64).or_else(|| reported.map(|(_, ms)| ms));
-    Some((0, after.unwrap_or(DEFAULT_RETRY_DELAY.as_millis() as u64)))
+    let retry_delay = text(RETRY_AFTER.as_str()).and_then(|text| retry_after(text, SystemTime::now()));
+    let retry_delay =
+        retry_delay.map(|retry_delay| retry_delay.as_millis() as u64).or_else(|| reported.map(|(_, ms)| ms));
+    Some((0, retry_delay.unwrap_or(DEFAULT_RETRY_DELAY.as_millis() as u64)))
 }
 
 impl MeteredFile {
@@ -142,12 +143,12 @@ impl MeteredFile {
                 }
                 HubResponse::RateLimited(ms) => {
                     let reason = "the hub's rate limit is reached".to_owned();
-                    let after = Some(Duration::from_millis(ms));
+                    let retry_delay = Some(Duration::from_millis(ms));
                     return Err(RemoteError::Busy {
                         url: self.url.clone(),
                         status: 429,
                         reason,
-                        retry_after: after,
+                        retry_after: retry_delay,
                     });
                 }
                 HubResponse::Granted | HubResponse::Recorded | HubResponse::Cached(_) => {}
@@ -161,18 +162,18 @@ impl MeteredFile {
                 Some(location)
             };
             let result = self.resolve(&headers).await;
-            let (found, quota) = match &result {
-                Ok((response, found)) => (found.clone(), remaining_quota(response)),
+            let (resolved, quota) = match &result {
+                Ok((response, resolved)) => (resolved.clone(), remaining_quota(response)),
                 Err(_) => (HubLocation::Unknown, None),
             };
             if quota.is_some() {
                 self.limited.store(true, Ordering::Relaxed);
             }
             if let Some(mut location) = guard {
-                location.clone_from(&found);
+                location.clone_from(&resolved);
             }
             self.budget
-                .request(HubRequest::Report { account, file, location: found, rate_limit: quota })
+                .request(HubRequest::Report { account, file, location: resolved, rate_limit: quota })
                 .await;
             return result.map(|(response, _)| response);
         }
@@ -195,7 +196,7 @@ impl MeteredFile {
             };
             address = next.into();
         }
-        let reason = format!("it is redirected more than {MAX_REDIRECTS} times");
+        let reason = format!("the request was redirected more than {MAX_REDIRECTS} times");
         Err(RemoteError::Failed { url: self.url.clone(), reason })
     }
 
@@ -254,9 +255,11 @@ mod tests {
     }
 
     async fn read(remote: &Remote) -> Vec<u8> {
-        let chunks =
-            remote.read(Some(SIZE as u64), VersionCheck::Hash, Arc::default()).await.expect("it begins");
-        let chunks: Vec<bytes::Bytes> = chunks.try_collect().await.expect("it is read");
+        let chunks = remote
+            .read(Some(SIZE as u64), VersionCheck::Hash, Arc::default())
+            .await
+            .expect("the transfer starts");
+        let chunks: Vec<bytes::Bytes> = chunks.try_collect().await.expect("read succeeds");
         chunks.concat()
     }
 

@@ -46,7 +46,7 @@ pub(crate) async fn serve(
         std::future::ready(respond(received))
     };
     let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.expect("a free port");
-    let url = format!("http://{}", listener.local_addr().expect("its address"));
+    let url = format!("http://{}", listener.local_addr().expect("a local address"));
     tokio::spawn(async move { axum::serve(listener, Router::new().fallback(handler)).await });
     url
 }
@@ -63,7 +63,7 @@ pub(crate) fn file(request: &MockRequest, content: &[u8], headers: &[(HeaderName
         None => content.to_vec().into_response(),
     };
     for (name, value) in headers {
-        response.headers_mut().insert(name, value.parse().expect("plain text"));
+        response.headers_mut().insert(name, value.parse().expect("a valid header value"));
     }
     response
 }

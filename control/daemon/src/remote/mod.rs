@@ -67,7 +67,7 @@ pub enum RemoteError {
     #[error("{} may not be read: {}", redact_url(url), redact_urls_in(reason))]
     Denied {
         url: String,
-        /// The response, and the remedy.
+        /// The server's response, and a suggested fix.
         reason: String,
     },
     /// The object must be restored from an archive first.

@@ -51,23 +51,24 @@ impl ObjectStores {
 
     /// Returns the store for a URL, and the path within it.
     pub(crate) fn open(&self, url: &str) -> Result<(Arc<dyn ObjectStore>, Path), RemoteError> {
-        let bad = |reason: String| RemoteError::Url(format!("`{url}` cannot be used: {reason}"));
+        let url_error = |reason: String| RemoteError::Url(format!("`{url}` cannot be used: {reason}"));
         if let Some(folder) = url.strip_prefix("file://") {
             if !folder.starts_with('/') {
-                return Err(bad("write file:/// and a folder".to_owned()));
+                return Err(url_error("expected file:/// followed by an absolute folder path".to_owned()));
             }
             let store = LocalFileSystem::new_with_prefix(PathBuf::from(folder));
-            let store = store.map_err(|error| bad(format!("the directory is not accessible ({error})")))?;
+            let store =
+                store.map_err(|error| url_error(format!("the directory is not accessible ({error})")))?;
             return Ok((Arc::new(store.with_fsync(true)), Path::default()));
         }
         let (store, key): (Arc<dyn ObjectStore>, _) = match clouds::parse_url(url) {
             Some((cloud, name, key)) => (self.cloud_store(url, cloud, name)?, key),
             None => {
-                let (open, key) = self.s3_clients(url)?;
-                (open.store, key)
+                let (clients, key) = self.s3_clients(url)?;
+                (clients.store, key)
             }
         };
-        let path = Path::parse(key.trim_end_matches('/')).map_err(|error| bad(error.to_string()))?;
+        let path = Path::parse(key.trim_end_matches('/')).map_err(|error| url_error(error.to_string()))?;
         Ok((store, path))
     }
 
@@ -77,24 +78,25 @@ impl ObjectStores {
         if let Some((_, _, key)) = clouds::parse_url(url) {
             return Ok((None, key));
         }
-        let (open, key) = self.s3_clients(url)?;
-        Ok((open.bucket, key))
+        let (clients, key) = self.s3_clients(url)?;
+        Ok((clients.bucket, key))
     }
 
     fn cloud_store(&self, url: &str, cloud: Cloud, name: &str) -> Result<Arc<dyn ObjectStore>, RemoteError> {
-        let bad = |reason: String| RemoteError::Url(format!("`{url}` cannot be used: {reason}"));
+        let url_error = |reason: String| RemoteError::Url(format!("`{url}` cannot be used: {reason}"));
         if name.is_empty() {
-            return Err(bad("it names no bucket or container".to_owned()));
+            return Err(url_error("missing bucket or container name".to_owned()));
         }
         let key = (cloud, name.to_owned());
         if let Some(store) = self.clouds.lock().get(&key) {
             return Ok(Arc::clone(store));
         }
         install_tls_provider();
-        let opened = cloud.open(name, client_options(), retries());
-        let opened = opened.map_err(|error| bad(format!("{}; {}", error_chain(&error), cloud.remedy())))?;
-        self.clouds.lock().insert(key, Arc::clone(&opened));
-        Ok(opened)
+        let created = cloud.open(name, client_options(), retries());
+        let created =
+            created.map_err(|error| url_error(format!("{}; {}", error_chain(&error), cloud.remedy())))?;
+        self.clouds.lock().insert(key, Arc::clone(&created));
+        Ok(created)
     }
 
     /// Returns the client for writing to the bucket of a URL.
@@ -117,21 +119,23 @@ impl ObjectStores {
     }
 
     fn s3_clients<'a>(&self, url: &'a str) -> Result<(S3Clients, &'a str), RemoteError> {
-        let bad = |reason: String| RemoteError::Url(format!("`{url}` cannot be used: {reason}"));
-        let rest = url.strip_prefix("s3://").ok_or_else(|| bad("it names no bucket or folder".to_owned()))?;
+        let url_error = |reason: String| RemoteError::Url(format!("`{url}` cannot be used: {reason}"));
+        let rest = url
+            .strip_prefix("s3://")
+            .ok_or_else(|| url_error("expected the URL of a bucket or folder".to_owned()))?;
         let (name, key) = rest.split_once('/').unwrap_or((rest, ""));
         if name.is_empty() {
-            return Err(bad("write s3://BUCKET/PREFIX".to_owned()));
+            return Err(url_error("write s3://BUCKET/PREFIX".to_owned()));
         }
-        if let Some(open) = self.open.lock().get(name) {
-            return Ok((open.clone(), key));
+        if let Some(clients) = self.open.lock().get(name) {
+            return Ok((clients.clone(), key));
         }
         let settings = self.settings(name);
-        let store = Arc::new(settings.clone().build().map_err(|error| bad(error.to_string()))?);
+        let store = Arc::new(settings.clone().build().map_err(|error| url_error(error.to_string()))?);
         let bucket = Bucket::new(&settings, name, &store).map(Arc::new);
-        let opened = S3Clients { store, bucket };
-        self.open.lock().insert(name.to_owned(), opened.clone());
-        Ok((opened, key))
+        let created = S3Clients { store, bucket };
+        self.open.lock().insert(name.to_owned(), created.clone());
+        Ok((created, key))
     }
 
     fn settings(&self, bucket: &str) -> AmazonS3Builder {
@@ -159,9 +163,9 @@ impl ObjectStores {
             builder = builder.with_region(&config.region);
         }
         // `object_store` does not know this variable, which every other client of S3 respects.
-        let is_off =
-            std::env::var("AWS_EC2_METADATA_DISABLED").is_ok_and(|off| off.eq_ignore_ascii_case("true"));
-        if is_off && !CREDENTIALS.iter().any(|key| builder.get_config_value(key).is_some()) {
+        let is_imds_disabled =
+            std::env::var("AWS_EC2_METADATA_DISABLED").is_ok_and(|value| value.eq_ignore_ascii_case("true"));
+        if is_imds_disabled && !CREDENTIALS.iter().any(|key| builder.get_config_value(key).is_some()) {
             builder = builder.with_credentials(Arc::new(NoCredentials));
         }
         builder
@@ -216,8 +220,9 @@ fn virtual_hosted_endpoint(endpoint: &str, bucket: &str) -> Option<String> {
     let host = rest.split('/').next().unwrap_or_default();
     let is_address =
         host.parse::<SocketAddr>().is_ok() || host.parse::<Ipv4Addr>().is_ok() || host.starts_with('[');
-    let is_there = host.strip_prefix(bucket).is_some_and(|rest| rest.starts_with('.'));
-    (!is_address).then(|| if is_there { endpoint.to_owned() } else { format!("{scheme}://{bucket}.{rest}") })
+    let has_bucket_prefix = host.strip_prefix(bucket).is_some_and(|rest| rest.starts_with('.'));
+    (!is_address)
+        .then(|| if has_bucket_prefix { endpoint.to_owned() } else { format!("{scheme}://{bucket}.{rest}") })
 }
 
 #[cfg(test)]
@@ -229,7 +234,7 @@ mod tests {
         let address = |endpoint: &str, path_style| {
             let config =
                 velo_config::Origin { endpoint: endpoint.to_owned(), path_style, ..Default::default() };
-            let (bucket, _) = ObjectStores::new(config).bucket("s3://models/x").expect("it can be opened");
+            let (bucket, _) = ObjectStores::new(config).bucket("s3://models/x").expect("a valid bucket URL");
             let file = bucket.expect("a bucket").file("a b").expect("a key");
             file.address.clone()
         };

@@ -101,10 +101,10 @@ mod tests {
         let chunks = ["ab", "", "c"].map(|chunk| Ok(Bytes::from_static(chunk.as_bytes())));
         let (writer, reader) =
             PipeWriter::new(futures_util::stream::iter(chunks).boxed(), "x://y").expect("a pipe");
-        let done = writer.with_digest(digest).run().await;
-        let mut got = Vec::new();
-        std::fs::File::from(reader).read_to_end(&mut got).expect("read");
-        (done, got)
+        let result = writer.with_digest(digest).run().await;
+        let mut received = Vec::new();
+        std::fs::File::from(reader).read_to_end(&mut received).expect("read");
+        (result, received)
     }
 
     #[tokio::test]
@@ -114,11 +114,11 @@ mod tests {
         let sha256 = hex::decode(sha256).expect("hex").try_into().expect("32 bytes");
         let git: [u8; 20] = hex::decode(git).expect("hex").try_into().expect("20 bytes");
         for digest in [Digest::none(), Digest::sha256(sha256), Digest::git(git, 3)] {
-            let (done, got) = copy_through_pipe(digest).await;
-            assert!(done.is_ok() && got == b"abc", "{done:?} {got:?}");
+            let (result, received) = copy_through_pipe(digest).await;
+            assert!(result.is_ok() && received == b"abc", "{result:?} {received:?}");
         }
-        let (done, got) = copy_through_pipe(Digest::sha256([0; 32])).await;
-        assert!(matches!(done, Err(RemoteError::Damaged(url)) if url == "x://y"));
-        assert_eq!(got, b"ab");
+        let (result, received) = copy_through_pipe(Digest::sha256([0; 32])).await;
+        assert!(matches!(result, Err(RemoteError::Damaged(url)) if url == "x://y"));
+        assert_eq!(received, b"ab");
     }
 }

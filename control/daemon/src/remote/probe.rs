@@ -49,13 +49,13 @@ impl HttpFile {
                 tokio::time::sleep(DATE_RESOLUTION).await;
                 Ok(self.probe_once().await?.result)
             }
-            ProbeAttempt { result: probed, .. } => Ok(probed),
+            ProbeAttempt { result, .. } => Ok(result),
         }
     }
 
     async fn probe_once(&self) -> Result<ProbeAttempt, RemoteError> {
-        let first = HeaderMap::from_iter([(RANGE, "bytes=0-0".parse().expect("plain text"))]);
-        let response = match self.send_checked(Method::GET, first).await {
+        let first_byte = HeaderMap::from_iter([(RANGE, "bytes=0-0".parse().expect("a valid header value"))]);
+        let response = match self.send_checked(Method::GET, first_byte).await {
             // An empty file has no first byte, and some servers reject `Range`.
             Err(RemoteError::NoRange(_) | RemoteError::Failed { .. }) => self.get_full().await?,
             response => response?,
@@ -63,19 +63,19 @@ impl HttpFile {
         let (validator, is_new) = reliable_validator(response.headers());
         let is_partial = response.status() == StatusCode::PARTIAL_CONTENT;
         let ranges = is_partial && validator.size_bytes.is_some() && begins_at(response.headers(), 0);
-        let is_known = validator.etag.is_some() || validator.modified.is_some();
-        if is_known && validator.size_bytes.is_some() && (ranges || !is_partial) {
+        let has_validator = validator.etag.is_some() || validator.modified.is_some();
+        if has_validator && validator.size_bytes.is_some() && (ranges || !is_partial) {
             return Ok(ProbeAttempt { is_new: false, result: ProbeResult::File { validator, ranges } });
         }
         let response = if is_partial { self.get_full().await? } else { response };
         let validator =
             Validator { size_bytes: length(&response), ..reliable_validator(response.headers()).0 };
         let is_large = validator.size_bytes.is_some_and(|size| size > RANGE_BYTES);
-        let probed = match if is_large { None } else { self.read_small(response).await? } {
+        let result = match if is_large { None } else { self.read_small(response).await? } {
             Some(content) => ProbeResult::Content(content),
             None => ProbeResult::File { validator, ranges: false },
         };
-        Ok(ProbeAttempt { is_new, result: probed })
+        Ok(ProbeAttempt { is_new, result })
     }
 
     /// Downloads the file without ranges. Returns `None` if it is large.
@@ -90,17 +90,17 @@ impl HttpFile {
     /// Reads a small body, and confirms it with another download if it has no framing. Returns `None` if it
     /// is large.
     async fn read_small(&self, response: Response) -> Result<Option<Bytes>, RemoteError> {
-        let is_whole = has_framing(&response);
+        let is_framed = has_framing(&response);
         let Some(mut content) = self.body(response).await? else { return Ok(None) };
-        if is_whole {
+        if is_framed {
             return Ok(Some(content));
         }
         for _ in 1..MAX_DOWNLOADS {
-            let Some(again) = self.body(self.get_full().await?).await? else { return Ok(None) };
-            if again == content {
+            let Some(next_content) = self.body(self.get_full().await?).await? else { return Ok(None) };
+            if next_content == content {
                 return Ok(Some(content));
             }
-            content = again;
+            content = next_content;
         }
         Err(RemoteError::Changed(self.url().to_owned()))
     }
@@ -117,8 +117,8 @@ impl HttpFile {
     }
 }
 
-/// Returns the reliable parts of a response's validator. The flag is set if none remains because the file was
-/// modified in the current second: it could change again and keep its date.
+/// Returns the reliable parts of a response's validator, and whether the file is too new to have any. A file
+/// that was modified in the current second could change again without getting a new date.
 fn reliable_validator(headers: &HeaderMap) -> (Validator, bool) {
     let mut validator = Validator::from_headers(headers);
     let seconds = |text: &str| {
@@ -134,16 +134,17 @@ fn reliable_validator(headers: &HeaderMap) -> (Validator, bool) {
     let is_new = modified >= now;
     // Some servers derive the ETag from the date and size (nginx in base 16, Caddy in base 36). It is then no
     // more reliable than the date.
-    let is_of_date = |etag: &String| [10, 16, 36].iter().any(|base| etag.contains(&digits(modified, *base)));
-    let is_of_date = validator.etag.as_ref().is_some_and(is_of_date);
-    if is_new && is_of_date {
+    let is_date_based =
+        |etag: &String| [10, 16, 36].iter().any(|base| etag.contains(&digits(modified, *base)));
+    let is_date_based = validator.etag.as_ref().is_some_and(is_date_based);
+    if is_new && is_date_based {
         validator.etag = None;
     }
     if is_new || validator.strong_etag().is_some() {
         validator.modified = None;
     }
-    let is_known = validator.etag.is_some() || validator.modified.is_some();
-    (validator, is_new && !is_known)
+    let has_validator = validator.etag.is_some() || validator.modified.is_some();
+    (validator, is_new && !has_validator)
 }
 
 /// Formats a number in a base of up to 36.
@@ -173,7 +174,7 @@ mod tests {
     const DAY: &str = "Thu, 01 Jan 2026 00:00:00 GMT";
 
     async fn probe(url: String) -> ProbeResult {
-        HttpFile::new(url, None).probe().await.expect("it is there")
+        HttpFile::new(url, None).probe().await.expect("the file is readable")
     }
 
     #[tokio::test]
@@ -189,7 +190,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn servers_without_ranges_or_length_or_version_are_no_obstacle() {
+    async fn probes_servers_without_ranges_length_or_version() {
         let weak = "W/\"a\"";
         let tag = [(header::ETAG, weak)];
         let url =
@@ -220,11 +221,7 @@ mod tests {
             "no version"
         );
         let large = ProbeResult::File { validator: Validator::default(), ranges: false };
-        assert_eq!(
-            probe(serve(|_| chunked(&[7; 5 << 20])).await).await,
-            large,
-            "too large to be taken at once"
-        );
+        assert_eq!(probe(serve(|_| chunked(&[7; 5 << 20])).await).await, large, "too large to buffer");
     }
 
     #[test]
@@ -241,8 +238,8 @@ mod tests {
         // An ETag in the format of nginx.
         assert_eq!(classify("\"6955b900-7\"", DAY), (false, false, true));
         assert_eq!(classify("\"6955b8ff-7\"", before), (true, false, false));
-        assert_eq!(classify("\"t85s007\"", DAY), (false, false, true), "as Caddy makes it");
-        assert_eq!(classify("\"file-1767225600-7\"", DAY), (false, false, true), "in plain digits");
-        assert_eq!(classify("\"d41d8cd98f\"", DAY), (true, false, false), "a tag of the content");
+        assert_eq!(classify("\"t85s007\"", DAY), (false, false, true), "Caddy's ETag format");
+        assert_eq!(classify("\"file-1767225600-7\"", DAY), (false, false, true), "decimal timestamp");
+        assert_eq!(classify("\"d41d8cd98f\"", DAY), (true, false, false), "content-based ETag");
     }
 }

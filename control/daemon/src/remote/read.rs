@@ -41,7 +41,7 @@ impl Remote {
         Ok(first.chain(self.read_part(rest, expected, read_bytes)).boxed())
     }
 
-    /// Like [`Self::read_bytes`], for a range of the file.
+    /// Like [`Self::read`], for a range of the file.
     pub(crate) fn read_part(
         &self,
         part: Range<u64>,
@@ -95,10 +95,10 @@ impl Remote {
         let mut bytes = BytesMut::with_capacity(length);
         let mut retries = RetryBudget::new(read_bytes.load(Ordering::Relaxed) > 0);
         while bytes.len() < length {
-            let before = bytes.len();
-            let rest = range.start + before as u64..range.end;
+            let received_bytes = bytes.len();
+            let rest = range.start + received_bytes as u64..range.end;
             if let Err(error) = self.append_range(rest, expected, &mut bytes, read_bytes).await {
-                if bytes.len() > before {
+                if bytes.len() > received_bytes {
                     retries = RetryBudget::new(true);
                 }
                 retries.wait(error).await?;
@@ -125,7 +125,7 @@ impl Remote {
             }
         }
         if (bytes.len() as u64) < end {
-            let reason = "it ended early".to_owned();
+            let reason = "the response ended early".to_owned();
             return Err(RemoteError::Connection { url: self.url().to_owned(), reason });
         }
         Ok(())
@@ -168,9 +168,9 @@ impl Remote {
             ..GetOptions::default()
         };
         let object = store.get_opts(path, options).await.map_err(|error| from_store_error(&url, &error))?;
-        let now =
+        let actual =
             Validator { etag: object.meta.e_tag.clone(), modified: None, size_bytes: Some(object.meta.size) };
-        if validator.is_some_and(|validator| !validator.matches(&now)) {
+        if validator.is_some_and(|validator| !validator.matches(&actual)) {
             return Err(RemoteError::Changed(url));
         }
         let chunks = object.into_stream().map_err(move |error| from_store_error(&url, &error)).boxed();
@@ -241,15 +241,15 @@ impl PlainDownload {
     async fn restart(&mut self) -> Result<ResponseBody, RemoteError> {
         let ResponseBody { mut chunks, has_framing: is_framed } =
             self.remote.open(None, &self.expected).await?;
-        let (mut left, mut hash) = (self.delivered_bytes, blake3::Hasher::new());
+        let (mut bytes_to_skip, mut hash) = (self.delivered_bytes, blake3::Hasher::new());
         let mut rest = Bytes::new();
-        while left > 0 {
+        while bytes_to_skip > 0 {
             let changed = || RemoteError::Changed(self.remote.url().to_owned());
             let mut chunk = self.remote.next(&mut chunks, &self.read_bytes).await?.ok_or_else(changed)?;
-            rest = chunk.split_off(chunk.len().min(usize::try_from(left).unwrap_or(usize::MAX)));
+            rest = chunk.split_off(chunk.len().min(usize::try_from(bytes_to_skip).unwrap_or(usize::MAX)));
             hash.update(&chunk);
-            left -= chunk.len() as u64;
-            if left == 0 && hash.finalize() != self.hash.finalize() {
+            bytes_to_skip -= chunk.len() as u64;
+            if bytes_to_skip == 0 && hash.finalize() != self.hash.finalize() {
                 return Err(changed());
             }
         }

@@ -90,7 +90,7 @@ where
     loop {
         match attempt().await {
             Err(error) => retries.wait(error).await?,
-            done => return done,
+            result => return result,
         }
     }
 }
@@ -116,16 +116,16 @@ pub(crate) fn server(url: &str) -> String {
 /// Records a retry delay for the server of a URL.
 pub(crate) fn record_delay(url: &str, reason: &str, delay: Duration) {
     let now = Instant::now();
-    let mut waiting = RETRY_DELAYS.lock();
-    waiting.retain(|_, (until, _)| *until > now);
-    waiting.insert(server(url), (now + delay, super::redact_urls_in(reason)));
+    let mut delays = RETRY_DELAYS.lock();
+    delays.retain(|_, (until, _)| *until > now);
+    delays.insert(server(url), (now + delay, super::redact_urls_in(reason)));
 }
 
 /// Returns the reason and the remaining time of a server's retry delay.
 pub(crate) fn current_delay(server: &str) -> Option<(String, Duration)> {
     let (until, reason) = RETRY_DELAYS.lock().get(server).cloned()?;
-    let left = until.saturating_duration_since(Instant::now());
-    (!left.is_zero()).then_some((reason, left))
+    let remaining = until.saturating_duration_since(Instant::now());
+    (!remaining.is_zero()).then_some((reason, remaining))
 }
 
 #[cfg(test)]
@@ -160,7 +160,7 @@ mod tests {
     async fn only_transient_errors_are_retried() {
         let retries = RetryBudget::new(false);
         for random in [0.0, 1.0] {
-            let delay = retries.next_delay(&busy(429, Some(30)), random).expect("it is tried again");
+            let delay = retries.next_delay(&busy(429, Some(30)), random).expect("a retry delay");
             assert!((30_100..=30_200).contains(&delay.as_millis()), "{delay:?}");
         }
         assert_eq!(retries.next_delay(&busy(503, Some(3600)), 0.0), None, "longer than the retry period");
@@ -179,9 +179,9 @@ mod tests {
             while retries.wait(error.clone()).await.is_ok() {
                 tries += 1;
             }
-            let took = started.elapsed().as_secs();
-            assert!((min_s..=max_s).contains(&took), "{error} was tried for {took} s");
-            // The pause grows to 7.5 s at least.
+            let elapsed_s = started.elapsed().as_secs();
+            assert!((min_s..=max_s).contains(&elapsed_s), "{error} was tried for {elapsed_s} s");
+            // The backoff grows to at least 7.5 s.
             assert!(tries < 100, "{tries} times");
         }
     }
@@ -191,8 +191,8 @@ mod tests {
         record_delay("https://user:secret@c.test/x?secret", "the response is 503", Duration::from_secs(5));
         let server = server("https://c.test/y");
         assert_eq!(server, "https://c.test");
-        let (reason, left) = current_delay(&server).expect("it waits");
-        assert_eq!((reason.as_str(), left.as_secs()), ("the response is 503", 5));
+        let (reason, remaining) = current_delay(&server).expect("an active delay");
+        assert_eq!((reason.as_str(), remaining.as_secs()), ("the response is 503", 5));
         tokio::time::sleep(Duration::from_secs(6)).await;
         assert_eq!(current_delay(&server), None);
     }

@@ -1,4 +1,4 @@
-//! Translates errors of `object_store` into messages that name the remedy.
+//! Translates errors of `object_store` into messages that suggest a fix.
 
 use object_store::Error;
 
@@ -23,7 +23,7 @@ pub(super) fn no_credentials(url: &str, error: &Error) -> RemoteError {
     match from_store_error(url, error) {
         denied @ RemoteError::Denied { .. } => denied,
         _ => {
-            let reason = format!("this node gets no credentials for S3: {}", error_chain(error));
+            let reason = format!("this node obtained no credentials for S3: {}", error_chain(error));
             RemoteError::Denied { url: url.to_owned(), reason }
         }
     }

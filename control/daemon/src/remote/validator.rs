@@ -36,8 +36,8 @@ impl Validator {
             Some(range) => range.rsplit('/').next().and_then(|size| size.parse().ok()),
             None => text(CONTENT_LENGTH).and_then(|size| size.parse().ok()),
         };
-        let named = |name| text(name).filter(|value| !value.is_empty()).map(str::to_owned);
-        Self { etag: named(ETAG), modified: named(LAST_MODIFIED), size_bytes }
+        let non_empty = |name| text(name).filter(|value| !value.is_empty()).map(str::to_owned);
+        Self { etag: non_empty(ETAG), modified: non_empty(LAST_MODIFIED), size_bytes }
     }
 
     /// Returns the ETag if it is strong, and so identifies the version by itself.
@@ -58,14 +58,14 @@ impl Validator {
     /// has them.
     pub(super) fn matches(&self, actual: &Self) -> bool {
         // Some services omit the quotes in listings, and some proxies weaken ETags.
-        let plain = |etag: &Option<String>| {
+        let normalize = |etag: &Option<String>| {
             etag.as_deref().map(|etag| etag.trim_start_matches("W/").trim_matches('"').to_owned())
         };
         let same_size = match (self.size_bytes, actual.size_bytes) {
             (Some(size), Some(actual)) => size == actual,
             _ => true,
         };
-        let same_etag = self.etag.is_none() || plain(&self.etag) == plain(&actual.etag);
+        let same_etag = self.etag.is_none() || normalize(&self.etag) == normalize(&actual.etag);
         same_size && same_etag && (self.modified.is_none() || self.modified == actual.modified)
     }
 }
@@ -97,7 +97,7 @@ mod tests {
     }
 
     #[test]
-    fn the_condition_is_the_strongest_that_a_server_understands() {
+    fn chooses_the_strongest_precondition() {
         let condition = |version: Validator| version.condition().map(|(name, _)| name);
         assert_eq!(condition(validator("\"a\"", "x", 1)), Some(IF_MATCH));
         assert_eq!(

@@ -33,7 +33,7 @@ fn client() -> &'static Client {
         install_tls_provider();
         let client = Client::builder().connect_timeout(CONNECT_TIMEOUT).referer(false);
         let client = client.user_agent(concat!("velo/", env!("CARGO_PKG_VERSION")));
-        client.build().expect("a client without certificates of its own")
+        client.build().expect("the default TLS configuration is valid")
     })
 }
 

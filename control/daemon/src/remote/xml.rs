@@ -18,25 +18,25 @@ impl Element {
     /// Parses a document, and returns its root. Returns `None` for invalid XML.
     pub(crate) fn parse(xml: &str) -> Option<Self> {
         let mut reader = Reader::from_str(xml);
-        let mut open = vec![Self::default()];
+        let mut stack = vec![Self::default()];
         loop {
             let event = reader.read_event().ok()?;
-            let current = open.last_mut()?;
+            let current = stack.last_mut()?;
             match event {
                 Event::Start(tag) => {
-                    if open.len() > MAX_DEPTH {
+                    if stack.len() > MAX_DEPTH {
                         return None;
                     }
                     let name = String::from_utf8_lossy(tag.local_name().as_ref()).into_owned();
-                    open.push(Self { name, ..Self::default() });
+                    stack.push(Self { name, ..Self::default() });
                 }
                 Event::Empty(tag) => {
                     let name = String::from_utf8_lossy(tag.local_name().as_ref()).into_owned();
                     current.children.push(Self { name, ..Self::default() });
                 }
                 Event::End(_) => {
-                    let ended = open.pop()?;
-                    open.last_mut()?.children.push(ended);
+                    let element = stack.pop()?;
+                    stack.last_mut()?.children.push(element);
                 }
                 Event::Text(text) => current.text.push_str(&text.decode().ok()?),
                 Event::CData(text) => current.text.push_str(&text.decode().ok()?),
@@ -49,7 +49,7 @@ impl Element {
             }
         }
         // An unclosed element means that the document is truncated.
-        let document = if open.len() == 1 { open.pop()? } else { return None };
+        let document = if stack.len() == 1 { stack.pop()? } else { return None };
         document.children.into_iter().next()
     }
 

@@ -38,8 +38,8 @@ impl Replication {
                 Err(error) => results[index] = Err(error),
             }
         }
-        for (index, taken) in accepted_indexes.into_iter().zip(self.store_policies(accepted).await) {
-            results[index] = taken.map_err(|error| error.to_string());
+        for (index, outcome) in accepted_indexes.into_iter().zip(self.store_policies(accepted).await) {
+            results[index] = outcome.map_err(|error| error.to_string());
         }
         results
     }
@@ -58,17 +58,17 @@ impl Replication {
             (key(&policy.record.id), Some(self.cluster.seal.append(POLICIES, value)))
         };
         let entries = policies.iter().zip(&new).filter(|(_, new)| **new).map(entry).collect();
-        let mut kept = self.velod.metadata_put_all(POLICIES, entries).await.into_iter();
+        let mut write_results = self.velod.metadata_put_all(POLICIES, entries).await.into_iter();
         let merge = |(policy, new): (Policy, bool)| {
             if !new {
                 return Ok(false);
             }
-            kept.next().unwrap_or(Err(VelodError::Unexpected("book")))?;
+            write_results.next().unwrap_or(Err(VelodError::Unexpected("metadata")))?;
             self.policies.lock().merge(policy);
             Ok(true)
         };
-        let taken = policies.into_iter().zip(new).map(merge).collect();
+        let outcome = policies.into_iter().zip(new).map(merge).collect();
         self.changed.notify_one();
-        taken
+        outcome
     }
 }

@@ -25,7 +25,7 @@ fn root(blob: BlobId) -> ObjectId {
 }
 
 impl Replication {
-    /// The published deltas with this prefix, except those that only accompany a complete file.
+    /// Returns the published deltas with this prefix, except those of files that are also stored in full.
     fn links(&self, prefix: &str) -> Vec<Link> {
         published(&self.names.refs(), prefix).filter(|link| link.name != Name::Beside).collect()
     }
@@ -35,7 +35,7 @@ impl Replication {
         links
     }
 
-    /// For each id, its own key and those of the deltas that produce it.
+    /// Returns the directory keys of each id and of the deltas that produce it.
     pub(super) fn directory_keys(&self, ids: &[ObjectId]) -> Vec<Vec<Key>> {
         let mut deltas: HashMap<BlobId, Vec<BlobId>> = HashMap::new();
         for link in self.links(DELTAS) {
@@ -46,7 +46,7 @@ impl Replication {
             .collect()
     }
 
-    /// The chain that the store has recorded for a pinned version.
+    /// Returns the recorded delta chain of a pinned version.
     pub(super) async fn recorded_chain(&self, id: ObjectId) -> Result<Option<Chain>, VelodError> {
         if id.kind != ObjectKind::Blob {
             return Ok(None);
@@ -54,7 +54,7 @@ impl Replication {
         self.velod.recorded_chain(id.blob).await
     }
 
-    /// Gives permanent names to the links that have none. [`Self::publish_loop`] makes up for failures.
+    /// Gives permanent names to the links that have none. [`Self::publish_loop`] retries after failures.
     pub(super) async fn publish(&self, links: Vec<Link>) {
         for link in links {
             let Some(link) = link.to_publish(&self.links(&target_prefix(link.target))) else { continue };
@@ -66,14 +66,14 @@ impl Replication {
         }
     }
 
-    /// Publishes the deltas of pinned versions again when their names are deleted. Any member can delete a
-    /// name, and it cannot know all pins of the others.
+    /// Republishes the deltas of pinned versions when their names are deleted. The member that deletes a name
+    /// does not know which versions other members have pinned.
     pub(crate) async fn publish_loop(self: Arc<Self>) {
-        let (mut checked, mut missing_before) = (None, HashMap::new());
+        let (mut last_digest, mut missing_before) = (None, HashMap::new());
         loop {
             tokio::time::sleep(PUBLISH_INTERVAL).await;
             let digest = Some(self.names.refs().digest(now_ms()));
-            if digest == checked && missing_before.is_empty() {
+            if digest == last_digest && missing_before.is_empty() {
                 continue;
             }
             let published: HashSet<BlobId> = self.links(DELTAS).iter().map(|link| link.delta).collect();
@@ -89,7 +89,7 @@ impl Replication {
             let due =
                 missing.values().filter(|link| missing_before.contains_key(&link.delta)).copied().collect();
             self.publish(due).await;
-            (checked, missing_before) = (digest, missing);
+            (last_digest, missing_before) = (digest, missing);
         }
     }
 
@@ -108,18 +108,18 @@ impl Replication {
         }
         let pins: HashSet<BlobId> = self.velod.pins().await?.iter().map(|id| id.blob).collect();
         links.retain(|link| pins.contains(&link.delta));
-        let named: HashSet<BlobId> = self
+        let named_versions: HashSet<BlobId> = self
             .names
             .refs()
             .iter_live()
-            .filter(|held| !is_internal(held.current.record.name.as_str()))
-            .filter_map(|held| Some(held.current.id()?.blob))
+            .filter(|state| !is_internal(state.current.record.name.as_str()))
+            .filter_map(|state| Some(state.current.id()?.blob))
             .collect();
         let (mut converted, mut unconverted) = (HashSet::new(), HashSet::new());
         for link in links {
             converted.insert(link.delta);
-            // The unnamed versions of a watch are cache.
-            if !link.is_permanent() && !named.contains(&link.target) {
+            // Unnamed versions from a watch are only cached, so they need no pin.
+            if !link.is_permanent() && !named_versions.contains(&link.target) {
                 continue;
             }
             let candidates = self.links_to(link.target);
@@ -137,7 +137,8 @@ impl Replication {
         Ok(())
     }
 
-    /// A chain of at least one delta from blobs that are here, or else pinned: their disk may come back.
+    /// Finds a non-empty delta chain whose blobs are local. Missing blobs qualify too if they are pinned,
+    /// because their disk may be only temporarily unavailable.
     async fn local_chain(
         &self,
         target: BlobId,

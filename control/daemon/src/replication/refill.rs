@@ -32,7 +32,7 @@ struct Conditions {
 /// The retry schedule.
 #[derive(Debug)]
 struct Attempts {
-    /// The situation after the last attempt, without the members that have gone since.
+    /// The conditions at the last attempt, minus the members that have gone down since.
     last: Conditions,
     tried: Instant,
     pause: Duration,
@@ -50,8 +50,8 @@ impl Attempts {
         let changed = conditions.incomplete != self.last.incomplete;
         let improved = conditions.members.len() > self.last.members.len()
             || gained_bytes > (self.last.free_bytes / 1024).max(PIECE_BYTES);
-        let pause = if improved { self.pause.min(BACKOFF_AFTER_CHANGE) } else { self.pause };
-        let due = changed || now >= self.tried + pause;
+        let backoff = if improved { self.pause.min(BACKOFF_AFTER_CHANGE) } else { self.pause };
+        let due = changed || now >= self.tried + backoff;
         if due {
             self.pause = if changed { CHECK_INTERVAL } else { (self.pause * 2).min(MAX_BACKOFF) };
         }
@@ -125,7 +125,7 @@ mod tests {
         Conditions { incomplete: 1, free_bytes: free_gib << 30, members }
     }
 
-    /// Attempts that have failed for an hour, and the time of the last one.
+    /// Simulates an hour of failed attempts. Returns the schedule and the time of the last attempt.
     fn failing(conditions: &Conditions) -> (Attempts, Instant) {
         let start = Instant::now();
         let (mut attempts, mut count) = (Attempts::new(start), 0);
@@ -136,22 +136,22 @@ mod tests {
             }
         }
         assert!(count < 15 && attempts.pause == MAX_BACKOFF, "{count} attempts");
-        let tried = attempts.tried;
-        (attempts, tried)
+        let last_attempt = attempts.tried;
+        (attempts, last_attempt)
     }
 
     #[test]
-    fn new_free_space_shortens_the_pause() {
-        let (mut attempts, tried) = failing(&situation(100, &[1]));
-        assert!(!attempts.is_due(tried + CHECK_INTERVAL, &situation(101, &[1])));
-        assert!(!attempts.is_due(tried + BACKOFF_AFTER_CHANGE, &situation(100, &[1])));
-        assert!(attempts.is_due(tried + BACKOFF_AFTER_CHANGE, &situation(101, &[1])));
+    fn new_free_space_shortens_the_backoff() {
+        let (mut attempts, last_attempt) = failing(&situation(100, &[1]));
+        assert!(!attempts.is_due(last_attempt + CHECK_INTERVAL, &situation(101, &[1])));
+        assert!(!attempts.is_due(last_attempt + BACKOFF_AFTER_CHANGE, &situation(100, &[1])));
+        assert!(attempts.is_due(last_attempt + BACKOFF_AFTER_CHANGE, &situation(101, &[1])));
     }
 
     #[test]
-    fn a_member_that_comes_back_shortens_one_pause() {
-        let (mut attempts, tried) = failing(&situation(100, &[1, 2]));
-        let (now, both) = (tried + BACKOFF_AFTER_CHANGE, situation(100, &[1, 2]));
+    fn a_returning_member_shortens_the_backoff_once() {
+        let (mut attempts, last_attempt) = failing(&situation(100, &[1, 2]));
+        let (now, both) = (last_attempt + BACKOFF_AFTER_CHANGE, situation(100, &[1, 2]));
         assert!(!attempts.is_due(now, &situation(100, &[1])));
         assert!(attempts.is_due(now, &both));
         attempts.ended(now, both.clone());

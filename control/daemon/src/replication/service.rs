@@ -83,8 +83,8 @@ impl Replication {
         repair_after: Duration,
     ) -> Self {
         let (peers, policies) = (cluster.peers(), Arc::new(Mutex::new(policies)));
-        let kept = Arc::clone(&policies);
-        cluster.keep_signers(move |signers| signers.extend(kept.lock().writers()));
+        let shared_policies = Arc::clone(&policies);
+        cluster.keep_signers(move |signers| signers.extend(shared_policies.lock().writers()));
         Self {
             node: cluster.node,
             velod: peers.velod.clone(),
@@ -108,15 +108,15 @@ impl Replication {
     pub(crate) async fn set_policy(
         self: &Arc<Self>,
         id: ObjectId,
-        wanted: Option<CopyRequirement>,
+        requirement: Option<CopyRequirement>,
     ) -> Result<(), PolicyError> {
         let policy = {
             let policies = self.policies.lock();
-            if wanted.is_none() && policies.get(&id).is_none() {
+            if requirement.is_none() && policies.get(&id).is_none() {
                 return Err(PolicyError::Absent(id));
             }
             let signer = &self.cluster.identity.load().signer;
-            policies.set(self.cluster.id, id, wanted, signer, now_ms()).map_err(PolicyError::Refused)?
+            policies.set(self.cluster.id, id, requirement, signer, now_ms()).map_err(PolicyError::Refused)?
         };
         let update = SignedRecord::Policy(policy.signed.clone());
         self.store_policies(vec![policy]).await.pop().transpose()?;
@@ -144,9 +144,9 @@ impl Replication {
             let this = Arc::clone(&self);
             // A membership change ranks all members for all policies, which can take long.
             let steps = tokio::task::spawn_blocking(move || {
-                let (live, gone_for) = (this.live_members(), this.shortest_absence());
+                let (live, absence) = (this.live_members(), this.shortest_absence());
                 let mut reconciler = this.reconciler.lock();
-                reconciler.handle_absent(Instant::now(), gone_for);
+                reconciler.handle_absent(Instant::now(), absence);
                 reconciler.handle_members(Instant::now(), now_ms(), live, &this.policies.lock());
                 reconciler.handle_timeout(Instant::now());
                 std::iter::from_fn(|| reconciler.poll_step()).collect::<Vec<Step>>()
@@ -165,8 +165,8 @@ impl Replication {
     /// Returns the live members, including this node.
     pub(super) fn live_members(&self) -> Vec<Candidate> {
         let roster = self.cluster.roster();
-        let lives = roster.iter().filter(|entry| self.cluster.is_active(entry));
-        lives
+        let live_entries = roster.iter().filter(|entry| self.cluster.is_active(entry));
+        live_entries
             .map(|entry| Candidate {
                 node: entry.member.node(),
                 zone: entry.member.record.zone.clone(),
@@ -180,9 +180,9 @@ impl Replication {
     fn shortest_absence(&self) -> Option<Duration> {
         let (roster, now_ms) = (self.cluster.roster(), now_ms());
         let absent = roster.iter().filter(|entry| !self.cluster.is_active(entry));
-        let gone_ms =
+        let absent_ms =
             |record: &MemberRecord| if record.left { now_ms.saturating_sub(record.version) } else { 0 };
-        absent.map(|entry| gone_ms(&entry.member.record)).min().map(Duration::from_millis)
+        absent.map(|entry| absent_ms(&entry.member.record)).min().map(Duration::from_millis)
     }
 
     async fn execute(self: Arc<Self>, step: Step) {
@@ -190,31 +190,31 @@ impl Replication {
             Step::Find(ids) => {
                 // The directory lists the holder of a chain under its last delta.
                 let keys = self.directory_keys(&ids);
-                let named = self.directory.lookup_all(&keys.concat()).await;
+                let holders_by_key = self.directory.lookup_all(&keys.concat()).await;
                 let holders = |keys: &Vec<Key>| {
-                    keys.iter().filter_map(|key| named.get(key)).flatten().copied().collect()
+                    keys.iter().filter_map(|key| holders_by_key.get(key)).flatten().copied().collect()
                 };
-                let found: BTreeMap<ObjectId, Vec<NodeId>> =
+                let holders_by_id: BTreeMap<ObjectId, Vec<NodeId>> =
                     ids.into_iter().zip(keys.iter().map(holders)).collect();
-                self.reconciler.lock().handle_found(Instant::now(), &found);
+                self.reconciler.lock().handle_found(Instant::now(), &holders_by_id);
             }
             Step::Query(node, ids) => {
-                let mut seen = Vec::with_capacity(ids.len());
+                let mut states = Vec::with_capacity(ids.len());
                 for batch in ids.chunks(MAX_POLICY_IDS) {
                     if node == self.node {
-                        seen.extend(self.copies(batch).await.unwrap_or_default());
+                        states.extend(self.copies(batch).await.unwrap_or_default());
                         continue;
                     }
                     match self.peers.request(node, &PeerRequest::Copies(batch.to_vec()), COPIES_TIMEOUT).await
                     {
                         Ok(PeerResponse::Copies(copies)) if copies.len() == batch.len() => {
-                            seen.extend(copies)
+                            states.extend(copies)
                         }
                         _ => break,
                     }
                 }
-                let seen = (seen.len() == ids.len()).then_some(seen);
-                self.reconciler.lock().handle_copy_states(Instant::now(), node, seen.as_deref());
+                let states = (states.len() == ids.len()).then_some(states);
+                self.reconciler.lock().handle_copy_states(Instant::now(), node, states.as_deref());
             }
             Step::Order { node, keep, release } => {
                 let keeps = keep.chunks(MAX_POLICY_IDS).map(|batch| (batch.to_vec(), Vec::new()));
@@ -242,12 +242,12 @@ impl Replication {
         for id in ids {
             // A pinned complete copy stays complete until the store loses a blob, so its table is not read
             // again.
-            let known = self
+            let cached = self
                 .keeper
                 .lock()
                 .verified(id)
                 .filter(|complete_copy| complete_copy.losses == losses && pinned.contains(id));
-            let extent = match known {
+            let extent = match cached {
                 Some(VerifiedCopy { bytes, .. }) => {
                     Some(Extent { complete: true, done_bytes: bytes, total_bytes: bytes })
                 }
@@ -322,11 +322,11 @@ impl Replication {
 
     /// Releases copies without a policy, and starts the fetches that are due.
     async fn update_copies(self: &Arc<Self>) {
-        let idle: Vec<ObjectId> = {
+        let unwanted: Vec<ObjectId> = {
             let policies = self.policies.lock();
             self.keeper.lock().release_unwanted(&policies)
         };
-        for id in idle {
+        for id in unwanted {
             if let Err(error) = self.velod.keep(&id, false).await {
                 tracing::debug!(%error, %id, "cannot release a copy; retrying later");
                 self.keeper.lock().restore(id);
@@ -349,44 +349,49 @@ impl Replication {
         }
     }
 
-    /// Pins first, so that no part is evicted before the fetch ends.
+    /// Pins and fetches a copy. Pinning comes first, so that no part is evicted during the fetch.
     async fn fetch_kept(self: &Arc<Self>, id: ObjectId) -> Result<(), String> {
-        let text = |error: VelodError| error.to_string();
+        let to_message = |error: VelodError| error.to_string();
         // A drained node pins a complete copy, but fetches nothing.
-        if self.cluster.drained.load(Ordering::Relaxed) && !self.is_complete(id).await.map_err(text)? {
+        if self.cluster.drained.load(Ordering::Relaxed) && !self.is_complete(id).await.map_err(to_message)? {
             return Err("this node is drained and fetches nothing (`velo drain --undo`)".to_owned());
         }
-        self.velod.keep(&id, true).await.map_err(text)?;
+        self.velod.keep(&id, true).await.map_err(to_message)?;
         self.fetch(id, || self.keeper.lock().is_kept(&id).is_some()).await
     }
 
-    /// Fetches content at background priority while `needed` returns true.
-    pub(super) async fn fetch(&self, id: ObjectId, needed: impl Fn() -> bool + Sync) -> Result<(), String> {
-        let text = |error: VelodError| error.to_string();
-        let Some(Plan { chain, missing, .. }) = self.transfers.chain_to_keep(id.blob).await.map_err(text)?
+    /// Fetches content at background priority while `is_needed` returns true.
+    pub(super) async fn fetch(
+        &self,
+        id: ObjectId,
+        is_needed: impl Fn() -> bool + Sync,
+    ) -> Result<(), String> {
+        let to_message = |error: VelodError| error.to_string();
+        let Some(Plan { chain, missing, .. }) =
+            self.transfers.chain_to_keep(id.blob).await.map_err(to_message)?
         else {
-            return self.fetch_root(id, &needed).await;
+            return self.fetch_root(id, &is_needed).await;
         };
         for part in missing {
-            self.fetch_root(ObjectId { kind: ObjectKind::Blob, blob: part }, &needed).await?;
+            self.fetch_root(ObjectId { kind: ObjectKind::Blob, blob: part }, &is_needed).await?;
         }
-        self.velod.pin_chain(&chain, ChainPin::Existing).await.map_err(text)?;
+        self.velod.pin_chain(&chain, ChainPin::Existing).await.map_err(to_message)?;
         self.publish(chain.links).await;
         Ok(())
     }
 
-    async fn fetch_root(&self, id: ObjectId, needed: &(dyn Fn() -> bool + Sync)) -> Result<(), String> {
-        let text = |error: VelodError| error.to_string();
-        let job = self.transfers.fetch_to_store(id, None, Priority::Background).await.map_err(text)?;
-        let mut progress = self.transfers.follow(job, TICK / 4).await.map_err(text)?;
-        while progress.poll().await.map_err(|ended| ended.to_string())? {
+    async fn fetch_root(&self, id: ObjectId, is_needed: &(dyn Fn() -> bool + Sync)) -> Result<(), String> {
+        let to_message = |error: VelodError| error.to_string();
+        let job = self.transfers.fetch_to_store(id, None, Priority::Background).await.map_err(to_message)?;
+        let mut progress = self.transfers.follow(job, TICK / 4).await.map_err(to_message)?;
+        while progress.poll().await.map_err(|job_error| job_error.to_string())? {
             if progress.waited() >= SOURCE_TIMEOUT {
                 progress.cancel().await;
-                return Err("no reachable member serves it".to_owned());
+                return Err("no reachable member serves the content".to_owned());
             }
-            if !needed() {
+            if !is_needed() {
                 progress.cancel().await;
-                return Err("it is not needed any more".to_owned());
+                return Err("the copy is no longer needed".to_owned());
             }
         }
         Ok(())
@@ -397,14 +402,14 @@ impl Replication {
         &self,
         only: Option<ObjectId>,
     ) -> Vec<(ObjectId, CopyRequirement, Option<Report>)> {
-        let wanted: BTreeMap<ObjectId, CopyRequirement> = {
+        let required: BTreeMap<ObjectId, CopyRequirement> = {
             let policies = self.policies.lock();
             let selected = policies.iter().filter(|(id, ..)| only.is_none_or(|only| only == *id));
-            selected.map(|(id, wanted, _)| (id, wanted.clone())).collect()
+            selected.map(|(id, required, _)| (id, required.clone())).collect()
         };
         let members: Members = self.live_members().into_iter().map(|member| member.node).collect();
         let mut by_node: HashMap<NodeId, Vec<ObjectId>> = HashMap::new();
-        for id in wanted.keys() {
+        for id in required.keys() {
             if let Some(node) = reconciler_of(id, &members) {
                 by_node.entry(node).or_default().push(*id);
             }
@@ -412,19 +417,20 @@ impl Replication {
         let mut reports: HashMap<ObjectId, Report> = HashMap::new();
         for (node, ids) in by_node {
             for batch in ids.chunks(MAX_POLICY_IDS) {
-                let found = if node == self.node {
+                let batch_reports = if node == self.node {
                     self.reports(batch)
                 } else {
                     match self.peers.request(node, &PeerRequest::Reports(batch.to_vec()), CALL_TIMEOUT).await
                     {
-                        Ok(PeerResponse::Reports(found)) => found,
+                        Ok(PeerResponse::Reports(batch_reports)) => batch_reports,
                         _ => Vec::new(),
                     }
                 };
-                reports.extend(batch.iter().zip(found).filter_map(|(id, report)| Some((*id, report?))));
+                reports
+                    .extend(batch.iter().zip(batch_reports).filter_map(|(id, report)| Some((*id, report?))));
             }
         }
-        wanted.into_iter().map(|(id, wanted)| (id, wanted, reports.remove(&id))).collect()
+        required.into_iter().map(|(id, required)| (id, required, reports.remove(&id))).collect()
     }
 
     /// Counts the policies that this node coordinates and that lack copies.
@@ -439,7 +445,7 @@ impl Replication {
     }
 }
 
-/// The local share of a blob, tree or chain.
+/// The amount of a blob, tree or chain that is stored locally.
 #[derive(Debug, Clone, Copy, Default)]
 struct Extent {
     complete: bool,
@@ -472,42 +478,42 @@ impl Replication {
             return Ok(stored);
         }
         let Some(chain) = self.recorded_chain(id).await? else { return Ok(stored) };
-        let mut all = Extent { complete: true, ..Extent::default() };
+        let mut total = Extent { complete: true, ..Extent::default() };
         for stat in self.velod.stat(chain.blobs().collect()).await? {
             let part = stat.as_ref().map(Extent::of).unwrap_or_default();
-            all.complete &= part.complete;
-            all.done_bytes += part.done_bytes;
-            all.total_bytes += part.total_bytes;
+            total.complete &= part.complete;
+            total.done_bytes += part.done_bytes;
+            total.total_bytes += part.total_bytes;
         }
-        Ok(Some(all))
+        Ok(Some(total))
     }
 
     /// Like [`Self::extent`], but ignores delta chains.
     async fn stored_extent(&self, id: ObjectId) -> Result<Option<Extent>, VelodError> {
         let stats = self.velod.stat(vec![id.blob]).await?;
         let Some(stat) = stats.into_iter().flatten().next() else { return Ok(None) };
-        let mut all = Extent::of(&stat);
+        let mut total = Extent::of(&stat);
         if id.kind == ObjectKind::Blob || !stat.complete {
-            return Ok(Some(all));
+            return Ok(Some(total));
         }
-        // A tree is more than its table.
+        // A tree is complete only if all its packs and blobs are.
         let parts = match origin::read(&self.velod, id.blob, MAX_TABLE_BYTES).await {
             Ok(table) => {
                 Tree::parse(table).ok().map(|tree| tree.packs().chain(tree.blobs()).collect::<Vec<_>>())
             }
             Err(_) => None,
         };
-        let Some(parts) = parts else { return Ok(Some(Extent { complete: false, ..all })) };
+        let Some(parts) = parts else { return Ok(Some(Extent { complete: false, ..total })) };
         for batch in parts.chunks(MAX_IDS) {
-            let stats = self.velod.stat(batch.iter().map(|named| named.blob).collect()).await?;
-            for (named, stat) in batch.iter().zip(stats) {
+            let stats = self.velod.stat(batch.iter().map(|sized_blob| sized_blob.blob).collect()).await?;
+            for (sized_blob, stat) in batch.iter().zip(stats) {
                 let part = stat.as_ref().map(Extent::of).unwrap_or_default();
-                all.complete &= part.complete;
-                all.done_bytes += part.done_bytes;
-                all.total_bytes += named.size_bytes;
+                total.complete &= part.complete;
+                total.done_bytes += part.done_bytes;
+                total.total_bytes += sized_blob.size_bytes;
             }
         }
-        Ok(Some(all))
+        Ok(Some(total))
     }
 
     /// Counts the blobs that were quarantined or lost with a disk. A change invalidates cached completeness.

@@ -23,9 +23,9 @@ fn time(text: &str) -> Option<SystemTime> {
 
 /// Whether a list of ETags matches `etag`.
 fn matches_etag(list: &str, etag: &str) -> bool {
-    let bare = |tag: &str| tag.trim().trim_start_matches("W/").trim_matches('"').to_owned();
-    let etag = bare(etag);
-    list.split(',').map(bare).any(|tag| tag == "*" || tag == etag)
+    let normalize = |tag: &str| tag.trim().trim_start_matches("W/").trim_matches('"').to_owned();
+    let etag = normalize(etag);
+    list.split(',').map(normalize).any(|tag| tag == "*" || tag == etag)
 }
 
 /// Evaluates a request for the object that `head` describes.
@@ -36,18 +36,18 @@ pub(super) fn evaluate(request: &HeaderMap, head: &HeaderMap) -> Outcome {
     let etag = text(head, header::ETAG).unwrap_or_default();
     let modified = text(head, header::LAST_MODIFIED).and_then(time);
     let changed_after = |name| Some(modified? > text(request, name).and_then(time)?);
-    let is_expected = match text(request, header::IF_MATCH) {
+    let precondition_holds = match text(request, header::IF_MATCH) {
         Some(list) => matches_etag(list, etag),
         None => changed_after(header::IF_UNMODIFIED_SINCE) != Some(true),
     };
-    let is_known = match text(request, header::IF_NONE_MATCH) {
+    let not_modified = match text(request, header::IF_NONE_MATCH) {
         Some(list) => matches_etag(list, etag),
         None => changed_after(header::IF_MODIFIED_SINCE) == Some(false),
     };
-    if !is_expected {
+    if !precondition_holds {
         return Outcome::Failed;
     }
-    if is_known {
+    if not_modified {
         return Outcome::NotModified;
     }
     let with_range = text(request, header::IF_RANGE).is_none_or(|validator| {
@@ -64,7 +64,7 @@ mod tests {
     const NEW: &str = "Fri, 02 Jan 2026 00:00:00 GMT";
 
     #[test]
-    fn tags_come_before_dates() {
+    fn etags_take_precedence_over_dates() {
         let headers = |pairs: &[(HeaderName, &str)]| -> HeaderMap {
             pairs.iter().map(|(name, value)| (name.clone(), value.parse().expect("a value"))).collect()
         };

@@ -50,29 +50,30 @@ pub(super) struct Page {
 impl Query {
     pub(super) fn parse(parameters: &[(String, String)]) -> Result<Self, S3Error> {
         let get = |name: &str| {
-            let found = parameters.iter().find(|(candidate, _)| candidate == name);
-            found.map(|(_, value)| value.clone()).unwrap_or_default()
+            let pair = parameters.iter().find(|(candidate, _)| candidate == name);
+            pair.map(|(_, value)| value.clone()).unwrap_or_default()
         };
         let is_v2 = get("list-type") == "2";
         let max_keys = match get("max-keys").as_str() {
             "" => MAX_KEYS,
             max_keys => max_keys
                 .parse::<usize>()
-                .map_err(|_| S3Error::new(Code::InvalidArgument, "max-keys is wrong"))?
+                .map_err(|_| S3Error::new(Code::InvalidArgument, "max-keys is invalid"))?
                 .min(MAX_KEYS),
         };
-        let wrong = |parameter: &str| S3Error::new(Code::InvalidArgument, format!("{parameter} is wrong"));
+        let invalid =
+            |parameter: &str| S3Error::new(Code::InvalidArgument, format!("{parameter} is invalid"));
         let token = get("continuation-token");
         let after = if is_v2 && !token.is_empty() {
             let key = hex::decode(&token).ok().and_then(|key| String::from_utf8(key).ok());
-            key.ok_or_else(|| wrong("continuation-token"))?
+            key.ok_or_else(|| invalid("continuation-token"))?
         } else {
             get(if is_v2 { "start-after" } else { "marker" })
         };
         let encoded = match get("encoding-type").as_str() {
             "" => false,
             "url" => true,
-            _ => return Err(wrong("encoding-type")),
+            _ => return Err(invalid("encoding-type")),
         };
         let echoed = [("ContinuationToken", token), ("StartAfter", get("start-after"))];
         let echoed = echoed.into_iter().filter(|(_, value)| is_v2 && !value.is_empty()).collect();
@@ -83,8 +84,8 @@ impl Query {
     /// Returns the common prefix under which the delimiter groups a key, if any.
     pub(super) fn folder<'a>(&self, key: &'a str) -> Option<&'a str> {
         let rest = key.strip_prefix(&self.prefix).filter(|_| !self.delimiter.is_empty())?;
-        let at = rest.find(&self.delimiter)?;
-        Some(&key[..self.prefix.len() + at + self.delimiter.len()])
+        let index = rest.find(&self.delimiter)?;
+        Some(&key[..self.prefix.len() + index + self.delimiter.len()])
     }
 
     /// Whether a name can have keys for this page. The keys of a tree begin with its name and a slash.
@@ -155,8 +156,8 @@ impl Page {
 
     /// Adds a common prefix, which represents all keys below it.
     pub(super) fn add_folder(&mut self, folder: &str) {
-        let known = self.folders.last().is_some_and(|last| last == folder);
-        if !known && !self.query.is_on_earlier_page(folder) && self.check_capacity() {
+        let is_duplicate = self.folders.last().is_some_and(|last| last == folder);
+        if !is_duplicate && !self.query.is_on_earlier_page(folder) && self.check_capacity() {
             folder.clone_into(&mut self.last);
             self.folders.push(folder.to_owned());
         }
@@ -183,38 +184,41 @@ impl Page {
             false => escape(text).into_owned(),
         };
         let mut xml = String::from("<?xml version=\"1.0\" encoding=\"UTF-8\"?>\n");
-        let mut put = |name: &str, value: &str| _ = write!(xml, "<{name}>{value}</{name}>");
+        let mut write_element = |name: &str, value: &str| _ = write!(xml, "<{name}>{value}</{name}>");
         let Query { is_v2, prefix, delimiter, after, echoed, max_keys, encoded } = &self.query;
-        put("Name", &escape(bucket));
-        put("Prefix", &text(prefix));
+        write_element("Name", &escape(bucket));
+        write_element("Prefix", &text(prefix));
         if !delimiter.is_empty() {
-            put("Delimiter", &text(delimiter));
+            write_element("Delimiter", &text(delimiter));
         }
-        put("MaxKeys", &max_keys.to_string());
+        write_element("MaxKeys", &max_keys.to_string());
         if *encoded {
-            put("EncodingType", "url");
+            write_element("EncodingType", "url");
         }
         // `max-keys=0` has no next page.
         let is_truncated = self.truncated && *max_keys > 0;
-        put("IsTruncated", if is_truncated { "true" } else { "false" });
+        write_element("IsTruncated", if is_truncated { "true" } else { "false" });
         if *is_v2 {
             for (name, value) in echoed {
-                put(name, &if *name == "StartAfter" { text(value) } else { escape(value).into_owned() });
+                write_element(
+                    name,
+                    &if *name == "StartAfter" { text(value) } else { escape(value).into_owned() },
+                );
             }
-            put("KeyCount", &(self.objects.len() + self.folders.len()).to_string());
+            write_element("KeyCount", &(self.objects.len() + self.folders.len()).to_string());
             if is_truncated {
                 // A key can contain characters that XML forbids.
-                put("NextContinuationToken", &hex::encode(&self.last));
+                write_element("NextContinuationToken", &hex::encode(&self.last));
             }
         } else {
-            put("Marker", &text(after));
+            write_element("Marker", &text(after));
             if is_truncated {
-                put("NextMarker", &text(&self.last));
+                write_element("NextMarker", &text(&self.last));
             }
         }
         for Object { key, size_bytes, etag, modified } in &self.objects {
             let key = text(key);
-            put(
+            write_element(
                 "Contents",
                 &format!(
                     "<Key>{key}</Key><LastModified>{modified}</LastModified><ETag>&quot;{etag}&quot;</ETag><Size>{size_bytes}</Size><StorageClass>STANDARD</StorageClass>"
@@ -222,7 +226,7 @@ impl Page {
             );
         }
         for folder in &self.folders {
-            put("CommonPrefixes", &format!("<Prefix>{}</Prefix>", text(folder)));
+            write_element("CommonPrefixes", &format!("<Prefix>{}</Prefix>", text(folder)));
         }
         let (head, body) = xml.split_once('\n').unwrap_or_default();
         format!(
@@ -283,21 +287,21 @@ mod tests {
         ) {
             let (table, query) = (lookup(&paths), Query { prefix, after, delimiter, max_keys, ..Query::default() });
             let keys = table.tree().iter().filter_map(|entry| Some(format!("n/{}", str::from_utf8(entry.path).ok()?)));
-            let [mut expected, mut found] = [(); 2].map(|()| Page::new(query.clone()));
+            let [mut expected, mut actual] = [(); 2].map(|()| Page::new(query.clone()));
             for key in keys.collect::<BTreeSet<_>>() {
                 expected.add(Object { key, size_bytes: 1 << 20, etag: BlobId::of(b"a").to_hex(), modified: String::new() });
             }
             let candidates = query.candidates("n/", &table, "");
             prop_assert!(candidates.len() <= max_keys + 1);
-            candidates.into_iter().for_each(|object| found.add(object));
-            prop_assert_eq!(found.xml("velo"), expected.xml("velo"));
+            candidates.into_iter().for_each(|object| actual.add(object));
+            prop_assert_eq!(actual.xml("velo"), expected.xml("velo"));
         }
     }
 
     fn page(parameters: &[(&str, &str)]) -> (Vec<String>, Vec<String>, Option<String>) {
         let parameters: Vec<_> =
             parameters.iter().map(|(name, value)| ((*name).to_owned(), (*value).to_owned())).collect();
-        let mut page = Page::new(Query::parse(&parameters).expect("good"));
+        let mut page = Page::new(Query::parse(&parameters).expect("a valid query"));
         for key in ["a", "b/1", "b/2", "b/c/3", "c&d", "e/1", "f"] {
             let (etag, modified) = ("00".to_owned(), "2026-01-01T00:00:00.000Z".to_owned());
             page.add(Object { key: key.to_owned(), size_bytes: 1, etag, modified });
@@ -332,11 +336,14 @@ mod tests {
         let next = xml(&[("list-type", "2"), ("continuation-token", "612062"), ("encoding-type", "url")]);
         let next = next.expect("a page");
         assert!(next.contains("<Key>c%01</Key>") && !next.contains("a%20b"), "{next}");
-        let none = xml(&[("max-keys", "0")]).expect("a page");
-        assert!(none.contains("<IsTruncated>false</IsTruncated>") && !none.contains("<Key>"), "{none}");
-        for wrong in [("max-keys", "-1"), ("encoding-type", "xml"), ("continuation-token", "zz")] {
-            let error = xml(&[("list-type", "2"), wrong]).map_err(|error| error.code);
-            assert_eq!(error, Err(Code::InvalidArgument), "{wrong:?}");
+        let empty_page = xml(&[("max-keys", "0")]).expect("a page");
+        assert!(
+            empty_page.contains("<IsTruncated>false</IsTruncated>") && !empty_page.contains("<Key>"),
+            "{empty_page}"
+        );
+        for invalid in [("max-keys", "-1"), ("encoding-type", "xml"), ("continuation-token", "zz")] {
+            let error = xml(&[("list-type", "2"), invalid]).map_err(|error| error.code);
+            assert_eq!(error, Err(Code::InvalidArgument), "{invalid:?}");
         }
     }
 
@@ -354,14 +361,14 @@ mod tests {
         for delimiter in ["", "/"] {
             let (mut next, mut seen) = (Some(String::new()), Vec::new());
             while let Some(after) = next {
-                let found = page(&[
+                let result = page(&[
                     ("list-type", "2"),
                     ("max-keys", "2"),
                     ("delimiter", delimiter),
                     ("start-after", &after),
                 ]);
-                seen.extend(found.0.into_iter().chain(found.1));
-                next = found.2;
+                seen.extend(result.0.into_iter().chain(result.1));
+                next = result.2;
             }
             seen.sort();
             assert_eq!(seen.len(), if delimiter.is_empty() { 7 } else { 5 }, "{seen:?}");

@@ -178,7 +178,7 @@ impl Endpoint {
         let path = path.map_err(|_| S3Error::new(Code::InvalidURI, "the path is not UTF-8"))?;
         let path = path.strip_prefix('/').unwrap_or(&path);
         if path.split('/').any(|part| part == "." || part == "..") {
-            return Err(S3Error::new(Code::InvalidURI, "the path has a part `.` or `..`"));
+            return Err(S3Error::new(Code::InvalidURI, "the path has a `.` or `..` segment"));
         }
         let (bucket, key) = match &host_bucket {
             Some(bucket) => (bucket.as_str(), path),
@@ -211,7 +211,7 @@ impl Endpoint {
         let signer = signature::signer(request.2, headers);
         let is_writer =
             write_key.as_ref().is_some_and(|write_key| Some(&write_key.access_key) == signer.as_ref());
-        // Without a key for reading everybody may read.
+        // If no read key is configured, anonymous reads are allowed.
         if read_key.is_none() && !is_writer {
             return Ok(Authorization {
                 may_write: false,
@@ -219,13 +219,13 @@ impl Endpoint {
                 chain: None,
             });
         }
-        let known: Vec<Credentials> = read_key.into_iter().chain(write_key).collect();
-        signature::check(&known, request, (host_bucket, headers), now_ms())
+        let configured_keys: Vec<Credentials> = read_key.into_iter().chain(write_key).collect();
+        signature::check(&configured_keys, request, (host_bucket, headers), now_ms())
     }
 
     async fn read(&self, request: &Request) -> Result<Response, S3Error> {
-        let is_known = |name: &str| READ_PARAMETERS.contains(&name) || OVERRIDES.contains(&name);
-        if let Some((name, _)) = request.parameters.iter().find(|(name, _)| !is_known(name)) {
+        let is_supported = |name: &str| READ_PARAMETERS.contains(&name) || OVERRIDES.contains(&name);
+        if let Some((name, _)) = request.parameters.iter().find(|(name, _)| !is_supported(name)) {
             return Err(not_implemented(&format!("support the parameter `{name}`")));
         }
         match (request.bucket.as_str(), request.key.as_str()) {
@@ -274,7 +274,7 @@ impl Endpoint {
         if !allowed.is_empty() && !allowed.iter().any(|candidate| candidate == name) {
             return Err(S3Error::new(
                 Code::NoSuchBucket,
-                format!("`s3.buckets` of this node does not name {name}"),
+                format!("`s3.buckets` of this node does not include {name}"),
             ));
         }
         let bucket = self.node.bucket(name)?;

@@ -188,10 +188,10 @@ impl Upload {
         publisher: &Publisher,
         list: &[(u32, String)],
     ) -> Result<String, S3Error> {
-        let (file, chosen) = {
+        let (file, selected_parts) = {
             let parts = self.parts.lock();
             let parts = parts.as_ref().ok_or_else(no_such_upload)?;
-            let chosen = list.iter().map(|(number, etag)| {
+            let selected_parts = list.iter().map(|(number, etag)| {
                 let part = parts.parts.get(number).filter(|part| part.etag == *etag);
                 part.cloned().ok_or_else(|| {
                     S3Error::new(
@@ -200,10 +200,10 @@ impl Upload {
                     )
                 })
             });
-            (Arc::clone(&parts.file), chosen.collect::<Result<Vec<Part>, _>>()?)
+            (Arc::clone(&parts.file), selected_parts.collect::<Result<Vec<Part>, _>>()?)
         };
-        let size_bytes = chosen.iter().map(|part| part.size_bytes).sum();
-        let ranges = chosen.into_iter().flat_map(|part| {
+        let size_bytes = selected_parts.iter().map(|part| part.size_bytes).sum();
+        let ranges = selected_parts.into_iter().flat_map(|part| {
             let end = part.offset + part.size_bytes;
             (part.offset..end)
                 .step_by(CHUNK_BYTES as usize)
@@ -220,12 +220,12 @@ impl Upload {
                 read.map_err(|error| RemoteError::Failed { url: String::new(), reason: error.to_string() })
             }
         });
-        let failed = |error: ApiError| S3Error::from(error);
-        let pipe = |error: std::io::Error| failed(VelodError::Down(error.to_string()).into());
-        let (writer, reader) = PipeWriter::new(chunks.boxed(), "").map_err(pipe)?;
+        let to_s3_error = |error: ApiError| S3Error::from(error);
+        let pipe_error = |error: std::io::Error| to_s3_error(VelodError::Down(error.to_string()).into());
+        let (writer, reader) = PipeWriter::new(chunks.boxed(), "").map_err(pipe_error)?;
         let (ingested, written) = tokio::join!(node.velod().ingest_sized(size_bytes, reader), writer.run());
-        written.map_err(|error| failed(error.into()))?;
-        let blob = ingested.map_err(|error| failed(error.into()))?.blob;
+        written.map_err(|error| to_s3_error(error.into()))?;
+        let blob = ingested.map_err(|error| to_s3_error(error.into()))?.blob;
         publisher.put(node, self.target.clone(), SizedBlob { blob, size_bytes }).await?;
         self.parts.lock().take();
         Ok(blob.to_hex())
@@ -268,7 +268,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_list_names_parts_in_their_order() {
+    fn part_lists_must_be_well_formed_and_ascending() {
         let list = |parts: &str| {
             let list = format!("<CompleteMultipartUpload xmlns=\"x\">{parts}</CompleteMultipartUpload>");
             parse_part_list(&list).map_err(|error| error.code)

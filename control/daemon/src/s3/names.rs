@@ -45,9 +45,9 @@ fn format_time(ms: u64) -> String {
 /// Returns the non-internal names that may appear on a page, in key order.
 fn names(node: &dyn S3Node, query: &Query) -> Vec<ListedName> {
     let refs = node.names();
-    let entries = refs.iter_live().filter_map(|entries| {
-        let name = entries.current.record.name.as_str();
-        let value = entries.current.value();
+    let entries = refs.iter_live().filter_map(|entry| {
+        let name = entry.current.record.name.as_str();
+        let value = entry.current.value();
         let id = value
             .id
             .filter(|id| query.may_include(name, id.kind == ObjectKind::Tree) && !is_internal(name))?;
@@ -92,8 +92,8 @@ async fn objects_of(node: &dyn S3Node, name: &ListedName, query: &Query) -> Resu
     let modified = format_time(name.written_ms);
     if name.id.kind == ObjectKind::Blob {
         let stats = node.velod().stat(vec![name.id.blob]).await.map_err(ApiError::from)?;
-        let known = stats.into_iter().flatten().next().and_then(|stat| stat.size_bytes);
-        let size_bytes = match known {
+        let local_size = stats.into_iter().flatten().next().and_then(|stat| stat.size_bytes);
+        let size_bytes = match local_size {
             Some(size) => size,
             None => node.content().open(name.id, None).await?.size,
         };
@@ -107,14 +107,14 @@ async fn objects_of(node: &dyn S3Node, name: &ListedName, query: &Query) -> Resu
 /// Handles GET and HEAD for an object.
 pub(super) async fn get(node: &dyn S3Node, request: &Request) -> Result<Response, S3Error> {
     let key = request.key.as_str();
-    let ends = key.match_indices('/').map(|(at, _)| at).chain([key.len()]);
-    let found = ends.filter_map(|end| {
+    let ends = key.match_indices('/').map(|(index, _)| index).chain([key.len()]);
+    let candidates = ends.filter_map(|end| {
         let name: RefName = key[..end].parse().ok()?;
         let refs = node.names();
-        let entries = refs.live(&name).filter(|_| !is_internal(name.as_str()))?;
-        Some((entries.current.id()?, entries.current.value().written_ms, key.get(end + 1..)))
+        let entry = refs.live(&name).filter(|_| !is_internal(name.as_str()))?;
+        Some((entry.current.id()?, entry.current.value().written_ms, key.get(end + 1..)))
     });
-    for (id, written_ms, path) in found.collect::<Vec<_>>() {
+    for (id, written_ms, path) in candidates.collect::<Vec<_>>() {
         let content = match (id.kind, path) {
             (ObjectKind::Blob, None) => Content::Stored(node.content().open(as_blob(id.blob), None).await?),
             (ObjectKind::Tree, Some(path)) => match node.content().open_path(id, path.as_bytes()).await {
@@ -125,7 +125,7 @@ pub(super) async fn get(node: &dyn S3Node, request: &Request) -> Result<Response
         };
         return respond(request, content, written_ms);
     }
-    Err(S3Error::new(Code::NoSuchKey, format!("no name of the cluster has `{key}`")))
+    Err(S3Error::new(Code::NoSuchKey, format!("`{key}` matches no name or file in the cluster")))
 }
 
 /// Builds the response. `written_ms` is the time of the name's last update.

@@ -57,7 +57,7 @@ const PER_RESPONSE_HEADERS: [&str; 10] = [
 #[derive(Debug, Default)]
 pub(super) struct HeadCache {
     entries: Mutex<BTreeMap<String, (Instant, Arc<HeaderMap>)>>,
-    /// Number of invalidations. A response that was in flight during one may be stale.
+    /// Number of invalidations. A response may be stale if this changed while it was in flight.
     invalidations: AtomicU64,
     requests: KeyedLock,
 }
@@ -152,7 +152,7 @@ async fn open_segment(
         let size = part.bytes.end - part.bytes.start;
         match node.content().open(as_blob(part.blob), Some(size)).await {
             Ok(opened) => return Ok(OpenSegment { opened, part }),
-            // Its holder has left, or has deleted the segment after assembling the object.
+            // The segment's holder has left, or has deleted it after assembling the object.
             Err(error) if error.status == StatusCode::NOT_FOUND && retries_left > 0 => retries_left -= 1,
             Err(error) => return Err(error.into()),
         }
@@ -195,8 +195,8 @@ impl Endpoint {
                 return Ok(Ok(upstream_response.headers().clone()));
             }
             // A response to HEAD has no body, so a GET is needed for the error code.
-            let first = HeaderMap::from_iter([(header::RANGE, HeaderValue::from_static("bytes=0-0"))]);
-            Ok(Err(proxy_response(bucket.forward_read(&Method::GET, key, &[], &first).await?)))
+            let first_byte = HeaderMap::from_iter([(header::RANGE, HeaderValue::from_static("bytes=0-0"))]);
+            Ok(Err(proxy_response(bucket.forward_read(&Method::GET, key, &[], &first_byte).await?)))
         };
         self.heads.get_or_fetch(path, is_current, fetch).await
     }
@@ -208,7 +208,7 @@ impl Endpoint {
         loop {
             let head = match self.head(bucket, key).await? {
                 Ok(head) => head,
-                Err(refused) => return Ok(refused),
+                Err(error_response) => return Ok(error_response),
             };
             let url = format!("s3://{}/{key}", bucket.name());
             let Some(source) = s3_object(url, &head) else {
@@ -283,7 +283,7 @@ impl Endpoint {
         let size = source.size_bytes.unwrap_or(0);
         let range = match evaluate(&request.headers, head) {
             Outcome::Failed => {
-                let reason = "the object is not the version that the request asks for";
+                let reason = "the object does not match the requested version";
                 return Err(Some(S3Error::new(Code::PreconditionFailed, reason)));
             }
             Outcome::NotModified => {
@@ -357,8 +357,8 @@ impl Endpoint {
                         })?,
                     };
                     let end = range.end.min(part.bytes.end);
-                    let within = offset - part.bytes.start..end - part.bytes.start;
-                    Ok::<_, io::Error>(Some((chunks(opened, within, ranges), (end, None))))
+                    let segment_range = offset - part.bytes.start..end - part.bytes.start;
+                    Ok::<_, io::Error>(Some((chunks(opened, segment_range, ranges), (end, None))))
                 }
             });
         Body::from_stream(segments.try_flatten())
@@ -366,10 +366,10 @@ impl Endpoint {
 }
 
 /// Copies the object's metadata into the response headers, and applies the client's overrides.
-fn copy_metadata(headers: &mut HeaderMap, head: &HeaderMap, request: &Request, is_whole: bool) {
+fn copy_metadata(headers: &mut HeaderMap, head: &HeaderMap, request: &Request, is_full_object: bool) {
     // A client would verify a range against the checksum of the complete object.
     let with_checksums =
-        (is_whole || request.method == Method::HEAD) && request.header(CHECKSUM_MODE).is_some();
+        (is_full_object || request.method == Method::HEAD) && request.header(CHECKSUM_MODE).is_some();
     for (name, value) in head {
         let text = name.as_str();
         if !PER_RESPONSE_HEADERS.contains(&text) && (with_checksums || !text.starts_with("x-amz-checksum")) {
@@ -394,13 +394,13 @@ mod tests {
             tokio::time::sleep(Duration::from_millis(10)).await;
             Ok::<_, Infallible>(Ok::<_, ()>(HeaderMap::new()))
         };
-        let all = (0..8).map(|_| heads.get_or_fetch("models/weights".to_owned(), |_| true, fetch));
-        for cached in futures_util::future::join_all(all).await {
+        let lookups = (0..8).map(|_| heads.get_or_fetch("models/weights".to_owned(), |_| true, fetch));
+        for cached in futures_util::future::join_all(lookups).await {
             assert!(cached.is_ok_and(|metadata| metadata.is_ok()));
         }
         assert_eq!(requests.load(Ordering::Relaxed), 1);
-        let again = heads.get_or_fetch("models/weights".to_owned(), |_| false, fetch).await;
-        assert!(again.is_ok_and(|metadata| metadata.is_ok()));
+        let refetched = heads.get_or_fetch("models/weights".to_owned(), |_| false, fetch).await;
+        assert!(refetched.is_ok_and(|metadata| metadata.is_ok()));
         assert_eq!(requests.load(Ordering::Relaxed), 2, "the cached entry is stale");
     }
 

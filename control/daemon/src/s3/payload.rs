@@ -130,12 +130,12 @@ impl ChunkDecoder {
     fn decode(&mut self, mut bytes: Bytes) -> Result<Vec<Bytes>, S3Error> {
         let mut content = Vec::new();
         while !bytes.is_empty() && self.state != DecoderState::End {
-            if let DecoderState::Data(left) = self.state {
-                let slice = bytes.split_to(bytes.len().min(usize::try_from(left).unwrap_or(usize::MAX)));
+            if let DecoderState::Data(remaining) = self.state {
+                let slice = bytes.split_to(bytes.len().min(usize::try_from(remaining).unwrap_or(usize::MAX)));
                 if self.chain.is_some() {
                     self.hash.update(&slice);
                 }
-                self.state = DecoderState::Data(left - slice.len() as u64);
+                self.state = DecoderState::Data(remaining - slice.len() as u64);
                 content.push(slice);
                 if self.state == DecoderState::Data(0) {
                     self.end_chunk()?;
@@ -159,9 +159,9 @@ impl ChunkDecoder {
 
     fn end_chunk(&mut self) -> Result<(), S3Error> {
         let hash = std::mem::replace(&mut self.hash, digest::Context::new(&digest::SHA256)).finish();
-        let is_right =
+        let is_valid =
             self.chain.as_mut().is_none_or(|chain| chain.verify_chunk(hash.as_ref(), &self.signature));
-        if is_right { Ok(()) } else { Err(mismatch()) }
+        if is_valid { Ok(()) } else { Err(mismatch()) }
     }
 
     fn line(&mut self, line: &str) -> Result<(), S3Error> {
@@ -169,10 +169,13 @@ impl ChunkDecoder {
             DecoderState::Tail if line.is_empty() => self.state = DecoderState::Head,
             DecoderState::Tail => return Err(malformed("a chunk is longer than its declared length")),
             DecoderState::Head => {
-                let (length, more) = line.split_once(';').unwrap_or((line, ""));
+                let (length, extension) = line.split_once(';').unwrap_or((line, ""));
                 let length =
                     u64::from_str_radix(length.trim(), 16).map_err(|_| malformed("a chunk has no length"))?;
-                more.strip_prefix("chunk-signature=").unwrap_or_default().clone_into(&mut self.signature);
+                extension
+                    .strip_prefix("chunk-signature=")
+                    .unwrap_or_default()
+                    .clone_into(&mut self.signature);
                 self.state = DecoderState::Data(length);
                 if length == 0 {
                     self.end_chunk()?;
@@ -240,28 +243,32 @@ pub(super) async fn receive(
 ) -> Result<ReceivedBody, S3Error> {
     let size_bytes = declared_length(headers, &auth)?;
     let is_chunked = auth.payload.starts_with(STREAMING_PREFIX);
-    let text = |name: &str| headers.get(name).and_then(|value| value.to_str().ok()).map(str::to_owned);
-    let trailer = text("x-amz-trailer").map(|name| name.trim().to_ascii_lowercase());
-    let named = headers.keys().map(|name| name.as_str().to_owned()).chain(trailer);
-    let mut sums: Vec<(String, Checksum)> =
-        named.filter_map(|name| Checksum::for_header(&name).map(|sum| (name, sum))).collect();
+    let header_value =
+        |name: &str| headers.get(name).and_then(|value| value.to_str().ok()).map(str::to_owned);
+    let trailer = header_value("x-amz-trailer").map(|name| name.trim().to_ascii_lowercase());
+    let header_names = headers.keys().map(|name| name.as_str().to_owned()).chain(trailer);
+    let mut hashers: Vec<(String, Checksum)> =
+        header_names.filter_map(|name| Checksum::for_header(&name).map(|hasher| (name, hasher))).collect();
     let mut hash = digest::Context::new(&digest::SHA256);
     let is_signed = auth.chain.is_some();
-    let mut chunks = is_chunked.then(|| ChunkDecoder::new(auth.chain));
+    let mut decoder = is_chunked.then(|| ChunkDecoder::new(auth.chain));
     let (mut received_bytes, mut buffer, mut data) = (0, Vec::new(), body.into_data_stream());
     while let Some(bytes) = data.next().await {
         let bytes = bytes.map_err(|_| S3Error::new(Code::IncompleteBody, "the body ended early"))?;
-        let content = match &mut chunks {
-            Some(chunks) => chunks.decode(bytes)?,
+        let content = match &mut decoder {
+            Some(decoder) => decoder.decode(bytes)?,
             None => vec![bytes],
         };
         for slice in content {
             received_bytes += slice.len() as u64;
             if received_bytes > size_bytes {
-                return Err(S3Error::new(Code::InvalidRequest, "the body is longer than the request says"));
+                return Err(S3Error::new(
+                    Code::InvalidRequest,
+                    "the body is longer than its declared length",
+                ));
             }
             hash.update(&slice);
-            sums.iter_mut().for_each(|(_, sum)| sum.update(&slice));
+            hashers.iter_mut().for_each(|(_, hasher)| hasher.update(&slice));
             buffer.extend_from_slice(&slice);
         }
         if buffer.len() >= WRITE_BUFFER_BYTES {
@@ -272,10 +279,10 @@ pub(super) async fn receive(
     }
     let offset = start + received_bytes - buffer.len() as u64;
     write(file, offset, buffer).await?;
-    let is_terminated = |chunks: &ChunkDecoder| {
-        chunks.state == DecoderState::End || (chunks.state == DecoderState::Trailer && !is_signed)
+    let is_terminated = |decoder: &ChunkDecoder| {
+        decoder.state == DecoderState::End || (decoder.state == DecoderState::Trailer && !is_signed)
     };
-    if received_bytes != size_bytes || !chunks.as_ref().is_none_or(is_terminated) {
+    if received_bytes != size_bytes || !decoder.as_ref().is_none_or(is_terminated) {
         return Err(S3Error::new(
             Code::IncompleteBody,
             format!("only {received_bytes} of {size_bytes} bytes were received"),
@@ -286,13 +293,13 @@ pub(super) async fn receive(
         let reason = "the SHA-256 of the body does not match x-amz-content-sha256";
         return Err(S3Error::new(Code::XAmzContentSHA256Mismatch, reason));
     }
-    let trailers = chunks.map(|chunks| chunks.trailers).unwrap_or_default();
+    let trailers = decoder.map(|decoder| decoder.trailers).unwrap_or_default();
     let mut checksum = None;
-    for (name, sum) in sums {
+    for (name, hasher) in hashers {
         let from_trailer =
             trailers.iter().find(|(candidate, _)| *candidate == name).map(|(_, value)| value.clone());
-        let expected = from_trailer.or_else(|| text(&name)).unwrap_or_default();
-        if sum.finish() != expected {
+        let expected = from_trailer.or_else(|| header_value(&name)).unwrap_or_default();
+        if hasher.finish() != expected {
             return Err(S3Error::new(
                 Code::BadDigest,
                 format!("the checksum of the body does not match {name}"),
@@ -331,7 +338,7 @@ mod tests {
         let received =
             receive((&file, 5), &headers.collect(), auth, body).await.map_err(|error| error.code)?;
         let mut text = vec![0; received.size_bytes as usize];
-        file.read_exact_at(&mut text, 5).expect("it is there");
+        file.read_exact_at(&mut text, 5).expect("the file is readable");
         Ok(String::from_utf8(text).expect("text"))
     }
 

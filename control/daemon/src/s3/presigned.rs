@@ -30,11 +30,12 @@ pub(super) fn check(
     if expires.parse::<u64>().unwrap_or(0) < now_ms / 1000 {
         return Err(S3Error::new(Code::AccessDenied, "Request has expired"));
     }
-    let mut text = format!("{method}\n{}\n{}\n{expires}\n", header("content-md5"), header("content-type"));
-    let mut candidate: Vec<&str> =
+    let mut string_to_sign =
+        format!("{method}\n{}\n{}\n{expires}\n", header("content-md5"), header("content-type"));
+    let mut amz_headers: Vec<&str> =
         headers.keys().map(|name| name.as_str()).filter(|name| name.starts_with("x-amz-")).collect();
-    candidate.sort();
-    candidate.into_iter().for_each(|name| text += &format!("{name}:{}\n", header(name).trim()));
+    amz_headers.sort();
+    amz_headers.into_iter().for_each(|name| string_to_sign += &format!("{name}:{}\n", header(name).trim()));
     let mut signed: Vec<String> = parameters
         .iter()
         .filter(|(name, _)| SIGNED.contains(&name.as_str()) || OVERRIDES.contains(&name.as_str()))
@@ -42,10 +43,10 @@ pub(super) fn check(
         .collect();
     signed.sort();
     let separator = if signed.is_empty() { "" } else { "?" };
-    text += &format!("{resource}{separator}{}", signed.join("&"));
+    string_to_sign += &format!("{resource}{separator}{}", signed.join("&"));
     let key = hmac::Key::new(hmac::HMAC_SHA1_FOR_LEGACY_USE_ONLY, secret_key.as_bytes());
     let provided = BASE64_STANDARD.decode(parameter("Signature").unwrap_or_default()).unwrap_or_default();
-    hmac::verify(&key, text.as_bytes(), &provided).map_err(|_| {
+    hmac::verify(&key, string_to_sign.as_bytes(), &provided).map_err(|_| {
         S3Error::new(Code::SignatureDoesNotMatch, "the signature was made with another secret key")
     })
 }
@@ -56,7 +57,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_example_of_the_reference_is_right_until_it_expires() {
+    fn accepts_the_aws_example_until_it_expires() {
         let secret_key = "wJalrXUtnFEMI/K7MDENG/bPxRfiCYEXAMPLEKEY".to_owned();
 
         let query = parameters(

@@ -61,22 +61,22 @@ pub(super) struct Publisher(Mutex<HashMap<RefName, Arc<NameState>>>);
 impl UploadTarget {
     /// Parses a key of the bucket `velo`. The name ends with its tag.
     pub(super) fn parse(key: &str) -> Result<Self, S3Error> {
-        let wrong = |reason: String| S3Error::new(Code::InvalidArgument, reason);
+        let invalid = |reason: String| S3Error::new(Code::InvalidArgument, reason);
         let tag = key.find(':').ok_or_else(|| {
-            wrong(format!(
+            invalid(format!(
                 "`{key}` has no tag: upload to NAME:TAG/PATH, such as models/llama-3:v2/config.json"
             ))
         })?;
         let end = key[tag..].find('/').map_or(key.len(), |slash| tag + slash);
         let name: RefName =
-            key[..end].parse().map_err(|error: velo_proto::refs::NameError| wrong(error.to_string()))?;
+            key[..end].parse().map_err(|error: velo_proto::refs::NameError| invalid(error.to_string()))?;
         if is_internal(name.as_str()) {
             return Err(S3Error::new(Code::AccessDenied, format!("`{name}` is reserved for Velo")));
         }
         let path = key.get(end + 1..).map(str::to_owned);
         if let Some(path) = &path {
             velo_object::tree::check_path(path.as_bytes())
-                .map_err(|reason| wrong(format!("`{path}` is not a valid file name: {reason}")))?;
+                .map_err(|reason| invalid(format!("`{path}` is not a valid file name: {reason}")))?;
         }
         Ok(Self { name, path })
     }
@@ -106,12 +106,12 @@ impl Publisher {
         // The batch may include other clients' files, so it continues if this client disconnects.
         tokio::spawn(async move {
             let _guard = state.update_lock.lock().await;
-            let new = std::mem::take(&mut *state.pending.lock());
-            if new.is_empty() {
+            let batch = std::mem::take(&mut *state.pending.lock());
+            if batch.is_empty() {
                 return;
             }
-            let batch_result = commit(&node, &state, &name, &new).await;
-            for file in new {
+            let batch_result = commit(&node, &state, &name, &batch).await;
+            for file in batch {
                 // Retry each file alone, so that one invalid path does not fail the others.
                 let result = match &batch_result {
                     Err(_) => commit(&node, &state, &name, std::slice::from_ref(&file)).await,
@@ -139,8 +139,8 @@ async fn publish(
         Ok(_) => {
             let mut pinned = state.pinned.lock();
             // Never take over a pin that was set by other means.
-            let new = if is_pinned && *pinned != Some(id) { None } else { Some(id) };
-            std::mem::replace(&mut *pinned, new).filter(|old| *old != id)
+            let new_pin = if is_pinned && *pinned != Some(id) { None } else { Some(id) };
+            std::mem::replace(&mut *pinned, new_pin).filter(|old| *old != id)
         }
         Err(_) => Some(id).filter(|_| !is_pinned),
     };
@@ -155,7 +155,7 @@ async fn commit(
     node: &Arc<dyn S3Node>,
     state: &NameState,
     name: &RefName,
-    new: &[PendingFile],
+    batch: &[PendingFile],
 ) -> Result<(), S3Error> {
     let mut retries_left = MAX_RETRIES;
     loop {
@@ -163,8 +163,8 @@ async fn commit(
             .names()
             .live(name)
             .and_then(|entry| Some((entry.current.id()?, entry.current.value().version)));
-        let (before, version) = current.unzip();
-        let tree = match before {
+        let (previous_id, version) = current.unzip();
+        let tree = match previous_id {
             Some(id) if id.kind == ObjectKind::Tree => Some(node.content().table(id).await?),
             Some(_) => {
                 let reason =
@@ -173,10 +173,10 @@ async fn commit(
             }
             None => None,
         };
-        let id = merge(node, tree.as_deref().map(Lookup::tree), new).await?;
+        let id = merge(node, tree.as_deref().map(Lookup::tree), batch).await?;
         match publish(node, state, name, id, Some(version.unwrap_or(0))).await {
             Err(ChangeError::Ref(RefError::Conflict { .. })) if retries_left > 0 => retries_left -= 1,
-            done => return done.map_err(failed),
+            result => return result.map_err(failed),
         }
     }
 }
@@ -193,11 +193,11 @@ enum SmallFileSource {
 async fn merge(
     node: &Arc<dyn S3Node>,
     tree: Option<&Tree<Vec<u8>>>,
-    new: &[PendingFile],
+    batch: &[PendingFile],
 ) -> Result<ObjectId, S3Error> {
     let velod = node.velod();
     let mut added: HashMap<&[u8], SizedBlob> = HashMap::new();
-    added.extend(new.iter().map(|new| (new.path.as_bytes(), new.content)));
+    added.extend(batch.iter().map(|file| (file.path.as_bytes(), file.content)));
     let mut small_files: HashMap<BlobId, SmallFileSource> =
         added.values().map(|content| (content.blob, SmallFileSource::Stored)).collect();
     if let Some(tree) = tree {
@@ -228,17 +228,17 @@ async fn merge(
     }));
     entries.sort_by(|a, b| path_order(a.path, b.path));
     let mut writer = TreeWriter::new(velod);
-    let wrong = |error| match error {
+    let to_s3_error = |error| match error {
         TreeWriteError::Tree(error) => S3Error::new(Code::InvalidArgument, error),
         TreeWriteError::Velod(error) => failed(error),
     };
     for entries in entries.chunks(READ_BATCH_FILES) {
         let contents = contents(velod, entries, &small_files).await?;
         for (entry, content) in entries.iter().zip(&contents) {
-            writer.add(entry, content).await.map_err(wrong)?;
+            writer.add(entry, content).await.map_err(to_s3_error)?;
         }
     }
-    writer.finish().await.map_err(wrong)
+    writer.finish().await.map_err(to_s3_error)
 }
 
 /// Reads the content of each entry that belongs in a pack. Other entries get an empty vector.
@@ -282,14 +282,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_tag_shows_where_a_name_ends() {
+    fn splits_keys_into_name_and_path_after_the_tag() {
         let target =
             |key: &str| UploadTarget::parse(key).map(|target| (target.name.to_string(), target.path));
-        let of = |name: &str, path: Option<&str>| Ok((name.to_owned(), path.map(str::to_owned)));
-        assert_eq!(target("models/a:1/sub dir/x:y"), of("models/a:1", Some("sub dir/x:y")));
-        assert_eq!(target("a:1"), of("a:1", None));
-        for wrong in ["a/b", "a:1/", "a:1/../x", "a:1//x", "a b:1/x", ":1/x", "a/x:"] {
-            assert_eq!(target(wrong).map_err(|error| error.code), Err(Code::InvalidArgument), "{wrong}");
+        let expected = |name: &str, path: Option<&str>| Ok((name.to_owned(), path.map(str::to_owned)));
+        assert_eq!(target("models/a:1/sub dir/x:y"), expected("models/a:1", Some("sub dir/x:y")));
+        assert_eq!(target("a:1"), expected("a:1", None));
+        for invalid in ["a/b", "a:1/", "a:1/../x", "a:1//x", "a b:1/x", ":1/x", "a/x:"] {
+            assert_eq!(target(invalid).map_err(|error| error.code), Err(Code::InvalidArgument), "{invalid}");
         }
         for internal in ["repositories/a:1/x", "deltas/a:1"] {
             assert_eq!(target(internal).map_err(|error| error.code), Err(Code::AccessDenied), "{internal}");

@@ -123,7 +123,7 @@ pub(super) fn signer(query: &str, headers: &HeaderMap) -> Option<String> {
 /// Verifies that one of the credentials signed the request. `bucket` is set for a virtual-hosted-style
 /// request.
 pub(super) fn check(
-    known: &[Credentials],
+    configured: &[Credentials],
     (method, path, query): (&Method, &str, &str),
     (bucket, headers): (Option<&str>, &HeaderMap),
     now_ms: u64,
@@ -132,7 +132,7 @@ pub(super) fn check(
     let unknown_key =
         || S3Error::new(Code::InvalidAccessKeyId, "the configuration of this node has no such access key");
     if let Some((_, key)) = parameters.iter().find(|(name, _)| name == V2_KEY_PARAMETER) {
-        let credentials = known.iter().find(|known| known.access_key == *key).ok_or_else(unknown_key)?;
+        let credentials = configured.iter().find(|entry| entry.access_key == *key).ok_or_else(unknown_key)?;
         let resource = bucket.map_or_else(|| path.to_owned(), |bucket| format!("/{bucket}{path}"));
         presigned::check(&credentials.secret_key, (method, &resource), &parameters, headers, now_ms)?;
         return Ok(Authorization {
@@ -143,13 +143,13 @@ pub(super) fn check(
     }
     let fields = parse_signature(&parameters, headers)?;
     let scope: Vec<&str> = fields.credential.split('/').collect();
-    let [key, day, region, service, end] = scope[..] else {
+    let [key, day, region, service, terminator] = scope[..] else {
         return Err(S3Error::new(Code::AuthorizationHeaderMalformed, "the credential has no scope"));
     };
-    let credentials = known.iter().find(|known| known.access_key == key).ok_or_else(unknown_key)?;
+    let credentials = configured.iter().find(|entry| entry.access_key == key).ok_or_else(unknown_key)?;
     let signed_s = parse_time(&fields.date).filter(|_| fields.date.starts_with(day));
     let signed_s =
-        signed_s.ok_or_else(|| S3Error::new(Code::AccessDenied, "the date of the request is wrong"))?;
+        signed_s.ok_or_else(|| S3Error::new(Code::AccessDenied, "the date of the request is invalid"))?;
     let age_s = (now_ms / 1000) as i64 - signed_s;
     match fields.expires_s {
         Some(lifetime_s) if !(0..=MAX_LIFETIME_S).contains(&lifetime_s) => {
@@ -164,17 +164,18 @@ pub(super) fn check(
     }
     let canonical = canonical(method, path, &parameters, headers, &fields);
     let hashed = hex::encode(digest::digest(&digest::SHA256, canonical.as_bytes()));
-    let text = format!("{ALGORITHM}\n{}\n{day}/{region}/{service}/{end}\n{hashed}", fields.date);
+    let string_to_sign =
+        format!("{ALGORITHM}\n{}\n{day}/{region}/{service}/{terminator}\n{hashed}", fields.date);
     let mut secret = format!("AWS4{}", credentials.secret_key).into_bytes();
-    for part in [day, region, service, end] {
+    for part in [day, region, service, terminator] {
         secret = sign(&secret, part).as_ref().to_vec();
     }
     let provided = hex::decode(&fields.signature).unwrap_or_default();
     let key = hmac::Key::new(hmac::HMAC_SHA256, &secret);
-    hmac::verify(&key, text.as_bytes(), &provided).map_err(|_| {
+    hmac::verify(&key, string_to_sign.as_bytes(), &provided).map_err(|_| {
         S3Error::new(Code::SignatureDoesNotMatch, "the signature was made with another secret key")
     })?;
-    let dated_scope = format!("{}\n{day}/{region}/{service}/{end}", fields.date);
+    let dated_scope = format!("{}\n{day}/{region}/{service}/{terminator}", fields.date);
     let is_chained = fields.payload.starts_with("STREAMING-AWS4-HMAC-SHA256");
     let chain =
         is_chained.then_some(ChunkVerifier { key, scope: dated_scope, previous_signature: fields.signature });
@@ -262,14 +263,15 @@ fn canonical(
 /// Parses a time such as `20130524T000000Z` into seconds since the Unix epoch.
 fn parse_time(text: &str) -> Option<i64> {
     let (day, time) = text.strip_suffix('Z')?.split_once('T')?;
-    let number = |text: &str, at: std::ops::Range<usize>| text.get(at)?.parse::<u16>().ok();
+    let parse_u16 = |text: &str, range: std::ops::Range<usize>| text.get(range)?.parse::<u16>().ok();
     if day.len() != 8 || time.len() != 6 {
         return None;
     }
-    let small = |text: &str, at| u8::try_from(number(text, at)?).ok();
-    let month = Month::try_from(small(day, 4..6)?).ok()?;
-    let date = Date::from_calendar_date(i32::from(number(day, 0..4)?), month, small(day, 6..8)?).ok()?;
-    let time = Time::from_hms(small(time, 0..2)?, small(time, 2..4)?, small(time, 4..6)?).ok()?;
+    let parse_u8 = |text: &str, range| u8::try_from(parse_u16(text, range)?).ok();
+    let month = Month::try_from(parse_u8(day, 4..6)?).ok()?;
+    let date =
+        Date::from_calendar_date(i32::from(parse_u16(day, 0..4)?), month, parse_u8(day, 6..8)?).ok()?;
+    let time = Time::from_hms(parse_u8(time, 0..2)?, parse_u8(time, 2..4)?, parse_u8(time, 4..6)?).ok()?;
     Some(PrimitiveDateTime::new(date, time).assume_utc().unix_timestamp())
 }
 
@@ -284,7 +286,7 @@ mod tests {
     }
 
     const EXAMPLE_TIME_MS: u64 = 1_369_353_600_000;
-    fn headers(signed: &str, signature: &str, more: &[(&str, &str)]) -> HeaderMap {
+    fn headers(signed: &str, signature: &str, extra: &[(&str, &str)]) -> HeaderMap {
         let authorization = format!(
             "AWS4-HMAC-SHA256 Credential=AKIAIOSFODNN7EXAMPLE/20130524/us-east-1/s3/aws4_request,SignedHeaders={signed},Signature={signature}"
         );
@@ -294,30 +296,30 @@ mod tests {
             ("x-amz-date", "20130524T000000Z"),
             ("authorization", &authorization),
         ];
-        let all = base.iter().chain(more);
+        let all = base.iter().chain(extra);
         all.map(|(name, value)| (name.parse().expect("a name"), value.parse().expect("a value"))).collect()
     }
 
     #[test]
-    fn the_examples_of_the_reference_are_right_and_nothing_else() {
+    fn accepts_aws_examples_and_rejects_modified_requests() {
         let get = "f0e8bdb87c964420e857bd35b5d6ed310bd44f0170aba48dd91039c6036bdb41";
         let signed = "host;range;x-amz-content-sha256;x-amz-date";
         let range = [("range", "bytes=0-9")];
         let verify = |credentials: &Credentials, path, headers: &HeaderMap, now_ms| {
-            let known = std::slice::from_ref(credentials);
-            check(known, (&Method::GET, path, ""), (None, headers), now_ms)
+            let configured = std::slice::from_ref(credentials);
+            check(configured, (&Method::GET, path, ""), (None, headers), now_ms)
                 .map(drop)
                 .map_err(|error| error.code)
         };
-        let good = headers(signed, get, &range);
-        assert_eq!(verify(&credentials(), "/test.txt", &good, EXAMPLE_TIME_MS), Ok(()));
+        let valid = headers(signed, get, &range);
+        assert_eq!(verify(&credentials(), "/test.txt", &valid, EXAMPLE_TIME_MS), Ok(()));
         let list = "34b48302e7b5fa45bde8084f4b7868a86f0a534bc59db6670ed5711ef69dc6f7";
         let listing = headers("host;x-amz-content-sha256;x-amz-date", list, &[]);
         let request = (&Method::GET, "/", "max-keys=2&prefix=J");
         assert!(check(&[credentials()], request, (None, &listing), EXAMPLE_TIME_MS).is_ok());
 
         assert_eq!(
-            verify(&credentials(), "/test.tx", &good, EXAMPLE_TIME_MS),
+            verify(&credentials(), "/test.tx", &valid, EXAMPLE_TIME_MS),
             Err(Code::SignatureDoesNotMatch)
         );
         let other = headers(signed, get, &[("range", "bytes=0-99")]);
@@ -326,11 +328,14 @@ mod tests {
             Err(Code::SignatureDoesNotMatch)
         );
         let unknown_key = Credentials { access_key: "other".to_owned(), ..credentials() };
-        assert_eq!(verify(&unknown_key, "/test.txt", &good, EXAMPLE_TIME_MS), Err(Code::InvalidAccessKeyId));
-        let wrong = Credentials { secret_key: "other".to_owned(), ..credentials() };
-        assert_eq!(verify(&wrong, "/test.txt", &good, EXAMPLE_TIME_MS), Err(Code::SignatureDoesNotMatch));
+        assert_eq!(verify(&unknown_key, "/test.txt", &valid, EXAMPLE_TIME_MS), Err(Code::InvalidAccessKeyId));
+        let wrong_secret = Credentials { secret_key: "other".to_owned(), ..credentials() };
+        assert_eq!(
+            verify(&wrong_secret, "/test.txt", &valid, EXAMPLE_TIME_MS),
+            Err(Code::SignatureDoesNotMatch)
+        );
         let late = EXAMPLE_TIME_MS + 901_000;
-        assert_eq!(verify(&credentials(), "/test.txt", &good, late), Err(Code::RequestTimeTooSkewed));
+        assert_eq!(verify(&credentials(), "/test.txt", &valid, late), Err(Code::RequestTimeTooSkewed));
         assert_eq!(
             verify(&credentials(), "/test.txt", &HeaderMap::new(), EXAMPLE_TIME_MS),
             Err(Code::AccessDenied)
@@ -338,7 +343,7 @@ mod tests {
     }
 
     #[test]
-    fn a_presigned_url_is_good_until_it_expires() {
+    fn a_presigned_url_is_valid_until_it_expires() {
         let query = "X-Amz-Algorithm=AWS4-HMAC-SHA256&X-Amz-Credential=AKIAIOSFODNN7EXAMPLE%2F20130524%2Fus-east-1%2Fs3%2Faws4_request&X-Amz-Date=20130524T000000Z&X-Amz-Expires=86400&X-Amz-SignedHeaders=host&X-Amz-Signature=aeeed9bbccd4d02ee5c0109b86d86835f995330da4c265957d157751f604d404";
         let host = HeaderMap::from_iter([(
             axum::http::header::HOST,
@@ -351,7 +356,7 @@ mod tests {
     }
 
     #[test]
-    fn chunks_are_signed_one_after_the_other() {
+    fn verifies_chained_chunk_signatures() {
         let authorization = "AWS4-HMAC-SHA256 Credential=AKIAIOSFODNN7EXAMPLE/20130524/us-east-1/s3/aws4_request,SignedHeaders=content-encoding;content-length;host;x-amz-content-sha256;x-amz-date;x-amz-decoded-content-length;x-amz-storage-class,Signature=4f232c4386841ef735655705268965c44a0e4690baa4adea153f7db9fa80a0a9";
         let headers = [
             ("host", "s3.amazonaws.com"),
@@ -367,7 +372,7 @@ mod tests {
             headers.map(|(name, value)| (name.parse().expect("a name"), value.parse().expect("a value")));
         let request = (&Method::PUT, "/examplebucket/chunkObject.txt", "");
         let auth = check(&[credentials()], request, (None, &headers.into_iter().collect()), EXAMPLE_TIME_MS);
-        let mut chain = auth.map_err(|error| error.code).expect("it is right").chain.expect("a chain");
+        let mut chain = auth.map_err(|error| error.code).expect("a valid signature").chain.expect("a chain");
         for (bytes, signature) in [
             (65536, "ad80c730a21e5b8d04586a2213dd63b9a0e99e0e2307b0ade35a65485a288648"),
             (1024, "0055627c9e194cb4542bae2aa5492e3c1575bbb81b612b7d234b86a503ef5497"),

@@ -151,7 +151,7 @@ impl Endpoint {
         let file = temporary_file(self.node.temporary_dir())?;
         let received = receive((&file, 0), headers, auth, body).await?;
         let mut list = vec![0; usize::try_from(received.size_bytes).unwrap_or(0)];
-        // It was written a moment ago, so this does not wait for the disk.
+        // The data is still in the page cache, so this read does not block.
         file.read_exact_at(&mut list, 0).map_err(|error| S3Error::new(Code::InternalError, error))?;
         String::from_utf8(list).map_err(|_| S3Error::new(Code::MalformedXML, "the list is not UTF-8"))
     }
@@ -186,16 +186,16 @@ impl Endpoint {
         let has_body = request.method == Method::PUT || request.headers.contains_key(header::CONTENT_LENGTH);
         let (mut content, mut file) = (None, None);
         if has_body {
-            let scratch = temporary_file(self.node.temporary_dir())?;
-            let received = receive((&scratch, 0), &request.headers, auth, body).await?;
+            let temp_file = temporary_file(self.node.temporary_dir())?;
+            let received = receive((&temp_file, 0), &request.headers, auth, body).await?;
             if let Some((name, value)) = received.checksum
                 && let (Ok(name), Ok(value)) = (name.parse::<HeaderName>(), value.parse::<HeaderValue>())
             {
                 headers.insert(name, value);
             }
-            file = Some((Arc::clone(&scratch), received.size_bytes));
+            file = Some((Arc::clone(&temp_file), received.size_bytes));
             let (size_bytes, sha256) = (received.size_bytes, received.sha256);
-            content = Some(UploadBody { file: scratch, size_bytes, sha256 });
+            content = Some(UploadBody { file: temp_file, size_bytes, sha256 });
         }
         let path = format!("{}/{}", bucket.name(), request.key);
         let response =
@@ -246,22 +246,22 @@ mod tests {
     use super::*;
 
     #[test]
-    fn operations_are_known_by_method_and_parameters() {
-        let of = |method: Method, key: &str, parameters: &[(&str, &str)]| {
+    fn parses_operations_from_method_and_parameters() {
+        let parse = |method: Method, key: &str, parameters: &[(&str, &str)]| {
             let parameters = parameters.iter().map(|(name, value)| ((*name).to_owned(), (*value).to_owned()));
             let (bucket, key, headers) = ("b".to_owned(), key.to_owned(), HeaderMap::new());
             Operation::parse(&Request { method, bucket, key, parameters: parameters.collect(), headers })
         };
         let upload = ("uploadId", "u");
-        assert_eq!(of(Method::PUT, "k", &[("x-id", "PutObject")]), Some(Operation::Put));
+        assert_eq!(parse(Method::PUT, "k", &[("x-id", "PutObject")]), Some(Operation::Put));
         assert_eq!(
-            of(Method::PUT, "k", &[("partNumber", "2"), upload]),
+            parse(Method::PUT, "k", &[("partNumber", "2"), upload]),
             Some(Operation::UploadPart("u".into(), "2".into()))
         );
-        assert_eq!(of(Method::POST, "k", &[upload]), Some(Operation::CompleteMultipart("u".into())));
-        assert_eq!(of(Method::DELETE, "k", &[upload]), Some(Operation::AbortMultipart("u".into())));
-        assert_eq!(of(Method::DELETE, "k", &[]), Some(Operation::Delete));
-        assert_eq!(of(Method::POST, "", &[("delete", "")]), Some(Operation::DeleteMany));
+        assert_eq!(parse(Method::POST, "k", &[upload]), Some(Operation::CompleteMultipart("u".into())));
+        assert_eq!(parse(Method::DELETE, "k", &[upload]), Some(Operation::AbortMultipart("u".into())));
+        assert_eq!(parse(Method::DELETE, "k", &[]), Some(Operation::Delete));
+        assert_eq!(parse(Method::POST, "", &[("delete", "")]), Some(Operation::DeleteMany));
         for (method, key, name) in [
             (Method::PUT, "", ""),
             (Method::DELETE, "", ""),
@@ -269,17 +269,17 @@ mod tests {
             (Method::PUT, "", "policy"),
         ] {
             let parameters: &[_] = if name.is_empty() { &[] } else { &[(name, "")] };
-            assert_eq!(of(method, key, parameters), None, "{name}");
+            assert_eq!(parse(method, key, parameters), None, "{name}");
         }
     }
 
     #[test]
     fn aws_chunked_is_removed_from_the_content_encoding() {
-        for (given, remaining) in
+        for (input, remaining) in
             [("aws-chunked", None), ("gzip,aws-chunked", Some("gzip")), ("gzip", Some("gzip"))]
         {
             let mut headers =
-                HeaderMap::from_iter([(header::CONTENT_ENCODING, given.parse().expect("a value"))]);
+                HeaderMap::from_iter([(header::CONTENT_ENCODING, input.parse().expect("a value"))]);
             remove_chunked_encoding(&mut headers);
             assert_eq!(
                 headers.get(header::CONTENT_ENCODING).and_then(|value| value.to_str().ok()),

@@ -29,13 +29,13 @@ fn read(services: &Services, name: &str) -> Option<(ObjectId, u64)> {
     services.names.resolve_name(&name.parse().expect("a name"))
 }
 
-/// The number of the gossip key that a node has.
+/// Returns the epoch of a node's gossip key.
 fn epoch(node: &Node) -> Option<u32> {
     node.services.cluster.keyring.lock().epoch()
 }
 
 #[tokio::test]
-async fn newcomers_meet_all_members_and_remember_them() {
+async fn new_nodes_learn_and_persist_the_member_list() {
     let (mut nodes, _net) = cluster(3, None).await;
     let epoch = epoch(&nodes[0]);
     assert!(epoch.is_some());
@@ -74,11 +74,11 @@ async fn joining_requires_a_valid_token() {
     let (nodes, _net) = cluster(2, None).await;
     let first = &nodes[0].services;
     let dir = || tempfile::tempdir().expect("a directory");
-    assert!(join(first, &dir(), [0; 16]).await.is_err(), "a secret that nobody made");
-    let once = first.admission.make_token(1, Duration::from_secs(60)).expect("a token");
-    join(first, &dir(), once.secret).await.expect("the first use");
-    assert!(join(first, &dir(), once.secret).await.expect_err("the second").contains("used up"));
-    assert!(join(&nodes[1].services, &dir(), once.secret).await.is_err(), "not the authority's node");
+    assert!(join(first, &dir(), [0; 16]).await.is_err(), "unknown token secret");
+    let single_use = first.admission.make_token(1, Duration::from_secs(60)).expect("a token");
+    join(first, &dir(), single_use.secret).await.expect("the first use");
+    assert!(join(first, &dir(), single_use.secret).await.expect_err("the second use").contains("used up"));
+    assert!(join(&nodes[1].services, &dir(), single_use.secret).await.is_err(), "not the authority's node");
     assert!(nodes[1].services.admission.make_token(1, Duration::from_secs(60)).is_err());
     let address = ([127, 0, 0, 1], 9).into();
     let token = first.admission.make_token(1, Duration::from_secs(60)).expect("a token");
@@ -87,27 +87,31 @@ async fn joining_requires_a_valid_token() {
         b"".to_vec(),
         b"hello".to_vec(),
         vec![0xff; 70_000],
-        postcard::to_stdvec(&garbage).expect("plain data"),
-        postcard::to_stdvec(&JoinRequest { version: 9, ..garbage.clone() }).expect("plain data"),
+        postcard::to_stdvec(&garbage).expect("serialisable"),
+        postcard::to_stdvec(&JoinRequest { version: 9, ..garbage.clone() }).expect("serialisable"),
         velo_proto::messages::encode(&PeerRequest::Have { ids: vec![], pulling: false }),
     ] {
         assert!(first.admission.handle_unauthenticated(address, &payload).await.is_err());
     }
-    join(first, &dir(), token.secret).await.expect("a request that cannot be read takes no use");
+    join(first, &dir(), token.secret).await.expect("malformed requests do not consume the token");
 }
 
 #[tokio::test]
-async fn names_are_written_at_their_writer_and_read_everywhere() {
+async fn name_changes_are_forwarded_to_the_writer_and_replicated() {
     let (mut nodes, net) = cluster(3, None).await;
-    let held = nodes[1].services.names.change_ref(set("m/llama:prod", 1, Some(0))).await.expect("created");
-    assert_eq!((held.current.writer(), held.current.value().version), (nodes[1].id(), 1));
-    until("all know it", || nodes.iter().all(|n| read(&n.services, "m/llama:prod") == Some((id(1), 1))))
-        .await;
+    let state = nodes[1].services.names.change_ref(set("m/llama:prod", 1, Some(0))).await.expect("created");
+    assert_eq!((state.current.writer(), state.current.value().version), (nodes[1].id(), 1));
+    until("all nodes see the change", || {
+        nodes.iter().all(|n| read(&n.services, "m/llama:prod") == Some((id(1), 1)))
+    })
+    .await;
 
-    let held = nodes[2].services.names.change_ref(set("m/llama:prod", 2, Some(1))).await.expect("forwarded");
-    assert_eq!(held.current.writer(), nodes[1].id());
-    until("all know it", || nodes.iter().all(|n| read(&n.services, "m/llama:prod") == Some((id(2), 2))))
-        .await;
+    let state = nodes[2].services.names.change_ref(set("m/llama:prod", 2, Some(1))).await.expect("forwarded");
+    assert_eq!(state.current.writer(), nodes[1].id());
+    until("all nodes see the change", || {
+        nodes.iter().all(|n| read(&n.services, "m/llama:prod") == Some((id(2), 2)))
+    })
+    .await;
     let stale = nodes[0].services.names.change_ref(set("m/llama:prod", 3, Some(1))).await;
     assert!(
         matches!(stale, Err(ChangeError::Ref(RefError::Conflict { found: 2, expected: 1, .. }))),
@@ -126,9 +130,10 @@ async fn names_are_written_at_their_writer_and_read_everywhere() {
 
     nodes[2].restart().await;
     assert_eq!(read(&nodes[2].services, "m/llama:prod"), Some((id(2), 2)), "from the metadata database");
-    let gone = Change { id: None, ..set("m/llama:prod", 0, None) };
-    nodes[0].services.names.change_ref(gone).await.expect("deleted");
-    until("all know it", || nodes.iter().all(|n| read(&n.services, "m/llama:prod").is_none())).await;
+    let deletion = Change { id: None, ..set("m/llama:prod", 0, None) };
+    nodes[0].services.names.change_ref(deletion).await.expect("deleted");
+    until("all nodes see the change", || nodes.iter().all(|n| read(&n.services, "m/llama:prod").is_none()))
+        .await;
 }
 
 #[tokio::test]
@@ -146,12 +151,12 @@ async fn concurrent_creations_converge_after_a_partition() {
     nodes[1].services.sync.sync_with(nodes[0].id()).await.expect("synced");
     nodes[2].services.sync.sync_with(nodes[1].id()).await.expect("synced");
     for node in &nodes {
-        assert_eq!(read(&node.services, "x"), Some((id(1), 1)), "the older one");
+        assert_eq!(read(&node.services, "x"), Some((id(1), 1)), "the older creation wins");
         assert_eq!(read(&node.services, "many/19"), Some((id(19), 1)));
         let refs = node.services.names.refs();
-        let held = refs.live(&"x".parse().expect("a name")).expect("there");
+        let state = refs.live(&"x".parse().expect("a name")).expect("the entry exists");
         // Only the nodes that saw both creations record the conflict.
-        let lost = held.lost.as_ref().map(|lost| lost.writer);
+        let lost = state.lost.as_ref().map(|lost| lost.writer);
         assert_eq!(lost, Some(nodes[2].id()).filter(|_| node.id() != nodes[1].id()));
     }
     assert_eq!(
@@ -164,7 +169,7 @@ async fn concurrent_creations_converge_after_a_partition() {
 async fn names_with_unknown_signers_or_implausible_numbers_are_rejected() {
     let (nodes, _net) = cluster(3, None).await;
     nodes[1].services.names.change_ref(set("x", 1, Some(0))).await.expect("created");
-    until("all know it", || nodes.iter().all(|n| read(&n.services, "x").is_some())).await;
+    until("all nodes see the change", || nodes.iter().all(|n| read(&n.services, "x").is_some())).await;
     let now = crate::now_ms();
     let record = |epoch, version| RefRecord {
         cluster: nodes[0].services.cluster.id,
@@ -176,7 +181,7 @@ async fn names_with_unknown_signers_or_implausible_numbers_are_rejected() {
     let outsider = crate::tests::signer();
     let apply =
         |record: Signed| nodes[0].services.sync.apply_record(nodes[2].id(), SignedRecord::Ref(record));
-    let refused = apply(outsider.sign(&record(now, 2))).await.expect_err("nobody knows the signer");
+    let refused = apply(outsider.sign(&record(now, 2))).await.expect_err("unknown signer");
     assert!(refused.contains("never a member"), "{refused}");
     let insider = nodes[2].services.cluster.identity.load_full();
     assert!(apply(insider.signer.sign(&record(u64::MAX, 2))).await.is_err());
@@ -195,16 +200,18 @@ async fn names_with_unknown_signers_or_implausible_numbers_are_rejected() {
     assert_eq!(nodes[1].services.metrics.ref_conflicts.get(), 1);
     nodes[0].services.admission.revoke(nodes[2].id()).await.expect("revoked");
     nodes[1].services.names.change_ref(set("x", 2, None)).await.expect("taken back");
-    until("both know it", || nodes[..2].iter().all(|n| read(&n.services, "x") == Some((id(2), now + 1))))
-        .await;
+    until("both nodes see the change", || {
+        nodes[..2].iter().all(|n| read(&n.services, "x") == Some((id(2), now + 1)))
+    })
+    .await;
 }
 
 #[tokio::test]
 async fn tombstones_expire_except_on_their_writer() {
     let (mut nodes, _net) = cluster(2, None).await;
     let long_ago = crate::now_ms() - velo_proto::refs::TOMBSTONE_LIFETIME_MS - 1000;
-    let signing = nodes[0].services.cluster.identity.load_full();
-    let dead = |name: &str| RefRecord {
+    let identity = nodes[0].services.cluster.identity.load_full();
+    let tombstone = |name: &str| RefRecord {
         cluster: nodes[0].services.cluster.id,
         name: name.parse().expect("a name"),
         epoch: 1,
@@ -212,23 +219,23 @@ async fn tombstones_expire_except_on_their_writer() {
         values: vec![Value { id: None, version: 2, written_ms: long_ago }],
     };
     for node in &nodes {
-        let record = dead("gone");
-        let current = CheckedRef { signed: signing.signer.sign(&record), record };
-        let held = RefState { current, lost: None };
+        let record = tombstone("gone");
+        let current = CheckedRef { signed: identity.signer.sign(&record), record };
+        let state = RefState { current, lost: None };
         node.services
             .velod
-            .metadata_put(crate::metadata::REFS, b"gone", Some(held.encode()))
+            .metadata_put(crate::metadata::REFS, b"gone", Some(state.encode()))
             .await
-            .expect("kept");
+            .expect("stored");
     }
     for node in &mut nodes {
         node.restart().await;
         node.services.names.expire_tombstones().await;
         node.restart().await;
     }
-    let known =
+    let has_tombstone =
         |node: &super::Node| node.services.names.refs().get(&"gone".parse().expect("a name")).is_some();
-    assert!(known(&nodes[0]) && !known(&nodes[1]));
+    assert!(has_tombstone(&nodes[0]) && !has_tombstone(&nodes[1]));
 }
 
 #[tokio::test]
@@ -236,12 +243,12 @@ async fn revocation_excludes_the_node_and_rotates_the_gossip_key() {
     let (mut nodes, _net) = cluster(3, None).await;
     let revoked = nodes[2].id();
     nodes[2].services.names.change_ref(set("theirs", 1, None)).await.expect("created");
-    until("all know it", || nodes.iter().all(|n| read(&n.services, "theirs").is_some())).await;
-    assert!(nodes[1].services.admission.revoke(revoked).await.is_err(), "only the authority can");
-    assert!(nodes[0].services.admission.revoke(nodes[0].id()).await.is_err(), "not itself");
+    until("all nodes see the change", || nodes.iter().all(|n| read(&n.services, "theirs").is_some())).await;
+    assert!(nodes[1].services.admission.revoke(revoked).await.is_err(), "revoking requires the authority");
+    assert!(nodes[0].services.admission.revoke(nodes[0].id()).await.is_err(), "a node cannot revoke itself");
     let before = epoch(&nodes[0]);
-    let done = nodes[0].services.admission.revoke(revoked).await.expect("revoked");
-    assert_eq!((done.confirmed, done.unconfirmed), (vec![nodes[1].id()], vec![]));
+    let revocation = nodes[0].services.admission.revoke(revoked).await.expect("revoked");
+    assert_eq!((revocation.confirmed, revocation.unconfirmed), (vec![nodes[1].id()], vec![]));
     for node in &nodes[..2] {
         assert!(
             node.services.cluster.revoked(&revoked) && node.services.cluster.roster().get(&revoked).is_none()
@@ -251,8 +258,8 @@ async fn revocation_excludes_the_node_and_rotates_the_gossip_key() {
         assert!(node.services.cluster.members().iter().all(|member| member.node != revoked));
         assert!(Paths::new(node.dir.path().to_owned()).revoked().exists());
     }
-    assert_eq!(epoch(&nodes[2]), before, "it does not get the new key");
-    let knowledge = SyncSummary {
+    assert_eq!(epoch(&nodes[2]), before, "the revoked node keeps the old key");
+    let summary = SyncSummary {
         members: vec![],
         revoked_serial: 0,
         gossip_epoch: None,
@@ -263,24 +270,24 @@ async fn revocation_excludes_the_node_and_rotates_the_gossip_key() {
         .services
         .cluster
         .peers()
-        .request(nodes[1].id(), &PeerRequest::Sync(Box::new(knowledge)), Duration::from_secs(1))
+        .request(nodes[1].id(), &PeerRequest::Sync(Box::new(summary)), Duration::from_secs(1))
         .await;
     assert!(matches!(response, Err(PeerError::Unreachable(..))), "{response:?}");
     // Its record is rejected if a peer sends it, and its names can be taken over.
-    let record = nodes[2].services.cluster.own_record().expect("its record");
+    let record = nodes[2].services.cluster.own_record().expect("the node's member record");
     assert_eq!(
         nodes[1].services.sync.apply_record(nodes[1].id(), SignedRecord::Member(record)).await,
         Ok(false)
     );
-    let taken = nodes[1].services.names.change_ref(set("theirs", 2, Some(1))).await.expect("taken over");
-    assert_eq!(taken.current.writer(), nodes[1].id());
+    let state = nodes[1].services.names.change_ref(set("theirs", 2, Some(1))).await.expect("taken over");
+    assert_eq!(state.current.writer(), nodes[1].id());
 
     nodes[1].restart().await;
     assert!(nodes[1].services.cluster.revoked(&revoked));
-    // The list reaches the revoked node itself only by chance; if it does, it does not start again.
+    // A revoked node rarely receives the revocation list. If it does, it refuses to start.
     let list = Paths::new(nodes[1].dir.path().to_owned()).revoked();
     std::fs::copy(list, Paths::new(nodes[2].dir.path().to_owned()).revoked()).expect("copied");
-    let again = Services::open(
+    let reopened = Services::open(
         nodes[2].setup.clone(),
         nodes[2].services.velod.clone(),
         None,
@@ -288,15 +295,15 @@ async fn revocation_excludes_the_node_and_rotates_the_gossip_key() {
         Default::default(),
     )
     .await;
-    assert!(matches!(again, Err(StartError::Revoked(node)) if node == revoked));
+    assert!(matches!(reopened, Err(StartError::Revoked(node)) if node == revoked));
 }
 
 #[tokio::test]
 async fn anti_entropy_delivers_a_missed_revocation() {
     let (nodes, net) = cluster(3, None).await;
     net.cut(nodes[1].id(), true);
-    let done = nodes[0].services.admission.revoke(nodes[2].id()).await.expect("revoked");
-    assert_eq!(done.unconfirmed, [nodes[1].id()]);
+    let revocation = nodes[0].services.admission.revoke(nodes[2].id()).await.expect("revoked");
+    assert_eq!(revocation.unconfirmed, [nodes[1].id()]);
     net.cut(nodes[1].id(), false);
     nodes[1].services.sync.sync_with(nodes[0].id()).await.expect("synced");
     assert!(nodes[1].services.cluster.revoked(&nodes[2].id()));
@@ -332,7 +339,7 @@ async fn concurrent_revocations_are_serialised() {
         authority.admission.revoke(nodes[2].id()),
         authority.admission.revoke(nodes[3].id())
     );
-    let mut serials = [a, b, c].map(|done| done.expect("revoked").serial);
+    let mut serials = [a, b, c].map(|revocation| revocation.expect("revoked").serial);
     serials.sort_unstable();
     assert!(serials.is_sorted_by(|a, b| a < b), "{serials:?}");
     for node in [&nodes[0], &nodes[4]] {
@@ -343,36 +350,40 @@ async fn concurrent_revocations_are_serialised() {
 }
 
 #[tokio::test]
-async fn a_member_that_cannot_keep_a_revocation_has_not_confirmed_it() {
+async fn a_revocation_is_confirmed_only_once_persisted() {
     let (nodes, _net) = cluster(3, None).await;
-    // Nothing can be written over a folder that is not empty.
+    // A non-empty directory at this path makes writing the list fail.
     let list = Paths::new(nodes[1].dir.path().to_owned()).revoked();
     std::fs::create_dir_all(list.join("in-the-way")).expect("a folder");
-    let done = nodes[0].services.admission.revoke(nodes[2].id()).await.expect("revoked");
-    assert_eq!((done.confirmed, done.unconfirmed), (vec![], vec![nodes[1].id()]));
+    let revocation = nodes[0].services.admission.revoke(nodes[2].id()).await.expect("revoked");
+    assert_eq!((revocation.confirmed, revocation.unconfirmed), (vec![], vec![nodes[1].id()]));
     assert!(!nodes[1].services.cluster.revoked(&nodes[2].id()));
     std::fs::remove_dir_all(&list).expect("removed");
     nodes[1].services.sync.sync_with(nodes[0].id()).await.expect("synced");
-    assert!(nodes[1].services.cluster.revoked(&nodes[2].id()), "it hears of it again");
+    assert!(nodes[1].services.cluster.revoked(&nodes[2].id()), "sync redelivers the revocation");
 
-    let known = PeerRequest::Push(vec![SignedRecord::Revoked(
-        nodes[0].services.cluster.revocations().signed().expect("one").clone(),
+    let duplicate_push = PeerRequest::Push(vec![SignedRecord::Revoked(
+        nodes[0].services.cluster.revocations().signed().expect("a signed record").clone(),
     )]);
-    let response =
-        nodes[0].services.cluster.peers().request(nodes[1].id(), &known, Duration::from_secs(1)).await;
-    assert!(matches!(response, Ok(PeerResponse::Done)), "what is known is confirmed: {response:?}");
+    let response = nodes[0]
+        .services
+        .cluster
+        .peers()
+        .request(nodes[1].id(), &duplicate_push, Duration::from_secs(1))
+        .await;
+    assert!(matches!(response, Ok(PeerResponse::Done)), "a duplicate push should be confirmed: {response:?}");
     let forged =
         nodes[0].services.cluster.identity.load().signer.sign(&crate::cluster::authority::RevocationList {
             cluster: nodes[0].services.cluster.id,
             serial: 9,
             revoked: vec![],
         });
-    let news = PeerRequest::Push(vec![
-        SignedRecord::Member(nodes[0].services.cluster.own_record().expect("one")),
+    let forged_push = PeerRequest::Push(vec![
+        SignedRecord::Member(nodes[0].services.cluster.own_record().expect("a signed record")),
         SignedRecord::Revoked(forged),
     ]);
     let response =
-        nodes[0].services.cluster.peers().request(nodes[1].id(), &news, Duration::from_secs(1)).await;
+        nodes[0].services.cluster.peers().request(nodes[1].id(), &forged_push, Duration::from_secs(1)).await;
     assert!(
         matches!(&response, Ok(PeerResponse::Refused(refused)) if refused.len() == 1 && refused[0].0 == 1),
         "{response:?}"
@@ -387,47 +398,47 @@ async fn certificates_renew_themselves() {
         let before = std::fs::read(files.node_certificate()).expect("a certificate");
         node.services.admission.renew().await.expect("renewed");
         assert_ne!(std::fs::read(files.node_certificate()).expect("a certificate"), before);
-        assert_eq!(Identity::load(node.dir.path()).expect("good").node, node.id());
+        assert_eq!(Identity::load(node.dir.path()).expect("a valid identity").node, node.id());
         assert_eq!(node.velod.state.lock().reloads, 1);
     }
-    let identity = Identity::load(nodes[1].dir.path()).expect("good");
+    let identity = Identity::load(nodes[1].dir.path()).expect("a valid identity");
     let lifetime = identity.expires_ms - identity.not_before_ms;
     assert!(identity.renew_at_ms().abs_diff(identity.not_before_ms + lifetime * 2 / 3) < 3);
 
     // With ten minutes of backdating and four of validity, two thirds of the lifetime are over, so the loop
     // renews at once.
-    let before = Identity::load(nodes[1].dir.path()).expect("good");
+    let before = Identity::load(nodes[1].dir.path()).expect("a valid identity");
     let key = authority::read(&Paths::new(nodes[1].dir.path().to_owned()).node_key()).expect("a key");
-    let request = authority::create_csr(&String::from_utf8(key).expect("PEM")).expect("a request");
-    let held = nodes[0].services.admission.authority().expect("the authority");
-    let (_, short) = held.0.issue(&request, Duration::from_secs(240)).expect("a certificate");
+    let csr = authority::create_csr(&String::from_utf8(key).expect("PEM")).expect("a request");
+    let ca = nodes[0].services.admission.authority().expect("the authority");
+    let (_, short_lived) = ca.0.issue(&csr, Duration::from_secs(240)).expect("a certificate");
     let path = Paths::new(nodes[1].dir.path().to_owned()).node_certificate();
-    std::fs::write(&path, authority::pem(&short)).expect("written");
+    std::fs::write(&path, authority::pem(&short_lived)).expect("written");
     nodes[1].restart().await;
     assert!(nodes[1].services.cluster.identity.load().expires_ms < before.expires_ms);
     let reloads = nodes[1].velod.state.lock().reloads;
     let renewing = tokio::spawn(nodes[1].services.admission.clone().renewal_loop());
-    until("it is renewed", || nodes[1].velod.state.lock().reloads == reloads + 1).await;
-    let renewed = Identity::load(nodes[1].dir.path()).expect("good");
+    until("the certificate is renewed", || nodes[1].velod.state.lock().reloads == reloads + 1).await;
+    let renewed = Identity::load(nodes[1].dir.path()).expect("a valid identity");
     assert!(renewed.expires_ms >= before.expires_ms && renewed.node == nodes[1].id());
     assert_eq!(nodes[1].services.cluster.identity.load().expires_ms, renewed.expires_ms);
     tokio::time::sleep(Duration::from_millis(100)).await;
-    assert_eq!(nodes[1].velod.state.lock().reloads, reloads + 1, "once");
+    assert_eq!(nodes[1].velod.state.lock().reloads, reloads + 1, "only one renewal");
     renewing.abort();
 
     let other = rcgen::KeyPair::generate_for(&rcgen::PKCS_ED25519).expect("a key").serialize_pem();
-    let request = authority::create_csr(&other).expect("a request");
+    let csr = authority::create_csr(&other).expect("a request");
     let response = nodes[1]
         .services
         .cluster
         .peers()
-        .request(nodes[0].id(), &PeerRequest::Renew { request }, Duration::from_secs(1))
+        .request(nodes[0].id(), &PeerRequest::Renew { request: csr }, Duration::from_secs(1))
         .await;
     assert!(response.is_err(), "a certificate for another key: {response:?}");
 }
 
 #[tokio::test]
-async fn calls_that_exceed_limits_or_make_no_sense_are_refused() {
+async fn rejects_oversized_and_malformed_requests() {
     let (nodes, _net) = cluster(2, None).await;
     let ids = vec![BlobId::of(b"x"); velo_proto::messages::MAX_IDS + 1];
     let request = |request: PeerRequest| {
@@ -445,18 +456,19 @@ async fn calls_that_exceed_limits_or_make_no_sense_are_refused() {
 }
 
 #[tokio::test]
-async fn policies_reach_all_members_also_those_that_were_away() {
+async fn policies_reach_members_after_a_partition() {
     use velo_proto::replication::CopyRequirement;
     let (mut nodes, net) = cluster(3, None).await;
     net.cut(nodes[2].id(), true);
-    let wanted = |copies| Some(CopyRequirement::new(copies, Default::default()).expect("good"));
+    let requirement =
+        |copies| Some(CopyRequirement::new(copies, Default::default()).expect("a valid requirement"));
     for n in 0..20 {
-        nodes[1].services.replication.set_policy(id(n), wanted(2)).await.expect("set");
+        nodes[1].services.replication.set_policy(id(n), requirement(2)).await.expect("set");
     }
     let count = |node: &super::Node| node.services.replication.policies.lock().iter().count();
-    until("the first knows them", || count(&nodes[0]) == 20).await;
-    nodes[0].services.replication.set_policy(id(3), None).await.expect("removed, by another");
-    assert!(nodes[0].services.replication.set_policy(id(99), None).await.is_err(), "there is none");
+    until("node 0 has all policies", || count(&nodes[0]) == 20).await;
+    nodes[0].services.replication.set_policy(id(3), None).await.expect("any member can remove a policy");
+    assert!(nodes[0].services.replication.set_policy(id(99), None).await.is_err(), "no such policy");
     net.cut(nodes[2].id(), false);
     nodes[2].services.sync.sync_with(nodes[0].id()).await.expect("synced");
     assert_eq!(count(&nodes[2]), 19);
@@ -466,7 +478,7 @@ async fn policies_reach_all_members_also_those_that_were_away() {
     let policy = nodes[0].services.replication.policies.lock().set(
         nodes[0].services.cluster.id,
         id(5),
-        wanted(9),
+        requirement(9),
         &outsider,
         0,
     );

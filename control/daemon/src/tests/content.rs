@@ -25,25 +25,25 @@ async fn holders_and_other_pullers_become_sources() {
     let first = nodes[1].services.transfers.pull(vec![root], false, Priority::Normal).await.expect("a job");
     until("the holder is found", || sources(&nodes[1], first) == [nodes[0].id()]).await;
     let second = nodes[2].services.transfers.pull(vec![root], false, Priority::Normal).await.expect("a job");
-    let both = |node: &Node, job, others: [usize; 2]| {
-        let found = sources(node, job);
-        found.len() == 2 && others.iter().all(|&other| found.contains(&nodes[other].id()))
+    let has_both_sources = |node: &Node, job, others: [usize; 2]| {
+        let actual = sources(node, job);
+        actual.len() == 2 && others.iter().all(|&other| actual.contains(&nodes[other].id()))
     };
-    until("the second knows the holder and the first", || both(&nodes[2], second, [0, 1])).await;
-    until("the first knows the second", || both(&nodes[1], first, [0, 2])).await;
+    until("the second job has both sources", || has_both_sources(&nodes[2], second, [0, 1])).await;
+    until("the first job has both sources", || has_both_sources(&nodes[1], first, [0, 2])).await;
 
     let mut responses = nodes[3].services.directory.search(&[root.blob], crate::directory::Purpose::List);
-    let mut found = Vec::new();
+    let mut actual = Vec::new();
     while let Some((node, holdings)) = responses.recv().await {
-        found.extend(
-            holdings.expect("an answer")[0].clone().map(|holding| (node, holding.complete, holding.pulling)),
+        actual.extend(
+            holdings.expect("a response")[0].clone().map(|holding| (node, holding.complete, holding.pulling)),
         );
     }
-    found.sort();
+    actual.sort();
     let mut expected =
         vec![(nodes[0].id(), true, false), (nodes[1].id(), false, true), (nodes[2].id(), false, true)];
     expected.sort();
-    assert_eq!(found, expected);
+    assert_eq!(actual, expected);
 }
 
 #[tokio::test]
@@ -61,38 +61,45 @@ async fn false_index_entries_are_invalidated() {
     nodes[0].velod.state.lock().store(b"weights");
     let indexers = nodes[5].services.directory.index().indexers(key);
     assert_eq!(indexers.len(), 2, "one zone");
-    let indexing = || nodes.iter().filter(|node| indexers.contains(&node.id()));
-    let named = |node: &Node, key| {
+    let index_nodes = || nodes.iter().filter(|node| indexers.contains(&node.id()));
+    let listed_holders = |node: &Node, key| {
         node.services.directory.lookup_local(nodes[5].id(), &[key], false, 32).nodes().to_vec()
     };
-    until("both know the holder", || indexing().all(|node| named(node, key) == [nodes[0].id()])).await;
+    until("both indexes list the holder", || {
+        index_nodes().all(|node| listed_holders(node, key) == [nodes[0].id()])
+    })
+    .await;
 
-    let liar = &nodes[1].services;
+    let false_holder = &nodes[1].services;
     let false_key = velo_proto::directory::Key::of(&BlobId::of(b"nothing"));
     let announcement = velo_proto::directory::Announcement {
-        cluster: liar.cluster.id[..8].try_into().expect("8 bytes"),
+        cluster: false_holder.cluster.id[..8].try_into().expect("8 bytes"),
         sent_ms: crate::now_ms() + 1000,
         holds: vec![key, false_key],
         dropped: vec![],
     };
-    let signed = liar.cluster.identity.load().signer.sign(&announcement);
-    for node in indexing().filter(|node| node.id() != liar.node) {
+    let signed = false_holder.cluster.identity.load().signer.sign(&announcement);
+    for node in index_nodes().filter(|node| node.id() != false_holder.node) {
         assert!(
             node.services.directory.accept_announcement(nodes[2].id(), signed.clone()).await.is_err(),
-            "signed by another"
+            "the sender is not the signer"
         );
-        node.services.directory.accept_announcement(liar.node, signed.clone()).await.expect("taken");
-        assert!(named(node, key).contains(&liar.node));
+        node.services
+            .directory
+            .accept_announcement(false_holder.node, signed.clone())
+            .await
+            .expect("accepted");
+        assert!(listed_holders(node, key).contains(&false_holder.node));
     }
     let job = nodes[5].services.transfers.pull(vec![root], false, Priority::Normal).await.expect("a job");
     until("the holder is found", || sources(&nodes[5], job).contains(&nodes[0].id())).await;
-    let others = || indexing().filter(|node| node.id() != liar.node);
-    until("the liar is removed from the index", || {
-        others().all(|node| !named(node, key).contains(&liar.node))
+    let others = || index_nodes().filter(|node| node.id() != false_holder.node);
+    until("the false entry is removed", || {
+        others().all(|node| !listed_holders(node, key).contains(&false_holder.node))
     })
     .await;
 
-    // A failed read exposes a member that also claims the content in its responses.
+    // A failed read also invalidates the entry of a member that claims to have the content.
     nodes[0].velod.state.lock().jobs.clear();
     let job = nodes[5]
         .services
@@ -103,23 +110,23 @@ async fn false_index_entries_are_invalidated() {
     if let Some(status) = nodes[5].velod.state.lock().jobs.get_mut(&job) {
         status.lacking.push((nodes[0].id(), root.blob));
     }
-    until("a failed read has removed it from the index", || {
-        indexing()
+    until("the failed read has invalidated the entry", || {
+        index_nodes()
             .filter(|node| node.id() != nodes[0].id())
-            .all(|node| !named(node, key).contains(&nodes[0].id()))
+            .all(|node| !listed_holders(node, key).contains(&nodes[0].id()))
     })
     .await;
 }
 
 #[tokio::test]
-async fn a_holder_that_comes_later_is_found_and_silent_members_do_not_delay() {
+async fn finds_a_late_holder_despite_unreachable_members() {
     let (nodes, net) = cluster(3, None).await;
     net.cut(nodes[2].id(), true);
     let root = blob(b"late");
     let job = nodes[1].services.transfers.pull(vec![root], false, Priority::Normal).await.expect("a job");
     assert!(sources(&nodes[1], job).is_empty());
     nodes[0].velod.state.lock().store(b"late");
-    until("it is found", || sources(&nodes[1], job) == [nodes[0].id()]).await;
+    until("the holder is found", || sources(&nodes[1], job) == [nodes[0].id()]).await;
     // A job that was started directly on velod gets sources too.
     let direct = nodes[1]
         .services
@@ -127,9 +134,9 @@ async fn a_holder_that_comes_later_is_found_and_silent_members_do_not_delay() {
         .pull(vec![root], vec![None], false, vec![], Priority::Normal)
         .await
         .expect("a job");
-    assert_eq!(nodes[1].services.transfers.adopt_job(direct).await.expect("fed"), [nodes[0].id()]);
-    let none = nodes[1].services.transfers.adopt_job(9999).await;
-    assert!(matches!(none, Err(VelodError::Refused(error)) if error.code == ErrorCode::NotFound));
+    assert_eq!(nodes[1].services.transfers.adopt_job(direct).await.expect("job adopted"), [nodes[0].id()]);
+    let unknown_job = nodes[1].services.transfers.adopt_job(9999).await;
+    assert!(matches!(unknown_job, Err(VelodError::Refused(error)) if error.code == ErrorCode::NotFound));
 }
 
 #[tokio::test]
@@ -144,26 +151,26 @@ async fn prefixes_are_resolved_over_all_members() {
     };
     assert_eq!(resolve(digits).await, Ok(blob(b"far away")));
     nodes[2].velod.state.lock().pins.insert(tree);
-    assert_eq!(resolve(digits).await, Ok(tree), "its kind is known where it is pinned");
+    assert_eq!(resolve(digits).await, Ok(tree), "the pin provides the kind");
     assert_eq!(resolve(&tree.blob.to_hex()).await, Ok(tree));
     assert!(resolve("0123456789").await.is_err());
-    let whole = BlobId::of(b"nowhere").to_hex();
-    assert_eq!(resolve(&whole).await, Ok(blob(b"nowhere")), "a whole id is an id");
+    let full_id = BlobId::of(b"nowhere").to_hex();
+    assert_eq!(resolve(&full_id).await, Ok(blob(b"nowhere")), "a full id needs no holder");
     // Two ids with the same prefix.
-    let mut twin = *tree.blob.as_bytes();
-    twin[31] ^= 1;
-    nodes[1].velod.state.lock().blobs.insert(BlobId::from_bytes(twin), vec![]);
+    let mut same_prefix = *tree.blob.as_bytes();
+    same_prefix[31] ^= 1;
+    nodes[1].velod.state.lock().blobs.insert(BlobId::from_bytes(same_prefix), vec![]);
     assert!(resolve(digits).await.expect_err("ambiguous").contains("ambiguous"));
 }
 
-/// A tree of one large file, stored on a node.
+/// Stores a tree with one large file on a node.
 fn tree(node: &Node) -> (ObjectId, BlobId) {
     let large = vec![5u8; 200_000];
     let mut state = node.velod.state.lock();
     let file = state.store(&large);
     let mut builder = TreeBuilder::new();
-    let named = SizedBlob { blob: file, size_bytes: large.len() as u64 };
-    builder.content(b"large", EntryKind::File, named, 0).expect("an entry");
+    let sized_blob = SizedBlob { blob: file, size_bytes: large.len() as u64 };
+    builder.content(b"large", EntryKind::File, sized_blob, 0).expect("an entry");
     let table = builder.finish(&[]).expect("a tree").into_bytes();
     (ObjectId { kind: ObjectKind::Tree, blob: state.store(&table) }, file)
 }
@@ -176,15 +183,16 @@ async fn content_without_holders_comes_from_the_origin() {
     let origin = nodes[0].services.transfers.origin.as_ref().expect("an origin");
     let put = origin.put(&nodes[0].services.velod, root).await.expect("stored");
     assert_eq!((put.blobs, put.present), (2, 0));
-    let again = origin.put(&nodes[0].services.velod, root).await.expect("stored");
-    assert_eq!((again.blobs, again.bytes, again.present), (0, 0, 2));
+    let second_put = origin.put(&nodes[0].services.velod, root).await.expect("stored");
+    assert_eq!((second_put.blobs, second_put.bytes, second_put.present), (0, 0, 2));
     assert!(
-        origin.has(&root.blob).await.expect("asked") && !origin.has(&BlobId::of(b"x")).await.expect("asked")
+        origin.has(&root.blob).await.expect("the request succeeds")
+            && !origin.has(&BlobId::of(b"x")).await.expect("the request succeeds")
     );
     nodes[0].velod.state.lock().blobs.clear();
 
     let job = nodes[1].services.transfers.pull(vec![root], false, Priority::Normal).await.expect("a job");
-    until("all of it is here", || {
+    until("the table and the file are stored", || {
         let state = nodes[1].velod.state.lock();
         state.blobs.contains_key(&root.blob) && state.blobs.contains_key(&file)
     })
@@ -204,11 +212,11 @@ async fn content_without_holders_comes_from_the_origin() {
     assert_eq!(fetched.moved.blobs, 1, "only the table: {fetched:?}");
     let mut failed = fetched.failed;
     failed.sort_by_key(|(blob, _)| *blob != file);
-    let [(damaged, mismatch), (_, OriginError::Absent(named))] = &failed[..] else { panic!("{failed:?}") };
+    let [(damaged, mismatch), (_, OriginError::Absent(reported))] = &failed[..] else { panic!("{failed:?}") };
     assert!(
         matches!(mismatch, OriginError::Velod(VelodError::Refused(error)) if error.code == ErrorCode::Mismatch)
     );
-    assert_eq!((*damaged, *named), (file, absent));
+    assert_eq!((*damaged, *reported), (file, absent));
     // Failed blobs are not retried at once, and not offered to peers.
     assert!(origin.offers(&file).is_none() && origin.offers(&absent).is_none());
     assert_eq!(origin.offers(&root.blob), Some(0));
@@ -246,44 +254,44 @@ async fn the_origin_supplies_files_although_a_member_has_the_table() {
 #[tokio::test]
 async fn pullers_that_cannot_read_the_origin_are_not_waited_for() {
     let folder = tempfile::tempdir().expect("a folder");
-    let knows = |node| [0, 5].contains(&node).then_some(folder.path());
-    let (nodes, _net) = cluster_where(6, knows).await;
+    let origin_of = |node| [0, 5].contains(&node).then_some(folder.path());
+    let (nodes, _net) = cluster_where(6, origin_of).await;
     let (root, _) = only_in_the_origin(&nodes[0]).await;
     let mut jobs = Vec::new();
     for node in &nodes[1..] {
         jobs.push(node.services.transfers.pull(vec![root], false, Priority::Normal).await.expect("a job"));
     }
-    until("the one with an origin has it", || complete(&nodes[5], jobs[4])).await;
+    until("the node with an origin completes", || complete(&nodes[5], jobs[4])).await;
     assert!(!complete(&nodes[1], jobs[0]));
 }
 
 #[tokio::test]
-async fn another_puller_takes_over_where_the_origin_of_one_lacks_it() {
+async fn fails_over_to_a_node_whose_origin_has_the_content() {
     let (full, empty) = (tempfile::tempdir().expect("a folder"), tempfile::tempdir().expect("a folder"));
-    let knows = |node| Some(if [0, 5].contains(&node) { full.path() } else { empty.path() });
-    let (nodes, _net) = cluster_where(6, knows).await;
+    let origin_of = |node| Some(if [0, 5].contains(&node) { full.path() } else { empty.path() });
+    let (nodes, _net) = cluster_where(6, origin_of).await;
     let (root, _) = only_in_the_origin(&nodes[0]).await;
     let mut jobs = Vec::new();
     for node in &nodes[1..] {
         jobs.push(node.services.transfers.pull(vec![root], false, Priority::Normal).await.expect("a job"));
     }
-    until("the one whose origin has it reads it", || complete(&nodes[5], jobs[4])).await;
+    until("the node with the populated origin completes", || complete(&nodes[5], jobs[4])).await;
 }
 
 #[tokio::test]
-async fn a_job_that_gets_nothing_from_the_origin_waits_and_does_not_seem_to_run() {
+async fn reports_no_progress_for_a_blob_missing_from_the_origin() {
     let folder = tempfile::tempdir().expect("a folder");
     let (nodes, _net) = cluster(1, Some(folder.path())).await;
     let (root, file) = only_in_the_origin(&nodes[0]).await;
     let digits = file.to_hex();
     std::fs::remove_file(folder.path().join("velo-1").join(&digits[..2]).join(&digits)).expect("removed");
     let job = nodes[0].services.transfers.pull(vec![root], false, Priority::Normal).await.expect("a job");
-    until("the table is here", || nodes[0].velod.state.lock().blobs.contains_key(&root.blob)).await;
+    until("the table is stored", || nodes[0].velod.state.lock().blobs.contains_key(&root.blob)).await;
     tokio::time::sleep(Duration::from_millis(200)).await;
     let wakes = || nodes[0].velod.state.lock().wakes.get(&job).copied();
     let before = wakes();
     tokio::time::sleep(Duration::from_millis(2000)).await;
-    assert_eq!(wakes(), before, "nothing came, and nothing is told to the job");
+    assert_eq!(wakes(), before, "no progress is reported without data");
     assert_eq!(nodes[0].velod.state.lock().jobs[&job].missing, [file]);
 }
 
@@ -299,23 +307,24 @@ async fn a_restarted_control_service_finds_sources_for_existing_jobs() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn jobs_that_nobody_wants_do_not_wait_for_ever() {
+async fn abandoned_jobs_are_cancelled() {
     let (nodes, _net) = cluster(1, None).await;
     let root = blob(b"nowhere");
     let state = |job| nodes[0].velod.state.lock().jobs[&job].state.clone();
-    let left = nodes[0].services.transfers.pull(vec![root], false, Priority::Normal).await.expect("a job");
-    let wanted = nodes[0].services.transfers.pull(vec![root], false, Priority::Normal).await.expect("a job");
+    let abandoned =
+        nodes[0].services.transfers.pull(vec![root], false, Priority::Normal).await.expect("a job");
+    let polled = nodes[0].services.transfers.pull(vec![root], false, Priority::Normal).await.expect("a job");
     for _ in 0..59 {
         tokio::time::sleep(Duration::from_secs(60)).await;
-        nodes[0].services.transfers.adopt_job(wanted).await.expect("asked");
+        nodes[0].services.transfers.adopt_job(polled).await.expect("the request succeeds");
     }
-    assert_eq!(state(left), JobState::Waiting);
+    assert_eq!(state(abandoned), JobState::Waiting);
     for _ in 0..2 {
         tokio::time::sleep(Duration::from_secs(60)).await;
-        nodes[0].services.transfers.adopt_job(wanted).await.expect("asked");
+        nodes[0].services.transfers.adopt_job(polled).await.expect("the request succeeds");
     }
-    assert_eq!(state(left), JobState::Cancelled);
-    assert_eq!(state(wanted), JobState::Waiting, "somebody asks about it");
+    assert_eq!(state(abandoned), JobState::Cancelled);
+    assert_eq!(state(polled), JobState::Waiting, "a polled job stays alive");
 }
 
 #[tokio::test]
@@ -327,7 +336,7 @@ async fn uploads_with_a_hash_mismatch_are_rejected() {
     let origin = nodes[0].services.transfers.origin.as_ref().expect("an origin");
     let root = ObjectId { kind: ObjectKind::Blob, blob: wrong };
     assert!(matches!(origin.put(&nodes[0].services.velod, root).await, Err(OriginError::Mismatch(_))));
-    assert!(!origin.has(&wrong).await.expect("asked"));
+    assert!(!origin.has(&wrong).await.expect("the request succeeds"));
     let no_tree = ObjectId { kind: ObjectKind::Tree, blob: nodes[0].velod.state.lock().store(b"no tree") };
     assert!(matches!(origin.put(&nodes[0].services.velod, no_tree).await, Err(OriginError::Tree { .. })));
     for bad in ["", "/tmp", "s3://", "file://relative", "file:///no/such/folder/here"] {
@@ -349,8 +358,8 @@ async fn concurrent_origin_fetches_share_one_read() {
     let origin = services.transfers.origin.as_ref().expect("an origin");
     origin.put(&services.velod, root).await.expect("stored");
     nodes[0].velod.state.lock().blobs.clear();
-    let response = [root.blob];
-    let fetches = (0..8).map(|_| origin.fetch(&services.velod, &response));
+    let ids = [root.blob];
+    let fetches = (0..8).map(|_| origin.fetch(&services.velod, &ids));
     let fetched = futures_util::future::join_all(fetches).await;
     assert!(fetched.iter().all(|fetched| fetched.failed.is_empty()), "{fetched:?}");
     assert_eq!(fetched.iter().map(|fetched| fetched.moved.blobs).sum::<u64>(), 1);

@@ -17,15 +17,16 @@ async fn compare(nodes: &[Node]) {
 }
 
 #[tokio::test]
-async fn a_second_holder_does_all_that_the_first_can() {
+async fn a_second_authority_holder_can_admit_renew_and_revoke() {
     let (mut nodes, net) = cluster(4, None).await;
-    let refused = nodes[1].services.admission.add_holder(nodes[2].id()).await.expect_err("it has none");
-    assert!(refused.to_string().contains("run this on n0"), "{refused}");
-    let refused = nodes[0].services.admission.release_authority().await.expect_err("the only one");
-    assert!(refused.to_string().contains("velo cluster authority add"), "{refused}");
+    let error =
+        nodes[1].services.admission.add_holder(nodes[2].id()).await.expect_err("the caller is not a holder");
+    assert!(error.to_string().contains("run this on n0"), "{error}");
+    let error = nodes[0].services.admission.release_authority().await.expect_err("the last holder");
+    assert!(error.to_string().contains("velo cluster authority add"), "{error}");
 
-    nodes[0].services.admission.add_holder(nodes[1].id()).await.expect("taken");
-    nodes[0].services.admission.add_holder(nodes[1].id()).await.expect("once more changes nothing");
+    nodes[0].services.admission.add_holder(nodes[1].id()).await.expect("accepted");
+    nodes[0].services.admission.add_holder(nodes[1].id()).await.expect("adding is idempotent");
     compare(&nodes).await;
     let holders = |node: &Node| {
         let roster = node.services.cluster.roster();
@@ -42,8 +43,8 @@ async fn a_second_holder_does_all_that_the_first_can() {
     nodes[1].restart().await;
     let second = &nodes[1].services;
     let token = second.admission.make_token(1, Duration::from_secs(60)).expect("a token");
-    join(second, &tempfile::tempdir().expect("a directory"), token.secret).await.expect("let in");
-    nodes[3].services.admission.renew().await.expect("renewed by the second");
+    join(second, &tempfile::tempdir().expect("a directory"), token.secret).await.expect("joined");
+    nodes[3].services.admission.renew().await.expect("renewed by the second holder");
     second.admission.revoke(nodes[2].id()).await.expect("revoked");
     assert!(nodes[3].services.cluster.revoked(&nodes[2].id()));
 
@@ -62,16 +63,16 @@ async fn a_second_holder_does_all_that_the_first_can() {
 #[tokio::test]
 async fn revocations_on_both_sides_of_a_partition_are_merged() {
     let (nodes, net) = cluster(6, None).await;
-    nodes[0].services.admission.add_holder(nodes[1].id()).await.expect("taken");
+    nodes[0].services.admission.add_holder(nodes[1].id()).await.expect("accepted");
     compare(&nodes).await;
     let (first, second, revoked) = (&nodes[0], &nodes[1], [nodes[2].id(), nodes[3].id()]);
-    // Each holder reaches one of the others.
-    for hidden in [first, &nodes[4]] {
-        net.cut(hidden.id(), true);
+    // Partition the cluster so that each holder reaches a different ordinary member.
+    for isolated in [first, &nodes[4]] {
+        net.cut(isolated.id(), true);
     }
     second.services.admission.revoke(revoked[0]).await.expect("revoked");
-    for (node, hidden) in [(first, false), (&nodes[4], false), (second, true), (&nodes[5], true)] {
-        net.cut(node.id(), hidden);
+    for (node, isolated) in [(first, false), (&nodes[4], false), (second, true), (&nodes[5], true)] {
+        net.cut(node.id(), isolated);
     }
     first.services.admission.revoke(revoked[1]).await.expect("revoked");
     assert!(!first.services.cluster.revoked(&revoked[0]) && !second.services.cluster.revoked(&revoked[1]));
@@ -86,31 +87,32 @@ async fn revocations_on_both_sides_of_a_partition_are_merged() {
     );
     net.cut(second.id(), false);
     let loops: Vec<_> = [0, 1, 4, 5]
-        .map(|at| tokio::spawn(nodes[at].services.admission.clone().holders_loop()).abort_handle())
+        .map(|index| tokio::spawn(nodes[index].services.admission.clone().holders_loop()).abort_handle())
         .into();
     let members = [first, second, one, other];
-    // Two holders may have signed the same key of gossip, each with the number of its own list.
+    // Compare the keys and not their signed records: two holders may sign the same gossip key with different
+    // list serials.
     let key = |node: &Node| {
         let signed = node.services.cluster.keyring.lock().signed().cloned().expect("a key");
         let key = signed.open::<GossipKey>().expect("signed");
         (key.epoch, key.key)
     };
-    let mut agreed = false;
+    let mut converged = false;
     for _ in 0..600 {
         compare(&nodes).await;
-        let known = first.services.cluster.revocations().serial();
-        agreed = members.iter().all(|node| {
+        let serial = first.services.cluster.revocations().serial();
+        converged = members.iter().all(|node| {
             let revocations = node.services.cluster.revocations();
             revoked.iter().all(|revoked| revocations.contains(revoked))
                 && revocations.diverged().is_none()
-                && revocations.serial() == known
+                && revocations.serial() == serial
                 && key(node) == key(first)
         });
-        if agreed {
+        if converged {
             break;
         }
         tokio::time::sleep(Duration::from_millis(100)).await;
     }
-    assert!(agreed, "one list and one key for all");
+    assert!(converged, "revocation lists and gossip keys should converge");
     loops.iter().for_each(tokio::task::AbortHandle::abort);
 }

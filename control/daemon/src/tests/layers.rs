@@ -1,8 +1,8 @@
-//! Services know only those below them: no circle of imports.
+//! Checks that modules import only from lower layers, which rules out import cycles.
 
 use std::path::{Path, PathBuf};
 
-/// From the lowest to the highest.
+/// The top-level modules, from the lowest layer to the highest.
 const LAYERS: [&str; 29] = [
     "lib",
     "bounded",
@@ -39,20 +39,20 @@ fn layer(name: &str) -> Option<usize> {
     LAYERS.iter().position(|layer| *layer == name)
 }
 
-fn sources(folder: &Path, found: &mut Vec<PathBuf>) {
+fn sources(folder: &Path, files: &mut Vec<PathBuf>) {
     for entry in std::fs::read_dir(folder).expect("a folder") {
         let path = entry.expect("an entry").path();
         let name = path.file_name().expect("a name").to_string_lossy().into_owned();
-        // Tests and what only they use may know everything.
+        // Tests, fakes and mocks may import from any layer.
         if path.is_dir() && name != "tests" {
-            sources(&path, found);
+            sources(&path, files);
         } else if name.ends_with(".rs") && !["tests.rs", "fake.rs", "mock.rs"].contains(&&*name) {
-            found.push(path);
+            files.push(path);
         }
     }
 }
 
-/// The modules of this crate that a source names: `crate::NAME` and `use crate::{NAME, …}`.
+/// Returns the modules that a source file imports by `crate::NAME` or `use crate::{NAME, …}`.
 fn imported(source: &str) -> Vec<String> {
     let code = source.split("#[cfg(test)]\nmod tests {").next().unwrap_or_default();
     let code: String = code.lines().filter(|line| !line.trim_start().starts_with("//")).collect();
@@ -68,21 +68,23 @@ fn imported(source: &str) -> Vec<String> {
 }
 
 #[test]
-fn every_file_imports_only_what_is_below_it() {
+fn modules_import_only_from_lower_layers() {
     let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("src");
     let mut files = Vec::new();
     sources(&root, &mut files);
     assert!(files.len() > 80, "{}", files.len());
-    let mut wrong = Vec::new();
+    let mut violations = Vec::new();
     for path in files {
-        let inside = path.strip_prefix(&root).expect("below it").to_string_lossy().into_owned();
-        let own = inside.split(['/', '.']).next().expect("a name");
-        let own_layer = layer(own).unwrap_or_else(|| panic!("{own} has no place in LAYERS"));
-        let source = std::fs::read_to_string(&path).expect("it is read");
-        let above = imported(&source).into_iter().filter(|name| layer(name).is_some_and(|at| at > own_layer));
-        if own != "lib" {
-            wrong.extend(above.map(|name| format!("{inside} imports {name}")));
+        let relative_path =
+            path.strip_prefix(&root).expect("a path under src").to_string_lossy().into_owned();
+        let module = relative_path.split(['/', '.']).next().expect("a name");
+        let own_layer = layer(module).unwrap_or_else(|| panic!("{module} is missing from LAYERS"));
+        let source = std::fs::read_to_string(&path).expect("read succeeds");
+        let upward_imports =
+            imported(&source).into_iter().filter(|name| layer(name).is_some_and(|index| index > own_layer));
+        if module != "lib" {
+            violations.extend(upward_imports.map(|name| format!("{relative_path} imports {name}")));
         }
     }
-    assert!(wrong.is_empty(), "{wrong:#?}");
+    assert!(violations.is_empty(), "{violations:#?}");
 }

@@ -39,7 +39,7 @@ pub(crate) struct Node {
     pub(crate) dir: TempDir,
     pub(crate) velod: Fake,
     pub(crate) services: Arc<Services>,
-    /// The task that answers other nodes.
+    /// The task that serves peer requests.
     serving: AbortHandle,
     setup: Setup,
 }
@@ -60,8 +60,8 @@ impl Node {
 
 impl AntiEntropy {
     /// Merges one record.
-    pub(crate) async fn apply_record(&self, from: NodeId, news: SignedRecord) -> Result<bool, String> {
-        self.apply_records(from, vec![news]).await.pop().expect("one answer")
+    pub(crate) async fn apply_record(&self, from: NodeId, record: SignedRecord) -> Result<bool, String> {
+        self.apply_records(from, vec![record]).await.pop().expect("one result")
     }
 }
 
@@ -93,9 +93,9 @@ async fn begin(setup: Setup, velod: &Fake, origin: Option<Origin>) -> (Arc<Servi
         .await
         .expect("started");
     services.cluster.publish(false, true).await;
-    let (ready, serves) = tokio::sync::oneshot::channel();
+    let (ready, ready_receiver) = tokio::sync::oneshot::channel();
     let serving = tokio::spawn(Arc::clone(&services).serve_loop(ready)).abort_handle();
-    serves.await.expect("it serves");
+    ready_receiver.await.expect("the server starts");
     (services, serving)
 }
 
@@ -107,9 +107,9 @@ pub(crate) async fn join(first: &Arc<Services>, dir: &TempDir, secret: [u8; 16])
     std::fs::write(files.node_key(), &key).expect("written");
     let request = authority::create_csr(&key).expect("a request");
     let request = JoinRequest { version: JOIN_VERSION, secret, request };
-    let payload = postcard::to_stdvec(&request).expect("plain data");
+    let payload = postcard::to_stdvec(&request).expect("serialisable");
     let reply = first.admission.handle_unauthenticated(([127, 0, 0, 1], 9).into(), &payload).await?;
-    let joined: Joined = postcard::from_bytes(&reply).expect("an answer");
+    let joined: Joined = postcard::from_bytes(&reply).expect("a response");
     std::fs::write(files.node_certificate(), authority::pem(&joined.certificate)).expect("written");
     std::fs::write(files.ca_certificate(), authority::pem(&joined.authority)).expect("written");
     Ok(joined)
@@ -155,7 +155,7 @@ pub(crate) async fn cluster_of<'a>(
     for n in 1..count {
         let dir = tempfile::tempdir().expect("a directory");
         let token = nodes[0].services.admission.make_token(1, Duration::from_secs(60)).expect("a token");
-        let joined = join(&nodes[0].services, &dir, token.secret).await.expect("let in");
+        let joined = join(&nodes[0].services, &dir, token.secret).await.expect("joined");
         let velod = Fake::new(Identity::load(dir.path()).expect("an identity").node, &net);
         let mut setup = setup(&dir, &format!("n{n}"), 7000 + n);
         setup.profile.seeds = joined.members;
@@ -171,12 +171,12 @@ pub(crate) async fn cluster_of<'a>(
 }
 
 /// Waits for a condition, for at most a minute.
-pub(crate) async fn until(what: &str, mut holds: impl FnMut() -> bool) {
+pub(crate) async fn until(description: &str, mut condition: impl FnMut() -> bool) {
     for _ in 0..6000 {
-        if holds() {
+        if condition() {
             return;
         }
         tokio::time::sleep(Duration::from_millis(10)).await;
     }
-    panic!("{what}: not within a minute");
+    panic!("{description}: timed out after one minute");
 }

@@ -32,8 +32,8 @@ pub(crate) enum WarmError {
         "no running node is in the zone {zone:?}: the zones are {zones}; write `all`, a number, or one of them"
     )]
     Zone { zone: String, zones: String },
-    #[error("{asked} nodes were requested, but the number of nodes that are up is {there}")]
-    TooFew { asked: String, there: usize },
+    #[error("{requested} nodes were requested, but the number of nodes that are up is {available}")]
+    TooFew { requested: String, available: usize },
 }
 
 /// A target node.
@@ -74,7 +74,7 @@ impl Warming {
     async fn choose(
         &self,
         content: &WarmContent,
-        nodes: &str,
+        selector: &str,
     ) -> Result<(Vec<(NodeId, String)>, Vec<NodeId>), WarmError> {
         let (mut candidates, mut down) = (Vec::new(), Vec::new());
         for entry in self.cluster.roster().iter().filter(|entry| !entry.member.record.left) {
@@ -82,26 +82,29 @@ impl Warming {
             let candidate = Candidate { node, zone: record.zone.clone(), free_bytes: record.available_bytes };
             if self.cluster.is_active(entry) { candidates.push(candidate) } else { down.push(candidate) }
         }
-        if let Ok(count) = nodes.parse::<u16>() {
+        if let Ok(count) = selector.parse::<u16>() {
             if usize::from(count) > candidates.len() || count == 0 {
-                return Err(WarmError::TooFew { asked: nodes.to_owned(), there: candidates.len() });
+                return Err(WarmError::TooFew {
+                    requested: selector.to_owned(),
+                    available: candidates.len(),
+                });
             }
             let (subject, copies) = match content {
                 WarmContent::Url { url, .. } => (BlobId::of(url.as_bytes()), BTreeMap::new()),
                 WarmContent::Id(id) => (id.blob, self.copies(*id).await),
             };
-            let wanted = CopyRequirement { copies: count, zones: BTreeMap::new() };
-            let chosen = place(&subject, &wanted, &candidates, &copies, 0).chosen;
+            let requirement = CopyRequirement { copies: count, zones: BTreeMap::new() };
+            let chosen = place(&subject, &requirement, &candidates, &copies, 0).chosen;
             candidates.retain(|candidate| chosen.contains(&candidate.node));
             down.clear();
-        } else if nodes != "all" {
+        } else if selector != "all" {
             let zones: BTreeSet<&str> = candidates.iter().map(|candidate| candidate.zone.as_str()).collect();
-            if !zones.contains(nodes) {
+            if !zones.contains(selector) {
                 let zones = zones.into_iter().collect::<Vec<_>>().join(", ");
-                return Err(WarmError::Zone { zone: nodes.to_owned(), zones });
+                return Err(WarmError::Zone { zone: selector.to_owned(), zones });
             }
-            candidates.retain(|candidate| candidate.zone == nodes);
-            down.retain(|candidate| candidate.zone == nodes);
+            candidates.retain(|candidate| candidate.zone == selector);
+            down.retain(|candidate| candidate.zone == selector);
         }
         let candidates = candidates.into_iter().map(|candidate| (candidate.node, candidate.zone)).collect();
         Ok((candidates, down.into_iter().map(|candidate| candidate.node).collect()))
@@ -110,16 +113,18 @@ impl Warming {
     /// Finds the complete holders. Members are queried directly, because the directory learns of new content
     /// with a delay.
     async fn copies(&self, id: ObjectId) -> BTreeMap<NodeId, CopyStage> {
-        let mut found = self.directory.search(&[id.blob], Purpose::List);
+        let mut search = self.directory.search(&[id.blob], Purpose::List);
         let mut responses = vec![(self.node, self.transfers.holdings(&[id.blob]).await.ok())];
-        while let Some(response) = found.recv().await {
+        while let Some(response) = search.recv().await {
             responses.push(response);
         }
-        let has = |holdings: Option<Vec<Option<Holding>>>| {
+        let has_complete_copy = |holdings: Option<Vec<Option<Holding>>>| {
             holdings.into_iter().flatten().flatten().any(|holding| holding.complete)
         };
-        let mut holders: BTreeSet<NodeId> =
-            responses.into_iter().filter_map(|(node, holdings)| has(holdings).then_some(node)).collect();
+        let mut holders: BTreeSet<NodeId> = responses
+            .into_iter()
+            .filter_map(|(node, holdings)| has_complete_copy(holdings).then_some(node))
+            .collect();
         if id.kind == ObjectKind::Tree {
             // These nodes have the table, but may lack files.
             let trees = self.transfers.query_trees(&[id.blob], &holders).await;
@@ -171,53 +176,55 @@ impl Warming {
     /// Polls all unfinished targets.
     pub(crate) async fn poll_nodes(&self, warm: &Warm) {
         let _guard = warm.polling.lock().await;
-        let open = warm.nodes().into_iter().enumerate().filter(|(_, chosen)| chosen.state.ended.is_none());
-        let requests = open.map(|(at, chosen)| async move { (at, self.poll_node(warm, chosen).await) });
-        for (at, chosen) in join_all(requests).await {
-            warm.nodes.lock()[at] = chosen;
+        let unfinished =
+            warm.nodes().into_iter().enumerate().filter(|(_, target)| target.state.ended.is_none());
+        let requests =
+            unfinished.map(|(index, target)| async move { (index, self.poll_node(warm, target).await) });
+        for (index, target) in join_all(requests).await {
+            warm.nodes.lock()[index] = target;
         }
     }
 
-    async fn poll_node(&self, warm: &Warm, mut chosen: Target) -> Target {
-        let request = match chosen.started {
-            true => WarmingRequest::Status(chosen.state.number),
+    async fn poll_node(&self, warm: &Warm, mut target: Target) -> Target {
+        let request = match target.started {
+            true => WarmingRequest::Status(target.state.number),
             false => WarmingRequest::Begin(warm.content.clone()),
         };
         let failed = |code, reason| Some(WarmEnd::Failed { code, reason });
-        match self.send(chosen.node, request).await {
+        match self.send(target.node, request).await {
             Ok(Some(state)) => {
-                (chosen.state, chosen.started, chosen.last_response) = (state, true, Instant::now())
+                (target.state, target.started, target.last_response) = (state, true, Instant::now())
             }
             // The node has restarted and lost the task.
-            Ok(None) => chosen.started = false,
-            Err(Failure::Final(code, reason)) => chosen.state.ended = failed(code, reason),
+            Ok(None) => target.started = false,
+            Err(Failure::Final(code, reason)) => target.state.ended = failed(code, reason),
             Err(Failure::Transient(reason)) => {
-                chosen.state.waiting = Some("it does not answer".to_owned());
-                if chosen.last_response.elapsed() >= RESPONSE_TIMEOUT {
-                    chosen.state.ended = failed(ErrorCode::Unreachable, reason);
+                target.state.waiting = Some("the node does not answer".to_owned());
+                if target.last_response.elapsed() >= RESPONSE_TIMEOUT {
+                    target.state.ended = failed(ErrorCode::Unreachable, reason);
                 }
             }
         }
-        chosen
+        target
     }
 
     async fn send(&self, node: NodeId, request: WarmingRequest) -> Result<Option<WarmState>, Failure> {
-        let refused = |error: VelodError| match error {
+        let to_failure = |error: VelodError| match error {
             VelodError::Refused(error) => Failure::Final(error.code, error.message),
             other => Failure::Transient(other.to_string()),
         };
         let drained =
-            || Failure::Final(ErrorCode::Denied, "it is drained and starts no transfers".to_owned());
+            || Failure::Final(ErrorCode::Denied, "the node is drained and starts no transfers".to_owned());
         if node == self.node {
             if self.is_drained() && matches!(request, WarmingRequest::Begin(_)) {
                 return Err(drained());
             }
-            return self.handle(request).await.map_err(refused);
+            return self.handle(request).await.map_err(to_failure);
         }
         match self.peers.request(node, &PeerRequest::Warm(request), CALL_TIMEOUT).await {
             Ok(PeerResponse::Warm(state)) => Ok(state),
             Ok(PeerResponse::Drained) => Err(drained()),
-            Ok(_) => Err(Failure::Transient("it sent an unexpected answer".to_owned())),
+            Ok(_) => Err(Failure::Transient("the node sent an unexpected response".to_owned())),
             Err(error) if error.to_string().contains(NOT_UNDERSTOOD) => {
                 let roster = self.cluster.roster();
                 let release = roster.get(&node).map(|entry| entry.member.record.software.clone());
@@ -238,12 +245,14 @@ impl Warming {
     /// Cancels all tasks. Received data is kept.
     pub(crate) async fn stop(&self, warm: &Warm) {
         let _guard = warm.polling.lock().await;
-        let open = warm.nodes().into_iter().filter(|chosen| chosen.started && chosen.state.ended.is_none());
-        let stopped = open.map(|chosen| self.send(chosen.node, WarmingRequest::Stop(chosen.state.number)));
-        join_all(stopped).await;
-        for chosen in warm.nodes.lock().iter_mut().filter(|chosen| chosen.state.ended.is_none()) {
-            let (code, reason) = (ErrorCode::Cancelled, "it was stopped".to_owned());
-            chosen.state.ended = Some(WarmEnd::Failed { code, reason });
+        let unfinished =
+            warm.nodes().into_iter().filter(|target| target.started && target.state.ended.is_none());
+        let stop_requests =
+            unfinished.map(|target| self.send(target.node, WarmingRequest::Stop(target.state.number)));
+        join_all(stop_requests).await;
+        for target in warm.nodes.lock().iter_mut().filter(|target| target.state.ended.is_none()) {
+            let (code, reason) = (ErrorCode::Cancelled, "the request was stopped".to_owned());
+            target.state.ended = Some(WarmEnd::Failed { code, reason });
         }
     }
 }

@@ -64,19 +64,19 @@ impl Warming {
                 Work::Job(id, self.transfers.fetch_to_store(id, None, Priority::Normal).await?)
             }
             WarmContent::Url { url, hub, token } => {
-                let (configured, own) = (self.imports.hub(), std::env::var("HF_TOKEN").ok());
-                let hub = Upstream::for_import(&url, hub.as_deref(), token, configured, own);
+                let (configured, daemon_token) = (self.imports.hub(), std::env::var("HF_TOKEN").ok());
+                let hub = Upstream::for_import(&url, hub.as_deref(), token, configured, daemon_token);
                 Work::Import(self.imports.import(Source { url, hub, filter: Default::default() }))
             }
         };
         let task = Task { work, url_recorded: AtomicBool::new(false), waiting_since: Mutex::default() };
-        let mut all = self.tasks.lock();
-        if all.len() >= MAX_TASKS {
-            all.pop_first();
+        let mut tasks = self.tasks.lock();
+        if tasks.len() >= MAX_TASKS {
+            tasks.pop_first();
         }
         // Starting from the clock avoids reusing a number from before a restart.
-        let number = all.last_key_value().map_or_else(crate::now_ms, |(last, _)| last + 1);
-        all.insert(number, Arc::new(task));
+        let number = tasks.last_key_value().map_or_else(crate::now_ms, |(last, _)| last + 1);
+        tasks.insert(number, Arc::new(task));
         Ok(number)
     }
 
@@ -105,9 +105,9 @@ impl Warming {
             Work::Job(id, job) => {
                 let status = self.transfers.status(*job).await?;
                 (state.total_bytes, state.done_bytes) = (status.total_bytes, status.done_bytes);
-                let mut waits = task.waiting_since.lock();
+                let mut waiting_since = task.waiting_since.lock();
                 if status.state != JobState::Waiting {
-                    *waits = None;
+                    *waiting_since = None;
                 }
                 state.ended = match status.state {
                     JobState::Running => None,
@@ -118,7 +118,7 @@ impl Warming {
                     }
                     JobState::Waiting => {
                         state.waiting = Some("waiting for a node that has it".to_owned());
-                        let since = *waits.get_or_insert_with(Instant::now);
+                        let since = *waiting_since.get_or_insert_with(Instant::now);
                         let reason = format!("no reachable node has all of {id}");
                         (since.elapsed() >= SOURCE_TIMEOUT)
                             .then(|| failed(ErrorCode::Unreachable, reason))

@@ -31,34 +31,38 @@ async fn read(remote: &Remote, size: Option<u64>, expected: VersionCheck) -> Res
 }
 
 #[tokio::test]
-async fn parts_of_two_versions_are_never_put_together() {
+async fn never_mixes_ranges_of_two_versions() {
     // Servers that ignore preconditions, with different kinds of validator.
     for (old, new) in [
         ([(header::ETAG, "\"a\"")], [(header::ETAG, "\"b\"")]),
         ([(header::ETAG, "W/\"a\"")], [(header::ETAG, "W/\"b\"")]),
         ([(header::LAST_MODIFIED, DAY)], [(header::LAST_MODIFIED, NEXT_DAY)]),
     ] {
-        let known_by = format!("{old:?}");
+        let validator_headers = format!("{old:?}");
         let url = mock::serve(move |request| match request.index {
             0 | 1 => file(&request, &vec![b'a'; SIZE], &old),
             _ => file(&request, &vec![b'b'; SIZE], &new),
         });
         let remote = remote(&url.await);
-        let Location::Http(location) = &remote.location else { panic!("it is a file over HTTP") };
+        let Location::Http(location) = &remote.location else { panic!("expected an HTTP location") };
         let Ok(ProbeResult::File { validator, ranges: true }) = location.probe().await else {
-            panic!("it has ranges")
+            panic!("expected range support")
         };
-        let got = read(&remote, Some(SIZE as u64), VersionCheck::Validator(validator)).await;
-        assert!(matches!(got, Err(RemoteError::Changed(_))), "{known_by}: {:?}", got.map(|got| got.len()));
+        let result = read(&remote, Some(SIZE as u64), VersionCheck::Validator(validator)).await;
+        assert!(
+            matches!(result, Err(RemoteError::Changed(_))),
+            "{validator_headers}: {:?}",
+            result.map(|bytes| bytes.len())
+        );
     }
 }
 
 #[tokio::test]
-async fn a_file_that_shrank_or_whose_server_checks_conditions_has_changed_too() {
+async fn truncation_and_failed_preconditions_count_as_changes() {
     let conditions = Arc::new(Mutex::new(Vec::new()));
-    let seen = Arc::clone(&conditions);
+    let recorded = Arc::clone(&conditions);
     let url = mock::serve(move |request| {
-        seen.lock().push(format!(
+        recorded.lock().push(format!(
             "{}{}",
             request.header(header::IF_MATCH),
             request.header(header::IF_UNMODIFIED_SINCE)
@@ -73,8 +77,8 @@ async fn a_file_that_shrank_or_whose_server_checks_conditions_has_changed_too() 
     for (path, version) in [("/checks", validator("\"a\"", "")), ("/shrank", validator("", DAY))] {
         let part =
             remote(&format!("{url}{path}")).read_part(5..9, VersionCheck::Validator(version), Arc::default());
-        let got: Result<Vec<Bytes>, _> = part.try_collect().await;
-        assert!(matches!(got, Err(RemoteError::Changed(_))), "{path}: {got:?}");
+        let result: Result<Vec<Bytes>, _> = part.try_collect().await;
+        assert!(matches!(result, Err(RemoteError::Changed(_))), "{path}: {result:?}");
     }
     assert_eq!(*conditions.lock(), ["\"a\"", DAY]);
 }
@@ -82,15 +86,17 @@ async fn a_file_that_shrank_or_whose_server_checks_conditions_has_changed_too() 
 #[tokio::test]
 async fn an_unversioned_file_uses_a_single_response() {
     let url = mock::serve(|request| file(&request, &vec![request.index as u8; SIZE], &[])).await;
-    let got = read(&remote(&url), Some(SIZE as u64), VersionCheck::Unavailable).await.expect("it is read");
-    assert!(got == vec![0; SIZE], "one version");
-    for to_ranges in [StatusCode::OK, StatusCode::NOT_IMPLEMENTED] {
+    let result =
+        read(&remote(&url), Some(SIZE as u64), VersionCheck::Unavailable).await.expect("read succeeds");
+    assert!(result == vec![0; SIZE], "versions must not be mixed");
+    for range_status in [StatusCode::OK, StatusCode::NOT_IMPLEMENTED] {
         let url = mock::serve(move |request| match request.headers.contains_key(header::RANGE) {
-            true => to_ranges.into_response(),
+            true => range_status.into_response(),
             false => file(&request, &vec![7; SIZE], &[]),
         });
-        let got = read(&remote(&url.await), Some(SIZE as u64), VersionCheck::Hash).await.expect("it is read");
-        assert!(got == vec![7; SIZE], "ranges that are ignored or refused are no obstacle");
+        let result =
+            read(&remote(&url.await), Some(SIZE as u64), VersionCheck::Hash).await.expect("read succeeds");
+        assert!(result == vec![7; SIZE], "falls back to a request without ranges");
     }
 }
 
@@ -104,14 +110,14 @@ async fn a_busy_server_is_retried() {
     });
     let remote = remote(&url.await);
     let started = std::time::Instant::now();
-    assert_eq!(read(&remote, Some(7), VersionCheck::Unavailable).await.expect("it is read"), b"content");
+    assert_eq!(read(&remote, Some(7), VersionCheck::Unavailable).await.expect("read succeeds"), b"content");
     assert!(started.elapsed().as_millis() >= 1000, "the retry was too early");
 }
 
 /// Starts a server that sends one raw response per connection and closes it. The last response is repeated.
 async fn raw(responses: Vec<Vec<u8>>) -> String {
     let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.expect("a free port");
-    let url = format!("http://{}/x", listener.local_addr().expect("its address"));
+    let url = format!("http://{}/x", listener.local_addr().expect("a local address"));
     tokio::spawn(async move {
         let count = AtomicUsize::new(0);
         while let Ok((mut connection, _)) = listener.accept().await {
@@ -129,15 +135,18 @@ async fn raw(responses: Vec<Vec<u8>>) -> String {
 async fn an_interrupted_download_resumes_only_with_the_same_prefix() {
     let response = |content: &[u8]| [b"HTTP/1.1 200 OK\r\nContent-Length: 6\r\n\r\n", content].concat();
     let url = raw(vec![response(b"abc"), response(b"abcd"), response(b"abcdef")]).await;
-    assert_eq!(read(&remote(&url), Some(6), VersionCheck::Unavailable).await.expect("it is read"), b"abcdef");
+    assert_eq!(
+        read(&remote(&url), Some(6), VersionCheck::Unavailable).await.expect("read succeeds"),
+        b"abcdef"
+    );
     let url = raw(vec![response(b"abc"), response(b"xbcdef")]).await;
-    let got = read(&remote(&url), Some(6), VersionCheck::Unavailable).await;
-    assert!(matches!(got, Err(RemoteError::Changed(_))), "{got:?}");
+    let result = read(&remote(&url), Some(6), VersionCheck::Unavailable).await;
+    assert!(matches!(result, Err(RemoteError::Changed(_))), "{result:?}");
 }
 
 #[tokio::test]
 async fn a_body_without_framing_needs_a_second_download() {
     let response = |content: &[u8]| [b"HTTP/1.1 200 OK\r\n\r\n", content].concat();
     let url = raw(vec![response(b"abc"), response(b"abcdef")]).await;
-    assert_eq!(read(&remote(&url), None, VersionCheck::Unavailable).await.expect("it is read"), b"abcdef");
+    assert_eq!(read(&remote(&url), None, VersionCheck::Unavailable).await.expect("read succeeds"), b"abcdef");
 }

@@ -50,9 +50,9 @@ impl Holders for OneHolder {
     }
 
     fn lookup_local(&self, _: NodeId, keys: &[Key], _: bool, _: usize) -> HolderLists {
-        let mut named = HolderLists::default();
-        keys.iter().for_each(|_| named.push(&[self.0]));
-        named
+        let mut holder_lists = HolderLists::default();
+        keys.iter().for_each(|_| holder_lists.push(&[self.0]));
+        holder_lists
     }
 
     fn find_prefix(&self, _: u32) -> Vec<NodeId> {
@@ -64,11 +64,11 @@ impl Holders for OneHolder {
     }
 
     fn invalidate(&self, node: NodeId, keys: &[Key]) {
-        panic!("{} was said not to have {keys:?}", node.short());
+        panic!("unexpected invalidation of {} for {keys:?}", node.short());
     }
 }
 
-/// Jobs that bring the contents of a list.
+/// A fake job service that can fetch a fixed list of blobs.
 pub(super) struct Deliveries {
     pub(super) velod: Fake,
     pub(super) contents: Vec<&'static [u8]>,
@@ -97,8 +97,8 @@ impl Jobs for Deliveries {
         self.status(job).await.map(drop)
     }
 
-    async fn follow(&self, job: JobId, every: Duration) -> Result<Progress, VelodError> {
-        Progress::begin(Velod::new(self.velod.clone()), Arc::default(), job, every).await
+    async fn follow(&self, job: JobId, interval: Duration) -> Result<Progress, VelodError> {
+        Progress::begin(Velod::new(self.velod.clone()), Arc::default(), job, interval).await
     }
 
     async fn status(&self, job: JobId) -> Result<JobStatus, VelodError> {
@@ -139,16 +139,16 @@ impl WriteNames for OwnNames {
     }
 
     async fn change_ref(&self, change: Change) -> Result<RefState, ChangeError> {
-        Ok(self.write_ref(&change).await?.expect("nobody else writes it"))
+        Ok(self.write_ref(&change).await?.expect("the name should have no other writer"))
     }
 
     async fn write_ref(&self, change: &Change) -> Result<Result<RefState, NodeId>, ChangeError> {
         let step = self.refs().change(change, &self.identity.signer, now_ms(), |_| false)?;
         let Step::Write(record) = step else { panic!("another node writes {}", change.name) };
-        let (_, held) = self.refs().preview(&record, now_ms());
-        let held = held.expect("there is room");
-        self.refs().restore(held.clone());
-        Ok(Ok(held))
+        let (_, state) = self.refs().preview(&record, now_ms());
+        let state = state.expect("enough capacity");
+        self.refs().restore(state.clone());
+        Ok(Ok(state))
     }
 
     async fn take_over_ref(&self, change: &Change) -> Result<(), ChangeError> {
@@ -156,16 +156,16 @@ impl WriteNames for OwnNames {
     }
 }
 
-/// Records all that it receives.
+/// A sink that collects all received records.
 #[derive(Clone, Default)]
 pub(super) struct RecordingSink(pub(super) Arc<Mutex<Vec<Signed>>>);
 
 #[async_trait]
 impl RecordSink for RecordingSink {
     async fn merge(&self, _: NodeId, records: Vec<Signed>) -> Vec<Result<bool, String>> {
-        let taken = vec![Ok(true); records.len()];
+        let results = vec![Ok(true); records.len()];
         self.0.lock().extend(records);
-        taken
+        results
     }
 }
 
@@ -184,7 +184,7 @@ impl UrlImporter for OneContent {
     }
 
     fn give_up(&self, import: &Import) {
-        panic!("{} was here already", import.url);
+        panic!("unexpected cancellation of {}", import.url);
     }
 }
 

@@ -73,7 +73,7 @@ impl Fixture {
         let node = authority::init(dir.path(), "test").expect("a cluster").node;
         let (velod, peer, requests) =
             (Fake::new(node, &net), peer.public(), Arc::new(Mutex::new(Vec::new())));
-        let mut calls = Velod::new(Fake::new(peer, &net)).serve().await.expect("it serves");
+        let mut calls = Velod::new(Fake::new(peer, &net)).serve().await.expect("the server starts");
         let received = Arc::clone(&requests);
         tokio::spawn(async move {
             while let Some(call) = calls.recv().await {
@@ -86,7 +86,7 @@ impl Fixture {
         let mut profile = profile("alone", 7000);
         profile.seeds =
             vec![Member { node: peer, name: "other".to_owned(), addresses: vec![], zone: "z".to_owned() }];
-        let authority = Authority::open(dir.path()).expect("it is here");
+        let authority = Authority::open(dir.path()).expect("the authority exists");
         let files = Paths::new(dir.path().to_owned());
         let opened = Cluster::open(
             files,
@@ -95,27 +95,27 @@ impl Fixture {
             Velod::new(velod.clone()),
             Arc::new(Metrics::new()),
         );
-        let (cluster, refs, policies) = opened.await.expect("it opens");
+        let (cluster, refs, policies) = opened.await.expect("the cluster opens");
         cluster.publish(false, true).await;
         Self { dir, velod, cluster, refs: Some(refs), policies: Some(policies), peer, requests }
     }
 
     fn admission(&self) -> Arc<Admission> {
         let files = Paths::new(self.dir.path().to_owned());
-        let authority = Authority::open(self.dir.path()).expect("it is here");
+        let authority = Authority::open(self.dir.path()).expect("the authority exists");
         let tokens = Tokens::open(&files).expect("tokens");
         Arc::new(Admission::new(Arc::clone(&self.cluster), Some((authority, tokens))))
     }
 
     fn names(&mut self) -> Arc<Names> {
-        Arc::new(Names::new(Arc::clone(&self.cluster), self.refs.take().expect("once")))
+        Arc::new(Names::new(Arc::clone(&self.cluster), self.refs.take().expect("not yet taken")))
     }
 
     fn cluster(&self) -> Arc<Cluster> {
         Arc::clone(&self.cluster)
     }
 
-    /// The other member has everything.
+    /// Returns a fake directory that lists the peer as the holder of all content.
     fn holder(&self) -> OneHolder {
         OneHolder(self.peer)
     }
@@ -125,8 +125,8 @@ impl Fixture {
         Deliveries { velod: self.velod.clone(), contents: contents.to_vec() }
     }
 
-    fn received(&self, what: impl Fn(&PeerRequest) -> bool) -> bool {
-        self.requests.lock().iter().any(what)
+    fn received(&self, predicate: impl Fn(&PeerRequest) -> bool) -> bool {
+        self.requests.lock().iter().any(predicate)
     }
 }
 
@@ -134,7 +134,7 @@ fn blob(content: &[u8]) -> ObjectId {
     ObjectId { kind: ObjectKind::Blob, blob: BlobId::of(content) }
 }
 
-/// A member that has everything that it is asked for, and knows nobody else.
+/// Responds as a member that has all content and knows no other holders.
 fn has_all(request: &PeerRequest) -> PeerResponse {
     match request {
         PeerRequest::Have { ids, .. } => PeerResponse::Have(vec![Some(COMPLETE); ids.len()]),
@@ -157,9 +157,9 @@ async fn peer_requests_distinguish_their_failures() {
         peers.request(fixture.peer, &PeerRequest::Clock, QUERY_TIMEOUT).await,
         Ok(PeerResponse::Clock(7))
     ));
-    let nobody = signer().public();
-    let silent = peers.request(nobody, &PeerRequest::Clock, QUERY_TIMEOUT).await;
-    assert!(matches!(silent, Err(PeerError::Unreachable(node, _)) if node == nobody), "{silent:?}");
+    let unknown_node = signer().public();
+    let result = peers.request(unknown_node, &PeerRequest::Clock, QUERY_TIMEOUT).await;
+    assert!(matches!(result, Err(PeerError::Unreachable(node, _)) if node == unknown_node), "{result:?}");
     peers.expires_ms.store(1, Ordering::Relaxed);
     let expired = peers.request(fixture.peer, &PeerRequest::Clock, QUERY_TIMEOUT).await;
     assert!(matches!(expired, Err(PeerError::Expired(_))), "{expired:?}");
@@ -171,10 +171,10 @@ async fn the_cluster_stores_its_record_and_reaches_its_seeds() {
     let cluster = &fixture.cluster;
     assert_eq!(cluster.reachable(), [fixture.peer]);
     assert!(cluster.own_record().is_some());
-    let kept = ("members".to_owned(), cluster.node.as_bytes().to_vec());
-    assert!(fixture.velod.state.lock().metadata.contains_key(&kept));
-    let (confirmed, silent) = cluster.broadcast(Vec::new()).await;
-    assert_eq!((confirmed, silent), (vec![fixture.peer], vec![]));
+    let record_key = ("members".to_owned(), cluster.node.as_bytes().to_vec());
+    assert!(fixture.velod.state.lock().metadata.contains_key(&record_key));
+    let (confirmed, unconfirmed) = cluster.broadcast(Vec::new()).await;
+    assert_eq!((confirmed, unconfirmed), (vec![fixture.peer], vec![]));
 }
 
 #[tokio::test]
@@ -185,11 +185,14 @@ async fn admission_issues_tokens_and_broadcasts_revocations() {
     let reason = admission.make_token(1, Duration::from_secs(1 << 40)).expect_err("too long").to_string();
     assert!(reason.contains("at most a year"), "{reason}");
     let revoked = signer().public();
-    let revoking = admission.revoke(revoked).await.expect("revoked");
-    assert_eq!(revoking.confirmed, [fixture.peer]);
+    let revocation = admission.revoke(revoked).await.expect("revoked");
+    assert_eq!(revocation.confirmed, [fixture.peer]);
     assert!(fixture.cluster.revoked(&revoked));
-    let elsewhere = Admission::new(fixture.cluster(), None);
-    assert!(elsewhere.make_token(1, Duration::from_secs(60)).is_err(), "the authority is not here");
+    let without_authority = Admission::new(fixture.cluster(), None);
+    assert!(
+        without_authority.make_token(1, Duration::from_secs(60)).is_err(),
+        "tokens require the authority"
+    );
 }
 
 #[tokio::test]
@@ -199,21 +202,23 @@ async fn name_changes_are_broadcast_and_wake_subscribers() {
     let names = fixture.names();
     let change =
         |name: &str| Change { name: name.parse().expect("a name"), id: Some(blob(b"x")), expect: Some(0) };
-    let held = names.change_ref(change("models/a:1")).await.expect("set");
-    assert_eq!(held.current.id(), Some(blob(b"x")));
+    let state = names.change_ref(change("models/a:1")).await.expect("set");
+    assert_eq!(state.current.id(), Some(blob(b"x")));
     assert!(fixture.received(
-        |request| matches!(request, PeerRequest::Push(news) if matches!(news[..], [SignedRecord::Ref(_)]))
+        |request| matches!(request, PeerRequest::Push(records) if matches!(records[..], [SignedRecord::Ref(_)]))
     ));
-    assert!(names.change_ref(change("models/a:1")).await.is_err(), "it exists now");
+    assert!(names.change_ref(change("models/a:1")).await.is_err(), "the name already exists");
 
     // A name from another member wakes the subscribers.
-    let theirs = Refs::new(fixture.cluster.id).change(&change("models/b:1"), &peer, now_ms(), |_| false);
-    let Ok(Step::Write(theirs)) = theirs else { panic!("nobody else writes it: {theirs:?}") };
-    assert_eq!(names.apply_refs(fixture.peer, vec![theirs.signed]).await, [Ok(true)]);
+    let peer_change = Refs::new(fixture.cluster.id).change(&change("models/b:1"), &peer, now_ms(), |_| false);
+    let Ok(Step::Write(peer_change)) = peer_change else {
+        panic!("the name should have no other writer: {peer_change:?}")
+    };
+    assert_eq!(names.apply_refs(fixture.peer, vec![peer_change.signed]).await, [Ok(true)]);
     let woken = tokio::time::timeout(Duration::from_secs(10), names.changed.notified());
     woken.await.expect("other services were woken");
-    let known = names.resolve_name(&"models/b:1".parse().expect("a name"));
-    assert_eq!(known.map(|(id, _)| id), Some(blob(b"x")));
+    let resolved = names.resolve_name(&"models/b:1".parse().expect("a name"));
+    assert_eq!(resolved.map(|(id, _)| id), Some(blob(b"x")));
 }
 
 #[tokio::test]
@@ -221,54 +226,56 @@ async fn the_directory_finds_holders() {
     let fixture = Fixture::new(has_all).await;
     let directory = Arc::new(DirectoryService::new(fixture.cluster()).expect("randomness"));
     let mut responses = directory.search(&[BlobId::of(b"x")], Purpose::List);
-    let (node, holdings) = responses.recv().await.expect("an answer");
+    let (node, holdings) = responses.recv().await.expect("a response");
     assert_eq!(node, fixture.peer);
-    assert!(holdings.expect("it answers")[0].as_ref().is_some_and(|holding| holding.complete));
+    assert!(holdings.expect("the peer responds")[0].as_ref().is_some_and(|holding| holding.complete));
 }
 
 #[tokio::test]
 async fn an_id_prefix_is_resolved_by_a_peer() {
-    let (known, other) = (blob(b"x"), blob(b"y"));
+    let (expected, other) = (blob(b"x"), blob(b"y"));
     let fixture = Fixture::new(move |request| match request {
-        PeerRequest::Resolve(_) => PeerResponse::Ids(vec![(known.blob, Some(known)), (other.blob, None)]),
+        PeerRequest::Resolve(_) => {
+            PeerResponse::Ids(vec![(expected.blob, Some(expected)), (other.blob, None)])
+        }
         request => has_all(request),
     })
     .await;
     let names = Arc::new(Mutex::new(Refs::new(fixture.cluster.id)));
     let resolver = Resolver::new(fixture.cluster(), names, fixture.holder());
-    let prefix = known.blob.to_hex()[..12].parse().expect("a prefix");
-    assert_eq!(resolver.resolve_prefix(&prefix).await.expect("found"), known);
+    let prefix = expected.blob.to_hex()[..12].parse().expect("a prefix");
+    assert_eq!(resolver.resolve_prefix(&prefix).await.expect("found"), expected);
 }
 
 #[tokio::test]
-async fn a_transfer_gets_the_member_that_has_it_as_a_source() {
+async fn a_transfer_uses_the_holder_as_its_source() {
     let fixture = Fixture::new(has_all).await;
     let names = Arc::new(Mutex::new(Refs::new(fixture.cluster.id)));
     let transfers = Arc::new(Transfers::new(fixture.cluster(), fixture.holder(), names, None, None));
     let job = transfers.pull(vec![blob(b"x")], false, Priority::Normal).await.expect("a job");
     let sources = || fixture.velod.state.lock().sources.get(&job).cloned();
-    until("it is a source", || sources() == Some(BTreeSet::from([fixture.peer]))).await;
+    until("the peer is a source", || sources() == Some(BTreeSet::from([fixture.peer]))).await;
 }
 
 #[tokio::test]
-async fn an_import_brings_a_file_by_its_url() {
+async fn imports_a_file_by_url() {
     // The peer declines, so this node reads the file.
     let fixture = Fixture::new(|_| PeerResponse::RetryAfter(0)).await;
-    let url = mock::serve(|requests| mock::file(&requests, b"weights", &[])).await;
+    let url = mock::serve(|request| mock::file(&request, b"weights", &[])).await;
     let hub = Upstream { endpoint: String::new(), token: None };
-    let (places, jobs) = (ObjectStores::default(), fixture.deliveries(&[]));
+    let (stores, jobs) = (ObjectStores::default(), fixture.deliveries(&[]));
     let imports =
-        Imports::new(fixture.cluster(), fixture.holder(), jobs, places, String::new(), &Default::default());
+        Imports::new(fixture.cluster(), fixture.holder(), jobs, stores, String::new(), &Default::default());
     let import =
         Arc::new(imports).import(Source { url: format!("{url}/file"), hub, filter: Default::default() });
-    until("it has ended", || import.result().is_some()).await;
-    assert_eq!(import.result().expect("it has").expect("it came"), blob(b"weights"));
+    until("the import has finished", || import.result().is_some()).await;
+    assert_eq!(import.result().expect("a result").expect("the import succeeds"), blob(b"weights"));
     assert!(fixture.velod.state.lock().blobs.contains_key(&BlobId::of(b"weights")));
 }
 
 #[tokio::test]
-async fn warming_brings_content_and_asks_the_other_member() {
-    // The other member says that it has begun.
+async fn warming_fetches_locally_and_starts_peer_tasks() {
+    // The peer reports that its task has started.
     let peer = signer();
     let fixture = Fixture::with(&peer, |request| match request {
         PeerRequest::Warm(_) => PeerResponse::Warm(Some(WarmState {
@@ -281,137 +288,140 @@ async fn warming_brings_content_and_asks_the_other_member() {
         _ => PeerResponse::RetryAfter(0),
     })
     .await;
-    let own = fixture.cluster.own_record().expect("it is published");
-    let own: MemberRecord = own.open().expect("a record");
-    let record = peer.sign(&MemberRecord { name: "other".to_owned(), ..own });
+    let own_record = fixture.cluster.own_record().expect("a published record");
+    let own_record: MemberRecord = own_record.open().expect("a record");
+    let record = peer.sign(&MemberRecord { name: "other".to_owned(), ..own_record });
     assert_eq!(fixture.cluster.apply_members(vec![record]).await, [Ok(true)]);
-    let (here, elsewhere) = (blob(b"weights"), OneContent(blob(b"from a URL")));
+    let (weights, importer) = (blob(b"weights"), OneContent(blob(b"from a URL")));
     let jobs = fixture.deliveries(&[b"weights"]);
-    let warming = Warming::new(fixture.cluster(), fixture.holder(), jobs, elsewhere);
+    let warming = Warming::new(fixture.cluster(), fixture.holder(), jobs, importer);
     let content = WarmContent::Url { url: "http://origin/file".to_owned(), hub: None, token: None };
-    for (content, id) in [(WarmContent::Id(here), here), (content.clone(), blob(b"from a URL"))] {
-        let state = warming.handle(WarmingRequest::Begin(content)).await.expect("it begins");
+    for (content, id) in [(WarmContent::Id(weights), weights), (content.clone(), blob(b"from a URL"))] {
+        let state = warming.handle(WarmingRequest::Begin(content)).await.expect("the transfer starts");
         assert_eq!(state.expect("a state").ended, Some(WarmEnd::Complete { id, skipped_files: 0 }));
     }
-    assert!(fixture.velod.state.lock().blobs.contains_key(&here.blob));
+    assert!(fixture.velod.state.lock().blobs.contains_key(&weights.blob));
 
     let warm = warming.warm("file".to_owned(), content.clone(), "all").await.expect("a node is up");
-    assert!(warm.nodes().iter().any(|chosen| chosen.node == fixture.cluster.node));
+    assert!(warm.nodes().iter().any(|target| target.node == fixture.cluster.node));
     assert!(fixture.received(|request| matches!(request, PeerRequest::Warm(WarmingRequest::Begin(_)))));
-    let refused = warming.warm("file".to_owned(), content, "9").await.expect_err("there are not so many");
-    assert!(refused.to_string().contains("9 nodes were requested"), "{refused}");
+    let error = warming.warm("file".to_owned(), content, "9").await.expect_err("too few nodes");
+    assert!(error.to_string().contains("9 nodes were requested"), "{error}");
 }
 
 #[tokio::test]
-async fn a_policy_keeps_what_is_here() {
+async fn a_policy_pins_local_content() {
     let mut fixture = Fixture::new(has_all).await;
-    let (policies, jobs) = (fixture.policies.take().expect("once"), fixture.deliveries(&[]));
-    let (holder, second) = (OneHolder(fixture.cluster.node), Duration::from_secs(1));
-    let refs = Arc::new(Mutex::new(fixture.refs.take().expect("once")));
+    let (policies, jobs) = (fixture.policies.take().expect("not yet taken"), fixture.deliveries(&[]));
+    let (holder, repair_after) = (OneHolder(fixture.cluster.node), Duration::from_secs(1));
+    let refs = Arc::new(Mutex::new(fixture.refs.take().expect("not yet taken")));
     let names = OwnNames { identity: fixture.cluster.identity.load_full(), refs };
-    let replication = Arc::new(Replication::new(fixture.cluster(), holder, jobs, names, policies, second));
+    let replication =
+        Arc::new(Replication::new(fixture.cluster(), holder, jobs, names, policies, repair_after));
     let root = blob(b"x");
     fixture.velod.state.lock().store(b"x");
-    let wanted = CopyRequirement::new(1, Default::default()).expect("good");
-    replication.set_policy(root, Some(wanted)).await.expect("set");
+    let requirement = CopyRequirement::new(1, Default::default()).expect("a valid requirement");
+    replication.set_policy(root, Some(requirement)).await.expect("set");
     assert!(fixture.received(|request| matches!(request, PeerRequest::Push(_))));
     tokio::spawn(Arc::clone(&replication).replication_loop());
-    until("it is kept", || fixture.velod.state.lock().kept.contains(&root)).await;
+    until("the copy is pinned", || fixture.velod.state.lock().kept.contains(&root)).await;
     assert_eq!(replication.replication_status(None).await.len(), 1);
 }
 
 #[tokio::test]
-async fn anti_entropy_gives_a_member_what_it_lacks_and_takes_what_it_has() {
+async fn anti_entropy_exchanges_records_in_both_directions() {
     let (peer, cluster) = (signer(), [7; 32]);
     let change =
         Change { name: "models/b:1".parse().expect("a name"), id: Some(blob(b"x")), expect: Some(0) };
-    let theirs = Refs::new(cluster).change(&change, &peer, now_ms(), |_| false);
-    let Ok(Step::Write(name)) = theirs else { panic!("nobody else writes it: {theirs:?}") };
-    let mut theirs = Policies::default();
-    let wanted = CopyRequirement::new(2, Default::default()).expect("good");
-    let policy = theirs.set(cluster, blob(b"x"), Some(wanted), &peer, now_ms()).expect("there is room");
+    let peer_state = Refs::new(cluster).change(&change, &peer, now_ms(), |_| false);
+    let Ok(Step::Write(name)) = peer_state else {
+        panic!("the name should have no other writer: {peer_state:?}")
+    };
+    let mut peer_state = Policies::default();
+    let requirement = CopyRequirement::new(2, Default::default()).expect("a valid requirement");
+    let policy =
+        peer_state.set(cluster, blob(b"x"), Some(requirement), &peer, now_ms()).expect("enough capacity");
     let signed = (name.signed.clone(), policy.signed.clone());
-    theirs.merge(policy);
+    peer_state.merge(policy);
     let mut fixture = Fixture::with(&peer, move |request| match request {
-        PeerRequest::Sync(knowledge) => PeerResponse::Sync {
+        PeerRequest::Sync(summary) => PeerResponse::Sync {
             records: Vec::new(),
             want_members: true,
-            revoked_serial: knowledge.revoked_serial,
+            revoked_serial: summary.revoked_serial,
             gossip_epoch: None,
-            // They differ from those of this node.
+            // These digests differ from the local ones.
             refs: [1; 32],
             policies: [1; 32],
         },
         PeerRequest::Names { .. } => {
             PeerResponse::Names { records: vec![name.signed.clone()], want: Vec::new() }
         }
-        PeerRequest::Policies(known) => PeerResponse::Policies {
-            policies: theirs.differing(known, 10, now_ms()),
-            digests: theirs.digests(now_ms()),
+        PeerRequest::Policies(local_policies) => PeerResponse::Policies {
+            policies: peer_state.differing(local_policies, 10, now_ms()),
+            digests: peer_state.digests(now_ms()),
         },
         request => has_all(request),
     })
     .await;
     let (names, policies) = (RecordingSink::default(), RecordingSink::default());
-    let refs = Arc::new(Mutex::new(fixture.refs.take().expect("once")));
-    let known = Arc::new(Mutex::new(fixture.policies.take().expect("once")));
-    let (shared, kept) =
-        (ReplicatedTable::new(refs, names.clone()), ReplicatedTable::new(known, policies.clone()));
-    let sync = AntiEntropy::new(fixture.cluster(), shared, kept);
-    sync.sync_with(fixture.peer).await.expect("they compare");
-    let key_and_member = |request: &PeerRequest| matches!(request, PeerRequest::Push(news) if matches!(news[..], [SignedRecord::GossipKey(_), SignedRecord::Member(_)]));
+    let refs = Arc::new(Mutex::new(fixture.refs.take().expect("not yet taken")));
+    let local_policies = Arc::new(Mutex::new(fixture.policies.take().expect("not yet taken")));
+    let (names_table, policies_table) =
+        (ReplicatedTable::new(refs, names.clone()), ReplicatedTable::new(local_policies, policies.clone()));
+    let sync = AntiEntropy::new(fixture.cluster(), names_table, policies_table);
+    sync.sync_with(fixture.peer).await.expect("synced");
+    let key_and_member = |request: &PeerRequest| matches!(request, PeerRequest::Push(records) if matches!(records[..], [SignedRecord::GossipKey(_), SignedRecord::Member(_)]));
     assert!(fixture.received(key_and_member));
     assert_eq!((names.0.lock().clone(), policies.0.lock().clone()), (vec![signed.0], vec![signed.1]));
 }
 
 #[tokio::test]
-async fn a_repository_gets_a_log_with_a_name() {
+async fn adding_a_repository_publishes_its_log() {
     let mut fixture = Fixture::new(has_all).await;
-    let refs = Arc::new(Mutex::new(fixture.refs.take().expect("once")));
+    let refs = Arc::new(Mutex::new(fixture.refs.take().expect("not yet taken")));
     let names = OwnNames { identity: fixture.cluster.identity.load_full(), refs: Arc::clone(&refs) };
     let (settings, jobs) = (velo_config::Repositories::default(), fixture.deliveries(&[]));
     let repositories = Arc::new(Repositories::new(settings, fixture.cluster(), jobs, names, NoSync));
     let name = "x".parse().expect("a name");
     let path: PathBuf = repositories.repository_path(&name);
-    let made = Command::new("git").args(["init", "-q", "--bare"]).arg(&path).status().expect("git runs");
-    assert!(made.success());
+    let status = Command::new("git").args(["init", "-q", "--bare"]).arg(&path).status().expect("git runs");
+    assert!(status.success());
     repositories.add_repository(&name, Vec::new(), Acknowledgement::Local).await.expect("added");
     assert!(refs.lock().live(&"repositories/x".parse().expect("a name")).is_some());
-    assert!(repositories.add_repository(&name, Vec::new(), Acknowledgement::Local).await.is_err(), "twice");
+    assert!(
+        repositories.add_repository(&name, Vec::new(), Acknowledgement::Local).await.is_err(),
+        "the repository already exists"
+    );
 }
 
 #[tokio::test]
 async fn the_live_view_shows_members_and_problems() {
     let mut fixture = Fixture::new(has_all).await;
-    let refs = Arc::new(Mutex::new(fixture.refs.take().expect("once")));
-    let live = Live::new(
-        fixture.cluster(),
-        refs,
-        Arc::default(),
-        vec![Arc::new(FixedProblem("a service is tired"))],
-    );
-    let mut moments = live.subscribe();
+    let refs = Arc::new(Mutex::new(fixture.refs.take().expect("not yet taken")));
+    let live =
+        Live::new(fixture.cluster(), refs, Arc::default(), vec![Arc::new(FixedProblem("test problem"))]);
+    let mut snapshots = live.subscribe();
     tokio::spawn(Arc::new(live).live_loop());
-    moments.changed().await.expect("a moment");
-    let moment = Arc::clone(&moments.borrow());
-    assert_eq!((moment.members, moment.members_up, moment.name.as_str()), (1, 1, "alone"));
-    let confirmed = |text: &str| moment.problems.iter().any(|problem| problem.text.contains(text));
-    assert!(confirmed("can be reached"), "no session is open: {:?}", moment.problems);
-    assert!(confirmed("a service is tired"), "{:?}", moment.problems);
+    snapshots.changed().await.expect("a snapshot");
+    let snapshot = Arc::clone(&snapshots.borrow());
+    assert_eq!((snapshot.members, snapshot.members_up, snapshot.name.as_str()), (1, 1, "alone"));
+    let has_problem = |text: &str| snapshot.problems.iter().any(|problem| problem.text.contains(text));
+    assert!(has_problem("can be reached"), "no session is open: {:?}", snapshot.problems);
+    assert!(has_problem("test problem"), "{:?}", snapshot.problems);
 }
 
 #[tokio::test]
 async fn speed_test_content_is_created_and_requested() {
-    let made = BlobId::of(b"made there");
+    let peer_blob = BlobId::of(b"made there");
     let fixture = Fixture::new(move |peer_request| match peer_request {
-        PeerRequest::TestContent { .. } => PeerResponse::TestContent(vec![made]),
+        PeerRequest::TestContent { .. } => PeerResponse::TestContent(vec![peer_blob]),
         peer_request => has_all(peer_request),
     })
     .await;
     let speed_tests = Arc::new(SpeedTests::new(fixture.cluster()));
-    let blobs = speed_tests.make_test_content(2, 1000).await.expect("made");
+    let blobs = speed_tests.make_test_content(2, 1000).await.expect("generated");
     assert!(blobs.iter().all(|blob| fixture.velod.state.lock().blobs[blob].len() == 1000));
     let request = SpeedTestRequest { node: fixture.peer.to_hex(), count: 1, size_bytes: 10 };
-    let reply = speed_tests.request_test_content(fixture.peer, &request).await.expect("an answer");
-    assert_eq!(reply.blobs, [made.to_string()]);
+    let reply = speed_tests.request_test_content(fixture.peer, &request).await.expect("a response");
+    assert_eq!(reply.blobs, [peer_blob.to_string()]);
 }
