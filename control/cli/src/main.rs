@@ -22,6 +22,7 @@ mod mount;
 mod node;
 mod output;
 mod patterns;
+mod policy_pins;
 mod progress;
 mod put;
 mod readers;

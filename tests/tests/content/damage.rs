@@ -5,8 +5,9 @@ use std::os::unix::fs::FileExt as _;
 use std::path::Path;
 use std::process::Command;
 
-use velo_tests::Cluster;
 use velo_tests::content::{assert_same, same_file};
+use velo_tests::damage::stored_file;
+use velo_tests::{Cluster, wait_until};
 
 use crate::update::version;
 use crate::{error_of, put, set_mode, text};
@@ -85,4 +86,38 @@ fn a_write_through_a_mapping_on_tmpfs_is_noticed() {
         assert_eq!(cluster.nodes[1].json(&["get", &id, text(dest)])["written_entries"], 1);
         assert!(fs::read(&file).expect("a file") == before);
     }
+}
+
+#[test]
+fn pin_fetches_a_file_whose_copy_in_place_is_damaged() {
+    let (cluster, memory) = (Cluster::start(2), tempfile::tempdir_in("/dev/shm").expect("a tmpfs"));
+    let source = version(&cluster, 1, &["weights.bin"]).join("weights.bin");
+    let (id, file) = (put(&cluster.nodes[0], &source), memory.path().join("weights.bin"));
+    let node = &cluster.nodes[1];
+    node.ok(&["get", &id, text(&file)]);
+    let edit = "import mmap, sys\nwith open(sys.argv[1], 'r+b') as f: mmap.mmap(f.fileno(), 0)[5000] ^= 1";
+    assert!(Command::new("python3").args(["-c", edit, text(&file)]).status().expect("Python").success());
+    node.ok(&["pin", &id]);
+    let blob = id.parse::<velo_object::ObjectId>().expect("an id").blob;
+    assert!(same_file(&source, &stored_file(node, blob)));
+}
+
+#[test]
+fn get_saves_the_last_good_copy_of_content_that_a_policy_pins() {
+    let cluster = Cluster::start(1);
+    let node = &cluster.nodes[0];
+    let [old, new] = [1, 2].map(|number| version(&cluster, number, &["weights.bin"]).join("weights.bin"));
+    let content = fs::read(&old).expect("a file");
+    let blob = velo_object::BlobId::of(&content);
+    let id = blob.to_string();
+    node.ok(&["put", "--in-place", text(&old)]);
+    node.ok(&["replicate", &id, "--copies", "1"]);
+    wait_until("the policy has pinned its copy", || {
+        let response = node.socket().call(&velo_socket::Request::Kept, &[]).expect("velod responds").0;
+        matches!(response, velo_socket::Response::Pins(roots) if !roots.is_empty())
+    });
+    node.ok(&["unpin", &id]);
+    fs::remove_file(stored_file(node, blob)).expect("the stored copy");
+    node.ok(&["get", &put(node, &new), text(&old)]);
+    assert!(node.run(&["get", &id, "-"]).stdout == content);
 }

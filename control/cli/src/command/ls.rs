@@ -8,7 +8,7 @@ use velo_api::RefView;
 use velo_object::tree::path_text;
 use velo_object::{BlobId, EntryKind, ObjectId, ObjectKind, Tree};
 use velo_proto::refs::{REPOSITORIES, is_internal};
-use velo_socket::{BlobStat, Client, Priority, Request, Response};
+use velo_socket::{BlobStat, Client, Priority};
 
 use crate::exit::Failure;
 use crate::get;
@@ -18,6 +18,7 @@ use crate::job::{self, Limits};
 use crate::locations;
 use crate::node::Node;
 use crate::output::{self, LazyList};
+use crate::policy_pins::policy_roots;
 use crate::progress::Progress;
 use crate::vm;
 
@@ -212,14 +213,6 @@ pub fn stats(velod: &mut Client, blobs: &[BlobId]) -> anyhow::Result<Vec<Option<
         stats.extend(velod.stat(batch.to_vec())?);
     }
     Ok(stats)
-}
-
-/// The roots that replication policies keep on this node.
-pub fn policy_roots(velod: &mut Client) -> anyhow::Result<Vec<ObjectId>> {
-    match velod.call(&Request::Kept, &[])?.0 {
-        Response::Pins(roots) => Ok(roots),
-        other => anyhow::bail!("unexpected response from velod: {other:?}"),
-    }
 }
 
 fn list_roots(node: &Node) -> anyhow::Result<()> {

@@ -39,6 +39,9 @@ impl Pin {
                 vm::pin(node, id.blob, limits, &mut progress)?;
             } else {
                 get::fetch(node, &[id], false, limits, &mut progress)?;
+                // Pinning copies files in place into the store, and drops those that turn out to be damaged.
+                velod.pin(id, true)?;
+                get::fetch(node, &[id], false, limits, &mut progress)?;
             }
         }
         velod.pin(id, true)?;

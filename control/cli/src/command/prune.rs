@@ -8,12 +8,13 @@ use velo_object::{BlobId, ObjectId, ObjectKind};
 use velo_proto::refs::{DELTAS, is_internal};
 use velo_socket::{BlobStat, Client};
 
-use super::ls::{every_blob, policy_roots};
+use super::ls::every_blob;
 use crate::chains;
 use crate::control::Control;
 use crate::get;
 use crate::node::Node;
 use crate::output;
+use crate::policy_pins::policy_roots;
 use crate::vm;
 
 /// Remove content that this node does not need, and show the freed space

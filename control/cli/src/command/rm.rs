@@ -6,11 +6,11 @@ use velo_api::{Holders, RefView};
 use velo_object::{ObjectId, ObjectKind};
 use velo_socket::{Client, ClientError, ErrorCode};
 
-use super::ls::policy_roots;
 use crate::chains;
 use crate::exit::Failure;
 use crate::node::Node;
 use crate::output;
+use crate::policy_pins::policy_roots;
 use crate::vm;
 
 /// Remove content from this node

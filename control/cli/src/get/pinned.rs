@@ -15,6 +15,7 @@ use super::fetch::all_local;
 use super::{Destination, is_in_place, quarantine, table, threads};
 use crate::interrupt::Interrupt;
 use crate::node::Node;
+use crate::policy_pins::policy_roots;
 use crate::progress::Progress;
 use crate::{chains, exit};
 
@@ -85,7 +86,8 @@ impl PinnedBlobs {
             }
             blobs.extend(chain.blobs().map(|blob| (blob, None)));
         }
-        for root in velod.pins()?.into_iter().filter(|root| !chained.contains(&root.blob)) {
+        let roots = [velod.pins()?, policy_roots(velod)?].concat();
+        for root in roots.into_iter().filter(|root| !chained.contains(&root.blob)) {
             if root.kind == ObjectKind::Blob {
                 blobs.push((root.blob, None));
                 continue;
