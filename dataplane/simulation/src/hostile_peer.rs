@@ -357,7 +357,7 @@ impl Harness {
                     }
                     self.credits.drain(..self.credits.len().saturating_sub(1_000));
                 }
-                Frame::Probe { parse_nonce: nonce } => self.nonces.push((nonce, tx_datagram.len)),
+                Frame::Probe { nonce } => self.nonces.push((nonce, tx_datagram.len)),
                 Frame::Probed { .. } => {}
             }
             self.nonces.drain(..self.nonces.len().saturating_sub(20));

@@ -325,7 +325,8 @@ pub enum Request {
     /// Releases the [`ChainPin::Watch`] of a version, if it has one. [`Response::Done`].
     UnpinWatched(BlobId),
     /// Like [`Request::Pull`], but the job fetches nothing before [`Request::Start`]. It also starts if no
-    /// [`Request::Preparing`] arrives for 10 seconds, so it survives the control service. [`Response::Job`].
+    /// [`Request::Preparing`] arrives for 10 seconds, so it runs even if velo-control crashes.
+    /// [`Response::Job`].
     PullDeferred {
         /// The blobs and trees to fetch.
         roots: Vec<ObjectId>,

@@ -100,7 +100,7 @@ struct Last {
     chain: Chain,
     /// The names for new deltas.
     ring: Ring,
-    /// From the start of the chain to a later version.
+    /// The cumulative delta from the base of the chain to a later version.
     short_cut: Option<Link>,
     /// The deltas between consecutive versions, oldest first, including those of earlier runs.
     steps: Vec<Link>,

@@ -56,10 +56,10 @@ fn open(golden: &str) {
                         assert_eq!((number, data, &to), (1, DATA, b"thirty-three bytes of the payload"));
                     }
                     Frame::Control(all) => assert_eq!((number, all.collect::<Vec<_>>()), (2, messages())),
-                    Frame::Probe { parse_nonce: nonce } => {
+                    Frame::Probe { nonce } => {
                         assert_eq!((number, nonce), (3, 0x9192_9394_9596_9798))
                     }
-                    Frame::Probed { parse_nonce: nonce } => {
+                    Frame::Probed { nonce } => {
                         assert_eq!((number, nonce), (4, 0xa1a2_a3a4_a5a6_a7a8))
                     }
                 }

@@ -125,9 +125,9 @@ proptest! {
         let (mut dialler, mut accepter) = pair(protection);
         let mut space = vec![0xee; DATAGRAM_MAX_BYTES];
         prop_assert_eq!(dialler.sealer.probe(&mut space, nonce, len), Some(len));
-        prop_assert_eq!(accepter.opener.open(&mut space[..len]).unwrap().frame, Frame::Probe { parse_nonce: nonce });
+        prop_assert_eq!(accepter.opener.open(&mut space[..len]).unwrap().frame, Frame::Probe { nonce });
         prop_assert_eq!(accepter.sealer.probed(&mut space, nonce, len), Some(len));
-        prop_assert_eq!(dialler.opener.open(&mut space[..len]).unwrap().frame, Frame::Probed { parse_nonce: nonce });
+        prop_assert_eq!(dialler.opener.open(&mut space[..len]).unwrap().frame, Frame::Probed { nonce });
     }
 
     /// Parsing never panics, and accepted input encodes to the same bytes.

@@ -276,8 +276,8 @@ impl Path {
                 }
                 self.reset_keep_alive(now);
             }
-            Frame::Probe { parse_nonce: nonce } => self.probing.queue_response(nonce, len, from),
-            Frame::Probed { parse_nonce: nonce } => {
+            Frame::Probe { nonce } => self.probing.queue_response(nonce, len, from),
+            Frame::Probed { nonce } => {
                 let result = self.probing.on_response(now, nonce, len, from);
                 self.apply_probe_result(now, result, shared);
             }

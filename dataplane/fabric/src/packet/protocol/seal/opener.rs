@@ -58,12 +58,12 @@ pub enum Frame<'a> {
     /// Requests a PROBED with the same nonce and length.
     Probe {
         /// Its nonce.
-        parse_nonce: u64,
+        nonce: u64,
     },
     /// The response to a PROBE.
     Probed {
         /// The nonce of the PROBE.
-        parse_nonce: u64,
+        nonce: u64,
     },
 }
 
@@ -228,8 +228,8 @@ impl Opener {
         let frame = match header.kind {
             Kind::Data => Frame::Data(Data::parse(clear)?, Payload { bytes, scattered, crc }),
             Kind::Control => Frame::Control(Messages::parse(bytes)?),
-            Kind::Probe => Frame::Probe { parse_nonce: parse_nonce(bytes)? },
-            Kind::Probed => Frame::Probed { parse_nonce: parse_nonce(bytes)? },
+            Kind::Probe => Frame::Probe { nonce: parse_nonce(bytes)? },
+            Kind::Probed => Frame::Probed { nonce: parse_nonce(bytes)? },
         };
         Ok(Opened { number: header.number, newest, proof, frame })
     }
