@@ -4,7 +4,7 @@
 use std::convert::Infallible;
 
 use libfuzzer_sys::fuzz_target;
-use velo_object::{BlobId, Delta, DeltaBuilder, Named};
+use velo_object::{BlobId, Delta, DeltaBuilder, SizedBlob};
 
 const BASE_BYTES: usize = 70_000;
 
@@ -15,13 +15,13 @@ fuzz_target!(|bytes: &[u8]| {
     }
     // Use the input as the only body of a valid delta.
     let base: Vec<u8> = (0..BASE_BYTES).map(|at| (at / 7) as u8).collect();
-    let target = Named { blob: BlobId::of(b"whatever it makes"), size_bytes: BASE_BYTES as u64 + 1000 };
+    let target = SizedBlob { blob: BlobId::of(b"whatever it makes"), size_bytes: BASE_BYTES as u64 + 1000 };
     let mut builder = DeltaBuilder::default();
     if bytes.len() > 1 << 20 {
         return;
     }
     builder.push(0, bytes.len(), *target.blob.as_bytes());
-    let named = Named { blob: BlobId::of(&base), size_bytes: BASE_BYTES as u64 };
+    let named = SizedBlob { blob: BlobId::of(&base), size_bytes: BASE_BYTES as u64 };
     let (delta, _) = builder.finish(named, target, 512);
     let Ok(body) = delta.open(&delta.changed()[0], bytes) else { return };
     let apply = |part_bytes: usize| {

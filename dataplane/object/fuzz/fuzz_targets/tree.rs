@@ -3,7 +3,7 @@
 #![no_main]
 
 use libfuzzer_sys::fuzz_target;
-use velo_object::{EntryKind, Named, Tree, TreeBuilder};
+use velo_object::{EntryKind, SizedBlob, Tree, TreeBuilder};
 
 fuzz_target!(|bytes: &[u8]| {
     let Ok(tree) = Tree::parse(bytes) else { return };
@@ -13,7 +13,7 @@ fuzz_target!(|bytes: &[u8]| {
         assert_eq!(tree.find(entry.path), Some(entry));
         assert!(tree.under(entry.path).is_empty());
         total_bytes += entry.size_bytes;
-        let content = Named { blob: entry.blob, size_bytes: entry.size_bytes };
+        let content = SizedBlob { blob: entry.blob, size_bytes: entry.size_bytes };
         match entry.kind {
             EntryKind::Directory => builder.directory(entry.path, entry.mtime_ns),
             kind => builder.content(entry.path, kind, content, entry.mtime_ns),
